@@ -132,7 +132,7 @@ mod tests {
 
     fn append(log: &mut Log, key: &[u8], value: u8, len: usize) -> PoolOffset {
         log.append_with(&RecordParts::new(RecordKind::String, key, &[]), len, |bytes| {
-            bytes.fill(value)
+            bytes.fill(value);
         })
     }
 

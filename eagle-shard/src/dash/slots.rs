@@ -119,7 +119,7 @@ impl Dash {
             let mut should_continue = true;
             // An empty root leads to the next.
             let next = self.scan_within(cursor, root, |word, pos| {
-                should_continue = should_continue && emit(word, pos)
+                should_continue = should_continue && emit(word, pos);
             });
             if !should_continue {
                 return Some(cursor);

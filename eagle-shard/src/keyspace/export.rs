@@ -231,7 +231,7 @@ impl Shard {
                     let packed = PackedView::new(record.value());
                     match self.patches.get(&self.log, record) {
                         Some(patch) => {
-                            PatchedView::new(packed, patch.value()).write(&mut exported.0)
+                            PatchedView::new(packed, patch.value()).write(&mut exported.0);
                         }
                         None => packed.write(&mut exported.0),
                     }

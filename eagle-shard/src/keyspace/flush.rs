@@ -96,7 +96,7 @@ impl LazyFreeQueue {
         for dead in &mut self.items {
             match dead {
                 LazyFreeItem::Table(detached) => {
-                    done += detached.write_image_slice(segments - done, to)
+                    done += detached.write_image_slice(segments - done, to);
                 }
                 LazyFreeItem::Order(tree) => done += tree.write_image_slice(segments - done, to),
                 LazyFreeItem::Chunks(_) => {}

@@ -526,7 +526,7 @@ impl Shard {
             let is_match = |word: IndexWord| word.offset() == offset.raw();
             match *owner {
                 RecordOwner::Database(db) => {
-                    remove_if(&mut self.databases[db].dash, *hashed, is_match)
+                    remove_if(&mut self.databases[db].dash, *hashed, is_match);
                 }
                 RecordOwner::Collection(id) => {
                     self.collections

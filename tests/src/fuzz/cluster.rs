@@ -120,7 +120,7 @@ pub fn cluster(input: &[u8]) -> ParseCounts {
                     exercise_topology(&topology);
                 }
                 BusFrame::Response(ClusterResponse::Joined { topology, .. }) => {
-                    exercise_topology(&topology)
+                    exercise_topology(&topology);
                 }
                 _ => {}
             }

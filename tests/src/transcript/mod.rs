@@ -198,15 +198,15 @@ impl Transcript {
                 TranscriptItem::Comment(_) => {}
                 TranscriptItem::Directive(TranscriptDirective::Fresh) => target.reset(),
                 TranscriptItem::Directive(TranscriptDirective::Resp(protocol)) => {
-                    target.set_protocol(*protocol)
+                    target.set_protocol(*protocol);
                 }
                 TranscriptItem::Directive(TranscriptDirective::Database(db)) => {
-                    target.select_db(*db)
+                    target.select_db(*db);
                 }
                 TranscriptItem::Directive(TranscriptDirective::Advance(by)) => target.advance(*by),
                 TranscriptItem::Directive(TranscriptDirective::Sorted) => sorted = true,
                 TranscriptItem::Directive(TranscriptDirective::Only(_)) => {
-                    skip = clock == ClockMode::Real
+                    skip = clock == ClockMode::Real;
                 }
                 TranscriptItem::Directive(TranscriptDirective::Oracle(_)) => {}
                 TranscriptItem::Step(step) => {

@@ -82,7 +82,7 @@ impl TestShard {
                         self.dump_stream(db, &key, &mut line);
                     }
                     RespValue::Simple(kind) if kind == b"hash" => {
-                        self.dump_fields(db, &key, &mut line)
+                        self.dump_fields(db, &key, &mut line);
                     }
                     _ => {}
                 }

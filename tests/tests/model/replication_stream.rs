@@ -103,7 +103,7 @@ fn stream(sim: &SimNode) -> Vec<u8> {
                     merge.add_commands((*db, *count), *transaction, bytes, &mut stream);
                 }
                 StreamEvent::TransactionEnd(transaction) => {
-                    merge.end_transaction(*transaction, &mut stream)
+                    merge.end_transaction(*transaction, &mut stream);
                 }
                 _ => {}
             }

@@ -254,7 +254,7 @@ impl TransactionFixture {
                     self.acknowledged.markers[nth][set] = marker;
                 }
                 Some(PendingWrite::Sync(acknowledged)) => {
-                    self.synced = acknowledged.merge(self.synced)
+                    self.synced = acknowledged.merge(self.synced);
                 }
                 Some(PendingWrite::Count(counter)) => {
                     let RespValue::Integer(count) = reply else { panic!("{reply:?} is no count") };

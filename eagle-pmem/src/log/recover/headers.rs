@@ -411,7 +411,7 @@ mod tests {
 
     fn append(log: &mut Log, len: usize) -> PoolOffset {
         log.append_with(&RecordParts::new(RecordKind::String, b"key", &[]), len, |value| {
-            value.fill(7)
+            value.fill(7);
         })
     }
 

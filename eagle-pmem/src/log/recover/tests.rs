@@ -36,7 +36,7 @@ fn load(log: &mut Log, mut scan: RecoveryScan) -> Vec<u8> {
 
 fn append(log: &mut Log, value: u8) -> PoolOffset {
     log.append_with(&RecordParts::new(RecordKind::String, b"key", &[]), 15_000, |bytes| {
-        bytes.fill(value)
+        bytes.fill(value);
     })
 }
 

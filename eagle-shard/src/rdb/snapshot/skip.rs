@@ -135,7 +135,7 @@ pub(super) fn empty_len(bytes: &[u8], kind: u8) -> Option<usize> {
             skip_empty(&mut reader, EMPTY_LISTPACK_BYTES)?;
         }
         kind::LIST_QUICKLIST => {
-            skip_items(&mut reader, |reader| skip_empty(reader, EMPTY_ZIPLIST_BYTES))?
+            skip_items(&mut reader, |reader| skip_empty(reader, EMPTY_ZIPLIST_BYTES))?;
         }
         kind::LIST_QUICKLIST_2 => skip_items(&mut reader, |reader| {
             reader.number().filter(|container| *container == PACKED)?;

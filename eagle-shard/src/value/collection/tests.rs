@@ -376,7 +376,7 @@ impl CollectionModelTest {
             let key = self.shard.key(name);
             let done = self.shard.set_expiry(DB, key, found, expiry);
             self.apply_if_ok(&done, |all| {
-                all.get_mut(name).expect("the shard had it").expiry = expiry
+                all.get_mut(name).expect("the shard had it").expiry = expiry;
             });
         }
     }

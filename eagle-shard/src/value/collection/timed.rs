@@ -221,7 +221,7 @@ impl Shard {
             let mut all: Vec<(Vec<u8>, Vec<u8>)> = Vec::new();
             let hash = self.entries(&HASH, found)?;
             hash.for_each(|(field, value)| {
-                all.push((field.to_vec(), with_expiry_prefix(value, None)))
+                all.push((field.to_vec(), with_expiry_prefix(value, None)));
             });
             let (before, expiry) = (all.len(), self.expiry(found));
             all.extend(changed);

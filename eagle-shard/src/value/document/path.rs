@@ -278,7 +278,7 @@ impl<'d> PathEvaluator<'d> {
                 slice.for_each(|(_, value)| self.visit(value, rest, found));
             }
             PathStep::Wildcard => {
-                from.children().for_each(|(_, value)| self.visit(value, rest, found))
+                from.children().for_each(|(_, value)| self.visit(value, rest, found));
             }
             PathStep::Filter(condition) => from.children().for_each(|(_, value)| {
                 if condition.is_true(self, value) {

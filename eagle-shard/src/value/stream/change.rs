@@ -120,7 +120,7 @@ impl Shard {
             let ranks = prefixes.map(|prefix| stream.ranks(&prefix));
             let mut named = vec![item::group_key(name)];
             stream.for_each_consumer(group, |name, _| {
-                named.push(item::consumer_key(group.number, name))
+                named.push(item::consumer_key(group.number, name));
             });
             self.touch(db, found);
             return self.remove_stream_items(id, &ranks, &named);

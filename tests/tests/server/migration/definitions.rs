@@ -115,7 +115,7 @@ fn nodes_log_in_with_requirepass() {
         conn.call(args)
     };
     let retry_ok = |node, args: &[&str]| {
-        wait_until(&cluster, args[1], || text(&send_command(node, args)) == "OK")
+        wait_until(&cluster, args[1], || text(&send_command(node, args)) == "OK");
     };
     let (port, bus) = (cluster.port(0).to_string(), cluster.nodes[0].bus_port.to_string());
     retry_ok(0, &["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]);

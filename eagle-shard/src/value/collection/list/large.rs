@@ -115,7 +115,7 @@ impl Shard {
         self.log.begin_group(bytes);
         let log = &mut self.log;
         self.collections.change(id, |elements| {
-            plan.into_iter().for_each(|removal| elements.apply_removal(log, removal))
+            plan.into_iter().for_each(|removal| elements.apply_removal(log, removal));
         });
         self.log.end_group();
         Ok(())
@@ -147,10 +147,10 @@ impl Shard {
             };
             match end {
                 SequenceEnd::Last => {
-                    items.iter().enumerate().for_each(|(nth, item)| put(nth, item))
+                    items.iter().enumerate().for_each(|(nth, item)| put(nth, item));
                 }
                 SequenceEnd::First => {
-                    items.iter().rev().enumerate().for_each(|(nth, item)| put(nth, item))
+                    items.iter().rev().enumerate().for_each(|(nth, item)| put(nth, item));
                 }
             }
         });
