@@ -134,7 +134,11 @@ impl DeliveryIndex {
                 // After `XSETID`, the ID of a deleted entry that is still pending can be used
                 // again.
                 let id = StreamId::from_bytes(key);
-                self.0.extract_if(groups.clone(), |_, window| id <= window.deleted_max).count();
+                let windows = self.0.range(groups.clone());
+                let stale = windows.filter(|(_, window)| id <= window.deleted_max);
+                for key in stale.map(|(key, _)| *key).collect::<Vec<_>>() {
+                    self.0.remove(&key);
+                }
             }
         }
     }
