@@ -2,22 +2,23 @@
 //! ever waits for it.
 //!
 //! ```text
-//!   cores ─▶ job: a proposal ▶ ┌────────────────┐ ─▶ store: one transaction per ready batch
-//!  cluster port ─▶ frames ──▶ │ cluster thread │ ─▶ links: frames to other nodes
-//!  a tick each 100 ms ──────▶ └────────────────┘ ─▶ shared::cluster: the view ─▶ cores, metrics
+//!   proposals from jobs ──────▶ ┌─────────┐ ─▶ store: one transaction per ready batch
+//!   frames from other nodes ──▶ │ cluster │ ─▶ links: frames to other nodes
+//!   a tick every 100 ms ──────▶ └─ thread ┘ ─▶ shared::cluster: the view for cores and metrics
 //! ```
 //!
-//! What always holds: a frame that promises something leaves after the write that it promises. If
-//! the disk refuses a write, the thread tries it again and does nothing else. Then the other nodes
-//! take this one for dead, which is right: it could promise nothing. If a sync fails, that lasts
-//! until the node starts again ([`super::raft::store_file`]).
+//! Invariant: a frame that acknowledges a write is sent only after that write is durable. If a
+//! write fails, the thread retries it and does nothing else, so the other nodes consider this one
+//! down. After a failed sync, that lasts until the node restarts ([`super::raft::store_file`]).
 
+mod actions;
 mod health_checks;
 mod pool_report;
 mod recover_command;
 
 use std::{
     collections::BTreeMap,
+    fmt,
     net::{IpAddr, TcpListener},
     path::Path,
     sync::{
@@ -49,17 +50,17 @@ use super::{
         links::{BusLinks, unix_ms},
         listener,
         relay::{self, InboundRelay},
-        search::{PendingSearch, SearchCallback, SearchClient},
+        search::{NodeQueryError, PendingSearch, SearchCallback, SearchClient},
     },
     failover::{handover::PrimaryHandover, position_file::PositionRecorder},
-    raft::store::{ClusterStore, StoreError},
+    raft::store::ClusterStore,
 };
 use crate::{
     client::LoopbackListeners,
     cluster::{
-        ClusterRequest, ClusterResponse, ControlAction, ControlPlane, LocalNode, NodeAddress,
+        ClusterChangeError, ClusterRequest, ClusterResponse, ControlPlane, LocalNode, NodeAddress,
         NodeIdentity, NodeStatus, PersistedLog, PrimaryLease, RaftTuning, RpcError, ServiceHealth,
-        StateWrite, WaiterId, bootstrap,
+        StateWrite, StoreError, WaiterId, bootstrap,
     },
     config::Config,
     core::jobs::{ClusterChange, NodeRequests},
@@ -100,7 +101,7 @@ const BUS_PORT_OFFSET: u16 = 10_000;
 pub(crate) type PublishSender = UnboundedSender<Vec<u8>>;
 
 /// Reports the result of a client's change.
-pub(super) type ReplyCallback = Box<dyn FnOnce(Result<(), String>) + Send>;
+pub(super) type ReplyCallback = Box<dyn FnOnce(Result<(), ClusterChangeError>) + Send>;
 
 /// A message to the cluster thread.
 pub(super) enum ControlEvent {
@@ -137,9 +138,9 @@ pub(super) enum ControlEvent {
     Shutdown(mpsc::Sender<()>),
 }
 
-impl std::fmt::Debug for ControlEvent {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.write_str("Event")
+impl fmt::Debug for ControlEvent {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str("ControlEvent")
     }
 }
 
@@ -155,15 +156,26 @@ pub(crate) struct ClusterHandle {
     pub(crate) positions: Option<Arc<PositionRecorder>>,
 }
 
+/// The client port is too high to derive a cluster port from it.
+#[derive(Debug)]
+pub(crate) struct BusPortOverflow {
+    client_port: u16,
+}
+
+impl fmt::Display for BusPortOverflow {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let port = self.client_port;
+        write!(f, "It would be {port} and 10000, which is no port: set it to one that is free.")
+    }
+}
+
+impl std::error::Error for BusPortOverflow {}
+
 /// The cluster port of a configuration.
-pub(crate) fn bus_port_of(config: &Config) -> Result<u16, String> {
+pub(crate) fn bus_port_of(config: &Config) -> Result<u16, BusPortOverflow> {
     let client_port = if config.port == 0 { config.tls.port } else { config.port };
     match config.cluster.port {
-        0 => client_port.checked_add(BUS_PORT_OFFSET).ok_or_else(|| {
-            format!(
-                "It would be {client_port} and 10000, which is no port: set it to one that is free."
-            )
-        }),
+        0 => client_port.checked_add(BUS_PORT_OFFSET).ok_or(BusPortOverflow { client_port }),
         port => Ok(port),
     }
 }
@@ -222,7 +234,7 @@ fn local_node_of(config: &Config, bus_port: u16, incarnation: u64) -> LocalNode 
 fn open_store(
     config: &Config,
     local: &LocalNode,
-) -> Result<(ClusterStore, (NodeIdentity, PersistedLog)), String> {
+) -> Result<(ClusterStore, (NodeIdentity, PersistedLog)), StoreError> {
     let (mut store, persisted) = ClusterStore::open(Path::new(&config.cluster.file))?;
     if let Some(persisted) = persisted {
         return Ok((store, persisted));
@@ -230,8 +242,13 @@ fn open_store(
     let (identity, persisted) = bootstrap(None, local, &mut fastrand::Rng::new());
     let (identity, new_log) = (Some(identity), Some(persisted));
     let write = StateWrite { identity, new_log, ..StateWrite::default() };
-    store.write(&write).map_err(StoreError::into_reason)?;
+    store.write(&write)?;
     Ok((store, (write.identity.expect("set above"), write.new_log.expect("set above"))))
+}
+
+/// The startup error for a cluster state file that cannot be used.
+fn unusable_state(error: impl fmt::Display) -> StartError {
+    StartError::Cluster("cluster-config-file", format!("{error}."))
 }
 
 /// The seed nodes from `cluster-join`.
@@ -291,17 +308,16 @@ impl ClusterHandle {
         if !config.cluster.is_enabled {
             return Ok(None);
         }
-        let port =
-            bus_port_of(&config).map_err(|reason| StartError::Cluster("cluster-port", reason))?;
-        let unusable = |reason| StartError::Cluster("cluster-config-file", format!("{reason}."));
+        let port = bus_port_of(&config)
+            .map_err(|error| StartError::Cluster("cluster-port", error.to_string()))?;
         let local = local_node_of(&config, port, pool_report::incarnation(positions.as_deref()));
-        let (store, (identity, persisted)) = open_store(&config, &local).map_err(unusable)?;
+        let (store, (identity, persisted)) = open_store(&config, &local).map_err(unusable_state)?;
         let (mut bus, has_left) = (bus_options(&config, Some(identity.id))?, identity.has_left);
         bus.traffic = Arc::clone(&shared.cluster.traffic);
         let (listeners, seeds) = (listener::listen(&config, port)?, seed_nodes(&config)?);
         let control_plane =
             ControlPlane::new(identity, persisted, local, TUNING, &seeds, fastrand::u64(..))
-                .map_err(unusable)?;
+                .map_err(unusable_state)?;
         let (events, receiver) = channel(EVENT_QUEUE_LEN);
         let mut host = ClusterThread {
             control_plane,
@@ -353,7 +369,7 @@ impl ClusterHandle {
     /// Sends search requests to other nodes. `on_result` is called when all have responded.
     pub(crate) fn send_searches(&self, requests: NodeRequests, on_result: SearchCallback) {
         if let Err(error) = self.searches.send(PendingSearch { requests, on_result }) {
-            (error.0.on_result)(Err("ERR The node ends".to_owned()));
+            (error.0.on_result)(Err(NodeQueryError::ShuttingDown));
         }
     }
 
@@ -369,17 +385,16 @@ impl ClusterHandle {
     }
 
     /// Submits a client's change, and waits for the result.
-    pub(crate) fn submit_change(&self, change: ClusterChange) -> Result<(), String> {
+    pub(crate) fn submit_change(&self, change: ClusterChange) -> Result<(), ClusterChangeError> {
         let (on_result, result_receiver) = mpsc::channel();
         let on_result = Box::new(move |result| {
             // The job waits for the result.
             let _ = on_result.send(result);
         });
-        let shutdown_error = |_| "ERR The node ends".to_owned();
         self.events
             .blocking_send(ControlEvent::ClusterChange(change, on_result))
-            .map_err(|_| shutdown_error(()))?;
-        result_receiver.recv().map_err(|_| shutdown_error(()))?
+            .map_err(|_| ClusterChangeError::ShuttingDown)?;
+        result_receiver.recv().map_err(|_| ClusterChangeError::ShuttingDown)?
     }
 
     /// Hands over to a replica before shutdown. See [`PrimaryHandover::start_shutdown_handover`].
@@ -458,7 +473,8 @@ impl ClusterThread {
             tokio::select! {
                 _ = ticks.tick() => self.tick(),
                 event = receiver.recv() => {
-                    self.handle_event_batch(event.expect("this thread has a sender"), &mut receiver);
+                    let event = event.expect("this thread has a sender");
+                    self.handle_event_batch(event, &mut receiver);
                 }
             }
             self.drive().await;
@@ -626,17 +642,17 @@ impl ClusterThread {
                 self.control_plane.on_request(self.last_waiter_id, request, from);
             }
             ControlEvent::Response { request_id, result } => {
-                self.control_plane.on_response(request_id, result)
+                self.control_plane.on_response(request_id, result);
             }
             ControlEvent::LocalAddress(address) => {
-                self.control_plane.observe_local_address(address)
+                self.control_plane.observe_local_address(address);
             }
             ControlEvent::AttachReplica(replica_controller) => {
-                self.replica_controller = Some(replica_controller)
+                self.replica_controller = Some(replica_controller);
             }
             ControlEvent::Proposal => self.submit_pending_proposal(),
             ControlEvent::Shutdown(done_sender) => {
-                self.shutdown = Some((done_sender, self.control_plane.transfer_leadership(None)))
+                self.shutdown = Some((done_sender, self.control_plane.transfer_leadership(None)));
             }
         }
     }
@@ -650,7 +666,7 @@ impl ClusterThread {
                 tokio::task::yield_now().await;
             }
             if let Err(reason) = self.persist(&ready.write).await {
-                self.control_plane.stop(&reason);
+                self.control_plane.stop(&reason.to_string());
                 break;
             }
             let messages = self.control_plane.on_persisted();
@@ -667,56 +683,12 @@ impl ClusterThread {
         }
         self.publish_view(true);
         for action in self.control_plane.take_actions() {
-            match action {
-                ControlAction::Forward(to, message) => self.send_raft_messages(vec![(to, message)]),
-                ControlAction::SendRequest { request_id, at, request } => {
-                    let (bus, events) = (self.bus.clone(), self.events.clone());
-                    tokio::spawn(async move {
-                        let result = bus.call(&at, request).await;
-                        if let Ok((_, here)) = &result {
-                            let _ = events.send(ControlEvent::LocalAddress(here.ip())).await;
-                        }
-                        let result = result.map(|(response, _)| response);
-                        // The receiver is only gone at shutdown.
-                        let _ = events.send(ControlEvent::Response { request_id, result }).await;
-                    });
-                }
-                ControlAction::Respond(waiter_id, mut response) => {
-                    if let ClusterResponse::Status(status) = &mut response {
-                        status.unreached = self.unreachable_nodes();
-                    }
-                    if let Some(reply) = self.pending_requests.remove(&waiter_id) {
-                        // The other node may have given up.
-                        let _ = reply.send(response);
-                    }
-                }
-                ControlAction::HandOver(waiter_id, to) => {
-                    let (handover, reply) =
-                        (self.handover.clone(), self.pending_requests.remove(&waiter_id));
-                    let work = move || {
-                        let result = handover.hand_over(Some(to), false);
-                        let response = result
-                            .map_or_else(ClusterResponse::Refused, |()| ClusterResponse::Done);
-                        if let Some(reply) = reply {
-                            // The other node may have given up.
-                            let _ = reply.send(response);
-                        }
-                    };
-                    // Without a thread the other node gets no response, and proposes the failover
-                    // itself.
-                    let _ = thread::Builder::new().name("heir".to_owned()).spawn(work);
-                }
-                ControlAction::ReplyToClient(waiter_id, result) => {
-                    if let Some(on_result) = self.pending_changes.remove(&waiter_id) {
-                        on_result(result);
-                    }
-                }
-            }
+            self.perform_action(action);
         }
     }
 
     /// Waits until a change is on disk. Fails if that can never be known.
-    async fn persist(&mut self, write: &StateWrite) -> Result<(), String> {
+    async fn persist(&mut self, write: &StateWrite) -> Result<(), StoreError> {
         let mut has_failed = false;
         loop {
             match self.store.write(write) {
@@ -725,8 +697,8 @@ impl ClusterThread {
                     return Ok(());
                 }
                 Ok(()) => return Ok(()),
-                Err(StoreError::Permanent(reason)) => return Err(reason),
-                Err(StoreError::Transient(reason)) => {
+                Err(error) if error.is_permanent() => return Err(error),
+                Err(reason) => {
                     if !std::mem::replace(&mut has_failed, true) {
                         tracing::error!(
                             "{reason}. This node takes no part in its cluster until that succeeds"

@@ -25,6 +25,7 @@ use super::{
 };
 use crate::{
     cluster::{
+        ClusterChangeError,
         control_plane::{ControlPlane, ProposalWaiter, RpcError, bus_address_of},
         membership::RequestPurpose,
         messages::{ClusterRequest, ClusterResponse},
@@ -140,8 +141,8 @@ impl ElectionState {
             let in_sync: Vec<String> = group.in_sync.iter().map(NodeId::to_string).collect();
             tracing::error!(
                 "The group of node {} stays down: no node in sync can take over. Start one of them \
-                 with its current directory ({}), or accept a loss of writes: send CLUSTER FAILOVER \
-                 TAKEOVER to the node of the group that has the best data",
+                 with its current directory ({}), or accept a loss of writes: send CLUSTER \
+                 FAILOVER TAKEOVER to the node of the group that has the best data",
                 group.primary,
                 in_sync.join(", ")
             );
@@ -254,7 +255,7 @@ impl ControlPlane {
         Some(self.describe_pools(group, status))
     }
 
-    /// See [`crate::cluster::Member::last_lease_tick`].
+    /// See [`crate::cluster::RaftMember::last_lease_tick`].
     pub fn last_lease_tick(&mut self) -> Option<u64> {
         self.member.last_lease_tick()
     }
@@ -271,7 +272,7 @@ impl ControlPlane {
                 let request = ClusterRequest::Succeed { node: me, since };
                 self.send_request(at, request, RequestPurpose::Handover(waiter, since));
             }
-            None => self.notify_waiter(waiter, Err(TopologyError::Outdated.to_string())),
+            None => self.notify_waiter(waiter, Err(TopologyError::Outdated.into())),
         }
     }
 
@@ -285,7 +286,9 @@ impl ControlPlane {
     ) {
         match result {
             Ok(ClusterResponse::Done) => self.notify_waiter(waiter, Ok(())),
-            Ok(ClusterResponse::Refused(reason)) => self.notify_waiter(waiter, Err(reason)),
+            Ok(ClusterResponse::Refused(reply)) => {
+                self.notify_waiter(waiter, Err(ClusterChangeError::Refused(reply)));
+            }
             _ => {
                 let node = self.identity.id;
                 let entry = TopologyEntry::Lead { node, since, is_forced: false, has_ended: false };

@@ -4,7 +4,7 @@
 //! ```text
 //!   core 0 ─▶ effects ─┐                       ┌─▶ replica: full sync, then the stream
 //!   core 1 ─▶ effects ─┼─▶ merge ─▶ backlog ───┼─▶ replica: partial resync
-//!  core n ─▶ effects ─┘                       └─▶ ...
+//!   core n ─▶ effects ─┘                       └─▶ ...
 //!   snapshot thread ─▶ the RDB for a full sync, in an unnamed file
 //! ```
 //!
@@ -285,7 +285,7 @@ impl ReplicationSource {
             ReplEvent::StreamPart(stream) => self.append_part(&stream),
             ReplEvent::WaitRequest(acks) => self.wait_requests.add(acks, self.last_command),
             ReplEvent::ReplicaConnected(handshake, socket) => {
-                self.accept_replica(handshake, socket)
+                self.accept_replica(handshake, socket);
             }
             ReplEvent::Relayed(relayed) => self.handle_relay_message(relayed),
             // The receiver is only gone if the shutdown has timed out.

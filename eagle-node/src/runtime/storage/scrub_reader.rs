@@ -11,7 +11,7 @@
 //! extent is unreadable.
 //!
 //! Invariant: only the kernel uses the buffer while a read is in flight. The owner must not drop
-//! this unless [`Reading::is_idle`] ([`super::Storage::is_idle`]).
+//! this unless [`ScrubReader::is_idle`] ([`super::PoolIo::is_idle`]).
 
 use std::{
     fs::File,
@@ -143,7 +143,7 @@ impl ScrubReader {
         self.step = Some(step);
         match step {
             ScrubStep::DropCache => {
-                ring.drop_cache(READ, file.as_raw_fd(), &(at..at + left as u64))
+                ring.drop_cache(READ, file.as_raw_fd(), &(at..at + left as u64));
             }
             // SAFETY: this is the rest of the buffer, which this struct owns and keeps until the
             // completion.

@@ -1,30 +1,20 @@
-//! The shard side of a search: handles the coordinator's `#search` requests.
-//!
-//! | request | response |
-//! | --- | --- |
-//! | `find request` | the first slice of results |
-//! | `count request` | the statistics of the query's terms |
-//! | `weigh task statistics` | the first slice of results, after `count` |
-//! | `more task` | the next slice |
-//! | `last task` | the partial results, after a timeout |
-//! | `cancel task` | nothing: the task is dropped. Never sent to another node |
-//! | `facts index` | statistics for `FT.INFO` |
-//! | `tags index field from` | a batch of tags, and the start of the next batch |
-//! | `similar index distance from term ...` | similar terms for `FT.SPELLCHECK`, in batches |
-//! | `rows index cursor count`, `forget index cursor` | reads or deletes a cursor |
+//! The shard side of a search: runs a [`ShardRequest`], and encodes its response.
 //!
 //! A response starts with one byte: `!` before an error line, `.` if an index must catch up first,
 //! or `=` before the result.
 
-use eagle_resp::{Args, number::parse_u64};
+use std::sync::Arc;
+
+use eagle_resp::Args;
 
 use super::{
     encoding::{WireReader, WireWriter},
-    memory::SEARCH_OUT_OF_MEMORY,
+    shard_request::ShardRequest,
     shard_search::{ResultSlice, SearchTask},
 };
 use crate::{
     search::{
+        error::{CatalogError, ExecutionError, SearchError},
         index::shard_indexes::LocalIndex,
         query::{
             matcher::{TermStats, WEIGHTED_TERMS_MAX},
@@ -47,7 +37,7 @@ const PAIRS_MAX: usize = 4096;
 /// A decoded response of a shard.
 #[derive(Debug)]
 pub(super) enum ShardResponse<'a> {
-    Error(String),
+    Error(SearchError),
     /// Retry the request, because an index is being built.
     Retry,
     Data(WireReader<'a>),
@@ -56,7 +46,9 @@ pub(super) enum ShardResponse<'a> {
 impl<'a> ShardResponse<'a> {
     pub(super) fn read(bytes: &'a [u8]) -> Self {
         match bytes.split_first() {
-            Some((b'!', line)) => Self::Error(String::from_utf8_lossy(line).into_owned()),
+            Some((b'!', line)) => {
+                Self::Error(SearchError::FromShard(String::from_utf8_lossy(line).into_owned()))
+            }
             Some((b'.', _)) | None => Self::Retry,
             Some((_, rest)) => Self::Data(WireReader(rest)),
         }
@@ -147,52 +139,59 @@ impl TermStats {
 }
 
 impl Shard {
-    /// Handles a request of the coordinator. `args` starts with `#search`.
-    pub(crate) fn handle_search_request(&mut self, args: Args<'_>) -> Vec<u8> {
+    /// Handles a request of the coordinator, and returns the encoded response.
+    pub(crate) fn handle_search_request(&mut self, request: ShardRequest) -> Vec<u8> {
         self.index_dirty_keys();
         self.drop_abandoned_searches();
-        let verb = args.get(1).unwrap_or_default();
-        if verb == b"cancel" {
-            drop(self.take_search_task(args.get(2).unwrap_or_default()));
-            return vec![b'='];
-        }
-        if self.reindex_expired(EXPIRED_RECORDS) {
+        let is_cancel = matches!(request, ShardRequest::Cancel(_));
+        if !is_cancel && self.reindex_expired(EXPIRED_RECORDS) {
             return vec![b'.'];
         }
-        if matches!(verb, b"count" | b"find" | b"tags" | b"similar") && self.is_building_indexes() {
+        if request.needs_built_indexes() && self.is_building_indexes() {
             self.build_indexes(BUILD_SLICE_RECORDS);
             return vec![b'.'];
         }
-        let response = match verb {
-            b"find" => self.start_search_task(args.from(2), false),
-            b"count" => self.start_search_task(args.from(2), true),
-            b"weigh" => self.resume_with_stats(&args[2], &args[3]),
-            b"more" => {
-                self.take_search_task(&args[2]).and_then(|task| self.run_search_slice(task, false))
+        let response = match request {
+            ShardRequest::Search(command) => self.start_search_task(command.as_args(), false),
+            ShardRequest::CountTerms(command) => self.start_search_task(command.as_args(), true),
+            ShardRequest::Resume { task, stats } => {
+                self.resume_with_stats(task, stats.map(Arc::unwrap_or_clone))
             }
-            b"last" => {
-                self.take_search_task(&args[2]).and_then(|task| self.run_search_slice(task, true))
+            ShardRequest::NextSlice(task) => {
+                self.take_search_task(task).and_then(|task| self.run_search_slice(task, false))
             }
-            b"facts" => self.index_stats(&args[2]),
-            b"tags" => self.tag_batch(&args[2], &args[3], args.get(4).unwrap_or_default()),
-            b"similar" => self.similar_terms(args.from(2)),
-            b"rows" => self.read_cursor(args.from(2)),
-            _ => self.delete_cursor(args.from(2)),
+            ShardRequest::FinishEarly(task) => {
+                self.take_search_task(task).and_then(|task| self.run_search_slice(task, true))
+            }
+            ShardRequest::Cancel(task) => {
+                drop(self.take_search_task(task));
+                Ok(WireWriter::with_tag(b'='))
+            }
+            ShardRequest::IndexStats(index) => self.index_stats(&index),
+            ShardRequest::Tags { index, field, from } => self.tag_batch(&index, &field, &from),
+            ShardRequest::SimilarTerms { index, distance_max, from, terms } => {
+                self.similar_terms(&index, distance_max, &from, terms.as_args())
+            }
+            ShardRequest::ReadCursor { index, cursor, count } => {
+                self.read_cursor(&index, cursor, count)
+            }
+            ShardRequest::DeleteCursor { index, cursor } => self.delete_cursor(&index, cursor),
         };
         match response {
             Ok(wire) => wire.0,
-            Err(line) => [b"!", line.as_bytes()].concat(),
+            Err(error) => format!("!{error}").into_bytes(),
         }
     }
 
-    fn local_index(&mut self, name: &[u8]) -> Result<&mut LocalIndex, String> {
-        let number = self.search.catalog.find(name).map(|definition| definition.id);
-        let local = number.and_then(|number| self.search.find(number));
-        local.ok_or_else(|| "Unknown index name".to_owned())
+    fn local_index(&mut self, name: &[u8]) -> Result<&mut LocalIndex, SearchError> {
+        let id = self.search.catalog.find(name).map(|definition| definition.id);
+        let local = id.and_then(|id| self.search.find(id));
+        Ok(local.ok_or(CatalogError::UnknownIndex)?)
     }
 
-    /// Parses the client's search request again.
-    fn parse_search_request(&self, args: Args<'_>) -> Result<SearchRequest, String> {
+    /// Parses the client's command with this shard's catalog, which may be older or newer than the
+    /// coordinator's.
+    fn parse_search_request(&self, args: Args<'_>) -> Result<SearchRequest, SearchError> {
         let is_aggregation = args.get(0).is_some_and(|name| name == b"ft.aggregate");
         SearchRequest::parse(args, is_aggregation, &self.search.catalog)
     }
@@ -202,28 +201,31 @@ impl Shard {
         &mut self,
         args: Args<'_>,
         reports_stats: bool,
-    ) -> Result<WireWriter, String> {
+    ) -> Result<WireWriter, SearchError> {
         let request = self.parse_search_request(args)?;
         let now = self.now;
         self.search.last_id += 1;
-        let (number, memory) = (self.search.last_id, self.search.memory.clone());
+        let (id, memory) = (self.search.last_id, self.search.memory.clone());
         let local = self.local_index(&request.definition.name)?;
         local.last_used = now;
-        let task = SearchTask::new(number, request, &local.index, reports_stats, now, &memory);
+        let task = SearchTask::new(id, request, &local.index, reports_stats, now, &memory);
         self.run_search_slice(task, false)
     }
 
     /// Resumes a task with the term statistics of all shards.
-    fn resume_with_stats(&mut self, number: &[u8], stats: &[u8]) -> Result<WireWriter, String> {
-        let mut task = self.take_search_task(number)?;
-        task.set_stats(TermStats::read(&mut WireReader(stats)));
+    fn resume_with_stats(
+        &mut self,
+        id: u64,
+        stats: Option<TermStats>,
+    ) -> Result<WireWriter, SearchError> {
+        let mut task = self.take_search_task(id)?;
+        task.set_stats(stats);
         self.run_search_slice(task, false)
     }
 
-    fn take_search_task(&mut self, number: &[u8]) -> Result<SearchTask, String> {
-        let number = parse_u64(number);
-        let at = self.search.tasks.iter().position(|task| Some(task.id) == number);
-        let at = at.ok_or("ERR The search was given up")?;
+    fn take_search_task(&mut self, id: u64) -> Result<SearchTask, SearchError> {
+        let at = self.search.tasks.iter().position(|task| task.id == id);
+        let at = at.ok_or(ExecutionError::UnknownTask)?;
         Ok(self.search.tasks.swap_remove(at))
     }
 
@@ -231,7 +233,7 @@ impl Shard {
         &mut self,
         mut task: SearchTask,
         is_last: bool,
-    ) -> Result<WireWriter, String> {
+    ) -> Result<WireWriter, SearchError> {
         task.last_used = self.now;
         let definition = task.request.definition.id;
         let mut search = std::mem::take(&mut self.search);
@@ -245,22 +247,22 @@ impl Shard {
         }
         self.search = search;
         if !fits {
-            return Err(SEARCH_OUT_OF_MEMORY.to_owned());
+            return Err(ExecutionError::OutOfMemory.into());
         }
-        let response = response.ok_or("ERR The index was dropped")?;
+        let response = response.ok_or(ExecutionError::IndexDropped)?;
         let mut wire = WireWriter::with_tag(b'=');
         wire.0.extend(response.write());
         Ok(wire)
     }
 
-    fn index_stats(&mut self, name: &[u8]) -> Result<WireWriter, String> {
+    fn index_stats(&mut self, name: &[u8]) -> Result<WireWriter, SearchError> {
         let keys = self.len(crate::call::DbId(0)) as u64;
         let LocalIndex { index, build, scanned, .. } = self.local_index(name)?;
         let tags = (0..index.fields.len()).filter_map(|at| index.tags(at));
         // All vectors of a field have the same size.
-        let vectors = index.fields.iter().filter_map(|column| {
-            let first = column.vector(column.present.min()?)?;
-            Some(first.bytes() as u64 * column.present.len())
+        let vectors = index.fields.iter().filter_map(|field| {
+            let first = field.vector(field.present.min()?)?;
+            Some(first.bytes() as u64 * field.present.len())
         });
         let mut stats = IndexStats {
             documents: index.len(),
@@ -282,10 +284,15 @@ impl Shard {
     }
 
     /// Responds with the first tag of the next batch, then a batch of tags starting at `from`.
-    fn tag_batch(&mut self, name: &[u8], field: &[u8], from: &[u8]) -> Result<WireWriter, String> {
+    fn tag_batch(
+        &mut self,
+        name: &[u8],
+        field: &[u8],
+        from: &[u8],
+    ) -> Result<WireWriter, SearchError> {
         let LocalIndex { index, .. } = self.local_index(name)?;
-        let attribute = index.definition.attribute(field).ok_or("ERR No such field")?;
-        let tags = index.tags(attribute).ok_or("ERR Not a tag field")?;
+        let attribute = index.definition.attribute(field).ok_or(ExecutionError::UnknownField)?;
+        let tags = index.tags(attribute).ok_or(ExecutionError::NotATagField)?;
         let batch: Vec<(&[u8], u32)> = tags.terms_from(from).take(TAGS_MAX + 1).collect();
         let next = batch.get(TAGS_MAX).map_or(&b""[..], |(tag, _)| tag);
         let mut wire = WireWriter::with_tag(b'=');
@@ -298,10 +305,14 @@ impl Shard {
 
     /// Responds with the first index term of the next batch, then for each query term: whether the
     /// index has it, and the similar terms with their document frequencies.
-    fn similar_terms(&mut self, args: Args<'_>) -> Result<WireWriter, String> {
-        let LocalIndex { index, .. } = self.local_index(&args[0])?;
-        let distance_max = parse_u64(&args[1]).unwrap_or(1) as usize;
-        let (from, terms) = (&args[2], args.from(3));
+    fn similar_terms(
+        &mut self,
+        name: &[u8],
+        distance_max: usize,
+        from: &[u8],
+        terms: Args<'_>,
+    ) -> Result<WireWriter, SearchError> {
+        let LocalIndex { index, .. } = self.local_index(name)?;
         let count = PAIRS_MAX.div_ceil(terms.len().max(1));
         let batch: Vec<(&[u8], u32)> =
             index.terms.terms_from(from.max(FIRST_PLAIN_TERM)).take(count + 1).collect();
@@ -324,24 +335,29 @@ impl Shard {
         Ok(wire)
     }
 
-    /// The position of a cursor in the list. `args` has its index name and its ID.
-    fn cursor_position(&self, args: Args<'_>) -> Option<usize> {
-        let (index, number) = (self.search.catalog.find(&args[0])?.id, parse_u64(&args[1])?);
-        self.search.cursors.iter().position(|cursor| (cursor.index, cursor.id) == (index, number))
+    /// The position of a cursor of this index in the list.
+    fn cursor_position(&self, name: &[u8], id: u64) -> Option<usize> {
+        let index = self.search.catalog.find(name)?.id;
+        self.search.cursors.iter().position(|cursor| (cursor.index, cursor.id) == (index, id))
     }
 
     /// The next rows of a cursor, and whether there are more.
-    fn read_cursor(&mut self, args: Args<'_>) -> Result<WireWriter, String> {
-        let at = self.cursor_position(args).ok_or("ERR Cursor not found")?;
-        let (count, now) = (args.get(2).and_then(parse_u64), self.now);
+    fn read_cursor(
+        &mut self,
+        name: &[u8],
+        id: u64,
+        count: Option<u64>,
+    ) -> Result<WireWriter, SearchError> {
+        let at = self.cursor_position(name, id).ok_or(ExecutionError::NoCursorToRead)?;
+        let (count, now) = (count.map(|count| count as usize), self.now);
         let mut wire = WireWriter::with_tag(b'=');
-        self.search.cursors[at].read_rows(count.map(|count| count as usize), now, &mut wire);
+        self.search.cursors[at].read_rows(count, now, &mut wire);
         self.search.cursors.retain(|cursor| !cursor.is_empty());
         Ok(wire)
     }
 
-    fn delete_cursor(&mut self, args: Args<'_>) -> Result<WireWriter, String> {
-        let at = self.cursor_position(args).ok_or("ERR Cursor does not exist")?;
+    fn delete_cursor(&mut self, name: &[u8], id: u64) -> Result<WireWriter, SearchError> {
+        let at = self.cursor_position(name, id).ok_or(ExecutionError::NoCursorToDelete)?;
         self.search.cursors.swap_remove(at);
         Ok(WireWriter::with_tag(b'='))
     }

@@ -134,10 +134,8 @@ impl DeliveryIndex {
                 // After `XSETID`, the ID of a deleted entry that is still pending can be used
                 // again.
                 let id = StreamId::from_bytes(key);
-                let windows = self.0.range(groups.clone());
-                let stale = windows.filter(|(_, window)| id <= window.deleted_max);
-                for key in stale.map(|(key, _)| *key).collect::<Vec<_>>() {
-                    self.0.remove(&key);
+                if self.0.range(groups.clone()).any(|(_, window)| id <= window.deleted_max) {
+                    self.0.retain(|key, _| !groups.contains(key));
                 }
             }
         }
