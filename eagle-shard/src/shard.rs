@@ -412,7 +412,7 @@ impl Shard {
 
     /// Executes a shard command and writes exactly one reply, which is an error if it fails. If a
     /// blocking command found no data, returns its timeout in milliseconds, 0 for none
-    /// ([`crate::command::waiting`]).
+    /// ([`crate::command::blocking`]).
     ///
     /// # Panics
     /// If the command table says that the node runs it, or its handler fails after starting a
@@ -624,12 +624,9 @@ impl Shard {
                     );
                 }
                 if self.has_patch(record) {
+                    let items_per_entry = ValueForm::from_entry(&self.log, word).items_per_entry();
                     assert!(
-                        self.patches.matches_base(
-                            &self.log,
-                            record,
-                            ValueForm::from_entry(&self.log, word).items_per_entry()
-                        ),
+                        self.patches.matches_base(&self.log, record, items_per_entry),
                         "a patch matches its base"
                     );
                     patched += 1;
