@@ -173,7 +173,7 @@ impl CommandPipeline {
         let replies = Arc::new(SharedReplies::default());
         let (stream, shared_replies) = (connection.stream.try_clone()?, replies.clone());
         thread::Builder::new()
-            .name("intake".into())
+            .name("reply-reader".into())
             .spawn(move || read_replies(connection, &shared_replies))?;
         Ok(Self {
             stream,

@@ -34,12 +34,6 @@ impl fmt::Display for ShebangError {
     }
 }
 
-impl From<ShebangError> for String {
-    fn from(error: ShebangError) -> Self {
-        error.to_string()
-    }
-}
-
 /// Why the interpreter cannot compile or start a script.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum EngineError {

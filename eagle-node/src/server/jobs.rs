@@ -91,7 +91,7 @@ impl SubmittedJob {
             let result = run_blocking_job(&task, &shared, &context);
             send_result(&sender, &waker, fan_out, result);
         };
-        if let Err(error) = thread::Builder::new().name("errand".to_owned()).spawn(work) {
+        if let Err(error) = thread::Builder::new().name("job".to_owned()).spawn(work) {
             send_result(&reply_to, settings.waker, fan_out, Err(JobError::NoThread(error)));
         }
     }

@@ -46,7 +46,7 @@ impl ClusterThread {
                 };
                 // Without a thread the other node gets no response, and proposes the failover
                 // itself.
-                let _ = thread::Builder::new().name("heir".to_owned()).spawn(work);
+                let _ = thread::Builder::new().name("handover".to_owned()).spawn(work);
             }
             ControlAction::ReplyToClient(waiter_id, result) => {
                 if let Some(on_result) = self.pending_changes.remove(&waiter_id) {

@@ -222,7 +222,7 @@ impl PrimaryHandover {
             // The node may have exited meanwhile.
             let _ = sender.send(handover.shared.primary_link.is_up());
         };
-        thread::Builder::new().name("heir".to_owned()).spawn(work).ok()?;
+        thread::Builder::new().name("handover".to_owned()).spawn(work).ok()?;
         Some(receiver)
     }
 }

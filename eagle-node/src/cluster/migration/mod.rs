@@ -103,8 +103,8 @@ impl SlotMigrator {
         });
         let run_outgoing_migrations: fn(&Self) = Self::run_outgoing_migrations;
         for (name, work) in [
-            ("moves", run_outgoing_migrations),
-            ("leftovers", Self::run_cleanup),
+            ("migration", run_outgoing_migrations),
+            ("slot-cleanup", Self::run_cleanup),
             ("interrupted", Self::recover_slots),
         ] {
             let migrator = Arc::clone(&migrator);

@@ -112,7 +112,7 @@ impl SlotStream {
                 result.err().map(Arc::new);
             shared_progress.1.notify_all();
         };
-        thread::Builder::new().name("tap".to_owned()).spawn(work).map_err(local_error)?;
+        thread::Builder::new().name("slot-stream".to_owned()).spawn(work).map_err(local_error)?;
         Ok((snapshot_file, slot_stream))
     }
 

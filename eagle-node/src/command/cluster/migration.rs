@@ -363,6 +363,9 @@ fn parse_import(view: &ClusterView, args: Args<'_>) -> Result<SlotMigration, Slo
     let from = source.and_then(|node| view.topology.group_of(node)).map(|group| group.id);
     let from = from.filter(|from| *from != own);
     let from = from.ok_or("ERR this node is already the owner of the slot range")?;
+    if view.topology.is_replacing(view.me) {
+        return Err(super::REPLACING.into());
+    }
     Ok(new_migration(slots, from, own))
 }
 

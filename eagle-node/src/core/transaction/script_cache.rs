@@ -17,7 +17,8 @@ use crate::{
     },
     origin::{ConnId, monotonic_ns},
     script::{
-        ScriptEngine, ScriptFlags, ScriptJob, library::LibrarySet, parse_shebang_flags, sha1_hex,
+        EngineError, ScriptEngine, ScriptFlags, ScriptJob, ShebangError, library::LibrarySet,
+        parse_shebang_flags, sha1_hex,
     },
 };
 
@@ -155,15 +156,15 @@ impl Default for ScriptCache {
 #[derive(Debug)]
 pub(crate) enum ScriptSyntaxError {
     /// Its `#!` line is invalid, for this reason.
-    Shebang(String),
+    Shebang(ShebangError),
     /// It does not compile. Holds Lua's message.
-    Lua(String),
+    Lua(EngineError),
 }
 
 impl fmt::Display for ScriptSyntaxError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Shebang(reason) => f.write_str(reason),
+            Self::Shebang(reason) => reason.fmt(f),
             Self::Lua(message) => write!(f, "Error compiling script (new function): {message}"),
         }
     }

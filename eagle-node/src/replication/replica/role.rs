@@ -260,7 +260,7 @@ impl RoleSwitcher {
         );
         let socket = Arc::clone(&link.socket);
         let thread =
-            thread::Builder::new().name("follower".to_owned()).spawn(move || link.run())?;
+            thread::Builder::new().name("primary-link".to_owned()).spawn(move || link.run())?;
         Ok(LinkThread { stop_flag, socket, thread })
     }
 }

@@ -140,7 +140,11 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "an epoch takes transactions under way for stable",
         file: "eagle-node/src/core/transaction/epoch.rs",
-        original: "self.ongoing.transactions.oldest_epoch().map_or(number, |oldest| oldest.min(number))",
+        original: "self
+                .ongoing
+                .transactions
+                .oldest_epoch()
+                .map_or(number, |oldest| oldest.min(number))",
         mutated: "number",
         found_by: CRASHES,
     },
@@ -161,7 +165,8 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "recovery forgets Commits",
         file: "eagle-shard/src/persistence/recovery.rs",
-        original: "marker.step == TransactionStep::Commit && !transactions.is_complete(marker.id, &ends)",
+        original: "marker.step == TransactionStep::Commit
+                    && !transactions.is_complete(marker.id, &ends)",
         mutated: "false",
         found_by: CRASHES,
     },
@@ -183,7 +188,8 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "freed space is used again before transactions are stable",
         file: "eagle-pmem/src/sync/freed.rs",
-        original: "first.is_some_and(|extent| self.stable_to.is_some_and(|position| position < extent.freed_at))",
+        original: "first
+            .is_some_and(|extent| self.stable_to.is_some_and(|position| position < extent.freed_at))",
         mutated: "{ let _ = first; false }",
         found_by: CRASHES,
     },
