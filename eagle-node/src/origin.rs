@@ -4,7 +4,7 @@ use std::{net::SocketAddr, sync::LazyLock, time::Instant};
 
 use eagle_shard::call::UnixMs;
 
-/// A core of this node, `0..cores`; core k owns shard k.
+/// A core (a pinned thread with its event loop) of this node, `0..cores`; core k owns shard k.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CoreId(pub u16);
 
@@ -26,7 +26,7 @@ pub struct ConnId {
     pub generation: u32,
 }
 
-/// The current time, read once per turn.
+/// The current time, read once per turn (iteration) of the event loop.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct TurnTime {
     /// Wall clock, for expiry.

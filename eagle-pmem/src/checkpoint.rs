@@ -107,7 +107,7 @@ impl CheckpointWriter {
     }
 }
 
-/// Builds a checkpoint, or a run of its blocks, in memory.
+/// Builds a checkpoint, or a series of its blocks, in memory.
 #[derive(Debug, Default)]
 pub struct CheckpointBlocks {
     bytes: Vec<u8>,
@@ -115,7 +115,7 @@ pub struct CheckpointBlocks {
 }
 
 impl CheckpointBlocks {
-    /// Starts a checkpoint of a pool with its file header. `Default` starts a run of blocks to
+    /// Starts a checkpoint of a pool with its file header. `Default` starts a series of blocks to
     /// append to one.
     pub fn with_header(pool_id: u64) -> Self {
         Self { bytes: [MAGIC.to_le_bytes(), pool_id.to_le_bytes()].concat(), count: 0 }

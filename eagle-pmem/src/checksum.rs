@@ -1,10 +1,11 @@
 //! Record checksums: a CRC32 that is seeded so that it is valid only in its pool, in the current
 //! use of its extent, and at its offset.
 //!
-//! The seed is XORed into the CRC, so identical bytes have equal checksums only if their seeds are
-//! equal. Within a pool, seeds at one offset are guaranteed to differ while the extent's sequences
-//! differ by less than 2^32, and seeds in one extent are guaranteed to differ between offsets.
-//! Otherwise two seeds collide with probability 2^-32.
+//! An extent's *sequence* is the number that it gets each time it is opened. The seed is XORed into
+//! the CRC, so identical bytes have equal checksums only if their seeds are equal. Within a pool,
+//! seeds at one offset are guaranteed to differ while the extent's sequences differ by less than
+//! 2^32, and seeds in one extent are guaranteed to differ between offsets. Otherwise two seeds
+//! collide with probability 2^-32.
 
 use crate::offset::PoolOffset;
 use crc32fast::Hasher;

@@ -1,16 +1,17 @@
 //! The extent table of a pool: which extents are in use, how much is live in each, and which are
 //! free.
 //!
-//! An extent is free, open (records are appended to it) or sealed. The second and later extents of
-//! a run are its body, and are accounted for at its head. A freed extent stays resident for a
-//! while, so that the next one opened already has its pages. Beyond [`RESIDENT_FREE_MAX`] such
-//! extents, memory is released to the system in slices, because releasing 8 MiB at once would take
-//! longer than a turn may last.
+//! An extent is free, open (records are appended to it) or sealed (full). A *run* is several
+//! adjacent extents that hold one oversized record or group. Its first extent is the *head*, which
+//! has the accounting, and the others are its *body*. A freed extent stays resident for a while, so
+//! that the next one opened already has its pages. Beyond [`RESIDENT_FREE_MAX`] such extents,
+//! memory is released to the system in small steps, because releasing 8 MiB at once would stall the
+//! event loop.
 //!
-//! If the pool has a storage medium, a freed extent is first *pending free* ([`crate::sync`]).
-//! Extents can then be opened only in space that the medium has allocated, or is assumed to be able
-//! to allocate. The medium is grown in steps ahead of demand, and unneeded space is returned to the
-//! file system ([`holes`]).
+//! If the pool has a *backing store* (a file or persistent memory), a freed extent is first
+//! *pending free* ([`crate::sync`]). Extents can then be opened only in space that the store has
+//! allocated, or is assumed to be able to allocate. The store is grown in steps ahead of demand,
+//! and unneeded space is returned to the file system ([`holes`]).
 //!
 //! All of this state is volatile, and is rebuilt when a pool is opened.
 
@@ -33,8 +34,9 @@ use std::ops::Range;
 
 /// The maximum number of free extents that stay resident.
 pub(crate) const RESIDENT_FREE_MAX: usize = 4;
-/// The same limit with a medium, where a freed extent can be reused only after two syncs. It covers
-/// overwrites at 150 MB/s during that time, and is also capped at half of the extents in use.
+/// The same limit with a backing store, where a freed extent can be reused only after two syncs. It
+/// covers overwrites at 150 MB/s during that time, and is also capped at half of the extents in
+/// use.
 const RESIDENT_FREE_MAX_ON_MEDIUM: usize = 32;
 
 /// The index of an extent in its pool, from 0.
@@ -67,9 +69,9 @@ pub enum ExtentState {
     Open,
     /// Full: its records can only die or be moved.
     Sealed,
-    /// The continuation of a run.
+    /// The second or a later extent of a run.
     Body,
-    /// Freed, but not reusable until the medium has recorded that.
+    /// Freed, but not reusable until the backing store has recorded that.
     PendingFree,
 }
 
@@ -80,7 +82,7 @@ pub enum ExtentState {
 pub struct Extent {
     pub(crate) live: u64,
     /// A lower bound on the log's version when the first record in this extent died. `u64::MAX` if
-    /// none is dead, or the log is not replayed.
+    /// none is dead, or the log is not recoverable.
     pub(crate) first_death: u64,
     pub(crate) sequence: u64,
     pub(crate) version_base: u64,
@@ -94,10 +96,10 @@ pub struct Extent {
     /// The size of its live tombstones, and the highest version that any of them had.
     pub(crate) tombstones: u64,
     pub(crate) tombstone_version_max: u64,
-    /// The sync progress at the time it was opened.
+    /// The sync progress at the time it was opened, as in its header.
     pub(crate) durable_before: u64,
     pub(crate) durable_except: u64,
-    /// The extent that records were appended to before this one.
+    /// The sequence and index of the extent that records were appended to before this one.
     pub(crate) previous: (u64, u32),
     pub(crate) hint: u64,
     /// It was open when the process exited, and is less than half full.
@@ -176,7 +178,7 @@ pub(crate) struct ExtentTable {
     /// Whether all free extents are being released, until that is done or an extent is needed
     /// again.
     is_purging: bool,
-    /// Free extents whose memory was released.
+    /// Free extents that are not resident. With a backing store, they have disk space.
     released: BTreeSet<u32>,
     /// A range of free extents, in neither set, that is held for the runs of the current
     /// reservation.
@@ -186,16 +188,16 @@ pub(crate) struct ExtentTable {
     next_sequence: u64,
     /// The number of extents for which address space is reserved.
     addressable: usize,
-    /// The number of extents that a medium may have for writers. Those beyond are for deletes and
-    /// compaction.
+    /// The number of extents that a backing store may have for ordinary writes. Those beyond are
+    /// headroom for deletes and compaction.
     writer_limit: usize,
-    /// The growth state of the medium, if there is one.
+    /// The growth state of the backing store, if there is one.
     growth: Option<GrowthState>,
     pool_id: u64,
     shift: u32,
 }
 
-/// The state of growing a medium.
+/// The state of growing a backing store.
 #[derive(Default)]
 struct GrowthState {
     /// Extents that are being allocated and zeroed. They count as pending free until then.
@@ -205,24 +207,25 @@ struct GrowthState {
     needs_allocated_space: bool,
     /// The last growth failed. Until one succeeds, extents are opened only in allocated space.
     is_full: bool,
-    /// The medium has so little free space that it may fill up before the next growth. The same
-    /// restriction applies.
+    /// The backing store has so little free space that it may fill up before the next growth. The
+    /// same restriction applies.
     is_low_on_space: bool,
-    /// The growth in progress is a single extent for deletes and compaction, on a full medium.
+    /// The growth in progress is a single extent for deletes and compaction, on a full backing
+    /// store.
     is_for_reserve: bool,
-    /// Whether the medium is persistent memory. Space is then never assumed, because nothing backs
-    /// the addresses beyond its end.
+    /// Whether the backing store is persistent memory. Space is then never assumed, because nothing
+    /// backs the addresses beyond its end.
     is_dax: bool,
-    /// Whether the growth in progress fills holes, rather than extending the medium.
+    /// Whether the growth in progress fills holes, rather than extending the backing store.
     fills_holes: bool,
     /// The minimum growth step, in extents.
     min: u64,
     holes: HoleTracker,
 }
 
-/// A medium grows by this fraction (1/n) of the pool, within the byte bounds below.
+/// A backing store grows by this fraction (1/n) of the pool, within the byte bounds below.
 const GROWTH_DIVISOR: u64 = 8;
-/// The minimum growth step of a medium, in bytes.
+/// The minimum growth step of a backing store, in bytes.
 pub const GROWTH_BYTES_MIN: u64 = 4 << 20;
 pub(crate) const GROWTH_BYTES_MAX: u64 = 64 << 20;
 
@@ -247,8 +250,8 @@ impl ExtentTable {
         }
     }
 
-    /// Creates the table for a medium with space for `extents` extents, all free and clean.
-    /// `is_dax` is whether it is persistent memory.
+    /// Creates the table for a backing store with space for `extents` extents, all free and
+    /// reusable. `is_dax` is whether it is persistent memory.
     pub(crate) fn on_medium(
         pool_id: u64,
         extent_bytes: usize,
@@ -357,8 +360,9 @@ impl ExtentTable {
         (len + EXTENT_OVERHEAD).div_ceil(self.bytes()) as u32
     }
 
-    /// Opens a free extent, preferably a resident one, or a run of `count`. While the medium is
-    /// assumed to have more space, its last allocated extents are saved for deletes and compaction.
+    /// Opens a free extent, preferably a resident one, or a run of `count`. While the backing store
+    /// is assumed to have more space, its last allocated extents are saved for deletes and
+    /// compaction.
     pub(crate) fn open(
         &mut self,
         count: u32,
@@ -379,7 +383,7 @@ impl ExtentTable {
                 all.take_allocated().or_else(|| all.take_hole()).or_else(|| all.grow(1))
             })?
         } else if self.growth.is_some() && !spares_allocated {
-            // Prefers space that the medium has over space that it would have to allocate.
+            // Prefers space that the backing store has over space that it would have to allocate.
             self.take_held(count).or_else(|| self.take_gap(count)).or_else(|| self.grow(count))?
         } else {
             self.take_held(count).or_else(|| self.grow(count)).or_else(|| self.take_gap(count))?
@@ -425,7 +429,8 @@ impl ExtentTable {
         }
     }
 
-    /// The header for an extent that was part of a run's body, except for the sequence.
+    /// A header for an extent without one of its own, such as a run's body. The caller sets the
+    /// sequence.
     pub(crate) const fn header_of_body(&self) -> ExtentHeader {
         ExtentHeader {
             pool_id: self.pool_id,
@@ -440,8 +445,8 @@ impl ExtentTable {
         }
     }
 
-    /// Frees an extent or a whole run. With a medium the extents are pending free, and are returned
-    /// for a later [`ExtentTable::make_reusable`].
+    /// Frees an extent or a whole run. With a backing store the extents are pending free, and are
+    /// returned for a later [`ExtentTable::make_reusable`].
     pub(crate) fn free(&mut self, id: ExtentId) -> Range<u32> {
         debug_assert!(matches!(self.get(id).state, ExtentState::Open | ExtentState::Sealed));
         self.free_range(id.0..id.0 + self.get(id).run)
@@ -457,7 +462,7 @@ impl ExtentTable {
     }
 
     /// Makes just-freed extents pending free, until [`ExtentTable::make_reusable_resident`]. With a
-    /// medium they already are.
+    /// backing store they already are.
     pub(crate) fn defer_reuse(&mut self, freed: Range<u32>) {
         if self.growth.is_none() {
             self.resident.truncate(self.resident.len() - freed.len());
@@ -481,7 +486,7 @@ impl ExtentTable {
         self.resident.push_back(index);
     }
 
-    /// Whether one more free extent may stay resident, besides `kept` that are not clean yet.
+    /// Whether one more free extent may stay resident, besides `kept` that are still pending free.
     pub(crate) fn may_stay_resident(&self, kept: usize) -> bool {
         !self.is_purging && self.resident.len() + kept < self.resident_max()
     }
@@ -496,7 +501,7 @@ impl ExtentTable {
     }
 
     /// Starts the next growth or hole fill, and returns its byte ranges. `None` if one is in
-    /// progress or there are enough clean extents.
+    /// progress or enough free extents have disk space.
     pub(crate) fn next_growth(&mut self) -> Option<Vec<Range<u64>>> {
         let (clean, ahead) = (self.released.len(), self.growth_step());
         let growth = self.growth.as_ref()?;
@@ -516,8 +521,8 @@ impl ExtentTable {
         Some(self.bytes_to_fill(&range?))
     }
 
-    /// Sets whether extents may be opened beyond the medium's allocated space, on the assumption
-    /// that it can grow.
+    /// Sets whether extents may be opened beyond the backing store's allocated space, on the
+    /// assumption that it can grow.
     pub(crate) fn set_assume_space(&mut self, is_trusted: bool) {
         self.growth.as_mut().expect("a medium").needs_allocated_space = !is_trusted;
     }
@@ -543,7 +548,7 @@ impl ExtentTable {
             .then(|| self.start(ExtentId(len as u32))..self.start(ExtentId((len + count) as u32)))
     }
 
-    /// Records that the medium has grown by `count` extents at its end.
+    /// Records that the backing store has grown by `count` extents at its end.
     pub(crate) fn finish_urgent_growth(&mut self, count: usize) {
         let len = self.table.len();
         self.table.resize(len + count, Extent::FREE);
@@ -558,8 +563,8 @@ impl ExtentTable {
         range.for_each(|index| self.make_reusable(index));
     }
 
-    /// Records that the growth failed because the medium is full. Returns whether the next attempt
-    /// is smaller: a single extent, while too few are left for deletes and compaction.
+    /// Records that the growth failed because the backing store is full. Returns whether the next
+    /// attempt is smaller: a single extent, while too few are left for deletes and compaction.
     pub(crate) fn growth_failed(&mut self) -> bool {
         let growth = self.growth.as_mut().expect("a medium");
         let range = growth.in_progress.take().expect("a growth is in progress");
@@ -579,7 +584,7 @@ impl ExtentTable {
         self.growth.is_some() && self.allocated_free() < RESERVE_EXTENTS
     }
 
-    /// Whether the medium is low on space, and is about to grow by the reserve for deletes.
+    /// Whether the backing store is low on space, and is about to grow by the reserve for deletes.
     pub(crate) fn awaits_reserve(&self) -> bool {
         let is_fillable = self.hole_count() > 0 || self.table.len() < self.writer_limit;
         let is_low_on_space = |growth: &GrowthState| {
@@ -590,7 +595,7 @@ impl ExtentTable {
         self.lacks_reserve() && self.growth.as_ref().is_some_and(is_low_on_space)
     }
 
-    /// Sets whether the medium is low on space.
+    /// Sets whether the backing store is low on space.
     pub(crate) fn set_low_on_space(&mut self, is_low_on_space: bool) {
         if let Some(growth) = &mut self.growth {
             growth.is_low_on_space = is_low_on_space;
@@ -718,7 +723,7 @@ impl ExtentTable {
         }
     }
 
-    /// Takes a free extent that the medium has allocated.
+    /// Takes a free extent that the backing store has allocated.
     fn take_allocated(&mut self) -> Option<u32> {
         self.take_resident().or_else(|| self.released.pop_first())
     }
@@ -731,8 +736,8 @@ impl ExtentTable {
         index
     }
 
-    /// Adds extents that were never used. Space was available when it was reserved. If the medium
-    /// has run out since, writes to them wait until it has space again.
+    /// Adds extents that were never used. Space was available when it was reserved. If the backing
+    /// store has run out since, writes to them wait until it has space again.
     fn grow(&mut self, count: u32) -> Option<u32> {
         let len = self.table.len();
         let needs_allocation = |growth: &GrowthState| growth.is_dax || growth.needs_allocated_space;

@@ -11,8 +11,9 @@
 //!  extent: header | record | record | ... | seal | zeros
 //! ```
 //!
-//! In a persistent pool, the last record of a full extent is its *seal*. Each extent reserves
-//! [`SEAL_BYTES`] for it. An extent whose first word is zero is free.
+//! In a persistent pool, the last record of a full extent is its *seal*, an end marker with the
+//! record count. Each extent reserves [`SEAL_BYTES`] for it. An extent whose first word is zero is
+//! free.
 //!
 //! A *run* is several adjacent extents with one header. It holds a record or group that is too
 //! large for one extent.
@@ -79,7 +80,7 @@ pub const EXTENT_BYTES_MAX: usize = 1 << 30;
 /// 5 ms.
 pub const EXTENT_BYTES_DEFAULT: usize = 8 << 20;
 
-/// A medium writes whole pages. Extents and superblocks are multiples of a page.
+/// The backing store writes whole pages. Extents and superblocks are multiples of a page.
 pub const PAGE_BYTES: u64 = 4096;
 const _: () = assert!(EXTENT_BYTES_MIN.is_multiple_of(PAGE_BYTES as usize));
 const _: () = assert!(SUPERBLOCKS_BYTES.is_multiple_of(PAGE_BYTES as usize));
@@ -96,14 +97,14 @@ pub(crate) const EXTENT_OVERHEAD: u64 = (extent_header::BYTES + SEAL_BYTES) as u
 pub mod meta {
     /// The end of the extent.
     pub const SEAL: u8 = 1;
-    /// Records how far the medium was synced when the marker was written ([`crate::SyncPoint`]).
+    /// Records how far the pool was synced when this record was written ([`crate::SyncPoint`]).
     pub const MARKER: u8 = 2;
     /// Replaces damaged records. Its value starts with their count (`u32`).
     pub const FILLER: u8 = 3;
     /// Replaces a record of an incomplete transaction.
     pub const VOID: u8 = 4;
-    /// Replaces the mark of an incomplete transaction that others had already seen. The extent ends
-    /// before it.
+    /// Replaces the commit record of an incomplete transaction that other clients may have seen.
+    /// The extent ends before it.
     pub const CUT: u8 = 5;
 }
 
@@ -137,7 +138,7 @@ pub mod extent_header {
     pub const PREVIOUS: usize = DURABLE_EXCEPT + 8;
     /// `u32`: the index of that extent.
     pub const PREVIOUS_EXTENT: usize = PREVIOUS + 8;
-    /// `u64`: a value that the shard needs first when the pool is opened.
+    /// `u64`: the expected size of the shard's index, for preallocation when the pool is opened.
     pub const HINT: usize = PREVIOUS_EXTENT + 4;
     /// `u32`: crc32 of all bytes before it.
     pub const CHECKSUM: usize = HINT + 8;
@@ -197,9 +198,9 @@ pub mod record_header {
     /// position.
     pub const VERSION: u8 = 1 << 5;
     /// The checksum is deferred until the scrub first reads the record. Used only in a log that is
-    /// not replayed, so it never appears on a medium.
+    /// not recoverable, so it never appears on disk.
     pub const DEFERRED_CRC: u8 = 1 << 6;
-    /// All flags that may appear on a medium.
+    /// All flags that may appear on disk.
     pub const FLAGS_ALL: u8 = MORE | EXPIRY | LONG | DB | ID | VERSION;
 
     /// The offset of each optional field, given the flags. Valid only if the field's flag is set.
@@ -242,8 +243,8 @@ const _: () = assert!(
 const _: () =
     assert!(record_bytes(0, 14, 64) == 88 && record_bytes(record_header::EXPIRY, 14, 64) == 96);
 
-/// The size of a record on the medium: the header with the fields of `flags`, the key and the
-/// value, rounded up to 8 bytes.
+/// The stored size of a record: the header with the fields of `flags`, the key and the value,
+/// rounded up to 8 bytes.
 pub(crate) const fn record_bytes(flags: u8, key_len: usize, value_len: usize) -> usize {
     let mut header = record_header::BYTES;
     let fields = [
@@ -319,7 +320,7 @@ pub struct ExtentHeader {
     pub durable_except: u64,
     /// The extent that records were appended to before: its sequence, or 0 for none, and its index.
     pub previous: (u64, u32),
-    /// A value that the shard needs first when the pool is opened.
+    /// The expected size of the shard's index, for preallocation when the pool is opened.
     pub hint: u64,
 }
 
@@ -340,7 +341,7 @@ pub enum ExtentHeaderError {
 }
 
 impl ExtentHeader {
-    /// The header as written to the medium.
+    /// The header as written to disk.
     pub fn to_bytes(&self) -> [u8; extent_header::BYTES] {
         use extent_header::*;
         let mut bytes = [0; BYTES];
@@ -371,7 +372,7 @@ impl ExtentHeader {
         Self::parse(&restored).ok()
     }
 
-    /// Reads a header from a medium.
+    /// Parses a stored header.
     ///
     /// # Errors
     /// The first invalid part of the header.

@@ -3,19 +3,21 @@
 //!
 //! Two extents are open at a time: one for new records, and one for records that compaction moves.
 //! This keeps old and new data apart. If a record does not fit, the extent is sealed and another
-//! one is opened. A record that is larger than an extent gets a run of adjacent ones.
+//! one is opened. A record that is larger than an extent gets a *run* of adjacent ones. A *group*
+//! is a series of records that recovery applies atomically.
 //!
 //! [`Log::reserve`] guarantees the space before a command runs, so that a command cannot fail
 //! halfway. An append without reserved space is a bug in the shard, and stops the process.
 //! [`RESERVE_EXTENTS`] are left for deletes and compaction, because these free space.
 //!
-//! A log may be **replayed**: its contents must then be recoverable from its bytes alone. Nothing
+//! A log may be **recoverable**: its contents can then be rebuilt by replaying its bytes. Nothing
 //! is changed in place, deletes write tombstones, groups are flagged, and moved records carry their
-//! version. Without a medium (`--pool none`) the log is not replayed. A new value of the same size
-//! then overwrites the old one, and none of this has any cost.
+//! version. Without a *backing store* (a file or persistent memory), as with `--pool none`, the log
+//! is not recoverable. A new value of the same size then overwrites the old one, and none of this
+//! has any cost.
 //!
-//! Invariants: the live bytes of an extent are those of its records that were neither killed nor
-//! moved. A sealed extent is freed by the call that kills its last record.
+//! Invariants: the live bytes of an extent are those of its records that were neither marked dead
+//! nor moved. A sealed extent is freed by the call that marks its last record dead.
 
 mod append;
 mod check;
@@ -80,8 +82,9 @@ use transaction::UnstableTransactions;
 /// tombstones.
 pub(crate) const RESERVE_EXTENTS: usize = 2;
 
-/// A medium may exceed its size limit by this fraction (1/n), for deletes and compaction. Both free
-/// more space than they use, and without this headroom a full pool could not be emptied in one go.
+/// A backing store may exceed its size limit by this fraction (1/n), for deletes and compaction.
+/// Both free more space than they use, and without this headroom a full pool could not be emptied
+/// in one go.
 const HEADROOM_DIVISOR: usize = 4;
 
 /// The settings of a log.
@@ -93,19 +96,19 @@ pub struct LogConfig {
     pub extent_bytes: usize,
     /// The maximum total size of the extents in use. Address space is reserved for it.
     pub capacity_bytes: u64,
-    /// Whether the log is replayed, so that its contents must be recoverable from its bytes alone.
+    /// Whether the log's contents can be rebuilt by replaying its bytes.
     pub replayed: bool,
     /// Whether the system may use transparent huge pages.
     pub huge_pages: bool,
     /// How the file of the pool is mapped, if there is one.
     pub map: MapMode,
-    /// The minimum growth step of a medium. Only tests of small pools change it from
+    /// The minimum growth step of a backing store. Only tests of small pools change it from
     /// [`GROWTH_BYTES_MIN`].
     pub growth_bytes_min: u64,
 }
 
 impl LogConfig {
-    /// The settings of a log that is not replayed, with about 64 extents of at most 8 MiB.
+    /// The settings of a log that is not recoverable, with about 64 extents of at most 8 MiB.
     pub fn new(pool_id: u64, capacity_bytes: u64) -> Self {
         let fit = usize::try_from(capacity_bytes / 64).unwrap_or(EXTENT_BYTES_MAX).max(1);
         let extent_bytes = (1 << fit.ilog2()).clamp(EXTENT_BYTES_MIN, EXTENT_BYTES_DEFAULT);
@@ -122,7 +125,7 @@ impl LogConfig {
 
     /// The number of extents to reserve address space for: twice the capacity. Address space is
     /// free, and the slack lets large records find adjacent extents and freed extents wait for the
-    /// medium.
+    /// backing store.
     fn addressable(&self) -> Result<usize, PoolError> {
         let &Self { extent_bytes, capacity_bytes, .. } = self;
         if !extent_bytes.is_power_of_two()
@@ -146,8 +149,8 @@ impl LogConfig {
         Self { pool_id, extent_bytes, replayed: true, ..self }
     }
 
-    /// The number of addressable extents for a medium. It may exceed the capacity only by
-    /// [`HEADROOM_DIVISOR`], but must cover the medium's current size.
+    /// The number of addressable extents for a backing store. It may exceed the capacity only by
+    /// [`HEADROOM_DIVISOR`], but must cover the backing store's current size.
     fn addressable_on_medium(&self, medium_bytes: u64) -> Result<usize, PoolError> {
         let limit = self.addressable()?;
         let capacity = (self.capacity_bytes / self.extent_bytes as u64) as usize;
@@ -306,11 +309,11 @@ pub struct Log {
     recovered_tail: RecoveredTail,
     /// The last extent opened for appending: its sequence, or 0 for none, and its index.
     last_appended: (u64, u32),
-    /// The shard's hint for the header of the next extent.
+    /// The expected size of the shard's index, for the header of the next extent.
     hint: u64,
     position: LogPosition,
-    /// The maximum number of extents in use: for writers, who leave [`RESERVE_EXTENTS`], and for
-    /// deletes and compaction.
+    /// The maximum number of extents in use: for ordinary writes, which leave [`RESERVE_EXTENTS`],
+    /// and with the headroom for deletes and compaction.
     extents_max: usize,
     extents_max_privileged: usize,
     /// Bytes that are reserved for the log's internal records.
@@ -320,11 +323,11 @@ pub struct Log {
     written: Vec<Range<u64>>,
     /// Whether `written` was returned to the caller and must be cleared.
     handed_out: bool,
-    /// The sync state of the medium, if there is one.
+    /// The sync state of the backing store, if there is one.
     sync: Option<Box<MediumState>>,
     /// Extents of the opened file whose mapping was replaced with fresh memory.
     replaced: BTreeSet<u32>,
-    /// The medium, if it is a file.
+    /// The backing store, if it is a file.
     file: Option<PoolFile>,
     /// Holds commits that are not written to the file yet, in case the process crashes.
     stage: Option<Stage>,
@@ -335,11 +338,12 @@ pub struct Log {
     /// The state of the superblock, if the log has one.
     superblock_state: Option<Box<SuperblockState>>,
     unstable: UnstableTransactions,
-    /// The size that the medium is known to have allocated.
+    /// The size that the backing store is known to have allocated.
     medium_bytes_allocated: u64,
-    /// How the medium is mapped, if it is persistent memory.
+    /// How the backing store is mapped, if it is persistent memory.
     sharing: Sharing,
-    /// Records that are pinned for other readers, and the guard if this log is itself a view.
+    /// The records that snapshots have pinned, and the guard if this log is itself a read-only
+    /// view.
     pins: PinState,
     view_guard: Option<PinGuard>,
 }
@@ -406,7 +410,8 @@ impl Log {
         &self.domain
     }
 
-    /// Whether the log is replayed. If so, nothing is overwritten in place, and deletes need space.
+    /// Whether the log is recoverable. If so, nothing is overwritten in place, and deletes need
+    /// space.
     pub const fn is_replayed(&self) -> bool {
         self.replayed
     }
@@ -493,7 +498,7 @@ impl Log {
     /// Counts a record as dead because another one replaced it. If it was the last live record of
     /// its extent, the extent is freed.
     ///
-    /// This writes nothing. In a replayed log, a newer record must supersede this one.
+    /// This writes nothing. In a recoverable log, a newer record must supersede this one.
     #[inline]
     pub fn kill(&mut self, offset: PoolOffset) {
         let len = self.read(offset).bytes_on_medium() as u64;
@@ -525,10 +530,11 @@ impl Log {
         RecordSlot { offset, seed: self.extents.get(self.extent_of(offset)).seed }
     }
 
-    /// Kills all records and frees all extents. In a replayed log, a flush record must follow.
+    /// Marks all records dead and frees all extents. In a recoverable log, a flush record must
+    /// follow.
     ///
     /// # Panics
-    /// Within a group, or with a medium.
+    /// Within a group, or with a backing store.
     pub fn clear(&mut self) {
         assert!(
             self.group.is_none() && self.sync.is_none(),

@@ -11,7 +11,7 @@
 //! are read in place from the page cache, and stores stay in this process. A released part of it
 //! becomes anonymous memory. So new records never fault in file pages only to overwrite them, and
 //! only the runtime writes to the file. On persistent memory (DAX), the existing bytes of the file
-//! are mapped shared with `MAP_SYNC`, so a store goes to the medium.
+//! are mapped shared with `MAP_SYNC`, so a store goes to the backing store.
 
 use crate::error::PoolError;
 use std::ops::Range;

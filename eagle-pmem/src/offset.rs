@@ -68,8 +68,8 @@ impl LogPosition {
     }
 }
 
-/// The 40-bit ID of a large collection, which its elements carry instead of its key. It is never
-/// reused.
+/// The 40-bit ID of a collection that is stored as several records. Its elements carry the ID
+/// instead of its key. It is never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(transparent)]
 pub struct CollectionId(u64);

@@ -26,11 +26,11 @@ use std::fmt;
 pub enum RecordKind {
     /// A key and its string value.
     String = 1,
-    /// A key and its small collection, packed.
+    /// A key and its small collection, packed into this one record.
     Packed = 2,
     /// A change to the packed collection of a key.
     Patch = 3,
-    /// A key and the id of its large collection.
+    /// A key and the ID of its large collection, whose elements are separate records.
     Head = 4,
     /// An element of a large collection, by the collection's id.
     Element = 5,
@@ -44,9 +44,9 @@ pub enum RecordKind {
     Flush = 9,
     /// Two databases were swapped.
     Swap = 10,
-    /// A piece of a transaction ends here.
+    /// Ends an atomic group of records that belongs to a transaction.
     Prepare = 11,
-    /// Others may have seen a transaction from here on.
+    /// Other clients may have seen a transaction from here on.
     Commit = 12,
     /// Metadata of the pool or the shard.
     Meta = 13,
@@ -267,8 +267,8 @@ impl<'a> Record<'a> {
         self.bytes[header::KIND] == RecordKind::Meta as u8
     }
 
-    /// Whether this is an internal record: a meta record or a transaction mark. Unreliable like
-    /// [`Record::is_meta`].
+    /// Whether this is an internal record: a meta record, or a transaction's Prepare or Commit.
+    /// Unreliable like [`Record::is_meta`].
     #[inline(always)]
     pub(crate) fn is_internal(&self) -> bool {
         self.bytes[header::KIND] >= RecordKind::Prepare as u8
@@ -303,7 +303,7 @@ impl<'a> Record<'a> {
         self.flags() & header::DEFERRED_CRC != 0
     }
 
-    /// Whether the next record belongs to the same group.
+    /// Whether the next record belongs to the same atomic group.
     #[inline]
     pub fn more_follows(&self) -> bool {
         self.flags() & header::MORE != 0

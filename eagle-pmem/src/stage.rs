@@ -11,11 +11,11 @@
 //!  0        4K                4K + half          4K + 2 halves      half:  entry | entry | ... up to its end
 //!  ├────────┼─────────────────┼──────────────────┤       entry: offset 8 | len 8 | padded data
 //!  │ header │ half 0          │ half 1           │
-//!  header: magic 8 | version 8 | bytes of a half 8 | pool id 8 | boot id 16 | of each half: turn 8, end 8
+//!  header: magic 8 | version 8 | bytes of a half 8 | pool id 8 | boot id 16 | per half: generation 8, end 8
 //! ```
 //!
 //! Commits go to one half while the other is being written to the pool, after which that half is
-//! free. The half with the lower turn number is the older.
+//! free. The half with the lower generation is the older.
 //!
 //! Invariant: a half's end is advanced with a single store, after all entries of a commit are
 //! stored. So a process that dies at any point leaves only complete commits, and rewriting them in
@@ -49,7 +49,7 @@ mod field {
     pub(super) const HALVES: usize = BOOT_ID + 16;
     pub(super) const END: usize = HALVES + 2 * super::HALF_FIELDS;
 }
-/// The size of a half's fields in the header: its turn number and its end.
+/// The size of a half's fields in the header: its generation and its end.
 const HALF_FIELDS: usize = 16;
 const HEADER: usize = PAGE_BYTES as usize;
 const ENTRY_HEADER: usize = 16;

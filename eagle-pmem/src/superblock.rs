@@ -3,8 +3,8 @@
 //! ```text
 //!  0       8         16           24        32      34       36     37     38   40          48        64           72     80         88    4092       4096
 //!  ├───────┼─────────┼────────────┼─────────┼───────┼────────┼──────┼──────┼────┼───────────┼─────────┼────────────┼──────┼──────────┼┄┄┄┄┄┼──────────┤
-//!  │ magic │ version │ generation │ pool id │ shard │ shards │ slot │extent│ 0  │ hash seed │ boot id │ checkpoint │ note │ together │  0  │ checksum │
-//!  │       │ 4, zeros│            │         │       │        │ map  │shift │    │           │         │            │      │          │     │          │
+//!  │ magic │ version │ generation │ pool id │ shard │ shards │ slot │extent│ 0  │ hash seed │ boot id │ checkpoint │stable│ patterns │  0  │ checksum │
+//!  │       │ 4, zeros│            │         │       │        │ map  │shift │    │           │         │            │epoch │          │     │          │
 //!  └───────┴─────────┴────────────┴─────────┴───────┴────────┴──────┴──────┴────┴───────────┴─────────┴────────────┴──────┴──────────┴┄┄┄┄┄┴──────────┘
 //! ```
 //!
@@ -15,7 +15,7 @@
 use crate::layout::{EXTENT_BYTES_MAX, EXTENT_BYTES_MIN, SUPERBLOCKS_BYTES};
 use std::fmt;
 
-/// The size of one copy: a page, because media write whole pages.
+/// The size of one copy: a page, because disks write whole pages.
 pub const SUPERBLOCK_BYTES: usize = SUPERBLOCKS_BYTES / 2;
 
 /// "EAGLEPOL", the first bytes of a pool.
@@ -107,12 +107,12 @@ pub struct Superblock {
     /// The kernel's boot ID when the pool was last opened. If it is unchanged, all writes are
     /// present, synced or not.
     pub boot_id: [u8; 16],
-    /// No longer used, always 0. Checkpoints are files of their own ([`crate::MappedCheckpoint`]).
+    /// No longer used, always 0. Checkpoints are files of their own.
     pub checkpoint: u64,
     /// Transactions of lower epochs are durable on all shards of the node; 0 if there was none.
-    /// This is "note" in the drawing.
     pub stable_epoch: u64,
-    /// Identifies the patterns of keys that share a shard (`together`); 0 if there are none.
+    /// Identifies the patterns of keys that share a shard (the `together` setting); 0 if there are
+    /// none.
     pub together: u64,
 }
 
@@ -161,7 +161,7 @@ impl fmt::Display for SuperblockError {
 impl std::error::Error for SuperblockError {}
 
 impl Superblock {
-    /// The copy as written to the medium.
+    /// The copy as written to disk.
     #[must_use]
     pub fn to_bytes(&self) -> [u8; SUPERBLOCK_BYTES] {
         let mut bytes = [0; SUPERBLOCK_BYTES];

@@ -1,15 +1,15 @@
-//! The durability state of a log's medium: which commits are written, how far it is synced, and
-//! when freed extents may be reused.
+//! The durability state of a log's backing store (a file or persistent memory): which commits are
+//! written, how far it is synced, and when freed extents may be reused.
 //!
-//! The medium lags behind memory in two steps. A commit is *written* when the kernel has its bytes,
-//! which then survive a process crash, and *synced* when they survive a power loss. A sync covers
-//! what was written when it started.
+//! The backing store lags behind memory in two steps. A commit is *written* when the kernel has its
+//! bytes, which then survive a process crash, and *synced* when they survive a power loss. A sync
+//! covers what was written when it started.
 //!
 //! A freed extent may be reused only when no recovery can need its contents:
 //!
 //! ```text
 //!  freed ─▶ the superseding records are written ─▶ its memory is released ─▶ that is synced
-//!        ─▶ its header is written as invalid ─▶ that is synced ─▶ clean: may be opened
+//!         ─▶ its header is written as invalid ─▶ that is synced ─▶ reusable
 //! ```
 //!
 //! A few extents stay resident instead, for the records that will be appended there, because
@@ -19,16 +19,17 @@
 //! their keys. Before the second, its old header may be read with new records after it. (On
 //! persistent memory, steps that need not wait complete at once.)
 //!
-//! Its header also stays valid until all transactions before the free are stable ([`crate::log`]),
-//! because a recovery may need the records that they superseded.
+//! Its header also stays valid until all transactions before the free are *stable* (durable on all
+//! shards), because a recovery may need the records that they superseded.
 //!
 //! # Runs
 //!
-//! The records of a run overwrite the header positions of its body extents. If they reached the
-//! medium without the run's own header, those extents would show no trace of their last use, and
-//! their older records might be mistaken for live ones. So with a file, everything except those
-//! pages is written and synced first, and only then are they written. Until then, the log does not
-//! commit beyond the position at which the run was opened.
+//! A *run* is several adjacent extents under one header; all but the first are its *body*. The
+//! records of a run overwrite the header positions of its body extents. If they reached the disk
+//! without the run's own header, those extents would show no trace of their last use, and their
+//! older records might be mistaken for live ones. So with a file, everything except those pages is
+//! written and synced first, and only then are they written. Until then, the log does not commit
+//! beyond the position at which the run was opened.
 //!
 //! The same reasoning applies to any log-structured store that reuses its segments.
 
@@ -41,7 +42,7 @@ use crate::offset::LogPosition;
 use std::collections::VecDeque;
 use std::ops::Range;
 
-/// How far the medium is durable, in terms of extents. Every extent with a sequence below
+/// How far the backing store is durable, in terms of extents. Every extent with a sequence below
 /// `next_sequence` is fully durable, except the open ones, which are durable up to a byte count.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct SyncPoint {
@@ -118,7 +119,7 @@ impl SyncMark {
     }
 }
 
-/// The write and sync state of a log's medium.
+/// The write and sync state of a log's backing store.
 #[derive(Debug, Default)]
 pub(crate) struct MediumState {
     /// The state once the latest commit is written.
@@ -133,13 +134,13 @@ pub(crate) struct MediumState {
     pub(crate) synced_to: LogPosition,
     /// The number of syncs started.
     syncs_started: u64,
-    /// Whether the log has appended a marker since the durable state last changed.
+    /// Whether the log has appended a sync marker since the durable state last changed.
     pub(crate) marked: bool,
     /// Runs whose headers are not synced yet, oldest first.
     unsynced_runs: VecDeque<UnsyncedRun>,
     /// Body extents of runs with synced headers, whose first pages are still to be written.
     pub(crate) bodies_due: Vec<u32>,
-    /// Freed extents that are not clean yet.
+    /// Freed extents that are not reusable yet.
     pub(crate) freed: FreedExtents,
     /// Bytes of dead records in extents that are not fully synced, and so cannot be compacted yet.
     pub(crate) dead_unsynced: u64,
@@ -149,7 +150,7 @@ pub(crate) struct MediumState {
     /// Extents that recovery found without a seal. They are sealed once the dropped data is durably
     /// gone.
     pub(crate) seals_due: Vec<ExtentId>,
-    /// The one among them that ends before the mark of a transaction.
+    /// The one among them that ends before the Commit record of an incomplete transaction.
     pub(crate) cut_due: Option<ExtentId>,
     /// Extents that recovery found without a header. They get an invalid one at the same time.
     pub(crate) headers_due: Vec<ExtentId>,
@@ -244,7 +245,7 @@ impl MediumState {
         SyncMark { number: self.syncs_started, synced: self.written, position: self.written_to }
     }
 
-    /// Records that a sync has completed. Returns the extents that are clean now.
+    /// Records that a sync has completed. Returns the extents that are reusable now.
     pub(crate) fn end_sync(&mut self, mark: SyncMark) -> Vec<u32> {
         if mark.synced != self.synced {
             self.synced = mark.synced;

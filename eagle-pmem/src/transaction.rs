@@ -7,14 +7,14 @@
 //!                   └────────── a group: a piece ──────────┘     └─── a group: a piece ──┘
 //!  log of shard 1   │ SET d │ Prepare 7, last │ ... │ Commit 7 │
 //!
-//!  value   │ epoch 4 │ home 2 │ number 4 │ shards that write, a bit each: 4 bytes or more │
+//!  value   │ epoch 4 │ core 2 │ number 4 │ shards that write, a bit each: 4 bytes or more │
 //!                                        └────────── only in the last Prepare ────────────┘
 //! ```
 //!
-//! - A *Prepare* ends the group of a piece and identifies its transaction. A shard's last one also
-//!   lists all shards that have written.
+//! - A *Prepare* ends a piece, which is an atomic group of records, and identifies its transaction.
+//!   A shard's last one also lists all shards that have written.
 //! - A transaction is *complete* if each of these shards has its last Prepare.
-//! - After a *Commit*, others may have seen the transaction on this shard.
+//! - After a *Commit*, other clients may have seen the transaction on this shard.
 
 use crate::record::{Record, RecordKind};
 
@@ -83,7 +83,7 @@ pub enum TransactionStep {
     Write,
     /// The last piece on this shard ends here. Lists the shards that have written.
     Prepare(ShardSet),
-    /// From here on others may have seen it.
+    /// From here on other clients may have seen it.
     Commit,
 }
 

@@ -5,7 +5,7 @@
 //! and a push an array. A double, a big number and a verbatim text become a bulk, and a boolean 0
 //! or 1.
 //!
-//! An encoder may have a size limit ([`Reply::with_limit`]). The first part that does not fit
+//! An encoder may have a size limit ([`Reply::with_limit`]). The first element that does not fit
 //! *truncates* the reply: nothing more is appended, and the caller must not send it. Handlers that
 //! visit many elements stop at [`Reply::flow`].
 //!
@@ -13,8 +13,8 @@
 //! copying it.
 //!
 //! Invariants:
-//! - A reply of n parts is its header ([`Reply::array`] and the like) and exactly n replies after
-//!   it, or 2n for a map. The encoder does not count them.
+//! - A reply of n elements is its header ([`Reply::array`] and the like) and exactly n replies
+//!   after it, or 2n for a map. The encoder does not count them.
 //! - A line (simple string, error) never contains a line end.
 //!
 //! Source: Redis 7.2 `networking.c`, the `addReply` family; RESP3 specification.
@@ -76,7 +76,7 @@ impl<'a> Reply<'a> {
         Self { out, protocol, end: usize::MAX, sink: None }
     }
 
-    /// An encoder that appends at most `room` bytes to `out`.
+    /// An encoder that appends at most `capacity` bytes to `out`.
     pub fn with_limit(out: &'a mut Vec<u8>, protocol: Protocol, capacity: usize) -> Self {
         let end = out.len().saturating_add(capacity).saturating_add(1);
         Self { out, protocol, end, sink: None }
@@ -272,7 +272,7 @@ impl<'a> Reply<'a> {
         self.header(b'|', n);
     }
 
-    /// Marks the current position for a header whose count is known only after its parts are
+    /// Marks the current position for a header whose count is known only after its elements are
     /// written.
     pub fn deferred(&mut self) -> DeferredHeader {
         DeferredHeader(self.out.len())

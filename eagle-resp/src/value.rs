@@ -111,7 +111,7 @@ pub fn skip(bytes: &[u8]) -> Result<Option<usize>, RespValueError> {
     Ok(Some(at))
 }
 
-/// The number of parts and the length of the header, if the reply is an array, a set or a push.
+/// The number of elements and the length of the header, if the reply is an array, a set or a push.
 /// `None` if it is another reply or null, or if its header is incomplete.
 pub fn array_header(bytes: &[u8]) -> Result<Option<(usize, usize)>, RespValueError> {
     let mut at = 0;
@@ -128,7 +128,7 @@ pub fn array_header(bytes: &[u8]) -> Result<Option<(usize, usize)>, RespValueErr
 enum ReplyItem<'a> {
     Leaf(u8, &'a [u8]),
     Null,
-    /// The kind, and the number of replies that follow as parts.
+    /// The type byte, and the number of elements that follow.
     Parts(u8, usize),
     /// The number of attribute replies that precede the value they describe.
     Attribute(usize),

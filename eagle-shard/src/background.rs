@@ -1,10 +1,11 @@
-//! Background work of a shard, done in slices when the core has time.
+//! Background work of a shard, done in short time slices when the core has time.
 //!
 //! In this order, until the budget is spent: count flushed records as dead; remove expired keys;
 //! continue a checkpoint; near the memory limit, free space ahead of writers; compact dead space
 //! down to its bound (and, beyond the budget, in step with appends); build search indexes, link
-//! vectors and free dropped indexes; age access stamps; return the memory of free extents to the OS
-//! (all of it when the shard is idle). A slice of 100 records takes about 10 to 50 us.
+//! vectors and free dropped indexes; age the keys' LRU/LFU access stamps; return the memory of free
+//! extents to the OS (all of it when the shard is idle). A slice of 100 records takes about 10 to
+//! 50 us.
 
 use crate::{
     call::{DbId, UnixMs},

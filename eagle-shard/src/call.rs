@@ -66,7 +66,8 @@ pub fn is(arg: &[u8], word: &str) -> bool {
 #[derive(Clone, Debug, Default)]
 pub struct FetchedValues {
     pub(crate) named: Vec<(usize, Vec<u8>)>,
-    /// The values of derived keys ([`crate::command::sort::DerivedKey`]), by name.
+    /// The values of the keys that `SORT`'s patterns name ([`crate::command::sort::DerivedKey`]),
+    /// by name.
     pub(crate) derived: AHashMap<Vec<u8>, Vec<u8>>,
 }
 

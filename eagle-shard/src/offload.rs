@@ -6,9 +6,9 @@
 //!  thread                          └─▶ run, on a shard with this key alone ─┘
 //! ```
 //!
-//! A handler that finds a large document or a long text fails with [`Error::Offload`]. The owner of
-//! the shard then locks the key and runs these steps, serving other keys in between. In a
-//! transaction or a script the command runs inline instead.
+//! A handler that finds a document or JSON text that is expensive to process fails with
+//! [`Error::Offload`]. The owner of the shard then locks the key and runs these steps, serving
+//! other keys in between. In a transaction or a script the command runs inline instead.
 //!
 //! The handler runs again on the worker thread. There `Shard::document` returns the copy, and the
 //! handler's writes are buffered (`OffloadedWrite`) until the key's shard applies them. A read-only
@@ -132,7 +132,7 @@ pub(crate) enum OffloadedWrite {
     NeedsAll,
     /// The key was deleted.
     Deleted,
-    /// A range of tokens of a large document was replaced.
+    /// A range of tokens of a multi-record document was replaced.
     Tokens { range: Range<usize>, tokens: Vec<Vec<u8>> },
     /// The key has a new document, whose tokens before `next` are already in the log.
     Document { document: JsonDocument, expiry: Option<UnixMs>, next: usize },
@@ -141,7 +141,7 @@ pub(crate) enum OffloadedWrite {
 /// The input and output of an offloaded command, held by its temporary shard.
 pub(crate) struct OffloadContext {
     copy: RefCell<Option<Arc<JsonDocument>>>,
-    /// The document is a large collection.
+    /// The document is stored in many records.
     pub(crate) is_large: bool,
     /// The value of [`Shard::rewritten_bytes`] on the key's shard.
     pub(crate) rewritten_bytes: usize,
@@ -409,7 +409,8 @@ impl Shard {
         Err(Error::Offload)
     }
 
-    /// The same if the command reads the whole document under its key, and that is large.
+    /// The same if the command reads the whole document under its key, and that is expensive to
+    /// process.
     pub(crate) fn offload_document(&mut self, found: FoundKey) -> Result<(), Error> {
         if !self.exec_options.may_offload || !self.has_long_document(found) {
             return Ok(());

@@ -73,8 +73,8 @@ pub struct ShardConfig {
     pub extent_size: usize,
     /// The most memory that records may take, in bytes.
     pub capacity_max: u64,
-    /// Whether records may be overwritten in place and deletes need no tombstone. Only for a
-    /// non-persistent log, which is never recovered.
+    /// Whether the log is only in memory and is never recovered. Records may then be overwritten in
+    /// place, and deletes need no tombstone.
     pub in_place: bool,
     /// The longest string, in bytes (`proto-max-bulk-len`).
     pub string_len_max: usize,
@@ -84,7 +84,7 @@ pub struct ShardConfig {
     pub huge_pages: bool,
     /// Minimum growth step of the pool file, in bytes.
     pub growth_bytes_min: u64,
-    /// Size limits for packed collections.
+    /// Size limits for packed (single-record) collections.
     pub packed: EncodingLimits,
     /// The longest sparse HyperLogLog, in bytes (`hll-sparse-max-bytes`).
     pub sparse_bytes_max: usize,
@@ -138,7 +138,7 @@ pub struct ShardStats {
     pub moved: u64,
     /// Bytes that compaction moved.
     pub moved_bytes: u64,
-    /// Patches written for packed collections and for chunks of large strings.
+    /// Patches (delta records) written for packed collections and for chunks of large strings.
     pub patches: u64,
     /// Packed collections and chunks that were rewritten with their patch merged in.
     pub merged_patches: u64,
@@ -184,7 +184,7 @@ pub struct ExecOptions {
     /// deletes them.
     pub is_replicated: bool,
     /// Whether the command can be retried if the pool is full ([`Shard::should_retry`]). It then
-    /// leaves the reserve to commands that cannot wait.
+    /// leaves the log's headroom to commands that cannot wait.
     pub can_wait: bool,
     /// Whether a slow command may run on another thread ([`crate::offload`]).
     pub may_offload: bool,
@@ -211,7 +211,7 @@ pub struct Shard {
     pub(crate) large: LargeStrings,
     pub(crate) collections: CollectionTable,
     pub(crate) patches: PatchTable,
-    /// Large collections that are being imported.
+    /// Large collections that are being copied in slices, and have no key yet.
     pub(crate) imports: Vec<PendingImport>,
     /// A string, received in pieces, that the next command stores.
     pub(crate) incoming_string: Option<IncomingString>,
@@ -255,7 +255,8 @@ pub struct Shard {
     pub(crate) restored_checkpoint: bool,
     /// The checkpoint in progress.
     pub(crate) checkpoint_job: Option<Box<CheckpointJob>>,
-    /// The index of the snapshot in progress, and the cut that its reader gets first.
+    /// The job that writes the index of the snapshot in progress, and the state that its reader
+    /// gets first.
     pub(crate) snapshot: Option<Box<CheckpointJob>>,
     pub(crate) snapshot_cut: Option<Box<SnapshotCut>>,
     pub(crate) snapshot_number: u64,
@@ -273,8 +274,8 @@ pub struct Shard {
     pub(crate) exec_options: ExecOptions,
     /// Whether an atomic group of changes is in progress.
     pub(crate) is_atomic: bool,
-    /// Whether the next command is a part whose space was reserved
-    /// ([`crate::memory::free_space::WriteSize`]).
+    /// Whether the next command is this shard's part of a multi-shard command, with its space
+    /// already reserved ([`crate::memory::free_space::WriteSize`]).
     pub is_space_reserved: bool,
     /// The data that the last command needs, if it is to be offloaded.
     pub(crate) offload: Option<OffloadNeeds>,
@@ -591,7 +592,7 @@ impl Shard {
     ///
     /// # Panics
     /// If two entries point at one record, or an entry at another key's; if a large collection has
-    /// no head or no elements.
+    /// no head record (with its key) or no elements.
     pub fn check(&self) -> Result<(), LogCheckError> {
         let mut alive = HashMap::new();
         let mut add = |offset: PoolOffset, owner: &'static str| {

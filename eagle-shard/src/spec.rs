@@ -207,9 +207,9 @@ pub enum MultiKeyPlan {
     Copy,
     /// Checks all keys, then sets all or none (`MSETNX`, `MSETEX`).
     SetAll,
-    /// Validates the parts on all shards, then executes them (`JSON.MSET`).
+    /// Validates its arguments on all shards, then executes them (`JSON.MSET`).
     TwoPhase,
-    /// Picks very many fields of one key in slices (`HRANDFIELD`).
+    /// Picks a very large number of random fields of one key, a batch at a time (`HRANDFIELD`).
     RandomFields,
     /// Adds an element to the destination, then removes it from the source (`SMOVE`).
     MoveMember,

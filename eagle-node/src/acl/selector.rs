@@ -2,9 +2,10 @@
 //! A user has a root selector and any number of additional ones. A request is allowed if a single
 //! selector allows all of it.
 //!
-//! Allowed commands are a bitmap, indexed by command table row. As in Redis 7.2, the command rules
-//! are stored next to the bitmap, so that a user can be described by the rules that defined it. A
-//! rule is dropped when a later one overrides it, and `+@all` and `-@all` drop all earlier rules.
+//! Allowed commands are a bitmap with one bit per row (entry) of the command table. As in Redis
+//! 7.2, the command rules are stored next to the bitmap, so that a user can be described by the
+//! rules that defined it. A rule is dropped when a later one overrides it, and `+@all` and `-@all`
+//! drop all earlier rules.
 
 use eagle_resp::{Args, number, words::split};
 use eagle_shard::{

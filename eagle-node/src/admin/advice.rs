@@ -11,8 +11,8 @@
 
 use super::CoreView;
 
-/// What another shard adds to a script or transaction that locks all of them, about. From
-/// `bench/results/shards.md`, "Scripts and several shards".
+/// The approximate cost that each further shard adds to a script or transaction that locks all
+/// shards. From `bench/results/shards.md`, "Scripts and several shards".
 const OVERHEAD_PER_SHARD_NS: u64 = 10_000;
 /// Length of an evaluation window.
 const MINUTE_US: u64 = 60_000_000;

@@ -19,7 +19,7 @@ const UNRESPONSIVE_MAX: Duration = Duration::from_secs(60);
 pub(super) enum ReadinessState {
     /// Starting up; not all cores have reported yet.
     Starting,
-    /// Loading its pools.
+    /// Loading its data from the pools (the shards' storage files).
     Loading,
     /// Finishing the requests that have arrived and accepting no new ones.
     Draining,

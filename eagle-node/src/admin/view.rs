@@ -21,7 +21,7 @@ pub struct AdminView {
     pub cores: Vec<CoreView>,
     /// A shutdown was requested.
     pub is_draining: bool,
-    /// How often a stuck core was woken.
+    /// How often the watchdog woke a stuck core.
     pub rescues: u64,
     /// The current time.
     pub now: TurnTime,

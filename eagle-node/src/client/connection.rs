@@ -356,7 +356,7 @@ impl InfoReply {
         self.values(name).next()
     }
 
-    /// The same, if it is a number.
+    /// The value of the line with this name, parsed as a number.
     pub(crate) fn number(&self, name: &str) -> Option<u64> {
         self.value(name)?.parse().ok()
     }

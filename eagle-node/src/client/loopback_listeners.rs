@@ -1,5 +1,5 @@
-//! Loopback listeners: background threads of the node connect to its cores through them, each with
-//! its own connection.
+//! Loopback listeners let the node's background threads connect to its own cores as clients, each
+//! over its own socket pair.
 
 use std::{
     io,

@@ -4,10 +4,11 @@ use std::fmt;
 
 use eagle_resp::value::{array_header, skip};
 
-/// Precedes the parts of a transaction that a primary has split because some replicas may not know
-/// all of its commands. To Redis and Valkey it is just a `PING`.
+/// Precedes the commands of a transaction that a primary has split up because some replicas may not
+/// know all of them. To Redis and Valkey it is just a `PING`.
 pub(crate) const SPLIT_BEGIN: &[u8] = b"*2\r\n$4\r\nPING\r\n$11\r\neagle-multi\r\n";
-/// Follows the parts. Any `PING` will do, so that a new primary ends what the old one started.
+/// Ends a split transaction. Any `PING` will do, so that a new primary ends what the old one
+/// started.
 pub(crate) const SPLIT_END: &[u8] = b"*1\r\n$4\r\nPING\r\n";
 
 /// The bytes are not a command.

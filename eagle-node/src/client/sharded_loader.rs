@@ -88,7 +88,7 @@ impl ShardedLoader {
         self.pipelines().next().expect("a node has a core")
     }
 
-    /// Sends a PING to each core, and waits until all have finished a turn after it.
+    /// Sends a PING to each core, and waits until each has finished an event loop turn after it.
     pub(crate) fn ping_all_cores(&mut self) -> Result<(), PipelineError> {
         self.pipelines().try_for_each(|pipeline| pipeline.send(&encode(&[b"PING"])))?;
         self.wait_for_replies()

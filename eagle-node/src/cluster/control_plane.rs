@@ -7,8 +7,9 @@
 //!   Raft messages, ticks ─▶ └─ plane ─┘ ─▶ view: published to the cores
 //! ```
 //!
-//! The host processes ready batches one at a time, then takes the actions. It publishes the view
-//! before it tells a client that its change was applied.
+//! The *host* is the code that drives this state machine: the cluster thread, or the simulator. It
+//! processes ready batches (pending I/O, as in raft-rs) one at a time, then takes the actions. It
+//! publishes the view before it tells a client that its change was applied.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -63,7 +64,7 @@ pub(super) enum ProposalWaiter {
     Peer(WaiterId),
     /// Another node that is joining.
     JoiningPeer(WaiterId),
-    /// Nobody waits: the node made the proposal itself.
+    /// No one waits: the node made the proposal itself.
     Nobody,
 }
 
@@ -121,7 +122,7 @@ pub struct ControlReady {
 /// The local node's addresses and incarnation, as far as it knows them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LocalNode {
-    /// See [`TopologyNode::incarnation`].
+    /// Identifies the node's data. See [`TopologyNode::incarnation`].
     pub incarnation: u64,
     /// The node's addresses.
     pub addresses: NodeEndpoints,
@@ -165,7 +166,8 @@ pub struct ControlPlane {
     is_local_write_in_flight: bool,
     pub(super) join_state: JoinState,
     pub(super) outstanding: BTreeMap<u64, RequestPurpose>,
-    /// Nodes that a client has invited into the cluster.
+    /// Nodes that a client has invited into the cluster, each with the waiter and its deadline
+    /// tick.
     pub(super) invited: Vec<(ProposalWaiter, NodeId, u64)>,
     pub(super) seed_nodes: Vec<NodeAddress>,
     /// Request IDs of other nodes' join proposals: those proposed here since startup, and those
@@ -175,7 +177,8 @@ pub struct ControlPlane {
     pub(super) now: u64,
     /// The last tick at which there was a leader.
     last_leader_tick: u64,
-    /// The host at which other nodes reach this one, and whether it was learned since startup.
+    /// The IP address at which other nodes reach this one, and whether it was learned since
+    /// startup.
     pub(super) learned_host: String,
     has_learned_host: bool,
     /// A write has failed, so the state on disk is unknown until a restart.

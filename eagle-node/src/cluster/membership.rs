@@ -13,8 +13,8 @@
 //!
 //! A joining node admits no other node. Two nodes that try to join each other both get a busy
 //! response, and retry after a random delay. A node that does not know whether it was admitted
-//! cannot give up on its own, so a node that has been busy for long responds that it has not
-//! admitted it and never will for that request.
+//! cannot give up on its own. So a node that has been busy for a long time rejects the join request
+//! definitively.
 //!
 //! A forgotten node stays in the Raft group until the others have removed it, because they may need
 //! its vote for that. Then it bootstraps a single-node cluster again.
@@ -88,9 +88,11 @@ pub(super) enum RequestPurpose {
     },
     /// Asks the primary elected at this epoch to hand over to this node.
     Handover(ProposalWaiter, u64),
-    /// Asks another node for its watermark of this node's data directory.
+    /// Asks another node for its watermark: the latest generation of this node's data directory
+    /// that it has seen.
     Watermark(NodeId),
-    /// Whether the cluster of the node at this address has a member at this node's address.
+    /// Asks the node at this address whether its cluster has a lost member with this node's
+    /// address.
     FindPredecessor(NodeAddress),
 }
 
@@ -389,7 +391,7 @@ impl ControlPlane {
         self.local_writes.push_back(LocalWrite { write, waiter });
     }
 
-    /// Called when a write of the control plane's own is durable.
+    /// Called when a write from the control plane itself, not from Raft, is durable.
     pub(super) fn on_local_write_persisted(&mut self, local_write: LocalWrite) {
         if let Some(persisted) = local_write.write.new_log {
             let (id, tuning, start) =

@@ -121,7 +121,7 @@ pub enum ClusterResponse {
         is_member: bool,
         /// The log index at which this holds.
         index: u64,
-        /// The responder's watermark of that node's data directory.
+        /// The latest generation of that node's data directory that the responder has seen.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         watermark: Option<GenerationWatermark>,
     },
@@ -154,7 +154,7 @@ pub struct ClusterStatus {
     pub voters: Vec<NodeId>,
     /// The reason why the node has stopped taking part in Raft, if it has.
     pub halted: Option<String>,
-    /// The reason why the node's group stays down, if its pools are the cause.
+    /// The reason why the node's group stays down, if the cause is its stale data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stale: Option<String>,
     /// Unreachable nodes, with the seconds since each was last heard. `None` if not since startup.

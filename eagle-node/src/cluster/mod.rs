@@ -16,7 +16,7 @@
 //! | `driver` | the thread that runs the control plane |
 //!
 //! The control plane is a state machine without sockets, threads, files or clocks. `driver`
-//! carries out what it asks for, and a simulator does the same from a seed.
+//! executes the actions that it returns, and a simulator does the same from a seed.
 
 pub mod bus;
 pub(crate) mod control_plane;

@@ -106,7 +106,8 @@ fn rewrite_begin(core: &mut Core, _: &mut NodeCall<'_>) -> Result<StartOutcome, 
     rewrite(core, false)
 }
 
-/// Starts a rewrite of the configuration file. With `is_whole`, it includes every directive.
+/// Starts a rewrite of the configuration file. With `include_defaults`, it includes every
+/// directive.
 pub(super) fn rewrite(core: &Core, include_defaults: bool) -> Result<StartOutcome, Error> {
     if core.config().config_file.is_empty() {
         return Err(Error::Line("ERR The server is running without a config file"));

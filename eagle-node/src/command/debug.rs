@@ -257,7 +257,7 @@ fn run_locally(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// Injects storage faults into the pools, or clears them.
+/// Injects faults into the I/O of the shards' storage files, or clears them.
 fn inject_storage_fault(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     let args = call.args;
     let arg = &args[2];

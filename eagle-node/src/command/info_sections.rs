@@ -1,8 +1,8 @@
 //! The fields of each INFO section, in the order of Redis 7.2. EagleDB's own fields come last.
 //!
 //! Fields that apply to EagleDB have real values. The others (forks, migration) show the values of
-//! an idle Redis, because tools read them. Command durations are averages over their turn
-//! ([`crate::core::metrics::stats`]).
+//! an idle Redis, because tools read them. A command's duration is an average over the commands of
+//! its event loop turn ([`crate::core::metrics::stats`]).
 
 use std::{fmt::Write as _, sync::atomic::Ordering};
 
@@ -226,8 +226,8 @@ fn persistence(node: &InfoContext<'_>, text: &mut String) {
     write_field(text, "loading", u8::from(loading.is_loading()));
     snapshot_lines(node, text);
     write_field(text, "rdb_last_load_keys_loaded", loading.keys());
-    // The pools play the role of the AOF, and compaction that of its rewrite, which runs
-    // continuously and never fails.
+    // The pools (the shards' log files) play the role of the AOF, and compaction that of its
+    // rewrite, which runs continuously and never fails.
     let has_log = metrics.is_persistent && config.appendonly();
     write_field(text, "aof_enabled", u8::from(has_log));
     write_zeros(text, &["aof_rewrite_in_progress", "aof_rewrite_scheduled"]);

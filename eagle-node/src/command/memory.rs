@@ -1,9 +1,9 @@
 //! The MEMORY command: usage statistics, diagnosis, and releasing unused memory.
 //!
-//! The fields are those of Redis, with the log in the role of the allocator: *allocated* counts
-//! towards `maxmemory`, *active* is the extents in use, and *resident* adds the free extents that
-//! keep their pages. Allocated minus dataset is the index, tables and connections. Dataset minus
-//! live records is dead records that await compaction.
+//! The fields are those of Redis, with the shards' record logs in the role of the allocator:
+//! *allocated* counts towards `maxmemory`, *active* is the extents (fixed-size log blocks) in use,
+//! and *resident* adds the free extents that keep their pages. Allocated minus dataset is the
+//! index, tables and connections. Dataset minus live records is dead records that await compaction.
 
 use std::sync::atomic::Ordering;
 

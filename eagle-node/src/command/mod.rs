@@ -1,7 +1,7 @@
 //! Handlers of the node-level commands (PING, CLIENT, CONFIG, ...), one file per command family.
 //!
-//! Command metadata is in [`crate::table`]. A core receives the handlers as a list indexed by table
-//! row ([`handlers`]), so lower layers do not depend on this module.
+//! Command metadata is in [`crate::table`]. A core receives the handlers as a list in command table
+//! order ([`handlers`]), so lower layers do not depend on this module.
 
 pub mod acl;
 pub mod channels;

@@ -2,8 +2,8 @@
 //!
 //! `SAVE` blocks only the client that sent it.
 //!
-//! The pools play the role of Redis' append-only file. BGREWRITEAOF compacts them now and writes a
-//! checkpoint, so that the next startup has little to replay.
+//! The pools (the shards' log files) play the role of Redis' append-only file. BGREWRITEAOF
+//! compacts them now and writes a checkpoint, so that the next startup has little to replay.
 
 use eagle_shard::{command::args::is, error::Error};
 

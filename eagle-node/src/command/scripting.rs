@@ -92,7 +92,8 @@ fn load(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error>
             "OOM loaded scripts would take more than half of 'maxmemory-clients'. Use SCRIPT FLUSH",
         ));
     }
-    // Cached at once, so that it counts towards the limit for the next client in this turn.
+    // Cached at once, so that it counts towards the limit for the next client in this event loop
+    // turn.
     core.scripts().insert(&call.args[2], true);
     Ok(StartOutcome::FanOut)
 }

@@ -70,7 +70,7 @@ fn shutdown(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Er
     if save || !no_save && !core.config().save.is_empty() {
         return Ok(StartOutcome::Snapshot(AfterSnapshot::ShutDown(mode)));
     }
-    // All acknowledged writes are in the pool, which is always synced on shutdown.
+    // All acknowledged writes are in the log files, which are always synced on shutdown.
     tracing::warn!("ending: a client asked for SHUTDOWN");
     core.request_shutdown(call.session, mode);
     core.shut_down(mode);

@@ -6,9 +6,9 @@
 //! ```
 //!
 //! The command fans out to all cores, because any of them may hold the connection's writes. For
-//! `WAITAOF`, each core starts a sync at once and reports when its earlier writes are durable. The
-//! thread that serves replicas counts their acknowledgements
-//! ([`crate::shared::replication::acks`]). No core blocks.
+//! `WAITAOF`, each core starts a sync at once and reports when its earlier writes are durable,
+//! within a window `earliest..latest` of monotonic time. The thread that serves replicas counts
+//! their acknowledgements ([`crate::shared::replication::acks`]). No core blocks.
 //!
 //! Errors and the order of checks follow Redis 7.2 (`src/replication.c: waitCommand,
 //! waitaofCommand`).
@@ -151,7 +151,8 @@ fn waitaof_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     let payload = match (options.local, options.replicas) {
         (true, _) => core.report_synced(0..deadline),
         (false, 0) => core.report_synced(0..0),
-        // The core is notified once enough replicas have acknowledged.
+        // Report at the deadline, or when the core is notified that enough replicas have
+        // acknowledged.
         (false, _) => core.report_synced(deadline..deadline),
     };
     CoreReport { core: core.id(), payload }

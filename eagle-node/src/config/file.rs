@@ -291,8 +291,8 @@ impl ConfigBuilder {
         Ok(())
     }
 
-    /// Records a `add_user_line` line. It redefines the default user or creates another. A
-    /// definition after an `include` overrides the included one, which `CONFIG REWRITE` relies on.
+    /// Records a `user` line. It redefines the default user or creates another. A definition after
+    /// an `include` overrides the included one, which `CONFIG REWRITE` relies on.
     fn add_user_line(
         &mut self,
         args: &[Vec<u8>],

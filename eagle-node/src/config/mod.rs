@@ -10,10 +10,10 @@
 //!
 //! Precedence, from lowest to highest: defaults, the file, the environment, flags, `CONFIG SET`.
 //!
-//! Every directive is one row of [`table::TABLE`], which has its syntax, bounds, default and field
-//! in [`Config`], so that the file, flags, `CONFIG` and the help cannot disagree. A Redis directive
-//! that EagleDB does not implement is accepted, stored and echoed, with a log message. Conflicting
-//! settings are detected after everything is read ([`Config::check`]).
+//! Every directive is one entry (row) of [`table::TABLE`], which has its syntax, bounds, default
+//! and field in [`Config`], so that the file, flags, `CONFIG` and the help cannot disagree. A Redis
+//! directive that EagleDB does not implement is accepted, stored and echoed, with a log message.
+//! Conflicting settings are detected after everything is read ([`Config::check`]).
 //!
 //! Syntax and error messages follow Redis 7.2: `src/config.c` and the annotated `redis.conf`.
 
@@ -81,7 +81,7 @@ pub struct Config {
     pub shards: u16,
     /// Patterns of keys that are placed on the same shard.
     pub together: Vec<String>,
-    /// The storage medium of the pools.
+    /// The storage medium of the pools, which are the shards' log files.
     pub pool: PoolMode,
     /// When commits are synced, if set explicitly. [`Config::sync`] gives the effective value.
     pub sync: Option<SyncMode>,
@@ -113,7 +113,7 @@ pub struct Config {
     pub tcp_keepalive_s: u32,
     /// Whether a server without a password rejects clients from other hosts.
     pub protected_mode: bool,
-    /// Whether transparent huge pages are disabled for the shards' pools.
+    /// Whether transparent huge pages are disabled for the memory of the shards' logs.
     pub disable_thp: bool,
     /// The default user's password as last set by this directive, empty for none. The effective one
     /// is in `acl`.
@@ -140,7 +140,7 @@ pub struct Config {
     pub proto_max_bulk_len: u64,
     /// Maximum number of arguments of a request.
     pub proto_max_multibulk_len: u32,
-    /// Maximum number of fields of a packed hash.
+    /// Maximum number of fields of a packed (listpack-encoded) hash.
     pub hash_max_listpack_entries: u64,
     /// Maximum size of a packed hash's field or value, in bytes.
     pub hash_max_listpack_value: u64,
@@ -359,8 +359,8 @@ impl Config {
         Ok(())
     }
 
-    /// Milliseconds without contact after which a group's primary is replaced. Less than a second
-    /// would replace nodes that are merely busy.
+    /// Milliseconds without contact after which a replication group's primary is replaced. Less
+    /// than a second would replace nodes that are merely busy.
     #[must_use]
     pub fn failover_ms(&self) -> u64 {
         self.cluster.node_timeout_ms.max(1_000)

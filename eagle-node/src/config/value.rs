@@ -206,7 +206,7 @@ pub struct OutputLimits {
     pub pubsub: OutputLimit,
 }
 
-/// The storage medium of the pools.
+/// The storage medium of the pools, which are the shards' log files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PoolMode {
     /// No pools: nothing is persisted.

@@ -1,5 +1,5 @@
-//! Admission control: decides whether a write runs now, waits for memory or pool space, or is
-//! refused.
+//! Admission control: decides whether a write runs now, waits for memory or for space in the pool
+//! (the shard's log file), or is refused.
 //!
 //! ```text
 //!  a single command ──────────┐                            ┌─ space available ─▶ it runs
@@ -13,9 +13,9 @@
 //! - A request that waited for locks or space is admitted when it is dequeued.
 //! - As in Redis, `maxmemory` neither delays nor refuses a transaction that has started. The next
 //!   writers compensate for the excess.
-//! - A write is only refused if the shortage cannot resolve itself. Locked keys, a pause, a sync,
-//!   an unstable transaction, a snapshot and evictable keys on other shards make it wait instead
-//!   (`core::blocked::space`).
+//! - A write is only refused if the shortage cannot resolve itself. Locked keys, a pause, a sync, a
+//!   transaction that a crash could still roll back, a snapshot and evictable keys on other shards
+//!   make it wait instead (`core::blocked::space`).
 
 use eagle_resp::Args;
 use eagle_shard::{

@@ -71,7 +71,8 @@ pub enum NodeHandler {
     },
 }
 
-/// How an all-cores command proceeds after its `begin` handler.
+/// How an all-cores command proceeds after its `begin` handler. To *fan out* is to run `per_core`
+/// on the cores, each of which then sends a report to the client's core.
 #[derive(Debug)]
 pub enum StartOutcome {
     /// All cores report.
@@ -255,7 +256,8 @@ pub enum ReportPayload {
         /// The clients among them.
         victims: Vec<ConnId>,
     },
-    /// The report follows when the core is quiescent: for `CLIENT PAUSE`.
+    /// The report follows when all writes that the core has started have finished: for `CLIENT
+    /// PAUSE`.
     WhenQuiescent,
     /// [`Self::Synced`] follows: for `WAITAOF`.
     WhenSynced {

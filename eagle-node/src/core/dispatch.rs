@@ -1,9 +1,10 @@
 //! Command dispatch: decodes received bytes, and routes each command to the shard that executes it.
 //!
 //! Requests are decoded in batches, and their keys are hashed once. Before the first request runs,
-//! the keys on this shard are prefetched: first the buckets, then the slot words, then the records.
-//! A batch ends early if the connection has to wait at a barrier or for credit, or is closing.
-//! Requests that were decoded beyond that point are decoded again later.
+//! the keys on this shard are prefetched: first the hash buckets, then the index entries, then the
+//! records. A batch ends early if the connection is closing, or has to wait for a multi-core
+//! command or for flow control credit. Requests that were decoded beyond that point are decoded
+//! again later.
 //!
 //! After the `checks`, a data command goes to `route` and a node command to `node_command`.
 
@@ -277,8 +278,8 @@ impl Core {
         self.shard.prefetch_elements(db, named);
     }
 
-    /// Prefetches the records of up to one batch of keys: first all buckets, then the slot words,
-    /// then the records, so that the cache misses overlap.
+    /// Prefetches the records of up to one batch of keys: first all buckets, then the index
+    /// entries, then the records, so that the cache misses overlap.
     pub(crate) fn prefetch(&self, keys: impl Iterator<Item = (DbId, HashedKey)>) {
         let located: SmallVec<[_; BATCH_MAX]> =
             keys.map(|(db, key)| (db, self.shard.prefetch_bucket(db, key))).collect();
@@ -417,8 +418,8 @@ impl Core {
         flow
     }
 
-    /// Whether a command has to wait for something earlier: an unsent fan-out batch, the end of a
-    /// pause, or pending replies.
+    /// Whether a command has to wait for something earlier: an unsent batch of multi-shard
+    /// commands, the end of a pause, or pending replies.
     #[inline]
     fn waits_for_earlier_work(&mut self, session: &mut Session, row: &'static CommandRow) -> bool {
         if let Some(batch) = &self.ongoing.per_shard
@@ -427,7 +428,7 @@ impl Core {
                 || self.ongoing.pause.mode().is_some()
                 || session.replies.is_full())
         {
-            // It waits until the preceding fan-outs have been sent.
+            // It waits until the preceding multi-shard commands have been sent.
             return true;
         }
         // Messages relayed from other nodes are already in flight.

@@ -71,7 +71,7 @@ pub enum CoreEvent<'a> {
         /// Requests and responses.
         message: Box<PeerMessage>,
     },
-    /// A storage operation on the pool has completed, or failed with an errno.
+    /// An operation on the shard's log file (its pool) has completed, or failed with an errno.
     StorageDone {
         /// The operation. At most one of each kind is in flight.
         operation: StorageOpKind,
@@ -95,7 +95,7 @@ pub enum CoreEvent<'a> {
     },
     /// The periodic timer, about ten times a second.
     Tick,
-    /// The turn has time left for background work.
+    /// This event loop turn has time left for background work.
     Background {
         /// The approximate budget, in records examined.
         units: u32,
@@ -105,7 +105,7 @@ pub enum CoreEvent<'a> {
     /// A background job from [`CoreActions::jobs`] has finished. It took effect completely or not
     /// at all.
     JobDone {
-        /// The fan-out that waits for the job.
+        /// The index of the command (its fan-out state) that waits for the job.
         fan_out: u32,
         /// The value for the command's merge step, or the error line for the client.
         result: Result<i64, String>,

@@ -31,7 +31,7 @@ use crate::{
 /// A background job, as a core submits it.
 #[derive(Debug)]
 pub struct BackgroundJob {
-    /// The fan-out of the command that waits for the job.
+    /// The index of the command that waits for the job, in the core's table of fan-outs.
     pub fan_out: u32,
     /// The work.
     pub task: JobTask,

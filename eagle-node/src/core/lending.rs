@@ -11,7 +11,8 @@
 //!
 //! The whole core is lent, not just its shard, because locks, blocked clients, the commit gate and
 //! the replication stream belong to the shard as much as its keys do. So a borrowed turn is an
-//! ordinary turn, also with a pool and replicas, and transactions need not know about lending.
+//! ordinary turn of the event loop, also with persistence and replicas, and transactions need not
+//! know about lending.
 //!
 //! Invariant: a borrower never starts requests of the lender's clients or runs their scripts. Those
 //! are left to the lender's own thread, like timers, sockets and files. `runtime::lending` passes

@@ -1,8 +1,8 @@
 //! A core's memory accounting, and its part in enforcing the node's `maxmemory`.
 //!
-//! While there is a limit, a core publishes its usage to the node's budget at the end of each turn,
-//! and gives its shard the remaining headroom. Because the core may have slept, it rereads the
-//! budget before a turn's first allocating command, and before background eviction.
+//! While there is a limit, a core publishes its usage to the node's budget at the end of each event
+//! loop turn, and gives its shard the remaining headroom. Because the core may have slept, it
+//! rereads the budget before a turn's first allocating command, and before background eviction.
 //!
 //! The program's own memory also counts, up to 1% of the limit. Unexecuted requests and unread
 //! replies do not: they have a separate limit ([`crate::core::connection::client_eviction`]), so no
@@ -43,7 +43,8 @@ pub(crate) struct MemoryAccounting {
     evicted_by_all: u64,
     /// Whether the shard's headroom was refreshed in this turn.
     is_fresh: bool,
-    /// The last shrink round that this core has taken part in.
+    /// The last shrink round (all cores evicting together after the limit was far exceeded) that
+    /// this core has taken part in.
     shrink_round: u16,
     /// This core's memory target for that round.
     bytes_max: u64,

@@ -16,9 +16,10 @@
 //! - The commands of one connection on one shard take effect in order. Replies are sent in request
 //!   order.
 //! - No reply is sent before the data that it exposes is durable ([`durability`]).
-//! - At most `credit` requests of ordinary commands are in flight between two cores, so buffers are
-//!   bounded.
-//! - A connection executes at most its quota per turn ([`connection::fairness`]).
+//! - At most `credit` requests of ordinary commands are in flight between two cores (credit-based
+//!   flow control), so buffers are bounded.
+//! - A connection executes at most its quota per turn, which is one iteration of the event loop
+//!   ([`connection::fairness`]).
 
 pub mod admission;
 pub mod blocked;
@@ -124,7 +125,8 @@ pub struct CoreConfig {
     pub call_clock: Stopwatch,
     /// The clock that makes scripts yield, in nanoseconds.
     pub script_clock: fn() -> u64,
-    /// The handlers of node commands, indexed by command table row ([`crate::command::handlers`]).
+    /// The handlers of node commands (those that no shard executes), in command table order
+    /// ([`crate::command::handlers`]).
     pub handlers: &'static [Option<NodeHandler>],
 }
 
@@ -170,7 +172,7 @@ pub struct Core {
 }
 
 impl Core {
-    /// A core with an empty shard, without a pool.
+    /// A core with an empty shard, without persistence.
     ///
     /// # Errors
     /// The shard's memory cannot be allocated.
@@ -296,7 +298,7 @@ impl Core {
         }
     }
 
-    /// Ends a turn: executes the backlog, commits, and sends the replies that are durable.
+    /// Ends a turn: executes buffered requests, commits, and sends the replies that are durable.
     pub fn end_turn(&mut self, now: TurnTime, actions: &mut CoreActions) {
         if self.is_promotion_pending() {
             self.refresh_node_state();
@@ -378,13 +380,14 @@ impl Core {
         taken
     }
 
-    /// A tag for slot scan cursors, which differs between nodes and between restarts.
+    /// A fingerprint for `CLUSTERSCAN` cursors, which differs between nodes and between restarts.
+    /// It is odd.
     #[must_use]
     pub fn scan_cursor_tag(&self) -> u64 {
         self.key(b"a mark of places").hashed.hash.raw() >> 40 | 1
     }
 
-    /// The handler of a row, if it is a node command.
+    /// The handler of a command, if it is a node command.
     pub(crate) fn handler_of(&self, row: &CommandRow) -> Option<NodeHandler> {
         self.handlers[usize::from(row.index)]
     }
@@ -417,13 +420,14 @@ impl Core {
             || self.draining && !self.are_transactions_stable()
     }
 
-    /// Whether a command continues with another slice in the next turn.
+    /// Whether a long command continues with another slice of its work in the next turn.
     #[must_use]
     pub fn has_sliced_command(&self) -> bool {
         self.ongoing.parked.has(WakeOn::NextTurn)
     }
 
-    /// Whether replies are lingering, so that the core needs a turn within `cron::LINGER_US`.
+    /// Whether replies are held back to be sent with later ones, so that the core needs a turn
+    /// within `cron::LINGER_US`.
     #[must_use]
     pub fn has_lingering_replies(&self) -> bool {
         !self.sessions.lingering.is_empty()
@@ -439,13 +443,14 @@ impl Core {
         timers.into_iter().flatten().chain(ongoing.memory_retry_us).min()
     }
 
-    /// Background work is due: the runtime may send `CoreEvent::Background`.
+    /// Background work is due: the runtime may send [`CoreEvent::Background`].
     #[must_use]
     pub fn background_due(&self) -> bool {
         self.background_due
     }
 
-    /// After `CoreEvent::Drain`: whether all received requests were served and their replies sent.
+    /// After [`CoreEvent::Drain`]: whether all received requests were served and their replies
+    /// sent.
     #[must_use]
     pub fn is_drained(&self) -> bool {
         self.draining
@@ -714,7 +719,7 @@ impl Core {
 
     fn run_background_work(&mut self, units: u32, idle: bool, now: TurnTime) {
         // No background work while loading, during shutdown or after a storage failure. Until all
-        // pools are open, recovery may still roll something back.
+        // shards have loaded, recovery may still roll something back.
         if self.durability.recovery != RecoveryPhase::Open
             || !self.shared.loading.are_pools_loaded()
             || self.draining

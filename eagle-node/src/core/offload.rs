@@ -6,11 +6,12 @@
 //!                                                     slices     a thread   slices
 //! ```
 //!
-//! [`eagle_shard::offload`] describes each step. In each turn, the core runs one slice of
-//! each such command. The client's later commands for this shard wait, as they would for a lock.
+//! [`eagle_shard::offload`] describes each step. In each event loop turn, the core copies or writes
+//! one bounded slice for each such command. The client's later commands for this shard wait, as
+//! they would for a lock.
 //!
-//! A command leaves the queue when its core has a free slot and there is memory for its copy
-//! (`core::connection::command_memory`). A reader that finishes passes its slot and its copy to a
+//! A command leaves the queue when its core has a free permit and there is memory for its copy
+//! (`core::connection::command_memory`). A reader that finishes passes its permit and its copy to a
 //! queued reader of the same value.
 
 use std::{
@@ -71,9 +72,9 @@ const QUEUE_FULL: &str =
 /// The offloaded commands of a core that have not started.
 #[derive(Debug, Default)]
 pub(crate) struct OffloadQueue {
-    /// Their fan-outs, the oldest first.
+    /// Their indexes in the core's table of fan-outs, the oldest first.
     queued: VecDeque<u32>,
-    /// How many slots are taken.
+    /// How many permits are taken.
     running: usize,
     /// Something has changed, so the first queued command may be able to start.
     pub(crate) may_start: bool,
@@ -83,8 +84,8 @@ pub(crate) struct OffloadQueue {
 #[derive(Debug)]
 struct OffloadSlot {
     _memory: MemoryReservation,
-    /// Readers queued up to this time (monotonic microseconds) may inherit the slot. Later ones may
-    /// not, or they could starve other commands.
+    /// Readers queued up to this time (monotonic microseconds) may inherit the permit. Later ones
+    /// may not, or they could starve other commands.
     shared_until_us: Option<u64>,
 }
 
@@ -312,7 +313,7 @@ impl Core {
         self.ongoing.register_offload(OffloadState { request, stage })
     }
 
-    /// Starts queued commands while slots and memory are available.
+    /// Starts queued commands while permits and memory are available.
     #[cold]
     pub(crate) fn start_offloads(&mut self, now: TurnTime) {
         self.ongoing.offloads.may_start = false;
@@ -334,7 +335,7 @@ impl Core {
         }
     }
 
-    /// Passes the slot and copy of a finishing command to a queued reader of the same value, if
+    /// Passes the permit and copy of a finishing command to a queued reader of the same value, if
     /// there is one. Both hold the key's lock, so the copy is current.
     fn share_copy(&mut self, request: &mut OffloadedRequest, result: &OffloadedResult) {
         let until_us = request.slot.as_ref().and_then(|slot| slot.shared_until_us);

@@ -33,7 +33,7 @@ use crate::{
 /// The work in progress of a core.
 #[derive(Debug, Default)]
 pub(crate) struct OngoingWork {
-    /// Commands that wait for responses.
+    /// Fan-outs: commands that wait for responses from other cores or for a job.
     pub fan_outs: FanOutTable,
     /// Commands and clients that wait for an event of this core.
     pub parked: ParkedTable,
@@ -83,7 +83,8 @@ pub(crate) struct OngoingWork {
     pub replica_local_keys: ReplicaLocalKeys,
     /// Two-phase commit: the transactions in which this core takes part.
     pub transactions: TransactionTable,
-    /// This core's state in the current epoch.
+    /// This core's state in the current epoch, a round in which the cores agree on which
+    /// transactions are synced everywhere.
     pub epoch: EpochState,
     /// Background jobs for the process.
     pub jobs: Vec<BackgroundJob>,

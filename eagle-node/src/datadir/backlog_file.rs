@@ -1,8 +1,8 @@
 //! The file `eagle.place`: a clean shutdown saves the replication ID, offset and backlog in it, and
 //! the next start removes it before changing any data. So it only exists while the data matches it.
 //!
-//! A release that does not know the file leaves it in place, so the file also records the pools'
-//! modification times.
+//! A release that does not know the file leaves it in place, so the file also records the
+//! modification times of the pools (the shards' log files).
 
 use std::{
     fs, io,

@@ -1,7 +1,7 @@
 //! Persists search index definitions in `eagle.search`, in the node's directory.
 //!
-//! Each change rewrites the file in a job, before any core applies it. A node without pools has no
-//! such file.
+//! Each change rewrites the file in a background job, before any core applies it. A node without
+//! persistence has no such file.
 //!
 //! In a cluster the definitions are part of the topology. There the file only has what the node
 //! defined as a standalone server, which it proposes to a cluster without definitions.

@@ -1,5 +1,5 @@
-//! The files in the data folder: pools, snapshots, function libraries, index definitions and the
-//! saved backlog.
+//! The files in the data directory: pools (one log file per shard), snapshots, function libraries,
+//! index definitions and the saved replication backlog.
 //!
 //! The files that record a node's role and its membership in a cluster belong to
 //! [`crate::replication`] and [`crate::cluster`].

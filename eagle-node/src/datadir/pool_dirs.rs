@@ -1,4 +1,5 @@
-//! Chooses the directory of each shard's pool: the node's directory, or one of `pool-dirs`.
+//! Chooses the directory of each shard's pool (its log file): the node's directory, or one of
+//! `pool-dirs`.
 //!
 //! A new pool goes to a directory whose device is attached to the NUMA node of its shard's core,
 //! round-robin if there are several, and round-robin over all directories if there is none. A pool
@@ -24,7 +25,7 @@ pub(crate) enum DirChoice {
     Only,
     /// Its device is attached to the NUMA node of the shard's core.
     SameNode,
-    /// No device is known to be, so it was chosen round-robin.
+    /// No device is known to be on that NUMA node, so it was chosen round-robin.
     RoundRobin,
 }
 

@@ -1,5 +1,5 @@
-//! A node's pool files: one per shard, in the node's directory or in others
-//! ([`super::new_pool_dirs`]). Each directory is locked by one process at a time.
+//! A node's pools: one log file per shard, in the node's directory or in others
+//! ([`super::pool_dirs`]). Each directory is locked by one process at a time.
 //!
 //! ```text
 //!   DIR/eagle.lock       in each directory: locked (flock) by the serving process; holds its pid
@@ -123,7 +123,7 @@ impl Pool {
 }
 
 /// Writes a checkpoint of a shard that was shut down cleanly, with all data durable. Does nothing
-/// without a pool. A missing checkpoint only makes the next start slower.
+/// without persistence. A missing checkpoint only makes the next start slower.
 pub(crate) fn write_checkpoint(shard: &Shard) {
     let Some(pool) =
         shard.pool_file().filter(|_| shard.can_checkpoint() && !shard.has_unstable_transactions())
@@ -131,7 +131,8 @@ pub(crate) fn write_checkpoint(shard: &Shard) {
         return;
     };
     let started = Instant::now();
-    // The next start then finds them in the page cache, and does not wait for the disk.
+    // The next start then finds the extent headers in the page cache, and does not wait for the
+    // disk.
     pool.read_headers_ahead();
     let path = checkpoint_path(pool.path());
     let written =
@@ -274,9 +275,9 @@ impl PoolSet {
         !self.found.is_empty()
     }
 
-    /// Reshards the pools if their number of shards differs from the number of cores in `nodes`, if
-    /// slots should be assigned in blocks and are not, or if the patterns that keep keys together
-    /// have changed. `config` is that of one of the node's shards.
+    /// Reshards the pools if their number differs from the number of cores (`nodes` has each core's
+    /// NUMA node), if slots should be assigned in contiguous ranges and are not, or if the key
+    /// colocation patterns have changed. `config` is that of one of the node's shards.
     ///
     /// # Errors
     /// Pools are missing, or cannot be read or written. The existing pools are then unchanged.
@@ -291,7 +292,7 @@ impl PoolSet {
             return Ok(());
         };
         let superblock = *open(first)?.superblock();
-        // Blocks also work if they were not requested.
+        // Contiguous slot ranges also work if they were not requested.
         let slot_map =
             if params.slot_map == SlotMap::Blocks { SlotMap::Blocks } else { superblock.slot_map };
         let is_same = superblock.slot_map == slot_map && superblock.together == params.together;

@@ -1,4 +1,5 @@
-//! Resharding: rewrites the pools for another number of shards, before the node serves.
+//! Resharding: rewrites the pools (the shards' log files) for another number of shards, before the
+//! node serves.
 //!
 //! ```text
 //!   write and sync shard-NN.pool.dealt ─▶ marker eagle.dealt ─▶ replace the pools ─▶ remove marker

@@ -1,4 +1,6 @@
-//! The snapshot thread, which writes RDB files so that no core waits for the disk.
+//! The snapshot thread, which writes RDB files so that no core waits for the disk. Each core sends
+//! it a *part*: a *cut* (its shard's log position at the snapshot's point in time) and a copy of
+//! its key index.
 //!
 //! ```text
 //!   core 0 ─▶ cut, index ─┐                                                 dump.rdb.new
@@ -64,7 +66,7 @@ const SPACE_FRACTION: u64 = 16;
 /// Keys between progress updates.
 const PROGRESS_KEYS: u64 = 256;
 
-/// Receives the cores' parts.
+/// Sends the cores' parts to the snapshot thread.
 pub(crate) type SnapshotSender = Sender<(CoreId, SnapshotPart)>;
 
 /// Starts the thread.
@@ -99,7 +101,7 @@ struct CoreParts {
     is_complete: bool,
 }
 
-/// All shards as they were at the cut.
+/// Read-only views of all shards as they were at the cut.
 struct FrozenShards {
     shards: VecDeque<FrozenShard>,
     positions: Vec<ShardCut>,

@@ -1,5 +1,6 @@
-//! Resolves transactions in pools that are opened one at a time, by a tool or for resharding. Which
-//! ones count is decided across all of the node's pools, as at startup.
+//! Resolves cross-shard transactions in pools (the shards' log files) that are opened one at a
+//! time, by a tool or for resharding. Which ones committed is decided across all of the node's
+//! pools, as at startup.
 
 use std::path::PathBuf;
 
@@ -9,12 +10,12 @@ use eagle_shard::{
     shard::{Shard, ShardConfig},
 };
 
-/// The possibly unstable transactions in a node's pools.
+/// The transactions in a node's pools that may not be durable on all of their shards.
 #[derive(Debug, Default)]
 pub(crate) struct FoundTransactions {
-    /// Transactions of lower epochs are stable.
+    /// Transactions of lower epochs are stable: durable on every shard, so never rolled back.
     stable_epoch: u64,
-    /// Indexed by shard.
+    /// The transactions' prepare and commit markers, indexed by shard.
     markers: Vec<Vec<TransactionMark>>,
 }
 
@@ -44,7 +45,7 @@ impl FoundTransactions {
     pub(crate) fn resolve(&mut self, number: u16, shard: &mut Shard) {
         let number = usize::from(number);
         self.markers.resize_with(self.markers.len().max(number + 1), Vec::new);
-        // With a checkpoint it finds fewer.
+        // A shard opened with a checkpoint finds fewer markers.
         self.markers[number] = shard.transaction_markers();
         shard.apply_verdict(
             &recovery::decide_transactions(self.stable_epoch, &self.markers)[number],

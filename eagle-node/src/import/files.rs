@@ -5,8 +5,8 @@
 //!   plan ─▶ eagle.importing ─▶ pools ─▶ FLUSHALL, if this is a retry ─▶ load ─▶ sync ─▶ marker removed
 //! ```
 //!
-//! While the marker `DIR/eagle.importing` exists, the pools are incomplete, and the next start
-//! repeats the import. The marker contains the source of the import.
+//! While the marker file `DIR/eagle.importing` exists, the pools (the shards' log files) are
+//! incomplete, and the next start repeats the import. The marker contains the source of the import.
 
 use std::{
     fs::{self, File},

@@ -9,5 +9,5 @@ pub(crate) mod files;
 pub(crate) mod rdb;
 pub(crate) mod rdb_reader;
 
-/// The prefix of the import marker's text during a full sync.
+/// The prefix of the text in the file `eagle.importing` while a full sync is being loaded.
 pub(crate) const FULL_SYNC_MARKER: &str = "a copy of ";

@@ -9,7 +9,8 @@
 //!                              and handles everything else
 //! ```
 //!
-//! Part 0 has the libraries and no keys. Each key occurs once in a file, so the order of keys does
+//! EagleDB writes its files in *parts*: byte ranges that can be parsed independently. Part 0 has
+//! the function libraries and no keys. Each key occurs once in a file, so the order of keys does
 //! not matter.
 
 use std::{
@@ -80,8 +81,8 @@ impl Read for FileRange<'_> {
 pub(crate) type ProgressFn<'t> = &'t (dyn Fn(u64) + Sync);
 
 /// Reads the snapshot at the start of a file, with one thread per sink. There must be at least two
-/// sinks. `on_progress` gets the bytes read since its last call. If the file `is_trusted`, its
-/// checksums are ignored. Returns the offset at which the snapshot ends.
+/// sinks. `on_progress` gets the bytes read since its last call. `is_trusted` skips checksum
+/// verification. Returns the offset at which the snapshot ends.
 pub(crate) fn read<T: RdbItemSink>(
     file: &File,
     is_trusted: bool,

@@ -225,8 +225,8 @@ pub(crate) struct SocketOptions {
 }
 
 /// Listens on an address exclusively. A killed process only releases its sockets when the kernel
-/// has torn down its rings, a few milliseconds after it exits, so a port that is in use is retried
-/// briefly.
+/// has torn down its io_uring rings, a few milliseconds after it exits, so a port that is in use is
+/// retried briefly.
 pub(crate) fn listen_exclusive(address: SocketAddr, options: SocketOptions) -> io::Result<Socket> {
     let deadline = Instant::now() + PORT_RELEASE_TIMEOUT;
     loop {
@@ -239,7 +239,7 @@ pub(crate) fn listen_exclusive(address: SocketAddr, options: SocketOptions) -> i
     }
 }
 
-/// The same, without retrying.
+/// Listens on an address exclusively, without retrying.
 pub(crate) fn try_listen_exclusive(
     address: SocketAddr,
     options: SocketOptions,

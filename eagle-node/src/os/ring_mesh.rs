@@ -16,7 +16,7 @@
 //! an eventfd counts. One sender clears `asleep` with a `swap`, so a burst signals once. The main
 //! thread signals each core about four times a second ([`CoreWaker::probe`]), and the core measures
 //! the delay, which a request would have seen too. A spurious wake-up (the receiver saw the push
-//! itself) only costs a turn.
+//! itself) only costs one event loop iteration (a *turn*).
 
 use std::{
     fs::File,
@@ -198,7 +198,7 @@ impl CoreWaker {
 #[derive(Debug)]
 #[repr(align(128))]
 struct SleepState {
-    /// The core is waiting in its ring, which reads the eventfd.
+    /// The core is waiting in its io_uring, which reads the eventfd.
     asleep: AtomicBool,
     /// When [`CoreWaker::probe`] signalled. 0 once the core has taken the probe.
     probed_us: AtomicU64,

@@ -38,7 +38,7 @@ impl ShutdownSignal {
 /// starting any thread, because one that does not block them would kill the process.
 pub fn block_shutdown_signals() {
     let signals = shutdown_signal_set();
-    // SAFETY: `asking` is an initialised set.
+    // SAFETY: `signals` is an initialised set.
     let blocked =
         unsafe { libc::pthread_sigmask(libc::SIG_BLOCK, &raw const signals, std::ptr::null_mut()) };
     assert_eq!(blocked, 0, "a valid mask");

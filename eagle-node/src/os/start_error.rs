@@ -9,14 +9,14 @@ use super::tls::certificates::TlsError;
 pub enum StartError {
     /// The working directory cannot be entered.
     NoDirectory {
-        /// Which.
+        /// The directory.
         dir: PathBuf,
-        /// Why.
+        /// The cause.
         error: io::Error,
     },
     /// The working directory is not writable.
     NotWritable {
-        /// Which.
+        /// The directory.
         dir: PathBuf,
     },
     /// `kernel.io_uring_disabled` has this value.
@@ -32,14 +32,14 @@ pub enum StartError {
     LockedMemory {
         /// The bytes that all cores need.
         need_bytes: u64,
-        /// What the limit is.
+        /// The limit, in bytes.
         limit_bytes: u64,
     },
     /// The limit of open files is too low even for a single client.
     OpenFiles {
         /// The number needed.
         need: u64,
-        /// What the limit is.
+        /// The limit.
         limit: u64,
     },
     /// This kernel was built without io_uring.
@@ -55,9 +55,9 @@ pub enum StartError {
     AdminPortTaken(SocketAddr),
     /// The admin port cannot be listened on.
     AdminListen {
-        /// Where.
+        /// The address.
         address: String,
-        /// Why.
+        /// The cause.
         error: io::Error,
     },
     /// No address in `bind` belongs to this machine.
@@ -67,9 +67,9 @@ pub enum StartError {
     },
     /// An address cannot be listened on.
     Listen {
-        /// Which.
+        /// The address.
         address: String,
-        /// Why.
+        /// The cause.
         error: io::Error,
     },
     /// Another process has locked the directory.
@@ -83,7 +83,7 @@ pub enum StartError {
     Users(String),
     /// The TLS configuration is invalid.
     Tls(TlsError),
-    /// The pools are unusable, with a one-sentence message.
+    /// The pools (the shards' log files) are unusable, with a one-sentence message.
     Pools(String),
     /// Another server's files cannot be imported. The message has the problem and the remedy.
     Import(String),
@@ -98,16 +98,16 @@ pub enum StartError {
     Topology(String),
     /// A core could not start.
     Core {
-        /// Which.
+        /// The core's index.
         core: u16,
-        /// Why.
+        /// The cause.
         reason: String,
     },
     /// The system refused a thread, an eventfd or a ring.
     System {
         /// The attempted operation.
         what: &'static str,
-        /// Why.
+        /// The cause.
         error: io::Error,
     },
 }

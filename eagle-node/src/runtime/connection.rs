@@ -52,8 +52,8 @@ pub(super) struct ClientSocket {
     /// The core wants no input for now.
     pub(super) paused: bool,
     /// The client sends faster than its requests are executed, so it gets one input buffer per turn
-    /// until it has caught up. A multishot receive would drain megabytes from the socket, and take
-    /// every buffer from other connections.
+    /// (event loop iteration) until it has caught up. A multishot receive would drain megabytes
+    /// from the socket, and take every buffer from other connections.
     pub(super) is_throttled: bool,
     /// The core's buffer, while the kernel receives the rest of a large request into it.
     pub(super) receive_buffer: Option<Vec<u8>>,
@@ -64,7 +64,7 @@ pub(super) struct ClientSocket {
     pub(super) linger_bytes: Option<u64>,
     /// It is being closed, and the core gets no more events for it.
     pub(super) closing: bool,
-    /// A send of `flying[sent..]`, or of its first slice, is in flight.
+    /// A send of `send_buffer[sent..]`, or of its first `SEND_BYTES_MAX` bytes, is in flight.
     pub(super) sending: bool,
     /// Output taken from the core.
     pub(super) send_buffer: Vec<u8>,

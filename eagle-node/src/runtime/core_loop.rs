@@ -1,5 +1,6 @@
 //! The event loop of one core, on a pinned thread: turns io_uring completions into events and
-//! performs the core's actions. It makes no decisions about data.
+//! performs the core's actions. It makes no decisions about data. A *turn* is one iteration of the
+//! loop.
 //!
 //! ```text
 //!   a turn:   completions, closed connections, messages, the tick
@@ -10,10 +11,11 @@
 //!             none ─────────────────────────────▶ sleep until a completion or the next tick
 //! ```
 //!
-//! A core sleeps in its own ring (`idle`), so anything that it waits for wakes it at once:
+//! A core sleeps in its own io_uring (`idle`), so anything that it waits for wakes it at once:
 //! requests, commits, and other cores, whose eventfd the ring reads. No wake-up is lost, because
-//! the core marks itself as sleeping in the mesh ([`crate::os::ring_mesh`]) with its eventfd armed.
-//! Meanwhile other threads may borrow it ([`crate::runtime::lending`]).
+//! the core marks itself as sleeping in the mesh of queues between cores ([`crate::os::ring_mesh`])
+//! with its eventfd armed. Meanwhile other threads may *borrow* it, and run a turn in its place
+//! ([`crate::runtime::lending`]).
 //!
 //! The loop is the only task of its glommio executor. It never yields, because glommio 0.9.0 can
 //! park while a task is runnable, and then sleeps in its own ring where nothing wakes the core. So
@@ -78,12 +80,12 @@ use crate::{
 const COMPLETIONS_PER_TURN: usize = 1024;
 /// Microseconds between ticks. No core sleeps for longer.
 const TICK_US: u64 = 100_000;
-/// How long the loop sleeps when it only waits for space in another core's ring.
+/// How long the loop sleeps when it only waits for space in the queue to another core.
 const RING_FULL_SLEEP: Duration = Duration::from_micros(50);
 /// Units of background work in a busy turn, and in an idle turn.
 const BACKGROUND_UNITS: [u32; 2] = [64, 512];
-/// The target duration of one slice of loading, in microseconds. Clients wait this long for a reply
-/// meanwhile.
+/// The target duration of one slice of loading the log at startup, in microseconds. Clients wait
+/// this long for a reply meanwhile.
 const LOAD_US: u64 = 2_000;
 /// Records per slice: initial, minimum and maximum.
 const LOAD_RECORDS: [usize; 3] = [4096, 64, 1 << 20];
@@ -94,7 +96,7 @@ pub(crate) struct CoreLoopParts {
     pub(crate) core: Core,
     /// State shared by the node's threads.
     pub(crate) handles: NodeHandles,
-    /// Its end of the mesh.
+    /// Its end of the queues between cores.
     pub(crate) mesh: CoreMesh<Box<PeerMessage>>,
     /// Lends this core to other threads, and borrows theirs.
     pub(crate) lending: CoreLender,
@@ -102,7 +104,8 @@ pub(crate) struct CoreLoopParts {
     pub(crate) request_shutdown: Box<dyn Fn(ShutdownMode)>,
     /// Called when the core has finished loading.
     pub(crate) on_loaded: Box<dyn Fn()>,
-    /// Its pool's file, a second handle to that file, and its checkpoint writer, if it has a pool.
+    /// Its pool (log) file, a second handle to that file, and its checkpoint writer, if it has a
+    /// pool.
     pub(crate) pool: Option<(OwnedFd, File, CheckpointFile)>,
     /// Submits one of the core's background jobs.
     pub(crate) submit_job: Box<dyn Fn(SubmittedJob)>,
@@ -146,7 +149,7 @@ struct CoreLoop {
     lending: CoreLender,
     /// This turn's messages that this thread will serve itself, on borrowed cores.
     inline_messages: Vec<(CoreId, Box<PeerMessage>)>,
-    /// It did so in the last turn, so responses are waiting.
+    /// It borrowed a core in the last turn, so responses are waiting.
     has_borrowed: bool,
     request_shutdown: Box<dyn Fn(ShutdownMode)>,
     on_loaded: Box<dyn Fn()>,
@@ -190,7 +193,7 @@ struct CoreLoop {
     spinning: SpinPolicy,
     /// Something other than a send completion arrived in this turn.
     has_new_work: bool,
-    /// Another core's ring was full.
+    /// The queue to another core was full.
     is_ring_full: bool,
     /// The eventfd read must be armed.
     must_arm_wakeup: bool,
@@ -667,8 +670,8 @@ impl CoreLoop {
             return;
         }
         connection.sending = true;
-        // SAFETY: `flying` is not touched while `sending`, and the connection stays in its slot
-        // until the completion.
+        // SAFETY: `send_buffer` is not touched while `sending`, and the connection stays in its
+        // slot until the completion.
         unsafe { self.ring.send(conn, connection.fd(), connection.next_slice()) };
     }
 

@@ -1,4 +1,5 @@
-//! Core lending: a thread offers its core while it sleeps, and another thread borrows it
+//! Core lending: a thread offers its core while it sleeps, and another thread borrows it to run one
+//! *turn* (an event loop iteration) for its own message, which saves a wake-up
 //! ([`crate::core::lending`]).
 //!
 //! ```text
@@ -7,8 +8,8 @@
 //! ```
 //!
 //! A borrower never waits. If a core is not offered, or another thread has it, the message goes
-//! through the mesh. An owner that wakes up waits for at most one turn of a borrower, which it
-//! would have run itself without lending.
+//! through the mesh, the ordinary queues between cores. An owner that wakes up waits for at most
+//! one turn of a borrower, which it would have run itself without lending.
 //!
 //! Only threads on the same NUMA node borrow from each other, because a page is allocated on the
 //! node of the thread that first writes it.

@@ -1,5 +1,5 @@
-//! A core's io_uring. Operations are submitted once per turn in a single system call, and their
-//! results come back as completions.
+//! A core's io_uring. Operations are submitted once per turn (event loop iteration) in a single
+//! system call, and their results come back as completions.
 //!
 //! Multishot operations stay armed: one accept per listener and one receive per connection produce
 //! a completion for each new connection and each chunk of input. Input lands in a ring of provided
@@ -138,7 +138,7 @@ pub(super) enum RingCompletion {
     },
     /// The wake-up eventfd was signalled. Its read must be rearmed.
     Wakeup,
-    /// An operation on a pool's file has completed.
+    /// An operation on the shard's log file or checkpoint has completed.
     Storage {
         /// The operation's number.
         operation: u32,

@@ -8,7 +8,8 @@
 //!   Sync   ─▶ fdatasync                                         Punch ─▶ fallocate, range by range
 //! ```
 //!
-//! It also performs the scrub's reads ([`scrub_reader`]).
+//! It also performs the reads of the background scrub, which checks the file for damage
+//! ([`scrub_reader`]).
 //!
 //! A write of few ranges whose sync is awaited bypasses the page cache if the file system allows it
 //! (`O_DIRECT`), and syncs itself with `RWF_DSYNC` if all earlier writes are synced. ext4 starts
@@ -16,8 +17,8 @@
 //! kernel thread. Measured on ext4 (4 KiB; 160 KiB), p50 us and CPU us: buffered with a linked
 //! fdatasync, 101 and 48; 182 and 76. Direct with `RWF_DSYNC`, 84 and 18; 123 and 28. A write whose
 //! sync is not awaited is a copy into the page cache: 9 and 10; 18 and 23, against 50 and 20; 89
-//! and 29 for a direct one. Large writes are always direct, because they hold staged commits whose
-//! replies were already sent.
+//! and 29 for a direct one. Large writes are always direct, because they hold commits that are
+//! already in the stage file, and whose replies were already sent.
 //!
 //! Nothing blocks: each operation ends with a completion, and each request with an event once all
 //! of it is done. A short write is completed before it is reported. An error is reported and never
@@ -72,12 +73,13 @@ const DIRECT_BYTES_MIN: u64 = 256 << 10;
 const CHAIN_MAX: usize = 64;
 /// Maximum size of one operation. The kernel writes at most 2 GiB at once.
 const WRITE_BYTES_MAX: u64 = 1 << 30;
-/// The size of the largest extent. A growth of at most this is for deletes or compaction.
+/// The size of the largest extent (the log's unit of allocation). A growth of at most this is for
+/// deletes or compaction.
 const EXTENT_BYTES_MAX: u64 = 1 << 20;
 /// Disk space that a growth for writes leaves free, for the deletes and compaction of all pools on
 /// that disk. Each start needs new extents, and only frees the old ones after a sync.
 const WRITE_RESERVE_BYTES: u64 = 8 << 20;
-/// Disk space that those leave free, for headers and markers.
+/// Disk space that a growth for deletes or compaction leaves free, for headers and markers.
 const DELETE_RESERVE_BYTES: u64 = 128 << 10;
 /// Bytes of zeros written at once: few enough not to delay a commit.
 const ZERO_CHUNK_BYTES: usize = 256 << 10;
@@ -386,7 +388,7 @@ impl PoolIo {
             match (&mut direct, nth.next()) {
                 _ if fault.is_some() => ring.nop(number),
                 // SAFETY: the log's memory stays in place until this write's end is reported, as
-                // the caller of `begin` guarantees. No other piece in flight is the `nth`.
+                // the caller of `start` guarantees. No other piece in flight is the `nth`.
                 (Some(direct), Some(nth)) => unsafe {
                     direct.write(number, nth, piece.offset, bytes, write.syncs_itself, ring);
                 },
@@ -616,7 +618,7 @@ impl PendingGrowth {
 }
 
 /// The space to allocate for a range that will be zeroed. It includes the page before it, which
-/// holds the header of a hole and may never have been written.
+/// holds the header of an extent whose space was punched out, and may never have been written.
 fn allocation_range(range: &Range<u64>) -> Range<u64> {
     range.start.saturating_sub(direct::ALIGN as u64)..range.end
 }

@@ -1,4 +1,4 @@
-//! A core's thread: sets up its executor, its pool and the core itself.
+//! A core's thread: sets up its executor, its pool (the shard's log file) and the core itself.
 
 use std::{
     fs::File,

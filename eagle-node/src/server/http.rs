@@ -165,7 +165,7 @@ impl AdminServer {
         assert!(self.source.set(source).is_ok(), "a node is attached only once");
     }
 
-    /// Creates a core's end.
+    /// Creates the handle through which a core reports its stats.
     pub(crate) fn stats_reporter(&self) -> StatsReporter {
         StatsReporter {
             requested_round: Arc::clone(&self.requested_round),

@@ -39,7 +39,7 @@ pub(crate) struct JobContext {
     pub(crate) control: Option<Arc<ClusterHandle>>,
     /// Migrates slots, in a cluster.
     pub(crate) migrator: Option<Arc<SlotMigrator>>,
-    /// Runs offloaded commands.
+    /// Runs offloaded commands: expensive ones that a core hands to a worker thread.
     offload_pool: Arc<OffloadPool>,
 }
 

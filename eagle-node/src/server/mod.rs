@@ -104,8 +104,8 @@ const IN_FLIGHT_CREDIT: u32 = 4096;
 /// Maximum size of a shard's log. This is address space, not memory, and exceeds a core's share of
 /// the memory of any machine.
 const SHARD_BYTES_MAX: u64 = 256 << 30;
-/// The range of extent sizes in a shard's log. A 64 KiB chunk of a long string fits into any of
-/// them. Otherwise a full cache would need adjacent free extents for it.
+/// The range of extent sizes (the units of allocation) in a shard's log. A 64 KiB chunk of a long
+/// string fits into any of them. Otherwise a full cache would need adjacent free extents for it.
 const EXTENT_BYTES: RangeInclusive<u64> = 128 << 10..=1 << 20;
 /// Minimum number of extents in a shard's share of `maxmemory`, because some are open or kept for
 /// reuse and do not count.
@@ -142,7 +142,7 @@ pub struct ServerNode {
     cores: usize,
     /// Metrics and health.
     admin: Option<AdminServer>,
-    /// The locks on the pools, held until exit.
+    /// The locks on the pools (the shards' log files), held until exit.
     pools: Option<PoolSet>,
     /// Readiness has been announced.
     has_announced_ready: bool,

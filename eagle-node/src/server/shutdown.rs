@@ -44,8 +44,8 @@ const ACK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The minimum time that the cores get to answer received requests and to sync.
 const DRAIN_MIN: Duration = Duration::from_secs(1);
-/// The time that they get if a busy script is running. It has written, or it would have been
-/// stopped. But no client has seen those writes, and a crash would undo them too.
+/// The time that they get if a busy script is running. Such a script has written, or it would have
+/// been killed. But no client has seen those writes, and a crash would undo them too.
 const BUSY_SCRIPT_GRACE: Duration = Duration::from_millis(200);
 /// The extension that is repeatedly requested from the supervisor while the final snapshot is
 /// written.

@@ -1,5 +1,5 @@
-//! Setup before a node's cores start: its directory and size, its listeners, its pools, and the
-//! cores' shared state.
+//! Setup before a node's cores start: its directory, its numbers of shards and clients, its
+//! listeners, its pools (the shards' log files), and the cores' shared state.
 
 use std::{io, sync::Arc};
 
@@ -134,8 +134,8 @@ pub(super) fn open_pools(
     Ok(StartupData { params, pools, plan, loading })
 }
 
-/// The maximum extent size that gives a small pool enough extents, because some are open or
-/// reserved for deletes.
+/// The maximum size of an extent (the log's unit of allocation) that gives a small pool enough
+/// extents, because some are open or reserved for deletes.
 fn pool_extent_bytes_max(pool_size_max: u64, shards: u16) -> usize {
     const EXTENTS_MIN: u64 = 32;
     // A smaller extent holds only one chunk of a long string, and is half empty then.
@@ -172,7 +172,7 @@ pub(super) fn create_shared(
     Ok(Arc::new(shared))
 }
 
-/// Starts recording the pools' positions, if this is a cluster node with pools.
+/// Starts recording how far the pools are written, if this is a cluster node with pools.
 pub(super) fn record_positions(
     shared: &Arc<SharedState>,
     pool_set: Option<&PoolSet>,

@@ -11,7 +11,7 @@
 //! kernel lets it complete operations of its ring.
 //!
 //! Invariant: a working core is never reported as stuck, however long it takes. Nor is one that is
-//! starved of CPU time, or that is paging in its pool. The supervisor detects all of these by
+//! starved of CPU time, or that is paging in its log file. The supervisor detects all of these by
 //! missed pings ([`crate::os::supervisor`]).
 //!
 //! From: proc_pid_stat(5).

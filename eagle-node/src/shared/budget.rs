@@ -1,8 +1,8 @@
 //! The memory budget: lock-free accounting of all cores' usage against `maxmemory`.
 //!
-//! While there is a limit, each core adds the change in its usage at the end of a turn. So the
-//! total is as exact as the cores' own accounting, one turn late. `eagle_shard::memory::limit`
-//! defines what counts.
+//! While there is a limit, each core adds the change in its usage at the end of an event loop turn.
+//! So the total is as exact as the cores' own accounting, one turn late.
+//! `eagle_shard::memory::limit` defines what counts.
 //!
 //! If the limit is exceeded because it was lowered, all cores *shrink* together: each retains the
 //! same fraction of its usage. The next shrink round starts once every core has finished.

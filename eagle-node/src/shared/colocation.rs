@@ -8,7 +8,8 @@
 //! precedence. A key's slot is unchanged: only the choice of shard differs. So this is not
 //! available in a cluster, whose clients compute slots.
 //!
-//! A pool records the patterns by which its keys were distributed ([`KeyColocation::digest`]).
+//! A shard's pool (log file) records the patterns by which its keys were distributed
+//! ([`KeyColocation::digest`]).
 
 use eagle_pmem::SlotMap;
 use eagle_shard::slot::{SlotId, has_hash_tag};

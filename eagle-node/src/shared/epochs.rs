@@ -1,12 +1,12 @@
-//! The epoch protocol determines which transactions are stable: durable on every shard, so that no
-//! crash can roll them back.
+//! The epoch protocol determines which transactions are *stable*: durable on every shard, so that
+//! no crash can roll them back. An *epoch* is a numbered round in which all shards sync their logs.
 //!
 //! ```text
 //!  a new epoch ─▶ all cores have seen it ─▶ all shards then sync ─▶ all cores know ─▶ the next may start
 //! ```
 //!
 //! Each core writes its own progress here and reads that of the others. No core waits for another:
-//! it checks again in its next turn.
+//! it checks again in its next event loop turn.
 
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 

@@ -2,9 +2,9 @@
 //! all counters have advanced.
 //!
 //! A core ticks ten times a second, even while it is idle or loading. If its counter stands still,
-//! it is busy in one turn or stuck in one wait. The watchdog, which can distinguish the two,
-//! records here which cores are stuck. A tick costs one store, to a cache line that only its core
-//! writes.
+//! it is busy in one event loop turn or stuck in one wait. The watchdog, which can distinguish the
+//! two, records here which cores are stuck. A tick costs one store, to a cache line that only its
+//! core writes.
 //!
 //! With each tick, a core also reports any fault that prevents it from serving, for the control
 //! plane.
@@ -19,7 +19,7 @@ use crate::origin::CoreId;
 /// A fault that prevents a node from serving, ordered by severity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ServiceFault {
-    /// The node is loading its pools.
+    /// The node is loading its pools (the shards' log files).
     Loading = 1,
     /// A pool has reached `pool-size-max`.
     PoolLimit,

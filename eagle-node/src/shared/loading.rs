@@ -1,6 +1,6 @@
-//! The progress of loading a node's data. Each core writes its own part, and clients, the log and
-//! the main thread read it. Another server's snapshot is imported after the pools, or while the
-//! node runs.
+//! The progress of loading a node's data from its pools (the shards' log files). Each core writes
+//! its own part, and clients, the log and the main thread read it. Another server's snapshot is
+//! imported after the pools, or while the node runs.
 
 use std::sync::{
     OnceLock,
@@ -37,7 +37,7 @@ struct CoreProgress {
 /// The transactions that a core has found at the end of its pool.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FoundTransactions {
-    /// According to the pool, the transactions of lower epochs are stable.
+    /// According to the pool, the transactions of lower epochs are stable (durable on all shards).
     pub stable_epoch: u64,
     /// The markers of the other transactions.
     pub marks: Vec<TransactionMark>,

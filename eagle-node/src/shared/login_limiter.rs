@@ -11,8 +11,8 @@
 //!
 //! Each bucket of a fixed-size, lock-free table holds the time until which its guesses are used up
 //! (GCRA, the leaky bucket of ATM networks). A keyed hash selects the bucket, so an attacker cannot
-//! target another address. The users of an address share `USERS` adjacent buckets, so invented
-//! names cannot fill any more.
+//! target another address. The users of an address share `BUCKETS_PER_ADDRESS` adjacent buckets, so
+//! invented names cannot fill any more.
 
 use std::{
     net::IpAddr,

@@ -82,7 +82,7 @@ pub struct SharedState {
     pub program_bytes: AtomicU64,
     /// The cores' memory usage against `maxmemory`.
     pub budget: NodeMemoryBudget,
-    /// The cores' progress in loading their pools.
+    /// The cores' progress in loading their pools (the shards' log files).
     pub loading: LoadingProgress,
     /// How far their pools are written and synced.
     pub pool_positions: pool_positions::PoolPositions,

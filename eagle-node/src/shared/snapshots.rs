@@ -92,7 +92,7 @@ impl SnapshotState {
         self.ended.store(self.started.load(Ordering::Acquire), Ordering::Release);
     }
 
-    /// Cancels the snapshot in progress before any shard was cut.
+    /// Cancels the snapshot in progress before any shard has fixed its point in time (the *cut*).
     pub fn cancel_before_cut(&self) {
         self.is_shutting_down
             .store(self.is_final_scheduled.load(Ordering::Relaxed), Ordering::Relaxed);

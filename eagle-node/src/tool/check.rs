@@ -1,5 +1,5 @@
-//! `eagle-node check --dir DIR [--json]`: reads a directory's pools as a start would, and reports
-//! their state.
+//! `eagle-node check --dir DIR [--json]`: reads a directory's pools (the shards' log files) as a
+//! start would, and reports their state.
 //!
 //! Nothing is written, and no server may use the directory meanwhile. The exit code is the worst
 //! result of all pools:
@@ -10,8 +10,9 @@
 //! | 1 | is damaged and needs `accept-damage yes`, or its checkpoint is damaged and is ignored |
 //! | 2 | cannot be read or is not a pool, or the directory is unusable |
 //!
-//! The whole pool is read, as if there were no checkpoint. An existing checkpoint is *sound* if all
-//! its checksums match, and the pool has the same keys and values when opened with it as without.
+//! The whole pool is read, as if there were no checkpoint (the saved copy of its index). An
+//! existing checkpoint is *sound* if all its checksums match, and the pool has the same keys and
+//! values when opened with it as without.
 
 use std::{
     fmt::{self, Write as _},
@@ -115,8 +116,8 @@ struct PoolContents {
     keys: u64,
     keys_lost: u64,
     checkpoint: CheckpointState,
-    /// Bytes that a killed process has left in the stage. The next start writes them first. The
-    /// other numbers exclude them.
+    /// Bytes that a killed process has left in the stage file, which buffers commits for the pool.
+    /// The next start writes them first. The other numbers exclude them.
     staged_bytes: u64,
     damage: Vec<DamagedBytes>,
 }

@@ -2,7 +2,7 @@
 //! configuration would use, and why.
 //!
 //! It makes the same decisions as a start, in the same order, and changes nothing: it takes no
-//! lock, and only opens pools to read their superblocks.
+//! lock, and only opens pools (the shards' log files) to read their superblocks.
 
 use std::{
     fmt::Write as _,

@@ -98,7 +98,7 @@ impl Topology {
         }
     }
 
-    /// Updates a node's addresses or incarnation.
+    /// Updates a node's addresses or incarnation (the ID of its data).
     fn update_node(&mut self, node: &TopologyNode) -> Result<(), TopologyError> {
         let known = self.nodes.get_mut(&node.id).ok_or(TopologyError::UnknownNode(node.id))?;
         let is_reincarnated = known.incarnation != node.incarnation;

@@ -20,7 +20,7 @@ const ENCODED_BYTES_MAX: usize = 14 << 20;
 pub struct IndexDefinitions {
     /// Incremented by each change. 0 if there was none.
     version: u64,
-    /// Each character stands for a byte.
+    /// The commands' arguments. Each character stands for a byte.
     commands: Vec<Vec<String>>,
 }
 

@@ -31,7 +31,7 @@ pub enum TopologyEntry {
         /// Its slots, which must be unassigned here.
         slots: SlotSet,
     },
-    /// A node has new addresses or a new incarnation.
+    /// A node has new addresses or a new incarnation (the ID of its data).
     NodeAddress {
         /// The node as it is now.
         node: TopologyNode,
@@ -93,7 +93,8 @@ pub enum TopologyEntry {
     InSync {
         /// The replica.
         node: NodeId,
-        /// See [`super::Group::replicas`].
+        /// The topology version at which it became a replica. See
+        /// [`super::ReplicaGroup::replicas`].
         member: u64,
         /// The incarnation of its data.
         incarnation: u64,

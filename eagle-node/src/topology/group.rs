@@ -27,7 +27,7 @@ pub struct ReplicaGroup {
     pub since: u64,
     /// The previous primary, if it or an earlier one may still serve reads for a while.
     pub before: Option<NodeId>,
-    /// It never had a slot.
+    /// The group has never owned a slot.
     pub is_new: bool,
 }
 

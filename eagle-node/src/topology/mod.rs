@@ -1,5 +1,5 @@
 //! The topology: the replicated state on which a cluster's nodes agree. It has the members, their
-//! addresses, and the groups that own slots.
+//! addresses, and the groups (each a primary with its replicas) that own slots.
 //!
 //! ```text
 //!   command ─▶ TopologyProposal ─▶ Raft ─▶ Topology::apply, in the same order on each node

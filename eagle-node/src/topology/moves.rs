@@ -2,9 +2,9 @@
 //! threads of `cluster::migration`.
 //!
 //! ```text
-//!   MoveBegin ─▶ MoveAttempt ─▶ the target gets the keys ──┬─▶ MoveEnd: the target owns the slots
-//!                    ▲                                     │
-//!                    └──── another attempt ◀───────────────┴─▶ MoveStop: they stay
+//!   start ─▶ attempt ─▶ the target gets the keys ──┬─▶ commit: the target owns the slots
+//!               ▲                                  │
+//!               └──── another attempt ◀────────────┴─▶ cancel: they stay
 //! ```
 //!
 //! An attempt records the election epochs of both groups' primaries. Its commit is rejected if
@@ -55,7 +55,7 @@ struct LeftoverSlots {
     slots: SlotSet,
 }
 
-/// All migrations, and their leftovers.
+/// All migrations, and the slots of which groups may have leftover keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SlotMoves {
     list: Vec<SlotMigration>,
@@ -85,8 +85,8 @@ impl Topology {
         self.moves.list.iter()
     }
 
-    /// The slots of which a node may have leftover keys, and a marker that changes when more are
-    /// added.
+    /// The slots of which a node may have leftover keys, and the topology version at which slots
+    /// were last added.
     #[must_use]
     pub fn leftovers_of(&self, node: NodeId) -> Option<(&SlotSet, u64)> {
         if self.moves.left.is_empty() {

@@ -46,8 +46,8 @@ impl Topology {
         Ok(())
     }
 
-    /// Removes a node with a new incarnation from the in-sync set, because it no longer has the
-    /// acknowledged writes. The last in-sync node stays.
+    /// Removes a node with a new incarnation (data ID) from the in-sync set, because it no longer
+    /// has the acknowledged writes. The last in-sync node stays.
     pub(super) fn remove_from_in_sync(&mut self, node: NodeId) {
         let group = self.groups.values_mut().find(|group| group.contains(node));
         if let Some(group) = group

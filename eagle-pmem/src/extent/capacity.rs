@@ -1,12 +1,13 @@
-//! Capacity accounting: how many extents can still be opened by writers, and by deletes and
-//! compaction.
+//! Capacity accounting: how many extents can still be opened by ordinary writes ("writers"), and by
+//! deletes and compaction, which get extra headroom because they free space.
 //!
 //! ```text
 //!  table: in use or free │ growable, for writers │ growable, for deletes and compaction
-//!  0                                        writer_limit                     addressable
+//!  0                                    ordinary_extents_max             addressable_extents
 //! ```
 //!
-//! If the medium cannot grow, writers instead leave some of its free extents unused.
+//! If the backing store (the pool's file or persistent memory) cannot grow, writers instead leave
+//! some of its free extents unused.
 
 use super::{ExtentTable, GrowthState};
 use crate::log::RESERVE_EXTENTS;
@@ -15,19 +16,19 @@ use crate::log::RESERVE_EXTENTS;
 const LOW_SPACE_EXTENTS: usize = 6;
 
 impl GrowthState {
-    /// Whether the medium is assumed to have space that it has not allocated yet.
+    /// Whether the backing store is assumed to have space that it has not allocated yet.
     pub(super) fn assumes_space(&self) -> bool {
         !self.is_full && (!self.is_low_on_space || self.is_dax)
     }
 }
 
 impl ExtentTable {
-    /// Sets the number of extents to which a medium may grow for writers.
+    /// Sets the number of extents to which a backing store may grow for writers.
     pub(crate) fn set_writer_limit(&mut self, limit: usize) {
         self.writer_limit = limit.min(self.addressable);
     }
 
-    /// The number of free extents that the medium has allocated.
+    /// The number of free extents that the backing store has allocated.
     pub(crate) fn allocated_free(&self) -> usize {
         self.resident.len() + self.released.len()
     }
@@ -48,8 +49,8 @@ impl ExtentTable {
         self.allocated_free() + self.openable_holes() + self.growable()
     }
 
-    /// The number of extents that writers may open. If a medium cannot grow for them, `reserve` are
-    /// withheld.
+    /// The number of extents that writers may open. If a backing store cannot grow for them,
+    /// `reserve` are withheld.
     pub(crate) fn openable_by_writers(&self, reserve: usize) -> usize {
         let Some(growth) = &self.growth else {
             return self.openable();

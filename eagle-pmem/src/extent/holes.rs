@@ -1,20 +1,20 @@
 //! Hole punching: returns the disk space of surplus free extents to the file system.
 //!
 //! ```text
-//!  clean ──(surplus)──▶ being punched ──▶ hole ──(too few clean)──▶ being filled ──▶ clean
+//!  ready ──(surplus)──▶ being punched ──▶ hole ──(too few ready)──▶ being filled ──▶ ready
 //!                                          └──(needed at once)──▶ open
 //! ```
 //!
-//! While there are fewer clean extents than one growth step ([`ExtentTable::growth_step`]), more
-//! space is allocated; holes are filled before the medium is extended. When there are more than
-//! three steps, all but two steps are punched, from the end. This hysteresis keeps smaller swings
-//! in usage away from the file system.
+//! A *ready* extent is free, not resident, and has disk space. While there are fewer ready extents
+//! than one growth step ([`ExtentTable::growth_step`]), more space is allocated; holes are filled
+//! before the file is extended. When there are more than three steps, all but two steps are
+//! punched, from the end. This hysteresis keeps smaller swings in usage away from the file system.
 //!
-//! Invariants: only clean extents are punched, and their headers are durably invalid. The header's
+//! Invariants: only ready extents are punched, and their headers are durably invalid. The header's
 //! page is not punched, because it records that the extent was used. A hole that is opened without
-//! being filled is assumed to get space, like an extent beyond the medium's end; neither is opened
-//! while growth fails. Persistent memory has no holes: a store into one would wait for the file
-//! system, would be fatal if that is full, and holes would cost the mapping its huge pages.
+//! being filled is assumed to get space, like an extent beyond the end of the file; neither is
+//! opened while growth fails. Persistent memory has no holes: a store into one would wait for the
+//! file system, would be fatal if that is full, and holes would cost the mapping its huge pages.
 
 use super::{Extent, ExtentId, ExtentState, ExtentTable, GROWTH_BYTES_MAX, GROWTH_DIVISOR};
 use crate::layout::PAGE_BYTES;
@@ -24,7 +24,7 @@ use std::ops::Range;
 /// The maximum number of extents that are punched at once.
 const PUNCH_BATCH_MAX: usize = 64;
 
-/// The holes of a medium.
+/// The holes in a pool's file.
 #[derive(Default)]
 pub(super) struct HoleTracker {
     /// Free extents that are holes.
@@ -48,7 +48,7 @@ impl ExtentTable {
         }
     }
 
-    /// The growth step in extents, which is also the target number of clean extents.
+    /// The growth step in extents, which is also the target number of ready extents.
     pub(super) fn growth_step(&self) -> usize {
         let allocated = self.table.len() - self.hole_count();
         let min = self.growth.as_ref().map_or(1, |growth| growth.min);
@@ -180,7 +180,7 @@ impl ExtentTable {
         Some(range)
     }
 
-    /// The byte ranges to allocate: the bodies of holes, or new extents as a whole.
+    /// The byte ranges to allocate: the punched parts of holes, or new extents as a whole.
     pub(super) fn bytes_to_fill(&self, range: &Range<u32>) -> Vec<Range<u64>> {
         if self.growth.as_ref().is_some_and(|growth| growth.fills_holes) {
             self.bodies_of(range.clone())
@@ -213,7 +213,7 @@ impl ExtentTable {
             .is_none_or(|growth| growth.assumes_space() || !growth.holes.free.contains(&index))
     }
 
-    /// Marks the holes in a gap as opened.
+    /// Marks the holes among these adjacent extents as opened.
     pub(super) fn open_holes_in(&mut self, gap: &Range<u32>) {
         if let Some(growth) = &mut self.growth {
             let opened: Vec<u32> = growth.holes.free.range(gap.clone()).copied().collect();
@@ -241,7 +241,7 @@ impl ExtentTable {
         self.released.last().copied().or_else(hole).map(ExtentId)
     }
 
-    /// Adds an extent as a hole: only its first page exists on the medium.
+    /// Adds an extent as a hole: only its first page exists in the file.
     pub(crate) fn add_hole(&mut self) -> Option<ExtentId> {
         let index = self.grow(1)?;
         self.growth.as_mut()?.holes.free.insert(index);

@@ -48,7 +48,7 @@ impl Log {
         self.append_shape(parts, RecordLayout::of(parts, value_len, None), fill)
     }
 
-    /// The same for a long value. If the log is not replayed, the checksum is deferred until the
+    /// The same for a long value. If the log is not recoverable, the checksum is deferred until the
     /// scrub first reads the record. Most long values die before that, and the checksum would cost
     /// a tenth of the time to receive them.
     ///
@@ -101,11 +101,11 @@ impl Log {
         self.finish_append(slot.offset)
     }
 
-    /// Kills a record that was deleted, expired or evicted without a replacement. A replayed log
-    /// first gets a tombstone.
+    /// Marks a record dead that was deleted, expired or evicted without a replacement. A
+    /// recoverable log first gets a tombstone.
     ///
     /// # Panics
-    /// If the log is replayed and [`Log::delete_bytes`] were not reserved.
+    /// If the log is recoverable and [`Log::delete_bytes`] were not reserved.
     pub fn delete(&mut self, offset: PoolOffset) {
         if self.replayed {
             self.append_tombstone(offset);
@@ -115,8 +115,8 @@ impl Log {
         self.kill(offset);
     }
 
-    /// Appends a tombstone that the caller built, for records of its choice. Those must be killed
-    /// before the next commit.
+    /// Appends a tombstone that the caller built, for records of its choice. Those must be marked
+    /// dead before the next commit.
     ///
     /// # Panics
     /// As [`Log::append`], or if it is not a tombstone.
@@ -199,8 +199,8 @@ impl Log {
         self.open_next_extent(lane, len);
     }
 
-    /// Seals the open extent and opens the next one, or a run if one extent cannot hold `len` bytes
-    /// of records.
+    /// Seals the open extent and opens the next one, or a run of adjacent extents if one cannot
+    /// hold `len` bytes of records.
     pub(super) fn open_next_extent(&mut self, lane: AppendLane, len: u64) {
         self.seal_extent(lane);
         let count = self.extents.count_for(len);
@@ -212,7 +212,8 @@ impl Log {
         let synced = self.synced_and_stable();
         let opened = self.extents.open(count, kind, self.next_version, &synced);
         let id = opened.expect("space is reserved before it is used");
-        // Clears the dead marks left by a run's body that was freed before its head.
+        // Clears the dead-record bitmaps left by a run's later extents that were freed before its
+        // first.
         self.dead_marks.clear_extents(id.raw()..id.raw() + count);
         self.extents.get_mut(id).hint = self.hint;
         self.mapping

@@ -94,7 +94,7 @@ impl Log {
         let header = ExtentHeader::parse(bytes.try_into().expect("a header's bytes"))
             .map_err(|error| LogCheckError::Header(id, error))?;
         let tracked = self.extents.header(id);
-        // On persistent memory, a run may have become shorter than its header says.
+        // On persistent memory, a multi-extent run may have become shorter than its header says.
         let run = if self.domain.is_dax() { header.run.max(tracked.run) } else { tracked.run };
         if header == (ExtentHeader { run, ..tracked }) {
             Ok(())

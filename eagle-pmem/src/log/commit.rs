@@ -24,8 +24,8 @@ pub struct LogCommit<'a> {
 pub struct DeferredCommit {
     /// As in [`LogCommit`].
     pub position: LogPosition,
-    /// Whether it survives a process crash as well as the earlier commits do: it is in the stage,
-    /// or there is nothing to write.
+    /// Whether it survives a process crash as well as the earlier commits do: it is in the stage (a
+    /// shared-memory buffer), or there is nothing to write.
     pub is_written: bool,
 }
 
@@ -36,8 +36,8 @@ impl Log {
         self.position
     }
 
-    /// The position that the next commit reaches. This is [`Log::position`], unless a run's header
-    /// is not synced yet: then it is the position at which that run was opened.
+    /// The position that the next commit reaches. This is [`Log::position`], unless the header of a
+    /// multi-extent run is not synced yet: then it is the position at which that run was opened.
     #[inline]
     pub fn committable(&self) -> LogPosition {
         self.sync.as_ref().map_or(self.position, |sync| sync.committable(self.position))
@@ -47,7 +47,7 @@ impl Log {
     /// ranges and the position that they reach. Also releases some memory of freed extents.
     ///
     /// # Panics
-    /// Within a group, which must not be partly committed.
+    /// Within an atomic group of records, which must not be partly committed.
     pub fn commit(&mut self) -> LogCommit<'_> {
         let (position, _) = self.end_batch(false);
         LogCommit { position, ranges: &self.written }
@@ -98,8 +98,8 @@ impl Log {
         self.mapping.bytes(range)
     }
 
-    /// Releases a slice of the memory of freed extents to the system, and returns whether there was
-    /// any. Each commit does this; an idle shard without commits should call it too.
+    /// Releases some memory of freed extents to the system, and returns whether there was any. Each
+    /// commit does this; an idle shard without commits should call it too.
     pub fn release_memory(&mut self) -> bool {
         if self.release_freed() {
             return true;

@@ -24,7 +24,7 @@ pub enum CompactionPolicy {
     CostBenefit,
     /// Maximizes dead bytes, for when space is needed at once.
     Greedy,
-    /// The same, for space in the pool: skips extents whose space a guard would pin
+    /// The same, for space in the pool: skips extents whose space a snapshot would keep pinned
     /// ([`Log::defer_recall`]).
     GreedyUnpinned,
 }
@@ -102,13 +102,13 @@ impl Log {
     }
 
     /// Picks the best sealed extent to compact, among those with at least `dead_percent_min` of
-    /// their record bytes dead. Tombstones that are no longer needed count as dead. With a medium,
-    /// the extent must be fully synced: then no copy is newer than what a power loss can discard,
-    /// and the surviving log is a prefix of the original. If a previous process left an extent half
-    /// empty, its unused part also counts as dead.
+    /// their record bytes dead. Tombstones that are no longer needed count as dead. In a persistent
+    /// pool, the extent must be fully synced: then no copy is newer than what a power loss can
+    /// discard, and the surviving log is a prefix of the original. If a previous process left an
+    /// extent half empty, its unused part also counts as dead.
     ///
-    /// [`CompactionPolicy::CostBenefit`] skips extents that a guard pins ([`Log::skips_pinned`]).
-    /// Their space stays in use, so the copies would only add to it.
+    /// [`CompactionPolicy::CostBenefit`] skips extents that a snapshot pins
+    /// ([`Log::skips_pinned`]). Their space stays in use, so the copies would only add to it.
     pub fn pick_victim(&self, policy: CompactionPolicy, dead_percent_min: u8) -> Option<ExtentId> {
         let next_sequence = self.extents.next_sequence();
         let floors = self.floors();
@@ -185,7 +185,8 @@ impl Log {
     }
 
     /// Seals the open extents whose written bytes are at least `dead_percent_min` dead, so that
-    /// they can be compacted. Returns whether it sealed any. Does nothing within a group.
+    /// they can be compacted. Returns whether it sealed any. Does nothing within an atomic group of
+    /// records.
     pub fn seal_if_mostly_dead(&mut self, dead_percent_min: u8) -> bool {
         if self.group.is_some() {
             return false;
@@ -214,7 +215,7 @@ impl Log {
         })
     }
 
-    /// Moves a live record to the compaction extent, kills the original, and returns the new
+    /// Moves a live record to the compaction extent, marks the original dead, and returns the new
     /// offset. `version` is the one that the walk reported. A wrong checksum stays wrong, so moving
     /// never hides damage.
     ///

@@ -4,7 +4,7 @@
 //!
 //! ```text
 //!  an extent   │ record of 32 bytes │ record of 24 │ record of 16 │ ...  one bit per 8 bytes
-//!  its marks   │ 1   1   1   0      │ 0   0   0    │ 1   0        │      dead: all 1 but the last
+//!   its bits    │ 1   1   1   0      │ 0   0   0    │ 1   0        │      dead: all 1 but the last
 //! ```
 //!
 //! Invariant: a marked record is dead, and its bits give its length. An unmarked record may also be
@@ -112,14 +112,14 @@ fn count_clear(marks: &[u64], first: usize) -> usize {
 }
 
 impl Log {
-    /// Marks a record as dead.
+    /// Sets a dead record's bits in the bitmap.
     #[inline]
     pub(super) fn mark_dead(&mut self, offset: PoolOffset) {
         let record = self.read(offset);
         let (len, is_internal) = (record.bytes_on_medium() as u64, record.is_internal());
         let (extent, first) = self.mark_of(offset.byte());
-        // A record that stands for several, or that extends into the next extent, is not marked, so
-        // every walk visits it.
+        // A filler for several damaged records, or a record that extends into the next extent, is
+        // not marked, so every walk visits it.
         if is_internal || first as u64 * BYTES_PER_BIT + len > self.extents.bytes() {
             return;
         }

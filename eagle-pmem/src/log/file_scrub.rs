@@ -7,9 +7,10 @@
 //! ```
 //!
 //! Only sealed, fully synced extents are compared. Nothing writes to one until it is freed, which
-//! is checked when the read completes. The header, records and seal are compared; the bytes after
-//! them are left over from earlier uses, and differ between memory and file. Memory is verified by
-//! its own scrub ([`Log::scrub`]), which reads through the page cache where the file is mapped.
+//! is checked when the read completes. The header, records and seal (end marker) are compared; the
+//! bytes after them are left over from earlier uses, and differ between memory and file. Memory is
+//! verified by its own scrub ([`Log::scrub`]), which reads through the page cache where the file is
+//! mapped.
 
 use super::Log;
 use crate::domain::PersistenceDomain;

@@ -3,9 +3,9 @@
 //! Every record of a group except the last has the "more follows" flag. The last record is known
 //! only when the group ends, so the latest one has no checksum yet.
 //!
-//! A group that declares its size is placed in one extent or run. Others, such as the writes of a
-//! transaction, may continue in the next extent. Recovery ends the log before an incomplete group,
-//! in whichever extent that started.
+//! A group that declares its size is placed in one extent, or in one *run* of adjacent extents with
+//! a single header. Others, such as the writes of a transaction, may continue in the next extent.
+//! Recovery ends the log before an incomplete group, in whichever extent that started.
 
 use super::{AppendLane, Log, OpenGroup};
 use crate::layout::record_header;
@@ -74,9 +74,9 @@ impl Log {
             if let Some(sync) = &mut self.sync {
                 sync.shorten_run(id.raw(), count);
             }
-            // On persistent memory a header cannot be rewritten atomically, and without it the body
-            // extents would show no trace of their use. So it stays, and any extent that is later
-            // opened in the freed part of its run has a higher sequence.
+            // On persistent memory a header cannot be rewritten atomically, and without it the
+            // run's later extents would show no trace of their use. So it stays, and any extent
+            // that is later opened in the freed part of its run has a higher sequence.
             if !self.domain.is_dax() {
                 self.write_header(id);
             }

@@ -1,5 +1,5 @@
-//! In-place updates of records. They are allowed only if the log is not replayed and no snapshot
-//! reads the record, so that the old contents are never needed.
+//! In-place updates of records. They are allowed only if the log is purely in memory (not
+//! recoverable) and no snapshot reads the record, so that the old contents are never needed.
 
 use super::Log;
 use super::append::copy_pieces;
@@ -91,7 +91,7 @@ impl Log {
     /// result.
     ///
     /// # Panics
-    /// If the log is replayed.
+    /// If the log is recoverable.
     pub fn fill_value(
         &mut self,
         offset: PoolOffset,
@@ -126,7 +126,7 @@ impl Log {
         true
     }
 
-    /// Whether a record must not be changed, because the log is replayed or a snapshot reads it.
+    /// Whether a record must not be changed, because the log is recoverable or a snapshot reads it.
     #[inline(always)]
     pub(super) fn is_immutable(&self, offset: PoolOffset) -> bool {
         self.replayed || self.pins.has_floor() && self.is_pinned(offset)

@@ -1,5 +1,6 @@
 //! Accounting of dead records that cannot be compacted yet, because their extent is not fully
-//! synced, or a transaction in it or before it is not stable.
+//! synced, or a transaction in it or before it is not *stable* (durable on all shards, and so safe
+//! from rollback).
 //!
 //! Their space is reclaimed without further action. A shard counts it, so that it does not evict
 //! more keys for the same space.

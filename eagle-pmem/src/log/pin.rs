@@ -7,7 +7,8 @@
 //!               that holds a guard                    the guard is dropped, on any thread
 //! ```
 //!
-//! A guard sets a *floor* in the log. While it lives, no byte that was appended before it changes:
+//! A guard pins all extents that were opened before it. While it lives, no byte that was appended
+//! before it changes:
 //! - An extent that was open or sealed at that time waits when it is freed. It keeps its memory and
 //!   header.
 //! - Records in such an extent are not changed in place.
@@ -15,7 +16,7 @@
 //! Extents that were opened later are reused as usual. So a guard costs at most the space that the
 //! log was using when it was taken.
 //!
-//! The log never waits for a guard. If space runs low, [`Log::update_pins`] recalls all guards, and
+//! The log never waits for a guard. If space runs low, [`Log::update_pins`] *recalls* all guards:
 //! their holders must drop them soon ([`PinGuard::is_recalled`]). An owner whose writers can wait
 //! may choose that time itself ([`Log::defer_recall`]).
 
@@ -111,7 +112,7 @@ impl Log {
     /// Pins all current records until the guard is dropped.
     ///
     /// # Panics
-    /// Within a group.
+    /// Within an atomic group of records.
     pub fn pin_records(&mut self) -> PinGuard {
         // A checksum that is written later would change a record.
         self.checksum_all();

@@ -5,13 +5,14 @@
 //!                                         (decided for all shards together)
 //! ```
 //!
-//! A full extent is *sealed*, so anything invalid before its seal is damage. The extents that were
-//! not known to be synced when the newest one was opened (as its header records) are surveyed
-//! first. Their newest marker says how far everything was durable, and anything invalid before that
-//! point is also damage. After it, the appended extents are read in version order. The log ends at
-//! the first invalid record, or at the start of that record's group. Everything later is dropped,
-//! valid or not, so that the recovered state is one that really existed. (Compaction never copies
-//! records that are newer than the synced point, so nothing beyond that end exists elsewhere.)
+//! A full extent ends with a *seal* record, so anything invalid before its seal is damage. The
+//! extents that were not known to be synced when the newest one was opened (as its header records)
+//! are surveyed first. Their newest *sync marker* record says how far everything was durable, and
+//! anything invalid before that point is also damage. After it, the appended extents are read in
+//! version order. The log ends at the first invalid record, or at the start of that record's atomic
+//! group. Everything later is dropped, valid or not, so that the recovered state is one that really
+//! existed. (Compaction never copies records that are newer than the synced point, so nothing
+//! beyond that end exists elsewhere.)
 //!
 //! Records are returned from the appended extents first, in version order, and then from those of
 //! compaction. So of two appended records of one key the later is newer, while a moved record
@@ -20,9 +21,9 @@
 //! Dropped data must stay dropped. First the headers of dropped extents are invalidated. Once that
 //! is synced, the extents that ended early get their seals ([`Log::is_recovered`]), and extents
 //! without a header get an invalid one. This must wait because, after a process was killed,
-//! recovery may read cached data that a power loss can still undo. The header of a run that looks
-//! freed may then reappear, and its records must still be intact. So an extent that looks free is
-//! written only once nothing can reappear.
+//! recovery may read cached data that a power loss can still undo. The header of a multi-extent run
+//! that looks freed may then reappear, and its records must still be intact. So an extent that
+//! looks free is written only once nothing can reappear.
 
 mod finish;
 mod headers;
@@ -93,14 +94,15 @@ pub struct RecoveryScan {
     already_freed: Vec<ExtentId>,
     /// Extents that end without a seal.
     unsealed: Vec<ExtentId>,
-    /// The one among them that ends before a transaction that others had seen.
+    /// The one among them that ends before an incomplete transaction that clients may have seen.
     cut: Option<ExtentId>,
     /// Byte ranges of records that belong to incomplete transactions.
     void: Vec<Range<u64>>,
     gaps: Vec<DamagedGap>,
     /// Extents whose headers were torn or damaged. They get a deliberately invalid one.
     headerless: Vec<HeaderlessExtent>,
-    /// The bodies of freed runs, which also get such a header before any extent is opened.
+    /// The second and later extents of freed runs, which also get such a header before any extent
+    /// is opened.
     bodies: Vec<ExtentId>,
     version_max: u64,
     hint: u64,
@@ -127,7 +129,7 @@ impl RecoveryScan {
         &self.report
     }
 
-    /// The shard's hint from the newest extent's header; 0 for none.
+    /// The expected size of the shard's index, from the newest extent's header; 0 for none.
     pub const fn hint(&self) -> u64 {
         self.hint
     }

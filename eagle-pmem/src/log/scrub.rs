@@ -1,10 +1,10 @@
 //! The scrub: re-reads sealed extents record by record, and verifies their checksums.
 //!
 //! It reads memory: after opening, the file's pages in the page cache, and later the log's own.
-//! Whether the medium still matches is checked by comparing the two ([`super::file_scrub`]). After
-//! an invalid record, the rest of its extent is skipped.
+//! Whether the file still matches is checked by comparing the two (`file_scrub`). After an invalid
+//! record, the rest of its extent is skipped.
 //!
-//! Long values of a log that is not replayed get their checksums here ([`Log::append_long`]).
+//! Long values of a purely in-memory log get their deferred checksums here ([`Log::append_long`]).
 
 use super::Log;
 use crate::extent::{ExtentId, ExtentState};
@@ -20,16 +20,16 @@ pub struct ScrubCursor {
     next: u64,
 }
 
-/// The result of one slice of a scrub.
+/// The result of one step of a scrub.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ScrubResult {
     /// The number of records that were read.
     pub records: u64,
     /// Their total size.
     pub bytes: u64,
-    /// An invalid record and the sequence of its extent. The slice ended there.
+    /// An invalid record and the sequence of its extent. The step ended there.
     pub damage: Option<(PoolOffset, u64, RecordError)>,
-    /// The pass is complete; the next slice starts at the first extent.
+    /// The pass is complete; the next step starts at the first extent.
     pub is_pass_done: bool,
 }
 

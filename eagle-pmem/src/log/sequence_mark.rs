@@ -1,5 +1,5 @@
-//! The sequence high-water mark. Before a process opens any extent, it durably records which
-//! sequences it may hand out, for the next recovery.
+//! The high-water mark of extent sequence numbers. Before a process opens any extent, it durably
+//! records which sequences it may hand out, for the next recovery.
 //!
 //! Otherwise two processes could use the same sequences, if a power loss between them loses the
 //! headers of all newly opened extents. Leftover records of the first would then verify among those
@@ -8,11 +8,11 @@
 //!
 //! ```text
 //!  a free extent, or space for one more page ─▶ an invalid header holds the mark ─▶ sync ─▶ serve
-//!  neither ─▶ serve ─▶ an extent is freed or added ─▶ its header gets the mark before it is clean
+//!  neither ─▶ serve ─▶ an extent is freed or added ─▶ its header gets the mark before reuse
 //! ```
 //!
 //! In the second case no extent is free, so none can be opened before the mark is written. The mark
-//! therefore causes no failed writes on a full medium.
+//! therefore causes no failed writes on a full disk.
 
 use super::Log;
 use crate::extent::ExtentId;
@@ -26,7 +26,7 @@ pub(crate) enum SequenceMark {
     Done,
     /// No extent is available for it yet.
     Pending,
-    /// In the header of this extent, which is not clean yet.
+    /// In the header of this extent, which is not reusable yet.
     Placed(u32),
 }
 
@@ -42,7 +42,7 @@ impl Log {
         }
     }
 
-    /// Adds an extent, if the medium has space for its header.
+    /// Adds an extent, if the file has space for its header.
     fn add_extent(&mut self) -> Option<ExtentId> {
         let start = self.medium_bytes();
         let has_space = self
@@ -53,7 +53,7 @@ impl Log {
     }
 
     /// Puts the pending sequence mark, if any, into this extent's header. The header was just
-    /// invalidated, and the extent is not clean until that is synced.
+    /// invalidated, and the extent is not reusable until that is synced.
     pub(super) fn place_sequence_mark(&mut self, id: ExtentId) {
         let Some(sync) =
             self.sync.as_mut().filter(|sync| sync.sequence_mark == SequenceMark::Pending)
@@ -81,8 +81,8 @@ impl Log {
         }
     }
 
-    /// Makes a freed extent that is now clean reusable, along with all extents that waited for the
-    /// mark in it.
+    /// Makes a freed extent reusable once its invalid header is synced, along with all extents that
+    /// waited for the mark in it.
     pub(super) fn reuse_clean_extent(&mut self, index: u32) {
         let Some(sync) = &mut self.sync else {
             return;

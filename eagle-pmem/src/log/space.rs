@@ -1,4 +1,5 @@
-//! Space reservation in the log, and the limits that apply to it.
+//! Space reservation in the log, and the limits that apply to it. Ordinary writes ("writers") leave
+//! a few extents of *headroom*, which only deletes and compaction may use.
 
 use super::{AppendLane, Log, RESERVE_EXTENTS};
 use crate::error::LogFull;
@@ -40,7 +41,7 @@ impl Log {
         self.obtain_scattered(bytes, self.extents_max - RESERVE_EXTENTS, RESERVE_EXTENTS)
     }
 
-    /// The same, with the privileges of [`Log::reserve_privileged`].
+    /// The same, with access to the headroom like [`Log::reserve_privileged`].
     ///
     /// # Errors
     /// If there is no space even then.
@@ -49,7 +50,7 @@ impl Log {
     }
 
     /// Like [`Log::reserve`], for writes that eventually free space. They may use an extent of the
-    /// reserve.
+    /// headroom.
     ///
     /// # Errors
     /// If there is no space even then.
@@ -63,8 +64,7 @@ impl Log {
     }
 
     /// Holds space for later records that must not fail. Nothing else uses it until
-    /// [`Log::release_held`]. Returns false if there is no space, not even in the reserve for
-    /// deletes and compaction.
+    /// [`Log::release_held`]. Returns false if there is no space, not even in the headroom.
     pub fn hold_space(&mut self, bytes: usize) -> bool {
         self.internal_reserve += bytes as u64;
         self.fits_open(0) || self.obtain_scattered(0, self.extents_max_privileged, 0).is_ok()
@@ -75,7 +75,7 @@ impl Log {
         self.internal_reserve -= bytes as u64;
     }
 
-    /// The bytes that [`Log::delete`] of this record appends: 0 if the log is not replayed.
+    /// The bytes that [`Log::delete`] of this record appends: 0 if the log is not recoverable.
     pub fn delete_bytes(&self, offset: PoolOffset) -> usize {
         if self.replayed { record_bytes_max(self.read(offset).key().len(), 0) } else { 0 }
     }
@@ -87,7 +87,7 @@ impl Log {
     }
 
     /// Whether less than a sixteenth of the pool can be opened, now or once freed extents are
-    /// clean, or too little for records totaling `bytes`.
+    /// reusable, or too little for records totaling `bytes`.
     pub fn is_nearly_full(&self, bytes: usize) -> bool {
         self.lacks_extents(self.extents_wanted(bytes))
     }
@@ -100,7 +100,7 @@ impl Log {
         left < usual.max(wanted + RESERVE_EXTENTS)
     }
 
-    /// How many more extents can be opened, including the reserve for deletes.
+    /// How many more extents can be opened, including the headroom.
     pub fn extents_left_privileged(&self) -> usize {
         self.extents.openable()
     }
@@ -110,8 +110,8 @@ impl Log {
         self.internal_reserve > 0
     }
 
-    /// The number of extents that should be free for records totaling `bytes`. A run needs adjacent
-    /// extents, which takes more free ones to find.
+    /// The number of extents that should be free for records totaling `bytes`. A record that is
+    /// larger than an extent needs adjacent ones, which takes more free ones to find.
     pub fn extents_wanted(&self, bytes: usize) -> usize {
         match self.extents_for(bytes as u64) {
             1 => 1,
@@ -124,12 +124,12 @@ impl Log {
         self.extents_for(bytes as u64) <= self.extents_max / 2
     }
 
-    /// Whether any freed extent can be reused only after the medium is synced.
+    /// Whether any freed extent can be reused only after the backing store is synced.
     pub fn has_pending_free(&self) -> bool {
         self.sync.as_ref().is_some_and(|sync| !sync.freed.is_empty())
     }
 
-    /// Whether the medium is growing.
+    /// Whether the backing store is growing.
     pub fn is_growing(&self) -> bool {
         self.extents.is_growing()
     }
@@ -184,7 +184,7 @@ impl Log {
         )
     }
 
-    /// Ensures that a record of `len` bytes can be moved, using the whole reserve if needed.
+    /// Ensures that a record of `len` bytes can be moved, using the whole headroom if needed.
     pub(super) fn reserve_to_move(&mut self, len: usize) -> Result<(), LogFull> {
         if len as u64 <= self.lanes[AppendLane::Compacted as usize].remaining() {
             return Ok(());
@@ -210,8 +210,8 @@ impl Log {
     }
 
     /// Ensures that `count` extents can be opened with at most `extents_max` in use, and that they
-    /// are adjacent if `bytes` may be a single record. If the medium cannot grow, `reserve` extents
-    /// are left free.
+    /// are adjacent if `bytes` may be a single record. If the backing store cannot grow, `reserve`
+    /// extents are left free.
     fn ensure_obtainable(
         &mut self,
         bytes: u64,

@@ -119,7 +119,7 @@ impl Log {
     /// synced.
     ///
     /// # Panics
-    /// Within a group.
+    /// Within an atomic group of records.
     pub fn log_state(&self) -> LogState {
         assert!(self.group.is_none(), "not allowed within a group");
         let open = &self.lanes[super::AppendLane::Appended as usize];
@@ -164,7 +164,8 @@ impl Log {
 /// The extents of a checkpoint that have since been freed or reused.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct StaleExtents {
-    /// A flag per extent index, including the bodies of runs; empty if none is stale.
+    /// A flag per extent index, including each extent of a multi-extent run; empty if none is
+    /// stale.
     pub(super) extents: Vec<bool>,
 }
 

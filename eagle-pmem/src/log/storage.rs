@@ -1,16 +1,16 @@
-//! The log's interface to its storage medium: reports of writes and syncs, requests for I/O, and
-//! the log's own meta records.
+//! The log's interface to its backing store (a file or persistent memory): reports of writes and
+//! syncs, requests for I/O, and the log's own meta records.
 //!
 //! The runtime performs the I/O. The log only names the byte ranges ([`Log::commit`],
 //! [`Log::next_growth`], [`Log::next_punch`]) and gets the results. It writes two kinds of internal
 //! records, both of [`RecordKind::Meta`] and dead from the start: the *seal* after the last record
-//! of a full extent, with the record count, and the *marker*, which records how far the medium was
-//! known to be synced. Invalid data before that point is damage; invalid data after it was never
-//! promised to be durable.
+//! of a full extent, with the record count, and the *sync marker*, which records how far the store
+//! was known to be synced. Invalid data before that point is damage; invalid data after it was
+//! never promised to be durable.
 //!
 //! On persistent memory, a commit itself writes, syncs and invalidates. As with a file, records may
-//! reach the medium partly and in any order before the commit's drain. Headers may not: each is
-//! drained before anything else of its extent is stored ([`Log::write_header`]), so finding an
+//! reach the backing store partly and in any order before the commit's drain. Headers may not: each
+//! is drained before anything else of its extent is stored ([`Log::write_header`]), so finding an
 //! extent proves that all earlier ones were written too.
 
 use super::{AppendLane, Log};
@@ -44,7 +44,7 @@ impl Log {
         self.sync.is_none() || self.domain.commits_synchronously()
     }
 
-    /// Sets the stage through which later commits survive a process crash.
+    /// Sets the stage: the shared-memory buffer in which later commits survive a process crash.
     pub fn set_stage(&mut self, stage: Stage) {
         self.stage = Some(stage);
     }
@@ -66,7 +66,7 @@ impl Log {
 
     /// Starts writing everything that [`Log::commit_deferred`] has committed. Returns the position
     /// that this reaches, and the pages in offset order. The caller gets their contents from
-    /// [`Log::bytes`] and reports completion with [`Log::written`].
+    /// [`Log::bytes`] and reports completion with [`Log::finish_write`].
     pub fn begin_write(&mut self) -> (LogPosition, Vec<Range<u64>>) {
         let mut ranges = std::mem::take(&mut self.unwritten);
         to_pages(&mut ranges);
@@ -90,8 +90,8 @@ impl Log {
     }
 
     /// Copies the bytes written since the last commit to the stage. Returns false if there is no
-    /// stage or no space in it, if the medium may lack space too, or if some of the bytes must not
-    /// be written yet.
+    /// stage or no space in it, if the backing store may lack space too, or if some of the bytes
+    /// must not be written yet.
     pub(super) fn copy_to_stage(&mut self) -> bool {
         let (mapping, medium_bytes) = (&self.mapping, self.medium_bytes_allocated);
         let Some(stage) = &mut self.stage else {
@@ -102,7 +102,8 @@ impl Log {
         !waits && fits && stage.add_commit(&self.written, |range| mapping.bytes(range))
     }
 
-    /// Reports the start of a sync. It covers every commit that was reported by [`Log::written`].
+    /// Reports the start of a sync. It covers every commit that was reported by
+    /// [`Log::finish_write`].
     pub fn begin_sync(&mut self) -> SyncMark {
         match &mut self.sync {
             Some(sync) => sync.begin_sync(),
@@ -144,14 +145,14 @@ impl Log {
         })
     }
 
-    /// The position up to which the medium is synced.
+    /// The position up to which the backing store is synced.
     pub fn synced_position(&self) -> LogPosition {
         self.sync.as_ref().map_or(self.position, |sync| sync.synced_to)
     }
 
-    /// The byte ranges to allocate and zero next, either to grow the medium or to fill holes. The
-    /// caller then calls [`Log::finish_growth`] or [`Log::growth_failed`]; until then this returns
-    /// `None`.
+    /// The byte ranges to allocate and zero next, either to grow the backing store or to fill
+    /// holes. The caller then calls [`Log::finish_growth`] or [`Log::growth_failed`]; until then
+    /// this returns `None`.
     pub fn next_growth(&mut self) -> Option<Vec<Range<u64>>> {
         // Nothing is overwritten until the recovered data is durably distinguished from the dropped
         // data.
@@ -193,8 +194,8 @@ impl Log {
         mapped
     }
 
-    /// Reports a failed growth. Until one succeeds, only the medium's allocated space is available.
-    /// Returns whether the next attempt is smaller, and so may succeed at once.
+    /// Reports a failed growth. Until one succeeds, only the backing store's allocated space is
+    /// available. Returns whether the next attempt is smaller, and so may succeed at once.
     pub fn growth_failed(&mut self) -> bool {
         self.extents.growth_failed()
     }
@@ -204,7 +205,7 @@ impl Log {
         self.extents.lacks_reserve()
     }
 
-    /// Whether a nearly full medium is about to grow by that reserve.
+    /// Whether a nearly full backing store is about to grow by that reserve.
     pub fn awaits_reserve(&self) -> bool {
         self.extents.awaits_reserve()
     }
@@ -248,24 +249,26 @@ impl Log {
         Ok(())
     }
 
-    /// The current size of the medium.
+    /// The current size of the backing store.
     pub fn medium_bytes(&self) -> u64 {
         self.extents.start(ExtentId::from_index(self.extents.len() as u32))
     }
 
-    /// Sets the hint that the headers of new extents carry for the next recovery
+    /// Sets the expected index size that the headers of new extents carry for the next recovery
     /// ([`crate::RecoveryScan::hint`]).
     #[inline]
     pub fn set_hint(&mut self, hint: u64) {
         self.hint = hint;
     }
 
-    /// Whether an extent may be compacted: it is sealed and, if there is a medium, fully synced.
+    /// Whether an extent may be compacted: it is sealed and, if there is a backing store, fully
+    /// synced.
     pub fn is_compactable(&self, id: ExtentId) -> bool {
         self.may_compact(self.extents.get(id))
     }
 
-    /// Whether an extent may be compacted.
+    /// Whether an extent is sealed and fully synced, and no transaction in it can be rolled back.
+    /// Only then may it be compacted.
     pub(super) fn may_compact(&self, extent: &Extent) -> bool {
         let is_stable =
             extent.kind == ExtentKind::Compacted || self.is_before_unstable(extent.sequence);
@@ -273,7 +276,7 @@ impl Log {
         extent.state == ExtentState::Sealed && is_synced && is_stable
     }
 
-    /// The earliest `first_death` of the extents that were freed but are not clean yet.
+    /// The earliest `first_death` of the extents that were freed but are not reusable yet.
     pub(super) fn first_death_of_freed(&self) -> u64 {
         self.sync
             .as_ref()
@@ -281,7 +284,7 @@ impl Log {
             .min(self.pins.first_death())
     }
 
-    /// The memory of freed extents that stay resident while they are not clean yet, in bytes.
+    /// The memory of freed extents that stay resident while they are not reusable yet, in bytes.
     pub(super) fn bytes_freed_resident(&self) -> u64 {
         self.sync.as_ref().map_or(0, |sync| sync.freed.resident() as u64 * self.extents.bytes())
     }
@@ -293,8 +296,9 @@ impl Log {
         })
     }
 
-    /// Records that an extent or run was freed. Its unwritten bytes are part of the next commit, so
-    /// it waits for a position beyond the current one.
+    /// Records that an extent, or a *run* of adjacent extents under one header, was freed. Its
+    /// unwritten bytes are part of the next commit, so it waits for a position beyond the current
+    /// one.
     pub(super) fn queue_freed(&mut self, freed: Range<u32>, extent: &Extent) {
         let &Extent { sequence, kind, first_death, used: bytes_used, .. } = extent;
         if let Some(pending) = self.pending_dead_of(sequence, kind) {
@@ -423,7 +427,8 @@ impl Log {
         self.persist(start, word);
     }
 
-    /// Ensures that a run's header is synced before its body is written to the file.
+    /// Ensures that a run's header is synced before its body (the later extents) is written to the
+    /// file.
     pub(super) fn hold_run_body(&mut self, id: ExtentId) {
         let run = self.extents.get(id).run;
         if run > 1

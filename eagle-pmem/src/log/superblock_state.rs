@@ -1,7 +1,8 @@
 //! Updates the superblock of an open pool. Changes are written with commits, one copy at a time:
 //! the next copy is written only after a sync has covered the previous one.
 //!
-//! Two fields change: the stable transaction epoch, and the format version.
+//! Two fields change: the format version, and the *stable epoch*. Transactions of lower epochs are
+//! durable on all shards, so recovery never rolls them back.
 //!
 //! ```text
 //!  first record of a newer version ─▶ one copy gets that version, in the same commit

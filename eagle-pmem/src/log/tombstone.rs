@@ -2,15 +2,15 @@
 //! is needed.
 //!
 //! A tombstone is needed while any extent holds a record that was already dead when it was written:
-//! that may be a record that it kills, which replay would treat as live. Records that die later do
-//! not matter to it. So each extent tracks its *first death*: the log's version when its first
+//! that may be a record that it deletes, which replay would treat as live. Records that die later
+//! do not matter to it. So each extent tracks its *first death*: the log's version when its first
 //! record died. The minimum of those is the *floor*, and a tombstone below the floor of all other
 //! extents can be dropped. Dead tombstones, and records that never get a tombstone, do not count,
 //! because nothing has to keep them dead.
 //!
 //! After a recovery, the time of a record's death is unknown. Its own version, or that of its
-//! extent's first record, is then used as a lower bound. With a medium, a freed extent counts until
-//! it is clean ([`crate::sync`]).
+//! extent's first record, is then used as a lower bound. In a persistent pool, a freed extent
+//! counts until it is reusable ([`crate::sync`]).
 //!
 //! An extent whose only live records are obsolete tombstones is freed without a walk
 //! ([`Log::free_obsolete_tombstones`]).
@@ -100,7 +100,7 @@ impl Log {
     /// Seals the open extents whose only live records are tombstones, so that they can be freed.
     ///
     /// # Panics
-    /// Within a group.
+    /// Within an atomic group of records.
     pub fn seal_tombstone_only(&mut self) {
         assert!(self.group.is_none(), "not allowed within a group");
         for lane in [AppendLane::Appended, AppendLane::Compacted] {
@@ -148,8 +148,8 @@ impl Log {
         next - 1
     }
 
-    /// The two lowest first deaths of all extents, with the extent of the lower one. This gives
-    /// `floor` for every extent at once.
+    /// The two lowest first deaths of all extents, with the extent of the lower one. This gives the
+    /// floor for every extent at once.
     pub(super) fn floors(&self) -> TombstoneFloors {
         let mut floors =
             TombstoneFloors { holder: None, lowest: self.first_death_of_freed(), second: u64::MAX };
@@ -193,7 +193,7 @@ impl TombstoneFloors {
 }
 
 /// Whether a record of this kind can reappear without a tombstone. Chunks and patches die with
-/// their heads, and marks with the next one.
+/// their key's record, and the other kinds with the next one.
 const fn needs_tombstone(kind: RecordKind) -> bool {
     matches!(kind, RecordKind::String | RecordKind::Packed | RecordKind::Head | RecordKind::Element)
 }

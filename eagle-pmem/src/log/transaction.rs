@@ -1,9 +1,9 @@
-//! Transactions in one shard's log: their marks, and the data that a recovery may still need for
-//! them.
+//! Transactions in one shard's log: their marks (Prepare and Commit records), and the data that a
+//! recovery may still need for them.
 //!
-//! A transaction is *stable* once no crash can roll it back. Until then, a recovery may need its
-//! records and the values that they superseded. So everything that discards data stops at the first
-//! record of an unstable transaction:
+//! A transaction is *stable* once it is durable on all shards, so that no crash can roll it back.
+//! Until then, a recovery may need its records and the values that they superseded. So everything
+//! that discards data stops at the first record of an unstable transaction:
 //!
 //! - compaction moves no record of that extent or a later one;
 //! - an extent that was freed after that record is not reused;
@@ -21,7 +21,7 @@ use crate::sync::SyncPoint;
 use crate::transaction::{TransactionId, TransactionMark, TransactionStep};
 use std::collections::VecDeque;
 
-/// The start of a run of records of unstable transactions.
+/// The start of a series of records of unstable transactions.
 #[derive(Clone, Copy, Debug)]
 struct UnstableStart {
     /// The log's position before the first record.
@@ -59,8 +59,9 @@ impl UnstableTransactions {
 }
 
 impl Log {
-    /// Ends a group that is a piece of a transaction. Its records are valid only if the transaction
-    /// is complete. An empty piece writes nothing, unless it is the last one.
+    /// Ends an atomic group of records that is one piece of a transaction. Its records are valid
+    /// only if the transaction is complete. An empty piece writes nothing, unless it is the last
+    /// one.
     ///
     /// # Panics
     /// If no group is open, or it is nested. Also as [`Log::append`]; holding [`mark_bytes_max`] is
@@ -78,7 +79,7 @@ impl Log {
         self.end_group();
     }
 
-    /// Appends the mark after which others may see a transaction.
+    /// Appends the Commit record, after which other clients may see a transaction.
     ///
     /// # Panics
     /// Within a group. As [`Log::end_group_with`].

@@ -1,16 +1,16 @@
 //! The state machine of a freed extent, from the death of its last record until it may be reused.
 //!
 //! ```text
-//!  Superseded ─▶ Releasing ─▶ Released ─┬────────▶ Invalid ─▶ Invalidating ─▶ Invalidated ─┬─▶ clean
-//!       written      memory       synced│   ▲                      written          synced │     ▲
-//!                                       └─▶ Body ◀─ ─ ─ ─ ─ ─ of its run ─ ─ ─ ─ ─ ─ ─ ─ ─ └▶ Head
+//!  AwaitWrite ─▶ ReleaseMemory ─▶ AwaitSync ─▶ (a run's body: AwaitRunHead) ─▶ InvalidateHeader
+//!    ─▶ AwaitHeaderWrite ─▶ AwaitHeaderSync ─▶ (a run's head: AwaitRunBodies)
+//!    ─▶ reusable
 //! ```
 //!
 //! Each step has a queue, so that a commit only has to look at the first extent of each.
 //!
-//! The body of a run has no header of its own. So a body extent is invalidated after the run's
-//! head, and the head is not reused until then. Otherwise the body would for a while show no trace
-//! of having been used.
+//! A *run* is several adjacent extents: a *head* with the header, and a *body* without one. So a
+//! body extent is invalidated after the run's head, and the head is not reused until then.
+//! Otherwise the body would for a while show no trace of having been used.
 
 use std::{collections::VecDeque, ops::Range};
 
@@ -53,16 +53,16 @@ struct FreedExtent {
     until: u64,
 }
 
-/// The freed extents that are not clean yet.
+/// The freed extents that are not reusable yet.
 #[derive(Debug, Default)]
 pub(crate) struct FreedExtents {
     /// One queue per step.
     steps: [VecDeque<FreedExtent>; STEPS],
     /// The bytes already released of the first extent in [`FreeStep::Releasing`].
     released: u64,
-    /// Extents that stay resident while they are being cleaned, and afterwards.
+    /// Extents that stay resident during these steps, and afterwards.
     resident: Vec<u32>,
-    /// Transactions are stable up to here; `None` if all are.
+    /// Transactions are *stable* (durable on all shards) up to here; `None` if all are.
     pub(crate) stable_to: Option<LogPosition>,
 }
 
@@ -108,7 +108,7 @@ impl FreedExtents {
         }
     }
 
-    /// Records that the sync with this number has completed. Returns the extents that are clean
+    /// Records that the sync with this number has completed. Returns the extents that are reusable
     /// now.
     pub(crate) fn on_synced(&mut self, number: u64) -> Vec<u32> {
         while !self.waits_for_transactions()
@@ -144,7 +144,7 @@ impl FreedExtents {
         clean
     }
 
-    /// Whether a body of the run with this head is not clean yet.
+    /// Whether a body of the run with this head is not reusable yet.
     fn has_body_of(&self, head: u32) -> bool {
         self.steps.iter().flatten().any(|extent| extent.body_of == Some(head))
     }
@@ -182,12 +182,12 @@ impl FreedExtents {
         }
     }
 
-    /// The number of extents that stay resident and are not clean yet.
+    /// The number of extents that stay resident and are not reusable yet.
     pub(crate) fn resident(&self) -> usize {
         self.resident.len()
     }
 
-    /// Whether an extent that is now clean has stayed resident.
+    /// Whether an extent that is now reusable has stayed resident.
     pub(crate) fn take_resident(&mut self, index: u32) -> bool {
         let at = self.resident.iter().position(|resident| *resident == index);
         at.map(|at| self.resident.swap_remove(at)).is_some()

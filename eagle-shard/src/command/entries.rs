@@ -1,7 +1,8 @@
 //! Handlers shared by hashes, sets and sorted sets: cursor scans and random sampling.
 //!
-//! As in Redis, one scan returns all of a packed collection, whatever the cursor and `COUNT`. A
-//! large collection is scanned by hash table bucket. An invalid cursor counts as the end.
+//! As in Redis, one scan returns all of a packed collection (a small one, stored in one record),
+//! whatever the cursor and `COUNT`. A large collection (one record per entry) is scanned by hash
+//! table bucket. An invalid cursor counts as the end.
 
 use std::ops::ControlFlow;
 

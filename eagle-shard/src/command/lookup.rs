@@ -1,14 +1,14 @@
 //! A case-insensitive hash table from command names to specs.
 //!
 //! ```text
-//!            name, lower case       hash of head and length       entry: head │ spec
-//!  "GeTrAnGe" ───────────────▶ head "getrange", length 8 ───────────▶ first free or equal slot
+//!            name, lower case       hash of prefix and length     entry: prefix │ spec
+//!  "GeTrAnGe" ───────────────▶ prefix "getrange", length 8 ─────────▶ first free or equal slot
 //! ```
 //!
-//! The head is the first eight bytes of the name in lower case, as a `u64`. Head and length are
+//! The prefix is the first eight bytes of the name in lower case, as a `u64`. Prefix and length are
 //! hashed into an open-addressed table, which is at most a quarter full. Names are compared only if
-//! the heads are equal, so a lookup takes a few nanoseconds and copies nothing. Containers have few
-//! subcommands, which are searched linearly.
+//! the prefixes are equal, so a lookup takes a few nanoseconds and copies nothing. Containers have
+//! few subcommands, which are searched linearly.
 
 use crate::spec::CommandSpec;
 
@@ -24,7 +24,7 @@ pub struct SpecLookup {
     shift: u32,
 }
 
-/// A spec and the head of its name. A slot without a spec is empty.
+/// A spec and the prefix of its name. A slot without a spec is empty.
 #[derive(Clone, Copy, Debug)]
 struct LookupEntry {
     head: u64,
@@ -87,7 +87,7 @@ impl SpecLookup {
         loop {
             let found = &self.slots[at];
             let row = found.row?;
-            // The head covers a whole name of up to eight bytes.
+            // The prefix covers a whole name of up to eight bytes.
             let same = found.head == head && row.name.len() == name.len();
             if same
                 && (name.len() <= 8 || row.name.as_bytes()[8..].eq_ignore_ascii_case(&name[8..]))

@@ -1,11 +1,12 @@
 //! The command table and the handlers of all commands that run on a shard.
 //!
-//! Each file holds one command family: its table rows (specs) first, then the handlers. All keys of
-//! a handler are on its shard. A handler either writes exactly one reply, or returns an error
-//! before it has written anything.
+//! Each file holds one command family: its command specs first, then the handlers. All keys of a
+//! handler are on its shard. A handler either writes exactly one reply, or returns an error before
+//! it has written anything.
 //!
-//! The node takes care of commands over several shards. It splits a command by key, or moves values
-//! with the rows whose names begin with `#` ([`internal::transfer`]). No client can call those.
+//! The layer above the shards (`eagle-node`) handles commands over several shards. It splits a
+//! command by key, or moves values with the internal commands whose names begin with `#`
+//! ([`internal::transfer`]). No client can call those.
 //!
 //! - [`string`], [`compare`], [`multi_key`], [`counter`], [`increx`], [`range`], [`lcs`]: strings;
 //! - [`throttle`]: rate limits;

@@ -20,7 +20,7 @@ const SEARCH: CommandSpec = CommandSpec {
     ..CommandSpec::BLANK
 };
 
-/// `#search question ...`: the request that a search coordinator sends to a shard.
+/// `#search <request> ...`: the request that a search coordinator sends to a shard.
 pub static SHARD_SEARCH: CommandSpec = CommandSpec {
     name: "#search",
     syntax: "question [argument]...",

@@ -8,8 +8,8 @@
 //!   │◀───────── used ─────────▶│◀───── remaining ────▶│
 //! ```
 //!
-//! A request advances `empty` by `quantity` intervals, unless that exceeds the tolerance. The
-//! arguments, the reply and the stored number match redis-cell and Dragonfly. All arithmetic is
+//! A request advances the time `empty` by `quantity` intervals, unless that exceeds the tolerance.
+//! The arguments, the reply and the stored number match redis-cell and Dragonfly. All arithmetic is
 //! exact.
 //!
 //! Source: ITU-T I.371, "Generic Cell Rate Algorithm", virtual scheduling.

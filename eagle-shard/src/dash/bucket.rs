@@ -3,7 +3,7 @@
 //! ```text
 //!  byte 0                      28     32                          64          256
 //!  ├───────────────────────────┼──────┼───────────────────────────┼───────────┤
-//!  │ 28 fingerprints, 0: empty │ meta │ words 0..4                │ words 4..28│
+//!  │ 28 fingerprints, 0: empty │ meta │ entries 0..4              │ and 4..28  │
 //!  └───────────────────────────┴──────┴───────────────────────────┴───────────┘
 //!  ├──────────────────── line 0 ──────────────────────────────────┤ lines 1..4
 //!
@@ -13,10 +13,10 @@
 //!         └─────────┴──────┴────────────────────────────────────┘
 //! ```
 //!
-//! A *displaced* entry is one whose home is the previous bucket (the paper's membership bit).
-//! *next* is set if the next bucket has entries displaced from here. *stashed* counts this home's
-//! entries in the segment's stash, and saturates at 7. If both are zero, a lookup ends in its home
-//! bucket.
+//! An entry's *home* is the bucket that its hash maps to. A *displaced* entry is one whose home is
+//! the previous bucket (the paper's membership bit). *next* is set if the next bucket has entries
+//! displaced from here. *stashed* counts this home's entries in the segment's stash, and saturates
+//! at 7. If both are zero, a lookup ends in its home bucket.
 //!
 //! All fingerprints are compared at once with SSE2, which every x86-64 has. Other targets use a
 //! scalar version, and a test checks that the two agree. Buckets have the same layout in a
@@ -140,7 +140,7 @@ impl Bucket {
         self.words[entry]
     }
 
-    /// The words of all entries.
+    /// All entries.
     pub(super) fn words(&self) -> impl Iterator<Item = IndexWord> {
         self.occupied().map(|entry| self.words[entry])
     }
@@ -241,7 +241,7 @@ impl Bucket {
         prefetch(std::ptr::from_ref(self));
     }
 
-    /// Prefetches the cache line with this entry's word.
+    /// Prefetches the cache line with this entry.
     #[inline]
     pub(super) fn prefetch_word(&self, entry: usize) {
         prefetch(std::ptr::from_ref(&self.words[entry]));

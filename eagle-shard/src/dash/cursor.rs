@@ -1,10 +1,11 @@
 //! The SCAN cursor: a point in the order of hash positions.
 //!
-//! A cursor is the first [`CURSOR_BITS`] bits of a position; everything before it has been visited.
-//! A call visits the entries of one home bucket, including displaced and stashed ones, and returns
-//! the start of the next home. Splits, merges and resizes move entries between buckets but never
-//! change their position. So an entry that exists during the whole scan is visited: at most twice,
-//! if a bucket's range grew during the scan.
+//! The table is ordered by *position*: the index of one of 256 sub-tables (*roots*), followed by
+//! the key's hash. A cursor is the first [`CURSOR_BITS`] bits of a position; everything before it
+//! has been visited. A call visits the entries of one home bucket, including displaced and stashed
+//! ones, and returns the start of the next home. Splits, merges and resizes move entries between
+//! buckets but never change their position. So an entry that exists during the whole scan is
+//! visited: at most twice, if a bucket's range grew during the scan.
 //!
 //! No state is kept between calls, and a client may send any number.
 

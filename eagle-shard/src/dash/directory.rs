@@ -1,4 +1,5 @@
-//! The directories of extendible hashing, which map positions to segments. There is one per root.
+//! The directories of extendible hashing, which map hash positions to segments. The table has 256
+//! independent sub-tables, its *roots*, and each has one directory.
 //!
 //! ```text
 //!  root  ┌───┬───┬───┬─ ... ─┬─────┐     one directory for each value of a position's first 8 bits

@@ -30,12 +30,12 @@ impl ExpiryBounds {
         size_of_val(&*self.by_bucket)
     }
 
-    /// Serializes the bounds for an image: 8 bytes per bucket, or nothing.
+    /// Serializes the bounds for a checkpoint: 8 bytes per bucket, or nothing.
     pub(super) fn to_bytes(&self) -> Vec<u8> {
         self.by_bucket.iter().flat_map(|bound| bound.to_le_bytes()).collect()
     }
 
-    /// Parses the bounds from an image; `None` if they do not match the number of buckets.
+    /// Parses the bounds from a checkpoint; `None` if they do not match the number of buckets.
     pub(super) fn from_bytes(bytes: &[u8], buckets: usize) -> Option<ExpiryBounds> {
         let (bounds, rest) = bytes.as_chunks::<8>();
         if !rest.is_empty() || !(bounds.is_empty() || bounds.len() == buckets) {
@@ -69,8 +69,8 @@ impl ExpiryBounds {
 }
 
 impl Dash {
-    /// Records that the entry at `pos` expires at `expiry_ms`, in ms since 1970. Its word must
-    /// have the expiry flag.
+    /// Records that the entry at `pos` expires at `expiry_ms`, in ms since 1970. It must have the
+    /// expiry flag.
     pub fn record_expiry(&mut self, pos: EntryPos, expiry_ms: u64) {
         let segment = &mut self.segments[pos.segment as usize];
         let before = segment.bytes();
@@ -85,8 +85,8 @@ impl Dash {
         Some(SegmentId(from.0 + found as u32))
     }
 
-    /// The words of a segment's entries that may have expired by `now_ms`: a few dozen for each one
-    /// that has.
+    /// The entries of a segment that may have expired by `now_ms`: a few dozen for each one that
+    /// has.
     pub fn due(&self, segment: SegmentId, now_ms: u64) -> impl Iterator<Item = IndexWord> {
         let segment = self.segments.get(segment.0 as usize);
         let due = segment
@@ -95,9 +95,9 @@ impl Dash {
         due.flat_map(Bucket::words).filter(|word| word.has_expiry())
     }
 
-    /// Recomputes the bounds of the due buckets. Calls `expiry_of` for each word that [`Dash::due`]
-    /// returns for the same time, in the same order; `None` means that the entry is about to be
-    /// removed.
+    /// Recomputes the bounds of the due buckets. Calls `expiry_of` for each entry that
+    /// [`Dash::due`] returns for the same time, in the same order; `None` means that the entry is
+    /// about to be removed.
     pub fn update_due_bounds(
         &mut self,
         segment: SegmentId,

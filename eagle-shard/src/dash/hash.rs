@@ -1,4 +1,5 @@
-//! Key hashes and hash positions: the 64 bits by which the index orders its entries.
+//! Key hashes and hash positions. A *position* is the 64 bits by which the index orders its
+//! entries: the number of one of 256 sub-tables (*roots*), followed by bits of the key's hash.
 //!
 //! ```text
 //!  KeyHash    63                                                  8 7           0
@@ -9,8 +10,8 @@
 //!             ├─────────┼────────────────────────────────────────────────────────┤
 //!             │ root 8  │ path 56                                                │   root: from the slot
 //!             └─────────┴────────────────────────────────────────────────────────┘
-//!             ├── a segment's prefix, `depth` bits ──┼─ unit 8 ─┤
-//!                             ├── window in a word, 14 bits ────┤
+//!             ├── a segment's prefix, `depth` bits ──┼ bucket 8 ┤
+//!                             ├── cached in an entry, 14 bits ──┤
 //! ```
 //!
 //! A segment of depth `d` holds the positions that start with its `d`-bit prefix. The next
@@ -22,8 +23,9 @@
 //! permutation spreads both one shard's slots (slot modulo shards) and a cluster node's contiguous
 //! range over all roots.
 //!
-//! An index word stores a 14-bit window of the position. The segment determines which bits
-//! ([`HashPosition::window`]): prefix and window together must reach the end of the unit.
+//! An index entry caches 14 bits of its position. The segment determines which bits
+//! ([`HashPosition::window`]): its prefix and the cached bits together must cover the bits that
+//! select the bucket.
 
 use super::word::WINDOW_BITS;
 use crate::slot::{SLOT_COUNT, SlotId};

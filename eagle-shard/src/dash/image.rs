@@ -1,13 +1,16 @@
-//! Index images for checkpoints: the segments in their in-memory layout.
+//! Serializes the index for checkpoints. An *image* is a copy of its segments in their in-memory
+//! layout.
 //!
 //! ```text
 //!  0        8       12       16      17     18      20         24
 //!  ├────────┼───────┼────────┼───────┼──────┼───────┼──────────┼─────────┬────────────────────────────┐
-//!  │ prefix │ count │ normal │ depth │ base │ zeros │ buckets  │ buckets │ bounds: none, or 8 a bucket│
+//!  │ prefix │ count │ homes  │ depth │ start│ zeros │ buckets  │ buckets │ bounds: none, or 8 a bucket│
 //!  └────────┴───────┴────────┴───────┴──────┴───────┴──────────┴─────────┴────────────────────────────┘
 //! ```
 //!
-//! Directories are not written; they are rebuilt from each segment's prefix and depth.
+//! `homes` is the number of buckets without the stash, `start` is where the entries' cached hash
+//! bits start, and `bounds` are lower bounds on expiry times. Directories are not written; they are
+//! rebuilt from each segment's prefix and depth.
 //!
 //! An image is written either all at once ([`Dash::write_images`]) or while the index changes.
 //! After [`Dash::start_image`], each segment is written as it was at that time: in order by
@@ -73,7 +76,7 @@ impl Segment {
 pub(super) struct ImageWriter {
     /// The number of the checkpoint that it is for.
     number: u32,
-    /// The checkpoint's owner number for this index.
+    /// Identifies this index in the checkpoint: a database, a collection or the patch table.
     owner: u64,
     /// The next segment to write.
     next: usize,
@@ -248,8 +251,8 @@ impl ImageLoader {
         is_valid
     }
 
-    /// Builds the index. `None` if the segments do not cover each position of their roots exactly
-    /// once.
+    /// Builds the index. `None` if the segments do not cover each hash position of their sub-tables
+    /// exactly once.
     #[must_use]
     pub fn into_dash(mut self) -> Option<Dash> {
         self.segments.sort_unstable_by_key(|segment| segment.prefix);

@@ -1,21 +1,24 @@
-//! Dash: the hash table that maps key hashes to index words, which hold the log offsets of records.
+//! Dash: the hash table that maps key hashes to 8-byte index entries, which hold the log offsets of
+//! records.
 //!
 //! ```text
 //!  HashedKey ─▶ root (256, by slot) ─▶ directory (by hash bits) ─▶ segment ─▶ home bucket, next bucket, stash
 //! ```
 //!
-//! The index never reads a record. The caller compares the key, and only when 8 bits of fingerprint
-//! and 14 bits of position already match. Entries are laid out in order of their positions
-//! (`hash`), in buckets (`bucket`) of segments (`segment`) that are found through directories
-//! (`directory`). `resize` decides when segments grow, split and merge, `cursor` follows the
-//! position order for SCAN, and `expiry` tracks where to look for expired keys.
+//! The table has 256 independent sub-tables, its *roots*; a key's cluster slot selects one. An
+//! entry's *position* is its root followed by its hash, and its *home* is the bucket that the
+//! position maps to. The index never reads a record. The caller compares the key, and only when 8
+//! bits of fingerprint and 14 bits of position already match. Entries are laid out in order of
+//! their positions (`hash`), in buckets (`bucket`) of segments (`segment`) that are found through
+//! directories (`directory`). `resize` decides when segments grow, split and merge, `cursor`
+//! follows the position order for SCAN, and `expiry` tracks where to look for expired keys.
 //!
 //! Invariants: `find` finds an entry from its `insert` to its `remove`, across any split, growth,
-//! merge or shrink. A [`EntryPos`] is valid until the next `insert` or `remove`. A stale
+//! merge or shrink. An [`EntryPos`] is valid until the next `insert` or `remove`. A stale
 //! [`LookupHint`] only wastes its prefetches and never gives a wrong result.
 //!
 //! From: Dash: Scalable Hashing on Persistent Memory (Lu et al., PVLDB 13(8), 2020), in DRAM, by
-//! one thread, with position order and staged sizes added.
+//! one thread, with position order and segment size classes added.
 
 mod bucket;
 mod cursor;
@@ -87,7 +90,8 @@ pub struct Dash {
     len: usize,
     segment_bytes: usize,
     slots: SlotCounts,
-    /// The image being written, and the last checkpoint for which one was started.
+    /// The checkpoint image (serialized copy) being written, and the last checkpoint for which one
+    /// was started.
     image_writer: Option<Box<ImageWriter>>,
     imaged_for: u32,
 }
@@ -100,7 +104,7 @@ pub struct DetachedTable {
 }
 
 impl DetachedTable {
-    /// Frees one segment and returns its words and its size in bytes; `None` when none is left.
+    /// Frees one segment and returns its entries and its size in bytes; `None` when none is left.
     pub fn pop(&mut self) -> Option<(Vec<IndexWord>, usize)> {
         self.before_pop();
         let segment = self.segments.pop()?;
@@ -108,7 +112,7 @@ impl DetachedTable {
         Some((segment.entries().map(|(_, word)| word).collect(), segment.bytes()))
     }
 
-    /// All words left.
+    /// All entries left.
     pub fn words(&self) -> impl Iterator<Item = IndexWord> {
         self.segments.iter().flat_map(Segment::entries).map(|(_, word)| word)
     }
@@ -161,7 +165,7 @@ impl Dash {
         }
     }
 
-    /// Finds the entry with this hash for which `eq` is true. `eq` rarely sees another key's word.
+    /// Finds the entry with this hash for which `eq` is true. `eq` rarely sees another key's entry.
     #[inline]
     pub fn find(&self, hashed: HashedKey, eq: impl FnMut(IndexWord) -> bool) -> Option<EntryPos> {
         self.find_at(self.locate_without_prefetch(hashed), eq)
@@ -196,7 +200,8 @@ impl Dash {
         hint
     }
 
-    /// Second stage, a few dozen nanoseconds later: prefetches the words whose fingerprints match.
+    /// Second stage, a few dozen nanoseconds later: prefetches the entries whose fingerprints
+    /// match.
     #[inline]
     pub fn prefetch_words(&self, at: LookupHint) {
         if let Some((_, segment)) = self.segment_at(at) {
@@ -220,26 +225,26 @@ impl Dash {
         Some(EntryPos { segment: id, bucket: bucket as u32, entry: entry as u8 })
     }
 
-    /// The word of an entry.
+    /// The entry at a location.
     #[inline]
     pub fn word(&self, pos: EntryPos) -> IndexWord {
         self.segments[pos.segment as usize].word(pos.in_segment())
     }
 
-    /// Replaces the word of an entry.
+    /// Replaces an entry.
     #[inline]
     pub fn set(&mut self, pos: EntryPos, word: IndexWord) {
         self.before_change(pos.segment);
         self.segments[pos.segment as usize].set(pos.in_segment(), word);
     }
 
-    /// Replaces the word of an entry by one that differs only in its access stamp.
+    /// Replaces an entry by one that differs only in its access stamp.
     #[inline]
     pub fn set_access_stamp(&mut self, pos: EntryPos, word: IndexWord) {
         self.segments[pos.segment as usize].set(pos.in_segment(), word);
     }
 
-    /// Adds an entry for a key that is not in the index. `rehash` returns the key hash for a word
+    /// Adds an entry for a key that is not in the index. `rehash` returns the key hash for an entry
     /// in the index. It is called for each entry of a segment at its seventh split, and then at
     /// every sixth.
     pub fn insert(
@@ -263,7 +268,7 @@ impl Dash {
         }
     }
 
-    /// Removes an entry and returns its word. `hashed` is the hash of its key.
+    /// Removes an entry and returns it. `hashed` is the hash of its key.
     pub fn remove(&mut self, pos: EntryPos, hashed: HashedKey) -> IndexWord {
         self.before_change(pos.segment);
         let word = self.segments[pos.segment as usize].remove(pos.in_segment());
@@ -286,8 +291,8 @@ impl Dash {
         })
     }
 
-    /// Applies `change` to the words of one segment and returns their number; `None` if the segment
-    /// does not exist.
+    /// Applies `change` to the entries of one segment and returns their number; `None` if the
+    /// segment does not exist.
     pub fn update_words(
         &mut self,
         segment: SegmentId,
@@ -355,7 +360,7 @@ impl Dash {
         })
     }
 
-    /// The word at a location that may be stale, and may now hold another key; `None` if it is
+    /// The entry at a position that may be stale, and may now hold another key; `None` if it is
     /// empty.
     pub fn try_word(&self, pos: EntryPos) -> Option<IndexWord> {
         let bucket = self.segments.get(pos.segment as usize)?.buckets().get(pos.bucket as usize)?;

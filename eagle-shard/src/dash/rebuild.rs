@@ -1,9 +1,10 @@
 //! Segment rebuilds: resizing, splitting into two halves, and merging with a buddy.
 //!
-//! A segment's entries are ordered by home bucket, so a rebuild reads and writes memory almost
-//! sequentially. Each entry takes the next slot of its new home, and the few whose home is full are
-//! inserted normally afterwards. A rebuild tries larger stages until all entries fit; for colliding
-//! hashes the stash doubles until they do. So it always terminates.
+//! A segment's entries are ordered by *home*, the bucket that their hash maps to, so a rebuild
+//! reads and writes memory almost sequentially. Each entry takes the next slot of its new home, and
+//! the few whose home is full are inserted normally afterwards. A rebuild tries larger size classes
+//! until all entries fit; for colliding hashes the stash doubles until they do. So it always
+//! terminates.
 
 use super::bucket::{Bucket, ENTRIES};
 use super::hash::{HashPosition, KeyHash, UNIT_BITS};
@@ -36,13 +37,14 @@ pub(super) const BUCKETS_MAX: usize = 64;
 const REBUILT_FILL_MAX: usize = 88;
 
 impl Segment {
-    /// Whether the windows in its words determine the homes in both halves, so that no key must be
-    /// read.
+    /// Whether each entry caches enough hash bits to find its bucket after a split, so that no key
+    /// must be read.
     pub(super) fn can_split_without_rehash(&self) -> bool {
         u32::from(self.depth + 1 - self.base) + UNIT_BITS <= WINDOW_BITS
     }
 
-    /// Rehashes every key, so that the windows start where the prefix ends.
+    /// Rehashes every key, so that each entry caches the hash bits that follow the segment's
+    /// prefix.
     pub(super) fn renew_windows(&mut self, rehash: &mut dyn FnMut(IndexWord) -> KeyHash) {
         let root = self.first_position().root();
         for bucket in &mut *self.buckets {
@@ -76,7 +78,8 @@ impl Segment {
     pub(super) fn merge(lower: &Segment, upper: &Segment) -> Segment {
         debug_assert!(lower.depth == upper.depth && lower.prefix < upper.prefix);
         let depth = lower.depth - 1;
-        // Bits before a window are in the prefix, so a window can always begin earlier.
+        // The bits before the cached ones are in the prefix, so the cached bits can always start
+        // earlier.
         let base = depth.min(lower.base).min(upper.base);
         Segment::rebuilt(&[lower, upper], lower.count() + upper.count(), lower.prefix, depth, base)
     }
@@ -88,7 +91,7 @@ impl Segment {
         fewer.then(|| Segment::rebuilt_from(stage, &[self], self.prefix, self.depth, self.base))
     }
 
-    /// The same entries in the next larger stage.
+    /// The same entries in the next larger size class.
     pub(super) fn grown(&self) -> Segment {
         let stage =
             STAGES.iter().position(|stage| stage.0 > self.normal).unwrap_or(STAGES.len() - 1);
@@ -120,8 +123,8 @@ impl Segment {
         Segment::rebuilt_in(sizes, sources, prefix, depth, base)
     }
 
-    /// Puts those entries of `sources` that belong to the interval into a new segment of the first
-    /// size that fits.
+    /// Puts those entries of `sources` whose hashes start with `prefix` into a new segment of the
+    /// first size that fits.
     fn rebuilt_in(
         sizes: impl Iterator<Item = (u32, u32)>,
         sources: &[&Segment],
@@ -173,7 +176,7 @@ impl Segment {
     }
 }
 
-/// The smallest stage that holds these entries with some spare capacity.
+/// The smallest size class that holds these entries with some spare capacity.
 pub(super) fn stage_for(count: usize) -> usize {
     let fits = |(normal, stash): &(u32, u32)| {
         (normal + stash) as usize * ENTRIES * REBUILT_FILL_MAX / 100 >= count

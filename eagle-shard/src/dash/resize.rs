@@ -1,11 +1,11 @@
 //! The resize policy: when segments grow, split, merge and shrink, so that memory tracks the number
 //! of entries.
 //!
-//! A segment that cannot take another entry gets more buckets, through the stages of `rebuild`. At
-//! full size it is split, which touches no other segment. Limits on depth and directory sparseness
-//! stop the splitting for colliding hashes, which get a larger stash instead. As entries are
-//! removed, a segment merges with its buddy or is rebuilt with fewer buckets. The thresholds are
-//! far enough apart that a table whose size oscillates is not rebuilt each time.
+//! A segment that cannot take another entry gets more buckets, through the size classes of
+//! `rebuild`. At full size it is split, which touches no other segment. Limits on depth and
+//! directory sparseness stop the splitting for colliding hashes, which get a larger stash instead.
+//! As entries are removed, a segment merges with its buddy or is rebuilt with fewer buckets. The
+//! thresholds are far enough apart that a table whose size oscillates is not rebuilt each time.
 
 use super::bucket::ENTRIES;
 use super::cursor::DEPTH_MAX;
@@ -15,7 +15,7 @@ use super::segment::Segment;
 use super::{Dash, IndexWord};
 
 /// A segment that overflows is grown if it is at least this full, in percent. Otherwise its entries
-/// are concentrated in few homes, and a split separates them better.
+/// are concentrated in few buckets, and a split separates them better.
 const GROW_FILL_MIN: usize = 60;
 
 /// Two halves become one segment again when together they would fill at most this much of it, in
@@ -35,8 +35,9 @@ const RESERVED_FILL_MAX: usize = 80;
 pub(super) const EMPTY_BYTES_MAX: usize = 128 << 10;
 
 impl Dash {
-    /// Presizes an empty index for this many keys with evenly spread slots, so that inserting them
-    /// rebuilds few segments. Does nothing if the index has entries.
+    /// Presizes an empty index for this many keys, so that inserting them rebuilds few segments.
+    /// They are assumed to be spread evenly over its 256 sub-tables (*roots*). Does nothing if the
+    /// index has entries.
     pub fn reserve(&mut self, keys: usize) {
         if !self.is_empty() {
             return;

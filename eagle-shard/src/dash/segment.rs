@@ -1,4 +1,5 @@
-//! A Dash segment: the buckets for one interval of positions, and a stash for overflow.
+//! A Dash segment: the buckets for one interval of hash positions, and a stash for overflow. A
+//! *position* is the key's hash, prefixed by the number of its sub-table (*root*).
 //!
 //! ```text
 //!  ├──────────┼──────────┼── ... ──┼────────────┼─────────┼─────────┤
@@ -6,21 +7,22 @@
 //!  └──────────┴──────────┴── ... ──┴────────────┴─────────┴─────────┘
 //! ```
 //!
-//! The home bucket of a position is its unit (the bits after the prefix) scaled to `n`, so homes
-//! are in position order. An entry is in its home, displaced to the next bucket (wrapping around),
-//! or in the stash. An insert tries the home first. If that is full, it moves a displaced entry
-//! back or uses the next bucket, where a chain of entries may each shift by one bucket. Then it
-//! tries the stash. Only when that is full too is the segment rebuilt (`rebuild`): with more
-//! buckets, as two halves, or with a larger stash.
+//! The *home* bucket of a position is given by the 8 bits after the segment's prefix, scaled to
+//! `n`, so homes are in position order. An entry is in its home, displaced to the next bucket
+//! (wrapping around), or in the stash. An insert tries the home first. If that is full, it moves a
+//! displaced entry back or uses the next bucket, where a chain of entries may each shift by one
+//! bucket. Then it tries the stash. Only when that is full too is the segment rebuilt (`rebuild`):
+//! with more buckets, as two halves, or with a larger stash.
 //!
 //! The paper picks the emptier of the two buckets instead. With home first, nearly all lookups read
 //! one cache line of fingerprints, and displacement chains give the same load factor: 98.4 % on
 //! average before a split.
 //!
-//! Invariants: every position in the segment starts with the first `depth` bits of `prefix`. The
-//! windows of its words start at bit `base`, `base <= depth`, and reach the end of the unit. So
-//! prefix and window determine an entry's home and its side of a split. A home bucket records
-//! whether it has entries in the next bucket or the stash.
+//! Invariants: every position in the segment starts with the first `depth` bits of `prefix`. Each
+//! entry caches 14 bits of its position. They start at bit `cached_bits_start`, which is at most
+//! `depth`, and cover the bits that select the bucket. So the prefix and the cached bits determine
+//! an entry's home and its side of a split. A home bucket records whether it has entries in the
+//! next bucket or the stash.
 //!
 //! From: Dash, section 4.3 (displacement, stashing).
 
@@ -39,7 +41,7 @@ pub(super) type BucketPos = (usize, usize);
 /// See the drawing at the top.
 #[repr(align(64))]
 pub(super) struct Segment {
-    /// The normal buckets, then the stash; empty in a segment that is not in use.
+    /// The home buckets, then the stash; empty in a segment that is not in use.
     pub(super) buckets: BucketArray,
     pub(super) expiry: ExpiryBounds,
     pub(super) prefix: u64,
@@ -154,7 +156,7 @@ impl Segment {
         if bucket == 0 { self.normal as usize - 1 } else { bucket - 1 }
     }
 
-    /// The known bits of an entry's position, up to the end of the window.
+    /// The known bits of an entry's position, up to the end of its cached bits.
     #[inline]
     pub(super) fn position_of(&self, word: IndexWord) -> HashPosition {
         let window = (u64::from(word.window()) << (u64::BITS - WINDOW_BITS)) >> self.base;
@@ -209,7 +211,7 @@ impl Segment {
         None
     }
 
-    /// The first word that `find` would compare, if it is in the home bucket or displaced from it.
+    /// The first entry that `find` would compare, if it is in the home bucket or displaced from it.
     #[inline]
     pub(super) fn candidate(&self, position: HashPosition, fingerprint: u8) -> Option<IndexWord> {
         let (home, window) = (self.home(position), position.window(self.base));
@@ -229,7 +231,7 @@ impl Segment {
         self.buckets[self.home(position)].prefetch_fingerprints();
     }
 
-    /// Prefetches the matching words. If there are none and the bucket has overflowed, prefetches
+    /// Prefetches the matching entries. If there are none and the bucket has overflowed, prefetches
     /// the next bucket's fingerprints.
     #[inline]
     pub(super) fn prefetch_words(&self, position: HashPosition, fingerprint: u8) {
@@ -266,14 +268,14 @@ impl Segment {
         self.buckets[bucket].word(entry)
     }
 
-    /// Replaces an entry's word, but keeps its position window.
+    /// Replaces an entry, but keeps its cached hash bits.
     #[inline]
     pub(super) fn set(&mut self, (bucket, entry): BucketPos, word: IndexWord) {
         let bucket = &mut self.buckets[bucket];
         bucket.set_word(entry, word.with_window(bucket.word(entry).window()));
     }
 
-    /// Applies `change` to every word, but keeps the position windows.
+    /// Applies `change` to every entry, but keeps the cached hash bits.
     pub(super) fn update(&mut self, mut change: impl FnMut(IndexWord) -> IndexWord) {
         for bucket in &mut *self.buckets {
             for entry in bucket.occupied() {

@@ -1,8 +1,8 @@
 //! Per-slot key counts, and iteration over the entries of one cluster slot.
 //!
-//! The entries of 64 slots share one root, in hash order, so finding a slot's entries scans one
-//! root. Counting is lazy: the first query for a slot counts its root, and from then on `insert`
-//! and `remove` maintain the counts.
+//! The table has 256 sub-tables, its *roots*. The entries of 64 slots share one root, in hash
+//! order, so finding a slot's entries scans one root. Counting is lazy: the first query for a slot
+//! counts its root, and from then on `insert` and `remove` maintain the counts.
 
 use super::{
     CURSOR_BITS, Dash, DashCursor, EntryPos, IndexWord,

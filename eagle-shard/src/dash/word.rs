@@ -1,4 +1,4 @@
-//! The index word: the eight bytes that the index stores for an entry, besides its fingerprint.
+//! The index entry: the eight bytes that the index stores for a key, besides its fingerprint.
 //!
 //! ```text
 //!  63         50 49       40  39  38 36 35                                  0
@@ -10,8 +10,8 @@
 //! - **offset** is the record's log offset, in units that the keyspace chooses.
 //! - **tag** and **access** also belong to the keyspace: the value's type and its LRU or LFU stamp.
 //! - **ex** is set if the record has an expiry.
-//! - **hash** belongs to the index: a 14-bit window of the entry's position (see `hash`), so that
-//!   splits, merges and scans can place the entry without reading its record.
+//! - **hash** belongs to the index: 14 cached bits of the key's hash (see `hash`), so that splits,
+//!   merges and scans can place the entry without reading its record.
 
 /// Bits of the offset.
 pub const OFFSET_BITS: u32 = 36;
@@ -19,7 +19,7 @@ pub const OFFSET_BITS: u32 = 36;
 pub const TAG_BITS: u32 = 3;
 /// Bits of the access stamp.
 pub const ACCESS_BITS: u32 = 10;
-/// Bits of the window of the position.
+/// The number of cached hash bits.
 pub(super) const WINDOW_BITS: u32 = 14;
 
 const TAG_AT: u32 = OFFSET_BITS;
@@ -37,7 +37,7 @@ pub struct IndexWord(u64);
 impl IndexWord {
     pub(super) const ZERO: IndexWord = IndexWord(0);
 
-    /// A word without an expiry or an access stamp.
+    /// An entry without an expiry or an access stamp.
     ///
     /// Panics if `offset` needs more than [`OFFSET_BITS`] or `tag` more than [`TAG_BITS`].
     #[inline]

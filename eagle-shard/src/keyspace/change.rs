@@ -1,7 +1,7 @@
 //! Keyspace events: a shard records which keys it changed, and how.
 //!
 //! ```text
-//!  command, expiry, eviction, flush ─▶ Shard::changed ─▶ is this class wanted? ─▶ Changes
+//!  command, expiry, eviction, flush ─▶ Shard::notify ──▶ is this class wanted? ─▶ ChangeList
 //!                                                                                    │
 //!  Shard::take_changes ◀─────────────────────────────────────────────────────────────┘
 //! ```
@@ -145,7 +145,7 @@ impl KeyEvent {
     pub const INTERNAL: Self = Self { name: "", class: EventClass::INTERNAL };
     /// A field of a hash has expired.
     pub const FIELD: Self = Self { name: "", class: EventClass::FIELD };
-    /// The cut point of a snapshot. Always recorded.
+    /// The instant at which a snapshot is taken. Always recorded.
     pub const CUT: Self = Self { name: "", class: EventClass::empty() };
     /// The database was flushed. The change's key is empty.
     pub const FLUSHED: Self = Self { name: "flushed", class: EventClass::CHANGE };
@@ -195,7 +195,7 @@ impl ChangeList {
         })
     }
 
-    /// Whether the last change is the cut point of a snapshot.
+    /// Whether the last change marks the instant at which a snapshot is taken.
     #[must_use]
     pub fn has_cut(&self) -> bool {
         self.list.last().is_some_and(|(_, event, _)| *event == KeyEvent::CUT)

@@ -1,12 +1,13 @@
 //! Moves and copies a value to another key or database within one shard (`RENAME`, `MOVE`, `COPY`).
 //!
 //! The log copies the record. Its dependent records (chunks, elements) stay in place for a move,
-//! and are copied under a new id for a copy. A packed collection is merged with its patch. Values
-//! go to another shard in serialized form: [`crate::keyspace::export`].
+//! and are copied under a new id for a copy. A packed (single-record) collection is merged with its
+//! patch of recent changes. Values go to another shard in serialized form:
+//! [`crate::keyspace::export`].
 //!
-//! A large collection is copied in slices of about [`SLICE_ELEMENTS`] elements. Between them the
-//! core does other work, while the keys stay locked. Until the last slice the copy is a pending
-//! import, invisible to clients.
+//! A large collection, which has one record per element, is copied in slices of about
+//! [`SLICE_ELEMENTS`] elements. Between them the core does other work, while the keys stay locked.
+//! Until the last slice the copy is a pending import, invisible to clients.
 
 use eagle_pmem::{CollectionId, RecordEdit, RecordKind, layout::record_bytes_max};
 

@@ -92,13 +92,14 @@ impl DatabaseList {
         self.list.extend(spaces.map(|space| Database::new(space as u16)));
     }
 
-    /// The space number stored in the records of a database.
+    /// The database number stored in the records of a database. It differs from its index after
+    /// `SWAPDB`.
     #[inline]
     pub(crate) fn space(&self, db: usize) -> u16 {
         self.list.get(db).map_or(db as u16, |database| database.space)
     }
 
-    /// The index of the database whose records carry `space`.
+    /// The index of the database whose records carry this stored number.
     #[inline]
     pub(crate) fn index_of_space(&self, space: u16) -> Option<usize> {
         let own = usize::from(space);

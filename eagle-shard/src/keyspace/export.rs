@@ -3,20 +3,21 @@
 //! ```text
 //!  0      1          2        10       18
 //!  ├──────┼──────────┼────────┼────────┼──────┤
-//!  │ form │ encoding │ expiry │ cursor │ body │    expiry: unix milliseconds, all ones for none
+//!  │ type │ encoding │ expiry │ cursor │ body │    expiry: unix milliseconds, all ones for none
 //!  └──────┴──────────┴────────┴────────┴──────┘    cursor: start of the next slice, 0 in the last
 //! ```
 //!
-//! `encoding` and `body` depend on the form. A string has its encoding and its bytes. A packed
-//! collection has 0 and its items as stored. A large collection has [`FIRST_SLICE`] or
-//! [`NEXT_SLICE`] and elements: length-prefixed fields and values, with the element's tag before
+//! `encoding` and `body` depend on the type. A string has its encoding and its bytes. A packed
+//! (single-record) collection has 0 and its items as stored. A large collection has [`FIRST_SLICE`]
+//! or [`NEXT_SLICE`] and elements: length-prefixed fields and values, with the element's tag before
 //! the value if elements are ordered by position. Only large collections need more than one slice.
 //! Each has about [`SLICE_ELEMENTS`] elements and costs either shard less than a millisecond.
 //!
-//! Received slices accumulate in a *pending import*: a collection without a head record, invisible
-//! to clients. The last slice adds the head. Both keys are locked meanwhile, so nothing changes
-//! under the cursor. If the source disappears anyway (flush, expiry), the import is aborted. A copy
-//! within a shard also works in slices: [`crate::keyspace::copy`].
+//! Received slices accumulate in a *pending import*: a collection without the *head* record that
+//! links it to a key, and so invisible to clients. The last slice adds the head. Both keys are
+//! locked meanwhile, so nothing changes under the cursor. If the source disappears anyway (flush,
+//! expiry), the import is aborted. A copy within a shard also works in slices:
+//! [`crate::keyspace::copy`].
 
 use eagle_pmem::{CollectionId, layout::record_bytes_max};
 

@@ -6,12 +6,12 @@
 //! and the compactor could not look them up, so it waits until the queue is empty. When all
 //! databases are empty, the log is simply cleared.
 //!
-//! `SWAPDB` swaps two databases' indexes and the space numbers in their records (see
-//! [`crate::keyspace`]).
+//! `SWAPDB` swaps two databases' indexes, along with the database numbers that are stored in their
+//! records (see [`crate::keyspace`]).
 //!
-//! With a persistent log, a flush writes a record that kills all lower versions in its space, and a
-//! swap writes one with the spaces of all databases. Replay needs only the last of each, which is
-//! kept alive.
+//! With a persistent log, a flush writes a record that deletes all older records of its database,
+//! and a swap writes one with the stored numbers of all databases. Replay needs only the last of
+//! each, which is kept alive.
 
 use eagle_pmem::{CheckpointBlocks, PoolOffset, RecordKind, RecordParts, layout::record_bytes_max};
 use smallvec::SmallVec;
@@ -108,7 +108,7 @@ impl LazyFreeQueue {
         done
     }
 
-    /// Whether an image of a queued item is in progress.
+    /// Whether a queued item is still being written to a checkpoint.
     pub(crate) fn is_writing_image(&self) -> bool {
         self.items.iter().any(|dead| match dead {
             LazyFreeItem::Table(detached) => detached.is_writing_image(),
@@ -117,7 +117,7 @@ impl LazyFreeQueue {
         })
     }
 
-    /// Aborts the images in progress.
+    /// Stops writing the queued items to a checkpoint.
     pub(crate) fn end_image(&mut self) {
         for dead in &mut self.items {
             match dead {
@@ -206,7 +206,7 @@ impl Shard {
         Ok(())
     }
 
-    /// The index of the database whose records carry `space`.
+    /// The index of the database whose records carry this stored number.
     #[inline]
     pub(crate) fn database_index(&self, space: u16) -> Option<usize> {
         self.databases.index_of_space(space)
@@ -237,7 +237,7 @@ impl Shard {
         }
     }
 
-    /// Appends a swap record with the space of each database.
+    /// Appends a swap record with the stored number of each database.
     fn append_swap_marker(&mut self) -> Result<(), Error> {
         if self.config.in_place {
             return Ok(());
@@ -305,13 +305,13 @@ impl Shard {
         done
     }
 
-    /// Marks the records of these words as dead, with their dependent records.
+    /// Marks the records of these entries as dead, with their dependent records.
     fn kill_records(&mut self, words: &[IndexWord]) {
         for (at, word) in words.iter().enumerate() {
             if let Some(ahead) = words.get(at + PREFETCH_DISTANCE) {
                 self.log.prefetch(offset_of(*ahead));
             }
-            // The words of elements have the tag of a value without dependent records.
+            // The entries of elements have the tag of a value without dependent records.
             self.drop_dependents(ValueForm::from_entry(&self.log, *word), offset_of(*word));
             self.log.kill(offset_of(*word));
         }

@@ -5,8 +5,9 @@
 //! types write a record with `Shard::put`, and [`Shard::remove`] removes it. Both update the index,
 //! the expiry bounds and the log's accounting.
 //!
-//! Records store the number of a *space*, not of a database, so that `SWAPDB` can swap two
-//! databases' spaces without touching a record. Until a swap, the two numbers are equal.
+//! Records do not store the database index that clients see, but a *stored database number*, so
+//! that `SWAPDB` can swap two databases' numbers without touching a record. Until a swap, the two
+//! are equal.
 
 pub mod change;
 pub(crate) mod copy;
@@ -29,7 +30,8 @@ use crate::{
     value::{ValueForm, collection_of},
 };
 
-/// The pool format version that introduced the extended types ([`ValueForm::is_extended`]).
+/// The pool format version that introduced the extended types, such as JSON documents
+/// ([`ValueForm::is_extended`]).
 pub(crate) const EXTENDED_TYPES_VERSION: u32 = 7;
 
 /// The keys of one database.
@@ -99,7 +101,7 @@ fn keys_equal(one: &[u8], other: &[u8]) -> bool {
     }
 }
 
-/// A value to be stored under a key, in record form.
+/// A value to be stored under a key, as the fields of its record.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct NewValue<'a> {
     pub(crate) form: ValueForm,
@@ -107,7 +109,7 @@ pub(crate) struct NewValue<'a> {
     /// The record's tag: encoding of the value.
     pub(crate) tag: u8,
     pub(crate) expiry: Option<UnixMs>,
-    /// The id of the value that this record is the head of, or the patch base of.
+    /// The ID that links this record to the value's other records: its elements, chunks or patch.
     pub(crate) id: Option<CollectionId>,
     pub(crate) value: &'a [&'a [u8]],
 }
@@ -405,10 +407,11 @@ impl Shard {
         self.put_with(db, key, old, new, Self::reserve_space)
     }
 
-    /// Like [`Shard::put`], for a value that is no larger than the old one. It may use the reserve.
+    /// Like [`Shard::put`], for a value that is no larger than the old one. It may use the headroom
+    /// that is kept for deletes.
     ///
     /// # Errors
-    /// Out of memory, even with the reserve. Nothing was changed.
+    /// Out of memory, even with that headroom. Nothing was changed.
     pub(crate) fn put_privileged(
         &mut self,
         db: DbId,
@@ -496,7 +499,7 @@ impl Shard {
         self.notify(db, key, KeyEvent::NEW);
     }
 
-    /// Replaces an entry's word and expiry, and updates its access stamp.
+    /// Replaces an entry and its expiry, and updates its access stamp.
     #[inline]
     pub(crate) fn update_entry(
         &mut self,

@@ -1,7 +1,7 @@
 //! Key iteration for `SCAN`, `KEYS` and `RANDOMKEY`.
 //!
-//! Expired keys are skipped, and left for the sweep to remove. Keys in [foreign
-//! slots](Shard::set_foreign_slots) are skipped too.
+//! Expired keys are skipped, and left for active expiry to remove. Keys in [foreign
+//! slots](Shard::set_foreign_slots), which another shard owns, are skipped too.
 
 use std::ops::ControlFlow;
 

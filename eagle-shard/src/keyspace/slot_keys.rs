@@ -15,7 +15,7 @@ use crate::{
 
 /// Maximum number of entries counted for one query over many slots.
 const COUNTED_MAX: usize = 16 << 10;
-/// The number of roots in the index.
+/// The number of sub-tables (*roots*) in the index. A slot's keys are counted by scanning its root.
 const ROOTS: usize = 256;
 
 /// How many roots may be counted in one call, for an index with `len` entries.

@@ -1,4 +1,4 @@
-//! Access stamps: a key's LRU time or LFU count, in 10 bits of its index word, so that it costs no
+//! Access stamps: a key's LRU time or LFU count, in 10 bits of its index entry, so that it costs no
 //! extra memory.
 //!
 //! ```text

@@ -4,10 +4,10 @@
 //! the [`POOL_KEYS`] best candidates, and the best of those is evicted. A candidate's *coldness* is
 //! Redis' idle score: idle time, inverse frequency or earliest expiry.
 //!
-//! Keys are sampled one index bucket at a time. A bucket holds the access stamps of about twenty
-//! keys in four cache lines, and no record is read, so the cost of Redis' five samples buys about
-//! four times as many. `maxmemory-samples` is the minimum. If a volatile policy finds no key with
-//! an expiry by random sampling, it uses the index's expiry bounds.
+//! Keys are sampled one index bucket at a time. A bucket holds the LRU/LFU access stamps of about
+//! twenty keys in four cache lines, and no record is read, so the cost of Redis' five samples buys
+//! about four times as many. `maxmemory-samples` is the minimum. If a volatile policy finds no key
+//! with an expiry by random sampling, it uses the index's per-bucket lower bounds on expiry times.
 //!
 //! A candidate is checked again before eviction. If it has moved, been deleted or been accessed
 //! since, it is dropped from the pool.

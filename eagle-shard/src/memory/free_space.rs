@@ -1,13 +1,14 @@
 //! Log space reservation: ensures that a command's appends will fit before it changes anything.
 //!
 //! With plenty of space this is one comparison. When few extents are left, a writer must first
-//! compact: the compactor passes somewhat more dead bytes than are to be appended. A write is
-//! rejected only when nothing dead is left. Reads and deletes continue, since the log keeps a
-//! reserve for them.
+//! compact: the compactor reclaims somewhat more dead bytes than are to be appended. A write is
+//! rejected only when nothing dead is left. Reads and deletes continue, since the log keeps some
+//! *headroom* that only they may use.
 //!
 //! A writer that finds no space waits if some will become free. A transaction waits before it locks
 //! its keys ([`WriteSize`]), because space freed after its first record is usable only after its
-//! end. If it then writes more than it announced, a cache lets it use the reserve.
+//! end. If it then writes more than it announced, a *cache* (a shard that can evict keys) lets it
+//! use the headroom. A *part* is the share of a multi-shard command that runs on one shard.
 
 use eagle_pmem::{DefragmentStep, Log};
 use eagle_resp::Args;
@@ -21,13 +22,13 @@ use crate::{
     value::large::large_bytes_max,
 };
 
-/// With fewer free extents than this, not counting the log's reserve, writers must compact.
+/// With fewer free extents than this, not counting the headroom, writers must compact.
 const LOW_EXTENTS: usize = 4;
 
 /// Records that the compactor examines between two checks of free space.
 const STEP_RECORDS: usize = 64;
 
-/// Dead bytes to pass per byte appended, in percent. Above 100, so that free space grows.
+/// Dead bytes to reclaim per byte appended, in percent. Above 100, so that free space grows.
 const RECLAIM_PERCENT: usize = 150;
 
 /// With fewer free extents than this, writers wait if eviction can help, because some commands
@@ -38,7 +39,7 @@ const LAST_EXTENTS: usize = 2;
 /// are free again. Transactions start only then, since they may write more than their arguments.
 const HEADROOM_DIVISOR: usize = 16;
 const HEADROOM_EXTENTS_MAX: usize = 64;
-/// The same divisor when the reserve for deletes is included.
+/// The same divisor when the headroom is included.
 const PRIVILEGED_HEADROOM_DIVISOR: usize = 4;
 
 /// Maximum size of a tombstone without its key, in bytes.
@@ -50,7 +51,7 @@ const TOMBSTONE_BYTES_MAX: usize = 48;
 pub struct WriteSize {
     /// In bytes; 0 if unknown.
     pub bytes: usize,
-    /// Whether it grows the data, and so must not use the reserve for deletes.
+    /// Whether it grows the data, and so must not use the headroom.
     pub grows: bool,
     /// Whether this is an estimate. The shard waits for that much space, but rejects nothing.
     pub is_estimate: bool,
@@ -144,7 +145,7 @@ impl Placement {
 
 impl Shard {
     /// Reserves space for records of `bytes` in total. Returns whether records may have moved,
-    /// which invalidates every [`crate::keyspace::Found`].
+    /// which invalidates every [`crate::keyspace::FoundKey`].
     ///
     /// # Errors
     /// Out of memory or disk space, with nothing dead to reclaim.
@@ -195,8 +196,8 @@ impl Shard {
         Ok(moved)
     }
 
-    /// Reserves space for this shard's part of a multi-shard command, plus `marker_bytes` bytes of
-    /// transaction markers.
+    /// Reserves space for this shard's part of a multi-shard command, plus `marker_bytes` for the
+    /// transaction's Prepare and Commit records.
     pub(crate) fn reserve_for_part(&mut self, part: WriteSize, marker_bytes: usize) -> bool {
         let bytes = part.bytes + marker_bytes;
         self.exec_options.can_wait = false;
@@ -246,7 +247,7 @@ impl Shard {
     }
 
     /// Like [`Shard::reserve_space`], for a write that takes no more space in the end. It may use
-    /// the reserve.
+    /// the headroom.
     #[inline]
     pub(crate) fn reserve_privileged(&mut self, bytes: usize) -> Result<bool, Error> {
         if !self.compactor.is_low() && self.log.reserve_privileged(bytes).is_ok() {
@@ -333,7 +334,7 @@ impl Shard {
         let needed = self.compactor.needed_bytes;
         let count = self.log.extents_for(needed as u64);
         self.log.lacks_extents(match self.compactor.needed_placement {
-            // A run is held in addition to as many single extents.
+            // A run of adjacent extents is held in addition to as many single extents.
             Placement::Contiguous => self.log.extents_wanted(needed).min(2 * count),
             Placement::Scattered => count,
         })
@@ -567,8 +568,8 @@ impl Shard {
         Ok(true)
     }
 
-    /// Whether a writer that finds no space uses the reserve for deletes. It may if it was promised
-    /// space, or if it cannot wait and the space will be freed again.
+    /// Whether a writer that finds no space uses the headroom. It may if it was promised space, or
+    /// if it cannot wait and the space will be freed again.
     fn try_use_reserve(&mut self, bytes: usize, placement: Placement, frees: bool) -> bool {
         // A command that writes in pieces is retried from the start, and then needs space for all
         // of them. More may follow, so it requests twice as much.

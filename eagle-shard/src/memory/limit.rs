@@ -4,7 +4,7 @@
 //!
 //! ```text
 //!  log      live and dead records, extent headers, and free extents not yet returned to the OS; but not
-//!           the part of an extent that the compactor has passed, which is freed when its walk ends
+//!           the part of an extent that compaction has processed, which is freed when it is done
 //!  index    of all databases, and of flushed ones that are not swept yet
 //!  other    tables of large values and of collections
 //!  clients  sessions (the core adds them); their buffers count in `used_memory` only
@@ -29,8 +29,8 @@
 //! writers wait if those cannot keep up ([`Shard::awaits_memory`]).
 //!
 //! With a disk, dead records can be reclaimed only after a sync, and after the transactions before
-//! them are stable. Until then they count as free (otherwise keys would be evicted needlessly), and
-//! both steps are expedited once they exceed the headroom.
+//! them are *stable* (durable on all shards). Until then they count as free (otherwise keys would
+//! be evicted needlessly), and both steps are expedited once they exceed the headroom.
 //!
 //! If the node is far above a limit that was lowered, all shards shrink by the same fraction
 //! ([`MemoryBudget::shard_allowance`]). If each freed the whole excess, most keys would be evicted;
@@ -511,9 +511,9 @@ impl Shard {
         is_gone.then_some((0, EVICTION_WORK))
     }
 
-    /// Dead bytes that the compactor has not passed yet and can reclaim.
+    /// Dead bytes that the compactor has not processed yet and can reclaim.
     fn dead_bytes(&self) -> u64 {
-        // The walk also passes live records: markers of transactions that are not stable yet.
+        // The compactor also processes live records: those of transactions that are not stable yet.
         let dead = self.log.usage().bytes_dead;
         dead.saturating_sub(self.compactor.bytes_passed(&self.log))
             .saturating_sub(self.log.bytes_dead_pending())
@@ -539,7 +539,7 @@ impl Shard {
             || self.has_many_tombstones()
     }
 
-    /// Whether the node exceeds its limit by less than the limit divided by `part`.
+    /// Whether the node exceeds its limit by less than the limit divided by `divisor`.
     #[inline]
     fn exceeds_by_less_than(&self, part: u64) -> bool {
         self.limit.budget.is_none_or(|budget| self.free_memory() > -((budget.limit / part) as i64))

@@ -2,18 +2,18 @@
 //! log after the checkpoint (nothing, after a clean shutdown).
 //!
 //! ```text
-//!  LOG          the log's state: extents and their live bytes
-//!  SHARD        seed, ids used, last swap; for each database its space, last flush and number of keys
-//!  SEGMENT      owner (a database, all patches, or a collection's id), image of a segment of its index
-//!  ORDER        a leaf of the ordered index of a collection (`value::tree::image`)
-//!  STRING       a large string: id, offsets of its chunks, hash of each chunk
-//!  STRING_PATCHES   the same for the patches of its chunks, if any has one
-//!  DEAD         offsets of dead records that are not yet counted as dead
+//!  BLOCK_LOG      the log's state: extents and their live bytes
+//!  BLOCK_SHARD    seed, highest id, last swap; per database its stored number, last flush, key count
+//!  BLOCK_SEGMENT  table id (a database, the patch table, or a collection), a segment of its index
+//!  BLOCK_ORDERED_LEAF    a leaf of the ordered index of a collection (`value::tree::image`)
+//!  BLOCK_STRING          a large string: id, offsets of its chunks, hash of each chunk
+//!  BLOCK_STRING_PATCHES  the same for the patches of its chunks, if any has one
+//!  BLOCK_DEAD_RECORDS    offsets of dead records that are not yet counted as dead
 //! ```
 //!
 //! A checkpoint is taken between two commands, covers the committed data, and is valid once that
 //! data is synced. It is then self-contained, and later records are replayed over it as over an
-//! index rebuilt from records. Index words that point into extents freed since then are removed
+//! index rebuilt from records. Index entries that point into extents freed since then are removed
 //! first; their records come after the checkpoint.
 //!
 //! Checksums are verified on opening. The tables are not copied but served from the mapped file,
@@ -51,24 +51,24 @@ const DEAD: u8 = 5;
 pub(crate) const ORDER: u8 = 6;
 pub(crate) const STRING_PATCHES: u8 = 7;
 
-/// In the list of dead records, marks that some string has no head record yet. If it never gets
-/// one, the next recovery must drop it.
+/// In the list of dead records, marks that some string is only partly received, and has chunks but
+/// no head record with its key. If it never gets one, the next recovery must drop it.
 const ORPHAN: u64 = 0;
 
-/// Owner numbers below this are database indexes, except the last, which is the patch table. The
-/// rest are collection ids.
+/// Table ids below this are database indexes, except the last, which is the patch table. The rest
+/// are collection ids.
 pub(crate) const COLLECTIONS_FROM: u64 = 1 << 16;
 pub(crate) const PATCHES: u64 = COLLECTIONS_FROM - 1;
-/// Words in the [`SHARD`] block before the databases.
+/// The number of `u64`s in the [`SHARD`] block before the databases.
 const SHARD_WORDS: usize = 4;
-/// Words per database in that block.
+/// The number of `u64`s per database in that block.
 const DATABASE_WORDS: usize = 4;
 
 /// The index as read from a checkpoint.
 pub(crate) struct CheckpointIndex {
     ids_used: u64,
     swap_mark: Option<PoolOffset>,
-    /// Indexed by space.
+    /// Indexed by the database number stored in records.
     databases: Vec<CheckpointDatabase>,
     collections: Vec<(CollectionId, Dash)>,
     /// For each ordered collection, its order and its ordered entries.
@@ -166,8 +166,8 @@ impl Shard {
         words_to_bytes(&words)
     }
 
-    /// Restores a checkpoint, without its stale entries. The databases are ordered by space until
-    /// the last swap is applied.
+    /// Restores a checkpoint, without its stale entries. The databases are ordered by their stored
+    /// number until the last swap is applied.
     pub(crate) fn restore_checkpoint(&mut self, loaded: CheckpointIndex, stale: &StaleExtents) {
         self.restored_checkpoint = true;
         self.ids_used = loaded.ids_used;
@@ -207,8 +207,8 @@ impl Shard {
 }
 
 impl Shard {
-    /// Restores the index of a snapshot, whose log is a view. Does not build the ordered indexes of
-    /// collections.
+    /// Restores the index of a snapshot, whose log is a read-only view. Does not build the ordered
+    /// indexes of collections.
     pub(crate) fn restore_snapshot_index(&mut self, image: &MappedCheckpoint) -> Option<()> {
         let (_, loaded) =
             CheckpointIndex::read_tables(image, self.config.seed, self.config.databases)?;

@@ -2,10 +2,10 @@
 //! freed.
 //!
 //! A walk scans the records of one extent in batches. Their keys are hashed and their index entries
-//! prefetched. A record that is still referenced (by an index entry, a collection, a large string,
-//! the patch table or a marker) is relocated by the log, and the reference is updated. A walk can
-//! stop anywhere and resume after any other work. The log frees the extent when its last record has
-//! moved or died.
+//! prefetched. A record that is still referenced (by an index entry, a collection, a large string
+//! or the patch table, or as the last flush or swap) is relocated by the log, and the reference is
+//! updated. A walk can stop anywhere and resume after any other work. The log frees the extent when
+//! its last record has moved or died.
 //!
 //! While dead space is above its bound, compaction keeps pace with writers regardless of the
 //! slice's budget: for each byte appended since the last slice it skips [`PACE_PERCENT`] of a dead
@@ -17,10 +17,10 @@
 //!
 //! ```text
 //!  free space                   dead space allowed            victim extent
-//!  plenty, core busy            lazy_percent                        cost-benefit by age
-//!  a quarter, or core idle      EAGER_PERCENT                       cost-benefit by age
-//!  and nothing appended lately  quiet_percent                       cost-benefit by age
-//!  a snapshot is written        lazy_percent of each extent   one that the snapshot does not pin
+//!  plenty, core busy            busy_dead_percent_max         cost-benefit by age
+//!  a quarter, or core idle      DEAD_PERCENT_MAX_EAGER        cost-benefit by age
+//!  and nothing appended lately  quiet_dead_percent_max        cost-benefit by age
+//!  a snapshot is written        the busy limit, per extent    one that the snapshot does not pin
 //!  a few extents                none (`free_space`: paid by bytes)  greedy
 //! ```
 
@@ -235,7 +235,7 @@ impl LogCompactor {
         self.is_low || self.needed_bytes > 0
     }
 
-    /// Bytes that the walk has passed. They become free when it ends.
+    /// Bytes that the walk has processed. They become free when it ends.
     #[inline]
     pub(crate) fn bytes_passed(&self, log: &Log) -> u64 {
         self.walk.as_ref().map_or(0, |walk| log.bytes_passed(walk))
@@ -333,7 +333,7 @@ impl Shard {
         }
         self.log.seal_tombstone_only();
         self.log.free_obsolete_tombstones();
-        // Only a marker or two are live.
+        // Only a flush or swap record or two are live.
         if self.compactor.is_walking()
             || self.log.pick_victim(CompactionPolicy::Greedy, EMPTY_SHARD_DEAD_PERCENT).is_some()
         {
@@ -592,7 +592,7 @@ impl Shard {
         batch
     }
 
-    /// Prefetches a candidate's index words.
+    /// Prefetches a candidate's index entries.
     fn prefetch_candidate(&self, candidate: &MoveCandidate) {
         let Some(at) = candidate.located else {
             return;

@@ -1,8 +1,10 @@
 //! Crash recovery of multi-shard transactions: decides for all shards of a node together which ones
 //! are applied.
 //!
-//! Each shard supplies the markers at the end of its log ([`eagle_pmem::TransactionMark`]). A crash
-//! may have cut off a different tail of each log, so some transactions lack a part:
+//! Each shard supplies the *markers* (Prepare and Commit records) at the end of its log
+//! ([`eagle_pmem::TransactionMark`]). A shard writes its part of a transaction in one or more
+//! atomic *pieces*, each ended by a Prepare. A transaction is *stable* once it is durable on all
+//! shards. A crash may have cut off a different tail of each log, so some transactions lack a part:
 //!
 //! - If no client can have seen the transaction, only its own records are discarded.
 //! - If clients may have seen it on a shard, that shard's log is truncated before its `Commit`.

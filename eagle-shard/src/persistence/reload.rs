@@ -1,6 +1,6 @@
 //! `DEBUG RELOAD`: rebuilds the index from the records of the log.
 //!
-//! Each live record is read and inserted as if the shard had just been opened. Key, hash, form and
+//! Each live record is read and inserted as if the shard had just been opened. Key, hash, type and
 //! expiry come from the record; only liveness and access stamps come from the old index. That shows
 //! that the log has everything a restart needs. It takes as long as reading every key.
 

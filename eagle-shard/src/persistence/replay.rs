@@ -4,7 +4,8 @@
 //! element and chunk wins. A tombstone is inserted as if it were the key's value, so that the
 //! deleted record cannot come back in any scan order; such entries are removed at the end. Records
 //! without an owner are then dead: keys older than the last flush of their database, elements and
-//! chunks without a head record, and patches without a base.
+//! chunks without the *head* record that links them to a key, and patches (deltas) without their
+//! base record.
 //!
 //! The shard must not serve clients before the last slice. After it, the state is that of the last
 //! complete commit.
@@ -29,7 +30,8 @@ use crate::{
 };
 use classify::classify;
 
-/// Bits of the log's size hint that hold the key count. The higher bits hold the space.
+/// Bits of the log's size hint that hold the key count. The higher bits hold the stored database
+/// number.
 const HINT_KEYS_BITS: u32 = 48;
 const HINT_KEYS_MAX: u64 = (1 << HINT_KEYS_BITS) - 1;
 
@@ -48,16 +50,16 @@ pub struct LoadProgress {
 /// The state of a recovery in progress.
 pub(crate) struct LogReplay {
     pub(crate) scan: RecoveryScan,
-    /// The last flush of each space: its record and version.
+    /// The last flush of each database, by its stored number: the record and its version.
     flushed: HashMap<u16, (PoolOffset, u64)>,
     /// The last swap of databases: its record and version.
     swapped: Option<(PoolOffset, u64)>,
     tombstones: Vec<TombstoneEntry>,
-    /// Shared tombstones of expired and evicted keys, with their versions.
+    /// Tombstones that each cover many expired or evicted keys, with their versions.
     shared: Vec<(PoolOffset, u64)>,
     /// Whether the head record of a collection or a large string was found.
     has_heads: bool,
-    /// Whether a key of an extended type was found.
+    /// Whether a key of an extended type, such as a JSON document, was found.
     has_extended_types: bool,
     /// Whether corrupt data is skipped instead of failing the recovery.
     accept_damage: bool,
@@ -94,7 +96,7 @@ struct ReplayedRecord {
     owner: RecordOwner,
     hashed: Option<HashedKey>,
     hint: Option<LookupHint>,
-    /// The form of its value; `None` for a tombstone.
+    /// The type of its value; `None` for a tombstone.
     form: Option<ValueForm>,
     /// Whether it is a head record, which has dependent records.
     is_head: bool,
@@ -503,7 +505,8 @@ impl Shard {
             let database = &mut self.databases[db];
             database.flush_marker = Some(marker);
             if version == 0 {
-                // The marker comes from a checkpoint, whose index has none of the flushed keys.
+                // The flush record comes from a checkpoint, whose index has none of the flushed
+                // keys.
                 continue;
             }
             let is_dead = |word: &IndexWord| log.is_newer(scan, version, offset_of(*word));
@@ -537,7 +540,7 @@ impl Shard {
         }
     }
 
-    /// Gives each database the space that the last swap assigned to it.
+    /// Gives each database the stored number that the last swap assigned to it.
     fn apply_swap(&mut self, replay: &LogReplay) -> Result<(), ReplayError> {
         let Some((marker, _)) = replay.swapped else {
             return Ok(());
@@ -634,13 +637,13 @@ impl ReplayTarget<'_> {
     }
 }
 
-/// Whether an entry of the index under replay is a tombstone. All tag values are used by forms, so
-/// the record must be read.
+/// Whether an entry of the index under replay is a tombstone. All tag values are used by value
+/// types, so the record must be read.
 pub(crate) fn is_tombstone(log: &Log, word: IndexWord) -> bool {
     log.read(offset_of(word)).kind() == RecordKind::Tombstone
 }
 
-/// Keeps the newer of two markers. Returns whether that is the one just found.
+/// Keeps the newer of two flush or swap records. Returns whether that is the one just found.
 fn apply_marker(
     log: &mut Log,
     replayed: &ReplayedRecord,

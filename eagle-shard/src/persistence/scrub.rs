@@ -11,7 +11,7 @@ use eagle_pmem::{FileScrubCursor, ScrubCursor};
 
 use crate::{call::UnixMs, shard::Shard};
 
-/// Maximum bytes read per slice: about 20 us.
+/// Maximum bytes read per scrub step: about 20 us.
 const SLICE_BYTES_MAX: u64 = 64 << 10;
 
 /// Counters of the scrubber.
@@ -65,7 +65,7 @@ impl Shard {
         std::mem::take(&mut self.scrub.unreported)
     }
 
-    /// Does a slice of scrubbing. Returns whether another is due immediately.
+    /// Does one short step of scrubbing. Returns whether another is due immediately.
     pub(crate) fn scrub_slice(&mut self, now: UnixMs) -> bool {
         let scrub = &mut self.scrub;
         let passed_ms = now.0.saturating_sub(scrub.last.0).min(1000);

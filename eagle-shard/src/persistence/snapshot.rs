@@ -2,17 +2,17 @@
 //! while the shard continues to serve.
 //!
 //! ```text
-//!  shard    begin_snapshot ─▶ SnapshotCut, with a view of the log ──▶ ┐
-//!           slices of background work ─▶ the index, in blocks ──────▶ ├─▶ Frozen: a shard that only reads
-//!                                                                     ┘        └─▶ Frozen::write ─▶ RDB
+//!  shard    start_snapshot ─▶ SnapshotCut, with a view of the log ──▶ ┐
+//!           slices of background work ─▶ the index, in blocks ──────▶ ├─▶ FrozenShard: read-only
+//!                                                                     ┘        └─▶ write ─▶ RDB
 //! ```
 //!
-//! Nothing is copied at the cut. The log leaves its records unchanged as long as the view exists
-//! ([`eagle_pmem::PinGuard`]). The index is written out as for a checkpoint: segment by segment,
-//! and each segment before it changes. A shard built on both has the keys of the cut, so the normal
-//! command code reads its values and no second reader of the formats is needed.
+//! Nothing is copied at the cut. The log leaves its records unchanged as long as its read-only view
+//! exists ([`eagle_pmem::PinGuard`]). The index is written out as for a checkpoint: segment by
+//! segment, and each segment before it changes. A shard built on both has the keys of the cut, so
+//! the normal command code reads its values and no second reader of the formats is needed.
 //!
-//! This works with and without a pool. Without one, values are not modified in place until the
+//! This works with and without persistence. Without it, values are not modified in place until the
 //! snapshot ends.
 
 use std::{
@@ -78,7 +78,8 @@ impl Shard {
     pub fn start_snapshot(&mut self, number: u64) {
         self.abort_snapshot();
         if self.checkpoint_job.as_ref().is_some_and(|job| !job.is_complete) {
-            // A segment belongs to one image at a time. The checkpoint is restarted later.
+            // A segment can be copied for only one checkpoint or snapshot at a time. The checkpoint
+            // is restarted later.
             self.abort_checkpoint();
         }
         let sizes = (0..)

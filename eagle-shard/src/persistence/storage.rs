@@ -39,7 +39,8 @@ impl Shard {
         self.log.bytes(range)
     }
 
-    /// Sets the stage, which lets commits survive a process crash before they are written.
+    /// Sets the stage: a shared-memory buffer that lets commits survive a process crash before they
+    /// are written.
     pub fn set_stage(&mut self, stage: Stage) {
         self.log.set_stage(stage);
     }

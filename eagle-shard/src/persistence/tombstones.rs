@@ -5,7 +5,7 @@
 //! covers many keys and identifies each by 96 bits of hashes:
 //!
 //! ```text
-//!  a record of kind Tombstone, with tag SHARED, the space of its keys and no key
+//!  a record of kind Tombstone, with tag SHARED_TAG, the database of its keys and no key
 //!  value:  │ hash 64 │ slot 14, check 18 │ hash 64 │ ...      12 bytes a key, SHARED_KEYS_MAX at most
 //! ```
 //!

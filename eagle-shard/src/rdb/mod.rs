@@ -248,8 +248,8 @@ pub(crate) fn write_value(
     write::value(shard, found, Some(shard.record(found).key()), format, file);
 }
 
-/// Serializes a stream's producers and released entries for [`format::AUX_PRODUCERS`]. `None` if it
-/// has neither.
+/// Serializes a stream's idempotent producers and the entries that `XNACK` released, for
+/// [`format::AUX_PRODUCERS`]. `None` if it has neither.
 pub(crate) fn dump_producers(stream: &StreamView<'_>) -> Option<Vec<u8>> {
     let mut out = Vec::new();
     (stream.has_producers() || stream::has_released(stream))

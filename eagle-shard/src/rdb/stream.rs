@@ -6,8 +6,8 @@
 //!  listpack: count │ deleted │ fields │ name... │ 0 │ entries: flags │ ID delta │ values │ items
 //! ```
 //!
-//! A node stores the field names of its first entry once. An entry with the same fields stores only
-//! values.
+//! A node (one listpack of entries) stores the field names of its first entry once. An entry with
+//! the same fields stores only values.
 //!
 //! Entries are counted as they are read, because some servers wrote wrong lengths. Redis 5.0-rc did
 //! not decrement the length on `XDEL`, and that length persists in later files.
@@ -45,7 +45,8 @@ const PLACEHOLDER_CONSUMER: &[u8] = b"nobody";
 /// Redis and Valkey ignore it. In snapshots it precedes the key.
 const PRODUCERS_MARKER: &[u8] = AUX_PRODUCERS;
 
-/// Begins the list of released entries, which follows the producers. Older releases do not read it.
+/// Begins the list of entries that `XNACK` released, which follows the producers. Older releases do
+/// not read it.
 const RELEASED_MARKER: &[u8] = b"released";
 
 /// A consumer group that was read.

@@ -72,7 +72,7 @@ fn write_type_and_key(out: &mut impl RdbSink, kind: u8, key: Option<&[u8]>) {
     }
 }
 
-/// Writes a hash. The fields of a timed hash may expire.
+/// Writes a hash, whose fields may have expiry times.
 fn hash(
     hash: CollectionView<'_>,
     is_timed: bool,

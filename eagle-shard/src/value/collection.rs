@@ -1,10 +1,11 @@
 //! Collections: a key's entries are packed in one record while they are few and short, and
 //! otherwise have a record each.
 //!
-//! A collection is packed (`packed`: for a hash field, value, field, value, in insertion order; for
-//! a set its members, see `members`) until it has more entries, or a longer item, than its
-//! [`PackedLimits`] allow. Then it becomes large (`elements`) and stays so, as in Redis. The key's
-//! record tells which: that of a large collection has an id.
+//! A collection is *packed* (`packed`: for a hash field, value, field, value, in insertion order;
+//! for a set its members, see `members`) until it has more entries, or a longer item, than its
+//! [`PackedLimits`] allow. Then it becomes *large* and stays so, as in Redis: each entry is an
+//! *element* record (`elements`), and the key has a *head* record. The key's record tells which:
+//! that of a large collection has an id.
 //!
 //! ```text
 //!  HSET ─▶ packed, one field, value as long as before ─▶ those bytes, in place where the log allows it

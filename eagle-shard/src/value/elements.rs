@@ -3,18 +3,18 @@
 //!
 //! ```text
 //!  index entry ─▶ head record: key, id        CollectionTable: id ─▶ ElementTable: Dash ─┐
-//!                                                                                        │ hash of id and field
+//!                                                                                 │ hash of id and field
 //!                 element record: id, field, value ◀─────────────────────────────────────┘
 //! ```
 //!
 //! The head record only links the key to the collection. A rename rewrites the head, and a delete
-//! or expiry kills it, whatever the number of elements. Elements whose head is gone are dead, and
-//! background work marks them so ([`crate::keyspace::flush`]). Elements carry no database, so a
+//! or expiry marks it dead, whatever the number of elements. Elements whose head is gone are dead,
+//! and background work marks them so ([`crate::keyspace::flush`]). Elements carry no database, so a
 //! flush or swap affects only heads. An id is never reused. A new collection's head is written
 //! after its elements, so a crash leaves all or nothing; a change of several elements is an atomic
 //! group.
 //!
-//! Elements of lists have positions, and many may share a record ([`sequence`]).
+//! Items of lists have positions, and up to 64 may share a *node* record ([`sequence`]).
 //!
 //! Invariant: the table holds exactly the collections with a head in the index, and those being
 //! imported (`Shard::imports`).
@@ -60,9 +60,11 @@ pub(crate) struct ElementTable {
     /// The ordered index, if the elements have an order; for a hash, of those that expire. It may
     /// be absent during replay.
     tree: Option<Box<RankTree>>,
-    /// The number of loose records at each end ([`super::node`]).
+    /// The number of *loose* records at each end: single items that are not packed into a node yet
+    /// ([`super::node`]).
     loose: [u32; 2],
-    /// Whether replay has found a limit record, so that loose records may be dead.
+    /// Whether replay has found a watermark record, so that loose records may have been packed and
+    /// be dead.
     has_new_limit: bool,
 }
 
@@ -230,7 +232,7 @@ impl ElementTable {
     /// element, the first one gives the order.
     fn build_order(&mut self, log: &Log) {
         let is_complete = |tree: &RankTree| match self.order {
-            // Markers and limits are not in the ordered index.
+            // Deletion bitmaps and watermarks are not in the ordered index.
             ElementOrder::Position | ElementOrder::Expiry => true,
             _ => tree.len() == self.dash.len(),
         };
@@ -421,7 +423,7 @@ impl ElementTable {
         self.build_order(log);
     }
 
-    /// Removes an element from the table and returns its record, which the caller must kill.
+    /// Removes an element from the table and returns its record, which the caller must mark dead.
     fn detach(&mut self, log: &Log, field: &[u8]) -> Option<PoolOffset> {
         let hashed = self.hashed(field);
         let pos = self.find(log, hashed, field)?;
@@ -442,7 +444,7 @@ impl ElementTable {
         self.dash.locate(self.hashed(element.key()))
     }
 
-    /// Prefetches the index words for a hint.
+    /// Prefetches the index entries for a hint.
     pub(crate) fn prefetch_words(&self, at: LookupHint) {
         self.dash.prefetch_words(at);
     }
@@ -716,8 +718,8 @@ impl CollectionTable {
     }
 }
 
-/// Starts writing a collection to the checkpoint in progress, unless that has started or it did not
-/// exist at the cut.
+/// Starts writing a collection to the checkpoint in progress, unless that has started or the
+/// collection is newer than the checkpoint.
 #[inline]
 fn start_collection_image(cut: Option<CheckpointCut>, elements: &mut ElementTable) {
     if let Some(cut) = cut

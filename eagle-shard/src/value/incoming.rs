@@ -2,15 +2,15 @@
 //!
 //! ```text
 //!  begin_string ─▶ add_chunk ─▶ add_chunk ... ─┬─▶ set_incoming_string, then SET with the first chunk ─▶ head
-//!                                              └─▶ drop_string: the client disconnected
+//!                                          └─▶ drop_incoming_string: the client disconnected
 //! ```
 //!
 //! The command that sets the string gets the first chunk as its argument and runs normally, so code
 //! that inspects the argument sees the start of the string. [`Shard::put_string`] adds the other
 //! chunks.
 //!
-//! Until then the string has no head record and no key. If a crash leaves it so, the next recovery
-//! drops it.
+//! Until then the string has no key, nor the head record that would hold it. If a crash leaves it
+//! so, the next recovery drops it.
 
 use eagle_pmem::{PoolOffset, RecordKind, RecordParts, layout::record_bytes_max};
 

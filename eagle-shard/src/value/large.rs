@@ -1,5 +1,6 @@
-//! Large strings: a head record and a vector of chunk records. A change rewrites a chunk instead of
-//! the string, and a small change only the chunk's patch ([`patch`]).
+//! Large strings: a *head* record with the key, and a vector of chunk records. A change rewrites a
+//! chunk instead of the string, and a small change only the chunk's *patch*, a record of its recent
+//! changes ([`patch`]).
 //!
 //! ```text
 //!  index entry ─▶ head record: key, id, length, sum LargeStrings: id ─▶ [offset, offset, 0, offset, ...]

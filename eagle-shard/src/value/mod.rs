@@ -1,8 +1,9 @@
 //! The value types: how each is stored in records, and the operations that its commands need.
 //!
-//! The tag of a key's index entry gives the value's *form*, so the type is known without reading
-//! the record. The record's own tag gives the encoding that Redis would use. Each collection type
-//! has a descriptor ([`shape`]).
+//! The tag of a key's index entry gives the value's type, so that is known without reading the
+//! record. The record's own tag gives the encoding that Redis would use. Each collection type has a
+//! descriptor ([`CollectionType`]). A value that spans several records has a *head* record with its
+//! key.
 //!
 //! The entry tag has 3 bits, which the original types have used up. All *extended* types share the
 //! tag of a chunked string, and their records identify them. A pool with such a record needs format
@@ -51,7 +52,7 @@ pub(crate) enum ValueForm {
     /// A string in chunks. The key's record is their head record.
     LargeString,
     /// A collection of the type with this descriptor index: either packed in one record, perhaps
-    /// with a patch, or a head record with a record per element.
+    /// with a *patch* (a record of recent changes), or a head record with a record per element.
     Collection(u8),
 }
 
@@ -64,7 +65,7 @@ const LARGE_STRING: u8 = 1;
 /// The number of the first extended type.
 const FIRST_EXTENDED: u8 = 1 << TAG_BITS;
 
-/// The flag added to the form number in the tag of a collection's packed or head record, to tell it
+/// The flag added to the type number in the tag of a collection's packed or head record, to tell it
 /// from a string encoding.
 const COLLECTION_FLAG: u8 = 0x10;
 
@@ -79,7 +80,7 @@ impl ValueForm {
         }
     }
 
-    /// The form with this number, which must be valid.
+    /// The type with this number, which must be valid.
     #[inline]
     pub(crate) const fn from_number(number: u8) -> Self {
         match number {
@@ -101,7 +102,7 @@ impl ValueForm {
         if self.is_extended() { LARGE_STRING } else { self.number() }
     }
 
-    /// The form of an entry.
+    /// The type of an entry.
     #[inline]
     pub(crate) fn from_entry(log: &Log, word: IndexWord) -> Self {
         match word.tag() {
@@ -112,7 +113,7 @@ impl ValueForm {
         }
     }
 
-    /// The form with this number; `None` if it is invalid.
+    /// The type with this number; `None` if it is invalid.
     pub(crate) fn try_from_number(number: u8) -> Option<Self> {
         Some(Self::from_number(number)).filter(|form| match form {
             Self::Collection(index) => usize::from(*index) < types::COLLECTION_TYPES.len(),
@@ -120,7 +121,7 @@ impl ValueForm {
         })
     }
 
-    /// The form of a record, for replay. Records without a key count as strings. `None` if the tag
+    /// The type of a record, for replay. Records without a key count as strings. `None` if the tag
     /// is invalid.
     pub(crate) fn from_record(record: Record<'_>) -> Option<Self> {
         match record.kind() {
@@ -134,7 +135,7 @@ impl ValueForm {
         }
     }
 
-    /// The record tag for a collection of this form, by which replay identifies it.
+    /// The record tag for a collection of this type, by which replay identifies it.
     #[inline]
     pub(crate) const fn collection_tag(self) -> u8 {
         COLLECTION_FLAG | self.number()

@@ -8,13 +8,13 @@
 //! ```
 //!
 //! The record's key is the position ([`super::order`]) of all items of a list node, or the ID of a
-//! stream node's first entry. A node is immutable. A separate *marker* record, with one bit per
-//! item, says which items are deleted. So popping an item writes about 32 bytes, as a tombstone
-//! would.
+//! stream node's first entry. A node is immutable. A separate *deletion bitmap* record, with one
+//! bit per item, says which items are deleted. So popping an item writes about 32 bytes, as a
+//! tombstone would.
 //!
 //! New items are written as *loose* records of their own. They accumulate at an end until about
 //! [`ITEMS_MAX`] of them, or fewer in a short list, are packed into a node. Then they die without
-//! tombstones: a *limit* record says up to which position loose records are dead.
+//! tombstones: a *watermark* record says up to which position loose records are dead.
 //!
 //! From: the quicklist of Redis (`quicklist.c`), for packing items in groups.
 
@@ -34,7 +34,7 @@ use super::{
 };
 use entries::NodeEntries;
 
-/// Maximum items per node: the number of bits in a marker.
+/// Maximum items per node: the number of bits in a deletion bitmap.
 pub(crate) const ITEMS_MAX: usize = u64::BITS as usize;
 /// A node is closed when its items reach this size.
 const BYTES_MAX: usize = 4 << 10;
@@ -53,11 +53,11 @@ pub(crate) type ElementKey = SmallVec<[u8; ID_BYTES]>;
 
 /// The tag of a node.
 pub(crate) const NODE: u8 = 4;
-/// The tag of a marker. Its key is the node's key followed by [`MARKER_SUFFIX`].
+/// The tag of a deletion bitmap. Its key is the node's key followed by [`MARKER_SUFFIX`].
 pub(crate) const MARKER: u8 = 5;
 /// The tags of loose records, by end.
 pub(crate) const LOOSE: [u8; 2] = [6, 7];
-/// The tag of a limit record. Its key is the tag of the loose records that it applies to.
+/// The tag of a watermark record. Its key is the tag of the loose records that it applies to.
 pub(crate) const LIMIT: u8 = 8;
 
 const MARKER_SUFFIX: u8 = 0xFF;
@@ -104,7 +104,7 @@ pub(crate) const fn is_long(item: &[u8]) -> bool {
     item.len() > ITEM_BYTES_MAX
 }
 
-/// Whether an untrusted record is a valid positioned element, marker or limit.
+/// Whether an untrusted record is a valid positioned element, deletion bitmap or watermark.
 pub(crate) fn is_valid(element: Record<'_>) -> bool {
     let (key, value) = (element.key(), element.value());
     match element.tag() {
@@ -133,7 +133,7 @@ pub(crate) fn is_entry(key: &[u8]) -> bool {
     key.len() == ID_BYTES && key != [0; ID_BYTES]
 }
 
-/// The key of a node's marker.
+/// The key of a node's deletion bitmap.
 #[inline]
 pub(crate) fn marker_key(node: &[u8]) -> SmallVec<[u8; 24]> {
     let mut key = SmallVec::from_slice(node);
@@ -141,7 +141,7 @@ pub(crate) fn marker_key(node: &[u8]) -> SmallVec<[u8; 24]> {
     key
 }
 
-/// The node key for a marker key. `None` if it is not a marker key.
+/// The node key for the key of a deletion bitmap. `None` for any other key.
 #[inline]
 pub(crate) fn node_key(marker: &[u8]) -> Option<&[u8]> {
     marker

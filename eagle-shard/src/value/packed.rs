@@ -12,7 +12,8 @@
 //! The meaning of the items depends on the type: a hash alternates fields and values, a set has
 //! members. They stay in insertion order. If records may be changed in place, one that has grown
 //! gets spare bytes at its end, so that a collection built item by item is not rewritten for each.
-//! Otherwise each change rewrites the record, or above 1 KiB writes a patch (`patch`).
+//! Otherwise each change rewrites the record, or above 1 KiB writes a *patch*, a separate record
+//! with the changes (`patch`).
 //!
 //! A change is made in a copy of the items, the [`PackedEditor`], which then overwrites the old
 //! ones or goes into a new record. From: the listpack of Redis (`listpack.c`), which has the same
@@ -128,7 +129,7 @@ impl<'a> PackedView<'a> {
         PackedItems::from(self.bytes, ITEMS_AT)
     }
 
-    /// The first item equal to `wanted`, comparing every `step`th item.
+    /// The first item equal to `wanted`, comparing only the first item of each entry.
     #[inline]
     pub(crate) fn find(self, wanted: &[u8], step: usize) -> Option<ItemSpan> {
         self.find_numbered(wanted, step).map(|found| found.1)
@@ -397,7 +398,7 @@ impl PackedEditor {
 
 impl Shard {
     /// Stores a packed collection with `expiry` under a key, replacing `old`. If it is no larger
-    /// than before, it may use the reserve.
+    /// than before, it may use the headroom that is kept for deletes.
     ///
     /// # Errors
     /// Out of memory. Nothing was changed.

@@ -1,5 +1,5 @@
-//! Patches: all changes to a packed collection since it was written whole (its *base*), in one
-//! small separate record.
+//! Patches: all changes to a packed (single-record) collection since it was written whole (its
+//! *base*), in one small separate record.
 //!
 //! ```text
 //!  index entry ─▶ base: key, id, items          Patches: id ─▶ offset
@@ -11,7 +11,7 @@
 //!  ├─────────┼───────┼─────────┼──────────┬──────────┬ ┄ ┬──────────┤
 //!  │ written │ items │ splices │ splice 0 │ splice 1 │   │ splice n │
 //!  └─────────┴───────┴─────────┴──────────┴──────────┴ ┄ ┴──────────┘
-//!  splice:   │ at 2  │ taken 2 │ put 2    │ the new items, each as in a packed collection
+//!  splice:   │ at 2  │ removed 2 │ inserted 2 │ the new items, each as in a packed collection
 //! ```
 //!
 //! A splice removes `taken` items of the base, starting at index `at`, and inserts others. Splices
@@ -112,9 +112,9 @@ impl<'a> PatchedView<'a> {
         items
     }
 
-    /// The index of the item equal to `wanted`, comparing every `step`th item, and the next item if
-    /// it belongs to the same entry. Only for collections with unique entries, whose splices keep
-    /// entries whole.
+    /// The index of the item equal to `wanted`, comparing only the first item of each entry, and
+    /// the next item if it belongs to the same entry. Only for collections with unique entries,
+    /// whose splices keep entries whole.
     #[inline]
     pub(crate) fn find(self, wanted: &[u8], step: usize) -> Option<(usize, Option<&'a [u8]>)> {
         self.find_in_base(wanted, step).or_else(|| self.find_inserted(wanted, step))

@@ -4,8 +4,8 @@
 //! would go into moving the live ones. So a non-persistent log keeps the space of some dead chunks
 //! for new ones. Their memory is also still in the CPU caches.
 //!
-//! A spare chunk counts as live in the log. It is killed when space is needed, when the compactor
-//! reaches it, and when the shard is idle.
+//! A spare chunk counts as live in the log. It is marked dead when space is needed, when the
+//! compactor reaches it, and when the shard is idle.
 
 use eagle_pmem::{CollectionId, PoolOffset, RecordKind, RecordParts};
 
@@ -34,7 +34,7 @@ impl LargeStrings {
 }
 
 impl Shard {
-    /// Keeps a dead chunk as a spare, or kills it.
+    /// Keeps a dead chunk as a spare, or marks it dead in the log.
     pub(super) fn recycle_chunk(&mut self, offset: PoolOffset) {
         let len = self.log.read(offset).value().len();
         if self.config.in_place && len >= BYTES_MIN && self.large.spare.len() < SPARE_MAX {
@@ -66,7 +66,7 @@ impl Shard {
         None
     }
 
-    /// Kills all spare chunks. Returns their size in bytes.
+    /// Marks all spare chunks dead. Returns their size in bytes.
     pub(crate) fn drop_spare_chunks(&mut self) -> usize {
         let live = self.log.usage().bytes_live;
         for spare in std::mem::take(&mut self.large.spare) {

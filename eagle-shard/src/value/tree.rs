@@ -7,8 +7,8 @@
 //!  leaf ◀──▶ leaf ◀──▶ leaf ◀──▶ leaf ◀┘      64 entries of rank key and offset each
 //! ```
 //!
-//! An entry points at a record. Its weight is the number of items in the record: more than one for
-//! a node ([`super::node`]).
+//! An entry points at a record. Its *weight* is the number of items in the record: more than one
+//! for a record that packs several list items or stream entries ([`super::node`]).
 //!
 //! Entries are compared by their rank keys ([`super::order`]); their records are read only on a
 //! tie. Leaves are stored in one vector and doubly linked.
@@ -172,7 +172,7 @@ struct LeafArena {
     free: Vec<u32>,
     /// The total capacity of the leaves, in entries.
     capacity: usize,
-    /// The image in progress.
+    /// The checkpoint copy (*image*) in progress.
     image_writer: Option<Box<TreeImageWriter>>,
 }
 

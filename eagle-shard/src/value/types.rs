@@ -22,7 +22,7 @@ pub struct CollectionType {
     pub(crate) encodings: [&'static str; 3],
     /// Redis' type number, which is part of each digest.
     pub(crate) redis_type: u32,
-    /// Selects its size limits for the packed form.
+    /// Selects its size limits for the packed encoding.
     pub(crate) limits: fn(&EncodingLimits) -> &PackedLimits,
 }
 
@@ -114,11 +114,11 @@ pub static BLOOM: CollectionType = CollectionType {
 static BLOOM_LIMITS: PackedLimits =
     PackedLimits { entries_max: 512, item_bytes_max: 4096, integers_max: 0 };
 
-/// The descriptors, indexed by form.
+/// The descriptors, in the order of their type numbers.
 pub(super) static COLLECTION_TYPES: [&CollectionType; 8] =
     [&HASH, &SET, &SORTED_SET, &LIST, &STREAM, &TIMED_HASH, &DOCUMENT, &BLOOM];
 
-/// The size limits of the packed form, for each type.
+/// The size limits of the packed encoding, for each type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EncodingLimits {
     /// Hashes.

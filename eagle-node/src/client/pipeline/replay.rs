@@ -23,7 +23,8 @@ const TOLERATED: [(&str, &str); 2] = [
     ("FT.DROPINDEX", "Unknown index name"),
 ];
 
-/// The same with `skip-unknown`: their key or payload may be of an unknown type.
+/// Further commands that may fail with `skip-unknown`: their key or payload may be of an unknown
+/// type.
 const TOLERATED_IF_SKIPPING: [(&str, &str); 4] = [
     ("RENAME", "ERR no such key"),
     ("RENAMENX", "ERR no such key"),

@@ -1,8 +1,8 @@
 //! A cluster bus connection: optional TLS, then the authentication handshake, then frames.
 //!
-//! An empty secret keeps nobody out, so it is only accepted for loopback connections, unless the
-//! node is open ([`BusOptions::is_open`]). The port may still listen on all addresses, as it does
-//! by default for a cluster on one machine.
+//! An empty secret keeps nobody out, so it is only accepted for loopback connections, unless
+//! protected mode is off ([`BusOptions::is_open`]). The port may still listen on all addresses, as
+//! it does by default for a cluster on one machine.
 
 use std::{
     fmt, io,
@@ -35,7 +35,7 @@ use crate::{
 
 /// The timeout for connecting and authenticating.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a node's announced address is tried alone.
+/// How long a node's announced address is tried before its actual address is tried too.
 const HEAD_START: Duration = Duration::from_millis(100);
 /// The response timeout. The other node may have to wait for an election.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);

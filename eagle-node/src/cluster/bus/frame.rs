@@ -58,7 +58,7 @@ pub enum BusFrame {
         from: NodeAddress,
         /// The port on which it listens. 0 from an older release.
         port: u16,
-        /// Its status in its group.
+        /// The sender's status in its replication group.
         status: Option<NodeStatus>,
     },
     /// A request. The response comes on the same connection.
@@ -67,8 +67,8 @@ pub enum BusFrame {
     Response(ClusterResponse),
     /// Published messages, as PUBLISH commands in RESP.
     Publish(Vec<u8>),
-    /// A search request in RESP, possibly empty, for a node that has this topology version. The
-    /// response comes on the same connection.
+    /// A search request in RESP, possibly empty. The receiver runs it once it has this topology
+    /// version. The response comes on the same connection.
     Search {
         /// The topology version.
         topology: u64,

@@ -1,8 +1,8 @@
 //! Relays Pub/Sub messages to all other nodes, and from them to a local core. Search requests from
 //! other nodes take the same path.
 //!
-//! It has its own links, so a flood of messages delays no Raft message, and a node of an older
-//! release keeps receiving those.
+//! The relay has its own links, so a flood of published messages delays no Raft message, and a node
+//! of an older release keeps receiving Raft messages.
 
 use std::{io, sync::Arc, time::Duration};
 

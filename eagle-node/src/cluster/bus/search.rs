@@ -112,7 +112,7 @@ impl SearchClient {
                 Err(reason) => result = result.and(Err(reason)),
             }
         }
-        // The job receives the responses through its own cell.
+        // The waiting search job reads the responses from this shared cell.
         let _ = responses.set(collected);
         on_result(result);
     }

@@ -9,8 +9,8 @@ use crate::{
 
 /// Ticks within which a primary renews its lease. It asks at least once per second.
 const RENEWAL_TICKS_MAX: u64 = 15;
-/// Ticks for which voters must stay concentrated before that is logged. They often are briefly
-/// while nodes join.
+/// Ticks for which one host or zone must hold a majority of the voters before that is logged. It
+/// often does briefly while nodes join.
 const CONCENTRATION_TICKS_MIN: u64 = 50;
 
 /// The state of the checks. See the [module](self).

@@ -82,7 +82,7 @@ const TUNING: RaftTuning =
     RaftTuning { election_ticks: 10..20, voter_timeout_ticks: 300, entries_max: 512 };
 /// Ticks between heartbeats to each node, and between refreshes of the view.
 const HEARTBEAT_TICKS: u64 = 10;
-/// The same in a group with replicas.
+/// Ticks between heartbeats if the node's group has replicas.
 const GROUP_HEARTBEAT_TICKS: u64 = 3;
 /// Milliseconds of silence after which a member is looked for at other addresses.
 const LOST_MS: u64 = 5_000;
@@ -152,7 +152,7 @@ pub(crate) struct ClusterHandle {
     searches: UnboundedSender<PendingSearch>,
     handover: PrimaryHandover,
     thread: Mutex<Option<JoinHandle<()>>>,
-    /// `None` if the node has no pools.
+    /// Records how far the pools (the shards' log files) are written. `None` if the node has none.
     pub(crate) positions: Option<Arc<PositionRecorder>>,
 }
 
@@ -579,9 +579,9 @@ impl ClusterThread {
     }
 
     /// Decides whether an empty secret is accepted from other hosts: it is if protected mode is
-    /// off, or if the cluster already has such nodes. Those formed it without a secret, perhaps
-    /// with an older release. Adding one needs a stop of all nodes, so an upgrade must not require
-    /// it.
+    /// off, or if the cluster already has remote nodes. Such a cluster was formed without a secret,
+    /// perhaps by an older release. Adding a secret requires stopping all nodes, so an upgrade must
+    /// not demand one.
     fn update_open_access(&self, config: &Config) {
         let is_remote = |node: &TopologyNode| match node.addresses.host.parse::<IpAddr>() {
             Ok(address) => !address.to_canonical().is_loopback(),

@@ -1,4 +1,5 @@
-//! Connects the control plane's pool check with the recorder of the pools' positions.
+//! Connects the control plane's startup check for stale pools (the shards' log files) with the
+//! recorder that tracks how far they are written.
 
 use super::ClusterThread;
 use crate::{
@@ -6,7 +7,8 @@ use crate::{
     os::entropy::entropy,
 };
 
-/// The incarnation with which the node starts. Without pools it gets a new one each time.
+/// The incarnation (the ID of its data) with which the node starts. Without pools it gets a new one
+/// each time.
 pub(super) fn incarnation(positions: Option<&PositionRecorder>) -> u64 {
     positions.map_or_else(entropy, PositionRecorder::incarnation)
 }
@@ -18,7 +20,8 @@ impl ClusterThread {
         self.control_plane.start_pool_check(watermarks.unwrap_or_default());
     }
 
-    /// Reports the pools to the control plane, and stores its verdict and its watermarks.
+    /// Reports the state of the pools to the control plane. Stores the incarnation that results
+    /// from its check, and its watermarks of other nodes.
     pub(super) fn exchange_pool_state(&mut self) {
         let report = match &self.positions {
             Some(positions) => positions.report(),

@@ -1,5 +1,6 @@
-//! The file `eagle.boot` of a cluster node: records the incarnation of its pools, and whether a
-//! power loss may have cost them acknowledged writes.
+//! The file `eagle.boot` of a cluster node: records the incarnation (the data ID) of its pools,
+//! which are the shards' log files, and whether a power loss may have cost them acknowledged
+//! writes.
 //!
 //! ```text
 //!   BOOT SALT CLEAN    the boot ID; the incarnation XOR the first pool's ID; whether all was synced

@@ -50,7 +50,7 @@ const DOWN_TICKS: u64 = 100;
 pub struct NodeStatus {
     /// The epoch at which its group's primary was elected, as far as it knows.
     pub primary_epoch: u64,
-    /// The incarnation of its data.
+    /// The incarnation of its data: an ID that changes whenever acknowledged writes may be lost.
     pub incarnation: u64,
     /// Its replication offset.
     pub offset: u64,
@@ -60,7 +60,8 @@ pub struct NodeStatus {
     pub health: ServiceHealth,
     /// `cluster-replica-no-failover`.
     pub no_failover: bool,
-    /// The generation of its data directory. 0 if it has none or has not checked it yet.
+    /// The generation of its data directory, a counter that grows with writes. 0 if it has no
+    /// directory or has not checked it yet.
     pub generation: u64,
     /// It has no keys that could be lost.
     pub is_empty: bool,

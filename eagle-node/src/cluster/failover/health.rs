@@ -7,8 +7,8 @@
 //!     └── the fault ends ────┘  └── replaced as primary: hold-down ───┘
 //! ```
 //!
-//! The leader replaces a failing primary only with a healthy replica ([`super::election_ticks`]),
-//! so a fault shared by the whole group causes no failover. A demoted node stays degraded for a
+//! The leader replaces a failing primary only with a healthy replica ([`super::election`]), so a
+//! fault shared by the whole group causes no failover. A demoted node stays degraded for a
 //! hold-down period after its fault, twice as long each time. This keeps the role from flapping
 //! when the fault follows the primary, such as a slow command that a client repeats.
 //!

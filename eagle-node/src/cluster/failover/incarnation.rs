@@ -7,9 +7,9 @@
 //!  │ lineage   │ step    │ random    │
 //! ```
 //!
-//! A *successor* has the same lineage and a later step. It denotes the same pools after a power
-//! loss, a move to another disk, or a change in the number of shards. Any other value denotes
-//! *stale* pools: new ones, or an older copy.
+//! A *successor* has the same lineage and a later step. It denotes the same pools (the shards' log
+//! files) after a power loss, a move to another disk, or a change in the number of shards. Any
+//! other value denotes *stale* pools: new ones, or an older copy.
 
 const STEP_SHIFT: u32 = 24;
 const LINEAGE_SHIFT: u32 = 36;

@@ -1,5 +1,7 @@
-//! Checks whether a starting node's pools are current. Until that is known, the node takes no role
-//! in a group with replicas: it serves nothing, is not elected, and sends no full sync.
+//! Checks whether a starting node's pools (the shards' log files) are current, and not empty or
+//! restored from a backup. The result is its *incarnation*: an ID of its data that changes whenever
+//! acknowledged writes may be lost. Until then, the node takes no role in a group with replicas: it
+//! serves nothing, is not elected, and sends no full sync.
 //!
 //! ```text
 //!   the host verifies the pools in the directory ───┐    ┌─ same incarnation: it stays in sync
@@ -47,12 +49,12 @@ pub struct GenerationWatermark {
     pub generation: u64,
 }
 
-/// The host's report on the node's pools.
+/// The cluster thread's report on the node's pools.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PoolReport {
     /// The generation of the data directory. `None` if there are no pools or it is unknown.
     pub generation: Option<u64>,
-    /// They were found to lack records that they once had.
+    /// The pools were found to lack records that they once had.
     pub are_rolled_back: bool,
     /// The node has started without stored keys, and has not replicated any since.
     pub are_empty: bool,
@@ -63,7 +65,7 @@ pub struct PoolReport {
 /// The state of the check.
 #[derive(Debug, Default)]
 pub(crate) struct PoolCheck {
-    /// False if the host did not request a check, or once it has ended.
+    /// False if no check was requested, or once it has ended.
     is_pending: bool,
     /// `None` while the pools are still loading.
     report: Option<PoolReport>,
@@ -86,7 +88,7 @@ impl ControlPlane {
         self.pools = PoolCheck { is_pending: true, watermarks, ..PoolCheck::default() };
     }
 
-    /// Called by the host on each tick, once the pools are loaded.
+    /// Called on each tick, once the pools are loaded.
     pub fn report_pools(&mut self, report: PoolReport) {
         self.pools.report = Some(report);
     }
@@ -97,7 +99,7 @@ impl ControlPlane {
         (!self.pools.is_pending).then_some(self.local_node.incarnation)
     }
 
-    /// The watermarks of other nodes, which the host stores.
+    /// The watermarks of other nodes, which the cluster thread persists.
     #[must_use]
     pub fn watermarks(&self) -> &BTreeMap<NodeId, GenerationWatermark> {
         &self.pools.watermarks

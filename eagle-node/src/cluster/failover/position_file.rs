@@ -1,5 +1,6 @@
-//! The file `eagle.position` of a cluster node: identifies its pool files, and records how far each
-//! was written and synced. A start compares the pools with it to determine their incarnation
+//! The file `eagle.position` of a cluster node: identifies its pools (the shards' log files), and
+//! records how far each was written and synced. At startup the pools are compared with it, to
+//! detect whether they may have lost writes. That determines their incarnation
 //! ([`crate::cluster::failover::incarnation`]).
 //!
 //! | a start finds | incarnation |
@@ -11,8 +12,9 @@
 //! | a pool that ends before its position, or is corrupt; new pools | stale |
 //!
 //! A thread rewrites the file ten times a second while the pools grow, and syncs it once a second.
-//! The file also holds the directory's generation and the watermarks of other nodes, which detect
-//! an old copy of a whole directory. It is a CRC-32 followed by a line of JSON.
+//! The file also holds the directory's *generation*, a counter that grows with the pools, and the
+//! highest generation seen from each other node (its *watermark*). These detect an old copy of a
+//! whole directory. The format is a CRC-32 followed by a line of JSON.
 
 use std::{
     collections::BTreeMap,

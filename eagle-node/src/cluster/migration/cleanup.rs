@@ -33,8 +33,8 @@ fn find_attempt(view: &ClusterView, id: MigrationId, number: u64) -> Option<&Slo
 }
 
 impl SlotMigrator {
-    /// Deletes leftover keys and updates the migration log. Also lets a new node take its share of
-    /// the cluster and propose its index definitions.
+    /// Deletes leftover keys and updates the migration log. On a new node it also runs automatic
+    /// rebalancing and proposes the node's search index definitions.
     pub(super) fn run_cleanup(&self) {
         let (mut last_logged, mut stability) = (String::new(), TopologyStability::new());
         while !self.listeners.is_closed() {

@@ -203,7 +203,7 @@ impl SlotMigrator {
 /// Waits until the target has persisted the snapshot. Otherwise its busy disk would delay it in
 /// learning that it owns the slots, while clients wait.
 fn wait_until_durable(target: &mut ServerConnection) -> Result<(), MigrationError> {
-    // Without a pool the reply is an error, and there is nothing to wait for.
+    // Without persistence the reply is an error, and there is nothing to wait for.
     if target.call_for_line(&[b"WAITAOF", b"1", b"0", PERSIST_TIMEOUT_MS])?.starts_with('*') {
         target.read_line()?;
         target.read_line()?;

@@ -127,8 +127,8 @@ impl std::fmt::Debug for RaftMember {
 }
 
 impl RaftMember {
-    /// Resumes a member from its persistent state. `start` is random, and distinguishes this start
-    /// from others.
+    /// Resumes a member from its persistent state. `start_id` is random, and distinguishes this
+    /// start from others.
     ///
     /// # Errors
     /// The persistent state is unusable.

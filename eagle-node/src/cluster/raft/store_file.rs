@@ -2,7 +2,7 @@
 //!
 //! After a failed sync the kernel may have dropped the dirty pages. The next sync still succeeds
 //! and proves nothing (Rebello et al., "Can Applications Recover from fsync Failures?", ATC 2020).
-//! So a failed sync is final, as for pools. A restart reads what is really on disk.
+//! So a failed sync is final, as for the shards' log files. A restart reads what is really on disk.
 
 use std::{
     fs::{File, OpenOptions},

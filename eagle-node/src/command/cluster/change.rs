@@ -1,5 +1,5 @@
-//! The CLUSTER subcommands that change the topology. The control plane carries out the change, and
-//! the reply is sent once it is applied on this node.
+//! The CLUSTER subcommands that change the topology. The control plane replicates the change
+//! through Raft, and the reply is sent once it is applied on this node.
 
 use std::collections::BTreeMap;
 
@@ -413,7 +413,7 @@ fn failover(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Er
     if call.args.len() > 3 || !is_known {
         return Err(Error::Syntax);
     }
-    // A primary whose pools are stale can only resume serving through TAKEOVER.
+    // A primary whose stored data (its pools) is stale can only resume serving through TAKEOVER.
     let may_lead = is_forced && view.raft.pools == PoolState::Stale;
     let group =
         view.topology.group_of(view.me).filter(|group| group.primary != view.me || may_lead);

@@ -60,7 +60,7 @@ fn reject(core: &mut Core, call: &mut NodeCall<'_>, line: &str) -> Result<StartO
     Ok(StartOutcome::Replied)
 }
 
-/// The group whose primary is this node, if any.
+/// The replication group (a primary and its replicas) whose primary is this node, if any.
 fn own_group(view: &ClusterView) -> Option<GroupId> {
     let group = view.topology.group_of(view.me)?;
     (group.primary == view.me).then_some(group.id)

@@ -78,7 +78,8 @@ const REPLACING: &str = "ERR Target node is about to replace a lost replica";
 const NOT_JOINED: Error = Error::Line("CLUSTERDOWN This node does not know its cluster yet");
 const INVALID_SLOT: Error = Error::Line("ERR Invalid or out of range slot");
 
-/// This core's view of the cluster, and whether the cluster serves keys.
+/// This core's view of the cluster, and whether the cluster serves keys. Fails if cluster mode is
+/// off or the node has not joined yet.
 fn view(core: &Core) -> Result<(Arc<ClusterView>, bool), Error> {
     if !core.config().cluster.is_enabled {
         return Err(DISABLED);

@@ -127,7 +127,7 @@ struct ScanPosition {
     /// The range of slots that are scanned together.
     first: SlotId,
     last: SlotId,
-    /// Changes with the node and the range.
+    /// Changes with the node and the range. It is odd, so never 0, which stands for a new range.
     fingerprint: u64,
     core: CoreId,
     /// The cursor of that core's shard.

@@ -1,5 +1,5 @@
 //! Blocked clients. They wait for keys (`keys`, `serving`), for a timeout or replicas (`timers`),
-//! for pool space (`space`), or for the end of a pause ([`pause`]). `table` holds those that are
+//! for storage space (`space`), or for the end of a pause ([`pause`]). `table` holds those that are
 //! parked on their own core. [`unblock`] unblocks clients early.
 
 pub(crate) mod keys;

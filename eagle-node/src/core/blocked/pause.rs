@@ -14,8 +14,8 @@
 //!
 //! A pause ends at its timeout, which the core checks each turn (about ten times a second when
 //! idle), by `CLIENT UNPAUSE`, or at shutdown. No command is lost, except those of clients that
-//! have disconnected ([`crate::core::blocked::unblock`]). At shutdown, clients stopped by
-//! `CLIENT PAUSE` are closed without a reply.
+//! have disconnected ([`crate::core::blocked::unblock`]). At shutdown, clients stopped by `CLIENT
+//! PAUSE` are closed without a reply.
 //!
 //! As in Redis 7.2 (`src/networking.c: pauseActions`), a second pause with the same purpose can
 //! extend or widen the first, but never shorten or narrow it. `ALL` stops everything, including
@@ -65,7 +65,7 @@ pub enum PausePurpose {
     Sleep,
     /// The node waits for its replicas before it shuts down.
     Shutdown,
-    /// A node without pools is taking its final snapshot.
+    /// A node without persistence is taking its final snapshot.
     FinalSnapshot,
     /// The node is handing over to a cluster replica, to which clients are then redirected.
     Handover,
@@ -103,7 +103,7 @@ pub struct PauseState {
     replica_wait_since_us: Option<u64>,
 }
 
-/// A client that has requested a pause, and waits until a core is quiescent.
+/// A client's request for a report that this core sends later, such as once it is quiescent.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PauseRequest {
     /// The client's core and connection.

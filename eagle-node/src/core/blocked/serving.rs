@@ -17,7 +17,7 @@
 //! - Serving terminates: only a change makes a key ready, and a client that has changed something
 //!   is no longer blocked.
 //!
-//! A blocked client has no request in flight, so it uses no credit between cores.
+//! A blocked client has no request in flight, so it uses no flow control credit between cores.
 
 use std::sync::Arc;
 
@@ -85,7 +85,7 @@ impl WakeReason {
 
 impl OngoingWork {
     /// Whether there are ready keys that may be served now. Nothing is served once a pause is
-    /// acknowledged. The writes of a slice only become visible when the slice ends.
+    /// acknowledged. The writes of an open atomic group only become visible when the group ends.
     #[inline]
     pub(crate) fn can_serve_blocked(&self) -> bool {
         self.blocked.has_ready() && !self.transactions.in_slice() && !self.pause.is_quiescent()
@@ -197,7 +197,7 @@ impl Core {
     }
 
     /// Serves a client whose key is ready. Returns false if it has to wait for a lock on one of its
-    /// keys, or for pool space.
+    /// keys, or for storage space.
     fn serve_waiter(&mut self, waiter_id: u64, waiter: &BlockedClient, now: TurnTime) -> bool {
         let (meta, args) = (waiter.request.meta, waiter.args.as_args());
         let context = RequestContext { meta, args, reply_max: self.reply_bytes_max(&meta), now };

@@ -1,5 +1,5 @@
-//! Write stalls: writers wait for pool space or memory that is about to be freed
-//! ([`crate::core::admission`]).
+//! Write stalls: writers wait for memory, or for space in the pool (the shard's log file), that is
+//! about to be freed ([`crate::core::admission`]).
 //!
 //! ```text
 //!  a writer finds no space ─▶ the shard's writers wait, readers continue ─▶ space is freed ─▶ writers resume
@@ -53,7 +53,8 @@ pub(crate) struct WriteStall {
     has_timed_out: bool,
     /// The time of the next poll during a stall.
     poll_us: u64,
-    /// The most recently admitted transaction part was refused because of `maxmemory`.
+    /// This shard's most recently admitted part of a transaction was refused because of
+    /// `maxmemory`.
     pub(crate) is_part_refused: bool,
     /// Bytes reserved for the writes of each client's transaction.
     reserved: AHashMap<ClientId, usize>,
@@ -122,8 +123,8 @@ impl Core {
         self.stall_writers_if(waits, now)
     }
 
-    /// Whether a transaction part must wait for space before its keys are locked. If so, stalls all
-    /// writers.
+    /// Whether this shard's part of a transaction must wait for space before its keys are locked.
+    /// If so, stalls all writers.
     pub(crate) fn waits_for_pool(&mut self, part: WriteSize, now: TurnTime) -> bool {
         let waits = self.ongoing.write_stall.may_wait() && self.shard.should_wait_for_space(part);
         self.stall_writers_if(waits, now)

@@ -16,7 +16,7 @@ use crate::{
 pub(crate) enum WakeOn {
     /// The command has finished a slice of its work, and yields to other clients.
     NextTurn,
-    /// The pool has space again, or none can be freed.
+    /// The shard's log has space again, or none can be freed.
     Space,
     /// Other commands may have released memory.
     Memory,
@@ -38,7 +38,8 @@ pub(crate) enum WakeOn {
 /// An entry of the table.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ParkedEntry {
-    /// A command in progress, identified by its fan-out.
+    /// A command in progress, identified by the index of its fan-out (the state of a command that
+    /// awaits other cores).
     Command(u32),
     /// A client that has stopped before its next command, for this reason.
     Client(ConnId, StopReason),

@@ -101,9 +101,9 @@ impl Core {
             && keys.iter().any(is_written)
     }
 
-    /// The replication batch that a reply must wait for if it reports keys of a migrating slot as
-    /// missing; 0 for none. Expiry and eviction do not mark their keys in the replica gate, so this
-    /// is the batch with all changes so far.
+    /// The batch of the replication stream that replicas must acknowledge before a reply reports
+    /// keys of a migrating slot as missing; 0 for none. Expiry and eviction do not mark their keys
+    /// in the replica gate, so this is the batch with all changes so far.
     pub(crate) fn batch_with_deletions(&mut self) -> u64 {
         if self.cluster().is_none_or(|(view, _)| view.topology.key_migrations().next().is_none()) {
             return 0;
@@ -115,7 +115,7 @@ impl Core {
         }
     }
 
-    /// The durable position that a redirect waits for.
+    /// How far the log must be durable and replicated before a redirect is sent.
     pub(crate) fn redirect_position(&mut self, redirect: &SlotRedirect) -> Option<DurablePosition> {
         if !matches!(redirect, SlotRedirect::Ask(..)) || !self.durability.gate.is_active() {
             return None;

@@ -141,7 +141,7 @@ pub(crate) struct SlotView {
     /// The time of the last refresh, in monotonic microseconds.
     refreshed_us: u64,
     /// When this primary's lease expires, in monotonic microseconds. After that, another primary
-    /// may have been elected. Only the primary of a group with replicas needs a lease.
+    /// may have been elected. Only a primary with replicas needs a lease.
     lease_until_us: u64,
     /// When this node first learned that it is the primary of such a group.
     primary_since_us: Option<u64>,
@@ -212,8 +212,7 @@ impl SlotView {
         is_same
     }
 
-    /// Whether the control plane had a leader recently. If not, the slots may have another owner by
-    /// now.
+    /// Whether Raft had a leader recently. If not, the slots may have another owner by now.
     fn has_recent_leader(&self, config: &Config) -> bool {
         let timeout_us = config.cluster.node_timeout_ms.saturating_mul(1000);
         self.leader_seen_us > 0 && self.refreshed_us - self.leader_seen_us <= timeout_us

@@ -1,5 +1,5 @@
-//! The core's part in atomic slot migration: pauses commands on frozen slots at the source, and
-//! accepts migrated keys at the target.
+//! The core's part in atomic slot migration: at the source it pauses commands on slots that are
+//! *frozen* for the change of owner, and at the target it accepts migrated keys.
 //!
 //! ```text
 //!  source: a slot is frozen ─▶ commands on it stop before they start ─▶ owner decided ─▶ MOVED, or they run
@@ -36,7 +36,7 @@ use crate::{
 pub(crate) struct MigrationView {
     frozen: Option<Arc<SlotBits>>,
     incoming_migrations: Arc<[Arc<IncomingMigration>]>,
-    /// Slots that other groups own, but whose keys are still stored here.
+    /// Slots that other replication groups own, but whose keys are still stored here.
     foreign: SlotSet,
 }
 

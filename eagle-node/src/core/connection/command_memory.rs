@@ -16,7 +16,7 @@
 //! | cached scripts, tracked keys | 1/2 each | old entries are dropped |
 //!
 //! Responses below [`LARGE_BYTES`] are not counted, so that ordinary commands write to no shared
-//! counter. The credit between cores bounds their number.
+//! counter. Flow control between cores bounds their number.
 
 use eagle_resp::Args;
 use eagle_shard::{
@@ -48,8 +48,8 @@ const IN_MESSAGES_BYTES_MIN: usize = 4 << 20;
 const TABLE_BYTES_MIN: usize = 8 << 20;
 /// New scripts wait once running ones use the limit divided by this.
 const SCRIPTS_DIVISOR: usize = 4;
-/// The floor of the limit on a step's response, however low the output limit is. The response may
-/// be for a script and never reach the client.
+/// The floor of the limit on the response to one step of a multi-shard command, however low the
+/// output limit is. The response may be for a script and never reach the client.
 const STEP_BYTES_MIN: usize = 128 << 20;
 /// The retry interval of commands that wait for memory, which another core may release.
 const RETRY_US: u64 = 2_000;
@@ -172,8 +172,8 @@ impl Core {
         self.shared.command_memory.in_messages.bytes() >= bytes_max
     }
 
-    /// Whether a command that is broadcast to all cores must wait for credit. Only large arguments
-    /// need credit: each core gets a copy, which outlives an evicted client.
+    /// Whether a command that is broadcast to all cores must wait for flow control credit. Only
+    /// large arguments need credit: each core gets a copy, which outlives an evicted client.
     pub(crate) fn lacks_broadcast_credit(&mut self, session: &mut Session, args: Args<'_>) -> bool {
         args.bytes_len() >= LARGE_BYTES && {
             let cores: Vec<CoreId> = (0..self.cores).map(CoreId).collect();
@@ -181,7 +181,7 @@ impl Core {
         }
     }
 
-    /// Accounts for a response that a fan-out holds until its reply is complete.
+    /// Accounts for a shard's response that a multi-core command holds until its reply is complete.
     #[inline]
     pub(crate) fn count_part_memory(&mut self, index: u32, bytes: usize) {
         let fan_out = &mut self.ongoing.fan_outs[index as usize];

@@ -1,7 +1,7 @@
 //! The clients cron: per-session housekeeping that sends replies, enforces limits and closes
 //! connections.
 //!
-//! Sessions that were touched in a turn are processed once at its end. Idle time is checked
+//! Sessions that had activity in a turn are flushed once at its end. Idle time is checked
 //! incrementally: each tick scans a tenth of the table, so every client is checked about once a
 //! second.
 
@@ -27,8 +27,8 @@ use crate::{
 /// How long replies are held back to be sent together with later ones, in microseconds: about the
 /// time that a busy core takes to respond to another.
 pub(crate) const LINGER_US: u64 = 100;
-/// The same for backlogged clients on a crowded core: about forty turns, because the other clients
-/// wait during each send.
+/// The same for pipelining clients on a crowded core (one that also serves many interactive
+/// clients): about forty turns, because the other clients wait during each send.
 const LINGER_CROWDED_US: u64 = 400;
 /// Replies larger than this are sent immediately.
 const LINGER_BYTES_MAX: usize = 16 << 10;
@@ -74,7 +74,7 @@ impl SessionTable {
 }
 
 impl Core {
-    /// Sends replies, pauses reading and closes connections for the sessions touched in this turn.
+    /// Sends replies, pauses reading and closes connections for the sessions marked in this turn.
     pub(crate) fn process_touched_sessions(&mut self, now: TurnTime, actions: &mut CoreActions) {
         let reached = self.durability.gate.reached();
         self.touch_due_sessions(reached, now);
@@ -135,15 +135,15 @@ impl Core {
                 session.close_state = CloseState::Closed;
             }
         }
-        // The loop executes no commands, so it cannot have touched further sessions.
+        // The loop executes no commands, so it cannot have marked further sessions.
         self.sessions.touched = touched;
         // A client that cannot finish sending its pipeline may never start reading.
         actions.pause.iter().for_each(|conn| self.sessions.end_socket_wait(*conn));
         self.sessions.scheduler.end_turn(self.sessions.backlog.len(), now);
     }
 
-    /// Touches the sessions whose replies can now be sent: those that waited for a commit, and
-    /// those that have lingered long enough.
+    /// Marks the sessions whose replies can now be sent: those that waited for a commit, and those
+    /// that were held back long enough.
     fn touch_due_sessions(&mut self, reached: DurableWatermarks, now: TurnTime) {
         let waits = self.durability.gate.is_active() || !self.sessions.gated.is_empty();
         if waits && self.durability.passed != reached {

@@ -1,5 +1,5 @@
-//! Fair scheduling: in each turn a connection has a quota of commands, request bytes and reply
-//! bytes.
+//! Fair scheduling: in each turn of the event loop, a connection has a quota of commands, request
+//! bytes and reply bytes.
 //!
 //! Replies are sent at the end of a turn. Long turns are the most efficient, and harm nobody if all
 //! clients pipeline. A core is *crowded* when some clients pipeline and at least as many are

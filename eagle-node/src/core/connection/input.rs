@@ -6,7 +6,7 @@
 //!
 //! ```text
 //!  extend ─▶ partial request ─▶ set_needed ─▶ lend_for_receive ─▶ kernel ─▶ finish_receive
-//!                                                    ▲                         │
+//!                                                          ▲                            │
 //!                                                    └───── still partial ◀────┴─▶ executed
 //! ```
 
@@ -184,8 +184,8 @@ impl InputBuffer {
         self.need = self.need.saturating_sub(received);
     }
 
-    /// Lends out the buffer for decoding and execution, from offset [`Self::start`]. The input is
-    /// empty until it is returned.
+    /// Takes the buffer out for decoding and execution, from offset [`Self::start`]. The input is
+    /// empty until it is restored.
     pub(crate) fn lend(&mut self) -> Vec<u8> {
         (self.consumed, self.need) = (0, 0);
         std::mem::take(&mut self.bytes)

@@ -2,8 +2,9 @@
 //! input and its unsent replies.
 //!
 //! Received bytes are decoded in place. Only bytes that cannot be executed now are copied to
-//! `input`: a partial request, and requests after a barrier or beyond the connection's quota for
-//! the turn. An idle connection holds no buffers.
+//! `input`: a partial request, and requests after a *barrier* (a multi-core command that must
+//! finish first) or beyond the connection's quota for this event loop turn. An idle connection
+//! holds no buffers.
 
 pub(crate) mod client_eviction;
 pub mod client_info;
@@ -316,7 +317,8 @@ impl Session {
         self.is_waiting
     }
 
-    /// Whether a command that holds key locks is waiting for this session.
+    /// Whether it is an internal session that works for a command which already holds the key
+    /// locks, such as `MIGRATE`.
     #[inline]
     pub(crate) fn has_locks(&self) -> bool {
         matches!(self.peer, PeerAddr::Node { holds_locks: true })

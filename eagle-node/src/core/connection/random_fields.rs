@@ -1,9 +1,10 @@
-//! Sliced execution of `HRANDFIELD`, `SRANDMEMBER` and `ZRANDMEMBER` with a large negative count.
-//! Such a count allows repeats, so a small request can ask for any number of fields.
+//! Incremental execution of `HRANDFIELD`, `SRANDMEMBER` and `ZRANDMEMBER` with a large negative
+//! count. Such a count allows repeats, so a small request can ask for any number of fields.
 //!
-//! The key is locked, and each turn samples one slice ([`crate::core::transaction::coordinator`]),
-//! so the core serves other clients in between. Other commands on the key wait. The slices form a
-//! single reply, with the usual limit ([`crate::core::connection::output_limit`]).
+//! The key is locked, and each event loop turn samples a limited number of fields (a *slice*, see
+//! [`crate::core::transaction::coordinator`]), so the core serves other clients in between. Other
+//! commands on the key wait. The slices form a single reply, with the usual limit
+//! ([`crate::core::connection::output_limit`]).
 
 use eagle_resp::{Args, OwnedArgs, Protocol, Reply, number::parse_i64, value::array_header};
 

@@ -1,5 +1,5 @@
-//! The reply queue of a connection. Replies are sent in request order, and none before its durable
-//! position is reached.
+//! The reply queue of a connection. Replies are sent in request order, and none before the log is
+//! durable up to the position that it depends on.
 //!
 //! ```text
 //!  requests   1   2   3 │ 4      5      6      7            4 runs on another core: later replies are parked

@@ -1,8 +1,9 @@
 //! Direct socket I/O in the middle of a turn, for long strings.
 //!
 //! All other bytes enter a core through events and leave through actions, and are copied on the
-//! way. A long string is received directly into the log (`dispatch::streamed_value`) and sent from
-//! there. The send must happen during the command, because the next command may change the string.
+//! way. A long string is received directly into the shard's log (`dispatch::streamed_value`) and
+//! sent from there. The send must happen during the command, because the next command may change
+//! the string.
 //!
 //! ```text
 //!  socket ──▶ SocketIo::receive ──▶ log ──▶ Reply::bulk_pieces ──▶ DirectSender ──▶ SocketIo::send ──▶ socket

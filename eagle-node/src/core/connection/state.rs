@@ -123,7 +123,7 @@ pub(crate) struct TurnUsage {
 /// Which of the core's lists a session is in, so that it is added only once.
 #[derive(Debug, Default)]
 pub(crate) struct ListMembership {
-    /// It is in the core's list of sessions to process at the end of the turn.
+    /// It is in the core's list of sessions to flush at the end of the turn.
     pub is_touched: bool,
     /// It is in the core's backlog of sessions with unexecuted requests.
     pub is_backlogged: bool,

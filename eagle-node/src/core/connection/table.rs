@@ -21,14 +21,14 @@ pub(crate) struct SessionTable {
     pub open: usize,
     /// How many of them are blocked.
     pub blocked: usize,
-    /// Sessions touched in this turn, to be processed at its end.
+    /// Sessions with activity in this turn, to be flushed at its end.
     pub touched: Vec<ConnId>,
     /// Sessions whose replies are held back for later ones, sorted by deadline (monotonic
     /// microseconds).
     pub lingering: VecDeque<(ConnId, u64)>,
     /// Sessions with unexecuted requests, served round-robin.
     pub backlog: VecDeque<ConnId>,
-    /// Sessions whose replies wait at the commit gate.
+    /// Sessions whose replies wait until their data is durable.
     pub gated: Vec<ConnId>,
     /// Sessions that wait for socket buffer space, and since when (monotonic microseconds).
     pub socket_waits: BTreeMap<ConnId, u64>,
@@ -90,7 +90,8 @@ impl SessionTable {
         })
     }
 
-    /// Marks a session for processing at the end of the turn.
+    /// Marks a session to be flushed at the end of the turn: its replies are sent, and its limits
+    /// checked.
     pub(crate) fn touch(&mut self, conn: ConnId) {
         if let Some(session) = find_session(&mut self.all, conn)
             && !session.lists.is_touched
@@ -106,7 +107,7 @@ impl SessionTable {
         if entry.as_ref()?.conn == conn { entry.take() } else { None }
     }
 
-    /// Puts a session back, and marks it for processing at the end of the turn.
+    /// Puts a session back, and marks it to be flushed at the end of the turn.
     pub(crate) fn put_back(&mut self, mut session: Box<Session>) {
         if !session.lists.is_touched {
             session.lists.is_touched = true;

@@ -51,7 +51,7 @@ pub struct RequestMeta {
     pub key: Option<HashedKey>,
     /// Do not update the keys' access time (`CLIENT NO-TOUCH`).
     pub no_touch: bool,
-    /// It is a step of a write command, so a missing key does not count as a miss.
+    /// It is one step of a multi-step write command, so a missing key does not count as a miss.
     pub is_step: bool,
     /// It is a step that fetches values, and is resent if its response is truncated for lack of
     /// memory.

@@ -1,5 +1,5 @@
-//! Executes a command on the core's own shard, and determines the durable position that its reply
-//! waits for.
+//! Executes a command on the core's own shard, and determines how far the log must be durable
+//! before its reply is sent.
 
 use eagle_pmem::LogPosition;
 use eagle_resp::{Reply, ReplySink};
@@ -41,7 +41,7 @@ pub(crate) struct ExecOutcome {
 pub(crate) enum NoReply {
     /// The reply exceeded the output limit. The command's changes remain.
     Truncated,
-    /// The command was not executed. It waits for memory, or for space in the pool.
+    /// The command was not executed. It waits for memory, or for space in the shard's log.
     Stalled,
     /// The command was not executed. It is slow, and must run on another thread.
     NeedsOffload,

@@ -108,8 +108,8 @@ impl Core {
         self.sessions.get(conn).is_some_and(|session| session.input.wants_in_place_receive())
     }
 
-    /// Lends out the buffer of a partial large request, with the number of bytes to receive into
-    /// it. [`crate::core::event::CoreEvent::Filled`] returns the buffer.
+    /// Lends the runtime the buffer of a partial large request, with the number of bytes to receive
+    /// into it. [`crate::core::event::CoreEvent::Filled`] returns the buffer.
     pub fn lend_input(&mut self, conn: ConnId) -> Option<(Vec<u8>, usize)> {
         let session = self.sessions.get_mut(conn)?;
         let waits = session.close_state == CloseState::Open

@@ -1,4 +1,5 @@
-//! Internal writes, which a core executes as part of a node command and not on a client's request.
+//! Internal writes, which a core executes on its own behalf (as for `DEBUG POPULATE`), and not on a
+//! client's request.
 
 use eagle_resp::{Args, OwnedArgs, Protocol};
 use eagle_shard::{call::DbId, error::Error};

@@ -1,5 +1,5 @@
-//! Streams long string arguments to the log as they arrive, instead of buffering them in the
-//! session's input.
+//! Streams long string arguments to the shard's log as they arrive, instead of buffering them in
+//! the session's input. The log stores such a string in chunks.
 //!
 //! ```text
 //!  SET key $1048576 ┬ first chunk ──▶ input ───────────────────────────┐
@@ -9,7 +9,7 @@
 //!
 //! Once the whole request has arrived, the input is *collapsed*: it holds the request with only the
 //! first chunk in place of the string. That request runs like any other, and picks up the remaining
-//! chunks ([`eagle_shard::value::incoming`]).
+//! chunks ([`IncomingString`]).
 //!
 //! Requests that are queued or copied need all their arguments: in a transaction, for `MONITOR` and
 //! for replicas. For these the request is *reassembled* first.

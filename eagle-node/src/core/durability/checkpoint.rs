@@ -1,4 +1,6 @@
-//! Online checkpoints: when a core takes one, and how it is written to its file.
+//! Online checkpoints: when a core takes one, and how it is written to its file. A checkpoint is a
+//! copy of the shard's index at one log position (its *cut*), so that recovery only replays the log
+//! from there.
 //!
 //! ```text
 //!  enough appended ─▶ requested ─▶ the shard cuts ─▶ Begin, Write, ... ─▶ log synced up to the cut ─▶ Finish

@@ -39,7 +39,7 @@ const FILTER_BITS: usize = 1 << 15;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CommitMode {
     /// No report is needed, and replies are sent immediately. Either each commit is durable at once
-    /// (persistent memory), or there is no pool and replies promise nothing.
+    /// (persistent memory), or there is no persistence and replies promise nothing.
     Immediate,
     /// The runtime or the simulator reports it with `CoreEvent::StorageDone`.
     Reported,

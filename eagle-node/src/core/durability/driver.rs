@@ -65,7 +65,7 @@ impl Core {
         durability.on_scrub_read(&mut context, bytes);
     }
 
-    /// Loads a slice of the pool.
+    /// Loads the next records of the shard's log file (its pool).
     pub(crate) fn load_slice(&mut self, records: usize, now: TurnTime, actions: &mut CoreActions) {
         let (durability, mut context) = self.durability_parts(now);
         durability.load_slice(&mut context, records, actions);
@@ -77,7 +77,7 @@ impl Core {
         self.durability.is_node_loading()
     }
 
-    /// Whether the core needs [`crate::core::event::CoreEvent::Load`] to load the next slice.
+    /// Whether the core needs [`crate::core::event::CoreEvent::Load`] to load further records.
     #[inline]
     #[must_use]
     pub fn is_loading(&self) -> bool {

@@ -1,5 +1,5 @@
-//! Durability: which replies may be sent (the commit gate), when the pool file is written and
-//! synced, and how a core recovers its data at startup.
+//! Durability: which replies may be sent (the commit gate), when the shard's log file (its *pool*)
+//! is written and synced, and how a core recovers its data at startup.
 
 pub(crate) mod checkpoint;
 pub mod commit_gate;
@@ -60,7 +60,8 @@ pub(crate) struct DurabilityContext<'a> {
     pub config: &'a Config,
     /// The loading progress of all cores.
     pub loading: &'a LoadingProgress,
-    /// The epochs, which determine which transactions are stable.
+    /// The epochs, which determine which transactions are stable: synced on all their shards, so
+    /// that no crash rolls them back.
     pub epochs: &'a EpochTracker,
     /// Records latency events.
     pub metrics: &'a mut CoreMetrics,

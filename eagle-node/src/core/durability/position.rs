@@ -1,4 +1,4 @@
-//! Tracks the written and the synced tail of a core's log, and publishes both
+//! Tracks up to where a core's log file (its pool) is written and synced, and publishes both tails
 //! ([`crate::shared::cluster::pool_positions`]).
 
 use eagle_pmem::{LogPosition, LogTail};

@@ -1,5 +1,5 @@
-//! Recovery: a core loads an existing pool in slices between its turns. Meanwhile it runs commands
-//! that need no data, and replies `-LOADING` to the rest.
+//! Recovery: a core loads its shard's log file (its *pool*) in slices between the turns of its
+//! event loop. Meanwhile it runs commands that need no data, and replies `-LOADING` to the rest.
 //!
 //! ```text
 //!  Loading ──────────────────────────▶ Committing ──▶ Open     without a pool: Open immediately
@@ -104,8 +104,8 @@ impl DurabilityState {
         }
     }
 
-    /// Starts serving once all loaded data is durable. On a nearly full disk, the reserve for
-    /// deletes has been allocated by then, if possible.
+    /// Starts serving once all loaded data is durable. On a nearly full disk, the space kept back
+    /// for deletes has been allocated by then, if possible.
     pub(crate) fn open_if_durable(&mut self, context: &mut DurabilityContext<'_>, unix_ms: u64) {
         let is_ready = context.shard.loading().is_none() && !context.shard.awaits_reserve();
         if self.recovery == RecoveryPhase::Committing && is_ready {

@@ -1,5 +1,6 @@
-//! The scrubber rereads the pool file and compares it with memory. This module schedules the reads.
-//! The shard verifies its memory itself, as background work.
+//! The scrubber rereads the shard's log file (its pool) and compares it with memory, to find
+//! corruption early. This module schedules the reads. The shard verifies its memory itself, as
+//! background work.
 //!
 //! ```text
 //!  a read is due ─▶ Read ─▶ direct I/O into a runtime buffer ─▶ compare with memory ─▶ log differences

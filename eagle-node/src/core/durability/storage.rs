@@ -1,4 +1,4 @@
-//! Schedules the writes, syncs and growth of a core's pool file.
+//! Schedules the writes, syncs and growth of a core's pool file, which holds its shard's log.
 //!
 //! ```text
 //!  sync      end of turn                         write completes         sync completes
@@ -62,7 +62,7 @@ const WRITE_EVERY_US: u64 = 1_000_000;
 const WRITE_RETRY_US: u64 = 100_000;
 /// The delay before retrying a failed growth.
 const GROW_RETRY_US: u64 = 1_000_000;
-/// The same while there is no reserve for deletes.
+/// The same while no space is kept back for deletes.
 const GROW_RETRY_URGENT_US: u64 = 50_000;
 /// A write or sync that replies wait for is reported as hung after this long.
 const HUNG_US: u64 = 500_000;
@@ -189,7 +189,8 @@ impl StorageOperations {
 }
 
 impl DurabilityState {
-    /// Whether a client waits for synced writes that are not stable yet.
+    /// Whether a client waits for synced writes of a transaction that a crash of another shard
+    /// could still roll back.
     pub(crate) fn awaits_epoch(&self) -> bool {
         self.gate.needs_epoch(self.storage.sync_wanted)
     }

@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | constant time, few arguments | sampled; an unsampled call counts as the last sample |
 //! | others on one shard | measured by the core that executes it |
-//! | multi-shard | the sum of its parts and of the coordinator's steps |
+//! | multi-shard | the sum of its shards' parts and of the coordinator's steps |
 //! | script, `EXEC` | from its start to its end, with the commands that it runs, as in Redis |
 //!
 //! Reading the clock twice would make a pipelined `GET` a fifth slower, which is why such commands
@@ -68,9 +68,11 @@ pub(crate) struct CallTimes {
     measured_ns: u64,
     /// The timer of the coordinator step that is running now.
     step: Option<CallTimer>,
-    /// The fan-out that the command being dispatched has started.
+    /// The index of the fan-out (the state of a multi-core command) that the command being
+    /// dispatched has started.
     new_fan_out: Option<u32>,
-    /// Caches the row of the last request served, since pipelines repeat their commands.
+    /// Caches the command table entry of the last request served, since pipelines repeat their
+    /// commands.
     last_row: &'static CommandRow,
     rng: fastrand::Rng,
 }
@@ -210,8 +212,8 @@ impl CoreMetrics {
 }
 
 impl Core {
-    /// Ends the measurement of a command that this core has dispatched. `awaited` is the session's
-    /// number of pending replies before it.
+    /// Ends the measurement of a command that this core has dispatched. `pending_before` is the
+    /// session's number of pending replies before it.
     #[inline]
     pub(crate) fn end_dispatch_timer(
         &mut self,

@@ -124,8 +124,8 @@ impl CommandLog {
 /// A command's arguments as they are logged: at most 32 of at most 128 bytes each, with secrets
 /// redacted.
 ///
-/// The longest argument has `streamed_bytes` more bytes than `args` contains, which were streamed
-/// to the log.
+/// The longest argument has `streamed_bytes` more bytes than `args` contains, which went directly
+/// to the shard's storage.
 #[must_use]
 pub fn logged_args(spec: &CommandSpec, args: Args<'_>, streamed_bytes: usize) -> Vec<Vec<u8>> {
     let shown = args.len().min(ARGS_MAX);

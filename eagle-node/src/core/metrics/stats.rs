@@ -82,7 +82,7 @@ pub struct CoreStats {
     pub reads: u64,
     /// The number of socket writes.
     pub writes: u64,
-    /// Turns that did any work.
+    /// Event loop turns that did any work.
     pub turns: u64,
     /// The total time of these turns, in nanoseconds.
     pub turns_ns: u64,
@@ -371,13 +371,13 @@ pub struct StatsSnapshot {
     pub storage: StorageStats,
     /// Syncs in flight.
     pub syncs_in_flight: u64,
-    /// The storage of its pool: `none`, `file` or `dax`.
+    /// The storage medium of its pool (the shard's log file): `none`, `file` or `dax`.
     pub pool_mode: &'static str,
     /// Whether acknowledged writes outlive the process.
     pub is_persistent: bool,
     /// Which key commands the cluster allows.
     pub availability: ClusterAvailability,
-    /// The extent size, in bytes.
+    /// The size of an extent (the log's unit of allocation), in bytes.
     pub extent_bytes: u64,
     /// Bytes of old records that a snapshot pins.
     pub snapshot_pinned_bytes: u64,
@@ -411,12 +411,12 @@ pub struct StatsSnapshot {
 /// Which key commands the node's cluster allows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ClusterAvailability {
-    /// Nothing: the cluster is down.
+    /// No key commands: the cluster is down.
     Nothing,
     /// Reads of the node's own keys: the cluster is down, and `cluster-allow-reads-when-down` is
     /// set.
     Reads,
-    /// Everything. This is also the value without a cluster.
+    /// All key commands. This is also the value without a cluster.
     Everything,
 }
 

@@ -9,10 +9,10 @@
 //!
 //! A sample is the time between two clock reads. A sample ends after:
 //!
-//! - each command in a batch of up to `FEW` (clients that do not pipeline), and every command while
-//!   a threshold is below `FINE_THRESHOLD_NS`;
-//! - a command whose work is not bounded by its arguments and reply (`KEYS`, `DEL`, a node
-//!   command), or whose arguments and reply exceed `LARGE` bytes;
+//! - each command in a batch of up to `SMALL_BATCH_MAX` (clients that do not pipeline), and every
+//!   command while a threshold is below `FINE_THRESHOLD_NS`;
+//! - a command whose work is not bounded by its arguments and reply (`KEYS`, `DEL`, a command that
+//!   no shard executes), or whose arguments and reply exceed `LARGE_COMMAND_BYTES`;
 //! - the last command of a batch, and a request from another core.
 //!
 //! A sample that reaches a threshold (`slowlog-log-slower-than`, `latency-monitor-threshold`) is
@@ -270,7 +270,8 @@ fn is_quick(spec: &CommandSpec) -> bool {
             || spec.traits.contains(CommandTraits::BOUNDED_BY_REPLY))
 }
 
-/// A slow part of a command, reported to the client's core.
+/// The cost of a slow or large command, or of one shard's part of it, reported to the client's core
+/// for its command logs.
 #[derive(Debug)]
 pub struct SlowPart {
     request_id: RequestId,

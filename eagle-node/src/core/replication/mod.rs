@@ -2,7 +2,7 @@
 //! thread.
 //!
 //! ```text
-//!  the cut of a full sync ─▶ from then on: command, expiry, eviction ─▶ a batch ─▶ flushed each turn
+//!  a full sync's snapshot ─▶ from then on: command, expiry, eviction ─▶ a batch ─▶ flushed each turn
 //! ```
 //!
 //! - `eagle_shard::command::effect` defines the commands that replicas execute for each change.
@@ -75,7 +75,7 @@ pub enum StreamEvent {
     },
     /// A transaction has ended.
     TransactionEnd(ClientId),
-    /// The shard has made the cut for the snapshot with this number.
+    /// The shard has made the cut (fixed the point in time) for the snapshot with this number.
     SnapshotCut(u64),
     /// A replica has acknowledged an offset.
     ReplicaAck {
@@ -196,7 +196,7 @@ impl ReplicationStream {
 
 impl Core {
     /// Propagates the expirations and evictions that the shard has reported, and the changes of the
-    /// command that just ran. `done` is that command and its reply, or `None` if there was no
+    /// command that just ran. `executed` is that command and its reply, or `None` if there was no
     /// command. `transaction` is the one that the command belongs to.
     #[cold]
     pub(crate) fn propagate(

@@ -7,8 +7,8 @@
 //!  keys changed              │   current    │          next          │   one filter of key hashes each
 //! ```
 //!
-//! At the end of a turn, the core flushes its replication stream as a numbered batch. The
-//! replication thread reports up to which batch all replicas have acknowledged
+//! At the end of an event loop turn, the core flushes its replication stream as a numbered batch.
+//! The replication thread reports up to which batch all replicas have acknowledged
 //! ([`crate::replication::primary`]). The reply to a write waits for the next batch. A read waits
 //! if it exposes a key with an unacknowledged change.
 

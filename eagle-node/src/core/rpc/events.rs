@@ -22,8 +22,7 @@ pub(crate) type ClientId = (CoreId, ConnId);
 pub(crate) enum PeerEvent {
     /// A keyspace event for subscribers, with a sequence number that is shared by all cores.
     Keyspace { sequence: u64, event: &'static str },
-    /// The same for fields of a hash. The key is in the format of
-    /// [`eagle_shard::keyspace::change::ChangedFields`].
+    /// The same for fields of a hash. The key is in the format that `ChangedFields` parses.
     Fields { sequence: u64, event: &'static str },
     /// A client's cached copy of the key is stale. The last field is the client that changed the
     /// key.

@@ -132,7 +132,7 @@ impl Core {
     }
 
     /// A report on whether all of this core's writes so far are synced. It is sent once they are,
-    /// or at the end of `due_us` (monotonic microseconds), but not before its start. A sync is
+    /// or at the end of `window_us` (monotonic microseconds), but not before its start. A sync is
     /// started immediately.
     pub fn report_synced(&mut self, due_us: Range<u64>) -> ReportPayload {
         let durable_position = DurablePosition::new(self.shard.position(), DurabilityLevel::Synced);

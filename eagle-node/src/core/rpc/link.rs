@@ -26,7 +26,7 @@ pub(crate) struct PeerLink {
     pub outstanding: u32,
     /// Bytes of their arguments.
     pub outstanding_bytes: usize,
-    /// Connections that wait for credit.
+    /// Connections that wait for credit: until fewer requests are in flight.
     pub waiters: VecDeque<ConnId>,
 }
 

@@ -1,8 +1,8 @@
 //! The message format between cores. A message carries everything that one core sends to another at
-//! the end of a turn: requests, responses and their bytes.
+//! the end of an event loop turn: requests, responses and their bytes.
 //!
 //! ```text
-//!  requests  ┌──────┬──────┬──────┐   each: request id, row, database, protocol, hash of the first key,
+//!  requests  ┌──────┬──────┬──────┐   each: request id, command, database, protocol, hash of the first key,
 //!            │      │      │      │         first argument and count
 //!            └──┬───┴──────┴──────┘
 //!  args         └─▶ ranges ──▶ bytes  (one buffer for all)
@@ -38,9 +38,9 @@ pub enum RequestId {
         /// The request's sequence number on the connection (wraps).
         request: u32,
     },
-    /// A part of a fan-out.
+    /// One shard's part of a command that was fanned out to several.
     FanOut {
-        /// The index in that core's fan-out table.
+        /// The index in the sending core's fan-out table.
         fan_out: u32,
         /// The index of the part.
         part: u32,
@@ -54,27 +54,28 @@ pub enum RequestKind {
     Run,
     /// Like `Run`, for a command that may use any key of the shard.
     RunAll,
-    /// Execute a part of a multi-shard command, which has already locked its keys.
+    /// Execute this shard's part of a multi-shard command, which has already locked its keys. The
+    /// response is part of the reply.
     RunPart,
-    /// Like `RunPart`, for a step of a command. The response is data for another shard, not a
-    /// reply.
+    /// Like [`Self::RunPart`], for one step of a command or transaction. The response may be data
+    /// for another shard instead of a reply.
     RunLocked,
     /// Lock the keys in the arguments, and respond once they are locked.
     Lock,
     /// Lock all keys of the shard, and respond once they are locked.
     LockAll,
-    /// Like `Lock`, but responds immediately, with `REFUSED` if it would have to wait.
+    /// Like `Lock`, but responds immediately, with `WOULD_BLOCK` if it would have to wait.
     TryLock,
     /// Like `LockAll`, but responds immediately.
     TryLockAll,
-    /// Lock the command's keys and execute it, or respond with `REFUSED`. The keys stay locked.
+    /// Lock the command's keys and execute it, or respond with `WOULD_BLOCK`. The keys stay locked.
     Read,
-    /// Like `Read`, for a command that reads the whole shard.
+    /// Like [`Self::Read`], for a command that reads the whole shard.
     ReadAll,
     /// The connection runs a busy script that holds the keys in the arguments
     /// (`core::transaction::busy_script`). No response.
     Busy,
-    /// Like `Busy`, for a script that has locked all keys of the shard. No response.
+    /// Like [`Self::Busy`], for a script that has locked all keys of the shard. No response.
     BusyAll,
     /// Unlock the keys in the arguments. No response.
     Unlock,
@@ -88,8 +89,8 @@ pub enum RequestKind {
     Prepare,
     /// Another shard could not write its part of the connection's transaction. No response.
     Abort,
-    /// The connection no longer waits for its requests ([`crate::core::blocked::unblock`]).
-    /// No response.
+    /// The connection no longer waits for its requests ([`crate::core::blocked::unblock`]). No
+    /// response.
     StopWaiting,
     /// The connection no longer watches any keys. No response.
     Unwatch,
@@ -97,14 +98,16 @@ pub enum RequestKind {
     Reclaim,
     /// Cache the script in the first argument. No response.
     CacheScript,
-    /// Run this core's part of a node command.
+    /// Run this core's part of a command that no shard executes, such as `INFO`.
     NodeCommand,
     /// Like `Run`, but if there is no data, the client is blocked (`core::blocked::keys`) and the
     /// response is empty.
     RunBlocking,
-    /// Send `Unblocked` when one of these keys is ready. No response.
+    /// Block the client on these keys, and send [`Self::Unblocked`] when one is ready. No response.
     BlockOnKeys,
-    /// Reports how an `RunBlocking` or an `BlockOnKeys` has ended. No response.
+    /// From the keys' core to the client's: the wait of a [`Self::RunBlocking`] or
+    /// [`Self::BlockOnKeys`] has ended, because a key is ready or the wait was cancelled. No
+    /// response.
     Unblocked,
 }
 
@@ -134,12 +137,12 @@ impl RequestKind {
         self == Self::RunAll || self.locks_all()
     }
 
-    /// The kind for a standalone command, which waits for its keys.
+    /// The kind for a command outside a transaction, which waits for its keys.
     pub(crate) fn for_standalone(context: &RequestContext<'_>) -> Self {
         if context.meta.spec.uses_any_key(context.args) { Self::RunAll } else { Self::Run }
     }
 
-    /// Whether it is a standalone command, which waits for its keys.
+    /// Whether it is a command outside a transaction, which waits for its keys.
     pub(crate) fn is_standalone(self) -> bool {
         matches!(self, Self::Run | Self::RunAll)
     }
@@ -254,7 +257,7 @@ pub struct PeerMessage {
     pub response_bytes: Vec<u8>,
     /// When it was first posted, in monotonic microseconds; 0 if it has not been.
     pub posted_us: u64,
-    /// Slow parts of the receiver's commands. Each arrives before its response.
+    /// Slow log timings of work done for the receiver's clients. Each arrives before its response.
     pub slow_parts: Vec<SlowPart>,
     /// The durations of parts of the receiver's fan-outs: the fan-out, and nanoseconds.
     pub part_times: Vec<(u32, u64)>,

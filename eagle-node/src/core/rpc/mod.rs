@@ -1,4 +1,4 @@
-//! RPC between the cores of a node, batched into at most one message per core and turn.
+//! RPC between the cores of a node, batched into at most one message per core and event loop turn.
 //!
 //! A core [sends](send) a request through the [`outbox`] for another core. That core
 //! [serves](serve) it, and its response carries the request's ID. [`events`] travel in the same

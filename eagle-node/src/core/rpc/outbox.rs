@@ -11,11 +11,11 @@
 //! ```
 //!
 //! Offsets within a message have 32 bits. A request that would exceed `bytes_max` starts a new
-//! message, so a turn that moves a lot of data between cores needs several. A single request always
-//! fits, because `eagle_resp` limits a client's buffer to 4 GiB.
+//! message, so an event loop turn that moves a lot of data between cores needs several. A single
+//! request always fits, because `eagle_resp` limits a client's buffer to 4 GiB.
 //!
 //! Invariant: messages are sent in FIFO order. So only one message is posted at a time, because the
-//! ring might reject one and accept the next.
+//! ring buffer between the cores might reject one and accept the next.
 
 use std::collections::VecDeque;
 

@@ -327,8 +327,8 @@ impl Core {
         self.serve_lock_waiters(now);
     }
 
-    /// Runs this core's part of a node command. The report is sent immediately, or once its
-    /// condition is met.
+    /// Runs this core's part of a command that no shard executes, such as `INFO`. The report is
+    /// sent immediately, or once its condition is met.
     fn serve_node_command(
         &mut self,
         from: CoreId,
@@ -592,8 +592,9 @@ impl Core {
         self.peers.links[to.index()].outbox.add_response(response);
     }
 
-    /// Serves this core's requests to itself, and passes the replies of finished fan-outs to their
-    /// sessions, until nothing is left. A borrower leaves that to the core's own thread.
+    /// Serves this core's requests to itself, and passes the replies of finished multi-core
+    /// commands to their sessions, until nothing is left. A thread that has borrowed the core
+    /// leaves that to the core's own thread.
     pub(crate) fn drain_local_messages(&mut self, now: TurnTime) {
         while !self.is_lent {
             if let Some(own) = self.peers.links[self.id.index()].outbox.take() {

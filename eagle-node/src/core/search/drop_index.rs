@@ -1,4 +1,4 @@
-//! Deletes an index's documents in slices when the index is dropped.
+//! Deletes an index's documents in small batches (*slices*) when the index is dropped.
 //!
 //! ```text
 //!  FT.DROPINDEX i DD ─▶ each core deletes some documents ─┬▶ all keys are locked, the last ones deleted, the index dropped

@@ -2,7 +2,8 @@
 //! or fails.
 //!
 //! While total search memory is low, no search waits. Beyond that, long or large searches run one
-//! at a time, so that one finishes and releases its memory. Short ones never wait.
+//! at a time, so that one finishes and releases its memory: it holds the *overdraft*, the right to
+//! exceed the threshold. Short ones never wait.
 
 use eagle_shard::memory::reservation::{MemoryCounter, MemoryReservation};
 

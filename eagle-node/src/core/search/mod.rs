@@ -10,7 +10,8 @@
 //! ```
 //!
 //! A search locks nothing, so writers never wait for it. Each shard starts once no transaction
-//! holds its keys. A long search runs in slices, and the cores serve other clients in between.
+//! holds its keys. A long search runs in several rounds, and the cores serve other clients in
+//! between.
 
 pub(super) mod drop_index;
 mod memory;

@@ -3,7 +3,7 @@
 //! of waiting.
 //!
 //! ```text
-//!  client's core: each tick ─▶ it is busy ─▶ Busy to each shard on which it holds locks
+//!  client's core: each tick ─▶ it is busy ─▶ a notice to each shard on which it holds locks
 //!  shard:         refuses requests that wait for these keys, and new ones, until the unlock
 //! ```
 //!

@@ -6,8 +6,9 @@
 //!  each shard                      Begin ─▶ records, prepare ──┘ durable   └─▶ Commit, unlock
 //! ```
 //!
-//! - The coordinator is the client's core. It logs no decision: after a crash, the markers of all
-//!   shards decide the outcome ([`eagle_shard::persistence::recovery::decide_transactions`]).
+//! - The coordinator is the client's core. It logs no decision: after a crash, the markers in the
+//!   logs of all shards decide the outcome
+//!   ([`eagle_shard::persistence::recovery::decide_transactions`]).
 //! - A shard tags the records of each command with a transaction marker
 //!   ([`eagle_pmem::TransactionMark`]). Its last marker is the *prepare* record, which lists all
 //!   shards that have written.
@@ -15,12 +16,12 @@
 //!   requires. Only then does the coordinator unlock the keys. So no client sees a transaction that
 //!   a server crash can roll back. A power loss can, but only if the client did not wait for a
 //!   sync.
-//! - This core's writes for one client in one turn form one atomic group of records (a *slice*). A
-//!   transaction that fits in one slice needs no markers and no further messages.
+//! - This core's writes for one client in one event loop turn form one *atomic group* of records. A
+//!   transaction that fits in one group needs no markers and no further messages.
 //! - If a shard can no longer write, a transaction may remain undecided. Its keys stay locked until
 //!   the restart.
 //!
-//! Without a pool, shards write none of this.
+//! Without persistence, shards write none of this.
 
 use ahash::AHashMap;
 use eagle_pmem::{ShardSet, TransactionId, TransactionMark, TransactionStep};
@@ -88,7 +89,7 @@ pub(crate) struct TransactionTable {
     coordinated: AHashMap<ConnId, CoordinatedTransaction>,
     joined: AHashMap<(CoreId, ConnId), ParticipantState>,
     last_number: u32,
-    /// Whether a slice is open.
+    /// Whether an atomic group is open.
     in_slice: bool,
 }
 
@@ -103,7 +104,7 @@ impl TransactionTable {
         !self.joined.is_empty()
     }
 
-    /// Whether a slice is open.
+    /// Whether an atomic group is open.
     #[inline]
     pub(crate) fn in_slice(&self) -> bool {
         self.in_slice
@@ -374,9 +375,9 @@ impl Core {
         }
     }
 
-    /// Opens a slice: everything that runs from now on is for one client, and its records form one
-    /// group. Blocked clients see it atomically, even without a pool. Returns false if one is
-    /// already open.
+    /// Opens an atomic group: everything that runs from now on is for one client, and its records
+    /// form one group. Blocked clients see it atomically, even without persistence. Returns false
+    /// if one is already open.
     pub(crate) fn begin_slice(&mut self) -> bool {
         let is_new = !std::mem::replace(&mut self.ongoing.transactions.in_slice, true);
         if is_new && !self.shard.config().in_place {
@@ -385,8 +386,8 @@ impl Core {
         is_new
     }
 
-    /// Ends a slice. If the client's command, `EXEC` or script continues, or other shards take
-    /// part, the slice becomes part of a transaction.
+    /// Ends an atomic group. If the client's command, `EXEC` or script continues, or other shards
+    /// take part, the group becomes part of a transaction.
     pub(crate) fn end_slice(&mut self, conn: ConnId, is_finished: bool, now: TurnTime) {
         self.ongoing.transactions.in_slice = false;
         if self.shard.config().in_place {

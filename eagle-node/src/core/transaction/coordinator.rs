@@ -85,8 +85,8 @@ impl TransactionState {
         Box::new(Self { locks, is_nested: false, is_two_phase, stage, work })
     }
 
-    /// Whether the next step is another slice of work on one shard, which only starts at the end of
-    /// the turn.
+    /// Whether the next step is another bounded slice of work on one shard, which only starts at
+    /// the end of the event loop turn.
     pub(crate) fn is_slicing(&self) -> bool {
         matches!(&self.work, TransactionWork::MultiStep(function) if function.is_slicing())
     }

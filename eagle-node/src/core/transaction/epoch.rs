@@ -1,6 +1,7 @@
-//! A core's part in the epoch protocol ([`crate::shared::epochs`]). At the end of an epoch, the
-//! core knows which transactions are *stable*: durable on all shards, so that no crash can roll
-//! them back. The log can then reuse their space, and replies under `sync always` can be sent.
+//! A core's part in the epoch protocol ([`crate::shared::epochs`]). An epoch is a periodic round in
+//! which all cores sync their logs. At its end, the core knows which transactions are *stable*:
+//! durable on all shards, so that no crash can roll them back. The log can then reuse their space,
+//! and replies under `sync always` can be sent.
 //!
 //! Core 0 starts an epoch every second while any transaction is unstable, and immediately if
 //! something waits for one. With `sync no`, it only starts one if something waits.

@@ -1,10 +1,10 @@
-//! Fan-outs: commands that involve several shards or cores. The client's core sends requests,
-//! collects the responses, and merges them into one reply.
+//! Fan-outs: commands that involve several shards or cores. The client's core sends requests (the
+//! command's *parts*), collects the responses, and merges them into one reply.
 //!
 //! The connection's reply queue reserves a slot for the reply. `per_shard` describes when the
 //! connection resumes after a command that is split across shards. After a multi-step command
-//! ([`crate::core::transaction::coordinator`]) or a node command, it resumes when the command has
-//! finished.
+//! ([`crate::core::transaction::coordinator`]) or a *node command* (one that no shard executes,
+//! such as `INFO`), it resumes when the command has finished.
 
 use std::ops::{Deref, DerefMut};
 

@@ -7,8 +7,8 @@
 //!
 //! The keys stay locked on all shards until every request has its reply. So no other client sees a
 //! partial transaction, and it runs to completion even if its client disconnects. Its requests run
-//! like any others, except that they bypass the locks (`RequestKind::RunLocked`) and never block.
-//! If a shard cannot write, nothing runs.
+//! like any others, except that they bypass the locks and never block. If a shard cannot write,
+//! nothing runs.
 //!
 //! The shards commit the writes together ([`crate::core::transaction::commit`]): after a crash,
 //! either all are present or none. The reply is sent once they are durable on all shards.

@@ -11,8 +11,8 @@
 //!
 //! Consecutive pipelined commands of this kind lock their keys together, if they all read or all
 //! write. So a pipeline waits once per 32 commands. Their writes form one transaction
-//! ([`crate::core::transaction::commit`]). Without a pool, the connection resumes as soon as the
-//! parts are sent, because they run first on each shard.
+//! ([`crate::core::transaction::commit`]). Without persistence, the connection resumes as soon as
+//! the shards' parts are sent, because they run first on each shard.
 
 use eagle_resp::{ArgRange, OwnedArgs, Reply};
 use eagle_shard::{
@@ -297,7 +297,7 @@ impl Core {
             batch.commands.drain(..).for_each(|command| self.refuse_fan_out(command, &line));
             return self.commit_transaction(index, state, now);
         }
-        // Pools and replicas get all parts of a write atomically, so the keys stay locked until
+        // The logs and replicas get all parts of a write atomically, so the keys stay locked until
         // each part has run. Otherwise the unlock immediately follows the parts.
         if batch.spec.writes() && (!self.shard.config().in_place || self.ongoing.stream.is_on()) {
             self.ongoing.fan_outs.await_commands(index, batch);

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!  EVAL ─▶ lock the keys ─▶ the script calls a command ─▶ its shard ─▶ the reply ─▶ ... ─▶ unlock
-//!                           └─ it computes for long: it yields, and resumes in the next turn
+//!                           └─ it computes for long: it yields, and resumes in the next event loop turn
 //! ```
 //!
 //! A call runs like any other command. Meanwhile the session has a separate reply queue for the

@@ -1,5 +1,5 @@
-//! A core's script cache: the sources of scripts and functions, their declared flags, and a pool of
-//! interpreters.
+//! A core's script cache: the sources of scripts and functions, their declared flags, and reusable
+//! Lua interpreters.
 //!
 //! Every core caches all scripts. A core that gets a new script sends it to the others before it
 //! runs. Scripts that only came from `EVAL` are evicted when there are too many or they are too
@@ -24,9 +24,9 @@ use crate::{
 
 /// The maximum `EVAL` scripts that a core caches, as in Redis 7.4.
 const EVAL_SCRIPTS_MAX: usize = 500;
-/// The maximum idle interpreters in the pool.
+/// The maximum idle interpreters that are kept for reuse.
 const IDLE_MAX: usize = 32;
-/// An interpreter below the first size is always pooled. The second limits their total memory,
+/// An idle interpreter below the first size is always kept. The second limits their total memory,
 /// unless there is only one.
 const IDLE_BYTES: std::ops::Range<usize> = 1 << 20..32 << 20;
 /// The overhead per cached script, in bytes.
@@ -286,13 +286,13 @@ impl ScriptCache {
         checked.map_err(ScriptSyntaxError::Lua)
     }
 
-    /// Takes an idle interpreter from the pool, or creates one.
+    /// Takes an idle interpreter, or creates one.
     pub(crate) fn acquire_engine(&mut self) -> ScriptEngine {
         self.engines_in_use += 1;
         self.idle.pop().unwrap_or_else(|| ScriptEngine::new(self.clock))
     }
 
-    /// Returns an interpreter to the pool after its script has finished.
+    /// Keeps an interpreter for reuse after its script has finished, if the limits allow it.
     pub(crate) fn release_engine(&mut self, engine: ScriptEngine) {
         self.engines_in_use -= 1;
         let fits = engine.memory() < IDLE_BYTES.start

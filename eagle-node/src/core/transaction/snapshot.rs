@@ -1,10 +1,10 @@
-//! Snapshots: all shards make a consistent cut, and each core passes its part to the thread that
-//! writes the file.
+//! Snapshots: all shards fix the same point in time (the *cut*), and each core then passes its part
+//! to the thread that writes the file.
 //!
 //! ```text
 //!  BGSAVE, SAVE, or due ─▶ lock everything, shard by shard ─▶ #cut on each ─▶ unlock ─▶ BGSAVE: reply
 //!                                                              │                         SAVE: reply at the end
-//!                          end of each turn: Actions::snapshot ◀┘
+//!                    end of each turn: CoreActions::snapshot ◀──┘
 //! ```
 //!
 //! All keys are locked as for `FLUSHALL` ([`crate::core::transaction::coordinator`]), so on every
@@ -13,8 +13,8 @@
 //! While a script is busy, clients' snapshot commands are refused. An automatic snapshot starts
 //! once the script has finished.
 //!
-//! The final snapshot of a node without pools is the only copy of its data. So writes are paused
-//! from before it starts until the node exits ([`crate::core::blocked::pause`]).
+//! The final snapshot of a node without persistence is the only copy of its data. So writes are
+//! paused from before it starts until the node exits ([`crate::core::blocked::pause`]).
 
 use eagle_resp::{Args, OwnedArgs, Protocol, Reply};
 use eagle_shard::{SnapshotCut, call::DbId, error::Error, spec::CommandSpec};
@@ -37,7 +37,7 @@ use crate::{
     table::{self, CommandRow},
 };
 
-/// The minimum size of an index chunk, except for the last.
+/// The minimum size of a chunk of the shard's key index, except for the last.
 const INDEX_BYTES_MIN: usize = 256 << 10;
 
 /// The placeholder connection for work that no client has requested. No real connection has this
@@ -260,7 +260,7 @@ impl Core {
         self.shared.snapshots.count_writes(if writes < before { writes } else { writes - before });
     }
 
-    /// Requests a background compaction of the pool, as far as that is worthwhile, and a
+    /// Requests a background compaction of the shard's log, as far as that is worthwhile, and a
     /// checkpoint.
     pub fn rewrite_pool(&mut self) {
         self.durability.checkpointer.request();

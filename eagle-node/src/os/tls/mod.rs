@@ -1,5 +1,5 @@
 //! A client's TLS session: converts between the socket's ciphertext and the core's plaintext.
-//! rustls does no I/O itself; the ring carries its bytes like those of any other connection.
+//! rustls does no I/O itself; io_uring carries its bytes like those of any other connection.
 //!
 //! ```text
 //!   socket ─▶ received ─▶ (handshaking? wait for a turn) ─▶ decrypt ─▶ Core::step(Received)
@@ -7,9 +7,9 @@
 //! ```
 //!
 //! A handshake costs as much as thousands of requests, so its bytes wait in a queue from which each
-//! turn takes a few (`CoreLoop::advance_handshakes`). Invariants: none of the core's output is
-//! encrypted before the handshake is done, and output is reported as sent only when all of its
-//! ciphertext was.
+//! event loop iteration takes a few (`CoreLoop::advance_handshakes`). Invariants: none of the
+//! core's output is encrypted before the handshake is done, and output is reported as sent only
+//! when all of its ciphertext was.
 
 pub(crate) mod certificates;
 

@@ -87,8 +87,8 @@ impl Backlog {
         self.end = end;
     }
 
-    /// Drops blocks that are older than the last `bytes` bytes and lie before the offset that a
-    /// replica still needs.
+    /// Drops blocks that are older than the last `bytes` bytes and end before `needed`, the oldest
+    /// offset that a replica still needs.
     pub fn trim(&mut self, bytes: u64, needed: u64) {
         while let Some(first) = self.blocks.front() {
             let block_end = self.start + first.len() as u64;

@@ -1,5 +1,5 @@
 //! Full syncs: which replica gets which snapshot, which is rejected, and when the next snapshot is
-//! taken.
+//! taken. A snapshot's *cut* is its point in time, and fixes its offset in the stream.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -16,8 +16,8 @@ use super::{
 };
 use crate::{shared::replication::replicas::SyncFormats, topology::SlotSet};
 
-/// After a useless snapshot, none is taken for this many times its duration. Replicas retry every
-/// second.
+/// After a snapshot that the replica could not use, none is taken for this many times its duration.
+/// Replicas retry every second.
 const PAUSE_FACTOR: u32 = 10;
 /// The longest such pause if the RDB was not written because hash fields expire.
 const FIELD_EXPIRY_PAUSE_MAX: Duration = Duration::from_secs(30);
@@ -38,7 +38,7 @@ pub(super) struct FullSyncState {
     pub(super) offset: Option<u64>,
     /// The formats being produced. Each one that was written is in `files`.
     pub(super) formats: SyncFormats,
-    /// The slots of a partial snapshot.
+    /// The slots of a snapshot for a slot migration.
     pub(super) slots: SlotSet,
     pub(super) files: Vec<(SyncFormats, SyncRdb)>,
     pub(super) is_written: bool,

@@ -2,7 +2,7 @@
 //! have their writes.
 //!
 //! ```text
-//!   core: a numbered part of the stream ─▶ its offset ─▶ acknowledged by all in-sync replicas
+//!   core: a numbered batch of writes ────▶ its offset ─▶ acknowledged by all in-sync replicas
 //!    ▲                                                                    │
 //!    └────── replies are sent ◀── wake-up ◀── the number is published ◀───┘
 //! ```
@@ -23,9 +23,10 @@ pub(super) struct GroupState {
     pub(super) in_sync: InSyncSet,
     /// The version of the cluster view that it has loaded.
     version: u64,
-    /// Parts of the stream that cores wait for, and the offset after each.
+    /// Batches whose replies the cores are holding, and the stream offset after each.
     markers: VecDeque<(u64, StreamBatchId)>,
-    /// The last announcement that replies must wait, and the cores that have seen it.
+    /// Counts the announcements that replies must wait for replicas. `gated_cores` have seen the
+    /// last.
     generation: u64,
     gated_cores: BTreeSet<CoreId>,
     started: Instant,
@@ -54,7 +55,8 @@ fn acked_offset(link: &ReplicaLink) -> Option<u64> {
 }
 
 impl ReplicationSource {
-    /// Records that a core waits until the replicas have reached the current end of the stream.
+    /// Records that a core holds a batch's replies until the replicas have reached the current end
+    /// of the stream.
     pub(super) fn add_marker(&mut self, marker: StreamBatchId) {
         let (end, markers) = (self.backlog.end(), &mut self.group_state.markers);
         let at_end = markers.iter_mut().rev().take_while(|(offset, _)| *offset == end);
@@ -79,8 +81,8 @@ impl ReplicationSource {
         let is_primary = self.shared.config().1.replica.primary.is_empty();
         let initial_offset = is_primary.then(|| self.backlog.end());
         let group_state = &mut self.group_state;
-        // A node with a new incarnation has lost what it acknowledged on a link from before its
-        // restart. After a power loss nothing else ends that link in time.
+        // A node with a new incarnation (data ID) has lost what it acknowledged on a link from
+        // before its restart. After a power loss nothing else ends that link in time.
         self.links.retain(|link| {
             let is_reincarnated = |node| group_state.in_sync.is_reincarnated(&view.topology, node);
             let has_nothing = matches!(
@@ -94,7 +96,7 @@ impl ReplicationSource {
         group_state.in_sync.set_in_doubt(view.raft.pools != PoolState::Current);
         let epoch = group_state.in_sync.elected_epoch();
         if epoch != before {
-            // The cores will send newer markers.
+            // The cores will send newer batch IDs.
             group_state.markers.clear();
         }
         let announced = self.shared.replicas.generation();

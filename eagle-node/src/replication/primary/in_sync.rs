@@ -170,8 +170,8 @@ impl InSyncSet {
         self.lease_ms = self.lease_ms.max(lease_ms);
     }
 
-    /// While this node's pools are in doubt, it removes no replica from the set and sends no full
-    /// sync.
+    /// While this node's own data is unchecked or stale, it removes no replica from the set and
+    /// sends no full sync.
     pub(super) fn set_in_doubt(&mut self, is_in_doubt: bool) {
         self.is_in_doubt = is_in_doubt;
     }
@@ -210,7 +210,8 @@ impl InSyncSet {
         !has_connected && now_ms < replaced_ms + self.lease_ms
     }
 
-    /// Whether a node's incarnation in this topology differs from the last one loaded.
+    /// Whether a node's incarnation (its data ID) in this topology differs from the last one
+    /// loaded.
     pub(super) fn is_reincarnated(&self, topology: &Topology, node: NodeId) -> bool {
         let known = self.incarnations.get(&node).zip(topology.node(node));
         known.is_some_and(|(known, node)| *known != node.incarnation)

@@ -119,7 +119,7 @@ pub(super) struct ReplicaLink {
     over_soft_limit_since: Option<Instant>,
     /// Bytes to send before anything else.
     preamble: Vec<u8>,
-    /// The RDB that a thread of this node is about to fetch.
+    /// The RDB for a slot migration, whose thread reads the file directly instead of receiving it.
     unfetched: Option<SyncRdb>,
     /// `None` if it supports all data.
     pub(super) compatibility: Option<CompatibilityCheck>,
@@ -192,7 +192,7 @@ impl ReplicaLink {
         self.preamble.extend_from_slice(line.as_bytes());
     }
 
-    /// The shards were cut for its snapshot, at this offset.
+    /// Records that its snapshot has started, at this stream offset.
     pub(super) fn start_snapshot(&mut self, offset: u64) {
         (self.phase, self.offset, self.applied, self.start_offset) =
             (ReplicaState::WaitSnapshotEnd, offset, offset, offset);

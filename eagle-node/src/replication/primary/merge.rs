@@ -97,14 +97,15 @@ fn parse_requests(mut bytes: &[u8]) -> impl Iterator<Item = Vec<&[u8]>> {
 /// Merges the cores' writes into the stream.
 #[derive(Debug, Default)]
 pub struct StreamMerger {
-    /// The selected database, if a replica that starts here would know it.
+    /// The database of the last `SELECT`. `None` if the next command needs a new one, because a
+    /// replica may start here.
     db: Option<DbId>,
     selected: DbId,
     transactions: HashMap<TransactionOwner, Vec<DatabaseCommands>>,
     /// Bytes buffered for unfinished transactions.
     buffered_bytes: u64,
-    /// The offset of the last replica that may not know `HPEXPIREAT`, while it may resync from
-    /// there.
+    /// The offset of the last *legacy* replica (one that may not know `HPEXPIREAT`), while it may
+    /// resync from there.
     old_replica_offset: Option<u64>,
     /// The end offset of the last transaction that contains an `HPEXPIREAT`.
     field_expiry_offset: u64,
@@ -134,13 +135,14 @@ impl StreamMerger {
         self.old_replica_offset = Some(offset);
     }
 
-    /// Whether such a replica can read the stream from this offset without losing a transaction.
+    /// Whether a legacy replica can read the stream from this offset without losing a transaction.
     #[must_use]
     pub fn is_safe_for_old_replica(&self, offset: u64) -> bool {
         offset >= self.field_expiry_offset
     }
 
-    /// Adds `count` commands. With 0, each is sent outside a transaction.
+    /// Adds `count` commands. A count of 0 marks commands that must each be sent outside a
+    /// transaction.
     pub fn add_commands(
         &mut self,
         (db, count): (DbId, u32),

@@ -8,8 +8,9 @@
 //!   snapshot thread ─▶ the RDB for a full sync, in an unnamed file
 //! ```
 //!
-//! - A full sync makes the cores take a snapshot cut. From then on they propagate their writes,
-//!   before any reply and before any message that follows from the write.
+//! - A full sync makes each core take a *cut*: it fixes the point in time of its shard's snapshot.
+//!   From then on the cores propagate their writes (*effects*), before any reply and before any
+//!   message that follows from the write.
 //! - Redis and Valkey encode expiring hash fields differently, and some servers do not support
 //!   them. Those only get a full sync if there is no such field.
 //! - A replica without a module gets no data that needs it (`compatibility`).
@@ -18,7 +19,7 @@
 //! - The thread counts the replicas that have a client's writes (`WAIT`), and wakes the cores when
 //!   there are enough ([`crate::shared::replication::acks`]).
 //!
-//! - While this node follows another server, the stream is that server's (`relayed_stream`).
+//! - While this node replicates another server, it relays that server's stream (`relayed_stream`).
 //!
 //! From: `replication.c` of Redis 7.2.
 
@@ -180,7 +181,7 @@ pub struct ReplicationSource {
     buffer: Vec<u8>,
     /// The replicas of this node's group, in a cluster.
     group_state: GroupState,
-    /// The slots of the next partial snapshot.
+    /// The slots of the next snapshot for a slot migration.
     wanted_slots: SlotSet,
 }
 
@@ -294,12 +295,12 @@ impl ReplicationSource {
         }
     }
 
-    /// Adds a core's events to the stream.
+    /// Adds a batch of a core's events to the stream.
     fn append_part(&mut self, part: &StreamBatch) {
         let (mut start, before) = (0, self.backlog.end());
         let has_old_replica = self.links.iter().any(|link| link.rdb_format == SyncFormats::PLAIN);
         for (event, end) in &part.events {
-            // A cut starts the stream, and commands may follow it in the same part.
+            // A cut starts the stream, and commands may follow it in the same batch.
             let propagates = self.is_active && !self.is_relayed;
             let bytes = &part.bytes[start..*end];
             start = *end;

@@ -1,4 +1,5 @@
-//! The stream while this node is a replica, and across role changes.
+//! Maintains the replication stream while this node is a replica, by relaying its primary's stream,
+//! and switches the source of the stream when the role changes.
 //!
 //! ```text
 //!   replica: chunks of the primary's stream ─▶ backlog, at the same offsets

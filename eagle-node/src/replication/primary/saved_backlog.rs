@@ -2,7 +2,7 @@
 //! the backlog. The next start resumes from there.
 //!
 //! ```text
-//!  eagledb 1 ID CHANGED DATABASE BEGIN BEFORE END\n   the bytes from BEGIN on
+//!  eagledb 1 ID LAST_WRITE DATABASE START PREVIOUS_ID PREVIOUS_END\n   the bytes from START on
 //! ```
 
 use std::sync::Arc;

@@ -27,7 +27,7 @@ use crate::client::{
 /// The lag in bytes above which several transactions are applied as one. Locking each one's keys on
 /// all cores takes longer than a busy primary takes to produce them.
 const BATCHING_LAG_BYTES: u64 = 64 << 10;
-/// Bytes of commands between two offset markers.
+/// Bytes of commands between two entries of `markers`.
 const MARKER_BYTES: u64 = 8 << 10;
 
 /// A partially received transaction.
@@ -55,7 +55,7 @@ pub(super) struct PrimaryStream {
     transaction: Option<PartialTransaction>,
     /// The pipeline was sent a `MULTI` and not yet its `EXEC`. Never true between calls.
     is_batch_open: bool,
-    /// Tracks the synced offset, if there are pools.
+    /// Tracks the synced offset, if the node has persistence.
     pub(super) fsync_tracker: Option<FsyncTracker>,
     /// The primary waits until commands have been applied. Transactions are not batched.
     pub(super) is_synchronous: bool,
@@ -66,8 +66,8 @@ pub(super) struct PrimaryStream {
 }
 
 impl PrimaryStream {
-    /// Opens the stream at the local data's position. If there are pools, everything before
-    /// `synced` is synced.
+    /// Opens the stream at the local data's position. With persistence, everything before `synced`
+    /// is synced to disk.
     pub(super) fn open(
         position: ReplPosition,
         listeners: &LoopbackListeners,

@@ -1,7 +1,7 @@
 //! The node's role: the topology decides whether it is a primary, or which primary it replicates.
 //!
 //! ```text
-//!   topology ─▶ role ─ changed? ─▶ the host deletes another group's keys, and replicates
+//!   topology ─▶ role ─ changed? ─▶ the caller deletes another group's keys, and replicates
 //! ```
 
 use std::convert::Infallible;
@@ -42,7 +42,7 @@ impl GroupRole {
 pub struct RoleTracker {
     /// The last role.
     last: Option<GroupRole>,
-    /// The host has been notified of it.
+    /// The caller has been notified of it.
     is_notified: bool,
     /// The group and election epoch that the node found at startup. Replicas may be further ahead
     /// in that stream than its log, so it serves as the primary only after another election.

@@ -21,8 +21,8 @@ use crate::{
     },
 };
 
-/// Receives and loads a full sync. Returns the spool that buffers the following commands, which
-/// start at `offset`.
+/// Receives and loads a full sync. Returns the spool, a file that buffers the following commands,
+/// which start at `offset`.
 pub(super) fn full_sync(
     link: &mut PrimaryLink,
     connection: &mut ServerConnection,

@@ -59,7 +59,8 @@ const MEMBER_BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// How long a link must work before the back-off is reset.
 const STABLE_AFTER: Duration = Duration::from_secs(300);
 
-/// A spool up to this size is applied without starting another one.
+/// A spool (the stream buffered on disk during a full sync) up to this size is applied without
+/// starting another one.
 const LAST_SPOOL_BYTES: u64 = 1 << 20;
 
 /// The version that the node reports, since it reads everything that Valkey 9.0 writes. Valkey only

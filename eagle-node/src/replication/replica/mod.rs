@@ -105,8 +105,9 @@ impl ReplicaController {
         self.send_replicaof(primary).recv().unwrap_or(Err(RoleChangeError::ShuttingDown))
     }
 
-    /// The same without waiting, for a transaction that has locked keys, because received commands
-    /// may be waiting for those keys. `CONFIG REWRITE` writes the new role at once.
+    /// Like `replicate_from`, but does not wait. It is for a transaction that has locked keys,
+    /// because received commands may be waiting for those keys. `CONFIG REWRITE` writes the new
+    /// role at once.
     pub fn replicate_from_async(&self, primary: &str) {
         let change = |config: &Config| {
             let mut config = config.clone();

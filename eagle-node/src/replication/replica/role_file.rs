@@ -27,8 +27,8 @@ struct SavedRole {
     replicaof: String,
     /// The configured `replicaof` at that time.
     configured: String,
-    /// Identifies the file's owner: servers without pools do not lock their directory, and may
-    /// share it.
+    /// Identifies the file's owner: servers without persistence do not lock their directory, and
+    /// may share it.
     port: u16,
 }
 

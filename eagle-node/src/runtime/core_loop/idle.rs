@@ -1,5 +1,5 @@
 //! How an idle core waits: it spins briefly if more work is likely, and otherwise sleeps in its
-//! ring.
+//! io_uring.
 //!
 //! Sleeping and waking costs about 30 us in a virtual machine, more than a small request. So a core
 //! whose last work arrived within `spin-us` of the work before it spins for that long, in user
@@ -101,8 +101,9 @@ impl CoreLoop {
         }
     }
 
-    /// Submits, and yields the CPU. The core is available for lending meanwhile. Otherwise two
-    /// cores woken by a script would keep each other awake with its calls.
+    /// Submits, and yields the CPU. Meanwhile other threads may borrow the core, to run their
+    /// requests on it. Otherwise two cores woken by a script would keep each other awake with its
+    /// calls.
     fn spin(&mut self) {
         let (clock, mut started_us) = (self.handles.clock, 0);
         self.lend_while(|ring| {

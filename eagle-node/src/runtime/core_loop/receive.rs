@@ -1,6 +1,7 @@
 //! Receives input, either into the ring's shared buffers or directly into a buffer of the core.
 //!
-//! The latter is for the rest of a large request. It saves a copy, and most of the turns.
+//! The latter is for the rest of a large request. It saves a copy, and most of the event loop
+//! iterations.
 
 use std::mem;
 

@@ -1,6 +1,6 @@
-//! Replicas in the core loop: what the core has changed goes to the thread that serves them, and so
-//! does the connection of a replica that joins. If the replica speaks TLS, that goes on in a
-//! [tunnel](crate::client::tls_proxy), and the core and the thread use its plain end.
+//! Replication in the core loop: passes the core's writes, and the connections of new replicas, to
+//! the replication thread. A replica's TLS session continues in a
+//! [proxy](crate::client::tls_proxy), and the core and the thread use its plaintext end.
 
 use std::{io, mem, net::TcpStream, os::fd::OwnedFd};
 

@@ -1,4 +1,4 @@
-//! A ring's file operations, for a pool and its checkpoints.
+//! The io_uring file operations for a shard's log file and its checkpoints.
 //!
 //! Each operation ends with a [`super::RingCompletion::Storage`] that carries its number. The
 //! caller must keep its memory in place until then.

@@ -1,4 +1,4 @@
-//! Writes to a pool's file that bypass the page cache (`O_DIRECT`).
+//! Writes to a pool (a shard's log file) that bypass the page cache (`O_DIRECT`).
 //!
 //! The device reads the log's memory itself, at any time. Meanwhile the core may append records to
 //! the last page of a range, but changes no other page. The block layer may read a page twice, for
@@ -25,7 +25,7 @@ use super::super::ring::{AnonMapping, Ring};
 /// The alignment of direct writes, in the file and in memory. A commit's ranges are whole pages of
 /// this size.
 pub(super) const ALIGN: usize = 4096;
-/// Maximum number of pieces in flight at once.
+/// Maximum number of pieces (contiguous ranges of a write) in flight at once.
 pub(super) const PIECES_MAX: usize = 4;
 
 /// The file opened with `O_DIRECT`, and the buffers of its writes in flight.

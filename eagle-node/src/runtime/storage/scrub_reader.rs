@@ -1,5 +1,5 @@
-//! The scrub's reads of a pool's file: they get the bytes on the device, not those in the page
-//! cache.
+//! Reads for the scrub, the background check that compares a pool (a shard's log file) with memory.
+//! They get the bytes on the device, not those in the page cache.
 //!
 //! ```text
 //!   range ─▶ O_DIRECT read into the buffer ─────▶ fault in the range's memory ─▶ report, to compare
@@ -155,7 +155,7 @@ impl ScrubReader {
                     (buffer.start.as_ptr().add(self.done), left as u32),
                 );
             },
-            // SAFETY: it stays mapped until the end, as the caller of `begin` guarantees.
+            // SAFETY: it stays mapped until the end, as the caller of `start_read` guarantees.
             ScrubStep::Populate => unsafe {
                 ring.populate(READ, (self.memory.0, self.memory.1 as u32));
             },

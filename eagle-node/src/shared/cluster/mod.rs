@@ -1,5 +1,5 @@
-//! The node's view of its cluster. The control plane publishes it, and cores, commands and metrics
-//! read it.
+//! The node's view of its cluster. The control plane (the thread that runs Raft) publishes it, and
+//! cores, commands and metrics read it.
 
 pub mod migration;
 pub mod pool_positions;
@@ -81,7 +81,7 @@ pub struct RaftStatus {
     pub lease_us: u64,
     /// The duration of that lease. `None`: half of its own `cluster-node-timeout`.
     pub lease_ms: Option<u64>,
-    /// Whether the node's pools allow it to assume its role.
+    /// Whether the node's pools (the shards' log files) allow it to assume its role.
     pub pools: PoolState,
 }
 

@@ -1,5 +1,6 @@
-//! How far each core's pool is written and synced. The cores of a cluster node publish it, and the
-//! runtime records it, so that the next startup detects an outdated copy of a pool.
+//! How far each core's pool (its shard's log file) is written and synced. The cores of a cluster
+//! node publish it, and the runtime records it, so that the next startup detects an outdated copy
+//! of a pool.
 
 use std::sync::{Mutex, PoisonError};
 

@@ -82,7 +82,7 @@ pub struct StreamStatus {
 #[derive(Debug)]
 pub struct ReplicaRegistry {
     is_on: AtomicBool,
-    /// Cores propagate their changes without waiting for a snapshot cut.
+    /// Cores propagate their changes without waiting for a snapshot's *cut* (its point in time).
     streams_without_cut: AtomicBool,
     is_full_sync_requested: AtomicBool,
     /// The kinds of snapshots to produce in the next full sync.

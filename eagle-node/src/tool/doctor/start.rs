@@ -24,7 +24,7 @@ pub(super) fn run_checks(config: &Config) -> Vec<DoctorFinding> {
     // The other paths are relative to it. A problem with the directory is a separate finding.
     let entered = env::set_current_dir(&config.dir);
     let has_directory = entered.is_ok();
-    // With pools, their directories were already checked.
+    // With persistence, the storage checks have already covered the directory.
     let directory = entered.err().filter(|_| config.pool == PoolMode::None).map(|error| {
         DoctorFinding::from_start_error(
             "folder",

@@ -1,5 +1,5 @@
-//! The doctor's storage checks: whether the pool directories exist and are writable, which device
-//! they are on, and whether that provides the promised durability.
+//! The doctor's storage checks: whether the directories for pools (the shards' log files) exist and
+//! are writable, which device they are on, and whether that provides the promised durability.
 
 use std::{
     ffi::CString,

@@ -2,7 +2,8 @@
 //! data stays dropped after any crash.
 //!
 //! This takes two syncs ([`Log::is_recovered`]): the headers of dropped extents must be durably
-//! invalid before seals and the sequence mark are written.
+//! invalid before seals (the end markers of extents) and the high-water mark of extent sequence
+//! numbers are written.
 
 use super::{
     DamagedGap, HeaderlessExtent, Log, RecordSlot, RecoveryReport, RecoveryScan, SEQUENCES_SKIPPED,
@@ -108,8 +109,8 @@ impl Log {
         self.mark_written(slot.range(shape.len));
     }
 
-    /// Voids the records of an incomplete transaction. Their mark stays, so that the next recovery
-    /// reaches the same result if this one is interrupted.
+    /// Discards the records of an incomplete transaction. Its Prepare record stays, so that the
+    /// next recovery reaches the same result if this one is interrupted.
     fn void_records(&mut self, range: Range<u64>) {
         let mut at = range.start;
         while at < range.end {

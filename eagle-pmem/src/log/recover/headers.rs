@@ -5,12 +5,13 @@
 //! missing header is damage depends on what was durable. Two things identify an extent without a
 //! header:
 //!
-//! - its records, whose checksums are seeded with the extent's sequence and so reveal it;
+//! - its records, whose checksums are seeded with the extent's sequence number and so reveal it;
 //! - the extent that was opened next, which refers to it.
 //!
-//! A run's header may be valid while the file ends before the run does, because a write beyond the
-//! end extends the file only as far as it got. Nothing of such a run was durable, unless one of
-//! those two sources says so. Since its records are missing, the log ends there.
+//! A *run* is several adjacent extents under one header; all but the first are its *body*. A run's
+//! header may be valid while the file ends before the run does, because a write beyond the end
+//! extends the file only as far as it got. Nothing of such a run was durable, unless one of those
+//! two sources says so. Since its records are missing, the log ends there.
 //!
 //! An extent that neither source identifies is treated as torn: it has no valid records, and no
 //! trace of its successor remains. A checkpoint can still identify it.
@@ -79,7 +80,7 @@ enum HeaderTrace {
     Absent,
     /// A damaged header.
     Damaged,
-    /// A valid header of a run that extends beyond the end of the medium.
+    /// A valid header of a run that extends beyond the end of the backing store.
     TruncatedRun,
 }
 
@@ -239,8 +240,9 @@ impl Log {
         (1..=highest + AHEAD_MAX).contains(&sequence).then_some((sequence, at + len))
     }
 
-    /// Reports the headerless extents that are damage: those that were durable according to the
-    /// newest extent, the newest marker or their own markers, or that another extent refers to.
+    /// Reports the headerless extents that are damaged: those that were durable according to the
+    /// newest extent, the newest sync marker or their own sync markers, or that another extent
+    /// refers to.
     pub(super) fn check_headerless(
         &self,
         headers: &ExtentHeaders,
@@ -320,13 +322,13 @@ impl Log {
         scan.report.damage.extend(damage);
     }
 
-    /// The last marker of an extent without a header.
+    /// The last sync marker of an extent without a header.
     fn marker_of_headerless(&self, id: ExtentId, sequence: u64) -> Option<SyncPoint> {
         let range = self.extents.records_start(id)..self.extents.start(id) + self.extents.bytes();
         self.last_marker(range, ExtentSeed::new(self.extents.pool_id(), sequence))
     }
 
-    /// The last marker in this byte range of an extent, even after invalid records.
+    /// The last sync marker in this byte range of an extent, even after invalid records.
     pub(super) fn last_marker(&self, range: Range<u64>, seed: ExtentSeed) -> Option<SyncPoint> {
         let (mut at, mut marker) = (range.start, None);
         let mut budget = CHECKED_EXTENTS * self.extents.bytes();

@@ -5,8 +5,8 @@
 //! points:
 //!
 //! - before the first invalid record;
-//! - before that record's group, in whichever extent the group started;
-//! - before a transaction that others had seen and that is not complete on all shards.
+//! - before that record's atomic group, in whichever extent the group started;
+//! - before a transaction that clients may have seen and that is not complete on all shards.
 //!
 //! The earlier writes of an incomplete transaction are also discarded. Invalid data that was
 //! durable is damage, and does not end the log.
@@ -24,12 +24,13 @@ use crate::transaction::TransactionMark;
 use std::collections::HashMap;
 use std::ops::Range;
 
-/// The decision on the transactions found on one shard, by the indexes of their marks.
+/// The decision on the transactions found on one shard, by the indexes of their marks (Prepare and
+/// Commit records) in log order.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct RecoveryVerdict {
     /// The log ends before this mark.
     pub end: Option<usize>,
-    /// The transaction pieces that end with these marks are discarded.
+    /// The atomic groups that end with these marks are discarded.
     pub void: Vec<usize>,
 }
 
@@ -66,7 +67,7 @@ struct ExtentSurvey {
     /// The size of the valid records from its start.
     bytes: u64,
     is_sealed: bool,
-    /// The last marker.
+    /// The last sync marker.
     marker: Option<SyncPoint>,
     /// The start of the group that is still open at its end.
     open_group: Option<TailPosition>,
@@ -75,11 +76,11 @@ struct ExtentSurvey {
 /// Where a log ends.
 #[derive(Clone, Copy, Debug)]
 struct LogEnd {
-    /// The cut in the last extent, if the log ends before that extent's records do.
+    /// The truncation point in the last extent, if the log ends before that extent's records do.
     cut: Option<TailPosition>,
     /// Appended extents from this index on are dropped.
     dropped_from: usize,
-    /// It ends before a transaction that others had seen, so the following data may have been
+    /// It ends before a transaction that clients may have seen, so the following data may have been
     /// durable.
     is_decided: bool,
 }
@@ -119,7 +120,7 @@ impl TailSurvey {
 }
 
 impl RecoveryScan {
-    /// The marks of transactions that may not be stable, in log order.
+    /// The marks of transactions that may not be durable on all shards, in log order.
     pub fn marks(&self) -> Vec<TransactionMark> {
         self.tail_survey
             .iter()
@@ -216,7 +217,7 @@ impl Log {
                     survey.is_sealed = end == ExtentEnd::Sealed;
                     survey.open_group = *group;
                     if !survey.is_sealed {
-                        // A marker after invalid records shows that they were durable.
+                        // A sync marker after invalid records shows that they were durable.
                         let rest = self.extents.records_start(id) + reader.used()
                             ..self.extents.records_stop(id);
                         survey.marker =

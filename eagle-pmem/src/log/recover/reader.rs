@@ -2,8 +2,8 @@
 //! records are expected.
 //!
 //! After damaged records, the ordinals and therefore the versions of the following ones are
-//! unknown. The seal has the total count, so the number of missing records is that total minus
-//! those that remain.
+//! unknown. The seal (the extent's last record) has the total count, so the number of missing
+//! records is that total minus those that remain.
 
 use crate::extent::ExtentId;
 use crate::layout::{ExtentKind, RECORD_ALIGN, SEAL_BYTES, meta};
@@ -63,7 +63,7 @@ impl ExtentReader {
         Self { id, start, next: start, stop, durable, until, base, ordinal: 0, used: 0 }
     }
 
-    /// Skips records that are already known, given their size and count.
+    /// Skips records that a checkpoint covers, given their size and count.
     pub(super) fn skip_known(self, used: u64, records: u64) -> Self {
         Self { next: self.start + used, used, ordinal: records, ..self }
     }
@@ -169,7 +169,7 @@ impl Log {
     }
 }
 
-/// Whether this record ends the extent: a seal, or a cut made by an earlier recovery.
+/// Whether this record ends the extent: a seal, or a truncation by an earlier recovery.
 fn is_seal(record: Record<'_>) -> bool {
     record.kind() == RecordKind::Meta && matches!(record.tag(), meta::SEAL | meta::CUT)
 }

@@ -35,7 +35,7 @@ pub enum DamageKind {
     Header,
     /// One or more records.
     Records,
-    /// An extent's seal.
+    /// An extent's seal, which is its last record.
     Seal,
     /// Valid records that followed damaged ones at the end of the log.
     Unreachable,

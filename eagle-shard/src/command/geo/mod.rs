@@ -1,8 +1,8 @@
 //! Geospatial commands. Points are members of a sorted set, with their geohash as the score.
 //!
 //! - [`search`] finds the points in a circle or a box;
-//! - `geo::geohash` turns places into scores and back;
-//! - `geo::shape` reckons distances, and which cells a search looks at.
+//! - `geo::geohash` converts between coordinates and scores;
+//! - `geo::shape` computes distances, and the cells that a search visits.
 //!
 //! Based on `geo.c` of Redis 7.2.
 

@@ -2,12 +2,12 @@
 //!
 //! ```text
 //! 0        4      5        8          16
-//! | "HYLL" | form | unused | estimate | registers
+//! | "HYLL" | enc. | unused | estimate | registers
 //! ```
 //!
-//! The form is 0 for dense and 1 for sparse. The cached estimate is little-endian, and is stale if
-//! its highest bit is set. Dense registers have 6 bits each, starting at the lowest bits of the
-//! first byte. Sparse registers are run-length encoded ([`sparse`]).
+//! The encoding byte is 0 for dense and 1 for sparse. The cached estimate is little-endian, and is
+//! stale if its highest bit is set. Dense registers have 6 bits each, starting at the lowest bits
+//! of the first byte. Sparse registers are run-length encoded ([`sparse`]).
 
 use super::{
     estimate::{HllRegisters, REGISTERS, RegisterHistogram, RegisterUpdate},

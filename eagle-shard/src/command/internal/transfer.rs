@@ -1,5 +1,5 @@
-//! Internal commands that move values between shards or work in slices. Only the node sends them;
-//! clients cannot.
+//! Internal commands that move values between shards, or that do a long job in short steps. Only
+//! the node sends them; clients cannot.
 //!
 //! | command | reply | used by |
 //! | --- | --- | --- |

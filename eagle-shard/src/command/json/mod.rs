@@ -114,7 +114,7 @@ fn open_for_write(
     shard.document_at(found, path.static_prefix(), false).map(|document| Some((found, document)))
 }
 
-/// Loads the part of a document under this path prefix ([`Path::static_prefix`]) for a read.
+/// Loads the part of a document under this path prefix (the path's `static_prefix`) for a read.
 fn open_for_read(
     shard: &mut Shard,
     call: &Call<'_>,

@@ -1,6 +1,7 @@
 //! The input sets of a multi-key command, either local or fetched from other shards.
 //!
-//! A fetched set is a sequence of its members, as in a packed collection.
+//! A set fetched from another shard is a sequence of its members, encoded as in a packed
+//! (single-record) collection.
 
 use std::ops::{ControlFlow, Range};
 

@@ -2,7 +2,7 @@
 //!
 //! - [`delete`] deletes entries by ID;
 //! - [`range`] returns the entries between two IDs;
-//! - [`open_stream`] delivers new entries, with or without a consumer group;
+//! - [`read`] delivers new entries, with or without a consumer group;
 //! - [`group`] manages groups and consumers, [`pending`] the pending entries list (PEL), and
 //!   [`claim`] and [`release`] hand pending entries to other consumers;
 //! - [`producers`] implements idempotent producers;

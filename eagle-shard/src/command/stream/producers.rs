@@ -3,9 +3,9 @@
 //! `XADD` with `IDMP` or `IDMPAUTO` gives an entry an idempotent ID. `XCFGSET` changes the
 //! settings, and `XIDMPRECORD` replicates the IDs.
 //!
-//! The IDs are stored in the pool, and in `DUMP` payloads and `BGSAVE` files, where EagleDB reads
-//! them and Redis and Valkey skip them. The IDs that Redis derives from fields (`IDMPAUTO`) differ
-//! from ours.
+//! The IDs are persisted with the stream, and are included in `DUMP` payloads and `BGSAVE` files,
+//! where EagleDB reads them and Redis and Valkey skip them. The IDs that Redis derives from fields
+//! (`IDMPAUTO`) differ from ours.
 
 use eagle_resp::Args;
 

@@ -269,8 +269,8 @@ pub fn part(args: Args<'_>, index: usize) -> OwnedArgs {
     args.first(keys.start).iter().chain([&args[index], &args[index + keys.len()]]).collect()
 }
 
-/// Like [`part`], with `MAXCOUNT` and `MAXSIZE` reduced by the replies of earlier parts. `None` if
-/// they are used up.
+/// Like [`part`], with `MAXCOUNT` and `MAXSIZE` reduced by the replies for the earlier streams.
+/// `None` if they are used up.
 ///
 /// # Panics
 /// If the command is invalid.
@@ -309,18 +309,18 @@ pub fn is_limited(args: Args<'_>) -> bool {
     XreadRequest::parse_either(args).is_ok_and(|request| request.budget != ReplyBudget::UNLIMITED)
 }
 
-/// The streams in the replies to the parts. Each reply has one stream, or is null.
+/// The streams in the replies to the single-stream commands. Each reply has one stream, or is null.
 fn streams_in(parts: &[Vec<u8>]) -> impl Iterator<Item = &[u8]> + Clone {
     parts.iter().filter_map(|part| part.strip_prefix(b"*1\r\n").or(part.strip_prefix(b"%1\r\n")))
 }
 
-/// Whether any reply to a part has a stream.
+/// Whether any reply to a single-stream command has a stream.
 #[must_use]
 pub fn has_any_stream(parts: &[Vec<u8>]) -> bool {
     streams_in(parts).next().is_some()
 }
 
-/// Merges the replies to all parts into one.
+/// Merges the replies to all single-stream commands into one.
 pub fn merge_replies(parts: &[Vec<u8>], reply: &mut Reply<'_>) {
     let streams = streams_in(parts);
     match (streams.clone().count(), reply.protocol) {

@@ -4,14 +4,15 @@
 //! ```text
 //!  requested ─▶ compaction walk ends, flushed tables are swept ─────────▶ cut ─▶ tables in slices ─▶ complete
 //!                                                                       │      and each segment before it changes
-//!                                                                       └ log state, markers
+//!                                                                       └ log state, FLUSH and SWAP
 //! ```
 //!
 //! At the cut the log's accounting is written, which takes about 30 ns per extent and 10 ns per
-//! large collection. Then each index segment is written as it was at the cut: by background work,
-//! or early when a command is about to change it (see `dash::image`). Anything created after
-//! the cut is excluded: new segments are flagged, and new collections have higher ids. Flushed
-//! tables and deleted collections are written from the queue of data that waits to be freed.
+//! large collection. Then each table gets an *image*: a copy of its segments as they were at the
+//! cut. A segment is copied by background work, or early when a command is about to change it (see
+//! `dash::image`). Anything created after the cut is excluded: new segments are flagged, and new
+//! collections have higher ids. Flushed tables and deleted collections are written from the queue
+//! of data that waits to be freed.
 //!
 //! So the file is byte for byte what a clean shutdown at the cut would have left (except for block
 //! order and access stamps), and is opened by the same rules. It may replace the previous
@@ -59,7 +60,7 @@ pub(crate) fn active_job<'t>(
 }
 
 impl CheckpointJob {
-    /// Collects the blocks already written for a table that is otherwise freed.
+    /// Moves the pending checkpoint blocks of a table that has been freed into this job.
     pub(crate) fn collect_table(&mut self, remains: &mut DetachedTable) {
         remains.write_image_slice(1, &mut self.blocks);
     }

@@ -2,7 +2,7 @@
 //!
 //! A record's checksum is correct, but the pool may come from another program or be handcrafted,
 //! and records are later served without checks. So everything that commands rely on is validated
-//! here: forms, ids, packed encodings and lengths.
+//! here: types, ids, packed encodings and lengths.
 
 use eagle_pmem::{CollectionId, Record, RecordKind, WalkedRecord, layout::NUMBER_MAX};
 
@@ -154,7 +154,7 @@ fn find_defect(record: Record<'_>) -> Option<&'static str> {
     Some(reason)
 }
 
-/// Whether a swap record assigns every space exactly once.
+/// Whether a swap record assigns every stored database number exactly once.
 fn is_permutation(value: &[u8]) -> bool {
     let (spaces, rest) = value.as_chunks::<2>();
     let mut spaces: Vec<usize> =

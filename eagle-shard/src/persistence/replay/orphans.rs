@@ -1,11 +1,12 @@
 //! Cleanup after replay: orphaned records, and keys with missing parts.
 //!
-//! Elements and chunks without a head record, and patches without a base, are dead; a crash can
-//! leave them. A head record without its parts means corruption: a collection without elements, a
-//! large string without the chunks that its head was written with, or two heads of one collection
-//! (the tombstone of the old name was lost; likewise for a patch base). Such keys are removed from
-//! the index immediately, and get a tombstone as soon as the log accepts appends, so that no older
-//! value comes back.
+//! A large value has a *head* record with its key, plus element or chunk records; a *patch* is a
+//! delta to a *base* record. Elements and chunks without a head record, and patches without a base,
+//! are dead; a crash can leave them. A head record without its parts means corruption: a collection
+//! without elements, a large string without the chunks that its head was written with, or two heads
+//! of one collection (the tombstone of the old name was lost; likewise for a patch base). Such keys
+//! are removed from the index immediately, and get a tombstone as soon as the log accepts appends,
+//! so that no older value comes back.
 
 use std::collections::HashMap;
 
@@ -20,7 +21,7 @@ use crate::{
 };
 
 /// The head records of collections or large strings, or patch bases, by id: the database and index
-/// word of each.
+/// entry of each.
 type HeadRecords = HashMap<CollectionId, (usize, IndexWord)>;
 
 impl Shard {
@@ -121,7 +122,7 @@ impl Shard {
     }
 }
 
-/// Moves incomplete heads to `lost`.
+/// Moves incomplete heads to `incomplete`.
 fn take_lost(
     heads: &mut HeadRecords,
     lost: &mut Vec<(usize, IndexWord)>,

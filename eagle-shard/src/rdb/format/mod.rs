@@ -92,7 +92,7 @@ pub const AUX_SEARCH: &[u8] = b"eagle-search";
 pub const AUX_PRODUCERS: &[u8] = b"eagle-producers";
 /// The auxiliary field with the records of all blocks.
 pub const AUX_BLOCKS: &[u8] = b"eagle-blocks";
-/// The auxiliary field with the cuts of all shards.
+/// The auxiliary field with each shard's log position at the time of the snapshot.
 pub const AUX_CUTS: &[u8] = b"eagle-cuts";
 /// The auxiliary field with the offset of [`AUX_BLOCKS`].
 pub const AUX_END: &[u8] = b"eagle-end";
@@ -142,7 +142,7 @@ impl BlockRecord {
     }
 }
 
-/// The position of a shard's log when the snapshot was taken.
+/// The position of a shard's log when the snapshot was taken, its *cut*.
 ///
 /// ```text
 ///  0         8          16

@@ -88,7 +88,7 @@ impl<R: Read> RdbParser<R> {
     /// Reads the next large value, and emits the commands that recreate it.
     ///
     /// # Errors
-    /// The file is corrupt, or `take` failed.
+    /// The file is corrupt, or `emit` failed.
     ///
     /// # Panics
     /// If the last item was not a key with a large value.

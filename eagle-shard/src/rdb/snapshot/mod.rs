@@ -151,7 +151,7 @@ pub struct RdbParser<R> {
     dialect: RdbDialect,
     /// The large value that is read next: its key and type.
     large: Option<(Vec<u8>, u8)>,
-    /// The producer state of the next stream.
+    /// The state of the next stream's idempotent producers.
     producers: Vec<u8>,
     /// The number of streams whose declared length was wrong.
     recounted: u64,
@@ -235,7 +235,7 @@ impl<R: Read> RdbParser<R> {
         let (mut expiry, mut access) = (None, None);
         loop {
             let at = source.offset();
-            // A block covers all bytes before its record.
+            // EagleDB's files have blocks, each followed by a field with its checksum.
             let is_field = source.peek(1)?.first() == Some(&opcode::AUX);
             let block = if is_field { source.block() } else { (0, 0) };
             match source.byte()? {
@@ -399,7 +399,7 @@ fn check_block(record: &[u8], (offset, sum): (u64, u64)) -> Result<(), RdbError>
     }
 }
 
-/// Ignores a checksum error if the file is trusted.
+/// Drops a checksum error if checksums are ignored.
 fn ignore_if_trusted(error: RdbError, is_trusted: bool) -> Result<(), RdbError> {
     let is_checksum_error =
         matches!(error.reason, RdbErrorKind::Checksum | RdbErrorKind::BlockChecksum(_));

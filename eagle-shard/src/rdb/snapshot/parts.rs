@@ -10,7 +10,8 @@
 //! the [`KeyBatch`].
 //!
 //! Invariant: every byte is verified, as if the file were read sequentially. Each part ends with
-//! the record of its block, and the rest ends with the checksum of the file.
+//! the *record* of its block, an auxiliary field with the block's size and checksum. The rest ends
+//! with the checksum of the file.
 
 use std::{
     io::{self, Read},

@@ -23,7 +23,7 @@ use super::{
 const LOOKAHEAD_BYTES: usize = 1 << 20;
 /// Initial lookahead when searching for the end of an item.
 const SEARCH_BYTES: usize = 64 << 10;
-/// Capacity that the window retains.
+/// The capacity that the read buffer (`window`) retains.
 const RETAINED_BYTES: usize = 4 * LOOKAHEAD_BYTES;
 
 /// A file that is read once, sequentially.
@@ -38,7 +38,7 @@ pub(super) struct RdbSource<R> {
     sum: Digest,
     /// The offset of the current block, and the checksum of its bytes.
     block: (u64, Digest),
-    /// Whether the input is only a part, with more of the file after it.
+    /// Whether the input is only a section of the file, with more after it.
     is_part: bool,
     /// Whether the window holds the end of the input. Without this flag, each lookahead near the
     /// end would move all remaining bytes.

@@ -45,7 +45,8 @@ use crate::{
     spec::{CommandRoute, SearchKind},
 };
 
-/// After this many rounds a search counts as long, and yields to other clients between rounds.
+/// After this many rounds of requests to the shards, a search yields to other clients between
+/// rounds.
 const ROUNDS_BEFORE_YIELD: usize = 3;
 /// The size of results from which they are pruned to the best, however few they are.
 const PRUNE_BYTES: usize = 1 << 20;
@@ -81,7 +82,7 @@ pub struct SearchCoordinator {
     rounds: usize,
     /// The hybrid search that the current search is part of.
     hybrid: Option<Box<HybridSearch>>,
-    /// The memory of the tags so far, or of the finished parts of a hybrid search.
+    /// The memory of the tags so far, or of the finished queries of a hybrid search.
     kept_bytes: usize,
     /// The counter of the client's memory.
     client_memory: MemoryCounter,
@@ -211,7 +212,7 @@ impl SearchCoordinator {
         }
     }
 
-    /// Starts the next part of a hybrid search.
+    /// Starts the next query (text or vector) of a hybrid search.
     fn next_part(
         &mut self,
         shard: &Shard,

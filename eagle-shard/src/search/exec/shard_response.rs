@@ -25,7 +25,8 @@ use crate::{
     shard::Shard,
 };
 
-/// The budget in records of one slice of building an index for a search.
+/// The budget of one step of building an index for a search, in units of the time to process one
+/// log record.
 const BUILD_SLICE_RECORDS: usize = 400;
 /// The number of expired documents that are reindexed in one slice.
 const EXPIRED_RECORDS: usize = 200;

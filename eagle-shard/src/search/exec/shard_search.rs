@@ -1,4 +1,5 @@
-//! A search task: the execution of a search on one shard, in slices.
+//! A search task: the execution of a search on one shard. It runs in *slices*, steps with a bounded
+//! amount of work, so that the shard can serve other clients in between.
 //!
 //! ```text
 //!  index built? ─▶ expand terms ─▶ candidates ─▶ match, score, keep the top ─▶ load fields
@@ -94,7 +95,8 @@ pub(crate) struct HitRank {
     pub(crate) score: f64,
     pub(crate) distance: f64,
     pub(crate) sort: RowValue,
-    /// Ties are broken by age, oldest first, and then by key.
+    /// When the document was first indexed, in Unix milliseconds. Ties are broken by this, oldest
+    /// first, and then by key.
     pub(crate) indexed_at: u64,
 }
 
@@ -118,7 +120,7 @@ pub(crate) struct FoundDocument {
 /// A slice of a shard's results.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ResultSlice {
-    /// The ID of the task if it has more, or else 0.
+    /// The ID with which the coordinator requests the task's next slice, or 0 if it is finished.
     pub(crate) task: u64,
     /// The number of matching documents, as far as it is known.
     pub(crate) total: u64,
@@ -346,7 +348,7 @@ impl SearchTask {
         }
     }
 
-    /// Builds the response for this slice. It names the task, unless all results were sent.
+    /// Builds the response for this slice. It has the task's ID, unless all results were sent.
     fn build_slice(
         &self,
         shard: &Shard,
@@ -550,7 +552,7 @@ impl SearchTask {
         {
             work += READ_WORK;
             let known = index.document(document);
-            // The doc ID may have been reused meanwhile.
+            // The doc ID may have been reused meanwhile, for a document that was indexed later.
             let Some(known) = known.filter(|known| known.indexed_at.0 == rank.indexed_at) else {
                 continue;
             };

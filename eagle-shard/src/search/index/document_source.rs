@@ -90,7 +90,7 @@ impl DocumentSource<'_> {
         }
     }
 
-    /// The value of a field for indexing, in the form that a hash would have.
+    /// The value of a field for indexing, encoded as it would be in a hash.
     pub(crate) fn indexed_value(
         &self,
         path: &[u8],

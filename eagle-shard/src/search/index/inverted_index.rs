@@ -1,8 +1,9 @@
 //! An inverted index over text terms or tags: a sorted term dictionary, with a term ID and a
 //! posting list for each term.
 //!
-//! A search holds term IDs and runs in slices while documents change. So an ID is reused only when
-//! no running search can hold it, and searches can find the terms added since they started.
+//! A search holds term IDs and runs in several steps while documents change. So an ID is reused
+//! only when no running search can hold it, and searches can find the terms added since they
+//! started.
 
 use std::{
     collections::{BTreeMap, VecDeque},

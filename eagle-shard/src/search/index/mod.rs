@@ -1,5 +1,5 @@
-//! The index over the documents of one shard. It knows nothing of keys and records: a document is a
-//! name and a function that returns its fields.
+//! One search index over the documents of one shard. It knows nothing of how keys are stored: a
+//! document is a name and a function that returns its fields.
 //!
 //! ```text
 //!  put(key, fields) ─▶ a field's hash is unchanged? ─▶ nothing to do
@@ -62,8 +62,8 @@ pub(crate) struct DocumentIndex {
     bytes: usize,
 }
 
-/// Documents that changed while searches were running. A search runs in slices, and must not miss a
-/// document that matches throughout.
+/// Documents that changed while searches were running. A search runs in several steps, and must not
+/// miss a document that matches throughout.
 #[derive(Debug, Default)]
 struct ChangedDocs {
     searches: ActiveSearches,
@@ -413,7 +413,8 @@ impl DocumentIndex {
         self.fields.iter().filter_map(FieldIndex::vectors).any(VectorIndex::has_work)
     }
 
-    /// Inserts vectors into their graphs. Returns the work done, in work units.
+    /// Inserts pending vectors into their HNSW graphs. Returns the work done, in work units
+    /// (comparisons of numbers).
     pub(super) fn link_vectors(&mut self, work: usize) -> usize {
         let mut done = 0;
         for field in &mut self.fields {

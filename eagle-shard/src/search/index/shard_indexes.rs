@@ -8,7 +8,8 @@
 //! An index reads the key, not the change. So the cause of a change does not matter: a command, a
 //! transaction, expiry, eviction or another shard.
 //!
-//! Existing keys are indexed in slices. A search helps with that build, and waits until it is done.
+//! Existing keys are indexed in small steps, whose budgets count *records*: the time to process one
+//! log record. A search helps with that build, and waits until it is done.
 
 use std::sync::Arc;
 
@@ -29,7 +30,7 @@ use crate::{
 /// The database whose keys are indexed.
 const INDEXED_DB: DbId = DbId(0);
 
-/// The maximum budget of a slice of graph insertion, in records: 20 to 50 us.
+/// The maximum budget of one step of HNSW graph insertion, in records: 20 to 50 us.
 const LINK_RECORDS: usize = 100;
 /// The number of documents that can be freed in the time of one record.
 const DOCUMENTS_PER_RECORD: usize = 4;
@@ -261,8 +262,8 @@ impl Shard {
         self.changes.set_indexed(!catalog.is_empty());
     }
 
-    /// Indexes all changed keys at the end of a turn. Returns whether a flush has dropped the
-    /// indexes since the last call.
+    /// Indexes all changed keys at the end of an event loop iteration. Returns whether a flush has
+    /// dropped the indexes since the last call.
     #[inline]
     pub fn end_indexing(&mut self) -> bool {
         self.index_dirty_keys();

@@ -14,7 +14,8 @@ use crate::search::{
     vector::distance::FloatVector,
 };
 
-/// The attributes that a term is restricted to. `None` means all.
+/// The attributes (the indexed fields, by position in the schema) that a term is restricted to.
+/// `None` means all.
 pub(crate) type FieldScope = Option<Arc<[usize]>>;
 
 /// A parsed query.

@@ -101,7 +101,8 @@ pub struct TermStats {
     pub(crate) total_tokens: u64,
     /// The document frequency of each term.
     pub(crate) doc_freqs: BTreeMap<Vec<u8>, u64>,
-    /// The query expands to too many terms to weight each one.
+    /// The query expands to too many terms to weight each one, so all terms of a pattern get the
+    /// same IDF.
     pub(crate) has_too_many_terms: bool,
 }
 

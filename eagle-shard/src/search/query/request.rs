@@ -72,7 +72,7 @@ pub(crate) struct ResultOptions {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AggregateOptions {
     pub(crate) loads_all: bool,
-    /// The fields to load, each with its property name.
+    /// The fields to load (`LOAD`), each with its property name.
     pub(crate) loaded: Vec<[Vec<u8>; 2]>,
     pub(crate) stages: Vec<PipelineStage>,
     /// `WITHCURSOR`: the rows per read, and the idle timeout in milliseconds.

@@ -2,8 +2,8 @@
 //! `%eagel%`.
 //!
 //! The term dictionary is sorted, so a prefix is a range. For all other patterns every term is
-//! tested, in slices. Invariant: after [`TermExpansion::advance`], all current matching terms are
-//! known, as far as the scan has come.
+//! tested, in steps of bounded work. Invariant: after [`TermExpansion::advance`], all current
+//! matching terms are known, as far as the scan has come.
 
 use ahash::AHashMap;
 use roaring::RoaringBitmap;

@@ -45,7 +45,7 @@ const POLICIES: [&str; 2] = ["return", "fail"];
 pub struct IndexCatalog {
     /// Increases with each change.
     version: u64,
-    /// Identifies the definitions that the nodes of a cluster have agreed on, or 0.
+    /// The fingerprint of the definitions that the nodes of a cluster have agreed on, or 0.
     agreed: u64,
     definitions: BTreeMap<Vec<u8>, Arc<IndexDefinition>>,
     aliases: BTreeMap<Vec<u8>, Vec<u8>>,
@@ -60,7 +60,7 @@ impl IndexCatalog {
         self.version
     }
 
-    /// Identifies the definitions that the nodes of a cluster have agreed on, or 0.
+    /// The fingerprint of the definitions that the nodes of a cluster have agreed on, or 0.
     #[must_use]
     pub fn agreed(&self) -> u64 {
         self.agreed

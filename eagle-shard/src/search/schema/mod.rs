@@ -1,4 +1,5 @@
-//! The schema of an index: which keys it covers, and how their fields are indexed.
+//! The schema of an index: which keys it covers, and how their fields are indexed. As in
+//! RediSearch, an indexed field is called an *attribute*.
 //!
 //! ```text
 //!  FT.CREATE books ON HASH PREFIX 1 book: SCHEMA title TEXT price NUMERIC SORTABLE

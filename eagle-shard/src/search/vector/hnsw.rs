@@ -9,8 +9,9 @@
 //! Inserting a vector takes thousands of distance computations. So each algorithm here runs in
 //! steps, and the graph may change between two of them.
 //!
-//! A deleted node stays as a waypoint until the links around it are repaired ([`GraphRepair`]).
-//! Invariant: every link leads to a node that still has its vector.
+//! A deleted node stays as a *waypoint*, which searches traverse but do not return, until the links
+//! around it are repaired ([`GraphRepair`]). Invariant: every link leads to a node that still has
+//! its vector.
 
 use std::{
     cmp::{Ordering, Reverse},

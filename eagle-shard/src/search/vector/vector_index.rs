@@ -1,12 +1,12 @@
 //! The vector index of one field: vectors by doc ID and, for `HNSW`, their graph.
 //!
 //! ```text
-//!  HSET ─▶ pending ─▶ linked ─▶ deleted ─▶ free          ─▶ in the background, in slices
+//!  HSET ─▶ pending ─▶ linked ─▶ deleted ─▶ free          ─▶ in the background, in small steps
 //!             └── exact ─┴─ through the graph ────▶ a search finds the nearest of both
 //! ```
 //!
 //! A write only adds its vector to the pending set. So it is searchable at once, and no client
-//! waits until it is linked.
+//! waits until it is *linked*: inserted into the graph.
 
 use std::cell::Cell;
 
@@ -102,7 +102,7 @@ impl<'v> HnswTarget<'v> {
     }
 }
 
-/// An HNSW search that runs in slices.
+/// An HNSW search that runs in slices: steps of bounded work.
 #[derive(Debug)]
 pub(crate) struct HnswSearch {
     layer_search: LayerSearch,
@@ -210,7 +210,7 @@ impl VectorIndex {
         known.doc_id = DELETED;
         let is_linked = !known.layers.is_empty();
         if is_quantized || !is_linked {
-            // A waypoint only needs its quantized vector.
+            // A deleted node that searches still traverse only needs its quantized vector.
             known.vector = FloatVector::default();
         }
         if is_linked {

@@ -43,7 +43,7 @@ pub struct CollectionView<'a> {
 pub(super) enum CollectionRepr<'a> {
     /// In one record.
     Packed(PackedView<'a>),
-    /// In one record and a patch.
+    /// In one record, plus a patch record with its recent changes.
     Patched(PatchedView<'a>),
     /// In one record per entry.
     Large(&'a ElementTable, &'a Log),

@@ -3,7 +3,7 @@
 //! Every change is a splice: a range of items is replaced by other items.
 //!
 //! ```text
-//!  packed, up to 16 KiB ─▶ rewritten, or above 1 KiB a patch
+//!  packed (one record), up to 16 KiB ─▶ rewritten, or above 1 KiB a patch record with the changes
 //!  large ─▶ nodes of up to 64 items (`large`)
 //! ```
 //!

@@ -1,4 +1,5 @@
-//! Adds members to a packed set, with Redis' rules for changing the encoding.
+//! Adds members to a packed (single-record) set, with Redis' rules for changing the encoding. A
+//! *large* set has a record per member.
 //!
 //! ```text
 //!  integers only ─▶ packed as integers, up to `integers_max`
@@ -91,8 +92,8 @@ fn convert_to_strings(editor: &mut PackedEditor, limits: &PackedLimits) -> bool 
     })
 }
 
-/// Adds members to a patch of `base`. Returns how many are new, or `None` if a full rewrite is
-/// needed.
+/// Adds members to the patch (delta record) of `base`. Returns how many are new, or `None` if a
+/// full rewrite is needed.
 pub(super) fn patch<'m>(
     builder: &mut PatchBuilder,
     base: PackedView<'_>,

@@ -1,4 +1,4 @@
-//! Ordered collections: sorted insertion into a packed one, and rank queries.
+//! Ordered collections: sorted insertion into a packed (single-record) one, and rank queries.
 //!
 //! From: `zsetAdd` and `zsetTypeCreate` in `t_zset.c` of Redis 7.2, for when a sorted set is large.
 
@@ -85,8 +85,8 @@ pub(super) fn pack<'p>(
     true
 }
 
-/// Adds entries to a patch of `base`. Returns how many are new, or `None` if a full rewrite is
-/// needed.
+/// Adds entries to the patch (delta record) of `base`. Returns how many are new, or `None` if a
+/// full rewrite is needed.
 pub(super) fn patch<'p>(
     builder: &mut PatchBuilder,
     base: PackedView<'_>,

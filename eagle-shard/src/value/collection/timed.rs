@@ -1,9 +1,10 @@
-//! Hashes with expiring fields (`HEXPIRE`), called *timed* hashes.
+//! Hashes with expiring fields (`HEXPIRE`).
 //!
-//! Such a hash has its own form. When packed, each value is prefixed with its field's expiry, and
-//! the entries are sorted by expiry. When large, only the expiring fields have the prefix and are
-//! in the ordered index. The other fields have the records of a plain hash, so a large hash of any
-//! size is converted by writing a new head record.
+//! Such a hash has its own value type. When packed in one record, each value is prefixed with its
+//! field's expiry, and the entries are sorted by expiry. When large (a record per field), only the
+//! expiring fields have the prefix and are in the ordered index. The other fields have the records
+//! of a plain hash, so a large hash of any size is converted by rewriting only its *head*, the
+//! record with its key.
 //!
 //! Commands see neither the prefixes nor expired fields ([`CollectionView`]). A write command
 //! removes the expired fields that it names. Background work removes all of them: it schedules
@@ -114,7 +115,7 @@ impl Shard {
         Ok(if Self::is_timed(found) { hash.visible_at(self.now) } else { hash })
     }
 
-    /// Prepares a timed hash for a command that names `fields`: removes those that have expired, so
+    /// Prepares such a hash for a command that names `fields`: removes those that have expired, so
     /// that the command adds them as new. `None` if the whole hash has expired.
     pub fn remove_expired_fields<'f>(
         &mut self,
@@ -217,7 +218,7 @@ impl Shard {
         let plain = old.filter(|found| !Self::is_timed(*found));
         let id = plain.and_then(|found| collection_of(self.record(found)));
         let added = if let (Some(found), None) = (plain, id) {
-            // A packed hash is rewritten in the timed form.
+            // A packed hash is rewritten with expiry prefixes.
             let mut all: Vec<(Vec<u8>, Vec<u8>)> = Vec::new();
             let hash = self.entries(&HASH, found)?;
             hash.for_each(|(field, value)| {
@@ -271,7 +272,7 @@ impl Shard {
         }
     }
 
-    /// Converts a large hash to the timed form by writing a new head record. Its elements are
+    /// Lets the fields of a large hash expire, by writing a new head record. Its elements are
     /// unchanged.
     fn convert_to_timed(
         &mut self,

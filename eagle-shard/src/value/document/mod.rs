@@ -6,9 +6,10 @@
 //! ```
 //!
 //! Tokens are stored like the items of a list ([`super::collection::list`]): in one record, perhaps
-//! with a patch, or in nodes. So setting a field of a 20 KB document writes a few dozen bytes of
-//! log. A command reads all tokens of its document into a [`JsonDocument`], and addresses values by
-//! token index. Its changes are [`JsonEdits`] of tokens (`store`).
+//! with a patch record of recent changes, or in many records of up to 64 tokens. So setting a field
+//! of a 20 KB document writes a few dozen bytes of log. A command reads all tokens of its document
+//! into a [`JsonDocument`], and addresses values by token index. Its changes are [`JsonEdits`] of
+//! tokens (`store`).
 //!
 //! - [`read`] parses JSON text into tokens, and [`mod@write`] serializes them;
 //! - [`path`] evaluates JSONPath expressions, with the filters of [`filter`].

@@ -1,12 +1,12 @@
 //! Storage of JSON documents in records: read whole, and changed by writing the tokens that differ.
 //!
 //! ```text
-//!  packed, up to 128 KiB ─▶ a patch with the edits since it was written whole, or a full rewrite
-//!  large ─▶ the nodes from the first edit to the last are rewritten, or all of them, in pieces
+//!  packed (one record), up to 128 KiB ─▶ a patch record with the edits since then, or a full rewrite
+//!  large (many records of tokens)     ─▶ the records that cover the edits are rewritten, or all
 //! ```
 //!
-//! A command on a large document may be offloaded ([`crate::offload`]). It then works on a copy,
-//! and its writes are buffered for the key's shard.
+//! A command on a document that is expensive to process may be offloaded ([`crate::offload`]). It
+//! then works on a copy, and its writes are buffered for the key's shard.
 
 use std::ops::{ControlFlow, Range};
 
@@ -48,7 +48,7 @@ const PIECE_BYTES: usize = 32 << 10;
 
 /// Maximum number of tokens scanned for one value before the command is offloaded.
 const SCANNED_MAX: usize = 64 << 10;
-/// Tokens and bytes above which a document is long: processing it takes about a millisecond.
+/// Tokens and bytes above which a document is expensive: processing it takes about a millisecond.
 const LONG_TOKENS: usize = 16 << 10;
 pub(crate) const LONG_BYTES: usize = 256 << 10;
 
@@ -128,7 +128,7 @@ impl Shard {
         reader.finish(prefix).map(Some).map_err(|_| Error::Line(DocumentError::Malformed.message()))
     }
 
-    /// Whether a key has a long document.
+    /// Whether a key has a document that is expensive to process.
     pub(crate) fn has_long_document(&self, found: FoundKey) -> bool {
         let Some(id) = collection_of(self.record(found)) else { return false };
         if found.form() != DOCUMENT.form {
@@ -185,8 +185,8 @@ impl Shard {
         if fits { Ok(()) } else { Err(self.out_of_space_error()) }
     }
 
-    /// Writes all tokens of a document into an empty collection, and reserves space for its head
-    /// record.
+    /// Writes all tokens of a document into an empty collection, and reserves space for the head
+    /// record with its key.
     fn write_pieces(
         &mut self,
         id: CollectionId,
@@ -333,7 +333,7 @@ impl Shard {
         if edits.len() > PATCH_EDITS_MAX {
             return Ok(false);
         }
-        // An edit that only shrinks may use the reserve.
+        // An edit that only shrinks may use the headroom that is kept for deletes.
         let reserve: fn(&mut Self, usize) -> Result<bool, Error> =
             if edits.only_removes() { Self::reserve_privileged } else { Self::reserve_space };
         let mut builder = std::mem::take(&mut self.patch_builder);
@@ -359,7 +359,8 @@ impl Shard {
 
 /// Whether a document fits in one record.
 pub(crate) fn is_packed(document: &JsonDocument) -> bool {
-    // Each token has a length prefix of one byte, or five if it is long.
+    // Each token has a length prefix of one byte, or five from 255 bytes on. `bytes / 50` covers
+    // those four extra bytes.
     let (len, bytes) = (document.len(), document.bytes_len());
     len <= packed::ITEMS_MAX && bytes + len + bytes / 50 <= packed::BYTES_MAX
 }

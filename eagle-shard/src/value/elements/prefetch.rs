@@ -2,7 +2,7 @@
 //! overlap.
 //!
 //! ```text
-//!  located: the table's fingerprints ─▶ the words that match ─▶ their records
+//!  lookup hint ─▶ the table's fingerprints ─▶ the entries that match ─▶ their records
 //! ```
 //!
 //! Prefetching changes nothing, and a useless prefetch is harmless.
@@ -34,7 +34,7 @@ impl ElementTable {
     }
 }
 
-/// The second and third stages: prefetches the words, then the records.
+/// The second and third stages: prefetches the entries, then the records.
 fn prefetch_located(log: &Log, located: &[(&Dash, LookupHint)]) {
     for (dash, at) in located {
         dash.prefetch_words(*at);

@@ -1,14 +1,16 @@
-//! Elements ordered by position: the items of a list or the entries of a stream. Adjacent ones
-//! share a record ([`crate::value::node`]).
+//! Elements ordered by position: the items of a list or the entries of a stream. Up to 64 adjacent
+//! ones share a *node* record ([`crate::value::node`]). Recently pushed ones are *loose*: they have
+//! a record each, until they are packed into a node. A *watermark* record at each end says up to
+//! which position that has happened.
 //!
 //! ```text
 //!  LPUSH ─▶ loose … loose │ node │ node │ item │ node │ loose … loose ◀─ RPUSH
 //!                           │
-//!                          marker: which of its items are deleted
+//!                           deletion bitmap: which of its items are deleted
 //! ```
 //!
-//! Invariants: loose records are contiguous at their end, beyond the limit; each node has at least
-//! one item that is not deleted.
+//! Invariants: loose records are contiguous at their end, beyond the watermark; each node has at
+//! least one item that is not deleted.
 
 use std::{
     borrow::Cow,
@@ -30,7 +32,7 @@ use crate::{
 };
 
 /// Maximum bytes that [`ElementTable::apply_removal`] appends for an element: two tombstones, or a
-/// marker.
+/// deletion bitmap.
 pub(crate) const REMOVAL_BYTES_MAX: usize = 2 * record_bytes_max(24, 0);
 
 /// A list with fewer items is short. A loose item takes about 70 bytes more than one in a node, so
@@ -64,7 +66,7 @@ impl ElementTable {
     #[inline]
     pub(super) fn weight(&self, log: &Log, record: Record<'_>) -> usize {
         match record.tag() {
-            // During replay, a marker may be seen before its node.
+            // During replay, a deletion bitmap may be seen before its node.
             NODE => NodeView::stored_count(record)
                 .saturating_sub(self.deleted(log, record).count_ones() as usize)
                 .max(1),
@@ -72,7 +74,7 @@ impl ElementTable {
         }
     }
 
-    /// The bitmap of a node's deleted items, from its marker.
+    /// The bitmap of a node's deleted items.
     fn deleted(&self, log: &Log, node: Record<'_>) -> u64 {
         let marker = self.get(log, &node::marker_key(node.key()));
         let bits = marker
@@ -91,7 +93,7 @@ impl ElementTable {
         })
     }
 
-    /// If a record is a marker, updates the weight of its node.
+    /// If a record is a deletion bitmap, updates its node's item count in the ordered index.
     pub(super) fn update_node_weight(&mut self, log: &Log, marker: PoolOffset) {
         if self.order == ElementOrder::Position
             && let Some(field) = node::node_key(log.read(marker).key())
@@ -110,7 +112,7 @@ impl ElementTable {
         self.tree.as_mut().expect("it has an order").set_weight(probe, weight);
     }
 
-    /// Stores an element, marker or limit that is imported from another shard.
+    /// Stores an element, deletion bitmap or watermark that is imported from another shard.
     pub(crate) fn put_imported(&mut self, log: &mut Log, field: &[u8], stored: (u8, &[u8])) {
         self.put_stored(log, field, stored);
         if let Some(marker) = self.find(log, self.hashed(field), field) {
@@ -464,14 +466,14 @@ impl ElementTable {
         })
     }
 
-    /// The position up to which loose records at an end are dead.
+    /// The watermark at an end: the position up to which loose records there are dead.
     pub(crate) fn limit<'l>(&self, log: &'l Log, end: SequenceEnd) -> Option<&'l [u8]> {
         let limit = self.get(log, &[end.tag()])?;
         (limit.kind() == RecordKind::Element && limit.tag() == LIMIT).then(|| limit.value())
     }
 
     /// Drops loose records that were packed into a node. `limit` is the position of the last of
-    /// them. Space for the limit record must be reserved.
+    /// them. Space for the watermark record must be reserved.
     pub(crate) fn drop_loose<'f>(
         &mut self,
         log: &mut Log,

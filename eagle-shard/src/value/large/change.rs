@@ -1,4 +1,5 @@
-//! Writes to large strings: whole chunks, or only patches for small changes.
+//! Writes to large strings, which are stored as a *head* record with the key and 64 KiB chunks. A
+//! write replaces whole chunks or, if it is small, only a chunk's *patch* record of recent changes.
 
 use eagle_pmem::{
     CollectionId, PoolOffset, RecordEdit, RecordKind, RecordParts, layout::record_bytes_max,

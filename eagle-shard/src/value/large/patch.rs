@@ -18,7 +18,8 @@
 //! each instead of 64 KiB.
 //!
 //! A patch applies to the last chunk written before it. A chunk that was never written is zeros,
-//! and may have a patch too. Patches are not used when records are changed in place.
+//! and may have a patch too. Patches are not used in a memory-only log, where records are changed
+//! in place.
 
 use std::ops::Range;
 

@@ -1,10 +1,11 @@
-//! Zero-copy reads of a large string, as runs of bytes in its chunks and their patches.
+//! Zero-copy reads of a large string, as byte slices of its 64 KiB chunks and of their patches
+//! (records of recent changes).
 
 use eagle_pmem::{Log, PoolOffset};
 
 use super::{CHUNK_BYTES, HOLE, patch::ChunkPatch};
 
-/// The contents of a hole.
+/// The contents of a *hole*: a chunk that was never written.
 pub(crate) static ZEROS: [u8; CHUNK_BYTES] = [0; CHUNK_BYTES];
 
 /// Whether a piece comes from a hole: zeros without a record.

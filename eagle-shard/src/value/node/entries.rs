@@ -1,4 +1,5 @@
-//! The encoding of stream entries in a node: delta-encoded IDs, and field names stored once.
+//! The encoding of stream entries in a *node*, a record that holds up to 64 of them: delta-encoded
+//! IDs, and field names stored once.
 //!
 //! ```text
 //!  ├─────┬───────┼────┬─────┬─────┬────────┼ ┄     ms: the delta times 2, plus 1 if the entry has

@@ -1,4 +1,5 @@
-//! The patch builder: rewrites a base's current patch with one more change.
+//! The patch builder. A *patch* is a record with all changes to a packed collection since its
+//! *base* record was written; the builder rewrites it with one more change.
 //!
 //! It iterates over the items as they are with the current patch: runs of the base, and inserted
 //! items. A change removes some and inserts others, and the result is encoded again in as few

@@ -1,6 +1,7 @@
-//! The patch table: maps the id of a base to the record of its newest patch.
+//! The patch table: maps the id of a packed collection's *base* record to its newest *patch*, the
+//! record with all changes since.
 //!
-//! Like an element table, it is an index of words that point at records, which carry their own
+//! Like an element table, it is an index of entries that point at records, which carry their own
 //! lookup key. A read consults this one table for the whole shard, which has no more entries than
 //! there are recently changed bases.
 
@@ -135,7 +136,7 @@ impl PatchTable {
         self.table.locate(hashed(self.seed, id_of(patch)))
     }
 
-    /// Prefetches the index words for a hint.
+    /// Prefetches the index entries for a hint.
     pub(crate) fn prefetch_words(&self, at: LookupHint) {
         self.table.prefetch_words(at);
     }

@@ -1,4 +1,6 @@
-//! Writes the changes of a stream, atomically with respect to a crash.
+//! Writes the changes of a stream, atomically with respect to a crash. A small stream is *packed*
+//! in one record, perhaps with a *patch* record of recent changes. In a large one, new entries are
+//! *loose* records of their own until they are packed into *nodes* of up to 64.
 
 use eagle_pmem::{CollectionId, Log, layout::record_bytes_max};
 

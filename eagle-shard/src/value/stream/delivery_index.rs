@@ -26,7 +26,7 @@ const WINDOW_LEN_MAX: usize = 2048;
 /// Entries of all windows of a shard at most: less than 1 MB.
 const ENTRIES_MAX: usize = 8 * WINDOW_LEN_MAX;
 
-/// The order in which entries are claimed. Released entries have the delivery time 0.
+/// The order in which entries are claimed. Those that `XNACK` released have the delivery time 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct DeliveryOrder {
     delivered_ms: u64,

@@ -59,7 +59,7 @@ pub struct ConsumerGroup {
     pub read: Option<u64>,
     /// The number of consumers ever created.
     pub consumers: u64,
-    /// The number of times that entries were released.
+    /// The number of times that entries were released by `XNACK`.
     pub releases: u64,
 }
 

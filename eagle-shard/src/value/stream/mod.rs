@@ -5,9 +5,9 @@
 //! exists, and groups are as durable as entries.
 //!
 //! ```text
-//!  command ─▶ Stream: reads, and buffers its changes ─▶ Changes ─▶ Shard::change_stream
-//!                                                                  ├▶ packed: one record, or a patch
-//!                                                                  └▶ large: one group of elements
+//!  command ─▶ StreamView: buffers changes ─▶ StreamChanges ─▶ Shard::change_stream
+//!                                                             ├▶ small: one record, or a patch
+//!                                                             └▶ large: an atomic group of records
 //! ```
 //!
 //! From: `t_stream.c` of Redis 7.2, for the semantics of the counters.
@@ -300,7 +300,7 @@ impl StreamView<'_> {
         groups.iter().any(|(_, group)| id > group.last || self.pending(*group, id).is_some())
     }
 
-    /// How many pending entries of a group were released.
+    /// How many pending entries of a group were released by `XNACK`.
     #[must_use]
     pub fn released_count(&self, group: ConsumerGroup) -> usize {
         self.count(&item::owned_prefix(group.number, PendingEntry::NO_CONSUMER))

@@ -10,9 +10,9 @@
 //!
 //! Each leaf names its successor, so they may be written in any order. Branches are rebuilt.
 //!
-//! As for an element table (`dash::image`), an image is written either all at once or while
-//! the tree changes. After [`RankTree::start_image`], each leaf is written as it was at that time:
-//! in slices, or early, just before it changes. Leaves created later are excluded.
+//! As for a hash table (`dash::image`), an image is written either all at once or while the tree
+//! changes. After [`RankTree::start_image`], each leaf is written as it was at that time: in
+//! slices, or early, just before it changes. Leaves created later are excluded.
 
 use std::collections::{HashMap, HashSet};
 

@@ -1,8 +1,9 @@
-//! Commands on all keys. The coordinator locks all shards, and each shard runs its part.
+//! Commands on all keys. The coordinator (the client's core) locks all shards, and each shard runs
+//! its part.
 //!
 //! ```text
 //!  FLUSHALL, SWAPDB   lock everything ─▶ run it everywhere ─▶ unlock, reply
-//!  BGSAVE             lock everything ─▶ #cut everywhere
+//!  BGSAVE             lock everything ─▶ each shard fixes the snapshot's point in time (#cut)
 //!  RANDOMKEY          lock everything ─▶ each counts its keys and picks one ─▶ pick among those
 //!  SCAN               the cursor's shard alone ─┬─ that is enough: reply
 //!                                               └─ lock it and the later shards ─▶ a part from each
@@ -116,7 +117,7 @@ pub(super) async fn run(command: &StepContext) -> CommandEnd {
             CommandRoute::Random => {
                 (&data::RANDOM, [data::RANDOM.name.as_bytes()].into_iter().collect())
             }
-            // A node command that locks everything takes a snapshot.
+            // The only command without a shard handler that locks everything is a snapshot.
             _ if matches!(command_spec.run, CommandRunner::Node) => {
                 (&data::CUT, [data::CUT.name.as_bytes(), number.as_bytes()].into_iter().collect())
             }

@@ -1,5 +1,6 @@
-//! The implementations of commands whose keys are on several shards. All their keys stay locked
-//! meanwhile, so they are atomic.
+//! The implementations of commands whose keys are on several shards, as async functions that send
+//! requests to those shards. All their keys stay locked meanwhile, so they are atomic. Long
+//! operations run in *slices* of bounded size, between which the cores serve other clients.
 
 use std::rc::Rc;
 

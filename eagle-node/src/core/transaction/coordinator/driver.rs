@@ -124,7 +124,7 @@ impl StepContext {
     }
 
     /// Like [`Self::request_one`], for one slice of a long operation on one shard. The next slice
-    /// starts in a later turn, so that the cores serve other clients in between.
+    /// starts in a later event loop turn, so that the cores serve other clients in between.
     pub(super) async fn request_slice(&self, request: StepRequest) -> Vec<u8> {
         self.exchange.is_sliced.set(true);
         let response = self.request_one(request).await;

@@ -1,5 +1,6 @@
 //! Multi-step commands: those on keys of several shards (RENAME, SMOVE, LCS and others), on all
-//! shards (FLUSHALL, SWAPDB, BGSAVE), or in slices. Each is an async function.
+//! shards (FLUSHALL, SWAPDB, BGSAVE), or spread over several event loop turns. Each is an async
+//! function.
 //!
 //! ```text
 //!  keys are locked ─▶ the command's async function ─▶ the coordinator commits
@@ -53,7 +54,7 @@ pub(crate) struct MultiStepCommand {
     pub(super) deadline_us: u64,
     /// The client was blocked, and is being retried.
     pub(super) was_blocked: bool,
-    /// How often it was restarted because its result did not fit in the pool.
+    /// How often it was restarted because its result did not fit in the destination shard's log.
     pub(super) retries: usize,
     /// The snapshot that it takes (SAVE).
     pub(super) snapshot: Option<PendingSnapshot>,
@@ -74,7 +75,7 @@ impl MultiStepCommand {
         Self { snapshot: Some(snapshot), ..Self::default() }
     }
 
-    /// Wraps it in a transaction. If it `is_nested` an `EXEC` or a script, that holds the locks.
+    /// Wraps it in a transaction. If it `is_nested` in an `EXEC` or a script, that holds the locks.
     pub(crate) fn into_transaction(
         self,
         spec: &CommandSpec,

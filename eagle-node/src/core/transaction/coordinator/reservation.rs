@@ -1,8 +1,9 @@
-//! The space that a multi-step command reserves along with its locks ([`crate::core::admission`]).
+//! The log space that a multi-step command reserves along with its locks
+//! ([`crate::core::admission`]).
 //!
 //! The size of a copied or computed value is only known once its sources are locked. If it does not
-//! fit in a cache's pool, the command has changed nothing. It unlocks its keys, and restarts after
-//! the destination's shard has evicted more.
+//! fit in the pool (log file) of a shard that may evict, the command has changed nothing. It
+//! unlocks its keys, and restarts after the destination's shard has evicted more.
 
 use eagle_shard::{error::POOL_FULL, memory::free_space::WriteSize, spec::MultiKeyPlan};
 
@@ -14,7 +15,7 @@ use crate::{
 };
 
 /// For each retry: the divisor of the pool size that gives the space to wait for, and whether that
-/// space must be in contiguous extents.
+/// space must be contiguous.
 const RETRIES: [(u64, bool); 3] = [(10, false), (5, false), (5, true)];
 
 impl Core {

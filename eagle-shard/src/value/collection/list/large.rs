@@ -1,10 +1,11 @@
-//! Large lists: nodes of up to 64 items, and *loose* items, with a record each, at both ends
-//! ([`crate::value::elements::sequence`]).
+//! Large lists, stored in many records (*elements*). A *node* record holds up to 64 items. Recently
+//! pushed items at both ends are *loose*: they have a record each, until they are packed into a
+//! node ([`crate::value::elements::sequence`]).
 //!
 //! ```text
 //!  push         ─▶ a loose record per item, or a node with the earlier loose ones (in a short list:
 //!                  also with the adjacent node)
-//!  pop, trim    ─▶ tombstones for whole elements, markers for the others
+//!  pop, trim    ─▶ tombstones for whole elements, deletion bitmaps for parts of nodes
 //!  set, insert  ─▶ the affected node is rewritten, as one or two
 //! ```
 //!
@@ -42,7 +43,7 @@ const GAP_MIN: u64 = 1 << 8;
 /// Minimum number of elements on each side that are rewritten when a gap is used up.
 const NEIGHBOURS_MIN: usize = 4;
 
-/// A run of elements to rewrite, and the positions of its neighbours.
+/// A series of elements to rewrite, and the positions of its neighbours.
 struct RewriteRegion {
     positions: Vec<u64>,
     before: Option<u64>,
@@ -54,8 +55,8 @@ struct RewriteRegion {
 }
 
 impl Shard {
-    /// Writes the items of a list, or a list-like type, as elements, and a head record that
-    /// replaces `old`.
+    /// Writes the items of a list, or a list-like type, as elements, and a head record with its key
+    /// that replaces `old`.
     pub(in crate::value) fn make_list_large(
         &mut self,
         shape: &CollectionType,
