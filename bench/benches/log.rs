@@ -33,7 +33,7 @@ fn append(c: &mut Criterion) {
         b.iter(|| {
             for _ in 0..BATCH {
                 let offset = append_one(&mut hot);
-                hot.kill(std::mem::replace(&mut last, offset));
+                hot.mark_dead(std::mem::replace(&mut last, offset));
             }
         });
     });
@@ -112,7 +112,7 @@ fn relocate(c: &mut Criterion) {
                 let mut log = log(64 << 20);
                 let offsets: Vec<PoolOffset> =
                     (0..records + 1).map(|_| append_one(&mut log)).collect();
-                offsets.iter().step_by(2).for_each(|offset| log.kill(*offset));
+                offsets.iter().step_by(2).for_each(|offset| log.mark_dead(*offset));
                 let victim =
                     log.pick_victim(CompactionPolicy::CostBenefit, 10).expect("a half dead extent");
                 (log, victim)
@@ -125,7 +125,7 @@ fn relocate(c: &mut Criterion) {
 }
 
 fn move_live_records(log: &mut Log, victim: ExtentId) {
-    let mut walk = log.walk(victim);
+    let mut walk = log.start_walk(victim);
     let mut is_live = false;
     while let Some(found) = log.walk_next(&mut walk) {
         let (offset, version) = (found.offset, found.version);

@@ -28,8 +28,8 @@ fn config() -> ShardConfig {
 
 /// Finishes loading a shard. Commits and syncs complete immediately.
 fn finish_loading(shard: &mut Shard) {
-    while let Some(loading) = shard.loading() {
-        shard.load(NOW, 100_000).expect("nothing is damaged");
+    while let Some(loading) = shard.load_progress() {
+        shard.continue_loading(NOW, 100_000).expect("nothing is damaged");
         if loading.bytes_done == loading.bytes_total {
             commit(shard, &mut Vec::new());
         }

@@ -62,7 +62,7 @@ fn prefetch(shard: &Shard, keys: &[[u8; 14]]) {
         let hashed: HashedKey = hash_key(shard.config().seed, key);
         *located = Some(shard.prefetch_bucket(DB, hashed));
     }
-    located.iter().flatten().for_each(|at| shard.prefetch_words(DB, *at));
+    located.iter().flatten().for_each(|at| shard.prefetch_entries(DB, *at));
     located.iter().flatten().for_each(|at| shard.prefetch_record(DB, *at));
 }
 

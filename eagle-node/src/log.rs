@@ -35,7 +35,7 @@ use tracing_subscriber::{Registry, filter::LevelFilter, prelude::*, reload};
 use crate::config::{Config, LogLevel};
 
 /// The maximum number of queued lines.
-const LINES_MAX: usize = 16_384;
+const QUEUED_LINES_MAX: usize = 16_384;
 
 /// The logging state of this process.
 struct LoggerState {
@@ -101,7 +101,7 @@ pub fn start(config: &Config) -> Result<(), LogError> {
         }
     };
     let (queue, guard) = NonBlockingBuilder::default()
-        .buffered_lines_limit(LINES_MAX)
+        .buffered_lines_limit(QUEUED_LINES_MAX)
         .lossy(true)
         .thread_name("log")
         .finish(sink);

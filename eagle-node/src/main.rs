@@ -55,8 +55,8 @@ fn main() -> ExitCode {
                 }
             }
         }
-        Ok(StartupAction::Serve { config, notes, sources }) => {
-            match serve(*config, &notes, &sources) {
+        Ok(StartupAction::Serve { config, startup_messages, sources }) => {
+            match serve(*config, &startup_messages, &sources) {
                 Ok(()) => ExitCode::SUCCESS,
                 Err(message) => {
                     eprintln!("{message}");

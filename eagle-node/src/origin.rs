@@ -70,7 +70,7 @@ pub enum PeerAddr {
         path: String,
     },
     /// An internal thread that loads data, replicates another server or migrates keys.
-    Node {
+    Internal {
         /// It acts for a command that holds its keys' locks, so it does not wait for them.
         holds_locks: bool,
     },
@@ -82,7 +82,7 @@ impl PeerAddr {
     pub fn is_local(&self) -> bool {
         match self {
             Self::Tcp { remote, .. } => remote.ip().to_canonical().is_loopback(),
-            Self::Unix { .. } | Self::Node { .. } => true,
+            Self::Unix { .. } | Self::Internal { .. } => true,
         }
     }
 }
@@ -92,7 +92,7 @@ pub(crate) fn remote_address(peer: &PeerAddr) -> String {
     match peer {
         PeerAddr::Tcp { remote, .. } => format_address(*remote),
         PeerAddr::Unix { path } => format!("{path}:0"),
-        PeerAddr::Node { .. } => "node:0".to_owned(),
+        PeerAddr::Internal { .. } => "node:0".to_owned(),
     }
 }
 
@@ -101,7 +101,7 @@ pub(crate) fn local_address(peer: &PeerAddr) -> String {
     match peer {
         PeerAddr::Tcp { local, .. } => format_address(*local),
         PeerAddr::Unix { path } => format!("{path}:0"),
-        PeerAddr::Node { .. } => "node:0".to_owned(),
+        PeerAddr::Internal { .. } => "node:0".to_owned(),
     }
 }
 

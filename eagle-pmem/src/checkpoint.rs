@@ -39,7 +39,7 @@ const BLOCK_HEADER_BYTES: usize = 16;
 /// Block sizes are a multiple of this many bytes.
 const BLOCK_ALIGN: u64 = 64;
 /// The kind of the end block, whose payload is the number of preceding blocks.
-const END: u8 = 0;
+const BLOCK_KIND_END: u8 = 0;
 
 /// Writes a checkpoint block by block. It becomes visible only after [`CheckpointWriter::finish`].
 #[derive(Debug)]
@@ -86,7 +86,7 @@ impl CheckpointWriter {
     pub fn finish(mut self) -> Result<(), PoolError> {
         let count = self.blocks.to_le_bytes();
         let finish = |this: &mut Self| -> io::Result<()> {
-            this.write(END, &[&count])?;
+            this.write(BLOCK_KIND_END, &[&count])?;
             this.file.flush()?;
             this.file.get_ref().sync_data()?;
             std::fs::rename(temp_path(&this.path), &this.path)?;
@@ -143,7 +143,7 @@ impl CheckpointBlocks {
     /// Adds the end block, which must be the last.
     pub fn add_end_block(&mut self) {
         let count = self.count.to_le_bytes();
-        self.add_block(END, &[&count]);
+        self.add_block(BLOCK_KIND_END, &[&count]);
     }
 
     /// The number of buffered bytes.
@@ -269,7 +269,7 @@ impl MappedCheckpoint {
             if zeros.any(|byte| *byte != 0) {
                 return None;
             }
-            if kind == END {
+            if kind == BLOCK_KIND_END {
                 let is_complete = *payload == count.to_le_bytes() && next == bytes.len();
                 return is_complete.then_some(checkpoint);
             }
@@ -284,7 +284,7 @@ impl MappedCheckpoint {
         std::iter::from_fn(move || {
             let (kind, payload, next) = block_at(self.bytes(), at)?;
             at = next;
-            (kind != END).then_some((kind, payload))
+            (kind != BLOCK_KIND_END).then_some((kind, payload))
         })
     }
 

@@ -43,7 +43,7 @@ impl ExtentSeed {
     /// The checksum of a record at `offset`, given its bytes without the checksum field. For tools
     /// and tests.
     pub fn checksum(self, bytes: &[u8], offset: PoolOffset) -> u32 {
-        RecordHasher::new().checksum(bytes, self.at(offset))
+        RecordHasher::new().checksum(bytes, self.for_record_at(offset))
     }
 
     /// Recovers the extent sequence for which `seed` is valid at `offset`, assuming that it is
@@ -56,7 +56,7 @@ impl ExtentSeed {
 
     /// The seed of the record at `offset`.
     #[inline(always)]
-    pub(crate) const fn at(self, offset: PoolOffset) -> u32 {
+    pub(crate) const fn for_record_at(self, offset: PoolOffset) -> u32 {
         self.0 ^ offset.raw() as u32
     }
 }
@@ -100,14 +100,15 @@ mod tests {
         // 10,000 sequences at one offset, and 10,000 offsets with one sequence, all have distinct
         // seeds.
         let offset = PoolOffset::from_raw(12_345);
-        let mut openings: Vec<u32> =
-            (0..10_000).map(|sequence| ExtentSeed::new(42, sequence).at(offset)).collect();
+        let mut openings: Vec<u32> = (0..10_000)
+            .map(|sequence| ExtentSeed::new(42, sequence).for_record_at(offset))
+            .collect();
         openings.sort_unstable();
         openings.dedup();
         assert_eq!(openings.len(), 10_000);
         let opening = ExtentSeed::new(42, 7);
         let mut seeds: Vec<u32> =
-            (1..=10_000).map(|raw| opening.at(PoolOffset::from_raw(raw))).collect();
+            (1..=10_000).map(|raw| opening.for_record_at(PoolOffset::from_raw(raw))).collect();
         seeds.sort_unstable();
         seeds.dedup();
         assert_eq!(seeds.len(), 10_000);
@@ -120,7 +121,7 @@ mod tests {
             [(1, 1034), (77, 1 << 35), ((5 << 32) + 9, 3), (u64::from(u32::MAX), 8)]
         {
             let offset = PoolOffset::from_raw(raw);
-            let seed = ExtentSeed::new(42, sequence).at(offset);
+            let seed = ExtentSeed::new(42, sequence).for_record_at(offset);
             assert_eq!(ExtentSeed::sequence_of(42, seed, offset, sequence), sequence);
         }
     }

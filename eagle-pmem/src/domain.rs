@@ -116,7 +116,7 @@ pub(crate) fn detect_write_back(file: &File) -> io::Result<WriteBack> {
             "this processor cannot write a cache line back to memory",
         )
     };
-    WriteBack::of_cpu().ok_or_else(unsupported)
+    WriteBack::best_for_cpu().ok_or_else(unsupported)
 }
 
 /// Determines how a pool in this directory would be persisted with DAX. `None` if it would be an
@@ -156,10 +156,9 @@ mod tests {
         // error.
         let dir = tempfile::tempdir().unwrap();
         let found = probe_write_back(dir.path()).unwrap();
-        assert!(
-            found
-                .is_none_or(|found| Some(found) == WriteBack::of_cpu() || found == WriteBack::Eadr)
-        );
+        assert!(found.is_none_or(
+            |found| Some(found) == WriteBack::best_for_cpu() || found == WriteBack::Eadr
+        ));
         assert!(probe_write_back(&dir.path().join("none")).is_err());
         let file = create_unlinked_file(dir.path()).unwrap();
         assert_eq!(detect_write_back(&file).ok(), found, "as on file systems without O_TMPFILE");

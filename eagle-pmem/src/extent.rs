@@ -37,7 +37,7 @@ pub(crate) const RESIDENT_FREE_MAX: usize = 4;
 /// The same limit with a backing store, where a freed extent can be reused only after two syncs. It
 /// covers overwrites at 150 MB/s during that time, and is also capped at half of the extents in
 /// use.
-const RESIDENT_FREE_MAX_ON_MEDIUM: usize = 32;
+const RESIDENT_FREE_MAX_PERSISTENT: usize = 32;
 
 /// The index of an extent in its pool, from 0.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -70,7 +70,7 @@ pub enum ExtentState {
     /// Full: its records can only die or be moved.
     Sealed,
     /// The second or a later extent of a run.
-    Body,
+    RunBody,
     /// Freed, but not reusable until the backing store has recorded that.
     PendingFree,
 }
@@ -80,28 +80,28 @@ pub enum ExtentState {
 #[derive(Clone, Copy, Debug)]
 #[repr(C, align(64))]
 pub struct Extent {
-    pub(crate) live: u64,
+    pub(crate) live_bytes: u64,
     /// A lower bound on the log's version when the first record in this extent died. `u64::MAX` if
     /// none is dead, or the log is not recoverable.
-    pub(crate) first_death: u64,
+    pub(crate) first_death_version: u64,
     pub(crate) sequence: u64,
     pub(crate) version_base: u64,
-    pub(crate) used: u64,
-    pub(crate) records: u64,
+    pub(crate) used_bytes: u64,
+    pub(crate) record_count: u64,
     /// At the head, the number of extents in the run. In the body, the distance back to the head.
-    pub(crate) run: u32,
+    pub(crate) run_len: u32,
     pub(crate) kind: ExtentKind,
     pub(crate) state: ExtentState,
     pub(crate) seed: ExtentSeed,
     /// The size of its live tombstones, and the highest version that any of them had.
-    pub(crate) tombstones: u64,
+    pub(crate) tombstone_bytes: u64,
     pub(crate) tombstone_version_max: u64,
     /// The sync progress at the time it was opened, as in its header.
-    pub(crate) durable_before: u64,
-    pub(crate) durable_except: u64,
+    pub(crate) durable_before_sequence: u64,
+    pub(crate) durable_except_sequence: u64,
     /// The sequence and index of the extent that records were appended to before this one.
-    pub(crate) previous: (u64, u32),
-    pub(crate) hint: u64,
+    pub(crate) previous_appended: (u64, u32),
+    pub(crate) index_size_hint: u64,
     /// It was open when the process exited, and is less than half full.
     pub(crate) is_underfilled: bool,
 }
@@ -113,19 +113,19 @@ impl Extent {
         sequence: 0,
         seed: ExtentSeed::NONE,
         version_base: 0,
-        used: 0,
-        live: 0,
-        records: 0,
-        tombstones: 0,
+        used_bytes: 0,
+        live_bytes: 0,
+        record_count: 0,
+        tombstone_bytes: 0,
         tombstone_version_max: 0,
-        first_death: u64::MAX,
-        run: 1,
+        first_death_version: u64::MAX,
+        run_len: 1,
         kind: ExtentKind::Appended,
         state: ExtentState::Free,
-        durable_before: 0,
-        durable_except: 0,
-        previous: (0, 0),
-        hint: 0,
+        durable_before_sequence: 0,
+        durable_except_sequence: 0,
+        previous_appended: (0, 0),
+        index_size_hint: 0,
         is_underfilled: false,
     };
 
@@ -146,22 +146,22 @@ impl Extent {
 
     /// The size of its records, dead or live, excluding the header.
     pub const fn bytes_used(&self) -> u64 {
-        self.used
+        self.used_bytes
     }
 
     /// The size of its live records.
     pub const fn bytes_live(&self) -> u64 {
-        self.live
+        self.live_bytes
     }
 
     /// The number of its records, dead or live.
-    pub const fn records(&self) -> u64 {
-        self.records
+    pub const fn record_count(&self) -> u64 {
+        self.record_count
     }
 
     /// The number of adjacent extents that it covers: 1, except for a run.
-    pub const fn run(&self) -> u32 {
-        self.run
+    pub const fn run_len(&self) -> u32 {
+        self.run_len
     }
 }
 
@@ -170,38 +170,38 @@ pub(crate) struct ExtentTable {
     table: Vec<Extent>,
     /// Free extents that are still resident, most recently freed last. If there are too many, the
     /// first is being released.
-    resident: VecDeque<u32>,
-    /// Bytes of the first extent in `resident` that are already released.
-    released_bytes: u64,
+    free_resident: VecDeque<u32>,
+    /// Bytes of the first extent in `free_resident` that are already released.
+    partly_released_bytes: u64,
     /// A configurable limit on resident free extents, in addition to the usual one.
     resident_limit: usize,
     /// Whether all free extents are being released, until that is done or an extent is needed
     /// again.
     is_purging: bool,
     /// Free extents that are not resident. With a backing store, they have disk space.
-    released: BTreeSet<u32>,
+    free_nonresident: BTreeSet<u32>,
     /// A range of free extents, in neither set, that is held for the runs of the current
     /// reservation.
-    held: Range<u32>,
+    held_for_run: Range<u32>,
     gap: PlannedGap,
     in_use: usize,
     next_sequence: u64,
     /// The number of extents for which address space is reserved.
-    addressable: usize,
+    addressable_extents: usize,
     /// The number of extents that a backing store may have for ordinary writes. Those beyond are
     /// headroom for deletes and compaction.
-    writer_limit: usize,
+    ordinary_extents_max: usize,
     /// The growth state of the backing store, if there is one.
-    growth: Option<GrowthState>,
+    backing_store: Option<BackingStoreSpace>,
     pool_id: u64,
-    shift: u32,
+    extent_shift: u32,
 }
 
 /// The state of growing a backing store.
 #[derive(Default)]
-struct GrowthState {
+struct BackingStoreSpace {
     /// Extents that are being allocated and zeroed. They count as pending free until then.
-    in_progress: Option<Range<u32>>,
+    growing: Option<Range<u32>>,
     /// Whether extents may be opened only in allocated space, and not in space that is assumed to
     /// be available.
     needs_allocated_space: bool,
@@ -212,14 +212,14 @@ struct GrowthState {
     is_low_on_space: bool,
     /// The growth in progress is a single extent for deletes and compaction, on a full backing
     /// store.
-    is_for_reserve: bool,
+    is_growing_for_reserve: bool,
     /// Whether the backing store is persistent memory. Space is then never assumed, because nothing
     /// backs the addresses beyond its end.
     is_dax: bool,
     /// Whether the growth in progress fills holes, rather than extending the backing store.
     fills_holes: bool,
     /// The minimum growth step, in extents.
-    min: u64,
+    growth_step_min: u64,
     holes: HoleTracker,
 }
 
@@ -230,29 +230,29 @@ pub const GROWTH_BYTES_MIN: u64 = 4 << 20;
 pub(crate) const GROWTH_BYTES_MAX: u64 = 64 << 20;
 
 impl ExtentTable {
-    pub(crate) fn new(pool_id: u64, extent_bytes: usize, addressable: usize) -> Self {
+    pub(crate) fn new(pool_id: u64, extent_bytes: usize, addressable_extents: usize) -> Self {
         Self {
             table: Vec::new(),
-            resident: VecDeque::new(),
-            released_bytes: 0,
+            free_resident: VecDeque::new(),
+            partly_released_bytes: 0,
             resident_limit: usize::MAX,
             is_purging: false,
-            released: BTreeSet::new(),
-            held: 0..0,
+            free_nonresident: BTreeSet::new(),
+            held_for_run: 0..0,
             gap: PlannedGap::default(),
             in_use: 0,
             next_sequence: 1,
-            addressable,
-            writer_limit: addressable,
-            growth: None,
+            addressable_extents,
+            ordinary_extents_max: addressable_extents,
+            backing_store: None,
             pool_id,
-            shift: extent_bytes.trailing_zeros(),
+            extent_shift: extent_bytes.trailing_zeros(),
         }
     }
 
     /// Creates the table for a backing store with space for `extents` extents, all free and
     /// reusable. `is_dax` is whether it is persistent memory.
-    pub(crate) fn on_medium(
+    pub(crate) fn with_backing_store(
         pool_id: u64,
         extent_bytes: usize,
         addressable: usize,
@@ -261,25 +261,25 @@ impl ExtentTable {
     ) -> Self {
         let mut table = Self::new(pool_id, extent_bytes, addressable);
         table.table = vec![Extent::FREE; extents];
-        table.released = (0..extents as u32).collect();
-        table.growth = Some(GrowthState {
+        table.free_nonresident = (0..extents as u32).collect();
+        table.backing_store = Some(BackingStoreSpace {
             is_dax,
-            min: GROWTH_BYTES_MIN.div_ceil(extent_bytes as u64),
-            ..GrowthState::default()
+            growth_step_min: GROWTH_BYTES_MIN.div_ceil(extent_bytes as u64),
+            ..BackingStoreSpace::default()
         });
         table
     }
 
     /// Size of an extent in bytes.
     #[inline(always)]
-    pub(crate) const fn bytes(&self) -> u64 {
-        1 << self.shift
+    pub(crate) const fn extent_bytes(&self) -> u64 {
+        1 << self.extent_shift
     }
 
     /// The bytes of an extent that are available for records.
     #[inline(always)]
-    pub(crate) const fn payload(&self) -> u64 {
-        self.bytes() - EXTENT_OVERHEAD
+    pub(crate) const fn payload_bytes(&self) -> u64 {
+        self.extent_bytes() - EXTENT_OVERHEAD
     }
 
     /// The number of extents that are open, sealed or part of a run.
@@ -290,7 +290,7 @@ impl ExtentTable {
 
     /// The number of free extents that were used before, and how many of them are resident.
     pub(crate) fn free_counts(&self) -> (usize, usize) {
-        (self.table.len() - self.in_use, self.resident.len() + self.held.len())
+        (self.table.len() - self.in_use, self.free_resident.len() + self.held_for_run.len())
     }
 
     pub(crate) const fn pool_id(&self) -> u64 {
@@ -312,36 +312,37 @@ impl ExtentTable {
     /// The extent, or head of a run, that contains this byte offset.
     #[inline]
     pub(crate) fn id_of(&self, byte: u64) -> ExtentId {
-        let index = (byte - SUPERBLOCKS_BYTES as u64) >> self.shift;
+        let index = (byte - SUPERBLOCKS_BYTES as u64) >> self.extent_shift;
         match self.table[index as usize] {
-            Extent { state: ExtentState::Body, run, .. } => ExtentId(index as u32 - run),
+            Extent { state: ExtentState::RunBody, run_len, .. } => ExtentId(index as u32 - run_len),
             _ => ExtentId(index as u32),
         }
     }
 
     /// The index of the extent that contains this byte offset, even in a run's body.
     pub(crate) const fn index_of(&self, byte: u64) -> u32 {
-        ((byte - SUPERBLOCKS_BYTES as u64) >> self.shift) as u32
+        ((byte - SUPERBLOCKS_BYTES as u64) >> self.extent_shift) as u32
     }
 
     /// The byte offset at which the extent starts.
-    pub(crate) const fn start(&self, id: ExtentId) -> u64 {
-        SUPERBLOCKS_BYTES as u64 + ((id.0 as u64) << self.shift)
+    pub(crate) const fn start_offset(&self, id: ExtentId) -> u64 {
+        SUPERBLOCKS_BYTES as u64 + ((id.0 as u64) << self.extent_shift)
     }
 
     /// The offset of its first record.
     pub(crate) const fn records_start(&self, id: ExtentId) -> u64 {
-        self.start(id) + extent_header::BYTES as u64
+        self.start_offset(id) + extent_header::BYTES as u64
     }
 
     /// The offset after its last record.
     pub(crate) fn records_end(&self, id: ExtentId) -> u64 {
-        self.records_start(id) + self.get(id).used
+        self.records_start(id) + self.get(id).used_bytes
     }
 
     /// The end of its space for records. The seal comes after that.
-    pub(crate) fn records_stop(&self, id: ExtentId) -> u64 {
-        self.start(id) + u64::from(self.get(id).run) * self.bytes() - SEAL_BYTES as u64
+    pub(crate) fn records_limit(&self, id: ExtentId) -> u64 {
+        self.start_offset(id) + u64::from(self.get(id).run_len) * self.extent_bytes()
+            - SEAL_BYTES as u64
     }
 
     /// Every open or sealed extent. A run appears once.
@@ -356,8 +357,8 @@ impl ExtentTable {
     }
 
     /// The number of adjacent extents needed for `len` bytes of records.
-    pub(crate) const fn count_for(&self, len: u64) -> u32 {
-        (len + EXTENT_OVERHEAD).div_ceil(self.bytes()) as u32
+    pub(crate) const fn run_len_for(&self, len: u64) -> u32 {
+        (len + EXTENT_OVERHEAD).div_ceil(self.extent_bytes()) as u32
     }
 
     /// Opens a free extent, preferably a resident one, or a run of `count`. While the backing store
@@ -373,7 +374,7 @@ impl ExtentTable {
         // Otherwise a writer that frees extents steadily would keep the purge going forever, and
         // every page that it writes would be a fresh one.
         self.is_purging = false;
-        let spares_allocated = self.should_spare_allocated(count as usize);
+        let spares_allocated = self.should_save_allocated(count as usize);
         let index = if count == 1 && spares_allocated {
             self.take_outside_gap(|all| {
                 all.take_hole().or_else(|| all.grow(1)).or_else(|| all.take_allocated())
@@ -382,11 +383,15 @@ impl ExtentTable {
             self.take_outside_gap(|all| {
                 all.take_allocated().or_else(|| all.take_hole()).or_else(|| all.grow(1))
             })?
-        } else if self.growth.is_some() && !spares_allocated {
+        } else if self.backing_store.is_some() && !spares_allocated {
             // Prefers space that the backing store has over space that it would have to allocate.
-            self.take_held(count).or_else(|| self.take_gap(count)).or_else(|| self.grow(count))?
+            self.take_held_run(count)
+                .or_else(|| self.take_adjacent_free(count))
+                .or_else(|| self.grow(count))?
         } else {
-            self.take_held(count).or_else(|| self.grow(count)).or_else(|| self.take_gap(count))?
+            self.take_held_run(count)
+                .or_else(|| self.grow(count))
+                .or_else(|| self.take_adjacent_free(count))?
         };
         Some(self.start_run(index, count, kind, version_base, synced))
     }
@@ -394,14 +399,14 @@ impl ExtentTable {
     /// Holds `count` adjacent extents, so that opening runs of that total length cannot fail.
     /// Releases the previous hold.
     pub(crate) fn hold_run(&mut self, count: u32) -> bool {
-        let held = std::mem::replace(&mut self.held, 0..0);
+        let held = std::mem::replace(&mut self.held_for_run, 0..0);
         self.put_back(held);
-        if self.growable() >= count as usize {
+        if self.growable_count() >= count as usize {
             return true;
         }
-        match self.take_gap(count) {
+        match self.take_adjacent_free(count) {
             Some(first) => {
-                self.held = first..first + count;
+                self.held_for_run = first..first + count;
                 true
             }
             None => false,
@@ -409,8 +414,8 @@ impl ExtentTable {
     }
 
     /// The number of extents for which address space is reserved.
-    pub(crate) const fn addressable(&self) -> usize {
-        self.addressable
+    pub(crate) const fn addressable_extents(&self) -> usize {
+        self.addressable_extents
     }
 
     /// The header of an extent that is open or sealed.
@@ -421,27 +426,27 @@ impl ExtentTable {
             sequence: extent.sequence,
             version_base: extent.version_base,
             kind: extent.kind,
-            run: extent.run,
-            durable_before: extent.durable_before,
-            durable_except: extent.durable_except,
-            previous: extent.previous,
-            hint: extent.hint,
+            run_len: extent.run_len,
+            durable_before_sequence: extent.durable_before_sequence,
+            durable_except_sequence: extent.durable_except_sequence,
+            previous_appended: extent.previous_appended,
+            index_size_hint: extent.index_size_hint,
         }
     }
 
     /// A header for an extent without one of its own, such as a run's body. The caller sets the
     /// sequence.
-    pub(crate) const fn header_of_body(&self) -> ExtentHeader {
+    pub(crate) const fn placeholder_header(&self) -> ExtentHeader {
         ExtentHeader {
             pool_id: self.pool_id,
             sequence: 0,
             version_base: 0,
-            kind: ExtentKind::Large,
-            run: 1,
-            durable_before: 0,
-            durable_except: 0,
-            previous: (0, 0),
-            hint: 0,
+            kind: ExtentKind::Oversized,
+            run_len: 1,
+            durable_before_sequence: 0,
+            durable_except_sequence: 0,
+            previous_appended: (0, 0),
+            index_size_hint: 0,
         }
     }
 
@@ -449,23 +454,23 @@ impl ExtentTable {
     /// returned for a later [`ExtentTable::make_reusable`].
     pub(crate) fn free(&mut self, id: ExtentId) -> Range<u32> {
         debug_assert!(matches!(self.get(id).state, ExtentState::Open | ExtentState::Sealed));
-        self.free_range(id.0..id.0 + self.get(id).run)
+        self.free_range(id.0..id.0 + self.get(id).run_len)
     }
 
     /// Truncates a run to its first `count` extents and frees the others, as [`ExtentTable::free`]
     /// does.
     pub(crate) fn shorten_run(&mut self, id: ExtentId, count: u32) -> Range<u32> {
-        let run = self.get(id).run;
+        let run = self.get(id).run_len;
         debug_assert!(count >= 1 && count <= run);
-        self.get_mut(id).run = count;
+        self.get_mut(id).run_len = count;
         self.free_range(id.0 + count..id.0 + run)
     }
 
     /// Makes just-freed extents pending free, until [`ExtentTable::make_reusable_resident`]. With a
     /// backing store they already are.
     pub(crate) fn defer_reuse(&mut self, freed: Range<u32>) {
-        if self.growth.is_none() {
-            self.resident.truncate(self.resident.len() - freed.len());
+        if self.backing_store.is_none() {
+            self.free_resident.truncate(self.free_resident.len() - freed.len());
             for index in freed {
                 self.table[index as usize].state = ExtentState::PendingFree;
             }
@@ -483,18 +488,19 @@ impl ExtentTable {
     pub(crate) fn make_reusable_resident(&mut self, index: u32) {
         debug_assert_eq!(self.table[index as usize].state, ExtentState::PendingFree);
         self.table[index as usize].state = ExtentState::Free;
-        self.resident.push_back(index);
+        self.free_resident.push_back(index);
     }
 
-    /// Whether one more free extent may stay resident, besides `kept` that are still pending free.
-    pub(crate) fn may_stay_resident(&self, kept: usize) -> bool {
-        !self.is_purging && self.resident.len() + kept < self.resident_max()
+    /// Whether one more free extent may stay resident, besides `pending_resident` that are still
+    /// pending free.
+    pub(crate) fn may_stay_resident(&self, pending_resident: usize) -> bool {
+        !self.is_purging && self.free_resident.len() + pending_resident < self.resident_max()
     }
 
     /// The number of free extents that may stay resident.
     fn resident_max(&self) -> usize {
-        let usual = match self.growth {
-            Some(_) => (self.in_use / 2).clamp(RESIDENT_FREE_MAX, RESIDENT_FREE_MAX_ON_MEDIUM),
+        let usual = match self.backing_store {
+            Some(_) => (self.in_use / 2).clamp(RESIDENT_FREE_MAX, RESIDENT_FREE_MAX_PERSISTENT),
             None => RESIDENT_FREE_MAX,
         };
         self.resident_limit.min(usual)
@@ -503,19 +509,19 @@ impl ExtentTable {
     /// Starts the next growth or hole fill, and returns its byte ranges. `None` if one is in
     /// progress or enough free extents have disk space.
     pub(crate) fn next_growth(&mut self) -> Option<Vec<Range<u64>>> {
-        let (clean, ahead) = (self.released.len(), self.growth_step());
-        let growth = self.growth.as_ref()?;
-        if growth.in_progress.is_some() {
+        let (allocated_count, ahead) = (self.free_nonresident.len(), self.growth_step());
+        let growth = self.backing_store.as_ref()?;
+        if growth.growing.is_some() {
             return None;
         }
         let is_full = growth.is_full;
-        if !is_full && clean >= ahead.max(RESERVE_EXTENTS + 1) {
+        if !is_full && allocated_count >= ahead.max(RESERVE_EXTENTS + 1) {
             return None;
         }
-        let is_for_reserve = !growth.assumes_space() && self.lacks_reserve();
+        let is_for_reserve = !growth.expects_growth_to_succeed() && self.lacks_delete_reserve();
         let range = self.next_to_fill(if is_for_reserve { 1 } else { ahead });
-        let growth = self.growth.as_mut()?;
-        (growth.in_progress, growth.is_for_reserve) = (range.clone(), is_for_reserve);
+        let growth = self.backing_store.as_mut()?;
+        (growth.growing, growth.is_growing_for_reserve) = (range.clone(), is_for_reserve);
         // If nothing is left to allocate, nothing can fail.
         growth.is_full &= range.is_some();
         Some(self.bytes_to_fill(&range?))
@@ -523,81 +529,90 @@ impl ExtentTable {
 
     /// Sets whether extents may be opened beyond the backing store's allocated space, on the
     /// assumption that it can grow.
-    pub(crate) fn set_assume_space(&mut self, is_trusted: bool) {
-        self.growth.as_mut().expect("a medium").needs_allocated_space = !is_trusted;
+    pub(crate) fn set_assume_space(&mut self, may_assume: bool) {
+        self.backing_store.as_mut().expect("a medium").needs_allocated_space = !may_assume;
     }
 
     /// The first extent of the growth in progress.
-    pub(crate) fn first_growing(&self) -> Option<u32> {
-        self.growth.as_ref()?.in_progress.as_ref().map(|range| range.start)
+    pub(crate) fn first_growing_extent(&self) -> Option<u32> {
+        self.backing_store.as_ref()?.growing.as_ref().map(|range| range.start)
     }
 
     /// The byte range of the growth in progress.
     pub(crate) fn growth_range(&self) -> Option<Range<u64>> {
-        let range = self.growth.as_ref()?.in_progress.clone()?;
-        Some(self.start(ExtentId(range.start))..self.start(ExtentId(range.end)))
+        let range = self.backing_store.as_ref()?.growing.clone()?;
+        Some(self.start_offset(ExtentId(range.start))..self.start_offset(ExtentId(range.end)))
     }
 
     /// The byte range of `count` more extents by which persistent memory could grow, unless it is
     /// known to be full.
-    pub(crate) fn urgent_growth(&self, count: usize, is_for_writers: bool) -> Option<Range<u64>> {
-        let can_grow = self.growth.as_ref().is_some_and(|growth| growth.is_dax && !growth.is_full);
-        let (len, limit) =
-            (self.table.len(), if is_for_writers { self.writer_limit } else { self.addressable });
-        (can_grow && len + count <= limit)
-            .then(|| self.start(ExtentId(len as u32))..self.start(ExtentId((len + count) as u32)))
+    pub(crate) fn urgent_growth(
+        &self,
+        count: usize,
+        is_ordinary_write: bool,
+    ) -> Option<Range<u64>> {
+        let can_grow =
+            self.backing_store.as_ref().is_some_and(|growth| growth.is_dax && !growth.is_full);
+        let (len, limit) = (
+            self.table.len(),
+            if is_ordinary_write { self.ordinary_extents_max } else { self.addressable_extents },
+        );
+        (can_grow && len + count <= limit).then(|| {
+            self.start_offset(ExtentId(len as u32))
+                ..self.start_offset(ExtentId((len + count) as u32))
+        })
     }
 
     /// Records that the backing store has grown by `count` extents at its end.
     pub(crate) fn finish_urgent_growth(&mut self, count: usize) {
         let len = self.table.len();
         self.table.resize(len + count, Extent::FREE);
-        self.released.extend(len as u32..(len + count) as u32);
+        self.free_nonresident.extend(len as u32..(len + count) as u32);
     }
 
     /// Completes the growth in progress: its extents are allocated and zeroed.
     pub(crate) fn finish_growth(&mut self) {
-        let growth = self.growth.as_mut().expect("a medium");
-        let range = growth.in_progress.take().expect("a growth is in progress");
-        growth.is_full &= growth.is_for_reserve;
+        let growth = self.backing_store.as_mut().expect("a medium");
+        let range = growth.growing.take().expect("a growth is in progress");
+        growth.is_full &= growth.is_growing_for_reserve;
         range.for_each(|index| self.make_reusable(index));
     }
 
     /// Records that the growth failed because the backing store is full. Returns whether the next
     /// attempt is smaller: a single extent, while too few are left for deletes and compaction.
-    pub(crate) fn growth_failed(&mut self) -> bool {
-        let growth = self.growth.as_mut().expect("a medium");
-        let range = growth.in_progress.take().expect("a growth is in progress");
+    pub(crate) fn on_growth_failed(&mut self) -> bool {
+        let growth = self.backing_store.as_mut().expect("a medium");
+        let range = growth.growing.take().expect("a growth is in progress");
         growth.is_full = true;
         let is_single = range.len() == 1;
         self.cancel_fill(range);
-        !is_single && self.allocated_free() < RESERVE_EXTENTS
+        !is_single && self.allocated_free_count() < RESERVE_EXTENTS
     }
 
     /// Whether a growth is in progress.
     pub(crate) fn is_growing(&self) -> bool {
-        self.growth.as_ref().is_some_and(|growth| growth.in_progress.is_some())
+        self.backing_store.as_ref().is_some_and(|growth| growth.growing.is_some())
     }
 
     /// Whether fewer allocated extents are free than the reserve for deletes and compaction.
-    pub(crate) fn lacks_reserve(&self) -> bool {
-        self.growth.is_some() && self.allocated_free() < RESERVE_EXTENTS
+    pub(crate) fn lacks_delete_reserve(&self) -> bool {
+        self.backing_store.is_some() && self.allocated_free_count() < RESERVE_EXTENTS
     }
 
     /// Whether the backing store is low on space, and is about to grow by the reserve for deletes.
-    pub(crate) fn awaits_reserve(&self) -> bool {
-        let is_fillable = self.hole_count() > 0 || self.table.len() < self.writer_limit;
-        let is_low_on_space = |growth: &GrowthState| {
+    pub(crate) fn awaits_delete_reserve(&self) -> bool {
+        let is_fillable = self.hole_count() > 0 || self.table.len() < self.ordinary_extents_max;
+        let is_low_on_space = |growth: &BackingStoreSpace| {
             !growth.is_full
-                && !growth.assumes_space()
-                && (is_fillable || growth.in_progress.is_some())
+                && !growth.expects_growth_to_succeed()
+                && (is_fillable || growth.growing.is_some())
         };
-        self.lacks_reserve() && self.growth.as_ref().is_some_and(is_low_on_space)
+        self.lacks_delete_reserve() && self.backing_store.as_ref().is_some_and(is_low_on_space)
     }
 
     /// Sets whether the backing store is low on space.
     pub(crate) fn set_low_on_space(&mut self, is_low_on_space: bool) {
-        if let Some(growth) = &mut self.growth {
+        if let Some(growth) = &mut self.backing_store {
             growth.is_low_on_space = is_low_on_space;
         }
     }
@@ -614,26 +629,26 @@ impl ExtentTable {
 
     /// Registers an extent that recovery found. It was free until now.
     pub(crate) fn add_recovered(&mut self, id: ExtentId, header: &ExtentHeader) {
-        for back in 0..header.run {
-            let index = id.0 + back;
-            let is_first = self.released.remove(&index) || self.recover_hole(index);
+        for distance_to_head in 0..header.run_len {
+            let index = id.0 + distance_to_head;
+            let is_first = self.free_nonresident.remove(&index) || self.recover_hole(index);
             assert!(is_first, "an extent is found once");
             self.table[index as usize] =
-                Extent { state: ExtentState::Body, run: back, ..Extent::FREE };
+                Extent { state: ExtentState::RunBody, run_len: distance_to_head, ..Extent::FREE };
         }
-        self.in_use += header.run as usize;
+        self.in_use += header.run_len as usize;
         self.next_sequence = self.next_sequence.max(header.sequence + 1);
         self.table[id.index()] = Extent {
             sequence: header.sequence,
             seed: ExtentSeed::new(self.pool_id, header.sequence),
             version_base: header.version_base,
-            run: header.run,
+            run_len: header.run_len,
             kind: header.kind,
             state: ExtentState::Sealed,
-            durable_before: header.durable_before,
-            durable_except: header.durable_except,
-            previous: header.previous,
-            hint: header.hint,
+            durable_before_sequence: header.durable_before_sequence,
+            durable_except_sequence: header.durable_except_sequence,
+            previous_appended: header.previous_appended,
+            index_size_hint: header.index_size_hint,
             ..Extent::FREE
         };
     }
@@ -641,7 +656,8 @@ impl ExtentTable {
     /// The resident size of free extents, in bytes.
     #[inline]
     pub(crate) fn bytes_free_resident(&self) -> u64 {
-        ((self.resident.len() + self.held.len()) as u64) * self.bytes() - self.released_bytes
+        ((self.free_resident.len() + self.held_for_run.len()) as u64) * self.extent_bytes()
+            - self.partly_released_bytes
     }
 
     /// Sets how many free extents may stay resident.
@@ -650,23 +666,23 @@ impl ExtentTable {
     }
 
     /// Allows the memory of all currently free extents to be released.
-    pub(crate) fn purge(&mut self) {
+    pub(crate) fn start_purge(&mut self) {
         self.is_purging = true;
     }
 
     /// The next range of memory to release, at most `bytes_max` long. `None` once few enough free
     /// extents are resident.
     pub(crate) fn next_to_release(&mut self, bytes_max: u64) -> Option<Range<u64>> {
-        if self.resident.len() <= if self.is_purging { 0 } else { self.resident_max() } {
+        if self.free_resident.len() <= if self.is_purging { 0 } else { self.resident_max() } {
             self.is_purging = false;
             return None;
         }
-        let start = self.start(ExtentId(self.resident[0])) + self.released_bytes;
-        let len = bytes_max.min(self.bytes() - self.released_bytes);
-        self.released_bytes += len;
-        if self.released_bytes == self.bytes() {
-            self.released_bytes = 0;
-            self.released.extend(self.resident.pop_front());
+        let start = self.start_offset(ExtentId(self.free_resident[0])) + self.partly_released_bytes;
+        let len = bytes_max.min(self.extent_bytes() - self.partly_released_bytes);
+        self.partly_released_bytes += len;
+        if self.partly_released_bytes == self.extent_bytes() {
+            self.partly_released_bytes = 0;
+            self.free_nonresident.extend(self.free_resident.pop_front());
         }
         Some(start..start + len)
     }
@@ -682,19 +698,19 @@ impl ExtentTable {
         let sequence = self.next_sequence;
         self.next_sequence += 1;
         self.in_use += count as usize;
-        for back in 1..count {
-            self.table[(index + back) as usize] =
-                Extent { state: ExtentState::Body, run: back, ..Extent::FREE };
+        for distance_to_head in 1..count {
+            self.table[(index + distance_to_head) as usize] =
+                Extent { state: ExtentState::RunBody, run_len: distance_to_head, ..Extent::FREE };
         }
         self.table[index as usize] = Extent {
             sequence,
             seed: ExtentSeed::new(self.pool_id, sequence),
             version_base,
-            run: count,
+            run_len: count,
             kind,
             state: ExtentState::Open,
-            durable_before: synced.durable_before(),
-            durable_except: synced.durable_except(),
+            durable_before_sequence: synced.durable_before(),
+            durable_except_sequence: synced.durable_except(),
             ..Extent::FREE
         };
         ExtentId(index)
@@ -703,12 +719,12 @@ impl ExtentTable {
     fn free_range(&mut self, range: Range<u32>) -> Range<u32> {
         self.in_use -= range.len();
         for index in range.clone() {
-            if self.growth.is_some() {
+            if self.backing_store.is_some() {
                 self.table[index as usize] =
                     Extent { state: ExtentState::PendingFree, ..Extent::FREE };
             } else {
                 self.table[index as usize] = Extent::FREE;
-                self.resident.push_back(index);
+                self.free_resident.push_back(index);
             }
         }
         range
@@ -716,22 +732,22 @@ impl ExtentTable {
 
     /// Returns extents to the free sets that were taken from them and not opened.
     fn put_back(&mut self, indexes: impl IntoIterator<Item = u32>) {
-        if self.growth.is_some() {
+        if self.backing_store.is_some() {
             indexes.into_iter().for_each(|index| self.return_to_free(index));
         } else {
-            self.resident.extend(indexes);
+            self.free_resident.extend(indexes);
         }
     }
 
     /// Takes a free extent that the backing store has allocated.
     fn take_allocated(&mut self) -> Option<u32> {
-        self.take_resident().or_else(|| self.released.pop_first())
+        self.take_resident().or_else(|| self.free_nonresident.pop_first())
     }
 
     fn take_resident(&mut self) -> Option<u32> {
-        let index = self.resident.pop_back();
-        if self.resident.is_empty() {
-            self.released_bytes = 0;
+        let index = self.free_resident.pop_back();
+        if self.free_resident.is_empty() {
+            self.partly_released_bytes = 0;
         }
         index
     }
@@ -740,10 +756,11 @@ impl ExtentTable {
     /// store has run out since, writes to them wait until it has space again.
     fn grow(&mut self, count: u32) -> Option<u32> {
         let len = self.table.len();
-        let needs_allocation = |growth: &GrowthState| growth.is_dax || growth.needs_allocated_space;
-        let growable = match &self.growth {
-            Some(growth) if !needs_allocation(growth) => self.addressable - len,
-            _ => self.growable(),
+        let needs_allocation =
+            |growth: &BackingStoreSpace| growth.is_dax || growth.needs_allocated_space;
+        let growable = match &self.backing_store {
+            Some(growth) if !needs_allocation(growth) => self.addressable_extents - len,
+            _ => self.growable_count(),
         };
         if growable < count as usize {
             return None;
@@ -752,19 +769,19 @@ impl ExtentTable {
         Some(len as u32)
     }
 
-    fn take_held(&mut self, count: u32) -> Option<u32> {
-        if self.held.len() < count as usize {
+    fn take_held_run(&mut self, count: u32) -> Option<u32> {
+        if self.held_for_run.len() < count as usize {
             return None;
         }
-        let first = self.held.start;
-        self.held.start += count;
+        let first = self.held_for_run.start;
+        self.held_for_run.start += count;
         Some(first)
     }
 
     /// Removes `count` adjacent free extents from the free sets. This scans the whole table, so it
     /// is used only for runs, and only once the address space is exhausted.
-    fn take_gap(&mut self, count: u32) -> Option<u32> {
-        let held = self.held.clone();
+    fn take_adjacent_free(&mut self, count: u32) -> Option<u32> {
+        let held = self.held_for_run.clone();
         let mut len = 0;
         let end = (0..self.table.len() as u32).find(|index| {
             let free = self.table[*index as usize].state == ExtentState::Free
@@ -773,13 +790,13 @@ impl ExtentTable {
             len = if free { len + 1 } else { 0 };
             len == count
         })?;
-        let gap = end + 1 - count..end + 1;
-        if self.resident.front().is_some_and(|first| gap.contains(first)) {
-            self.released_bytes = 0;
+        let adjacent = end + 1 - count..end + 1;
+        if self.free_resident.front().is_some_and(|first| adjacent.contains(first)) {
+            self.partly_released_bytes = 0;
         }
-        self.resident.retain(|index| !gap.contains(index));
-        self.released.retain(|index| !gap.contains(index));
-        self.open_holes_in(&gap);
-        Some(gap.start)
+        self.free_resident.retain(|index| !adjacent.contains(index));
+        self.free_nonresident.retain(|index| !adjacent.contains(index));
+        self.open_holes_in(&adjacent);
+        Some(adjacent.start)
     }
 }

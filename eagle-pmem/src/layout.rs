@@ -98,18 +98,18 @@ pub mod meta {
     /// The end of the extent.
     pub const SEAL: u8 = 1;
     /// Records how far the pool was synced when this record was written ([`crate::SyncPoint`]).
-    pub const MARKER: u8 = 2;
+    pub const SYNC_MARKER: u8 = 2;
     /// Replaces damaged records. Its value starts with their count (`u32`).
     pub const FILLER: u8 = 3;
     /// Replaces a record of an incomplete transaction.
-    pub const VOID: u8 = 4;
+    pub const DISCARDED: u8 = 4;
     /// Replaces the commit record of an incomplete transaction that other clients may have seen.
     /// The extent ends before it.
-    pub const CUT: u8 = 5;
+    pub const TRUNCATED: u8 = 5;
 }
 
 /// The highest sequence and version. A record has 7 bytes for a version, and no pool gets this far.
-pub const NUMBER_MAX: u64 = 1 << 55;
+pub const SEQUENCE_OR_VERSION_MAX: u64 = 1 << 55;
 
 /// "EAGLEEX1", the magic number and format version of an extent.
 pub const EXTENT_MAGIC: u64 = u64::from_le_bytes(*b"EAGLEEX1");
@@ -129,9 +129,9 @@ pub mod extent_header {
     /// 3 bytes of zeros.
     pub const ZEROS_A: usize = KIND + 1;
     /// `u32`: the number of adjacent extents with this header. More than 1 only for a run.
-    pub const RUN: usize = ZEROS_A + 3;
+    pub const RUN_LEN: usize = ZEROS_A + 3;
     /// `u64`: extents with lower sequences are fully durable.
-    pub const DURABLE_BEFORE: usize = RUN + 4;
+    pub const DURABLE_BEFORE: usize = RUN_LEN + 4;
     /// `u64`: the sequence of the one among them that is not, or 0.
     pub const DURABLE_EXCEPT: usize = DURABLE_BEFORE + 8;
     /// `u64`: the sequence of the extent that records were appended to before this one, or 0.
@@ -139,14 +139,14 @@ pub mod extent_header {
     /// `u32`: the index of that extent.
     pub const PREVIOUS_EXTENT: usize = PREVIOUS + 8;
     /// `u64`: the expected size of the shard's index, for preallocation when the pool is opened.
-    pub const HINT: usize = PREVIOUS_EXTENT + 4;
+    pub const INDEX_SIZE_HINT: usize = PREVIOUS_EXTENT + 4;
     /// `u32`: crc32 of all bytes before it.
-    pub const CHECKSUM: usize = HINT + 8;
+    pub const CHECKSUM: usize = INDEX_SIZE_HINT + 8;
     /// Size of the header.
     pub const BYTES: usize = CHECKSUM + 4;
 }
 const _: () = assert!(
-    extent_header::BYTES == 80 && extent_header::RUN == 36 && extent_header::CHECKSUM == 76
+    extent_header::BYTES == 80 && extent_header::RUN_LEN == 36 && extent_header::CHECKSUM == 76
 );
 const _: () = assert!(
     extent_header::BYTES.is_multiple_of(RECORD_ALIGN)
@@ -173,7 +173,7 @@ pub mod record_header {
     /// Size of an expiry: Unix time in milliseconds.
     pub const EXPIRY_BYTES: usize = 6;
     /// Size of the long lengths: key, then value, 4 bytes each.
-    pub const LONG_BYTES: usize = 8;
+    pub const LONG_LENGTHS_BYTES: usize = 8;
     /// Size of a database number.
     pub const DB_BYTES: usize = 2;
     /// Size of a collection id.
@@ -182,14 +182,14 @@ pub mod record_header {
     pub const VERSION_BYTES: usize = 7;
     /// The largest header.
     pub const BYTES_MAX: usize =
-        BYTES + EXPIRY_BYTES + LONG_BYTES + DB_BYTES + ID_BYTES + VERSION_BYTES;
+        BYTES + EXPIRY_BYTES + LONG_LENGTHS_BYTES + DB_BYTES + ID_BYTES + VERSION_BYTES;
 
     /// The next record belongs to the same group.
-    pub const MORE: u8 = 1 << 0;
+    pub const MORE_IN_GROUP: u8 = 1 << 0;
     /// An expiry follows the header.
     pub const EXPIRY: u8 = 1 << 1;
     /// Long lengths follow.
-    pub const LONG: u8 = 1 << 2;
+    pub const LONG_LENGTHS: u8 = 1 << 2;
     /// A database number follows. Without it, the database is 0.
     pub const DB: u8 = 1 << 3;
     /// A collection id follows.
@@ -201,14 +201,14 @@ pub mod record_header {
     /// not recoverable, so it never appears on disk.
     pub const DEFERRED_CRC: u8 = 1 << 6;
     /// All flags that may appear on disk.
-    pub const FLAGS_ALL: u8 = MORE | EXPIRY | LONG | DB | ID | VERSION;
+    pub const FLAGS_ALL: u8 = MORE_IN_GROUP | EXPIRY | LONG_LENGTHS | DB | ID | VERSION;
 
     /// The offset of each optional field, given the flags. Valid only if the field's flag is set.
-    pub(crate) const fn long_at(flags: u8) -> usize {
+    pub(crate) const fn long_lengths_at(flags: u8) -> usize {
         BYTES + if flags & EXPIRY != 0 { EXPIRY_BYTES } else { 0 }
     }
     pub(crate) const fn db_at(flags: u8) -> usize {
-        long_at(flags) + if flags & LONG != 0 { LONG_BYTES } else { 0 }
+        long_lengths_at(flags) + if flags & LONG_LENGTHS != 0 { LONG_LENGTHS_BYTES } else { 0 }
     }
     pub(crate) const fn id_at(flags: u8) -> usize {
         db_at(flags) + if flags & DB != 0 { DB_BYTES } else { 0 }
@@ -249,7 +249,7 @@ pub(crate) const fn record_bytes(flags: u8, key_len: usize, value_len: usize) ->
     let mut header = record_header::BYTES;
     let fields = [
         (record_header::EXPIRY, record_header::EXPIRY_BYTES),
-        (record_header::LONG, record_header::LONG_BYTES),
+        (record_header::LONG_LENGTHS, record_header::LONG_LENGTHS_BYTES),
         (record_header::DB, record_header::DB_BYTES),
         (record_header::ID, record_header::ID_BYTES),
         (record_header::VERSION, record_header::VERSION_BYTES),
@@ -279,7 +279,7 @@ pub enum ExtentKind {
     /// Records that compaction moved here, in no order.
     Compacted = 2,
     /// One appended record or group that is too large for an extent: a run.
-    Large = 3,
+    Oversized = 3,
     /// No longer used: checkpoints are files of their own.
     Checkpoint = 4,
     /// No records: recovery removed the extent from the end of the log. Only invalid headers have
@@ -293,7 +293,7 @@ impl ExtentKind {
         Some(match byte {
             1 => Self::Appended,
             2 => Self::Compacted,
-            3 => Self::Large,
+            3 => Self::Oversized,
             4 => Self::Checkpoint,
             5 => Self::Dropped,
             _ => return None,
@@ -313,15 +313,15 @@ pub struct ExtentHeader {
     /// The kind of records in the extent.
     pub kind: ExtentKind,
     /// The number of adjacent extents with this header, at least 1.
-    pub run: u32,
+    pub run_len: u32,
     /// Extents with a lower sequence were fully durable when this one was opened.
-    pub durable_before: u64,
+    pub durable_before_sequence: u64,
     /// The sequence of the one exception to that, or 0 for none.
-    pub durable_except: u64,
+    pub durable_except_sequence: u64,
     /// The extent that records were appended to before: its sequence, or 0 for none, and its index.
-    pub previous: (u64, u32),
+    pub previous_appended: (u64, u32),
     /// The expected size of the shard's index, for preallocation when the pool is opened.
-    pub hint: u64,
+    pub index_size_hint: u64,
 }
 
 /// Why bytes are not a valid extent header.
@@ -334,10 +334,10 @@ pub enum ExtentHeaderError {
     /// The checksum is right, but the kind is unknown.
     Kind(u8),
     /// The checksum is right, but the run length is 0.
-    Run,
-    /// The checksum is right, but the sequence or version is above [`NUMBER_MAX`], or the header
-    /// refers to extents that were opened later.
-    Number,
+    ZeroRunLen,
+    /// The checksum is right, but the sequence or version is above [`SEQUENCE_OR_VERSION_MAX`], or
+    /// the header refers to extents that were opened later.
+    ImplausibleNumber,
 }
 
 impl ExtentHeader {
@@ -350,12 +350,15 @@ impl ExtentHeader {
         bytes[SEQUENCE..VERSION_BASE].copy_from_slice(&self.sequence.to_le_bytes());
         bytes[VERSION_BASE..KIND].copy_from_slice(&self.version_base.to_le_bytes());
         bytes[KIND] = self.kind as u8;
-        bytes[RUN..DURABLE_BEFORE].copy_from_slice(&self.run.to_le_bytes());
-        bytes[DURABLE_BEFORE..DURABLE_EXCEPT].copy_from_slice(&self.durable_before.to_le_bytes());
-        bytes[DURABLE_EXCEPT..PREVIOUS].copy_from_slice(&self.durable_except.to_le_bytes());
-        bytes[PREVIOUS..PREVIOUS_EXTENT].copy_from_slice(&self.previous.0.to_le_bytes());
-        bytes[PREVIOUS_EXTENT..HINT].copy_from_slice(&self.previous.1.to_le_bytes());
-        bytes[HINT..CHECKSUM].copy_from_slice(&self.hint.to_le_bytes());
+        bytes[RUN_LEN..DURABLE_BEFORE].copy_from_slice(&self.run_len.to_le_bytes());
+        bytes[DURABLE_BEFORE..DURABLE_EXCEPT]
+            .copy_from_slice(&self.durable_before_sequence.to_le_bytes());
+        bytes[DURABLE_EXCEPT..PREVIOUS]
+            .copy_from_slice(&self.durable_except_sequence.to_le_bytes());
+        bytes[PREVIOUS..PREVIOUS_EXTENT].copy_from_slice(&self.previous_appended.0.to_le_bytes());
+        bytes[PREVIOUS_EXTENT..INDEX_SIZE_HINT]
+            .copy_from_slice(&self.previous_appended.1.to_le_bytes());
+        bytes[INDEX_SIZE_HINT..CHECKSUM].copy_from_slice(&self.index_size_hint.to_le_bytes());
         let checksum = crc32fast::hash(&bytes[..CHECKSUM]);
         bytes[CHECKSUM..].copy_from_slice(&checksum.to_le_bytes());
         bytes
@@ -388,26 +391,26 @@ impl ExtentHeader {
         }
         let kind =
             ExtentKind::from_byte(bytes[KIND]).ok_or(ExtentHeaderError::Kind(bytes[KIND]))?;
-        let run = u32_at(RUN);
-        if run == 0 {
-            return Err(ExtentHeaderError::Run);
+        let run_len = u32_at(RUN_LEN);
+        if run_len == 0 {
+            return Err(ExtentHeaderError::ZeroRunLen);
         }
         let sequence = u64_at(SEQUENCE);
         let refers_to_older = u64_at(DURABLE_BEFORE) <= sequence
             && [DURABLE_EXCEPT, PREVIOUS].iter().all(|at| u64_at(*at) <= sequence);
-        if sequence.max(u64_at(VERSION_BASE)) > NUMBER_MAX || !refers_to_older {
-            return Err(ExtentHeaderError::Number);
+        if sequence.max(u64_at(VERSION_BASE)) > SEQUENCE_OR_VERSION_MAX || !refers_to_older {
+            return Err(ExtentHeaderError::ImplausibleNumber);
         }
         Ok(Self {
             pool_id: u64_at(POOL_ID),
             sequence: u64_at(SEQUENCE),
             version_base: u64_at(VERSION_BASE),
             kind,
-            run,
-            durable_before: u64_at(DURABLE_BEFORE),
-            durable_except: u64_at(DURABLE_EXCEPT),
-            previous: (u64_at(PREVIOUS), u32_at(PREVIOUS_EXTENT)),
-            hint: u64_at(HINT),
+            run_len,
+            durable_before_sequence: u64_at(DURABLE_BEFORE),
+            durable_except_sequence: u64_at(DURABLE_EXCEPT),
+            previous_appended: (u64_at(PREVIOUS), u32_at(PREVIOUS_EXTENT)),
+            index_size_hint: u64_at(INDEX_SIZE_HINT),
         })
     }
 }
@@ -438,11 +441,11 @@ mod tests {
             sequence: 1 << 40,
             version_base: 99,
             kind: ExtentKind::Compacted,
-            run: 3,
-            durable_before: 17,
-            durable_except: 12,
-            previous: (16, 3),
-            hint: 5,
+            run_len: 3,
+            durable_before_sequence: 17,
+            durable_except_sequence: 12,
+            previous_appended: (16, 3),
+            index_size_hint: 5,
         };
         let bytes = header.to_bytes();
         assert_eq!(ExtentHeader::parse(&bytes), Ok(header));

@@ -64,14 +64,14 @@ use crate::layout::{
     EXTENT_BYTES_DEFAULT, EXTENT_BYTES_MAX, EXTENT_BYTES_MIN, POOL_BYTES_MAX, RECORD_ALIGN,
     SUPERBLOCKS_BYTES, extent_header,
 };
-use crate::mapping::{GUARD_BYTES, PoolMapping, Sharing};
+use crate::mapping::{GUARD_BYTES, PoolMapping, SharedMapMode};
 use crate::offset::{LogPosition, PoolOffset};
 use crate::pool::PoolFile;
 use crate::record::Record;
 use crate::stage::Stage;
 use crate::superblock::Superblock;
-use crate::sync::MediumState;
-use dead::DeadMarks;
+use crate::sync::LogSyncState;
+use dead::DeadBitmaps;
 use pin::PinState;
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -97,11 +97,11 @@ pub struct LogConfig {
     /// The maximum total size of the extents in use. Address space is reserved for it.
     pub capacity_bytes: u64,
     /// Whether the log's contents can be rebuilt by replaying its bytes.
-    pub replayed: bool,
+    pub is_recoverable: bool,
     /// Whether the system may use transparent huge pages.
     pub huge_pages: bool,
     /// How the file of the pool is mapped, if there is one.
-    pub map: MapMode,
+    pub map_mode: MapMode,
     /// The minimum growth step of a backing store. Only tests of small pools change it from
     /// [`GROWTH_BYTES_MIN`].
     pub growth_bytes_min: u64,
@@ -116,9 +116,9 @@ impl LogConfig {
             pool_id,
             extent_bytes,
             capacity_bytes,
-            replayed: false,
+            is_recoverable: false,
             huge_pages: false,
-            map: MapMode::Auto,
+            map_mode: MapMode::Auto,
             growth_bytes_min: GROWTH_BYTES_MIN,
         }
     }
@@ -126,7 +126,7 @@ impl LogConfig {
     /// The number of extents to reserve address space for: twice the capacity. Address space is
     /// free, and the slack lets large records find adjacent extents and freed extents wait for the
     /// backing store.
-    fn addressable(&self) -> Result<usize, PoolError> {
+    fn addressable_extents(&self) -> Result<usize, PoolError> {
         let &Self { extent_bytes, capacity_bytes, .. } = self;
         if !extent_bytes.is_power_of_two()
             || !(EXTENT_BYTES_MIN..=EXTENT_BYTES_MAX).contains(&extent_bytes)
@@ -146,20 +146,20 @@ impl LogConfig {
     /// These settings, overridden by those in the pool's superblock.
     const fn with_superblock(self, superblock: &Superblock) -> Self {
         let &Superblock { pool_id, extent_bytes, .. } = superblock;
-        Self { pool_id, extent_bytes, replayed: true, ..self }
+        Self { pool_id, extent_bytes, is_recoverable: true, ..self }
     }
 
     /// The number of addressable extents for a backing store. It may exceed the capacity only by
     /// [`HEADROOM_DIVISOR`], but must cover the backing store's current size.
-    fn addressable_on_medium(&self, medium_bytes: u64) -> Result<usize, PoolError> {
-        let limit = self.addressable()?;
+    fn addressable_with_backing_store(&self, backing_bytes: u64) -> Result<usize, PoolError> {
+        let limit = self.addressable_extents()?;
         let capacity = (self.capacity_bytes / self.extent_bytes as u64) as usize;
-        let existing = medium_bytes
+        let existing = backing_bytes
             .saturating_sub(SUPERBLOCKS_BYTES as u64)
             .div_ceil(self.extent_bytes as u64) as usize;
         let bytes_max = POOL_BYTES_MAX;
-        if medium_bytes > bytes_max {
-            return Err(PoolError::Capacity { bytes: medium_bytes, bytes_min: 0, bytes_max });
+        if backing_bytes > bytes_max {
+            return Err(PoolError::Capacity { bytes: backing_bytes, bytes_min: 0, bytes_max });
         }
         let headroom = capacity / HEADROOM_DIVISOR + RESERVE_EXTENTS;
         Ok(limit.min(capacity + headroom).max(existing + RESERVE_EXTENTS))
@@ -196,22 +196,22 @@ pub struct LogUsage {
 
 /// Selects one of the two open extents: for new records, or for compaction.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum AppendLane {
+enum AppendTarget {
     Appended = 0,
     Compacted = 1,
 }
 
 /// The offset of a record that is being written, and its checksum seed.
 #[derive(Clone, Copy)]
-struct RecordSlot {
+struct RecordLocation {
     offset: PoolOffset,
     seed: ExtentSeed,
 }
 
-impl RecordSlot {
+impl RecordLocation {
     #[inline(always)]
     fn range(self, len: usize) -> Range<u64> {
-        self.offset.byte()..self.offset.byte() + len as u64
+        self.offset.byte_offset()..self.offset.byte_offset() + len as u64
     }
 }
 
@@ -224,11 +224,11 @@ const UNCHECKSUMMED_BYTES_MAX: u64 = 128 << 10;
 struct AppendCursor {
     next: u64,
     /// Records can be appended up to here on the fast path.
-    stop: u64,
+    fast_path_end: u64,
     /// The end of the extent's space for records.
     end: u64,
     /// Records up to here have their checksums and are marked as written.
-    checksummed: u64,
+    checksummed_to: u64,
     seed: ExtentSeed,
     extent: ExtentId,
 }
@@ -237,9 +237,9 @@ impl AppendCursor {
     /// No extent is open. Nothing fits, so the other fields are not read.
     const CLOSED: Self = Self {
         next: 0,
-        stop: 0,
+        fast_path_end: 0,
         end: 0,
-        checksummed: 0,
+        checksummed_to: 0,
         seed: ExtentSeed::NONE,
         extent: ExtentId::FIRST,
     };
@@ -251,7 +251,7 @@ impl AppendCursor {
     /// The bytes that can be appended on the fast path.
     #[inline(always)]
     const fn fast_bytes(&self) -> u64 {
-        self.stop - self.next
+        self.fast_path_end - self.next
     }
 
     /// The bytes that still fit in the extent.
@@ -262,13 +262,13 @@ impl AppendCursor {
 
     /// Extends the fast path by at least `len` bytes, which must fit.
     fn extend_fast_path(&mut self, len: u64) {
-        self.stop = self.end.min(self.next + len.max(UNCHECKSUMMED_BYTES_MAX));
+        self.fast_path_end = self.end.min(self.next + len.max(UNCHECKSUMMED_BYTES_MAX));
     }
 
     /// Moves the end. It must not be before `next`.
     fn set_end(&mut self, end: u64) {
         self.end = end;
-        self.stop = self.stop.min(end);
+        self.fast_path_end = self.fast_path_end.min(end);
     }
 }
 
@@ -278,18 +278,24 @@ struct OpenGroup {
     /// It declared its size, and is in one extent.
     is_bounded: bool,
     /// The log's position when the group started.
-    position: LogPosition,
+    start_position: LogPosition,
     /// Once it has a record: the same position, and the sequence of the first record's extent.
-    first: Option<(LogPosition, u64)>,
+    first_record: Option<(LogPosition, u64)>,
     /// The last record so far.
-    last: Option<PoolOffset>,
+    last_record: Option<PoolOffset>,
     /// The number of nested groups that have not ended.
-    nested: usize,
+    nested_depth: usize,
 }
 
 impl OpenGroup {
-    const fn new(position: LogPosition) -> Self {
-        Self { is_bounded: false, position, first: None, last: None, nested: 0 }
+    const fn new(start_position: LogPosition) -> Self {
+        Self {
+            is_bounded: false,
+            start_position,
+            first_record: None,
+            last_record: None,
+            nested_depth: 0,
+        }
     }
 }
 
@@ -297,9 +303,9 @@ impl OpenGroup {
 pub struct Log {
     mapping: PoolMapping,
     extents: ExtentTable,
-    lanes: [AppendCursor; 2],
+    append_cursors: [AppendCursor; 2],
     hasher: RecordHasher,
-    replayed: bool,
+    is_recoverable: bool,
     domain: PersistenceDomain,
     bytes_used: u64,
     bytes_live: u64,
@@ -310,38 +316,38 @@ pub struct Log {
     /// The last extent opened for appending: its sequence, or 0 for none, and its index.
     last_appended: (u64, u32),
     /// The expected size of the shard's index, for the header of the next extent.
-    hint: u64,
+    index_size_hint: u64,
     position: LogPosition,
     /// The maximum number of extents in use: for ordinary writes, which leave [`RESERVE_EXTENTS`],
     /// and with the headroom for deletes and compaction.
     extents_max: usize,
-    extents_max_privileged: usize,
+    extents_max_with_headroom: usize,
     /// Bytes that are reserved for the log's internal records.
-    internal_reserve: u64,
-    group: Option<OpenGroup>,
+    held_bytes: u64,
+    open_group: Option<OpenGroup>,
     /// Ranges written since the last commit, excluding records whose checksums are pending.
-    written: Vec<Range<u64>>,
-    /// Whether `written` was returned to the caller and must be cleared.
-    handed_out: bool,
+    dirty_ranges: Vec<Range<u64>>,
+    /// Whether `dirty_ranges` was returned to the caller and must be cleared.
+    are_dirty_ranges_taken: bool,
     /// The sync state of the backing store, if there is one.
-    sync: Option<Box<MediumState>>,
+    durability: Option<Box<LogSyncState>>,
     /// Extents of the opened file whose mapping was replaced with fresh memory.
-    replaced: BTreeSet<u32>,
+    remapped_extents: BTreeSet<u32>,
     /// The backing store, if it is a file.
     file: Option<PoolFile>,
     /// Holds commits that are not written to the file yet, in case the process crashes.
     stage: Option<Stage>,
     /// The position of the last commit, and the committed pages whose write has not started.
-    committed: LogPosition,
-    unwritten: Vec<Range<u64>>,
-    dead_marks: DeadMarks,
+    committed_position: LogPosition,
+    unwritten_ranges: Vec<Range<u64>>,
+    dead_bitmaps: DeadBitmaps,
     /// The state of the superblock, if the log has one.
     superblock_state: Option<Box<SuperblockState>>,
-    unstable: UnstableTransactions,
+    unstable_transactions: UnstableTransactions,
     /// The size that the backing store is known to have allocated.
-    medium_bytes_allocated: u64,
+    backing_bytes_allocated: u64,
     /// How the backing store is mapped, if it is persistent memory.
-    sharing: Sharing,
+    dax_sharing: SharedMapMode,
     /// The records that snapshots have pinned, and the guard if this log is itself a read-only
     /// view.
     pins: PinState,
@@ -360,7 +366,7 @@ impl Log {
     /// # Errors
     /// If the extent size or capacity is invalid, or the address range cannot be reserved.
     pub fn anonymous(config: LogConfig) -> Result<Self, PoolError> {
-        let addressable = config.addressable()?;
+        let addressable = config.addressable_extents()?;
         let mapping = PoolMapping::anonymous(config.mapped_bytes(addressable), config.huge_pages)?;
         let extents = ExtentTable::new(config.pool_id, config.extent_bytes, addressable);
         Ok(Self::from_parts(config, mapping, extents))
@@ -371,9 +377,9 @@ impl Log {
         Self {
             mapping,
             extents,
-            lanes: [AppendCursor::CLOSED; 2],
+            append_cursors: [AppendCursor::CLOSED; 2],
             hasher: RecordHasher::new(),
-            replayed: config.replayed,
+            is_recoverable: config.is_recoverable,
             domain: PersistenceDomain::Volatile,
             bytes_used: 0,
             bytes_live: 0,
@@ -381,25 +387,25 @@ impl Log {
             next_version: 1,
             recovered_tail: RecoveredTail::default(),
             last_appended: (0, 0),
-            hint: 0,
+            index_size_hint: 0,
             position: LogPosition::default(),
             extents_max,
-            extents_max_privileged: extents_max,
-            internal_reserve: 0,
-            group: None,
-            written: Vec::new(),
-            handed_out: false,
-            replaced: BTreeSet::new(),
-            sync: None,
+            extents_max_with_headroom: extents_max,
+            held_bytes: 0,
+            open_group: None,
+            dirty_ranges: Vec::new(),
+            are_dirty_ranges_taken: false,
+            remapped_extents: BTreeSet::new(),
+            durability: None,
             file: None,
             stage: None,
-            committed: LogPosition::default(),
-            unwritten: Vec::new(),
-            dead_marks: DeadMarks::new(config.extent_bytes),
+            committed_position: LogPosition::default(),
+            unwritten_ranges: Vec::new(),
+            dead_bitmaps: DeadBitmaps::new(config.extent_bytes),
             superblock_state: None,
-            unstable: UnstableTransactions::default(),
-            medium_bytes_allocated: 0,
-            sharing: Sharing::Sync,
+            unstable_transactions: UnstableTransactions::default(),
+            backing_bytes_allocated: 0,
+            dax_sharing: SharedMapMode::Sync,
             pins: PinState::default(),
             view_guard: None,
         }
@@ -412,13 +418,13 @@ impl Log {
 
     /// Whether the log is recoverable. If so, nothing is overwritten in place, and deletes need
     /// space.
-    pub const fn is_replayed(&self) -> bool {
-        self.replayed
+    pub const fn is_recoverable(&self) -> bool {
+        self.is_recoverable
     }
 
     /// The largest record, by [`crate::RecordParts::bytes`], that shares an extent with others.
-    pub const fn shared_record_bytes_max(&self) -> usize {
-        self.extents.payload() as usize
+    pub const fn single_extent_record_bytes_max(&self) -> usize {
+        self.extents.payload_bytes() as usize
     }
 
     /// The current space usage.
@@ -428,12 +434,12 @@ impl Log {
             extents: self.extents.in_use(),
             extents_free,
             extents_free_resident,
-            bytes: self.extents.in_use() as u64 * self.extents.bytes(),
+            bytes: self.extents.in_use() as u64 * self.extents.extent_bytes(),
             bytes_used: self.bytes_used,
             bytes_live: self.bytes_live,
             bytes_dead: self.bytes_used - self.bytes_live,
             bytes_tombstones: self.bytes_tombstones,
-            bytes_max: self.extents_max as u64 * self.extents.bytes(),
+            bytes_max: self.extents_max as u64 * self.extents.extent_bytes(),
         }
     }
 
@@ -444,7 +450,7 @@ impl Log {
         let headers = self.extents.in_use() as u64 * extent_header::BYTES as u64;
         self.bytes_used
             + headers
-            + self.dead_marks.bytes()
+            + self.dead_bitmaps.bytes()
             + self.extents.bytes_free_resident()
             + self.bytes_unreleased()
             + self.bytes_freed_resident()
@@ -466,7 +472,7 @@ impl Log {
     /// The extent of a record, or the first one if the record has several.
     #[inline]
     pub fn extent_of(&self, offset: PoolOffset) -> ExtentId {
-        self.extents.id_of(offset.byte())
+        self.extents.id_of(offset.byte_offset())
     }
 
     /// Reads the record at an offset that the log returned, which must still be live. Neither its
@@ -476,19 +482,21 @@ impl Log {
     /// If the offset is beyond the pool.
     #[inline(always)]
     pub fn read(&self, offset: PoolOffset) -> Record<'_> {
-        let byte = offset.byte() as usize;
+        let byte = offset.byte_offset() as usize;
         let len = self.mapping.len();
         assert!(byte < len, "the offset is beyond the pool");
         // SAFETY: the record starts within the mapping, which is readable and initialised. With
         // short lengths it ends within the guard region after the mapping at the latest. Long
         // lengths are checked. It changes only through `&mut self`.
-        unsafe { Record::trusted(self.mapping.base().add(byte), len + GUARD_BYTES - byte) }
+        unsafe {
+            Record::from_ptr_unchecked(self.mapping.base().add(byte), len + GUARD_BYTES - byte)
+        }
     }
 
     /// Prefetches the first two cache lines of a record, which hold its header and usually its key.
     #[inline(always)]
     pub fn prefetch(&self, offset: PoolOffset) {
-        let byte = (offset.byte() as usize).min(self.mapping.len());
+        let byte = (offset.byte_offset() as usize).min(self.mapping.len());
         // SAFETY: within the mapping and its guard.
         let start = unsafe { self.mapping.base().add(byte) };
         prefetch_line(start);
@@ -500,23 +508,23 @@ impl Log {
     ///
     /// This writes nothing. In a recoverable log, a newer record must supersede this one.
     #[inline]
-    pub fn kill(&mut self, offset: PoolOffset) {
-        let len = self.read(offset).bytes_on_medium() as u64;
-        self.kill_bytes(offset, len);
+    pub fn mark_dead(&mut self, offset: PoolOffset) {
+        let len = self.read(offset).stored_bytes() as u64;
+        self.mark_dead_with_len(offset, len);
     }
 
     #[inline]
-    fn kill_bytes(&mut self, offset: PoolOffset, len: u64) {
-        if self.replayed {
-            self.record_death(offset);
+    fn mark_dead_with_len(&mut self, offset: PoolOffset, len: u64) {
+        if self.is_recoverable {
+            self.account_death(offset);
         }
         let id = self.extent_of(offset);
         let extent = self.extents.get_mut(id);
-        extent.live = extent.live.checked_sub(len).expect("a record dies once");
+        extent.live_bytes = extent.live_bytes.checked_sub(len).expect("a record dies once");
         self.bytes_live -= len;
-        let is_empty = extent.live == 0 && extent.state == ExtentState::Sealed;
+        let is_empty = extent.live_bytes == 0 && extent.state == ExtentState::Sealed;
         let (sequence, kind) = (extent.sequence, extent.kind);
-        if let Some(pending) = self.pending_dead_of(sequence, kind) {
+        if let Some(pending) = self.pending_dead_counter(sequence, kind) {
             *pending += len;
         }
         if is_empty {
@@ -526,8 +534,8 @@ impl Log {
 
     /// The offset of a record, with its checksum seed.
     #[inline]
-    fn slot_of(&self, offset: PoolOffset) -> RecordSlot {
-        RecordSlot { offset, seed: self.extents.get(self.extent_of(offset)).seed }
+    fn location_of(&self, offset: PoolOffset) -> RecordLocation {
+        RecordLocation { offset, seed: self.extents.get(self.extent_of(offset)).seed }
     }
 
     /// Marks all records dead and frees all extents. In a recoverable log, a flush record must
@@ -537,30 +545,30 @@ impl Log {
     /// Within a group, or with a backing store.
     pub fn clear(&mut self) {
         assert!(
-            self.group.is_none() && self.sync.is_none(),
+            self.open_group.is_none() && self.durability.is_none(),
             "clear is not allowed in a group or with a medium"
         );
-        self.seal_extent(AppendLane::Appended);
-        self.seal_extent(AppendLane::Compacted);
+        self.seal_extent(AppendTarget::Appended);
+        self.seal_extent(AppendTarget::Compacted);
         let ids: Vec<ExtentId> = self.extents.iter().map(|(id, _)| id).collect();
         for id in ids {
-            self.bytes_live -= self.extents.get(id).live;
-            self.extents.get_mut(id).live = 0;
+            self.bytes_live -= self.extents.get(id).live_bytes;
+            self.extents.get_mut(id).live_bytes = 0;
             self.free_extent(id);
         }
         self.bytes_tombstones = 0;
-        self.written.clear();
+        self.dirty_ranges.clear();
         self.position.advance(RECORD_ALIGN as u64);
     }
 
     /// Frees an extent without live records.
     fn free_extent(&mut self, id: ExtentId) {
         let extent = self.extents.get(id);
-        debug_assert_eq!(extent.live, 0);
-        self.bytes_used -= extent.used;
+        debug_assert_eq!(extent.live_bytes, 0);
+        self.bytes_used -= extent.used_bytes;
         let extent = *extent;
         let freed = self.extents.free(id);
-        self.dead_marks.clear_extents(freed.clone());
+        self.dead_bitmaps.clear_extents(freed.clone());
         if self.pins.is_pinned(extent.sequence) {
             self.extents.defer_reuse(freed.clone());
             self.pins.hold_freed(freed, extent);
@@ -621,7 +629,7 @@ mod tests {
             );
             log.verify(offset).unwrap();
             if let Some(last) = last.replace(offset) {
-                log.kill(last);
+                log.mark_dead(last);
             }
         }
         assert!(log.usage().extents <= 2);

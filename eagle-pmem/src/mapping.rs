@@ -15,7 +15,7 @@
 
 use crate::error::PoolError;
 use std::ops::Range;
-pub(crate) use system::{Sharing, probe_sync};
+pub(crate) use system::{SharedMapMode, probe_sync};
 
 /// The readable bytes after the pool: more than the longest record with short lengths.
 pub(crate) const GUARD_BYTES: usize = 128 << 10;
@@ -77,7 +77,7 @@ impl PoolMapping {
         &mut self,
         file: &std::fs::File,
         range: Range<u64>,
-        sharing: Sharing,
+        sharing: SharedMapMode,
     ) -> std::io::Result<()> {
         self.checked_len(&range);
         self.memory.map_shared(file, range.start as usize..range.end as usize, sharing)?;
@@ -91,7 +91,7 @@ impl PoolMapping {
         const STEP_BYTES: u64 = 16 << 20;
         if end > self.dumped_len {
             let next = end.next_multiple_of(STEP_BYTES).min(self.len as u64);
-            self.memory.dump(self.dumped_len as usize..next as usize);
+            self.memory.include_in_core_dumps(self.dumped_len as usize..next as usize);
             self.dumped_len = next;
         }
     }
@@ -136,7 +136,11 @@ impl PoolMapping {
     /// # Panics
     /// If a range exceeds the mapping, or the ranges overlap.
     #[inline]
-    pub(crate) fn split(&mut self, source: Range<u64>, range: Range<u64>) -> (&[u8], &mut [u8]) {
+    pub(crate) fn source_and_target(
+        &mut self,
+        source: Range<u64>,
+        range: Range<u64>,
+    ) -> (&[u8], &mut [u8]) {
         assert!(
             source.end <= range.start || range.end <= source.start,
             "a record is not copied onto itself"
@@ -169,7 +173,7 @@ impl PoolMapping {
         let is_from_file = self.is_file_backed(range.start);
         let range = range.start as usize..range.end as usize;
         if !is_from_file || !self.memory.replace(range.clone(), self.huge_pages) {
-            self.memory.give_back(range);
+            self.memory.discard_pages(range);
         }
     }
 }
@@ -207,7 +211,7 @@ mod system {
         }
 
         /// Includes these bytes in core dumps.
-        pub(super) fn dump(&mut self, range: Range<usize>) {
+        pub(super) fn include_in_core_dumps(&mut self, range: Range<usize>) {
             // If this fails, only core dumps are incomplete.
             let _unadvised = self.0.advise_range(Advice::DoDump, range.start, range.len());
         }
@@ -222,7 +226,7 @@ mod system {
             &mut self,
             file: &File,
             range: Range<usize>,
-            sharing: Sharing,
+            sharing: SharedMapMode,
         ) -> io::Result<()> {
             self.map(range, sharing.flags(), file.as_raw_fd())
         }
@@ -251,7 +255,7 @@ mod system {
             if mapped == libc::MAP_FAILED { Err(io::Error::last_os_error()) } else { Ok(()) }
         }
 
-        pub(super) fn give_back(&mut self, range: Range<usize>) {
+        pub(super) fn discard_pages(&mut self, range: Range<usize>) {
             let page = page_bytes();
             let (start, end) = (range.start.next_multiple_of(page), range.end / page * page);
             if start >= end {
@@ -273,7 +277,7 @@ mod system {
 
     /// How a mapping is shared with its file.
     #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-    pub(crate) enum Sharing {
+    pub(crate) enum SharedMapMode {
         /// `MAP_SYNC`: the file system keeps its metadata durable, so a store is durable once it is
         /// written back.
         Sync,
@@ -282,7 +286,7 @@ mod system {
         Plain,
     }
 
-    impl Sharing {
+    impl SharedMapMode {
         const fn flags(self) -> i32 {
             match self {
                 Self::Sync => libc::MAP_SHARED_VALIDATE | libc::MAP_SYNC,
@@ -302,7 +306,7 @@ mod system {
                 std::ptr::null_mut(),
                 len,
                 access,
-                Sharing::Sync.flags(),
+                SharedMapMode::Sync.flags(),
                 file.as_raw_fd(),
                 0,
             )
@@ -366,7 +370,7 @@ mod system {
             &mut self,
             file: &File,
             _range: Range<usize>,
-            _sharing: Sharing,
+            _sharing: SharedMapMode,
         ) -> io::Result<()> {
             probe_sync(file)
         }
@@ -379,7 +383,7 @@ mod system {
 
     /// How a mapping would be shared with its file.
     #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-    pub(crate) enum Sharing {
+    pub(crate) enum SharedMapMode {
         /// With `MAP_SYNC`.
         Sync,
     }

@@ -32,14 +32,14 @@ impl PoolOffset {
 
     /// The offset of a byte position, which must be aligned to 8.
     #[inline(always)]
-    pub(crate) const fn from_byte(byte: u64) -> Self {
+    pub(crate) const fn from_byte_offset(byte: u64) -> Self {
         debug_assert!(byte.is_multiple_of(RECORD_ALIGN as u64));
         Self::from_raw(byte / RECORD_ALIGN as u64)
     }
 
     /// The offset from the start of the pool in bytes.
     #[inline(always)]
-    pub const fn byte(self) -> u64 {
+    pub const fn byte_offset(self) -> u64 {
         self.0 * RECORD_ALIGN as u64
     }
 }
@@ -103,8 +103,8 @@ mod tests {
     fn offset_counts_units_of_eight_bytes() {
         // The largest offset addresses the last 8 bytes of 512 GiB.
         let last = PoolOffset::from_raw((1 << PoolOffset::BITS) - 1);
-        assert_eq!(last.byte() + 8, 512 << 30);
-        assert_eq!(PoolOffset::from_byte(last.byte()), last);
+        assert_eq!(last.byte_offset() + 8, 512 << 30);
+        assert_eq!(PoolOffset::from_byte_offset(last.byte_offset()), last);
     }
 
     #[test]

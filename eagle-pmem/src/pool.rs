@@ -21,9 +21,9 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 /// The minimum total size of the extents in a new file. It fits one extent of any size up to this.
-const NEW_BYTES: u64 = 8 << 20;
+const NEW_FILE_BYTES_MIN: u64 = 8 << 20;
 /// The minimum number of extents in a new file: two open and two reserved.
-const NEW_EXTENTS_MIN: u64 = 4;
+const NEW_FILE_EXTENTS_MIN: u64 = 4;
 
 /// The unit in which the system reports a file's allocated space.
 const BLOCK_BYTES: u64 = 512;
@@ -54,7 +54,8 @@ impl PoolFile {
         }
         let temp_path = path.with_extension("pool.new");
         let extent = superblock.extent_bytes as u64;
-        let bytes = SUPERBLOCKS_BYTES as u64 + extent * NEW_EXTENTS_MIN.max(NEW_BYTES / extent);
+        let bytes = SUPERBLOCKS_BYTES as u64
+            + extent * NEW_FILE_EXTENTS_MIN.max(NEW_FILE_BYTES_MIN / extent);
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(true);
         let file = options.open(&temp_path).map_err(to_error("create"))?;
@@ -121,7 +122,7 @@ impl PoolFile {
     ///
     /// # Errors
     /// On an I/O error.
-    pub fn upgrade(&mut self) -> Result<(), PoolError> {
+    pub fn upgrade_format(&mut self) -> Result<(), PoolError> {
         if self.needs_upgrade && self.may_write {
             let superblock = self.superblock;
             self.write_superblock(&superblock)?;
@@ -382,9 +383,9 @@ mod tests {
             created.file().write_all_at(&old, copy % 2 * 4096).unwrap();
         }
         let version = || std::fs::read(&path).map(|file| [file[8], file[4096 + 8]]).unwrap();
-        PoolFile::open_read_only(&path).unwrap().upgrade().unwrap();
+        PoolFile::open_read_only(&path).unwrap().upgrade_format().unwrap();
         assert_eq!(version(), [1, 1], "a read-only file is not upgraded");
-        PoolFile::open(&path).unwrap().upgrade().unwrap();
+        PoolFile::open(&path).unwrap().upgrade_format().unwrap();
         assert_eq!(version(), [FORMAT_VERSION_BASE as u8; 2]);
         assert_eq!(PoolFile::open(&path).unwrap().superblock().generation, 4);
     }

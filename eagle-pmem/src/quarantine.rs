@@ -78,7 +78,7 @@ impl Log {
         writeln!(out, "{}", serde_json::to_string(&head)?)?;
         let mut total = 0;
         for damage in damage {
-            let range = damage.range(self.medium_bytes());
+            let range = damage.range(self.backing_bytes());
             for byte in range.clone().step_by(superblock.extent_bytes) {
                 let piece = byte..range.end.min(byte + extent_bytes);
                 let len = piece.end - piece.start;

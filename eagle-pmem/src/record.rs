@@ -4,14 +4,14 @@
 //! [`crate::layout`] describes the bytes. A record's `RecordLayout` says which fields it has and
 //! where, so its size is known before it is written.
 //!
-//! There are two ways to read a record. `Record::trusted` is for offsets that the log returned: it
-//! takes few instructions and checks nothing. [`Record::parse`] is for untrusted bytes, and never
-//! panics.
+//! There are two ways to read a record. `Record::from_ptr_unchecked` is for offsets that the log
+//! returned: it takes few instructions and checks nothing. [`Record::parse`] is for untrusted
+//! bytes, and never panics.
 
 mod parts;
 
 pub use parts::{EXPIRY_MS_MAX, RecordParts};
-pub(crate) use parts::{PART_BYTES_MAX, RecordLayout};
+pub(crate) use parts::{KEY_OR_VALUE_BYTES_MAX, RecordLayout};
 
 use crate::checksum::{ExtentSeed, RecordHasher};
 use crate::layout::record_header as header;
@@ -136,17 +136,17 @@ impl<'a> Record<'a> {
     /// `available` bytes from `start` on are initialised, readable and unchanged for `'a`. They
     /// hold a record, or are enough for any record with short lengths.
     #[inline(always)]
-    pub(crate) unsafe fn trusted(start: *const u8, available: usize) -> Self {
+    pub(crate) unsafe fn from_ptr_unchecked(start: *const u8, available: usize) -> Self {
         // SAFETY: the caller guarantees a header and short lengths. Long lengths are checked.
         unsafe {
             let flags = *start.add(header::FLAGS);
             let key_at = header::key_at(flags);
-            let (key_len, value_len) = if flags & header::LONG == 0 {
+            let (key_len, value_len) = if flags & header::LONG_LENGTHS == 0 {
                 let value_len =
                     u16::from_le_bytes(start.add(header::VALUE_LEN).cast::<[u8; 2]>().read());
                 (u32::from(*start.add(header::KEY_LEN)), u32::from(value_len))
             } else {
-                let long = start.add(header::long_at(flags));
+                let long = start.add(header::long_lengths_at(flags));
                 let lens = [long.cast::<[u8; 4]>().read(), long.add(4).cast::<[u8; 4]>().read()]
                     .map(u32::from_le_bytes);
                 let len =
@@ -198,13 +198,16 @@ impl<'a> Record<'a> {
             u32::from(bytes[header::KEY_LEN]),
             u32::from(u16::from_le_bytes([bytes[header::VALUE_LEN], bytes[header::VALUE_LEN + 1]])),
         );
-        let (key_len, value_len) = if flags & header::LONG == 0 {
+        let (key_len, value_len) = if flags & header::LONG_LENGTHS == 0 {
             short_lens
         } else {
-            let long = header::long_at(flags);
+            let long = header::long_lengths_at(flags);
             let lens = (read_le(bytes, long, 4) as u32, read_le(bytes, long + 4, 4) as u32);
             let needed = lens.0 > u32::from(u8::MAX) || lens.1 > u32::from(u16::MAX);
-            if short_lens != (0, 0) || !needed || lens.0.max(lens.1) as usize > PART_BYTES_MAX {
+            if short_lens != (0, 0)
+                || !needed
+                || lens.0.max(lens.1) as usize > KEY_OR_VALUE_BYTES_MAX
+            {
                 return Err(RecordError::Lengths);
             }
             lens
@@ -225,7 +228,7 @@ impl<'a> Record<'a> {
         offset: PoolOffset,
     ) -> Result<(), RecordError> {
         let found = self.crc();
-        let computed = checksum.checksum(&self.bytes[header::KIND..], seed.at(offset));
+        let computed = checksum.checksum(&self.bytes[header::KIND..], seed.for_record_at(offset));
         if found == computed { Ok(()) } else { Err(RecordError::Checksum { found, computed }) }
     }
 
@@ -288,8 +291,8 @@ impl<'a> Record<'a> {
 
     /// Whether the lengths have the long form.
     #[inline(always)]
-    pub(crate) fn is_long(&self) -> bool {
-        self.flags() & header::LONG != 0
+    pub(crate) fn has_long_lengths(&self) -> bool {
+        self.flags() & header::LONG_LENGTHS != 0
     }
 
     #[inline(always)]
@@ -305,8 +308,8 @@ impl<'a> Record<'a> {
 
     /// Whether the next record belongs to the same atomic group.
     #[inline]
-    pub fn more_follows(&self) -> bool {
-        self.flags() & header::MORE != 0
+    pub fn has_more_in_group(&self) -> bool {
+        self.flags() & header::MORE_IN_GROUP != 0
     }
 
     /// The number of the database.
@@ -338,7 +341,7 @@ impl<'a> Record<'a> {
 
     /// How many records it counts as. Only a filler for damaged records counts as more than one.
     #[inline]
-    pub(crate) fn ordinals(&self) -> u64 {
+    pub(crate) fn ordinal_count(&self) -> u64 {
         if self.is_meta() && self.tag() == meta::FILLER {
             return self.value().first_chunk().map_or(1, |count| u32::from_le_bytes(*count).into());
         }
@@ -373,7 +376,7 @@ impl<'a> Record<'a> {
 
     /// Its stored size: a multiple of 8 bytes.
     #[inline(always)]
-    pub fn bytes_on_medium(&self) -> usize {
+    pub fn stored_bytes(&self) -> usize {
         self.bytes.len()
     }
 
@@ -403,7 +406,7 @@ impl fmt::Debug for Record<'_> {
         f.debug_struct("Record")
             .field("kind", &RecordKind::from_byte(self.bytes[header::KIND]))
             .field("tag", &self.tag())
-            .field("more_follows", &self.more_follows())
+            .field("more_follows", &self.has_more_in_group())
             .field("db", &self.db())
             .field("expiry", &self.expiry())
             .field("id", &self.id())

@@ -47,13 +47,13 @@ mod field {
     pub(super) const POOL_ID: usize = HALF_BYTES + 8;
     pub(super) const BOOT_ID: usize = POOL_ID + 8;
     pub(super) const HALVES: usize = BOOT_ID + 16;
-    pub(super) const END: usize = HALVES + 2 * super::HALF_FIELDS;
+    pub(super) const END: usize = HALVES + 2 * super::HALF_FIELDS_BYTES;
 }
 /// The size of a half's fields in the header: its generation and its end.
-const HALF_FIELDS: usize = 16;
-const HEADER: usize = PAGE_BYTES as usize;
-const ENTRY_HEADER: usize = 16;
-const _: () = assert!(field::HALVES == 48 && field::END <= HEADER);
+const HALF_FIELDS_BYTES: usize = 16;
+const HEADER_BYTES: usize = PAGE_BYTES as usize;
+const ENTRY_HEADER_BYTES: usize = 16;
+const _: () = assert!(field::HALVES == 48 && field::END <= HEADER_BYTES);
 
 /// The maximum size of a half, which is otherwise four extents. It must hold what arrives while a
 /// write waits for the device. After a sync that wait is 8 ms, in which a core stages 1.5 MB.
@@ -65,7 +65,7 @@ const HALF_BYTES_MIN: usize = 64 << 10;
 const FREE_SPACE_DIVISOR: u64 = 32;
 /// A half is written once it holds this many bytes, if it has space for twice as many. This is
 /// small enough to stay in the CPU caches.
-const FILLED_BYTES: usize = 256 << 10;
+const DRAIN_THRESHOLD_BYTES: usize = 256 << 10;
 
 /// Identifies the owner of a stage. A stage without a boot ID is never trusted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -83,7 +83,7 @@ pub struct Stage {
     /// The half that receives commits, and its end.
     current: usize,
     end: usize,
-    turn: u64,
+    generation: u64,
     /// Whether the other half is being written.
     is_writing: bool,
 }
@@ -160,7 +160,7 @@ impl Stage {
         let half_max = (4 * pool.superblock().extent_bytes).min(HALF_BYTES_MAX);
         let half_bytes = space.clamp(HALF_BYTES_MIN, half_max);
         // Allocates now, so that later stores cannot run out of space.
-        crate::pool::allocate_zeroed(file, 0..(HEADER + 2 * half_bytes) as u64)?;
+        crate::pool::allocate_zeroed(file, 0..(HEADER_BYTES + 2 * half_bytes) as u64)?;
         // SAFETY: this process has locked the directory, so no other writes to or truncates the
         // file.
         let map = unsafe { memmap2::MmapMut::map_mut(file) }?;
@@ -171,7 +171,7 @@ impl Stage {
     /// Creates a simulated stage in ordinary memory. `half_bytes` must be a multiple of 8.
     #[must_use]
     pub fn simulated(half_bytes: usize, owner: StageOwner) -> Self {
-        let words = vec![0; (HEADER + 2 * half_bytes) / size_of::<u64>()].into_boxed_slice();
+        let words = vec![0; (HEADER_BYTES + 2 * half_bytes) / size_of::<u64>()].into_boxed_slice();
         Self::from_memory(StageMemory::Plain(words), half_bytes, owner)
     }
 
@@ -183,7 +183,7 @@ impl Stage {
         put(field::POOL_ID, &owner.pool_id.to_le_bytes());
         put(field::BOOT_ID, &owner.boot_id);
         memory.publish(field::MAGIC, MAGIC);
-        Self { memory, half_bytes, current: 0, end: 0, turn: 0, is_writing: false }
+        Self { memory, half_bytes, current: 0, end: 0, generation: 0, is_writing: false }
     }
 
     /// The bytes that the next process would find.
@@ -200,28 +200,28 @@ impl Stage {
         bytes_of: impl Fn(Range<u64>) -> &'a [u8],
     ) -> bool {
         let entry_bytes = |range: &Range<u64>| {
-            ENTRY_HEADER + ((range.end - range.start) as usize).next_multiple_of(8)
+            ENTRY_HEADER_BYTES + ((range.end - range.start) as usize).next_multiple_of(8)
         };
         if self.end + ranges.iter().map(entry_bytes).sum::<usize>() > self.half_bytes {
             return false;
         }
-        let start = HEADER + self.current * self.half_bytes;
+        let start = HEADER_BYTES + self.current * self.half_bytes;
         let half = &mut self.memory.bytes_mut()[start..start + self.half_bytes];
         for range in ranges {
-            let (header, payload) = half[self.end..].split_at_mut(ENTRY_HEADER);
+            let (header, payload) = half[self.end..].split_at_mut(ENTRY_HEADER_BYTES);
             let len = (range.end - range.start) as usize;
             header[..8].copy_from_slice(&range.start.to_le_bytes());
             header[8..].copy_from_slice(&(len as u64).to_le_bytes());
             payload[..len].copy_from_slice(bytes_of(range.clone()));
             self.end += entry_bytes(range);
         }
-        self.memory.publish(field::HALVES + self.current * HALF_FIELDS + 8, self.end as u64);
+        self.memory.publish(field::HALVES + self.current * HALF_FIELDS_BYTES + 8, self.end as u64);
         true
     }
 
     /// Whether its contents should be written now.
-    pub(crate) fn is_filled(&self) -> bool {
-        self.end >= FILLED_BYTES.min(self.half_bytes / 2)
+    pub(crate) fn should_drain(&self) -> bool {
+        self.end >= DRAIN_THRESHOLD_BYTES.min(self.half_bytes / 2)
     }
 
     /// Starts writing everything that was staged so far.
@@ -231,15 +231,15 @@ impl Stage {
     pub(crate) fn begin_write(&mut self) {
         assert!(!self.is_writing, "one half is written at a time");
         self.is_writing = true;
-        self.turn += 1;
+        self.generation += 1;
         (self.current, self.end) = (1 - self.current, 0);
-        self.memory.publish(field::HALVES + self.current * HALF_FIELDS, self.turn);
+        self.memory.publish(field::HALVES + self.current * HALF_FIELDS_BYTES, self.generation);
     }
 
     /// Finishes that write, which frees its half.
     pub(crate) fn finish_write(&mut self) {
         if std::mem::take(&mut self.is_writing) {
-            self.memory.publish(field::HALVES + (1 - self.current) * HALF_FIELDS + 8, 0);
+            self.memory.publish(field::HALVES + (1 - self.current) * HALF_FIELDS_BYTES + 8, 0);
         }
     }
 }
@@ -320,14 +320,14 @@ pub fn replay(
     }
     let half_bytes = word(field::HALF_BYTES) as usize;
     let mut halves = [0, 1].map(|half| {
-        let fields = field::HALVES + half * HALF_FIELDS;
-        (word(fields), HEADER + half * half_bytes, word(fields + 8) as usize)
+        let fields = field::HALVES + half * HALF_FIELDS_BYTES;
+        (word(fields), HEADER_BYTES + half * half_bytes, word(fields + 8) as usize)
     });
     halves.sort_unstable();
     let mut total = 0;
     for (_, start, end) in halves {
         let mut half = stage.get(start..start + end).unwrap_or_default();
-        while let Some((header, rest)) = half.split_at_checked(ENTRY_HEADER) {
+        while let Some((header, rest)) = half.split_at_checked(ENTRY_HEADER_BYTES) {
             let field =
                 |at: usize| u64::from_le_bytes(header[at..at + 8].try_into().expect("8 bytes"));
             let (offset, len) = (field(0), field(8) as usize);
@@ -412,7 +412,7 @@ mod tests {
     fn a_commit_is_staged_whole_or_not_at_all() {
         // A commit that does not fit changes nothing. A written half has all its space again.
         let mut stage = Stage::simulated(64 << 10, OWNER);
-        assert!(take(&mut stage, 0..60 << 10, 1) && stage.is_filled());
+        assert!(take(&mut stage, 0..60 << 10, 1) && stage.should_drain());
         assert!(!stage.add_commit(&[0..8, 8..8 << 10], |range| &[9; 8 << 10]
             [..(range.end - range.start) as usize]));
         assert_eq!(
@@ -424,7 +424,7 @@ mod tests {
             60 << 10
         );
         stage.begin_write();
-        assert!(!stage.is_filled() && take(&mut stage, 0..60 << 10, 2));
+        assert!(!stage.should_drain() && take(&mut stage, 0..60 << 10, 2));
         stage.finish_write();
         stage.begin_write();
         assert!(take(&mut stage, 0..60 << 10, 3));

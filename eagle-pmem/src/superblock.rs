@@ -49,8 +49,8 @@ mod field {
     pub(super) const BOOT_ID: usize = HASH_SEED + 8;
     pub(super) const CHECKPOINT: usize = BOOT_ID + 16;
     pub(super) const STABLE_EPOCH: usize = CHECKPOINT + 8;
-    pub(super) const TOGETHER: usize = STABLE_EPOCH + 8;
-    pub(super) const ZEROS: usize = TOGETHER + 8;
+    pub(super) const COLOCATION_PATTERNS_ID: usize = STABLE_EPOCH + 8;
+    pub(super) const ZEROS: usize = COLOCATION_PATTERNS_ID + 8;
     pub(super) const CHECKSUM: usize = super::SUPERBLOCK_BYTES - 4;
 }
 const _: () = assert!(field::HASH_SEED == 40 && field::ZEROS == 88 && field::CHECKSUM == 4092);
@@ -111,9 +111,9 @@ pub struct Superblock {
     pub checkpoint: u64,
     /// Transactions of lower epochs are durable on all shards of the node; 0 if there was none.
     pub stable_epoch: u64,
-    /// Identifies the patterns of keys that share a shard (the `together` setting); 0 if there are
-    /// none.
-    pub together: u64,
+    /// Identifies the patterns of keys that share a shard (the `colocation_patterns_id` setting); 0
+    /// if there are none.
+    pub colocation_patterns_id: u64,
 }
 
 /// Why bytes are not a valid superblock.
@@ -172,14 +172,14 @@ impl Superblock {
         put(field::POOL_ID, &self.pool_id.to_le_bytes());
         put(field::SHARD, &self.shard.to_le_bytes());
         put(field::SHARDS, &self.shards.to_le_bytes());
-        let has_patterns = if self.together > 0 { HAS_PATTERNS } else { 0 };
+        let has_patterns = if self.colocation_patterns_id > 0 { HAS_PATTERNS } else { 0 };
         put(field::SLOT_MAP, &[self.slot_map as u8 | has_patterns]);
         put(field::EXTENT_SHIFT, &[self.extent_bytes.trailing_zeros() as u8]);
         put(field::HASH_SEED, &self.hash_seed.to_le_bytes());
         put(field::BOOT_ID, &self.boot_id);
         put(field::CHECKPOINT, &self.checkpoint.to_le_bytes());
         put(field::STABLE_EPOCH, &self.stable_epoch.to_le_bytes());
-        put(field::TOGETHER, &self.together.to_le_bytes());
+        put(field::COLOCATION_PATTERNS_ID, &self.colocation_patterns_id.to_le_bytes());
         let checksum = crc32fast::hash(&bytes[..field::CHECKSUM]);
         bytes[field::CHECKSUM..].copy_from_slice(&checksum.to_le_bytes());
         bytes
@@ -241,7 +241,7 @@ impl Superblock {
             boot_id: bytes[field::BOOT_ID..field::CHECKPOINT].try_into().expect("16 bytes"),
             checkpoint: number(field::CHECKPOINT, 8),
             stable_epoch: number(field::STABLE_EPOCH, 8),
-            together: number(field::TOGETHER, 8),
+            colocation_patterns_id: number(field::COLOCATION_PATTERNS_ID, 8),
         })
     }
 
@@ -284,7 +284,7 @@ impl Superblock {
             boot_id: [7; 16],
             checkpoint: 0,
             stable_epoch: 0,
-            together: 0,
+            colocation_patterns_id: 0,
         }
     }
 }
@@ -306,7 +306,7 @@ mod tests {
             boot_id: *b"0123456789abcdef",
             checkpoint: 1 << 30,
             stable_epoch: 77,
-            together: 1 << 40,
+            colocation_patterns_id: 1 << 40,
         }
     }
 

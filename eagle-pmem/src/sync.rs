@@ -50,22 +50,22 @@ pub struct SyncPoint {
     pub next_sequence: u64,
     /// The open extents for appends and for compaction: their sequence (0 for none) and record
     /// bytes.
-    pub open: [(u64, u64); 2],
+    pub open_extents: [(u64, u64); 2],
 }
 
 /// The stored size of [`SyncPoint`]: three 8-byte sequences and two 4-byte lengths.
-pub(crate) const SYNCED_BYTES: usize = 32;
+pub(crate) const SYNC_POINT_BYTES: usize = 32;
 
 impl SyncPoint {
     /// Whether the extent with this sequence is fully durable.
     #[inline]
     pub fn covers(&self, sequence: u64) -> bool {
-        sequence < self.next_sequence && self.open.iter().all(|(open, _)| *open != sequence)
+        sequence < self.next_sequence && self.open_extents.iter().all(|(open, _)| *open != sequence)
     }
 
     /// The record bytes known to be durable in the extent with this sequence; `None` for all.
-    pub(crate) fn bytes_of(&self, sequence: u64) -> Option<u64> {
-        match self.open.iter().find(|(open, _)| *open == sequence) {
+    pub(crate) fn durable_bytes_of(&self, sequence: u64) -> Option<u64> {
+        match self.open_extents.iter().find(|(open, _)| *open == sequence) {
             Some((_, bytes)) => Some(*bytes),
             None if sequence < self.next_sequence => None,
             None => Some(0),
@@ -75,18 +75,18 @@ impl SyncPoint {
     /// The compact form for an extent header: the first extent that is not fully durable is the
     /// open one for appends.
     pub(crate) fn durable_before(&self) -> u64 {
-        if self.open[0].0 == 0 { self.next_sequence } else { self.open[0].0 }
+        if self.open_extents[0].0 == 0 { self.next_sequence } else { self.open_extents[0].0 }
     }
 
     /// The open compaction extent, if it is older than that one.
     pub(crate) fn durable_except(&self) -> u64 {
-        if self.open[1].0 < self.durable_before() { self.open[1].0 } else { 0 }
+        if self.open_extents[1].0 < self.durable_before() { self.open_extents[1].0 } else { 0 }
     }
 
-    pub(crate) fn to_bytes(self) -> [u8; SYNCED_BYTES] {
-        let mut bytes = [0; SYNCED_BYTES];
+    pub(crate) fn to_bytes(self) -> [u8; SYNC_POINT_BYTES] {
+        let mut bytes = [0; SYNC_POINT_BYTES];
         bytes[..8].copy_from_slice(&self.next_sequence.to_le_bytes());
-        for (at, (sequence, len)) in [8, 20].into_iter().zip(self.open) {
+        for (at, (sequence, len)) in [8, 20].into_iter().zip(self.open_extents) {
             bytes[at..at + 8].copy_from_slice(&sequence.to_le_bytes());
             let len = u32::try_from(len).unwrap_or(u32::MAX);
             bytes[at + 8..at + 12].copy_from_slice(&len.to_le_bytes());
@@ -95,24 +95,24 @@ impl SyncPoint {
     }
 
     pub(crate) fn parse(bytes: &[u8]) -> Option<Self> {
-        let bytes: &[u8; SYNCED_BYTES] = bytes.try_into().ok()?;
+        let bytes: &[u8; SYNC_POINT_BYTES] = bytes.try_into().ok()?;
         let u64_at = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("8 bytes"));
         let u32_at = |at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().expect("4 bytes"));
-        let open = [8, 20].map(|at| (u64_at(at), u64::from(u32_at(at + 8))));
-        Some(Self { next_sequence: u64_at(0), open })
+        let open_extents = [8, 20].map(|at| (u64_at(at), u64::from(u32_at(at + 8))));
+        Some(Self { next_sequence: u64_at(0), open_extents })
     }
 }
 
 /// Describes what a sync covers. It is taken when the sync starts, and handed back when it
 /// completes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct SyncMark {
+pub struct SyncTicket {
     number: u64,
     pub(crate) synced: SyncPoint,
     position: LogPosition,
 }
 
-impl SyncMark {
+impl SyncTicket {
     /// Every change up to here is covered.
     pub const fn position(&self) -> LogPosition {
         self.position
@@ -121,7 +121,7 @@ impl SyncMark {
 
 /// The write and sync state of a log's backing store.
 #[derive(Debug, Default)]
-pub(crate) struct MediumState {
+pub(crate) struct LogSyncState {
     /// The state once the latest commit is written.
     committed: SyncPoint,
     /// The state once the current write finishes, if later commits have started since.
@@ -135,27 +135,27 @@ pub(crate) struct MediumState {
     /// The number of syncs started.
     syncs_started: u64,
     /// Whether the log has appended a sync marker since the durable state last changed.
-    pub(crate) marked: bool,
+    pub(crate) is_sync_marker_current: bool,
     /// Runs whose headers are not synced yet, oldest first.
     unsynced_runs: VecDeque<UnsyncedRun>,
     /// Body extents of runs with synced headers, whose first pages are still to be written.
-    pub(crate) bodies_due: Vec<u32>,
+    pub(crate) run_bodies_to_write: Vec<u32>,
     /// Freed extents that are not reusable yet.
-    pub(crate) freed: FreedExtents,
+    pub(crate) freed_extents: FreedExtents,
     /// Bytes of dead records in extents that are not fully synced, and so cannot be compacted yet.
-    pub(crate) dead_unsynced: u64,
+    pub(crate) dead_bytes_unsynced: u64,
     /// Bytes of dead records in synced extents that cannot be compacted until transactions are
     /// stable.
-    pub(crate) dead_unstable: u64,
+    pub(crate) dead_bytes_unstable: u64,
     /// Extents that recovery found without a seal. They are sealed once the dropped data is durably
     /// gone.
-    pub(crate) seals_due: Vec<ExtentId>,
+    pub(crate) extents_to_seal: Vec<ExtentId>,
     /// The one among them that ends before the Commit record of an incomplete transaction.
-    pub(crate) cut_due: Option<ExtentId>,
+    pub(crate) extent_to_truncate: Option<ExtentId>,
     /// Extents that recovery found without a header. They get an invalid one at the same time.
-    pub(crate) headers_due: Vec<ExtentId>,
+    pub(crate) headers_to_invalidate: Vec<ExtentId>,
     /// Whether the sequence mark must also be written at that time.
-    pub(crate) mark_due: bool,
+    pub(crate) needs_sequence_mark: bool,
     /// The progress of writing the sequence mark.
     pub(crate) sequence_mark: SequenceMark,
     /// Whether recovery has nothing left to write.
@@ -168,14 +168,14 @@ pub(crate) struct UnsyncedRun {
     /// Its first extent.
     pub(crate) head: u32,
     /// The number of its extents.
-    pub(crate) run: u32,
+    pub(crate) run_len: u32,
     /// No commit goes beyond this position until the header is synced.
     position: LogPosition,
     /// The number of syncs that had started when the header was written.
-    header: Option<u64>,
+    syncs_before_header: Option<u64>,
 }
 
-impl MediumState {
+impl LogSyncState {
     /// Records that the log reaches `state` once the commit that starts now is written. While a
     /// run's header is unsynced, the state does not advance.
     pub(crate) fn begin_commit(&mut self, state: SyncPoint) {
@@ -190,29 +190,34 @@ impl MediumState {
     }
 
     /// Whether pages of runs are being withheld from commits, or are due in the next one.
-    pub(crate) fn has_runs_to_write(&self) -> bool {
-        !self.unsynced_runs.is_empty() || !self.bodies_due.is_empty()
+    pub(crate) fn has_unwritten_run_bodies(&self) -> bool {
+        !self.unsynced_runs.is_empty() || !self.run_bodies_to_write.is_empty()
     }
 
     /// Registers a new run whose header must be synced first. `position` is beyond every commit
     /// started so far.
-    pub(crate) fn open_run(&mut self, head: u32, run: u32, position: LogPosition) {
-        self.unsynced_runs.push_back(UnsyncedRun { head, run, position, header: None });
+    pub(crate) fn open_run(&mut self, head: u32, run_len: u32, position: LogPosition) {
+        self.unsynced_runs.push_back(UnsyncedRun {
+            head,
+            run_len,
+            position,
+            syncs_before_header: None,
+        });
     }
 
     /// Shortens the run that was opened last, possibly to a single extent.
-    pub(crate) fn shorten_run(&mut self, head: u32, run: u32) {
+    pub(crate) fn shorten_run(&mut self, head: u32, run_len: u32) {
         if self.unsynced_runs.back().is_some_and(|last| last.head == head) {
             let last = self.unsynced_runs.pop_back().expect("there is one");
-            if run > 1 {
-                self.unsynced_runs.push_back(UnsyncedRun { run, ..last });
+            if run_len > 1 {
+                self.unsynced_runs.push_back(UnsyncedRun { run_len, ..last });
             }
         }
     }
 
     /// The position that a commit starting now may reach, given the log's `position`.
     #[inline]
-    pub(crate) fn committable(&self, position: LogPosition) -> LogPosition {
+    pub(crate) fn committable_position(&self, position: LogPosition) -> LogPosition {
         self.unsynced_runs.front().map_or(position, |run| run.position)
     }
 
@@ -223,7 +228,9 @@ impl MediumState {
 
     /// Whether a run's header is written and is waiting for a sync to start.
     pub(crate) fn needs_header_sync(&self) -> bool {
-        self.unsynced_runs.front().is_some_and(|run| run.header == Some(self.syncs_started))
+        self.unsynced_runs
+            .front()
+            .is_some_and(|run| run.syncs_before_header == Some(self.syncs_started))
     }
 
     /// Records that the commit up to `position` is written.
@@ -233,35 +240,33 @@ impl MediumState {
         for run in self
             .unsynced_runs
             .iter_mut()
-            .filter(|run| run.header.is_none() && run.position <= position)
+            .filter(|run| run.syncs_before_header.is_none() && run.position <= position)
         {
-            run.header = Some(self.syncs_started);
+            run.syncs_before_header = Some(self.syncs_started);
         }
-        self.freed.on_written(position, self.syncs_started);
+        self.freed_extents.on_written(position, self.syncs_started);
     }
 
-    pub(crate) fn begin_sync(&mut self) -> SyncMark {
+    pub(crate) fn begin_sync(&mut self) -> SyncTicket {
         self.syncs_started += 1;
-        SyncMark { number: self.syncs_started, synced: self.written, position: self.written_to }
+        SyncTicket { number: self.syncs_started, synced: self.written, position: self.written_to }
     }
 
     /// Records that a sync has completed. Returns the extents that are reusable now.
-    pub(crate) fn end_sync(&mut self, mark: SyncMark) -> Vec<u32> {
-        if mark.synced != self.synced {
-            self.synced = mark.synced;
-            self.marked = false;
+    pub(crate) fn end_sync(&mut self, ticket: SyncTicket) -> Vec<u32> {
+        if ticket.synced != self.synced {
+            self.synced = ticket.synced;
+            self.is_sync_marker_current = false;
         }
-        self.synced_to = self.synced_to.max(mark.position);
-        while self
-            .unsynced_runs
-            .front()
-            .is_some_and(|run| run.header.is_some_and(|number| number < mark.number))
-        {
-            let UnsyncedRun { head, run, .. } =
+        self.synced_to = self.synced_to.max(ticket.position);
+        while self.unsynced_runs.front().is_some_and(|run_len| {
+            run_len.syncs_before_header.is_some_and(|number| number < ticket.number)
+        }) {
+            let UnsyncedRun { head, run_len, .. } =
                 self.unsynced_runs.pop_front().expect("there is one");
-            self.bodies_due.extend(head + 1..head + run);
+            self.run_bodies_to_write.extend(head + 1..head + run_len);
         }
-        self.freed.on_synced(mark.number)
+        self.freed_extents.on_synced(ticket.number)
     }
 
     /// The next range of freed memory to release: an extent and at most `bytes_max` of it.
@@ -270,12 +275,12 @@ impl MediumState {
         extent_bytes: u64,
         bytes_max: u64,
     ) -> Option<(u32, Range<u64>)> {
-        self.freed.next_to_release(extent_bytes, bytes_max, self.syncs_started)
+        self.freed_extents.next_to_release(extent_bytes, bytes_max, self.syncs_started)
     }
 
     /// Keeps the next extent resident instead of releasing it.
     pub(crate) fn keep_next_resident(&mut self) {
-        self.freed.keep_next_resident(self.syncs_started);
+        self.freed_extents.keep_next_resident(self.syncs_started);
     }
 }
 
@@ -285,7 +290,7 @@ mod tests {
 
     const EXTENT: u64 = 64 << 10;
 
-    fn release_all(sync: &mut MediumState) {
+    fn release_all(sync: &mut LogSyncState) {
         while sync.next_to_release(EXTENT, EXTENT / 4).is_some() {}
     }
 
@@ -294,63 +299,68 @@ mod tests {
         // The superseding records are written and synced, then the header is zeroed, written and
         // synced. Each sync must start after its write.
         let at = LogPosition::from_raw;
-        let mut sync = MediumState::default();
-        sync.freed.free(7, None, 3, at(10));
+        let mut sync = LogSyncState::default();
+        sync.freed_extents.enqueue(7, None, 3, at(10));
         sync.written(at(9));
         assert!(sync.next_to_release(EXTENT, EXTENT).is_none(), "its successor is not written");
         let early = sync.begin_sync();
         sync.written(at(10));
         release_all(&mut sync);
         assert!(sync.end_sync(early).is_empty());
-        assert!(!sync.freed.has_to_invalidate(), "that sync began too early");
+        assert!(!sync.freed_extents.has_headers_to_invalidate(), "that sync began too early");
         let first = sync.begin_sync();
         assert!(sync.end_sync(first).is_empty());
-        assert_eq!(sync.freed.invalidate(|| at(20)), [(7, false)]);
+        assert_eq!(sync.freed_extents.invalidate(|| at(20)), [(7, false)]);
         let early = sync.begin_sync();
         sync.written(at(20));
         assert!(sync.end_sync(early).is_empty());
-        assert_eq!(sync.freed.first_death(), 3);
+        assert_eq!(sync.freed_extents.first_death_version(), 3);
         let second = sync.begin_sync();
         assert_eq!(sync.end_sync(second), [7]);
-        assert_eq!(sync.freed.first_death(), u64::MAX);
-        assert!(!sync.freed.wants_sync());
+        assert_eq!(sync.freed_extents.first_death_version(), u64::MAX);
+        assert!(!sync.freed_extents.wants_sync());
     }
 
     #[test]
     fn a_run_becomes_clean_at_once_even_if_released_late() {
         // The head is durably invalid before the body's memory is even released. The body still
         // gets its header, and only then is the head free.
-        let mut sync = MediumState::default();
+        let mut sync = LogSyncState::default();
         let mut position = 10;
-        sync.freed.free(7, None, 3, LogPosition::from_raw(1));
-        sync.freed.free(8, Some(7), 3, LogPosition::from_raw(1));
+        sync.freed_extents.enqueue(7, None, 3, LogPosition::from_raw(1));
+        sync.freed_extents.enqueue(8, Some(7), 3, LogPosition::from_raw(1));
         let mut clean = Vec::new();
         for round in 0..12 {
             sync.written(LogPosition::from_raw(position));
             if round == 0 || round == 6 {
                 sync.next_to_release(EXTENT, EXTENT);
             }
-            let mark = sync.begin_sync();
-            clean.extend(sync.end_sync(mark));
+            let ticket = sync.begin_sync();
+            clean.extend(sync.end_sync(ticket));
             assert!(clean.is_empty() || round > 6, "round {round}");
             position += 10;
-            let due = sync.freed.invalidate(|| LogPosition::from_raw(position));
+            let due = sync.freed_extents.invalidate(|| LogPosition::from_raw(position));
             assert!(due.iter().all(|(index, is_body)| *is_body == (*index == 8)));
         }
         clean.sort_unstable();
         assert_eq!(clean, [7, 8]);
-        assert_eq!(sync.freed.first_death(), u64::MAX);
+        assert_eq!(sync.freed_extents.first_death_version(), u64::MAX);
     }
 
     #[test]
     fn a_sync_point_round_trips() {
         // All numbers round-trip, and other lengths are rejected.
-        let synced = SyncPoint { next_sequence: 1 << 50, open: [(1 << 49, 77), (3, 1 << 20)] };
+        let synced =
+            SyncPoint { next_sequence: 1 << 50, open_extents: [(1 << 49, 77), (3, 1 << 20)] };
         assert_eq!(SyncPoint::parse(&synced.to_bytes()), Some(synced));
         assert_eq!(SyncPoint::parse(&[0; 31]), None);
         assert!(synced.covers(4) && !synced.covers(3) && !synced.covers(1 << 50));
         assert_eq!(
-            (synced.bytes_of(3), synced.bytes_of(5), synced.bytes_of(1 << 51)),
+            (
+                synced.durable_bytes_of(3),
+                synced.durable_bytes_of(5),
+                synced.durable_bytes_of(1 << 51)
+            ),
             (Some(1 << 20), None, Some(0))
         );
         assert_eq!((synced.durable_before(), synced.durable_except()), (1 << 49, 3));

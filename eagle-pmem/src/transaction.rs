@@ -24,7 +24,7 @@ pub struct TransactionId {
     /// Increases periodically, and at each startup.
     pub epoch: u32,
     /// The core that coordinates the transaction.
-    pub home: u16,
+    pub coordinator: u16,
     /// Distinguishes it from other transactions of that core.
     pub number: u32,
 }
@@ -35,8 +35,8 @@ const ID_BYTES: usize = 10;
 const SET_BYTES_MIN: usize = 4;
 
 /// Tags of [`RecordKind::Prepare`].
-const LAST: u8 = 1;
-const MORE: u8 = 2;
+const TAG_LAST_PIECE: u8 = 1;
+const TAG_MORE_PIECES: u8 = 2;
 
 /// A set of a node's shards.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
@@ -80,7 +80,7 @@ impl FromIterator<u16> for ShardSet {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum TransactionStep {
     /// A piece ends here, and more follow on this shard.
-    Write,
+    PieceEnd,
     /// The last piece on this shard ends here. Lists the shards that have written.
     Prepare(ShardSet),
     /// From here on other clients may have seen it.
@@ -101,14 +101,14 @@ impl TransactionMark {
     pub(crate) fn to_record(&self) -> (RecordKind, u8, Vec<u8>) {
         let mut value = Vec::with_capacity(ID_BYTES + SET_BYTES_MIN);
         value.extend_from_slice(&self.id.epoch.to_le_bytes());
-        value.extend_from_slice(&self.id.home.to_le_bytes());
+        value.extend_from_slice(&self.id.coordinator.to_le_bytes());
         value.extend_from_slice(&self.id.number.to_le_bytes());
         match &self.step {
-            TransactionStep::Write => (RecordKind::Prepare, MORE, value),
+            TransactionStep::PieceEnd => (RecordKind::Prepare, TAG_MORE_PIECES, value),
             TransactionStep::Prepare(shards) => {
                 value.extend_from_slice(&shards.0);
                 value.resize(value.len().max(ID_BYTES + SET_BYTES_MIN), 0);
-                (RecordKind::Prepare, LAST, value)
+                (RecordKind::Prepare, TAG_LAST_PIECE, value)
             }
             TransactionStep::Commit => (RecordKind::Commit, 0, value),
         }
@@ -120,15 +120,15 @@ impl TransactionMark {
         let (bytes, rest) = record.value().split_at_checked(ID_BYTES).filter(|_| is_mark)?;
         let id = TransactionId {
             epoch: u32::from_le_bytes(bytes[..4].try_into().ok()?),
-            home: u16::from_le_bytes(bytes[4..6].try_into().ok()?),
+            coordinator: u16::from_le_bytes(bytes[4..6].try_into().ok()?),
             number: u32::from_le_bytes(bytes[6..].try_into().ok()?),
         };
         let step = match (record.kind(), record.tag()) {
             (RecordKind::Commit, _) => TransactionStep::Commit,
-            (_, LAST) => TransactionStep::Prepare(
+            (_, TAG_LAST_PIECE) => TransactionStep::Prepare(
                 (0..).take(rest.len() * 8).filter(|at| is_set(rest, *at)).collect(),
             ),
-            (_, MORE) => TransactionStep::Write,
+            (_, TAG_MORE_PIECES) => TransactionStep::PieceEnd,
             _ => return None,
         };
         Some(Self { id, step })

@@ -55,10 +55,13 @@ struct LogFixture {
 }
 
 impl LogFixture {
-    fn new(replayed: bool, rng: Rng) -> Self {
+    fn new(is_recoverable: bool, rng: Rng) -> Self {
         let capacity_bytes = (EXTENTS_MAX * EXTENT) as u64;
-        let config =
-            LogConfig { extent_bytes: EXTENT, replayed, ..LogConfig::new(POOL_ID, capacity_bytes) };
+        let config = LogConfig {
+            extent_bytes: EXTENT,
+            is_recoverable,
+            ..LogConfig::new(POOL_ID, capacity_bytes)
+        };
         Self {
             log: Log::anonymous(config).expect("a log"),
             model: HashMap::new(),
@@ -108,8 +111,10 @@ impl LogFixture {
     fn compact(&mut self, steps: usize) -> bool {
         let policy =
             if self.rng.bool() { CompactionPolicy::CostBenefit } else { CompactionPolicy::Greedy };
-        let walk =
-            self.walk.take().or_else(|| Some(self.log.walk(self.log.pick_victim(policy, 1)?)));
+        let walk = self
+            .walk
+            .take()
+            .or_else(|| Some(self.log.start_walk(self.log.pick_victim(policy, 1)?)));
         let Some(mut walk) = walk else {
             return false;
         };
@@ -135,7 +140,7 @@ impl LogFixture {
         self.keys.insert(expected.offset, key.to_vec());
         if let Some(old) = self.model.insert(key.to_vec(), expected) {
             self.keys.remove(&old.offset);
-            self.log.kill(old.offset);
+            self.log.mark_dead(old.offset);
         }
     }
 
@@ -168,7 +173,7 @@ impl LogFixture {
             return;
         };
         let bytes = self.log.delete_bytes(old.offset);
-        while self.log.reserve_privileged(bytes).is_err() {
+        while self.log.reserve_with_headroom(bytes).is_err() {
             assert!(self.compact(usize::MAX), "{:?}", self.log.usage());
         }
         let old = self.model.remove(&key).expect("it is there");
@@ -258,7 +263,7 @@ impl LogFixture {
 
     fn commit(&mut self) {
         let ranges = self.log.commit().ranges.to_vec();
-        if !self.log.is_replayed() {
+        if !self.log.is_recoverable() {
             return;
         }
         for range in ranges {
@@ -293,7 +298,7 @@ impl LogFixture {
         }
         // It is unknown which tombstones of a partly walked extent were moved. Otherwise all
         // tombstones are live.
-        if self.walk.is_none() || !self.log.is_replayed() {
+        if self.walk.is_none() || !self.log.is_recoverable() {
             let tombstone = |offset| self.log.read(offset).kind() == RecordKind::Tombstone;
             let live = |offset| self.keys.contains_key(&offset) || tombstone(offset);
             self.log.check(live).expect("a consistent log");
@@ -324,7 +329,7 @@ fn recover(file: &[u8]) -> HashMap<Vec<u8>, ExpectedRecord> {
     let mut taken = vec![false; count];
     let mut newest: HashMap<Vec<u8>, (u64, Option<ExpectedRecord>)> = HashMap::new();
     for (index, header) in headers {
-        let run = index..(index + header.run as usize).min(count);
+        let run = index..(index + header.run_len as usize).min(count);
         if taken[run.clone()].iter().any(|taken| *taken) {
             continue;
         }
@@ -359,7 +364,7 @@ fn replay(
             assert_eq!(entry.1, expected, "one version of a key is one thing");
         }
         ordinal += 1;
-        at += record.bytes_on_medium();
+        at += record.stored_bytes();
     }
 }
 
@@ -448,7 +453,7 @@ fn overwriting_for_ever_stays_within_bounds() {
         let key = format!("{number:014}");
         let offset = log.append(&RecordParts::new(RecordKind::String, key.as_bytes(), &[&value]));
         if let Some(old) = offsets[number as usize].replace(offset) {
-            log.kill(old);
+            log.mark_dead(old);
         }
     }
     assert!(log.usage().bytes <= capacity_bytes);
@@ -458,7 +463,7 @@ fn overwriting_for_ever_stays_within_bounds() {
 
 fn compact_once(log: &mut Log, offsets: &mut [Option<PoolOffset>]) -> u64 {
     let victim = log.pick_victim(CompactionPolicy::CostBenefit, 5).expect("dead space to win");
-    let mut walk = log.walk(victim);
+    let mut walk = log.start_walk(victim);
     let mut copied = 0;
     while let Some(found) = log.walk_next(&mut walk) {
         let key = std::str::from_utf8(found.record.key()).expect("digits");

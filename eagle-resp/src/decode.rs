@@ -75,7 +75,7 @@ pub struct DecodeResult {
     pub consumed: usize,
     /// Bytes missing from the current argument, including its line end. 0 if there is no current
     /// argument.
-    pub need: usize,
+    pub bytes_needed: usize,
     /// Why the bytes after the consumed ones are not a request. The requests before them are valid.
     pub error: Option<ProtocolError>,
 }
@@ -86,9 +86,9 @@ pub struct Decoder {
     /// Arguments whose header was read. The last one may end beyond the received bytes.
     ranges: Vec<ArgRange>,
     /// The position at which to resume the search for the end of the current line.
-    at: u32,
+    search_from: u32,
     /// The number of arguments whose header was not read yet. Also 0 if the count is not known yet.
-    left: u32,
+    args_left: u32,
 }
 
 const _: () = assert!(size_of::<Decoder>() == 32);
@@ -96,7 +96,7 @@ const _: () = assert!(size_of::<Decoder>() == 32);
 /// One step of the resumable decoder.
 enum DecodeStep {
     /// More bytes are needed: at least this many, unless it is 0.
-    Wait(usize),
+    NeedMore(usize),
     /// A request of this length. Its ranges are in the decoder.
     Request(usize),
     /// This many bytes without a request: an empty line, or a multibulk without arguments.
@@ -114,7 +114,7 @@ impl Decoder {
     ///
     /// `bytes[from..]` must begin where the last call stopped consuming. Inline requests are
     /// unescaped in place, which changes the consumed bytes. To decode them again, call
-    /// [`ArgsBatch::restore`] first. After an error, close the connection.
+    /// [`ArgsBatch::restore_inline_bytes`] first. After an error, close the connection.
     ///
     /// Panics if `bytes` has 4 GiB or more.
     pub fn decode(
@@ -128,7 +128,7 @@ impl Decoder {
         assert!(u32::try_from(bytes.len()).is_ok(), "a buffer stays below 4 GiB");
         let mut start = from;
         let mut count = 0;
-        let mut need = 0;
+        let mut bytes_needed = 0;
         let mut error = None;
         while count < max && start < bytes.len() {
             if self.is_idle()
@@ -149,8 +149,8 @@ impl Decoder {
                     self.reset();
                     start += len;
                 }
-                Ok(DecodeStep::Wait(missing)) => {
-                    need = missing;
+                Ok(DecodeStep::NeedMore(missing)) => {
+                    bytes_needed = missing;
                     break;
                 }
                 Err(failure) => {
@@ -160,22 +160,22 @@ impl Decoder {
                 }
             }
         }
-        DecodeResult { consumed: start - from, need, error }
+        DecodeResult { consumed: start - from, bytes_needed, error }
     }
 
     /// Whether no request is partly received.
     pub fn is_idle(&self) -> bool {
-        self.at == 0
+        self.search_from == 0
     }
 
     /// The arguments of the partly received request whose headers have arrived. Positions are
     /// relative to its start. The last one may end beyond the received bytes.
-    pub fn partial(&self) -> &[ArgRange] {
+    pub fn partial_ranges(&self) -> &[ArgRange] {
         &self.ranges
     }
 
     /// Heap bytes held.
-    pub fn memory(&self) -> usize {
+    pub fn memory_bytes(&self) -> usize {
         self.ranges.capacity() * size_of::<ArgRange>()
     }
 
@@ -204,7 +204,7 @@ impl Decoder {
     ) -> Result<DecodeStep, ProtocolError> {
         let newline = match self.find_line_end(b'\n', bytes, 0, limits) {
             LineEnd::At(newline) => newline,
-            LineEnd::NotYet => return Ok(DecodeStep::Wait(0)),
+            LineEnd::NotYet => return Ok(DecodeStep::NeedMore(0)),
             LineEnd::TooLong => return Err(ProtocolError::InlineTooBig),
         };
         let line = &mut bytes[..newline];
@@ -233,32 +233,32 @@ impl Decoder {
     ) -> Result<DecodeStep, ProtocolError> {
         let mut header = match self.ranges.last() {
             Some(last) => last.end as usize + 2,
-            None if self.left > 0 => memchr(b'\r', bytes).expect("the count was read") + 2,
+            None if self.args_left > 0 => memchr(b'\r', bytes).expect("the count was read") + 2,
             None => {
                 let Some((count, next)) = self.count(bytes, limits)? else {
-                    return Ok(DecodeStep::Wait(0));
+                    return Ok(DecodeStep::NeedMore(0));
                 };
                 if count == 0 {
                     return Ok(DecodeStep::Empty(next));
                 }
-                self.left = count;
-                self.at = next as u32;
+                self.args_left = count;
+                self.search_from = next as u32;
                 next
             }
         };
-        while self.left > 0 && header < bytes.len() {
+        while self.args_left > 0 && header < bytes.len() {
             let Some(range) = self.bulk(bytes, header, limits)? else {
-                return Ok(DecodeStep::Wait(0));
+                return Ok(DecodeStep::NeedMore(0));
             };
             self.ranges.push(range);
-            self.left -= 1;
+            self.args_left -= 1;
             header = range.end as usize + 2;
-            self.at = range.end + 2;
+            self.search_from = range.end + 2;
         }
-        if self.left == 0 && header <= bytes.len() {
+        if self.args_left == 0 && header <= bytes.len() {
             return Ok(DecodeStep::Request(header));
         }
-        Ok(DecodeStep::Wait(header.saturating_sub(bytes.len())))
+        Ok(DecodeStep::NeedMore(header.saturating_sub(bytes.len())))
     }
 
     /// The number of arguments, and the position of the first argument's header. A negative number
@@ -321,17 +321,17 @@ impl Decoder {
         line: usize,
         limits: &DecodeLimits,
     ) -> LineEnd {
-        let from = self.at.max(line as u32) as usize;
+        let from = self.search_from.max(line as u32) as usize;
         let limit = bytes.len().min(line + limits.inline_len_max + 1);
         match bytes.get(from..limit).and_then(|rest| memchr(end, rest)) {
             Some(i) if end == b'\r' && from + i + 1 >= bytes.len() => {
-                self.at = (from + i) as u32;
+                self.search_from = (from + i) as u32;
                 LineEnd::NotYet
             }
             Some(i) => LineEnd::At(from + i),
             None if bytes.len() - line > limits.inline_len_max => LineEnd::TooLong,
             None => {
-                self.at = bytes.len() as u32;
+                self.search_from = bytes.len() as u32;
                 LineEnd::NotYet
             }
         }
@@ -339,16 +339,16 @@ impl Decoder {
 
     /// Moves the complete request at `start..end` to `out`.
     fn emit_request(&mut self, start: usize, end: usize, out: &mut ArgsBatch) {
-        let first = out.begin();
+        let first = out.start_request();
         out.ranges_mut().extend(self.ranges.iter().map(|range| range.shifted(start as u32)));
-        out.finish(first, end as u32);
+        out.finish_request(first, end as u32);
         self.reset();
     }
 
     /// Prepares for the next request.
     fn reset(&mut self) {
-        self.at = 0;
-        self.left = 0;
+        self.search_from = 0;
+        self.args_left = 0;
         if self.ranges.capacity() > RANGES_RETAINED {
             self.ranges = Vec::new();
         }

@@ -7,7 +7,7 @@
 //!
 //! An encoder may have a size limit ([`Reply::with_limit`]). The first element that does not fit
 //! *truncates* the reply: nothing more is appended, and the caller must not send it. Handlers that
-//! visit many elements stop at [`Reply::flow`].
+//! visit many elements stop at [`Reply::break_if_truncated`].
 //!
 //! An encoder may have a [`ReplySink`], which sends a long string directly from its source without
 //! copying it.
@@ -65,7 +65,7 @@ pub struct Reply<'a> {
     pub sink: Option<&'a mut dyn ReplySink>,
 }
 
-/// The position of a header whose count is known only later; see [`Reply::deferred`].
+/// The position of a header whose count is known only later; see [`Reply::defer_header`].
 #[derive(Clone, Copy, Debug)]
 #[must_use = "a deferred header must be written"]
 pub struct DeferredHeader(usize);
@@ -95,7 +95,7 @@ impl<'a> Reply<'a> {
 
     /// Whether to continue: breaks once the reply is truncated.
     #[inline]
-    pub fn flow(&self) -> ControlFlow<()> {
+    pub fn break_if_truncated(&self) -> ControlFlow<()> {
         if self.is_truncated() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     }
 
@@ -274,23 +274,23 @@ impl<'a> Reply<'a> {
 
     /// Marks the current position for a header whose count is known only after its elements are
     /// written.
-    pub fn deferred(&mut self) -> DeferredHeader {
+    pub fn defer_header(&mut self) -> DeferredHeader {
         DeferredHeader(self.out.len())
     }
 
     /// Writes the header of an array of `n` at `position`, and moves what was written since.
-    pub fn array_at(&mut self, position: DeferredHeader, n: usize) {
-        self.put_at(position, |reply| reply.header(b'*', n));
+    pub fn set_deferred_array(&mut self, position: DeferredHeader, n: usize) {
+        self.insert_at(position, |reply| reply.header(b'*', n));
     }
 
     /// Writes the header of a map of `n` pairs at `position`, and moves what was written since.
-    pub fn map_at(&mut self, position: DeferredHeader, n: usize) {
-        self.put_at(position, |reply| reply.map_header(n));
+    pub fn set_deferred_map(&mut self, position: DeferredHeader, n: usize) {
+        self.insert_at(position, |reply| reply.map_header(n));
     }
 
     /// Writes the header of a set of `n` at `position`, and moves what was written since.
-    pub fn set_at(&mut self, position: DeferredHeader, n: usize) {
-        self.put_at(position, |reply| reply.set_header(n));
+    pub fn set_deferred_set(&mut self, position: DeferredHeader, n: usize) {
+        self.insert_at(position, |reply| reply.set_header(n));
     }
 
     /// A floating point number, in the digits of [`format_f64`].
@@ -397,7 +397,7 @@ impl<'a> Reply<'a> {
     }
 
     /// Writes at `position`, and moves what was written since.
-    pub fn put_at(&mut self, position: DeferredHeader, write: impl FnOnce(&mut Self)) {
+    pub fn insert_at(&mut self, position: DeferredHeader, write: impl FnOnce(&mut Self)) {
         let end = self.out.len();
         write(self);
         let len = self.out.len() - end;
@@ -488,14 +488,14 @@ mod tests {
         // A deferred header is inserted at its position, before everything written since. Deferred
         // headers nest.
         let encoded = encode_both(|reply| {
-            let outer = reply.deferred();
+            let outer = reply.defer_header();
             reply.integer(7);
-            let inner = reply.deferred();
+            let inner = reply.defer_header();
             (0..12).for_each(|n| reply.integer(n % 2));
-            reply.map_at(inner, 6);
-            let none = reply.deferred();
-            reply.set_at(none, 0);
-            reply.array_at(outer, 3);
+            reply.set_deferred_map(inner, 6);
+            let none = reply.defer_header();
+            reply.set_deferred_set(none, 0);
+            reply.set_deferred_array(outer, 3);
         });
         let pairs = ":0|:1|".repeat(6);
         assert_eq!(encoded, [format!("*3|:7|*12|{pairs}*0|"), format!("*3|:7|%6|{pairs}~0|")]);
@@ -520,8 +520,9 @@ mod tests {
             let mut out = b"before".to_vec();
             let mut reply = Reply::with_limit(&mut out, Protocol::Resp2, capacity);
             encode(&mut reply);
-            let (is_truncated, flow) = (reply.is_truncated(), reply.flow());
-            assert_eq!(is_truncated, flow.is_break());
+            let (is_truncated, break_if_truncated) =
+                (reply.is_truncated(), reply.break_if_truncated());
+            assert_eq!(is_truncated, break_if_truncated.is_break());
             (is_truncated, out.len() - "before".len())
         };
         let elements = |reply: &mut Reply<'_>| {
@@ -543,12 +544,12 @@ mod tests {
             (true, 0)
         );
         // A deferred header counts only its own length, not that of its parts.
-        let deferred = |reply: &mut Reply<'_>| {
-            let position = reply.deferred();
+        let defer_header = |reply: &mut Reply<'_>| {
+            let position = reply.defer_header();
             (0..100).for_each(|_| reply.null());
-            reply.array_at(position, 100);
+            reply.set_deferred_array(position, 100);
         };
-        assert_eq!(encode_limited(520, &deferred), (false, 506));
+        assert_eq!(encode_limited(520, &defer_header), (false, 506));
     }
 
     #[test]

@@ -85,7 +85,7 @@ impl<'a> Args<'a> {
         Args { bytes: self.bytes, ranges: &self.ranges[..n] }
     }
 
-    /// The range of argument `i`, for [`Self::with`]. Panics if `i` is out of bounds.
+    /// The range of argument `i`, for [`Self::with_ranges`]. Panics if `i` is out of bounds.
     pub fn range(&self, i: usize) -> ArgRange {
         self.ranges[i]
     }
@@ -96,7 +96,7 @@ impl<'a> Args<'a> {
     }
 
     /// Other arguments in the same bytes.
-    pub fn with<'b>(&self, ranges: &'b [ArgRange]) -> Args<'b>
+    pub fn with_ranges<'b>(&self, ranges: &'b [ArgRange]) -> Args<'b>
     where
         'a: 'b,
     {
@@ -210,7 +210,7 @@ impl OwnedArgs {
     }
 
     /// Heap bytes held.
-    pub fn memory(&self) -> usize {
+    pub fn memory_bytes(&self) -> usize {
         self.bytes.capacity() + self.ranges.capacity() * size_of::<ArgRange>()
     }
 }
@@ -309,16 +309,16 @@ impl ArgsBatch {
     /// Appends a copy of `args` as one more request, and its bytes to `bytes`. Batches for other
     /// cores are made this way.
     pub fn append<'a>(&mut self, bytes: &mut Vec<u8>, args: impl IntoIterator<Item = &'a [u8]>) {
-        let first = self.begin();
+        let first = self.start_request();
         for arg in args {
             self.ranges.push(append(bytes, arg));
         }
-        self.finish(first, position(bytes.len()));
+        self.finish_request(first, position(bytes.len()));
     }
 
     /// Restores the bytes from `from` on as the client sent them, so that they can be decoded
     /// again. `bytes` are those that the batch was decoded from.
-    pub fn restore(&self, from: usize, bytes: &mut [u8]) {
+    pub fn restore_inline_bytes(&self, from: usize, bytes: &mut [u8]) {
         for (start, line) in self.originals.iter().map(|(start, line)| (*start as usize, line)) {
             if start >= from {
                 bytes[start..start + line.len()].copy_from_slice(line);
@@ -327,7 +327,7 @@ impl ArgsBatch {
     }
 
     /// Heap bytes held.
-    pub fn memory(&self) -> usize {
+    pub fn memory_bytes(&self) -> usize {
         let lines: usize = self.originals.iter().map(|(_, line)| line.capacity()).sum();
         self.ranges.capacity() * size_of::<ArgRange>()
             + self.entries.capacity() * size_of::<RequestEntry>()
@@ -341,18 +341,18 @@ impl ArgsBatch {
     }
 
     /// The index at which the next request's ranges start.
-    pub(crate) fn begin(&self) -> usize {
+    pub(crate) fn start_request(&self) -> usize {
         self.ranges.len()
     }
 
     /// Makes a request of the ranges pushed since `first`.
-    pub(crate) fn finish(&mut self, first: usize, end: u32) {
+    pub(crate) fn finish_request(&mut self, first: usize, end: u32) {
         let argc = self.ranges.len() - first;
         self.entries.push(RequestEntry { first: position(first), argc: position(argc), end });
     }
 
     /// Drops the ranges pushed since `first`.
-    pub(crate) fn abandon(&mut self, first: usize) {
+    pub(crate) fn abandon_request(&mut self, first: usize) {
         self.ranges.truncate(first);
     }
 
@@ -421,7 +421,7 @@ mod tests {
         for _ in 0..3 {
             batch.clear();
             bytes.clear();
-            let memory = batch.memory();
+            let memory = batch.memory_bytes();
             batch.append(&mut bytes, [&b"GET"[..], b"k"]);
             batch.append(&mut bytes, []);
             batch.append(&mut bytes, OwnedArgs::from_iter([&b"PING"[..]]).as_args());
@@ -430,7 +430,7 @@ mod tests {
             assert_eq!(batch.args(1, &bytes).len(), 0);
             assert_eq!(&batch.args(2, &bytes)[0], b"PING");
             assert_eq!([batch.end(0), batch.end(1), batch.end(2)], [4, 4, 8]);
-            assert!(memory == 0 || memory == batch.memory());
+            assert!(memory == 0 || memory == batch.memory_bytes());
         }
     }
 
@@ -439,8 +439,8 @@ mod tests {
         // A batch releases the memory of a request with very many arguments.
         let (mut batch, mut bytes) = (ArgsBatch::new(), Vec::new());
         batch.append(&mut bytes, std::iter::repeat_n(&b"x"[..], RANGES_RETAINED + 1));
-        assert!(batch.memory() > RANGES_RETAINED * size_of::<ArgRange>());
+        assert!(batch.memory_bytes() > RANGES_RETAINED * size_of::<ArgRange>());
         batch.clear();
-        assert_eq!(batch.memory(), 0);
+        assert_eq!(batch.memory_bytes(), 0);
     }
 }

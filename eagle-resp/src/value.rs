@@ -2,7 +2,7 @@
 //! of several shards.
 //!
 //! - [`RespValue::parse`] builds an owned tree.
-//! - [`skip`] finds where a reply ends. It neither allocates nor recurses.
+//! - [`frame_len`] finds where a reply ends. It neither allocates nor recurses.
 //! - [`array_header`] reads the header of an array. With it, the arrays of several shards are
 //!   joined as bytes.
 //!
@@ -63,9 +63,9 @@ pub enum RespValue {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RespValueError {
     /// No reply begins with this byte.
-    Kind(u8),
+    UnknownType(u8),
     /// The line of a header or a short value is invalid for its type, or is unterminated.
-    Line,
+    InvalidLine,
     /// A bulk is not followed by a line end.
     BulkEnd,
     /// Nested deeper than [`DEPTH_MAX`].
@@ -75,8 +75,8 @@ pub enum RespValueError {
 impl fmt::Display for RespValueError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Kind(byte) => write!(f, "no reply begins with '{}'", byte.escape_ascii()),
-            Self::Line => write!(f, "malformed line in a reply"),
+            Self::UnknownType(byte) => write!(f, "no reply begins with '{}'", byte.escape_ascii()),
+            Self::InvalidLine => write!(f, "malformed line in a reply"),
             Self::BulkEnd => write!(f, "a bulk string is not followed by a line end"),
             Self::TooDeep => write!(f, "a reply is nested deeper than {DEPTH_MAX}"),
         }
@@ -95,7 +95,7 @@ impl RespValue {
 }
 
 /// The length of the reply at the start of `bytes`, at any depth. `None` if it is incomplete.
-pub fn skip(bytes: &[u8]) -> Result<Option<usize>, RespValueError> {
+pub fn frame_len(bytes: &[u8]) -> Result<Option<usize>, RespValueError> {
     let mut at = 0;
     let mut left = 1usize;
     while left > 0 {
@@ -103,7 +103,7 @@ pub fn skip(bytes: &[u8]) -> Result<Option<usize>, RespValueError> {
             return Ok(None);
         };
         left = match next_item {
-            ReplyItem::Parts(_, n) => (left - 1).saturating_add(n),
+            ReplyItem::Aggregate(_, n) => (left - 1).saturating_add(n),
             ReplyItem::Attribute(n) => left.saturating_add(n),
             _ => left - 1,
         };
@@ -117,7 +117,7 @@ pub fn array_header(bytes: &[u8]) -> Result<Option<(usize, usize)>, RespValueErr
     let mut at = 0;
     Ok(match bytes.first() {
         Some(b'*' | b'~' | b'>') => match parse_item(bytes, &mut at)? {
-            Some(ReplyItem::Parts(_, n)) => Some((n, at)),
+            Some(ReplyItem::Aggregate(_, n)) => Some((n, at)),
             _ => None,
         },
         _ => None,
@@ -129,7 +129,7 @@ enum ReplyItem<'a> {
     Leaf(u8, &'a [u8]),
     Null,
     /// The type byte, and the number of elements that follow.
-    Parts(u8, usize),
+    Aggregate(u8, usize),
     /// The number of attribute replies that precede the value they describe.
     Attribute(usize),
 }
@@ -142,20 +142,24 @@ fn parse_item<'a>(
         return Ok(None);
     };
     if !b"+-:$*%~>,#(=!|_".contains(&kind) {
-        return Err(RespValueError::Kind(kind));
+        return Err(RespValueError::UnknownType(kind));
     }
     let rest = &bytes[*at + 1..];
     let Some(len) = memchr(b'\r', &rest[..rest.len().min(LINE_LEN_MAX)]) else {
-        return if rest.len() >= LINE_LEN_MAX { Err(RespValueError::Line) } else { Ok(None) };
+        return if rest.len() >= LINE_LEN_MAX {
+            Err(RespValueError::InvalidLine)
+        } else {
+            Ok(None)
+        };
     };
     match rest.get(len + 1) {
         None => return Ok(None),
         Some(b'\n') => {}
-        Some(_) => return Err(RespValueError::Line),
+        Some(_) => return Err(RespValueError::InvalidLine),
     }
     let line = &rest[..len];
     let next = *at + 1 + len + 2;
-    let number = || parse_i64(line).ok_or(RespValueError::Line);
+    let number = || parse_i64(line).ok_or(RespValueError::InvalidLine);
     let found = match kind {
         b'$' | b'=' | b'!' => match usize::try_from(number()?) {
             Ok(len) => {
@@ -172,17 +176,17 @@ fn parse_item<'a>(
                 return Ok(Some(ReplyItem::Leaf(kind, &bytes[next..next + len])));
             }
             Err(_) if line == b"-1" && kind == b'$' => ReplyItem::Null,
-            Err(_) => return Err(RespValueError::Line),
+            Err(_) => return Err(RespValueError::InvalidLine),
         },
         b'*' | b'~' | b'>' | b'%' | b'|' => match usize::try_from(number()?) {
-            Ok(n) if kind == b'%' => ReplyItem::Parts(kind, n.saturating_mul(2)),
+            Ok(n) if kind == b'%' => ReplyItem::Aggregate(kind, n.saturating_mul(2)),
             Ok(n) if kind == b'|' => ReplyItem::Attribute(n.saturating_mul(2)),
-            Ok(n) => ReplyItem::Parts(kind, n),
+            Ok(n) => ReplyItem::Aggregate(kind, n),
             Err(_) if line == b"-1" && kind == b'*' => ReplyItem::Null,
-            Err(_) => return Err(RespValueError::Line),
+            Err(_) => return Err(RespValueError::InvalidLine),
         },
         b'_' if line.is_empty() => ReplyItem::Null,
-        b'_' => return Err(RespValueError::Line),
+        b'_' => return Err(RespValueError::InvalidLine),
         _ => ReplyItem::Leaf(kind, line),
     };
     *at = next;
@@ -203,7 +207,7 @@ fn parse_at(
     Ok(Some(match next_item {
         ReplyItem::Null => RespValue::Null,
         ReplyItem::Leaf(kind, text) => parse_leaf(kind, text)?,
-        ReplyItem::Parts(b'%', n) => match pairs(bytes, at, depth, n)? {
+        ReplyItem::Aggregate(b'%', n) => match pairs(bytes, at, depth, n)? {
             Some(pairs) => RespValue::Map(pairs),
             None => return Ok(None),
         },
@@ -216,7 +220,7 @@ fn parse_at(
             };
             RespValue::Attribute(pairs, Box::new(value))
         }
-        ReplyItem::Parts(kind, n) => {
+        ReplyItem::Aggregate(kind, n) => {
             let mut parts = Vec::new();
             for _ in 0..n {
                 let Some(part) = parse_at(bytes, at, depth + 1)? else {
@@ -258,23 +262,24 @@ fn parse_leaf(kind: u8, text: &[u8]) -> Result<RespValue, RespValueError> {
         b'+' => RespValue::Simple(text.to_vec()),
         b'-' | b'!' => RespValue::Error(text.to_vec()),
         b':' => RespValue::Integer(
-            parse_i64(text.strip_prefix(b"+").unwrap_or(text)).ok_or(RespValueError::Line)?,
+            parse_i64(text.strip_prefix(b"+").unwrap_or(text))
+                .ok_or(RespValueError::InvalidLine)?,
         ),
         b'$' => RespValue::Bulk(text.to_vec()),
         b',' => {
-            let text = std::str::from_utf8(text).map_err(|_| RespValueError::Line)?;
-            RespValue::Double(text.parse().map_err(|_| RespValueError::Line)?)
+            let text = std::str::from_utf8(text).map_err(|_| RespValueError::InvalidLine)?;
+            RespValue::Double(text.parse().map_err(|_| RespValueError::InvalidLine)?)
         }
         b'#' => match text {
             b"t" => RespValue::Boolean(true),
             b"f" => RespValue::Boolean(false),
-            _ => return Err(RespValueError::Line),
+            _ => return Err(RespValueError::InvalidLine),
         },
         b'(' => {
             let digits =
                 text.strip_prefix(b"-").or_else(|| text.strip_prefix(b"+")).unwrap_or(text);
             if digits.is_empty() || !digits.iter().all(u8::is_ascii_digit) {
-                return Err(RespValueError::Line);
+                return Err(RespValueError::InvalidLine);
             }
             RespValue::BigNumber(text.to_vec())
         }
@@ -282,7 +287,7 @@ fn parse_leaf(kind: u8, text: &[u8]) -> Result<RespValue, RespValueError> {
             [a, b, c, b':', text @ ..] => {
                 RespValue::Verbatim { format: [*a, *b, *c], text: text.to_vec() }
             }
-            _ => return Err(RespValueError::Line),
+            _ => return Err(RespValueError::InvalidLine),
         },
     })
 }
@@ -345,11 +350,11 @@ mod tests {
                     Ok(Some((value.clone(), bytes.len()))),
                     "{shown}"
                 );
-                assert_eq!(skip(&more), Ok(Some(bytes.len())), "{shown}");
+                assert_eq!(frame_len(&more), Ok(Some(bytes.len())), "{shown}");
             }
             for len in 0..bytes.len() {
                 assert_eq!(RespValue::parse(&bytes[..len]), Ok(None), "{len} bytes of {shown}");
-                assert_eq!(skip(&bytes[..len]), Ok(None), "{len} bytes of {shown}");
+                assert_eq!(frame_len(&bytes[..len]), Ok(None), "{len} bytes of {shown}");
             }
         }
     }
@@ -360,32 +365,32 @@ mod tests {
         // larger than the input.
         use RespValueError::*;
         let rows: &[(&[u8], RespValueError)] = &[
-            (b"x\r\n", Kind(b'x')),
-            (b"\r\n", Kind(b'\r')),
-            (b":\r\n", Line),
-            (b":1x\r\n", Line),
-            (b"+a\rb\r\n", Line),
-            (b"$-2\r\n", Line),
-            (b"$x\r\n", Line),
+            (b"x\r\n", UnknownType(b'x')),
+            (b"\r\n", UnknownType(b'\r')),
+            (b":\r\n", InvalidLine),
+            (b":1x\r\n", InvalidLine),
+            (b"+a\rb\r\n", InvalidLine),
+            (b"$-2\r\n", InvalidLine),
+            (b"$x\r\n", InvalidLine),
             (b"$1\r\nabc\r\n", BulkEnd),
-            (b"*-2\r\n", Line),
-            (b"~-1\r\n", Line),
-            (b"%-1\r\n", Line),
-            (b"_x\r\n", Line),
-            (b"#x\r\n", Line),
-            (b",x\r\n", Line),
-            (b"(12x\r\n", Line),
-            (b"(-\r\n", Line),
-            (b"=3\r\ntxt\r\n", Line),
-            (b"*1\r\nx\r\n", Kind(b'x')),
+            (b"*-2\r\n", InvalidLine),
+            (b"~-1\r\n", InvalidLine),
+            (b"%-1\r\n", InvalidLine),
+            (b"_x\r\n", InvalidLine),
+            (b"#x\r\n", InvalidLine),
+            (b",x\r\n", InvalidLine),
+            (b"(12x\r\n", InvalidLine),
+            (b"(-\r\n", InvalidLine),
+            (b"=3\r\ntxt\r\n", InvalidLine),
+            (b"*1\r\nx\r\n", UnknownType(b'x')),
         ];
         for (bytes, error) in rows {
             assert_eq!(RespValue::parse(bytes), Err(*error), "{}", bytes.escape_ascii());
         }
-        assert_eq!(RespValue::parse(&[b'+'; LINE_LEN_MAX + 1]), Err(Line));
+        assert_eq!(RespValue::parse(&[b'+'; LINE_LEN_MAX + 1]), Err(InvalidLine));
         assert_eq!(RespValue::parse(b"*9223372036854775807\r\n:1\r\n"), Ok(None));
-        assert_eq!(skip(b"%9223372036854775807\r\n%9223372036854775807\r\n"), Ok(None));
-        assert_eq!(skip(b"$9223372036854775807\r\n"), Ok(None));
+        assert_eq!(frame_len(b"%9223372036854775807\r\n%9223372036854775807\r\n"), Ok(None));
+        assert_eq!(frame_len(b"$9223372036854775807\r\n"), Ok(None));
     }
 
     #[test]
@@ -395,7 +400,7 @@ mod tests {
         assert!(matches!(RespValue::parse(&nested(DEPTH_MAX)), Ok(Some(_))));
         assert_eq!(RespValue::parse(&nested(DEPTH_MAX + 1)), Err(RespValueError::TooDeep));
         let deep = nested(100_000);
-        assert_eq!(skip(&deep), Ok(Some(deep.len())));
+        assert_eq!(frame_len(&deep), Ok(Some(deep.len())));
     }
 
     #[test]
@@ -417,7 +422,7 @@ mod tests {
             let value = random_value(&mut random, 4);
             let mut out = Vec::new();
             write(&value, &mut Reply::new(&mut out, Protocol::Resp3));
-            assert_eq!(skip(&out), Ok(Some(out.len())));
+            assert_eq!(frame_len(&out), Ok(Some(out.len())));
             assert_eq!(RespValue::parse(&out), Ok(Some((value, out.len()))));
         }
     }

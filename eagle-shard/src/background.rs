@@ -9,11 +9,11 @@
 
 use crate::{
     call::{DbId, UnixMs},
-    dash::{IndexWord, SegmentId},
+    dash::{IndexEntry, SegmentId},
     keyspace::offset_of,
     memory::access_time::AGING_PERIOD_SECONDS,
     shard::Shard,
-    value::TIMED_HASH,
+    value::EXPIRING_HASH,
 };
 
 /// How much work a slice may do.
@@ -39,7 +39,7 @@ pub struct WorkProgress {
 pub(crate) const ENTRIES_PER_RECORD: usize = 32;
 
 /// Budget cost, in records, of releasing one slice of memory.
-const RECORDS_PER_SLICE: usize = 64;
+const RECORDS_PER_MEMORY_RELEASE: usize = 64;
 
 /// Progress of the pass that ages access stamps.
 #[derive(Default)]
@@ -80,10 +80,10 @@ impl Shard {
         if budget.is_idle && self.is_quiet() && left > 0 {
             self.drop_spare_chunks();
             self.shrink_empty_shard();
-            self.log.purge();
+            self.log.start_memory_purge();
         }
         left = left.saturating_sub(self.build_indexes(left));
-        left = left.saturating_sub(self.link_vectors(left));
+        left = left.saturating_sub(self.insert_pending_vectors(left));
         left = left.saturating_sub(self.free_dropped_indexes(left));
         left = left.saturating_sub(self.age_access_stamps(left));
         let is_behind = self.scrub_slice(now);
@@ -102,42 +102,42 @@ impl Shard {
     /// Returns memory of free extents to the OS: one slice, or more if the budget allows. Returns
     /// whether any is left.
     fn release_free_memory(&mut self, records: usize) -> bool {
-        let slices = 1 + records / RECORDS_PER_SLICE;
+        let slices = 1 + records / RECORDS_PER_MEMORY_RELEASE;
         (0..slices).all(|_| self.log.release_memory())
     }
 
     /// Ages access stamps, one index segment at a time, until the pass ends or the budget is spent.
     /// Returns the budget used. The same pass finds hashes with expiring fields.
     pub(crate) fn age_access_stamps(&mut self, records: usize) -> usize {
-        let clock = self.clock;
-        if clock < self.aging.next_pass {
+        let clock = self.idle_clock;
+        if clock < self.access_aging.next_pass {
             return 0;
         }
-        let (mut done, mut timed) = (0, Vec::new());
+        let (mut done, mut expiring_hashes) = (0, Vec::new());
         while done < records {
-            let aging = &mut self.aging;
+            let aging = &mut self.access_aging;
             let Some(database) = self.databases.get_mut(usize::from(aging.db)) else {
                 let next_pass = UnixMs(clock.0 + AGING_PERIOD_SECONDS * 1000 / 2);
                 *aging = AgingPass { next_pass, ..AgingPass::default() };
                 break;
             };
-            let measure = self.evictor.metric();
-            let reset_stamp = aging.reset.then(|| measure.initial_stamp(clock));
+            let metric = self.evictor.metric();
+            let reset_stamp = aging.reset.then(|| metric.initial_stamp(clock));
             let aged_stamp = |aged_stamp: u16| {
-                reset_stamp.unwrap_or_else(|| measure.age_stamp(aged_stamp, clock))
+                reset_stamp.unwrap_or_else(|| metric.age_stamp(aged_stamp, clock))
             };
             let db = DbId(aging.db);
-            let change = |word: IndexWord| {
-                if word.tag() == TIMED_HASH.form.tag() {
-                    timed.push(offset_of(word));
+            let change = |entry: IndexEntry| {
+                if entry.tag() == EXPIRING_HASH.value_type.tag() {
+                    expiring_hashes.push(offset_of(entry));
                 }
-                word.with_access_stamp(aged_stamp(word.access_stamp()))
+                entry.with_access_stamp(aged_stamp(entry.access_stamp()))
             };
-            match database.dash.update_words(aging.segment, change) {
+            match database.key_index.update_entries(aging.segment, change) {
                 Some(entries) => {
                     aging.segment = aging.segment.next();
-                    done += 1 + entries / ENTRIES_PER_RECORD + timed.len();
-                    self.schedule_timed_hashes(db, timed.drain(..), self.now);
+                    done += 1 + entries / ENTRIES_PER_RECORD + expiring_hashes.len();
+                    self.schedule_expiring_hashes(db, expiring_hashes.drain(..), self.now);
                 }
                 None => {
                     *aging = AgingPass { db: aging.db + 1, segment: SegmentId::FIRST, ..*aging }

@@ -43,7 +43,7 @@ pub struct Call<'a> {
     pub now: UnixMs,
     /// The hash of the first key. `None` if the command has no key, or the router did not compute
     /// it.
-    pub first: Option<HashedKey>,
+    pub first_key_hash: Option<HashedKey>,
     /// The reply buffer.
     pub reply: Reply<'a>,
 }
@@ -57,15 +57,15 @@ impl<'a> Call<'a> {
 
 /// Whether an argument equals this keyword, ignoring case.
 #[must_use]
-pub fn is(arg: &[u8], word: &str) -> bool {
-    arg.eq_ignore_ascii_case(word.as_bytes())
+pub fn is_keyword(arg: &[u8], keyword: &str) -> bool {
+    arg.eq_ignore_ascii_case(keyword.as_bytes())
 }
 
 /// Values from other shards, by the argument index of their key in the running command. The value
 /// of a missing key is empty.
 #[derive(Clone, Debug, Default)]
 pub struct FetchedValues {
-    pub(crate) named: Vec<(usize, Vec<u8>)>,
+    pub(crate) by_arg_index: Vec<(usize, Vec<u8>)>,
     /// The values of the keys that `SORT`'s patterns name ([`crate::command::sort::DerivedKey`]),
     /// by name.
     pub(crate) derived: AHashMap<Vec<u8>, Vec<u8>>,
@@ -79,6 +79,6 @@ impl FetchedValues {
     }
 
     pub(crate) fn get(&self, index: usize) -> Option<&[u8]> {
-        self.named.iter().find(|(of, _)| *of == index).map(|(_, value)| &value[..])
+        self.by_arg_index.iter().find(|(of, _)| *of == index).map(|(_, value)| &value[..])
     }
 }

@@ -62,7 +62,7 @@ pub enum Error {
     /// An argument is not valid JSON.
     Json(JsonError),
     /// Any other line with its code (`ERR ...`), for errors of a single command.
-    Line(&'static str),
+    Message(&'static str),
 }
 
 /// The text of [`Error::OutOfMemory`].
@@ -126,7 +126,7 @@ impl Error {
                 ""
             }
             Self::Offload => "ERR the command runs on another thread",
-            Self::Line(text) => text,
+            Self::Message(text) => text,
         };
         line.push_str(text);
     }

@@ -34,24 +34,25 @@ use crate::{
     shard::{ExecOptions, Shard, ShardConfig},
     spec::CommandSpec,
     value::{
-        DOCUMENT, StringEncoding, collection_of,
+        DOCUMENT, StringEncoding,
         document::{
             DocumentError, JsonDocument, JsonToken,
             path::PathStep,
-            store::{LONG_BYTES, is_packed},
+            store::{OFFLOAD_BYTES, fits_one_record},
             subtree::SubtreeReader,
         },
+        large_collection_id,
     },
 };
 
 /// Tokens scanned and bytes copied per slice: about 50 us.
-const COPY_SLICE: (usize, usize) = (16 << 10, 128 << 10);
+const COPY_SLICE_TOKENS_AND_BYTES: (usize, usize) = (16 << 10, 128 << 10);
 /// Pieces of a new document written per slice: about 100 us.
 const PIECES_PER_SLICE: usize = 2;
 /// Bytes of a piece of a long reply.
-const REPLY_PIECE: usize = 256 << 10;
+const REPLY_PIECE_BYTES: usize = 256 << 10;
 /// Copies of its document that a command holds in memory, and its overhead in bytes per token.
-const COPIES: usize = 3;
+const DOCUMENT_COPIES: usize = 3;
 const TOKEN_BYTES: usize = 24;
 
 /// The kind of value that a key holds.
@@ -117,7 +118,7 @@ pub struct OffloadedCommand {
     /// Its execution options.
     options: ExecOptions,
     needs: OffloadNeeds,
-    rewritten_bytes: usize,
+    splice_bytes_max: usize,
     copy: KeyCopy,
     /// Whether another command needs its copy. If not, the worker thread frees it.
     keeps_copy: bool,
@@ -129,7 +130,7 @@ pub(crate) enum OffloadedWrite {
     #[default]
     Nothing,
     /// Nothing yet: the command needs the whole document.
-    NeedsAll,
+    NeedsWholeDocument,
     /// The key was deleted.
     Deleted,
     /// A range of tokens of a multi-record document was replaced.
@@ -142,10 +143,10 @@ pub(crate) enum OffloadedWrite {
 pub(crate) struct OffloadContext {
     copy: RefCell<Option<Arc<JsonDocument>>>,
     /// The document is stored in many records.
-    pub(crate) is_large: bool,
-    /// The value of [`Shard::rewritten_bytes`] on the key's shard.
-    pub(crate) rewritten_bytes: usize,
-    pub(crate) written: OffloadedWrite,
+    pub(crate) is_multi_record: bool,
+    /// The value of [`Shard::splice_bytes_max`] on the key's shard.
+    pub(crate) splice_bytes_max: usize,
+    pub(crate) buffered_write: OffloadedWrite,
 }
 
 impl OffloadContext {
@@ -163,7 +164,7 @@ impl OffloadContext {
 /// The result of an offloaded command, to be applied by the key's shard.
 pub struct OffloadedResult {
     command: OffloadedCommand,
-    written: OffloadedWrite,
+    buffered_write: OffloadedWrite,
     events: Vec<KeyEvent>,
     /// The reply, in pieces that can be sent separately.
     reply: Vec<Vec<u8>>,
@@ -214,33 +215,35 @@ impl OffloadedCommand {
         let (mut out, copy) = (Vec::new(), mem::take(&mut self.copy));
         (self.copy.stored, self.copy.expiry) = (copy.stored, copy.expiry);
         let mut result = OffloadedResult {
-            written: OffloadedWrite::Nothing,
+            buffered_write: OffloadedWrite::Nothing,
             events: Vec::new(),
             reply: Vec::new(),
             garbage: Vec::new(),
             is_truncated: false,
             command: self,
         };
-        let shard = result.command.shard_with(copy);
+        let shard = result.command.temp_shard_with(copy);
         let command = &result.command;
         match shard {
             Ok(mut shard) => {
                 let mut call = Call {
                     spec: command.spec,
                     args: command.args.as_args(),
-                    db: DB,
+                    db: TEMP_SHARD_DB,
                     now: command.now,
-                    first: None,
+                    first_key_hash: None,
                     reply: Reply::with_limit(&mut out, command.protocol, command.reply_limit),
                 };
                 shard.execute_with(&mut call, command.options);
                 result.is_truncated = call.reply.is_truncated();
-                let exists = shard.peek(DB, shard.key(command.key_name())).is_some();
+                let exists = shard
+                    .find_even_if_expired(TEMP_SHARD_DB, shard.key(command.key_name()))
+                    .is_some();
                 let mut changes = ChangeList::default();
                 shard.take_changes(&mut changes);
                 result.events = changes.iter().map(|change| change.event).collect();
                 let state = shard.offload_context.take().expect("it has one");
-                result.written = match state.written {
+                result.buffered_write = match state.buffered_write {
                     OffloadedWrite::Nothing
                         if !exists && command.copy.stored != StoredValue::Nothing =>
                     {
@@ -252,8 +255,8 @@ impl OffloadedCommand {
             Err(error) => write_error(error, command.protocol, &mut out),
         }
         result.reply = match out.len() {
-            ..=REPLY_PIECE => vec![out],
-            _ => out.chunks(REPLY_PIECE).map(<[u8]>::to_vec).collect(),
+            ..=REPLY_PIECE_BYTES => vec![out],
+            _ => out.chunks(REPLY_PIECE_BYTES).map(<[u8]>::to_vec).collect(),
         };
         result
     }
@@ -266,11 +269,11 @@ fn write_error(error: Error, protocol: Protocol, out: &mut Vec<u8>) {
 }
 
 /// The database used in an offloaded command's temporary shard.
-const DB: DbId = DbId(0);
+const TEMP_SHARD_DB: DbId = DbId(0);
 
 impl OffloadedCommand {
     /// Builds a temporary shard that holds only the copy of the command's key.
-    fn shard_with(&mut self, copy: KeyCopy) -> Result<Shard, Error> {
+    fn temp_shard_with(&mut self, copy: KeyCopy) -> Result<Shard, Error> {
         let (extent_size, capacity_max) = (256 << 10, 64 << 20);
         let config =
             ShardConfig { databases: 1, extent_size, capacity_max, ..ShardConfig::default() };
@@ -279,14 +282,21 @@ impl OffloadedCommand {
         let document = match copy.stored {
             StoredValue::Nothing => None,
             StoredValue::Other => {
-                shard.put_string(DB, key, None, b"", copy.expiry, StringEncoding::Auto)?;
+                shard.put_string(
+                    TEMP_SHARD_DB,
+                    key,
+                    None,
+                    b"",
+                    copy.expiry,
+                    StringEncoding::Auto,
+                )?;
                 None
             }
             StoredValue::Packed | StoredValue::Large(_) => {
                 // The index needs a placeholder. The handler reads the copy.
                 let mut placeholder = JsonDocument::default();
                 placeholder.push(JsonToken::Null).expect("it is small");
-                shard.put_document(DB, key, None, &placeholder, copy.expiry)?;
+                shard.put_document(TEMP_SHARD_DB, key, None, &placeholder, copy.expiry)?;
                 match &self.needs {
                     OffloadNeeds::Nothing => None,
                     OffloadNeeds::Subtree(_) if copy.shared.is_some() => copy.shared,
@@ -294,7 +304,7 @@ impl OffloadedCommand {
                         let document = copy.document.finish(prefix);
                         Some(Arc::new(
                             document
-                                .map_err(|_| Error::Line(DocumentError::Malformed.message()))?,
+                                .map_err(|_| Error::Message(DocumentError::Malformed.message()))?,
                         ))
                     }
                 }
@@ -303,12 +313,12 @@ impl OffloadedCommand {
         if self.keeps_copy {
             self.copy.shared.clone_from(&document);
         }
-        shard.select_changes(EventClass::all().difference(EventClass::INDEXED));
+        shard.set_recorded_events(EventClass::all().difference(EventClass::INDEXED));
         shard.offload_context = Some(Box::new(OffloadContext {
             copy: RefCell::new(document),
-            is_large: matches!(copy.stored, StoredValue::Large(_)),
-            rewritten_bytes: self.rewritten_bytes,
-            written: OffloadedWrite::Nothing,
+            is_multi_record: matches!(copy.stored, StoredValue::Large(_)),
+            splice_bytes_max: self.splice_bytes_max,
+            buffered_write: OffloadedWrite::Nothing,
         }));
         Ok(shard)
     }
@@ -347,8 +357,8 @@ impl OffloadedResult {
     /// Returns the command, to be offloaded again.
     #[must_use]
     pub fn into_command(self) -> OffloadedCommand {
-        let needs = match self.written {
-            OffloadedWrite::NeedsAll => OffloadNeeds::Subtree(Vec::new()),
+        let needs = match self.buffered_write {
+            OffloadedWrite::NeedsWholeDocument => OffloadNeeds::Subtree(Vec::new()),
             _ => self.command.needs,
         };
         OffloadedCommand { copy: KeyCopy::default(), needs, ..self.command }
@@ -358,7 +368,8 @@ impl OffloadedResult {
     pub fn fail(&mut self, error: Error) {
         let mut out = Vec::new();
         write_error(error, self.command.protocol, &mut out);
-        (self.written, self.events, self.reply) = (OffloadedWrite::Nothing, Vec::new(), vec![out]);
+        (self.buffered_write, self.events, self.reply) =
+            (OffloadedWrite::Nothing, Vec::new(), vec![out]);
         self.is_truncated = false;
     }
 }
@@ -368,7 +379,7 @@ impl Shard {
     /// be discarded.
     #[must_use]
     pub fn wants_offload(&self) -> bool {
-        self.offload.is_some()
+        self.offload_request.is_some()
     }
 
     /// Builds that offloaded command from its arguments.
@@ -382,7 +393,7 @@ impl Shard {
         (protocol, reply_limit): (Protocol, usize),
         options: ExecOptions,
     ) -> OffloadedCommand {
-        let needs = self.offload.take().expect("offloading was requested");
+        let needs = self.offload_request.take().expect("offloading was requested");
         OffloadedCommand {
             spec,
             args,
@@ -392,58 +403,62 @@ impl Shard {
             reply_limit,
             options: ExecOptions { may_offload: false, ..options },
             needs,
-            rewritten_bytes: self.rewritten_bytes(),
+            splice_bytes_max: self.splice_bytes_max(),
             copy: KeyCopy::default(),
             keeps_copy: false,
         }
     }
 
-    /// Fails with an offload request if `text` is long. `reads` is whether the command reads its
-    /// key's value.
-    pub(crate) fn offload_text(&mut self, text: &[u8], reads: bool) -> Result<(), Error> {
-        if !self.exec_options.may_offload || text.len() <= LONG_BYTES {
+    /// Fails with an offload request if `text` is long. `reads_value` is whether the command reads
+    /// its key's value.
+    pub(crate) fn offload_if_long_text(
+        &mut self,
+        text: &[u8],
+        reads_value: bool,
+    ) -> Result<(), Error> {
+        if !self.exec_options.may_offload || text.len() <= OFFLOAD_BYTES {
             return Ok(());
         }
-        let needs = if reads { OffloadNeeds::Subtree(Vec::new()) } else { OffloadNeeds::Nothing };
-        self.offload = Some(needs);
+        let needs =
+            if reads_value { OffloadNeeds::Subtree(Vec::new()) } else { OffloadNeeds::Nothing };
+        self.offload_request = Some(needs);
         Err(Error::Offload)
     }
 
     /// The same if the command reads the whole document under its key, and that is expensive to
     /// process.
-    pub(crate) fn offload_document(&mut self, found: FoundKey) -> Result<(), Error> {
-        if !self.exec_options.may_offload || !self.has_long_document(found) {
+    pub(crate) fn offload_if_expensive(&mut self, found: FoundKey) -> Result<(), Error> {
+        if !self.exec_options.may_offload || !self.has_expensive_document(found) {
             return Ok(());
         }
-        self.offload = Some(OffloadNeeds::Subtree(Vec::new()));
+        self.offload_request = Some(OffloadNeeds::Subtree(Vec::new()));
         Err(Error::Offload)
     }
 
     /// Counts document bytes processed on this thread.
     #[inline]
-    pub(crate) fn count_document_work(&self, bytes: usize) {
-        let before = self.document_work.load(Ordering::Relaxed);
-        self.document_work.store(before + bytes as u64, Ordering::Relaxed);
+    pub(crate) fn count_document_bytes(&self, bytes: usize) {
+        let before = self.document_bytes_processed.load(Ordering::Relaxed);
+        self.document_bytes_processed.store(before + bytes as u64, Ordering::Relaxed);
     }
 
     /// Bytes of documents and JSON text that commands have processed on this thread.
     #[must_use]
-    pub fn document_work(&self) -> u64 {
-        self.document_work.load(Ordering::Relaxed)
+    pub fn document_bytes_processed(&self) -> u64 {
+        self.document_bytes_processed.load(Ordering::Relaxed)
     }
 
     fn stored_value(&self, command: &OffloadedCommand) -> (Option<FoundKey>, StoredValue) {
         let key = self.key(command.key_name());
         let found = match command.options.is_replicated {
-            true => self.peek(command.db, key),
+            true => self.find_even_if_expired(command.db, key),
             false => self.find_visible(command.db, key, command.now),
         };
         let stored = match found {
             None => StoredValue::Nothing,
-            Some(found) if found.form() != DOCUMENT.form => StoredValue::Other,
-            Some(found) => {
-                collection_of(self.record(found)).map_or(StoredValue::Packed, StoredValue::Large)
-            }
+            Some(found) if found.value_type() != DOCUMENT.value_type => StoredValue::Other,
+            Some(found) => large_collection_id(self.record(found))
+                .map_or(StoredValue::Packed, StoredValue::Large),
         };
         (found, stored)
     }
@@ -455,11 +470,11 @@ impl Shard {
         let document = match (self.stored_value(command).1, &command.needs) {
             (StoredValue::Large(id), OffloadNeeds::Subtree(_)) => {
                 let tokens = self.collections.get(id);
-                COPIES * tokens.memory_usage(&self.log) + TOKEN_BYTES * tokens.len()
+                DOCUMENT_COPIES * tokens.memory_usage(&self.log) + TOKEN_BYTES * tokens.len()
             }
             _ => 0,
         };
-        document + 2 * COPIES * command.args.as_args().bytes_len()
+        document + 2 * DOCUMENT_COPIES * command.args.as_args().bytes_len()
     }
 
     /// Copies one slice of the value of a command's key. Returns whether more remains.
@@ -479,20 +494,20 @@ impl Shard {
         let Ok(tokens) = self.entries(&DOCUMENT, found) else { return false };
         let document = &mut command.copy.document;
         let before = document.work();
-        let has_more = document.read_slice(prefix, &tokens, COPY_SLICE);
-        self.count_document_work(document.work() - before);
+        let has_more = document.read_slice(prefix, &tokens, COPY_SLICE_TOKENS_AND_BYTES);
+        self.count_document_bytes(document.work() - before);
         has_more
     }
 
     /// Whether the key still holds the value that was copied, and the copy was sufficient.
     #[must_use]
     pub fn is_copy_current(&self, result: &OffloadedResult) -> bool {
-        !matches!(result.written, OffloadedWrite::NeedsAll)
+        !matches!(result.buffered_write, OffloadedWrite::NeedsWholeDocument)
             && self.stored_value(&result.command).1 == result.command.copy.stored
     }
 
     /// Writes one slice of a large document that a command has produced. Returns whether more
-    /// remains. For `can_wait`, see [`ExecOptions`].
+    /// remains. For `can_wait_for_space`, see [`ExecOptions`].
     ///
     /// # Errors
     /// Out of memory. The call can be retried if memory may be freed later. Otherwise
@@ -500,33 +515,33 @@ impl Shard {
     pub fn write_offload_slice(
         &mut self,
         result: &mut OffloadedResult,
-        can_wait: bool,
+        can_wait_for_space: bool,
     ) -> Result<bool, Error> {
         let OffloadedResult {
             command,
-            written: OffloadedWrite::Document { document, next, .. },
+            buffered_write: OffloadedWrite::Document { document, next, .. },
             ..
         } = result
         else {
             return Ok(false);
         };
-        if is_packed(document) {
+        if fits_one_record(document) {
             return Ok(false);
         }
         let (db, key) = (command.db, self.key(command.key_name()));
-        self.exec_options = ExecOptions { can_wait, ..command.options };
+        self.exec_options = ExecOptions { can_wait_for_space, ..command.options };
         let id = match self.pending_import(db, key, None) {
             Some(id) if *next > 0 => id,
             _ => {
                 self.check_space(document)?;
-                self.start_import(db, key, None, DOCUMENT.form);
+                self.start_import(db, key, None, DOCUMENT.value_type);
                 self.pending_import(db, key, None).expect("the import was just started")
             }
         };
         for _ in 0..PIECES_PER_SLICE {
             let from = *next;
             *next = self.write_piece(id, document, from)?;
-            self.count_document_work(document.raw_tokens(from..*next).map(<[u8]>::len).sum());
+            self.count_document_bytes(document.raw_tokens(from..*next).map(<[u8]>::len).sum());
             if *next == document.len() {
                 return Ok(false);
             }
@@ -550,7 +565,7 @@ impl Shard {
         self.set_time(call.now);
         self.exec_options = options;
         let key = self.key(result.command.key_name());
-        match self.apply_offloaded_write(call.db, key, mem::take(&mut result.written)) {
+        match self.apply_offloaded_write(call.db, key, mem::take(&mut result.buffered_write)) {
             Ok(garbage) => {
                 result.garbage = garbage;
                 result.events.iter().for_each(|event| self.notify(call.db, key, *event));
@@ -570,12 +585,12 @@ impl Shard {
         key: KeyRef<'_>,
         written: OffloadedWrite,
     ) -> Result<Vec<u8>, Error> {
-        let old = self.peek(db, key);
+        let old = self.find_even_if_expired(db, key);
         match written {
-            OffloadedWrite::Nothing | OffloadedWrite::NeedsAll => {}
+            OffloadedWrite::Nothing | OffloadedWrite::NeedsWholeDocument => {}
             OffloadedWrite::Deleted => {
                 self.reserve_tombstones(record_bytes_max(key.bytes.len(), 0))?;
-                let found = self.find_again(db, key);
+                let found = self.find_after_reserve(db, key);
                 self.remove(db, key, found);
             }
             OffloadedWrite::Tokens { range, tokens } => {
@@ -590,8 +605,8 @@ impl Shard {
                     self.abort_import(db, key);
                     return Err(error);
                 }
-                let (id, old) = (self.take_import(db, key), self.peek(db, key));
-                self.put_collection_head(db, key, old, DOCUMENT.form, id, expiry);
+                let (id, old) = (self.take_import(db, key), self.find_even_if_expired(db, key));
+                self.put_collection_head(db, key, old, DOCUMENT.value_type, id, expiry);
                 return Ok(document.into_bytes());
             }
         }

@@ -43,13 +43,13 @@ use crate::{
     slot::{SlotBits, SlotId},
     spec::CommandRunner,
     value::{
-        EncodingLimits, ValueForm,
+        EncodingLimits, ValueType,
         collection::timed::FieldExpirySchedule,
-        collection_of,
         elements::CollectionTable,
         incoming::IncomingString,
         is_collection_head,
         large::LargeStrings,
+        large_collection_id,
         packed::PackedEditor,
         patch::{PatchBuilder, PatchTable},
         stream::{DeliveryIndex, StreamId},
@@ -59,10 +59,10 @@ use crate::{
 /// The configuration of a shard.
 #[derive(Clone, Debug)]
 pub struct ShardConfig {
-    /// Its number, below `count`.
+    /// Its number, below `shard_count`.
     pub index: u16,
     /// How many shards the node has.
-    pub count: u16,
+    pub shard_count: u16,
     /// The assignment of slots to shards.
     pub slot_map: SlotMap,
     /// Seed of the hashes of keys, the same for all shards of a node.
@@ -75,7 +75,7 @@ pub struct ShardConfig {
     pub capacity_max: u64,
     /// Whether the log is only in memory and is never recovered. Records may then be overwritten in
     /// place, and deletes need no tombstone.
-    pub in_place: bool,
+    pub is_memory_only: bool,
     /// The longest string, in bytes (`proto-max-bulk-len`).
     pub string_len_max: usize,
     /// Whether the log may use transparent huge pages. They make random access to 100 MB of records
@@ -85,13 +85,13 @@ pub struct ShardConfig {
     /// Minimum growth step of the pool file, in bytes.
     pub growth_bytes_min: u64,
     /// Size limits for packed (single-record) collections.
-    pub packed: EncodingLimits,
+    pub packed_limits: EncodingLimits,
     /// The longest sparse HyperLogLog, in bytes (`hll-sparse-max-bytes`).
-    pub sparse_bytes_max: usize,
+    pub hll_sparse_bytes_max: usize,
     /// Distinguishes the pool's bytes from any other's.
     pub pool_id: u64,
     /// How the pool file is mapped, if there is one.
-    pub map: MapMode,
+    pub map_mode: MapMode,
 }
 
 impl Default for ShardConfig {
@@ -99,20 +99,20 @@ impl Default for ShardConfig {
     fn default() -> Self {
         Self {
             index: 0,
-            count: 1,
+            shard_count: 1,
             slot_map: SlotMap::Modulo,
             seed: 0,
             databases: 16,
             extent_size: 8 << 20,
             capacity_max: 64 << 30,
-            in_place: true,
+            is_memory_only: true,
             string_len_max: 512 << 20,
             huge_pages: false,
             growth_bytes_min: eagle_pmem::GROWTH_BYTES_MIN,
-            packed: EncodingLimits::default(),
-            sparse_bytes_max: 3000,
+            packed_limits: EncodingLimits::default(),
+            hll_sparse_bytes_max: 3000,
             pool_id: 1,
-            map: MapMode::Auto,
+            map_mode: MapMode::Auto,
         }
     }
 }
@@ -135,7 +135,7 @@ pub struct ShardStats {
     /// Keys evicted.
     pub evicted: u64,
     /// Records that compaction moved.
-    pub moved: u64,
+    pub moved_records: u64,
     /// Bytes that compaction moved.
     pub moved_bytes: u64,
     /// Patches (delta records) written for packed collections and for chunks of large strings.
@@ -156,7 +156,7 @@ pub struct ShardUsage {
     /// Memory in bytes of other structures: the element tables of collections, the chunk tables of
     /// large strings, and the patch table.
     pub other_bytes: usize,
-    /// All that counts towards the limit on memory, in bytes ([`Shard::memory`]).
+    /// All that counts towards the limit on memory, in bytes ([`Shard::memory_bytes`]).
     pub memory: u64,
     /// Extents in use, in bytes.
     pub log_bytes: u64,
@@ -174,7 +174,7 @@ pub struct ShardUsage {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ExecOptions {
     /// Whether access stamps are updated. False for a client with `CLIENT NO-TOUCH`.
-    pub touches_keys: bool,
+    pub records_access: bool,
     /// Whether expired keys are removed on access; they are hidden either way. False for a read
     /// while writes are paused. Must be true for a write.
     pub removes_expired: bool,
@@ -183,21 +183,21 @@ pub struct ExecOptions {
     /// Whether the command comes from another server. Keys then expire only when that server
     /// deletes them.
     pub is_replicated: bool,
-    /// Whether the command can be retried if the pool is full ([`Shard::should_retry`]). It then
-    /// leaves the log's headroom to commands that cannot wait.
-    pub can_wait: bool,
-    /// Whether a slow command may run on another thread ([`crate::offload`]).
+    /// Whether the command can be retried if the pool is full ([`Shard::should_retry_for_space`]).
+    /// It then leaves the log's headroom to commands that cannot wait.
+    pub can_wait_for_space: bool,
+    /// Whether a slow command may run on another thread ([`crate::offload_request`]).
     pub may_offload: bool,
 }
 
 impl Default for ExecOptions {
     fn default() -> Self {
         Self {
-            touches_keys: true,
+            records_access: true,
             removes_expired: true,
             is_replicated: false,
             counts_misses: true,
-            can_wait: false,
+            can_wait_for_space: false,
             may_offload: false,
         }
     }
@@ -208,90 +208,90 @@ pub struct Shard {
     pub(crate) config: ShardConfig,
     pub(crate) log: Log,
     pub(crate) databases: DatabaseList,
-    pub(crate) large: LargeStrings,
+    pub(crate) large_strings: LargeStrings,
     pub(crate) collections: CollectionTable,
     pub(crate) patches: PatchTable,
     /// Large collections that are being copied in slices, and have no key yet.
-    pub(crate) imports: Vec<PendingImport>,
+    pub(crate) pending_imports: Vec<PendingImport>,
     /// A string, received in pieces, that the next command stores.
     pub(crate) incoming_string: Option<IncomingString>,
     /// The highest id allocated for a collection, large string or patch base.
-    pub(crate) ids_used: u64,
+    pub(crate) collection_id_max: u64,
     /// Scratch buffers for changing packed collections.
     pub(crate) packed_editor: PackedEditor,
     pub(crate) patch_builder: PatchBuilder,
     pub(crate) lazy_free: LazyFreeQueue,
     /// The expiry schedule of hash fields.
-    pub(crate) field_times: FieldExpirySchedule,
+    pub(crate) field_expiries: FieldExpirySchedule,
     pub(crate) pending_tombstone: PendingTombstone,
     pub(crate) compactor: LogCompactor,
-    pub(crate) sweeper: ExpirySweeper,
-    pub(crate) aging: AgingPass,
-    pub(crate) limit: MemoryLimit,
+    pub(crate) expiry_sweeper: ExpirySweeper,
+    pub(crate) access_aging: AgingPass,
+    pub(crate) memory_limit: MemoryLimit,
     pub(crate) changes: ChangeList,
     pub(crate) evictor: KeyEvictor,
     /// Search indexes.
     pub(crate) search: LocalIndexes,
     /// The record of the last database swap, with a persistent log.
-    pub(crate) swap_marker: Option<PoolOffset>,
+    pub(crate) swap_record: Option<PoolOffset>,
     /// The time of the last command or background slice.
     pub(crate) now: UnixMs,
     /// The clock for idle times. It never goes back: neither when the wall clock is set back, nor
     /// in a script, where `now` is the script's start time.
-    pub(crate) clock: UnixMs,
+    pub(crate) idle_clock: UnixMs,
     /// How far it is ahead of `now`, in milliseconds; wraps around.
-    clock_ahead: u64,
+    idle_clock_ahead_ms: u64,
     /// Randomness for `RANDOMKEY` and similar commands, seeded from the configuration.
     pub(crate) rng: fastrand::Rng,
     /// The slot whose keys were last requested, and where that scan ended.
-    pub(crate) last_slot: Option<(SlotId, DashCursor)>,
+    pub(crate) last_slot_scan: Option<(SlotId, DashCursor)>,
     error_line: String,
     /// The recovery in progress, and the report of the last one.
     pub(crate) replay: Option<Box<LogReplay>>,
-    pub(crate) recovery: RecoveryReport,
+    pub(crate) recovery_report: RecoveryReport,
     /// The number of keys dropped because parts of them were corrupt.
     pub(crate) keys_lost: u64,
     /// Whether it was recovered from a checkpoint.
-    pub(crate) restored_checkpoint: bool,
+    pub(crate) was_restored_from_checkpoint: bool,
     /// The checkpoint in progress.
     pub(crate) checkpoint_job: Option<Box<CheckpointJob>>,
     /// The job that writes the index of the snapshot in progress, and the state that its reader
     /// gets first.
-    pub(crate) snapshot: Option<Box<CheckpointJob>>,
+    pub(crate) snapshot_job: Option<Box<CheckpointJob>>,
     pub(crate) snapshot_cut: Option<Box<SnapshotCut>>,
     pub(crate) snapshot_number: u64,
-    pub(crate) checkpoints: u32,
+    pub(crate) checkpoint_number: u32,
     /// Whether a checkpoint should start as soon as possible.
     pub(crate) checkpoint_requested: bool,
-    pub(crate) lost_heads: Vec<PoolOffset>,
-    pub(crate) scrub: LogScrubber,
+    pub(crate) incomplete_key_records: Vec<PoolOffset>,
+    pub(crate) scrubber: LogScrubber,
     /// Keys whose values a crash may roll back.
-    pub(crate) guard: ProtectedKeys,
+    pub(crate) protected_keys: ProtectedKeys,
     /// Slots whose keys are stored here but belong to another shard: see
     /// [`Shard::set_foreign_slots`].
     pub(crate) foreign_slots: Option<Arc<SlotBits>>,
     /// The options of the current command.
     pub(crate) exec_options: ExecOptions,
     /// Whether an atomic group of changes is in progress.
-    pub(crate) is_atomic: bool,
+    pub(crate) is_in_atomic_group: bool,
     /// Whether the next command is this shard's part of a multi-shard command, with its space
     /// already reserved ([`crate::memory::free_space::WriteSize`]).
     pub is_space_reserved: bool,
     /// The data that the last command needs, if it is to be offloaded.
-    pub(crate) offload: Option<OffloadNeeds>,
+    pub(crate) offload_request: Option<OffloadNeeds>,
     /// The input and output of an offloaded command.
     pub(crate) offload_context: Option<Box<OffloadContext>>,
     /// Bytes of documents that commands have processed.
-    pub(crate) document_work: AtomicU64,
+    pub(crate) document_bytes_processed: AtomicU64,
     /// The blocking timeout that [`Shard::execute_with`] will return for the current command.
     pub(crate) block_timeout: Option<u64>,
     /// Stream entries that the last command trimmed, if they are not just the first ones, or that
     /// are no longer pending.
-    pub(crate) removed_entries: Vec<StreamId>,
+    pub(crate) removed_stream_ids: Vec<StreamId>,
     /// The oldest pending entries of large streams.
-    pub(crate) deliveries: RefCell<DeliveryIndex>,
+    pub(crate) delivery_index: RefCell<DeliveryIndex>,
     /// Values that the current command has fetched from other shards.
-    pub(crate) fetched: FetchedValues,
+    pub(crate) fetched_values: FetchedValues,
     /// Whether active expiry is enabled.
     pub active_expire: bool,
     /// Whether keys may be evicted.
@@ -318,57 +318,57 @@ impl Shard {
         Self {
             log,
             databases,
-            large: LargeStrings::default(),
+            large_strings: LargeStrings::default(),
             collections: CollectionTable::default(),
             patches: PatchTable::new(config.seed),
-            imports: Vec::new(),
+            pending_imports: Vec::new(),
             incoming_string: None,
-            ids_used: 0,
+            collection_id_max: 0,
             packed_editor: PackedEditor::default(),
             patch_builder: PatchBuilder::default(),
             lazy_free: LazyFreeQueue::default(),
-            field_times: FieldExpirySchedule::default(),
+            field_expiries: FieldExpirySchedule::default(),
             pending_tombstone: PendingTombstone::default(),
             compactor: LogCompactor::default(),
-            sweeper: ExpirySweeper::default(),
-            aging: AgingPass::default(),
-            limit: MemoryLimit::default(),
+            expiry_sweeper: ExpirySweeper::default(),
+            access_aging: AgingPass::default(),
+            memory_limit: MemoryLimit::default(),
             changes: ChangeList::default(),
             evictor: KeyEvictor::default(),
             search: LocalIndexes::default(),
-            swap_marker: None,
+            swap_record: None,
             now: UnixMs(0),
-            clock: UnixMs(0),
-            clock_ahead: 0,
+            idle_clock: UnixMs(0),
+            idle_clock_ahead_ms: 0,
             rng,
-            last_slot: None,
+            last_slot_scan: None,
             error_line: String::new(),
             exec_options: ExecOptions::default(),
-            is_atomic: false,
+            is_in_atomic_group: false,
             is_space_reserved: false,
-            offload: None,
+            offload_request: None,
             offload_context: None,
-            document_work: AtomicU64::new(0),
+            document_bytes_processed: AtomicU64::new(0),
             block_timeout: None,
-            removed_entries: Vec::new(),
-            deliveries: RefCell::default(),
-            fetched: FetchedValues::default(),
+            removed_stream_ids: Vec::new(),
+            delivery_index: RefCell::default(),
+            fetched_values: FetchedValues::default(),
             active_expire: true,
             eviction_enabled: true,
             stats: ShardStats::default(),
             replay: None,
-            recovery: RecoveryReport::default(),
+            recovery_report: RecoveryReport::default(),
             keys_lost: 0,
-            restored_checkpoint: false,
+            was_restored_from_checkpoint: false,
             checkpoint_job: None,
-            snapshot: None,
+            snapshot_job: None,
             snapshot_cut: None,
             snapshot_number: 0,
-            checkpoints: 0,
+            checkpoint_number: 0,
             checkpoint_requested: false,
-            lost_heads: Vec::new(),
-            scrub: LogScrubber::default(),
-            guard: ProtectedKeys::default(),
+            incomplete_key_records: Vec::new(),
+            scrubber: LogScrubber::default(),
+            protected_keys: ProtectedKeys::default(),
             foreign_slots: None,
             config,
         }
@@ -389,7 +389,7 @@ impl Shard {
     /// Calibrates the monotonic clock: it reads `monotonic` when the wall clock reads `now`.
     #[inline]
     pub fn set_monotonic_time(&mut self, now: UnixMs, monotonic: UnixMs) {
-        self.clock_ahead = monotonic.0.wrapping_sub(now.0);
+        self.idle_clock_ahead_ms = monotonic.0.wrapping_sub(now.0);
     }
 
     /// Sets the current time. The idle clock follows a jump back only if it exceeds a minute.
@@ -397,9 +397,9 @@ impl Shard {
     pub(crate) fn set_time(&mut self, now: UnixMs) {
         const BACK_MS_MAX: u64 = 60_000;
         self.now = now;
-        let clock = UnixMs(now.0.wrapping_add(self.clock_ahead));
-        if clock > self.clock || self.clock.0 - clock.0 > BACK_MS_MAX {
-            self.clock = clock;
+        let clock = UnixMs(now.0.wrapping_add(self.idle_clock_ahead_ms));
+        if clock > self.idle_clock || self.idle_clock.0 - clock.0 > BACK_MS_MAX {
+            self.idle_clock = clock;
         }
     }
 
@@ -440,7 +440,7 @@ impl Shard {
                 call.spec.name
             );
             if error != Error::Offload {
-                self.offload = None;
+                self.offload_request = None;
             }
             self.error_line.clear();
             error.write(&mut self.error_line);
@@ -457,7 +457,8 @@ impl Shard {
             self.stats.writes += 1;
             return self.reserve_for_command(call);
         }
-        self.exec_options.removes_expired &= self.config.in_place || self.tombstones_fit(call);
+        self.exec_options.removes_expired &=
+            self.config.is_memory_only || self.tombstones_fit(call);
         Ok(())
     }
 
@@ -465,21 +466,21 @@ impl Shard {
     /// Changes nothing. Leave some tens of nanoseconds between the stages.
     #[inline]
     pub fn prefetch_bucket(&self, db: DbId, hashed: HashedKey) -> LookupHint {
-        self.databases[usize::from(db.0)].dash.locate(hashed)
+        self.databases[usize::from(db.0)].key_index.locate(hashed)
     }
 
     /// Second stage: prefetches the entries whose fingerprints match.
     #[inline]
-    pub fn prefetch_words(&self, db: DbId, at: LookupHint) {
-        self.databases[usize::from(db.0)].dash.prefetch_words(at);
+    pub fn prefetch_entries(&self, db: DbId, at: LookupHint) {
+        self.databases[usize::from(db.0)].key_index.prefetch_entries(at);
     }
 
     /// Third stage: prefetches the record that is most likely the key's.
     #[inline]
     pub fn prefetch_record(&self, db: DbId, at: LookupHint) {
-        if let Some(word) = self.databases[usize::from(db.0)].dash.candidate(at) {
-            self.log.prefetch(offset_of(word));
-            self.log.prefetch_mark(offset_of(word));
+        if let Some(entry) = self.databases[usize::from(db.0)].key_index.likely_match(at) {
+            self.log.prefetch(offset_of(entry));
+            self.log.prefetch_dead_bitmap(offset_of(entry));
         }
     }
 
@@ -494,24 +495,24 @@ impl Shard {
 
     /// The same for a caller that writes several commits at once ([`Log::commit_deferred`],
     /// [`Shard::begin_write`]).
-    pub fn commit_to_write(&mut self, stages: bool) -> DeferredCommit {
+    pub fn commit_deferred(&mut self, use_stage: bool) -> DeferredCommit {
         self.update_free_space();
         self.databases.sample_sizes();
         self.store_size_hint();
-        self.log.commit_deferred(stages)
+        self.log.commit_deferred(use_stage)
     }
 
     /// The log's position, including uncommitted changes.
     #[inline]
-    pub fn position(&self) -> LogPosition {
+    pub fn log_position(&self) -> LogPosition {
         self.log.position()
     }
 
-    /// The position that the next commit would reach ([`Log::committable`]).
+    /// The position that the next commit would reach ([`Log::committable_position`]).
     #[inline]
     #[must_use]
-    pub fn committable(&self) -> LogPosition {
-        self.log.committable()
+    pub fn committable_position(&self) -> LogPosition {
+        self.log.committable_position()
     }
 
     /// The shard's key counts and memory usage.
@@ -520,11 +521,11 @@ impl Shard {
         let log = self.log.usage();
         let sum = |of: fn(&Database) -> usize| self.databases.iter().map(of).sum::<usize>();
         ShardUsage {
-            keys: sum(|database| database.dash.len()),
-            expires: sum(|database| database.expires),
+            keys: sum(|database| database.key_index.len()),
+            expires: sum(|database| database.expiring_keys),
             index_bytes: self.index_bytes(),
             other_bytes: self.other_bytes(),
-            memory: self.memory(),
+            memory: self.memory_bytes(),
             log_bytes: log.bytes,
             log_free_bytes: log.extents_free_resident as u64 * self.config.extent_size as u64,
             log_live_bytes: log.bytes_live,
@@ -534,14 +535,14 @@ impl Shard {
     }
 
     /// Gradually returns unneeded memory to the OS, including free extents kept for reuse.
-    pub fn purge(&mut self) {
-        self.log.purge();
+    pub fn start_memory_purge(&mut self) {
+        self.log.start_memory_purge();
     }
 
     /// Memory of a database's index in bytes.
     #[must_use]
     pub fn db_index_bytes(&self, db: DbId) -> usize {
-        self.databases[usize::from(db.0)].dash.bytes()
+        self.databases[usize::from(db.0)].key_index.bytes()
     }
 
     /// Memory of the index in bytes, including flushed tables.
@@ -551,7 +552,10 @@ impl Shard {
 
     /// Memory of structures other than the index and the log, in bytes.
     pub(crate) fn other_bytes(&self) -> usize {
-        self.large.bytes() + self.collections.bytes() + self.patches.bytes() + self.search.bytes()
+        self.large_strings.bytes()
+            + self.collections.bytes()
+            + self.patches.bytes()
+            + self.search.bytes()
     }
 
     /// Changes the limit on record memory, in bytes, up to the shard's configured capacity.
@@ -566,18 +570,18 @@ impl Shard {
 
     /// Changes the size limits for packed collections. Existing ones stay packed until they change.
     pub fn set_packed_limits(&mut self, limits: EncodingLimits) {
-        self.config.packed = limits;
+        self.config.packed_limits = limits;
     }
 
     /// Sets how long a sparse HyperLogLog may be, from the next change on.
-    pub fn set_sparse_bytes_max(&mut self, bytes_max: usize) {
-        self.config.sparse_bytes_max = bytes_max;
+    pub fn set_hll_sparse_bytes_max(&mut self, bytes_max: usize) {
+        self.config.hll_sparse_bytes_max = bytes_max;
     }
 
     /// Allocates an id for a collection, a large string or a patch base.
-    pub(crate) fn new_id(&mut self) -> CollectionId {
-        self.ids_used += 1;
-        CollectionId::from_raw(self.ids_used)
+    pub(crate) fn new_collection_id(&mut self) -> CollectionId {
+        self.collection_id_max += 1;
+        CollectionId::from_raw(self.collection_id_max)
     }
 
     /// Whether a record is the base of a patch.
@@ -602,64 +606,65 @@ impl Shard {
         let (mut heads, mut patched, mut strings) = (0, 0, 0);
         for database in self.databases.iter() {
             let mut expires = 0;
-            for (pos, word) in database.dash.iter() {
-                let record = self.log.read(offset_of(word));
+            for (pos, entry) in database.key_index.iter() {
+                let record = self.log.read(offset_of(entry));
                 let key = self.key(record.key());
-                let found =
-                    database.dash.find(key.hashed, |other| other == database.dash.word(pos));
+                let found = database
+                    .key_index
+                    .find(key.hashed, |other| other == database.key_index.entry(pos));
                 assert_eq!(found, Some(pos), "an entry is found by its record's key");
                 assert_eq!(
                     (record.db(), record.expiry().is_some()),
-                    (database.space, word.has_expiry())
+                    (database.stored_db, entry.has_expiry())
                 );
-                expires += usize::from(word.has_expiry());
+                expires += usize::from(entry.has_expiry());
                 if is_collection_head(record) {
                     let id = record.id().expect("a head carries an id");
                     assert!(self.collections.get(id).len() > 0, "a collection is never empty");
                     heads += 1;
-                } else if ValueForm::from_entry(&self.log, word) == ValueForm::LargeString {
+                } else if ValueType::from_entry(&self.log, entry) == ValueType::LargeString {
                     strings += 1;
                     assert!(
-                        self.config.in_place || self.large.is_intact(record),
+                        self.config.is_memory_only || self.large_strings.is_intact(record),
                         "a string matches its chunks"
                     );
                 }
                 if self.has_patch(record) {
-                    let items_per_entry = ValueForm::from_entry(&self.log, word).items_per_entry();
+                    let items_per_entry = ValueType::from_entry(&self.log, entry).items_per_entry();
                     assert!(
                         self.patches.matches_base(&self.log, record, items_per_entry),
                         "a patch matches its base"
                     );
                     patched += 1;
                 }
-                add(offset_of(word), "key");
+                add(offset_of(entry), "key");
             }
-            assert_eq!(expires, database.expires, "keys with expiry are counted");
-            database.flush_marker.into_iter().for_each(|offset| add(offset, "flush mark"));
+            assert_eq!(expires, database.expiring_keys, "keys with expiry are counted");
+            database.flush_record.into_iter().for_each(|offset| add(offset, "flush mark"));
         }
-        self.swap_marker.into_iter().for_each(|offset| add(offset, "swap mark"));
-        self.lost_heads().for_each(|offset| add(offset, "head of a lost key"));
-        self.large.records().for_each(|offset| add(offset, "chunk"));
+        self.swap_record.into_iter().for_each(|offset| add(offset, "swap mark"));
+        self.incomplete_key_records().for_each(|offset| add(offset, "head of a lost key"));
+        self.large_strings.records().for_each(|offset| add(offset, "chunk"));
         self.collections.offsets(&self.log).into_iter().for_each(|offset| add(offset, "element"));
         self.patches.offsets().for_each(|offset| add(offset, "patch"));
         self.lazy_free.offsets().for_each(|offset| {
             let record = self.log.read(offset);
             // The elements of a head that a checkpoint listed as dead are already dead.
             heads += usize::from(
-                collection_of(record).is_some_and(|id| self.collections.find(id).is_some()),
+                large_collection_id(record).is_some_and(|id| self.collections.find(id).is_some()),
             );
             patched += usize::from(self.has_patch(record));
-            strings += usize::from(self.large.has_head(record));
+            strings += usize::from(self.large_strings.has_head(record));
             add(offset, "flushed record");
         });
-        let collections = heads + self.imports.len();
+        let collections = heads + self.pending_imports.len();
         assert_eq!(
             collections,
             self.collections.len(),
             "each collection has one head or is still to get it"
         );
         assert_eq!(patched, self.patches.len(), "each patch has one base");
-        assert_eq!(strings, self.large.head_count(), "each large string has one head");
+        assert_eq!(strings, self.large_strings.head_count(), "each large string has one head");
         self.tombstones().for_each(|offset| add(offset, "tombstone"));
         self.log.check(|offset| alive.contains_key(&offset))
     }

@@ -61,7 +61,7 @@ impl SlotBits {
     /// Whether a slot is in the set.
     #[inline]
     #[must_use]
-    pub fn has(&self, slot: SlotId) -> bool {
+    pub fn contains(&self, slot: SlotId) -> bool {
         self.0[slot.index() / 64] >> (slot.index() % 64) & 1 == 1
     }
 

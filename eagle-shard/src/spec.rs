@@ -68,7 +68,7 @@ pub struct CommandSpec {
     /// Which arguments name channels.
     pub channels: ChannelArgs,
     /// The positions of its shard channels, which belong to slots as keys do.
-    pub sharded: &'static [KeySpec],
+    pub shard_channels: &'static [KeySpec],
     /// Whether a subscribed RESP2 client may send it.
     pub allowed_when_subscribed: bool,
     /// Which databases it uses besides that of its connection.
@@ -78,9 +78,9 @@ pub struct CommandSpec {
     /// Special behaviour.
     pub traits: CommandTraits,
     /// How its changes are propagated to replicas.
-    pub effect: ReplEffect,
+    pub repl_effect: ReplEffect,
     /// Which of its arguments are redacted in logs.
-    pub secrets: SecretArgs,
+    pub secret_args: SecretArgs,
     /// Computes the access flags of keys marked [`KeyFlags::VARIABLE`].
     pub variable_flags: Option<VariableFlagsFn>,
     /// Rejects requests that are invalid in cluster mode.
@@ -499,7 +499,7 @@ bitflags::bitflags! {
         /// `@search`
         const SEARCH = 1 << 17;
         /// Not a category: excludes a read-only command from `@read`.
-        const SHOWS_NO_KEYS = 1 << 18;
+        const NOT_IN_READ = 1 << 18;
     }
 
     /// What a command does with a key (key specification flags of `COMMAND INFO`).
@@ -534,28 +534,28 @@ impl CommandFlags {
     /// A fast write that needs no memory.
     pub const WRITE_FAST: Self = Self::WRITE.union(Self::FAST);
     /// A write that may need memory.
-    pub const GROW: Self = Self::WRITE.union(Self::DENYOOM);
+    pub const WRITE_DENYOOM: Self = Self::WRITE.union(Self::DENYOOM);
     /// A fast write that may need memory.
-    pub const GROW_FAST: Self = Self::GROW.union(Self::FAST);
+    pub const WRITE_DENYOOM_FAST: Self = Self::WRITE_DENYOOM.union(Self::FAST);
 }
 
 impl KeyFlags {
     /// Its value is read and returned.
-    pub const SHOW: Self = Self::RO.union(Self::ACCESS);
+    pub const RO_ACCESS: Self = Self::RO.union(Self::ACCESS);
     /// Its value is changed, not returned.
-    pub const CHANGE: Self = Self::RW.union(Self::UPDATE);
+    pub const RW_UPDATE: Self = Self::RW.union(Self::UPDATE);
     /// Its value is changed and returned.
-    pub const CHANGE_SHOWN: Self = Self::CHANGE.union(Self::ACCESS);
+    pub const RW_ACCESS_UPDATE: Self = Self::RW_UPDATE.union(Self::ACCESS);
     /// Its value is returned and deleted.
-    pub const TAKE: Self = Self::RW.union(Self::ACCESS).union(Self::DELETE);
+    pub const RW_ACCESS_DELETE: Self = Self::RW.union(Self::ACCESS).union(Self::DELETE);
     /// It is replaced, whatever it held.
-    pub const REPLACE: Self = Self::OW.union(Self::UPDATE);
+    pub const OW_UPDATE: Self = Self::OW.union(Self::UPDATE);
     /// It is set if it did not exist.
-    pub const CREATE: Self = Self::OW.union(Self::INSERT);
+    pub const OW_INSERT: Self = Self::OW.union(Self::INSERT);
     /// Its value grows.
-    pub const EXTEND: Self = Self::RW.union(Self::INSERT);
+    pub const RW_INSERT: Self = Self::RW.union(Self::INSERT);
     /// It is removed.
-    pub const REMOVE: Self = Self::RM.union(Self::DELETE);
+    pub const RM_DELETE: Self = Self::RM.union(Self::DELETE);
 }
 
 /// A group of the command reference.
@@ -662,13 +662,13 @@ impl CommandSpec {
         deprecated: None,
         subcommands: &[],
         channels: ChannelArgs::None,
-        sharded: &[],
+        shard_channels: &[],
         allowed_when_subscribed: false,
         databases: DatabaseAccess::Own,
         indexes: IndexAccess::None,
         traits: CommandTraits::empty(),
-        effect: ReplEffect::Verbatim,
-        secrets: SecretArgs::None,
+        repl_effect: ReplEffect::Verbatim,
+        secret_args: SecretArgs::None,
         variable_flags: None,
         cluster_check: None,
         run: CommandRunner::Node,
@@ -730,8 +730,8 @@ mod tests {
         let one = |first| KeySpec::one(first, KeyFlags::RO);
         let (pairs, counted) =
             (KeySpec::rest(1, 2, KeyFlags::OW), KeySpec::counted(2, 2, KeyFlags::OW));
-        let streams = KeySpec::streams(1, KeyFlags::SHOW);
-        let store = KeySpec::after_option("STORE", 6, KeyFlags::REPLACE);
+        let streams = KeySpec::streams(1, KeyFlags::RO_ACCESS);
+        let store = KeySpec::after_option("STORE", 6, KeyFlags::OW_UPDATE);
         for (keys, line, expected) in [
             (one(1), "GET k", &[1][..]),
             (one(2), "PFMERGE k", &[]),

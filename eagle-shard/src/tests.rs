@@ -223,7 +223,7 @@ impl KeyspaceModelTest {
     fn append(&mut self, db: DbId, key: KeyRef<'_>, name: ModelKey) {
         let tail = self.random_bytes();
         let old = self.shard.find(db, key, self.now);
-        let done = self.shard.append(db, key, old, &tail);
+        let done = self.shard.append_string(db, key, old, &tail);
         let before = self.expected(&name);
         let is_new = before.is_none();
         let mut value = before.unwrap_or(ModelString {
@@ -336,17 +336,17 @@ impl KeyspaceModelTest {
 
     fn flush(&mut self, db: DbId) {
         if self.rng.u32(0..4) == 0 {
-            let done = self.shard.clear_all();
+            let done = self.shard.flush_all();
             self.apply_if_ok(&done, BTreeMap::clear);
         } else {
-            let done = self.shard.clear(db);
+            let done = self.shard.flush_db(db);
             self.apply_if_ok(&done, |model| model.retain(|name, _| name.0 != db.0));
         }
     }
 
     fn swap(&mut self) {
         let (first, second) = (self.rng.u16(0..DATABASES), self.rng.u16(0..DATABASES));
-        let done = self.shard.swap(DbId(first), DbId(second));
+        let done = self.shard.swap_dbs(DbId(first), DbId(second));
         let other = |db| match db {
             _ if db == first => second,
             _ if db == second => first,
@@ -368,7 +368,7 @@ impl KeyspaceModelTest {
 
 fn read_value(shard: &Shard, found: FoundKey) -> ModelString {
     let bytes = shard.string(found).expect("a string").to_vec();
-    ModelString { bytes, expiry: shard.expiry(found), encoding: shard.encoding(found) }
+    ModelString { bytes, expiry: shard.expiry(found), encoding: shard.string_encoding(found) }
 }
 
 fn brief(value: &Option<ModelString>) -> Option<(usize, Option<UnixMs>, StringEncoding)> {
@@ -384,9 +384,9 @@ fn overwriting_for_ever_takes_bounded_memory() {
     eprintln!("EAGLE_SEED={seed}");
     const KEYS: usize = 20_000;
     const LEN_MAX: usize = 1000;
-    for in_place in [true, false] {
+    for is_memory_only in [true, false] {
         let config = ShardConfig {
-            in_place,
+            is_memory_only,
             extent_size: 256 << 10,
             capacity_max: 1 << 30,
             ..ShardConfig::default()
@@ -416,12 +416,12 @@ fn overwriting_for_ever_takes_bounded_memory() {
         }
         let usage = shard.usage();
         eprintln!(
-            "in place {in_place}: {} MB alive, in use at most {worst:.2} times as much, {} MB \
+            "in place {is_memory_only}: {} MB alive, in use at most {worst:.2} times as much, {} MB \
              moved for 1000 MB written",
             usage.log_live_bytes >> 20,
             shard.stats.moved_bytes >> 20
         );
-        let bound = if in_place { 1.75 } else { 2.25 };
+        let bound = if is_memory_only { 1.75 } else { 2.25 };
         assert!(worst < bound, "{worst}");
         shard.check().expect("the log's accounts");
     }
@@ -466,11 +466,11 @@ fn deleting_for_ever_takes_bounded_memory() {
     shard.check().expect("the log's accounts");
 }
 
-fn small_config(in_place: bool, capacity_max: u64) -> ShardConfig {
+fn small_config(is_memory_only: bool, capacity_max: u64) -> ShardConfig {
     ShardConfig {
         extent_size: 256 << 10,
         capacity_max,
-        in_place,
+        is_memory_only,
         databases: DATABASES,
         ..ShardConfig::default()
     }

@@ -117,7 +117,8 @@ impl CrashStorage for FileStorage {
         }
         self.file.complete();
         shard.on_written(position);
-        let is_all = position == shard.position() || self.bug == InjectedBug::DeferredWriteSkipped;
+        let is_all =
+            position == shard.log_position() || self.bug == InjectedBug::DeferredWriteSkipped;
         if is_all && !must_sync && rng.u8(0..3) > 0 {
             return CommitOutcome::Written;
         }

@@ -64,7 +64,7 @@ impl RawClient {
     pub fn reply_bytes(&mut self) -> io::Result<Vec<u8>> {
         loop {
             let received = &self.received[self.start..];
-            if let Some(len) = value::skip(received).map_err(io::Error::other)? {
+            if let Some(len) = value::frame_len(received).map_err(io::Error::other)? {
                 let bytes = received[..len].to_vec();
                 self.consume(len);
                 return Ok(bytes);

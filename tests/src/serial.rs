@@ -138,7 +138,14 @@ impl SerialModel {
         match request_check::resolve_command(lookup, args) {
             ResolvedCommand::Known(spec) if request_check::check_arity(spec, args).is_ok() => {
                 let reply = Reply::new(&mut out, Protocol::Resp2);
-                let call = &mut Call { spec, args, db: DbId(0), now: self.now, first: None, reply };
+                let call = &mut Call {
+                    spec,
+                    args,
+                    db: DbId(0),
+                    now: self.now,
+                    first_key_hash: None,
+                    reply,
+                };
                 self.shard.execute(call);
             }
             _ => out.extend_from_slice(b"-ERR\r\n"),
@@ -206,7 +213,7 @@ pub fn key_digests(
     let spec = lookup.find(b"keys").expect("there is such a command");
     let mut out = Vec::new();
     let reply = Reply::new(&mut out, Protocol::Resp2);
-    shard.execute(&mut Call { spec, args: args.as_args(), db, now, first: None, reply });
+    shard.execute(&mut Call { spec, args: args.as_args(), db, now, first_key_hash: None, reply });
     let Ok(Some((RespValue::Array(keys), _))) = RespValue::parse(&out) else { panic!("keys") };
     let each = keys.into_iter().filter_map(|key| {
         let RespValue::Bulk(key) = key else { panic!("a key") };
@@ -284,7 +291,7 @@ pub fn find_serial_order(
     steps_max: usize,
 ) -> SearchResult {
     assert!(history.len() <= 128, "one bit per operation");
-    let lookup = SpecLookup::new(command::rows());
+    let lookup = SpecLookup::new(command::all_commands());
     let has_reply = |at: usize| history[at].replies.is_some();
     let replied: u128 = (0..history.len()).filter(|at| has_reply(*at)).map(|at| 1 << at).sum();
     let choices = |done: u128| {

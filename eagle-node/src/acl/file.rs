@@ -161,7 +161,7 @@ mod tests {
                     -@dangerous\n";
         let acl = parse(text.as_bytes(), "users.acl", ChannelDefault::None).unwrap();
         let lines: Vec<u8> =
-            acl.lines().into_iter().flat_map(|line| [line, vec![b'\n']].concat()).collect();
+            acl.config_lines().into_iter().flat_map(|line| [line, vec![b'\n']].concat()).collect();
         assert_eq!(String::from_utf8(lines).unwrap(), text);
     }
 }

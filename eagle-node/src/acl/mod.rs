@@ -210,8 +210,8 @@ impl Acl {
 
     /// One line per user, in the format of `ACL LIST`, the ACL file and `redis.conf`.
     #[must_use]
-    pub fn lines(&self) -> Vec<Vec<u8>> {
-        self.users().map(|user| user.line()).collect()
+    pub fn config_lines(&self) -> Vec<Vec<u8>> {
+        self.users().map(|user| user.config_line()).collect()
     }
 }
 

@@ -165,7 +165,7 @@ pub struct AclSelector {
     /// All commands are allowed, so the bitmap is not consulted.
     all_commands: bool,
     /// The rules start from `+@all`, not from `-@all`.
-    from_all: bool,
+    starts_from_all: bool,
     rules: Vec<CommandRule>,
     /// For commands that are otherwise denied: the row index and an allowed first argument.
     first_args: Vec<(u16, Vec<u8>)>,
@@ -184,7 +184,7 @@ impl AclSelector {
         Self {
             commands: vec![0; table::row_count().div_ceil(64)],
             all_commands: false,
-            from_all: false,
+            starts_from_all: false,
             rules: Vec::new(),
             first_args: Vec::new(),
             all_keys: false,
@@ -253,7 +253,7 @@ impl AclSelector {
 
     fn set_all_commands(&mut self, allows: bool) {
         self.commands.fill(if allows { u64::MAX } else { 0 });
-        (self.all_commands, self.from_all) = (allows, allows);
+        (self.all_commands, self.starts_from_all) = (allows, allows);
         self.rules.clear();
         self.first_args.clear();
     }
@@ -414,8 +414,8 @@ impl AclSelector {
     }
 
     /// Checks the keys that a request accesses through search indexes.
-    pub(super) fn check_index_keys(&self, reach: &IndexKeyAccess) -> Result<(), AclDenial> {
-        if reach.prefixes.is_empty() {
+    pub(super) fn check_index_keys(&self, index_access: &IndexKeyAccess) -> Result<(), AclDenial> {
+        if index_access.prefixes.is_empty() {
             return Ok(());
         }
         // Indexes cover database 0, regardless of the selected database.
@@ -423,8 +423,9 @@ impl AclSelector {
             return Err(AclDenial::Database(Some(0)));
         }
         let allows =
-            |access| reach.prefixes.iter().all(|prefix| self.allows_prefix(prefix, access));
-        let is_allowed = allows(KeyAccess::READ) && (!reach.deletes || allows(KeyAccess::WRITE));
+            |access| index_access.prefixes.iter().all(|prefix| self.allows_prefix(prefix, access));
+        let is_allowed =
+            allows(KeyAccess::READ) && (!index_access.deletes || allows(KeyAccess::WRITE));
         if is_allowed { Ok(()) } else { Err(AclDenial::Index) }
     }
 
@@ -452,7 +453,7 @@ impl AclSelector {
     /// Its command rules, such as `-@all +get`.
     #[must_use]
     pub fn commands_text(&self) -> Vec<u8> {
-        let mut text = if self.from_all { b"+@all".to_vec() } else { b"-@all".to_vec() };
+        let mut text = if self.starts_from_all { b"+@all".to_vec() } else { b"-@all".to_vec() };
         for rule in &self.rules {
             text.extend_from_slice(if rule.allows { b" +" } else { b" -" });
             text.extend_from_slice(&rule.name);

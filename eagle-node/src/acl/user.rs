@@ -24,7 +24,7 @@ pub struct AclUser {
     sanitizes_payload: bool,
     passwords: Vec<PasswordHash>,
     /// The root selector.
-    root: AclSelector,
+    root_selector: AclSelector,
     /// The additional selectors.
     extra_selectors: Vec<AclSelector>,
 }
@@ -40,7 +40,7 @@ impl AclUser {
             nopass: false,
             sanitizes_payload: true,
             passwords: Vec::new(),
-            root: AclSelector::new(channels),
+            root_selector: AclSelector::new(channels),
             extra_selectors: Vec::new(),
         }
     }
@@ -120,10 +120,13 @@ impl AclUser {
         db: DbId,
         indexes: &IndexCatalog,
     ) -> Result<(), AclDenial> {
-        let reach = indexes.key_access(row.spec.indexes, args);
+        let index_access = indexes.key_access(row.spec.indexes, args);
         let mut worst = AclDenial::Command;
         for selector in self.selectors() {
-            match selector.check(row, args, db).and_then(|()| selector.check_index_keys(&reach)) {
+            match selector
+                .check(row, args, db)
+                .and_then(|()| selector.check_index_keys(&index_access))
+            {
                 Ok(()) => return Ok(()),
                 Err(denied) => worst = worst.max(denied),
             }
@@ -138,13 +141,13 @@ impl AclUser {
     }
 
     fn selectors(&self) -> impl Iterator<Item = &AclSelector> {
-        std::iter::once(&self.root).chain(&self.extra_selectors)
+        std::iter::once(&self.root_selector).chain(&self.extra_selectors)
     }
 
     /// The root selector.
     #[must_use]
-    pub fn root(&self) -> &AclSelector {
-        &self.root
+    pub fn root_selector(&self) -> &AclSelector {
+        &self.root_selector
     }
 
     /// The additional selectors.
@@ -174,19 +177,19 @@ impl AclUser {
 
     /// The line that defines it: `user name on ...`.
     #[must_use]
-    pub fn line(&self) -> Vec<u8> {
-        let mut line = [b"user ", &self.name[..], b" "].concat();
+    pub fn config_line(&self) -> Vec<u8> {
+        let mut config_line = [b"user ", &self.name[..], b" "].concat();
         for flag in self.flags() {
-            line.extend([flag.as_bytes(), b" "].concat());
+            config_line.extend([flag.as_bytes(), b" "].concat());
         }
         for password in &self.passwords {
-            line.extend(format!("#{password} ").into_bytes());
+            config_line.extend(format!("#{password} ").into_bytes());
         }
-        line.extend(self.root.text());
+        config_line.extend(self.root_selector.text());
         for other in &self.extra_selectors {
-            line.extend([b" (", &other.text()[..], b")"].concat());
+            config_line.extend([b" (", &other.text()[..], b")"].concat());
         }
-        line
+        config_line
     }
 
     /// Makes this the only password. An empty password means `nopass`.
@@ -227,7 +230,7 @@ impl AclUser {
             }
             _ if is("clearselectors") => self.extra_selectors.clear(),
             _ if is("reset") => *self = Self::new(&self.name, self.id, channels),
-            _ => self.root.apply(rule)?,
+            _ => self.root_selector.apply(rule)?,
         }
         Ok(())
     }

@@ -34,7 +34,7 @@ pub struct ShardCountAdvisor {
 /// The number of scripts and transactions that locked all shards, and the total busy time.
 #[derive(Clone, Copy, Debug, Default)]
 struct LockCounters {
-    locked_all: u64,
+    all_shards_locks: u64,
     busy_ns: u64,
 }
 
@@ -54,7 +54,7 @@ impl ShardCountAdvisor {
         let mut counts = LockCounters::default();
         for core in cores {
             let Some(metrics) = &core.metrics else { return false };
-            counts.locked_all += metrics.stats.locked_all;
+            counts.all_shards_locks += metrics.stats.all_shards_locks;
             counts.busy_ns += metrics.stats.turns_ns;
         }
         let Some((start_us, before)) = self.window_start else {
@@ -67,12 +67,14 @@ impl ShardCountAdvisor {
         }
         self.window_start = Some((now_us, counts));
         // A counter that decreased was reset.
-        let locked_all = counts.locked_all.checked_sub(before.locked_all);
+        let all_shards_locks = counts.all_shards_locks.checked_sub(before.all_shards_locks);
         let busy_ns = counts.busy_ns.checked_sub(before.busy_ns);
-        let (Some(locked_all), Some(busy_ns)) = (locked_all, busy_ns) else { return false };
+        let (Some(all_shards_locks), Some(busy_ns)) = (all_shards_locks, busy_ns) else {
+            return false;
+        };
         let others = (cores.len() as u64).saturating_sub(1);
         self.record_verdict(is_too_costly(
-            locked_all * others * OVERHEAD_PER_SHARD_NS,
+            all_shards_locks * others * OVERHEAD_PER_SHARD_NS,
             busy_ns,
             elapsed_us * 1000,
         ))
@@ -104,13 +106,13 @@ mod tests {
     use crate::admin::{AdminView, tests::test_view};
 
     /// Simulates a minute in which each core is `busy` percent busy and locks all shards
-    /// `locked_all` times. Returns whether the advice was raised.
-    fn simulate_minute(view: &mut AdminView, busy: u64, locked_all: u64) -> bool {
+    /// `all_shards_locks` times. Returns whether the advice was raised.
+    fn simulate_minute(view: &mut AdminView, busy: u64, all_shards_locks: u64) -> bool {
         view.now.mono_us += MINUTE_US;
         for core in &mut view.cores {
             let stats = &mut core.metrics.as_mut().expect("the core has reported").stats;
             stats.turns_ns += busy * MINUTE_US * 10;
-            stats.locked_all += locked_all;
+            stats.all_shards_locks += all_shards_locks;
         }
         view.advice.record_sample(view.now.mono_us, &view.cores)
     }
@@ -137,9 +139,9 @@ mod tests {
     #[test]
     fn shards_that_are_needed_are_left_alone() {
         // Cases: four cores with plenty of other work, hardly any scripts, and a single shard.
-        for (cores, busy, locked_all) in [(4, 95, 60_000), (4, 30, 500), (1, 95, 3_000_000)] {
+        for (cores, busy, all_shards_locks) in [(4, 95, 60_000), (4, 30, 500), (1, 95, 3_000_000)] {
             let mut view = test_view(cores);
-            (0..20).for_each(|_| assert!(!simulate_minute(&mut view, busy, locked_all)));
+            (0..20).for_each(|_| assert!(!simulate_minute(&mut view, busy, all_shards_locks)));
             assert_eq!(view.advice.text(), None);
         }
     }

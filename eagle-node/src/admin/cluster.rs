@@ -32,7 +32,7 @@ pub(super) fn write(view: &AdminView, exposition: &mut MetricsWriter) {
         (
             "eagle_cluster_slots_assigned",
             "Slots that have an owner.",
-            topology.assigned_slots() as f64,
+            topology.assigned_slot_count() as f64,
         ),
         (
             "eagle_cluster_has_leader",
@@ -132,7 +132,7 @@ pub(super) fn health(view: &AdminView) -> Option<Value> {
         "term": raft.term,
         "committed": raft.committed,
         "applied": raft.applied,
-        "slots_assigned": topology.assigned_slots(),
+        "slots_assigned": topology.assigned_slot_count(),
         "warnings": concentration.iter().map(ToString::to_string).collect::<Vec<_>>(),
         "nodes": topology.nodes().map(|known| node(known.id)).collect::<Vec<_>>(),
     }))

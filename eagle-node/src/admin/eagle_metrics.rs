@@ -50,7 +50,7 @@ pub(super) fn write(view: &AdminView, total: &StatsSnapshot, exposition: &mut Me
     let mut age =
         exposition.gauges("eagle_core_figures_age_seconds", "Age of the core's latest stats.");
     for (core, core_view) in (0..).zip(&view.cores) {
-        let age_us = view.now.mono_us.saturating_sub(core_view.taken_us);
+        let age_us = view.now.mono_us.saturating_sub(core_view.sampled_at_us);
         age.add(&[("core", &u16::to_string(&core))], age_us as f64 / 1e6);
     }
 }
@@ -135,7 +135,7 @@ fn write_node_metrics(view: &AdminView, total: &StatsSnapshot, exposition: &mut 
         write_link_metrics(view, exposition);
     }
     let help = "Times that a core was stuck and was woken.";
-    exposition.counter("eagle_core_rescues_total", help, view.rescues as f64);
+    exposition.counter("eagle_core_rescues_total", help, view.stuck_core_wakeups as f64);
 }
 
 /// Writes the metrics of a replica's link to its primary.

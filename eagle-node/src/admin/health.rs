@@ -81,7 +81,7 @@ fn core(view: &AdminView, core: usize, core_view: &CoreView) -> Value {
     append(
         &mut json,
         json!({
-            "age_ms": view.now.mono_us.saturating_sub(core_view.taken_us) / 1000,
+            "age_ms": view.now.mono_us.saturating_sub(core_view.sampled_at_us) / 1000,
             "commands_per_s": commands.round(),
             "in_bytes_per_s": bytes_in.round(),
             "out_bytes_per_s": bytes_out.round(),
@@ -90,8 +90,8 @@ fn core(view: &AdminView, core: usize, core_view: &CoreView) -> Value {
             "request_wait_us": percentiles(&metrics.stats.request_waits),
             "message_wait_us": percentiles(&metrics.stats.message_waits),
             "commit_us": percentiles(&metrics.storage.latency),
-            "has_failed": metrics.has_failed,
-            "lacks_space": metrics.lacks_space,
+            "has_failed": metrics.has_storage_failed,
+            "lacks_space": metrics.lacks_storage_space,
         }),
     );
     for row in CORE_STATS {

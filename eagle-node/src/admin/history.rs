@@ -49,7 +49,7 @@ struct MetricsSample {
 /// A core's counters, and when it reported them.
 #[derive(Clone, Copy, Debug)]
 struct CoreCounters {
-    taken_us: u64,
+    sampled_at_us: u64,
     counts: [u64; RATE_COUNT],
 }
 
@@ -57,7 +57,7 @@ impl CoreCounters {
     /// Rates per second since `before`. They are zero for an unresponsive core, whose counters are
     /// stale.
     fn rates_since(self, before: Self) -> [f64; RATE_COUNT] {
-        let seconds = self.taken_us.saturating_sub(before.taken_us) as f64 / 1e6;
+        let seconds = self.sampled_at_us.saturating_sub(before.sampled_at_us) as f64 / 1e6;
         std::array::from_fn(|i| {
             // A counter that decreased was reset.
             let delta = self.counts[i].checked_sub(before.counts[i]).unwrap_or(self.counts[i]);
@@ -74,7 +74,7 @@ impl MetricsHistory {
             return;
         }
         let counters = cores.iter().zip(metrics()).map(|(core, metrics)| CoreCounters {
-            taken_us: core.taken_us,
+            sampled_at_us: core.sampled_at_us,
             counts: [metrics.commands_processed(), metrics.stats.bytes_in, metrics.stats.bytes_out],
         });
         let counters: Vec<CoreCounters> = counters.collect();
@@ -154,7 +154,7 @@ mod tests {
         view.now.unix.0 += 2_000;
         for (index, core) in view.cores.iter_mut().enumerate() {
             work(index, &mut core.metrics.as_mut().expect("the core has reported").stats);
-            core.taken_us = view.now.mono_us;
+            core.sampled_at_us = view.now.mono_us;
         }
         view.record_sample();
     }

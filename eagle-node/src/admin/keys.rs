@@ -33,17 +33,17 @@ type KeyCosts = Vec<(Vec<u8>, u64)>;
 /// Builds the lists. They are empty until a core starts collecting.
 pub(super) fn keys(view: Option<&AdminView>) -> Value {
     let cores = view.into_iter().flat_map(|view| &view.cores);
-    let stats = cores.filter_map(|core| core.metrics.as_ref()?.keys.as_deref());
+    let stats = cores.filter_map(|core| core.metrics.as_ref()?.key_stats.as_deref());
     let stats: Vec<&KeyStats> = stats.collect();
     let merge_top = |of: &dyn Fn(&KeyStats) -> KeyCosts| {
         top_keys(stats.iter().flat_map(|stats| of(stats)).collect(), LIST_LEN_MAX)
     };
     let by_time = merge_top(&|stats| stats.hot.by_time.clone());
     let by_bytes = merge_top(&|stats| stats.hot.by_bytes.clone());
-    let all_ns: u64 = stats.iter().map(|stats| stats.hot.all.ns).sum();
+    let all_ns: u64 = stats.iter().map(|stats| stats.hot.all_total.ns).sum();
     let mut largest: Vec<&LargeKey> = stats.iter().flat_map(|stats| &stats.largest).collect();
     largest.sort_by_key(|key| std::cmp::Reverse(key.bytes));
-    let mut slow: Vec<_> = stats.iter().flat_map(|stats| &stats.slow).collect();
+    let mut slow: Vec<_> = stats.iter().flat_map(|stats| &stats.slowest_commands).collect();
     slow.sort_by_key(|entry| std::cmp::Reverse(entry.amount));
     let large = |key: &&LargeKey| {
         json!({

@@ -267,11 +267,11 @@ mod tests {
         assert_eq!((reasons(&view).0, status("/live", &view)), (200, 200));
         view.cores[1].unresponsive_for = Duration::from_secs(61);
         assert_eq!(status("/live", &view), 503);
-        view.cores[1].metrics.as_mut().expect("the core has reported").lacks_space = true;
+        view.cores[1].metrics.as_mut().expect("the core has reported").lacks_storage_space = true;
         let (code, state, reason) = reasons(&view);
         assert_eq!((code, state.as_str()), (503, "refusing_writes"));
         assert!(reason.contains("core 1") && reason.contains("space"), "{reason}");
-        view.cores[0].metrics.as_mut().expect("the core has reported").has_failed = true;
+        view.cores[0].metrics.as_mut().expect("the core has reported").has_storage_failed = true;
         let (_, _, reason) = reasons(&view);
         assert!(reason.contains("core 0") && reason.contains("restart"), "{reason}");
         view.is_draining = true;
@@ -298,8 +298,8 @@ mod tests {
         view.shared.heartbeat.set_stuck(CoreId(1), false);
         assert_eq!(probes(&view), [200; 4]);
         for (serves, expected) in [
-            (ClusterAvailability::Nothing, [503, 503, 200, 200]),
-            (ClusterAvailability::Reads, [503, 200, 200, 200]),
+            (ClusterAvailability::Down, [503, 503, 200, 200]),
+            (ClusterAvailability::ReadOnly, [503, 200, 200, 200]),
         ] {
             view.cores[0].metrics.as_mut().expect("the core has reported").availability = serves;
             assert_eq!(probes(&view), expected, "{serves:?}");

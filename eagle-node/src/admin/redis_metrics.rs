@@ -325,7 +325,7 @@ fn write_replication_metrics(info: &HashMap<&str, &str>, exposition: &mut Metric
 /// Writes the fields of `CLUSTER INFO`, in cluster mode.
 fn cluster(view: &AdminView, exposition: &mut MetricsWriter) {
     let Some(cluster_view) = view.shared.cluster.view() else { return };
-    let serves = state::cluster_availability(view) == ClusterAvailability::Everything;
+    let serves = state::cluster_availability(view) == ClusterAvailability::Up;
     let text = info_text(&view.shared, (&cluster_view, serves), &view.config, view.now.unix.0);
     for (field, value) in text.lines().filter_map(|line| line.split_once(':')) {
         let metric = match field {
@@ -341,7 +341,7 @@ fn cluster(view: &AdminView, exposition: &mut MetricsWriter) {
 
 /// The slow log and the latency monitor, as `SLOWLOG` and `LATENCY LATEST` show them.
 fn write_slowlog_metrics(node: &InfoContext<'_>, exposition: &mut MetricsWriter) {
-    let (id, us) = node.metrics.last_slow.unwrap_or_default();
+    let (id, us) = node.metrics.last_slowlog_entry.unwrap_or_default();
     exposition.gauge(
         "redis_slowlog_length",
         "Commands in the slow log.",

@@ -74,7 +74,7 @@ pub(super) fn state(view: Option<&AdminView>) -> (ReadinessState, Vec<String>) {
             format!("{} of {} bytes of the pools are loaded", bytes.bytes_done, bytes.bytes_total);
         return (ReadinessState::Loading, vec![reason]);
     }
-    let stuck = view.shared.heartbeat.stuck();
+    let stuck = view.shared.heartbeat.stuck_cores();
     if !stuck.is_empty() {
         let reason = |core| {
             format!("core {core} is stuck and answers nobody. Restart the server if it stays so")
@@ -93,14 +93,14 @@ pub(super) fn state(view: Option<&AdminView>) -> (ReadinessState, Vec<String>) {
         );
     }
     let cluster = cluster_availability(view);
-    if cluster == ClusterAvailability::Nothing {
+    if cluster == ClusterAvailability::Down {
         return (ReadinessState::NotServing, vec![cluster_down_reason(view)]);
     }
     if let Some(reason) = out_of_sync_reason(view) {
         return (ReadinessState::Syncing, vec![reason]);
     }
     let mut rejections = write_rejections(view);
-    if cluster == ClusterAvailability::Reads {
+    if cluster == ClusterAvailability::ReadOnly {
         rejections.push(cluster_down_reason(view));
     }
     (
@@ -113,7 +113,7 @@ pub(super) fn state(view: Option<&AdminView>) -> (ReadinessState, Vec<String>) {
 /// this node in order to form or to reach a majority. A replica may need a full sync first.
 pub(super) fn is_waiting_for_cluster(view: &AdminView) -> bool {
     matches!(state(Some(view)).0, ReadinessState::NotServing | ReadinessState::Syncing)
-        && view.shared.heartbeat.stuck().is_empty()
+        && view.shared.heartbeat.stuck_cores().is_empty()
 }
 
 /// Why this replica could not take over, if so. Its primary must not be stopped meanwhile.
@@ -136,12 +136,12 @@ fn out_of_sync_reason(view: &AdminView) -> Option<String> {
 /// The cluster's availability to clients: the minimum over all cores.
 pub(super) fn cluster_availability(view: &AdminView) -> ClusterAvailability {
     let metrics = view.cores.iter().filter_map(|core| core.metrics.as_ref());
-    metrics.map(|metrics| metrics.availability).min().unwrap_or(ClusterAvailability::Everything)
+    metrics.map(|metrics| metrics.availability).min().unwrap_or(ClusterAvailability::Up)
 }
 
 fn cluster_down_reason(view: &AdminView) -> String {
     let cluster = view.shared.cluster.view();
-    let assigned = cluster.as_ref().map_or(0, |cluster| cluster.topology.assigned_slots());
+    let assigned = cluster.as_ref().map_or(0, |cluster| cluster.topology.assigned_slot_count());
     let reason = if assigned < SLOT_COUNT {
         format!("{assigned} of {SLOT_COUNT} slots have an owner. Give each slot an owner")
     } else {
@@ -153,13 +153,15 @@ fn cluster_down_reason(view: &AdminView) -> String {
 
 fn write_rejections(view: &AdminView) -> Vec<String> {
     let mut reasons = Vec::new();
-    let failed = matching_core_names(view, |metrics| metrics.has_failed);
+    let failed = matching_core_names(view, |metrics| metrics.has_storage_failed);
     if !failed.is_empty() {
         reasons.push(format!(
             "{failed} cannot write to the disk. Check the disk, then restart the server"
         ));
     }
-    let full = matching_core_names(view, |metrics| metrics.lacks_space && !metrics.has_failed);
+    let full = matching_core_names(view, |metrics| {
+        metrics.lacks_storage_space && !metrics.has_storage_failed
+    });
     if !full.is_empty() {
         reasons.push(format!(
             "the pool of {full} cannot grow: the disk is full, or 'pool-size-max' is reached. \
@@ -181,7 +183,7 @@ fn write_rejections(view: &AdminView) -> Vec<String> {
         .filter_map(|core| core.metrics.as_ref())
         .any(|metrics| metrics.lacks_memory);
     if limit > 0 && lacks_memory && !budget.can_free_elsewhere(CoreUsage::default()) {
-        let used = budget.used();
+        let used = budget.used_bytes();
         reasons.push(format!(
             "{used} bytes are used, the program included, 'maxmemory' is {limit}, and no key may \
              be evicted. Reads and deletes work. Delete keys, or raise 'maxmemory'"

@@ -22,7 +22,7 @@ pub struct AdminView {
     /// A shutdown was requested.
     pub is_draining: bool,
     /// How often the watchdog woke a stuck core.
-    pub rescues: u64,
+    pub stuck_core_wakeups: u64,
     /// The current time.
     pub now: TurnTime,
     /// The samples of the last ten minutes.
@@ -41,7 +41,7 @@ pub struct CoreView {
     /// Its latest metrics, or `None` if it has never reported.
     pub metrics: Option<StatsSnapshot>,
     /// When the metrics were taken, in monotonic microseconds.
-    pub taken_us: u64,
+    pub sampled_at_us: u64,
     /// How long a poll of this core has been unanswered.
     pub unresponsive_for: Duration,
 }
@@ -58,7 +58,7 @@ impl AdminView {
             config,
             cores,
             is_draining: false,
-            rescues: 0,
+            stuck_core_wakeups: 0,
             now,
             history: MetricsHistory::default(),
             advice: ShardCountAdvisor::default(),

@@ -23,7 +23,7 @@ use socket2::Socket;
 
 use super::{ConnectionPurpose, TlsConnectFn};
 use crate::{config::Config, origin::PeerAddr};
-use eagle_resp::{RespValue, encode, value::skip};
+use eagle_resp::{RespValue, encode, value::frame_len};
 
 /// The connect timeout.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -188,7 +188,7 @@ impl ServerConnection {
 
     /// Wraps a loopback connection to a core of this node. It has no timeout.
     pub(crate) fn loopback(stream: UnixStream) -> Self {
-        Self::new(OwnedFd::from(stream).into(), PeerAddr::Node { holds_locks: false })
+        Self::new(OwnedFd::from(stream).into(), PeerAddr::Internal { holds_locks: false })
     }
 
     /// Makes [`Self::read`] fail once this flag is set.
@@ -210,7 +210,7 @@ impl ServerConnection {
 
     /// Authenticates as a replica does.
     pub(crate) fn authenticate(&mut self, config: &Config) -> Result<(), ConnectionError> {
-        let [user, password] = config.node_login();
+        let [user, password] = config.node_credentials();
         if !password.is_empty() {
             self.send_auth(&[user, password][usize::from(user.is_empty())..])?;
             let reply = self.read_line()?;
@@ -269,7 +269,7 @@ impl ServerConnection {
     /// Passes each complete reply that has been received to `on_reply`, without parsing it.
     pub(super) fn drain_replies(&mut self, mut on_reply: impl FnMut(&[u8])) {
         let mut done = 0;
-        while let Ok(Some(len)) = skip(&self.received[done..]) {
+        while let Ok(Some(len)) = frame_len(&self.received[done..]) {
             on_reply(&self.received[done..done + len]);
             done += len;
         }

@@ -40,7 +40,7 @@ impl LoopbackListeners {
     }
 
     /// Wakes all cores, so that they notice changes to shared state.
-    pub(crate) fn wake(&self) {
+    pub(crate) fn wake_all_cores(&self) {
         (self.wake_cores)();
     }
 

@@ -20,7 +20,7 @@ use std::{
 
 use eagle_resp::{
     encode,
-    value::{array_header, skip},
+    value::{array_header, frame_len},
 };
 use socket2::Socket;
 
@@ -30,7 +30,7 @@ use super::{LoopbackListeners, connection::ServerConnection, request_parser::spl
 /// Bytes that are sent in one write.
 pub(crate) const BATCH_BYTES: usize = 64 << 10;
 /// Maximum number of empty buffers kept for reuse.
-const SPARE_MAX: usize = 4;
+const SPARE_BUFFERS_MAX: usize = 4;
 /// How often a waiting thread checks for a timeout.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -76,7 +76,7 @@ struct ReplyState {
     /// The number of the first request that failed, and its error.
     first_error: Option<(u64, String)>,
     /// Numbers of requests that may fail, ascending, each with its tolerated error.
-    tolerated: VecDeque<(u64, &'static str)>,
+    tolerated_errors: VecDeque<(u64, &'static str)>,
     /// Numbers of the requests that wait for their `EXEC`.
     queued: Vec<u64>,
     is_closed: bool,
@@ -93,22 +93,22 @@ impl ReplyState {
         let queued = std::mem::take(&mut self.queued);
         if let Ok(Some((_, mut at))) = array_header(reply) {
             for number in queued {
-                let Ok(Some(len)) = skip(&reply[at..]) else { break };
+                let Ok(Some(len)) = frame_len(&reply[at..]) else { break };
                 self.check_reply(number, &reply[at..at + len]);
                 at += len;
             }
         }
         self.check_reply(self.count, reply);
-        while self.tolerated.front().is_some_and(|(number, _)| *number <= self.count) {
-            self.tolerated.pop_front();
+        while self.tolerated_errors.front().is_some_and(|(number, _)| *number <= self.count) {
+            self.tolerated_errors.pop_front();
         }
     }
 
     fn check_reply(&mut self, number: u64, reply: &[u8]) {
         let Some(line) = reply.strip_prefix(b"-") else { return };
         let line = String::from_utf8_lossy(line.trim_ascii_end());
-        let at = self.tolerated.binary_search_by_key(&number, |(number, _)| *number);
-        if !at.is_ok_and(|at| self.tolerated[at].1 == line) {
+        let at = self.tolerated_errors.binary_search_by_key(&number, |(number, _)| *number);
+        if !at.is_ok_and(|at| self.tolerated_errors[at].1 == line) {
             self.first_error.get_or_insert((number, line.into_owned()));
         }
     }
@@ -143,8 +143,8 @@ pub(crate) struct CommandPipeline {
     sent: u64,
     database: u64,
     /// Buffers that were sent and await replies, each with the number of its last request.
-    unanswered: VecDeque<(u64, Vec<u8>)>,
-    spare: Vec<Vec<u8>>,
+    awaiting_replies: VecDeque<(u64, Vec<u8>)>,
+    spare_buffers: Vec<Vec<u8>>,
     replies: Arc<SharedReplies>,
     /// How long the peer may be silent while replies are outstanding.
     timeout: Duration,
@@ -180,8 +180,8 @@ impl CommandPipeline {
             out: Vec::with_capacity(2 * BATCH_BYTES),
             sent: 0,
             database: 0,
-            unanswered: VecDeque::new(),
-            spare: Vec::new(),
+            awaiting_replies: VecDeque::new(),
+            spare_buffers: Vec::new(),
             replies,
             timeout,
             replay: ReplayState::new(skips_unknown),
@@ -213,15 +213,15 @@ impl CommandPipeline {
     pub(crate) fn flush(&mut self) -> Result<(), PipelineError> {
         let written = self.stream.write_all(&self.out);
         if !self.out.is_empty() {
-            let next = self.spare.pop().unwrap_or_default();
-            self.unanswered.push_back((self.sent, std::mem::replace(&mut self.out, next)));
+            let next = self.spare_buffers.pop().unwrap_or_default();
+            self.awaiting_replies.push_back((self.sent, std::mem::replace(&mut self.out, next)));
         }
         let count = self.poll_completed()?;
-        while self.unanswered.front().is_some_and(|(last, _)| *last <= count) {
-            let (_, mut bytes) = self.unanswered.pop_front().expect("just seen");
-            if self.spare.len() < SPARE_MAX {
+        while self.awaiting_replies.front().is_some_and(|(last, _)| *last <= count) {
+            let (_, mut bytes) = self.awaiting_replies.pop_front().expect("just seen");
+            if self.spare_buffers.len() < SPARE_BUFFERS_MAX {
                 bytes.clear();
-                self.spare.push(bytes);
+                self.spare_buffers.push(bytes);
             }
         }
         written.map_err(PipelineError::Write)
@@ -255,10 +255,10 @@ impl CommandPipeline {
     }
 
     fn find_request(&self, number: u64) -> Option<&[u8]> {
-        let (last, bytes) = self.unanswered.iter().find(|(last, _)| number <= *last)?;
+        let (last, bytes) = self.awaiting_replies.iter().find(|(last, _)| number <= *last)?;
         let mut requests = Vec::new();
         let mut rest = &bytes[..];
-        while let Ok(Some(len @ 1..)) = skip(rest) {
+        while let Ok(Some(len @ 1..)) = frame_len(rest) {
             requests.push(&rest[..len]);
             rest = &rest[len..];
         }
@@ -325,7 +325,7 @@ mod tests {
         // item.
         let first_error = |replies: &[&str]| {
             let mut state = ReplyState::default();
-            state.tolerated.push_back((2, "ERR harmless"));
+            state.tolerated_errors.push_back((2, "ERR harmless"));
             replies.iter().for_each(|reply| state.process_reply(reply.as_bytes()));
             state.first_error.map(|(number, _)| number)
         };

@@ -2,14 +2,14 @@
 
 use std::fmt;
 
-use eagle_resp::value::{array_header, skip};
+use eagle_resp::value::{array_header, frame_len};
 
 /// Precedes the commands of a transaction that a primary has split up because some replicas may not
 /// know all of them. To Redis and Valkey it is just a `PING`.
-pub(crate) const SPLIT_BEGIN: &[u8] = b"*2\r\n$4\r\nPING\r\n$11\r\neagle-multi\r\n";
+pub(crate) const SPLIT_MULTI_BEGIN: &[u8] = b"*2\r\n$4\r\nPING\r\n$11\r\neagle-multi\r\n";
 /// Ends a split transaction. Any `PING` will do, so that a new primary ends what the old one
 /// started.
-pub(crate) const SPLIT_END: &[u8] = b"*1\r\n$4\r\nPING\r\n";
+pub(crate) const SPLIT_MULTI_END: &[u8] = b"*1\r\n$4\r\nPING\r\n";
 
 /// The bytes are not a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,7 +48,7 @@ impl RequestParser {
         let rest = &self.bytes[self.consumed..];
         let len = match rest.first() {
             None => return Ok(None),
-            Some(b'*') => skip(rest).map_err(|_| InvalidRequest)?,
+            Some(b'*') => frame_len(rest).map_err(|_| InvalidRequest)?,
             // An AOF comment, or a keepalive newline.
             Some(b'#' | b'\n' | b'\r') => {
                 rest.iter().position(|byte| *byte == b'\n').map(|at| at + 1)
@@ -66,7 +66,7 @@ pub(crate) fn split_args(request: &[u8]) -> Vec<&[u8]> {
     let Ok(Some((count, mut at))) = array_header(request) else { return Vec::new() };
     let mut args = Vec::with_capacity(count.min(64));
     for _ in 0..count {
-        let Ok(Some(len)) = skip(&request[at..]) else { break };
+        let Ok(Some(len)) = frame_len(&request[at..]) else { break };
         let bulk = &request[at..at + len];
         let header_len = bulk.iter().position(|byte| *byte == b'\n').map_or(len, |end| end + 1);
         args.push(bulk[header_len..].strip_suffix(b"\r\n").unwrap_or_default());

@@ -61,16 +61,16 @@ impl ShardedLoader {
     }
 
     /// Counts of skipped commands, by name.
-    pub(crate) fn skipped(&mut self) -> BTreeMap<String, u64> {
+    pub(crate) fn skipped_counts(&mut self) -> BTreeMap<String, u64> {
         let mut all = BTreeMap::new();
-        for (name, count) in self.pipelines().flat_map(|pipeline| pipeline.skipped()) {
+        for (name, count) in self.pipelines().flat_map(|pipeline| pipeline.skipped_counts()) {
             *all.entry(name).or_insert(0) += count;
         }
         all
     }
 
     /// Removes all data.
-    pub(crate) fn clear(&mut self) -> Result<(), PipelineError> {
+    pub(crate) fn delete_all_data(&mut self) -> Result<(), PipelineError> {
         self.ordered_pipeline().send(&encode(&[b"FLUSHALL"]))?;
         self.ordered_pipeline().send(&encode(&[b"FUNCTION", b"FLUSH"]))?;
         self.wait_for_replies()

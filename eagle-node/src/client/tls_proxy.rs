@@ -40,8 +40,8 @@ pub(crate) fn connect(
     host: &str,
 ) -> io::Result<UnixStream> {
     let directive = match purpose {
-        ConnectionPurpose::Replicate => certificates::REPLICATION,
-        ConnectionPurpose::Migrate => certificates::CLUSTER,
+        ConnectionPurpose::Replicate => certificates::TLS_REPLICATION_DIRECTIVE,
+        ConnectionPurpose::Migrate => certificates::TLS_CLUSTER_DIRECTIVE,
     };
     let client_config = certificates::client_config(&config.tls, directive)
         .map_err(|error| io::Error::other(error.to_string()))?;

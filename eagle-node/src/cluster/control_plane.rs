@@ -1,5 +1,5 @@
 //! A node's control plane: its Raft member, its pending proposals, and its state while it joins or
-//! leaves a cluster ([`crate::cluster::membership`]).
+//! leaves a cluster ([`crate::cluster_id::membership`]).
 //!
 //! ```text
 //!   client proposals ─────▶ ┌─────────┐ ─▶ ready: Raft messages and a write ─▶ persisted
@@ -49,7 +49,7 @@ const SEEN_MESSAGES_MAX: usize = 4096;
 pub(super) const PROPOSAL_TIMEOUT_TICKS: u64 = 80;
 
 /// The reason why a cloned node stops when it starts at another address.
-const OLD_LOG: &str = "its log is an old copy, and is of a node at another address. If that node \
+const CLONED_LOG_REASON: &str = "its log is an old copy, and is of a node at another address. If that node \
      is gone, run 'eagle-node cluster transfer' at another node, and start this one again";
 
 /// Identifies a waiting client or node. The host chooses it.
@@ -76,7 +76,7 @@ pub enum ControlAction {
         /// The request ID.
         request_id: u64,
         /// The receiver.
-        at: NodeAddress,
+        address: NodeAddress,
         /// The request.
         request: ClusterRequest,
     },
@@ -114,7 +114,7 @@ pub struct StateWrite {
 #[derive(Debug, Default, PartialEq)]
 pub struct ControlReady {
     /// Encoded Raft messages for other nodes.
-    pub send: Vec<(NodeAddress, Vec<u8>)>,
+    pub messages: Vec<(NodeAddress, Vec<u8>)>,
     /// Must be on disk before [`ControlPlane::on_persisted`] is called.
     pub write: StateWrite,
 }
@@ -151,7 +151,7 @@ pub(super) struct LocalWrite {
 pub struct ControlPlane {
     pub(super) identity: NodeIdentity,
     pub(super) local_node: LocalNode,
-    pub(super) member: RaftMember,
+    pub(super) raft_member: RaftMember,
     pub(super) tuning: RaftTuning,
     /// The last known address of each member. Includes members that were forgotten and do not know
     /// it yet, and members that joined or moved after the last entry applied here.
@@ -161,20 +161,20 @@ pub struct ControlPlane {
     routes: RouteTable,
     /// Checksums of the Raft messages received since the last tick.
     seen_messages: BTreeSet<u32>,
-    pending: Vec<PendingProposal>,
+    pending_proposals: Vec<PendingProposal>,
     pub(super) local_writes: VecDeque<LocalWrite>,
     is_local_write_in_flight: bool,
     pub(super) join_state: JoinState,
-    pub(super) outstanding: BTreeMap<u64, RequestPurpose>,
+    pub(super) outstanding_requests: BTreeMap<u64, RequestPurpose>,
     /// Nodes that a client has invited into the cluster, each with the waiter and its deadline
     /// tick.
-    pub(super) invited: Vec<(ProposalWaiter, NodeId, u64)>,
+    pub(super) pending_invitations: Vec<(ProposalWaiter, NodeId, u64)>,
     pub(super) seed_nodes: Vec<NodeAddress>,
     /// Request IDs of other nodes' join proposals: those proposed here since startup, and those
     /// that never will be.
     pub(super) accepted_joins: VecDeque<u128>,
     pub(super) rejected_joins: VecDeque<u128>,
-    pub(super) now: u64,
+    pub(super) now_tick: u64,
     /// The last tick at which there was a leader.
     last_leader_tick: u64,
     /// The IP address at which other nodes reach this one, and whether it was learned since
@@ -185,7 +185,7 @@ pub struct ControlPlane {
     is_stopped: bool,
     pub(super) rng: fastrand::Rng,
     pub(super) elections: ElectionState,
-    pub(super) pools: PoolCheck,
+    pub(super) pool_check: PoolCheck,
     pub(super) replacement: ReplacementState,
     pub(super) actions: Vec<ControlAction>,
     last_request_id: u64,
@@ -205,10 +205,15 @@ pub fn bootstrap(
     let entry = TopologyEntry::NodeJoin { node, group, slots: SlotSet::default() };
     let mut topology = Topology::default();
     topology
-        .apply(&TopologyProposal { request: rng.u128(..), entry })
+        .apply(&TopologyProposal { request_id: rng.u128(..), entry })
         .expect("the first node joins");
-    let identity =
-        NodeIdentity { id, cluster: rng.u64(1..), since: 1, joining: None, has_left: false };
+    let identity = NodeIdentity {
+        id,
+        cluster: rng.u64(1..),
+        member_at_index: 1,
+        pending_join: None,
+        has_left_cluster: false,
+    };
     (identity, PersistedLog::bootstrapped(id.raft_id(), &topology))
 }
 
@@ -238,46 +243,47 @@ impl ControlPlane {
         seed: u64,
     ) -> Result<Self, String> {
         let mut rng = fastrand::Rng::with_seed(seed);
-        let member = RaftMember::new(identity.id.raft_id(), persisted, tuning.clone(), rng.u64(..))
-            .map_err(|error| error.to_string())?;
-        let join_state = match identity.joining {
+        let raft_member =
+            RaftMember::new(identity.id.raft_id(), persisted, tuning.clone(), rng.u64(..))
+                .map_err(|error| error.to_string())?;
+        let join_state = match identity.pending_join {
             Some(_) => JoinState::Joining {
                 waiter: ProposalWaiter::Nobody,
-                since: 0,
+                started_at: 0,
                 retry_at: 0,
-                may_be_known: true,
+                may_be_admitted: true,
             },
             None => JoinState::Settled,
         };
-        let is_alone = member.topology().nodes().count() == 1;
-        let learned_host = learned_host_of(member.topology(), identity.id, &local);
+        let is_single_node = raft_member.topology().nodes().count() == 1;
+        let learned_host = learned_host_of(raft_member.topology(), identity.id, &local);
         let last_request_id = rng.u64(..) >> 1;
         Ok(Self {
             identity,
             local_node: local,
-            member,
+            raft_member,
             tuning,
             addresses: BTreeMap::new(),
             topology_addresses: BTreeMap::new(),
             routes: RouteTable::default(),
             seen_messages: BTreeSet::new(),
-            pending: Vec::new(),
+            pending_proposals: Vec::new(),
             local_writes: VecDeque::new(),
             is_local_write_in_flight: false,
             accepted_joins: VecDeque::new(),
             rejected_joins: VecDeque::new(),
             join_state,
-            outstanding: BTreeMap::new(),
-            invited: Vec::new(),
-            seed_nodes: if is_alone { seed_nodes.to_vec() } else { Vec::new() },
-            now: 0,
+            outstanding_requests: BTreeMap::new(),
+            pending_invitations: Vec::new(),
+            seed_nodes: if is_single_node { seed_nodes.to_vec() } else { Vec::new() },
+            now_tick: 0,
             last_leader_tick: 0,
             learned_host,
             has_learned_host: false,
             is_stopped: false,
             rng,
             elections: ElectionState::default(),
-            pools: PoolCheck::default(),
+            pool_check: PoolCheck::default(),
             replacement: ReplacementState::default(),
             actions: Vec::new(),
             last_request_id,
@@ -289,17 +295,17 @@ impl ControlPlane {
         if self.is_stopped {
             return;
         }
-        self.now += 1;
+        self.now_tick += 1;
         self.seen_messages.clear();
-        self.member.tick();
-        if self.member.leader().is_some() {
-            self.last_leader_tick = self.now;
+        self.raft_member.tick();
+        if self.raft_member.leader().is_some() {
+            self.last_leader_tick = self.now_tick;
         }
-        let now = self.now;
-        let (expired, waiting) = std::mem::take(&mut self.pending)
+        let now = self.now_tick;
+        let (expired, waiting) = std::mem::take(&mut self.pending_proposals)
             .into_iter()
             .partition(|request| request.deadline <= now);
-        self.pending = waiting;
+        self.pending_proposals = waiting;
         let expired: Vec<PendingProposal> = expired;
         for request in expired {
             self.notify_waiter(request.waiter, Err(ClusterChangeError::Undecided));
@@ -313,7 +319,7 @@ impl ControlPlane {
 
     /// Drops the matching proposals, so that they are not retried.
     pub(super) fn cancel_proposals(&mut self, matches_id: impl Fn(u128) -> bool) {
-        self.pending.retain(|known| !matches_id(known.proposal.request));
+        self.pending_proposals.retain(|known| !matches_id(known.proposal.request_id));
     }
 
     /// Handles a Raft message received from `node`, which is reachable at `from`. Its author or its
@@ -325,7 +331,7 @@ impl ControlPlane {
         let Some(message) = message::decode(bytes) else { return };
         let (author, sender) = (message.from, node.raft_id());
         self.refresh_addresses();
-        if message.to != self.member.id() {
+        if message.to != self.raft_member.id() {
             if author == sender
                 && let Some(to) = self.addresses.get(&message.to)
             {
@@ -333,16 +339,22 @@ impl ControlPlane {
             }
             return;
         }
-        let by = (author != sender).then_some(sender);
-        if by.is_none() {
+        let forwarder = (author != sender).then_some(sender);
+        if forwarder.is_none() {
             // A forwarded message comes from the forwarder's address.
             self.addresses.insert(author, from);
         }
-        let name = self.topology().nodes().map(|node| node.id).find(|id| id.raft_id() == author);
-        if let Some(name) = name {
-            self.elections.mark_heard(name, self.now);
+        let author_id =
+            self.topology().nodes().map(|node| node.id).find(|id| id.raft_id() == author);
+        if let Some(author_id) = author_id {
+            self.elections.record_last_heard(author_id, self.now_tick);
         }
-        self.routes.record_message(author, by, message::is_response(&message), self.now);
+        self.routes.record_message(
+            author,
+            forwarder,
+            message::is_response(&message),
+            self.now_tick,
+        );
         // A message sent over two routes arrives twice. If both copies were answered over two
         // routes, and the leader reacted to each response, a busy cluster would do nothing else.
         if self.seen_messages.len() < SEEN_MESSAGES_MAX
@@ -350,20 +362,21 @@ impl ControlPlane {
         {
             return;
         }
-        if self.member.has_lost_entries(&message) && !self.is_at_known_address() {
-            return self.member.stop(OLD_LOG);
+        if self.raft_member.has_lost_entries(&message) && !self.is_at_known_address() {
+            return self.raft_member.stop(CLONED_LOG_REASON);
         }
-        self.member.step(message);
+        self.raft_member.step(message);
     }
 
     /// Whether the node is at the address in its log. If not, it may be a clone of a live node.
     fn is_at_known_address(&self) -> bool {
-        let here = self.own_node().addresses;
+        let own_addresses = self.own_node().addresses;
         self.topology().node(self.identity.id).is_some_and(
             |TopologyNode { addresses: known, .. }| {
-                known.bus_port == here.bus_port
-                    && (known.host == here.host
-                        || !here.hostname.is_empty() && known.hostname == here.hostname)
+                known.bus_port == own_addresses.bus_port
+                    && (known.host == own_addresses.host
+                        || !own_addresses.hostname.is_empty()
+                            && known.hostname == own_addresses.hostname)
             },
         )
     }
@@ -385,25 +398,26 @@ impl ControlPlane {
             return self.notify_waiter(waiter, Err(self.stopped_error()));
         }
         match change {
-            ClusterChange::Change(entry) => {
-                if matches!(entry, TopologyEntry::Lead { is_forced: true, .. }) {
+            ClusterChange::Propose(entry) => {
+                if matches!(entry, TopologyEntry::ElectPrimary { is_forced: true, .. }) {
                     self.accept_stale_pools();
                 }
                 let proposal = self.new_proposal(entry);
                 self.submit_proposal(waiter, proposal);
             }
             ClusterChange::Meet { host, bus_port, .. } => {
-                self.meet(waiter, NodeAddress { host, port: bus_port });
+                self.start_meet(waiter, NodeAddress { host, port: bus_port });
             }
-            ClusterChange::Reset { is_hard } => self.leave(waiter, is_hard),
+            ClusterChange::Reset { is_hard } => self.start_leave(waiter, is_hard),
             ClusterChange::Handover => self.request_handover(waiter),
         }
     }
 
     /// Proposes a change on the node's own behalf, unless it is pending or decided.
     pub fn propose_once(&mut self, proposal: &TopologyProposal) {
-        let request = proposal.request;
-        let is_pending = self.pending.iter().any(|known| known.proposal.request == request);
+        let request = proposal.request_id;
+        let is_pending =
+            self.pending_proposals.iter().any(|known| known.proposal.request_id == request);
         if !self.is_stopped && !is_pending && !self.topology().has_decided(request) {
             self.submit_proposal(ProposalWaiter::Nobody, proposal.clone());
         }
@@ -421,9 +435,9 @@ impl ControlPlane {
                 ..ControlReady::default()
             });
         }
-        let ready = self.member.next_ready()?;
+        let ready = self.raft_member.next_ready()?;
         let write = StateWrite { log: ready.write, ..StateWrite::default() };
-        Some(ControlReady { send: self.route_messages(ready.send), write })
+        Some(ControlReady { messages: self.route_messages(ready.messages), write })
     }
 
     /// Called when the last batch's write is durable. Returns the messages to send.
@@ -434,32 +448,37 @@ impl ControlPlane {
             return Vec::new();
         }
         let elected_at = self.elected_epoch();
-        let outcome = self.member.on_persisted();
+        let outcome = self.raft_member.on_persisted();
         if self.elected_epoch().is_some_and(|since| Some(since) != elected_at) {
             // A new primary serves only once it has a lease.
-            self.member.request_lease();
+            self.raft_member.request_lease();
         }
         for (request, result) in outcome.applied {
-            let index = self.pending.iter().position(|waiting| waiting.proposal.request == request);
+            let index = self
+                .pending_proposals
+                .iter()
+                .position(|waiting| waiting.proposal.request_id == request);
             if let Some(index) = index {
-                let waiter = self.pending.remove(index).waiter;
+                let waiter = self.pending_proposals.remove(index).waiter;
                 self.notify_waiter(waiter, result.map_err(ClusterChangeError::Topology));
             }
         }
         self.resolve_invitations();
-        self.route_messages(outcome.send)
+        self.route_messages(outcome.messages)
     }
 
     /// Called when the last batch's write has failed, so the state on disk is unknown until a
     /// restart. The node stops taking part in Raft. Pending changes may still be applied.
     pub fn stop(&mut self, reason: &str) {
         self.is_stopped = true;
-        self.member.stop(reason);
+        self.raft_member.stop(reason);
         let local_write = std::mem::take(&mut self.local_writes)
             .into_iter()
             .filter_map(|local_write| local_write.waiter);
-        let requests = std::mem::take(&mut self.pending).into_iter().map(|request| request.waiter);
-        let invited = std::mem::take(&mut self.invited).into_iter().map(|(waiter, ..)| waiter);
+        let requests =
+            std::mem::take(&mut self.pending_proposals).into_iter().map(|request| request.waiter);
+        let invited =
+            std::mem::take(&mut self.pending_invitations).into_iter().map(|(waiter, ..)| waiter);
         let waiters: Vec<ProposalWaiter> = local_write
             .chain(requests)
             .chain(invited)
@@ -472,7 +491,7 @@ impl ControlPlane {
 
     /// The error for requests to a stopped node.
     pub(super) fn stopped_error(&self) -> ClusterChangeError {
-        ClusterChangeError::Stopped(self.member.stop_reason().unwrap_or_default().to_owned())
+        ClusterChangeError::Stopped(self.raft_member.stop_reason().unwrap_or_default().to_owned())
     }
 
     pub(super) fn is_stopped(&self) -> bool {
@@ -488,24 +507,24 @@ impl ControlPlane {
     #[must_use]
     pub fn view(&self) -> ClusterView {
         let topology = Arc::clone(self.topology());
-        let names: BTreeMap<u64, NodeId> =
+        let ids_by_raft_id: BTreeMap<u64, NodeId> =
             topology.nodes().map(|node| (node.id.raft_id(), node.id)).collect();
-        let named = |id: &u64| names.get(id).copied();
-        let pools = self.pool_state();
+        let to_node_id = |id: &u64| ids_by_raft_id.get(id).copied();
+        let pool_state = self.pool_state();
         let raft = RaftStatus {
-            term: self.member.term(),
+            term: self.raft_member.term(),
             leader: self
-                .member
+                .raft_member
                 .leader()
-                .filter(|_| self.member.is_current() && pools == PoolState::Current)
+                .filter(|_| self.raft_member.is_caught_up() && pool_state == PoolState::Current)
                 .as_ref()
-                .and_then(named),
-            voters: self.member.conf().voters.iter().filter_map(named).collect(),
-            committed: self.member.committed(),
-            applied: self.member.applied(),
-            lease_us: 0,
-            lease_ms: self.lease_ms(),
-            pools,
+                .and_then(to_node_id),
+            voters: self.raft_member.conf_state().voters.iter().filter_map(to_node_id).collect(),
+            committed: self.raft_member.committed(),
+            applied: self.raft_member.applied_index(),
+            lease_requested_us: 0,
+            lease_duration_ms: self.lease_ms(),
+            pool_state,
         };
         ClusterView { me: self.identity.id, topology, raft, links: BTreeMap::new() }
     }
@@ -544,34 +563,34 @@ impl ControlPlane {
 
     /// The cluster's ID.
     #[must_use]
-    pub fn cluster(&self) -> u64 {
+    pub fn cluster_id(&self) -> u64 {
         self.identity.cluster
     }
 
     /// The node's Raft member.
     #[must_use]
-    pub fn member(&self) -> &RaftMember {
-        &self.member
+    pub fn raft_member(&self) -> &RaftMember {
+        &self.raft_member
     }
 
     /// Transfers Raft leadership, if this node is the leader. Returns false if no other node could
     /// lead.
     pub fn transfer_leadership(&mut self, to: Option<NodeId>) -> bool {
-        self.member.transfer_leadership(to.map(NodeId::raft_id))
+        self.raft_member.transfer_leadership(to.map(NodeId::raft_id))
     }
 
     /// The current topology.
     #[must_use]
     pub fn topology(&self) -> &Arc<Topology> {
-        self.member.topology()
+        self.raft_member.topology()
     }
 
     pub(super) fn status(&self) -> ClusterStatus {
         let ClusterView { me, topology, raft, .. } = self.view();
         let RaftStatus { term, leader, voters, committed, applied, .. } = raft;
-        let halted = self.member.stop_reason().map(str::to_owned);
+        let stop_reason = self.raft_member.stop_reason().map(str::to_owned);
         // The host fills in the link states.
-        let (node, unreached, stale) = (me, BTreeMap::new(), self.stale_reason());
+        let (node, unreachable, stale_reason) = (me, BTreeMap::new(), self.stale_reason());
         ClusterStatus {
             node,
             leader,
@@ -579,16 +598,16 @@ impl ControlPlane {
             committed,
             applied,
             voters,
-            halted,
-            stale,
-            unreached,
+            stop_reason,
+            stale_reason,
+            unreachable,
             topology,
         }
     }
 
     /// Whether the node is a single-node cluster, with no former member left in the Raft group.
-    pub(crate) fn is_alone(&self) -> bool {
-        let conf = self.member.conf();
+    pub(crate) fn is_single_node(&self) -> bool {
+        let conf = self.raft_member.conf_state();
         let others = [&conf.learners, &conf.voters_outgoing].iter().any(|ids| !ids.is_empty());
         self.topology().nodes().count() == 1
             && conf.voters == [self.identity.id.raft_id()]
@@ -597,7 +616,7 @@ impl ControlPlane {
 
     /// Ticks since there last was a leader.
     pub(super) fn leaderless_ticks(&self) -> u64 {
-        self.now - self.last_leader_tick
+        self.now_tick - self.last_leader_tick
     }
 
     /// The node's addresses, including the learned host.
@@ -615,13 +634,13 @@ impl ControlPlane {
     }
 
     pub(super) fn new_proposal(&mut self, entry: TopologyEntry) -> TopologyProposal {
-        TopologyProposal { request: self.rng.u128(..), entry }
+        TopologyProposal { request_id: self.rng.u128(..), entry }
     }
 
     /// Proposes a change repeatedly until it is applied or times out.
     pub(super) fn submit_proposal(&mut self, waiter: ProposalWaiter, proposal: TopologyProposal) {
-        let deadline = self.now + PROPOSAL_TIMEOUT_TICKS;
-        self.pending.push(PendingProposal { waiter, proposal, retry_at: 0, deadline });
+        let deadline = self.now_tick + PROPOSAL_TIMEOUT_TICKS;
+        self.pending_proposals.push(PendingProposal { waiter, proposal, retry_at: 0, deadline });
         self.retry_proposals();
     }
 
@@ -629,28 +648,33 @@ impl ControlPlane {
     fn retry_proposals(&mut self) {
         if matches!(self.join_state, JoinState::Joining { .. })
             || !self.local_writes.is_empty()
-            || self.member.leader().is_none()
+            || self.raft_member.leader().is_none()
         {
             return;
         }
-        for request in self.pending.iter_mut().filter(|request| request.retry_at <= self.now) {
-            request.retry_at = self.now + RETRY_TICKS;
-            self.member.propose(&request.proposal);
+        for request in
+            self.pending_proposals.iter_mut().filter(|request| request.retry_at <= self.now_tick)
+        {
+            request.retry_at = self.now_tick + RETRY_TICKS;
+            self.raft_member.propose(&request.proposal);
         }
     }
 
     /// Announces a change of this node's addresses or incarnation to the cluster.
     pub(super) fn announce_changes(&mut self) {
         let Some(known) = self.topology().node(self.identity.id) else { return };
-        let Some(entry) = self.announcement(known) else { return };
-        let lacks_host = self.own_node().addresses.host.is_empty() && !self.is_alone();
+        let Some(entry) = self.announcement_entry(known) else { return };
+        let lacks_host = self.own_node().addresses.host.is_empty() && !self.is_single_node();
         let is_pending = |request: &PendingProposal| match &request.proposal.entry {
-            TopologyEntry::IfSame { entry, .. } => {
+            TopologyEntry::IfVersion { entry, .. } => {
                 matches!(**entry, TopologyEntry::NodeAddress { .. })
             }
             entry => matches!(entry, TopologyEntry::NodeAddress { .. }),
         };
-        if !lacks_host && self.member.leader().is_some() && !self.pending.iter().any(is_pending) {
+        if !lacks_host
+            && self.raft_member.leader().is_some()
+            && !self.pending_proposals.iter().any(is_pending)
+        {
             let proposal = self.new_proposal(entry);
             self.submit_proposal(ProposalWaiter::Nobody, proposal);
         }
@@ -667,7 +691,7 @@ impl ControlPlane {
                 ControlAction::ReplyToClient(waiter_id, result.map_err(|error| error.to_string()))
             }
             (ProposalWaiter::JoiningPeer(waiter_id), Ok(())) => {
-                let (cluster, index) = (self.identity.cluster, self.member.applied());
+                let (cluster, index) = (self.identity.cluster, self.raft_member.applied_index());
                 ControlAction::Respond(
                     waiter_id,
                     ClusterResponse::Joined {
@@ -678,7 +702,7 @@ impl ControlPlane {
                 )
             }
             (ProposalWaiter::JoiningPeer(waiter_id), Err(ClusterChangeError::Undecided)) => {
-                ControlAction::Respond(waiter_id, ClusterResponse::Undecided)
+                ControlAction::Respond(waiter_id, ClusterResponse::TimedOut)
             }
             (ProposalWaiter::Peer(waiter_id), Ok(())) => {
                 ControlAction::Respond(waiter_id, ClusterResponse::Done)
@@ -686,22 +710,22 @@ impl ControlPlane {
             (
                 ProposalWaiter::Peer(waiter_id) | ProposalWaiter::JoiningPeer(waiter_id),
                 Err(error),
-            ) => ControlAction::Respond(waiter_id, ClusterResponse::Refused(error.to_string())),
+            ) => ControlAction::Respond(waiter_id, ClusterResponse::Rejected(error.to_string())),
         };
         self.actions.push(action);
     }
 
     pub(super) fn send_request(
         &mut self,
-        at: NodeAddress,
+        address: NodeAddress,
         request: ClusterRequest,
         purpose: RequestPurpose,
     ) {
         self.last_request_id += 1;
-        self.outstanding.insert(self.last_request_id, purpose);
+        self.outstanding_requests.insert(self.last_request_id, purpose);
         self.actions.push(ControlAction::SendRequest {
             request_id: self.last_request_id,
-            at,
+            address,
             request,
         });
     }
@@ -724,12 +748,12 @@ impl ControlPlane {
             return Vec::new();
         }
         self.refresh_addresses();
-        let me = self.member.id();
+        let me = self.raft_member.id();
         let members = self.topology().nodes().map(|node| node.id.raft_id());
         let others: Vec<u64> = members.filter(|member| *member != me).collect();
         let mut addressed = Vec::new();
         for RaftMessage { to, bytes, is_response } in messages {
-            let choice = self.routes.choose(to, is_response, &others, self.now, &mut self.rng);
+            let choice = self.routes.choose(to, is_response, &others, self.now_tick, &mut self.rng);
             let hops = choice.is_direct.then_some(to).into_iter().chain(choice.via);
             let addresses = hops.filter_map(|hop| self.addresses.get(&hop));
             addressed.extend(addresses.map(|address| (address.clone(), bytes.clone())));

@@ -41,7 +41,7 @@ const LEADERLESS_TICKS: u64 = 30;
 /// Ticks after which a forgotten node leaves without confirmation.
 const LEAVE_TIMEOUT_TICKS: u64 = 600;
 /// How many join proposals of other nodes are remembered.
-const REMEMBERED_MAX: usize = 64;
+const JOIN_REQUEST_IDS_MAX: usize = 64;
 /// Ticks between attempts to contact the seed nodes.
 const DISCOVERY_TICKS: u64 = 10;
 
@@ -50,17 +50,17 @@ const DISCOVERY_TICKS: u64 = 10;
 pub(super) enum JoinState {
     /// It is a member, perhaps the only one.
     Settled,
-    /// It is asking to join another cluster, as recorded in [`NodeIdentity::joining`].
+    /// It is asking to join another cluster, as recorded in [`NodeIdentity::pending_join`].
     Joining {
         waiter: ProposalWaiter,
-        since: u64,
+        started_at: u64,
         /// The tick of the next attempt.
         retry_at: u64,
         /// The other cluster may know the node already.
-        may_be_known: bool,
+        may_be_admitted: bool,
     },
     /// It is leaving its cluster.
-    Leaving { waiter: ProposalWaiter, is_hard: bool, since: u64 },
+    Leaving { waiter: ProposalWaiter, is_hard: bool, started_at: u64 },
 }
 
 impl JoinState {
@@ -84,7 +84,7 @@ pub(super) enum RequestPurpose {
     Membership,
     Discover {
         at: NodeAddress,
-        is_first: bool,
+        is_first_seed: bool,
     },
     /// Asks the primary elected at this epoch to hand over to this node.
     Handover(ProposalWaiter, u64),
@@ -101,7 +101,7 @@ fn remember(request_ids: &mut VecDeque<u128>, request: u128) {
     if !request_ids.contains(&request) {
         request_ids.push_back(request);
     }
-    if request_ids.len() > REMEMBERED_MAX {
+    if request_ids.len() > JOIN_REQUEST_IDS_MAX {
         request_ids.pop_front();
     }
 }
@@ -115,17 +115,17 @@ impl ControlPlane {
             && self.local_writes.is_empty()
             && !self.is_stopped();
         let response = match request {
-            ClusterRequest::Introduce => ClusterResponse::Introduction {
+            ClusterRequest::Identify => ClusterResponse::Identity {
                 node: self.identity.id,
                 cluster: self.identity.cluster,
                 nodes: self.topology().nodes().count(),
             },
             ClusterRequest::Join(proposal)
-                if self.rejected_joins.contains(&proposal.request)
+                if self.rejected_joins.contains(&proposal.request_id)
                     || self.may_reject_join(&proposal) =>
             {
-                remember(&mut self.rejected_joins, proposal.request);
-                ClusterResponse::Refused(ClusterChangeError::Busy.to_string())
+                remember(&mut self.rejected_joins, proposal.request_id);
+                ClusterResponse::Rejected(ClusterChangeError::Busy.to_string())
             }
             ClusterRequest::Join(_) | ClusterRequest::Invite(_) if !is_settled => {
                 ClusterResponse::Busy
@@ -133,14 +133,14 @@ impl ControlPlane {
             ClusterRequest::Join(proposal) => {
                 return self.accept_join(waiter_id, proposal, from);
             }
-            ClusterRequest::Invite(_) if !self.is_alone() => {
-                ClusterResponse::Refused(ClusterChangeError::BothInClusters.to_string())
+            ClusterRequest::Invite(_) if !self.is_single_node() => {
+                ClusterResponse::Rejected(ClusterChangeError::BothInClusters.to_string())
             }
             ClusterRequest::Invite(mut at) => {
                 if at.host.is_empty() {
                     at.host = from.to_string();
                 }
-                return self.join(waiter, at);
+                return self.start_join(waiter, at);
             }
             ClusterRequest::IsMember { cluster, .. } if cluster != self.identity.cluster => {
                 ClusterResponse::Busy
@@ -148,26 +148,27 @@ impl ControlPlane {
             ClusterRequest::IsMember { node, .. } => self.membership_of(node),
             ClusterRequest::Status => ClusterResponse::Status(self.status()),
             ClusterRequest::Leave if self.is_stopped() => {
-                ClusterResponse::Refused(self.stopped_error().to_string())
+                ClusterResponse::Rejected(self.stopped_error().to_string())
             }
-            ClusterRequest::Leave => return self.leave(waiter, false),
-            ClusterRequest::Move(_) if !is_settled => ClusterResponse::Busy,
-            ClusterRequest::Move(moves) => {
-                let proposal = self.new_proposal(TopologyEntry::MoveBegin { moves });
+            ClusterRequest::Leave => return self.start_leave(waiter, false),
+            ClusterRequest::MigrateSlots(_) if !is_settled => ClusterResponse::Busy,
+            ClusterRequest::MigrateSlots(migrations) => {
+                let proposal = self.new_proposal(TopologyEntry::MigrationStart { migrations });
                 return self.submit_proposal(waiter, proposal);
             }
-            ClusterRequest::HandOver { to } => {
+            ClusterRequest::TransferLeadership { to } => {
                 self.transfer_leadership(to);
                 ClusterResponse::Done
             }
-            ClusterRequest::Succeed { node, since } => {
+            ClusterRequest::HandOverPrimary { node, primary_epoch } => {
                 let group = self.topology().group_of(self.identity.id);
-                let is_primary =
-                    group.is_some_and(|of| of.primary == self.identity.id && of.since == since);
+                let is_primary = group.is_some_and(|of| {
+                    of.primary == self.identity.id && of.primary_epoch == primary_epoch
+                });
                 if is_primary {
                     return self.actions.push(ControlAction::HandOver(waiter_id, node));
                 }
-                ClusterResponse::Refused(TopologyError::Outdated.to_string())
+                ClusterResponse::Rejected(TopologyError::Outdated.to_string())
             }
         };
         self.actions.push(ControlAction::Respond(waiter_id, response));
@@ -180,7 +181,7 @@ impl ControlPlane {
         {
             node.addresses.host = from.to_string();
         }
-        remember(&mut self.accepted_joins, proposal.request);
+        remember(&mut self.accepted_joins, proposal.request_id);
         // The new node needs this node's address to respond to it.
         self.announce_changes();
         self.submit_proposal(ProposalWaiter::JoiningPeer(waiter_id), proposal);
@@ -188,47 +189,51 @@ impl ControlPlane {
 
     /// The response to a node that asks whether it is still a member.
     fn membership_of(&self, node: NodeId) -> ClusterResponse {
-        let (conf, id) = (self.member.conf(), node.raft_id());
+        let (conf, id) = (self.raft_member.conf_state(), node.raft_id());
         let votes = [&conf.voters, &conf.learners, &conf.voters_outgoing]
             .iter()
             .any(|ids| ids.contains(&id));
         let is_member = votes || self.topology().node(node).is_some();
         let watermark = self.watermarks().get(&node).copied();
-        ClusterResponse::Membership { is_member, index: self.member.applied(), watermark }
+        ClusterResponse::Membership {
+            is_member,
+            index: self.raft_member.applied_index(),
+            watermark,
+        }
     }
 
     /// Whether this node has been joining another cluster for long, and has certainly not admitted
     /// the node in the proposal.
     fn may_reject_join(&self, proposal: &TopologyProposal) -> bool {
-        let is_late = matches!(self.join_state, JoinState::Joining { since, .. }
-            if self.now - since > PROPOSAL_TIMEOUT_TICKS);
+        let is_late = matches!(self.join_state, JoinState::Joining { started_at, .. }
+            if self.now_tick - started_at > PROPOSAL_TIMEOUT_TICKS);
         let TopologyEntry::NodeJoin { node, .. } = &proposal.entry else { return false };
         is_late
             && self.local_writes.is_empty()
-            && self.is_alone()
-            && self.member.has_applied_all()
+            && self.is_single_node()
+            && self.raft_member.has_applied_all()
             && self.topology().node(node.id).is_none()
-            && !self.accepted_joins.contains(&proposal.request)
+            && !self.accepted_joins.contains(&proposal.request_id)
     }
 
     /// Handles the response to one of this node's requests, or its failure.
     pub fn on_response(&mut self, request_id: u64, result: Result<ClusterResponse, RpcError>) {
-        let Some(purpose) = self.outstanding.remove(&request_id) else { return };
+        let Some(purpose) = self.outstanding_requests.remove(&request_id) else { return };
         match (purpose, result) {
             (RequestPurpose::Join, result) => self.on_join_response(result),
             (
                 RequestPurpose::Meet(waiter, at),
-                Ok(ClusterResponse::Introduction { node, cluster, nodes }),
+                Ok(ClusterResponse::Identity { node, cluster, nodes }),
             ) => {
                 if cluster == self.identity.cluster {
                     self.notify_waiter(waiter, Ok(()));
-                } else if self.is_alone() {
-                    self.join(waiter, at);
+                } else if self.is_single_node() {
+                    self.start_join(waiter, at);
                 } else if nodes == 1 {
-                    let here = self.bus_address();
+                    let own_address = self.bus_address();
                     self.send_request(
                         at,
-                        ClusterRequest::Invite(here),
+                        ClusterRequest::Invite(own_address),
                         RequestPurpose::Invite(waiter, node),
                     );
                 } else {
@@ -236,12 +241,16 @@ impl ControlPlane {
                 }
             }
             (RequestPurpose::Invite(waiter, node), Ok(ClusterResponse::Done)) => {
-                self.invited.push((waiter, node, self.now + PROPOSAL_TIMEOUT_TICKS));
+                self.pending_invitations.push((
+                    waiter,
+                    node,
+                    self.now_tick + PROPOSAL_TIMEOUT_TICKS,
+                ));
                 self.resolve_invitations();
             }
             (RequestPurpose::Meet(waiter, _) | RequestPurpose::Invite(waiter, _), result) => {
                 let error = match result {
-                    Ok(ClusterResponse::Refused(reply)) => ClusterChangeError::Refused(reply),
+                    Ok(ClusterResponse::Rejected(reply)) => ClusterChangeError::Refused(reply),
                     Ok(_) => ClusterChangeError::Busy,
                     Err(error) => ClusterChangeError::Unreachable(error),
                 };
@@ -250,17 +259,20 @@ impl ControlPlane {
             (
                 RequestPurpose::Membership,
                 Ok(ClusterResponse::Membership { is_member: false, index, .. }),
-            ) if index >= self.identity.since.max(self.member.applied()) => {
+            ) if index >= self.identity.member_at_index.max(self.raft_member.applied_index()) => {
                 self.bootstrap_new_cluster();
             }
             (
-                RequestPurpose::Discover { at, is_first },
-                Ok(ClusterResponse::Introduction { cluster, nodes, .. }),
+                RequestPurpose::Discover { at, is_first_seed },
+                Ok(ClusterResponse::Identity { cluster, nodes, .. }),
             ) => {
                 // All nodes have the same seed list. Only its first node admits others while it is
                 // alone.
-                if cluster != self.identity.cluster && (is_first || nodes > 1) && self.is_alone() {
-                    self.join(ProposalWaiter::Nobody, at);
+                if cluster != self.identity.cluster
+                    && (is_first_seed || nodes > 1)
+                    && self.is_single_node()
+                {
+                    self.start_join(ProposalWaiter::Nobody, at);
                 }
             }
             (RequestPurpose::Handover(waiter, since), result) => {
@@ -281,15 +293,15 @@ impl ControlPlane {
     }
 
     /// Merges this node's cluster with the cluster of the node at an address.
-    pub(super) fn meet(&mut self, waiter: ProposalWaiter, at: NodeAddress) {
-        self.send_request(at.clone(), ClusterRequest::Introduce, RequestPurpose::Meet(waiter, at));
+    pub(super) fn start_meet(&mut self, waiter: ProposalWaiter, at: NodeAddress) {
+        self.send_request(at.clone(), ClusterRequest::Identify, RequestPurpose::Meet(waiter, at));
     }
 
     /// Starts joining the cluster of the node at an address, with the slots that this node owns.
-    pub(super) fn join(&mut self, waiter: ProposalWaiter, at: NodeAddress) {
+    pub(super) fn start_join(&mut self, waiter: ProposalWaiter, address: NodeAddress) {
         if !matches!(self.join_state, JoinState::Settled)
             || !self.local_writes.is_empty()
-            || !self.is_alone()
+            || !self.is_single_node()
         {
             return self.notify_waiter(waiter, Err(ClusterChangeError::Busy));
         }
@@ -297,25 +309,34 @@ impl ControlPlane {
         let (slots, group) = (self.topology().slots_of(node.id), self.topology().group_of(node.id));
         let group = group.expect("each node has a group").id;
         let proposal = self.new_proposal(TopologyEntry::NodeJoin { node, group, slots });
-        self.identity.joining = Some(PendingJoin { at, proposal });
+        self.identity.pending_join = Some(PendingJoin { address, proposal });
         self.queue_local_write(
             StateWrite { identity: Some(self.identity.clone()), ..StateWrite::default() },
             None,
         );
-        self.join_state =
-            JoinState::Joining { waiter, since: self.now, retry_at: self.now, may_be_known: false };
+        self.join_state = JoinState::Joining {
+            waiter,
+            started_at: self.now_tick,
+            retry_at: self.now_tick,
+            may_be_admitted: false,
+        };
     }
 
     fn on_join_response(&mut self, result: Result<ClusterResponse, RpcError>) {
-        let JoinState::Joining { waiter, retry_at, may_be_known, .. } = &mut self.join_state else {
+        let JoinState::Joining { waiter, retry_at, may_be_admitted, .. } = &mut self.join_state
+        else {
             return;
         };
         let waiter = *waiter;
-        *retry_at = self.now + self.rng.u64(1..=RETRY_TICKS);
+        *retry_at = self.now_tick + self.rng.u64(1..=RETRY_TICKS);
         match result {
             Ok(ClusterResponse::Joined { cluster, index, topology }) => {
-                let identity =
-                    NodeIdentity { cluster, since: index, joining: None, ..self.identity.clone() };
+                let identity = NodeIdentity {
+                    cluster,
+                    member_at_index: index,
+                    pending_join: None,
+                    ..self.identity.clone()
+                };
                 self.identity = identity.clone();
                 let new_log = Some(PersistedLog::joined(&topology));
                 self.queue_local_write(
@@ -323,19 +344,19 @@ impl ControlPlane {
                     Some(waiter),
                 );
             }
-            Ok(ClusterResponse::Refused(reply)) => {
+            Ok(ClusterResponse::Rejected(reply)) => {
                 self.abort_join(waiter, ClusterChangeError::Refused(reply));
             }
-            Err(error) if !*may_be_known && !error.may_have_arrived => {
+            Err(error) if !*may_be_admitted && !error.may_have_arrived => {
                 self.abort_join(waiter, ClusterChangeError::Unreachable(error));
             }
-            Err(_) | Ok(ClusterResponse::Undecided) => *may_be_known = true,
+            Err(_) | Ok(ClusterResponse::TimedOut) => *may_be_admitted = true,
             Ok(_) => {}
         }
     }
 
     fn abort_join(&mut self, waiter: ProposalWaiter, error: ClusterChangeError) {
-        self.identity.joining = None;
+        self.identity.pending_join = None;
         self.queue_local_write(
             StateWrite { identity: Some(self.identity.clone()), ..StateWrite::default() },
             None,
@@ -345,20 +366,20 @@ impl ControlPlane {
     }
 
     /// Leaves the cluster, or drops the slots of a single-node cluster.
-    pub(super) fn leave(&mut self, waiter: ProposalWaiter, is_hard: bool) {
+    pub(super) fn start_leave(&mut self, waiter: ProposalWaiter, is_hard: bool) {
         let is_cut_off =
-            self.member.stop_reason().is_some() || self.leaderless_ticks() > LEADERLESS_TICKS;
+            self.raft_member.stop_reason().is_some() || self.leaderless_ticks() > LEADERLESS_TICKS;
         let is_joining = matches!(self.join_state, JoinState::Joining { .. });
         let me = self.identity.id;
         let group = self.topology().group_of(me).filter(|group| group.primary == me);
         if !is_cut_off && !is_joining && group.is_some_and(|group| !group.replicas.is_empty()) {
             return self.notify_waiter(waiter, Err(TopologyError::HasReplicas(me).into()));
         }
-        if !is_cut_off && !is_joining && !self.is_alone() {
-            self.join_state = JoinState::Leaving { waiter, is_hard, since: self.now };
+        if !is_cut_off && !is_joining && !self.is_single_node() {
+            self.join_state = JoinState::Leaving { waiter, is_hard, started_at: self.now_tick };
             self.advance_join_state();
         } else if is_hard || !is_cut_off && !is_joining {
-            self.join_state = JoinState::Leaving { waiter, is_hard, since: self.now };
+            self.join_state = JoinState::Leaving { waiter, is_hard, started_at: self.now_tick };
             self.bootstrap_new_cluster();
         } else {
             let error =
@@ -375,7 +396,7 @@ impl ControlPlane {
         };
         let id = (!is_hard).then_some(self.identity.id);
         let (mut identity, persisted) = bootstrap(id, &self.local_node(), &mut self.rng);
-        identity.has_left = true;
+        identity.has_left_cluster = true;
         self.identity = identity.clone();
         self.queue_local_write(
             StateWrite {
@@ -396,7 +417,7 @@ impl ControlPlane {
         if let Some(persisted) = local_write.write.new_log {
             let (id, tuning, start) =
                 (self.identity.id.raft_id(), self.tuning.clone(), self.rng.u64(..));
-            self.member =
+            self.raft_member =
                 RaftMember::new(id, persisted, tuning, start).expect("it was written just now");
             self.join_state = JoinState::Settled;
             if self.learned_host.is_empty() {
@@ -419,25 +440,32 @@ impl ControlPlane {
         }
         self.check_join_timeout();
         let me = self.identity.id;
-        let is_due = self.now.is_multiple_of(RETRY_TICKS);
+        let is_due = self.now_tick.is_multiple_of(RETRY_TICKS);
         match &self.join_state {
             JoinState::Joining { retry_at, .. } => {
                 let is_outstanding = self
-                    .outstanding
+                    .outstanding_requests
                     .values()
                     .any(|purpose| matches!(purpose, RequestPurpose::Join));
-                if *retry_at <= self.now
+                if *retry_at <= self.now_tick
                     && !is_outstanding
-                    && let Some(PendingJoin { at, proposal }) = self.identity.joining.clone()
+                    && let Some(PendingJoin { address, proposal }) =
+                        self.identity.pending_join.clone()
                 {
-                    self.send_request(at, ClusterRequest::Join(proposal), RequestPurpose::Join);
+                    self.send_request(
+                        address,
+                        ClusterRequest::Join(proposal),
+                        RequestPurpose::Join,
+                    );
                 }
             }
-            JoinState::Leaving { since, .. } if self.member.topology().node(me).is_none() => {
-                let conf = self.member.conf();
+            JoinState::Leaving { started_at, .. }
+                if self.raft_member.topology().node(me).is_none() =>
+            {
+                let conf = self.raft_member.conf_state();
                 let is_removed =
                     !conf.voters.contains(&me.raft_id()) && !conf.learners.contains(&me.raft_id());
-                if is_removed || self.now - *since > LEAVE_TIMEOUT_TICKS {
+                if is_removed || self.now_tick - *started_at > LEAVE_TIMEOUT_TICKS {
                     self.bootstrap_new_cluster();
                 } else if is_due {
                     self.check_membership();
@@ -458,11 +486,13 @@ impl ControlPlane {
                 self.join_state = JoinState::Leaving {
                     waiter: ProposalWaiter::Nobody,
                     is_hard: false,
-                    since: self.now,
+                    started_at: self.now_tick,
                 };
             }
             JoinState::Settled
-                if self.leaderless_ticks() > LEADERLESS_TICKS && is_due && !self.is_alone() =>
+                if self.leaderless_ticks() > LEADERLESS_TICKS
+                    && is_due
+                    && !self.is_single_node() =>
             {
                 self.check_membership();
             }
@@ -472,16 +502,17 @@ impl ControlPlane {
 
     /// Replies with an error when joining or leaving takes too long.
     fn check_join_timeout(&mut self) {
-        let (waiter, since) = match &mut self.join_state {
-            JoinState::Joining { waiter, since, .. } | JoinState::Leaving { waiter, since, .. } => {
-                (waiter, *since)
-            }
+        let (waiter, started_at) = match &mut self.join_state {
+            JoinState::Joining { waiter, started_at, .. }
+            | JoinState::Leaving { waiter, started_at, .. } => (waiter, *started_at),
             JoinState::Settled => return,
         };
         // The response to an outstanding request may still make the node a member.
-        let is_outstanding =
-            self.outstanding.values().any(|purpose| matches!(purpose, RequestPurpose::Join));
-        if self.now - since < PROPOSAL_TIMEOUT_TICKS
+        let is_outstanding = self
+            .outstanding_requests
+            .values()
+            .any(|purpose| matches!(purpose, RequestPurpose::Join));
+        if self.now_tick - started_at < PROPOSAL_TIMEOUT_TICKS
             || *waiter == ProposalWaiter::Nobody
             || is_outstanding
         {
@@ -489,7 +520,7 @@ impl ControlPlane {
         }
         let waiter = std::mem::replace(waiter, ProposalWaiter::Nobody);
         match self.join_state {
-            JoinState::Joining { may_be_known: false, .. } => {
+            JoinState::Joining { may_be_admitted: false, .. } => {
                 return self.abort_join(waiter, ClusterChangeError::Busy);
             }
             JoinState::Leaving { .. } if self.topology().node(self.identity.id).is_some() => {
@@ -517,33 +548,35 @@ impl ControlPlane {
     /// A node that is alone looks for its cluster at the configured seed nodes.
     fn contact_seed_nodes(&mut self) {
         let is_outstanding = self
-            .outstanding
+            .outstanding_requests
             .values()
             .any(|purpose| matches!(purpose, RequestPurpose::Discover { .. }));
-        if self.seed_nodes.is_empty() || is_outstanding || !self.now.is_multiple_of(DISCOVERY_TICKS)
+        if self.seed_nodes.is_empty()
+            || is_outstanding
+            || !self.now_tick.is_multiple_of(DISCOVERY_TICKS)
         {
             return;
         }
-        if !self.is_alone() {
+        if !self.is_single_node() {
             self.seed_nodes.clear();
             return;
         }
         for (index, at) in self.seed_nodes.clone().into_iter().enumerate() {
-            let purpose = RequestPurpose::Discover { at: at.clone(), is_first: index == 0 };
-            self.send_request(at, ClusterRequest::Introduce, purpose);
+            let purpose = RequestPurpose::Discover { at: at.clone(), is_first_seed: index == 0 };
+            self.send_request(at, ClusterRequest::Identify, purpose);
         }
     }
 
     /// Replies to clients whose invited node has appeared in the topology.
     pub(super) fn resolve_invitations(&mut self) {
-        let invited = std::mem::take(&mut self.invited);
+        let invited = std::mem::take(&mut self.pending_invitations);
         for (waiter, node, deadline) in invited {
             if self.topology().node(node).is_some() {
                 self.notify_waiter(waiter, Ok(()));
-            } else if deadline <= self.now {
+            } else if deadline <= self.now_tick {
                 self.notify_waiter(waiter, Err(ClusterChangeError::JoinNotSeen(node)));
             } else {
-                self.invited.push((waiter, node, deadline));
+                self.pending_invitations.push((waiter, node, deadline));
             }
         }
     }

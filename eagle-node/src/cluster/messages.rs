@@ -18,21 +18,25 @@ pub struct NodeIdentity {
     /// The cluster ID: random, chosen by the node that bootstrapped the cluster.
     pub cluster: u64,
     /// An index of the cluster's log at which the node was a member.
-    pub since: u64,
+    #[serde(rename = "since")]
+    pub member_at_index: u64,
     /// The node has asked to join another cluster and does not know the result yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub joining: Option<PendingJoin>,
+    #[serde(rename = "joining")]
+    pub pending_join: Option<PendingJoin>,
     /// The node bootstrapped this cluster, or the one that it came from, after leaving another. If
     /// it was a replica there, it holds data that is not its own.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub has_left: bool,
+    #[serde(rename = "has_left")]
+    pub has_left_cluster: bool,
 }
 
 /// A join in progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingJoin {
     /// The cluster bus address of a node in that cluster.
-    pub at: NodeAddress,
+    #[serde(rename = "at")]
+    pub address: NodeAddress,
     /// The entry that makes this node a member. It is the same for all attempts.
     pub proposal: TopologyProposal,
 }
@@ -62,7 +66,8 @@ impl std::fmt::Display for NodeAddress {
 #[expect(clippy::large_enum_variant, reason = "requests are rare, and none is stored")]
 pub enum ClusterRequest {
     /// Which node is this, and in which cluster?
-    Introduce,
+    #[serde(rename = "Introduce")]
+    Identify,
     /// Admit a node to the cluster.
     Join(TopologyProposal),
     /// Join the cluster of the node at this address.
@@ -79,26 +84,31 @@ pub enum ClusterRequest {
     /// Leave the cluster.
     Leave,
     /// Migrate whole slots.
-    Move(Vec<SlotMigration>),
+    #[serde(rename = "Move")]
+    MigrateSlots(Vec<SlotMigration>),
     /// Transfer Raft leadership.
-    HandOver {
+    #[serde(rename = "HandOver")]
+    TransferLeadership {
         /// The new leader, or `None` for any.
         to: Option<NodeId>,
     },
     /// Hand your group over to this replica.
-    Succeed {
+    #[serde(rename = "Succeed")]
+    HandOverPrimary {
         /// The replica.
         node: NodeId,
         /// The epoch at which the receiving primary was elected.
-        since: u64,
+        #[serde(rename = "since")]
+        primary_epoch: u64,
     },
 }
 
 /// The response to a [`ClusterRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ClusterResponse {
-    /// To [`ClusterRequest::Introduce`].
-    Introduction {
+    /// To [`ClusterRequest::Identify`].
+    #[serde(rename = "Introduction")]
+    Identity {
         /// The node.
         node: NodeId,
         /// Its cluster.
@@ -132,9 +142,11 @@ pub enum ClusterResponse {
     /// Nothing was done, because the node is joining or leaving a cluster. Retry.
     Busy,
     /// The cluster has not decided in time, and still may. Retry.
-    Undecided,
+    #[serde(rename = "Undecided")]
+    TimedOut,
     /// The request was rejected, with this error reply for the client.
-    Refused(String),
+    #[serde(rename = "Refused")]
+    Rejected(String),
 }
 
 /// The cluster's status as one node sees it.
@@ -153,13 +165,16 @@ pub struct ClusterStatus {
     /// Members that vote.
     pub voters: Vec<NodeId>,
     /// The reason why the node has stopped taking part in Raft, if it has.
-    pub halted: Option<String>,
+    #[serde(rename = "halted")]
+    pub stop_reason: Option<String>,
     /// The reason why the node's group stays down, if the cause is its stale data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub stale: Option<String>,
+    #[serde(rename = "stale")]
+    pub stale_reason: Option<String>,
     /// Unreachable nodes, with the seconds since each was last heard. `None` if not since startup.
     #[serde(default)]
-    pub unreached: BTreeMap<NodeId, Option<u64>>,
+    #[serde(rename = "unreached")]
+    pub unreachable: BTreeMap<NodeId, Option<u64>>,
     /// All nodes, their addresses and slots.
     pub topology: Arc<Topology>,
 }

@@ -57,7 +57,7 @@ impl StoredClusterState {
 
     /// The other voters and their cluster bus addresses.
     pub fn other_voters(&self) -> impl Iterator<Item = (NodeId, NodeAddress)> {
-        let (me, voters) = (self.identity.id, &self.member.conf().voters);
+        let (me, voters) = (self.identity.id, &self.member.conf_state().voters);
         let nodes = self.member.topology().nodes();
         nodes.filter(move |node| node.id != me && voters.contains(&node.id.raft_id())).map(|node| {
             let addresses = &node.addresses;
@@ -68,7 +68,7 @@ impl StoredClusterState {
     /// Whether this node and `others` other voters form a majority.
     #[must_use]
     pub fn is_majority_with(&self, others: usize) -> bool {
-        let voters = &self.member.conf().voters;
+        let voters = &self.member.conf_state().voters;
         let own = usize::from(voters.contains(&self.identity.id.raft_id()));
         own + others > voters.len() / 2
     }
@@ -89,10 +89,11 @@ impl StoredClusterState {
         let (mut topology, slots) = (Topology::default(), known.slots_of(group.primary));
         let entry =
             TopologyEntry::NodeJoin { node: node.clone(), group: group.id, slots: slots.clone() };
-        let proposal = TopologyProposal { request: rng.u128(..), entry };
+        let proposal = TopologyProposal { request_id: rng.u128(..), entry };
         topology.apply(&proposal).expect("the first node joins");
-        let (cluster, has_left) = (rng.u64(1..), self.identity.has_left);
-        let identity = NodeIdentity { id, cluster, since: 1, joining: None, has_left };
+        let (cluster, has_left_cluster) = (rng.u64(1..), self.identity.has_left_cluster);
+        let identity =
+            NodeIdentity { id, cluster, member_at_index: 1, pending_join: None, has_left_cluster };
         let new_log = Some(PersistedLog::bootstrapped(id.raft_id(), &topology));
         Ok((slots, StateWrite { identity: Some(identity), new_log, ..StateWrite::default() }))
     }
@@ -120,7 +121,7 @@ mod tests {
             (from..from + 10).filter_map(eagle_shard::slot::SlotId::new).collect()
         };
         let mut apply = |entry| {
-            let proposal = TopologyProposal { request: rng.u128(..), entry };
+            let proposal = TopologyProposal { request_id: rng.u128(..), entry };
             topology.apply(&proposal).expect("it is applied");
         };
         for number in [7, 8] {
@@ -137,7 +138,8 @@ mod tests {
         conf.voters.extend([7, 8].map(|number| NodeId::new([number; 20]).raft_id()));
         let entry =
             TopologyEntry::SlotAssign { slots: slots(0), from: None, to: Some(identity.id) };
-        let data = serde_json::to_vec(&TopologyProposal { request: 1, entry }).expect("plain data");
+        let data =
+            serde_json::to_vec(&TopologyProposal { request_id: 1, entry }).expect("plain data");
         let entry = raft::eraftpb::Entry {
             index: 2,
             term: 1,
@@ -155,7 +157,7 @@ mod tests {
         assert!(alone.id == identity.id && alone.cluster != identity.cluster);
         let member = RaftMember::new(alone.id.raft_id(), new_log, tuning, 1).expect("a node");
         assert_eq!(
-            (member.topology().nodes().count(), member.topology().assigned_slots()),
+            (member.topology().nodes().count(), member.topology().assigned_slot_count()),
             (1, 10)
         );
         assert!(member.is_leader());

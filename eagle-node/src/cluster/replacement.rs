@@ -27,7 +27,7 @@ pub(super) struct ReplacementState {
     /// The earliest tick for the next request or proposal.
     retry_at: u64,
     /// The predecessor in this node's cluster, and since when it has been silent.
-    silent: Option<(NodeId, u64)>,
+    silent_predecessor: Option<(NodeId, u64)>,
     has_warned: bool,
 }
 
@@ -47,18 +47,21 @@ impl ControlPlane {
     /// Whether the node has never had keys, slots, replicas or another cluster.
     fn is_unused(&self) -> bool {
         let group = self.topology().group_of(self.identity.id);
-        self.is_empty()
-            && !self.identity.has_left
+        self.has_no_keys()
+            && !self.identity.has_left_cluster
             && !self.topology().is_migration_target(self.identity.id)
-            && group.is_some_and(|group| group.is_new && group.replicas.is_empty())
+            && group.is_some_and(|group| group.never_owned_slots && group.replicas.is_empty())
     }
 
     /// Handles a heartbeat. One from another cluster is meant for an earlier node at this address.
     pub(super) fn check_for_predecessor(&mut self, cluster: u64, node: NodeId, from: &NodeAddress) {
         if cluster == self.identity.cluster {
-            self.replacement.silent.take_if(|(predecessor, _)| *predecessor == node);
-        } else if self.now >= self.replacement.retry_at && self.is_alone() && self.is_unused() {
-            self.replacement.retry_at = self.now + RETRY_TICKS;
+            self.replacement.silent_predecessor.take_if(|(predecessor, _)| *predecessor == node);
+        } else if self.now_tick >= self.replacement.retry_at
+            && self.is_single_node()
+            && self.is_unused()
+        {
+            self.replacement.retry_at = self.now_tick + RETRY_TICKS;
             self.send_request(
                 from.clone(),
                 ClusterRequest::Status,
@@ -74,7 +77,7 @@ impl ControlPlane {
             return;
         };
         if is_replaceable(&status.topology, lost) {
-            self.join(ProposalWaiter::Nobody, at);
+            self.start_join(ProposalWaiter::Nobody, at);
         } else if !std::mem::replace(&mut self.replacement.has_warned, true) {
             tracing::warn!(
                 "This node is empty, and has the address of node {lost} of a cluster. It takes \
@@ -89,14 +92,14 @@ impl ControlPlane {
     pub(super) fn replace_predecessor(&mut self) {
         let (me, topology) = (self.identity.id, self.topology());
         let lost = topology.node(me).and_then(|node| topology.predecessor_of(node));
-        let Some(lost) = lost.filter(|_| self.member.is_current()) else {
-            self.replacement.silent = None;
+        let Some(lost) = lost.filter(|_| self.raft_member.is_caught_up()) else {
+            self.replacement.silent_predecessor = None;
             return;
         };
-        self.replacement.silent.take_if(|(known, _)| *known != lost);
-        let (_, since) = *self.replacement.silent.get_or_insert((lost, self.now));
+        self.replacement.silent_predecessor.take_if(|(known, _)| *known != lost);
+        let (_, since) = *self.replacement.silent_predecessor.get_or_insert((lost, self.now_tick));
         let topology = self.topology();
-        let is_due = self.now >= self.replacement.retry_at.max(since + SILENT_TICKS)
+        let is_due = self.now_tick >= self.replacement.retry_at.max(since + SILENT_TICKS)
             && matches!(self.join_state, JoinState::Settled)
             && is_replaceable(topology, lost);
         let Some(group) = topology.group_of(lost).filter(|_| is_due) else { return };
@@ -104,12 +107,13 @@ impl ControlPlane {
             tracing::info!("This node takes the place of node {lost}, which had its address");
             TopologyEntry::NodeForget { node: lost }
         } else if self.is_unused() {
-            TopologyEntry::Replicate { node: me, of: group.primary }
+            TopologyEntry::Replicate { node: me, primary: group.primary }
         } else {
             return;
         };
-        let entry = TopologyEntry::IfSame { version: topology.version(), entry: Box::new(entry) };
-        self.replacement.retry_at = self.now + RETRY_TICKS;
+        let entry =
+            TopologyEntry::IfVersion { version: topology.version(), entry: Box::new(entry) };
+        self.replacement.retry_at = self.now_tick + RETRY_TICKS;
         let proposal = self.new_proposal(entry);
         self.submit_proposal(ProposalWaiter::Nobody, proposal);
     }

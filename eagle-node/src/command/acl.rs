@@ -6,7 +6,7 @@
 
 use eagle_resp::{Args, Reply};
 use eagle_shard::{
-    command::args::{self, is},
+    command::args::{self, is_keyword},
     error::Error,
 };
 
@@ -128,7 +128,7 @@ fn users(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 }
 
 fn list(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
-    let lines = core.config().acl.lines();
+    let lines = core.config().acl.config_lines();
     call.reply.array(lines.len());
     lines.iter().for_each(|line| call.reply.bulk(line));
     Ok(())
@@ -166,7 +166,7 @@ fn getuser(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 }
 
 fn describe_user(user: &AclUser, reply: &mut Reply<'_>) {
-    reply.map(3 + selector_field_count(user.root()));
+    reply.map(3 + selector_field_count(user.root_selector()));
     reply.bulk(b"flags");
     let flags = user.flags();
     reply.set(flags.len());
@@ -174,7 +174,7 @@ fn describe_user(user: &AclUser, reply: &mut Reply<'_>) {
     reply.bulk(b"passwords");
     reply.array(user.passwords().len());
     user.passwords().iter().for_each(|hash| reply.bulk(hash.to_string().as_bytes()));
-    describe_selector(user.root(), reply);
+    describe_selector(user.root_selector(), reply);
     reply.bulk(b"selectors");
     reply.array(user.extra_selectors().len());
     for other in user.extra_selectors() {
@@ -213,12 +213,12 @@ fn genpass(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     }
     let bits = call.args.get(2).map_or(Ok(BITS), args::integer)?;
     if !(1..=BITS_MAX).contains(&bits) {
-        return Err(Error::Line(INVALID_BITS));
+        return Err(Error::Message(INVALID_BITS));
     }
     let digits = (bits as usize).div_ceil(4);
     let mut bytes = vec![0; digits.div_ceil(2)];
     if getrandom::fill(&mut bytes).is_err() {
-        return Err(Error::Line("ERR the system has no random bytes"));
+        return Err(Error::Message("ERR the system has no random bytes"));
     }
     let text: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     call.reply.bulk(&text.as_bytes()[..digits]);
@@ -273,7 +273,7 @@ fn setuser_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcom
     let rules: Vec<&[u8]> = call.args.iter().skip(3).collect();
     let name = &call.args[2];
     let changed = core.shared().change_config(|current| {
-        let acl = current.acl.with_user(name, &rules, current.default_channels())?;
+        let acl = current.acl.with_user(name, &rules, current.default_channel_access())?;
         Ok(Config { acl: acl.into(), ..current.clone() })
     });
     let line = match changed {
@@ -299,7 +299,7 @@ fn setuser_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcom
 fn deluser_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     let names: Vec<&[u8]> = call.args.iter().skip(2).collect();
     if names.contains(&DEFAULT_USER) {
-        return Err(Error::Line("ERR The 'default' user cannot be removed"));
+        return Err(Error::Message("ERR The 'default' user cannot be removed"));
     }
     let deleted = std::cell::Cell::new(0);
     let changed = core.shared().change_config(|current| {
@@ -319,7 +319,7 @@ fn deluser_merge(_: &mut Core, call: &MergeCall<'_>, _: Vec<CoreReport>, reply: 
 
 fn load_begin(core: &mut Core, _: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     if core.config().aclfile.is_empty() {
-        return Err(Error::Line(NO_FILE));
+        return Err(Error::Message(NO_FILE));
     }
     Ok(StartOutcome::BackgroundJob(JobTask::LoadUsers, log_loaded))
 }
@@ -330,7 +330,7 @@ fn log_loaded(config: &Config, _: Args<'_>) {
 
 fn save_begin(core: &mut Core, _: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     if core.config().aclfile.is_empty() {
-        return Err(Error::Line(NO_FILE));
+        return Err(Error::Message(NO_FILE));
     }
     Ok(StartOutcome::BackgroundJob(JobTask::SaveUsers, log_saved))
 }
@@ -346,13 +346,13 @@ fn log_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, E
     }
     match call.args.get(2) {
         None => Ok(StartOutcome::FanOutWith(DEFAULT_LOG_COUNT)),
-        Some(arg) if is(arg, "RESET") => Ok(StartOutcome::FanOut),
+        Some(arg) if is_keyword(arg, "RESET") => Ok(StartOutcome::FanOut),
         Some(arg) => Ok(StartOutcome::FanOutWith(args::integer(arg)?)),
     }
 }
 
 fn is_log_reset(args: eagle_resp::Args<'_>) -> bool {
-    args.get(2).is_some_and(|arg| is(arg, "RESET"))
+    args.get(2).is_some_and(|arg| is_keyword(arg, "RESET"))
 }
 
 fn log_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
@@ -558,9 +558,9 @@ mod tests {
     #[test]
     fn renamed_commands_are_called_by_their_new_names() {
         // Clients use the new names; ACL rules and errors use the original ones.
-        let renamed =
+        let renamed_commands =
             vec![(b"get".to_vec(), b"fetch".to_vec()), (b"FLUSHALL".to_vec(), Vec::new())];
-        let mut fixture = TestNode::new(2, Config { renamed, ..Config::default() });
+        let mut fixture = TestNode::new(2, Config { renamed_commands, ..Config::default() });
         let client = fixture.connect(0);
         let unknown =
             |name: &str| format!("-ERR unknown command '{name}', with args beginning with: ");

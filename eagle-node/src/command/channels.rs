@@ -20,18 +20,29 @@ pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
     ("publish", NodeHandler::AllCores { begin: publish, per_core: publish_each, merge: merge_sum }),
     (
         "pubsub|channels",
-        NodeHandler::AllCores { begin: begin_names, per_core: channels_each, merge: names },
+        NodeHandler::AllCores {
+            begin: begin_channel_list,
+            per_core: channels_each,
+            merge: merge_names,
+        },
     ),
     ("pubsub|help", NodeHandler::Local(help)),
-    ("pubsub|numpat", NodeHandler::AllCores { begin, per_core: patterns_each, merge: count_names }),
-    ("pubsub|numsub", NodeHandler::AllCores { begin, per_core: counts_each, merge: counts }),
+    (
+        "pubsub|numpat",
+        NodeHandler::AllCores { begin, per_core: patterns_each, merge: merge_name_count },
+    ),
+    ("pubsub|numsub", NodeHandler::AllCores { begin, per_core: counts_each, merge: merge_counts }),
     (
         "pubsub|shardchannels",
-        NodeHandler::AllCores { begin: begin_names, per_core: shard_channels_each, merge: names },
+        NodeHandler::AllCores {
+            begin: begin_channel_list,
+            per_core: shard_channels_each,
+            merge: merge_names,
+        },
     ),
     (
         "pubsub|shardnumsub",
-        NodeHandler::AllCores { begin, per_core: shard_counts_each, merge: counts },
+        NodeHandler::AllCores { begin, per_core: shard_counts_each, merge: merge_counts },
     ),
     ("punsubscribe", NodeHandler::Local(punsubscribe)),
     (
@@ -68,7 +79,7 @@ fn begin(_: &mut Core, _: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
 }
 
 /// The subcommands that list channels take at most one pattern.
-fn begin_names(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+fn begin_channel_list(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     if call.args.len() > 3 {
         reply_subcommand_arity_error(core, call, "PUBSUB");
         return Ok(StartOutcome::Replied);
@@ -82,13 +93,13 @@ fn begin_names(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome,
 fn publish_message(
     core: &mut Core,
     call: &mut NodeCall<'_>,
-    family: SubscriptionKind,
+    subscription_kind: SubscriptionKind,
 ) -> Result<StartOutcome, Error> {
     let cores = core.subscriber_cores().to_vec();
     let is_in_order = !call.session.awaits_replies() && !call.session.is_subscriber();
     let is_local = cores.is_empty() || is_in_order && cores == [core.id()];
     if !is_local && !cores.iter().all(|to| core.has_credit(*to, call.session)) {
-        return Ok(StartOutcome::Retry);
+        return Ok(StartOutcome::RetryLater);
     }
     let (channel, message) = (&call.args[1], &call.args[2]);
     if !core.config().cluster.is_enabled {
@@ -97,14 +108,14 @@ fn publish_message(
         let transaction = call.session.keys_are_locked().then_some(call.session.conn);
         core.propagate_command(transaction, &args);
     }
-    if family == SubscriptionKind::Channel {
+    if subscription_kind == SubscriptionKind::Channel {
         core.broadcast_to_cluster(call.session, channel, message);
     }
     if is_local {
         let count = if cores.is_empty() {
             0
         } else {
-            core.deliver_message(family, &call.args[1], &call.args[2])
+            core.deliver_message(subscription_kind, &call.args[1], &call.args[2])
         };
         call.reply.integer(count as i64);
         return Ok(StartOutcome::Replied);
@@ -122,9 +133,13 @@ fn spublish(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Er
 
 /// Confirms a subscribe or unsubscribe with the client's subscription count. Shard channels are
 /// counted separately. Like messages, this is sent even if replies are off (`CLIENT REPLY`).
-fn confirm_subscription(call: &mut NodeCall<'_>, family: SubscriptionKind, name: Option<&[u8]>) {
-    let count = match family {
-        SubscriptionKind::Shard => call.session.subscription_count(family),
+fn confirm_subscription(
+    call: &mut NodeCall<'_>,
+    subscription_kind: SubscriptionKind,
+    name: Option<&[u8]>,
+) {
+    let count = match subscription_kind {
+        SubscriptionKind::Shard => call.session.subscription_count(subscription_kind),
         _ => {
             call.session.subscription_count(SubscriptionKind::Channel)
                 + call.session.subscription_count(SubscriptionKind::Pattern)
@@ -149,29 +164,30 @@ fn confirm_subscription(call: &mut NodeCall<'_>, family: SubscriptionKind, name:
     }
 }
 
-fn subscribe_all(core: &mut Core, call: &mut NodeCall<'_>, family: SubscriptionKind) {
+fn subscribe_all(core: &mut Core, call: &mut NodeCall<'_>, subscription_kind: SubscriptionKind) {
     for name in call.args.from(1) {
-        core.subscribe(call.session, family, name);
-        confirm_subscription(call, family, Some(name));
+        core.subscribe(call.session, subscription_kind, name);
+        confirm_subscription(call, subscription_kind, Some(name));
     }
 }
 
-fn unsubscribe_all(core: &mut Core, call: &mut NodeCall<'_>, family: SubscriptionKind) {
+fn unsubscribe_all(core: &mut Core, call: &mut NodeCall<'_>, subscription_kind: SubscriptionKind) {
     for name in call.args.from(1) {
-        core.unsubscribe(call.session, family, name);
-        confirm_subscription(call, family, Some(name));
+        core.unsubscribe(call.session, subscription_kind, name);
+        confirm_subscription(call, subscription_kind, Some(name));
     }
     if call.args.len() > 1 {
         return;
     }
     let all = call.session.subscriptions.as_ref();
-    let all: Vec<_> = all.map_or_else(Vec::new, |own| own.names(family).cloned().collect());
+    let all: Vec<_> =
+        all.map_or_else(Vec::new, |own| own.names(subscription_kind).cloned().collect());
     for name in &all {
-        core.unsubscribe(call.session, family, name);
-        confirm_subscription(call, family, Some(name));
+        core.unsubscribe(call.session, subscription_kind, name);
+        confirm_subscription(call, subscription_kind, Some(name));
     }
     if all.is_empty() {
-        confirm_subscription(call, family, None);
+        confirm_subscription(call, subscription_kind, None);
     }
 }
 
@@ -187,7 +203,7 @@ fn psubscribe(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 
 fn ssubscribe(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     if call.session.keys_are_locked() {
-        return Err(Error::Line("ERR SSUBSCRIBE isn't allowed for a DENY BLOCKING client"));
+        return Err(Error::Message("ERR SSUBSCRIBE isn't allowed for a DENY BLOCKING client"));
     }
     subscribe_all(core, call, SubscriptionKind::Shard);
     Ok(())
@@ -222,14 +238,17 @@ fn spublish_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     report(core, ReportPayload::Counts(vec![count]))
 }
 
-fn names_of(core: &Core, call: &CoreCall<'_>, family: SubscriptionKind) -> CoreReport {
+fn names_of(core: &Core, call: &CoreCall<'_>, subscription_kind: SubscriptionKind) -> CoreReport {
     let is_wanted = |name: &[u8]| {
         call.args
             .get(2)
             .is_none_or(|pattern| glob::matches(pattern, name, glob::MatchCase::Sensitive))
     };
-    let names =
-        core.channels().names(family).filter(|name| is_wanted(name)).map(|name| name.to_vec());
+    let names = core
+        .channels()
+        .names(subscription_kind)
+        .filter(|name| is_wanted(name))
+        .map(|name| name.to_vec());
     report(core, ReportPayload::Names(names.collect()))
 }
 
@@ -245,8 +264,9 @@ fn patterns_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     names_of(core, call, SubscriptionKind::Pattern)
 }
 
-fn counts_of(core: &Core, call: &CoreCall<'_>, family: SubscriptionKind) -> CoreReport {
-    let counts = call.args.from(2).iter().map(|name| core.channels().count(family, name));
+fn counts_of(core: &Core, call: &CoreCall<'_>, subscription_kind: SubscriptionKind) -> CoreReport {
+    let counts =
+        call.args.from(2).iter().map(|name| core.channels().count(subscription_kind, name));
     report(core, ReportPayload::Counts(counts.collect()))
 }
 
@@ -281,17 +301,27 @@ fn merge_sum(_: &mut Core, _: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &
     reply.integer(sums(reports, 1)[0] as i64);
 }
 
-fn names(_: &mut Core, _: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut Reply<'_>) {
+fn merge_names(_: &mut Core, _: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut Reply<'_>) {
     let names = all_names(reports);
     reply.array(names.len());
     names.iter().for_each(|name| reply.bulk(name));
 }
 
-fn count_names(_: &mut Core, _: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut Reply<'_>) {
+fn merge_name_count(
+    _: &mut Core,
+    _: &MergeCall<'_>,
+    reports: Vec<CoreReport>,
+    reply: &mut Reply<'_>,
+) {
     reply.integer(all_names(reports).len() as i64);
 }
 
-fn counts(_: &mut Core, call: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut Reply<'_>) {
+fn merge_counts(
+    _: &mut Core,
+    call: &MergeCall<'_>,
+    reports: Vec<CoreReport>,
+    reply: &mut Reply<'_>,
+) {
     let names = call.args.from(2);
     let sums = sums(reports, names.len());
     reply.array(2 * names.len());

@@ -1,7 +1,7 @@
 //! The CLIENT subcommands that read or set the state of the calling connection. Those that affect
 //! all connections are in [`super::clients`].
 
-use eagle_shard::{command::args::is, error::Error};
+use eagle_shard::{command::args::is_keyword, error::Error};
 
 use super::{
     clients,
@@ -114,12 +114,12 @@ fn help(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 fn durability(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     const NO_POOL: &str = "ERR nothing is kept without a pool, so no reply can promise it";
     let arg = &call.args[2];
-    let requested = SyncMode::ALL.into_iter().find(|mode| is(arg, mode.name()));
-    if requested.is_none() && !is(arg, "DEFAULT") {
+    let requested = SyncMode::ALL.into_iter().find(|mode| is_keyword(arg, mode.name()));
+    if requested.is_none() && !is_keyword(arg, "DEFAULT") {
         return Err(Error::Syntax);
     }
     if !core.is_persistent() && requested.is_some_and(|mode| mode != SyncMode::No) {
-        return Err(Error::Line(NO_POOL));
+        return Err(Error::Message(NO_POOL));
     }
     call.session.options.durability = requested;
     call.reply.ok();
@@ -141,7 +141,7 @@ fn getname(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 }
 
 fn getredir(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
-    call.reply.integer(call.session.redirected_to());
+    call.reply.integer(call.session.tracking_redirect_id());
     Ok(())
 }
 
@@ -153,9 +153,9 @@ fn setname(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 
 fn setinfo(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     let (option, value) = (&call.args[2], &call.args[3]);
-    let field = if is(option, "lib-name") {
+    let field = if is_keyword(option, "lib-name") {
         &mut call.session.identity.lib_name
-    } else if is(option, "lib-ver") {
+    } else if is_keyword(option, "lib-ver") {
         &mut call.session.identity.lib_ver
     } else {
         let line = [b"ERR Unrecognized option '", option, b"'"].concat();
@@ -187,7 +187,7 @@ fn no_evict(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 
 /// Unknown capabilities are ignored.
 fn capa(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
-    if call.args.from(2).iter().any(|capability| is(capability, "REDIRECT")) {
+    if call.args.from(2).iter().any(|capability| is_keyword(capability, "REDIRECT")) {
         call.session.enable_redirects();
     }
     call.reply.ok();
@@ -202,8 +202,8 @@ fn no_touch(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 
 fn import_source(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     let is_on = parse_on_off(&call.args[2])?;
-    if is_on && !core.config().is_importing {
-        return Err(Error::Line("ERR Server is not in import mode"));
+    if is_on && !core.config().is_import_mode {
+        return Err(Error::Message("ERR Server is not in import mode"));
     }
     call.session.set_import_source(is_on);
     call.reply.ok();
@@ -212,8 +212,8 @@ fn import_source(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> 
 
 fn parse_on_off(arg: &[u8]) -> Result<bool, Error> {
     match arg {
-        arg if is(arg, "ON") => Ok(true),
-        arg if is(arg, "OFF") => Ok(false),
+        arg if is_keyword(arg, "ON") => Ok(true),
+        arg if is_keyword(arg, "OFF") => Ok(false),
         _ => Err(Error::Syntax),
     }
 }
@@ -221,12 +221,12 @@ fn parse_on_off(arg: &[u8]) -> Result<bool, Error> {
 /// Only ON gets a reply.
 fn reply(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     match &call.args[2] {
-        arg if is(arg, "ON") => {
-            call.session.set_reply_mode(MuteMode::Off);
+        arg if is_keyword(arg, "ON") => {
+            call.session.set_reply_mode(MuteMode::Unmuted);
             call.reply.ok();
         }
-        arg if is(arg, "OFF") => call.session.set_reply_mode(MuteMode::On),
-        arg if is(arg, "SKIP") => call.session.set_reply_mode(MuteMode::ThisAndNext),
+        arg if is_keyword(arg, "OFF") => call.session.set_reply_mode(MuteMode::All),
+        arg if is_keyword(arg, "SKIP") => call.session.set_reply_mode(MuteMode::ThisAndNext),
         _ => return Err(Error::Syntax),
     }
     Ok(())

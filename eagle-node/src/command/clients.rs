@@ -4,7 +4,7 @@
 use ahash::AHashMap;
 use eagle_resp::{Args, Reply, number};
 use eagle_shard::{
-    command::args::{self, is},
+    command::args::{self, is_keyword},
     error::Error,
 };
 
@@ -71,17 +71,17 @@ enum ClientType {
 impl ClientType {
     fn parse(arg: &[u8]) -> Result<Self, FilterError> {
         match arg {
-            arg if is(arg, "normal") => Ok(Self::Normal),
-            arg if is(arg, "master") || is(arg, "primary") => Ok(Self::Primary),
-            arg if is(arg, "slave") || is(arg, "replica") => Ok(Self::Replica),
-            arg if is(arg, "pubsub") => Ok(Self::PubSub),
+            arg if is_keyword(arg, "normal") => Ok(Self::Normal),
+            arg if is_keyword(arg, "master") || is_keyword(arg, "primary") => Ok(Self::Primary),
+            arg if is_keyword(arg, "slave") || is_keyword(arg, "replica") => Ok(Self::Replica),
+            arg if is_keyword(arg, "pubsub") => Ok(Self::PubSub),
             _ => Err(FilterError::Line([b"ERR Unknown client type '", arg, b"'"].concat())),
         }
     }
 
     fn matches(self, session: &Session) -> bool {
         self == match session {
-            primary if primary.is_primary() => Self::Primary,
+            primary if primary.is_primary_link() => Self::Primary,
             replica if replica.is_replica() => Self::Replica,
             subscriber if subscriber.is_subscriber() => Self::PubSub,
             _ => Self::Normal,
@@ -122,7 +122,7 @@ impl<'a> ClientFilter<'a> {
     /// Parses the filter of `CLIENT LIST`. If `acl` is given, the user must exist in it.
     fn parse_list(args: Args<'a>, acl: Option<&Acl>) -> Result<Self, FilterError> {
         // As in Redis, an extra argument is reported before an unknown type.
-        if args.len() == 5 && !is(&args[2], "ID") {
+        if args.len() == 5 && !is_keyword(&args[2], "ID") {
             return Err(Error::Syntax.into());
         }
         // As in Redis, a negative ID is valid and matches no client.
@@ -147,7 +147,7 @@ impl<'a> ClientFilter<'a> {
         let mut at = 2;
         while let Some(option) = args.get(at) {
             let value = args.get(at + 1).ok_or(Error::Syntax)?;
-            at = if is(option, "ID") {
+            at = if is_keyword(option, "ID") {
                 self.parse_ids(args, at + 1, ids)?
             } else {
                 self.parse_option(option, value, acl)?;
@@ -172,11 +172,11 @@ impl<'a> ClientFilter<'a> {
         self.ids.clear();
         // As in Redis, CLIENT LIST treats anything that is not an option as an invalid ID.
         let is_id = |arg: &[u8]| {
-            is_number(arg) || id_min < 0 && !OPTIONS.iter().any(|option| is(arg, option))
+            is_number(arg) || id_min < 0 && !OPTIONS.iter().any(|option| is_keyword(arg, option))
         };
         while let Some(arg) = args.get(at).filter(|arg| at == start || is_id(arg)) {
             let id = number::parse_i64(arg).filter(|id| *id >= id_min);
-            let id = id.ok_or(Error::Line(error_line))?;
+            let id = id.ok_or(Error::Message(error_line))?;
             self.ids.entry(u64::try_from(id).unwrap_or(0)).or_insert(at);
             at += 1;
         }
@@ -190,24 +190,32 @@ impl<'a> ClientFilter<'a> {
         acl: Option<&Acl>,
     ) -> Result<(), FilterError> {
         match option {
-            option if is(option, "MAXAGE") => {
+            option if is_keyword(option, "MAXAGE") => {
                 let age = number::parse_i64(value);
-                let age = age.ok_or(Error::Line("ERR maxage is not an integer or out of range"))?;
+                let age =
+                    age.ok_or(Error::Message("ERR maxage is not an integer or out of range"))?;
                 let age = u64::try_from(age).ok().filter(|age| *age > 0);
                 self.age_s_min =
-                    Some(age.ok_or(Error::Line("ERR maxage should be greater than 0"))?);
+                    Some(age.ok_or(Error::Message("ERR maxage should be greater than 0"))?);
             }
-            option if is(option, "TYPE") => self.kind = Some(ClientType::parse(value)?),
-            option if is(option, "ADDR") => self.addr = Some(value),
-            option if is(option, "LADDR") => self.laddr = Some(value),
-            option if is(option, "USER") && acl.is_none_or(|acl| acl.user(value).is_some()) => {
+            option if is_keyword(option, "TYPE") => self.kind = Some(ClientType::parse(value)?),
+            option if is_keyword(option, "ADDR") => self.addr = Some(value),
+            option if is_keyword(option, "LADDR") => self.laddr = Some(value),
+            option
+                if is_keyword(option, "USER")
+                    && acl.is_none_or(|acl| acl.user(value).is_some()) =>
+            {
                 self.user = Some(value);
             }
-            option if is(option, "USER") => {
+            option if is_keyword(option, "USER") => {
                 return Err(FilterError::Line([b"ERR No such user '", value, b"'"].concat()));
             }
-            option if is(option, "SKIPME") && is(value, "YES") => self.skip_me = true,
-            option if is(option, "SKIPME") && is(value, "NO") => self.skip_me = false,
+            option if is_keyword(option, "SKIPME") && is_keyword(value, "YES") => {
+                self.skip_me = true
+            }
+            option if is_keyword(option, "SKIPME") && is_keyword(value, "NO") => {
+                self.skip_me = false
+            }
             _ => return Err(FilterError::Error(Error::Syntax)),
         }
         Ok(())
@@ -272,7 +280,7 @@ fn kill_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     let killed: Vec<_> = core.sessions().filter(is_match).map(|session| session.conn).collect();
     for conn in &killed {
         // The calling client still gets its reply.
-        core.kill(*conn, is_origin_core && *conn == call.conn);
+        core.kill_client(*conn, is_origin_core && *conn == call.conn);
     }
     let primary = core.describe_primary_link(call.now).filter(|link| is_match(&link));
     let links = primary.is_some_and(|link| core.shared().primary_link.kill_connection(link.id));
@@ -314,9 +322,9 @@ fn parse_unblock(args: Args<'_>) -> Result<(u64, UnblockMode), Error> {
     const INVALID_REASON: &str = "ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR";
     let mode = match args.get(3) {
         None => UnblockMode::Timeout,
-        Some(reason) if is(reason, "TIMEOUT") => UnblockMode::Timeout,
-        Some(reason) if is(reason, "ERROR") => UnblockMode::Error,
-        Some(_) => return Err(Error::Line(INVALID_REASON)),
+        Some(reason) if is_keyword(reason, "TIMEOUT") => UnblockMode::Timeout,
+        Some(reason) if is_keyword(reason, "ERROR") => UnblockMode::Error,
+        Some(_) => return Err(Error::Message(INVALID_REASON)),
     };
     // No client has an ID below 1.
     Ok((u64::try_from(args::integer(&args[2])?).unwrap_or(0), mode))

@@ -110,12 +110,9 @@ fn rewrite_begin(core: &mut Core, _: &mut NodeCall<'_>) -> Result<StartOutcome, 
 /// directive.
 pub(super) fn rewrite(core: &Core, include_defaults: bool) -> Result<StartOutcome, Error> {
     if core.config().config_file.is_empty() {
-        return Err(Error::Line("ERR The server is running without a config file"));
+        return Err(Error::Message("ERR The server is running without a config file"));
     }
-    Ok(StartOutcome::BackgroundJob(
-        JobTask::RewriteFile { is_exhaustive: include_defaults },
-        log_rewritten,
-    ))
+    Ok(StartOutcome::BackgroundJob(JobTask::RewriteConfigFile { include_defaults }, log_rewritten))
 }
 
 fn log_rewritten(config: &Config, _: Args<'_>) {

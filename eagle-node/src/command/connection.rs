@@ -4,7 +4,7 @@ use super::channels::write_subscriber_pong;
 use eagle_resp::{Protocol, number};
 use eagle_shard::{
     call::DbId,
-    command::args::{self, is},
+    command::args::{self, is_keyword},
     error::Error,
 };
 
@@ -75,7 +75,7 @@ fn reset(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     session.fieldsets.clear();
     core.remove_monitor(session);
     session.options.durability = None;
-    session.set_reply_mode(MuteMode::Off);
+    session.set_reply_mode(MuteMode::Unmuted);
     call.reply.protocol = Protocol::Resp2;
     call.reply.simple("RESET");
     Ok(())
@@ -87,7 +87,7 @@ fn auth(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     let args = call.args;
     match args.len() {
         2 if core.config().acl.default_user().needs_no_password() => {
-            return Err(Error::Line(NO_PASSWORD));
+            return Err(Error::Message(NO_PASSWORD));
         }
         2 => authenticate(core, call, DEFAULT_USER, &args[1])?,
         3 => authenticate(core, call, &args[1], &args[2])?,
@@ -113,7 +113,7 @@ fn authenticate(
     if core.shared().login_limiter.is_locked_out(&call.session.peer, user, limit, now_us) {
         // These attempts are not logged individually, but the counter shows that they continue.
         core.count_denied(DenialReason::Auth);
-        return Err(Error::Line(TOO_OFTEN));
+        return Err(Error::Message(TOO_OFTEN));
     }
     match config.acl.user(user) {
         Some(known) if known.accepts_password(password) => {
@@ -141,7 +141,7 @@ fn authenticate(
                 [&call.args[0], user],
                 call.now,
             );
-            Err(Error::Line(WRONG_PASSWORD))
+            Err(Error::Message(WRONG_PASSWORD))
         }
     }
 }
@@ -156,20 +156,20 @@ fn hello(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
         None => call.session.protocol,
         Some(Some(2)) => Protocol::Resp2,
         Some(Some(3)) => Protocol::Resp3,
-        Some(Some(_)) => return Err(Error::Line("NOPROTO unsupported protocol version")),
+        Some(Some(_)) => return Err(Error::Message("NOPROTO unsupported protocol version")),
         Some(None) => {
-            return Err(Error::Line("ERR Protocol version is not an integer or out of range"));
+            return Err(Error::Message("ERR Protocol version is not an integer or out of range"));
         }
     };
     let (mut name, mut login) = (None, None);
     let mut at = 2;
     while let Some(option) = args.get(at) {
         match (args.get(at + 1), args.get(at + 2)) {
-            (Some(user), Some(password)) if is(option, "AUTH") => {
+            (Some(user), Some(password)) if is_keyword(option, "AUTH") => {
                 login = Some((user, password));
                 at += 3;
             }
-            (Some(given), _) if is(option, "SETNAME") => {
+            (Some(given), _) if is_keyword(option, "SETNAME") => {
                 name = Some(checked_name(given)?);
                 at += 2;
             }
@@ -184,7 +184,7 @@ fn hello(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
         authenticate(core, call, user, password)?;
     }
     if !call.session.is_authenticated() {
-        return Err(Error::Line(UNAUTHENTICATED));
+        return Err(Error::Message(UNAUTHENTICATED));
     }
     if let Some(name) = name {
         call.session.identity.name = name.to_vec();
@@ -223,7 +223,9 @@ pub(super) fn checked_name(name: &[u8]) -> Result<&[u8], Error> {
     if is_printable_token(name) {
         Ok(name)
     } else {
-        Err(Error::Line("ERR Client names cannot contain spaces, newlines or special characters."))
+        Err(Error::Message(
+            "ERR Client names cannot contain spaces, newlines or special characters.",
+        ))
     }
 }
 

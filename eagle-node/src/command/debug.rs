@@ -11,7 +11,7 @@ use eagle_resp::{Args, Reply, number};
 use eagle_shard::{
     DataDigest,
     call::DbId,
-    command::args::{self, is},
+    command::args::{self, is_keyword},
     error::Error,
     glob,
 };
@@ -120,17 +120,21 @@ impl<'a> DebugTask<'a> {
     fn parse(args: Args<'a>) -> Result<Option<Self>, Error> {
         let name = &args[1];
         let task = match args.len() {
-            2 if is(name, "DIGEST") => Some(Self::Digest),
-            2.. if is(name, "DIGEST-VALUE") => Some(Self::ValueDigests),
-            2.. if is(name, "RELOAD") => Some(Self::Reload),
-            3 if is(name, "OBJECT") => Some(Self::Object),
-            3 if is(name, "SET-ACTIVE-EXPIRE") => {
+            2 if is_keyword(name, "DIGEST") => Some(Self::Digest),
+            2.. if is_keyword(name, "DIGEST-VALUE") => Some(Self::ValueDigests),
+            2.. if is_keyword(name, "RELOAD") => Some(Self::Reload),
+            3 if is_keyword(name, "OBJECT") => Some(Self::Object),
+            3 if is_keyword(name, "SET-ACTIVE-EXPIRE") => {
                 Some(Self::ActiveExpire(leading_integer(&args[2]) != 0))
             }
-            3 if is(name, "PAUSE-CRON") => Some(Self::PauseCron(leading_integer(&args[2]) != 0)),
-            3..=5 if is(name, "POPULATE") => Some(Self::Populate(PopulateArgs::parse(args)?)),
-            2 if is(name, "CONFIG-REWRITE-FORCE-ALL") => Some(Self::RewriteFile),
-            3 if is(name, "SLEEP") => {
+            3 if is_keyword(name, "PAUSE-CRON") => {
+                Some(Self::PauseCron(leading_integer(&args[2]) != 0))
+            }
+            3..=5 if is_keyword(name, "POPULATE") => {
+                Some(Self::Populate(PopulateArgs::parse(args)?))
+            }
+            2 if is_keyword(name, "CONFIG-REWRITE-FORCE-ALL") => Some(Self::RewriteFile),
+            3 if is_keyword(name, "SLEEP") => {
                 let seconds = str::from_utf8(&args[2])
                     .ok()
                     .and_then(|text| text.parse::<f64>().ok())
@@ -162,7 +166,7 @@ fn begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error
     const OPTIONS: &str = "ERR DEBUG RELOAD only supports the MERGE, NOFLUSH and NOSAVE options.";
     const NO_FILE: &str = "ERR Error trying to load the RDB dump, check server logs.";
     if !core.config().enable_debug_command.allows(call.session.peer.is_local()) {
-        return Err(Error::Line(NOT_ALLOWED));
+        return Err(Error::Message(NOT_ALLOWED));
     }
     match DebugTask::parse(call.args)? {
         Some(DebugTask::Populate(keys))
@@ -171,14 +175,15 @@ fn begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error
             Err(Error::StringTooLong)
         }
         Some(DebugTask::Reload) => {
-            let known =
-                |option: &[u8]| ["MERGE", "NOFLUSH", "NOSAVE"].iter().any(|arg| is(option, arg));
+            let known = |option: &[u8]| {
+                ["MERGE", "NOFLUSH", "NOSAVE"].iter().any(|arg| is_keyword(option, arg))
+            };
             if !call.args.iter().skip(2).all(known) {
-                return Err(Error::Line(OPTIONS));
+                return Err(Error::Message(OPTIONS));
             }
             // No RDB file is written, so there is none to load in place of the current data.
-            if call.args.iter().skip(2).any(|option| is(option, "NOSAVE")) {
-                return Err(Error::Line(NO_FILE));
+            if call.args.iter().skip(2).any(|option| is_keyword(option, "NOSAVE")) {
+                return Err(Error::Message(NO_FILE));
             }
             Ok(fan_out_atomically(call.session))
         }
@@ -191,60 +196,63 @@ fn begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error
 
 /// Fans out at a point where no transaction or script is in progress.
 fn fan_out_atomically(session: &Session) -> StartOutcome {
-    if session.keys_are_locked() { StartOutcome::FanOut } else { StartOutcome::LockAll }
+    if session.keys_are_locked() { StartOutcome::FanOut } else { StartOutcome::LockAllAndRestart }
 }
 
 /// Runs the subcommands that need only the client's core.
 fn run_locally(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     let args = call.args;
     match (args.len(), &args[1]) {
-        (2, name) if is(name, "HELP") => write_help("DEBUG", HELP, &mut call.reply),
-        (2, name) if is(name, "CHANGE-REPL-ID") => {
+        (2, name) if is_keyword(name, "HELP") => write_help("DEBUG", HELP, &mut call.reply),
+        (2, name) if is_keyword(name, "CHANGE-REPL-ID") => {
             tracing::warn!("a client changed the replication ID");
             core.shared().replication_id.reset();
             call.reply.ok();
         }
-        (3, name) if is(name, "LOG") => {
+        (3, name) if is_keyword(name, "LOG") => {
             tracing::warn!("DEBUG LOG: {}", String::from_utf8_lossy(&args[2]));
             call.reply.ok();
         }
-        (3, name) if is(name, "ERROR") => {
+        (3, name) if is_keyword(name, "ERROR") => {
             let line: Vec<u8> = args[2]
                 .iter()
                 .map(|byte| if b"\r\n".contains(byte) { b' ' } else { *byte })
                 .collect();
             reply_error(core, call, &line);
         }
-        (3, name) if is(name, "QUICKLIST-PACKED-THRESHOLD") => {
+        (3, name) if is_keyword(name, "QUICKLIST-PACKED-THRESHOLD") => {
             const INVALID_THRESHOLD: &str =
                 "ERR argument must be a memory value bigger than 1 and smaller than 4gb";
             const THRESHOLD_MAX: u64 = 4 << 30;
             let bytes = crate::config::format::parse_size(&args[2])
-                .ok_or(Error::Line(INVALID_THRESHOLD))?;
+                .ok_or(Error::Message(INVALID_THRESHOLD))?;
             if bytes >= THRESHOLD_MAX {
-                return Err(Error::Line(INVALID_THRESHOLD));
+                return Err(Error::Message(INVALID_THRESHOLD));
             }
             call.reply.ok();
         }
-        (3, name) if is(name, "PROTOCOL") => samples::write(&args[2], &mut call.reply)?,
-        (4, name) if is(name, "REPLYBUFFER") && is(&args[2], "PEAK-RESET-TIME") => {
-            if !is(&args[3], "NEVER") && !is(&args[3], "RESET") {
+        (3, name) if is_keyword(name, "PROTOCOL") => samples::write(&args[2], &mut call.reply)?,
+        (4, name) if is_keyword(name, "REPLYBUFFER") && is_keyword(&args[2], "PEAK-RESET-TIME") => {
+            if !is_keyword(&args[3], "NEVER") && !is_keyword(&args[3], "RESET") {
                 args::integer(&args[3])?;
             }
             call.reply.ok();
         }
-        (4, name) if is(name, "REPLYBUFFER") && is(&args[2], "RESIZING") => call.reply.ok(),
+        (4, name) if is_keyword(name, "REPLYBUFFER") && is_keyword(&args[2], "RESIZING") => {
+            call.reply.ok()
+        }
         (3, name)
-            if is(name, "SET-DISABLE-DENY-SCRIPTS") || is(name, "SET-SKIP-CHECKSUM-VALIDATION") =>
+            if is_keyword(name, "SET-DISABLE-DENY-SCRIPTS")
+                || is_keyword(name, "SET-SKIP-CHECKSUM-VALIDATION") =>
         {
             call.reply.ok();
         }
-        (3..=5, name) if is(name, "STORAGE") => inject_storage_fault(core, call)?,
-        (4, name) if is(name, "STRINGMATCH-LEN") => {
+        (3..=5, name) if is_keyword(name, "STORAGE") => inject_storage_fault(core, call)?,
+        (4, name) if is_keyword(name, "STRINGMATCH-LEN") => {
             const LEN_MAX: i64 = 1 << 20;
             let len = args::integer(&args[2])?;
             if !(0..=LEN_MAX).contains(&len) {
-                return Err(Error::Line(
+                return Err(Error::Message(
                     "ERR value is out of range, must be between 0 and 1048576",
                 ));
             }
@@ -265,19 +273,19 @@ fn inject_storage_fault(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), 
     let code =
         |at| i32::try_from(number(at)?).ok().filter(|code| *code > 0).ok_or(Error::NotInteger);
     let (fault, next) = match arg {
-        arg if is(arg, "OFF") => {
+        arg if is_keyword(arg, "OFF") => {
             core.shared().faults.clear();
             call.reply.ok();
             return Ok(());
         }
-        arg if is(arg, "DELAY-SYNC") => {
+        arg if is_keyword(arg, "DELAY-SYNC") => {
             let ms = u64::try_from(number(3)?).map_err(|_| Error::NotInteger)?;
             (StorageFault::DelaySync(ms), 4)
         }
-        arg if is(arg, "FAIL-WRITE") => (StorageFault::FailWrite(code(3)?), 4),
-        arg if is(arg, "FAIL-SYNC") => (StorageFault::FailSync(code(3)?), 4),
-        arg if is(arg, "SHORT-WRITE") => (StorageFault::ShortWrite, 3),
-        arg if is(arg, "ENOSPC-GROWTH") => (StorageFault::NoSpace, 3),
+        arg if is_keyword(arg, "FAIL-WRITE") => (StorageFault::FailWrite(code(3)?), 4),
+        arg if is_keyword(arg, "FAIL-SYNC") => (StorageFault::FailSync(code(3)?), 4),
+        arg if is_keyword(arg, "SHORT-WRITE") => (StorageFault::ShortWrite, 3),
+        arg if is_keyword(arg, "ENOSPC-GROWTH") => (StorageFault::NoSpace, 3),
         _ => return Err(Error::Syntax),
     };
     let only_core = match args.len() - next {
@@ -329,7 +337,7 @@ fn per_core(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
         }
         DebugTask::Populate(keys) => match keys.create_keys(core, call) {
             // The reply promises the same durability as a reply to SET.
-            Ok(()) => core.report_synced(0..u64::MAX),
+            Ok(()) => core.report_synced_in_window(0..u64::MAX),
             Err(error) => {
                 let mut line = String::new();
                 error.write(&mut line);
@@ -353,7 +361,7 @@ fn describe_keys(
 ) -> Vec<(usize, String)> {
     let mut descriptions = Vec::new();
     for (index, bytes) in call.args.iter().enumerate().skip(2) {
-        if !core.owns(bytes) {
+        if !core.owns_key(bytes) {
             continue;
         }
         let key = core.shard().key(bytes);

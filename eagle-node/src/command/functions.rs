@@ -10,7 +10,7 @@
 
 use eagle_resp::{Args, Reply};
 use eagle_shard::{
-    command::args::is,
+    command::args::is_keyword,
     error::Error,
     glob::{self, MatchCase},
 };
@@ -118,7 +118,7 @@ fn help(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 fn load(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     let (mut replaces, last) = (false, call.args.len() - 1);
     for option in call.args.iter().take(last).skip(2) {
-        if !is(option, "REPLACE") {
+        if !is_keyword(option, "REPLACE") {
             let line = [b"ERR Unknown option given: ", option].concat();
             reply_error(core, call, &line);
             return Ok(StartOutcome::Replied);
@@ -142,8 +142,8 @@ fn delete(_: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> 
 fn flush(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     match (call.args.len(), call.args.get(2)) {
         (2, _) => {}
-        (3, Some(arg)) if is(arg, "ASYNC") || is(arg, "SYNC") => {}
-        (3, _) => return Err(Error::Line("ERR FUNCTION FLUSH only supports SYNC|ASYNC option")),
+        (3, Some(arg)) if is_keyword(arg, "ASYNC") || is_keyword(arg, "SYNC") => {}
+        (3, _) => return Err(Error::Message("ERR FUNCTION FLUSH only supports SYNC|ASYNC option")),
         _ => {
             reply_subcommand_arity_error(core, call, "FUNCTION");
             return Ok(StartOutcome::Replied);
@@ -159,13 +159,13 @@ fn restore(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Err
     }
     let policy = match call.args.get(3) {
         None => RestorePolicy::Append,
-        Some(arg) if is(arg, "APPEND") => RestorePolicy::Append,
-        Some(arg) if is(arg, "REPLACE") => RestorePolicy::Replace,
-        Some(arg) if is(arg, "FLUSH") => RestorePolicy::Flush,
+        Some(arg) if is_keyword(arg, "APPEND") => RestorePolicy::Append,
+        Some(arg) if is_keyword(arg, "REPLACE") => RestorePolicy::Replace,
+        Some(arg) if is_keyword(arg, "FLUSH") => RestorePolicy::Flush,
         Some(_) => {
             const INVALID_POLICY: &str =
                 "ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.";
-            return Err(Error::Line(INVALID_POLICY));
+            return Err(Error::Message(INVALID_POLICY));
         }
     };
     Ok(begin_change(call.session, || LibraryChange::Restore {
@@ -179,7 +179,7 @@ fn begin_change(session: &Session, make_change: impl FnOnce() -> LibraryChange) 
     if session.keys_are_locked() {
         StartOutcome::BackgroundJob(JobTask::ChangeLibraries(make_change()), log_changed)
     } else {
-        StartOutcome::LockAll
+        StartOutcome::LockAllAndRestart
     }
 }
 
@@ -208,11 +208,11 @@ fn list(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     let (mut pattern, mut has_code) = (None, false);
     let mut args = call.args.iter().skip(2);
     while let Some(arg) = args.next() {
-        if !has_code && is(arg, "WITHCODE") {
+        if !has_code && is_keyword(arg, "WITHCODE") {
             has_code = true;
-        } else if pattern.is_none() && is(arg, "LIBRARYNAME") {
+        } else if pattern.is_none() && is_keyword(arg, "LIBRARYNAME") {
             pattern =
-                Some(args.next().ok_or(Error::Line("ERR library name argument was not given"))?);
+                Some(args.next().ok_or(Error::Message("ERR library name argument was not given"))?);
         } else {
             let line = [b"ERR Unknown argument ", arg].concat();
             reply_error(core, call, &line);
@@ -251,8 +251,8 @@ fn describe_library(library: &FunctionLibrary, has_code: bool, reply: &mut Reply
             None => reply.null(),
         }
         reply.bulk(b"flags");
-        reply.set(member.declared.names().count());
-        member.declared.names().for_each(|flag| reply.simple(flag));
+        reply.set(member.declared_flags.names().count());
+        member.declared_flags.names().for_each(|flag| reply.simple(flag));
     }
     if has_code {
         reply.bulk(b"library_code");
@@ -267,7 +267,7 @@ pub(super) fn begin_fan_out(_: &mut Core, _: &mut NodeCall<'_>) -> Result<StartO
 /// Kills this core's busy scripts or functions, unless they have written.
 pub(super) fn kill_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     let payload =
-        ReportPayload::ScriptKilled(core.kill_busy_scripts(is(&call.args[0], "FUNCTION")));
+        ReportPayload::ScriptKilled(core.kill_busy_scripts(is_keyword(&call.args[0], "FUNCTION")));
     CoreReport { core: core.id(), payload }
 }
 
@@ -294,16 +294,16 @@ pub(super) fn kill_merge(
 fn stats_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     CoreReport {
         core: core.id(),
-        payload: ReportPayload::Running(core.longest_running_script(call.now)),
+        payload: ReportPayload::LongestScript(core.longest_running_script(call.now)),
     }
 }
 
 fn stats(core: &mut Core, call: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut Reply<'_>) {
     let runs = reports.into_iter().filter_map(|report| match report.payload {
-        ReportPayload::Running(run) => run,
+        ReportPayload::LongestScript(run) => run,
         _ => None,
     });
-    let longest: Option<RunningScript> = runs.max_by_key(|run| run.ms);
+    let longest: Option<RunningScript> = runs.max_by_key(|run| run.elapsed_ms);
     if longest.as_ref().is_some_and(|run| run.is_busy && !run.is_function) {
         return reply_merge_error(core, call, BUSY_SCRIPT, reply);
     }
@@ -319,7 +319,7 @@ fn stats(core: &mut Core, call: &MergeCall<'_>, reports: Vec<CoreReport>, reply:
             reply.array(run.command.as_args().len());
             run.command.as_args().iter().for_each(|arg| reply.bulk(arg));
             reply.bulk(b"duration_ms");
-            reply.integer(run.ms as i64);
+            reply.integer(run.elapsed_ms as i64);
         }
     }
     let libraries = core.scripts().libraries.clone();

@@ -22,7 +22,7 @@ pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
 fn prepare(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     let fields: Vec<Box<[u8]>> = call.args.iter().skip(3).map(Box::from).collect();
     if fields.iter().collect::<HashSet<_>>().len() < fields.len() {
-        return Err(Error::Line("ERR duplicate field name in fieldset"));
+        return Err(Error::Message("ERR duplicate field name in fieldset"));
     }
     call.session.fieldsets.insert(call.args[2].into(), fields);
     call.reply.ok();

@@ -2,7 +2,7 @@
 
 use eagle_resp::{Args, Reply};
 use eagle_shard::{
-    command::args::{self, OptionParser, is},
+    command::args::{self, OptionParser, is_keyword},
     error::Error,
     slot::SlotId,
 };
@@ -60,9 +60,9 @@ fn parse_bounded(options: &mut OptionParser<'_>, min: i64, max: i64) -> Result<u
 
 fn parse_start(args: Args<'_>) -> Result<HotKeyOptions, Error> {
     const METRICS: Error =
-        Error::Line("ERR METRICS must be followed by their number, and by CPU, NET or both");
+        Error::Message("ERR METRICS must be followed by their number, and by CPU, NET or both");
     let mut options = OptionParser::new(args, 2);
-    if !options.next().is_some_and(|arg| is(arg, "METRICS")) {
+    if !options.next().is_some_and(|arg| is_keyword(arg, "METRICS")) {
         return Err(METRICS);
     }
     let metrics = parse_bounded(&mut options, 1, 2).map_err(|_| METRICS)?;
@@ -71,8 +71,8 @@ fn parse_start(args: Args<'_>) -> Result<HotKeyOptions, Error> {
         HotKeyOptions { by_time: false, by_bytes: false, count, duration_s, sample_ratio, slots };
     for _ in 0..metrics {
         let metric = match options.value().map_err(|_| METRICS)? {
-            arg if is(arg, "CPU") => &mut settings.by_time,
-            arg if is(arg, "NET") => &mut settings.by_bytes,
+            arg if is_keyword(arg, "CPU") => &mut settings.by_time,
+            arg if is_keyword(arg, "NET") => &mut settings.by_bytes,
             _ => return Err(METRICS),
         };
         if std::mem::replace(metric, true) {
@@ -81,16 +81,16 @@ fn parse_start(args: Args<'_>) -> Result<HotKeyOptions, Error> {
     }
     while let Some(arg) = options.next() {
         match arg {
-            _ if is(arg, "COUNT") => {
+            _ if is_keyword(arg, "COUNT") => {
                 settings.count = parse_bounded(&mut options, 1, COUNT_MAX)? as usize;
             }
-            _ if is(arg, "DURATION") => {
+            _ if is_keyword(arg, "DURATION") => {
                 settings.duration_s = parse_bounded(&mut options, 1, i64::MAX)?;
             }
-            _ if is(arg, "SAMPLE") => {
+            _ if is_keyword(arg, "SAMPLE") => {
                 settings.sample_ratio = parse_bounded(&mut options, 1, i64::MAX)?;
             }
-            _ if is(arg, "SLOTS") => {
+            _ if is_keyword(arg, "SLOTS") => {
                 for _ in 0..parse_bounded(&mut options, 1, i64::from(u16::MAX))? {
                     let slot = parse_bounded(&mut options, 0, i64::from(u16::MAX))?;
                     settings.slots.push(SlotId::new(slot as u16).ok_or(Error::OutOfRange)?);
@@ -107,10 +107,10 @@ fn parse_start(args: Args<'_>) -> Result<HotKeyOptions, Error> {
 fn begin_start(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     let settings = parse_start(call.args)?;
     if !settings.slots.is_empty() && !core.config().cluster.is_enabled {
-        return Err(Error::Line("ERR SLOTS can only be used in cluster mode"));
+        return Err(Error::Message("ERR SLOTS can only be used in cluster mode"));
     }
     if core.is_tracking_hot_keys(call.now) {
-        return Err(Error::Line("ERR hotkeys are being tracked already: stop that first"));
+        return Err(Error::Message("ERR hotkeys are being tracked already: stop that first"));
     }
     Ok(StartOutcome::FanOut)
 }
@@ -137,7 +137,7 @@ fn stop(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
 
 fn begin_reset(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     if core.is_tracking_hot_keys(call.now) {
-        return Err(Error::Line("ERR hotkeys are being tracked: stop that first"));
+        return Err(Error::Message("ERR hotkeys are being tracked: stop that first"));
     }
     Ok(StartOutcome::FanOut)
 }
@@ -164,9 +164,9 @@ fn merge_reports(reports: Vec<CoreReport>) -> Option<HotKeyReport> {
     });
     let mut merged = *parts.next()?;
     for part in parts {
-        merged.all.add(part.all);
-        merged.selected.add(part.selected);
-        merged.sampled.add(part.sampled);
+        merged.all_total.add(part.all_total);
+        merged.selected_total.add(part.selected_total);
+        merged.sampled_total.add(part.sampled_total);
         merged.by_time.extend(part.by_time);
         merged.by_bytes.extend(part.by_bytes);
     }
@@ -183,18 +183,18 @@ fn get(_: &mut Core, _: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut Re
     let us = |sum: CostTotal| sum.ns / 1000;
     if has_slot_filter {
         if settings.sample_ratio > 1 {
-            numbers.push(("sampled-commands-selected-slots-us", us(found.sampled)));
+            numbers.push(("sampled-commands-selected-slots-us", us(found.sampled_total)));
         }
-        numbers.push(("all-commands-selected-slots-us", us(found.selected)));
+        numbers.push(("all-commands-selected-slots-us", us(found.selected_total)));
     }
-    numbers.push(("all-commands-all-slots-us", us(found.all)));
+    numbers.push(("all-commands-all-slots-us", us(found.all_total)));
     if has_slot_filter {
         if settings.sample_ratio > 1 {
-            numbers.push(("net-bytes-sampled-commands-selected-slots", found.sampled.bytes));
+            numbers.push(("net-bytes-sampled-commands-selected-slots", found.sampled_total.bytes));
         }
-        numbers.push(("net-bytes-all-commands-selected-slots", found.selected.bytes));
+        numbers.push(("net-bytes-all-commands-selected-slots", found.selected_total.bytes));
     }
-    numbers.push(("net-bytes-all-commands-all-slots", found.all.bytes));
+    numbers.push(("net-bytes-all-commands-all-slots", found.all_total.bytes));
     numbers.push(("collection-start-time-unix-ms", found.start_unix_ms));
     numbers.push(("collection-duration-ms", found.duration_us / 1000));
     if settings.by_time {
@@ -203,7 +203,7 @@ fn get(_: &mut Core, _: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut Re
         numbers.push(("total-cpu-time-sys-ms", system_us / 1000));
     }
     if settings.by_bytes {
-        numbers.push(("total-net-bytes", found.sampled.bytes));
+        numbers.push(("total-net-bytes", found.sampled_total.bytes));
     }
     let lists = usize::from(settings.by_time) + usize::from(settings.by_bytes);
     reply.array(1);
@@ -276,7 +276,7 @@ mod tests {
         assert_eq!(fixture.call(one, start), "+OK\r\n");
         assert!(fixture.call(other, start).starts_with("-ERR hotkeys are being tracked already"));
         assert!(fixture.call(other, "HOTKEYS RESET").starts_with("-ERR hotkeys are being tracked"));
-        fixture.set_lap_us(10);
+        fixture.set_sample_duration_us(10);
         for (nth, key) in ["a", "b", "c", "d", "e"].into_iter().enumerate() {
             for _ in 0..10 * nth {
                 fixture.call(one, &format!("SET {key} 12345"));
@@ -284,7 +284,7 @@ mod tests {
             }
         }
         fixture.call(one, "MGET a b c d e");
-        fixture.set_lap_us(0);
+        fixture.set_sample_duration_us(0);
         let found = fixture.call(other, "HOTKEYS GET");
         assert!(found.starts_with("*1\r\n*"), "{found}");
         assert!(found.contains("$15\r\ntracking-active\r\n:1\r\n"), "{found}");

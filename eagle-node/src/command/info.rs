@@ -8,7 +8,7 @@ pub(crate) mod stats;
 use std::fmt::Write as _;
 
 use eagle_resp::{Args, Reply};
-use eagle_shard::{command::args::is, error::Error};
+use eagle_shard::{command::args::is_keyword, error::Error};
 
 use super::info_sections::SECTIONS;
 use crate::{
@@ -52,11 +52,12 @@ pub(super) struct InfoSection {
 /// The requested sections, in table order.
 fn selected_sections(args: Args<'_>) -> impl Iterator<Item = &'static InfoSection> {
     let requested: Vec<&[u8]> = args.iter().skip(1).collect();
-    let all = requested.iter().any(|name| is(name, "all") || is(name, "everything"));
-    let default = requested.is_empty() || requested.iter().any(|name| is(name, "default"));
+    let all =
+        requested.iter().any(|name| is_keyword(name, "all") || is_keyword(name, "everything"));
+    let default = requested.is_empty() || requested.iter().any(|name| is_keyword(name, "default"));
     let named: Vec<bool> = SECTIONS
         .iter()
-        .map(|section| requested.iter().any(|name| is(name, section.name)))
+        .map(|section| requested.iter().any(|name| is_keyword(name, section.name)))
         .collect();
     let chosen = move |(index, section): &(usize, &InfoSection)| {
         all || default && section.is_default || named[*index]

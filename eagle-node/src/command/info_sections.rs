@@ -139,7 +139,7 @@ fn clients(node: &InfoContext<'_>, text: &mut String) {
     write_field(text, "client_recent_max_input_buffer", metrics.query_bytes_max);
     write_field(text, "client_recent_max_output_buffer", metrics.unsent_bytes_max);
     write_field(text, "blocked_clients", metrics.blocked_clients);
-    write_field(text, "tracking_clients", metrics.tracked[2]);
+    write_field(text, "tracking_clients", metrics.tracking_counts[2]);
     write_field(text, "pubsub_clients", metrics.subscribers);
     write_field(text, "watching_clients", metrics.watching_clients.len());
     write_zeros(text, &["clients_in_timeout_table"]);
@@ -235,7 +235,11 @@ fn persistence(node: &InfoContext<'_>, text: &mut String) {
     write_field(text, "aof_current_rewrite_time_sec", -1);
     write_field(text, "aof_last_bgrewrite_status", "ok");
     write_zeros(text, &["aof_rewrites", "aof_rewrites_consecutive_failures"]);
-    write_field(text, "aof_last_write_status", if metrics.has_failed { "err" } else { "ok" });
+    write_field(
+        text,
+        "aof_last_write_status",
+        if metrics.has_storage_failed { "err" } else { "ok" },
+    );
     write_zeros(
         text,
         &["aof_last_cow_size", "module_fork_in_progress", "module_fork_last_cow_size"],
@@ -272,7 +276,7 @@ fn snapshot_lines(node: &InfoContext<'_>, text: &mut String) {
     );
     write_field(text, "current_save_keys_processed", if_in_progress(done));
     write_field(text, "current_save_keys_total", if_in_progress(total));
-    write_field(text, "rdb_changes_since_last_save", snapshots.changes());
+    write_field(text, "rdb_changes_since_last_save", snapshots.unsaved_changes());
     write_field(text, "rdb_bgsave_in_progress", u8::from(is_in_progress));
     write_field(
         text,
@@ -383,8 +387,8 @@ fn stats(node: &InfoContext<'_>, text: &mut String) {
         ],
     );
     write_zeros(text, &["total_active_defrag_time", "current_active_defrag_time"]);
-    write_field(text, "tracking_total_keys", metrics.tracked[0]);
-    write_field(text, "tracking_total_items", metrics.tracked[1]);
+    write_field(text, "tracking_total_keys", metrics.tracking_counts[0]);
+    write_field(text, "tracking_total_items", metrics.tracking_counts[1]);
     write_field(text, "tracking_total_prefixes", prefixes);
     write_field(text, "unexpected_error_replies", 0);
     write_field(text, "total_error_replies", errors);
@@ -399,8 +403,16 @@ fn io_stats(node: &InfoContext<'_>, text: &mut String) {
     write_field(text, "total_reads_processed", metrics.stats.reads);
     write_field(text, "total_writes_processed", metrics.stats.writes);
     write_zeros(text, &["io_threaded_reads_processed", "io_threaded_writes_processed"]);
-    write_field(text, "client_query_buffer_limit_disconnections", metrics.stats.closed_by_input);
-    write_field(text, "client_output_buffer_limit_disconnections", metrics.stats.closed_by_output);
+    write_field(
+        text,
+        "client_query_buffer_limit_disconnections",
+        metrics.stats.closed_by_input_limit,
+    );
+    write_field(
+        text,
+        "client_output_buffer_limit_disconnections",
+        metrics.stats.closed_by_output_limit,
+    );
     write_zeros(text, &["reply_buffer_shrinks", "reply_buffer_expands"]);
     write_stat(text, metrics, &stats::TURNS);
     write_field(text, "eventloop_duration_sum", metrics.stats.turns_ns / 1000);
@@ -420,7 +432,7 @@ fn io_stats(node: &InfoContext<'_>, text: &mut String) {
         write_field(
             text,
             &format!("acl_access_denied_{name}"),
-            metrics.stats.denied[reason as usize],
+            metrics.stats.acl_denials[reason as usize],
         );
     }
     write_stat(text, metrics, &stats::REQUESTS_SERVED);
@@ -453,21 +465,21 @@ fn replication(node: &InfoContext<'_>, text: &mut String) {
         );
     }
     if node.config.cluster.is_enabled && node.config.replica.primary.is_empty() {
-        write_field(text, "eagle_replicas_in_sync", node.shared.replicas.in_sync());
+        write_field(text, "eagle_replicas_in_sync", node.shared.replicas.in_sync_count());
     }
     write_field(text, "master_failover_state", node.shared.primary_link.failover.get().name());
     let replication_id = node.shared.replication_id.get();
     let (before, end) = replication_id.previous.unzip();
     write_field(text, "master_replid", replication_id.id);
     write_field(text, "master_replid2", before.unwrap_or_else(|| "0".repeat(40).into()));
-    let uses_own_offset = stream.is_own || node.config.replica.primary.is_empty();
+    let uses_own_offset = stream.carries_own_changes || node.config.replica.primary.is_empty();
     write_field(
         text,
         "master_repl_offset",
         if uses_own_offset {
             node.shared.replicas.offset()
         } else {
-            node.shared.primary_link.status().offset
+            node.shared.primary_link.status().applied_offset
         },
     );
     write_field(text, "second_repl_offset", end.map_or(-1, |end| end as i64 + 1));
@@ -495,7 +507,7 @@ fn primary_link_lines(node: &InfoContext<'_>, host: &str, port: &str, text: &mut
         if link.is_up { seconds_since(link.last_io_unix_ms) } else { -1 },
     );
     write_field(text, "master_sync_in_progress", u8::from(link.is_syncing));
-    write_field(text, "slave_read_repl_offset", link.received);
+    write_field(text, "slave_read_repl_offset", link.received_offset);
     write_stat(text, &link, &stats::LINK_OFFSET);
     if link.is_syncing {
         write_field(text, "master_sync_total_bytes", link.sync_total_bytes);

@@ -1,7 +1,7 @@
 //! The COMMAND command: describes the command table to clients.
 
 use eagle_shard::{
-    command::{args::is, describe},
+    command::{args::is_keyword, describe},
     error::Error,
     glob,
     spec::{CommandFlags, KeySpec},
@@ -99,13 +99,17 @@ fn list(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     let args = call.args;
     let listed: Vec<&CommandRow> = match (args.len(), args.get(2), args.get(3), args.get(4)) {
         (2, ..) => all_rows().collect(),
-        (5, Some(filter), Some(by), Some(value)) if is(filter, "FILTERBY") => match by {
-            by if is(by, "MODULE") => {
+        (5, Some(filter), Some(by), Some(value)) if is_keyword(filter, "FILTERBY") => match by {
+            by if is_keyword(by, "MODULE") => {
                 let group = modules::group_of(value);
                 all_rows().filter(|row| group == Some(row.spec.group)).collect()
             }
-            by if is(by, "ACLCAT") => all_rows().filter(|row| is_in_category(row, value)).collect(),
-            by if is(by, "PATTERN") => all_rows().filter(|row| matches(value, row)).collect(),
+            by if is_keyword(by, "ACLCAT") => {
+                all_rows().filter(|row| is_in_category(row, value)).collect()
+            }
+            by if is_keyword(by, "PATTERN") => {
+                all_rows().filter(|row| matches(value, row)).collect()
+            }
             _ => return Err(Error::Syntax),
         },
         _ => return Err(Error::Syntax),
@@ -118,7 +122,7 @@ fn list(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 }
 
 fn is_in_category(row: &CommandRow, category: &[u8]) -> bool {
-    describe::categories(row.spec).iter().any(|own| is(category, own))
+    describe::categories(row.spec).iter().any(|own| is_keyword(category, own))
 }
 
 fn matches(pattern: &[u8], row: &CommandRow) -> bool {
@@ -131,13 +135,13 @@ fn command_with_keys(call: &NodeCall<'_>) -> Result<&'static CommandRow, Error> 
     let args = call.args.from(2);
     match find(args) {
         FoundCommand::Unknown | FoundCommand::UnknownSubcommand(_) => {
-            Err(Error::Line("ERR Invalid command specified"))
+            Err(Error::Message("ERR Invalid command specified"))
         }
         FoundCommand::Command(row) if row.spec.keys.is_empty() => {
-            Err(Error::Line("ERR The command has no key arguments"))
+            Err(Error::Message("ERR The command has no key arguments"))
         }
         FoundCommand::Command(row) if !row.spec.accepts_argc(args.len()) => {
-            Err(Error::Line("ERR Invalid number of arguments specified for command"))
+            Err(Error::Message("ERR Invalid number of arguments specified for command"))
         }
         FoundCommand::Command(row)
             if !row.spec.flags.contains(CommandFlags::NO_MANDATORY_KEYS)
@@ -146,7 +150,7 @@ fn command_with_keys(call: &NodeCall<'_>) -> Result<&'static CommandRow, Error> 
                         keys.last == KeySpec::COUNTED && keys.indices(args).next().is_none()
                     })) =>
         {
-            Err(Error::Line("ERR Invalid arguments specified for command"))
+            Err(Error::Message("ERR Invalid arguments specified for command"))
         }
         FoundCommand::Command(row) => Ok(row),
     }

@@ -384,12 +384,12 @@ mod tests {
         let mut fixture = TestNode::new(2, config);
         let (one, other) = (fixture.connect(0), fixture.connect(1));
         assert!(fixture.call(one, "LATENCY DOCTOR").contains("no latency spike was observed"));
-        fixture.set_lap_us(7000);
+        fixture.set_sample_duration_us(7000);
         fixture.call(one, "CLIENT GETNAME");
-        fixture.set_lap_us(9000);
+        fixture.set_sample_duration_us(9000);
         fixture.call(other, "CLIENT GETNAME");
         fixture.call(other, "PING");
-        fixture.set_lap_us(0);
+        fixture.set_sample_duration_us(0);
         assert_eq!(
             fixture.call(other, "LATENCY LATEST"),
             "*2\r\n*4\r\n$7\r\ncommand\r\n:1700000000\r\n:9\r\n:9\r\n*4\r\n$12\r\nfast-command\r\n\

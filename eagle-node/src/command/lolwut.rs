@@ -6,7 +6,7 @@
 
 use eagle_resp::number;
 use eagle_shard::{
-    command::args::{self, is},
+    command::args::{self, is_keyword},
     error::Error,
 };
 
@@ -25,7 +25,7 @@ const SQUARES_MAX: i64 = 200;
 fn lolwut(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     let mut size = SMALL;
     if let (Some(option), Some(version)) = (call.args.get(1), call.args.get(2))
-        && is(option, "VERSION")
+        && is_keyword(option, "VERSION")
         && args::integer(version)? == 5
     {
         size = LARGE;

@@ -65,7 +65,7 @@ fn per_core(core: &mut Core, _: &CoreCall<'_>) -> CoreReport {
 }
 
 fn purge_each(core: &mut Core, _: &CoreCall<'_>) -> CoreReport {
-    core.shard_mut().purge();
+    core.shard_mut().start_memory_purge();
     CoreReport { core: core.id(), payload: ReportPayload::Done }
 }
 

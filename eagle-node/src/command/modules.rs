@@ -3,7 +3,7 @@
 
 use std::fmt::Write as _;
 
-use eagle_shard::{command::args::is, error::Error, spec::CommandGroup};
+use eagle_shard::{command::args::is_keyword, error::Error, spec::CommandGroup};
 
 use super::info::InfoContext;
 use crate::core::{
@@ -32,7 +32,7 @@ const MODULES: &[BuiltinModule] = &[
 
 /// The command group of the module with this name.
 pub(super) fn group_of(name: &[u8]) -> Option<CommandGroup> {
-    MODULES.iter().find(|module| is(name, module.name)).map(|module| module.group)
+    MODULES.iter().find(|module| is_keyword(name, module.name)).map(|module| module.group)
 }
 
 /// Writes the `INFO modules` section.

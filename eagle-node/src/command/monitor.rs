@@ -15,7 +15,7 @@ pub(super) const HANDLERS: &[(&str, NodeHandler)] =
 /// A client that is already monitoring gets no reply, as in Redis.
 fn begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     if call.session.keys_are_locked() {
-        return Err(Error::Line("ERR MONITOR isn't allowed for DENY BLOCKING client"));
+        return Err(Error::Message("ERR MONITOR isn't allowed for DENY BLOCKING client"));
     }
     Ok(if core.add_monitor(call.session) { StartOutcome::FanOut } else { StartOutcome::Replied })
 }
@@ -99,7 +99,7 @@ mod tests {
         let mut fixture = TestNode::new(2, Config::default());
         let monitor = fixture.connect(0);
         assert_eq!(fixture.call(monitor, "MONITOR"), "+OK\r\n");
-        let (primary, helper) = (fixture.connect_internal(1), fixture.connect_helper(1));
+        let (primary, helper) = (fixture.connect_internal(1), fixture.connect_lock_holder(1));
         fixture.call(primary, "SET a 1");
         fixture.call(helper, "DEL a");
         let shown = "+1700000000.123456 [0 node:0] \"SET\" \"a\" \"1\"\r\n";

@@ -2,7 +2,7 @@
 //! ([`crate::core::blocked::pause`]).
 
 use eagle_resp::{Args, Reply, number};
-use eagle_shard::{command::args::is, error::Error};
+use eagle_shard::{command::args::is_keyword, error::Error};
 
 use crate::core::{
     Core,
@@ -22,16 +22,16 @@ pub(super) const UNPAUSE: NodeHandler =
 fn parse(args: Args<'_>) -> Result<(PauseMode, u64), Error> {
     let scope = match args.get(3) {
         None => PauseMode::All,
-        Some(mode) if is(mode, "ALL") => PauseMode::All,
-        Some(mode) if is(mode, "WRITE") => PauseMode::Writes,
-        Some(_) => return Err(Error::Line("ERR CLIENT PAUSE mode must be WRITE or ALL")),
+        Some(mode) if is_keyword(mode, "ALL") => PauseMode::All,
+        Some(mode) if is_keyword(mode, "WRITE") => PauseMode::Writes,
+        Some(_) => return Err(Error::Message("ERR CLIENT PAUSE mode must be WRITE or ALL")),
     };
     let ms = number::parse_i64(&args[2])
-        .ok_or(Error::Line("ERR timeout is not an integer or out of range"))?;
-    let ms = u64::try_from(ms).map_err(|_| Error::Line("ERR timeout is negative"))?;
+        .ok_or(Error::Message("ERR timeout is not an integer or out of range"))?;
+    let ms = u64::try_from(ms).map_err(|_| Error::Message("ERR timeout is negative"))?;
     // The duration must not overflow when converted to microseconds.
     if ms > u64::MAX / 2000 {
-        return Err(Error::Line("ERR timeout is out of range"));
+        return Err(Error::Message("ERR timeout is out of range"));
     }
     Ok((scope, ms))
 }
@@ -43,7 +43,7 @@ fn pause_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome,
     }
     parse(call.args)?;
     // The pause would have to wait for the script to finish.
-    if core.has_busy_scripts() { Err(core.busy_error()) } else { Ok(StartOutcome::FanOut) }
+    if core.has_busy_scripts() { Err(core.busy_script_error()) } else { Ok(StartOutcome::FanOut) }
 }
 
 fn pause_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
@@ -59,9 +59,9 @@ fn pause_merge(
     reports: Vec<CoreReport>,
     reply: &mut Reply<'_>,
 ) {
-    if reports.iter().any(|report| matches!(report.payload, ReportPayload::Busy)) {
+    if reports.iter().any(|report| matches!(report.payload, ReportPayload::ScriptBusy)) {
         core.abort_pause();
-        reply_merge_error(core, call, core.busy_line(), reply);
+        reply_merge_error(core, call, core.busy_script_message(), reply);
     } else {
         reply.ok();
     }

@@ -5,7 +5,7 @@
 //! The pools (the shards' log files) play the role of Redis' append-only file. BGREWRITEAOF
 //! compacts them now and writes a checkpoint, so that the next startup has little to replay.
 
-use eagle_shard::{command::args::is, error::Error};
+use eagle_shard::{command::args::is_keyword, error::Error};
 
 use crate::core::{
     Core,
@@ -44,7 +44,7 @@ pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
 fn bgsave(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     match (call.args.len(), call.args.get(1)) {
         (1, _) => {}
-        (2, Some(arg)) if is(arg, "SCHEDULE") => {}
+        (2, Some(arg)) if is_keyword(arg, "SCHEDULE") => {}
         _ => return Err(Error::Syntax),
     }
     let snapshots = &core.shared().snapshots;
@@ -54,7 +54,7 @@ fn bgsave(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Erro
         call.reply.simple("Background saving scheduled");
         return Ok(StartOutcome::Replied);
     }
-    Ok(StartOutcome::Snapshot(AfterSnapshot::Nothing))
+    Ok(StartOutcome::Snapshot(AfterSnapshot::NoAction))
 }
 
 fn save(_: &mut Core, _: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
@@ -73,7 +73,7 @@ fn report_done(core: &mut Core) -> CoreReport {
 }
 
 fn rewrite_each(core: &mut Core, _: &CoreCall<'_>) -> CoreReport {
-    core.rewrite_pool();
+    core.request_log_rewrite();
     report_done(core)
 }
 

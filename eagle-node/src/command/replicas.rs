@@ -3,7 +3,7 @@
 //! Reference: `syncCommand` and `replconfCommand` of Redis 7.2.
 
 use eagle_resp::{Args, Reply, number, words};
-use eagle_shard::{command::args::is, error::Error};
+use eagle_shard::{command::args::is_keyword, error::Error};
 
 use crate::core::{
     Core,
@@ -29,7 +29,8 @@ pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
 ];
 
 fn psync(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
-    if call.args.get(3).is_some_and(|arg| is(arg, "FAILOVER")) && !call.session.is_replica() {
+    if call.args.get(3).is_some_and(|arg| is_keyword(arg, "FAILOVER")) && !call.session.is_replica()
+    {
         return promote(core, call.args);
     }
     attach_replica(core, call, Some(parse_psync_position(call.args)?))
@@ -59,7 +60,7 @@ fn promote(core: &Core, args: Args<'_>) -> Result<StartOutcome, Error> {
             tracing::info!("promoted to primary by FAILOVER");
         }));
     };
-    Err(Error::Line(line))
+    Err(Error::Message(line))
 }
 
 /// Runs once all cores accept writes. The thread that serves replicas sends the reply.
@@ -80,7 +81,7 @@ fn is_primary_of_caller(core: &mut Core, call: &mut NodeCall<'_>) -> bool {
     core.cluster().is_some_and(|(view, _)| {
         let group = view.topology.group_of(view.me);
         group.is_some_and(|group| {
-            group.primary == view.me && group.since == primary_epoch && group.contains(node)
+            group.primary == view.me && group.primary_epoch == primary_epoch && group.contains(node)
         })
     })
 }
@@ -94,13 +95,15 @@ fn attach_replica(
         return Ok(());
     }
     if !core.config().replica.primary.is_empty() && !core.shared().primary_link.is_up() {
-        return Err(Error::Line("NOMASTERLINK Can't SYNC while not connected with my master"));
+        return Err(Error::Message("NOMASTERLINK Can't SYNC while not connected with my master"));
     }
     if !is_primary_of_caller(core, call) {
-        return Err(Error::Line("NOMASTERLINK This node is not the present primary of the group"));
+        return Err(Error::Message(
+            "NOMASTERLINK This node is not the present primary of the group",
+        ));
     }
-    let joining = call.session.attach_as_replica(position);
-    core.replication_stream().queue_sync_request(joining);
+    let sync_request = call.session.attach_as_replica(position);
+    core.replication_stream().queue_sync_request(sync_request);
     Ok(())
 }
 
@@ -113,56 +116,56 @@ fn replconf(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
         let (name, value) = (pair[0], pair[1]);
         let handshake = call.session.handshake();
         match name {
-            name if is(name, "listening-port") => {
+            name if is_keyword(name, "listening-port") => {
                 let port = number::parse_i64(value).and_then(|port| u16::try_from(port).ok());
                 handshake.port = port.ok_or(Error::NotInteger)?;
                 handshake.has_sent_port = true;
             }
-            name if is(name, "ip-address") && value.len() > 255 => {
+            name if is_keyword(name, "ip-address") && value.len() > 255 => {
                 let line = format!(
                     "ERR REPLCONF ip-address provided by replica instance is too long: {} bytes",
                     value.len()
                 );
                 return reject(core, call, line.as_bytes());
             }
-            name if is(name, "ip-address") => {
+            name if is_keyword(name, "ip-address") => {
                 handshake.ip = String::from_utf8_lossy(value).into_owned();
             }
-            name if is(name, "capa") => {
-                handshake.supports_psync2 |= is(value, "psync2");
-                handshake.is_eagledb |= is(value, "eagledb");
-                handshake.is_redis_8 |= is(value, "rdb-channel-repl");
+            name if is_keyword(name, "capa") => {
+                handshake.supports_psync2 |= is_keyword(value, "psync2");
+                handshake.is_eagledb |= is_keyword(value, "eagledb");
+                handshake.is_redis_8 |= is_keyword(value, "rdb-channel-repl");
             }
-            name if is(name, "rdb-only") => {
+            name if is_keyword(name, "rdb-only") => {
                 handshake.wants_snapshot_only = number::parse_i64(value) == Some(1);
             }
-            name if is(name, "rdb-filter-only") => match parse_rdb_filter(value) {
-                Ok(functions) => handshake.functions = Some(functions),
+            name if is_keyword(name, "rdb-filter-only") => match parse_rdb_filter(value) {
+                Ok(functions) => handshake.functions_only_filter = Some(functions),
                 Err(line) => return reject(core, call, &line),
             },
-            name if is(name, "version") => {
+            name if is_keyword(name, "version") => {
                 let first = value.split(|byte| *byte == b'.').next();
                 handshake.version = first.and_then(number::parse_u64);
             }
-            name if is(name, "eagle-node") => {
+            name if is_keyword(name, "eagle-node") => {
                 let (id, since) = value.split_at(value.len().min(40));
                 handshake.node = parse_arg(id);
                 handshake.primary_epoch = number::parse_u64(since.trim_ascii()).unwrap_or_default();
             }
-            name if is(name, "eagle-slots") => {
+            name if is_keyword(name, "eagle-slots") => {
                 handshake.slots = parse_arg(value).ok_or(Error::Syntax)?;
                 call.session.handshake().reads_snapshot_file = call.session.is_internal();
             }
-            name if is(name, "ack") => {
+            name if is_keyword(name, "ack") => {
                 if call.session.is_replica() {
                     handle_ack(core, call.session.id, value, &args[2 * at + 2..]);
                 }
                 // No reply: the replica expects none.
                 return Ok(());
             }
-            name if is(name, "eagle-leaves") => return detach_replica(core, call),
+            name if is_keyword(name, "eagle-leaves") => return detach_replica(core, call),
             // Only a primary sends GETACK.
-            name if is(name, "getack") => return Ok(()),
+            name if is_keyword(name, "getack") => return Ok(()),
             name => {
                 let line = [b"ERR Unrecognized REPLCONF option: ", name].concat();
                 return reject(core, call, &line);
@@ -186,7 +189,7 @@ fn detach_replica(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error>
 /// Handles `REPLCONF ACK`: the replica's offset and, optionally, the offset that it has synced to
 /// disk.
 fn handle_ack(core: &mut Core, replica: u64, offset: &[u8], rest: &[&[u8]]) {
-    let synced = rest.first_chunk().filter(|[name, _]| is(name, "fack"));
+    let synced = rest.first_chunk().filter(|[name, _]| is_keyword(name, "fack"));
     let synced = synced.and_then(|[_, value]| number::parse_u64(value));
     if let Some(offset) = number::parse_u64(offset) {
         core.replication_stream().report_replica_ack(replica, offset, synced);
@@ -206,7 +209,7 @@ fn reject(core: &mut Core, call: &mut NodeCall<'_>, line: &[u8]) -> Result<(), E
 /// filter.
 fn parse_rdb_filter(value: &[u8]) -> Result<bool, Vec<u8>> {
     let args = words::split(value).ok_or("ERR Missing rdb-filter-only values")?;
-    match args.iter().find(|arg| !is(arg, "functions")) {
+    match args.iter().find(|arg| !is_keyword(arg, "functions")) {
         Some(arg) => Err([b"ERR Unsupported rdb-filter-only option: ", &arg[..]].concat()),
         None => Ok(!args.is_empty()),
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use eagle_resp::{Args, OwnedArgs, number};
 use eagle_shard::{
-    command::args::{integer, is},
+    command::args::{integer, is_keyword},
     error::Error,
 };
 
@@ -38,11 +38,11 @@ pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
 
 fn replicaof(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     if core.shared().primary_link.failover.is_active() {
-        return Err(Error::Line("ERR REPLICAOF not allowed while failing over."));
+        return Err(Error::Message("ERR REPLICAOF not allowed while failing over."));
     }
-    let is_deferred = call.session.has_locked_keys();
+    let is_deferred = call.session.holds_transaction_locks();
     let (host, port) = (&call.args[1], &call.args[2]);
-    if is(host, "NO") && is(port, "ONE") {
+    if is_keyword(host, "NO") && is_keyword(port, "ONE") {
         let task = JobTask::ReplicaOf { primary: String::new(), is_deferred };
         return Ok(StartOutcome::BackgroundJob(task, log_replicaof));
     }
@@ -50,7 +50,7 @@ fn replicaof(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, E
         number::parse_i64(port).and_then(|port| u16::try_from(port).ok()).filter(|port| *port > 0);
     let primary_address =
         std::str::from_utf8(host).ok().zip(port).map(|(host, port)| format!("{host} {port}"));
-    let primary_address = primary_address.ok_or(Error::Line("ERR Invalid master port"))?;
+    let primary_address = primary_address.ok_or(Error::Message("ERR Invalid master port"))?;
     if core.config().replica.primary == primary_address
         && !core.shared().primary_link.is_backing_off()
     {
@@ -77,10 +77,10 @@ fn log_replicaof(_: &Config, args: Args<'_>) {
 
 fn failover(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     let is_active = core.shared().primary_link.failover.is_active();
-    let is_deferred = call.session.has_locked_keys();
-    if call.args.len() == 2 && is(&call.args[1], "ABORT") {
+    let is_deferred = call.session.holds_transaction_locks();
+    if call.args.len() == 2 && is_keyword(&call.args[1], "ABORT") {
         if !is_active {
-            return Err(Error::Line("ERR No failover in progress."));
+            return Err(Error::Message("ERR No failover in progress."));
         }
         return Ok(StartOutcome::BackgroundJob(
             JobTask::Failover { request: None, is_deferred },
@@ -114,23 +114,23 @@ fn failover(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Er
             }));
         }
     };
-    Err(Error::Line(line))
+    Err(Error::Message(line))
 }
 
 fn parse_failover(args: Args<'_>) -> Result<FailoverRequest, Error> {
     let (mut request, mut args) = (FailoverRequest::default(), args.iter().skip(1));
     while let Some(option) = args.next() {
-        if is(option, "TIMEOUT") && request.timeout.is_none() {
+        if is_keyword(option, "TIMEOUT") && request.timeout.is_none() {
             let ms = integer(args.next().ok_or(Error::Syntax)?)?;
             let ms = u64::try_from(ms).ok().filter(|ms| *ms > 0);
-            let ms = ms.ok_or(Error::Line("ERR FAILOVER timeout must be greater than 0"))?;
+            let ms = ms.ok_or(Error::Message("ERR FAILOVER timeout must be greater than 0"))?;
             request.timeout = Some(Duration::from_millis(ms));
-        } else if is(option, "TO") && request.target.is_none() {
+        } else if is_keyword(option, "TO") && request.target.is_none() {
             let (host, port) = args.next().zip(args.next()).ok_or(Error::Syntax)?;
             // No replica that can be promoted has port 0.
             let port = u16::try_from(integer(port)?).unwrap_or(0);
             request.target = Some((String::from_utf8_lossy(host).into_owned(), port));
-        } else if is(option, "FORCE") && !request.is_forced {
+        } else if is_keyword(option, "FORCE") && !request.is_forced {
             request.is_forced = true;
         } else {
             return Err(Error::Syntax);
@@ -169,13 +169,13 @@ fn role(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     reply.bulk(host.as_bytes());
     reply.integer(port.parse().unwrap_or(0));
     reply.bulk(state.as_bytes());
-    reply.integer(if link.is_up { link.offset as i64 } else { -1 });
+    reply.integer(if link.is_up { link.applied_offset as i64 } else { -1 });
     Ok(())
 }
 
 fn migrate(_: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     if !call.session.keys_are_locked() {
-        return Ok(StartOutcome::Lock);
+        return Ok(StartOutcome::LockKeysAndRestart);
     }
     let args: OwnedArgs = call.args.iter().collect();
     let task = JobTask::Migrate { args, database: call.session.db, migrated: Default::default() };

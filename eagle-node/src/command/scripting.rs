@@ -2,7 +2,7 @@
 //! [`super::functions`].
 
 use eagle_resp::Reply;
-use eagle_shard::{command::args::is, error::Error};
+use eagle_shard::{command::args::is_keyword, error::Error};
 
 use super::functions::{begin_fan_out, kill_each, kill_merge};
 use crate::{
@@ -63,18 +63,22 @@ fn exists(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 fn show(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     let name = String::from_utf8_lossy(&call.args[2]).to_lowercase();
     let source = core.scripts().source(&name);
-    call.reply.bulk(source.ok_or(Error::Line("NOSCRIPT No matching script."))?);
+    call.reply.bulk(source.ok_or(Error::Message("NOSCRIPT No matching script."))?);
     Ok(())
 }
 
 fn flush(_: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     match (call.args.len(), call.args.get(2)) {
         (2, _) => {}
-        (3, Some(arg)) if is(arg, "ASYNC") || is(arg, "SYNC") => {}
-        _ => return Err(Error::Line("ERR SCRIPT FLUSH only support SYNC|ASYNC option")),
+        (3, Some(arg)) if is_keyword(arg, "ASYNC") || is_keyword(arg, "SYNC") => {}
+        _ => return Err(Error::Message("ERR SCRIPT FLUSH only support SYNC|ASYNC option")),
     }
     // Locks all keys, so that no script disappears in the middle of a transaction.
-    Ok(if call.session.keys_are_locked() { StartOutcome::FanOut } else { StartOutcome::LockAll })
+    Ok(if call.session.keys_are_locked() {
+        StartOutcome::FanOut
+    } else {
+        StartOutcome::LockAllAndRestart
+    })
 }
 
 fn flush_each(core: &mut Core, _: &CoreCall<'_>) -> CoreReport {
@@ -88,7 +92,7 @@ fn load(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error>
         return Ok(StartOutcome::Replied);
     }
     if !call.session.is_internal() && !core.scripts().can_load(&call.args[2]) {
-        return Err(Error::Line(
+        return Err(Error::Message(
             "OOM loaded scripts would take more than half of 'maxmemory-clients'. Use SCRIPT FLUSH",
         ));
     }
@@ -219,8 +223,9 @@ mod tests {
     fn a_script_with_tagged_keys_locks_only_their_shard() {
         // The keys have a hash tag or match a pattern. The client is on their core or on another.
         for (tag, core) in [("{q}", 0), ("{q}", 1), ("{q}", 2), ("bull:q:", 0), ("bull:q:", 1)] {
-            let together = vec!["bull:*:".to_owned()];
-            let config = Config { script_keys_share_tag: true, together, ..Config::default() };
+            let colocated_patterns = vec!["bull:*:".to_owned()];
+            let config =
+                Config { script_keys_share_tag: true, colocated_patterns, ..Config::default() };
             let mut fixture = TestNode::new(3, config);
             let (runner, operator) = (fixture.connect(core), fixture.connect(0));
             let eval = |fixture: &mut TestNode, source: &str| {

@@ -12,7 +12,7 @@
 //! including one that joins later. That path locks no keys.
 
 use eagle_resp::{Args, Protocol, Reply};
-use eagle_shard::{command::args::is, error::Error, spec::IndexAccess};
+use eagle_shard::{command::args::is_keyword, error::Error, spec::IndexAccess};
 
 use crate::{
     config::Config,
@@ -45,14 +45,14 @@ pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
     ("ft.dictadd", COUNT),
     ("ft.dictdel", COUNT),
     ("ft.synupdate", CHANGE),
-    ("ft.config|get", NodeHandler::Local(settings)),
+    ("ft.config|get", NodeHandler::Local(config_get)),
     ("ft.config|set", CHANGE),
 ];
 
 /// Changes and persists the definitions in a background job; all cores then reload them.
 fn begin_change(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     if call.session.db.0 != 0 {
-        return Err(Error::Line("ERR Cannot create index on db != 0"));
+        return Err(Error::Message("ERR Cannot create index on db != 0"));
     }
     let is_locked = call.session.keys_are_locked();
     if !is_locked && !call.session.is_internal() {
@@ -65,15 +65,15 @@ fn begin_change(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome
             return Ok(StartOutcome::Replied);
         }
         true if is_locked => {
-            return Err(Error::Line("ERR In a cluster, no transaction changes indexes"));
+            return Err(Error::Message("ERR In a cluster, no transaction changes indexes"));
         }
-        false if !is_locked => return Ok(StartOutcome::LockAll),
+        false if !is_locked => return Ok(StartOutcome::LockAllAndRestart),
         _ => {}
     }
     // Uses the command's name from the table, even if it was renamed for clients.
     let name = std::iter::once(call.spec.name.as_bytes());
     let parts = name.chain(call.args.iter().skip(1)).collect();
-    Ok(StartOutcome::BackgroundJob(JobTask::ChangeDefinitions(parts), log_changed))
+    Ok(StartOutcome::BackgroundJob(JobTask::ChangeIndexDefinitions(parts), log_changed))
 }
 
 /// Documents that are dropped with an index are first deleted in batches. In a cluster, the node
@@ -81,23 +81,23 @@ fn begin_change(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome
 fn begin_drop(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     let (is_internal, is_locked) = (call.session.is_internal(), call.session.keys_are_locked());
     // Outside database 0 the command is rejected before anything is deleted.
-    let has_keys = core.cluster().is_some() == is_internal && call.session.db.0 == 0;
-    if has_keys
+    let deletes_locally = core.cluster().is_some() == is_internal && call.session.db.0 == 0;
+    if deletes_locally
         && !is_locked
         && deletes_documents(call.args)
         && !core.has_dropped_documents(call.session, &call.args[1])
     {
-        return Ok(StartOutcome::Retry);
+        return Ok(StartOutcome::RetryLater);
     }
     if core.cluster().is_none() || !is_internal {
         return begin_change(core, call);
     }
-    Ok(if is_locked { StartOutcome::FanOut } else { StartOutcome::LockAll })
+    Ok(if is_locked { StartOutcome::FanOut } else { StartOutcome::LockAllAndRestart })
 }
 
 /// Whether the option `DD` is given.
 fn deletes_documents(args: Args<'_>) -> bool {
-    args.get(2).is_some_and(|part| is(part, "DD"))
+    args.get(2).is_some_and(|part| is_keyword(part, "DD"))
 }
 
 fn log_changed(_: &Config, args: Args<'_>) {
@@ -118,7 +118,7 @@ fn drop_index(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     if deletes_documents(call.args) {
         // Without a client, no keys are locked.
         let transaction = (call.conn != NO_CLIENT).then_some((call.from, call.conn));
-        core.propagate_within(transaction, |core| {
+        core.propagate_in_transaction(transaction, |core| {
             while core.drop_documents(&call.args[1], usize::MAX, transaction.is_none(), call.now) {}
         });
     }
@@ -135,7 +135,7 @@ fn propagate(core: &mut Core, call: &MergeCall<'_>) {
     let len = if matches!(call.spec.indexes, IndexAccess::Dropped) { 2 } else { call.args.len() };
     let parts = std::iter::once(name.as_bytes()).chain(call.args.iter().take(len).skip(1));
     let transaction = Some(call.conn).filter(|conn| *conn != NO_CLIENT);
-    core.propagate_definition(transaction, &parts.collect::<Vec<_>>());
+    core.propagate_index_definition(transaction, &parts.collect::<Vec<_>>());
 }
 
 fn reply_ok(core: &mut Core, call: &MergeCall<'_>, _: Vec<CoreReport>, reply: &mut Reply<'_>) {
@@ -148,7 +148,7 @@ fn reply_count(core: &mut Core, call: &MergeCall<'_>, _: Vec<CoreReport>, reply:
     reply.integer(call.merge_arg);
 }
 
-fn settings(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
+fn config_get(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     let settings = core.shard().catalog().settings(&call.args[2]);
     if call.reply.protocol == Protocol::Resp3 {
         call.reply.map(settings.len());

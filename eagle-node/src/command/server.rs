@@ -1,6 +1,6 @@
 //! Server-wide commands: INFO, LOLWUT, SHUTDOWN and TIME.
 
-use eagle_shard::{command::args::is, error::Error};
+use eagle_shard::{command::args::is_keyword, error::Error};
 
 use super::{info, lolwut};
 use crate::core::{
@@ -42,11 +42,11 @@ fn shutdown(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Er
     let mut mode = ShutdownMode::Orderly;
     for option in call.args.iter().skip(1) {
         match option {
-            option if is(option, "SAVE") => save = true,
-            option if is(option, "NOSAVE") => no_save = true,
-            option if is(option, "NOW") => mode = ShutdownMode::Immediate,
-            option if is(option, "FORCE") => force = true,
-            option if is(option, "ABORT") => abort = true,
+            option if is_keyword(option, "SAVE") => save = true,
+            option if is_keyword(option, "NOSAVE") => no_save = true,
+            option if is_keyword(option, "NOW") => mode = ShutdownMode::Immediate,
+            option if is_keyword(option, "FORCE") => force = true,
+            option if is_keyword(option, "ABORT") => abort = true,
             _ => return Err(Error::Syntax),
         }
     }
@@ -54,26 +54,26 @@ fn shutdown(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Er
         return Err(Error::Syntax);
     }
     if abort {
-        if !core.waits_for_replicas() {
-            return Err(Error::Line("ERR No shutdown in progress."));
+        if !core.is_shutdown_awaiting_replicas() {
+            return Err(Error::Message("ERR No shutdown in progress."));
         }
-        core.shut_down(ShutdownMode::Abort);
+        core.begin_shutdown(ShutdownMode::Abort);
         call.reply.ok();
         return Ok(StartOutcome::Replied);
     }
     if !no_save && core.has_busy_scripts() {
-        return Err(core.busy_error());
+        return Err(core.busy_script_error());
     }
-    if save && core.has_failed() {
-        return Err(Error::Line("ERR Errors trying to SHUTDOWN. Check logs."));
+    if save && core.has_storage_failed() {
+        return Err(Error::Message("ERR Errors trying to SHUTDOWN. Check logs."));
     }
     if save || !no_save && !core.config().save.is_empty() {
         return Ok(StartOutcome::Snapshot(AfterSnapshot::ShutDown(mode)));
     }
     // All acknowledged writes are in the log files, which are always synced on shutdown.
     tracing::warn!("ending: a client asked for SHUTDOWN");
-    core.request_shutdown(call.session, mode);
-    core.shut_down(mode);
+    core.record_shutdown_requester(call.session, mode);
+    core.begin_shutdown(mode);
     Ok(StartOutcome::Replied)
 }
 

@@ -64,7 +64,7 @@ fn parse_kind(arg: Option<&[u8]>) -> Result<CommandLogKind, Error> {
     const UNKNOWN: &str =
         "ERR type should be one of the following: slow, large-request, large-reply";
     arg.map_or(Ok(CommandLogKind::Slow), |arg| {
-        CommandLogKind::from_name(arg).ok_or(Error::Line(UNKNOWN))
+        CommandLogKind::from_name(arg).ok_or(Error::Message(UNKNOWN))
     })
 }
 
@@ -89,7 +89,7 @@ fn get_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, E
         return Ok(StartOutcome::Replied);
     }
     if parse_count(call.args.get(2)).is_none() {
-        return Err(Error::Line("ERR count should be greater than or equal to -1"));
+        return Err(Error::Message("ERR count should be greater than or equal to -1"));
     }
     parse_kind(call.args.get(3)).map(|_| StartOutcome::FanOut)
 }
@@ -167,7 +167,7 @@ mod tests {
         let mut fixture = TestNode::new(2, config);
         let (one, other) = (fixture.connect(0), fixture.connect(1));
         fixture.call(other, "CLIENT SETNAME them");
-        fixture.set_lap_us(6000);
+        fixture.set_sample_duration_us(6000);
         for key in ["a", "b", "c", "d"] {
             fixture.call(one, &format!("SET {key} v"));
             fixture.call(other, &format!("GET {key}"));
@@ -176,7 +176,7 @@ mod tests {
         fixture.call(other, "RENAME a b");
         fixture.call(one, "HELLO 2 AUTH default secret");
         fixture.call(one, "NOSUCH");
-        fixture.set_lap_us(0);
+        fixture.set_sample_duration_us(0);
         assert_eq!(fixture.call(one, "SLOWLOG LEN"), ":11\r\n");
         let log = fixture.call(other, "SLOWLOG GET -1");
         for key in ["a", "b", "c", "d"] {

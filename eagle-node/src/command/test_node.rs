@@ -37,9 +37,9 @@ use crate::{
 thread_local! {
     /// Advances on every read, so that a simple command takes 1.5 microseconds.
     static CALL_CLOCK_NS: Cell<u64> = const { Cell::new(1) };
-    static WATCH_NS: Cell<u64> = const { Cell::new(1) };
+    static STOPWATCH_NS: Cell<u64> = const { Cell::new(1) };
     /// How far the stopwatch advances on every read.
-    static LAP_NS: Cell<u64> = const { Cell::new(0) };
+    static STOPWATCH_STEP_NS: Cell<u64> = const { Cell::new(0) };
 }
 
 /// A connection to a test node.
@@ -75,9 +75,11 @@ impl TestNode {
         let shared = Arc::new(shared);
         let core = |index| {
             let config = CoreConfig {
-                credit: 64,
+                peer_credit: 64,
                 message_bytes_max: MESSAGE_BYTES_MAX,
-                stopwatch: Stopwatch(|| WATCH_NS.with(|now| now.replace(now.get() + LAP_NS.get()))),
+                stopwatch: Stopwatch(|| {
+                    STOPWATCH_NS.with(|now| now.replace(now.get() + STOPWATCH_STEP_NS.get()))
+                }),
                 call_clock: Stopwatch(|| CALL_CLOCK_NS.replace(CALL_CLOCK_NS.get() + 1500)),
                 ..CoreConfig::small(index, cores)
             };
@@ -117,12 +119,12 @@ impl TestNode {
 
     /// Connects as one of the node's own threads.
     pub(super) fn connect_internal(&mut self, core: usize) -> TestClient {
-        self.accept(core, PeerAddr::Node { holds_locks: false })
+        self.accept(core, PeerAddr::Internal { holds_locks: false })
     }
 
     /// Connects as a node thread that works for a command which has locked its keys.
-    pub(super) fn connect_helper(&mut self, core: usize) -> TestClient {
-        self.accept(core, PeerAddr::Node { holds_locks: true })
+    pub(super) fn connect_lock_holder(&mut self, core: usize) -> TestClient {
+        self.accept(core, PeerAddr::Internal { holds_locks: true })
     }
 
     fn accept(&mut self, core: usize, peer: PeerAddr) -> TestClient {
@@ -210,8 +212,8 @@ impl TestNode {
     }
 
     /// Makes each later timing sample measure `us` microseconds.
-    pub(super) fn set_lap_us(&self, us: u64) {
-        LAP_NS.set(1000 * us);
+    pub(super) fn set_sample_duration_us(&self, us: u64) {
+        STOPWATCH_STEP_NS.set(1000 * us);
     }
 
     /// Advances the clocks.
@@ -248,7 +250,7 @@ impl TestNode {
             let entry =
                 TopologyEntry::NodeJoin { node, group: GroupId::new([number + 100; 20]), slots };
             topology
-                .apply(&TopologyProposal { request: u128::from(number), entry })
+                .apply(&TopologyProposal { request_id: u128::from(number), entry })
                 .expect("a new node");
         }
         fixture.publish(topology);
@@ -257,8 +259,11 @@ impl TestNode {
 
     fn publish(&self, topology: Topology) {
         let me = NodeId::new([1; 20]);
-        let raft =
-            RaftStatus { leader: Some(me), lease_us: self.lease_us, ..RaftStatus::default() };
+        let raft = RaftStatus {
+            leader: Some(me),
+            lease_requested_us: self.lease_us,
+            ..RaftStatus::default()
+        };
         let view = ClusterView { me, topology: Arc::new(topology), raft, links: BTreeMap::new() };
         self.cores[0].shared().cluster.publish(view);
     }
@@ -267,8 +272,8 @@ impl TestNode {
     pub(super) fn apply_entry(&self, entry: TopologyEntry) -> Result<(), TopologyError> {
         let view = self.cores[0].shared().cluster.view().expect("a cluster node");
         let mut topology = Topology::clone(&view.topology);
-        let request = 1000 + u128::from(self.cores[0].shared().cluster.version());
-        topology.apply(&TopologyProposal { request, entry })?;
+        let request_id = 1000 + u128::from(self.cores[0].shared().cluster.version());
+        topology.apply(&TopologyProposal { request_id, entry })?;
         self.publish(topology);
         Ok(())
     }
@@ -280,7 +285,7 @@ impl TestNode {
         let shared = Arc::clone(self.cores[0].shared());
         let view = shared.cluster.view().expect("a cluster node");
         let group = view.topology.group_of(view.me).expect("a member");
-        shared.cluster.confirm(group.since);
+        shared.cluster.confirm_election(group.primary_epoch);
         self.publish(Topology::clone(&view.topology));
         self.run_until_idle();
     }
@@ -288,7 +293,7 @@ impl TestNode {
     /// Identifies when the node became the primary.
     pub(super) fn primary_since(&self) -> u64 {
         let view = self.cores[0].shared().cluster.view().expect("a cluster node");
-        view.topology.group_of(view.me).expect("a member").since
+        view.topology.group_of(view.me).expect("a member").primary_epoch
     }
 
     /// Makes later replies wait for replicas, which have received nothing yet.
@@ -299,10 +304,10 @@ impl TestNode {
 
     /// Simulates the replicas catching up with all changes so far.
     pub(super) fn catch_up_replicas(&mut self) {
-        const PARTS: u64 = 1000;
+        const ACKED_BATCH: u64 = 1000;
         let shared = Arc::clone(self.cores[0].shared());
         (0..self.cores.len())
-            .for_each(|core| shared.replicas.set_acked_batch(CoreId(core as u16), PARTS));
+            .for_each(|core| shared.replicas.set_acked_batch(CoreId(core as u16), ACKED_BATCH));
         self.run_until_idle();
     }
 
@@ -313,7 +318,7 @@ impl TestNode {
 
     fn change_cluster(&self, cluster_change: &ClusterChange) -> Result<(), String> {
         match cluster_change {
-            ClusterChange::Change(entry) => {
+            ClusterChange::Propose(entry) => {
                 self.apply_entry(entry.clone()).map_err(|error| error.to_string())
             }
             ClusterChange::Meet { host, port, .. } => {
@@ -339,19 +344,19 @@ impl TestNode {
 
     /// Runs turns on all cores until they are all idle.
     fn run_until_idle(&mut self) {
-        let mut quiet = 0;
-        while quiet < 3 {
+        let mut idle_rounds = 0;
+        while idle_rounds < 3 {
             let mut busy = false;
             for core in 0..self.cores.len() {
                 let mut actions = CoreActions::default();
                 self.cores[core].end_turn(self.now, &mut actions);
                 busy |= !actions.send.is_empty()
-                    || !actions.post.is_empty()
+                    || !actions.messages.is_empty()
                     || !actions.close.is_empty();
                 busy |= !actions.jobs.is_empty() || self.cores[core].has_sliced_command();
                 self.apply_actions(core, actions);
             }
-            quiet = if busy { 0 } else { quiet + 1 };
+            idle_rounds = if busy { 0 } else { idle_rounds + 1 };
         }
     }
 
@@ -369,7 +374,7 @@ impl TestNode {
         }
         for BackgroundJob { fan_out, task } in actions.jobs {
             let shared = &Arc::clone(self.cores[core].shared());
-            let mut note = 0;
+            let mut merge_arg = 0;
             let result = match &task {
                 // There is no process to reconfigure, so the change is only published.
                 JobTask::ConfigSet(configure) => shared
@@ -391,15 +396,15 @@ impl TestNode {
                         _ => Err(error.clone()),
                     }
                 }
-                task => run_file_job(task, shared).map(|number| note = number),
+                task => run_file_job(task, shared).map(|number| merge_arg = number),
             };
-            self.step(core, CoreEvent::JobDone { fan_out, result: result.map(|()| note) });
+            self.step(core, CoreEvent::JobDone { fan_out, result: result.map(|()| merge_arg) });
         }
-        for commands in actions.broadcast {
+        for commands in actions.cluster_broadcast {
             self.cores[core].shared().cluster.traffic.unqueue(commands.len() as u64);
             self.broadcast.extend(commands);
         }
-        for (to, message) in actions.post {
+        for (to, message) in actions.messages {
             self.step(to.index(), CoreEvent::Message { from: CoreId(core as u16), message });
         }
         for conn in actions.close.into_iter().chain(actions.lingering_close) {
@@ -407,6 +412,6 @@ impl TestNode {
             self.step(core, CoreEvent::Disconnected { conn });
         }
         self.shut_down |= actions.shutdown.is_some();
-        self.acks.extend(actions.acks);
+        self.acks.extend(actions.ack_waits);
     }
 }

@@ -218,7 +218,7 @@ fn node_commands_have_complete_metadata() {
                     && (!spec.flags.contains(CommandFlags::READONLY)
                         || is_lolwut
                         || has_keys
-                        || !spec.sharded.is_empty()),
+                        || !spec.shard_channels.is_empty()),
                 "{}",
                 spec.name
             );

@@ -5,7 +5,7 @@
 
 use eagle_resp::{Args, Reply};
 use eagle_shard::{
-    command::args::{integer, is},
+    command::args::{integer, is_keyword},
     error::Error,
 };
 
@@ -37,51 +37,54 @@ struct TrackingOptions {
 impl TrackingOptions {
     /// Parses the options, regardless of the client's current tracking state.
     fn parse(args: Args<'_>) -> Result<Self, Error> {
-        const TWICE: Error = Error::Line("ERR A client can only redirect to a single other client");
+        const TWICE: Error =
+            Error::Message("ERR A client can only redirect to a single other client");
         let (mut options, mut at) = (Self::default(), 3);
         let (mut modes, tracking) = (Vec::new(), &mut options.tracking);
         while let Some(arg) = args.get(at) {
             at += match args.get(at + 1) {
-                Some(_) if is(arg, "REDIRECT") && options.redirect.is_some() => return Err(TWICE),
-                Some(id) if is(arg, "REDIRECT") => {
+                Some(_) if is_keyword(arg, "REDIRECT") && options.redirect.is_some() => {
+                    return Err(TWICE);
+                }
+                Some(id) if is_keyword(arg, "REDIRECT") => {
                     options.redirect = Some(u64::try_from(integer(id)?).unwrap_or(0));
                     2
                 }
-                Some(prefix) if is(arg, "PREFIX") => {
+                Some(prefix) if is_keyword(arg, "PREFIX") => {
                     tracking.prefixes.push(prefix.into());
                     2
                 }
-                _ if is(arg, "BCAST") => {
+                _ if is_keyword(arg, "BCAST") => {
                     modes.push(TrackingMode::Broadcast);
                     1
                 }
-                _ if is(arg, "OPTIN") => {
+                _ if is_keyword(arg, "OPTIN") => {
                     modes.push(TrackingMode::OptIn);
                     1
                 }
-                _ if is(arg, "OPTOUT") => {
+                _ if is_keyword(arg, "OPTOUT") => {
                     modes.push(TrackingMode::OptOut);
                     1
                 }
-                _ if is(arg, "NOLOOP") => {
-                    tracking.skips_own = true;
+                _ if is_keyword(arg, "NOLOOP") => {
+                    tracking.skips_own_changes = true;
                     1
                 }
                 _ => return Err(Error::Syntax),
             };
         }
-        if !is(&args[2], "ON") {
+        if !is_keyword(&args[2], "ON") {
             return Ok(options);
         }
         let has = |mode| modes.contains(&mode);
         if !has(TrackingMode::Broadcast) && !tracking.prefixes.is_empty() {
-            return Err(Error::Line("ERR PREFIX option requires BCAST mode to be enabled"));
+            return Err(Error::Message("ERR PREFIX option requires BCAST mode to be enabled"));
         }
         if has(TrackingMode::Broadcast) && (has(TrackingMode::OptIn) || has(TrackingMode::OptOut)) {
-            return Err(Error::Line("ERR OPTIN and OPTOUT are not compatible with BCAST"));
+            return Err(Error::Message("ERR OPTIN and OPTOUT are not compatible with BCAST"));
         }
         if has(TrackingMode::OptIn) && has(TrackingMode::OptOut) {
-            return Err(Error::Line("ERR You can't specify both OPTIN mode and OPTOUT mode"));
+            return Err(Error::Message("ERR You can't specify both OPTIN mode and OPTOUT mode"));
         }
         tracking.mode = modes.first().copied().unwrap_or_default();
         Ok(options)
@@ -89,11 +92,11 @@ impl TrackingOptions {
 
     /// Checks that the client may switch from its current mode to this one.
     fn check_mode_switch(&self, current: Option<&ClientTracking>) -> Result<(), Error> {
-        const BROADCAST: Error = Error::Line(
+        const BROADCAST: Error = Error::Message(
             "ERR You can't switch BCAST mode on/off before disabling tracking for this client, and \
              then re-enabling it with a different mode.",
         );
-        const OPTIONS: Error = Error::Line(
+        const OPTIONS: Error = Error::Message(
             "ERR You can't switch OPTIN/OPTOUT mode before disabling tracking for this client, and \
              then re-enabling it with a different mode.",
         );
@@ -130,12 +133,12 @@ impl TrackingOptions {
 fn begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     let arg = &call.args[2];
     let mut options = TrackingOptions::parse(call.args)?;
-    if is(arg, "OFF") {
+    if is_keyword(arg, "OFF") {
         core.disable_tracking(call.session);
         call.reply.ok();
         return Ok(StartOutcome::Replied);
     }
-    if !is(arg, "ON") {
+    if !is_keyword(arg, "ON") {
         return Err(Error::Syntax);
     }
     let current = call.session.tracking.as_deref();
@@ -214,19 +217,21 @@ fn merge(core: &mut Core, call: &MergeCall<'_>, reports: Vec<CoreReport>, reply:
 
 /// CLIENT CACHING: selects whether the keys of the next command are tracked.
 pub(super) fn caching(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
-    const OFF: Error = Error::Line(
+    const OFF: Error = Error::Message(
         "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or \
          OPTOUT mode enabled",
     );
-    const YES: Error =
-        Error::Line("ERR CLIENT CACHING YES is only valid when tracking is enabled in OPTIN mode.");
-    const NO: Error =
-        Error::Line("ERR CLIENT CACHING NO is only valid when tracking is enabled in OPTOUT mode.");
+    const YES: Error = Error::Message(
+        "ERR CLIENT CACHING YES is only valid when tracking is enabled in OPTIN mode.",
+    );
+    const NO: Error = Error::Message(
+        "ERR CLIENT CACHING NO is only valid when tracking is enabled in OPTOUT mode.",
+    );
     let tracking = call.session.tracking.as_mut().ok_or(OFF)?;
     match &call.args[2] {
-        arg if is(arg, "YES") && tracking.mode != TrackingMode::OptIn => return Err(YES),
-        arg if is(arg, "NO") && tracking.mode != TrackingMode::OptOut => return Err(NO),
-        arg if is(arg, "YES") || is(arg, "NO") => tracking.has_caching_flag = true,
+        arg if is_keyword(arg, "YES") && tracking.mode != TrackingMode::OptIn => return Err(YES),
+        arg if is_keyword(arg, "NO") && tracking.mode != TrackingMode::OptOut => return Err(NO),
+        arg if is_keyword(arg, "YES") || is_keyword(arg, "NO") => tracking.has_caching_flag = true,
         _ => return Err(Error::Syntax),
     }
     call.reply.ok();
@@ -247,7 +252,7 @@ pub(super) fn info(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
             TrackingMode::OptIn => mode_flags(&["optin", "caching-yes"]),
             TrackingMode::OptOut => mode_flags(&["optout", "caching-no"]),
         });
-        flags.extend(tracking.skips_own.then_some("noloop"));
+        flags.extend(tracking.skips_own_changes.then_some("noloop"));
         flags.extend(tracking.is_redirect_broken.then_some("broken_redirect"));
     }
     reply.map(3);
@@ -255,7 +260,7 @@ pub(super) fn info(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     reply.set(flags.len());
     flags.iter().for_each(|flag| reply.bulk(flag.as_bytes()));
     reply.bulk(b"redirect");
-    reply.integer(call.session.redirected_to());
+    reply.integer(call.session.tracking_redirect_id());
     reply.bulk(b"prefixes");
     let prefixes = tracking.map_or(&[][..], |tracking| &tracking.prefixes);
     reply.array(prefixes.len());

@@ -23,7 +23,7 @@ fn multi(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 
 fn discard(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     if !core.discard_transaction(call.session) {
-        return Err(Error::Line("ERR DISCARD without MULTI"));
+        return Err(Error::Message("ERR DISCARD without MULTI"));
     }
     call.reply.ok();
     Ok(())
@@ -32,7 +32,7 @@ fn discard(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 #[expect(clippy::unnecessary_wraps, reason = "the signature of all begin functions")]
 fn watch(_: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     let db = call.session.db;
-    call.args.from(1).iter().for_each(|key| call.session.watched.add(db, key));
+    call.args.from(1).iter().for_each(|key| call.session.watched_keys.add(db, key));
     Ok(StartOutcome::FanOut)
 }
 
@@ -45,7 +45,7 @@ fn watch_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
 
 #[expect(clippy::unnecessary_wraps, reason = "the signature of all begin functions")]
 fn unwatch(_: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
-    call.session.watched.clear();
+    call.session.watched_keys.clear();
     Ok(StartOutcome::FanOut)
 }
 

@@ -46,10 +46,10 @@ pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
 /// Parses a timeout in milliseconds, where 0 means forever.
 fn parse_timeout(text: &[u8]) -> Result<u64, Error> {
     let ms = number::parse_i64(text)
-        .ok_or(Error::Line("ERR timeout is not an integer or out of range"))?;
-    let ms = u64::try_from(ms).map_err(|_| Error::Line("ERR timeout is negative"))?;
+        .ok_or(Error::Message("ERR timeout is not an integer or out of range"))?;
+    let ms = u64::try_from(ms).map_err(|_| Error::Message("ERR timeout is negative"))?;
     // The timeout must not overflow when converted to microseconds.
-    if ms > u64::MAX / 2000 { Err(Error::Line("ERR timeout is out of range")) } else { Ok(ms) }
+    if ms > u64::MAX / 2000 { Err(Error::Message("ERR timeout is out of range")) } else { Ok(ms) }
 }
 
 /// The monotonic deadline in microseconds of a wait of `ms` milliseconds that starts now.
@@ -67,7 +67,7 @@ fn wait_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, 
                            since Redis 4.0 if a replica is configured to be writable (which is not \
                            the default) writes to replicas are just local and are not propagated.";
     if is_replica(core, call) {
-        return Err(Error::Line(REPLICA));
+        return Err(Error::Message(REPLICA));
     }
     let replicas = args::integer(&call.args[1])?;
     let ms = parse_timeout(&call.args[2])?;
@@ -100,9 +100,9 @@ fn wait_merge(
 
 /// The parsed arguments of WAITAOF.
 struct WaitOptions {
-    local: bool,
+    needs_local_sync: bool,
     replicas: usize,
-    ms: u64,
+    timeout_ms: u64,
 }
 
 impl WaitOptions {
@@ -111,11 +111,11 @@ impl WaitOptions {
         const REPLICAS: &str = "ERR value is out of range, must be positive";
         let local = args::integer(&args[1])?;
         if !(0..=1).contains(&local) {
-            return Err(Error::Line(LOCAL));
+            return Err(Error::Message(LOCAL));
         }
         let replicas = number::parse_i64(&args[2]).and_then(|count| usize::try_from(count).ok());
-        let replicas = replicas.ok_or(Error::Line(REPLICAS))?;
-        Ok(Self { local: local == 1, replicas, ms: parse_timeout(&args[3])? })
+        let replicas = replicas.ok_or(Error::Message(REPLICAS))?;
+        Ok(Self { needs_local_sync: local == 1, replicas, timeout_ms: parse_timeout(&args[3])? })
     }
 }
 
@@ -126,10 +126,10 @@ fn waitaof_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcom
         "ERR WAITAOF cannot be used when numlocal is set but appendonly is disabled.";
     let options = WaitOptions::parse(call.args)?;
     if is_replica(core, call) {
-        return Err(Error::Line(REPLICA));
+        return Err(Error::Message(REPLICA));
     }
-    if options.local && !core.is_persistent() {
-        return Err(Error::Line(NO_LOG));
+    if options.needs_local_sync && !core.is_persistent() {
+        return Err(Error::Message(NO_LOG));
     }
     let conn = call.session.conn;
     if call.session.keys_are_locked() {
@@ -140,20 +140,25 @@ fn waitaof_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcom
     }
     if options.replicas > 0 {
         let acks = AckCounter::new(options.replicas, true);
-        core.start_ack_wait(conn, acks, deadline_us(options.ms, call.now), !options.local);
+        core.start_ack_wait(
+            conn,
+            acks,
+            deadline_us(options.timeout_ms, call.now),
+            !options.needs_local_sync,
+        );
     }
     Ok(StartOutcome::FanOut)
 }
 
 fn waitaof_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     let options = WaitOptions::parse(call.args).expect("validated before the fan-out");
-    let deadline = deadline_us(options.ms, call.now);
-    let payload = match (options.local, options.replicas) {
-        (true, _) => core.report_synced(0..deadline),
-        (false, 0) => core.report_synced(0..0),
+    let deadline = deadline_us(options.timeout_ms, call.now);
+    let payload = match (options.needs_local_sync, options.replicas) {
+        (true, _) => core.report_synced_in_window(0..deadline),
+        (false, 0) => core.report_synced_in_window(0..0),
         // Report at the deadline, or when the core is notified that enough replicas have
         // acknowledged.
-        (false, _) => core.report_synced(deadline..deadline),
+        (false, _) => core.report_synced_in_window(deadline..deadline),
     };
     CoreReport { core: core.id(), payload }
 }

@@ -88,7 +88,7 @@ pub enum StartupAction {
         /// The configuration.
         config: Box<Config>,
         /// Messages to log at startup.
-        notes: Vec<String>,
+        startup_messages: Vec<String>,
         /// Where each directive was set.
         sources: DirectiveSources,
     },
@@ -151,18 +151,18 @@ impl Config {
         settings.check()?;
         let maxmemory = settings.config.maxmemory;
         if (1..MAXMEMORY_WARN_BELOW).contains(&maxmemory) {
-            settings.notes.push(format!(
+            settings.startup_messages.push(format!(
                 "WARNING: You specified a maxmemory value that is less than 1MB (current value is \
                  {maxmemory} bytes). Are you sure this is what you really want?"
             ));
         }
-        let ConfigBuilder { mut config, notes, sources, .. } = settings;
+        let ConfigBuilder { mut config, startup_messages, sources, .. } = settings;
         let is_in_file = |source: &SettingSource| match source {
             SettingSource::Line { path, .. } => path != "-",
             _ => false,
         };
-        config.replica.overrides_file = !sources.get("replicaof").is_none_or(is_in_file);
-        Ok(StartupAction::Serve { config: Box::new(config), notes, sources })
+        config.replica.is_set_outside_file = !sources.get("replicaof").is_none_or(is_in_file);
+        Ok(StartupAction::Serve { config: Box::new(config), startup_messages, sources })
     }
 }
 
@@ -464,14 +464,15 @@ mod tests {
     #[test]
     fn a_tiny_maxmemory_causes_a_warning() {
         // The warning matches Redis. There is none for 1 MB or for no limit.
-        let notes = |text| match start(&["--maxmemory", text]) {
-            Ok(StartupAction::Serve { notes, .. }) => notes,
+        let startup_messages = |text| match start(&["--maxmemory", text]) {
+            Ok(StartupAction::Serve { startup_messages, .. }) => startup_messages,
             _ => panic!("does not start"),
         };
-        assert!(notes("1mb").is_empty() && notes("0").is_empty());
-        let notes = notes("1000");
+        assert!(startup_messages("1mb").is_empty() && startup_messages("0").is_empty());
+        let startup_messages = startup_messages("1000");
         assert!(
-            notes[0].starts_with("WARNING: You specified a maxmemory value that is less than 1MB")
+            startup_messages[0]
+                .starts_with("WARNING: You specified a maxmemory value that is less than 1MB")
         );
     }
 }

@@ -93,7 +93,7 @@ pub struct ConfigBuilder {
     /// The settings so far.
     pub config: Config,
     /// Messages to log at startup.
-    pub notes: Vec<String>,
+    pub startup_messages: Vec<String>,
     /// The users with their rules, and where each was defined.
     users: Vec<UserLine>,
     /// The include depth of the last `save` line. With `None`, the next `save` replaces the current
@@ -232,7 +232,8 @@ impl ConfigBuilder {
             return self.add_user_line(values, depth, make_error);
         }
         if OBSOLETE.contains(&display_name.as_str()) {
-            self.notes.push(format!("directive '{display_name}' is of the past and has no effect"));
+            self.startup_messages
+                .push(format!("directive '{display_name}' is of the past and has no effect"));
             return Ok(());
         }
         let Some(row) = table::find(name) else {
@@ -254,12 +255,13 @@ impl ConfigBuilder {
         set.map_err(|rejected| make_error(rejected.to_string()))?;
         self.sources.insert(row.name, source);
         if depth > 0 {
-            self.config.included.insert(row.name.into());
+            self.config.included_directives.insert(row.name.into());
         }
         if matches!(row.field, ConfigField::Inert)
             && self.config.inert_values.contains_key(row.name)
         {
-            self.notes.push(format!("directive '{display_name}' is accepted but has no effect"));
+            self.startup_messages
+                .push(format!("directive '{display_name}' is accepted but has no effect"));
         }
         Ok(())
     }
@@ -277,14 +279,14 @@ impl ConfigBuilder {
         let [old, new] = args else {
             return Err("wrong number of arguments");
         };
-        self.config.renamed.push((old.clone(), new.clone()));
-        match RenamedCommands::new(&self.config.renamed) {
+        self.config.renamed_commands.push((old.clone(), new.clone()));
+        match RenamedCommands::new(&self.config.renamed_commands) {
             Ok(_) => {}
             Err(RenameError::Taken) => return Err("Target command name already exists"),
             Err(RenameError::Unknown) => {
-                self.config.renamed.pop();
+                self.config.renamed_commands.pop();
                 let old = String::from_utf8_lossy(old);
-                self.notes
+                self.startup_messages
                     .push(format!("rename-command: there is no command '{old}' to be renamed"));
             }
         }
@@ -307,7 +309,7 @@ impl ConfigBuilder {
             return Err(make_error("a user can only be defined once".to_owned()));
         }
         if depth > 0 {
-            self.config.included.insert([b"user ", name.as_slice()].concat());
+            self.config.included_directives.insert([b"user ", name.as_slice()].concat());
         }
         let source = make_error(String::new()).source.expect("the error has a source");
         self.users.push(UserLine { args: args.to_vec(), source, depth });
@@ -316,7 +318,7 @@ impl ConfigBuilder {
 
     /// Creates the users, once the default channel permissions are known.
     fn create_users(&mut self) -> Result<(), ConfigError> {
-        let channels = self.config.default_channels();
+        let channels = self.config.default_channel_access();
         for UserLine { args, source, .. } in std::mem::take(&mut self.users) {
             let name = String::from_utf8_lossy(&args[0]).into_owned();
             let make_error = |reason: String| ConfigError {
@@ -349,7 +351,7 @@ impl ConfigBuilder {
                 })
             })?;
             if acl.user(&args[0]).is_some_and(|user| user.is_disabled()) {
-                self.notes.push(format!(
+                self.startup_messages.push(format!(
                     "The user '{name}' is disabled (there is no 'on' modifier in the user \
                      description). Make sure this is not a configuration error."
                 ));
@@ -423,7 +425,7 @@ mod tests {
         assert_eq!(settings.config.client_output_buffer_limit.pubsub.hard_bytes, 32 << 20);
         assert_eq!(settings.config.requirepass.0, b"a b");
         assert_eq!(
-            settings.notes,
+            settings.startup_messages,
             ["directive 'aof-timestamp-enabled' is accepted but has no effect"]
         );
     }
@@ -516,7 +518,7 @@ mod tests {
             settings.check().map(|()| settings).map_err(|error| error.to_string())
         };
         let users = |text: &str| {
-            let lines = checked(text).unwrap().config.acl.lines();
+            let lines = checked(text).unwrap().config.acl.config_lines();
             lines.into_iter().map(|line| String::from_utf8(line).unwrap()).collect::<Vec<_>>()
         };
         let open = "user default on nopass sanitize-payload ~* &* +@all";

@@ -37,7 +37,7 @@ pub enum ValueFormat {
     /// `class hard soft seconds`, once or several times.
     OutputLimits,
     /// A syntax specific to one directive.
-    Grammar(CustomSyntax),
+    Custom(CustomSyntax),
 }
 
 /// A parsed directive value.
@@ -49,7 +49,7 @@ pub enum DirectiveValue {
     Number(i64),
     /// The index of the keyword in a [`ValueFormat::Choice`].
     Choice(usize),
-    /// The value of a [`ValueFormat::Text`], or the normalized text of a [`ValueFormat::Grammar`].
+    /// The value of a [`ValueFormat::Text`], or the normalized text of a [`ValueFormat::Custom`].
     Text(Vec<u8>),
     /// The value of a [`ValueFormat::Words`].
     Words(Vec<String>),
@@ -99,7 +99,7 @@ pub enum DirectiveError {
     /// More than 100 %.
     PercentAbove,
     /// Not one of these keywords.
-    NoneOf(&'static [&'static str]),
+    NotOneOf(&'static [&'static str]),
     /// Not UTF-8, in a path or name.
     NotUtf8,
     /// An output limit has the wrong number of arguments.
@@ -113,7 +113,7 @@ pub enum DirectiveError {
     /// Too many addresses.
     TooManyAddresses,
     /// Violates a directive-specific syntax, with this message.
-    Grammar(&'static str),
+    CustomSyntax(&'static str),
     /// Requests an unsupported feature. The message says which values are allowed.
     NotAvailable(&'static str),
 }
@@ -131,7 +131,7 @@ impl fmt::Display for DirectiveError {
                 write!(f, "argument must be between {min} and {max} inclusive")
             }
             Self::PercentAbove => f.write_str("percentage argument must be less or equal to 100"),
-            Self::NoneOf(names) => {
+            Self::NotOneOf(names) => {
                 write!(f, "argument(s) must be one of the following: {}", names.join(", "))
             }
             Self::NotUtf8 => f.write_str("argument must be UTF-8"),
@@ -146,7 +146,7 @@ impl fmt::Display for DirectiveError {
             ),
             Self::ArgCount => f.write_str("wrong number of arguments"),
             Self::TooManyAddresses => f.write_str("Too many bind addresses specified."),
-            Self::Grammar(text) | Self::NotAvailable(text) => f.write_str(text),
+            Self::CustomSyntax(text) | Self::NotAvailable(text) => f.write_str(text),
         }
     }
 }
@@ -157,7 +157,7 @@ impl ValueFormat {
     pub fn takes_multiple_args(self) -> bool {
         match self {
             Self::Words | Self::Addresses | Self::OutputLimits => true,
-            Self::Grammar(grammar) => grammar.takes_multiple_args(),
+            Self::Custom(grammar) => grammar.takes_multiple_args(),
             _ => false,
         }
     }
@@ -169,14 +169,14 @@ impl ValueFormat {
             self,
             Self::Addresses
                 | Self::OutputLimits
-                | Self::Grammar(CustomSyntax::SavePoints | CustomSyntax::Percentiles)
+                | Self::Custom(CustomSyntax::SavePoints | CustomSyntax::Percentiles)
         )
     }
 
     /// Whether several lines of the directive accumulate. Otherwise the last one wins.
     #[must_use]
     pub fn accumulates(self) -> bool {
-        self == Self::Grammar(CustomSyntax::SavePoints)
+        self == Self::Custom(CustomSyntax::SavePoints)
     }
 
     /// Parses a value.
@@ -222,7 +222,7 @@ impl ValueFormat {
                 .iter()
                 .position(|name| text.eq_ignore_ascii_case(name.as_bytes()))
                 .map(DirectiveValue::Choice)
-                .ok_or(DirectiveError::NoneOf(names)),
+                .ok_or(DirectiveError::NotOneOf(names)),
             Self::Text => Ok(DirectiveValue::Text(text.to_vec())),
             Self::Words | Self::Addresses => {
                 let text = str::from_utf8(text).map_err(|_| DirectiveError::NotUtf8)?;
@@ -235,7 +235,7 @@ impl ValueFormat {
                 }
             }
             Self::OutputLimits => parse_output_limits(text).map(DirectiveValue::OutputLimits),
-            Self::Grammar(grammar) => {
+            Self::Custom(grammar) => {
                 grammar.parse(text).map(|text| DirectiveValue::Text(text.into_bytes()))
             }
         }
@@ -279,7 +279,7 @@ impl ValueFormat {
             Self::Words => "words".to_owned(),
             Self::Addresses => "addresses".to_owned(),
             Self::OutputLimits => "class hard soft seconds".to_owned(),
-            Self::Grammar(grammar) => grammar.describe().to_owned(),
+            Self::Custom(grammar) => grammar.describe().to_owned(),
         }
     }
 }

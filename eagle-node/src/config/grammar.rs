@@ -115,29 +115,33 @@ impl CustomSyntax {
             Self::ShutdownOptions => parse_shutdown_options(&words),
             Self::Title => parse_title(text),
             Self::Hostname => parse_hostname(text),
-            Self::NodeName if text.bytes().any(|byte| NOT_IN_NODE_NAMES.contains(&byte)) => Err(
-                DirectiveError::Grammar("Announced human node name contained invalid character"),
-            ),
+            Self::NodeName if text.bytes().any(|byte| NOT_IN_NODE_NAMES.contains(&byte)) => {
+                Err(DirectiveError::CustomSyntax(
+                    "Announced human node name contained invalid character",
+                ))
+            }
             Self::NodeName => Ok(text.to_owned()),
             Self::Zone if text.len() < 256 && text.bytes().all(|byte| byte.is_ascii_graphic()) => {
                 Ok(text.to_owned())
             }
-            Self::Zone => {
-                Err(DirectiveError::Grammar("A zone has up to 255 ASCII characters, and no blank"))
-            }
+            Self::Zone => Err(DirectiveError::CustomSyntax(
+                "A zone has up to 255 ASCII characters, and no blank",
+            )),
             Self::Ipv4 if text.is_empty() || text.parse::<std::net::Ipv4Addr>().is_ok() => {
                 Ok(text.to_owned())
             }
-            Self::Ipv4 => Err(DirectiveError::Grammar("Invalid IPv4 address")),
+            Self::Ipv4 => Err(DirectiveError::CustomSyntax("Invalid IPv4 address")),
             Self::Ipv6 if text.is_empty() || text.parse::<std::net::Ipv6Addr>().is_ok() => {
                 Ok(text.to_owned())
             }
-            Self::Ipv6 => Err(DirectiveError::Grammar("Invalid IPv6 address")),
+            Self::Ipv6 => Err(DirectiveError::CustomSyntax("Invalid IPv6 address")),
             Self::Primary if text.eq_ignore_ascii_case("no one") => Ok(String::new()),
             Self::Primary => match words[..] {
                 [] => Ok(String::new()),
                 [_, port] if port.parse::<u16>().is_ok_and(|port| port > 0) => Ok(words.join(" ")),
-                _ => Err(DirectiveError::Grammar("a host and its port are wanted, or 'no one'")),
+                _ => {
+                    Err(DirectiveError::CustomSyntax("a host and its port are wanted, or 'no one'"))
+                }
             },
         }
     }
@@ -202,7 +206,7 @@ fn parse_save_points(words: &[&str]) -> Result<String, DirectiveError> {
     if words.len().is_multiple_of(2) && words.chunks_exact(2).all(is_valid) {
         Ok(words.join(" "))
     } else {
-        Err(DirectiveError::Grammar("Invalid save parameters"))
+        Err(DirectiveError::CustomSyntax("Invalid save parameters"))
     }
 }
 
@@ -213,7 +217,7 @@ fn parse_events(text: &str) -> Result<String, DirectiveError> {
             Some(index) => chosen[index] = true,
             None if letter == b'A' => chosen[..ALL_EVENTS].fill(true),
             None => {
-                return Err(DirectiveError::Grammar(
+                return Err(DirectiveError::CustomSyntax(
                     "Invalid event class character. Use 'Ag$lshzxeKEtmdn'.",
                 ));
             }
@@ -235,12 +239,12 @@ fn parse_percentiles(words: &[&str]) -> Result<String, DirectiveError> {
         match word.parse::<f64>() {
             Ok(percentile) if (0.0..=100.0).contains(&percentile) => {}
             Ok(_) => {
-                return Err(DirectiveError::Grammar(
+                return Err(DirectiveError::CustomSyntax(
                     "latency-tracking-info-percentiles parameters should sit between [0.0,100.0]",
                 ));
             }
             Err(_) => {
-                return Err(DirectiveError::Grammar(
+                return Err(DirectiveError::CustomSyntax(
                     "Invalid latency-tracking-info-percentiles parameters",
                 ));
             }
@@ -258,7 +262,7 @@ fn parse_oom_scores(words: &[&str]) -> Result<String, DirectiveError> {
     if words.iter().all(is_valid) {
         Ok(words.join(" "))
     } else {
-        Err(DirectiveError::Grammar(
+        Err(DirectiveError::CustomSyntax(
             "Invalid oom-score-adj-values, elements must be between -2000 and 2000.",
         ))
     }
@@ -268,13 +272,13 @@ fn parse_shutdown_options(words: &[&str]) -> Result<String, DirectiveError> {
     let mut chosen = [false; SHUTDOWN_OPTIONS.len()];
     for word in words {
         let index = SHUTDOWN_OPTIONS.iter().position(|option| option.eq_ignore_ascii_case(word));
-        chosen[index.ok_or(DirectiveError::NoneOf(SHUTDOWN_OPTIONS))?] = true;
+        chosen[index.ok_or(DirectiveError::NotOneOf(SHUTDOWN_OPTIONS))?] = true;
     }
     if words.is_empty() {
-        return Err(DirectiveError::NoneOf(SHUTDOWN_OPTIONS));
+        return Err(DirectiveError::NotOneOf(SHUTDOWN_OPTIONS));
     }
     if chosen[1] && chosen[2] {
-        return Err(DirectiveError::Grammar(
+        return Err(DirectiveError::CustomSyntax(
             "shutdown options SAVE and NOSAVE can't be used simultaneously",
         ));
     }
@@ -290,7 +294,7 @@ fn parse_shutdown_options(words: &[&str]) -> Result<String, DirectiveError> {
 
 fn parse_title(text: &str) -> Result<String, DirectiveError> {
     const INVALID_TEMPLATE: DirectiveError =
-        DirectiveError::Grammar("template format is invalid or contains unknown variables");
+        DirectiveError::CustomSyntax("template format is invalid or contains unknown variables");
     let mut rest = text;
     while let Some((_, after)) = rest.split_once('{') {
         let (variable, after) = after.split_once('}').ok_or(INVALID_TEMPLATE)?;
@@ -304,12 +308,12 @@ fn parse_title(text: &str) -> Result<String, DirectiveError> {
 
 fn parse_hostname(text: &str) -> Result<String, DirectiveError> {
     if text.len() >= 256 {
-        return Err(DirectiveError::Grammar("Hostnames must be less than 256 characters"));
+        return Err(DirectiveError::CustomSyntax("Hostnames must be less than 256 characters"));
     }
     if text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte)) {
         Ok(text.to_owned())
     } else {
-        Err(DirectiveError::Grammar(
+        Err(DirectiveError::CustomSyntax(
             "Hostnames may only contain alphanumeric characters, hyphens or dots",
         ))
     }

@@ -80,7 +80,7 @@ pub struct Config {
     /// machine.
     pub shards: u16,
     /// Patterns of keys that are placed on the same shard.
-    pub together: Vec<String>,
+    pub colocated_patterns: Vec<String>,
     /// The storage medium of the pools, which are the shards' log files.
     pub pool: PoolMode,
     /// When commits are synced, if set explicitly. [`Config::sync`] gives the effective value.
@@ -122,7 +122,8 @@ pub struct Config {
     pub acl: Arc<Acl>,
     /// Path of the ACL file, empty for none.
     pub aclfile: String,
-    /// Channel permissions of new users: 0 for all, 1 for none. See [`Config::default_channels`].
+    /// Channel permissions of new users: 0 for all, 1 for none. See
+    /// [`Config::default_channel_access`].
     pub acl_pubsub_default: u8,
     /// Failed logins allowed per address and minute, 0 for no limit.
     pub auth_failures_per_minute: u32,
@@ -224,7 +225,7 @@ pub struct Config {
     pub log_replies_max_len: u64,
     /// Retains expired keys, for clients that import another server's data (`CLIENT
     /// IMPORT-SOURCE`).
-    pub is_importing: bool,
+    pub is_import_mode: bool,
     /// Threshold of the `LATENCY` monitor in milliseconds, 0 to disable.
     pub latency_threshold_ms: u64,
     /// Whether scripts may use undeclared keys.
@@ -244,15 +245,15 @@ pub struct Config {
     /// Non-default values of directives that are accepted but have no effect.
     pub inert_values: BTreeMap<&'static str, String>,
     /// Renamed or disabled commands (`rename-command`): old and new names, in file order.
-    pub renamed: Vec<(Vec<u8>, Vec<u8>)>,
+    pub renamed_commands: Vec<(Vec<u8>, Vec<u8>)>,
     /// Absolute path of the file that was read at startup; empty if there was none.
     pub config_file: String,
     /// The configured values of directives that were auto-tuned at startup: see
     /// [`Config::set_auto_value`].
-    pub requested_values: BTreeMap<&'static str, Vec<u8>>,
+    pub values_before_auto_tuning: BTreeMap<&'static str, Vec<u8>>,
     /// The directives that included files set, and their users with the prefix `user `. `CONFIG
     /// REWRITE` does not change those files.
-    pub included: BTreeSet<Vec<u8>>,
+    pub included_directives: BTreeSet<Vec<u8>>,
 }
 
 impl Default for Config {
@@ -279,24 +280,25 @@ impl Config {
     /// If the directive does not exist or the value is invalid.
     pub fn set_auto_value(&mut self, name: &'static str, value: impl fmt::Display) {
         let row = table::find(name.as_bytes()).expect("a directive of the table");
-        let requested = self.requested_values.get(name).cloned().unwrap_or_else(|| row.get(self));
+        let requested =
+            self.values_before_auto_tuning.get(name).cloned().unwrap_or_else(|| row.get(self));
         let value = value.to_string().into_bytes();
         row.set(self, &value).unwrap_or_else(|error| panic!("{name}: {error}"));
         if value != requested {
-            self.requested_values.insert(row.name, requested);
+            self.values_before_auto_tuning.insert(row.name, requested);
         }
     }
 
     /// Whether expired keys are retained, because another server decides when they expire.
     #[must_use]
-    pub fn keeps_expired(&self) -> bool {
-        self.is_importing || !self.replica.primary.is_empty()
+    pub fn keeps_expired_keys(&self) -> bool {
+        self.is_import_mode || !self.replica.primary.is_empty()
     }
 
     /// The user and password with which this server logs in to its primary and to other nodes. In a
     /// cluster without `masterauth`, these are the default user and `requirepass`.
     #[must_use]
-    pub fn node_login(&self) -> [&[u8]; 2] {
+    pub fn node_credentials(&self) -> [&[u8]; 2] {
         match self.replica.password.is_empty() && self.cluster.is_enabled {
             true => [b"", &self.requirepass.0],
             false => [self.replica.user.as_bytes(), self.replica.password.as_bytes()],
@@ -305,7 +307,7 @@ impl Config {
 
     /// The default channel permissions of new users and selectors.
     #[must_use]
-    pub fn default_channels(&self) -> ChannelDefault {
+    pub fn default_channel_access(&self) -> ChannelDefault {
         if self.acl_pubsub_default == 0 { ChannelDefault::All } else { ChannelDefault::None }
     }
 
@@ -344,7 +346,7 @@ impl Config {
                 "with 'pool none' nothing is kept, so the only value is 'no'",
             ));
         }
-        if self.cluster.is_enabled && !self.together.is_empty() {
+        if self.cluster.is_enabled && !self.colocated_patterns.is_empty() {
             return Err((
                 "together",
                 "clients of a cluster choose the shard of a key; use hash tags, or no cluster",
@@ -362,7 +364,7 @@ impl Config {
     /// Milliseconds without contact after which a replication group's primary is replaced. Less
     /// than a second would replace nodes that are merely busy.
     #[must_use]
-    pub fn failover_ms(&self) -> u64 {
+    pub fn failover_timeout_ms(&self) -> u64 {
         self.cluster.node_timeout_ms.max(1_000)
     }
 
@@ -370,7 +372,7 @@ impl Config {
     /// client can still raise a limit that was set too low. If only `maxmemory` is set, clients get
     /// the same amount again, and at least 128 MiB.
     #[must_use]
-    pub fn clients_limit(&self) -> u64 {
+    pub fn client_memory_limit(&self) -> u64 {
         const MIN: u64 = 128 << 10;
         const UNSET_MIN: u64 = 128 << 20;
         if self.maxmemory_clients == 0 {
@@ -454,7 +456,7 @@ fn blank_config() -> Config {
         unixsocketperm: 0,
         dir: String::new(),
         shards: 0,
-        together: Vec::new(),
+        colocated_patterns: Vec::new(),
         pool: PoolMode::Auto,
         sync: None,
         appendonly: None,
@@ -528,7 +530,7 @@ fn blank_config() -> Config {
         log_requests_max_len: 0,
         log_replies_from_bytes: 0,
         log_replies_max_len: 0,
-        is_importing: false,
+        is_import_mode: false,
         latency_threshold_ms: 0,
         script_undeclared_keys: true,
         script_keys_share_tag: false,
@@ -538,10 +540,10 @@ fn blank_config() -> Config {
         enable_debug_command: AllowedClients::No,
         enable_protected_configs: AllowedClients::No,
         inert_values: BTreeMap::new(),
-        renamed: Vec::new(),
+        renamed_commands: Vec::new(),
         config_file: String::new(),
-        requested_values: BTreeMap::new(),
-        included: BTreeSet::new(),
+        values_before_auto_tuning: BTreeMap::new(),
+        included_directives: BTreeSet::new(),
     }
 }
 
@@ -613,7 +615,7 @@ mod tests {
         let unset = [(0, 0), (1 << 20, 0), (1 << 30, 0)];
         let limits = [&set[..], &unset].concat();
         let limits = limits.into_iter().map(|(maxmemory, maxmemory_clients)| {
-            Config { maxmemory, maxmemory_clients, ..Config::default() }.clients_limit()
+            Config { maxmemory, maxmemory_clients, ..Config::default() }.client_memory_limit()
         });
         let expected =
             [128 << 10, 1 << 20, 0, (1 << 30) / 10, 128 << 10, 1 << 20, 0, 128 << 20, 1 << 30];

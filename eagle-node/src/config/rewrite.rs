@@ -64,7 +64,7 @@ pub fn rewrite_text(old: &[u8], config: &Config) -> Vec<u8> {
         let positions: Vec<usize> = (0..named.len())
             .filter(|at| named[*at].is_some_and(|found| found.name == row.name))
             .collect();
-        let is_included = config.included.contains(row.name.as_bytes());
+        let is_included = config.included_directives.contains(row.name.as_bytes());
         let is_named = !positions.is_empty() || is_included;
         put_lines(
             positions,
@@ -182,8 +182,8 @@ fn write_and_rename(path: &Path, text: &[u8]) -> io::Result<()> {
 /// `requirepass` describes it. A deleted user that an included file still defines is written as
 /// `off`.
 fn user_lines(config: &Config) -> Vec<Vec<u8>> {
-    let mut lines = config.acl.lines();
-    let is_plain = lines == Acl::default().with_password(&config.requirepass.0).lines();
+    let mut lines = config.acl.config_lines();
+    let is_plain = lines == Acl::default().with_password(&config.requirepass.0).config_lines();
     if is_plain && included_users(config).next().is_none() || !config.aclfile.is_empty() {
         return Vec::new();
     }
@@ -194,7 +194,7 @@ fn user_lines(config: &Config) -> Vec<Vec<u8>> {
 
 /// The names of the users that included files define.
 fn included_users(config: &Config) -> impl Iterator<Item = &[u8]> {
-    config.included.iter().filter_map(|name| name.strip_prefix(b"user "))
+    config.included_directives.iter().filter_map(|name| name.strip_prefix(b"user "))
 }
 
 /// Whether the line's first token is `word`.
@@ -217,7 +217,7 @@ fn directive_lines(row: &DirectiveSpec, config: &Config, is_named: bool) -> Vec<
         return output_limit_lines(config, is_named);
     }
     let value = config
-        .requested_values
+        .values_before_auto_tuning
         .get(row.name)
         .cloned()
         .unwrap_or_else(|| row.get(&mut config.clone()));
@@ -239,9 +239,9 @@ fn directive_lines(row: &DirectiveSpec, config: &Config, is_named: bool) -> Vec<
         }
         ValueFormat::Memory(..) | ValueFormat::MemoryOrPercent => format_size(&value),
         ValueFormat::Text => quote(&value),
-        ValueFormat::Grammar(grammar) if !grammar.takes_multiple_args() => quote(&value),
+        ValueFormat::Custom(grammar) if !grammar.takes_multiple_args() => quote(&value),
         _ if value.is_empty() => quote(&value),
-        ValueFormat::Grammar(CustomSyntax::SavePoints) => {
+        ValueFormat::Custom(CustomSyntax::SavePoints) => {
             let words: Vec<&[u8]> = value.split(|byte| *byte == b' ').collect();
             return words.chunks(2).map(|point| line(row, &point.join(&b' '))).collect();
         }
@@ -380,7 +380,7 @@ mod tests {
                 ValueFormat::OutputLimits => {
                     "normal 1 2 3 replica 4096 5 6 pubsub 7 8 9".to_owned()
                 }
-                ValueFormat::Grammar(grammar) => grammar.example().to_owned(),
+                ValueFormat::Custom(grammar) => grammar.example().to_owned(),
             };
             row.set(&mut config, value.as_bytes())
                 .unwrap_or_else(|error| panic!("{}: {error}", row.name));
@@ -423,18 +423,19 @@ mod tests {
             format!("{include}user c on\nsave 6 6\n"),
         ] {
             let mut config = read_checked(&old);
-            let acl = config.acl.with_user(b"a", &[b"+set"], config.default_channels()).unwrap();
+            let acl =
+                config.acl.with_user(b"a", &[b"+set"], config.default_channel_access()).unwrap();
             config.acl = acl.without_users(&[b"b"]).0.into();
             table::find(b"timeout").unwrap().set(&mut config, b"300").unwrap();
             let text = rewritten_text(&old, &config);
             let again = read_checked(&text);
             let without_b: Vec<_> = again
                 .acl
-                .lines()
+                .config_lines()
                 .into_iter()
                 .filter(|line| !line.starts_with(b"user b off"))
                 .collect();
-            assert_eq!(without_b, config.acl.lines(), "{text}");
+            assert_eq!(without_b, config.acl.config_lines(), "{text}");
             assert!(again.acl.user(b"b").unwrap().is_disabled(), "{text}");
             assert_eq!(
                 [again.value("save"), again.value("timeout")],

@@ -110,6 +110,6 @@ mod tests {
         (settings.config.sync, settings.config.appendonly) = (None, None);
         settings.config.admin_port_is_explicit = false;
         assert_eq!(settings.config, Config::default());
-        assert!(settings.notes.is_empty(), "{:?}", settings.notes);
+        assert!(settings.startup_messages.is_empty(), "{:?}", settings.startup_messages);
     }
 }

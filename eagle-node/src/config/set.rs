@@ -145,7 +145,7 @@ impl Config {
     /// Whether the runtime must apply any of these directives before the change is published.
     #[must_use]
     pub fn needs_runtime(pairs: &[(&[u8], &[u8])]) -> bool {
-        pairs.iter().any(|(name, _)| table::find(name).is_some_and(|row| row.by_runtime))
+        pairs.iter().any(|(name, _)| table::find(name).is_some_and(|row| row.needs_runtime))
     }
 
     /// The names and values of the directives that match any pattern, each once. A literal name is

@@ -51,7 +51,7 @@ pub struct DirectiveSpec {
     pub hidden: bool,
     /// Whether the runtime must apply a `CONFIG SET` before the value is published
     /// (`server::settings`).
-    pub by_runtime: bool,
+    pub needs_runtime: bool,
     /// A short description for the help.
     pub doc: &'static str,
     /// The full description for the configuration file and the man page.
@@ -76,7 +76,7 @@ pub enum ConfigField {
     /// A field of [`Config`], UTF-8.
     Text(FieldAccessor<String>),
     /// The password.
-    Secret,
+    Requirepass,
     /// A field of [`Config`] that is never logged.
     Redacted(FieldAccessor<SecretBytes>),
     /// A field of [`Config`].
@@ -86,7 +86,7 @@ pub enum ConfigField {
     /// The log level.
     LogLevel,
     /// The eviction policy.
-    Policy,
+    EvictionPolicy,
     /// The storage medium of the pools.
     Pool,
     /// The endpoint type that is advertised to clients.
@@ -128,7 +128,7 @@ const fn live(
         is_mutable: true,
         protected: false,
         hidden: false,
-        by_runtime: false,
+        needs_runtime: false,
         doc,
         long_doc: "",
     }
@@ -151,7 +151,7 @@ const fn fixed(
         is_mutable: false,
         protected: false,
         hidden: false,
-        by_runtime: false,
+        needs_runtime: false,
         doc,
         long_doc: "",
     }
@@ -168,7 +168,7 @@ const fn inert(name: &'static str, format: ValueFormat, default: &'static str) -
         is_mutable: true,
         protected: false,
         hidden: false,
-        by_runtime: false,
+        needs_runtime: false,
         doc: "",
         long_doc: "",
     }
@@ -190,7 +190,7 @@ const fn unsupported(
         is_mutable: true,
         protected: false,
         hidden: false,
-        by_runtime: false,
+        needs_runtime: false,
         doc: "",
         long_doc: "",
     }
@@ -202,7 +202,7 @@ impl DirectiveSpec {
         self
     }
 
-    const fn at_start(mut self) -> Self {
+    const fn startup_only(mut self) -> Self {
         self.is_mutable = false;
         self
     }
@@ -212,8 +212,8 @@ impl DirectiveSpec {
         self
     }
 
-    const fn by_runtime(mut self) -> Self {
-        self.by_runtime = true;
+    const fn needs_runtime(mut self) -> Self {
+        self.needs_runtime = true;
         self
     }
 
@@ -240,7 +240,7 @@ impl DirectiveSpec {
     /// If the text is not a valid value. The configuration is then unchanged.
     pub fn set(&self, config: &mut Config, text: &[u8]) -> Result<(), DirectiveError> {
         let value = self.format.parse(text)?;
-        config.requested_values.remove(self.name);
+        config.values_before_auto_tuning.remove(self.name);
         self.store(config, value)
     }
 
@@ -266,7 +266,7 @@ impl DirectiveSpec {
             (ConfigField::Text(accessor), DirectiveValue::Text(text)) => {
                 *accessor(config) = String::from_utf8(text).map_err(|_| DirectiveError::NotUtf8)?;
             }
-            (ConfigField::Secret, DirectiveValue::Text(text)) => {
+            (ConfigField::Requirepass, DirectiveValue::Text(text)) => {
                 config.acl = config.acl.with_password(&text).into();
                 config.requirepass.0 = text;
             }
@@ -301,7 +301,7 @@ impl DirectiveSpec {
         match self.field {
             ConfigField::Choice(accessor) => *accessor(config) = narrow(index),
             ConfigField::LogLevel => config.loglevel = LogLevel::ALL[index],
-            ConfigField::Policy => config.maxmemory_policy = EvictionPolicy::ALL[index],
+            ConfigField::EvictionPolicy => config.maxmemory_policy = EvictionPolicy::ALL[index],
             ConfigField::Pool => config.pool = PoolMode::ALL[index],
             ConfigField::Endpoint => config.cluster.endpoint = EndpointType::ALL[index],
             ConfigField::Supervision => config.supervised = SupervisorMode::ALL[index],
@@ -340,12 +340,12 @@ impl DirectiveSpec {
             ConfigField::Text(accessor) => {
                 DirectiveValue::Text(accessor(config).as_bytes().to_vec())
             }
-            ConfigField::Secret => DirectiveValue::Text(config.requirepass.0.clone()),
+            ConfigField::Requirepass => DirectiveValue::Text(config.requirepass.0.clone()),
             ConfigField::Redacted(accessor) => DirectiveValue::Text(accessor(config).0.clone()),
             ConfigField::Words(accessor) => DirectiveValue::Words(accessor(config).clone()),
             ConfigField::Choice(accessor) => DirectiveValue::Choice(usize::from(*accessor(config))),
             ConfigField::LogLevel => DirectiveValue::Choice(config.loglevel as usize),
-            ConfigField::Policy => DirectiveValue::Choice(config.maxmemory_policy as usize),
+            ConfigField::EvictionPolicy => DirectiveValue::Choice(config.maxmemory_policy as usize),
             ConfigField::Pool => DirectiveValue::Choice(config.pool as usize),
             ConfigField::Endpoint => DirectiveValue::Choice(config.cluster.endpoint as usize),
             ConfigField::Supervision => DirectiveValue::Choice(config.supervised as usize),
@@ -453,7 +453,7 @@ mod tests {
                 ValueFormat::OutputLimits => {
                     vec!["normal 1 2 3 slave 4 5 6 pubsub 7 8 9".to_owned()]
                 }
-                ValueFormat::Grammar(grammar) => vec![grammar.example().to_owned()],
+                ValueFormat::Custom(grammar) => vec![grammar.example().to_owned()],
             };
             for value in values {
                 row.set(&mut config, value.as_bytes())

@@ -51,7 +51,7 @@ fn with_file_users(config: &Config) -> Result<Config, AclLoadError> {
     let text =
         encoding::decode(&bytes).map_err(|error| AclLoadError::Damaged(path.clone(), error))?;
     let parsed =
-        file::parse(&text, path, config.default_channels()).map_err(AclLoadError::Invalid)?;
+        file::parse(&text, path, config.default_channel_access()).map_err(AclLoadError::Invalid)?;
     Ok(Config { acl: parsed.inherit_user_ids(&config.acl).into(), ..config.clone() })
 }
 
@@ -60,8 +60,12 @@ fn with_file_users(config: &Config) -> Result<Config, AclLoadError> {
 /// # Errors
 /// If the file system reports an error. The old file is then unchanged.
 pub fn save(config: &Config) -> io::Result<()> {
-    let text: Vec<u8> =
-        config.acl.lines().into_iter().flat_map(|line| [line, vec![b'\n']].concat()).collect();
+    let text: Vec<u8> = config
+        .acl
+        .config_lines()
+        .into_iter()
+        .flat_map(|line| [line, vec![b'\n']].concat())
+        .collect();
     rewrite::replace_file(Path::new(&config.aclfile), &text)
 }
 

@@ -14,7 +14,7 @@ pub struct ReplicaSettings {
     /// The configured `replicaof`. A saved role stays valid as long as this is unchanged.
     pub configured_primary: String,
     /// Whether `replicaof` was set outside the file, where `CONFIG REWRITE` cannot change it.
-    pub overrides_file: bool,
+    pub is_set_outside_file: bool,
     /// The address that this replica announces to its primary. Empty: the connection's address.
     pub announced_ip: String,
     /// The port that it announces, 0 for its listening port.
@@ -34,9 +34,9 @@ pub struct ReplicaSettings {
     /// Whether a replica ignores `maxmemory`.
     pub ignores_maxmemory: bool,
     /// Whether replicas that report no version are assumed to support hash field expiry.
-    pub know_field_expiry: bool,
+    pub assumes_field_expiry: bool,
     /// Whether replicas are trusted to have the modules for JSON, Bloom filters and search.
-    pub have_modules: bool,
+    pub assumes_modules: bool,
     /// Seconds without traffic after which a link to the primary or to a replica is closed.
     pub timeout_s: u32,
     /// Size of the backlog for partial resyncs, in bytes.
@@ -99,7 +99,7 @@ pub struct ClusterSettings {
     /// Whether cluster mode is enabled.
     pub is_enabled: bool,
     /// Seed nodes that a new node joins, each as `host:port`.
-    pub join: Vec<String>,
+    pub seed_nodes: Vec<String>,
     /// The shared secret that authenticates nodes to each other, empty for none.
     pub secret: SecretBytes,
     /// TCP port of the cluster bus; 0 for the client port plus 10000.
@@ -121,7 +121,7 @@ pub struct ClusterSettings {
     /// The endpoint type that is advertised to clients.
     pub endpoint: EndpointType,
     /// Whether no keys are served while a slot has no owner.
-    pub needs_all_slots: bool,
+    pub requires_full_coverage: bool,
     /// Whether clients may read while the cluster is down.
     pub reads_when_down: bool,
     /// Whether clients may use shard channels while the cluster is down.
@@ -129,7 +129,7 @@ pub struct ClusterSettings {
     /// Whether nodes use TLS between each other.
     pub uses_tls: bool,
     /// The port of the first shard, 0 for none.
-    pub shard_ports: u16,
+    pub first_shard_port: u16,
 }
 
 /// Configured overrides for the addresses that a node advertises.

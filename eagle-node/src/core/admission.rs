@@ -36,8 +36,8 @@ impl Core {
     /// # Errors
     /// The node exceeds `maxmemory`, and no shard can free anything, now or later.
     #[inline]
-    pub(crate) fn admit(&mut self, bytes: usize) -> Result<(), Error> {
-        let is_unlimited = self.config.memory_limit() == 0 && !self.shard.evicts_for_pool();
+    pub(crate) fn admit_write(&mut self, bytes: usize) -> Result<(), Error> {
+        let is_unlimited = self.config.memory_limit() == 0 && !self.shard.must_evict_for_pool();
         if is_unlimited { Ok(()) } else { self.admit_within_limit(bytes) }
     }
 
@@ -54,13 +54,13 @@ impl Core {
 
     /// Checks `maxmemory` on the client's core, before the command is split across shards.
     pub(crate) fn admit_command(&mut self, spec: &CommandSpec) -> Result<(), Error> {
-        if spec.flags.contains(CommandFlags::DENYOOM) { self.admit(0) } else { Ok(()) }
+        if spec.flags.contains(CommandFlags::DENYOOM) { self.admit_write(0) } else { Ok(()) }
     }
 
     /// Checks `maxmemory` for a command that is queued between `MULTI` and `EXEC`.
     pub(crate) fn admit_queued(&mut self, row: &CommandRow, args: Args<'_>) -> Result<(), Error> {
         match self.handler_of(row) {
-            Some(NodeHandler::Script { source, .. }) => match self.admit(0) {
+            Some(NodeHandler::Script { source, .. }) => match self.admit_write(0) {
                 Err(error) if self.script_needs_memory(source, args) => Err(error),
                 _ => Ok(()),
             },
@@ -70,24 +70,25 @@ impl Core {
 
     /// Whether lock requests must include the size of their transaction's writes.
     pub(crate) fn needs_write_estimates(&self) -> bool {
-        !self.shard.config().in_place || self.config.memory_limit() > 0
+        !self.shard.config().is_memory_only || self.config.memory_limit() > 0
     }
 
     /// Admits this shard's part of a transaction just before its keys are locked. Returns whether
     /// it has to wait. A rejection is reported in the response to the lock request.
-    pub(crate) fn waits_for_admission(&mut self, part: WriteSize, now: TurnTime) -> bool {
+    pub(crate) fn waits_for_admission(&mut self, write_size: WriteSize, now: TurnTime) -> bool {
         let mut is_refused = false;
-        if part.grows {
+        if write_size.grows_data {
             // A script that locks all shards may write its arguments to any of them.
-            let shards = if part.is_estimate { usize::from(self.cores) } else { 1 };
-            is_refused = self.admit(part.bytes / shards).is_err();
+            let shards = if write_size.is_estimate { usize::from(self.cores) } else { 1 };
+            is_refused = self.admit_write(write_size.bytes / shards).is_err();
             // `WATCH` and replicas must learn of evictions before the keys are locked.
-            self.notify_removals();
+            self.notify_auto_removals();
             if !is_refused && self.waits_for_memory(now) {
                 return true;
             }
         }
-        self.ongoing.write_stall.is_part_refused = is_refused && !part.is_estimate;
-        !self.ongoing.write_stall.is_part_refused && self.waits_for_pool(part, now)
+        self.ongoing.write_stall.is_transaction_refused = is_refused && !write_size.is_estimate;
+        !self.ongoing.write_stall.is_transaction_refused
+            && self.waits_for_transaction_space(write_size, now)
     }
 }

@@ -13,7 +13,7 @@ use crate::{
         blocked::timers::ReplyDelay,
         connection::Session,
         durability::commit_gate::DurablePosition,
-        jobs::{JobTask, LogJob},
+        jobs::{JobLogger, JobTask},
         metrics::{
             hot_keys,
             latency_events::LatencyEvents,
@@ -82,13 +82,13 @@ pub enum StartOutcome {
     /// Only these cores report, and the connection continues meanwhile.
     FanOutTo(Vec<CoreId>),
     /// Too many requests are in flight to one of the cores. The command is retried later.
-    Retry,
+    RetryLater,
     /// Locks the command's keys, and then restarts it as if in a transaction.
-    Lock,
+    LockKeysAndRestart,
     /// Likewise with all keys, so that no other transaction or script is in progress.
-    LockAll,
+    LockAllAndRestart,
     /// Runs and logs this background job. Then all cores report.
-    BackgroundJob(JobTask, LogJob),
+    BackgroundJob(JobTask, JobLogger),
     /// All shards take a snapshot.
     Snapshot(AfterSnapshot),
     /// The reply has already been written.
@@ -238,17 +238,17 @@ pub enum ReportPayload {
     /// Its part of `HOTKEYS`, if requested.
     HotKeys(Option<Box<hot_keys::HotKeyReport>>),
     /// Whether the slots may have more keys, and a batch of them: for `CLUSTER SYNCSLOTS`.
-    Scanned(Result<(u64, Vec<Vec<u8>>), Error>),
+    SlotKeys(Result<(u64, Vec<Vec<u8>>), Error>),
     /// Its latency events: for `LATENCY`.
     LatencyEvents(Box<LatencyEvents>),
     /// The result of killing its busy scripts: for `SCRIPT KILL` and `FUNCTION KILL`.
     ScriptKilled(Option<KillResult>),
     /// The script or function that has run longest: for `FUNCTION STATS`.
-    Running(Option<RunningScript>),
+    LongestScript(Option<RunningScript>),
     /// Whether all its writes before the request are synced: for `WAITAOF`.
     Synced(bool),
     /// A busy script prevents the pause: for `CLIENT PAUSE`.
-    Busy,
+    ScriptBusy,
     /// [`Self::Killed`] follows when no write of the victims is in progress.
     WhenKilled {
         /// The number of connections that were closed.
@@ -264,6 +264,6 @@ pub enum ReportPayload {
         /// When this position is durable.
         durable_position: DurablePosition,
         /// The earliest and latest time to report, in monotonic microseconds.
-        due_us: Range<u64>,
+        report_window_us: Range<u64>,
     },
 }

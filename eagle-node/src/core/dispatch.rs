@@ -72,7 +72,7 @@ pub(crate) struct RunProgress {
     pub(crate) has_more: bool,
     /// A lower bound on the bytes that a trailing partial request still needs. 0 if complete
     /// requests may precede it.
-    need: usize,
+    bytes_needed: usize,
 }
 
 /// The error for a remote client that protected mode refuses, as in Redis.
@@ -108,10 +108,10 @@ impl Core {
         from: usize,
         now: TurnTime,
     ) -> RunProgress {
-        let (mut consumed, mut need) = (from, 0);
-        let spare = &mut self.sessions.spare;
+        let (mut consumed, mut bytes_needed) = (from, 0);
+        let spare = &mut self.sessions.spare_buffers;
         session.replies.supply_buffer(|| spare.pop().unwrap_or_default());
-        let mut requests = std::mem::take(&mut self.requests);
+        let mut requests = std::mem::take(&mut self.request_batch);
         let quota = self.sessions.scheduler.command_quota(now);
         let has_more = loop {
             let remaining = quota.saturating_sub(session.turn.commands);
@@ -119,12 +119,12 @@ impl Core {
                 break consumed < bytes.len();
             }
             let limits = decoder_limits(&self.config, session);
-            let has_value = session.streamed_value.is_some();
+            let has_value = session.value_streamed_to_log.is_some();
             let is_batched = session.is_authenticated() && !has_value;
             let max = if is_batched { session.batch_max().min(remaining) } else { 1 };
             requests.clear();
             let decoded = session.decoder.decode(bytes, consumed, &limits, max, &mut requests);
-            need = decoded.need;
+            bytes_needed = decoded.bytes_needed;
             let (executed, flow) = if has_value {
                 self.run_streamed_request(session, &requests, bytes, now)
             } else {
@@ -144,10 +144,10 @@ impl Core {
             if !is_complete || flow != DispatchFlow::Next || !session.is_runnable() {
                 // Requests after the last executed one are decoded again when the session resumes.
                 if !is_complete || decoded.error.is_some() {
-                    requests.restore(consumed, bytes);
+                    requests.restore_inline_bytes(consumed, bytes);
                     session.decoder = Decoder::new();
                 }
-                need = 0;
+                bytes_needed = 0;
                 break flow == DispatchFlow::QuotaExhausted && consumed < bytes.len();
             }
             if let Some(error) = decoded.error {
@@ -162,8 +162,8 @@ impl Core {
                 break false;
             }
         };
-        self.requests = requests;
-        RunProgress { consumed, has_more, need }
+        self.request_batch = requests;
+        RunProgress { consumed, has_more, bytes_needed }
     }
 
     /// Whether a session has used up its quota, or the turn has run too long.
@@ -171,7 +171,7 @@ impl Core {
     fn is_quota_exhausted(&mut self, session: &Session) -> bool {
         session.turn.request_bytes >= QUOTA_REQUEST_BYTES
             || session.turn.reply_bytes >= QUOTA_REPLY_BYTES
-            || session.turn.commands > 0 && self.is_turn_long()
+            || session.turn.commands > 0 && self.is_turn_over_budget()
     }
 
     /// Executes a batch. `streamed_bytes` bytes of its longest argument were streamed to the log.
@@ -184,7 +184,7 @@ impl Core {
         streamed_bytes: usize,
         now: TurnTime,
     ) -> (usize, DispatchFlow) {
-        let mut decoded_batch = std::mem::take(&mut self.decoded);
+        let mut decoded_batch = std::mem::take(&mut self.decoded_batch);
         decoded_batch.clear();
         decoded_batch.extend(
             (0..requests.len()).map(|index| self.resolve_request(requests.args(index, bytes))),
@@ -195,13 +195,13 @@ impl Core {
         let mut result = (requests.len(), DispatchFlow::Next);
         let (batch, mut from) =
             (SampledBatch::new(&decoded_batch, requests, bytes, streamed_bytes), 0);
-        self.metrics.samples.start_batch(decoded_batch.len());
+        self.metrics.timing.start_batch(decoded_batch.len());
         let is_logged = log::logs_requests();
         for (index, resolved) in decoded_batch.iter().enumerate() {
             let args = requests.args(index, bytes);
             let (commands, unsent) = (session.activity.commands, session.unsent_bytes());
             let reply_bytes_before = session.turn.reply_bytes;
-            let awaited = session.replies.pending_count();
+            let pending_before = session.replies.pending_count();
             let request = is_logged.then(|| request_span(session, resolved));
             let flow = self.dispatch(session, *resolved, args, now);
             if let Some(_request) = request
@@ -214,10 +214,10 @@ impl Core {
             }
             session.turn.reply_bytes += session.unsent_bytes().saturating_sub(unsent);
             let reply_bytes = session.turn.reply_bytes.saturating_sub(reply_bytes_before);
-            if self.metrics.samples.should_end_sample(resolved, args, reply_bytes) {
+            if self.metrics.timing.should_end_sample(resolved, args, reply_bytes) {
                 // If it continues on another core or later, its duration is only known then.
                 let is_finished = session.activity.commands > commands
-                    && session.replies.pending_count() <= awaited;
+                    && session.replies.pending_count() <= pending_before;
                 let ended_by =
                     if is_finished { SampleEnd::CommandDone } else { SampleEnd::Unfinished };
                 let sample = batch.with_range(from..index + 1, reply_bytes);
@@ -233,11 +233,11 @@ impl Core {
             let sample = batch.with_range(from..result.0, 0);
             self.end_sample(session, &sample, SampleEnd::BatchDone, now);
         }
-        if self.ongoing.per_shard.is_some() {
-            self.send_per_shard(session, now);
+        if self.ongoing.sharded_batch.is_some() {
+            self.send_sharded_batch(session, now);
             result.1 = DispatchFlow::Stop;
         }
-        self.decoded = decoded_batch;
+        self.decoded_batch = decoded_batch;
         result
     }
 
@@ -284,7 +284,7 @@ impl Core {
         let located: SmallVec<[_; BATCH_MAX]> =
             keys.map(|(db, key)| (db, self.shard.prefetch_bucket(db, key))).collect();
         for (db, at) in &located {
-            self.shard.prefetch_words(*db, *at);
+            self.shard.prefetch_entries(*db, *at);
         }
         for (db, at) in &located {
             self.shard.prefetch_record(*db, *at);
@@ -305,8 +305,8 @@ impl Core {
         match key {
             None => DecodedRequest { lookup, key: None, owner: self.id },
             Some(bytes) => {
-                let key = self.key(bytes);
-                DecodedRequest { lookup, key: Some(key.hashed), owner: self.owner(&key) }
+                let key = self.hash_key(bytes);
+                DecodedRequest { lookup, key: Some(key.hashed), owner: self.owning_core(&key) }
             }
         }
     }
@@ -330,7 +330,7 @@ impl Core {
             return self.reject_command(
                 session,
                 row,
-                Error::Line("NOAUTH Authentication required."),
+                Error::Message("NOAUTH Authentication required."),
             );
         }
         if session.access.needs_checks
@@ -342,7 +342,7 @@ impl Core {
             && let Some(line) = self.server_state_error(row.spec)
             && !session.started_on_primary()
         {
-            return self.reject_command(session, row, Error::Line(line));
+            return self.reject_command(session, row, Error::Message(line));
         }
         if !row.spec.allowed_when_subscribed
             && session.is_subscriber()
@@ -351,7 +351,7 @@ impl Core {
         {
             return self.refuse_in_subscribe_mode(session, row);
         }
-        if session.is_queueing()
+        if session.is_queueing_multi()
             && !matches!(
                 self.handler_of(row),
                 Some(NodeHandler::Immediate(_) | NodeHandler::Transaction)
@@ -362,10 +362,10 @@ impl Core {
         // A transaction that holds its locks never waits.
         if !session.keys_are_locked() {
             if !self.ongoing.locks.is_empty() && self.is_refused_as_busy(row) {
-                return self.reject_command(session, row, self.busy_error());
+                return self.reject_command(session, row, self.busy_script_error());
             }
             if self.waits_for_earlier_work(session, row)
-                || self.waits_for_slots(session, row, resolved.key)
+                || self.waits_for_frozen_slots(session, row, resolved.key)
             {
                 return DispatchFlow::Wait;
             }
@@ -384,12 +384,12 @@ impl Core {
     ) -> DispatchFlow {
         let is_locked = session.keys_are_locked();
         let meta = self.request_meta(session, row, resolved.key, now);
-        let reply_max = self.sessions.output_limit.remaining_for(session);
-        let context = RequestContext { meta, args, reply_max, now: meta.effective_time(now) };
+        let reply_bytes_max = self.sessions.output_limit.remaining_for(session);
+        let context = RequestContext { meta, args, reply_bytes_max, now: meta.effective_time(now) };
         // The core that executes a command measures it.
         let is_local = resolved.owner == self.id || matches!(row.spec.run, CommandRunner::Node);
-        let timer = if is_local { self.metrics.times.start_call(row, args) } else { None };
-        let awaited = session.replies.pending_count();
+        let timer = if is_local { self.metrics.call_times.start_call(row, args) } else { None };
+        let pending_before = session.replies.pending_count();
         let flow = match (self.handler_of(row), row.spec.run) {
             (Some(NodeHandler::Transaction), _) => self.execute_transaction(session, row, now),
             (Some(NodeHandler::Script { source, is_read_only }), _) => {
@@ -413,7 +413,7 @@ impl Core {
         };
         if !matches!(flow, DispatchFlow::Wait | DispatchFlow::Restart) {
             self.metrics.stats.count_command(session, row, is_locked);
-            self.end_dispatch_timer(session, (row, args), timer, (flow, awaited));
+            self.end_dispatch_timer(session, (row, args), timer, (flow, pending_before));
         }
         flow
     }
@@ -422,7 +422,7 @@ impl Core {
     /// commands, the end of a pause, or pending replies.
     #[inline]
     fn waits_for_earlier_work(&mut self, session: &mut Session, row: &'static CommandRow) -> bool {
-        if let Some(batch) = &self.ongoing.per_shard
+        if let Some(batch) = &self.ongoing.sharded_batch
             && (!batch.accepts(row.spec)
                 || session.slot_check != SlotCheck::Unchecked
                 || self.ongoing.pause.mode().is_some()
@@ -441,7 +441,7 @@ impl Core {
         }
         // A client's earlier writes must be visible to subscribers before its message arrives. And
         // a client must not receive messages that it published before it subscribed.
-        let is_early = match row.spec.group {
+        let needs_earlier_replies = match row.spec.group {
             CommandGroup::PubSub if row.spec.channels == ChannelArgs::One => {
                 session.replies.has_pending_effects()
             }
@@ -452,9 +452,9 @@ impl Core {
             }
             _ => false,
         };
-        let waits = is_early || session.replies.is_full();
+        let waits = needs_earlier_replies || session.replies.is_full();
         if waits {
-            session.stop_reason = StopReason::Replies;
+            session.stop_reason = StopReason::AwaitsReplies;
         }
         waits
     }
@@ -465,22 +465,26 @@ impl Core {
         &self,
         session: &mut Session,
         row: &CommandRow,
-        key: Option<HashedKey>,
+        first_key: Option<HashedKey>,
         now: TurnTime,
     ) -> RequestMeta {
         RequestMeta {
             spec: row.spec,
             db: session.db,
             protocol: session.protocol,
-            key,
+            first_key,
             no_touch: session.options.no_touch,
-            is_step: false,
-            is_speculative: false,
-            is_tracked: session.tracks_reads(row.spec),
+            is_write_step: false,
+            is_retryable_fetch: false,
+            tracks_reads: session.tracks_reads(row.spec),
             is_replayed: session.options.is_replaying,
             in_transaction: session.keys_are_locked(),
-            as_of: if session.keys_are_locked() { session.as_of(now) } else { UnixMs(0) },
-            level: self.durability.durability_level(session.options.durability),
+            transaction_time: if session.keys_are_locked() {
+                session.as_of(now)
+            } else {
+                UnixMs(0)
+            },
+            durability: self.durability.durability_level(session.options.durability),
             slot_check: session.slot_check,
             acl_version: self.config_version as u32,
             write_estimate: WriteSize::default(),
@@ -513,7 +517,9 @@ impl Core {
     /// Refuses a command with a wrong number of arguments.
     #[cold]
     fn refuse_arity(&mut self, session: &mut Session, row: &'static CommandRow) -> DispatchFlow {
-        if session.is_queueing() && matches!(self.handler_of(row), Some(NodeHandler::Transaction)) {
+        if session.is_queueing_multi()
+            && matches!(self.handler_of(row), Some(NodeHandler::Transaction))
+        {
             return self.reject_exec_arity(session, row);
         }
         self.reject_command(session, row, Error::Arity(row.spec.name))
@@ -542,12 +548,12 @@ impl Core {
     ) -> DispatchFlow {
         if row.spec.flags.contains(CommandFlags::NO_MULTI) {
             let line = "ERR Command not allowed inside a transaction";
-            return self.reject_command(session, row, Error::Line(line));
+            return self.reject_command(session, row, Error::Message(line));
         }
         if let Some(NodeHandler::Script { source, .. }) = self.handler_of(row)
             && let Err(line) = self.check_queued_script(session, source, args)
         {
-            return self.reject_command(session, row, Error::Line(line));
+            return self.reject_command(session, row, Error::Message(line));
         }
         if let Some(NodeHandler::Script { source: ScriptSource::Text, .. }) = self.handler_of(row) {
             self.cache_script_on_all_cores(&args[1]);
@@ -560,7 +566,9 @@ impl Core {
 
     /// The key at this argument index, with its hash and slot.
     pub(crate) fn key_at<'a>(&self, args: Args<'a>, index: usize) -> KeyRef<'a> {
-        self.key(args.get(index).expect("a row's key specification stays within its arguments"))
+        self.hash_key(
+            args.get(index).expect("a row's key specification stays within its arguments"),
+        )
     }
 }
 
@@ -645,11 +653,11 @@ mod tests {
             assert!(core.take_output(conn, &mut reply) && reply.len() > len);
             core.step(event::CoreEvent::Sent { conn, bytes: reply.len() }, now, &mut actions);
             assert!(
-                core.scratch.capacity() <= SCRATCH_CAPACITY_MAX,
+                core.reply_scratch.capacity() <= SCRATCH_CAPACITY_MAX,
                 "{} bytes after {len}",
-                core.scratch.capacity()
+                core.reply_scratch.capacity()
             );
         }
-        assert!(core.scratch.capacity() >= 1000);
+        assert!(core.reply_scratch.capacity() >= 1000);
     }
 }

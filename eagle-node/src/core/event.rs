@@ -37,8 +37,8 @@ pub enum CoreEvent<'a> {
         /// The bytes.
         bytes: &'a mut [u8],
     },
-    /// Returns a buffer that [`super::Core::lend_input`] lent out.
-    Filled {
+    /// Returns a buffer that [`super::Core::lend_receive_buffer`] lent out.
+    BufferFilled {
         /// The connection.
         conn: ConnId,
         /// The buffer, with the new bytes appended.
@@ -83,13 +83,13 @@ pub enum CoreEvent<'a> {
         /// Its result.
         result: Result<(), i32>,
     },
-    /// The last read from [`CoreActions::read`] has completed.
-    ReadDone {
+    /// The last read from [`CoreActions::scrub_reads`] has completed.
+    ScrubReadDone {
         /// The bytes read from storage, or an errno.
         bytes: Result<&'a [u8], i32>,
     },
     /// Asks the shard to load more records from its pool. Sent while [`super::Core::is_loading`].
-    Load {
+    LoadRecords {
         /// The approximate number of records.
         records: usize,
     },
@@ -190,12 +190,12 @@ pub struct CoreActions {
     /// read the reply, and then closes.
     pub lingering_close: Vec<ConnId>,
     /// Connections to stop reading from.
-    pub pause: Vec<ConnId>,
+    pub pause_reading: Vec<ConnId>,
     /// Connections to resume reading from.
-    pub resume: Vec<ConnId>,
+    pub resume_reading: Vec<ConnId>,
     /// Messages to other cores, at most one per core and turn. If a ring is full, the message is
     /// returned to [`super::Core::requeue_message`].
-    pub post: Vec<(CoreId, Box<PeerMessage>)>,
+    pub messages: Vec<(CoreId, Box<PeerMessage>)>,
     /// Background jobs to run for clients. Each completes with an [`CoreEvent::JobDone`].
     pub jobs: Vec<BackgroundJob>,
     /// The listening addresses may have changed, so the listeners must be reloaded.
@@ -206,18 +206,19 @@ pub struct CoreActions {
     pub checkpoint: Vec<CheckpointOp>,
     /// This core's part of a snapshot, for the thread that writes its file.
     pub snapshot: Vec<SnapshotPart>,
-    /// The shard's changes, for the replication thread. They are sent before `post` and `send`.
-    pub stream: Vec<StreamBatch>,
-    /// Writes whose replica acknowledgements that thread must count. They are sent after `stream`.
-    pub acks: Vec<Arc<AckCounter>>,
+    /// The shard's changes, for the replication thread. They are sent before `messages` and `send`.
+    pub replication_batches: Vec<StreamBatch>,
+    /// Writes whose replica acknowledgements that thread must count. They are sent after
+    /// `replication_batches`.
+    pub ack_waits: Vec<Arc<AckCounter>>,
     /// Published messages, for the other nodes of the cluster.
-    pub broadcast: Vec<Vec<u8>>,
+    pub cluster_broadcast: Vec<Vec<u8>>,
     /// Connections that have become replica links. The replication thread writes to them, and the
     /// core continues to read.
     pub attach_replicas: Vec<SyncRequest>,
     /// Whole pages of the pool to read from storage with direct I/O. At most one read is in flight,
-    /// and it completes with an [`CoreEvent::ReadDone`].
-    pub read: Vec<Range<u64>>,
+    /// and it completes with an [`CoreEvent::ScrubReadDone`].
+    pub scrub_reads: Vec<Range<u64>>,
     /// A fatal error: the node must exit immediately.
     pub fatal_error: Option<String>,
     /// The node must shut down (`SHUTDOWN`).
@@ -230,29 +231,32 @@ impl CoreActions {
     #[must_use]
     pub fn need_own_thread(&self) -> bool {
         let Self {
-            post: _,
-            stream: _,
-            acks: _,
+            messages: _,
+            replication_batches: _,
+            ack_waits: _,
             send,
             close,
             lingering_close,
-            pause,
-            resume,
+            pause_reading,
+            resume_reading,
             jobs,
             reload_listeners,
             storage,
             checkpoint,
             snapshot,
-            broadcast,
+            cluster_broadcast,
             attach_replicas,
-            read,
+            scrub_reads,
             fatal_error,
             shutdown,
         } = self;
-        let for_clients =
-            send.len() + close.len() + lingering_close.len() + pause.len() + resume.len();
-        let for_files = storage.len() + checkpoint.len() + snapshot.len() + read.len();
-        let for_threads = jobs.len() + broadcast.len() + attach_replicas.len();
+        let for_clients = send.len()
+            + close.len()
+            + lingering_close.len()
+            + pause_reading.len()
+            + resume_reading.len();
+        let for_files = storage.len() + checkpoint.len() + snapshot.len() + scrub_reads.len();
+        let for_threads = jobs.len() + cluster_broadcast.len() + attach_replicas.len();
         for_clients + for_files + for_threads > 0
             || *reload_listeners
             || fatal_error.is_some()

@@ -19,7 +19,7 @@ use crate::{
         connection::Session,
         dispatch::{self, context::DispatchFlow},
         offload::OffloadJob,
-        transaction::fan_out::{FanOutKind, node_context},
+        transaction::fan_out::{FanOutKind, internal_request_context},
     },
     origin::TurnTime,
     script::library::LibraryChange,
@@ -43,9 +43,9 @@ pub enum JobTask {
     /// Change directives that the whole process must act on.
     ConfigSet(ConfigSetArgs),
     /// Rewrite the configuration file.
-    RewriteFile {
+    RewriteConfigFile {
         /// Whether the file must list every directive.
-        is_exhaustive: bool,
+        include_defaults: bool,
     },
     /// Write the ACL file.
     SaveUsers,
@@ -54,9 +54,9 @@ pub enum JobTask {
     /// Change the function libraries, and persist them.
     ChangeLibraries(LibraryChange),
     /// Change the index definitions with a command, and persist them.
-    ChangeDefinitions(OwnedArgs),
+    ChangeIndexDefinitions(OwnedArgs),
     /// Persist the index definitions after a flush has changed them.
-    StoreDefinitions,
+    StoreIndexDefinitions,
     /// Run a slow, offloaded command.
     Offload(Arc<OffloadJob>),
     /// Send search requests to other cluster nodes.
@@ -94,7 +94,7 @@ pub enum JobTask {
         attempt: u64,
     },
     /// Wait until a slot migration has ended.
-    AwaitSlots(MigrationId),
+    AwaitSlotMigration(MigrationId),
     /// Change the cluster if this node has no keys.
     ClusterIfEmpty {
         /// A slot and its new owner. If set, only the keys of this slot count.
@@ -124,7 +124,7 @@ pub struct NodeRequests {
 #[derive(Clone, Debug)]
 pub enum ClusterChange {
     /// Change the topology.
-    Change(TopologyEntry),
+    Propose(TopologyEntry),
     /// Merge the cluster of this node with the cluster of the node at this host and port.
     Meet {
         /// An IP address or host name.
@@ -164,7 +164,7 @@ impl ConfigSetArgs {
 }
 
 /// Logs the completion of the background job of a command with these arguments.
-pub type LogJob = fn(&Config, Args<'_>);
+pub type JobLogger = fn(&Config, Args<'_>);
 
 impl Core {
     /// Submits a background job for a session, which waits for it to finish.
@@ -174,9 +174,9 @@ impl Core {
         row: &'static CommandRow,
         args: Args<'_>,
         task: JobTask,
-        log_job: LogJob,
+        log_job: JobLogger,
     ) -> DispatchFlow {
-        let context = node_context(row.spec, args, session.db, session.protocol);
+        let context = internal_request_context(row.spec, args, session.db, session.protocol);
         let kind = match &task {
             JobTask::Migrate { migrated, .. } => FanOutKind::Migrate(Arc::clone(migrated)),
             _ => FanOutKind::BackgroundJob(log_job),
@@ -215,8 +215,12 @@ impl Core {
         let previous_kind = std::mem::replace(&mut fan_out.kind, FanOutKind::Reports);
         fan_out.pending_responses = u32::from(self.cores);
         let args = std::mem::take(&mut fan_out.args);
-        let context =
-            node_context(fan_out.meta.spec, args.as_args(), fan_out.meta.db, fan_out.meta.protocol);
+        let context = internal_request_context(
+            fan_out.meta.spec,
+            args.as_args(),
+            fan_out.meta.db,
+            fan_out.meta.protocol,
+        );
         let conn = fan_out.conn;
         if let FanOutKind::BackgroundJob(log_job) = previous_kind {
             let _connection =

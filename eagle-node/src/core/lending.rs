@@ -30,7 +30,7 @@ use crate::{
 };
 
 /// The maximum request bytes that a borrower serves at once.
-const BYTES_MAX: usize = 16 << 10;
+const LIGHT_MESSAGE_BYTES_MAX: usize = 16 << 10;
 
 impl PeerMessage {
     /// Whether it has only a few short requests. For more, it pays to wake the other thread, which
@@ -38,10 +38,10 @@ impl PeerMessage {
     #[must_use]
     pub fn is_light(&self) -> bool {
         self.requests.len() <= BATCH_MAX
-            && self.bytes.len() <= BYTES_MAX
+            && self.bytes.len() <= LIGHT_MESSAGE_BYTES_MAX
             && self.responses.is_empty()
-            && self.slow_parts.is_empty()
-            && self.lines.is_empty()
+            && self.slowlog_parts.is_empty()
+            && self.monitor_lines.is_empty()
             && self.events.is_empty()
             && self.requests.iter().all(PeerRequest::is_short)
     }
@@ -53,20 +53,20 @@ impl PeerRequest {
         let spec = self.meta.spec;
         match self.kind {
             // The borrower's other clients must not wait for a slow command on another shard.
-            RequestKind::Run | RequestKind::Read | RequestKind::RunPart => {
+            RequestKind::Run | RequestKind::TryLockAndRun | RequestKind::RunLockedPart => {
                 spec.flags.contains(CommandFlags::FAST)
                     || matches!(spec.route, CommandRoute::Split(_))
                     || spec.time_class == TimeClass::Constant
             }
             // Such calls come in sequence, and other clients wait for the locks meanwhile.
-            RequestKind::RunLocked => !spec.keys.is_empty(),
+            RequestKind::RunLockedStep => !spec.keys.is_empty(),
             RequestKind::Lock
             | RequestKind::LockAll
             | RequestKind::TryLock
             | RequestKind::TryLockAll
             | RequestKind::Unlock
             | RequestKind::UnlockAll
-            | RequestKind::Begin
+            | RequestKind::BeginTransaction
             | RequestKind::Prepare
             | RequestKind::Unwatch => true,
             _ => false,
@@ -75,7 +75,7 @@ impl PeerRequest {
 }
 
 impl Core {
-    /// Whether another thread may call [`Self::serve_lent`] now.
+    /// Whether another thread may call [`Self::serve_as_borrower`] now.
     #[must_use]
     pub fn may_be_lent(&self) -> bool {
         // A borrower that unlocks keys serves the requests that wait for them.
@@ -97,16 +97,16 @@ impl Core {
     ///
     /// Returns false if the core needs its own thread now: for its clients, a timer, or for
     /// `actions` other than messages and the replication stream.
-    pub fn serve_lent(
+    pub fn serve_as_borrower(
         &mut self,
         from: CoreId,
         message: Box<PeerMessage>,
         now: TurnTime,
         actions: &mut CoreActions,
     ) -> bool {
-        debug_assert!(message.is_light() && !self.is_lent);
-        let due_us = self.due_us();
-        self.is_lent = true;
+        debug_assert!(message.is_light() && !self.is_on_borrower_thread);
+        let due_us = self.next_deadline_us();
+        self.is_on_borrower_thread = true;
         self.metrics.stats.lent_turns += 1;
         self.step(CoreEvent::Message { from, message }, now, actions);
         // Otherwise the core's own thread finishes the turn.
@@ -114,15 +114,15 @@ impl Core {
         if can_finish {
             self.refresh_replica_gate();
             self.update_write_stall(now);
-            self.notify_removals();
+            self.notify_auto_removals();
             self.commit_and_flush(now, actions);
         }
-        self.metrics.samples.suspend();
-        self.is_lent = false;
+        self.metrics.timing.suspend();
+        self.is_on_borrower_thread = false;
         can_finish
             && !self.has_work()
             && !self.has_lingering_replies()
-            && self.due_us() == due_us
+            && self.next_deadline_us() == due_us
             && !actions.need_own_thread()
     }
 }
@@ -155,7 +155,7 @@ mod tests {
             let shared = Arc::new(SharedState::new(Config::default(), 2, 0, 0));
             let cores = [0, 1].map(|id| {
                 let small = CoreConfig::small(id, 2);
-                let config = CoreConfig { credit: 64, message_bytes_max: 1 << 20, ..small };
+                let config = CoreConfig { peer_credit: 64, message_bytes_max: 1 << 20, ..small };
                 let mut core = Core::new(&config, shared.clone()).expect("memory for a shard");
                 let peer = PeerAddr::Unix { path: String::new() };
                 let accepted = CoreEvent::Accepted { conn: CLIENT, peer, fd: 0 };
@@ -163,7 +163,7 @@ mod tests {
                 core.end_turn(NOW, &mut CoreActions::default());
                 core
             });
-            let key = (0..).map(|n| format!("k{n}")).find(|key| cores[1].owns(key.as_bytes()));
+            let key = (0..).map(|n| format!("k{n}")).find(|key| cores[1].owns_key(key.as_bytes()));
             Self { cores, key: key.expect("each shard has keys") }
         }
 
@@ -179,11 +179,11 @@ mod tests {
         /// The first core borrows the second to serve its message, and handles the response.
         /// Returns whether the second may stay asleep, and the first core's next actions.
         fn borrow(&mut self, mut sent: CoreActions) -> (bool, CoreActions) {
-            let (_, message) = sent.post.pop().expect("a message");
+            let (_, message) = sent.messages.pop().expect("a message");
             assert!(message.is_light() && self.cores[1].may_be_lent());
             let (mut lent, mut next) = (CoreActions::default(), CoreActions::default());
-            let stays_asleep = self.cores[1].serve_lent(CoreId(0), message, NOW, &mut lent);
-            for (_, message) in lent.post {
+            let stays_asleep = self.cores[1].serve_as_borrower(CoreId(0), message, NOW, &mut lent);
+            for (_, message) in lent.messages {
                 self.cores[0].step(CoreEvent::Message { from: CoreId(1), message }, NOW, &mut next);
             }
             self.cores[0].end_turn(NOW, &mut next);
@@ -226,7 +226,7 @@ mod tests {
         let (_, unlocks) = pair.borrow(runs);
         let mut waits = pair.send(1, "EVAL \"return redis.call('INCR', ARGV[1])\" 0 KEY");
         // The script may use any key, so it locks the first shard too.
-        while let Some((_, message)) = waits.post.pop() {
+        while let Some((_, message)) = waits.messages.pop() {
             let mut responses = CoreActions::default();
             pair.cores[0].step(
                 CoreEvent::Message { from: CoreId(1), message },
@@ -234,7 +234,7 @@ mod tests {
                 &mut responses,
             );
             pair.cores[0].end_turn(NOW, &mut responses);
-            for (_, message) in responses.post {
+            for (_, message) in responses.messages {
                 pair.cores[1].step(
                     CoreEvent::Message { from: CoreId(0), message },
                     NOW,
@@ -244,7 +244,11 @@ mod tests {
             pair.cores[1].end_turn(NOW, &mut waits);
         }
         assert!(!pair.borrow(unlocks).0);
-        assert_eq!(pair.cores[1].stats().served, 1, "only the borrower's INCR has run");
+        assert_eq!(
+            pair.cores[1].stats().peer_requests_served,
+            1,
+            "only the borrower's INCR has run"
+        );
         (0..2).for_each(|_| pair.cores[1].end_turn(NOW, &mut CoreActions::default()));
         assert_eq!(pair.output(1), ":2\r\n");
     }
@@ -265,7 +269,7 @@ mod tests {
     fn long_work_is_left_to_the_core_itself() {
         // Commands whose time grows with their value, many commands, and many bytes.
         let many = "GET KEY\r\n".repeat(BATCH_MAX + 1);
-        let long = format!("SET KEY {}", "x".repeat(BYTES_MAX));
+        let long = format!("SET KEY {}", "x".repeat(LIGHT_MESSAGE_BYTES_MAX));
         for (lines, is_light) in [
             ("SET KEY v", true),
             ("ZADD KEY 1 a", true),
@@ -275,7 +279,7 @@ mod tests {
             (&many, false),
             (&long, false),
         ] {
-            let (_, message) = CorePair::new().send(0, lines).post.remove(0);
+            let (_, message) = CorePair::new().send(0, lines).messages.remove(0);
             assert_eq!(message.is_light(), is_light, "{lines:.20}");
         }
     }

@@ -24,7 +24,7 @@ use crate::{
         Core,
         connection::{Session, table::SessionTable},
         rpc::message::{RequestId, RequestKind},
-        transaction::fan_out::node_context,
+        transaction::fan_out::internal_request_context,
     },
     origin::{ConnId, CoreId, TurnTime},
     shared::budget::CoreUsage,
@@ -35,25 +35,25 @@ use crate::{
 #[derive(Debug, Default)]
 pub(crate) struct MemoryAccounting {
     /// Sessions and their buffers, in bytes.
-    clients: u64,
+    session_bytes: u64,
     /// The usage that this core last published to the node's budget.
     published: CoreUsage,
     /// The eviction counts of this core and of all cores, at the last comparison.
     evicted: u64,
     evicted_by_all: u64,
     /// Whether the shard's headroom was refreshed in this turn.
-    is_fresh: bool,
+    is_headroom_fresh: bool,
     /// The last shrink round (all cores evicting together after the limit was far exceeded) that
     /// this core has taken part in.
     shrink_round: u16,
     /// This core's memory target for that round.
-    bytes_max: u64,
+    shrink_target_bytes: u64,
     /// This core has not reached its target yet.
     is_shrinking: bool,
     /// A writer in this turn needs other shards to evict.
-    wakes_others: bool,
+    needs_remote_eviction: bool,
     /// A writer has needed that since the last comparison of evictions.
-    has_needed_others: bool,
+    needed_remote_eviction: bool,
 }
 
 /// All cores shrink together when the excess is more than the limit divided by this.
@@ -63,14 +63,15 @@ impl MemoryAccounting {
     /// Updates the accounting for a session's current memory.
     pub(crate) fn account(&mut self, session: &mut Session) {
         // Bytes in the log are accounted for by the shard.
-        let memory = session.memory() - session.bytes_in_log();
-        self.clients += memory as u64;
-        self.clients -= std::mem::replace(&mut session.accounting.accounted_memory, memory) as u64;
+        let memory = session.memory() - session.bytes_streamed_to_log();
+        self.session_bytes += memory as u64;
+        self.session_bytes -=
+            std::mem::replace(&mut session.accounting.accounted_memory, memory) as u64;
     }
 
     /// Removes a closing session from the accounting.
     pub(crate) fn remove(&mut self, session: &Session) {
-        self.clients -= session.accounting.accounted_memory as u64;
+        self.session_bytes -= session.accounting.accounted_memory as u64;
     }
 }
 
@@ -78,7 +79,7 @@ impl SessionTable {
     /// The session memory that counts towards `maxmemory`, in bytes: their state, but not their
     /// buffers.
     pub(crate) fn sessions_bytes(&self) -> u64 {
-        (self.open * size_of::<Session>()) as u64
+        (self.open_count * size_of::<Session>()) as u64
     }
 }
 
@@ -87,7 +88,7 @@ impl Core {
     /// first core also adds the running commands and cursors of all cores.
     pub fn clients_bytes(&self) -> u64 {
         let commands = if self.id.0 == 0 { self.shared.command_memory.bytes() } else { 0 };
-        self.metrics.memory.clients + (self.ongoing.tracked.bytes() + commands) as u64
+        self.metrics.memory.session_bytes + (self.ongoing.tracking.bytes() + commands) as u64
     }
 
     /// Publishes this core's usage to the budget, and gives the shard the node's headroom.
@@ -99,17 +100,17 @@ impl Core {
             self.shard.unprotect_keys();
         }
         let limit = self.shared.data_memory_limit(self.config.memory_limit());
-        let reclaimable = self.shard.reclaimable(limit);
+        let reclaimable = self.shard.evict_ability(limit);
         let usage = CoreUsage {
-            bytes: self.shard.memory() + self.sessions.sessions_bytes(),
-            pending_free: self.shard.awaited_bytes(),
+            bytes: self.shard.memory_bytes() + self.sessions.sessions_bytes(),
+            pending_free_bytes: self.shard.bytes_freed_by_sync(),
             can_free: self.shard.can_free_memory(),
             // A draining core does no background work.
-            reclaimable: match self.draining {
+            evict_ability: match self.draining {
                 true => reclaimable.min(EvictAbility::Later),
                 false => reclaimable,
             },
-            is_sweeping: self.shard.is_sweeping_flushed(),
+            is_freeing_flushed: self.shard.is_sweeping_flushed(),
         };
         if usage != self.metrics.memory.published {
             self.shared
@@ -119,17 +120,17 @@ impl Core {
         let budget = &self.shared.budget;
         // Exclude this shard's pending frees, which the shard itself knows best.
         let free_bytes =
-            limit as i64 - budget.used() as i64 + budget.pending_free_elsewhere(usage) as i64;
+            limit as i64 - budget.used_bytes() as i64 + budget.pending_free_elsewhere(usage) as i64;
         let (others_can_free, is_sweeping) =
-            (budget.can_free_elsewhere(usage), budget.is_any_sweeping());
-        let others = budget.reclaimable_elsewhere(usage);
+            (budget.can_free_elsewhere(usage), budget.is_any_freeing_flushed());
+        let others_can_evict = budget.evict_ability_elsewhere(usage);
         let shard_allowance =
-            self.join_shrink_round(usage, limit, free_bytes + usage.pending_free as i64);
+            self.join_shrink_round(usage, limit, free_bytes + usage.pending_free_bytes as i64);
         self.shard.set_memory_budget(Some(MemoryBudget {
             limit,
             free_bytes,
             others_can_free,
-            others,
+            others_can_evict,
             is_sweeping,
             shard_allowance,
         }));
@@ -143,33 +144,33 @@ impl Core {
         if is_far_over && usage.can_free && !memory.is_shrinking && self.cores > 1 {
             budget.start_shrink_round(self.cores, limit.saturating_add_signed(-headroom), limit);
         }
-        let (round, bytes) = (budget.shrink_round(), usage.bytes - usage.pending_free);
+        let (round, bytes) = (budget.shrink_round(), usage.bytes - usage.pending_free_bytes);
         if round.number != memory.shrink_round {
             (memory.shrink_round, memory.is_shrinking) = (round.number, true);
-            memory.bytes_max = round.target_for(bytes);
+            memory.shrink_target_bytes = round.target_for(bytes);
         }
         if memory.is_shrinking {
             // These evictions must not make other cores evict more.
             memory.evicted = self.shard.stats.evicted;
-            let is_done = headroom >= 0 || bytes <= memory.bytes_max;
+            let is_done = headroom >= 0 || bytes <= memory.shrink_target_bytes;
             if is_done || !usage.can_free || self.shard.defers_eviction() {
                 memory.is_shrinking = false;
                 budget.finish_shrinking();
             }
         }
-        let spare = memory.bytes_max as i64 - usage.bytes as i64;
+        let spare = memory.shrink_target_bytes as i64 - usage.bytes as i64;
         (headroom < 0 && round.is_in_progress(self.cores)).then_some(spare)
     }
 
     /// Updates the memory accounting at the end of a turn.
     pub(crate) fn end_turn_memory_accounting(&mut self, now: TurnTime) {
         self.update_memory_budget();
-        self.metrics.memory.is_fresh = false;
+        self.metrics.memory.is_headroom_fresh = false;
         self.shared
             .budget
             .record_excess(self.shared.data_memory_limit(self.config.memory_limit()), now.mono_us);
         self.background_due |= self.shard.should_free_memory();
-        if std::mem::take(&mut self.metrics.memory.wakes_others) {
+        if std::mem::take(&mut self.metrics.memory.needs_remote_eviction) {
             self.wake_other_cores(now);
         }
     }
@@ -178,7 +179,7 @@ impl Core {
     pub(crate) fn request_remote_eviction(&mut self) {
         if self.shard.needs_other_shards() {
             let memory = &mut self.metrics.memory;
-            (memory.wakes_others, memory.has_needed_others) = (true, true);
+            (memory.needs_remote_eviction, memory.needed_remote_eviction) = (true, true);
         }
     }
 
@@ -190,10 +191,11 @@ impl Core {
         }
         let (own, conn) = (self.id, ConnId { index: 0, generation: 0 });
         let args = Args::new(&[], &[]);
-        let context = node_context(table::spec_by_name("ping"), args, DbId(0), Protocol::Resp2);
+        let context =
+            internal_request_context(table::spec_by_name("ping"), args, DbId(0), Protocol::Resp2);
         for core in (0..self.cores).map(CoreId).filter(|core| *core != own) {
             let request_id = RequestId::Reply { conn, request: 0 };
-            self.send_request(core, request_id, conn, RequestKind::Reclaim, &context);
+            self.send_request(core, request_id, conn, RequestKind::ReclaimMemory, &context);
         }
     }
 
@@ -206,9 +208,9 @@ impl Core {
         let all = budget.add_evicted(evicted);
         let recent = all - std::mem::replace(&mut self.metrics.memory.evicted_by_all, all);
         let fair_share = u128::from(recent) * u128::from(self.metrics.memory.published.bytes)
-            / u128::from(budget.used().max(1));
+            / u128::from(budget.used_bytes().max(1));
         // A shard that is growing towards its share owes nothing for the evictions that it caused.
-        let is_growing = std::mem::take(&mut self.metrics.memory.has_needed_others);
+        let is_growing = std::mem::take(&mut self.metrics.memory.needed_remote_eviction);
         let owed = if is_growing { 0 } else { (fair_share as u64).saturating_sub(evicted) };
         self.shard.schedule_evictions(owed);
     }
@@ -217,7 +219,7 @@ impl Core {
     /// freed a lot while this one slept.
     pub(crate) fn refresh_headroom(&mut self) {
         if self.config.memory_limit() > 0
-            && !std::mem::replace(&mut self.metrics.memory.is_fresh, true)
+            && !std::mem::replace(&mut self.metrics.memory.is_headroom_fresh, true)
         {
             self.update_memory_budget();
         }

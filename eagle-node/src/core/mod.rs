@@ -113,7 +113,7 @@ pub struct CoreConfig {
     pub commit: CommitMode,
     /// Maximum requests in flight to one other core; at least 1. It limits ordinary commands, not
     /// the later steps of a command in progress.
-    pub credit: u32,
+    pub peer_credit: u32,
     /// Maximum request bytes per message to another core: [`rpc::outbox::MESSAGE_BYTES_MAX`], or
     /// less in tests.
     pub message_bytes_max: usize,
@@ -148,24 +148,24 @@ pub struct Core {
     durability: DurabilityState,
     metrics: CoreMetrics,
     /// The slots that the node serves, in cluster mode.
-    slots: Option<Box<SlotView>>,
+    slot_view: Option<Box<SlotView>>,
     /// Commands renamed by the configuration.
     renamed_commands: Option<RenamedCommands>,
     rng: fastrand::Rng,
     /// Expired keys are not removed, because another server decides when they expire.
-    keeps_expired: bool,
+    keeps_expired_keys: bool,
     /// Whether active expiry is enabled. A pause suspends it regardless.
     active_expiry: bool,
     /// Periodic work is disabled (`DEBUG PAUSE-CRON`).
     is_cron_paused: bool,
     draining: bool,
     /// Another core's thread is running this turn ([`lending`]).
-    is_lent: bool,
+    is_on_borrower_thread: bool,
     background_due: bool,
     /// Buffers that are reused for each batch.
-    requests: ArgsBatch,
-    decoded: Vec<DecodedRequest>,
-    scratch: Vec<u8>,
+    request_batch: ArgsBatch,
+    decoded_batch: Vec<DecodedRequest>,
+    reply_scratch: Vec<u8>,
     socket_io: Option<Box<dyn SocketIo>>,
     reload_listeners: bool,
     shutdown: Option<ShutdownMode>,
@@ -183,13 +183,13 @@ impl Core {
     /// A core with the given shard, which must have been built from `config.shard`.
     #[must_use]
     pub fn with_shard(config: &CoreConfig, shared: Arc<SharedState>, mut shard: Shard) -> Self {
-        let _position = shard.position();
-        if shard.loading().is_none() {
+        let _position = shard.log_position();
+        if shard.load_progress().is_none() {
             shared.loading.finish_core(config.id, 0, shared.started_unix_ms);
         }
         let (version, settings) = shared.config();
         shard.set_eviction(settings.eviction());
-        shard.defer_snapshot_recall();
+        shard.defer_snapshot_abort();
         shard.set_scrub_rate(u64::from(settings.scrub_mb_per_second) << 20);
         let mut stats = CoreStats::default();
         stats.track_latency(settings.latency_tracking);
@@ -202,14 +202,14 @@ impl Core {
             hash_seed: shard.config().seed,
             slot_map: shard.config().slot_map,
             colocation: KeyColocation::new(
-                &settings.together,
+                &settings.colocated_patterns,
                 shard.config().slot_map,
                 config.cores,
             ),
             sessions: SessionTable::new(ReplyLimit::new(&settings, &shared.host)),
             peers: PeerLinks::new(
                 config.cores,
-                config.credit,
+                config.peer_credit,
                 config.message_bytes_max,
                 &shared.command_memory.responses,
             ),
@@ -221,19 +221,19 @@ impl Core {
                 shared.loading.is_loading(),
             ),
             metrics: CoreMetrics::new(stats, samples, CallTimes::new(config.call_clock)),
-            renamed_commands: RenamedCommands::new(&settings.renamed)
+            renamed_commands: RenamedCommands::new(&settings.renamed_commands)
                 .unwrap_or_else(|error| unreachable!("checked when it was read: {error:?}")),
-            slots: None,
+            slot_view: None,
             rng: fastrand::Rng::with_seed(config.seed),
-            keeps_expired: settings.keeps_expired(),
+            keeps_expired_keys: settings.keeps_expired_keys(),
             active_expiry: true,
             is_cron_paused: false,
             draining: false,
-            is_lent: false,
+            is_on_borrower_thread: false,
             background_due: false,
-            requests: ArgsBatch::default(),
-            decoded: Vec::new(),
-            scratch: Vec::new(),
+            request_batch: ArgsBatch::default(),
+            decoded_batch: Vec::new(),
+            reply_scratch: Vec::new(),
             socket_io: None,
             reload_listeners: false,
             shutdown: None,
@@ -256,25 +256,27 @@ impl Core {
     pub fn step(&mut self, event: CoreEvent<'_>, now: TurnTime, actions: &mut CoreActions) {
         if !matches!(
             event,
-            CoreEvent::Received { .. } | CoreEvent::Filled { .. } | CoreEvent::Message { .. }
+            CoreEvent::Received { .. } | CoreEvent::BufferFilled { .. } | CoreEvent::Message { .. }
         ) {
-            self.metrics.samples.suspend();
+            self.metrics.timing.suspend();
         }
         self.shard.set_monotonic_time(now.unix, self.shared.steady_time(now));
         match event {
             CoreEvent::Received { conn, bytes } => self.on_received(conn, bytes, now),
-            CoreEvent::Filled { conn, buffer, bytes } => self.on_filled(conn, buffer, bytes, now),
+            CoreEvent::BufferFilled { conn, buffer, bytes } => {
+                self.on_buffer_filled(conn, buffer, bytes, now)
+            }
             CoreEvent::Message { from, message } => self.on_message(from, message, now),
             CoreEvent::Sent { conn, bytes } => self.sessions.on_sent(conn, bytes, now),
             CoreEvent::Accepted { conn, peer, fd } => self.on_accepted(conn, peer, fd, now),
             CoreEvent::EndOfStream { conn } => self.on_end_of_stream(conn),
             CoreEvent::Disconnected { conn } => self.on_disconnected(conn),
-            CoreEvent::StorageDone { operation: object_and_user, result } => {
-                self.on_storage_io(object_and_user, result, now);
+            CoreEvent::StorageDone { operation, result } => {
+                self.on_storage_io(operation, result, now);
             }
             CoreEvent::CheckpointDone { result } => self.on_checkpoint_io(result, now),
-            CoreEvent::ReadDone { bytes } => self.on_scrub_read(bytes, now),
-            CoreEvent::Load { records } => self.load_slice(records, now, actions),
+            CoreEvent::ScrubReadDone { bytes } => self.on_scrub_read(bytes, now),
+            CoreEvent::LoadRecords { records } => self.load_next_records(records, now, actions),
             CoreEvent::Tick => self.tick(now, actions),
             CoreEvent::Background { units, idle } => self.run_background_work(units, idle, now),
             CoreEvent::JobDone { fan_out, result } => self.on_job_done(fan_out, result, now),
@@ -315,9 +317,9 @@ impl Core {
         self.resume_yielded_scripts(now);
         self.update_write_stall(now);
         self.retry_memory_waiters(now);
-        self.wake(WakeOn::NextTurn, now);
+        self.wake_parked(WakeOn::NextTurn, now);
         self.ongoing.free_offload_garbage();
-        self.notify_removals();
+        self.notify_auto_removals();
         if self.ongoing.can_serve_blocked() {
             self.serve_ready_keys(now);
         }
@@ -329,21 +331,21 @@ impl Core {
         self.advance_epoch(now);
         self.drain_local_messages(now);
         self.commit(now, actions);
-        if self.shard.end_indexing() {
+        if self.shard.index_at_turn_end() {
             self.publish_flushed_definitions();
         }
-        self.metrics.samples.suspend();
+        self.metrics.timing.suspend();
         self.send_gated_responses(now);
         self.poll_pause(now);
         self.report_finished_kills(now);
         self.flush_monitor_lines();
         self.flush_notifications();
-        self.process_touched_sessions(now, actions);
+        self.flush_marked_sessions(now, actions);
         self.end_turn_memory_accounting(now);
         self.poll_snapshot(now, actions);
         self.evict_clients(actions);
         self.flush_replication_stream(actions);
-        actions.acks.append(&mut self.ongoing.acks);
+        actions.ack_waits.append(&mut self.ongoing.ack_waits);
         self.flush_cluster_broadcast(actions);
         self.flush_links(now, actions);
         self.refresh_node_state();
@@ -364,12 +366,12 @@ impl Core {
     /// Moves a connection's sendable replies into an empty buffer. Returns false if there are none,
     /// or if an earlier send is still in flight.
     pub fn take_output(&mut self, conn: ConnId, into: &mut Vec<u8>) -> bool {
-        let reached = self.durability.gate.reached();
-        let spare = &mut self.sessions.spare;
+        let reached = self.durability.gate.watermarks();
+        let spare = &mut self.sessions.spare_buffers;
         let Some(session) = find_session(&mut self.sessions.all, conn) else {
             return false;
         };
-        let taken = session.replies.take(reached, into);
+        let taken = session.replies.take_sendable(reached, into);
         if taken {
             session.activity.bytes_out += into.len() as u64;
             self.metrics.stats.bytes_out += into.len() as u64;
@@ -383,8 +385,8 @@ impl Core {
     /// A fingerprint for `CLUSTERSCAN` cursors, which differs between nodes and between restarts.
     /// It is odd.
     #[must_use]
-    pub fn scan_cursor_tag(&self) -> u64 {
-        self.key(b"a mark of places").hashed.hash.raw() >> 40 | 1
+    pub fn node_scan_fingerprint(&self) -> u64 {
+        self.hash_key(b"a mark of places").hashed.hash.raw() >> 40 | 1
     }
 
     /// The handler of a command, if it is a node command.
@@ -406,14 +408,14 @@ impl Core {
     /// Whether it has work besides messages for other cores.
     fn has_local_work(&self) -> bool {
         !self.sessions.backlog.is_empty()
-            || !self.peers.unserved.is_empty()
-            || !self.ongoing.finished.is_empty()
+            || !self.peers.unserved_messages.is_empty()
+            || !self.ongoing.finished_fan_outs.is_empty()
             || self.has_sliced_command()
             || !self.ongoing.offload_garbage.is_empty()
             || self.ongoing.offloads.may_start
             || !self.ongoing.scripts.yielded.is_empty()
             || self.ongoing.keyspace_events.has_pending()
-            || self.ongoing.tracked.has_lost_slots()
+            || self.ongoing.tracking.has_lost_slots()
             || self.ongoing.can_serve_blocked()
             || !self.peers.links[self.id.index()].outbox.is_empty()
             || self.background_due
@@ -436,10 +438,13 @@ impl Core {
     /// The earliest deadline of a waiting client, in monotonic microseconds. The core needs a turn
     /// then.
     #[must_use]
-    pub fn due_us(&self) -> Option<u64> {
+    pub fn next_deadline_us(&self) -> Option<u64> {
         let ongoing = &self.ongoing;
-        let timers =
-            [ongoing.blocked.due_us(), ongoing.delayed.due_us(), ongoing.write_stall.due_us()];
+        let timers = [
+            ongoing.blocked_clients.next_deadline_us(),
+            ongoing.delayed_replies.next_deadline_us(),
+            ongoing.write_stall.next_poll_us(),
+        ];
         timers.into_iter().flatten().chain(ongoing.memory_retry_us).min()
     }
 
@@ -526,24 +531,24 @@ impl Core {
     /// Whether `maxclients` is reached.
     #[must_use]
     pub fn is_at_maxclients(&self) -> bool {
-        self.shared.clients() >= self.config.maxclients as usize
+        self.shared.client_count() >= self.config.maxclients as usize
     }
 
     /// Counts a client that was refused before it had a session.
     pub fn count_rejected_client(&mut self) {
         self.metrics.stats.connections += 1;
-        self.metrics.stats.rejected += 1;
+        self.metrics.stats.rejected_connections += 1;
     }
 
     /// Its log of slow or large commands.
     #[must_use]
     pub fn command_log(&self, kind: CommandLogKind) -> &CommandLog {
-        &self.metrics.logs[kind as usize]
+        &self.metrics.command_logs[kind as usize]
     }
 
     /// Its log of slow or large commands, mutably.
     pub fn command_log_mut(&mut self, kind: CommandLogKind) -> &mut CommandLog {
-        &mut self.metrics.logs[kind as usize]
+        &mut self.metrics.command_logs[kind as usize]
     }
 
     /// The latency events of this core.
@@ -560,7 +565,7 @@ impl Core {
     /// How many connections are open.
     #[must_use]
     pub fn open_connections(&self) -> usize {
-        self.sessions.open
+        self.sessions.open_count
     }
 
     /// Loads a newly published configuration.
@@ -568,7 +573,9 @@ impl Core {
         let before = self.config.clone();
         (self.config_version, self.config) = self.shared.config();
         let have_users_changed = !Arc::ptr_eq(&before.acl, &self.config.acl);
-        self.ongoing.blocked.update_acl_version(self.config_version as u32, have_users_changed);
+        self.ongoing
+            .blocked_clients
+            .update_acl_version(self.config_version as u32, have_users_changed);
         if have_users_changed {
             self.refresh_session_users();
         }
@@ -577,14 +584,14 @@ impl Core {
             self.unblock_all_on_demotion();
             if self.durability.gate.replicas.is_on() {
                 // The new primary may lack the data that these replies expose.
-                self.drop_gated();
+                self.drop_undurable_replies();
             }
         }
-        self.metrics.samples.configure(&self.config, self.metrics.hot_keys.is_on());
+        self.metrics.timing.configure(&self.config, self.metrics.hot_keys.is_on());
         for kind in CommandLogKind::ALL {
-            self.metrics.logs[kind as usize].trim(kind.len_max(&self.config));
+            self.metrics.command_logs[kind as usize].trim(kind.len_max(&self.config));
         }
-        if before.is_importing && !self.config.is_importing {
+        if before.is_import_mode && !self.config.is_import_mode {
             self.sessions
                 .all
                 .iter_mut()
@@ -595,13 +602,13 @@ impl Core {
         self.shard.set_string_len_max(string_len_max);
         self.shard.set_scrub_rate(u64::from(self.config.scrub_mb_per_second) << 20);
         self.shard.set_eviction(self.config.eviction());
-        self.durability.sync = self.config.sync();
+        self.durability.sync_mode = self.config.sync();
         self.metrics.stats.track_latency(self.config.latency_tracking);
         self.update_memory_budget();
         self.update_served_slots();
         self.update_active_expiry();
         self.shard.set_packed_limits(self.config.packed_limits());
-        self.shard.set_sparse_bytes_max(self.config.hll_sparse_max_bytes as usize);
+        self.shard.set_hll_sparse_bytes_max(self.config.hll_sparse_max_bytes as usize);
         self.update_client_limit();
         self.ongoing.keyspace_events.notify_flags = self.config.notify_flags();
         self.update_change_filter();
@@ -627,13 +634,13 @@ impl Core {
             }
         }
         for (conn, after_replies) in to_close {
-            self.kill(conn, after_replies);
+            self.kill_client(conn, after_replies);
         }
     }
 
     /// Counts a denied command or login.
     pub fn count_denied(&mut self, denied: acl::log::DenialReason) {
-        self.metrics.stats.denied[denied as usize] += 1;
+        self.metrics.stats.acl_denials[denied as usize] += 1;
     }
 
     /// Counts a denied command or login, and records it in the ACL log.
@@ -669,13 +676,13 @@ impl Core {
     }
 
     /// Shuts the node down once all received requests are served, or aborts the shutdown.
-    pub fn shut_down(&mut self, mode: ShutdownMode) {
+    pub fn begin_shutdown(&mut self, mode: ShutdownMode) {
         self.shutdown = Some(mode);
     }
 
     /// Closes a connection, either after its replies are sent or immediately, dropping unsent
     /// replies.
-    pub fn kill(&mut self, conn: ConnId, after_replies: bool) {
+    pub fn kill_client(&mut self, conn: ConnId, after_replies: bool) {
         if let Some(session) = self.sessions.get_mut(conn) {
             match session.close_state {
                 CloseState::Closed => return,
@@ -683,7 +690,7 @@ impl Core {
                 _ => session.close_after_replies(),
             }
             let waits = session.is_in_blocking_command();
-            self.sessions.touch(conn);
+            self.sessions.mark_for_flush(conn);
             if waits {
                 // Unblock the client.
                 self.unblock_session(conn, UnblockMode::Disconnected);
@@ -705,15 +712,15 @@ impl Core {
 
     /// Whether this core owns a key.
     #[must_use]
-    pub fn owns(&self, key: &[u8]) -> bool {
-        self.owner(&self.key(key)) == self.id
+    pub fn owns_key(&self, key: &[u8]) -> bool {
+        self.owning_core(&self.hash_key(key)) == self.id
     }
 
-    fn owner(&self, key: &KeyRef<'_>) -> CoreId {
+    fn owning_core(&self, key: &KeyRef<'_>) -> CoreId {
         self.colocation.shard_of(key.bytes, key.hashed.slot)
     }
 
-    fn key<'a>(&self, bytes: &'a [u8]) -> KeyRef<'a> {
+    fn hash_key<'a>(&self, bytes: &'a [u8]) -> KeyRef<'a> {
         KeyRef { bytes, hashed: eagle_shard::shard::hash_key(self.hash_seed, bytes) }
     }
 
@@ -732,23 +739,23 @@ impl Core {
         self.protect_locked_keys();
         self.refresh_headroom();
         let before = (self.shard.stats.expired, self.shard.stats.evicted);
-        self.metrics.start_interval(&self.config);
+        self.metrics.start_background_timing(&self.config);
         // A later command in the AOF may extend a TTL that has expired by this clock.
-        let sweeps = self.shard.active_expire;
+        let was_expiring = self.shard.active_expire;
         self.shard.active_expire &= !self.is_node_loading();
         let progress = self
             .shard
             .run_background(now.unix, WorkBudget { records: units as usize, is_idle: idle });
-        self.shard.active_expire = sweeps;
+        self.shard.active_expire = was_expiring;
         let event = match (self.shard.stats.expired > before.0, self.shard.stats.evicted > before.1)
         {
             (true, _) => latency_events::LatencyEvent::ExpireCycle,
             (_, true) => latency_events::LatencyEvent::EvictionCycle,
             _ => latency_events::LatencyEvent::Background,
         };
-        self.metrics.end_interval(&self.config, event, now);
+        self.metrics.end_background_timing(&self.config, event, now);
         self.background_due = progress.has_more_work;
-        let (durability, mut parts) = self.durability_parts(now);
+        let (durability, mut parts) = self.split_durability(now);
         durability.log_scrub_damage(&mut parts);
     }
 }

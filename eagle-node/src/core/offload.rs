@@ -32,7 +32,7 @@ use crate::{
     core::{
         Core,
         blocked::table::WakeOn,
-        connection::{Session, command_memory::LARGE_BYTES},
+        connection::{Session, command_memory::LARGE_BUFFER_BYTES},
         dispatch::{
             context::RequestContext,
             execute::{CommandCaller, ExecOutcome, NoReply},
@@ -82,7 +82,7 @@ pub(crate) struct OffloadQueue {
 
 /// A permit to run an offloaded command.
 #[derive(Debug)]
-struct OffloadSlot {
+struct OffloadPermit {
     _memory: MemoryReservation,
     /// Readers queued up to this time (monotonic microseconds) may inherit the permit. Later ones
     /// may not, or they could starve other commands.
@@ -108,7 +108,7 @@ struct OffloadedRequest {
     queued_us: u64,
     /// The memory of its arguments.
     _memory: Option<MemoryReservation>,
-    slot: Option<OffloadSlot>,
+    permit: Option<OffloadPermit>,
 }
 
 #[derive(Debug)]
@@ -158,7 +158,7 @@ fn take_from_mutex<T>(cell: &Mutex<Option<T>>) -> Option<T> {
 
 /// Arguments that are still in a session's input buffer, and the command that will own them.
 #[derive(Debug)]
-pub(crate) struct LentArgs {
+pub(crate) struct OffloadArgsInInput {
     fan_out: u32,
     ranges: Vec<ArgRange>,
 }
@@ -181,15 +181,15 @@ impl FanOutTable {
     #[cold]
     pub(crate) fn transfer_input(
         &mut self,
-        lent: LentArgs,
+        args_in_input: OffloadArgsInInput,
         input: Vec<u8>,
         consumed: usize,
     ) -> Vec<u8> {
         let rest = input[consumed..].to_vec();
-        if let FanOutKind::Offload(offload) = &mut self[lent.fan_out as usize].kind
+        if let FanOutKind::Offload(offload) = &mut self[args_in_input.fan_out as usize].kind
             && let OffloadStage::Queued(command) = &mut offload.stage
         {
-            command.args = OwnedArgs::from_parts(input, lent.ranges);
+            command.args = OwnedArgs::from_parts(input, args_in_input.ranges);
         }
         rest
     }
@@ -203,8 +203,8 @@ impl OngoingWork {
         command: &mut OffloadedCommand,
         now: TurnTime,
     ) {
-        let slot = request.slot.as_mut().expect("it has started");
-        let until_us = *slot.shared_until_us.get_or_insert(now.mono_us);
+        let permit = request.permit.as_mut().expect("it has started");
+        let until_us = *permit.shared_until_us.get_or_insert(now.mono_us);
         for index in &self.offloads.queued {
             let (queued_us, next) = queued(&mut self.fan_outs[*index as usize]);
             if queued_us > until_us || command.keep_copy_for(next) {
@@ -228,10 +228,10 @@ impl OngoingWork {
         index
     }
 
-    fn start_offload(&mut self, index: u32, slot: OffloadSlot) {
+    fn start_offload(&mut self, index: u32, permit: OffloadPermit) {
         let OffloadState { mut request, stage } = self.fan_outs.take_offload(index);
         let OffloadStage::Queued(command) = stage else { unreachable!("it was in the queue") };
-        request.slot = Some(slot);
+        request.permit = Some(permit);
         self.fan_outs
             .put_offload(index, OffloadState { request, stage: OffloadStage::Copying(command) });
         self.parked.add_command(WakeOn::NextTurn, index);
@@ -266,17 +266,17 @@ impl Core {
                 request: session.reserve_reply_slot(context.meta.spec),
             },
             conn: session.conn,
-            kind: RequestKind::for_standalone(context),
+            kind: RequestKind::for_single_command(context),
             meta: context.meta,
             first_arg: 0,
             argc: context.args.len() as u32,
         };
-        let is_lent = context.args.bytes_len() >= ZERO_COPY_BYTES_MIN;
-        let args = if is_lent { OwnedArgs::default() } else { context.args.into() };
+        let is_zero_copy = context.args.bytes_len() >= ZERO_COPY_BYTES_MIN;
+        let args = if is_zero_copy { OwnedArgs::default() } else { context.args.into() };
         let fan_out = self.offload_request(self.id, request, context, args);
-        if is_lent {
+        if is_zero_copy {
             let ranges = context.args.ranges().to_vec();
-            self.ongoing.lent_args = Some(LentArgs { fan_out, ranges });
+            self.ongoing.offload_args_in_input = Some(OffloadArgsInInput { fan_out, ranges });
         }
     }
 
@@ -297,19 +297,19 @@ impl Core {
         let command = self.shard.take_offloaded(
             (meta.spec, args),
             (meta.db, context.now.unix),
-            (meta.protocol, context.reply_max),
+            (meta.protocol, context.reply_bytes_max),
             options,
         );
         let (bytes, counter) =
             (context.args.bytes_len(), &self.shared.command_memory.offload_arguments);
-        let is_limited = bytes >= LARGE_BYTES && !meta.is_replayed;
-        let limit = if is_limited { self.clients_limit().max(bytes) } else { usize::MAX };
+        let is_limited = bytes >= LARGE_BUFFER_BYTES && !meta.is_replayed;
+        let limit = if is_limited { self.client_memory_limit().max(bytes) } else { usize::MAX };
         let memory = counter.try_reserve(bytes, limit);
         let stage =
             if memory.is_some() { OffloadStage::Queued(command) } else { OffloadStage::Refused };
         let queued_us = context.now.mono_us;
         let request =
-            OffloadedRequest { from, request, keys, queued_us, _memory: memory, slot: None };
+            OffloadedRequest { from, request, keys, queued_us, _memory: memory, permit: None };
         self.ongoing.register_offload(OffloadState { request, stage })
     }
 
@@ -323,7 +323,7 @@ impl Core {
             let (queued_us, command) = queued(&mut self.ongoing.fan_outs[index as usize]);
             let (bytes, memory) = (self.shard.offload_memory(command), &self.shared.command_memory);
             // A command that needs more than the limit runs alone.
-            let limit = (self.clients_limit() / 2).max(bytes);
+            let limit = (self.client_memory_limit() / 2).max(bytes);
             let reserve = || memory.offloads.try_reserve(bytes, limit);
             let Some(memory) = memory.offload_order.poll(queued_us, reserve) else {
                 return self.ongoing.schedule_memory_retry(now);
@@ -331,14 +331,14 @@ impl Core {
             self.ongoing.offloads.queued.pop_front();
             self.ongoing.offloads.running += 1;
             self.ongoing
-                .start_offload(index, OffloadSlot { _memory: memory, shared_until_us: None });
+                .start_offload(index, OffloadPermit { _memory: memory, shared_until_us: None });
         }
     }
 
     /// Passes the permit and copy of a finishing command to a queued reader of the same value, if
     /// there is one. Both hold the key's lock, so the copy is current.
     fn share_copy(&mut self, request: &mut OffloadedRequest, result: &OffloadedResult) {
-        let until_us = request.slot.as_ref().and_then(|slot| slot.shared_until_us);
+        let until_us = request.permit.as_ref().and_then(|permit| permit.shared_until_us);
         let (queue, fan_outs) = (&mut self.ongoing.offloads.queued, &mut self.ongoing.fan_outs);
         let next = queue.iter().position(|index| {
             let (queued_us, command) = queued(&mut fan_outs[*index as usize]);
@@ -347,7 +347,7 @@ impl Core {
         if let Some(index) = next.and_then(|position| queue.remove(position)) {
             // It may have been waiting for memory.
             self.shared.command_memory.offload_order.reset();
-            self.ongoing.start_offload(index, request.slot.take().expect("it has run"));
+            self.ongoing.start_offload(index, request.permit.take().expect("it has run"));
         }
     }
 
@@ -451,11 +451,12 @@ impl Core {
             && let Some(reason) = self.storage_error().or(demoted_error)
         {
             self.shard.abort_offload(&result);
-            result.fail(Error::Line(reason));
+            result.fail(Error::Message(reason));
         }
         let args = result.take_args();
-        let (reply_max, effective_now) = (usize::MAX, meta.effective_time(now));
-        let context = RequestContext { meta, args: args.as_args(), reply_max, now: effective_now };
+        let (reply_bytes_max, effective_now) = (usize::MAX, meta.effective_time(now));
+        let context =
+            RequestContext { meta, args: args.as_args(), reply_bytes_max, now: effective_now };
         let client = (request.from, request.request.conn);
         self.ongoing.keyspace_events.current_client = Some(client);
         let mut reply = Vec::new();
@@ -496,7 +497,7 @@ impl Core {
         match executed {
             Err(_) => self.respond_after_offload(core, request_id, RequestOutcome::Truncated),
             Ok(ExecOutcome { durable_position: Some(durable_position), .. })
-                if !self.durability.gate.reached().covers(durable_position) =>
+                if !self.durability.gate.watermarks().covers(durable_position) =>
             {
                 self.peers.push_gated(GatedResponse {
                     to: core,
@@ -515,13 +516,13 @@ impl Core {
     /// Unlocks the keys of a command that has replied, and resumes its client's requests.
     fn release_offload(&mut self, mut request: OffloadedRequest, now: TurnTime) {
         let offloads = &mut self.ongoing.offloads;
-        offloads.running -= usize::from(request.slot.take().is_some());
+        offloads.running -= usize::from(request.permit.take().is_some());
         offloads.may_start = !offloads.queued.is_empty();
         let client = (request.from, request.request.conn);
         self.ongoing.locks.unlock(&request.keys);
         self.ongoing.locks.unblock_client(client);
         self.propagate_deferred_deletions();
-        self.serve_unlocked(now);
+        self.serve_unlocked_ready_keys(now);
         self.serve_lock_waiters(now);
     }
 }

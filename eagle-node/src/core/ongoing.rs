@@ -16,7 +16,7 @@ use crate::{
             keyspace_events::KeyspaceEvents, pubsub::ChannelTable, tracking::TrackingTable,
             watch::WatchedKeys,
         },
-        offload::{LentArgs, OffloadQueue},
+        offload::{OffloadArgsInInput, OffloadQueue},
         replication::{ReplicationStream, local_keys::ReplicaLocalKeys},
         transaction::{
             busy_script::BusyKeys,
@@ -44,41 +44,41 @@ pub(crate) struct OngoingWork {
     /// Buffers of finished offloaded commands, to be freed incrementally.
     pub offload_garbage: Vec<Vec<u8>>,
     /// Arguments of an offloaded command that are still in the current input buffer.
-    pub lent_args: Option<LentArgs>,
+    pub offload_args_in_input: Option<OffloadArgsInInput>,
     /// Finished commands, whose replies are passed to their sessions at the end of the turn.
-    pub finished: Vec<FinishedFanOut>,
+    pub finished_fan_outs: Vec<FinishedFanOut>,
     /// The lock table of this core's shard.
     pub locks: LockTable,
     /// The keys that busy scripts have locked.
-    pub busy: BusyKeys,
+    pub busy_script_keys: BusyKeys,
     /// Commands of the current batch that will lock their keys together.
-    pub per_shard: Option<ShardedBatch>,
+    pub sharded_batch: Option<ShardedBatch>,
     /// The client pause state.
     pub pause: PauseState,
     /// `CLIENT KILL`s that wait for the writes of their victims.
-    pub kills: PendingKills,
+    pub pending_kills: PendingKills,
     /// The state of writers that wait for pool space or memory.
     pub write_stall: WriteStall,
     /// Delayed replies.
-    pub delayed: DelayedReplies,
+    pub delayed_replies: DelayedReplies,
     /// Clients that wait for replicas (`WAIT`, `WAITAOF`), to be passed to the replication thread.
-    pub acks: Vec<Arc<AckCounter>>,
+    pub ack_waits: Vec<Arc<AckCounter>>,
     /// Clients that are blocked on keys of this core's shard.
-    pub blocked: BlockedClients,
+    pub blocked_clients: BlockedClients,
     /// The subscriptions of this core's clients.
     pub channels: ChannelTable,
     /// Messages that clients have published in this turn, for other nodes.
-    pub broadcast: Vec<u8>,
+    pub cluster_broadcast: Vec<u8>,
     /// This core's script cache and script engine.
     pub scripts: ScriptCache,
     /// The keys of this core's shard that clients watch (`WATCH`).
-    pub watched: WatchedKeys,
+    pub watched_keys: WatchedKeys,
     /// The shard's keyspace events, to be delivered to clients.
     pub keyspace_events: KeyspaceEvents,
     /// The replication stream of this core.
-    pub stream: ReplicationStream,
+    pub replication: ReplicationStream,
     /// Keys that clients cache (`CLIENT TRACKING`).
-    pub tracked: TrackingTable,
+    pub tracking: TrackingTable,
     /// Keys with an expiry that clients have written on a writable replica.
     pub replica_local_keys: ReplicaLocalKeys,
     /// Two-phase commit: the transactions in which this core takes part.
@@ -101,10 +101,10 @@ impl OngoingWork {
     /// Whether no work is in progress.
     pub(crate) fn is_idle(&self) -> bool {
         self.fan_outs.is_empty()
-            && self.finished.is_empty()
+            && self.finished_fan_outs.is_empty()
             && self.locks.is_empty()
             && self.transactions.is_empty()
-            && self.delayed.is_empty()
+            && self.delayed_replies.is_empty()
             && !self.keyspace_events.has_pending()
     }
 }

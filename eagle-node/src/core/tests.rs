@@ -6,15 +6,16 @@ use super::{CoreConfig, durability::commit_gate::CommitMode, metrics::timing::St
 use crate::origin::{CoreId, monotonic_ns};
 
 impl CoreConfig {
-    /// The configuration of a small core: number `index` of `count`.
-    pub(crate) fn small(index: u16, count: u16) -> Self {
-        let shard = ShardConfig { index, count, extent_size: 1 << 18, ..ShardConfig::default() };
+    /// The configuration of a small core: number `index` of `shard_count`.
+    pub(crate) fn small(index: u16, shard_count: u16) -> Self {
+        let shard =
+            ShardConfig { index, shard_count, extent_size: 1 << 18, ..ShardConfig::default() };
         Self {
             id: CoreId(index),
-            cores: count,
+            cores: shard_count,
             shard,
             commit: CommitMode::Immediate,
-            credit: 1,
+            peer_credit: 1,
             message_bytes_max: 100,
             seed: 1,
             stopwatch: Stopwatch::STOPPED,

@@ -28,7 +28,7 @@ fn modification_times(pools: &[(u16, PathBuf)]) -> io::Result<Vec<u8>> {
 
 /// Reads and removes the state saved in this directory. Returns it if the pools are unchanged
 /// since.
-pub(super) fn take(dir: &Path, pools: &[(u16, PathBuf)]) -> Option<SavedBacklog> {
+pub(super) fn read_and_remove(dir: &Path, pools: &[(u16, PathBuf)]) -> Option<SavedBacklog> {
     let path = dir.join(FILE_NAME);
     let text = match fs::read(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return None,

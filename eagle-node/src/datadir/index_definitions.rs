@@ -14,7 +14,7 @@ use std::{
 };
 
 use eagle_resp::{Args, OwnedArgs};
-use eagle_shard::{command::args::is, search::IndexCatalog};
+use eagle_shard::{command::args::is_keyword, search::IndexCatalog};
 
 use super::pools::file_error;
 use crate::{
@@ -77,7 +77,7 @@ impl From<NodeQueryError> for DefinitionChangeError {
 }
 
 fn store(shared: &SharedState, catalog: &IndexCatalog) -> Result<(), DefinitionChangeError> {
-    let Some(path) = &shared.definitions_file else { return Ok(()) };
+    let Some(path) = &shared.index_definitions_file else { return Ok(()) };
     rewrite::replace_file(path, &catalog.dump()).map_err(|error| {
         tracing::warn!(
             "the definitions of indexes could not be written to {}: {error}",
@@ -90,12 +90,12 @@ fn store(shared: &SharedState, catalog: &IndexCatalog) -> Result<(), DefinitionC
 /// Executes a command that changes definitions, then stores and publishes them. Returns the integer
 /// for its reply.
 pub(crate) fn change(shared: &SharedState, args: Args<'_>) -> Result<i64, DefinitionChangeError> {
-    let before = shared.definitions.load().clone();
+    let before = shared.index_definitions.load().clone();
     let (after, number) = before.with_command(args).map_err(DefinitionChangeError::Rejected)?;
     store(shared, &after)?;
     let after = Arc::new(after);
     shared
-        .definitions
+        .index_definitions
         .update(|_| Ok::<_, Infallible>(Arc::clone(&after)))
         .unwrap_or_else(|never| match never {});
     Ok(number)
@@ -114,49 +114,50 @@ const DELETION_TIMEOUT_MS: u64 = 60_000;
 /// afterwards. Returns the integer for the command's reply.
 pub(crate) fn change_in_cluster(
     shared: &SharedState,
-    control: &ClusterHandle,
+    cluster: &ClusterHandle,
     args: Args<'_>,
 ) -> Result<i64, DefinitionChangeError> {
-    let redefined = TopologyError::Redefined.to_string();
+    let redefined = TopologyError::DefinitionsChanged.to_string();
     for _ in 0..ATTEMPTS_MAX {
         let view = shared.cluster.view().ok_or(DefinitionChangeError::ClusterDown)?;
-        let known = view.topology.definitions();
-        shared.adopt_definitions();
+        let current_definitions = view.topology.definitions();
+        shared.adopt_index_definitions();
         let (after, number) = shared
-            .definitions
+            .index_definitions
             .load()
             .clone()
             .with_command(args)
             .map_err(DefinitionChangeError::Rejected)?;
-        if args.get(0) == Some(DROP_INDEX) && args.get(2).is_some_and(|arg| is(arg, "DD")) {
+        if args.get(0) == Some(DROP_INDEX) && args.get(2).is_some_and(|arg| is_keyword(arg, "DD")) {
             let drop: OwnedArgs = [DROP_INDEX, &args[1], b"DD"].into_iter().collect();
             let primaries = view.topology.groups().map(|group| (group.primary, drop.clone()));
-            query_nodes(control, primaries.collect(), 0, DELETION_TIMEOUT_MS)?;
+            query_nodes(cluster, primaries.collect(), 0, DELETION_TIMEOUT_MS)?;
         }
         let commands = IndexDefinitions::encode_commands(&after.commands());
-        known.check_size(&commands)?;
-        let entry = TopologyEntry::Define { known: known.version(), commands };
-        match control.submit_change(ClusterChange::Change(entry)) {
+        current_definitions.check_size(&commands)?;
+        let entry =
+            TopologyEntry::SetDefinitions { base_version: current_definitions.version(), commands };
+        match cluster.submit_change(ClusterChange::Propose(entry)) {
             Err(ClusterChangeError::Refused(reply)) if reply == redefined => continue,
             result => result?,
         }
         let view = shared.cluster.view().ok_or(DefinitionChangeError::ClusterDown)?;
-        shared.adopt_definitions();
+        shared.adopt_index_definitions();
         let others = view.topology.nodes().map(|node| node.id).filter(|node| *node != view.me);
         let others = others.map(|node| (node, OwnedArgs::default())).collect();
         if let Err(reason) =
-            query_nodes(control, others, view.topology.version(), PROPAGATION_TIMEOUT_MS)
+            query_nodes(cluster, others, view.topology.version(), PROPAGATION_TIMEOUT_MS)
         {
             tracing::debug!("a node learns the definitions of indexes later: {reason}");
         }
         return Ok(number);
     }
-    Err(ClusterChangeError::from(TopologyError::Redefined).into())
+    Err(ClusterChangeError::from(TopologyError::DefinitionsChanged).into())
 }
 
 /// Sends requests to nodes, and waits for their responses.
 fn query_nodes(
-    control: &ClusterHandle,
+    cluster: &ClusterHandle,
     requests: Vec<(NodeId, OwnedArgs)>,
     topology_version: u64,
     timeout_ms: u64,
@@ -169,7 +170,7 @@ fn query_nodes(
         // The job waits for the result.
         let _ = sender.send(result);
     };
-    control.send_searches(query, Box::new(sender));
+    cluster.send_searches(query, Box::new(sender));
     receiver.recv().unwrap_or(Err(NodeQueryError::ShuttingDown))?;
     let error =
         responses.get().into_iter().flatten().find_map(|response| response.strip_prefix(b"-"));
@@ -181,7 +182,7 @@ fn query_nodes(
 
 /// Stores the current definitions, after a flush has changed them.
 pub(crate) fn store_current(shared: &SharedState) -> Result<i64, DefinitionChangeError> {
-    let current = shared.definitions.load().clone();
+    let current = shared.index_definitions.load().clone();
     store(shared, &current).map(|()| 0)
 }
 
@@ -196,11 +197,11 @@ pub(crate) fn open(shared: &mut SharedState, dir: &Path) -> Result<(), StartErro
             let catalog = IndexCatalog::load(&bytes).map_err(|reason| {
                 file_error(&path, &io::Error::new(io::ErrorKind::InvalidData, reason))
             })?;
-            shared.definitions = RcuCell::new(Arc::new(catalog));
+            shared.index_definitions = RcuCell::new(Arc::new(catalog));
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(file_error(&path, &error)),
     }
-    shared.definitions_file = Some(path);
+    shared.index_definitions_file = Some(path);
     Ok(())
 }

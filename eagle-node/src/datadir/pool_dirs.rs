@@ -24,7 +24,7 @@ pub(crate) enum DirChoice {
     /// It is the only one.
     Only,
     /// Its device is attached to the NUMA node of the shard's core.
-    SameNode,
+    SameNumaNode,
     /// No device is known to be on that NUMA node, so it was chosen round-robin.
     RoundRobin,
 }
@@ -42,17 +42,20 @@ pub(crate) fn configured(config: &Config) -> Vec<PoolDir> {
 
 /// Chooses the directory of each shard's new pool, given the NUMA nodes of their cores.
 #[must_use]
-pub(crate) fn choose(cores: &[Option<usize>], pool_dirs: &[PoolDir]) -> Vec<(usize, DirChoice)> {
+pub(crate) fn choose(
+    numa_nodes: &[Option<usize>],
+    pool_dirs: &[PoolDir],
+) -> Vec<(usize, DirChoice)> {
     let mut chosen: Vec<(usize, DirChoice)> = Vec::new();
-    for node in cores {
+    for node in numa_nodes {
         let is_near =
-            |pool_dir: &usize| node.is_some() && pool_dirs[*pool_dir].device.node == *node;
+            |pool_dir: &usize| node.is_some() && pool_dirs[*pool_dir].device.numa_node == *node;
         let uses = |pool_dir: &usize| chosen.iter().filter(|(other, _)| other == pool_dir).count();
         let near = (0..pool_dirs.len()).filter(is_near).min_by_key(uses);
         let next = (0..pool_dirs.len()).min_by_key(uses).unwrap_or(0);
         let reason = match near {
             _ if pool_dirs.len() == 1 => DirChoice::Only,
-            Some(_) => DirChoice::SameNode,
+            Some(_) => DirChoice::SameNumaNode,
             None => DirChoice::RoundRobin,
         };
         chosen.push((near.unwrap_or(next), reason));
@@ -67,7 +70,7 @@ mod tests {
     fn pool_dirs(nodes: &[Option<usize>]) -> Vec<PoolDir> {
         let pool_dir = |(nth, node): (usize, &Option<usize>)| PoolDir {
             dir: PathBuf::from(format!("/{nth}")),
-            device: BlockDevice { name: String::new(), node: *node },
+            device: BlockDevice { name: String::new(), numa_node: *node },
         };
         nodes.iter().enumerate().map(pool_dir).collect()
     }
@@ -80,23 +83,23 @@ mod tests {
         let choose = |nodes: &[Option<usize>]| choose(&cores, &pool_dirs(nodes));
         assert_eq!(choose(&[Some(1)]), [(0, DirChoice::Only); 4]);
         let near = [
-            (1, DirChoice::SameNode),
-            (0, DirChoice::SameNode),
-            (1, DirChoice::SameNode),
-            (0, DirChoice::SameNode),
+            (1, DirChoice::SameNumaNode),
+            (0, DirChoice::SameNumaNode),
+            (1, DirChoice::SameNumaNode),
+            (0, DirChoice::SameNumaNode),
         ];
         assert_eq!(choose(&[Some(1), Some(0)]), near);
         let mixed = [
-            (0, DirChoice::SameNode),
+            (0, DirChoice::SameNumaNode),
             (1, DirChoice::RoundRobin),
-            (0, DirChoice::SameNode),
+            (0, DirChoice::SameNumaNode),
             (1, DirChoice::RoundRobin),
         ];
         assert_eq!(choose(&[Some(0), None]), mixed);
         let two = [
-            (0, DirChoice::SameNode),
+            (0, DirChoice::SameNumaNode),
             (1, DirChoice::RoundRobin),
-            (0, DirChoice::SameNode),
+            (0, DirChoice::SameNumaNode),
             (1, DirChoice::RoundRobin),
         ];
         assert_eq!(choose(&[Some(0), Some(0)]), two);

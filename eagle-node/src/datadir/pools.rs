@@ -42,7 +42,7 @@ use super::{
     reshard::{self, ReshardJob},
 };
 use crate::{
-    cluster::failover::position_file::FoundPools,
+    cluster::failover::position_file::PoolsAtStartup,
     config::{Config, PoolMode},
     os::start_error::StartError,
     replication::primary::SavedBacklog,
@@ -65,11 +65,11 @@ pub(crate) struct PoolSet {
     /// Whether they must be on persistent memory.
     wants_dax: bool,
     /// The existing pools, sorted by shard number.
-    found: Vec<(u16, PathBuf)>,
+    existing_pools: Vec<(u16, PathBuf)>,
     /// The replication state saved by the last process.
     pub(crate) saved_backlog: Option<SavedBacklog>,
     /// The pools as they were before this process changed any.
-    pub(crate) at_startup: Option<FoundPools>,
+    pub(crate) at_startup: Option<PoolsAtStartup>,
 }
 
 /// A shard's pool.
@@ -108,7 +108,7 @@ impl Pool {
                 }
             }
         }
-        if !shard.restored_checkpoint() {
+        if !shard.was_restored_from_checkpoint() {
             if path.exists() {
                 tracing::warn!(
                     "{} is damaged, or does not fit the pool. It is removed, and this start reads \
@@ -170,7 +170,7 @@ pub(crate) struct NewPoolParams {
     /// The assignment of slots to shards.
     pub(crate) slot_map: SlotMap,
     /// The digest of the patterns that keep keys on one shard ([`KeyColocation::digest`]).
-    pub(crate) together: u64,
+    pub(crate) colocation_digest: u64,
 }
 
 impl PoolSet {
@@ -182,7 +182,7 @@ impl PoolSet {
         let dir = PathBuf::from(&config.dir);
         let dirs = all_dirs(config)?;
         if config.pool == PoolMode::None {
-            if let Some((_, path)) = found_in(&dirs)?.first() {
+            if let Some((_, path)) = find_in_dirs(&dirs)?.first() {
                 tracing::warn!(
                     "This directory has pools ({}, ...). With 'pool none' the server does not use \
                      them",
@@ -205,8 +205,10 @@ impl PoolSet {
                 dir.display()
             );
             let names = fs::read(&creating).map_err(|error| file_error(&creating, &error))?;
-            for name in names.split(|byte| *byte == 0).filter(|name| !name.is_empty()) {
-                let path = PathBuf::from(OsString::from_vec(name.to_vec()));
+            for path_bytes in
+                names.split(|byte| *byte == 0).filter(|path_bytes| !path_bytes.is_empty())
+            {
+                let path = PathBuf::from(OsString::from_vec(path_bytes.to_vec()));
                 match fs::remove_file(&path) {
                     Err(error) if error.kind() != io::ErrorKind::NotFound => {
                         return Err(file_error(&path, &error));
@@ -218,11 +220,13 @@ impl PoolSet {
         reshard::recover_interrupted(&dir, &dirs)?;
         let (new_pool_dirs, wants_dax) =
             (pool_dirs::configured(config), config.pool == PoolMode::Dax);
-        let found = found_in(&dirs)?;
+        let existing_pools = find_in_dirs(&dirs)?;
         // Done before any pool is changed.
-        let (saved_backlog, at_startup) =
-            (backlog_file::take(&dir, &found), FoundPools::inspect(&found));
-        for (_, path) in &found {
+        let (saved_backlog, at_startup) = (
+            backlog_file::read_and_remove(&dir, &existing_pools),
+            PoolsAtStartup::inspect(&existing_pools),
+        );
+        for (_, path) in &existing_pools {
             let bytes =
                 stage::recover(path, boot_id()).map_err(|error| pool_error(path, &error))?;
             if bytes > 0 {
@@ -238,7 +242,7 @@ impl PoolSet {
             _locks: locks,
             new_pool_dirs,
             wants_dax,
-            found,
+            existing_pools,
             saved_backlog,
             at_startup,
         }))
@@ -246,7 +250,7 @@ impl PoolSet {
 
     /// Saves the replication state. All pools must be synced, and must not change any more.
     pub(crate) fn save_backlog(&self, saved_backlog: &SavedBacklog) {
-        match found_in(&self.dirs) {
+        match find_in_dirs(&self.dirs) {
             Ok(found) => backlog_file::save(&self.dir, &found, saved_backlog),
             Err(error) => tracing::warn!("Replicas need a full sync: {error}"),
         }
@@ -262,8 +266,8 @@ impl PoolSet {
     ///
     /// # Errors
     /// The pools cannot be read.
-    pub(crate) fn shards(&self, requested: u16) -> Result<Option<u16>, StartError> {
-        let Some((_, first)) = self.found.first() else {
+    pub(crate) fn shard_count(&self, requested: u16) -> Result<Option<u16>, StartError> {
+        let Some((_, first)) = self.existing_pools.first() else {
             return Ok(None);
         };
         let shards = open(first)?.superblock().shards;
@@ -272,40 +276,43 @@ impl PoolSet {
 
     /// Whether there are pools, which may hold data.
     pub(crate) fn has_data(&self) -> bool {
-        !self.found.is_empty()
+        !self.existing_pools.is_empty()
     }
 
-    /// Reshards the pools if their number differs from the number of cores (`nodes` has each core's
-    /// NUMA node), if slots should be assigned in contiguous ranges and are not, or if the key
-    /// colocation patterns have changed. `config` is that of one of the node's shards.
+    /// Reshards the pools if their number differs from the number of cores (`numa_nodes` has each
+    /// core's NUMA node), if slots should be assigned in contiguous ranges and are not, or if the
+    /// key colocation patterns have changed. `config` is that of one of the node's shards.
     ///
     /// # Errors
     /// Pools are missing, or cannot be read or written. The existing pools are then unchanged.
     pub(crate) fn reshard_if_needed(
         &mut self,
-        nodes: &[Option<usize>],
+        numa_nodes: &[Option<usize>],
         (params, patterns): (NewPoolParams, &[String]),
         config: &ShardConfig,
         accept_damage: bool,
     ) -> Result<(), StartError> {
-        let Some((_, first)) = self.found.first() else {
+        let Some((_, first)) = self.existing_pools.first() else {
             return Ok(());
         };
         let superblock = *open(first)?.superblock();
         // Contiguous slot ranges also work if they were not requested.
         let slot_map =
             if params.slot_map == SlotMap::Blocks { SlotMap::Blocks } else { superblock.slot_map };
-        let is_same = superblock.slot_map == slot_map && superblock.together == params.together;
-        if usize::from(superblock.shards) == nodes.len() && is_same {
+        let is_same = superblock.slot_map == slot_map
+            && superblock.colocation_patterns_id == params.colocation_digest;
+        if usize::from(superblock.shards) == numa_nodes.len() && is_same {
             return Ok(());
         }
         // Opening them unchanged verifies that they belong together.
         self.open(&vec![None; superblock.shards.into()], params)?;
-        let to = (0..).zip(pool_dirs::choose(nodes, &self.new_pool_dirs));
-        let to = to
-            .map(|(shard, (directory, _))| self.new_pool_dirs[directory].dir.join(name(shard)))
+        let new_paths = (0..).zip(pool_dirs::choose(numa_nodes, &self.new_pool_dirs));
+        let new_paths = new_paths
+            .map(|(shard, (directory, _))| {
+                self.new_pool_dirs[directory].dir.join(pool_file_name(shard))
+            })
             .collect();
-        let from = self.found.iter().map(|(_, path)| path.clone()).collect();
+        let old_paths = self.existing_pools.iter().map(|(_, path)| path.clone()).collect();
         let (version, boot_id) = (FORMAT_VERSION_BASE, boot_id());
         let superblock = Superblock {
             version,
@@ -314,14 +321,22 @@ impl PoolSet {
             checkpoint: 0,
             stable_epoch: 0,
             slot_map,
-            together: params.together,
+            colocation_patterns_id: params.colocation_digest,
             ..superblock
         };
-        let config = ShardConfig { map: MapMode::File, ..config.clone() };
-        let together = KeyColocation::new(patterns, slot_map, nodes.len() as u16);
-        ReshardJob { dir: &self.dir, from, to, superblock, together, config, accept_damage }
-            .run()?;
-        self.found = found_in(&self.dirs)?;
+        let config = ShardConfig { map_mode: MapMode::File, ..config.clone() };
+        let colocation = KeyColocation::new(patterns, slot_map, numa_nodes.len() as u16);
+        ReshardJob {
+            dir: &self.dir,
+            old_paths,
+            new_paths,
+            superblock,
+            colocation,
+            config,
+            accept_damage,
+        }
+        .run()?;
+        self.existing_pools = find_in_dirs(&self.dirs)?;
         Ok(())
     }
 
@@ -331,20 +346,21 @@ impl PoolSet {
     /// They cannot be created or read, or do not belong together.
     pub(crate) fn open(
         &self,
-        nodes: &[Option<usize>],
+        numa_nodes: &[Option<usize>],
         params: NewPoolParams,
     ) -> Result<Vec<Pool>, StartError> {
-        if self.found.is_empty() {
-            return self.create(nodes, params);
+        if self.existing_pools.is_empty() {
+            return self.create(numa_nodes, params);
         }
-        let shards = u16::try_from(nodes.len()).unwrap_or(u16::MAX);
+        let shards = u16::try_from(numa_nodes.len()).unwrap_or(u16::MAX);
         let mut pools: Vec<Pool> = Vec::new();
         for shard in 0..shards {
-            let Some((_, path)) = self.found.iter().find(|(number, _)| *number == shard) else {
+            let Some((_, path)) = self.existing_pools.iter().find(|(number, _)| *number == shard)
+            else {
                 return Err(StartError::Pools(format!(
                     "'{}' is missing, of the pools of {shards} shards: put it back, or move the \
                      others away to begin with nothing.",
-                    self.new_pool_dirs[0].dir.join(name(shard)).display()
+                    self.new_pool_dirs[0].dir.join(pool_file_name(shard)).display()
                 )));
             };
             let file = open(path)?;
@@ -376,11 +392,11 @@ impl PoolSet {
             }
             pools.push(Pool { file, growth_file: reopen(path)? });
         }
-        if self.found.len() > usize::from(shards) {
+        if self.existing_pools.len() > usize::from(shards) {
             return Err(StartError::Pools(format!(
                 "There are {} pools in '{}', but they say that they are of {shards} shards: move \
                  away what does not belong there.",
-                self.found.len(),
+                self.existing_pools.len(),
                 self.dir.display()
             )));
         }
@@ -389,24 +405,26 @@ impl PoolSet {
 
     fn create(
         &self,
-        nodes: &[Option<usize>],
+        numa_nodes: &[Option<usize>],
         params: NewPoolParams,
     ) -> Result<Vec<Pool>, StartError> {
-        let shards = u16::try_from(nodes.len()).unwrap_or(u16::MAX);
-        let chosen = pool_dirs::choose(nodes, &self.new_pool_dirs);
+        let shards = u16::try_from(numa_nodes.len()).unwrap_or(u16::MAX);
+        let chosen = pool_dirs::choose(numa_nodes, &self.new_pool_dirs);
         let paths: Vec<PathBuf> = (0..shards)
             .zip(chosen)
-            .map(|(shard, (directory, _))| self.new_pool_dirs[directory].dir.join(name(shard)))
+            .map(|(shard, (directory, _))| {
+                self.new_pool_dirs[directory].dir.join(pool_file_name(shard))
+            })
             .collect();
         if self.wants_dax {
             paths.iter().try_for_each(|path| check_dax(path.parent().unwrap_or(Path::new("."))))?;
         }
         let creating = self.dir.join(CREATING_MARKER);
         let sync_dir = || File::open(&self.dir).and_then(|dir| dir.sync_all());
-        let names: Vec<u8> =
+        let path_list: Vec<u8> =
             paths.iter().flat_map(|path| [path.as_os_str().as_bytes(), b"\0"].concat()).collect();
         File::create(&creating)
-            .and_then(|mut file| file.write_all(&names).and_then(|()| file.sync_all()))
+            .and_then(|mut file| file.write_all(&path_list).and_then(|()| file.sync_all()))
             .and_then(|()| sync_dir())
             .map_err(|error| file_error(&creating, &error))?;
         let boot_id = boot_id();
@@ -424,7 +442,7 @@ impl PoolSet {
                 boot_id,
                 checkpoint: 0,
                 stable_epoch: 0,
-                together: params.together,
+                colocation_patterns_id: params.colocation_digest,
             };
             let file =
                 PoolFile::create(&path, &superblock).map_err(|error| pool_error(&path, &error))?;
@@ -437,7 +455,7 @@ impl PoolSet {
     }
 }
 
-pub(crate) fn name(shard: u16) -> String {
+pub(crate) fn pool_file_name(shard: u16) -> String {
     format!("shard-{shard:02}.pool")
 }
 
@@ -460,20 +478,22 @@ fn all_dirs(config: &Config) -> Result<Vec<PathBuf>, StartError> {
 /// # Errors
 /// A directory cannot be read, or two contain a pool for the same shard.
 pub(crate) fn find(config: &Config) -> Result<Vec<(u16, PathBuf)>, StartError> {
-    found_in(&all_dirs(config)?)
+    find_in_dirs(&all_dirs(config)?)
 }
 
 /// The pools in these directories, sorted by shard number.
 ///
 /// # Errors
 /// As [`find`].
-pub(crate) fn found_in(dirs: &[PathBuf]) -> Result<Vec<(u16, PathBuf)>, StartError> {
+pub(crate) fn find_in_dirs(dirs: &[PathBuf]) -> Result<Vec<(u16, PathBuf)>, StartError> {
     let mut found: Vec<(u16, PathBuf)> = Vec::new();
     for dir in dirs {
         for entry in fs::read_dir(dir).map_err(|error| file_error(dir, &error))? {
             let path = entry.map_err(|error| file_error(dir, &error))?.path();
-            let name = path.file_name().unwrap_or_default().to_string_lossy();
-            let number = name.strip_prefix("shard-").and_then(|name| name.strip_suffix(".pool"));
+            let file_name = path.file_name().unwrap_or_default().to_string_lossy();
+            let number = file_name
+                .strip_prefix("shard-")
+                .and_then(|file_name| file_name.strip_suffix(".pool"));
             if let Some(Ok(number)) = number.map(str::parse) {
                 found.push((number, path));
             }
@@ -580,7 +600,7 @@ mod tests {
         pool_id: 1,
         extent_bytes: 1 << 20,
         slot_map: SlotMap::Modulo,
-        together: 0,
+        colocation_digest: 0,
     };
 
     fn config(dir: &Path, pool: PoolMode) -> Config {
@@ -639,20 +659,20 @@ mod tests {
         // if one is missing, renamed, or from another node.
         let dir = TempDirectory::new("together");
         let directory = lock_pools(&dir.0);
-        assert_eq!(directory.shards(0).unwrap(), None);
+        assert_eq!(directory.shard_count(0).unwrap(), None);
         assert!(directory.open(&[None; 2], PARAMS).unwrap().iter().all(|pool| pool.file.is_new()));
         drop(directory);
         let directory = lock_pools(&dir.0);
         assert_eq!(
-            (directory.shards(0).unwrap(), directory.shards(2).unwrap()),
+            (directory.shard_count(0).unwrap(), directory.shard_count(2).unwrap()),
             (Some(2), Some(2))
         );
-        assert_eq!(directory.shards(3).unwrap(), Some(3), "the pools are resharded for that");
+        assert_eq!(directory.shard_count(3).unwrap(), Some(3), "the pools are resharded for that");
         let pools = directory.open(&[None; 2], NewPoolParams { hash_seed: 8, ..PARAMS }).unwrap();
         assert!(
             pools.iter().all(|pool| !pool.file.is_new() && pool.file.superblock().hash_seed == 7)
         );
-        let (first, second) = (dir.0.join(name(0)), dir.0.join(name(1)));
+        let (first, second) = (dir.0.join(pool_file_name(0)), dir.0.join(pool_file_name(1)));
         let kept = fs::read(&second).unwrap();
         fs::remove_file(&second).unwrap();
         drop(directory);
@@ -683,11 +703,14 @@ mod tests {
         let dir = TempDirectory::new("creating");
         lock_pools(&dir.0).open(&[None; 2], PARAMS).unwrap();
         fs::remove_file(dir.0.join("shard-01.pool")).unwrap();
-        let names =
-            format!("{}\0{}\0", dir.0.join(name(0)).display(), dir.0.join(name(1)).display());
+        let names = format!(
+            "{}\0{}\0",
+            dir.0.join(pool_file_name(0)).display(),
+            dir.0.join(pool_file_name(1)).display()
+        );
         fs::write(dir.0.join(CREATING_MARKER), names).unwrap();
         let directory = lock_pools(&dir.0);
-        assert_eq!(directory.shards(0).unwrap(), None);
+        assert_eq!(directory.shard_count(0).unwrap(), None);
         assert!(directory.open(&[None; 2], PARAMS).unwrap().iter().all(|pool| pool.file.is_new()));
         assert!(!dir.0.join(CREATING_MARKER).exists());
     }
@@ -704,7 +727,7 @@ mod tests {
         let config = |dirs| Config { pool_dirs: names(dirs), ..config(&dir.0, PoolMode::File) };
         let pools = PoolSet::lock_dirs(&config([&one, &two])).unwrap().unwrap();
         assert_eq!(pools.open(&[None; 2], PARAMS).unwrap().len(), 2);
-        assert!(one.0.join(name(0)).exists() && two.0.join(name(1)).exists());
+        assert!(one.0.join(pool_file_name(0)).exists() && two.0.join(pool_file_name(1)).exists());
         let other = TempDirectory::new("another");
         let refused = Config { pool_dirs: names([&two, &two]), ..config([&one, &two]) };
         let refused = error_text(PoolSet::lock_dirs(&Config {
@@ -713,12 +736,12 @@ mod tests {
         }));
         assert!(refused.contains("in use by process"), "{refused}");
         drop(pools);
-        fs::rename(one.0.join(name(0)), dir.0.join(name(0))).unwrap();
+        fs::rename(one.0.join(pool_file_name(0)), dir.0.join(pool_file_name(0))).unwrap();
         let pools = PoolSet::lock_dirs(&config([&two, &one])).unwrap().unwrap();
-        assert_eq!(pools.shards(0).unwrap(), Some(2));
+        assert_eq!(pools.shard_count(0).unwrap(), Some(2));
         assert!(pools.open(&[None; 2], PARAMS).unwrap().iter().all(|pool| !pool.file.is_new()));
         drop(pools);
-        fs::copy(dir.0.join(name(0)), one.0.join(name(0))).unwrap();
+        fs::copy(dir.0.join(pool_file_name(0)), one.0.join(pool_file_name(0))).unwrap();
         assert!(
             error_text(PoolSet::lock_dirs(&config([&two, &one]))).contains("are of the same shard")
         );

@@ -29,7 +29,7 @@ use eagle_shard::{
 
 use super::{
     pools::{checkpoint_path, file_error, pool_error},
-    transactions::FoundTransactions,
+    transactions::UnresolvedTransactions,
 };
 use crate::{os::start_error::StartError, shared::colocation::KeyColocation};
 
@@ -38,24 +38,24 @@ const MARKER_FILE: &str = "eagle.dealt";
 /// The extension of new pools until they are renamed.
 const TEMP_EXTENSION: &str = "dealt";
 /// Bytes written to a new pool between two syncs, so that the last one is short.
-const SYNC_BYTES: u64 = 64 << 20;
+const BYTES_PER_SYNC: u64 = 64 << 20;
 /// Keys between two commits of the new pools.
-const COMMIT_KEYS: usize = 4096;
+const KEYS_PER_COMMIT: usize = 4096;
 /// Records loaded between two reads of the clock.
-const LOAD_RECORDS: usize = 100_000;
+const RECORDS_PER_LOAD_CALL: usize = 100_000;
 
 /// A resharding job.
 pub(super) struct ReshardJob<'a> {
     /// The directory of the marker.
     pub(super) dir: &'a Path,
     /// The existing pools, in shard order.
-    pub(super) from: Vec<PathBuf>,
+    pub(super) old_paths: Vec<PathBuf>,
     /// The paths of the new pools, in shard order.
-    pub(super) to: Vec<PathBuf>,
+    pub(super) new_paths: Vec<PathBuf>,
     /// The template for the new pools' superblocks, except for the shard fields.
     pub(super) superblock: Superblock,
     /// Maps a key to its shard.
-    pub(super) together: KeyColocation,
+    pub(super) colocation: KeyColocation,
     /// The shard configuration, except for what the pools determine.
     pub(super) config: ShardConfig,
     /// Whether corruption in the existing pools is accepted.
@@ -66,7 +66,7 @@ pub(super) struct ReshardJob<'a> {
 struct TargetPool {
     shard: Shard,
     file: File,
-    unsynced: u64,
+    unsynced_bytes: u64,
 }
 
 /// Recovers from an interrupted resharding: completes it if the new pools were finished, and
@@ -97,26 +97,31 @@ impl ReshardJob<'_> {
     /// A pool cannot be read or written. The existing pools are then unchanged.
     pub(super) fn run(self) -> Result<(), StartError> {
         let started = Instant::now();
-        let (from, to) = (self.from.len(), self.to.len());
+        let (from, to) = (self.old_paths.len(), self.new_paths.len());
         tracing::warn!("Moving the keys of {from} shards to {to}. Clients are served after that");
         let mut targets = (0..)
-            .zip(&self.to)
+            .zip(&self.new_paths)
             .map(|(shard, path)| self.create_target(shard, path))
             .collect::<Result<Vec<_>, _>>()?;
-        let mut transactions = FoundTransactions::scan(&self.from)
-            .map_err(|error| pool_error(&self.from[0], &error))?;
+        let mut transactions = UnresolvedTransactions::scan(&self.old_paths)
+            .map_err(|error| pool_error(&self.old_paths[0], &error))?;
         let mut keys = 0;
-        for path in &self.from {
+        for path in &self.old_paths {
             keys += self.redistribute(path, &mut transactions, &mut targets)?;
             tracing::info!("Moved {keys} keys, read {} of {from} pools", path.display());
         }
-        for (targets, path) in targets.iter_mut().zip(&self.to) {
+        for (targets, path) in targets.iter_mut().zip(&self.new_paths) {
             targets.finish().map_err(|error| file_error(&temp_path(path), &error))?;
         }
         drop(targets);
-        let text: String = self.from.iter().map(|path| format!("-{}\n", path.display())).collect();
-        let text =
-            text + &self.to.iter().map(|path| format!("+{}\n", path.display())).collect::<String>();
+        let text: String =
+            self.old_paths.iter().map(|path| format!("-{}\n", path.display())).collect();
+        let text = text
+            + &self
+                .new_paths
+                .iter()
+                .map(|path| format!("+{}\n", path.display()))
+                .collect::<String>();
         write_marker(self.dir, &text)?;
         install_new_pools(self.dir, text.lines().map(PathBuf::from).collect())?;
         tracing::warn!(
@@ -127,18 +132,19 @@ impl ReshardJob<'_> {
     }
 
     fn create_target(&self, shard: u16, path: &Path) -> Result<TargetPool, StartError> {
-        let shards = u16::try_from(self.to.len()).expect("fewer shards than that are configured");
+        let shards =
+            u16::try_from(self.new_paths.len()).expect("fewer shards than that are configured");
         let pool_id = self.superblock.pool_id.wrapping_add(u64::from(shard));
         let superblock = Superblock { shard, shards, pool_id, generation: 0, ..self.superblock };
         let path = temp_path(path);
         let pool =
             PoolFile::create(&path, &superblock).map_err(|error| pool_error(&path, &error))?;
-        let config = ShardConfig { index: shard, count: shards, ..self.config.clone() };
+        let config = ShardConfig { index: shard, shard_count: shards, ..self.config.clone() };
         let shard = Shard::with_pool(&config, pool, None, true)
             .map_err(|error| pool_error(&path, &error))?;
         let file =
             File::options().write(true).open(&path).map_err(|error| file_error(&path, &error))?;
-        let mut targets = TargetPool { shard, file, unsynced: 0 };
+        let mut targets = TargetPool { shard, file, unsynced_bytes: 0 };
         targets.open().map_err(|error| file_error(&path, &error))?;
         Ok(targets)
     }
@@ -147,7 +153,7 @@ impl ReshardJob<'_> {
     fn redistribute(
         &self,
         path: &Path,
-        transactions: &mut FoundTransactions,
+        transactions: &mut UnresolvedTransactions,
         targets: &mut [TargetPool],
     ) -> Result<usize, StartError> {
         let pool = PoolFile::open(path).map_err(|error| pool_error(path, &error))?;
@@ -159,14 +165,19 @@ impl ReshardJob<'_> {
             Shard::with_pool(&self.config, pool, checkpoint.as_ref(), self.accept_damage)
                 .map_err(|error| pool_error(path, &error))?;
         transactions.resolve(number, &mut shard);
-        while shard.loading().is_some_and(|loading| loading.bytes_done < loading.bytes_total) {
-            shard.load(now, LOAD_RECORDS).map_err(|error| pool_error(path, &error))?;
+        while shard.load_progress().is_some_and(|loading| loading.bytes_done < loading.bytes_total)
+        {
+            shard
+                .continue_loading(now, RECORDS_PER_LOAD_CALL)
+                .map_err(|error| pool_error(path, &error))?;
         }
-        shard.load(now, LOAD_RECORDS).map_err(|error| pool_error(path, &error))?;
+        shard
+            .continue_loading(now, RECORDS_PER_LOAD_CALL)
+            .map_err(|error| pool_error(path, &error))?;
         let mut keys = 0;
         for db in (0..self.config.databases).map(DbId) {
             shard.try_for_each_key(db, |key, found| {
-                let to = self.together.shard_of(key, shard.key(key).hashed.slot).index();
+                let to = self.colocation.shard_of(key, shard.key(key).hashed.slot).index();
                 let target = &mut targets[to].shard;
                 let mut next = Some(ExportCursor::START);
                 while let Some(cursor) = next {
@@ -175,13 +186,17 @@ impl ReshardJob<'_> {
                     let key = target.key(key);
                     target
                         .import(db, key, &exported, true, now)
-                        .map_err(|_| out_of_space(&self.to[to]))?;
+                        .map_err(|_| out_of_space(&self.new_paths[to]))?;
                 }
                 keys += 1;
-                if keys % COMMIT_KEYS == 0 { commit_all(targets, &self.to) } else { Ok(()) }
+                if keys % KEYS_PER_COMMIT == 0 {
+                    commit_all(targets, &self.new_paths)
+                } else {
+                    Ok(())
+                }
             })?;
         }
-        commit_all(targets, &self.to)?;
+        commit_all(targets, &self.new_paths)?;
         Ok(keys)
     }
 }
@@ -203,8 +218,10 @@ fn commit_all(pools: &mut [TargetPool], paths: &[PathBuf]) -> Result<(), StartEr
 impl TargetPool {
     /// Makes the shard ready as a core does: loads, commits and syncs it.
     fn open(&mut self) -> std::io::Result<()> {
-        while self.shard.loading().is_some() {
-            self.shard.load(now(), LOAD_RECORDS).expect("a pool just made is whole");
+        while self.shard.load_progress().is_some() {
+            self.shard
+                .continue_loading(now(), RECORDS_PER_LOAD_CALL)
+                .expect("a pool just made is whole");
             self.commit()?;
             self.sync()?;
         }
@@ -222,14 +239,14 @@ impl TargetPool {
     fn write(&mut self) -> std::io::Result<bool> {
         let commit = self.shard.commit();
         let (position, ranges) = (commit.position, commit.ranges.to_vec());
-        let is_all = position == self.shard.position();
+        let is_all = position == self.shard.log_position();
         for range in ranges {
             let start = range.start;
-            self.unsynced += range.end - start;
+            self.unsynced_bytes += range.end - start;
             self.file.write_all_at(self.shard.pool_bytes(range), start)?;
         }
         self.shard.on_written(position);
-        if self.unsynced >= SYNC_BYTES {
+        if self.unsynced_bytes >= BYTES_PER_SYNC {
             self.sync()?;
         }
         Ok(is_all)
@@ -239,7 +256,7 @@ impl TargetPool {
         let marker = self.shard.begin_sync();
         self.file.sync_data()?;
         self.shard.end_sync(marker);
-        self.unsynced = 0;
+        self.unsynced_bytes = 0;
         Ok(())
     }
 

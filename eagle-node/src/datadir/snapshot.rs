@@ -58,13 +58,13 @@ use crate::{
 /// How often the thread checks whether a snapshot that it waits for was cancelled.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Bytes between syncs, so that the final sync is short.
-const SYNC_BYTES: u64 = 32 << 20;
+const BYTES_PER_SYNC: u64 = 32 << 20;
 /// The disk space that a snapshot leaves free: this many bytes or, on a small disk, this fraction
 /// of it.
-const SPACE_BYTES_MIN: u64 = 256 << 20;
-const SPACE_FRACTION: u64 = 16;
+const FREE_BYTES_MIN: u64 = 256 << 20;
+const FREE_SPACE_DIVISOR: u64 = 16;
 /// Keys between progress updates.
-const PROGRESS_KEYS: u64 = 256;
+const KEYS_PER_PROGRESS_UPDATE: u64 = 256;
 
 /// Sends the cores' parts to the snapshot thread.
 pub(crate) type SnapshotSender = Sender<(CoreId, SnapshotPart)>;
@@ -105,9 +105,9 @@ struct CoreParts {
 struct FrozenShards {
     shards: VecDeque<FrozenShard>,
     positions: Vec<ShardCut>,
-    recalls: Vec<RecallSignal>,
-    sizes: Vec<(DbId, u64, u64)>,
-    taken: UnixMs,
+    abort_signals: Vec<RecallSignal>,
+    db_sizes: Vec<(DbId, u64, u64)>,
+    taken_at: UnixMs,
     memory_bytes: u64,
     catalog: Arc<IndexCatalog>,
 }
@@ -117,15 +117,15 @@ impl FrozenShards {
         let cuts = || gathered.iter().map(|one| &one.cut);
         let mut all = Self {
             shards: VecDeque::new(),
-            positions: cuts().map(|cut| cut.cut).collect(),
-            recalls: cuts().map(SnapshotCut::recall).collect(),
-            sizes: sizes(cuts()),
-            taken: cuts().map(|cut| cut.taken_at).max().unwrap_or_default(),
+            positions: cuts().map(|cut| cut.log_position).collect(),
+            abort_signals: cuts().map(SnapshotCut::abort_signal).collect(),
+            db_sizes: db_sizes(cuts()),
+            taken_at: cuts().map(|cut| cut.taken_at).max().unwrap_or_default(),
             memory_bytes: cuts().map(|cut| cut.memory_bytes).sum(),
             catalog: cuts().next().map(|cut| Arc::clone(&cut.catalog)).unwrap_or_default(),
         };
         for CoreParts { cut, index, .. } in gathered {
-            let image = MappedCheckpoint::from_file(&index, cut.cut.pool_id)?;
+            let image = MappedCheckpoint::from_file(&index, cut.log_position.pool_id)?;
             let frozen = image.and_then(|image| FrozenShard::open(cut, &image));
             let frozen =
                 frozen.ok_or_else(|| io::Error::other("the index of a shard is damaged"))?;
@@ -140,9 +140,9 @@ impl FrozenShards {
     }
 
     /// The features that a replica needs to load all keys.
-    fn needs(&self) -> ReplicaFeatures {
+    fn required_features(&self) -> ReplicaFeatures {
         let modules = self.shards.iter().flat_map(FrozenShard::module_types).map(ModuleSet::from);
-        let used = self.sizes.iter().filter(|(_, keys, _)| *keys > 0);
+        let used = self.db_sizes.iter().filter(|(_, keys, _)| *keys > 0);
         let databases = used.map(|(db, ..)| u64::from(db.0) + 1).max().unwrap_or(0);
         ReplicaFeatures { modules: modules.collect(), databases }
     }
@@ -155,7 +155,7 @@ struct RdbContent {
     has_functions: bool,
     has_keys: bool,
     /// It only has the keys of some slots.
-    is_of_slots: bool,
+    is_slot_subset: bool,
     /// It is the last file made from these cuts.
     is_last: bool,
 }
@@ -173,12 +173,13 @@ impl SnapshotWriter {
                 Ok(first) if snapshots.in_progress() == Some(first.1.number) => first,
                 Err(RecvTimeoutError::Disconnected) => return,
                 _ => {
-                    if let Some(number) =
-                        snapshots.in_progress().filter(|number| snapshots.is_aborted(*number))
+                    if let Some(snapshot_id) = snapshots
+                        .in_progress()
+                        .filter(|snapshot_id| snapshots.is_aborted(*snapshot_id))
                     {
                         tracing::warn!("Background saving error: not all shards answered");
-                        if self.shared.replicas.is_full_sync_snapshot(number) {
-                            self.send_to_replication(number, None);
+                        if self.shared.replicas.is_full_sync_snapshot(snapshot_id) {
+                            self.send_to_replication(snapshot_id, None);
                         } else {
                             snapshots.end(false, unix_ms());
                         }
@@ -186,23 +187,23 @@ impl SnapshotWriter {
                     continue;
                 }
             };
-            let number = first.1.number;
+            let snapshot_id = first.1.number;
             let (_, config) = self.shared.config();
             let started = SystemTime::now();
-            if self.shared.replicas.is_full_sync_snapshot(number) {
+            if self.shared.replicas.is_full_sync_snapshot(snapshot_id) {
                 let written = self
                     .gather(first, &config)
-                    .and_then(|gathered| self.write_for_replicas(number, gathered, &config));
+                    .and_then(|gathered| self.write_for_replicas(snapshot_id, gathered, &config));
                 if let Err(error) = &written {
-                    self.shared.snapshots.abort(number);
+                    self.shared.snapshots.abort(snapshot_id);
                     tracing::warn!("The snapshot for replicas failed: {error}");
                 }
-                self.send_to_replication(number, written.ok());
+                self.send_to_replication(snapshot_id, written.ok());
                 continue;
             }
             let saved = self
                 .gather(first, &config)
-                .and_then(|gathered| self.write(number, gathered, &config));
+                .and_then(|gathered| self.write(snapshot_id, gathered, &config));
             let took_s = started.elapsed().unwrap_or_default().as_secs_f64();
             match &saved {
                 Ok((keys, bytes)) => {
@@ -211,7 +212,7 @@ impl SnapshotWriter {
                 }
                 Err(error) => {
                     // Notifies cores that are still producing their parts.
-                    self.shared.snapshots.abort(number);
+                    self.shared.snapshots.abort(snapshot_id);
                     tracing::warn!(
                         "Background saving error: {error}. The snapshot before it stays."
                     );
@@ -225,7 +226,7 @@ impl SnapshotWriter {
     /// Writes the RDB files that replicas need, each into an unnamed file.
     fn write_for_replicas(
         &self,
-        number: u64,
+        snapshot_id: u64,
         gathered: Vec<CoreParts>,
         config: &Config,
     ) -> io::Result<Vec<WrittenRdb>> {
@@ -233,7 +234,11 @@ impl SnapshotWriter {
             (FrozenShards::open(gathered)?, self.shared.replicas.sync_formats());
         cuts.shards.iter_mut().for_each(FrozenShard::include_expired);
         let with_keys = wanted & SyncFormats::WITH_KEYS;
-        let needs = if with_keys.is_empty() { ReplicaFeatures::default() } else { cuts.needs() };
+        let required_features = if with_keys.is_empty() {
+            ReplicaFeatures::default()
+        } else {
+            cuts.required_features()
+        };
         let mut formats: Vec<(SyncFormats, RdbFormat)> = Vec::new();
         if !with_keys.is_empty() && !cuts.has_field_expiry() {
             formats.push((SyncFormats::WITH_KEYS, RdbFormat::Plain));
@@ -252,46 +257,46 @@ impl SnapshotWriter {
         formats.retain(|(serves, _)| wanted.intersects(*serves));
         let mut files = Vec::new();
         for (nth, (serves, format)) in (1..).zip(&formats) {
-            let is_of_slots = *serves == SyncFormats::SLOTS;
-            let has_keys = is_of_slots || serves.intersects(SyncFormats::WITH_KEYS);
+            let is_slot_subset = *serves == SyncFormats::SLOTS;
+            let has_keys = is_slot_subset || serves.intersects(SyncFormats::WITH_KEYS);
             let content = RdbContent {
                 format: *format,
-                has_functions: !is_of_slots && *serves != SyncFormats::NOTHING,
+                has_functions: !is_slot_subset && *serves != SyncFormats::NOTHING,
                 has_keys,
-                is_of_slots,
+                is_slot_subset,
                 is_last: nth == formats.len(),
             };
             let file = tempfile::tempfile_in(&config.snapshot_dir)?;
             let (_, len) =
-                self.write_file(number, &mut cuts, content, config, file.try_clone()?, false)?;
-            files.push(WrittenRdb { formats: *serves, file, len, needs });
+                self.write_file(snapshot_id, &mut cuts, content, config, file.try_clone()?, false)?;
+            files.push(WrittenRdb { formats: *serves, file, len, required_features });
         }
         Ok(files)
     }
 
     /// Reports that the RDB files for replicas are written, or failed.
-    fn send_to_replication(&self, number: u64, files: Option<Vec<WrittenRdb>>) {
+    fn send_to_replication(&self, snapshot_id: u64, files: Option<Vec<WrittenRdb>>) {
         self.shared.snapshots.end_for_full_sync();
         // The thread only exits with the process.
-        let _ = self.replicas.send(ReplEvent::SnapshotWritten(number, files));
+        let _ = self.replicas.send(ReplEvent::SnapshotWritten(snapshot_id, files));
         self.waker.wake_all();
     }
 
     /// Collects the parts of all cores, in core order.
     fn gather(&self, first: (CoreId, SnapshotPart), config: &Config) -> io::Result<Vec<CoreParts>> {
         let replicas = &self.shared.replicas;
-        let is_refusing = replicas.is_refusing.load(Ordering::Relaxed);
+        let is_refusing = replicas.has_logged_refusal.load(Ordering::Relaxed);
         if !(is_refusing && replicas.is_full_sync_snapshot(first.1.number)) {
             tracing::info!("Background saving started");
         }
         let directory = Path::new(&config.snapshot_dir);
         fs::create_dir_all(directory)
             .map_err(|error| with_path(&error, "create the directory", directory))?;
-        let number = first.1.number;
+        let snapshot_id = first.1.number;
         let mut all: Vec<Option<CoreParts>> = (0..self.cores).map(|_| None).collect();
         let mut next = Some(first);
         while !all.iter().all(|one| one.as_ref().is_some_and(|one| one.is_complete)) {
-            if self.shared.snapshots.is_aborted(number) {
+            if self.shared.snapshots.is_aborted(snapshot_id) {
                 return Err(io::Error::other("it was given up"));
             }
             let (core, part) =
@@ -303,7 +308,7 @@ impl SnapshotWriter {
                         return Err(io::Error::other("the node ends"));
                     }
                 };
-            if part.number != number {
+            if part.number != snapshot_id {
                 continue;
             }
             let slot = &mut all[core.index()];
@@ -329,7 +334,7 @@ impl SnapshotWriter {
     /// Writes the file and renames it into place. Returns its number of keys and bytes.
     fn write(
         &self,
-        number: u64,
+        snapshot_id: u64,
         gathered: Vec<CoreParts>,
         config: &Config,
     ) -> io::Result<(u64, u64)> {
@@ -338,10 +343,10 @@ impl SnapshotWriter {
         let written = File::create(&temp).and_then(|file| {
             let mut cuts = FrozenShards::open(gathered)?;
             let format = if cuts.has_field_expiry() { RdbFormat::Redis } else { RdbFormat::Plain };
-            let (has_functions, has_keys, is_of_slots) = (true, true, false);
+            let (has_functions, has_keys, is_slot_subset) = (true, true, false);
             let content =
-                RdbContent { format, has_functions, has_keys, is_of_slots, is_last: true };
-            self.write_file(number, &mut cuts, content, config, file, true)
+                RdbContent { format, has_functions, has_keys, is_slot_subset, is_last: true };
+            self.write_file(snapshot_id, &mut cuts, content, config, file, true)
         });
         let done = written.and_then(|done| {
             rename_and_rotate(&temp, &final_path, config.snapshot_keep).map(|()| done)
@@ -355,7 +360,7 @@ impl SnapshotWriter {
 
     fn write_file(
         &self,
-        number: u64,
+        snapshot_id: u64,
         cuts: &mut FrozenShards,
         content: RdbContent,
         config: &Config,
@@ -363,37 +368,46 @@ impl SnapshotWriter {
         is_durable: bool,
     ) -> io::Result<(u64, u64)> {
         let snapshots = &self.shared.snapshots;
-        let sizes = if content.has_keys { &cuts.sizes[..] } else { &[] };
-        snapshots.keys_total.store(sizes.iter().map(|(_, keys, _)| keys).sum(), Ordering::Relaxed);
+        let db_sizes = if content.has_keys { &cuts.db_sizes[..] } else { &[] };
+        snapshots
+            .keys_total
+            .store(db_sizes.iter().map(|(_, keys, _)| keys).sum(), Ordering::Relaxed);
         let libraries = self.shared.libraries.load().clone();
         let functions = libraries.iter().filter(|_| content.has_functions);
         let functions: Vec<&[u8]> = functions.map(|library| &library.source[..]).collect();
         let has_definitions = content.has_functions && !cuts.catalog.commands().is_empty();
         let definitions = if has_definitions { cuts.catalog.dump() } else { Vec::new() };
-        let facts = RdbHeader {
+        let header = RdbHeader {
             format: content.format,
             redis_version: crate::REDIS_VERSION,
             eagle_version: crate::VERSION,
-            created_at: cuts.taken,
+            created_at: cuts.taken_at,
             memory_bytes: cuts.memory_bytes,
             functions: &functions,
             definitions: &definitions,
-            sizes,
+            sizes: db_sizes,
             compresses: config.rdbcompression,
             has_checksum: config.rdbchecksum,
         };
-        let recalls = cuts.recalls.clone();
-        let target =
-            SnapshotOutput { file, is_durable, unsynced: 0, recalls, number, shared: &self.shared };
-        let mut file = RdbWriter::begin(target, &facts);
+        let abort_signals = cuts.abort_signals.clone();
+        let target = SnapshotOutput {
+            file,
+            is_durable,
+            unsynced_bytes: 0,
+            abort_signals,
+            snapshot_id,
+            shared: &self.shared,
+        };
+        let mut file = RdbWriter::begin(target, &header);
         let mut keys = 0;
         for _ in 0..if content.has_keys { cuts.shards.len() } else { 0 } {
             let Some(mut frozen) = cuts.shards.pop_front() else { break };
-            let left_out = self.shared.replicas.excluded_slots().filter(|_| content.is_of_slots);
-            frozen.exclude_slots(left_out);
+            let excluded_slots =
+                self.shared.replicas.excluded_slots().filter(|_| content.is_slot_subset);
+            frozen.exclude_slots(excluded_slots);
             frozen.write(&mut file, || {
                 keys += 1;
-                if keys % PROGRESS_KEYS == 0 {
+                if keys % KEYS_PER_PROGRESS_UPDATE == 0 {
                     snapshots.keys_done.store(keys, Ordering::Relaxed);
                 }
             })?;
@@ -416,9 +430,9 @@ struct SnapshotOutput<'s> {
     file: File,
     /// The file must be durable.
     is_durable: bool,
-    unsynced: u64,
-    recalls: Vec<RecallSignal>,
-    number: u64,
+    unsynced_bytes: u64,
+    abort_signals: Vec<RecallSignal>,
+    snapshot_id: u64,
     shared: &'s SharedState,
 }
 
@@ -433,7 +447,7 @@ impl SnapshotOutput<'_> {
             (libc::fstatvfs(self.file.as_raw_fd(), stats.as_mut_ptr()), stats.assume_init())
         };
         let (free, all) = (stats.f_bavail * stats.f_frsize, stats.f_blocks * stats.f_frsize);
-        if code == 0 && free < SPACE_BYTES_MIN.min(all / SPACE_FRACTION) {
+        if code == 0 && free < FREE_BYTES_MIN.min(all / FREE_SPACE_DIVISOR) {
             let message =
                 format!("No space left on device: {} KiB are left for the pools", free >> 10);
             return Err(io::Error::new(io::ErrorKind::StorageFull, message));
@@ -445,18 +459,18 @@ impl SnapshotOutput<'_> {
 impl Write for SnapshotOutput<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.check_free_space()?;
-        if self.recalls.iter().any(RecallSignal::is_recalled) {
+        if self.abort_signals.iter().any(RecallSignal::is_recalled) {
             return Err(io::Error::other(
                 "a shard runs out of room, and the snapshot keeps old records from being freed",
             ));
         }
-        if self.shared.snapshots.is_aborted(self.number) {
+        if self.shared.snapshots.is_aborted(self.snapshot_id) {
             return Err(io::Error::other("it was given up"));
         }
         let written = self.file.write(bytes)?;
-        self.unsynced += written as u64;
-        if self.is_durable && self.unsynced >= SYNC_BYTES {
-            self.unsynced = 0;
+        self.unsynced_bytes += written as u64;
+        if self.is_durable && self.unsynced_bytes >= BYTES_PER_SYNC {
+            self.unsynced_bytes = 0;
             self.file.sync_data()?;
         }
         Ok(written)
@@ -478,9 +492,9 @@ pub(crate) fn remove_unfinished(config: &Config) {
 }
 
 /// The key counts of each database, summed over all shards.
-fn sizes<'c>(cuts: impl Iterator<Item = &'c SnapshotCut>) -> Vec<(DbId, u64, u64)> {
+fn db_sizes<'c>(cuts: impl Iterator<Item = &'c SnapshotCut>) -> Vec<(DbId, u64, u64)> {
     let mut all: Vec<(DbId, u64, u64)> = Vec::new();
-    for (db, keys, expires) in cuts.flat_map(|cut| &cut.sizes) {
+    for (db, keys, expires) in cuts.flat_map(|cut| &cut.db_sizes) {
         match all.iter_mut().find(|(known, ..)| known == db) {
             Some(sum) => (sum.1, sum.2) = (sum.1 + keys, sum.2 + expires),
             None => all.push((*db, *keys, *expires)),
@@ -500,7 +514,7 @@ fn rename_and_rotate(temp: &Path, final_path: &Path, keep: u32) -> io::Result<()
     if keep > 1
         && let Ok(taken) = fs::metadata(final_path).and_then(|before| before.modified())
     {
-        let older = older_name(final_path, taken);
+        let older = dated_path(final_path, taken);
         match fs::hard_link(final_path, &older) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             _ => {}
@@ -514,7 +528,7 @@ fn rename_and_rotate(temp: &Path, final_path: &Path, keep: u32) -> io::Result<()
 }
 
 /// The name of an older snapshot.
-fn older_name(final_path: &Path, taken: SystemTime) -> PathBuf {
+fn dated_path(final_path: &Path, taken: SystemTime) -> PathBuf {
     let (stem, extension) = parts_of_name(final_path);
     final_path.with_file_name(format!("{stem}-{}{extension}", time_text(taken)))
 }
@@ -601,19 +615,19 @@ mod tests {
             (directory.path().join("dump.rdb"), directory.path().join("dump.rdb.new"));
         let others = ["dump-old.rdb", "dump-20260131T235959Z.txt", "other-20260131T235959Z.rdb"];
         others.iter().for_each(|name| fs::write(directory.path().join(name), "").unwrap());
-        for (number, keep) in [(1_u64, 3), (2, 3), (3, 3), (4, 3), (5, 1)] {
-            fs::write(&new, number.to_string()).unwrap();
+        for (snapshot_id, keep) in [(1_u64, 3), (2, 3), (3, 3), (4, 3), (5, 1)] {
+            fs::write(&new, snapshot_id.to_string()).unwrap();
             rename_and_rotate(&new, &final_path, keep).unwrap();
-            assert_eq!(fs::read_to_string(&final_path).unwrap(), number.to_string());
+            assert_eq!(fs::read_to_string(&final_path).unwrap(), snapshot_id.to_string());
             let older: Vec<String> = older_snapshots(directory.path(), &final_path)
                 .unwrap()
                 .iter()
                 .map(|path| fs::read_to_string(path).unwrap())
                 .collect();
-            let expected = (number.saturating_sub(u64::from(keep) - 1).max(1)..number)
-                .map(|number| number.to_string());
+            let expected = (snapshot_id.saturating_sub(u64::from(keep) - 1).max(1)..snapshot_id)
+                .map(|snapshot_id| snapshot_id.to_string());
             assert_eq!(older, if keep == 1 { Vec::new() } else { expected.collect::<Vec<_>>() });
-            let taken = SystemTime::UNIX_EPOCH + Duration::from_secs(1_700_000_000 + number);
+            let taken = SystemTime::UNIX_EPOCH + Duration::from_secs(1_700_000_000 + snapshot_id);
             File::open(&final_path).unwrap().set_modified(taken).unwrap();
         }
         assert!(others.iter().all(|name| directory.path().join(name).exists()));

@@ -12,14 +12,14 @@ use eagle_shard::{
 
 /// The transactions in a node's pools that may not be durable on all of their shards.
 #[derive(Debug, Default)]
-pub(crate) struct FoundTransactions {
+pub(crate) struct UnresolvedTransactions {
     /// Transactions of lower epochs are stable: durable on every shard, so never rolled back.
     stable_epoch: u64,
     /// The transactions' prepare and commit markers, indexed by shard.
     markers: Vec<Vec<TransactionMark>>,
 }
 
-impl FoundTransactions {
+impl UnresolvedTransactions {
     /// Scans the tails of these pools without changing them.
     ///
     /// # Errors
@@ -42,13 +42,13 @@ impl FoundTransactions {
     }
 
     /// Resolves the transactions of the shard with this number, which was just opened.
-    pub(crate) fn resolve(&mut self, number: u16, shard: &mut Shard) {
-        let number = usize::from(number);
-        self.markers.resize_with(self.markers.len().max(number + 1), Vec::new);
+    pub(crate) fn resolve(&mut self, shard_index: u16, shard: &mut Shard) {
+        let shard_index = usize::from(shard_index);
+        self.markers.resize_with(self.markers.len().max(shard_index + 1), Vec::new);
         // A shard opened with a checkpoint finds fewer markers.
-        self.markers[number] = shard.transaction_markers();
+        self.markers[shard_index] = shard.transaction_markers();
         shard.apply_verdict(
-            &recovery::decide_transactions(self.stable_epoch, &self.markers)[number],
+            &recovery::decide_transactions(self.stable_epoch, &self.markers)[shard_index],
         );
     }
 }

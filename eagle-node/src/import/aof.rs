@@ -81,9 +81,9 @@ pub(super) fn load(
             start = loaded.bytes;
             all.keys += loaded.keys;
             loaded
-                .unknown
+                .unknown_types
                 .into_iter()
-                .for_each(|(name, count)| *all.unknown.entry(name).or_insert(0) += count);
+                .for_each(|(name, count)| *all.unknown_types.entry(name).or_insert(0) += count);
         }
         file.seek(SeekFrom::Start(start)).map_err(failed)?;
         let is_last = number == files.len();

@@ -50,12 +50,12 @@ pub(crate) struct ImportPlan {
 }
 
 /// The contents of the marker in a directory, if it exists.
-pub(super) fn read_marker(dir: &Path) -> Option<String> {
+pub(super) fn read_import_marker(dir: &Path) -> Option<String> {
     fs::read_to_string(dir.join(MARKER_FILE)).ok()
 }
 
-/// Durably marks the pools as incomplete until [`remove_marker`].
-pub(crate) fn write_marker(dir: &Path, text: &str) -> Result<(), ImportError> {
+/// Durably marks the pools as incomplete until [`remove_import_marker`].
+pub(crate) fn write_import_marker(dir: &Path, text: &str) -> Result<(), ImportError> {
     let path = dir.join(MARKER_FILE);
     let written = File::create(&path).and_then(|mut file| {
         file.write_all(text.as_bytes())?;
@@ -67,7 +67,7 @@ pub(crate) fn write_marker(dir: &Path, text: &str) -> Result<(), ImportError> {
 }
 
 /// Removes the marker, once the pools durably hold all data.
-pub(crate) fn remove_marker(dir: &Path) -> Result<(), ImportError> {
+pub(crate) fn remove_import_marker(dir: &Path) -> Result<(), ImportError> {
     let removed = match fs::remove_file(dir.join(MARKER_FILE)) {
         // An earlier attempt may have removed it without syncing the directory.
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -96,8 +96,8 @@ impl ImportSource {
         if path.extension().is_some_and(|extension| extension == "manifest") {
             return Ok(Self::Aof(aof::manifest_files(&path)?, path));
         }
-        let is_log = path.extension().is_some_and(|extension| extension == "aof");
-        Ok(if is_log { Self::Aof(vec![path.clone()], path) } else { Self::Snapshot(path) })
+        let is_aof = path.extension().is_some_and(|extension| extension == "aof");
+        Ok(if is_aof { Self::Aof(vec![path.clone()], path) } else { Self::Snapshot(path) })
     }
 
     fn path(&self) -> &Path {
@@ -120,14 +120,14 @@ impl ImportSource {
 fn find_redis_file(config: &Config) -> Result<Option<PathBuf>, ImportError> {
     let dir = Path::new(&config.dir);
     let (name, directory) = (&config.import.aof_name, &config.import.aof_dir);
-    let logs = [dir.join(directory).join(format!("{name}.manifest")), dir.join(name)];
-    let log = logs.into_iter().find(|path| path.is_file());
+    let aof_paths = [dir.join(directory).join(format!("{name}.manifest")), dir.join(name)];
+    let aof_path = aof_paths.into_iter().find(|path| path.is_file());
     let snapshot = Some(dir.join(&config.dbfilename)).filter(|path| path.is_file());
-    Ok(match (log, snapshot, config.appendonly) {
-        (Some(log), Some(snapshot), None) => {
-            return Err(ImportError::AmbiguousSource { aof: log, snapshot });
+    Ok(match (aof_path, snapshot, config.appendonly) {
+        (Some(aof_path), Some(snapshot), None) => {
+            return Err(ImportError::AmbiguousSource { aof: aof_path, snapshot });
         }
-        (Some(log), _, None | Some(true)) => Some(log),
+        (Some(aof_path), _, None | Some(true)) => Some(aof_path),
         (_, snapshot, _) => snapshot,
     })
 }
@@ -147,7 +147,7 @@ impl ImportPlan {
             let bytes = source.bytes();
             Some(Self { source, is_retry, has_persistence, bytes })
         };
-        if has_persistence && let Some(text) = read_marker(dir) {
+        if has_persistence && let Some(text) = read_import_marker(dir) {
             let is_full_sync = text.starts_with(super::FULL_SYNC_MARKER);
             let path = PathBuf::from(text);
             return Ok(plan(
@@ -159,11 +159,11 @@ impl ImportPlan {
                 true,
             ));
         }
-        let wanted = &config.import.snapshot;
+        let configured_path = &config.import.snapshot;
         if has_data || !config.replica.primary.is_empty() {
-            if !wanted.is_empty() {
+            if !configured_path.is_empty() {
                 tracing::info!(
-                    "'{wanted}' is not loaded: the directory has data already, or another server uses \
+                    "'{configured_path}' is not loaded: the directory has data already, or another server uses \
                      it"
                 );
             }
@@ -171,8 +171,8 @@ impl ImportPlan {
         }
         let absolute =
             |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.to_path_buf());
-        if !wanted.is_empty() {
-            let path = absolute(Path::new(wanted));
+        if !configured_path.is_empty() {
+            let path = absolute(Path::new(configured_path));
             return match ImportSource::from_path(path)? {
                 ImportSource::Missing(path) => Err(ImportError::MissingSnapshot { path }),
                 source => Ok(plan(source, false)),
@@ -201,7 +201,7 @@ impl ImportPlan {
     ) -> Result<(), ImportError> {
         shared.begin_import(self.bytes, unix_ms());
         if self.has_persistence && !self.is_retry {
-            write_marker(Path::new(&config.dir), &self.source.path().display().to_string())?;
+            write_import_marker(Path::new(&config.dir), &self.source.path().display().to_string())?;
         }
         Ok(())
     }
@@ -226,12 +226,12 @@ impl ImportPlan {
         let mut loader = ShardedLoader::open(listeners, config.import.skips_unknown)?;
         if self.is_retry {
             tracing::warn!("An import was interrupted. It begins again");
-            loader.clear()?;
+            loader.delete_all_data()?;
         }
         let path = self.source.path().display();
         let options = LoadOptions {
             skips_unknown: config.import.skips_unknown,
-            is_trusted: !config.rdbchecksum,
+            ignores_checksums: !config.rdbchecksum,
             expires_before: started_ms,
             loading: &shared.loading,
             base_offset: 0,
@@ -257,17 +257,17 @@ impl ImportPlan {
         };
         if self.has_persistence {
             loader.wait_until_durable()?;
-            remove_marker(Path::new(&config.dir))?;
+            remove_import_marker(Path::new(&config.dir))?;
         }
-        let mut unknown = loaded.unknown;
+        let mut unknown = loaded.unknown_types;
         loader
-            .skipped()
+            .skipped_counts()
             .into_iter()
             .for_each(|(name, count)| *unknown.entry(name).or_insert(0) += count);
         for (name, count) in &unknown {
             tracing::warn!("Left out (skip-unknown): {count} of {name}");
         }
-        let (keys, expired) = (loaded.keys, loaded.expired);
+        let (keys, expired) = (loaded.keys, loaded.expired_keys);
         tracing::info!(
             "Imported '{path}': {keys} keys in its snapshot; {expired} had expired and are left out"
         );

@@ -26,7 +26,7 @@ pub(crate) struct LoadOptions<'a> {
     /// Skip data of unknown types.
     pub(crate) skips_unknown: bool,
     /// Ignore its checksums.
-    pub(crate) is_trusted: bool,
+    pub(crate) ignores_checksums: bool,
     /// Skip keys that have expired by this time, in Unix milliseconds.
     pub(crate) expires_before: u64,
     /// Receives progress reports.
@@ -39,25 +39,25 @@ pub(crate) struct LoadOptions<'a> {
 #[derive(Debug, Default)]
 pub(crate) struct LoadSummary {
     pub(crate) keys: u64,
-    pub(crate) expired: u64,
+    pub(crate) expired_keys: u64,
     /// Streams whose stored entry count was wrong.
-    recounted: u64,
+    recounted_streams: u64,
     /// Empty collections, which are skipped.
-    empty: u64,
+    empty_collections: u64,
     /// Counts of data of unknown types, by name.
-    pub(crate) unknown: BTreeMap<String, u64>,
+    pub(crate) unknown_types: BTreeMap<String, u64>,
     /// The snapshot's size.
     pub(crate) bytes: u64,
 }
 
 impl LoadSummary {
     fn skip(&mut self, name: String) {
-        *self.unknown.entry(name).or_insert(0) += 1;
+        *self.unknown_types.entry(name).or_insert(0) += 1;
     }
 
     /// A one-line summary of the skipped data.
     pub(crate) fn unknown_list(&self) -> String {
-        list_counts(&self.unknown)
+        list_counts(&self.unknown_types)
     }
 }
 
@@ -86,32 +86,32 @@ fn load_items(
     let mut loaders: Vec<ItemLoader<'_>> =
         (0..rdb_reader::reader_count(sharded_loader.cores())).map(loader).collect();
     options.loading.set_imported_bytes(options.base_offset);
-    let bytes = rdb_reader::read(file, options.is_trusted, &mut loaders, &|bytes| {
+    let bytes = rdb_reader::read(file, options.ignores_checksums, &mut loaders, &|bytes| {
         options.loading.add_imported_bytes(bytes);
     })?;
     let mut all = LoadSummary { bytes, ..LoadSummary::default() };
     for ItemLoader { mut batcher, loaded, .. } in loaders {
         batcher.flush()?;
         all.keys += loaded.keys;
-        all.expired += loaded.expired;
-        all.recounted += loaded.recounted;
-        all.empty += loaded.empty;
-        for (name, count) in loaded.unknown {
-            *all.unknown.entry(name).or_insert(0) += count;
+        all.expired_keys += loaded.expired_keys;
+        all.recounted_streams += loaded.recounted_streams;
+        all.empty_collections += loaded.empty_collections;
+        for (name, count) in loaded.unknown_types {
+            *all.unknown_types.entry(name).or_insert(0) += count;
         }
     }
-    if all.recounted > 0 {
+    if all.recounted_streams > 0 {
         tracing::warn!(
             "{} streams had another number of entries than their snapshot says: they were counted \
              anew",
-            all.recounted
+            all.recounted_streams
         );
     }
-    if all.empty > 0 {
-        tracing::warn!("{} collections had no element and were left out", all.empty);
+    if all.empty_collections > 0 {
+        tracing::warn!("{} collections had no element and were left out", all.empty_collections);
     }
-    if !all.unknown.is_empty() && !options.skips_unknown {
-        return Err(SnapshotLoadError::UnknownTypes(all.unknown));
+    if !all.unknown_types.is_empty() && !options.skips_unknown {
+        return Err(SnapshotLoadError::UnknownTypes(all.unknown_types));
     }
     sharded_loader.wait_for_replies()?;
     Ok(all)
@@ -135,7 +135,7 @@ impl RdbItemSink for ItemLoader<'_> {
     ) -> Result<(), SnapshotLoadError> {
         // After an unknown type without `skip-unknown`, nothing more is loaded: the rest is only
         // counted.
-        let keeps_loading = self.options.skips_unknown || self.loaded.unknown.is_empty();
+        let keeps_loading = self.options.skips_unknown || self.loaded.unknown_types.is_empty();
         match item {
             RdbItem::Aux { name, text } if name == AUX_SEARCH && keeps_loading => {
                 let commands = IndexCatalog::stored_commands(&text).unwrap_or_default();
@@ -177,7 +177,7 @@ impl ItemLoader<'_> {
         let (batcher, database) = (&mut self.batcher, self.database);
         match &key.value {
             KeyContent::Unsupported(type_name) => self.loaded.skip(type_name.clone()),
-            KeyContent::Empty => self.loaded.empty += 1,
+            KeyContent::Empty => self.loaded.empty_collections += 1,
             KeyContent::Payload(payload) if is_loaded => {
                 let mut number = itoa::Buffer::new();
                 let (option, number): (&[u8], _) = match key.access {
@@ -206,8 +206,8 @@ impl ItemLoader<'_> {
                 }
             }
         }
-        self.loaded.recounted += snapshot.take_recounted();
-        self.loaded.expired += u64::from(has_expired);
+        self.loaded.recounted_streams += snapshot.take_miscounted_streams();
+        self.loaded.expired_keys += u64::from(has_expired);
         let has_value = matches!(key.value, KeyContent::Payload(_) | KeyContent::Large);
         self.loaded.keys += u64::from(is_loaded && has_value);
         Ok(())

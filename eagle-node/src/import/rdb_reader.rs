@@ -57,22 +57,22 @@ pub(crate) fn reader_count(cores: usize) -> usize {
 #[derive(Debug)]
 pub(crate) enum FileRange<'f> {
     /// Still to be read from the file.
-    Unread(&'f File, Range<u64>),
+    OnDisk(&'f File, Range<u64>),
     /// Already in memory.
-    Read(io::Cursor<Vec<u8>>),
+    InMemory(io::Cursor<Vec<u8>>),
 }
 
 impl Read for FileRange<'_> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         match self {
-            Self::Unread(file, range) => {
+            Self::OnDisk(file, range) => {
                 let left = usize::try_from(range.end - range.start).unwrap_or(usize::MAX);
                 let left = left.min(into.len());
                 let read = file.read_at(&mut into[..left], range.start)?;
                 range.start += read as u64;
                 Ok(read)
             }
-            Self::Read(bytes) => bytes.read(into),
+            Self::InMemory(bytes) => bytes.read(into),
         }
     }
 }
@@ -81,29 +81,30 @@ impl Read for FileRange<'_> {
 pub(crate) type ProgressFn<'t> = &'t (dyn Fn(u64) + Sync);
 
 /// Reads the snapshot at the start of a file, with one thread per sink. There must be at least two
-/// sinks. `on_progress` gets the bytes read since its last call. `is_trusted` skips checksum
+/// sinks. `on_progress` gets the bytes read since its last call. `ignores_checksums` skips checksum
 /// verification. Returns the offset at which the snapshot ends.
 pub(crate) fn read<T: RdbItemSink>(
     file: &File,
-    is_trusted: bool,
+    ignores_checksums: bool,
     sinks: &mut [T],
     on_progress: ProgressFn<'_>,
 ) -> Result<u64, T::Error> {
     let len = file.metadata().map_or(0, |metadata| metadata.len());
     match split_into_parts(len, |buffer, at| file.read_exact_at(buffer, at)) {
-        Some(parts) if !is_trusted => read_parts(file, &parts, sinks, on_progress),
-        _ => read_plain(file, is_trusted, sinks, on_progress),
+        Some(parts) if !ignores_checksums => read_parts(file, &parts, sinks, on_progress),
+        _ => read_plain(file, ignores_checksums, sinks, on_progress),
     }
 }
 
 /// Reads a file without parts.
 fn read_plain<T: RdbItemSink>(
     file: &File,
-    is_trusted: bool,
+    ignores_checksums: bool,
     sinks: &mut [T],
     on_progress: ProgressFn<'_>,
 ) -> Result<u64, T::Error> {
-    let mut snapshot = RdbParser::new(FileRange::Unread(file, 0..u64::MAX))?.trusted(is_trusted);
+    let mut snapshot = RdbParser::new(FileRange::OnDisk(file, 0..u64::MAX))?
+        .with_ignored_checksums(ignores_checksums);
     let (first, helpers) = sinks.split_first_mut().expect("there are at least two sinks");
     let (keys, receiver) = mpsc::sync_channel(2 * helpers.len());
     let (receiver, has_failed) = (&Mutex::new(receiver), &AtomicBool::new(false));
@@ -157,14 +158,14 @@ fn read_keys<T: RdbItemSink>(
     has_failed: &AtomicBool,
     sink: &mut T,
 ) -> Result<(), T::Error> {
-    let mut snapshot = RdbParser::new(FileRange::Unread(file, 0..u64::MAX))?;
+    let mut snapshot = RdbParser::new(FileRange::OnDisk(file, 0..u64::MAX))?;
     let mut result = Ok(());
     loop {
         let next = keys.lock().unwrap_or_else(PoisonError::into_inner).recv();
         let Ok((database, KeyBatch { range, bytes })) = next else { return result };
         // After a failure the rest is dropped, so that the other thread does not block.
         if result.is_ok() {
-            snapshot.start_part(&range, FileRange::Read(io::Cursor::new(bytes)));
+            snapshot.start_part(&range, FileRange::InMemory(io::Cursor::new(bytes)));
             result = sink
                 .consume(RdbItem::Database(database), &mut snapshot)
                 .and_then(|()| read_part(&mut snapshot, &range, sink, &|_| ()).map(drop));
@@ -216,7 +217,7 @@ fn read_parts<T: RdbItemSink>(
     sinks: &mut [T],
     on_progress: ProgressFn<'_>,
 ) -> Result<u64, T::Error> {
-    let mut snapshot = RdbParser::new(FileRange::Unread(file, parts[0].clone()))?;
+    let mut snapshot = RdbParser::new(FileRange::OnDisk(file, parts[0].clone()))?;
     let first = read_part(&mut snapshot, &parts[0], &mut sinks[0], on_progress)?;
     let (mut checksums, mut failure) = (vec![(0, first)], None);
     let queue = &PartQueue { next: AtomicUsize::new(1), ..PartQueue::default() };
@@ -244,7 +245,7 @@ fn read_parts<T: RdbItemSink>(
     let checksums: Vec<PartChecksum> =
         checksums.into_iter().map(|(_, checksum)| checksum).collect();
     let end = parts.last().map_or(0, |part| part.end);
-    snapshot.start_trailer(&checksums, end, FileRange::Unread(file, end..u64::MAX));
+    snapshot.start_trailer(&checksums, end, FileRange::OnDisk(file, end..u64::MAX));
     read_rest(&mut snapshot, &mut sinks[0], on_progress)
 }
 
@@ -263,14 +264,14 @@ fn read_queued_parts<T: RdbItemSink>(
     sink: &mut T,
     on_progress: ProgressFn<'_>,
 ) -> PartResults<T::Error> {
-    let opened = RdbParser::new(FileRange::Unread(file, parts[0].clone()));
+    let opened = RdbParser::new(FileRange::OnDisk(file, parts[0].clone()));
     let mut snapshot = opened.map_err(|error| (0, error.into()))?;
     let mut checksums = Vec::new();
     loop {
         let number = queue.next.fetch_add(1, Ordering::Relaxed);
         let wanted = parts.get(number).filter(|_| !queue.has_failed.load(Ordering::Relaxed));
         let Some(part) = wanted else { return Ok(checksums) };
-        snapshot.start_part(part, FileRange::Unread(file, part.clone()));
+        snapshot.start_part(part, FileRange::OnDisk(file, part.clone()));
         match read_part(&mut snapshot, part, sink, on_progress) {
             Ok(checksum) => checksums.push((number, checksum)),
             Err(error) => {

@@ -36,9 +36,9 @@ pub struct CpuNumber(pub usize);
 pub struct CpuPlacement {
     order: Vec<CpuNumber>,
     /// The NUMA node of each, if it has one.
-    nodes: Vec<Option<usize>>,
+    numa_nodes: Vec<Option<usize>>,
     /// How many of them, at the front, are on distinct physical cores.
-    physical: usize,
+    physical_cores: usize,
     /// The hwloc topology, for binding memory.
     topology: Option<Arc<Topology>>,
 }
@@ -93,16 +93,16 @@ impl CpuPlacement {
     /// Orders the first CPUs of all physical cores, then the second ones, and so on, alternating
     /// between NUMA nodes.
     fn from_physical_cores(cores: Vec<PhysicalCore>) -> Self {
-        let mut of_nodes: Vec<(Option<usize>, usize)> = Vec::new();
+        let mut cores_per_node: Vec<(Option<usize>, usize)> = Vec::new();
         let mut interleaved: Vec<(usize, PhysicalCore)> = Vec::new();
         for core in cores.into_iter().filter(|(_, cpus)| !cpus.is_empty()) {
-            let nth = match of_nodes.iter_mut().find(|(node, _)| *node == core.0) {
+            let nth = match cores_per_node.iter_mut().find(|(node, _)| *node == core.0) {
                 Some((_, count)) => {
                     *count += 1;
                     *count
                 }
                 None => {
-                    of_nodes.push((core.0, 0));
+                    cores_per_node.push((core.0, 0));
                     0
                 }
             };
@@ -115,8 +115,8 @@ impl CpuPlacement {
                 .iter()
                 .filter_map(move |(_, (node, cpus))| cpus.get(nth).map(|cpu| (*cpu, *node)))
         };
-        let (order, nodes) = (0..threads_max).flat_map(nth_of_all).unzip();
-        Self { order, nodes, physical: interleaved.len(), topology: None }
+        let (order, numa_nodes) = (0..threads_max).flat_map(nth_of_all).unzip();
+        Self { order, numa_nodes, physical_cores: interleaved.len(), topology: None }
     }
 
     /// Binds this thread's allocations to a core's NUMA node, if there is more than one node.
@@ -124,10 +124,10 @@ impl CpuPlacement {
     /// # Errors
     /// The node does not exist, or the system refuses.
     pub fn bind_memory(&self, core: u16) -> Result<(), BindMemoryError> {
-        let (Some(topology), Some(node)) = (&self.topology, self.node_of_core(core)) else {
+        let (Some(topology), Some(node)) = (&self.topology, self.numa_node_of_core(core)) else {
             return Ok(());
         };
-        if self.nodes_used() < 2 {
+        if self.numa_node_count() < 2 {
             return Ok(());
         }
         let nodes = NodeSet::from(
@@ -141,14 +141,14 @@ impl CpuPlacement {
 
     /// The NUMA node of a core.
     #[must_use]
-    pub fn node_of_core(&self, core: u16) -> Option<usize> {
-        self.nodes[usize::from(core) % self.nodes.len()]
+    pub fn numa_node_of_core(&self, core: u16) -> Option<usize> {
+        self.numa_nodes[usize::from(core) % self.numa_nodes.len()]
     }
 
     /// The number of NUMA nodes with usable CPUs.
     #[must_use]
-    pub fn nodes_used(&self) -> usize {
-        let mut nodes = self.nodes.clone();
+    pub fn numa_node_count(&self) -> usize {
+        let mut nodes = self.numa_nodes.clone();
         nodes.sort_unstable();
         nodes.dedup();
         nodes.len()
@@ -156,8 +156,8 @@ impl CpuPlacement {
 
     /// The number of physical cores with usable CPUs.
     #[must_use]
-    pub const fn physical(&self) -> usize {
-        self.physical
+    pub const fn physical_cores(&self) -> usize {
+        self.physical_cores
     }
 
     /// The default number of shards: one per physical core, limited by `quota` (in CPUs), and one
@@ -165,8 +165,8 @@ impl CpuPlacement {
     #[must_use]
     pub fn default_shards(&self, quota: Option<f64>) -> u16 {
         // At least one and at most all. The cast rounds down.
-        let allowed = quota.map_or(self.physical, |cpus| cpus.max(1.0) as usize);
-        match u16::try_from(self.physical.min(allowed)).unwrap_or(u16::MAX) {
+        let allowed = quota.map_or(self.physical_cores, |cpus| cpus.max(1.0) as usize);
+        match u16::try_from(self.physical_cores.min(allowed)).unwrap_or(u16::MAX) {
             2 => 1,
             shards => shards,
         }
@@ -174,7 +174,7 @@ impl CpuPlacement {
 
     /// The CPU assigned to a core.
     #[must_use]
-    pub fn of_core(&self, core: u16) -> CpuNumber {
+    pub fn cpu_of_core(&self, core: u16) -> CpuNumber {
         self.order[usize::from(core) % self.order.len()]
     }
 
@@ -278,7 +278,7 @@ mod tests {
         let found = CpuPlacement::from_physical_cores(one_node.to_vec());
         assert_eq!(found.order, cpus(&[0, 1, 3, 4, 5]));
         assert_eq!(found.default_shards(None), 3);
-        assert_eq!((found.of_core(4), found.of_core(5)), (CpuNumber(5), CpuNumber(0)));
+        assert_eq!((found.cpu_of_core(4), found.cpu_of_core(5)), (CpuNumber(5), CpuNumber(0)));
     }
 
     #[test]
@@ -290,9 +290,9 @@ mod tests {
             cores.iter().map(|(node, numbers)| (Some(*node), cpus(numbers))).collect(),
         );
         assert_eq!(found.order, cpus(&[0, 4, 2, 5, 6, 1, 3]));
-        let nodes: Vec<usize> = (0..8).filter_map(|core| found.node_of_core(core)).collect();
+        let nodes: Vec<usize> = (0..8).filter_map(|core| found.numa_node_of_core(core)).collect();
         assert_eq!(
-            (nodes, found.nodes_used(), found.physical()),
+            (nodes, found.numa_node_count(), found.physical_cores()),
             (vec![0, 1, 0, 1, 1, 0, 0, 0], 2, 5)
         );
     }

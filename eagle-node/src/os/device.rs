@@ -12,7 +12,7 @@ pub struct BlockDevice {
     /// systems).
     pub name: String,
     /// The NUMA node that it is attached to, if any.
-    pub node: Option<usize>,
+    pub numa_node: Option<usize>,
 }
 
 impl BlockDevice {
@@ -38,7 +38,7 @@ impl BlockDevice {
             text.ok()?.trim().parse::<i64>().ok()
         });
         // Negative if the kernel does not know, or there is only one node.
-        Self { name, node: node.and_then(|node| usize::try_from(node).ok()) }
+        Self { name, numa_node: node.and_then(|node| usize::try_from(node).ok()) }
     }
 }
 
@@ -63,8 +63,8 @@ mod tests {
         symlink(&part, sysfs.join("dev/block/259:2")).unwrap();
         symlink(&lone, sysfs.join("dev/block/7:0")).unwrap();
         let found = |major, minor| BlockDevice::of_number(&sysfs, libc::makedev(major, minor));
-        assert_eq!(found(259, 2), BlockDevice { name: "nvme0n1p2".to_owned(), node: Some(1) });
-        assert_eq!(found(7, 0), BlockDevice { name: "loop0".to_owned(), node: None });
+        assert_eq!(found(259, 2), BlockDevice { name: "nvme0n1p2".to_owned(), numa_node: Some(1) });
+        assert_eq!(found(7, 0), BlockDevice { name: "loop0".to_owned(), numa_node: None });
         assert_eq!(found(0, 40), BlockDevice::default());
         fs::remove_dir_all(&sysfs).unwrap();
     }

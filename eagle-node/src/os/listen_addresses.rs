@@ -48,7 +48,7 @@ pub(crate) struct ListenerSet {
     /// Each core's own port, indexed by core. These never change after startup.
     shard_ports: Vec<Vec<BoundAddress>>,
     /// The TLS configuration.
-    acceptor: Option<Arc<ServerConfig>>,
+    tls_config: Option<Arc<ServerConfig>>,
     /// Shared by all cores.
     unix: Option<UnixSocket>,
 }
@@ -70,7 +70,7 @@ impl ListenerSet {
     /// or none of the addresses belongs to this machine.
     pub(crate) fn new(
         wanted: &ListenConfig<'_>,
-        acceptor: Option<Arc<ServerConfig>>,
+        tls_config: Option<Arc<ServerConfig>>,
         cores: u16,
     ) -> Result<Self, StartError> {
         let [tcp, tls] = [wanted.port, wanted.tls_port].map(|port| {
@@ -92,7 +92,7 @@ impl ListenerSet {
         });
         let shard_ports = shard_ports.collect::<Result<Vec<_>, _>>()?;
         if wanted.unix.is_empty() {
-            return Ok(Self { tcp, tls, shard_ports, acceptor, unix: None });
+            return Ok(Self { tcp, tls, shard_ports, tls_config, unix: None });
         }
         let failed = |error| StartError::Listen { address: wanted.unix.to_owned(), error };
         // It is removed at exit, whatever the working directory is then.
@@ -102,7 +102,7 @@ impl ListenerSet {
         }
         let listener = listener::listen_unix(&path, wanted).map_err(failed)?;
         let unix = UnixSocket { file_id: file_id_of(&path), path, listener };
-        Ok(Self { tcp, tls, shard_ports, acceptor, unix: Some(unix) })
+        Ok(Self { tcp, tls, shard_ports, tls_config, unix: Some(unix) })
     }
 
     /// Removes the Unix socket's file, unless it has been replaced.
@@ -128,7 +128,7 @@ impl ListenerSet {
     }
 
     /// A core's listeners.
-    pub(crate) fn of_core(&self, core: u16) -> Vec<ListenSocket> {
+    pub(crate) fn sockets_of_core(&self, core: u16) -> Vec<ListenSocket> {
         let unix = self.unix.iter().map(|unix| unix.listener.clone());
         let of = |bound: &BoundAddress, is_tls: bool| {
             bound.listeners[usize::from(core)].clone().with_tls(is_tls)
@@ -148,13 +148,13 @@ impl ListenerSet {
     }
 
     /// The TLS configuration for the TLS port, if there is one.
-    pub(crate) fn acceptor(&self) -> Option<Arc<ServerConfig>> {
-        self.acceptor.clone()
+    pub(crate) fn tls_config(&self) -> Option<Arc<ServerConfig>> {
+        self.tls_config.clone()
     }
 
     /// The same listeners with a new TLS configuration.
-    pub(crate) fn with_acceptor(&self, acceptor: Option<Arc<ServerConfig>>) -> Self {
-        Self { acceptor, ..self.clone() }
+    pub(crate) fn with_tls_config(&self, tls_config: Option<Arc<ServerConfig>>) -> Self {
+        Self { tls_config, ..self.clone() }
     }
 
     /// Listens on the new addresses. TCP addresses that are no longer wanted stay open until
@@ -197,7 +197,7 @@ impl ListenerSet {
             tcp,
             tls,
             shard_ports: self.shard_ports.clone(),
-            acceptor: self.acceptor.clone(),
+            tls_config: self.tls_config.clone(),
             unix: self.unix.clone(),
         })
     }
@@ -311,7 +311,7 @@ mod tests {
         let old = ListenerSet::new(&wanted(&one, 0), None, 2).expect("a free port");
         let port = port_of(&old);
         let same = old.rebind(&wanted(&one, port), 2).expect("no change");
-        assert_eq!(same.of_core(1), old.of_core(1), "the same sockets");
+        assert_eq!(same.sockets_of_core(1), old.sockets_of_core(1), "the same sockets");
         let wide = same.rebind(&wanted(&all, port), 2).expect("ours are not in the way");
         same.close_removed(&wide);
         assert!(connects(port));

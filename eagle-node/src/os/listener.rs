@@ -146,7 +146,7 @@ impl ListenConfig<'_> {
 /// An address is in use, or does not belong to this machine.
 pub(crate) fn listen_on_all(
     addresses: &[BindAddress],
-    wanted: &ListenConfig<'_>,
+    config: &ListenConfig<'_>,
     cores: u16,
     existing: &[&BoundAddress],
 ) -> Result<Vec<BoundAddress>, StartError> {
@@ -162,7 +162,7 @@ pub(crate) fn listen_on_all(
             all.push((*bound).clone());
             continue;
         }
-        match listen_tcp(address, wanted, cores) {
+        match listen_tcp(address, config, cores) {
             Ok((bound, listeners)) => all.push(BoundAddress { address: bound, listeners }),
             Err(error)
                 if is_family_unsupported(&error)
@@ -250,10 +250,10 @@ pub(crate) fn try_listen_exclusive(
 /// Creates one socket per core on an address that no other process listens on.
 fn listen_tcp(
     address: SocketAddr,
-    wanted: &ListenConfig<'_>,
+    config: &ListenConfig<'_>,
     cores: u16,
 ) -> io::Result<(SocketAddr, Vec<ListenSocket>)> {
-    let options = SocketOptions { backlog: wanted.backlog, keepalive_s: wanted.keepalive_s };
+    let options = SocketOptions { backlog: config.backlog, keepalive_s: config.keepalive_s };
     let first = listen_exclusive(address, options)?;
     let bound = first.local_addr()?.as_socket().expect("bound to one");
     first.set_reuse_port(true)?;
@@ -340,18 +340,18 @@ pub(crate) fn accepts_connections(path: &Path) -> bool {
 }
 
 /// Listens on a Unix socket.
-pub(crate) fn listen_unix(path: &Path, wanted: &ListenConfig<'_>) -> io::Result<ListenSocket> {
+pub(crate) fn listen_unix(path: &Path, config: &ListenConfig<'_>) -> io::Result<ListenSocket> {
     // An existing socket file is left from an earlier run. Any other file makes the bind fail.
     if fs::symlink_metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket()) {
         fs::remove_file(path)?;
     }
     let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
     socket.bind(&SockAddr::unix(path)?)?;
-    if wanted.unix_mode != 0 {
-        fs::set_permissions(path, Permissions::from_mode(wanted.unix_mode))?;
+    if config.unix_mode != 0 {
+        fs::set_permissions(path, Permissions::from_mode(config.unix_mode))?;
     }
     let listener = ListenSocket { socket: Arc::new(socket), is_tls: false };
-    listener.listen(wanted.backlog)?;
+    listener.listen(config.backlog)?;
     Ok(listener)
 }
 
@@ -381,14 +381,17 @@ mod tests {
     use crate::os::listen_addresses::ListenerSet;
 
     fn listen(
-        wanted: &ListenConfig<'_>,
+        config: &ListenConfig<'_>,
         cores: u16,
     ) -> Result<(Vec<ListenAddress>, Vec<Vec<ListenSocket>>), StartError> {
-        let listening = ListenerSet::new(wanted, None, cores)?;
-        Ok((listening.addresses(), (0..cores).map(|core| listening.of_core(core)).collect()))
+        let listening = ListenerSet::new(config, None, cores)?;
+        Ok((
+            listening.addresses(),
+            (0..cores).map(|core| listening.sockets_of_core(core)).collect(),
+        ))
     }
 
-    fn wanted(bind: &[String]) -> ListenConfig<'_> {
+    fn config(bind: &[String]) -> ListenConfig<'_> {
         ListenConfig {
             bind,
             port: Some(0),
@@ -418,7 +421,7 @@ mod tests {
     fn each_core_listens_and_connections_inherit_their_options() {
         // No delay and keep-alive need no system call per connection.
         let bind = ["127.0.0.1".to_owned()];
-        let (addresses, listeners) = listen(&wanted(&bind), 2).expect("a free port");
+        let (addresses, listeners) = listen(&config(&bind), 2).expect("a free port");
         let [ListenAddress::Tcp(address)] = addresses[..] else { panic!("{addresses:?}") };
         assert!(listeners.len() == 2 && listeners.iter().all(|core| core.len() == 1));
         let _client = TcpStream::connect(address).expect("listening");
@@ -435,14 +438,14 @@ mod tests {
         let bind = ["127.0.0.1".to_owned()];
         let other_program = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let taken = other_program.local_addr().expect("bound").port();
-        let refused = listen(&ListenConfig { port: Some(taken), ..wanted(&bind) }, 1);
+        let refused = listen(&ListenConfig { port: Some(taken), ..config(&bind) }, 1);
         assert!(
             matches!(refused, Err(StartError::PortTaken(address)) if address.port() == taken),
             "{refused:?}"
         );
-        let (addresses, _listeners) = listen(&wanted(&bind), 2).expect("a free port");
+        let (addresses, _listeners) = listen(&config(&bind), 2).expect("a free port");
         let [ListenAddress::Tcp(address)] = addresses[..] else { panic!("{addresses:?}") };
-        let refused = listen(&ListenConfig { port: Some(address.port()), ..wanted(&bind) }, 1);
+        let refused = listen(&ListenConfig { port: Some(address.port()), ..config(&bind) }, 1);
         assert!(matches!(refused, Err(StartError::PortTaken(_))), "{refused:?}");
     }
 
@@ -464,8 +467,8 @@ mod tests {
                     }
                 }
             });
-            let wanted = ListenConfig { port: Some(free.port()), ..wanted(&bind) };
-            let (_, _listeners) = listen(&wanted, 4).expect("it was free just now");
+            let config = ListenConfig { port: Some(free.port()), ..config(&bind) };
+            let (_, _listeners) = listen(&config, 4).expect("it was free just now");
             let client = client.join().expect("it connects");
             client.set_nonblocking(true).expect("a flag");
             let read = std::io::Read::read(&mut &client, &mut [0]).map_err(|error| error.kind());
@@ -477,16 +480,16 @@ mod tests {
     fn an_address_of_another_machine_is_an_error_unless_optional() {
         // Covers the minus sign of `bind`. A server without any address does not start.
         let foreign = ["192.0.2.1".to_owned()];
-        assert!(matches!(listen(&wanted(&foreign), 1), Err(StartError::Listen { .. })));
+        assert!(matches!(listen(&config(&foreign), 1), Err(StartError::Listen { .. })));
         let both = ["-192.0.2.1".to_owned(), "127.0.0.1".to_owned()];
-        let (addresses, _) = listen(&wanted(&both), 1).expect("the second is ours");
+        let (addresses, _) = listen(&config(&both), 1).expect("the second is ours");
         assert_eq!(addresses.len(), 1);
         let port = match addresses[0] {
             ListenAddress::Tcp(address) => address.port(),
             ListenAddress::Tls(_) | ListenAddress::Unix(_) => unreachable!("none wanted"),
         };
         let only = ["-192.0.2.1".to_owned()];
-        let none = listen(&ListenConfig { port: Some(port), ..wanted(&only) }, 1);
+        let none = listen(&ListenConfig { port: Some(port), ..config(&only) }, 1);
         assert!(matches!(none, Err(StartError::NoAddress { .. })), "{none:?}");
     }
 
@@ -494,7 +497,7 @@ mod tests {
     fn stars_are_all_addresses_of_a_family_on_one_port() {
         // Covers Redis' default `bind * -::*`, where IPv6 may be missing.
         let bind = ["*".to_owned(), "-::*".to_owned()];
-        let (addresses, _) = listen(&wanted(&bind), 1).expect("a free port");
+        let (addresses, _) = listen(&config(&bind), 1).expect("a free port");
         let ListenAddress::Tcp(first) = &addresses[0] else { panic!("{addresses:?}") };
         assert!(first.is_ipv4() && first.ip().is_unspecified());
         for address in &addresses[1..] {
@@ -511,9 +514,9 @@ mod tests {
         std::fs::create_dir(&dir).expect("a temporary directory");
         let path = dir.join("node.sock");
         let text = path.to_str().expect("ASCII").to_owned();
-        let wanted = ListenConfig { port: None, unix: &text, ..wanted(&[]) };
-        let first = ListenerSet::new(&wanted, None, 1).expect("a socket");
-        let second = ListenerSet::new(&wanted, None, 1);
+        let config = ListenConfig { port: None, unix: &text, ..config(&[]) };
+        let first = ListenerSet::new(&config, None, 1).expect("a socket");
+        let second = ListenerSet::new(&config, None, 1);
         assert!(
             matches!(&second, Err(StartError::SocketTaken(taken)) if *taken == path),
             "{second:?}"
@@ -521,7 +524,7 @@ mod tests {
         let _client =
             std::os::unix::net::UnixStream::connect(&path).expect("the first still listens");
         fs::remove_file(&path).expect("somebody removes it");
-        let other = ListenerSet::new(&wanted, None, 1).expect("free again");
+        let other = ListenerSet::new(&config, None, 1).expect("free again");
         first.remove_unix_socket();
         assert!(accepts_connections(&path), "the other's socket is left alone");
         other.remove_unix_socket();
@@ -537,8 +540,8 @@ mod tests {
         let path = dir.join("node.sock");
         let text = path.to_str().expect("ASCII").to_owned();
         for _ in 0..2 {
-            let wanted = ListenConfig { port: None, unix: &text, unix_mode: 0o700, ..wanted(&[]) };
-            let (addresses, listeners) = listen(&wanted, 2).expect("a socket");
+            let config = ListenConfig { port: None, unix: &text, unix_mode: 0o700, ..config(&[]) };
+            let (addresses, listeners) = listen(&config, 2).expect("a socket");
             assert_eq!(addresses, [ListenAddress::Unix(path.clone())]);
             assert_eq!(fs::metadata(&path).expect("made").permissions().mode() & 0o777, 0o700);
             let _client = std::os::unix::net::UnixStream::connect(&path).expect("listening");

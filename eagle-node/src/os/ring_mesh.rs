@@ -14,9 +14,9 @@
 //! push. If the receiver's does, the sender sees it asleep and signals. Either way a sleeper with a
 //! message has a signalled eventfd, and a signal sent before the read is armed is not lost, because
 //! an eventfd counts. One sender clears `asleep` with a `swap`, so a burst signals once. The main
-//! thread signals each core about four times a second ([`CoreWaker::probe`]), and the core measures
-//! the delay, which a request would have seen too. A spurious wake-up (the receiver saw the push
-//! itself) only costs one event loop iteration (a *turn*).
+//! thread signals each core about four times a second ([`CoreWaker::send_latency_probe`]), and the
+//! core measures the delay, which a request would have seen too. A spurious wake-up (the receiver
+//! saw the push itself) only costs one event loop iteration (a *turn*).
 
 use std::{
     fs::File,
@@ -70,32 +70,34 @@ pub struct CoreMesh<T> {
     to: Vec<Producer<T>>,
     from: Vec<Consumer<T>>,
     sleep_states: Arc<[SleepState]>,
-    /// The cores that were sent something since the last [`CoreMesh::wake`].
+    /// The cores that were sent something since the last [`CoreMesh::wake_receivers`].
     to_wake: Vec<CoreId>,
 }
 
 impl<T> CoreMesh<T> {
-    /// Pushes a message to another core, which is notified by the next [`CoreMesh::wake`].
+    /// Pushes a message to another core, which is notified by the next
+    /// [`CoreMesh::wake_receivers`].
     ///
     /// # Errors
     /// The ring is full. The message is returned.
     pub fn post(&mut self, to: CoreId, message: T) -> Result<(), T> {
         debug_assert_ne!(to, self.id, "a core does not write to itself");
         self.to[to.index()].push(message).map_err(|PushError::Full(message)| message)?;
-        self.wake_later(to);
+        self.schedule_wake(to);
         Ok(())
     }
 
-    /// Makes the next [`CoreMesh::wake`] wake this core, if it sleeps.
-    pub fn wake_later(&mut self, core: CoreId) {
+    /// Makes the next [`CoreMesh::wake_receivers`] wake this core, if it sleeps.
+    pub fn schedule_wake(&mut self, core: CoreId) {
         if core != self.id && !self.to_wake.contains(&core) {
             self.to_wake.push(core);
         }
     }
 
-    /// Makes the next [`CoreMesh::wake`] wake the cores to which another endpoint has posted.
-    pub fn wake_later_for(&mut self, other: &mut Self) {
-        other.to_wake.drain(..).for_each(|core| self.wake_later(core));
+    /// Makes the next [`CoreMesh::wake_receivers`] wake the cores to which another endpoint has
+    /// posted.
+    pub fn take_scheduled_wakes(&mut self, other: &mut Self) {
+        other.to_wake.drain(..).for_each(|core| self.schedule_wake(core));
     }
 
     /// Whether a message from a core is pending.
@@ -105,7 +107,7 @@ impl<T> CoreMesh<T> {
 
     /// Wakes the sleeping cores that were sent something. Call it once per turn, after the last
     /// [`CoreMesh::post`].
-    pub fn wake(&mut self) {
+    pub fn wake_receivers(&mut self) {
         if self.to_wake.is_empty() {
             return;
         }
@@ -116,7 +118,7 @@ impl<T> CoreMesh<T> {
     }
 
     /// The next message from a core, in the order sent.
-    pub fn take(&mut self, from: CoreId) -> Option<T> {
+    pub fn receive(&mut self, from: CoreId) -> Option<T> {
         self.from[from.index()].pop().ok()
     }
 
@@ -146,7 +148,7 @@ impl<T> CoreMesh<T> {
     }
 
     /// The time of a pending probe, if there is one. Call this after a wake-up.
-    pub fn take_probe(&self) -> Option<u64> {
+    pub fn take_latency_probe(&self) -> Option<u64> {
         let probed_us = self.sleep_states[self.id.index()].probed_us.swap(0, Ordering::Acquire);
         (probed_us > 0).then_some(probed_us)
     }
@@ -180,7 +182,7 @@ impl CoreWaker {
 
     /// Signals every core to measure how long it takes to respond. A core that has not taken the
     /// last probe is skipped.
-    pub fn probe(&self, now_us: u64) {
+    pub fn send_latency_probe(&self, now_us: u64) {
         for state in &*self.sleep_states {
             if state
                 .probed_us
@@ -200,7 +202,7 @@ impl CoreWaker {
 struct SleepState {
     /// The core is waiting in its io_uring, which reads the eventfd.
     asleep: AtomicBool,
-    /// When [`CoreWaker::probe`] signalled. 0 once the core has taken the probe.
+    /// When [`CoreWaker::send_latency_probe`] signalled. 0 once the core has taken the probe.
     probed_us: AtomicU64,
     eventfd: File,
 }
@@ -285,18 +287,18 @@ mod tests {
         let mut sleeps = 0;
         loop {
             let mut any = false;
-            while let Some(number) = mesh.take(CoreId(0)) {
+            while let Some(number) = mesh.receive(CoreId(0)) {
                 any = true;
                 if number == u64::MAX {
                     return sleeps;
                 }
                 let mut reply = number + 1;
                 while let Err(back) = mesh.post(CoreId(0), reply) {
-                    mesh.wake();
+                    mesh.wake_receivers();
                     reply = back;
                 }
             }
-            mesh.wake();
+            mesh.wake_receivers();
             (0..random.u32(0..64)).for_each(|_| std::hint::spin_loop());
             sleeps += u64::from(!any && sleep(&mut mesh));
         }
@@ -319,11 +321,11 @@ mod tests {
             for number in next..next + burst {
                 me.post(CoreId(1), number).expect("a burst fits");
             }
-            me.wake();
+            me.wake_receivers();
             (0..random.u32(0..64)).for_each(|_| std::hint::spin_loop());
             let end = next + burst;
             while next < end {
-                match me.take(CoreId(1)) {
+                match me.receive(CoreId(1)) {
                     Some(reply) => {
                         assert_eq!(reply, next + 1);
                         next += 1;
@@ -333,7 +335,7 @@ mod tests {
             }
         }
         me.post(CoreId(1), u64::MAX).expect("empty");
-        me.wake();
+        me.wake_receivers();
         let slept = (sleeps, peer.join().expect("the peer ends"));
         println!("slept {slept:?} times in {ROUNDS} rounds");
         assert!(slept.0 > 1_000 && slept.1 > 1_000, "too few sleeps to show anything: {slept:?}");
@@ -349,9 +351,9 @@ mod tests {
             assert_eq!(me.post(CoreId(1), number), Ok(()));
         }
         assert_eq!(me.post(CoreId(1), 9_999), Err(9_999));
-        assert_eq!(peer.take(CoreId(0)), Some(0));
+        assert_eq!(peer.receive(CoreId(0)), Some(0));
         assert_eq!(me.post(CoreId(1), 9_999), Ok(()));
-        let rest: Vec<u64> = std::iter::from_fn(|| peer.take(CoreId(0))).collect();
+        let rest: Vec<u64> = std::iter::from_fn(|| peer.receive(CoreId(0))).collect();
         assert_eq!(rest.len(), RING_CAPACITY);
         assert_eq!((rest[0], rest[RING_CAPACITY - 1]), (1, 9_999));
     }
@@ -361,17 +363,17 @@ mod tests {
         // A late core is not probed again, so that its whole delay is measured.
         let endpoints = mesh::<u64>(1).expect("an eventfd");
         let (me, waker) = (&endpoints[0], endpoints[0].waker());
-        assert_eq!(me.take_probe(), None);
-        waker.probe(1_000);
-        waker.probe(2_000);
+        assert_eq!(me.take_latency_probe(), None);
+        waker.send_latency_probe(1_000);
+        waker.send_latency_probe(2_000);
         let mut count = [0; 8];
         (&me.sleep_states[0].eventfd).read_exact(&mut count).expect("it was signalled");
         assert_eq!(
-            (u64::from_ne_bytes(count), me.take_probe(), me.take_probe()),
+            (u64::from_ne_bytes(count), me.take_latency_probe(), me.take_latency_probe()),
             (1, Some(1_000), None)
         );
-        waker.probe(3_000);
-        assert!(is_signalled(me, 0) && me.take_probe() == Some(3_000));
+        waker.send_latency_probe(3_000);
+        assert!(is_signalled(me, 0) && me.take_latency_probe() == Some(3_000));
     }
 
     #[test]
@@ -383,15 +385,15 @@ mod tests {
         let asleep = |mesh: &CoreMesh<u64>| mesh.sleep_states[1].asleep.load(Ordering::Relaxed);
         me.post(CoreId(1), 1).expect("room");
         assert!(!peer.prepare_to_sleep() && !asleep(&peer));
-        assert_eq!(peer.take(CoreId(0)), Some(1));
+        assert_eq!(peer.receive(CoreId(0)), Some(1));
         assert!(peer.prepare_to_sleep() && asleep(&peer));
         me.post(CoreId(1), 2).expect("room");
-        me.wake();
+        me.wake_receivers();
         assert!(!asleep(&peer), "cleared by the sender");
         assert!(is_signalled(&peer, 0), "and the eventfd was signalled");
-        assert_eq!(peer.take(CoreId(0)), Some(2));
+        assert_eq!(peer.receive(CoreId(0)), Some(2));
         me.post(CoreId(1), 3).expect("room");
-        me.wake();
+        me.wake_receivers();
         let mut count = [0; 8];
         (&peer.sleep_states[1].eventfd).read_exact(&mut count).expect("it was signalled");
         assert_eq!(u64::from_ne_bytes(count), 1, "an awake core is not signalled");

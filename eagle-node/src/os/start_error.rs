@@ -20,9 +20,9 @@ pub enum StartError {
         dir: PathBuf,
     },
     /// `kernel.io_uring_disabled` has this value.
-    RingsDisabled(u8),
+    IoUringDisabled(u8),
     /// A security profile forbids io_uring.
-    RingsForbidden,
+    IoUringForbidden,
     /// This kernel lacks io_uring, or features of it that the server needs.
     KernelTooOld {
         /// Its release.
@@ -31,19 +31,19 @@ pub enum StartError {
     /// The rings exceed the limit of locked memory.
     LockedMemory {
         /// The bytes that all cores need.
-        need_bytes: u64,
+        needed_bytes: u64,
         /// The limit, in bytes.
         limit_bytes: u64,
     },
     /// The limit of open files is too low even for a single client.
     OpenFiles {
         /// The number needed.
-        need: u64,
+        needed: u64,
         /// The limit.
         limit: u64,
     },
     /// This kernel was built without io_uring.
-    KernelWithoutRings {
+    KernelWithoutIoUring {
         /// Its release.
         release: String,
     },
@@ -92,7 +92,7 @@ pub enum StartError {
     /// `pool-size-max` leaves a core less than it needs.
     PoolSize {
         /// The minimum for all cores, in bytes.
-        need_bytes: u64,
+        needed_bytes: u64,
     },
     /// The machine's CPU topology cannot be read.
     Topology(String),
@@ -106,7 +106,7 @@ pub enum StartError {
     /// The system refused a thread, an eventfd or a ring.
     System {
         /// The attempted operation.
-        what: &'static str,
+        operation: &'static str,
         /// The cause.
         error: io::Error,
     },
@@ -156,22 +156,22 @@ impl fmt::Display for StartError {
                  to one that is.",
                 dir.display()
             ),
-            Self::RingsDisabled(1) => f.write_str(
+            Self::IoUringDisabled(1) => f.write_str(
                 "io_uring is only for a group here (kernel.io_uring_disabled = 1): add this user \
                  to the group of kernel.io_uring_group, or run `sysctl kernel.io_uring_disabled=0` \
                  as root.",
             ),
-            Self::RingsDisabled(value) => write!(
+            Self::IoUringDisabled(value) => write!(
                 f,
                 "io_uring is switched off on this machine (kernel.io_uring_disabled = {value}): \
                  run `sysctl kernel.io_uring_disabled=0` as root."
             ),
-            Self::RingsForbidden => f.write_str(
+            Self::IoUringForbidden => f.write_str(
                 "io_uring is forbidden here, most likely by a seccomp profile as the default ones \
                  of Docker and Podman: allow io_uring_setup, io_uring_enter and io_uring_register \
                  in it, or start the container with `--security-opt seccomp=unconfined`.",
             ),
-            Self::KernelWithoutRings { release } => {
+            Self::KernelWithoutIoUring { release } => {
                 write!(
                     f,
                     "This kernel, {release}, was built without io_uring: use one with \
@@ -185,17 +185,17 @@ impl fmt::Display for StartError {
                            use a newer kernel."
                 )
             }
-            Self::LockedMemory { need_bytes, limit_bytes } => write!(
+            Self::LockedMemory { needed_bytes, limit_bytes } => write!(
                 f,
                 "The io_uring rings need {} KiB of locked memory and the limit is {} KiB: run \
                  `ulimit -l unlimited`, set LimitMEMLOCK=infinity in the unit, or use fewer \
                  --shards.",
-                need_bytes.div_ceil(1024),
+                needed_bytes.div_ceil(1024),
                 limit_bytes / 1024
             ),
-            Self::OpenFiles { need, limit } => write!(
+            Self::OpenFiles { needed, limit } => write!(
                 f,
-                "{need} open files are needed even for a single client and the limit is {limit}: \
+                "{needed} open files are needed even for a single client and the limit is {limit}: \
                  raise `ulimit -n`, or LimitNOFILE= in the unit."
             ),
             Self::PortTaken(address) => {
@@ -255,11 +255,11 @@ impl fmt::Display for StartError {
             ),
             Self::Tls(error) => f.write_str(&error.message),
             Self::Cluster(_, message) => f.write_str(message),
-            Self::PoolSize { need_bytes } => write!(
+            Self::PoolSize { needed_bytes } => write!(
                 f,
                 "The pools of all cores need {} MiB at least: raise it, set it to 0 for no bound, \
                  or use fewer --shards.",
-                need_bytes.div_ceil(1 << 20)
+                needed_bytes.div_ceil(1 << 20)
             ),
             Self::Pools(message) => f.write_str(message),
             Self::Import(message) => write!(
@@ -273,9 +273,9 @@ impl fmt::Display for StartError {
                                               /sys is mounted."
             ),
             Self::Core { core, reason } => write!(f, "Core {core} can't start: {reason}."),
-            Self::System { what, error } => write!(
+            Self::System { operation, error } => write!(
                 f,
-                "Can't {what}: {error}: check this user's \
+                "Can't {operation}: {error}: check this user's \
                                                        limits (`ulimit -a`)."
             ),
         }
@@ -293,19 +293,19 @@ mod tests {
         let all = [
             StartError::NoDirectory { dir: "/d".into(), error: error() },
             StartError::NotWritable { dir: "/d".into() },
-            StartError::RingsDisabled(1),
-            StartError::RingsDisabled(2),
-            StartError::RingsForbidden,
+            StartError::IoUringDisabled(1),
+            StartError::IoUringDisabled(2),
+            StartError::IoUringForbidden,
             StartError::KernelTooOld { release: "Linux 5.10".to_owned() },
-            StartError::KernelWithoutRings { release: "Linux 6.6".to_owned() },
-            StartError::LockedMemory { need_bytes: 1 << 20, limit_bytes: 64 << 10 },
-            StartError::OpenFiles { need: 80, limit: 64 },
+            StartError::KernelWithoutIoUring { release: "Linux 6.6".to_owned() },
+            StartError::LockedMemory { needed_bytes: 1 << 20, limit_bytes: 64 << 10 },
+            StartError::OpenFiles { needed: 80, limit: 64 },
             StartError::PortTaken("127.0.0.1:6379".parse().expect("an address")),
             StartError::SocketTaken("/run/s".into()),
             StartError::NoAddress { port: 6379 },
             StartError::Listen { address: "192.0.2.1".to_owned(), error: error() },
             StartError::Topology("no".to_owned()),
-            StartError::System { what: "make an io_uring", error: error() },
+            StartError::System { operation: "make an io_uring", error: error() },
         ];
         let hints = [
             "create",

@@ -60,7 +60,7 @@ enum ServiceManager {
 struct PingTimer {
     interval: Duration,
     next: Instant,
-    seen: Vec<u64>,
+    last_counts: Vec<u64>,
     /// The node is shutting down: cores exit one by one, and shutdown has its own timeout.
     is_stopping: bool,
 }
@@ -68,7 +68,7 @@ struct PingTimer {
 impl PingTimer {
     fn new(timeout: Duration, now: Instant) -> Self {
         let interval = timeout / PINGS_PER_TIMEOUT;
-        Self { interval, next: now, seen: Vec::new(), is_stopping: false }
+        Self { interval, next: now, last_counts: Vec::new(), is_stopping: false }
     }
 
     /// Whether it is time to ping and all cores are alive. `counts` are those of the
@@ -77,12 +77,12 @@ impl PingTimer {
         if now < self.next {
             return false;
         }
-        let are_alive = self.seen.len() != counts.len()
-            || counts.iter().zip(&self.seen).all(|(new, old)| new != old);
+        let are_alive = self.last_counts.len() != counts.len()
+            || counts.iter().zip(&self.last_counts).all(|(new, old)| new != old);
         if !are_alive && !self.is_stopping {
             return false;
         }
-        self.seen = counts;
+        self.last_counts = counts;
         self.next = now + self.interval;
         true
     }
@@ -91,10 +91,10 @@ impl PingTimer {
 impl ServiceNotifier {
     /// Detects the configured supervisor from the environment. If there is none, this is logged as
     /// in Redis, and no notifications are sent.
-    pub(crate) fn detect(wanted: SupervisorMode) -> Self {
+    pub(crate) fn detect(mode: SupervisorMode) -> Self {
         let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
         let (notify, upstart) = (variable("NOTIFY_SOCKET"), variable("UPSTART_JOB"));
-        match (wanted, notify, upstart) {
+        match (mode, notify, upstart) {
             (SupervisorMode::Auto | SupervisorMode::Systemd, Some(path), _) => {
                 let timeout = watchdog_timeout(
                     variable("WATCHDOG_USEC").as_deref(),

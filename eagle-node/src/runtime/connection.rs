@@ -48,7 +48,7 @@ pub(super) enum ReceiveState {
 pub(super) struct ClientSocket {
     socket: OwnedFd,
     /// The state of its receive operation.
-    pub(super) receiving: ReceiveState,
+    pub(super) receive_state: ReceiveState,
     /// The core wants no input for now.
     pub(super) paused: bool,
     /// The client sends faster than its requests are executed, so it gets one input buffer per turn
@@ -61,7 +61,7 @@ pub(super) struct ClientSocket {
     pub(super) has_eof: bool,
     /// The core is done with it, but the client may still read its last reply. Holds the bytes that
     /// it may still send before it is closed.
-    pub(super) linger_bytes: Option<u64>,
+    pub(super) linger_bytes_left: Option<u64>,
     /// It is being closed, and the core gets no more events for it.
     pub(super) closing: bool,
     /// A send of `send_buffer[sent..]`, or of its first `SEND_BYTES_MAX` bytes, is in flight.
@@ -69,26 +69,26 @@ pub(super) struct ClientSocket {
     /// Output taken from the core.
     pub(super) send_buffer: Vec<u8>,
     /// How much of it the kernel has accepted.
-    pub(super) sent: usize,
+    pub(super) sent_bytes: usize,
     /// The TLS session, if any. With TLS, `send_buffer` is ciphertext.
     pub(super) tls: Option<Box<TlsSession>>,
 }
 
 impl ClientSocket {
     fn new(socket: OwnedFd, tls: Option<Box<TlsSession>>) -> Self {
-        let receiving = ReceiveState::Off;
+        let receive_state = ReceiveState::Off;
         Self {
             socket,
-            receiving,
+            receive_state,
             paused: false,
             is_throttled: false,
             receive_buffer: None,
             has_eof: false,
-            linger_bytes: None,
+            linger_bytes_left: None,
             closing: false,
             sending: false,
             send_buffer: Vec::new(),
-            sent: 0,
+            sent_bytes: 0,
             tls,
         }
     }
@@ -101,7 +101,7 @@ impl ClientSocket {
     /// Switches to another socket, without TLS. No operation may be in flight.
     pub(super) fn replace_socket(&mut self, socket: OwnedFd) {
         assert!(
-            self.receiving == ReceiveState::Off && !self.sending,
+            self.receive_state == ReceiveState::Off && !self.sending,
             "the kernel uses the old socket"
         );
         (self.socket, self.tls, self.paused) = (socket, None, false);
@@ -114,7 +114,7 @@ impl ClientSocket {
 
     /// Whether a receive should be armed.
     pub(super) fn wants_input(&self) -> bool {
-        self.receiving == ReceiveState::Off && !self.paused && !self.has_eof && !self.closing
+        self.receive_state == ReceiveState::Off && !self.paused && !self.has_eof && !self.closing
     }
 
     /// Whether its TLS handshake is in progress.
@@ -123,15 +123,15 @@ impl ClientSocket {
     }
 
     /// The part of the output for the next send.
-    pub(super) fn next_slice(&self) -> &[u8] {
-        let rest = &self.send_buffer[self.sent..];
+    pub(super) fn next_send_chunk(&self) -> &[u8] {
+        let rest = &self.send_buffer[self.sent_bytes..];
         &rest[..rest.len().min(SEND_BYTES_MAX)]
     }
 
     /// Sends a TLS close_notify if no other output is pending, so that the client can tell this
     /// close from a truncation attack. Best effort, because the socket is about to be shut down.
     fn send_close_notify(&mut self) {
-        let is_idle = !self.sending && self.sent == self.send_buffer.len();
+        let is_idle = !self.sending && self.sent_bytes == self.send_buffer.len();
         if let Some(tls) = self.tls.as_mut().filter(|_| is_idle) {
             let flags = libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL;
             // A client that cannot receive it is already gone.
@@ -141,7 +141,7 @@ impl ClientSocket {
 
     /// Accounts for input during a lingering close. Returns whether the connection may stay open.
     pub(crate) fn keeps_lingering(&mut self, received: Result<usize, i32>) -> bool {
-        let Some(left) = &mut self.linger_bytes else { return true };
+        let Some(left) = &mut self.linger_bytes_left else { return true };
         match received {
             Ok(0) => false,
             Ok(bytes) => {
@@ -156,7 +156,7 @@ impl ClientSocket {
 
     /// Whether the last completion has arrived, so that the kernel no longer references it.
     fn is_finished(&self) -> bool {
-        self.closing && !self.sending && self.receiving == ReceiveState::Off
+        self.closing && !self.sending && self.receive_state == ReceiveState::Off
     }
 }
 
@@ -179,12 +179,12 @@ pub(super) fn peer_of(socket: &OwnedFd) -> io::Result<PeerAddr> {
 #[derive(Debug, Default)]
 pub(super) struct ConnectionTable {
     slots: Vec<ConnectionSlot>,
-    free: Vec<u32>,
+    free_slots: Vec<u32>,
     /// Closed connections that the kernel is done with, but that the core does not know about yet.
     /// Their slots are freed only after that.
     closed: Vec<ConnId>,
     /// The sockets that the core may use directly during a turn.
-    sockets: DirectSockets,
+    direct_sockets: DirectSockets,
 }
 
 #[derive(Debug, Default)]
@@ -196,7 +196,7 @@ struct ConnectionSlot {
 impl ConnectionTable {
     /// Assigns a slot to a socket.
     pub(super) fn insert(&mut self, socket: OwnedFd, tls: Option<Box<TlsSession>>) -> ConnId {
-        let index = self.free.pop().unwrap_or_else(|| {
+        let index = self.free_slots.pop().unwrap_or_else(|| {
             self.slots.push(ConnectionSlot::default());
             u32::try_from(self.slots.len() - 1).expect("fewer descriptors than that")
         });
@@ -208,21 +208,21 @@ impl ConnectionTable {
 
     /// Lets the core use a connection's socket directly during a turn. The connection must not use
     /// TLS.
-    pub(super) fn lend_socket(&mut self, conn: ConnId) {
-        let sockets = self.sockets.clone();
+    pub(super) fn allow_direct_io(&mut self, conn: ConnId) {
+        let sockets = self.direct_sockets.clone();
         if let Some(connection) = self.get(conn) {
             sockets.open(conn, connection.fd());
         }
     }
 
     /// Revokes the core's direct use of the socket.
-    pub(super) fn revoke_socket(&mut self, conn: ConnId) {
-        self.sockets.close(conn);
+    pub(super) fn revoke_direct_io(&mut self, conn: ConnId) {
+        self.direct_sockets.close(conn);
     }
 
     /// The sockets that the core may use.
-    pub(super) fn sockets(&self) -> DirectSockets {
-        self.sockets.clone()
+    pub(super) fn direct_sockets(&self) -> DirectSockets {
+        self.direct_sockets.clone()
     }
 
     /// The connection with this ID. `None` if it is gone.
@@ -242,12 +242,12 @@ impl ConnectionTable {
 
     /// Starts a lingering close: shuts down the write side, and lets the client keep sending.
     pub(super) fn start_lingering(&mut self, conn: ConnId) {
-        self.revoke_socket(conn);
+        self.revoke_direct_io(conn);
         if let Some(connection) = self.get(conn).filter(|connection| !connection.closing) {
             connection.send_close_notify();
             // The peer may have shut it down already. The next receive then reports that.
             let _ = SockRef::from(&connection.socket).shutdown(Shutdown::Write);
-            connection.linger_bytes = Some(LINGER_BYTES_MAX);
+            connection.linger_bytes_left = Some(LINGER_BYTES_MAX);
             // One buffer per turn is enough for discarded input.
             (connection.paused, connection.is_throttled) = (false, true);
         }
@@ -255,7 +255,7 @@ impl ConnectionTable {
 
     /// Starts closing a connection: shuts it down, so that its operations end.
     pub(super) fn close(&mut self, conn: ConnId) {
-        self.revoke_socket(conn);
+        self.revoke_direct_io(conn);
         let Some(connection) = self.get(conn) else {
             return;
         };
@@ -263,7 +263,7 @@ impl ConnectionTable {
             return;
         }
         connection.closing = true;
-        if connection.linger_bytes.is_none() {
+        if connection.linger_bytes_left.is_none() {
             connection.send_close_notify();
         }
         // The peer may have shut it down already, which is fine.
@@ -287,7 +287,7 @@ impl ConnectionTable {
         let conn = self.closed.swap_remove(at);
         let slot = &mut self.slots[conn.index as usize];
         slot.generation = slot.generation.wrapping_add(1);
-        self.free.push(conn.index);
+        self.free_slots.push(conn.index);
         Some(conn)
     }
 
@@ -311,7 +311,7 @@ mod tests {
         let (local, _peer) = UnixStream::pair().expect("a pair");
         let conn = connections.insert(local.into(), None);
         let connection = connections.get(conn).expect("just made");
-        connection.receiving = ReceiveState::On;
+        connection.receive_state = ReceiveState::On;
         connection.sending = true;
         connections.close(conn);
         assert!(!connections.has_closed(), "two operations are under way");
@@ -320,7 +320,7 @@ mod tests {
         assert!(!connections.has_closed(), "one is");
         let (_, connection) = connections.by_tag(ConnTag::from(conn));
         assert!(connection.closing && !connection.wants_input());
-        connection.receiving = ReceiveState::Off;
+        connection.receive_state = ReceiveState::Off;
         connections.release_if_finished(conn);
         assert!(connections.has_closed() && connections.get(conn).is_none());
         let (next, _peer) = UnixStream::pair().expect("a pair");
@@ -340,7 +340,7 @@ mod tests {
         let mut connections = ConnectionTable::default();
         let (local, mut peer) = UnixStream::pair().expect("a pair");
         let conn = connections.insert(local.into(), None);
-        connections.get(conn).expect("just made").receiving = ReceiveState::On;
+        connections.get(conn).expect("just made").receive_state = ReceiveState::On;
         connections.close(conn);
         connections.close(conn);
         assert_eq!(io::Read::read(&mut peer, &mut [0; 8]).expect("an end"), 0);
@@ -377,8 +377,8 @@ mod tests {
         let (local, _peer) = UnixStream::pair().expect("a pair");
         let mut connection = ClientSocket::new(local.into(), None);
         connection.send_buffer = vec![1; SEND_BYTES_MAX + 10];
-        assert_eq!(connection.next_slice().len(), SEND_BYTES_MAX);
-        connection.sent = SEND_BYTES_MAX;
-        assert_eq!(connection.next_slice().len(), 10);
+        assert_eq!(connection.next_send_chunk().len(), SEND_BYTES_MAX);
+        connection.sent_bytes = SEND_BYTES_MAX;
+        assert_eq!(connection.next_send_chunk().len(), 10);
     }
 }

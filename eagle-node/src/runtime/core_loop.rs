@@ -15,7 +15,7 @@
 //! requests, commits, and other cores, whose eventfd the ring reads. No wake-up is lost, because
 //! the core marks itself as sleeping in the mesh of queues between cores ([`crate::os::ring_mesh`])
 //! with its eventfd armed. Meanwhile other threads may *borrow* it, and run a turn in its place
-//! ([`crate::runtime::lending`]).
+//! ([`crate::runtime::lender`]).
 //!
 //! The loop is the only task of its glommio executor. It never yields, because glommio 0.9.0 can
 //! park while a task is runnable, and then sleeps in its own ring where nothing wakes the core. So
@@ -81,14 +81,14 @@ const COMPLETIONS_PER_TURN: usize = 1024;
 /// Microseconds between ticks. No core sleeps for longer.
 const TICK_US: u64 = 100_000;
 /// How long the loop sleeps when it only waits for space in the queue to another core.
-const RING_FULL_SLEEP: Duration = Duration::from_micros(50);
+const PEER_QUEUE_FULL_SLEEP: Duration = Duration::from_micros(50);
 /// Units of background work in a busy turn, and in an idle turn.
 const BACKGROUND_UNITS: [u32; 2] = [64, 512];
 /// The target duration of one slice of loading the log at startup, in microseconds. Clients wait
 /// this long for a reply meanwhile.
-const LOAD_US: u64 = 2_000;
+const LOAD_SLICE_US: u64 = 2_000;
 /// Records per slice: initial, minimum and maximum.
-const LOAD_RECORDS: [usize; 3] = [4096, 64, 1 << 20];
+const LOAD_SLICE_RECORDS: [usize; 3] = [4096, 64, 1 << 20];
 
 /// The inputs of a core loop.
 pub(crate) struct CoreLoopParts {
@@ -99,7 +99,7 @@ pub(crate) struct CoreLoopParts {
     /// Its end of the queues between cores.
     pub(crate) mesh: CoreMesh<Box<PeerMessage>>,
     /// Lends this core to other threads, and borrows theirs.
-    pub(crate) lending: CoreLender,
+    pub(crate) lender: CoreLender,
     /// Called when the core requests a shutdown.
     pub(crate) request_shutdown: Box<dyn Fn(ShutdownMode)>,
     /// Called when the core has finished loading.
@@ -146,11 +146,11 @@ struct CoreLoop {
     listeners: Slab<ListenerState>,
     handles: NodeHandles,
     mesh: CoreMesh<Box<PeerMessage>>,
-    lending: CoreLender,
+    lender: CoreLender,
     /// This turn's messages that this thread will serve itself, on borrowed cores.
     inline_messages: Vec<(CoreId, Box<PeerMessage>)>,
     /// It borrowed a core in the last turn, so responses are waiting.
-    has_borrowed: bool,
+    has_borrowed_core: bool,
     request_shutdown: Box<dyn Fn(ShutdownMode)>,
     on_loaded: Box<dyn Fn()>,
     /// The core is not serving yet.
@@ -174,7 +174,7 @@ struct CoreLoop {
     /// Connections with more output after the slice that was sent.
     partial_sends: Vec<ConnId>,
     /// The TLS configuration for new connections.
-    acceptor: Option<Arc<ServerConfig>>,
+    tls_config: Option<Arc<ServerConfig>>,
     /// Connections with pending handshake data, in order.
     handshakes: VecDeque<ConnId>,
     /// TLS connections and their handshake deadlines, in order.
@@ -186,19 +186,19 @@ struct CoreLoop {
     /// A reused buffer for decrypted input.
     plaintext: Vec<u8>,
     /// TLS connections whose ciphertext has been sent completely.
-    tls_ready: Vec<ConnId>,
+    tls_ready_to_send: Vec<ConnId>,
     /// Connections that found no input buffer, in order.
-    starved: VecDeque<ConnId>,
+    awaiting_buffer: VecDeque<ConnId>,
     next_tick_us: u64,
-    spinning: SpinPolicy,
+    spin_policy: SpinPolicy,
     /// Something other than a send completion arrived in this turn.
     has_new_work: bool,
     /// The queue to another core was full.
-    is_ring_full: bool,
+    is_peer_queue_full: bool,
     /// The eventfd read must be armed.
     must_arm_wakeup: bool,
     /// For each purpose: whether writes are paused, and whether those in progress have finished.
-    pauses: [(bool, bool); 3],
+    write_pauses: [(bool, bool); 3],
     is_draining: bool,
     drain_counted: bool,
 }
@@ -221,15 +221,15 @@ impl CoreLoop {
             listeners: Slab::new(),
             handles: parts.handles,
             mesh: parts.mesh,
-            lending: parts.lending,
+            lender: parts.lender,
             inline_messages: Vec::new(),
-            has_borrowed: false,
+            has_borrowed_core: false,
             request_shutdown: parts.request_shutdown,
             on_loaded: parts.on_loaded,
             is_recovering,
             storage,
             checkpoint,
-            load_records: LOAD_RECORDS[0],
+            load_records: LOAD_SLICE_RECORDS[0],
             fatal_error: None,
             submit_job: parts.submit_job,
             stats_reporter: parts.stats_reporter,
@@ -239,24 +239,24 @@ impl CoreLoop {
             pending_jobs: 0,
             job_results: mpsc::channel(),
             partial_sends: Vec::new(),
-            acceptor: None,
+            tls_config: None,
             handshakes: VecDeque::new(),
             handshake_deadlines: VecDeque::new(),
             lingering: VecDeque::new(),
             tls_errors: tls_io::TlsErrorLog::default(),
             plaintext: Vec::new(),
-            tls_ready: Vec::new(),
-            starved: VecDeque::new(),
+            tls_ready_to_send: Vec::new(),
+            awaiting_buffer: VecDeque::new(),
             next_tick_us: 0,
-            spinning: SpinPolicy::default(),
+            spin_policy: SpinPolicy::default(),
             has_new_work: false,
-            is_ring_full: false,
+            is_peer_queue_full: false,
             must_arm_wakeup: true,
-            pauses: Default::default(),
+            write_pauses: Default::default(),
             is_draining: false,
             drain_counted: false,
         };
-        core_loop.core.set_socket_io(Some(Box::new(core_loop.connections.sockets())));
+        core_loop.core.set_socket_io(Some(Box::new(core_loop.connections.direct_sockets())));
         core_loop.refresh_listeners();
         Ok(core_loop)
     }
@@ -266,13 +266,13 @@ impl CoreLoop {
         // and exits.
         let mut prepared = false;
         loop {
-            if self.handles.shutdown.drained.load(Ordering::Acquire)
+            if self.handles.shutdown.drained_cores.load(Ordering::Acquire)
                 >= usize::from(self.handles.cores)
             {
                 if !mem::replace(&mut prepared, true) {
                     self.core.prepare_shutdown();
                 }
-                if self.core.is_settled() {
+                if self.core.is_storage_settled() {
                     break;
                 }
             }
@@ -284,7 +284,7 @@ impl CoreLoop {
             let spin_us = self.spin_us();
             let worked = self.turn(completions, now);
             if mem::take(&mut self.has_new_work) {
-                self.spinning.record_work(now.mono_us, spin_us);
+                self.spin_policy.record_work(now.mono_us, spin_us);
             }
             if let Some(reason) = self.fatal_error.take() {
                 return Err(io::Error::other(reason));
@@ -311,7 +311,7 @@ impl CoreLoop {
         }
         self.update_write_pauses(now);
         if !self.is_draining && self.handles.shutdown.draining.load(Ordering::Acquire) {
-            self.drain(now);
+            self.start_draining(now);
         }
         if self.core.is_loading() {
             self.load_slice(now);
@@ -336,12 +336,13 @@ impl CoreLoop {
     /// Starts or ends write pauses.
     fn update_write_pauses(&mut self, now: TurnTime) {
         let shutdown = &self.handles.shutdown;
-        let pauses = [
+        let write_pauses = [
             (PausePurpose::Shutdown, &shutdown.for_shutdown),
             (PausePurpose::Handover, &shutdown.for_handover),
             (PausePurpose::Failover, &shutdown.for_failover),
         ];
-        for ((purpose, pause), (was_on, _)) in pauses.into_iter().zip(&mut self.pauses) {
+        for ((purpose, pause), (was_on, _)) in write_pauses.into_iter().zip(&mut self.write_pauses)
+        {
             let is_on = pause.is_on();
             if mem::replace(was_on, is_on) != is_on {
                 self.core.step(CoreEvent::PauseWrites(purpose, is_on), now, &mut self.actions);
@@ -352,12 +353,14 @@ impl CoreLoop {
     /// Reports whether the writes in progress at the start of a pause have finished.
     fn report_quiescence(&mut self) {
         let shutdown = &self.handles.shutdown;
-        let pauses = [
+        let write_pauses = [
             (PausePurpose::Shutdown, &shutdown.for_shutdown),
             (PausePurpose::Handover, &shutdown.for_handover),
             (PausePurpose::Failover, &shutdown.for_failover),
         ];
-        for ((purpose, pause), (is_on, was_quiescent)) in pauses.into_iter().zip(&mut self.pauses) {
+        for ((purpose, pause), (is_on, was_quiescent)) in
+            write_pauses.into_iter().zip(&mut self.write_pauses)
+        {
             let is_quiescent = *is_on && (*was_quiescent || self.core.is_quiescent_for(purpose));
             if mem::replace(was_quiescent, is_quiescent) != is_quiescent {
                 pause.count_quiescent(is_quiescent);
@@ -411,7 +414,7 @@ impl CoreLoop {
     fn on_wakeup(&mut self, now: TurnTime) {
         self.must_arm_wakeup = true;
         self.accept_loopback(now);
-        if let Some(probed_us) = self.mesh.take_probe() {
+        if let Some(probed_us) = self.mesh.take_latency_probe() {
             let waited_us = self.handles.clock.mono_us().saturating_sub(probed_us);
             self.core.stats_mut().request_waits.record_us(waited_us);
         }
@@ -437,19 +440,23 @@ impl CoreLoop {
             );
         }
         if let Some(bytes) = storage.take_read() {
-            self.core.step(CoreEvent::ReadDone { bytes }, now, &mut self.actions);
+            self.core.step(CoreEvent::ScrubReadDone { bytes }, now, &mut self.actions);
         }
     }
 
     /// Loads a slice, and adapts the size of the next one.
     fn load_slice(&mut self, now: TurnTime) {
         let start_us = self.handles.clock.mono_us();
-        self.core.step(CoreEvent::Load { records: self.load_records }, now, &mut self.actions);
+        self.core.step(
+            CoreEvent::LoadRecords { records: self.load_records },
+            now,
+            &mut self.actions,
+        );
         let took_us = self.handles.clock.mono_us() - start_us;
-        let [_, min, max] = LOAD_RECORDS;
-        if took_us > LOAD_US {
+        let [_, min, max] = LOAD_SLICE_RECORDS;
+        if took_us > LOAD_SLICE_US {
             self.load_records = (self.load_records / 2).max(min);
-        } else if took_us < LOAD_US / 2 {
+        } else if took_us < LOAD_SLICE_US / 2 {
             self.load_records = (self.load_records * 2).min(max);
         }
     }
@@ -462,14 +469,14 @@ impl CoreLoop {
         }
         match result {
             Ok(bytes) if bytes > 0 => {
-                connection.sent += bytes;
-                let is_complete = connection.sent >= connection.send_buffer.len();
+                connection.sent_bytes += bytes;
+                let is_complete = connection.sent_bytes >= connection.send_buffer.len();
                 let (bytes, buffer) = match &mut connection.tls {
                     None => (bytes, is_complete.then(|| mem::take(&mut connection.send_buffer))),
                     Some(tls) if is_complete => {
                         connection.send_buffer.clear();
-                        connection.sent = 0;
-                        self.tls_ready.push(conn);
+                        connection.sent_bytes = 0;
+                        self.tls_ready_to_send.push(conn);
                         tls.on_sent()
                     }
                     Some(_) => (0, None),
@@ -493,14 +500,14 @@ impl CoreLoop {
     fn take_messages(&mut self, now: &mut TurnTime) -> bool {
         let mut any = false;
         for from in self.mesh.peers() {
-            while let Some(message) = self.mesh.take(from) {
+            while let Some(message) = self.mesh.receive(from) {
                 any = true;
                 *now = self.handles.clock.now();
                 self.core.step(CoreEvent::Message { from, message }, *now, &mut self.actions);
             }
         }
         // Responses that this thread produced itself are no sign that more work is coming.
-        self.has_new_work |= any && !self.has_borrowed;
+        self.has_new_work |= any && !self.has_borrowed_core;
         any
     }
 
@@ -526,7 +533,7 @@ impl CoreLoop {
     }
 
     /// Serves the requests already received, and accepts no new ones.
-    fn drain(&mut self, now: TurnTime) {
+    fn start_draining(&mut self, now: TurnTime) {
         self.is_draining = true;
         for (number, state) in &self.listeners {
             if state.armed {
@@ -543,7 +550,7 @@ impl CoreLoop {
             return;
         }
         self.drain_counted = true;
-        let before = self.handles.shutdown.drained.fetch_add(1, Ordering::AcqRel);
+        let before = self.handles.shutdown.drained_cores.fetch_add(1, Ordering::AcqRel);
         if before + 1 == usize::from(self.handles.cores) {
             self.mesh.waker().wake_all();
         }
@@ -552,7 +559,7 @@ impl CoreLoop {
     /// Performs the core's actions. I/O is queued in the ring.
     fn perform_actions(&mut self, now: TurnTime) {
         self.propagate_to_replicas();
-        for commands in self.actions.broadcast.drain(..) {
+        for commands in self.actions.cluster_broadcast.drain(..) {
             // The thread only exits with the process.
             let _ =
                 self.publish_sender.as_ref().map(|publish_sender| publish_sender.send(commands));
@@ -561,11 +568,11 @@ impl CoreLoop {
         let mut actions = mem::take(&mut self.actions);
         actions.close.drain(..).for_each(|conn| self.connections.close(conn));
         actions.lingering_close.drain(..).for_each(|conn| self.start_lingering(conn, now));
-        actions.pause.drain(..).for_each(|conn| self.pause(conn));
-        actions.resume.drain(..).for_each(|conn| self.resume(conn));
+        actions.pause_reading.drain(..).for_each(|conn| self.pause_input(conn));
+        actions.resume_reading.drain(..).for_each(|conn| self.resume_input(conn));
         actions.send.drain(..).for_each(|conn| self.send(conn));
         actions.storage.drain(..).for_each(|action| self.start_storage_op(action));
-        actions.read.drain(..).for_each(|range| self.start_read(range));
+        actions.scrub_reads.drain(..).for_each(|range| self.start_read(range));
         for action in actions.checkpoint.drain(..) {
             let file =
                 self.checkpoint.as_mut().expect("only a core with a pool's file takes checkpoints");
@@ -588,10 +595,10 @@ impl CoreLoop {
             self.send_slice(self.partial_sends[nth]);
         }
         self.partial_sends.clear();
-        for conn in mem::take(&mut self.tls_ready) {
+        for conn in mem::take(&mut self.tls_ready_to_send) {
             self.send(conn);
         }
-        self.rearm_starved();
+        self.rearm_awaiting_buffer();
         self.arm_listeners();
     }
 
@@ -616,33 +623,33 @@ impl CoreLoop {
     /// Posts messages. Cheap ones for sleeping cores are served on this thread, while the other
     /// cores work.
     fn post_messages(&mut self, now: TurnTime) {
-        (self.is_ring_full, self.has_borrowed) = (false, false);
-        if self.actions.post.is_empty() {
+        (self.is_peer_queue_full, self.has_borrowed_core) = (false, false);
+        if self.actions.messages.is_empty() {
             return;
         }
-        let (mut all, mut inline_messages) =
-            (mem::take(&mut self.actions.post), mem::take(&mut self.inline_messages));
-        for (to, message) in all.drain(..) {
-            if self.lending.may_serve(to, &message, now.mono_us) {
+        let (mut outgoing, mut inline_messages) =
+            (mem::take(&mut self.actions.messages), mem::take(&mut self.inline_messages));
+        for (to, message) in outgoing.drain(..) {
+            if self.lender.may_borrow(to, &message, now.mono_us) {
                 inline_messages.push((to, message));
             } else {
                 self.post_to(to, message);
             }
         }
-        self.mesh.wake();
+        self.mesh.wake_receivers();
         for (to, message) in inline_messages.drain(..) {
-            match self.lending.serve(to, message, &mut self.mesh, &self.handles) {
-                Ok(()) => self.has_borrowed = true,
+            match self.lender.borrow_and_serve(to, message, &mut self.mesh, &self.handles) {
+                Ok(()) => self.has_borrowed_core = true,
                 Err(message) => self.post_to(to, message),
             }
         }
-        self.mesh.wake();
-        (self.actions.post, self.inline_messages) = (all, inline_messages);
+        self.mesh.wake_receivers();
+        (self.actions.messages, self.inline_messages) = (outgoing, inline_messages);
     }
 
     fn post_to(&mut self, to: CoreId, message: Box<PeerMessage>) {
         if let Err(message) = self.mesh.post(to, message) {
-            self.is_ring_full = true;
+            self.is_peer_queue_full = true;
             self.core.requeue_message(to, message);
         }
     }
@@ -656,7 +663,7 @@ impl CoreLoop {
         if connection.closing || connection.sending || !connection.send_buffer.is_empty() {
             return;
         }
-        connection.sent = 0;
+        connection.sent_bytes = 0;
         if self.fill_send_buffer(conn) {
             self.send_slice(conn);
         }
@@ -672,7 +679,7 @@ impl CoreLoop {
         connection.sending = true;
         // SAFETY: `send_buffer` is not touched while `sending`, and the connection stays in its
         // slot until the completion.
-        unsafe { self.ring.send(conn, connection.fd(), connection.next_slice()) };
+        unsafe { self.ring.send(conn, connection.fd(), connection.next_send_chunk()) };
     }
 
     /// Arms the listeners and the eventfd read, where needed.

@@ -33,14 +33,14 @@ use crate::{
 
 /// The duration of a borrowed turn, in microseconds, above which waking the owner would have been
 /// better for the borrower's clients.
-const TURN_US_MAX: u64 = 100;
+const BORROWED_TURN_US_MAX: u64 = 100;
 /// After this many consecutive long turns a thread stops borrowing that core, for this many
 /// microseconds. A single long turn means little, because the thread may have been preempted.
 const LONG_TURNS_MAX: u8 = 3;
-const PAUSE_US: u64 = 100_000;
+const BORROW_PAUSE_US: u64 = 100_000;
 
 /// Creates the endpoints of all cores, given their NUMA nodes.
-pub(crate) fn endpoints(numa_nodes: impl Iterator<Item = Option<usize>>) -> Vec<CoreLender> {
+pub(crate) fn create_lenders(numa_nodes: impl Iterator<Item = Option<usize>>) -> Vec<CoreLender> {
     let new_offer = |numa_node| CoreOffer {
         numa_node,
         is_open: AtomicBool::new(false),
@@ -74,10 +74,10 @@ struct BorrowStats {
 
 impl BorrowStats {
     fn record_turn(&mut self, started_us: u64, ended_us: u64) {
-        let is_long = ended_us.saturating_sub(started_us) > TURN_US_MAX;
+        let is_long = ended_us.saturating_sub(started_us) > BORROWED_TURN_US_MAX;
         self.long_turns = if is_long { self.long_turns.saturating_add(1) } else { 0 };
         if self.long_turns >= LONG_TURNS_MAX {
-            self.paused_until_us = ended_us + PAUSE_US;
+            self.paused_until_us = ended_us + BORROW_PAUSE_US;
         }
     }
 }
@@ -150,8 +150,8 @@ impl CoreLender {
         sleep();
     }
 
-    /// Whether [`Self::serve`] is likely to take this message.
-    pub(super) fn may_serve(&self, to: CoreId, message: &PeerMessage, now_us: u64) -> bool {
+    /// Whether [`Self::borrow_and_serve`] is likely to take this message.
+    pub(super) fn may_borrow(&self, to: CoreId, message: &PeerMessage, now_us: u64) -> bool {
         let offer = &self.offers[to.index()];
         offer.is_open.load(Ordering::Relaxed)
             && offer.numa_node == self.offers[self.id.index()].numa_node
@@ -160,11 +160,11 @@ impl CoreLender {
     }
 
     /// Borrows a core and serves a cheap message on it. Responses come through the mesh. The next
-    /// [`CoreMesh::wake`] of `own_mesh` wakes the threads that got work from this.
+    /// [`CoreMesh::wake_receivers`] of `own_mesh` wakes the threads that got work from this.
     ///
     /// # Errors
     /// The core cannot be borrowed now. The message is returned.
-    pub(crate) fn serve(
+    pub(crate) fn borrow_and_serve(
         &mut self,
         to: CoreId,
         message: Box<PeerMessage>,
@@ -184,9 +184,9 @@ impl CoreLender {
             return Err(message);
         }
         let now = handles.clock.now();
-        let mut may_keep_sleeping = core.serve_lent(self.id, message, now, actions);
+        let mut may_keep_sleeping = core.serve_as_borrower(self.id, message, now, actions);
         propagate_to_replicas(actions, handles);
-        for (to, message) in actions.post.drain(..) {
+        for (to, message) in actions.messages.drain(..) {
             if let Err(message) = mesh.post(to, message) {
                 core.requeue_message(to, message);
                 may_keep_sleeping = false;
@@ -195,18 +195,18 @@ impl CoreLender {
         self.borrow_stats[to.index()].record_turn(now.mono_us, handles.clock.mono_us());
         if !may_keep_sleeping {
             offer.is_open.store(false, Ordering::Relaxed);
-            own_mesh.wake_later(to);
+            own_mesh.schedule_wake(to);
         }
         // Deferred, because a woken thread could preempt this one while it holds the core.
-        own_mesh.wake_later_for(mesh);
+        own_mesh.take_scheduled_wakes(mesh);
         Ok(())
     }
 }
 
 /// Sends a core's writes to the replication thread.
 pub(super) fn propagate_to_replicas(actions: &mut CoreActions, handles: &NodeHandles) {
-    let stream = actions.stream.drain(..).map(ReplEvent::StreamPart);
-    for event in stream.chain(actions.acks.drain(..).map(ReplEvent::WaitRequest)) {
+    let stream = actions.replication_batches.drain(..).map(ReplEvent::Batch);
+    for event in stream.chain(actions.ack_waits.drain(..).map(ReplEvent::WaitRequest)) {
         // The thread only exits with the process.
         let _ = handles.replicas.send(event);
     }

@@ -20,7 +20,7 @@
 //!
 //! Operations can be linked: each starts when the previous one has succeeded, and is cancelled
 //! otherwise. The kernel only treats a chain as one if it is submitted in one piece. If it was not
-//! ([`Ring::was_chain_cut`]), the order is unknown.
+//! ([`Ring::take_chain_was_split`]), the order is unknown.
 //!
 //! Invariants: a completion without the `MORE` flag is its operation's last. Memory and descriptors
 //! passed to an operation live until then: the caller keeps a connection's until its last
@@ -50,20 +50,20 @@ const SQ_ENTRIES: u32 = 2048;
 /// The size of the completion queue. Any overflow waits in the kernel.
 const CQ_ENTRIES: u32 = 8192;
 /// The number of input buffers, a power of two.
-pub(super) const BUFFERS: u16 = 256;
+pub(super) const INPUT_BUFFER_COUNT: u16 = 256;
 /// The size of an input buffer.
-pub(super) const BUFFER_SIZE: usize = 16 << 10;
+pub(super) const INPUT_BUFFER_BYTES: usize = 16 << 10;
 /// The distance between buffers. The extra 64 bytes keep their starts from all mapping to the same
 /// few CPU cache sets.
-const BUFFER_STRIDE: usize = BUFFER_SIZE + 64;
+const BUFFER_STRIDE: usize = INPUT_BUFFER_BYTES + 64;
 /// The total size of a ring's buffers, which become resident as input arrives.
-pub(crate) const INPUT_BYTES: u64 = BUFFERS as u64 * BUFFER_STRIDE as u64;
+pub(crate) const INPUT_TOTAL_BYTES: u64 = INPUT_BUFFER_COUNT as u64 * BUFFER_STRIDE as u64;
 /// The ID of the only buffer group.
 const BUFFER_GROUP: u16 = 0;
 /// The locked memory of one ring and its queues, measured on Linux 6.18 and rounded up.
-pub(crate) const LOCKED_BYTES: u64 = 320 << 10;
+pub(crate) const LOCKED_MEMORY_BYTES: u64 = 320 << 10;
 
-const _: () = assert!(BUFFERS.is_power_of_two());
+const _: () = assert!(INPUT_BUFFER_COUNT.is_power_of_two());
 const _: () = assert!(size_of::<BufRingEntry>() == 16);
 
 /// Flags of `io_uring_enter`, from `linux/io_uring.h`.
@@ -165,7 +165,7 @@ pub(crate) struct Ring {
     overflow: VecDeque<squeue::Entry>,
     /// The submission queue contains a chain of linked operations.
     has_chain: bool,
-    chain_was_cut: bool,
+    chain_was_split: bool,
 }
 
 impl Ring {
@@ -189,7 +189,7 @@ impl Ring {
             wakeup_count: Box::new(0),
             overflow: VecDeque::new(),
             has_chain: false,
-            chain_was_cut: false,
+            chain_was_split: false,
         })
     }
 
@@ -213,9 +213,12 @@ impl Ring {
 
     /// Receives once, into one buffer at most.
     pub(super) fn receive_once(&mut self, conn: ConnId, fd: BorrowedFd<'_>) {
-        let entry =
-            opcode::Recv::new(types::Fd(fd.as_raw_fd()), ptr::null_mut(), BUFFER_SIZE as u32)
-                .buf_group(BUFFER_GROUP);
+        let entry = opcode::Recv::new(
+            types::Fd(fd.as_raw_fd()),
+            ptr::null_mut(),
+            INPUT_BUFFER_BYTES as u32,
+        )
+        .buf_group(BUFFER_GROUP);
         let entry = entry.build().flags(squeue::Flags::BUFFER_SELECT);
         self.push(entry.user_data(ConnTag::from(conn).user_data(RECEIVE)));
     }
@@ -271,8 +274,8 @@ impl Ring {
 
     /// Whether a chain was split since the last call, so that linked operations may have started
     /// too early.
-    pub(super) fn was_chain_cut(&mut self) -> bool {
-        std::mem::take(&mut self.chain_was_cut)
+    pub(super) fn take_chain_was_split(&mut self) -> bool {
+        std::mem::take(&mut self.chain_was_split)
     }
 
     /// Arms a single read of a wake-up eventfd.
@@ -306,7 +309,7 @@ impl Ring {
     }
 
     /// The bytes of a chunk of input. They may be modified.
-    pub(super) fn bytes(&mut self, input: &InputChunk) -> &mut [u8] {
+    pub(super) fn input_bytes(&mut self, input: &InputChunk) -> &mut [u8] {
         self.buffers.bytes(input)
     }
 
@@ -399,7 +402,7 @@ impl Ring {
             Some(timeout) => self.submit_and_sleep(timeout),
         };
         if std::mem::take(&mut self.has_chain) && !self.ring.submission().is_empty() {
-            self.chain_was_cut = true;
+            self.chain_was_split = true;
         }
         match result.as_ref().map_err(io::Error::raw_os_error) {
             Ok(_) | Err(Some(libc::ETIME | libc::EINTR)) => true,
@@ -464,26 +467,27 @@ struct InputBuffers {
 
 impl InputBuffers {
     fn new(ring: &IoUring) -> io::Result<Self> {
-        let entries = AnonMapping::new(usize::from(BUFFERS) * size_of::<BufRingEntry>())?;
-        let bytes = AnonMapping::new(usize::from(BUFFERS) * BUFFER_STRIDE)?;
+        let entries =
+            AnonMapping::new(usize::from(INPUT_BUFFER_COUNT) * size_of::<BufRingEntry>())?;
+        let bytes = AnonMapping::new(usize::from(INPUT_BUFFER_COUNT) * BUFFER_STRIDE)?;
         // SAFETY: `entries` is page-aligned, has BUFFERS entries, and lives as long as the ring
         // that it is registered with.
         unsafe {
             ring.submitter().register_buf_ring_with_flags(
                 entries.start.as_ptr() as u64,
-                BUFFERS,
+                INPUT_BUFFER_COUNT,
                 BUFFER_GROUP,
                 0,
             )?;
         };
         let mut buffers = Self { entries, bytes, tail: 0 };
-        (0..BUFFERS).for_each(|buffer| buffers.put(buffer));
+        (0..INPUT_BUFFER_COUNT).for_each(|buffer| buffers.put(buffer));
         Ok(buffers)
     }
 
     fn bytes(&mut self, input: &InputChunk) -> &mut [u8] {
         assert!(
-            input.buffer < BUFFERS && input.len <= BUFFER_SIZE,
+            input.buffer < INPUT_BUFFER_COUNT && input.len <= INPUT_BUFFER_BYTES,
             "the kernel returns what it was given"
         );
         // SAFETY: the assertion keeps this within `bytes`. The kernel handed this buffer out, and
@@ -501,9 +505,9 @@ impl InputBuffers {
         // which entries' setters leave alone.
         unsafe {
             let address = self.bytes.start.add(usize::from(buffer) * BUFFER_STRIDE);
-            let entry = &mut *base.add(usize::from(self.tail & (BUFFERS - 1)));
+            let entry = &mut *base.add(usize::from(self.tail & (INPUT_BUFFER_COUNT - 1)));
             entry.set_addr(address.as_ptr() as u64);
-            entry.set_len(BUFFER_SIZE as u32);
+            entry.set_len(INPUT_BUFFER_BYTES as u32);
             entry.set_bid(buffer);
             self.tail = self.tail.wrapping_add(1);
             let shared: *const AtomicU16 = BufRingEntry::tail(base).cast();
@@ -578,7 +582,7 @@ mod tests {
         let mut ring = Ring::new().expect("a ring");
         let (local, mut peer) = UnixStream::pair().expect("a pair");
         ring.receive(CONN, local.as_fd());
-        for round in 0..2 * u32::from(BUFFERS) {
+        for round in 0..2 * u32::from(INPUT_BUFFER_COUNT) {
             let text = round.to_string();
             peer.write_all(text.as_bytes()).expect("room");
             let RingCompletion::Receive { tag, result: Ok(len), input: Some(input), more: true } =
@@ -587,7 +591,7 @@ mod tests {
                 panic!("round {round}")
             };
             assert!(tag.matches(CONN) && tag.index == CONN.index && len == text.len());
-            assert_eq!(ring.bytes(&input), text.as_bytes());
+            assert_eq!(ring.input_bytes(&input), text.as_bytes());
             ring.return_buffer(input);
         }
         drop(peer);
@@ -603,8 +607,9 @@ mod tests {
         // returned.
         let mut ring = Ring::new().expect("a ring");
         let (local, mut peer) = UnixStream::pair().expect("a pair");
-        let sent: Vec<u8> = (0..u32::from(BUFFERS) + 44).flat_map(u32::to_le_bytes).collect();
-        let (one_each, beyond) = sent.split_at(4 * usize::from(BUFFERS));
+        let sent: Vec<u8> =
+            (0..u32::from(INPUT_BUFFER_COUNT) + 44).flat_map(u32::to_le_bytes).collect();
+        let (one_each, beyond) = sent.split_at(4 * usize::from(INPUT_BUFFER_COUNT));
         let (mut received, mut held) = (Vec::new(), Vec::new());
         ring.receive(CONN, local.as_fd());
         for chunk in one_each.chunks(4) {
@@ -613,7 +618,7 @@ mod tests {
             let RingCompletion::Receive { input: Some(input), .. } = await_next(&mut ring) else {
                 panic!("a piece comes")
             };
-            received.extend_from_slice(ring.bytes(&input));
+            received.extend_from_slice(ring.input_bytes(&input));
             held.push(input);
         }
         peer.write_all(beyond).expect("room");
@@ -627,7 +632,7 @@ mod tests {
             let RingCompletion::Receive { input: Some(input), .. } = await_next(&mut ring) else {
                 panic!("the rest comes")
             };
-            received.extend_from_slice(ring.bytes(&input));
+            received.extend_from_slice(ring.input_bytes(&input));
             ring.return_buffer(input);
         }
         assert_eq!(received, sent);

@@ -18,7 +18,7 @@ use socket2::SockRef;
 use crate::{core::connection::socket_io::SocketIo, origin::ConnId};
 
 /// Maximum number of parts in one system call: 4 MB of a string, more than a socket buffer holds.
-const PARTS_MAX: usize = 66;
+const IO_VECTORS_MAX: usize = 66;
 
 /// The sockets, by connection index.
 #[derive(Clone, Debug, Default)]
@@ -68,7 +68,7 @@ impl DirectSockets {
 impl SocketIo for DirectSockets {
     fn send(&self, conn: ConnId, parts: &[&[u8]]) -> usize {
         let slices: Vec<IoSlice<'_>> =
-            parts.iter().take(PARTS_MAX).map(|part| IoSlice::new(part)).collect();
+            parts.iter().take(IO_VECTORS_MAX).map(|part| IoSlice::new(part)).collect();
         let flags = libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL;
         // If it is full or broken, the core finds out when it sends the rest.
         self.with_socket(conn, |fd| {

@@ -55,14 +55,14 @@ use crate::{
     shared::faults::FaultInjector,
 };
 
-const SYNC: u32 = 1 << 24;
-const GROW: u32 = 2 << 24;
+const SYNC_TAG: u32 = 1 << 24;
+const GROW_TAG: u32 = 2 << 24;
 // Checkpoints use the number in between.
-const PUNCH: u32 = 4 << 24;
-const _: () = assert!(GROW < CHECKPOINT_TAG && CHECKPOINT_TAG < PUNCH);
-const READ: u32 = 5 << 24;
-/// Masks the kind of an operation, from [`SYNC`] upwards. The lower bits are the index of a write's
-/// piece.
+const PUNCH_TAG: u32 = 4 << 24;
+const _: () = assert!(GROW_TAG < CHECKPOINT_TAG && CHECKPOINT_TAG < PUNCH_TAG);
+const READ_TAG: u32 = 5 << 24;
+/// Masks the kind of an operation, from [`SYNC_TAG`] upwards. The lower bits are the index of a
+/// write's piece.
 const KIND_MASK: u32 = !0 << 24;
 
 /// Writes of at least this size bypass the page cache even if no sync is awaited. They hold many
@@ -96,8 +96,8 @@ pub(super) struct PoolIo {
     growth_file: File,
     /// The number of started writes that do not sync themselves, and how many of them a sync has
     /// covered. Writes from before startup count as one.
-    unsynced: u64,
-    unsynced_covered: u64,
+    plain_writes: u64,
+    plain_writes_synced: u64,
     write: Option<PendingWrite>,
     sync: Option<PendingSync>,
     growth: Option<PendingGrowth>,
@@ -111,13 +111,13 @@ pub(super) struct PoolIo {
 struct PendingWrite {
     pieces: Vec<WriteRange>,
     /// A sync must follow it.
-    is_synced: bool,
+    needs_sync: bool,
     /// Its operations in flight bypass the page cache.
     is_direct: bool,
     /// They also sync themselves.
     syncs_itself: bool,
     /// It must go through the page cache.
-    is_cached: bool,
+    must_use_cache: bool,
     in_flight: usize,
     no_progress: u32,
     error: Option<i32>,
@@ -148,9 +148,9 @@ struct PendingSync {
     /// It is in flight at the end of a chain of writes.
     is_linked: bool,
     /// How many of the writes that do not sync themselves it covers.
-    covers: u64,
+    covered_writes: u64,
     fault: Option<i32>,
-    time: Box<Timespec>,
+    delay: Box<Timespec>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -170,8 +170,8 @@ enum SyncState {
 struct PendingGrowth {
     ranges: Vec<Range<u64>>,
     /// The current step's range, and the offset up to which it is zeroed.
-    at: usize,
-    done: u64,
+    range_index: usize,
+    zeroed_until: u64,
     step: GrowthStep,
     fault: Option<i32>,
     zeros: Box<[u8]>,
@@ -193,7 +193,7 @@ impl PoolIo {
             tracing::debug!("The pool of core {} cannot be written with O_DIRECT", core.0);
         }
         let finished = VecDeque::new();
-        let (unsynced, unsynced_covered) = (1, 0);
+        let (plain_writes, plain_writes_synced) = (1, 0);
         let (write, sync, growth, punch) = (None, None, None, None);
         let scrub_reader = ScrubReader::new(&file);
         Self {
@@ -201,8 +201,8 @@ impl PoolIo {
             file,
             direct,
             growth_file,
-            unsynced,
-            unsynced_covered,
+            plain_writes,
+            plain_writes_synced,
             write,
             sync,
             growth,
@@ -239,10 +239,10 @@ impl PoolIo {
                 let pieces = ranges.iter().map(piece).collect();
                 self.write = Some(PendingWrite {
                     pieces,
-                    is_synced: sync,
+                    needs_sync: sync,
                     is_direct: false,
                     syncs_itself: false,
-                    is_cached: false,
+                    must_use_cache: false,
                     in_flight: 0,
                     no_progress: 0,
                     error: None,
@@ -283,15 +283,15 @@ impl PoolIo {
         let fault = faults.growth_error(self.core);
         let fault = fault.or(lacks_space.then_some(libc::ENOSPC));
         if fault.is_some() {
-            ring.nop(GROW);
+            ring.nop(GROW_TAG);
         } else {
-            ring.allocate(GROW, self.growth_file.as_raw_fd(), &allocation_range(&ranges[0]));
+            ring.allocate(GROW_TAG, self.growth_file.as_raw_fd(), &allocation_range(&ranges[0]));
         }
         let zeros = vec![0; ZERO_CHUNK_BYTES].into_boxed_slice();
         self.growth = Some(PendingGrowth {
             ranges,
-            at: 0,
-            done: 0,
+            range_index: 0,
+            zeroed_until: 0,
             step: GrowthStep::Allocating,
             fault,
             zeros,
@@ -307,10 +307,10 @@ impl PoolIo {
         faults: &FaultInjector,
     ) {
         match operation & KIND_MASK {
-            SYNC => self.sync_completed(result.map(drop), ring),
-            GROW => self.growth_completed(result, ring),
-            PUNCH => self.punch_completed(result.map(drop), ring),
-            READ => return self.scrub_reader.on_completion(result, ring),
+            SYNC_TAG => self.sync_completed(result.map(drop), ring),
+            GROW_TAG => self.growth_completed(result, ring),
+            PUNCH_TAG => self.punch_completed(result.map(drop), ring),
+            READ_TAG => return self.scrub_reader.on_completion(result, ring),
             _ => self.piece_completed(operation as usize, result),
         }
         self.advance(ring, faults);
@@ -360,24 +360,24 @@ impl PoolIo {
         let write = self.write.as_mut().expect("a write goes on");
         let fault = faults.write_error(self.core);
         let pieces = write.pieces.iter().filter(|piece| piece.left > 0).count();
-        let can_sync = write.is_synced
+        let can_sync = write.needs_sync
             && fault.is_none()
             && faults.sync_error(self.core).is_none()
             && faults.sync_delay_ms(self.core) == 0;
         let is_aligned = || write.pieces.iter().all(WriteRange::is_aligned);
-        let is_worthwhile = write.is_synced
+        let is_worthwhile = write.needs_sync
             || write.pieces.iter().map(|piece| piece.left).sum::<u64>() >= DIRECT_BYTES_MIN;
         let mut direct = self.direct.as_mut().filter(|direct| {
             is_worthwhile
-                && !write.is_cached
+                && !write.must_use_cache
                 && pieces <= direct::PIECES_MAX
                 && !direct.is_unsupported
                 && is_aligned()
         });
-        let is_clean = self.unsynced == self.unsynced_covered;
+        let is_all_synced = self.plain_writes == self.plain_writes_synced;
         write.is_direct = direct.is_some();
-        write.syncs_itself = write.is_direct && can_sync && is_clean;
-        self.unsynced += u64::from(!write.syncs_itself);
+        write.syncs_itself = write.is_direct && can_sync && is_all_synced;
+        self.plain_writes += u64::from(!write.syncs_itself);
         let links =
             !write.is_direct && can_sync && pieces <= CHAIN_MAX && ring.reserve_entries(pieces + 1);
         let mut nth = 0..;
@@ -399,16 +399,17 @@ impl PoolIo {
             }
         }
         if links {
-            ring.sync(SYNC, self.file.as_raw_fd());
+            ring.sync(SYNC_TAG, self.file.as_raw_fd());
             let sync = self.sync.as_mut().expect("to follow the write");
-            (sync.state, sync.is_linked, sync.covers) = (SyncState::InFlight, true, self.unsynced);
+            (sync.state, sync.is_linked, sync.covered_writes) =
+                (SyncState::InFlight, true, self.plain_writes);
         }
     }
 
     /// Injects a short write of half of the first piece.
     fn inject_short_write(&mut self, ring: &mut Ring) {
         let fd = self.fd();
-        self.unsynced += 1;
+        self.plain_writes += 1;
         let write = self.write.as_mut().expect("a write begins");
         if let Some(piece) = write.pieces.first() {
             let len = piece.left.min(WRITE_BYTES_MAX) as u32;
@@ -442,7 +443,7 @@ impl PoolIo {
             }
             // The error may be the write's or its sync's. A write through the page cache shows
             // which.
-            Err(libc::ENOSPC | libc::EDQUOT) if write.syncs_itself => write.is_cached = true,
+            Err(libc::ENOSPC | libc::EDQUOT) if write.syncs_itself => write.must_use_cache = true,
             // Cancelled because the previous write in the chain was short or failed, or spurious.
             // Retry.
             Ok(0) | Err(libc::ECANCELED | libc::EINTR | libc::EAGAIN) => {
@@ -460,21 +461,21 @@ impl PoolIo {
         if sync.state == SyncState::Delayed {
             sync.state = SyncState::InFlight;
             match sync.fault {
-                Some(_) => ring.nop(SYNC),
-                None => ring.sync(SYNC, self.file.as_raw_fd()),
+                Some(_) => ring.nop(SYNC_TAG),
+                None => ring.sync(SYNC_TAG, self.file.as_raw_fd()),
             }
             return;
         }
         // A sync that did not certainly follow the writes proves nothing.
-        let is_early = self.write.as_ref().is_some_and(|write| write.is_synced);
-        let was_cut = std::mem::take(&mut sync.is_linked) && ring.was_chain_cut();
+        let is_early = self.write.as_ref().is_some_and(|write| write.needs_sync);
+        let was_split = std::mem::take(&mut sync.is_linked) && ring.take_chain_was_split();
         sync.state = match sync.fault.take().map_or(result, Err) {
             Err(libc::ECANCELED | libc::EINTR | libc::EAGAIN) => SyncState::Due,
-            Ok(()) if is_early || was_cut => SyncState::Due,
+            Ok(()) if is_early || was_split => SyncState::Due,
             finished => SyncState::Completed(finished),
         };
         if sync.state == SyncState::Completed(Ok(())) {
-            self.unsynced_covered = self.unsynced_covered.max(sync.covers);
+            self.plain_writes_synced = self.plain_writes_synced.max(sync.covered_writes);
         }
     }
 
@@ -493,7 +494,7 @@ impl PoolIo {
             } else if write.in_flight == 0 && chain_is_over {
                 match write.error {
                     Some(code) => {
-                        if write.is_synced {
+                        if write.needs_sync {
                             self.sync = None;
                         }
                         self.write = None;
@@ -503,7 +504,7 @@ impl PoolIo {
                 }
             }
         }
-        if self.write.as_ref().is_some_and(|write| write.is_synced) {
+        if self.write.as_ref().is_some_and(|write| write.needs_sync) {
             return;
         }
         match self.sync.as_ref().map(|sync| sync.state) {
@@ -521,15 +522,16 @@ impl PoolIo {
         let sync = self.sync.as_mut().expect("a sync begins");
         let delay_ms = faults.sync_delay_ms(self.core);
         sync.fault = faults.sync_error(self.core);
-        sync.covers = if self.write.is_some() { self.unsynced_covered } else { self.unsynced };
+        sync.covered_writes =
+            if self.write.is_some() { self.plain_writes_synced } else { self.plain_writes };
         if delay_ms > 0 {
-            *sync.time = Timespec::from(std::time::Duration::from_millis(delay_ms));
+            *sync.delay = Timespec::from(std::time::Duration::from_millis(delay_ms));
             sync.state = SyncState::Delayed;
             // SAFETY: the timespec is boxed, and kept until the sync has ended.
-            unsafe { ring.sleep(SYNC, &raw const *sync.time) };
+            unsafe { ring.sleep(SYNC_TAG, &raw const *sync.delay) };
         } else {
             sync.state = SyncState::InFlight;
-            if sync.fault.is_some() { ring.nop(SYNC) } else { ring.sync(SYNC, fd) }
+            if sync.fault.is_some() { ring.nop(SYNC_TAG) } else { ring.sync(SYNC_TAG, fd) }
         }
     }
 
@@ -538,10 +540,12 @@ impl PoolIo {
         let fd = self.growth_file.as_raw_fd();
         match (growth.fault.take().map_or(result, Err), growth.step) {
             (Err(libc::EINTR | libc::EAGAIN), GrowthStep::Allocating) => {}
-            (Err(libc::EINTR | libc::EAGAIN), GrowthStep::Syncing) => return ring.sync(GROW, fd),
+            (Err(libc::EINTR | libc::EAGAIN), GrowthStep::Syncing) => {
+                return ring.sync(GROW_TAG, fd);
+            }
             // If the file system cannot preallocate, writing the zeros allocates the space.
-            (Ok(_) | Err(libc::EOPNOTSUPP), GrowthStep::Allocating) => growth.at += 1,
-            (Ok(written @ 1..), GrowthStep::Zeroing) => growth.done += written as u64,
+            (Ok(_) | Err(libc::EOPNOTSUPP), GrowthStep::Allocating) => growth.range_index += 1,
+            (Ok(written @ 1..), GrowthStep::Zeroing) => growth.zeroed_until += written as u64,
             (Err(libc::EINTR | libc::EAGAIN), GrowthStep::Zeroing) => {}
             (Ok(_), GrowthStep::Zeroing) => return self.end_growth(Err(libc::ENOSPC)),
             // Nobody reads the zeros, and they occupy large folios in the page cache, each of which
@@ -549,7 +553,7 @@ impl PoolIo {
             // advice.
             (Ok(_), GrowthStep::Syncing) => {
                 growth.step = GrowthStep::DroppingCache;
-                return ring.drop_cache(GROW, fd, &(growth.ranges[0].start..growth.end()));
+                return ring.drop_cache(GROW_TAG, fd, &(growth.ranges[0].start..growth.end()));
             }
             (_, GrowthStep::DroppingCache) => return self.end_growth(Ok(())),
             (Err(code), _) => return self.end_growth(Err(code)),
@@ -563,7 +567,7 @@ impl PoolIo {
             .as_ref()
             .and_then(|ranges| ranges.last())
             .expect("something is to be punched");
-        ring.punch_hole(PUNCH, self.growth_file.as_raw_fd(), next);
+        ring.punch_hole(PUNCH_TAG, self.growth_file.as_raw_fd(), next);
     }
 
     fn punch_completed(&mut self, result: Result<(), i32>, ring: &mut Ring) {
@@ -593,27 +597,28 @@ impl PendingGrowth {
     /// Allocates or zeroes the next range, or syncs.
     fn advance(&mut self, fd: RawFd, ring: &mut Ring) {
         if self.step == GrowthStep::Allocating {
-            match self.ranges.get(self.at) {
-                Some(range) => return ring.allocate(GROW, fd, &allocation_range(range)),
+            match self.ranges.get(self.range_index) {
+                Some(range) => return ring.allocate(GROW_TAG, fd, &allocation_range(range)),
                 None => {
-                    (self.step, self.at, self.done) =
+                    (self.step, self.range_index, self.zeroed_until) =
                         (GrowthStep::Zeroing, 0, self.ranges[0].start);
                 }
             }
         }
-        if self.done == self.ranges[self.at].end {
-            self.at += 1;
-            match self.ranges.get(self.at) {
-                Some(range) => self.done = range.start,
+        if self.zeroed_until == self.ranges[self.range_index].end {
+            self.range_index += 1;
+            match self.ranges.get(self.range_index) {
+                Some(range) => self.zeroed_until = range.start,
                 None => {
                     self.step = GrowthStep::Syncing;
-                    return ring.sync(GROW, fd);
+                    return ring.sync(GROW_TAG, fd);
                 }
             }
         }
-        let len = (self.ranges[self.at].end - self.done).min(ZERO_CHUNK_BYTES as u64) as u32;
+        let len = (self.ranges[self.range_index].end - self.zeroed_until)
+            .min(ZERO_CHUNK_BYTES as u64) as u32;
         // SAFETY: the growth owns the zeros, and stays in place until this completion.
-        unsafe { ring.write(GROW, fd, self.done, (self.zeros.as_ptr(), len), false) };
+        unsafe { ring.write(GROW_TAG, fd, self.zeroed_until, (self.zeros.as_ptr(), len), false) };
     }
 }
 

@@ -38,16 +38,16 @@ use super::{
 };
 
 /// The memory limit of an interpreter while a script runs. Beyond it, the script fails.
-pub(super) const MEMORY_MAX: usize = 1 << 30;
+pub(super) const MEMORY_BYTES_MAX: usize = 1 << 30;
 /// The GC pause: the heap size that triggers a collection, in percent of the live data. Most live
 /// data is the same in every run, so collecting more often would only cost time.
-const GROWTH_PERCENT: i32 = 400;
-/// The same for an interpreter that uses more than [`LARGE_BYTES`].
-const GROWTH_PERCENT_LARGE: i32 = 200;
+const GC_PAUSE_PERCENT: i32 = 400;
+/// The same for an interpreter that uses more than [`LARGE_ENGINE_BYTES`].
+const GC_PAUSE_PERCENT_LARGE: i32 = 200;
 /// An interpreter above this size is not reused for the next script.
-const LARGE_BYTES: usize = 64 << 20;
+const LARGE_ENGINE_BYTES: usize = 64 << 20;
 /// Values up to this size are created without the memory limit, which is faster.
-const SMALL_BYTES: usize = 64 << 10;
+const SMALL_VALUE_BYTES: usize = 64 << 10;
 /// The address space of the coroutine's stack. Only the used part takes memory. It must hold 200
 /// nested C calls plus the deepest pattern or JSON document, even with the large frames of a debug
 /// build.
@@ -55,9 +55,9 @@ const STACK_BYTES: usize = 64 << 20;
 /// The maximum length of a `redis.log` message. The rest is dropped.
 const LOG_BYTES_MAX: usize = 1 << 20;
 /// The number of instructions between two clock checks.
-const HOOK_EVERY: u32 = 10_000;
+const HOOK_INSTRUCTIONS: u32 = 10_000;
 /// How long a script computes before it yields to its core.
-const SLICE_NS: u64 = 500_000;
+const TIME_SLICE_NS: u64 = 500_000;
 /// The maximum compiled scripts that an interpreter caches.
 const COMPILED_MAX: usize = 1000;
 /// How long a library's source may run while it is loaded, as in Redis.
@@ -177,7 +177,7 @@ impl ScriptEngine {
     fn try_new(clock: fn() -> u64) -> mlua::Result<Self> {
         let lua =
             Lua::new_with(StdLib::TABLE | StdLib::STRING | StdLib::MATH, LuaOptions::default())?;
-        lua.gc_set_mode(GcMode::Incremental(GcIncParams::default().pause(GROWTH_PERCENT)));
+        lua.gc_set_mode(GcMode::Incremental(GcIncParams::default().pause(GC_PAUSE_PERCENT)));
         let signals = Rc::new(EngineSignals {
             buffers: CallBuffers::default(),
             is_resp3: Cell::new(false),
@@ -190,14 +190,17 @@ impl ScriptEngine {
         let prelude = lua.load(include_str!("prelude.lua")).set_name("@prelude");
         let (run_script, load_library, run_function) = prelude.call((natives,))?;
         lua.set_app_data(signals.clone());
-        lua.set_global_hook(HookTriggers::new().every_nth_instruction(HOOK_EVERY), |lua, _| {
-            if lua.used_memory() > LARGE_BYTES {
-                let pause = GcIncParams::default().pause(GROWTH_PERCENT_LARGE);
-                lua.gc_set_mode(GcMode::Incremental(pause));
-            }
-            yield_if_due(lua)?;
-            Ok(VmState::Continue)
-        })?;
+        lua.set_global_hook(
+            HookTriggers::new().every_nth_instruction(HOOK_INSTRUCTIONS),
+            |lua, _| {
+                if lua.used_memory() > LARGE_ENGINE_BYTES {
+                    let pause = GcIncParams::default().pause(GC_PAUSE_PERCENT_LARGE);
+                    lua.gc_set_mode(GcMode::Incremental(pause));
+                }
+                yield_if_due(lua)?;
+                Ok(VmState::Continue)
+            },
+        )?;
         let (fiber_lua, shared_signals) = (lua.clone(), signals.clone());
         let stack = DefaultStack::new(STACK_BYTES).map_err(Error::external)?;
         let fiber = Coroutine::with_stack(stack, move |yielder, first| {
@@ -223,8 +226,8 @@ impl ScriptEngine {
 
     /// Whether a script has left so much garbage that a new interpreter is cheaper.
     #[must_use]
-    pub fn is_large(&self) -> bool {
-        self.memory() > LARGE_BYTES
+    pub fn is_too_large_to_reuse(&self) -> bool {
+        self.memory() > LARGE_ENGINE_BYTES
     }
 
     /// Compiles a script.
@@ -306,8 +309,8 @@ impl ScriptEngine {
     }
 
     /// Starts a new time slice for the running script.
-    pub fn begin_slice(&self) {
-        self.signals.yield_at_ns.set((self.signals.clock)() + SLICE_NS);
+    pub fn begin_time_slice(&self) {
+        self.signals.yield_at_ns.set((self.signals.clock)() + TIME_SLICE_NS);
     }
 
     /// Resumes the script, with the reply to its pending call if it has one.
@@ -368,7 +371,7 @@ impl ScriptEngine {
         self.start(move |_, _| load(&lua, &prelude, &source)).map_err(LibraryError::Start)?;
         let until_ns = (self.signals.clock)() + LOAD_MAX_NS;
         let step = loop {
-            self.begin_slice();
+            self.begin_time_slice();
             match self.resume_script(None) {
                 ScriptStep::Yielded if (self.signals.clock)() >= until_ns => {
                     break self.stop("ERR FUNCTION LOAD timeout");
@@ -392,8 +395,8 @@ impl ScriptEngine {
 }
 
 /// Bytes that a script may still allocate.
-pub(super) fn free_memory(lua: &Lua) -> usize {
-    MEMORY_MAX.saturating_sub(lua.used_memory())
+pub(super) fn remaining_memory(lua: &Lua) -> usize {
+    MEMORY_BYTES_MAX.saturating_sub(lua.used_memory())
 }
 
 /// Lets the core do other work if the running script has used up its time slice.
@@ -415,12 +418,12 @@ pub(super) fn create_values<T>(
     bytes: usize,
     make: impl FnOnce() -> mlua::Result<T>,
 ) -> mlua::Result<T> {
-    if bytes > SMALL_BYTES || lua.used_memory() > MEMORY_MAX / 2 {
+    if bytes > SMALL_VALUE_BYTES || lua.used_memory() > MEMORY_BYTES_MAX / 2 {
         return make();
     }
     lua.set_memory_limit(0)?;
     let created = make();
-    lua.set_memory_limit(MEMORY_MAX)?;
+    lua.set_memory_limit(MEMORY_BYTES_MAX)?;
     created
 }
 
@@ -434,7 +437,7 @@ fn compile(lua: &Lua, source: &[u8], name: &str) -> Result<Function, EngineError
     let source = code_start.map_or(&[][..], |code_start| &source[code_start..]);
     let chunk = lua.load(source).set_name(name).set_mode(ChunkMode::Text);
     // The limit also prevents the lexer's 32-bit lengths from overflowing.
-    let compiled = lua.set_memory_limit(MEMORY_MAX).and_then(|limit_before| {
+    let compiled = lua.set_memory_limit(MEMORY_BYTES_MAX).and_then(|limit_before| {
         let compiled = chunk.into_function();
         lua.set_memory_limit(limit_before).and(compiled)
     });
@@ -474,7 +477,7 @@ fn registered_functions(functions: &Table) -> mlua::Result<Vec<LibraryFunction>>
         // Many functions may share one string in Lua, but here each gets a copy.
         let description: Option<String> = created.get("description")?;
         description_bytes += description.as_ref().map_or(0, String::len);
-        if description_bytes > MEMORY_MAX {
+        if description_bytes > MEMORY_BYTES_MAX {
             return Err(Error::external("not enough memory"));
         }
         list.push(LibraryFunction::new(name, description, &flags));
@@ -512,15 +515,15 @@ fn fiber_main(
     // If the functions cannot be allocated, the coroutine ends, and every script fails.
     let _ended = lua.scope(|scope| {
         // If a call names no command, its error belongs to the script and not to a command.
-        let raises = scope.create_function(|lua, is_command: bool| match reply()? {
+        let call_result = scope.create_function(|lua, is_command: bool| match reply()? {
             Resp::Error(line) => Err(errors::error_line(line, is_command)),
             reply => values::read(lua, &reply, signals.is_resp3.get()),
         })?;
-        let returns = scope.create_function(|lua, is_command: bool| {
+        let pcall_result = scope.create_function(|lua, is_command: bool| {
             let reply = reply()?;
             let value = values::read(lua, &reply, signals.is_resp3.get())?;
             if let (Value::Table(table), Resp::Error(_), true) = (&value, reply, is_command) {
-                table.raw_set(errors::IS_COUNTED, true)?;
+                table.raw_set(errors::IS_COUNTED_FIELD, true)?;
             }
             Ok(value)
         })?;
@@ -530,7 +533,7 @@ fn fiber_main(
         })?;
         lua.set_named_registry_value("pause", pause)?;
         let calls = CallBridge { buffers: &signals.buffers, suspend_for_call: &suspend_for_call };
-        calls.with_call_functions(lua, [raises, returns], |call, pcall| {
+        calls.with_call_functions(lua, [call_result, pcall_result], |call, pcall| {
             let mut input = first;
             while let ResumeInput::Begin(work) = input {
                 input = yielder.suspend(run(lua, signals, || work(call, pcall))?);
@@ -548,7 +551,7 @@ fn run(
 ) -> mlua::Result<ScriptStep> {
     // Set the limit only while it runs: under a limit, each of our values is created in a protected
     // call.
-    lua.set_memory_limit(MEMORY_MAX)?;
+    lua.set_memory_limit(MEMORY_BYTES_MAX)?;
     let done = work();
     lua.set_memory_limit(0)?;
     // A large reply buffer is not retained for the next script.

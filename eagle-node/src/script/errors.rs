@@ -10,7 +10,7 @@ use super::ScriptStep;
 
 /// The field of an error table that marks the error as already counted in the stats. As in Redis,
 /// scripts can read and set it.
-pub(super) const IS_COUNTED: &str = "ignore_error_stats_update";
+pub(super) const IS_COUNTED_FIELD: &str = "ignore_error_stats_update";
 
 /// An error line, such as the reply to a command that a script has called.
 #[derive(Debug)]
@@ -130,7 +130,7 @@ pub(super) fn to_error_table(lua: &Lua, error: Value, line_number: Option<usize>
         let table = lua.create_table()?;
         table.raw_set("err", lua.create_string(text)?)?;
         if is_counted {
-            table.raw_set(IS_COUNTED, true)?;
+            table.raw_set(IS_COUNTED_FIELD, true)?;
         }
         table.raw_set("line", line_number)?;
         Ok(table)
@@ -140,7 +140,7 @@ pub(super) fn to_error_table(lua: &Lua, error: Value, line_number: Option<usize>
 
 /// Whether an error table is marked as already counted in the stats.
 pub(super) fn is_counted(table: &Table) -> bool {
-    table.raw_get::<bool>(IS_COUNTED).unwrap_or(false)
+    table.raw_get::<bool>(IS_COUNTED_FIELD).unwrap_or(false)
 }
 
 /// Converts a Lua error table to a failure.

@@ -24,16 +24,16 @@ pub struct LibraryFunction {
     /// Its description.
     pub description: Option<String>,
     /// Its declared flags.
-    pub declared: ScriptFlags,
+    pub declared_flags: ScriptFlags,
 }
 
 impl LibraryFunction {
     pub(super) fn new(name: String, description: Option<String>, flags: &[String]) -> Self {
-        let declared = flags
+        let declared_flags = flags
             .iter()
             .filter_map(|flag| ScriptFlags::find(flag))
             .fold(ScriptFlags::default(), ScriptFlags::union);
-        Self { name, description, declared }
+        Self { name, description, declared_flags }
     }
 }
 

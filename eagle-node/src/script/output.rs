@@ -5,7 +5,7 @@
 
 use mlua::{Error, Lua, LuaString, Result};
 
-use super::engine::{create_values, free_memory, yield_if_due};
+use super::engine::{create_values, remaining_memory, yield_if_due};
 
 /// The number of writes between two clock checks.
 const WRITES_PER_CHECK: u32 = 4096;
@@ -21,7 +21,7 @@ pub(super) struct OutputBuffer<'l> {
 impl<'l> OutputBuffer<'l> {
     /// An empty buffer. It may take half of the free memory, since Lua gets a copy at the end.
     pub(super) fn new(lua: &'l Lua) -> Self {
-        Self { lua, bytes: Vec::with_capacity(256), len_max: free_memory(lua) / 2, writes: 0 }
+        Self { lua, bytes: Vec::with_capacity(256), len_max: remaining_memory(lua) / 2, writes: 0 }
     }
 
     pub(super) fn len(&self) -> usize {

@@ -10,7 +10,7 @@ use ahash::AHashMap;
 use eagle_resp::Reply;
 use mlua::{LuaString, Table, Value};
 
-use super::{engine::MEMORY_MAX, errors::is_counted};
+use super::{engine::MEMORY_BYTES_MAX, errors::is_counted};
 
 /// The maximum nesting of tables in a reply.
 const DEPTH_MAX: usize = 100;
@@ -177,7 +177,8 @@ impl ReplyWriter<'_, '_> {
     /// `None` if the reply is too large for Lua's limit, or for the client's.
     fn charge(&mut self, size: usize) -> Option<()> {
         if size > self.remaining {
-            ReplySizer { remaining: MEMORY_MAX, sizes: AHashMap::new() }.measure(self.root, 0)?;
+            ReplySizer { remaining: MEMORY_BYTES_MAX, sizes: AHashMap::new() }
+                .measure(self.root, 0)?;
             self.remaining = usize::MAX;
         }
         self.remaining -= size;

@@ -46,7 +46,7 @@ pub(super) struct CallBuffers {
 impl CallBuffers {
     /// Retains a call's argument buffer for the next call.
     pub(super) fn recycle_args(&self, mut args: OwnedArgs) {
-        if args.memory() <= RETAINED_BYTES_MAX {
+        if args.memory_bytes() <= RETAINED_BYTES_MAX {
             args.clear();
             self.args.set(args);
         }
@@ -81,7 +81,7 @@ impl CallBridge<'_> {
         // when `self` goes away.
         let handle = lua.create_table_with_capacity(1, 0)?;
         handle.raw_set(1, mlua::LightUserData(ptr::from_ref(self).cast_mut().cast()))?;
-        let [raises, returns] = fallbacks.map(|fallback| {
+        let [call_function, pcall_function] = fallbacks.map(|fallback| {
             // SAFETY: the two arguments are on the stack, and become the upvalues.
             unsafe {
                 lua.exec_raw::<Function>((&handle, fallback), |state| {
@@ -89,7 +89,7 @@ impl CallBridge<'_> {
                 })
             }
         });
-        let result = run(&raises?, &returns?);
+        let result = run(&call_function?, &pcall_function?);
         handle.raw_set(1, false).expect("the table has this slot");
         result
     }

@@ -20,7 +20,7 @@ use super::{
 };
 
 /// The maximum size of an integer. Only 8 of its bytes are significant.
-const INTEGER_MAX: usize = 32;
+const INTEGER_BYTES_MAX: usize = 32;
 /// The largest alignment that a C struct needs on this platform.
 const ALIGN_MAX: usize = 8;
 
@@ -87,10 +87,10 @@ impl<'f> FormatParser<'f> {
                 b'h' | b'H' => integer(2),
                 b'l' | b'L' | b'T' => integer(8),
                 b'i' | b'I' => match self.size(4)? {
-                    len @ ..=INTEGER_MAX => integer(len),
+                    len @ ..=INTEGER_BYTES_MAX => integer(len),
                     len => {
                         return Err(Error::runtime(format!(
-                            "integral size {len} is larger than limit of {INTEGER_MAX}"
+                            "integral size {len} is larger than limit of {INTEGER_BYTES_MAX}"
                         )));
                     }
                 },
@@ -144,12 +144,12 @@ fn pack(args: &LuaArgs<'_>, out: &mut OutputBuffer<'_>) -> Result<()> {
     let spec = spec.as_bytes();
     let (mut format, mut at) = (FormatParser::new(&spec), 2);
     while let Some(item) = format.next(args)? {
-        out.put(&[0; INTEGER_MAX][..format.padding_before(out.len(), item)])?;
+        out.put(&[0; INTEGER_BYTES_MAX][..format.padding_before(out.len(), item)])?;
         match item {
             FormatItem::Integer { len, .. } => {
                 let number = args.number(at)?;
                 let raw = if number < 0.0 { number as i64 as u64 } else { number as u64 };
-                let mut bytes = [0; INTEGER_MAX];
+                let mut bytes = [0; INTEGER_BYTES_MAX];
                 bytes[..8].copy_from_slice(&raw.to_le_bytes());
                 format.put(&mut bytes[..len], out)?;
             }

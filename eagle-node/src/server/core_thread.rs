@@ -39,7 +39,7 @@ pub(super) struct CoreThreadArgs {
     pub(super) config: CoreConfig,
     pub(super) handles: NodeHandles,
     pub(super) mesh: CoreMesh<Box<PeerMessage>>,
-    pub(super) lending: CoreLender,
+    pub(super) lender: CoreLender,
     pub(super) cpus: CpuPlacement,
     pub(super) pool: Option<Pool>,
     pub(super) stats_reporter: Option<StatsReporter>,
@@ -54,7 +54,7 @@ impl CoreThreadArgs {
         if let Err(error) = self.cpus.bind_memory(core) {
             tracing::warn!("Core {core} cannot bind its memory to its NUMA node: {error}");
         }
-        let executor = LocalExecutorBuilder::new(Placement::Fixed(self.cpus.of_core(core).0))
+        let executor = LocalExecutorBuilder::new(Placement::Fixed(self.cpus.cpu_of_core(core).0))
             .io_memory(EXECUTOR_IO_BYTES)
             .preempt_timer(PREEMPT_TIMER)
             .make()
@@ -68,7 +68,7 @@ impl CoreThreadArgs {
             config,
             handles,
             mesh,
-            lending,
+            lender,
             pool,
             stats_reporter,
             publish_sender,
@@ -86,8 +86,8 @@ impl CoreThreadArgs {
             .map(|file| CheckpointFile::new(&pools::checkpoint_path(file.path())))
             .transpose()
             .map_err(|error| core_error(error.to_string()))?;
-        let at_once = shard.commits_immediately();
-        let commit = if at_once { CommitMode::Immediate } else { CommitMode::Reported };
+        let commits_immediately = shard.commits_immediately();
+        let commit = if commits_immediately { CommitMode::Immediate } else { CommitMode::Reported };
         log_pool(id.0, &shard);
         let core = Core::with_shard(&CoreConfig { commit, ..config }, shared, shard);
         let loaded = notifier(sender, |()| MainEvent::Loaded);
@@ -97,7 +97,7 @@ impl CoreThreadArgs {
             core,
             handles,
             mesh,
-            lending,
+            lender,
             request_shutdown: notifier(sender, MainEvent::Shutdown),
             on_loaded: Box::new(move || loaded(())),
             pool: pool.map(|((file, growth_file), checkpoint)| (file, growth_file, checkpoint)),
@@ -112,7 +112,7 @@ impl CoreThreadArgs {
             let _ = sender.send(MainEvent::Serving(id, thread));
         };
         let core = core_loop::run(parts, serving).map_err(|error| core_error(error.to_string()))?;
-        if core.is_settled() && !core.has_failed() && !core.is_recovering() {
+        if core.is_storage_settled() && !core.has_storage_failed() && !core.is_recovering() {
             pools::write_checkpoint(core.shard());
             persisted_cores.fetch_add(1, Ordering::AcqRel);
         }
@@ -147,7 +147,7 @@ fn open_shard(
     };
     opened.map_err(|error| match error {
         PoolError::Capacity { bytes_min, .. } => {
-            StartError::PoolSize { need_bytes: bytes_min * u64::from(config.cores) }
+            StartError::PoolSize { needed_bytes: bytes_min * u64::from(config.cores) }
         }
         error => StartError::Core { core: config.id.0, reason: error.to_string() },
     })
@@ -159,9 +159,10 @@ fn log_pool(core: u16, shard: &Shard) {
         return;
     };
     let path = file.path();
-    let node =
-        BlockDevice::of(path).node.map_or_else(String::new, |node| format!(", NUMA node {node}"));
-    match shard.domain() {
+    let node = BlockDevice::of(path)
+        .numa_node
+        .map_or_else(String::new, |node| format!(", NUMA node {node}"));
+    match shard.persistence_domain() {
         PersistenceDomain::Dax(write_back) => tracing::info!(
             "Pool of core {core}: {}, persistent memory (DAX, {}){node}: every commit is durable \
              at once",

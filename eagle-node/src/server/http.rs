@@ -129,7 +129,8 @@ impl AdminServer {
             );
             config.set_auto_value("admin-port", port);
         }
-        let system = |error| StartError::System { what: "start the admin port's thread", error };
+        let system =
+            |error| StartError::System { operation: "start the admin port's thread", error };
         let runtime =
             tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(system)?;
         let (report_sender, reports) = unbounded_channel();
@@ -206,7 +207,7 @@ fn listen_on_free_port(config: &Config) -> Result<(u16, Vec<TcpListener>), Start
 /// Whether the node itself uses this port for something else.
 fn is_reserved_port(config: &Config, port: u16) -> bool {
     const SHARDS_MAX: u16 = 1024;
-    let first = config.cluster.shard_ports;
+    let first = config.cluster.first_shard_port;
     [config.port, config.tls.port].contains(&port)
         || config.cluster.is_enabled && driver::bus_port_of(config).is_ok_and(|of| of == port)
         || first > 0 && (first..first.saturating_add(SHARDS_MAX)).contains(&port)
@@ -407,7 +408,7 @@ impl StatsCollector {
         view.now = source.clock.now();
         view.config = source.shared.config().1;
         view.is_draining = source.shutdown.draining.load(Ordering::Acquire);
-        view.rescues = source.shutdown.rescues.load(Ordering::Relaxed);
+        view.stuck_core_wakeups = source.shutdown.stuck_core_wakeups.load(Ordering::Relaxed);
         view.poll_duration = started.elapsed();
         for (core, since) in view.cores.iter_mut().zip(&self.outstanding_since) {
             core.unresponsive_for = since.map_or(Duration::ZERO, |since| since.elapsed());
@@ -439,7 +440,7 @@ impl StatsCollector {
         }
         view.cores[report.core.index()] = CoreView {
             metrics: Some(*report.stats),
-            taken_us: report.taken_us,
+            sampled_at_us: report.taken_us,
             unresponsive_for: Duration::ZERO,
         };
     }

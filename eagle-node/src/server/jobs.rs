@@ -36,7 +36,7 @@ pub(crate) struct JobContext {
     pub(crate) loopback: Arc<LoopbackListeners>,
     pub(crate) replica_controller: Arc<ReplicaController>,
     /// `None` outside a cluster.
-    pub(crate) control: Option<Arc<ClusterHandle>>,
+    pub(crate) cluster: Option<Arc<ClusterHandle>>,
     /// Migrates slots, in a cluster.
     pub(crate) migrator: Option<Arc<SlotMigrator>>,
     /// Runs offloaded commands: expensive ones that a core hands to a worker thread.
@@ -47,13 +47,13 @@ impl JobContext {
     pub(crate) fn new(
         loopback: Arc<LoopbackListeners>,
         replica_controller: ReplicaController,
-        control: Option<Arc<ClusterHandle>>,
+        cluster: Option<Arc<ClusterHandle>>,
         migrator: Option<Arc<SlotMigrator>>,
     ) -> Self {
         Self {
             loopback,
             replica_controller: Arc::new(replica_controller),
-            control,
+            cluster,
             migrator,
             offload_pool: Arc::default(),
         }
@@ -63,25 +63,25 @@ impl JobContext {
 impl SubmittedJob {
     /// Runs the job, inline or on its own thread, and notifies the core.
     pub(super) fn run(self, settings: &ProcessSettings<'_>, context: &JobContext) {
-        let Self { job: BackgroundJob { fan_out, task }, reply_to } = self;
+        let Self { job: BackgroundJob { fan_out: command_id, task }, reply_to } = self;
         if let JobTask::ConfigSet(configure) = &task {
             let result = settings.apply(configure).map(|()| 0).map_err(JobError::ConfigSet);
-            return send_result(&reply_to, settings.waker, fan_out, result);
+            return send_result(&reply_to, settings.waker, command_id, result);
         }
         if let JobTask::Offload(job) = task {
-            return offload(job, settings, &context.offload_pool, &reply_to, fan_out);
+            return offload(job, settings, &context.offload_pool, &reply_to, command_id);
         }
         if let JobTask::QueryNodes(requests) = task {
             let waker = settings.waker.clone();
-            return match &context.control {
-                Some(control) => {
+            return match &context.cluster {
+                Some(cluster) => {
                     let on_result = move |result: Result<(), _>| {
                         let result = result.map(|()| 0).map_err(JobError::NodeQuery);
-                        send_result(&reply_to, &waker, fan_out, result);
+                        send_result(&reply_to, &waker, command_id, result);
                     };
-                    control.send_searches(requests, Box::new(on_result));
+                    cluster.send_searches(requests, Box::new(on_result));
                 }
-                None => send_result(&reply_to, &waker, fan_out, Err(JobError::NoCluster)),
+                None => send_result(&reply_to, &waker, command_id, Err(JobError::NoCluster)),
             };
         }
         let (shared, waker, sender) =
@@ -89,10 +89,10 @@ impl SubmittedJob {
         let context = context.clone();
         let work = move || {
             let result = run_blocking_job(&task, &shared, &context);
-            send_result(&sender, &waker, fan_out, result);
+            send_result(&sender, &waker, command_id, result);
         };
         if let Err(error) = thread::Builder::new().name("job".to_owned()).spawn(work) {
-            send_result(&reply_to, settings.waker, fan_out, Err(JobError::NoThread(error)));
+            send_result(&reply_to, settings.waker, command_id, Err(JobError::NoThread(error)));
         }
     }
 }
@@ -113,7 +113,7 @@ fn run_blocking_job(
                 migrator.prepare_incoming(*id, *attempt)?;
             }
         }
-        JobTask::AwaitSlots(id) => {
+        JobTask::AwaitSlotMigration(id) => {
             if let Some(migrator) = &context.migrator {
                 migrator.wait_for_migration_end(*id)?;
             }
@@ -137,9 +137,9 @@ fn run_blocking_job(
                 migrate(loopback, shared, tls_proxy::connect, database.0, args, migrated)?;
             return Ok(i64::from(has_keys));
         }
-        JobTask::ChangeDefinitions(argv) => {
-            let Some(control) = &context.control else { return perform_file_job(task, shared) };
-            return Ok(index_definitions::change_in_cluster(shared, control, argv.as_args())?);
+        JobTask::ChangeIndexDefinitions(argv) => {
+            let Some(cluster) = &context.cluster else { return perform_file_job(task, shared) };
+            return Ok(index_definitions::change_in_cluster(shared, cluster, argv.as_args())?);
         }
         _ => return perform_file_job(task, shared),
     }
@@ -152,15 +152,15 @@ fn offload(
     settings: &ProcessSettings<'_>,
     pool: &OffloadPool,
     reply_to: &Sender<JobResult>,
-    fan_out: u32,
+    command_id: u32,
 ) {
     let (waker, sender) = (settings.waker.clone(), reply_to.clone());
     let work = Box::new(move || {
         job.run();
-        send_result(&sender, &waker, fan_out, Ok(0));
+        send_result(&sender, &waker, command_id, Ok(0));
     });
     if let Err(error) = pool.submit(usize::from(settings.handles.cores), work) {
-        send_result(reply_to, settings.waker, fan_out, Err(JobError::NoThread(error)));
+        send_result(reply_to, settings.waker, command_id, Err(JobError::NoThread(error)));
     }
 }
 
@@ -170,16 +170,16 @@ fn change_cluster(
     shared: &SharedState,
     cluster_change: &ClusterChange,
 ) -> Result<(), ClusterChangeError> {
-    let Some(control) = &context.control else {
+    let Some(cluster) = &context.cluster else {
         return Err(ClusterChangeError::Disabled);
     };
-    if let ClusterChange::Change(TopologyEntry::SlotMigrating { to, .. }) = cluster_change
+    if let ClusterChange::Propose(TopologyEntry::SlotMigrating { to, .. }) = cluster_change
         && let Some(migrator) = &context.migrator
         && let Err(reason) = migrator.send_libraries(*to, &mut Arc::default())
     {
         tracing::warn!("Node {to} has not got the function libraries of this node: {reason}");
     }
-    match control.submit_change(cluster_change.clone()) {
+    match cluster.submit_change(cluster_change.clone()) {
         Err(_) if is_already_applied(shared, cluster_change) => Ok(()),
         result => result,
     }
@@ -190,11 +190,11 @@ fn change_cluster(
 fn is_already_applied(shared: &SharedState, cluster_change: &ClusterChange) -> bool {
     let Some(view) = shared.cluster.view() else { return false };
     match cluster_change {
-        ClusterChange::Change(TopologyEntry::SlotAssign { slots, from: Some(from), to }) => {
+        ClusterChange::Propose(TopologyEntry::SlotAssign { slots, from: Some(from), to }) => {
             let has_expected_owner = |owner| to.map_or(owner != *from, |to| owner == to);
             slots.iter().all(|slot| view.topology.owner(slot).is_some_and(has_expected_owner))
         }
-        ClusterChange::Change(TopologyEntry::NodeForget { node }) => {
+        ClusterChange::Propose(TopologyEntry::NodeForget { node }) => {
             view.topology.node(*node).is_none()
         }
         ClusterChange::Handover => {
@@ -207,11 +207,11 @@ fn is_already_applied(shared: &SharedState, cluster_change: &ClusterChange) -> b
 fn send_result(
     reply_to: &Sender<JobResult>,
     waker: &CoreWaker,
-    fan_out: u32,
+    command_id: u32,
     result: Result<i64, JobError>,
 ) {
     // The core is only gone at shutdown.
-    let _ = reply_to.send((fan_out, result.map_err(|error| error.to_string())));
+    let _ = reply_to.send((command_id, result.map_err(|error| error.to_string())));
     waker.wake_all();
 }
 
@@ -228,10 +228,10 @@ fn perform_file_job(task: &JobTask, shared: &SharedState) -> Result<i64, JobErro
     let _one_at_a_time = FILES.lock().unwrap_or_else(PoisonError::into_inner);
     let (_, config) = shared.config();
     let done = match task {
-        JobTask::ChangeDefinitions(argv) => {
+        JobTask::ChangeIndexDefinitions(argv) => {
             return Ok(index_definitions::change(shared, argv.as_args())?);
         }
-        JobTask::StoreDefinitions => return Ok(index_definitions::store_current(shared)?),
+        JobTask::StoreIndexDefinitions => return Ok(index_definitions::store_current(shared)?),
         JobTask::ConfigSet(_)
         | JobTask::Offload(_)
         | JobTask::ReplicaOf { .. }
@@ -240,11 +240,11 @@ fn perform_file_job(task: &JobTask, shared: &SharedState) -> Result<i64, JobErro
         | JobTask::QueryNodes(_)
         | JobTask::Cluster(_)
         | JobTask::ImportSlots { .. }
-        | JobTask::AwaitSlots(_)
+        | JobTask::AwaitSlotMigration(_)
         | JobTask::ClusterIfEmpty { .. } => {
             unreachable!("these are not file jobs")
         }
-        JobTask::RewriteFile { is_exhaustive } => {
+        JobTask::RewriteConfigFile { include_defaults } => {
             let mut config = (*config).clone();
             if let Some(next) = config.replica.pending_primary.take() {
                 config.replica.primary = next;
@@ -253,7 +253,7 @@ fn perform_file_job(task: &JobTask, shared: &SharedState) -> Result<i64, JobErro
                 // The cluster determines the node's primary.
                 config.replica.primary.clear();
             }
-            let rewritten = rewrite::rewrite_file(&config, *is_exhaustive);
+            let rewritten = rewrite::rewrite_file(&config, *include_defaults);
             rewritten.map(|()| record_rewritten_role(shared, &config.replica.primary)).map_err(
                 |reason| {
                     tracing::warn!("CONFIG REWRITE of {} failed: {reason}", config.config_file);

@@ -100,7 +100,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// which would always sample them in the same phase.
 const PROBE_INTERVAL: Duration = Duration::from_millis(270);
 /// Maximum number of ordinary requests that a core may have in flight to each other core.
-const IN_FLIGHT_CREDIT: u32 = 4096;
+const IN_FLIGHT_REQUESTS_MAX: u32 = 4096;
 /// Maximum size of a shard's log. This is address space, not memory, and exceeds a core's share of
 /// the memory of any machine.
 const SHARD_BYTES_MAX: u64 = 256 << 30;
@@ -124,9 +124,9 @@ pub fn run(config: Config) -> Result<(), StartError> {
         let _ = signal_sender.send(MainEvent::Signal);
     };
     signal::spawn_signal_thread(on_signal)
-        .map_err(|error| StartError::System { what: "start a thread", error })?;
+        .map_err(|error| StartError::System { operation: "start a thread", error })?;
     sigbus::install_handler()
-        .map_err(|error| StartError::System { what: "handle SIGBUS", error })?;
+        .map_err(|error| StartError::System { operation: "handle SIGBUS", error })?;
     ServerNode::start_with_channel(config, sender, receiver)?.wait()
 }
 
@@ -177,14 +177,15 @@ fn import_error(error: impl std::fmt::Display) -> StartError {
 /// Applies the process-wide settings that precede everything else.
 fn prepare_process(config: &Config) -> Result<(), StartError> {
     allocator::tune_malloc(host::usable_memory(config.maxmemory));
-    signal::allow_interrupts().map_err(|error| StartError::System { what: "handle SIGURG", error })
+    signal::allow_interrupts()
+        .map_err(|error| StartError::System { operation: "handle SIGURG", error })
 }
 
 /// Starts the threads for replication, snapshots, role changes and slot migration.
 fn start_services(
     shared: &Arc<SharedState>,
     loopback: Arc<LoopbackListeners>,
-    control: Option<Arc<ClusterHandle>>,
+    cluster: Option<Arc<ClusterHandle>>,
     shutdown: &Arc<ShutdownState>,
     waker: &CoreWaker,
     saved_backlog: Option<SavedBacklog>,
@@ -194,8 +195,8 @@ fn start_services(
     let snapshots = snapshot::start(cores, shared.clone(), waker.clone(), replicas.clone())?;
     let replica_controller =
         start::start_replica_controller(&loopback, shared, &replicas, shutdown)?;
-    let migrator = start::start_migrator(&loopback, shared, &replicas, control.as_ref())?;
-    Ok((replicas, snapshots, JobContext::new(loopback, replica_controller, control, migrator)))
+    let migrator = start::start_migrator(&loopback, shared, &replicas, cluster.as_ref())?;
+    Ok((replicas, snapshots, JobContext::new(loopback, replica_controller, cluster, migrator)))
 }
 
 impl ServerNode {
@@ -236,33 +237,33 @@ impl ServerNode {
             config = config::users::load(&config).map_err(StartError::Users)?;
         }
         let cpus = CpuPlacement::of_this_process()?;
-        let mut directories = PoolSet::lock_dirs(&config)?;
+        let mut pool_set = PoolSet::lock_dirs(&config)?;
         restore_role(&mut config).map_err(|error| StartError::Pools(error.to_string()))?;
-        let saved_backlog =
-            directories.as_mut().and_then(|directories| directories.saved_backlog.take());
-        start::decide_size(&mut config, directories.as_ref(), &cpus)?;
+        let saved_backlog = pool_set.as_mut().and_then(|pool_set| pool_set.saved_backlog.take());
+        start::decide_shards_and_clients(&mut config, pool_set.as_ref(), &cpus)?;
         let cores = config.shards;
         let listeners = start::listen(&config)?;
         let meshes = ring_mesh::mesh(cores)
-            .map_err(|error| StartError::System { what: "make an eventfd", error })?;
+            .map_err(|error| StartError::System { operation: "make an eventfd", error })?;
         let (shutdown, clock) = (Arc::new(ShutdownState::default()), NodeClock::start());
         let now = clock.now();
-        let StartupData { params: defaults, pools, plan, loading } =
-            start::open_pools(&config, &mut directories, &cpus, now)?;
+        let StartupData { params: pool_params, pools, import_plan, loading } =
+            start::open_pools(&config, &mut pool_set, &cpus, now)?;
         log_pools(&config);
-        let shared = start::create_shared(config, directories.as_ref(), loading, &supervisor, now)?;
-        let positions = start::record_positions(&shared, directories.as_ref(), &pools)?;
+        let shared = start::create_shared(config, pool_set.as_ref(), loading, &supervisor, now)?;
+        let position_recorder = start::start_position_recorder(&shared, pool_set.as_ref(), &pools)?;
         let waker = meshes[0].waker();
         let core_waker = waker.clone();
         let (loopback, core_listeners) =
             LoopbackListeners::new(cores, Box::new(move || core_waker.wake_all()));
         let loopback = Arc::new(loopback);
         let shutdown_handles = (&shutdown, &waker);
-        let control = ClusterHandle::start(&shared, &loopback, positions, clock, shutdown_handles)?
-            .map(Arc::new);
+        let cluster =
+            ClusterHandle::start(&shared, &loopback, position_recorder, clock, shutdown_handles)?
+                .map(Arc::new);
         let (replicas, snapshots, job_context) =
-            start_services(&shared, loopback, control, &shutdown, &waker, saved_backlog)
-                .map_err(|error| StartError::System { what: "start a thread", error })?;
+            start_services(&shared, loopback, cluster, &shutdown, &waker, saved_backlog)
+                .map_err(|error| StartError::System { operation: "start a thread", error })?;
         let addresses = listeners.addresses();
         let listeners = Arc::new(RcuCell::new(Arc::new(listeners)));
         let handles =
@@ -275,7 +276,7 @@ impl ServerNode {
             receiver,
             cores: 0,
             admin,
-            pools: directories,
+            pools: pool_set,
             has_announced_ready: false,
             supervisor,
             watchdog: CoreWatchdog::new(),
@@ -285,8 +286,8 @@ impl ServerNode {
         if let Some(admin) = &node.admin {
             admin.attach_node(StatsSource::new(&node.handles));
         }
-        node.start_cores(&cpus, defaults, meshes, pools, core_listeners)?;
-        node.start_loading(plan)?;
+        node.start_cores(&cpus, pool_params, meshes, pools, core_listeners)?;
+        node.start_loading(import_plan)?;
         node.announce_ready();
         Ok(node)
     }
@@ -295,39 +296,40 @@ impl ServerNode {
     fn start_cores(
         &mut self,
         cpus: &CpuPlacement,
-        defaults: NewPoolParams,
+        pool_params: NewPoolParams,
         meshes: Vec<CoreMesh<Box<PeerMessage>>>,
         pools: Vec<Option<Pool>>,
         loopback: Vec<LoopbackListener>,
     ) -> Result<(), StartError> {
         let cores = u16::try_from(meshes.len()).expect("as many as are configured");
-        let endpoints =
-            meshes.into_iter().zip(lending::endpoints((0..cores).map(|id| cpus.node_of_core(id))));
-        for (((core, (mesh, lending)), pool), listener) in
+        let endpoints = meshes
+            .into_iter()
+            .zip(lending::create_lenders((0..cores).map(|id| cpus.numa_node_of_core(id))));
+        for (((core, (mesh, lender)), pool), listener) in
             (0..cores).zip(endpoints).zip(pools).zip(loopback)
         {
-            let start = CoreThreadArgs {
+            let args = CoreThreadArgs {
                 config: core_config(
                     CoreId(core),
                     &self.handles.shared.config().1,
-                    defaults,
+                    pool_params,
                     pool.as_ref(),
                 ),
                 handles: self.handles.clone(),
                 mesh,
-                lending,
+                lender,
                 cpus: cpus.clone(),
                 pool,
                 stats_reporter: self.admin.as_ref().map(AdminServer::stats_reporter),
                 publish_sender: self
                     .job_context
-                    .control
+                    .cluster
                     .as_ref()
-                    .map(|control| control.publish_sender()),
+                    .map(|cluster| cluster.publish_sender()),
                 loopback: listener,
             };
-            self.spawn_core(start)
-                .map_err(|error| StartError::System { what: "start a thread", error })?;
+            self.spawn_core(args)
+                .map_err(|error| StartError::System { operation: "start a thread", error })?;
             self.cores += 1;
         }
         self.wait_until_serving()
@@ -338,14 +340,14 @@ impl ServerNode {
         host::refresh(&self.handles.shared);
         // Nothing is loaded yet, so this is the program's own memory.
         let program_bytes = self.handles.shared.rss_bytes.load(Ordering::Relaxed)
-            + self.cores as u64 * ring::INPUT_BYTES;
+            + self.cores as u64 * ring::INPUT_TOTAL_BYTES;
         self.handles.shared.program_bytes.store(program_bytes, Ordering::Relaxed);
         if let Some(plan) = plan {
             self.start_import(plan)?;
         }
         let primary = self.handles.shared.config().1.replica.primary.clone();
-        if let Some(control) = &self.job_context.control {
-            control.attach_replica_controller(self.job_context.replica_controller.clone());
+        if let Some(cluster) = &self.job_context.cluster {
+            cluster.attach_replica_controller(self.job_context.replica_controller.clone());
         } else if !primary.is_empty() {
             self.job_context.replica_controller.replicate_from(&primary).map_err(import_error)?;
         }
@@ -384,7 +386,7 @@ impl ServerNode {
             let _ = sender.send(event);
         };
         let spawned = thread::Builder::new().name("import".to_owned()).spawn(work);
-        spawned.map(drop).map_err(|error| StartError::System { what: "start a thread", error })
+        spawned.map(drop).map_err(|error| StartError::System { operation: "start a thread", error })
     }
 
     /// Reports progress while loading.
@@ -403,11 +405,11 @@ impl ServerNode {
 
     /// Starts a core's thread. It is never joined: its last message reports its exit, and its
     /// memory is freed with the process.
-    fn spawn_core(&self, start: CoreThreadArgs) -> io::Result<()> {
+    fn spawn_core(&self, args: CoreThreadArgs) -> io::Result<()> {
         let sender = self.sender.clone();
-        let name = format!("core-{}", start.config.id.0);
+        let name = format!("core-{}", args.config.id.0);
         let thread = thread::Builder::new().name(name).spawn(move || {
-            let (result, core) = match start.serve(&sender) {
+            let (result, core) = match args.serve(&sender) {
                 Ok(core) => (Ok(()), Some(core)),
                 Err(error) => (Err(error), None),
             };
@@ -430,7 +432,7 @@ impl ServerNode {
                 MainEvent::Loaded => {}
                 MainEvent::CoreExited(Err(error)) => {
                     self.handles.shutdown.draining.store(true, Ordering::Release);
-                    self.handles.shutdown.drained.store(usize::MAX, Ordering::Release);
+                    self.handles.shutdown.drained_cores.store(usize::MAX, Ordering::Release);
                     self.waker.wake_all();
                     return Err(error);
                 }
@@ -451,7 +453,7 @@ impl ServerNode {
 fn core_config(
     id: CoreId,
     config: &Config,
-    defaults: NewPoolParams,
+    pool_params: NewPoolParams,
     pool: Option<&Pool>,
 ) -> CoreConfig {
     let superblock = pool.map(|pool| pool.file.superblock());
@@ -461,20 +463,21 @@ fn core_config(
     };
     let shard = ShardConfig {
         index: id.0,
-        count: config.shards,
-        slot_map: superblock.map_or(defaults.slot_map, |superblock| superblock.slot_map),
-        seed: superblock.map_or(defaults.hash_seed, |superblock| superblock.hash_seed),
+        shard_count: config.shards,
+        slot_map: superblock.map_or(pool_params.slot_map, |superblock| superblock.slot_map),
+        seed: superblock.map_or(pool_params.hash_seed, |superblock| superblock.hash_seed),
         databases: config.databases,
-        extent_size: superblock.map_or(defaults.extent_bytes, |superblock| superblock.extent_bytes),
+        extent_size: superblock
+            .map_or(pool_params.extent_bytes, |superblock| superblock.extent_bytes),
         capacity_max,
-        in_place: pool.is_none(),
+        is_memory_only: pool.is_none(),
         string_len_max: usize::try_from(config.proto_max_bulk_len).unwrap_or(usize::MAX),
         huge_pages: !config.disable_thp,
         growth_bytes_min: eagle_pmem::GROWTH_BYTES_MIN,
-        packed: config.packed_limits(),
-        sparse_bytes_max: config.hll_sparse_max_bytes as usize,
-        pool_id: superblock.map_or(defaults.pool_id, |superblock| superblock.pool_id),
-        map: match config.pool {
+        packed_limits: config.packed_limits(),
+        hll_sparse_bytes_max: config.hll_sparse_max_bytes as usize,
+        pool_id: superblock.map_or(pool_params.pool_id, |superblock| superblock.pool_id),
+        map_mode: match config.pool {
             PoolMode::Dax => MapMode::Dax,
             PoolMode::File => MapMode::File,
             PoolMode::Auto | PoolMode::None => MapMode::Auto,
@@ -485,7 +488,7 @@ fn core_config(
         cores: config.shards,
         shard,
         commit: if pool.is_some() { CommitMode::Reported } else { CommitMode::Immediate },
-        credit: IN_FLIGHT_CREDIT,
+        peer_credit: IN_FLIGHT_REQUESTS_MAX,
         message_bytes_max: MESSAGE_BYTES_MAX,
         seed: entropy(),
         stopwatch: Stopwatch(monotonic_ns),
@@ -525,7 +528,7 @@ impl<'a> From<&'a Config> for ListenConfig<'a> {
             unix_mode: config.unixsocketperm,
             backlog: config.tcp_backlog,
             keepalive_s: config.tcp_keepalive_s,
-            shard_ports: config.cluster.shard_ports,
+            shard_ports: config.cluster.first_shard_port,
         }
     }
 }

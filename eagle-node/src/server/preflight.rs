@@ -62,33 +62,33 @@ pub(crate) fn is_writable(dir: &Path) -> bool {
 ///
 /// # Errors
 /// Not even one client is possible.
-pub(crate) fn clients_possible(
+pub(crate) fn max_possible_clients(
     maxclients: u32,
     cores: u16,
     listeners: usize,
 ) -> Result<u32, StartError> {
     let per_core = FILES_PER_CORE + listeners as u64;
     let reserve = FILES_RESERVED + u64::from(cores) * per_core;
-    let need = u64::from(maxclients) + reserve;
-    let limit = raise_limit(libc::RLIMIT_NOFILE, need)
-        .map_err(|error| StartError::System { what: "read RLIMIT_NOFILE", error })?;
+    let needed = u64::from(maxclients) + reserve;
+    let limit = raise_limit(libc::RLIMIT_NOFILE, needed)
+        .map_err(|error| StartError::System { operation: "read RLIMIT_NOFILE", error })?;
     let possible = maxclients.min(u32::try_from(limit.saturating_sub(reserve)).unwrap_or(u32::MAX));
     if possible == 0 {
-        return Err(StartError::OpenFiles { need: reserve + 1, limit });
+        return Err(StartError::OpenFiles { needed: reserve + 1, limit });
     }
     Ok(possible)
 }
 
-/// Like [`clients_possible`], but logs a warning if that is fewer than requested.
+/// Like [`max_possible_clients`], but logs a warning if that is fewer than requested.
 ///
 /// # Errors
 /// As for that function.
-pub(crate) fn clients_at_start(
+pub(crate) fn effective_maxclients(
     maxclients: u32,
     cores: u16,
     listeners: usize,
 ) -> Result<u32, StartError> {
-    let possible = clients_possible(maxclients, cores, listeners)?;
+    let possible = max_possible_clients(maxclients, cores, listeners)?;
     if possible < maxclients {
         tracing::warn!(
             "You requested maxclients of {maxclients}, for which this process may not open enough \
@@ -100,14 +100,17 @@ pub(crate) fn clients_at_start(
 }
 
 /// Bytes that the rings of all cores lock on this kernel.
-pub(crate) fn locked_bytes(cores: u16) -> u64 {
-    locked_bytes_on(version(&kernel_release()), cores)
+pub(crate) fn locked_memory_bytes(cores: u16) -> u64 {
+    locked_bytes_on(parse_kernel_version(&kernel_release()), cores)
 }
 
 fn locked_bytes_on(kernel: (u32, u32), cores: u16) -> u64 {
-    let of_core =
-        if kernel >= KERNEL_LOCKS_RINGS { ring::LOCKED_BYTES + EXECUTOR_LOCKED_BYTES } else { 0 };
-    u64::from(cores) * of_core
+    let per_core = if kernel >= KERNEL_LOCKS_RINGS {
+        ring::LOCKED_MEMORY_BYTES + EXECUTOR_LOCKED_BYTES
+    } else {
+        0
+    };
+    u64::from(cores) * per_core
 }
 
 /// Checks that this process may use io_uring, and that all cores' rings fit into the limit of
@@ -115,24 +118,25 @@ fn locked_bytes_on(kernel: (u32, u32), cores: u16) -> u64 {
 ///
 /// # Errors
 /// io_uring is unavailable, or the rings do not fit.
-pub(crate) fn check_rings(cores: u16) -> Result<(), StartError> {
-    let need_bytes = locked_bytes(cores).max(EXECUTOR_LIMIT_MIN);
-    let limit_bytes = raise_limit(libc::RLIMIT_MEMLOCK, need_bytes)
-        .map_err(|error| StartError::System { what: "read RLIMIT_MEMLOCK", error })?;
+pub(crate) fn check_io_uring(cores: u16) -> Result<(), StartError> {
+    let needed_bytes = locked_memory_bytes(cores).max(EXECUTOR_LIMIT_MIN);
+    let limit_bytes = raise_limit(libc::RLIMIT_MEMLOCK, needed_bytes)
+        .map_err(|error| StartError::System { operation: "read RLIMIT_MEMLOCK", error })?;
     // The limit does not apply with CAP_IPC_LOCK. Only creating a ring shows whether the kernel
     // counts it at all.
-    let enough = limit_bytes >= need_bytes || limit_bytes >= EXECUTOR_LIMIT_MIN && may_lock_all();
+    let enough =
+        limit_bytes >= needed_bytes || limit_bytes >= EXECUTOR_LIMIT_MIN && has_cap_ipc_lock();
     match Ring::new().map_err(|error| (error.raw_os_error(), error)) {
         Ok(_) if enough => Ok(()),
         Ok(_) | Err((Some(libc::ENOMEM), _)) => {
-            Err(StartError::LockedMemory { need_bytes, limit_bytes })
+            Err(StartError::LockedMemory { needed_bytes, limit_bytes })
         }
         Err((Some(libc::EPERM | libc::EACCES), _)) => Err(diagnose_forbidden(io_uring_disabled())),
         Err((Some(code @ (libc::ENOSYS | libc::EINVAL)), error)) => {
             Err(diagnose_unsupported(code, &kernel_release(), is_filtered())
-                .unwrap_or(StartError::System { what: MAKE_RING, error }))
+                .unwrap_or(StartError::System { operation: MAKE_RING, error }))
         }
-        Err((_, error)) => Err(StartError::System { what: MAKE_RING, error }),
+        Err((_, error)) => Err(StartError::System { operation: MAKE_RING, error }),
     }
 }
 
@@ -141,9 +145,11 @@ pub(crate) fn check_rings(cores: u16) -> Result<(), StartError> {
 fn diagnose_unsupported(code: i32, release: &str, is_filtered: bool) -> Option<StartError> {
     let release = release.to_owned();
     match code {
-        _ if version(&release) < KERNEL_MIN => Some(StartError::KernelTooOld { release }),
-        _ if is_filtered => Some(StartError::RingsForbidden),
-        libc::ENOSYS => Some(StartError::KernelWithoutRings { release }),
+        _ if parse_kernel_version(&release) < KERNEL_MIN => {
+            Some(StartError::KernelTooOld { release })
+        }
+        _ if is_filtered => Some(StartError::IoUringForbidden),
+        libc::ENOSYS => Some(StartError::KernelWithoutIoUring { release }),
         _ => None,
     }
 }
@@ -158,7 +164,7 @@ fn is_filtered() -> bool {
 }
 
 fn diagnose_forbidden(disabled: u8) -> StartError {
-    if disabled == 0 { StartError::RingsForbidden } else { StartError::RingsDisabled(disabled) }
+    if disabled == 0 { StartError::IoUringForbidden } else { StartError::IoUringDisabled(disabled) }
 }
 
 fn io_uring_disabled() -> u8 {
@@ -172,7 +178,7 @@ fn kernel_release() -> String {
 }
 
 /// The first two numbers of a kernel release, or zeros if they are missing.
-pub(crate) fn version(release: &str) -> (u32, u32) {
+pub(crate) fn parse_kernel_version(release: &str) -> (u32, u32) {
     let release = release.trim_start_matches(|c: char| !c.is_ascii_digit());
     let mut numbers =
         release.split(|c: char| !c.is_ascii_digit()).map(|number| number.parse().unwrap_or(0));
@@ -180,7 +186,7 @@ pub(crate) fn version(release: &str) -> (u32, u32) {
 }
 
 /// Whether this process has CAP_IPC_LOCK.
-fn may_lock_all() -> bool {
+fn has_cap_ipc_lock() -> bool {
     const CAP_IPC_LOCK: u32 = 14;
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let effective = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
@@ -188,17 +194,17 @@ fn may_lock_all() -> bool {
     bits >> CAP_IPC_LOCK & 1 == 1
 }
 
-/// Raises a limit to `need`, including the hard limit if permitted. Returns the new limit.
-fn raise_limit(resource: libc::__rlimit_resource_t, need: u64) -> io::Result<u64> {
+/// Raises a limit to `needed`, including the hard limit if permitted. Returns the new limit.
+fn raise_limit(resource: libc::__rlimit_resource_t, needed: u64) -> io::Result<u64> {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
     // SAFETY: points to a live rlimit.
     if unsafe { libc::getrlimit(resource, &raw mut limit) } != 0 {
         return Err(io::Error::last_os_error());
     }
-    if limit.rlim_cur >= need {
+    if limit.rlim_cur >= needed {
         return Ok(limit.rlim_cur);
     }
-    let attempts = [(need, limit.rlim_max.max(need)), (limit.rlim_max, limit.rlim_max)];
+    let attempts = [(needed, limit.rlim_max.max(needed)), (limit.rlim_max, limit.rlim_max)];
     for (rlim_cur, rlim_max) in attempts {
         // SAFETY: points to a live rlimit.
         if unsafe { libc::setrlimit(resource, &libc::rlimit { rlim_cur, rlim_max }) } == 0 {
@@ -216,7 +222,7 @@ mod tests {
     fn this_machine_can_start_a_core() {
         // The checks pass where the tests run. On failure the message explains what this machine
         // lacks.
-        if let Err(start_error) = check_rings(1) {
+        if let Err(start_error) = check_io_uring(1) {
             panic!("{start_error}");
         }
     }
@@ -224,8 +230,8 @@ mod tests {
     #[test]
     fn a_forbidding_sysctl_is_named_before_seccomp_is_blamed() {
         // The two reasons for EPERM.
-        assert!(matches!(diagnose_forbidden(0), StartError::RingsForbidden));
-        assert!(matches!(diagnose_forbidden(2), StartError::RingsDisabled(2)));
+        assert!(matches!(diagnose_forbidden(0), StartError::IoUringForbidden));
+        assert!(matches!(diagnose_forbidden(2), StartError::IoUringDisabled(2)));
     }
 
     #[test]
@@ -236,11 +242,11 @@ mod tests {
             |code, release, is_filtered| diagnose_unsupported(code, release, is_filtered);
         assert!(matches!(
             diagnose(libc::ENOSYS, "Linux 6.6.1-podman", true),
-            Some(StartError::RingsForbidden)
+            Some(StartError::IoUringForbidden)
         ));
         assert!(matches!(
             diagnose(libc::ENOSYS, "Linux 6.6.1", false),
-            Some(StartError::KernelWithoutRings { .. })
+            Some(StartError::KernelWithoutIoUring { .. })
         ));
         assert!(matches!(
             diagnose(libc::ENOSYS, "Linux 5.4.0", true),
@@ -257,11 +263,14 @@ mod tests {
     fn rings_are_locked_memory_since_linux_6_14() {
         // Before it, a limit of 8 MiB is enough for any number of cores.
         assert_eq!(
-            ["Linux 6.1.0-13-amd64", "6.13.9", "10.0", ""].map(version),
+            ["Linux 6.1.0-13-amd64", "6.13.9", "10.0", ""].map(parse_kernel_version),
             [(6, 1), (6, 13), (10, 0), (0, 0)]
         );
         assert_eq!([(6, 1), (6, 13)].map(|kernel| locked_bytes_on(kernel, 128)), [0; 2]);
-        assert_eq!(locked_bytes_on((6, 14), 16), 16 * (ring::LOCKED_BYTES + EXECUTOR_LOCKED_BYTES));
+        assert_eq!(
+            locked_bytes_on((6, 14), 16),
+            16 * (ring::LOCKED_MEMORY_BYTES + EXECUTOR_LOCKED_BYTES)
+        );
     }
 
     #[test]
@@ -274,12 +283,12 @@ mod tests {
             unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit) },
             0
         );
-        assert_eq!(clients_possible(10, 1, 1).expect("room for ten"), 10);
+        assert_eq!(max_possible_clients(10, 1, 1).expect("room for ten"), 10);
         // 1 G is the most that Linux allows by default (fs.nr_open); beyond it even root is
         // refused.
-        let possible = clients_possible(u32::MAX, 1, 1).expect("room for some");
+        let possible = max_possible_clients(u32::MAX, 1, 1).expect("room for some");
         assert!(possible < u32::MAX && u64::from(possible) + 100 > limit.rlim_cur, "{possible}");
-        let none = clients_possible(u32::MAX, u16::MAX, 1 << 20);
+        let none = max_possible_clients(u32::MAX, u16::MAX, 1 << 20);
         assert!(matches!(none, Err(StartError::OpenFiles { .. })), "{none:?}");
     }
 }

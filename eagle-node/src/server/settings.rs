@@ -41,36 +41,36 @@ pub(super) struct ProcessSettings<'a> {
 
 impl ProcessSettings<'_> {
     /// Applies all directives of a `CONFIG SET`, or none.
-    pub(super) fn apply(&self, configure: &ConfigSetArgs) -> Result<(), ConfigSetError> {
-        let pairs = configure.pairs();
+    pub(super) fn apply(&self, args: &ConfigSetArgs) -> Result<(), ConfigSetError> {
+        let pairs = args.pairs();
         let before = env::current_dir();
-        let directory = self.enter_directory(configure, &pairs)?;
-        let listened = self.update_listeners(configure, &pairs, directory.as_deref());
-        if let (Err(_), Some(_)) = (&listened, directory)
+        let directory = self.enter_directory(args, &pairs)?;
+        let result = self.update_listeners(args, &pairs, directory.as_deref());
+        if let (Err(_), Some(_)) = (&result, directory)
             && let Err(error) = before.and_then(env::set_current_dir)
         {
             tracing::error!(%error, "could not return to the working directory");
         }
-        listened
+        result
     }
 
     /// Enters `dir` if it is among the pairs and no earlier pair is invalid. Returns the new
     /// working directory.
     fn enter_directory(
         &self,
-        configure: &ConfigSetArgs,
+        args: &ConfigSetArgs,
         pairs: &[(&[u8], &[u8])],
     ) -> Result<Option<PathBuf>, ConfigSetError> {
         let (_, config) = self.handles.shared.config();
-        if let Err(error) = config.with_changes(pairs, configure.is_local)
+        if let Err(error) = config.with_changes(pairs, args.is_local)
             && !matches!(error, ConfigSetError::Rejected(_, SetFailure::InvalidValue(_)))
         {
             return Err(error);
         }
         let is_dir =
-            |(name, _): &(&[u8], &[u8])| table::find(name).is_some_and(|row| row.name == "dir");
+            |(name, _): &(&[u8], &[u8])| table::find(name).is_some_and(|spec| spec.name == "dir");
         let Some(at) = pairs.iter().position(is_dir) else { return Ok(None) };
-        config.with_changes(&pairs[..at], configure.is_local)?;
+        config.with_changes(&pairs[..at], args.is_local)?;
         let path = Path::new(OsStr::from_bytes(pairs[at].1));
         let entered = env::set_current_dir(path).and_then(|()| env::current_dir());
         entered.map(Some).map_err(|error| set_error("dir", SetFailure::System(errno_of(&error))))
@@ -78,7 +78,7 @@ impl ProcessSettings<'_> {
 
     /// Raises the limit of open files for this configuration's clients.
     fn raise_open_files(&self, next: &Config) -> Result<(), ConfigSetError> {
-        let possible = preflight::clients_possible(
+        let possible = preflight::max_possible_clients(
             next.maxclients,
             self.handles.cores,
             2 * next.bind.len() + 1,
@@ -95,12 +95,12 @@ impl ProcessSettings<'_> {
     /// Opens the new listeners, publishes the configuration, and closes the old listeners.
     fn update_listeners(
         &self,
-        configure: &ConfigSetArgs,
+        args: &ConfigSetArgs,
         pairs: &[(&[u8], &[u8])],
         directory: Option<&Path>,
     ) -> Result<(), ConfigSetError> {
         let changed = |current: &Config| {
-            let mut changed = current.with_changes(pairs, configure.is_local)?;
+            let mut changed = current.with_changes(pairs, args.is_local)?;
             if let Some(directory) = directory {
                 changed.dir = directory.display().to_string();
             }
@@ -112,7 +112,7 @@ impl ProcessSettings<'_> {
             self.raise_open_files(&next)?;
         }
         let old = self.handles.listeners.load().clone();
-        let listened = match needs_rebind(pairs, &current, &next) {
+        let new_listeners = match needs_rebind(pairs, &current, &next) {
             None => Ok((*old).clone()),
             Some(rejection) => {
                 old.rebind(&ListenConfig::from(&next), self.handles.cores).map_err(|error| {
@@ -121,22 +121,22 @@ impl ProcessSettings<'_> {
                 })
             }
         };
-        let mut listened = listened?;
+        let mut new_listeners = new_listeners?;
         if let Some(name) = first_tls_directive(pairs) {
-            let acceptor = certificates::tls_port_config(&next).map_err(|cause| {
+            let tls_config = certificates::tls_port_config(&next).map_err(|cause| {
                 tracing::warn!("The old TLS settings stay: {cause}");
                 set_error(name, SetFailure::Tls)
             });
-            match acceptor {
-                Ok(acceptor) => listened = listened.with_acceptor(acceptor),
+            match tls_config {
+                Ok(tls_config) => new_listeners = new_listeners.with_tls_config(tls_config),
                 Err(rejection) => {
                     // Closes the listeners that were opened for this change.
-                    listened.close_removed(&old);
+                    new_listeners.close_removed(&old);
                     return Err(rejection);
                 }
             }
             if let Err(cause) = certificates::validate_outgoing(&next) {
-                listened.close_removed(&old);
+                new_listeners.close_removed(&old);
                 return Err(set_error(cause.directive, SetFailure::OutgoingTls(cause.message)));
             }
         }
@@ -145,11 +145,11 @@ impl ProcessSettings<'_> {
         {
             oom::adjust(&next).map_err(|error| {
                 tracing::warn!("Unable to write oom_score_adj: {error}");
-                listened.close_removed(&old);
+                new_listeners.close_removed(&old);
                 set_error("oom-score-adj", SetFailure::OomScore)
             })?;
         }
-        let new = Arc::new(listened);
+        let new = Arc::new(new_listeners);
         new.set_keepalive_time(next.tcp_keepalive_s);
         self.handles.listeners.update(|_| Ok::<_, ConfigSetError>(new.clone()))?;
         // The change was validated, so it also applies to whatever another client has set
@@ -168,7 +168,7 @@ fn needs_rebind(
     next: &Config,
 ) -> Option<ConfigSetError> {
     let named = pairs.iter().filter_map(|(name, _)| table::find(name));
-    let mut rejections = named.filter_map(|row| match row.name {
+    let mut rejections = named.filter_map(|spec| match spec.name {
         "port" if next.port != current.port => Some(set_error("port", SetFailure::Port)),
         "tls-port" if next.tls.port != current.tls.port => {
             Some(set_error("tls-port", SetFailure::Port))
@@ -184,7 +184,7 @@ fn first_tls_directive(pairs: &[(&[u8], &[u8])]) -> Option<&'static str> {
     pairs
         .iter()
         .filter_map(|(name, _)| table::find(name))
-        .map(|row| row.name)
+        .map(|spec| spec.name)
         .find(|name| name.starts_with("tls-"))
 }
 

@@ -49,7 +49,7 @@ const DRAIN_MIN: Duration = Duration::from_secs(1);
 const BUSY_SCRIPT_GRACE: Duration = Duration::from_millis(200);
 /// The extension that is repeatedly requested from the supervisor while the final snapshot is
 /// written.
-const SAVE_EXTENSION: Duration = Duration::from_secs(30);
+const SAVE_TIMEOUT_EXTENSION: Duration = Duration::from_secs(30);
 /// How long the node waits for the replication thread to return its backlog.
 const BACKLOG_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the node waits for the snapshot thread to remove its file.
@@ -65,7 +65,7 @@ struct ShutdownProgress {
     /// While waiting for replicas: the last request for their offsets.
     acks: Option<Arc<AckCounter>>,
     /// While waiting for the link to the primary: is notified when it has ended.
-    link: Option<Receiver<()>>,
+    link_closed: Option<Receiver<()>>,
     /// Everything received over the link was applied.
     is_link_drained: bool,
     /// When the cores started draining.
@@ -86,7 +86,7 @@ impl ShutdownProgress {
     fn wait_limit(&self) -> Duration {
         let left = |deadline: Instant| deadline.saturating_duration_since(Instant::now());
         let left = self.deadline.map_or(Duration::MAX, left);
-        if self.link.is_some() || self.handover.is_some() {
+        if self.link_closed.is_some() || self.handover.is_some() {
             left.min(POLL_INTERVAL)
         } else if self.acks.is_some() || self.draining_since.is_some() {
             left.min(ACK_POLL_INTERVAL)
@@ -125,7 +125,9 @@ impl ServerNode {
                 Ok(MainEvent::Loaded) => self.announce_ready(),
                 Ok(MainEvent::CoreExited(Ok(()))) => exited_cores += 1,
                 Ok(MainEvent::CoreExited(Err(error))) => return Err(error),
-                Err(RecvTimeoutError::Timeout) => self.waker.probe(self.handles.clock.mono_us()),
+                Err(RecvTimeoutError::Timeout) => {
+                    self.waker.send_latency_probe(self.handles.clock.mono_us())
+                }
                 Err(RecvTimeoutError::Disconnected) => unreachable!("this thread has a sender"),
             }
             if last_refresh.elapsed() >= REFRESH_INTERVAL {
@@ -135,11 +137,14 @@ impl ServerNode {
             self.supervisor.ping(&self.handles.shared.heartbeat);
             // Cores exit one by one, and then stop ticking.
             if !self.handles.shutdown.draining.load(Ordering::Acquire) {
-                self.watchdog.check(&self.handles.shared.heartbeat, &self.handles.shutdown.rescues);
+                self.watchdog.check(
+                    &self.handles.shared.heartbeat,
+                    &self.handles.shutdown.stuck_core_wakeups,
+                );
             }
             if progress.handover.is_some() {
                 self.wait_for_handover(&mut progress);
-            } else if progress.link.is_some() {
+            } else if progress.link_closed.is_some() {
                 self.wait_for_link(&mut progress);
             } else if progress.acks.is_some() {
                 self.wait_for_replicas(&mut progress);
@@ -176,7 +181,7 @@ impl ServerNode {
         let was_saving = std::mem::replace(is_saving, self.is_saving_final_snapshot(progress));
         if *is_saving {
             // The final snapshot may take any amount of time.
-            self.supervisor.notify_stopping(SAVE_EXTENSION);
+            self.supervisor.notify_stopping(SAVE_TIMEOUT_EXTENSION);
         } else if was_saving && progress.deadline.is_none() {
             self.supervisor.notify_resumed();
         }
@@ -197,7 +202,7 @@ impl ServerNode {
             self.cancel_snapshot();
             tracing::warn!("Saving the final RDB snapshot before exiting.");
             if self.handles.shared.config().1.pool == PoolMode::None {
-                self.handles.shared.snapshots.pause_writes(SnapshotState::NODE);
+                self.handles.shared.snapshots.pause_writes(SnapshotState::NODE_HOLDER);
             }
             self.handles.shared.snapshots.schedule_final();
             self.waker.wake_all();
@@ -223,11 +228,11 @@ impl ServerNode {
             ShutdownMode::Orderly | ShutdownMode::Immediate => {
                 tracing::warn!("User requested shutdown...");
                 self.supervisor.notify_stopping(timeout);
-                let control = self.job_context.control.as_ref();
+                let cluster = self.job_context.cluster.as_ref();
                 if mode == ShutdownMode::Immediate || timeout.is_zero() {
                     self.close_primary_link(progress);
                 } else if let Some(handover) =
-                    control.and_then(|control| control.start_shutdown_handover(timeout))
+                    cluster.and_then(|cluster| cluster.start_shutdown_handover(timeout))
                 {
                     tracing::info!("A replica takes over before this node stops");
                     *progress = ShutdownProgress {
@@ -293,7 +298,7 @@ impl ServerNode {
             progress.acks = Some(self.request_replica_acks());
             return;
         }
-        let (all, caught_up) = (replicas.acking_replicas(), replicas.caught_up());
+        let (all, caught_up) = (replicas.acking_replicas(), replicas.caught_up_count());
         tracing::info!("{caught_up} of {all} replicas are in sync when shutting down.");
         self.supervisor.notify_stopping(self.shutdown_timeout());
         self.close_primary_link(progress);
@@ -302,13 +307,13 @@ impl ServerNode {
     /// Ends the link to the primary, and then stops the cores.
     fn close_primary_link(&mut self, progress: &mut ShutdownProgress) {
         let deadline = Some(Instant::now() + self.shutdown_timeout().max(DRAIN_MIN));
-        let link = Some(self.job_context.replica_controller.shut_down());
-        *progress = ShutdownProgress { deadline, link, ..ShutdownProgress::default() };
+        let link_closed = Some(self.job_context.replica_controller.shut_down());
+        *progress = ShutdownProgress { deadline, link_closed, ..ShutdownProgress::default() };
     }
 
     /// Continues the shutdown once everything received from the primary is applied.
     fn wait_for_link(&mut self, progress: &mut ShutdownProgress) {
-        let Some(link) = &progress.link else { return };
+        let Some(link) = &progress.link_closed else { return };
         let ended = link.recv_timeout(POLL_INTERVAL);
         if ended.is_ok() || progress.is_overdue() {
             self.drain_cores(progress);
@@ -327,8 +332,8 @@ impl ServerNode {
         self.job_context.loopback.close();
         self.handles.shutdown.draining.store(true, Ordering::Release);
         self.waker.wake_all();
-        if let Some(control) = &self.job_context.control {
-            control.shut_down();
+        if let Some(cluster) = &self.job_context.cluster {
+            cluster.shut_down();
         }
     }
 
@@ -336,10 +341,10 @@ impl ServerNode {
     fn save_replication_state(&self) {
         let Some(pools) = &self.pools else { return };
         if self.handles.shutdown.persisted_cores.load(Ordering::Acquire) == self.cores
-            && let Some(positions) =
-                self.job_context.control.as_ref().and_then(|of| of.positions.as_ref())
+            && let Some(recorder) =
+                self.job_context.cluster.as_ref().and_then(|of| of.position_recorder.as_ref())
         {
-            positions.close();
+            recorder.close();
         }
         let (sender, receiver) = mpsc::channel();
         if self.handles.shutdown.persisted_cores.load(Ordering::Acquire) == self.cores

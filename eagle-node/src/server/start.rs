@@ -55,33 +55,33 @@ pub(super) fn enter_directory(config: &mut Config) -> Result<(), StartError> {
 }
 
 /// Decides the number of shards and clients, within what the configuration and the machine allow.
-pub(super) fn decide_size(
+pub(super) fn decide_shards_and_clients(
     config: &mut Config,
     pool_set: Option<&PoolSet>,
     cpus: &CpuPlacement,
 ) -> Result<(), StartError> {
     if let Some(pool_set) = pool_set
-        && let Some(shards) = pool_set.shards(config.shards)?
+        && let Some(shards) = pool_set.shard_count(config.shards)?
     {
         config.set_auto_value("shards", shards);
     }
     if config.shards == 0 {
         config.set_auto_value("shards", cpus.default_shards(cpus::cpu_quota()));
     }
-    preflight::check_rings(config.shards)?;
+    preflight::check_io_uring(config.shards)?;
     let listeners = 2 * config.bind.len() + 1;
-    let clients = preflight::clients_at_start(config.maxclients, config.shards, listeners)?;
+    let clients = preflight::effective_maxclients(config.maxclients, config.shards, listeners)?;
     config.set_auto_value("maxclients", clients);
     Ok(())
 }
 
 /// Starts listening for clients.
 pub(super) fn listen(config: &Config) -> Result<ListenerSet, StartError> {
-    let acceptor = certificates::tls_port_config(config).map_err(StartError::Tls)?;
+    let tls_config = certificates::tls_port_config(config).map_err(StartError::Tls)?;
     if config.replica.uses_tls {
         certificates::validate_outgoing(config).map_err(StartError::Tls)?;
     }
-    ListenerSet::new(&ListenConfig::from(config), acceptor, config.shards)
+    ListenerSet::new(&ListenConfig::from(config), tls_config, config.shards)
 }
 
 /// A node's data, before its cores load it.
@@ -91,7 +91,7 @@ pub(super) struct StartupData {
     /// Indexed by core.
     pub(super) pools: Vec<Option<Pool>>,
     /// The pending import, if any.
-    pub(super) plan: Option<ImportPlan>,
+    pub(super) import_plan: Option<ImportPlan>,
     /// The progress of loading.
     pub(super) loading: LoadingProgress,
 }
@@ -105,33 +105,37 @@ pub(super) fn open_pools(
 ) -> Result<StartupData, StartError> {
     let cores = config.shards;
     // Per-shard ports can only be announced for contiguous slots.
-    let slot_map = if config.cluster.shard_ports > 0 { SlotMap::Blocks } else { SlotMap::Modulo };
+    let slot_map =
+        if config.cluster.first_shard_port > 0 { SlotMap::Blocks } else { SlotMap::Modulo };
     let extent_bytes = extent_bytes(config.maxmemory, cores)
         .min(pool_extent_bytes_max(config.pool_size_max, cores));
-    let together = KeyColocation::new(&config.together, slot_map, cores).digest();
+    let colocation_digest =
+        KeyColocation::new(&config.colocated_patterns, slot_map, cores).digest();
     let (hash_seed, pool_id) = (entropy(), entropy());
-    let params = NewPoolParams { hash_seed, pool_id, extent_bytes, slot_map, together };
-    let nodes: Vec<Option<usize>> = (0..cores).map(|core| cpus.node_of_core(core)).collect();
+    let params = NewPoolParams { hash_seed, pool_id, extent_bytes, slot_map, colocation_digest };
+    let numa_nodes: Vec<Option<usize>> =
+        (0..cores).map(|core| cpus.numa_node_of_core(core)).collect();
     if let Some(pool_set) = pool_set {
         let shard = core_config(CoreId(0), config, params, None).shard;
         pool_set.reshard_if_needed(
-            &nodes,
-            (params, &config.together),
+            &numa_nodes,
+            (params, &config.colocated_patterns),
             &shard,
             config.accept_damage,
         )?;
     }
     let has_data = pool_set.as_ref().is_some_and(PoolSet::has_data);
-    let plan = ImportPlan::find(config, has_data, pool_set.is_some()).map_err(import_error)?;
+    let import_plan =
+        ImportPlan::find(config, has_data, pool_set.is_some()).map_err(import_error)?;
     let loading = LoadingProgress::begin(&vec![pool_set.is_some(); usize::from(cores)], now.unix.0);
-    if let Some(plan) = &plan {
-        plan.start(config, &loading).map_err(import_error)?;
+    if let Some(import_plan) = &import_plan {
+        import_plan.start(config, &loading).map_err(import_error)?;
     }
     let pools = match pool_set {
-        Some(pool_set) => pool_set.open(&nodes, params)?.into_iter().map(Some).collect(),
+        Some(pool_set) => pool_set.open(&numa_nodes, params)?.into_iter().map(Some).collect(),
         None => (0..cores).map(|_| None).collect(),
     };
-    Ok(StartupData { params, pools, plan, loading })
+    Ok(StartupData { params, pools, import_plan, loading })
 }
 
 /// The maximum size of an extent (the log's unit of allocation) that gives a small pool enough
@@ -173,7 +177,7 @@ pub(super) fn create_shared(
 }
 
 /// Starts recording how far the pools are written, if this is a cluster node with pools.
-pub(super) fn record_positions(
+pub(super) fn start_position_recorder(
     shared: &Arc<SharedState>,
     pool_set: Option<&PoolSet>,
     pools: &[Option<Pool>],
@@ -184,7 +188,10 @@ pub(super) fn record_positions(
     let files: Vec<_> = pools.iter().flatten().map(|pool| &pool.file).collect();
     PositionRecorder::start(shared, pool_set.dir(), pool_set.at_startup.as_ref(), &files)
         .map(Some)
-        .map_err(|error| StartError::System { what: "record the positions of the pools", error })
+        .map_err(|error| StartError::System {
+            operation: "record the positions of the pools",
+            error,
+        })
 }
 
 /// Starts the replication thread. `wake_cores` wakes all cores.
@@ -237,10 +244,10 @@ pub(super) fn start_migrator(
     loopback: &Arc<LoopbackListeners>,
     shared: &Arc<SharedState>,
     repl_sender: &primary::ReplSender,
-    control: Option<&Arc<ClusterHandle>>,
+    cluster: Option<&Arc<ClusterHandle>>,
 ) -> io::Result<Option<Arc<SlotMigrator>>> {
-    let Some(control) = control.cloned() else { return Ok(None) };
-    let propose = Box::new(move |entry| control.submit_change(ClusterChange::Change(entry)));
+    let Some(cluster) = cluster.cloned() else { return Ok(None) };
+    let propose = Box::new(move |entry| cluster.submit_change(ClusterChange::Propose(entry)));
     let (loopback, shared) = (loopback.clone(), shared.clone());
     SlotMigrator::start(
         loopback,

@@ -104,8 +104,9 @@ impl CoreWatchdog {
         self.cores[core.index()] = WatchedCore::new(thread);
     }
 
-    /// Checks all cores if it is time, and wakes those that are stuck. `rescues` counts them.
-    pub(super) fn check(&mut self, heartbeat: &CoreHeartbeats, rescues: &AtomicU64) {
+    /// Checks all cores if it is time, and wakes those that are stuck. `stuck_core_wakeups` counts
+    /// them.
+    pub(super) fn check(&mut self, heartbeat: &CoreHeartbeats, stuck_core_wakeups: &AtomicU64) {
         if self.last_check.elapsed() < CHECK_INTERVAL {
             return;
         }
@@ -119,7 +120,7 @@ impl CoreWatchdog {
             match &watched.wait {
                 Some((wait, true)) => {
                     if !was_stuck {
-                        rescues.fetch_add(1, Ordering::Relaxed);
+                        stuck_core_wakeups.fetch_add(1, Ordering::Relaxed);
                         tracing::error!(
                             "Core {core} does not go on: its thread {}, and has for {:.1} seconds. \
                              The server tries to wake it. If it stays so, restart the server",
@@ -220,22 +221,22 @@ mod tests {
             sender.send(thread_id).expect("it is heard");
             Ring::new().expect("a ring").wait(Duration::from_secs(3600));
         });
-        let (mut watchdog, heartbeat, rescues) =
+        let (mut watchdog, heartbeat, stuck_core_wakeups) =
             (CoreWatchdog::new(), CoreHeartbeats::new(1), AtomicU64::new(0));
         watchdog.add(CoreId(0), receiver.recv().expect("a thread"));
         let started = Instant::now();
         let mut was_stuck = false;
         while !sleeper.is_finished() {
             assert!(started.elapsed() < Duration::from_secs(60), "it still sleeps");
-            watchdog.check(&heartbeat, &rescues);
-            was_stuck |= heartbeat.stuck() == [0];
+            watchdog.check(&heartbeat, &stuck_core_wakeups);
+            was_stuck |= heartbeat.stuck_cores() == [0];
             thread::sleep(Duration::from_millis(20));
         }
         sleeper.join().expect("it ends well");
-        assert!(was_stuck && rescues.load(Ordering::Relaxed) == 1);
+        assert!(was_stuck && stuck_core_wakeups.load(Ordering::Relaxed) == 1);
         heartbeat.beat(CoreId(0));
         thread::sleep(CHECK_INTERVAL);
-        watchdog.check(&heartbeat, &rescues);
-        assert_eq!(heartbeat.stuck(), [0; 0]);
+        watchdog.check(&heartbeat, &stuck_core_wakeups);
+        assert_eq!(heartbeat.stuck_cores(), [0; 0]);
     }
 }

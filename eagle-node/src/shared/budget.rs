@@ -14,7 +14,7 @@ use eagle_shard::EvictAbility;
 /// The minimum interval between two requests to all cores to evict, in microseconds.
 const RECLAIM_EVERY_US: u64 = 2_000;
 /// The eviction levels that cores can report, from most to least.
-const RECLAIMABLE: [EvictAbility; 3] =
+const EVICT_LEVELS: [EvictAbility; 3] =
     [EvictAbility::Surplus, EvictAbility::Now, EvictAbility::Later];
 
 /// The denominator of [`ShrinkRound::retained`].
@@ -24,17 +24,17 @@ const FRACTION_ONE: u64 = 1 << 32;
 #[derive(Debug, Default)]
 pub struct NodeMemoryBudget {
     /// The total, in bytes.
-    used: AtomicU64,
+    used_bytes: AtomicU64,
     /// Bytes of the total that will be freed automatically, once storage is written or synced.
-    pending_free: AtomicU64,
+    pending_free_bytes: AtomicU64,
     /// The number of cores that can free memory.
     freeing_cores: AtomicU32,
-    /// The number of cores with at least each eviction level, in the order of [`RECLAIMABLE`].
+    /// The number of cores with at least each eviction level, in the order of [`EVICT_LEVELS`].
     evictors: [AtomicU32; 3],
     /// When all cores were last asked to evict, in monotonic microseconds.
     reclaimed_us: AtomicU64,
     /// The number of cores that are freeing flushed data.
-    sweepers: AtomicU32,
+    cores_freeing_flushed: AtomicU32,
     /// Keys evicted.
     evicted: AtomicU64,
     /// When the limit was exceeded, in monotonic microseconds; 0 if it is not.
@@ -84,13 +84,13 @@ pub struct CoreUsage {
     /// The bytes in use.
     pub bytes: u64,
     /// Bytes that will be freed once its storage is written and synced.
-    pub pending_free: u64,
+    pub pending_free_bytes: u64,
     /// Whether it can free memory.
     pub can_free: bool,
     /// How much it can free by eviction.
-    pub reclaimable: EvictAbility,
+    pub evict_ability: EvictAbility,
     /// Whether some of it was flushed, and will be freed automatically.
-    pub is_sweeping: bool,
+    pub is_freeing_flushed: bool,
 }
 
 impl NodeMemoryBudget {
@@ -102,26 +102,28 @@ impl NodeMemoryBudget {
             }
         };
         count(&self.freeing_cores, before.can_free, usage.can_free);
-        count(&self.sweepers, before.is_sweeping, usage.is_sweeping);
-        for (cores, level) in self.evictors.iter().zip(RECLAIMABLE) {
-            count(cores, before.reclaimable >= level, usage.reclaimable >= level);
+        count(&self.cores_freeing_flushed, before.is_freeing_flushed, usage.is_freeing_flushed);
+        for (cores, level) in self.evictors.iter().zip(EVICT_LEVELS) {
+            count(cores, before.evict_ability >= level, usage.evict_ability >= level);
         }
-        if before.pending_free != usage.pending_free {
-            self.pending_free
-                .fetch_add(usage.pending_free.wrapping_sub(before.pending_free), Ordering::Relaxed);
+        if before.pending_free_bytes != usage.pending_free_bytes {
+            self.pending_free_bytes.fetch_add(
+                usage.pending_free_bytes.wrapping_sub(before.pending_free_bytes),
+                Ordering::Relaxed,
+            );
         }
         // Update this last, so that a core that sees new keys also sees that they can be evicted.
         if before.bytes != usage.bytes {
-            self.used.fetch_add(usage.bytes.wrapping_sub(before.bytes), Ordering::Release);
+            self.used_bytes.fetch_add(usage.bytes.wrapping_sub(before.bytes), Ordering::Release);
         }
     }
 
     /// The highest eviction level of any core other than the one that published `usage`.
-    pub fn reclaimable_elsewhere(&self, usage: CoreUsage) -> EvictAbility {
+    pub fn evict_ability_elsewhere(&self, usage: CoreUsage) -> EvictAbility {
         let has_other = |(cores, level): &(&AtomicU32, EvictAbility)| {
-            cores.load(Ordering::Relaxed) > u32::from(usage.reclaimable >= *level)
+            cores.load(Ordering::Relaxed) > u32::from(usage.evict_ability >= *level)
         };
-        let found = self.evictors.iter().zip(RECLAIMABLE).find(has_other);
+        let found = self.evictors.iter().zip(EVICT_LEVELS).find(has_other);
         found.map_or(EvictAbility::Nothing, |(_, level)| level)
     }
 
@@ -143,7 +145,7 @@ impl NodeMemoryBudget {
 
     /// Records whether usage exceeds `limit` (0 for none).
     pub fn record_excess(&self, limit: u64, now_us: u64) {
-        let exceeds = limit > 0 && self.used() > limit;
+        let exceeds = limit > 0 && self.used_bytes() > limit;
         let since_us = self.exceeded_since_us.load(Ordering::Relaxed);
         if exceeds == (since_us > 0) {
             return;
@@ -192,14 +194,14 @@ impl NodeMemoryBudget {
     }
 
     /// The bytes that all cores use.
-    pub fn used(&self) -> u64 {
-        self.used.load(Ordering::Acquire)
+    pub fn used_bytes(&self) -> u64 {
+        self.used_bytes.load(Ordering::Acquire)
     }
 
     /// The bytes that will be freed automatically on cores other than the one that published
     /// `usage`.
     pub fn pending_free_elsewhere(&self, usage: CoreUsage) -> u64 {
-        self.pending_free.load(Ordering::Relaxed).saturating_sub(usage.pending_free)
+        self.pending_free_bytes.load(Ordering::Relaxed).saturating_sub(usage.pending_free_bytes)
     }
 
     /// Whether a core other than the one that published `usage` can free memory.
@@ -208,8 +210,8 @@ impl NodeMemoryBudget {
     }
 
     /// Whether any core is freeing flushed data.
-    pub fn is_any_sweeping(&self) -> bool {
-        self.sweepers.load(Ordering::Relaxed) > 0
+    pub fn is_any_freeing_flushed(&self) -> bool {
+        self.cores_freeing_flushed.load(Ordering::Relaxed) > 0
     }
 }
 
@@ -259,16 +261,25 @@ mod tests {
         for (core, bytes, can_free) in
             [(0, 100, true), (1, 50, false), (0, 10, true), (1, 0, true), (0, 7, false)]
         {
-            let reclaimable = if can_free { EvictAbility::Now } else { EvictAbility::Later };
-            let (pending_free, is_sweeping) = (bytes / 3, bytes == 0);
-            let usage = CoreUsage { bytes, pending_free, can_free, reclaimable, is_sweeping };
+            let evict_ability = if can_free { EvictAbility::Now } else { EvictAbility::Later };
+            let (pending_free_bytes, is_freeing_flushed) = (bytes / 3, bytes == 0);
+            let usage = CoreUsage {
+                bytes,
+                pending_free_bytes,
+                can_free,
+                evict_ability,
+                is_freeing_flushed,
+            };
             budget.replace(std::mem::replace(&mut usages[core], usage), usage);
-            assert_eq!(budget.used(), usages[0].bytes + usages[1].bytes);
-            assert_eq!(budget.pending_free_elsewhere(usages[0]), usages[1].pending_free);
+            assert_eq!(budget.used_bytes(), usages[0].bytes + usages[1].bytes);
+            assert_eq!(budget.pending_free_elsewhere(usages[0]), usages[1].pending_free_bytes);
             assert_eq!(budget.can_free_elsewhere(usages[0]), usages[1].can_free);
             assert_eq!(budget.can_free_elsewhere(usages[1]), usages[0].can_free);
-            assert_eq!(budget.reclaimable_elsewhere(usages[0]), usages[1].reclaimable);
-            assert_eq!(budget.is_any_sweeping(), usages.iter().any(|usage| usage.is_sweeping));
+            assert_eq!(budget.evict_ability_elsewhere(usages[0]), usages[1].evict_ability);
+            assert_eq!(
+                budget.is_any_freeing_flushed(),
+                usages.iter().any(|usage| usage.is_freeing_flushed)
+            );
         }
     }
 }

@@ -9,15 +9,15 @@
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 /// Clients smaller than two to this power are in class 0.
-const CLASS_0_LOG: u32 = 15;
+const CLASS_0_LOG2_BYTES: u32 = 15;
 /// Classes: below 32 KiB, below 64 KiB, and so on to 4 GiB and more.
 pub const CLASSES: usize = 19;
 
 /// The size class of a client that uses `bytes`.
 #[must_use]
-pub fn class_of(bytes: u64) -> u8 {
+pub fn size_class_of(bytes: u64) -> u8 {
     let log = bytes.max(1).ilog2() + 1;
-    log.saturating_sub(CLASS_0_LOG).min(CLASSES as u32 - 1) as u8
+    log.saturating_sub(CLASS_0_LOG2_BYTES).min(CLASSES as u32 - 1) as u8
 }
 
 /// The memory of the clients of all cores.
@@ -88,7 +88,7 @@ mod tests {
             1 << 40,
             u64::MAX,
         ];
-        assert_eq!(sizes.map(class_of), [0, 0, 0, 1, 1, 2, 16, 18, 18, 18]);
+        assert_eq!(sizes.map(size_class_of), [0, 0, 0, 1, 1, 2, 16, 18, 18, 18]);
     }
 
     #[test]

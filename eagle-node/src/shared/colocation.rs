@@ -38,7 +38,7 @@ impl KeyColocation {
     #[inline]
     #[must_use]
     pub fn shard_of(&self, key: &[u8], slot: SlotId) -> CoreId {
-        let tag = if self.patterns.is_empty() { None } else { self.tag_of(key) };
+        let tag = if self.patterns.is_empty() { None } else { self.tag_slot_of(key) };
         self.shard_of_slot(tag.unwrap_or(slot))
     }
 
@@ -52,7 +52,7 @@ impl KeyColocation {
     /// The slot of a key's hash tag, or of the part that a pattern matches. `None` without either.
     #[inline(never)]
     #[must_use]
-    pub fn tag_of(&self, key: &[u8]) -> Option<SlotId> {
+    pub fn tag_slot_of(&self, key: &[u8]) -> Option<SlotId> {
         if has_hash_tag(key) {
             return Some(SlotId::of(key));
         }

@@ -54,7 +54,7 @@ impl EpochTracker {
     }
 
     /// Raises the epoch of new transactions to at least this.
-    pub(crate) fn raise(&self, epoch: u64) {
+    pub(crate) fn raise_epoch(&self, epoch: u64) {
         self.epoch.fetch_max(epoch, Ordering::AcqRel);
     }
 
@@ -99,7 +99,7 @@ impl EpochTracker {
     }
 
     /// Once all shards have synced: the epoch below which all transactions are stable.
-    pub(crate) fn stable_below(&self, epoch: u64) -> Option<u64> {
+    pub(crate) fn stable_below_epoch(&self, epoch: u64) -> Option<u64> {
         let is_synced =
             self.cores.iter().all(|progress| progress.synced.load(Ordering::Acquire) >= epoch);
         let oldest =
@@ -149,19 +149,19 @@ mod tests {
     fn transactions_are_stable_when_all_cores_have_synced_after_all_have_seen_the_epoch() {
         // A transaction that is still in progress holds back its epoch and all later ones.
         let epochs = EpochTracker::new(2);
-        epochs.raise(5);
+        epochs.raise_epoch(5);
         let [one, other] = [CoreId(0), CoreId(1)];
         epochs.mark_seen(one, 5, 5);
         assert!(!epochs.is_seen(5));
         epochs.mark_seen(other, 5, 3);
-        assert!(epochs.is_seen(5) && epochs.stable_below(5).is_none());
+        assert!(epochs.is_seen(5) && epochs.stable_below_epoch(5).is_none());
         epochs.mark_synced(one, 5);
-        assert_eq!(epochs.stable_below(5), None);
+        assert_eq!(epochs.stable_below_epoch(5), None);
         epochs.mark_synced(other, 5);
-        assert_eq!(epochs.stable_below(5), Some(3));
+        assert_eq!(epochs.stable_below_epoch(5), Some(3));
         epochs.mark_ended(one, 5);
         assert!(!epochs.is_finished(5));
         epochs.mark_exited(other);
-        assert!(epochs.stable_below(5) == Some(5) && epochs.is_finished(5));
+        assert!(epochs.stable_below_epoch(5) == Some(5) && epochs.is_finished(5));
     }
 }

@@ -72,7 +72,7 @@ impl fmt::Display for ServiceFault {
 #[derive(Debug, Default)]
 pub struct CoreHeartbeats {
     cells: Box<[HeartbeatCell]>,
-    stuck: Box<[AtomicBool]>,
+    stuck_cores: Box<[AtomicBool]>,
     borrowed: Box<[AtomicBool]>,
     stalled: AtomicBool,
 }
@@ -92,7 +92,7 @@ impl CoreHeartbeats {
     pub fn new(cores: u16) -> Self {
         Self {
             cells: (0..cores).map(|_| HeartbeatCell::default()).collect(),
-            stuck: (0..cores).map(|_| AtomicBool::default()).collect(),
+            stuck_cores: (0..cores).map(|_| AtomicBool::default()).collect(),
             borrowed: (0..cores).map(|_| AtomicBool::default()).collect(),
             stalled: AtomicBool::new(false),
         }
@@ -139,7 +139,7 @@ impl CoreHeartbeats {
 
     /// Records whether a core is stuck in a wait that will never end.
     pub(crate) fn set_stuck(&self, core: CoreId, is_stuck: bool) {
-        if let Some(stuck) = self.stuck.get(core.index()) {
+        if let Some(stuck) = self.stuck_cores.get(core.index()) {
             stuck.store(is_stuck, Ordering::Relaxed);
         }
     }
@@ -158,8 +158,8 @@ impl CoreHeartbeats {
 
     /// The cores that are stuck.
     #[must_use]
-    pub fn stuck(&self) -> Vec<usize> {
-        let is_stuck = |core: &usize| self.stuck[*core].load(Ordering::Relaxed);
-        (0..self.stuck.len()).filter(is_stuck).collect()
+    pub fn stuck_cores(&self) -> Vec<usize> {
+        let is_stuck = |core: &usize| self.stuck_cores[*core].load(Ordering::Relaxed);
+        (0..self.stuck_cores.len()).filter(is_stuck).collect()
     }
 }

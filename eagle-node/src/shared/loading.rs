@@ -142,7 +142,7 @@ impl LoadingProgress {
     }
 
     /// Whether it is known which cores are loading.
-    pub(crate) fn knows_cores(&self) -> bool {
+    pub(crate) fn has_core_list(&self) -> bool {
         !self.cores.is_empty()
     }
 

@@ -59,7 +59,7 @@ pub struct SharedState {
     client_ids: AtomicU64,
     denial_ids: AtomicU64,
     log_ids: [AtomicU64; 3],
-    clients: AtomicUsize,
+    client_count: AtomicUsize,
     /// 40 hexadecimal digits, new with each start: `run_id` in `INFO`.
     pub run_id: String,
     /// When the node started, Unix milliseconds.
@@ -113,9 +113,9 @@ pub struct SharedState {
     /// The file that persists them, if any.
     pub libraries_file: Option<PathBuf>,
     /// The index definitions.
-    pub definitions: RcuCell<Arc<IndexCatalog>>,
+    pub index_definitions: RcuCell<Arc<IndexCatalog>>,
     /// The file that persists them, if any.
-    pub definitions_file: Option<PathBuf>,
+    pub index_definitions_file: Option<PathBuf>,
     /// The state of the current snapshot, and the results of earlier ones.
     pub snapshots: SnapshotState,
     /// This node's replicas.
@@ -151,19 +151,19 @@ pub struct HostInfo {
 
 /// The program's own memory counts towards `maxmemory` only up to the limit divided by this, so
 /// that even the smallest limits leave space for data.
-const PROGRAM_DIVISOR: u64 = 100;
+const PROGRAM_BYTES_DIVISOR: u64 = 100;
 
 impl SharedState {
     /// Adopts the index definitions that the cluster has agreed on, unless they are already
     /// current.
-    pub fn adopt_definitions(&self) {
-        let adopted = self.definitions.update(|current| {
+    pub fn adopt_index_definitions(&self) {
+        let adopted = self.index_definitions.update(|current| {
             // The view is read after `current`, so newer definitions are never replaced by older.
             let view = self.cluster.view();
             let agreed = view.as_ref().map(|view| view.topology.definitions());
             Ok::<_, Infallible>(match agreed.zip(agreed.and_then(IndexDefinitions::fingerprint)) {
-                Some((agreed, fingerprint)) if fingerprint != current.agreed() => {
-                    Arc::new(current.adopt(&agreed.commands(), fingerprint))
+                Some((agreed, fingerprint)) if fingerprint != current.cluster_fingerprint() => {
+                    Arc::new(current.with_cluster_definitions(&agreed.commands(), fingerprint))
                 }
                 _ => Arc::clone(current),
             })
@@ -174,7 +174,8 @@ impl SharedState {
     /// The part of a memory limit that is available for data, in bytes.
     #[must_use]
     pub fn data_memory_limit(&self, maxmemory: u64) -> u64 {
-        maxmemory - self.program_bytes.load(Ordering::Relaxed).min(maxmemory / PROGRAM_DIVISOR)
+        maxmemory
+            - self.program_bytes.load(Ordering::Relaxed).min(maxmemory / PROGRAM_BYTES_DIVISOR)
     }
 
     /// The state at node startup. `seed` generates the run ID.
@@ -187,7 +188,7 @@ impl SharedState {
             client_ids: AtomicU64::new(1),
             denial_ids: AtomicU64::new(0),
             log_ids: Default::default(),
-            clients: AtomicUsize::new(0),
+            client_count: AtomicUsize::new(0),
             run_id: random_hex_id(&mut rng),
             started_unix_ms,
             started_mono_us,
@@ -214,8 +215,8 @@ impl SharedState {
             busy_functions: AtomicUsize::new(0),
             libraries: RcuCell::new(Arc::default()),
             libraries_file: None,
-            definitions: RcuCell::new(Arc::default()),
-            definitions_file: None,
+            index_definitions: RcuCell::new(Arc::default()),
+            index_definitions_file: None,
             snapshots: SnapshotState::default(),
             replicas: ReplicaRegistry::default(),
             subscribers: SubscriberCounts::default(),
@@ -299,18 +300,18 @@ impl SharedState {
 
     /// Counts a new client, and returns the total.
     pub(crate) fn add_client(&self) -> usize {
-        self.clients.fetch_add(1, Ordering::Relaxed) + 1
+        self.client_count.fetch_add(1, Ordering::Relaxed) + 1
     }
 
     /// Counts a client that has disconnected.
     pub(crate) fn remove_client(&self) {
-        self.clients.fetch_sub(1, Ordering::Relaxed);
+        self.client_count.fetch_sub(1, Ordering::Relaxed);
     }
 
     /// How many clients are connected to the node.
     #[must_use]
-    pub fn clients(&self) -> usize {
-        self.clients.load(Ordering::Relaxed)
+    pub fn client_count(&self) -> usize {
+        self.client_count.load(Ordering::Relaxed)
     }
 }
 

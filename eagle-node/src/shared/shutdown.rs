@@ -52,9 +52,9 @@ pub(crate) struct ShutdownState {
     /// Cores should serve the requests already received, and accept no new ones.
     pub(crate) draining: AtomicBool,
     /// The number of cores with nothing in flight any more.
-    pub(crate) drained: AtomicUsize,
+    pub(crate) drained_cores: AtomicUsize,
     /// The number of cores that have exited with all their data synced.
     pub(crate) persisted_cores: Arc<AtomicUsize>,
     /// Times that a core was stuck and was woken (`server::watchdog`).
-    pub(crate) rescues: AtomicU64,
+    pub(crate) stuck_core_wakeups: AtomicU64,
 }

@@ -56,14 +56,14 @@ pub struct SnapshotState {
     /// How many writes clients have made.
     writes: AtomicU64,
     /// The same count when the last snapshot started.
-    writes_cut: AtomicU64,
+    writes_at_start: AtomicU64,
     /// The same count when the last successful snapshot started.
     writes_saved: AtomicU64,
 }
 
 impl SnapshotState {
     /// The holder ID of the node itself.
-    pub const NODE: u64 = u64::MAX;
+    pub const NODE_HOLDER: u64 = u64::MAX;
 
     /// Starts a snapshot, unless one is in progress. Returns its number.
     pub fn begin(&self, now_ms: u64) -> Option<u64> {
@@ -72,7 +72,7 @@ impl SnapshotState {
         self.is_scheduled
             .fetch_and(self.is_final_scheduled.load(Ordering::Relaxed), Ordering::Relaxed);
         self.start_ms.store(now_ms, Ordering::Relaxed);
-        self.writes_cut.store(self.writes.load(Ordering::Relaxed), Ordering::Relaxed);
+        self.writes_at_start.store(self.writes.load(Ordering::Relaxed), Ordering::Relaxed);
         self.pinned_peak.store(0, Ordering::Relaxed);
         self.keys_done.store(0, Ordering::Relaxed);
         self.keys_total.store(0, Ordering::Relaxed);
@@ -127,7 +127,8 @@ impl SnapshotState {
         if is_saved {
             self.saved_ms.store(now_ms, Ordering::Relaxed);
             self.saves.fetch_add(1, Ordering::Relaxed);
-            self.writes_saved.store(self.writes_cut.load(Ordering::Relaxed), Ordering::Relaxed);
+            self.writes_saved
+                .store(self.writes_at_start.load(Ordering::Relaxed), Ordering::Relaxed);
         } else if !self.is_final_scheduled.load(Ordering::Relaxed) {
             // If this was the final snapshot, the node keeps running.
             self.is_shutting_down.store(false, Ordering::Relaxed);
@@ -181,7 +182,8 @@ impl SnapshotState {
     /// Whether the shutdown waits for a final snapshot that is not written yet.
     #[must_use]
     pub fn awaits_final(&self) -> bool {
-        let is_wanted = self.pause_holder().is_some_and(|pause_holder| pause_holder != Self::NODE);
+        let is_wanted =
+            self.pause_holder().is_some_and(|pause_holder| pause_holder != Self::NODE_HOLDER);
         is_wanted || self.is_writing_final() || self.is_final_scheduled.load(Ordering::Relaxed)
     }
 
@@ -284,7 +286,7 @@ impl SnapshotState {
 
     /// The number of writes since the last successful snapshot.
     #[must_use]
-    pub fn changes(&self) -> u64 {
+    pub fn unsaved_changes(&self) -> u64 {
         self.writes
             .load(Ordering::Relaxed)
             .saturating_sub(self.writes_saved.load(Ordering::Relaxed))
@@ -311,7 +313,7 @@ impl SnapshotState {
         let mut numbers =
             points.split_ascii_whitespace().filter_map(|token| token.parse::<u64>().ok());
         let points = std::iter::from_fn(|| Some((numbers.next()?, numbers.next()?)));
-        let changes = self.changes();
+        let changes = self.unsaved_changes();
         is_interval_over
             || points
                 .into_iter()
@@ -357,7 +359,7 @@ mod tests {
         snapshots.count_writes(5);
         assert!(!is_due(1, "1 1", 100_000), "one is in progress");
         snapshots.end(true, 61_000);
-        assert_eq!(snapshots.changes(), 5);
+        assert_eq!(snapshots.unsaved_changes(), 5);
         assert!(
             !is_due(60, "10 6", 119_000) && is_due(60, "", 120_000) && is_due(0, "10 5", 71_000)
         );

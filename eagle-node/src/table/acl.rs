@@ -44,7 +44,7 @@ pub(crate) const SUBCOMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "acl|deluser",
-        secrets: SecretArgs::From(2),
+        secret_args: SecretArgs::From(2),
         syntax: "username...",
         arity: -3,
         tips: ALL_NODES,
@@ -73,7 +73,7 @@ pub(crate) const SUBCOMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "acl|getuser",
-        secrets: SecretArgs::From(2),
+        secret_args: SecretArgs::From(2),
         syntax: "username",
         arity: 3,
         since: "6.0.0",
@@ -135,7 +135,7 @@ pub(crate) const SUBCOMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "acl|setuser",
-        secrets: SecretArgs::From(2),
+        secret_args: SecretArgs::From(2),
         syntax: "username [rule...]",
         arity: -3,
         tips: ALL_NODES,

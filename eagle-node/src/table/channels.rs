@@ -128,7 +128,7 @@ pub(crate) const SPECS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "spublish",
-        sharded: &[KeySpec::one(1, KeyFlags::NOT_KEY)],
+        shard_channels: &[KeySpec::one(1, KeyFlags::NOT_KEY)],
         syntax: "shardchannel message",
         arity: 3,
         since: "7.0.0",
@@ -139,7 +139,7 @@ pub(crate) const SPECS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "ssubscribe",
-        sharded: &[KeySpec::rest(1, 1, KeyFlags::NOT_KEY)],
+        shard_channels: &[KeySpec::rest(1, 1, KeyFlags::NOT_KEY)],
         syntax: "shardchannel...",
         arity: -2,
         channels: ChannelArgs::All,
@@ -159,7 +159,7 @@ pub(crate) const SPECS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "sunsubscribe",
-        sharded: &[KeySpec::rest(1, 1, KeyFlags::NOT_KEY)],
+        shard_channels: &[KeySpec::rest(1, 1, KeyFlags::NOT_KEY)],
         syntax: "[shardchannel]...",
         arity: -1,
         since: "7.0.0",

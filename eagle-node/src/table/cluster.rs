@@ -69,7 +69,7 @@ pub(crate) const SPECS: &[CommandSpec] = &[
         syntax: "cursor [MATCH pattern] [COUNT count:integer] [TYPE type] [SLOT slot:integer]",
         arity: -2,
         flags: CommandFlags::READONLY,
-        sharded: &[KeySpec::one(1, KeyFlags::NOT_KEY)],
+        shard_channels: &[KeySpec::one(1, KeyFlags::NOT_KEY)],
         group: CommandGroup::Cluster,
         tips: &["nondeterministic_output", "request_policy:special", "response_policy:special"],
         since: "9.1.0",

@@ -68,7 +68,7 @@ pub(crate) const SUBCOMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "config|set",
-        secrets: SecretArgs::Settings,
+        secret_args: SecretArgs::Settings,
         syntax: "{data: parameter value}...",
         arity: -4,
         tips: ALL_NODES,

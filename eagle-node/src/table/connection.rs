@@ -23,7 +23,7 @@ pub(crate) const CONNECTION: CommandSpec = CommandSpec {
 pub(crate) const SPECS: &[CommandSpec] = &[
     CommandSpec {
         name: "auth",
-        secrets: SecretArgs::From(1),
+        secret_args: SecretArgs::From(1),
         syntax: "[username@6.0.0] password",
         arity: -2,
         flags: ALWAYS_ALLOWED,
@@ -44,7 +44,7 @@ pub(crate) const SPECS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "hello",
-        secrets: SecretArgs::AfterOptions { first: 2, options: &[("AUTH", 2)] },
+        secret_args: SecretArgs::AfterOptions { first: 2, options: &[("AUTH", 2)] },
         syntax: "[arguments: protover:integer [AUTH {auth: username password}] [SETNAME \
                  clientname]]",
         arity: -1,

@@ -52,10 +52,10 @@ pub(crate) const SPECS: &[CommandSpec] = &[CommandSpec {
             name: "himport|set",
             syntax: "key fieldset-name value...",
             arity: -5,
-            flags: CommandFlags::GROW,
-            keys: &[KeySpec::one(2, KeyFlags::REPLACE)],
+            flags: CommandFlags::WRITE_DENYOOM,
+            keys: &[KeySpec::one(2, KeyFlags::OW_UPDATE)],
             route: CommandRoute::Keys(MultiKeyPlan::Single),
-            effect: ReplEffect::Keys,
+            repl_effect: ReplEffect::ChangedKeys,
             complexity: "O(N) where N is the number of fields in the fieldset.",
             summary: "Creates a fieldset-based hash from values supplied in the order matching a \
                       previously prepared fieldset.",

@@ -106,7 +106,7 @@ pub(crate) static TABLE: LazyLock<CommandTable> = LazyLock::new(CommandTable::ne
 
 impl CommandTable {
     fn new() -> Self {
-        let specs = || eagle_shard::command::rows().chain(SPECS.into_iter().flatten());
+        let specs = || eagle_shard::command::all_commands().chain(SPECS.into_iter().flatten());
         let mut table = Self { rows: Vec::new(), count: 0, lookup: SpecLookup::new(specs()) };
         for spec in specs() {
             let mut row = table.new_row(spec);
@@ -199,7 +199,7 @@ pub fn find_row(spec: &CommandSpec) -> Option<&'static CommandRow> {
 /// The access flags of one key range of a request, which may depend on its options.
 #[must_use]
 pub fn key_access(spec: &CommandSpec, keys: &KeySpec, args: Args<'_>) -> KeyFlags {
-    eagle_shard::command::access(spec, keys, args)
+    eagle_shard::command::key_flags_for(spec, keys, args)
 }
 
 /// Redis' error line for an unknown command.

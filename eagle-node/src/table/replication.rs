@@ -43,7 +43,7 @@ pub(crate) const SPECS: &[CommandSpec] = &[
     CommandSpec {
         name: "migrate",
         traits: CommandTraits::MOVES_KEYS,
-        secrets: SecretArgs::AfterOptions { first: 6, options: &[("AUTH", 1), ("AUTH2", 2)] },
+        secret_args: SecretArgs::AfterOptions { first: 6, options: &[("AUTH", 1), ("AUTH2", 2)] },
         syntax: "host port:integer key destination-db timeout:integer [COPY@3.0.0] [REPLACE@3.0.0] \
                  [authentication: AUTH@4.0.7 auth:string | AUTH2@6.0.0 {auth2: username password}] \
                  [KEYS@3.0.6 key...]",

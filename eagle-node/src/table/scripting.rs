@@ -19,14 +19,14 @@ const EVAL: CommandSpec = CommandSpec {
         .union(CommandFlags::SKIP_MONITOR)
         .union(CommandFlags::NO_MANDATORY_KEYS)
         .union(CommandFlags::MOVABLEKEYS),
-    keys: &[KeySpec::counted(3, 1, KeyFlags::CHANGE_SHOWN)],
+    keys: &[KeySpec::counted(3, 1, KeyFlags::RW_ACCESS_UPDATE)],
     complexity: "Depends on the script that is executed.",
     ..SCRIPTING
 };
 
 const EVAL_RO: CommandSpec = CommandSpec {
     flags: EVAL.flags.union(CommandFlags::READONLY),
-    keys: &[KeySpec::counted(3, 1, KeyFlags::SHOW)],
+    keys: &[KeySpec::counted(3, 1, KeyFlags::RO_ACCESS)],
     since: "7.0.0",
     ..EVAL
 };
@@ -44,7 +44,7 @@ pub(crate) const SPECS: &[CommandSpec] = &[
     CommandSpec {
         name: "eval",
         syntax: "script numkeys [key]... [arg]...",
-        keys: &[KeySpec::counted(3, 1, KeyFlags::CHANGE_SHOWN).with_notes(
+        keys: &[KeySpec::counted(3, 1, KeyFlags::RW_ACCESS_UPDATE).with_notes(
             "We cannot tell how the keys will be used so we assume the worst, RW and UPDATE",
         )],
         summary: "Executes a server-side Lua script.",
@@ -53,7 +53,7 @@ pub(crate) const SPECS: &[CommandSpec] = &[
     CommandSpec {
         name: "eval_ro",
         syntax: "script numkeys [key]... [arg]...",
-        keys: &[KeySpec::counted(3, 1, KeyFlags::SHOW).with_notes(
+        keys: &[KeySpec::counted(3, 1, KeyFlags::RO_ACCESS).with_notes(
             "We cannot tell how the keys will be used so we assume the worst, RO and ACCESS",
         )],
         summary: "Executes a read-only server-side Lua script.",
@@ -74,7 +74,7 @@ pub(crate) const SPECS: &[CommandSpec] = &[
     CommandSpec {
         name: "fcall",
         syntax: "function numkeys [key]... [arg]...",
-        keys: &[KeySpec::counted(3, 1, KeyFlags::CHANGE_SHOWN).with_notes(
+        keys: &[KeySpec::counted(3, 1, KeyFlags::RW_ACCESS_UPDATE).with_notes(
             "We cannot tell how the keys will be used so we assume the worst, RW and UPDATE",
         )],
         since: "7.0.0",
@@ -85,7 +85,7 @@ pub(crate) const SPECS: &[CommandSpec] = &[
     CommandSpec {
         name: "fcall_ro",
         syntax: "function numkeys [key]... [arg]...",
-        keys: &[KeySpec::counted(3, 1, KeyFlags::SHOW).with_notes(
+        keys: &[KeySpec::counted(3, 1, KeyFlags::RO_ACCESS).with_notes(
             "We cannot tell how the keys will be used so we assume the worst, RO and ACCESS",
         )],
         complexity: "Depends on the function that is executed.",

@@ -37,14 +37,14 @@ use serde::Serialize;
 
 use crate::{
     datadir::{
-        pools::{boot_id, checkpoint_path, found_in as pools_in, lock_shared as share_folder},
-        transactions::FoundTransactions,
+        pools::{boot_id, checkpoint_path, find_in_dirs as pools_in, lock_shared as share_folder},
+        transactions::UnresolvedTransactions,
     },
     os::start_error::StartError,
 };
 
 /// Records read between two progress checks.
-const SLICE_RECORDS: usize = 1 << 16;
+const RECORDS_PER_LOAD_CALL: usize = 1 << 16;
 
 /// Verifies the pools in a directory without changing them: exit code 0 if all are sound, 1 if one
 /// is damaged, 2 if one cannot be read.
@@ -211,14 +211,14 @@ fn check(dir: &Path) -> Result<CheckReport, PoolCheckError> {
     }
     let paths: Vec<PathBuf> = found.into_iter().map(|(_, path)| path).collect();
     // A pool that cannot be opened is reported below.
-    let mut transactions = FoundTransactions::scan(&paths).unwrap_or_default();
+    let mut transactions = UnresolvedTransactions::scan(&paths).unwrap_or_default();
     let pools: Vec<PoolCheckReport> =
         paths.iter().map(|path| check_pool(path, &mut transactions)).collect();
     let condition = pools.iter().map(|pool| pool.condition).max().unwrap_or(PoolCondition::Sound);
     Ok(CheckReport { condition, pools })
 }
 
-fn check_pool(path: &Path, transactions: &mut FoundTransactions) -> PoolCheckReport {
+fn check_pool(path: &Path, transactions: &mut UnresolvedTransactions) -> PoolCheckReport {
     let name = path.display().to_string();
     match contents(path, transactions) {
         Ok((contents, None)) => {
@@ -248,7 +248,7 @@ fn check_pool(path: &Path, transactions: &mut FoundTransactions) -> PoolCheckRep
 /// accepted.
 fn contents(
     path: &Path,
-    transactions: &mut FoundTransactions,
+    transactions: &mut UnresolvedTransactions,
 ) -> Result<(PoolContents, Option<ReplayError>), PoolCheckError> {
     let superblocks_damaged = superblocks_damaged(path).map_err(PoolCheckError::Unreadable)?;
     let pool = PoolFile::open_read_only(path)?;
@@ -259,7 +259,7 @@ fn contents(
     transactions.resolve(superblock.shard, &mut shard);
     let error = load(&mut shard).err();
     let checkpoint = check_checkpoint(path, &shard, transactions)?;
-    let (report, live) = (shard.recovery(), shard.usage().log_live_bytes);
+    let (report, live) = (shard.recovery_report(), shard.usage().log_live_bytes);
     let contents = PoolContents {
         generation: superblock.generation,
         pool_id: format!("{:016x}", superblock.pool_id),
@@ -275,7 +275,7 @@ fn contents(
             bytes_live: live,
             bytes_dead: report.bytes.saturating_sub(live),
             bytes_torn: report.torn_bytes,
-            kinds: counts(&report.kinds, |number| {
+            kinds: counts(&report.record_kinds, |number| {
                 RecordKind::from_byte(number).map(|kind| format!("{kind:?}"))
             }),
         },
@@ -289,17 +289,17 @@ fn contents(
 }
 
 fn load(shard: &mut Shard) -> Result<(), ReplayError> {
-    while shard.loading().is_some_and(|loading| loading.bytes_done < loading.bytes_total) {
-        shard.load(UnixMs(0), SLICE_RECORDS)?;
+    while shard.load_progress().is_some_and(|loading| loading.bytes_done < loading.bytes_total) {
+        shard.continue_loading(UnixMs(0), RECORDS_PER_LOAD_CALL)?;
     }
-    shard.load(UnixMs(0), 1)
+    shard.continue_loading(UnixMs(0), 1)
 }
 
 /// Checks a pool's checkpoint against the shard that was loaded without it.
 fn check_checkpoint(
     path: &Path,
-    without: &Shard,
-    transactions: &mut FoundTransactions,
+    full_replay: &Shard,
+    transactions: &mut UnresolvedTransactions,
 ) -> Result<CheckpointState, PoolCheckError> {
     let checkpoint_file = checkpoint_path(path);
     if !checkpoint_file.exists() {
@@ -314,17 +314,18 @@ fn check_checkpoint(
         databases: checkpoint_database_count(&checkpoint).unwrap_or(u16::MAX),
         ..ShardConfig::default()
     };
-    let mut with = Shard::with_pool(&config, pool, Some(&checkpoint), true)?;
-    if !with.restored_checkpoint() {
+    let mut from_checkpoint = Shard::with_pool(&config, pool, Some(&checkpoint), true)?;
+    if !from_checkpoint.was_restored_from_checkpoint() {
         return Ok(CheckpointState::Damaged);
     }
-    transactions.resolve(number, &mut with);
+    transactions.resolve(number, &mut from_checkpoint);
     let digest = |shard: &Shard| {
         let databases = (0..config.databases).map(DbId).filter(|db| shard.len(*db) > 0);
         DataDigest::from_databases(databases.map(|db| (db, shard.digest(db, UnixMs(0)))))
     };
-    let is_same = load(&mut with).is_ok() && with.usage().keys == without.usage().keys;
-    Ok(if is_same && digest(&with) == digest(without) {
+    let is_same = load(&mut from_checkpoint).is_ok()
+        && from_checkpoint.usage().keys == full_replay.usage().keys;
+    Ok(if is_same && digest(&from_checkpoint) == digest(full_replay) {
         CheckpointState::Sound
     } else {
         CheckpointState::Wrong
@@ -347,7 +348,7 @@ fn superblocks_damaged(path: &Path) -> io::Result<u32> {
 fn extents(report: &RecoveryReport) -> ExtentStats {
     let kind = |number| ExtentKind::from_byte(number).map(|kind| format!("{kind:?}"));
     ExtentStats {
-        all: report.extents_all,
+        all: report.extents_total,
         used: report.extents,
         unsealed: report.extents_unsealed,
         freed: report.extents_freed,

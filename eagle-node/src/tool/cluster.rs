@@ -108,13 +108,14 @@ pub fn run(args: &[String], environment: &[(String, String)]) -> (String, u8) {
     let Some((action, rest)) = args.split_first() else { return (USAGE.to_owned(), 2) };
     let (json, mut rest): (Vec<String>, Vec<String>) =
         rest.iter().cloned().partition(|arg| arg == "--json");
-    let names_node = ["transfer", "drain"].contains(&&**action);
-    let to: Option<NodeId> = rest.first().filter(|_| names_node).and_then(|arg| arg.parse().ok());
+    let takes_node_arg = ["transfer", "drain"].contains(&&**action);
+    let to: Option<NodeId> =
+        rest.first().filter(|_| takes_node_arg).and_then(|arg| arg.parse().ok());
     if to.is_some() {
         rest.remove(0);
     }
-    let measure = match take_metric(&mut rest) {
-        Some(measure) if action == "rebalance" || measure == BalanceMetric::Slots => measure,
+    let metric = match take_metric(&mut rest) {
+        Some(metric) if action == "rebalance" || metric == BalanceMetric::Slots => metric,
         _ => return (USAGE.to_owned(), 2),
     };
     let result = match action.as_str() {
@@ -130,7 +131,7 @@ pub fn run(args: &[String], environment: &[(String, String)]) -> (String, u8) {
             client.status(&client.address).map(|status| format_status(&status, !json.is_empty()))
         }
         "leave" => client.leave(),
-        "rebalance" | "drain" => client.rebalance(measure, to),
+        "rebalance" | "drain" => client.rebalance(metric, to),
         "recover" => client.recover(),
         _ => client.transfer(to),
     });
@@ -154,7 +155,7 @@ impl NodeClient {
         let file = Path::new(&config.dir).join(&config.cluster.file);
         // The node is in a cluster, even if these options do not say so.
         config.cluster.is_enabled = true;
-        let credentials = config.node_login().map(<[u8]>::to_vec);
+        let credentials = config.node_credentials().map(<[u8]>::to_vec);
         let port = bus_port_of(&config).map_err(ClusterToolError::BusPort)?;
         let address = NodeAddress { host, port };
         Ok(Self { bus, address, file, credentials, runtime })
@@ -190,7 +191,7 @@ impl NodeClient {
         }
         Ok(match self.call(&self.address, ClusterRequest::Leave)? {
             ClusterResponse::Done => ("The node is alone now.\n".to_owned(), 0),
-            ClusterResponse::Refused(reason) => {
+            ClusterResponse::Rejected(reason) => {
                 (format!("{}\n", reason.trim_start_matches("ERR ")), 1)
             }
             _ => ("The node is busy with joining or leaving a cluster: try again.\n".to_owned(), 1),
@@ -238,7 +239,7 @@ impl NodeClient {
             }) {
                 return Ok((format!("Node {} leads now.\n", current_leader.expect("checked")), 0));
             }
-            self.call(&at, ClusterRequest::HandOver { to })?;
+            self.call(&at, ClusterRequest::TransferLeadership { to })?;
             thread::sleep(Duration::from_millis(200));
         }
         Ok((format!("Node {} still leads: no other voter has the whole log.\n", leader.id), 1))
@@ -259,11 +260,12 @@ fn format_status(status: &ClusterStatus, is_json: bool) -> (String, u8) {
     let _ = writeln!(text, "term     {}", status.term);
     let _ =
         writeln!(text, "log      {} committed, {} applied here", status.committed, status.applied);
-    let _ = writeln!(text, "slots    {} of 16384 have an owner", status.topology.assigned_slots());
-    if let Some(reason) = &status.halted {
+    let _ =
+        writeln!(text, "slots    {} of 16384 have an owner", status.topology.assigned_slot_count());
+    if let Some(reason) = &status.stop_reason {
         let _ = writeln!(text, "halted   {reason}");
     }
-    if let Some(reason) = &status.stale {
+    if let Some(reason) = &status.stale_reason {
         let _ = writeln!(text, "stale    {reason}");
     }
     if let Some(concentration) = status.topology.voter_concentration(&status.voters) {
@@ -274,7 +276,7 @@ fn format_status(status: &ClusterStatus, is_json: bool) -> (String, u8) {
         let votes = if status.voters.contains(id) { "votes " } else { "learns" };
         let me = if *id == status.node { " (this node)" } else { "" };
         let (host, port, slots) = (&addresses.host, addresses.port, status.topology.slots_of(*id));
-        let reached = match status.unreached.get(id) {
+        let reached = match status.unreachable.get(id) {
             None => String::new(),
             Some(None) => " not reached since this node started".to_owned(),
             Some(Some(silence_s)) => format!(" not reached for {silence_s} s"),

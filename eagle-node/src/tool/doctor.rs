@@ -162,7 +162,7 @@ fn run_checks(config: &Config) -> Vec<DoctorFinding> {
     let shards = shards(config, cpus.as_ref(), quota);
     findings.push(check_rings(shards));
     if let Some(cpus) = &cpus {
-        findings.push(machine::cpus(shards, cpus.count(), cpus.physical(), quota));
+        findings.push(machine::cpus(shards, cpus.count(), cpus.physical_cores(), quota));
     }
     findings.push(check_open_files(config, shards));
     findings.push(machine::memory(config.maxmemory, cpus::memory_limit(), &read));
@@ -194,9 +194,9 @@ fn shards(config: &Config, cpus: Option<&CpuPlacement>, quota: Option<f64>) -> u
 }
 
 fn check_rings(shards: u16) -> DoctorFinding {
-    match preflight::check_rings(shards) {
+    match preflight::check_io_uring(shards) {
         Ok(()) => {
-            let found = match preflight::locked_bytes(shards).div_ceil(1024) {
+            let found = match preflight::locked_memory_bytes(shards).div_ceil(1024) {
                 0 => "allowed".to_owned(),
                 need_kib => format!("allowed, and so are the {need_kib} KiB that its rings lock"),
             };
@@ -207,7 +207,7 @@ fn check_rings(shards: u16) -> DoctorFinding {
 }
 
 fn check_open_files(config: &Config, shards: u16) -> DoctorFinding {
-    match preflight::clients_possible(config.maxclients, shards, 2 * config.bind.len() + 1) {
+    match preflight::max_possible_clients(config.maxclients, shards, 2 * config.bind.len() + 1) {
         Ok(clients) if clients == config.maxclients => {
             DoctorFinding::good("open files", format!("enough for {clients} clients"))
         }
@@ -233,7 +233,7 @@ mod tests {
         let findings = vec![
             DoctorFinding::good("kernel", "Linux 6.18"),
             DoctorFinding::advice("numa", "balancing is on", "switch it off"),
-            DoctorFinding::from_start_error("io_uring", &StartError::RingsDisabled(2)),
+            DoctorFinding::from_start_error("io_uring", &StartError::IoUringDisabled(2)),
         ];
         let report = DoctorReport { verdict: FindingSeverity::Failure, findings };
         let text = to_text(&report);

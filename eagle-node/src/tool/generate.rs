@@ -97,25 +97,25 @@ fn snapshot() -> Arg {
 }
 
 fn flags() -> impl Iterator<Item = Arg> {
-    TABLE.iter().filter(|row| row.has_effect() && !row.hidden).map(flag)
+    TABLE.iter().filter(|spec| spec.has_effect() && !spec.hidden).map(flag)
 }
 
-fn flag(row: &DirectiveSpec) -> Arg {
-    let when = if row.is_mutable { "" } else { "; only at start" };
-    let default = if row.default.is_empty() { "\"\"" } else { row.default };
-    let arg = Arg::new(row.name)
-        .long(row.name)
-        .value_name(row.format.describe())
-        .help(format!("{} [default: {default}{when}]", row.doc))
-        .long_help(format!("{} [default: {default}{when}]", row.long_doc));
-    let arg = match row.format {
+fn flag(spec: &DirectiveSpec) -> Arg {
+    let when = if spec.is_mutable { "" } else { "; only at start" };
+    let default = if spec.default.is_empty() { "\"\"" } else { spec.default };
+    let arg = Arg::new(spec.name)
+        .long(spec.name)
+        .value_name(spec.format.describe())
+        .help(format!("{} [default: {default}{when}]", spec.doc))
+        .long_help(format!("{} [default: {default}{when}]", spec.long_doc));
+    let arg = match spec.format {
         ValueFormat::Flag => arg.value_parser(["yes", "no"]).hide_possible_values(true),
         ValueFormat::Choice(names) => {
             arg.value_parser(PossibleValuesParser::new(names)).hide_possible_values(true)
         }
         _ => arg,
     };
-    match row.name {
+    match spec.name {
         "dir" | "pool-dirs" => arg.value_hint(clap::ValueHint::DirPath),
         name if name.ends_with("file") || name == "unixsocket" => {
             arg.value_hint(clap::ValueHint::FilePath)
@@ -220,8 +220,8 @@ fn operation_sections(page: &mut Roff) {
 fn no_effect_section(page: &mut Roff) {
     page.control("SH", ["DIRECTIVES WITHOUT EFFECT"]);
     let names = |wanted: fn(&ConfigField) -> bool| -> String {
-        let rows = TABLE.iter().filter(|row| wanted(&row.field) && !row.hidden);
-        rows.map(|row| row.name).collect::<Vec<_>>().join(", ")
+        let specs = TABLE.iter().filter(|spec| wanted(&spec.field) && !spec.hidden);
+        specs.map(|spec| spec.name).collect::<Vec<_>>().join(", ")
     };
     page.text([roman(format!(
         "Directives of Redis and Valkey that are accepted and do nothing: {}.",
@@ -249,8 +249,8 @@ mod tests {
         // In all five outputs. An unknown argument prints the usage.
         for target in TARGETS {
             let text = generated(target).replace("\\-", "-");
-            for row in TABLE.iter().filter(|row| row.has_effect() && !row.hidden) {
-                assert!(text.contains(row.name), "{target}: {}", row.name);
+            for spec in TABLE.iter().filter(|spec| spec.has_effect() && !spec.hidden) {
+                assert!(text.contains(spec.name), "{target}: {}", spec.name);
             }
         }
         assert_eq!(

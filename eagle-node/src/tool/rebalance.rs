@@ -86,9 +86,9 @@ impl NodeClient {
                 return Ok((text.to_owned(), 1));
             }
             rounds += 1;
-            match self.call(&self.address, ClusterRequest::Move(plan))? {
+            match self.call(&self.address, ClusterRequest::MigrateSlots(plan))? {
                 ClusterResponse::Done | ClusterResponse::Busy => {}
-                ClusterResponse::Refused(reason) => {
+                ClusterResponse::Rejected(reason) => {
                     return Ok((format!("{}\n", reason.trim_start_matches("ERR ")), 1));
                 }
                 _ => return Err(ClusterToolError::UnexpectedMoveResponse),

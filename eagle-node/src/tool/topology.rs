@@ -38,28 +38,29 @@ pub fn describe(config: &Config) -> Result<String, StartError> {
         text,
         "machine: this process may use {} CPUs on {} physical cores of {} NUMA {}",
         cpus.count(),
-        cpus.physical(),
-        cpus.nodes_used(),
-        if cpus.nodes_used() == 1 { "node" } else { "nodes" }
+        cpus.physical_cores(),
+        cpus.numa_node_count(),
+        if cpus.numa_node_count() == 1 { "node" } else { "nodes" }
     );
     if let Some(quota) = cpus::cpu_quota() {
         let _ = writeln!(text, "quota:   its control group grants the time of {quota:.1} CPUs");
     }
     let _ = writeln!(text, "shards:  {shards}, {reason}");
-    let nodes: Vec<Option<usize>> = (0..shards).map(|core| cpus.node_of_core(core)).collect();
+    let nodes: Vec<Option<usize>> = (0..shards).map(|core| cpus.numa_node_of_core(core)).collect();
     let pool_dirs = pool_dirs::configured(config);
     let chosen = pool_dirs::choose(&nodes, &pool_dirs);
     for (core, (dir_index, reason)) in (0..shards).zip(chosen) {
         let node = nodes[usize::from(core)];
-        let _ = writeln!(text, "core {core}:  CPU {}, {}", cpus.of_core(core).0, node_name(node));
+        let _ =
+            writeln!(text, "core {core}:  CPU {}, {}", cpus.cpu_of_core(core).0, node_name(node));
         let _ = match (config.pool, found.iter().find(|(shard, _)| *shard == core)) {
             (PoolMode::None, _) => writeln!(text, "         no pool ('pool none')"),
             (_, Some((_, path))) => describe_pool(&mut text, config, path, node, "it is there"),
             (_, None) => {
-                let path = pool_dirs[dir_index].dir.join(pools::name(core));
+                let path = pool_dirs[dir_index].dir.join(pools::pool_file_name(core));
                 let reason = match reason {
                     DirChoice::Only => "to be made in the only folder",
-                    DirChoice::SameNode => {
+                    DirChoice::SameNumaNode => {
                         "to be made in a folder whose device is on the core's node"
                     }
                     DirChoice::RoundRobin => {
@@ -90,9 +91,9 @@ fn shards(config: &Config, cpus: &CpuPlacement, found: &[(u16, PathBuf)]) -> (u1
         ),
         (None, 0) => {
             let shards = cpus.default_shards(quota);
-            let reason = if shards == 1 && cpus.physical() > 1 {
+            let reason = if shards == 1 && cpus.physical_cores() > 1 {
                 "one core's work is not shared out, as two would mostly ask each other"
-            } else if usize::from(shards) < cpus.physical() {
+            } else if usize::from(shards) < cpus.physical_cores() {
                 "as many as the quota pays for"
             } else {
                 "one a physical core"
@@ -113,7 +114,7 @@ fn describe_pool(
     let dir = path.parent().unwrap_or(Path::new("."));
     let device = BlockDevice::of(dir);
     let name = if device.name.is_empty() { "no block device" } else { &device.name };
-    let far = if device.node.is_some() && core.is_some() && device.node != core {
+    let far = if device.numa_node.is_some() && core.is_some() && device.numa_node != core {
         " (not the core's)"
     } else {
         ""
@@ -122,7 +123,7 @@ fn describe_pool(
     writeln!(
         text,
         "         on {name}, {}{far}; {}",
-        node_name(device.node),
+        node_name(device.numa_node),
         describe_durability(config.pool, dir)
     )
 }

@@ -1,8 +1,8 @@
 //! Applies entries to the topology.
 
 use super::{
-    GroupId, KeyMigration, NodeId, REMEMBERED_MAX, ReplicaGroup, SlotSet, Topology, TopologyEntry,
-    TopologyError, TopologyNode, TopologyProposal,
+    GroupId, KeyMigration, NodeId, RECENT_RESULTS_MAX, ReplicaGroup, SlotSet, Topology,
+    TopologyEntry, TopologyError, TopologyNode, TopologyProposal,
 };
 
 impl Topology {
@@ -12,19 +12,19 @@ impl Topology {
     /// The reason why the entry was rejected. Nothing has changed.
     pub fn apply(&mut self, proposal: &TopologyProposal) -> Result<(), TopologyError> {
         if let Some((_, rejection)) =
-            self.remembered.iter().find(|(request, _)| *request == proposal.request)
+            self.recent_results.iter().find(|(request, _)| *request == proposal.request_id)
         {
             return rejection.clone().map_or(Ok(()), Err);
         }
         let result = self.apply_entry(&proposal.entry);
         self.prune_migrations();
-        for (number, group) in self.groups.iter_mut().filter(|(_, group)| group.is_new) {
-            group.is_new = !self.slots.has_any(*number);
+        for (number, group) in self.groups.iter_mut().filter(|(_, group)| group.never_owned_slots) {
+            group.never_owned_slots = !self.slots.has_any(*number);
         }
-        if self.remembered.len() == REMEMBERED_MAX {
-            self.remembered.remove(0);
+        if self.recent_results.len() == RECENT_RESULTS_MAX {
+            self.recent_results.remove(0);
         }
-        self.remembered.push((proposal.request, result.clone().err()));
+        self.recent_results.push((proposal.request_id, result.clone().err()));
         self.version += u64::from(result.is_ok());
         result
     }
@@ -38,51 +38,65 @@ impl Topology {
             TopologyEntry::SlotMigrating { slot, from, to } => {
                 self.check_nodes(*from, *to)?;
                 if self.owner(slot.0) != Some(*from) {
-                    return Err(TopologyError::Moved(slot.0.get()));
+                    return Err(TopologyError::NotOwner(slot.0.get()));
                 }
                 self.check_not_migrating([slot.0], None)?;
-                self.moving.entry(slot.0.get()).or_default().to = Some(*to);
+                self.key_migrations.entry(slot.0.get()).or_default().migrating_to = Some(*to);
                 Ok(())
             }
-            TopologyEntry::SlotImporting { slot, into, from } => {
-                self.check_nodes(*from, *into)?;
-                if self.owner(slot.0) == Some(*into) {
+            TopologyEntry::SlotImporting { slot, importer, from } => {
+                self.check_nodes(*from, *importer)?;
+                if self.owner(slot.0) == Some(*importer) {
                     return Err(TopologyError::SameNode);
                 }
-                self.check_not_migrating([slot.0], Some(*into))?;
-                self.moving.entry(slot.0.get()).or_default().into = Some((*into, *from));
+                self.check_not_migrating([slot.0], Some(*importer))?;
+                self.key_migrations.entry(slot.0.get()).or_default().importing =
+                    Some((*importer, *from));
                 Ok(())
             }
             TopologyEntry::SlotStable { slot, node } => {
                 let is_owner = self.owner(slot.0) == Some(*node);
-                if let Some(migration) = self.moving.get_mut(&slot.0.get()) {
+                if let Some(migration) = self.key_migrations.get_mut(&slot.0.get()) {
                     if is_owner {
-                        migration.to = None;
+                        migration.migrating_to = None;
                     }
-                    migration.into = migration.into.filter(|(into, _)| into != node);
+                    migration.importing =
+                        migration.importing.filter(|(importer, _)| importer != node);
                     if *migration == KeyMigration::default() {
-                        self.moving.remove(&slot.0.get());
+                        self.key_migrations.remove(&slot.0.get());
                     }
                 }
                 Ok(())
             }
             TopologyEntry::GroupEpoch { node, epoch } => self.set_epoch(*node, *epoch),
-            TopologyEntry::Replicate { node, of } => self.replicate(*node, *of),
-            TopologyEntry::InSync { node, member, incarnation, since, is_in } => {
-                self.set_in_sync((*node, *member), (*incarnation, *since), *is_in)
+            TopologyEntry::Replicate { node, primary } => self.replicate(*node, *primary),
+            TopologyEntry::InSync {
+                node,
+                joined_version,
+                incarnation,
+                primary_epoch,
+                is_in_sync,
+            } => self.set_in_sync(
+                (*node, *joined_version),
+                (*incarnation, *primary_epoch),
+                *is_in_sync,
+            ),
+            TopologyEntry::SetDefinitions { base_version, commands } => {
+                self.definitions.replace(*base_version, commands)
             }
-            TopologyEntry::Define { known, commands } => self.definitions.replace(*known, commands),
-            TopologyEntry::Lead { node, since, is_forced, has_ended } => {
-                self.elect_primary(*node, *since, (*is_forced, *has_ended))
+            TopologyEntry::ElectPrimary { node, primary_epoch, is_forced, have_leases_ended } => {
+                self.elect_primary(*node, *primary_epoch, (*is_forced, *have_leases_ended))
             }
-            TopologyEntry::MoveBegin { moves } => self.start_migrations(moves),
-            TopologyEntry::MoveAttempt { id, number, by } => self.start_attempt(*id, *number, *by),
-            TopologyEntry::MoveEnd { id, number } => self.commit_migration(*id, *number),
-            TopologyEntry::MoveStop { id } => self.cancel_migration(*id),
-            TopologyEntry::MoveClean { group, mark, slots } => {
-                self.mark_cleaned(*group, *mark, slots)
+            TopologyEntry::MigrationStart { migrations } => self.start_migrations(migrations),
+            TopologyEntry::MigrationNewAttempt { id, attempt, source_primary } => {
+                self.start_attempt(*id, *attempt, *source_primary)
             }
-            TopologyEntry::IfSame { version, entry } => match self.version == *version {
+            TopologyEntry::MigrationCommit { id, attempt } => self.commit_migration(*id, *attempt),
+            TopologyEntry::MigrationCancel { id } => self.cancel_migration(*id),
+            TopologyEntry::LeftoversDeleted { group, leftovers_version, slots } => {
+                self.mark_cleaned(*group, *leftovers_version, slots)
+            }
+            TopologyEntry::IfVersion { version, entry } => match self.version == *version {
                 true => self.apply_entry(entry),
                 false => Err(TopologyError::Outdated),
             },
@@ -101,9 +115,9 @@ impl Topology {
     /// Updates a node's addresses or incarnation (the ID of its data).
     fn update_node(&mut self, node: &TopologyNode) -> Result<(), TopologyError> {
         let known = self.nodes.get_mut(&node.id).ok_or(TopologyError::UnknownNode(node.id))?;
-        let is_reincarnated = known.incarnation != node.incarnation;
+        let has_new_incarnation = known.incarnation != node.incarnation;
         *known = node.clone();
-        if is_reincarnated {
+        if has_new_incarnation {
             self.remove_from_in_sync(node.id);
             self.invalidate_attempts(node.id);
         }
@@ -122,11 +136,11 @@ impl Topology {
             return self.update_node(node);
         }
         if let Some(slot) = slots.iter().find(|slot| self.slots.of(*slot).is_some()) {
-            return Err(TopologyError::Busy(slot.get()));
+            return Err(TopologyError::SlotBusy(slot.get()));
         }
         self.nodes.insert(node.id, node.clone());
-        let number = self.next_group;
-        self.next_group += 1;
+        let number = self.next_group_number;
+        self.next_group_number += 1;
         self.epoch = self.epoch.saturating_add(1);
         self.groups.insert(number, ReplicaGroup::new(group, node.id, self.epoch));
         slots.iter().for_each(|slot| self.slots.set(slot, Some(number)));
@@ -151,11 +165,12 @@ impl Topology {
 
     /// Cancels all key-by-key migrations from or to this node.
     pub(super) fn cancel_key_migrations(&mut self, node: NodeId) {
-        for migration in self.moving.values_mut() {
-            migration.to = migration.to.filter(|to| *to != node);
-            migration.into = migration.into.filter(|(into, from)| *into != node && *from != node);
+        for migration in self.key_migrations.values_mut() {
+            migration.migrating_to = migration.migrating_to.filter(|to| *to != node);
+            migration.importing =
+                migration.importing.filter(|(into, from)| *into != node && *from != node);
         }
-        self.moving.retain(|_, migration| *migration != KeyMigration::default());
+        self.key_migrations.retain(|_, migration| *migration != KeyMigration::default());
     }
 
     fn assign_slots(
@@ -174,15 +189,15 @@ impl Topology {
         if let Some(slot) = slots.iter().find(|slot| self.owner(*slot) != from) {
             let number = slot.get();
             return Err(match (from, self.owner(slot)) {
-                (None, _) => TopologyError::Busy(number),
-                (Some(_), None) => TopologyError::Unassigned(number),
-                (Some(_), Some(_)) => TopologyError::Moved(number),
+                (None, _) => TopologyError::SlotBusy(number),
+                (Some(_), None) => TopologyError::SlotUnassigned(number),
+                (Some(_), Some(_)) => TopologyError::NotOwner(number),
             });
         }
         self.check_not_migrating(slots.iter(), to)?;
         for slot in slots.iter() {
             self.slots.set(slot, number);
-            self.moving.remove(&slot.get());
+            self.key_migrations.remove(&slot.get());
         }
         if from.is_some()
             && let Some(to) = to

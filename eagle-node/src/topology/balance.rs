@@ -49,12 +49,12 @@ impl Topology {
         let Some(share) = all.checked_div(participants) else { return Vec::new() };
         loads.iter_mut().filter(|load| participates(load)).for_each(|load| load.target = share);
         let mut moved: BTreeMap<(GroupId, GroupId), Vec<SlotId>> = BTreeMap::new();
-        let mut move_slot = |loads: &mut [GroupLoad], from: usize, into: usize| {
-            let Some(slot) = loads[from].slots.pop() else { return };
+        let mut move_slot = |loads: &mut [GroupLoad], source: usize, target: usize| {
+            let Some(slot) = loads[source].slots.pop() else { return };
             let weight = weight(slot);
-            (loads[from].total, loads[into].total) =
-                (loads[from].total - weight, loads[into].total + weight);
-            moved.entry((loads[from].group, loads[into].group)).or_default().push(slot);
+            (loads[source].total, loads[target].total) =
+                (loads[source].total - weight, loads[target].total + weight);
+            moved.entry((loads[source].group, loads[target].group)).or_default().push(slot);
         };
         let is_receiver = |load: &GroupLoad| {
             Some(load.group) != drained && only.is_none_or(|only| only == load.group)
@@ -62,29 +62,31 @@ impl Topology {
         let mut order: Vec<usize> =
             (0..loads.len()).filter(|at| is_receiver(&loads[*at])).collect();
         order.sort_by_key(|at| loads[*at].total);
-        for &into in &order {
-            while let Some(from) = (0..loads.len())
-                .filter(|from| *from != into && !loads[*from].slots.is_empty())
-                .max_by_key(|from| (loads[*from].surplus(), Reverse(*from)))
+        for &target in &order {
+            while let Some(source) = (0..loads.len())
+                .filter(|source| *source != target && !loads[*source].slots.is_empty())
+                .max_by_key(|source| (loads[*source].surplus(), Reverse(*source)))
             {
-                let next = loads[from].slots.last().map_or(0, |slot| weight(*slot));
-                let deficit = loads[into].target.saturating_sub(loads[into].total);
+                let next = loads[source].slots.last().map_or(0, |slot| weight(*slot));
+                let deficit = loads[target].target.saturating_sub(loads[target].total);
                 // Half a slot too much is as good as half a slot too little.
-                if deficit == 0 || 2 * deficit < next || 2 * loads[from].surplus() < next {
+                if deficit == 0 || 2 * deficit < next || 2 * loads[source].surplus() < next {
                     break;
                 }
-                move_slot(&mut loads, from, into);
+                move_slot(&mut loads, source, target);
             }
         }
         // Distributes the remainder of the drained group.
         let rest = loads.iter().position(|load| Some(load.group) == drained);
-        while let Some(from) = rest.filter(|from| !loads[*from].slots.is_empty()) {
-            let Some(&into) = order.iter().min_by_key(|into| loads[**into].total) else { break };
-            move_slot(&mut loads, from, into);
+        while let Some(source) = rest.filter(|source| !loads[*source].slots.is_empty()) {
+            let Some(&target) = order.iter().min_by_key(|target| loads[**target].total) else {
+                break;
+            };
+            move_slot(&mut loads, source, target);
         }
-        let new = |((from, into), slots): ((GroupId, GroupId), Vec<SlotId>)| {
+        let new = |((source, target), slots): ((GroupId, GroupId), Vec<SlotId>)| {
             let id = MigrationId::new(std::array::from_fn(|_| fastrand::u8(..)));
-            SlotMigration { id, slots: slots.into_iter().collect(), from, into, attempt: None }
+            SlotMigration { id, slots: slots.into_iter().collect(), source, target, attempt: None }
         };
         moved.into_iter().map(new).collect()
     }
@@ -94,11 +96,15 @@ impl Topology {
     /// possible. `None` if the node is not new, or other changes are still in progress.
     #[must_use]
     pub fn plan_for_new_node(&self, node: NodeId) -> Option<TopologyEntry> {
-        let own = self.group_of(node).filter(|group| group.is_new && group.primary == node)?;
+        let own =
+            self.group_of(node).filter(|group| group.never_owned_slots && group.primary == node)?;
         if self.predecessor_of(self.node(node)?).is_some() {
             return None;
         }
-        if !self.is_covered() || self.migrations().next().is_some() || !self.moving.is_empty() {
+        if !self.has_full_coverage()
+            || self.migrations().next().is_some()
+            || !self.key_migrations.is_empty()
+        {
             return None;
         }
         let serving = || self.groups().filter(|group| self.has_slots(group.id));
@@ -106,10 +112,10 @@ impl Topology {
         let fewest = serving()
             .min_by_key(|group| (group.replicas.len(), self.count_colocated(node, group)))?;
         if fewest.replicas.len() < most && own.replicas.is_empty() {
-            return Some(TopologyEntry::Replicate { node, of: fewest.primary });
+            return Some(TopologyEntry::Replicate { node, primary: fewest.primary });
         }
-        let moves = self.plan_rebalance(|_| 1, None, Some(own.id));
-        (!moves.is_empty()).then_some(TopologyEntry::MoveBegin { moves })
+        let migrations = self.plan_rebalance(|_| 1, None, Some(own.id));
+        (!migrations.is_empty()).then_some(TopologyEntry::MigrationStart { migrations })
     }
 
     fn has_slots(&self, group: GroupId) -> bool {
@@ -133,11 +139,11 @@ mod tests {
     /// Completes migrations at once. Returns each node's number of slots.
     fn run_migrations(topology: &mut Topology, moves: &[SlotMigration]) -> Vec<usize> {
         for migration in moves {
-            let by = topology.primary_of(migration.from).expect("a primary");
+            let source_primary = topology.primary_of(migration.source).expect("a primary");
             let entries = [
-                TopologyEntry::MoveBegin { moves: vec![migration.clone()] },
-                TopologyEntry::MoveAttempt { id: migration.id, number: 1, by },
-                TopologyEntry::MoveEnd { id: migration.id, number: 1 },
+                TopologyEntry::MigrationStart { migrations: vec![migration.clone()] },
+                TopologyEntry::MigrationNewAttempt { id: migration.id, attempt: 1, source_primary },
+                TopologyEntry::MigrationCommit { id: migration.id, attempt: 1 },
             ];
             assert!(apply(topology, entries).iter().all(Result::is_ok), "{migration:?}");
         }
@@ -179,26 +185,26 @@ mod tests {
         let mut topology = Topology::default();
         let all = [joins(1, slots(0..16384)), joins(2, SlotSet::default())];
         apply(&mut topology, all);
-        apply(&mut topology, [TopologyEntry::Replicate { node: id(2), of: id(1) }]);
+        apply(&mut topology, [TopologyEntry::Replicate { node: id(2), primary: id(1) }]);
         assert_eq!(topology.plan_for_new_node(id(1)), None);
         apply(&mut topology, [joins(3, SlotSet::default()), joins(4, SlotSet::default())]);
         let [three, four] = [3, 4].map(|number| topology.plan_for_new_node(id(number)));
         let (three, four) = (three.expect("a part"), four.expect("a part"));
         let version = topology.version();
-        let if_same = |entry: &TopologyEntry| TopologyEntry::IfSame {
+        let if_same = |entry: &TopologyEntry| TopologyEntry::IfVersion {
             version,
             entry: Box::new(entry.clone()),
         };
         let results = apply(&mut topology, [if_same(&three), if_same(&four)]);
         assert_eq!(results, [Ok(()), Err(crate::topology::TopologyError::Outdated)]);
         assert_eq!(topology.plan_for_new_node(id(4)), None, "slots move");
-        let TopologyEntry::MoveBegin { moves } = three else { panic!("{three:?}") };
+        let TopologyEntry::MigrationStart { migrations } = three else { panic!("{three:?}") };
         apply(
             &mut topology,
-            moves.iter().map(|migration| TopologyEntry::MoveStop { id: migration.id }),
+            migrations.iter().map(|migration| TopologyEntry::MigrationCancel { id: migration.id }),
         );
-        assert_eq!(run_migrations(&mut topology, &moves), [8192, 0, 8192, 0]);
-        let replicates = TopologyEntry::Replicate { node: id(4), of: id(3) };
+        assert_eq!(run_migrations(&mut topology, &migrations), [8192, 0, 8192, 0]);
+        let replicates = TopologyEntry::Replicate { node: id(4), primary: id(3) };
         assert_eq!(topology.plan_for_new_node(id(4)), Some(replicates.clone()));
         apply(&mut topology, [replicates, joins(5, SlotSet::default())]);
         let plan = topology.plan_rebalance(|_| 1, Some(group(3)), None);

@@ -93,13 +93,13 @@ impl IndexDefinitions {
     /// Replaces all definitions, if they are still the version that the proposer knew.
     pub(super) fn replace(
         &mut self,
-        known: u64,
+        base_version: u64,
         commands: &[Vec<String>],
     ) -> Result<(), TopologyError> {
-        if self.version != known {
-            return Err(TopologyError::Redefined);
+        if self.version != base_version {
+            return Err(TopologyError::DefinitionsChanged);
         }
-        *self = Self { version: known + 1, commands: commands.to_vec() };
+        *self = Self { version: base_version + 1, commands: commands.to_vec() };
         Ok(())
     }
 }
@@ -115,7 +115,7 @@ mod tests {
         let commands = IndexDefinitions::encode_commands(std::slice::from_ref(&args));
         let mut definitions = IndexDefinitions::default();
         assert_eq!(definitions.replace(0, &commands), Ok(()));
-        assert_eq!(definitions.replace(0, &[]), Err(TopologyError::Redefined));
+        assert_eq!(definitions.replace(0, &[]), Err(TopologyError::DefinitionsChanged));
         let stored = serde_json::to_string(&definitions).expect("text");
         let read: IndexDefinitions = serde_json::from_str(&stored).expect("what was written");
         let [command] = &read.commands()[..] else { panic!("one command") };

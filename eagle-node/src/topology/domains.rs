@@ -106,10 +106,11 @@ impl Topology {
     /// Whether another new node shares fewer failure domains with this primary's group than `node`
     /// does.
     #[must_use]
-    pub fn has_better_replica(&self, node: NodeId, primary: NodeId) -> bool {
+    pub fn has_better_replica_candidate(&self, node: NodeId, primary: NodeId) -> bool {
         let Some(group) = self.group_of(primary) else { return false };
         let own = self.count_colocated(node, group);
-        let mut new = self.groups().filter(|other| other.is_new && other.replicas.is_empty());
+        let mut new =
+            self.groups().filter(|other| other.never_owned_slots && other.replicas.is_empty());
         new.any(|other| self.count_colocated(other.primary, group) < own)
     }
 }

@@ -11,7 +11,8 @@ use super::{GroupId, MigrationId, NodeId, SlotMigration, SlotSet, TopologyNode};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TopologyProposal {
     /// The request ID: random, and the same for all attempts.
-    pub request: u128,
+    #[serde(rename = "request")]
+    pub request_id: u128,
     /// The change.
     pub entry: TopologyEntry,
 }
@@ -64,7 +65,8 @@ pub enum TopologyEntry {
         /// The slot.
         slot: SlotNumber,
         /// The importing node.
-        into: NodeId,
+        #[serde(rename = "into")]
+        importer: NodeId,
         /// The source.
         from: NodeId,
     },
@@ -87,7 +89,8 @@ pub enum TopologyEntry {
         /// The node.
         node: NodeId,
         /// The primary that it replicates.
-        of: NodeId,
+        #[serde(rename = "of")]
+        primary: NodeId,
     },
     /// A replica joins or leaves the in-sync set.
     InSync {
@@ -95,72 +98,91 @@ pub enum TopologyEntry {
         node: NodeId,
         /// The topology version at which it became a replica. See
         /// [`super::ReplicaGroup::replicas`].
-        member: u64,
+        #[serde(rename = "member")]
+        joined_version: u64,
         /// The incarnation of its data.
         incarnation: u64,
         /// The epoch at which the proposing primary was elected.
-        since: u64,
+        #[serde(rename = "since")]
+        primary_epoch: u64,
         /// Whether it joins the set.
-        is_in: bool,
+        #[serde(rename = "is_in")]
+        is_in_sync: bool,
     },
     /// The search index definitions are replaced.
-    Define {
+    #[serde(rename = "Define")]
+    SetDefinitions {
         /// The version of the definitions that the proposer knew.
-        known: u64,
+        #[serde(rename = "known")]
+        base_version: u64,
         /// The commands that create all of them. Each character stands for a byte.
         commands: Vec<Vec<String>>,
     },
     /// A node becomes the primary of its group.
-    Lead {
+    #[serde(rename = "Lead")]
+    ElectPrimary {
         /// The node.
         node: NodeId,
         /// The epoch at which the current primary was elected.
-        since: u64,
+        #[serde(rename = "since")]
+        primary_epoch: u64,
         /// An operator forces it, even if acknowledged writes are lost.
         #[serde(default)]
         is_forced: bool,
         /// The leases of the current primary and all earlier ones have ended.
         #[serde(default)]
-        has_ended: bool,
+        #[serde(rename = "has_ended")]
+        have_leases_ended: bool,
     },
     /// Starts atomic slot migrations.
-    MoveBegin {
+    #[serde(rename = "MoveBegin")]
+    MigrationStart {
         /// The migrations, without attempts. Either all of them start, or none.
-        moves: Vec<SlotMigration>,
+        #[serde(rename = "moves")]
+        migrations: Vec<SlotMigration>,
     },
     /// The source of a migration starts a new attempt. This invalidates its proposals from earlier
     /// attempts.
-    MoveAttempt {
+    #[serde(rename = "MoveAttempt")]
+    MigrationNewAttempt {
         /// The migration.
         id: MigrationId,
         /// A unique number for each attempt.
-        number: u64,
+        #[serde(rename = "number")]
+        attempt: u64,
         /// The source's primary.
-        by: NodeId,
+        #[serde(rename = "by")]
+        source_primary: NodeId,
     },
     /// Commits a migration: the target has all keys, and gets the slots.
-    MoveEnd {
+    #[serde(rename = "MoveEnd")]
+    MigrationCommit {
         /// The migration.
         id: MigrationId,
         /// The attempt.
-        number: u64,
+        #[serde(rename = "number")]
+        attempt: u64,
     },
     /// Cancels a migration. Its slots stay where they are.
-    MoveStop {
+    #[serde(rename = "MoveStop")]
+    MigrationCancel {
         /// The migration.
         id: MigrationId,
     },
     /// A group has deleted leftover keys of slots that it does not own.
-    MoveClean {
+    #[serde(rename = "MoveClean")]
+    LeftoversDeleted {
         /// The group.
         group: GroupId,
-        /// See [`super::Topology::leftovers_of`].
-        mark: u64,
+        /// See [`super::Topology::leftover_slots_of`].
+        #[serde(rename = "mark")]
+        leftovers_version: u64,
         /// The slots.
         slots: SlotSet,
     },
     /// A change that is rejected if the topology has changed in the meantime.
-    IfSame {
+    #[serde(rename = "IfSame")]
+    IfVersion {
         /// The version of the topology that the proposer knew.
         version: u64,
         /// The change.
@@ -195,11 +217,14 @@ pub enum TopologyError {
     /// The node still owns slots.
     OwnsSlots(NodeId),
     /// The slot has an owner.
-    Busy(u16),
+    #[serde(rename = "Busy")]
+    SlotBusy(u16),
     /// The slot is unassigned.
-    Unassigned(u16),
+    #[serde(rename = "Unassigned")]
+    SlotUnassigned(u16),
     /// The slot's owner is not the one that the proposer knew.
-    Moved(u16),
+    #[serde(rename = "Moved")]
+    NotOwner(u16),
     /// The last node cannot be forgotten.
     LastNode,
     /// Another group has this epoch.
@@ -217,7 +242,8 @@ pub enum TopologyError {
     /// The group has changed since the proposer read it.
     Outdated,
     /// The index definitions have changed since the proposer read them.
-    Redefined,
+    #[serde(rename = "Redefined")]
+    DefinitionsChanged,
 }
 
 impl fmt::Display for TopologyError {
@@ -228,9 +254,9 @@ impl fmt::Display for TopologyError {
             Self::OwnsSlots(node) => {
                 write!(out, "ERR Node {node} owns slots: move them to other nodes first")
             }
-            Self::Busy(slot) => write!(out, "ERR Slot {slot} is already busy"),
-            Self::Unassigned(slot) => write!(out, "ERR Slot {slot} is already unassigned"),
-            Self::Moved(slot) => write!(out, "ERR I'm not the owner of hash slot {slot}"),
+            Self::SlotBusy(slot) => write!(out, "ERR Slot {slot} is already busy"),
+            Self::SlotUnassigned(slot) => write!(out, "ERR Slot {slot} is already unassigned"),
+            Self::NotOwner(slot) => write!(out, "ERR I'm not the owner of hash slot {slot}"),
             Self::LastNode => write!(out, "ERR I tried hard but I can't forget myself..."),
             Self::EpochTaken(epoch) => write!(out, "ERR Epoch {epoch} belongs to another node"),
             Self::SameNode => write!(out, "ERR Source and target are the same node"),
@@ -243,7 +269,9 @@ impl fmt::Display for TopologyError {
             }
             Self::NotInSync(node) => write!(out, "ERR Node {node} is not in sync"),
             Self::Outdated => write!(out, "ERR The group has changed meanwhile: try again"),
-            Self::Redefined => write!(out, "ERR The indexes have changed meanwhile: try again"),
+            Self::DefinitionsChanged => {
+                write!(out, "ERR The indexes have changed meanwhile: try again")
+            }
         }
     }
 }

@@ -24,11 +24,14 @@ pub struct ReplicaGroup {
     /// The nodes that have all acknowledged writes. Only one of these can be the next primary.
     pub in_sync: BTreeSet<NodeId>,
     /// The epoch at which the primary was elected, or 0 for the first primary.
-    pub since: u64,
+    #[serde(rename = "since")]
+    pub primary_epoch: u64,
     /// The previous primary, if it or an earlier one may still serve reads for a while.
-    pub before: Option<NodeId>,
+    #[serde(rename = "before")]
+    pub previous_primary: Option<NodeId>,
     /// The group has never owned a slot.
-    pub is_new: bool,
+    #[serde(rename = "is_new")]
+    pub never_owned_slots: bool,
 }
 
 impl ReplicaGroup {
@@ -36,7 +39,16 @@ impl ReplicaGroup {
     #[must_use]
     pub fn new(id: GroupId, primary: NodeId, epoch: u64) -> Self {
         let (replicas, in_sync) = (BTreeMap::new(), BTreeSet::from([primary]));
-        Self { id, primary, epoch, replicas, in_sync, since: 0, before: None, is_new: true }
+        Self {
+            id,
+            primary,
+            epoch,
+            replicas,
+            in_sync,
+            primary_epoch: 0,
+            previous_primary: None,
+            never_owned_slots: true,
+        }
     }
 
     /// Whether a node is a member.
@@ -68,11 +80,14 @@ struct StoredGroup {
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     in_sync: BTreeSet<NodeId>,
     #[serde(default, skip_serializing_if = "is_zero")]
-    since: u64,
+    #[serde(rename = "since")]
+    primary_epoch: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    before: Option<NodeId>,
+    #[serde(rename = "before")]
+    previous_primary: Option<NodeId>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    is_new: bool,
+    #[serde(rename = "is_new")]
+    never_owned_slots: bool,
 }
 
 pub(super) fn is_zero(number: &u64) -> bool {
@@ -81,15 +96,44 @@ pub(super) fn is_zero(number: &u64) -> bool {
 
 impl From<ReplicaGroup> for StoredGroup {
     fn from(group: ReplicaGroup) -> Self {
-        let ReplicaGroup { id, primary, epoch, replicas, in_sync, since, before, is_new } = group;
-        if replicas.is_empty() && since == 0 {
+        let ReplicaGroup {
+            id,
+            primary,
+            epoch,
+            replicas,
+            in_sync,
+            primary_epoch,
+            previous_primary,
+            never_owned_slots,
+        } = group;
+        if replicas.is_empty() && primary_epoch == 0 {
             let (leader, in_sync) = (None, BTreeSet::new());
             let primary = Some(primary);
-            let before = None;
-            return Self { id, primary, leader, epoch, replicas, in_sync, since, before, is_new };
+            let previous_primary = None;
+            return Self {
+                id,
+                primary,
+                leader,
+                epoch,
+                replicas,
+                in_sync,
+                primary_epoch,
+                previous_primary,
+                never_owned_slots,
+            };
         }
         let (primary, leader) = (None, Some(primary));
-        Self { id, primary, leader, epoch, replicas, in_sync, since, before, is_new }
+        Self {
+            id,
+            primary,
+            leader,
+            epoch,
+            replicas,
+            in_sync,
+            primary_epoch,
+            previous_primary,
+            never_owned_slots,
+        }
     }
 }
 
@@ -104,14 +148,23 @@ impl TryFrom<StoredGroup> for ReplicaGroup {
             epoch,
             replicas,
             mut in_sync,
-            since,
-            before,
-            is_new,
+            primary_epoch,
+            previous_primary,
+            never_owned_slots,
         } = stored;
         let primary = primary.or(leader).ok_or("a group has a primary")?;
         if in_sync.is_empty() {
             in_sync.insert(primary);
         }
-        Ok(Self { id, primary, epoch, replicas, in_sync, since, before, is_new })
+        Ok(Self {
+            id,
+            primary,
+            epoch,
+            replicas,
+            in_sync,
+            primary_epoch,
+            previous_primary,
+            never_owned_slots,
+        })
     }
 }

@@ -44,7 +44,7 @@ pub use self::{
 
 /// The number of request results that a topology remembers. A retry within them is applied only
 /// once.
-const REMEMBERED_MAX: usize = 1024;
+const RECENT_RESULTS_MAX: usize = 1024;
 
 /// The members of a cluster, and the slots of each.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,19 +56,23 @@ pub struct Topology {
     nodes: BTreeMap<NodeId, TopologyNode>,
     /// Indexed by group number. Numbers are never reused.
     groups: BTreeMap<u16, ReplicaGroup>,
-    next_group: u16,
+    #[serde(rename = "next_group")]
+    next_group_number: u16,
     /// The number of the group that owns each slot.
     slots: slots::SlotOwners,
     /// Slots that are migrating key by key.
-    moving: BTreeMap<u16, KeyMigration>,
+    #[serde(rename = "moving")]
+    key_migrations: BTreeMap<u16, KeyMigration>,
     /// The search index definitions.
     #[serde(default, skip_serializing_if = "IndexDefinitions::are_new")]
     definitions: IndexDefinitions,
     /// Atomic slot migrations.
     #[serde(default, skip_serializing_if = "moves::SlotMoves::is_empty")]
-    moves: moves::SlotMoves,
+    #[serde(rename = "moves")]
+    slot_migrations: moves::SlotMoves,
     /// The most recently applied requests, oldest first, each with its error if it was rejected.
-    remembered: Vec<(u128, Option<TopologyError>)>,
+    #[serde(rename = "remembered")]
+    recent_results: Vec<(u128, Option<TopologyError>)>,
 }
 
 /// A node of the cluster.
@@ -132,10 +136,12 @@ impl NodeEndpoints {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyMigration {
     /// The node to which the owner redirects clients for keys that it no longer has (`MIGRATING`).
-    pub to: Option<NodeId>,
+    #[serde(rename = "to")]
+    pub migrating_to: Option<NodeId>,
     /// The importing node and its source. The importer serves the slot's keys to clients that send
     /// `ASKING` (`IMPORTING`).
-    pub into: Option<(NodeId, NodeId)>,
+    #[serde(rename = "into")]
+    pub importing: Option<(NodeId, NodeId)>,
 }
 
 impl Topology {
@@ -160,7 +166,7 @@ impl Topology {
     /// Whether a request was recently applied or rejected.
     #[must_use]
     pub fn has_decided(&self, request: u128) -> bool {
-        self.remembered.iter().any(|(known, _)| *known == request)
+        self.recent_results.iter().any(|(known, _)| *known == request)
     }
 
     /// All nodes, ordered by ID.
@@ -191,15 +197,16 @@ impl Topology {
     #[must_use]
     pub fn is_migration_target(&self, node: NodeId) -> bool {
         let group = self.group_of(node).filter(|group| group.primary == node);
-        self.key_migrations().any(|(_, moving)| moving.into.is_some_and(|(into, _)| into == node))
-            || group.is_some_and(|group| self.migrations().any(|of| of.into == group.id))
+        self.key_migrations()
+            .any(|(_, moving)| moving.importing.is_some_and(|(into, _)| into == node))
+            || group.is_some_and(|group| self.migrations().any(|of| of.target == group.id))
     }
 
     /// Whether a node is new, and is about to become a replica in place of its predecessor. Keys
     /// that migrated to it would be dropped then.
     #[must_use]
-    pub fn is_replacing(&self, node: NodeId) -> bool {
-        let is_new = |group: &ReplicaGroup| group.is_new && group.replicas.is_empty();
+    pub fn is_replacing_lost_node(&self, node: NodeId) -> bool {
+        let is_new = |group: &ReplicaGroup| group.never_owned_slots && group.replicas.is_empty();
         let predecessor = self.node(node).and_then(|node| self.predecessor_of(node));
         let old_group = predecessor.and_then(|predecessor| self.group_of(predecessor));
         self.group_of(node).is_some_and(is_new)
@@ -241,24 +248,24 @@ impl Topology {
 
     /// How many slots have an owner.
     #[must_use]
-    pub fn assigned_slots(&self) -> usize {
+    pub fn assigned_slot_count(&self) -> usize {
         self.slots.assigned()
     }
 
     /// Whether every slot has an owner.
     #[must_use]
-    pub fn is_covered(&self) -> bool {
-        self.assigned_slots() == SLOT_COUNT
+    pub fn has_full_coverage(&self) -> bool {
+        self.assigned_slot_count() == SLOT_COUNT
     }
 
     /// The state of a slot's key-by-key migration, if it has one.
     #[must_use]
-    pub fn migrating(&self, slot: SlotId) -> Option<KeyMigration> {
-        self.moving.get(&slot.get()).copied()
+    pub fn key_migration(&self, slot: SlotId) -> Option<KeyMigration> {
+        self.key_migrations.get(&slot.get()).copied()
     }
 
     /// All slots that are migrating key by key.
     pub fn key_migrations(&self) -> impl Iterator<Item = (SlotId, KeyMigration)> {
-        self.moving.iter().filter_map(|(slot, moving)| Some((SlotId::new(*slot)?, *moving)))
+        self.key_migrations.iter().filter_map(|(slot, moving)| Some((SlotId::new(*slot)?, *moving)))
     }
 }

@@ -30,9 +30,11 @@ pub struct SlotMigration {
     /// The slots.
     pub slots: SlotSet,
     /// Their owner.
-    pub from: GroupId,
+    #[serde(rename = "from")]
+    pub source: GroupId,
     /// The target group.
-    pub into: GroupId,
+    #[serde(rename = "into")]
+    pub target: GroupId,
     /// The current attempt.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub attempt: Option<MigrationAttempt>,
@@ -44,37 +46,44 @@ pub struct MigrationAttempt {
     /// Its number.
     pub number: u64,
     /// The epochs at which the source's and the target's primaries were elected.
-    pub since: [u64; 2],
+    #[serde(rename = "since")]
+    pub primary_epochs: [u64; 2],
 }
 
 /// Slots of which a group may have leftover keys, although it does not own them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct LeftoverSlots {
     /// The topology version at which slots were last added.
-    mark: u64,
+    #[serde(rename = "mark")]
+    added_version: u64,
     slots: SlotSet,
 }
 
 /// All migrations, and the slots of which groups may have leftover keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SlotMoves {
-    list: Vec<SlotMigration>,
-    left: BTreeMap<GroupId, LeftoverSlots>,
+    #[serde(rename = "list")]
+    active: Vec<SlotMigration>,
+    #[serde(rename = "left")]
+    leftovers: BTreeMap<GroupId, LeftoverSlots>,
 }
 
 impl SlotMoves {
     pub(super) fn is_empty(&self) -> bool {
-        self.list.is_empty() && self.left.is_empty()
+        self.active.is_empty() && self.leftovers.is_empty()
     }
 
-    fn add_leftovers(&mut self, group: GroupId, slots: &SlotSet, mark: u64) {
-        let left = self.left.entry(group).or_default();
-        *left = LeftoverSlots { mark, slots: left.slots.iter().chain(slots.iter()).collect() };
+    fn add_leftovers(&mut self, group: GroupId, slots: &SlotSet, added_version: u64) {
+        let leftovers = self.leftovers.entry(group).or_default();
+        *leftovers = LeftoverSlots {
+            added_version,
+            slots: leftovers.slots.iter().chain(slots.iter()).collect(),
+        };
     }
 
     fn remove_leftovers(&mut self, group: GroupId, slots: &SlotSet) {
-        if let Some(left) = self.left.get_mut(&group) {
-            left.slots = left.slots.without(slots);
+        if let Some(leftovers) = self.leftovers.get_mut(&group) {
+            leftovers.slots = leftovers.slots.without(slots);
         }
     }
 }
@@ -82,18 +91,18 @@ impl SlotMoves {
 impl Topology {
     /// The atomic slot migrations in progress.
     pub fn migrations(&self) -> impl Iterator<Item = &SlotMigration> {
-        self.moves.list.iter()
+        self.slot_migrations.active.iter()
     }
 
     /// The slots of which a node may have leftover keys, and the topology version at which slots
     /// were last added.
     #[must_use]
-    pub fn leftovers_of(&self, node: NodeId) -> Option<(&SlotSet, u64)> {
-        if self.moves.left.is_empty() {
+    pub fn leftover_slots_of(&self, node: NodeId) -> Option<(&SlotSet, u64)> {
+        if self.slot_migrations.leftovers.is_empty() {
             return None;
         }
-        let left = self.moves.left.get(&self.group_of(node)?.id)?;
-        Some((&left.slots, left.mark))
+        let leftovers = self.slot_migrations.leftovers.get(&self.group_of(node)?.id)?;
+        Some((&leftovers.slots, leftovers.added_version))
     }
 
     /// The primary of the group with this ID.
@@ -109,23 +118,24 @@ impl Topology {
         slots: impl IntoIterator<Item = SlotId>,
         into: Option<NodeId>,
     ) -> Result<(), TopologyError> {
-        if self.moves.is_empty() {
+        if self.slot_migrations.is_empty() {
             return Ok(());
         }
-        let left = into.and_then(|into| self.leftovers_of(into));
+        let leftovers = into.and_then(|into| self.leftover_slots_of(into));
         let is_busy = |slot: &SlotId| {
             self.migrations().any(|other| other.slots.contains(*slot))
-                || left.is_some_and(|(left, _)| left.contains(*slot))
+                || leftovers.is_some_and(|(leftovers, _)| leftovers.contains(*slot))
         };
         match slots.into_iter().find(is_busy) {
-            Some(slot) => Err(TopologyError::Busy(slot.get())),
+            Some(slot) => Err(TopologyError::SlotBusy(slot.get())),
             None => Ok(()),
         }
     }
 
     /// The election epochs of two groups' primaries.
     fn primary_epochs(&self, from: GroupId, into: GroupId) -> Option<[u64; 2]> {
-        let since = |id| self.groups().find(|group| group.id == id).map(|group| group.since);
+        let since =
+            |id| self.groups().find(|group| group.id == id).map(|group| group.primary_epoch);
         Some([since(from)?, since(into)?])
     }
 
@@ -135,21 +145,21 @@ impl Topology {
     ) -> Result<(), TopologyError> {
         for (at, new) in moves.iter().enumerate() {
             let primary = |group| self.primary_of(group).ok_or(TopologyError::Outdated);
-            let (from, into) = (primary(new.from)?, primary(new.into)?);
+            let (from, into) = (primary(new.source)?, primary(new.target)?);
             self.check_nodes(from, into)?;
             self.check_not_migrating(new.slots.iter(), None)?;
             for slot in new.slots.iter() {
                 if self.owner(slot) != Some(from) {
-                    return Err(TopologyError::Moved(slot.get()));
+                    return Err(TopologyError::NotOwner(slot.get()));
                 }
                 let is_twice = moves[..at].iter().any(|other| other.slots.contains(slot));
-                if is_twice || self.migrating(slot).is_some() {
-                    return Err(TopologyError::Busy(slot.get()));
+                if is_twice || self.key_migration(slot).is_some() {
+                    return Err(TopologyError::SlotBusy(slot.get()));
                 }
             }
         }
-        self.moves
-            .list
+        self.slot_migrations
+            .active
             .extend(moves.iter().cloned().map(|new| SlotMigration { attempt: None, ..new }));
         Ok(())
     }
@@ -158,17 +168,17 @@ impl Topology {
         &mut self,
         id: MigrationId,
         number: u64,
-        by: NodeId,
+        source_primary: NodeId,
     ) -> Result<(), TopologyError> {
-        let at = self.moves.list.iter().position(|known| known.id == id);
+        let at = self.slot_migrations.active.iter().position(|known| known.id == id);
         let at = at.ok_or(TopologyError::Outdated)?;
-        let SlotMigration { slots, from, into, .. } = self.moves.list[at].clone();
-        let since = self.primary_epochs(from, into).ok_or(TopologyError::Outdated)?;
-        if self.primary_of(from) != Some(by) {
+        let SlotMigration { slots, source, target, .. } = self.slot_migrations.active[at].clone();
+        let primary_epochs = self.primary_epochs(source, target).ok_or(TopologyError::Outdated)?;
+        if self.primary_of(source) != Some(source_primary) {
             return Err(TopologyError::Outdated);
         }
-        self.moves.list[at].attempt = Some(MigrationAttempt { number, since });
-        self.moves.add_leftovers(into, &slots, self.version + 1);
+        self.slot_migrations.active[at].attempt = Some(MigrationAttempt { number, primary_epochs });
+        self.slot_migrations.add_leftovers(target, &slots, self.version + 1);
         Ok(())
     }
 
@@ -178,41 +188,52 @@ impl Topology {
         number: u64,
     ) -> Result<(), TopologyError> {
         let is_current_attempt = |known: &SlotMigration| {
-            let since = self.primary_epochs(known.from, known.into);
+            let since = self.primary_epochs(known.source, known.target);
             known.id == id
-                && known
-                    .attempt
-                    .is_some_and(|attempt| attempt.number == number && Some(attempt.since) == since)
+                && known.attempt.is_some_and(|attempt| {
+                    attempt.number == number && Some(attempt.primary_epochs) == since
+                })
         };
-        let at =
-            self.moves.list.iter().position(is_current_attempt).ok_or(TopologyError::Outdated)?;
-        let SlotMigration { slots, from, into, .. } = self.moves.list.remove(at);
+        let at = self
+            .slot_migrations
+            .active
+            .iter()
+            .position(is_current_attempt)
+            .ok_or(TopologyError::Outdated)?;
+        let SlotMigration { slots, source, target: into, .. } =
+            self.slot_migrations.active.remove(at);
         let target = self.groups.iter().find(|(_, group)| group.id == into);
         let (target, primary) = target
             .map(|(number, group)| (*number, group.primary))
             .ok_or(TopologyError::Outdated)?;
         slots.iter().for_each(|slot| self.slots.set(slot, Some(target)));
-        self.moves.remove_leftovers(into, &slots);
-        self.moves.add_leftovers(from, &slots, self.version + 1);
+        self.slot_migrations.remove_leftovers(into, &slots);
+        self.slot_migrations.add_leftovers(source, &slots, self.version + 1);
         self.set_epoch(primary, None)
     }
 
     pub(super) fn cancel_migration(&mut self, id: MigrationId) -> Result<(), TopologyError> {
-        let before = self.moves.list.len();
-        self.moves.list.retain(|known| known.id != id);
-        if self.moves.list.len() < before { Ok(()) } else { Err(TopologyError::Outdated) }
+        let before = self.slot_migrations.active.len();
+        self.slot_migrations.active.retain(|known| known.id != id);
+        if self.slot_migrations.active.len() < before {
+            Ok(())
+        } else {
+            Err(TopologyError::Outdated)
+        }
     }
 
     pub(super) fn mark_cleaned(
         &mut self,
         group: GroupId,
-        mark: u64,
+        added_version: u64,
         slots: &SlotSet,
     ) -> Result<(), TopologyError> {
-        if self.moves.left.get(&group).map(|left| left.mark) != Some(mark) {
+        if self.slot_migrations.leftovers.get(&group).map(|leftovers| leftovers.added_version)
+            != Some(added_version)
+        {
             return Err(TopologyError::Outdated);
         }
-        self.moves.remove_leftovers(group, slots);
+        self.slot_migrations.remove_leftovers(group, slots);
         Ok(())
     }
 
@@ -221,28 +242,28 @@ impl Topology {
     pub(super) fn invalidate_attempts(&mut self, node: NodeId) {
         let Some(group) = self.group_of(node).map(|group| group.id) else { return };
         let touched = self
-            .moves
-            .list
+            .slot_migrations
+            .active
             .iter_mut()
-            .filter(|migration| migration.from == group || migration.into == group);
+            .filter(|migration| migration.source == group || migration.target == group);
         touched.for_each(|touched| touched.attempt = None);
     }
 
     /// Drops migrations whose slots have changed owner, or whose groups are gone.
     pub(super) fn prune_migrations(&mut self) {
-        if self.moves.is_empty() {
+        if self.slot_migrations.is_empty() {
             return;
         }
-        let mut moves = std::mem::take(&mut self.moves);
-        moves.list.retain(|known| {
-            let from = self.primary_of(known.from);
-            let groups_exist = from.is_some() && self.primary_of(known.into).is_some();
+        let mut moves = std::mem::take(&mut self.slot_migrations);
+        moves.active.retain(|known| {
+            let from = self.primary_of(known.source);
+            let groups_exist = from.is_some() && self.primary_of(known.target).is_some();
             groups_exist && known.slots.iter().all(|slot| self.owner(slot) == from)
         });
-        moves
-            .left
-            .retain(|group, left| !left.slots.is_empty() && self.primary_of(*group).is_some());
-        self.moves = moves;
+        moves.leftovers.retain(|group, leftovers| {
+            !leftovers.slots.is_empty() && self.primary_of(*group).is_some()
+        });
+        self.slot_migrations = moves;
     }
 }
 

@@ -5,10 +5,11 @@ use super::{KeyMigration, NodeId, Topology, TopologyError};
 
 impl Topology {
     /// Makes a node without slots a replica. It is not in sync until it has caught up.
-    pub(super) fn replicate(&mut self, node: NodeId, of: NodeId) -> Result<(), TopologyError> {
-        self.check_nodes(of, node)?;
-        let target = self.group_number_of(of).filter(|number| self.groups[number].primary == of);
-        let target = target.ok_or(TopologyError::NotPrimary(of))?;
+    pub(super) fn replicate(&mut self, node: NodeId, primary: NodeId) -> Result<(), TopologyError> {
+        self.check_nodes(primary, node)?;
+        let target =
+            self.group_number_of(primary).filter(|number| self.groups[number].primary == primary);
+        let target = target.ok_or(TopologyError::NotPrimary(primary))?;
         let own = self.group_number_of(node).ok_or(TopologyError::UnknownNode(node))?;
         if own == target {
             return Ok(());
@@ -18,9 +19,9 @@ impl Topology {
         }
         self.leave_group(node)?;
         self.cancel_key_migrations(node);
-        let member = self.version + 1;
+        let joined_version = self.version + 1;
         if let Some(group) = self.groups.get_mut(&target) {
-            group.replicas.insert(node, member);
+            group.replicas.insert(node, joined_version);
         }
         Ok(())
     }
@@ -60,20 +61,20 @@ impl Topology {
     /// Adds a replica to the in-sync set or removes it, at the primary's request.
     pub(super) fn set_in_sync(
         &mut self,
-        (node, member): (NodeId, u64),
-        (incarnation, since): (u64, u64),
-        is_in: bool,
+        (node, joined_version): (NodeId, u64),
+        (incarnation, primary_epoch): (u64, u64),
+        is_in_sync: bool,
     ) -> Result<(), TopologyError> {
         let known = self.nodes.get(&node).map(|node| node.incarnation);
         let group = self.groups.values_mut().find(|group| group.contains(node));
         let group = group.ok_or(TopologyError::UnknownNode(node))?;
-        let is_current = group.replicas.get(&node) == Some(&member)
+        let is_current = group.replicas.get(&node) == Some(&joined_version)
             && known == Some(incarnation)
-            && group.since == since;
+            && group.primary_epoch == primary_epoch;
         if !is_current {
             return Err(TopologyError::Outdated);
         }
-        if is_in {
+        if is_in_sync {
             group.in_sync.insert(node);
         } else if group.in_sync.iter().any(|other| *other != node) {
             group.in_sync.remove(&node);
@@ -88,13 +89,13 @@ impl Topology {
     pub(super) fn elect_primary(
         &mut self,
         node: NodeId,
-        since: u64,
-        (is_forced, has_ended): (bool, bool),
+        primary_epoch: u64,
+        (is_forced, have_leases_ended): (bool, bool),
     ) -> Result<(), TopologyError> {
-        let (epoch, member) = (self.epoch.saturating_add(1), self.version + 1);
+        let (epoch, joined_version) = (self.epoch.saturating_add(1), self.version + 1);
         let group = self.groups.values_mut().find(|group| group.contains(node));
         let group = group.ok_or(TopologyError::UnknownNode(node))?;
-        if group.since != since {
+        if group.primary_epoch != primary_epoch {
             return Err(TopologyError::Outdated);
         }
         if !group.in_sync.contains(&node) {
@@ -106,14 +107,14 @@ impl Topology {
         let old = std::mem::replace(&mut group.primary, node);
         if old != node {
             group.replicas.remove(&node);
-            group.replicas.insert(old, member);
+            group.replicas.insert(old, joined_version);
         }
-        group.before = (!has_ended).then_some(old);
-        (group.epoch, group.since, self.epoch) = (epoch, epoch, epoch);
+        group.previous_primary = (!have_leases_ended).then_some(old);
+        (group.epoch, group.primary_epoch, self.epoch) = (epoch, epoch, epoch);
         let remap = |other: NodeId| if other == old { node } else { other };
-        for KeyMigration { to, into } in self.moving.values_mut() {
-            *to = to.map(remap);
-            *into = into.map(|(into, from)| (remap(into), remap(from)));
+        for KeyMigration { migrating_to, importing } in self.key_migrations.values_mut() {
+            *migrating_to = migrating_to.map(remap);
+            *importing = importing.map(|(importing, from)| (remap(importing), remap(from)));
         }
         Ok(())
     }
@@ -131,11 +132,11 @@ mod tests {
         tests::{apply, id, joins, slots},
     };
 
-    fn in_sync(topology: &Topology, number: u8, is_in: bool) -> TopologyEntry {
+    fn in_sync(topology: &Topology, number: u8, is_in_sync: bool) -> TopologyEntry {
         let group = topology.group_of(id(number)).expect("a group");
-        let member = group.replicas.get(&id(number)).copied().unwrap_or_default();
-        let (node, since) = (id(number), group.since);
-        TopologyEntry::InSync { node, member, incarnation: 1, since, is_in }
+        let joined_version = group.replicas.get(&id(number)).copied().unwrap_or_default();
+        let (node, primary_epoch) = (id(number), group.primary_epoch);
+        TopologyEntry::InSync { node, joined_version, incarnation: 1, primary_epoch, is_in_sync }
     }
 
     /// Two groups with slots, and a third node that replicates the first.
@@ -145,7 +146,7 @@ mod tests {
             joins(1, slots(0..100)),
             joins(2, slots(100..200)),
             joins(3, SlotSet::default()),
-            TopologyEntry::Replicate { node: id(3), of: id(1) },
+            TopologyEntry::Replicate { node: id(3), primary: id(1) },
         ];
         assert!(apply(&mut topology, entries).iter().all(Result::is_ok));
         topology
@@ -160,7 +161,8 @@ mod tests {
         assert_eq!((group.primary, group.in_sync.len()), (id(1), 1));
         assert_eq!(topology.slots_of(id(3)).len(), 0);
         apply(&mut topology, [joins(4, SlotSet::default())]);
-        let replicate = |node, of| TopologyEntry::Replicate { node: id(node), of: id(of) };
+        let replicate =
+            |node, primary| TopologyEntry::Replicate { node: id(node), primary: id(primary) };
         let refused = [
             replicate(4, 3),
             replicate(4, 4),
@@ -188,17 +190,20 @@ mod tests {
         // It keeps the slots and the group, and the old primary replicates it. Proposals from
         // before the election are rejected.
         let mut topology = three_nodes();
-        let lead = |since, is_forced| TopologyEntry::Lead {
+        let lead = |primary_epoch, is_forced| TopologyEntry::ElectPrimary {
             node: id(3),
-            since,
+            primary_epoch,
             is_forced,
-            has_ended: true,
+            have_leases_ended: true,
         };
         assert_eq!(apply(&mut topology, [lead(0, false)]), [Err(TopologyError::NotInSync(id(3)))]);
         let (joins, leaves) = (in_sync(&topology, 3, true), in_sync(&topology, 3, false));
         assert_eq!(apply(&mut topology, [joins.clone(), lead(0, false)]), [Ok(()), Ok(())]);
         let group = topology.group_of(id(1)).expect("a group").clone();
-        assert_eq!((group.primary, group.in_sync.len(), group.since), (id(3), 2, topology.epoch()));
+        assert_eq!(
+            (group.primary, group.in_sync.len(), group.primary_epoch),
+            (id(3), 2, topology.epoch())
+        );
         assert_eq!(topology.slots_of(id(3)), slots(0..100));
         let late = [joins, leaves, lead(0, false)];
         assert!(
@@ -206,11 +211,11 @@ mod tests {
         );
         let out = in_sync(&topology, 1, false);
         assert_eq!(apply(&mut topology, [out]), [Ok(())]);
-        let back = TopologyEntry::Lead {
+        let back = TopologyEntry::ElectPrimary {
             node: id(1),
-            since: group.since,
+            primary_epoch: group.primary_epoch,
             is_forced: true,
-            has_ended: false,
+            have_leases_ended: false,
         };
         assert_eq!(apply(&mut topology, [back]), [Ok(())]);
         let group = topology.group_of(id(1)).expect("a group");
@@ -233,11 +238,11 @@ mod tests {
         apply(&mut topology, [reincarnate(3, 2)]);
         assert_eq!(topology.group_of(id(1)).map(|group| &group.in_sync), Some(&group.in_sync));
         assert_eq!(
-            apply(&mut topology, [TopologyEntry::Replicate { node: id(3), of: id(2) }]),
+            apply(&mut topology, [TopologyEntry::Replicate { node: id(3), primary: id(2) }]),
             [Err(TopologyError::LastInSync(id(3)))]
         );
         let mut topology = three_nodes();
-        let move_to = |of| TopologyEntry::Replicate { node: id(3), of: id(of) };
+        let move_to = |primary| TopologyEntry::Replicate { node: id(3), primary: id(primary) };
         let results = apply(&mut topology, [joins.clone(), move_to(2), move_to(1), joins]);
         assert_eq!(results, [Ok(()), Ok(()), Ok(()), Err(TopologyError::Outdated)]);
     }
@@ -253,8 +258,8 @@ mod tests {
         assert!(text.contains(&group), "{text}");
         assert_eq!(serde_json::from_str::<Topology>(&text).expect("a topology"), topology);
         let proposal = TopologyProposal {
-            request: 9,
-            entry: TopologyEntry::Replicate { node: id(2), of: id(1) },
+            request_id: 9,
+            entry: TopologyEntry::Replicate { node: id(2), primary: id(1) },
         };
         topology.apply(&proposal).expect("it has no slots");
         let text = serde_json::to_string(&topology).expect("JSON");

@@ -25,8 +25,8 @@ pub(super) fn apply(
     entries: impl IntoIterator<Item = TopologyEntry>,
 ) -> Vec<Result<(), TopologyError>> {
     let apply = |entry| {
-        let request = 1000 + topology.remembered.len() as u128;
-        topology.apply(&TopologyProposal { request, entry })
+        let request_id = 1000 + topology.recent_results.len() as u128;
+        topology.apply(&TopologyProposal { request_id, entry })
     };
     entries.into_iter().map(apply).collect()
 }
@@ -39,7 +39,7 @@ fn a_slot_has_at_most_one_owner() {
         &mut topology,
         [joins(1, slots(0..100)), joins(2, slots(50..200)), joins(2, slots(100..200))],
     );
-    assert_eq!(joined, [Ok(()), Err(TopologyError::Busy(50)), Ok(())]);
+    assert_eq!(joined, [Ok(()), Err(TopologyError::SlotBusy(50)), Ok(())]);
     assert_eq!(topology.slots_of(id(1)).to_string(), "0-99");
     assert_eq!(topology.slots_of(id(2)).to_string(), "100-199");
     let moves = |from, to| TopologyEntry::SlotAssign { slots: slots([7, 8]), from, to };
@@ -57,14 +57,14 @@ fn a_slot_has_at_most_one_owner() {
     );
     let errors: Vec<_> = results.into_iter().map(Result::err).collect();
     let (busy, moved, free) =
-        (TopologyError::Busy(7), TopologyError::Moved(7), TopologyError::Unassigned(7));
+        (TopologyError::SlotBusy(7), TopologyError::NotOwner(7), TopologyError::SlotUnassigned(7));
     let unknown = TopologyError::UnknownNode(id(3));
     assert_eq!(
         errors,
         [Some(busy), Some(moved.clone()), None, Some(moved), None, Some(free), Some(unknown)]
     );
     assert_eq!(topology.slots_of(id(1)).to_string(), "0-6 9-99");
-    assert_eq!((topology.assigned_slots(), topology.is_covered()), (198, false));
+    assert_eq!((topology.assigned_slot_count(), topology.has_full_coverage()), (198, false));
 }
 
 #[test]
@@ -73,13 +73,13 @@ fn a_retry_is_applied_once() {
     let mut topology = Topology::default();
     apply(&mut topology, [joins(1, slots(0..10)), joins(2, slots([]))]);
     let entry = TopologyEntry::SlotAssign { slots: slots([3]), from: Some(id(1)), to: Some(id(2)) };
-    let proposal = TopologyProposal { request: 7, entry };
+    let proposal = TopologyProposal { request_id: 7, entry };
     assert_eq!(topology.apply(&proposal), Ok(()));
     let after = topology.clone();
     assert_eq!((topology.apply(&proposal), &topology), (Ok(()), &after));
-    let late = TopologyProposal { request: 8, ..proposal };
-    assert_eq!(topology.apply(&late), Err(TopologyError::Moved(3)));
-    assert_eq!(topology.apply(&late), Err(TopologyError::Moved(3)));
+    let late = TopologyProposal { request_id: 8, ..proposal };
+    assert_eq!(topology.apply(&late), Err(TopologyError::NotOwner(3)));
+    assert_eq!(topology.apply(&late), Err(TopologyError::NotOwner(3)));
     assert_eq!(topology.version(), after.version());
 }
 
@@ -90,23 +90,23 @@ fn a_migrating_slot_ends_up_with_its_new_owner() {
     apply(&mut topology, [joins(1, slots(0..10)), joins(2, slots([]))]);
     let slot = SlotNumber(SlotId::new(5).expect("a slot"));
     let begin = [
-        TopologyEntry::SlotImporting { slot, into: id(2), from: id(1) },
+        TopologyEntry::SlotImporting { slot, importer: id(2), from: id(1) },
         TopologyEntry::SlotMigrating { slot, from: id(1), to: id(2) },
     ];
     assert_eq!(apply(&mut topology, begin.clone()), [Ok(()), Ok(())]);
-    let moving = KeyMigration { to: Some(id(2)), into: Some((id(2), id(1))) };
-    assert_eq!(topology.migrating(slot.0), Some(moving));
+    let moving = KeyMigration { migrating_to: Some(id(2)), importing: Some((id(2), id(1))) };
+    assert_eq!(topology.key_migration(slot.0), Some(moving));
     apply(&mut topology, [TopologyEntry::SlotStable { slot, node: id(1) }]);
-    assert_eq!(topology.migrating(slot.0), Some(KeyMigration { to: None, ..moving }));
+    assert_eq!(topology.key_migration(slot.0), Some(KeyMigration { migrating_to: None, ..moving }));
     apply(&mut topology, [TopologyEntry::SlotStable { slot, node: id(2) }]);
-    assert_eq!(topology.migrating(slot.0), None);
+    assert_eq!(topology.key_migration(slot.0), None);
     apply(&mut topology, begin);
     let epoch = topology.epoch();
     apply(
         &mut topology,
         [TopologyEntry::SlotAssign { slots: slots([5]), from: Some(id(1)), to: Some(id(2)) }],
     );
-    assert_eq!((topology.migrating(slot.0), topology.owner(slot.0)), (None, Some(id(2))));
+    assert_eq!((topology.key_migration(slot.0), topology.owner(slot.0)), (None, Some(id(2))));
     assert!(topology.group_of(id(2)).is_some_and(|group| group.epoch > epoch));
 }
 

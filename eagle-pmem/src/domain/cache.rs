@@ -26,8 +26,8 @@ pub enum WriteBack {
 
 impl WriteBack {
     /// The best method that this CPU supports.
-    pub fn of_cpu() -> Option<Self> {
-        processor::all().into_iter().next()
+    pub fn best_for_cpu() -> Option<Self> {
+        processor::supported_methods().into_iter().next()
     }
 
     /// The instruction's name; `eADR` where none is needed.
@@ -75,7 +75,7 @@ mod processor {
     const CLWB: u32 = 1 << 24;
 
     /// The supported methods, best first.
-    pub(super) fn all() -> Vec<WriteBack> {
+    pub(super) fn supported_methods() -> Vec<WriteBack> {
         #[allow(unused_unsafe, reason = "newer compilers know that it is safe")]
         // SAFETY: every x86-64 CPU has `cpuid`, and the optional leaf is queried only if it exists.
         let features = unsafe {
@@ -95,8 +95,8 @@ mod processor {
     }
 
     #[inline(always)]
-    pub(super) fn write_back(how: WriteBack, line: *const u8) {
-        match how {
+    pub(super) fn write_back(method: WriteBack, line: *const u8) {
+        match method {
             // SAFETY: writes back a line that contains a readable byte, without changing it. The
             // asm is not marked `nomem`, so the compiler emits all earlier stores first.
             WriteBack::Clwb => unsafe {
@@ -192,7 +192,7 @@ mod tests {
         // Runs every instruction that this CPU supports on ordinary memory, with ranges of every
         // alignment.
         let bytes: Vec<u8> = (0..1000u32).map(|i| i as u8).collect();
-        for write_back in processor::all().into_iter().chain([WriteBack::Eadr]) {
+        for write_back in processor::supported_methods().into_iter().chain([WriteBack::Eadr]) {
             for start in 0..130 {
                 write_back.flush(&bytes[start..start]);
                 write_back.flush(&bytes[start..start + 1]);
@@ -205,6 +205,6 @@ mod tests {
                 write_back.name()
             );
         }
-        assert_eq!(WriteBack::of_cpu(), processor::all().first().copied());
+        assert_eq!(WriteBack::best_for_cpu(), processor::supported_methods().first().copied());
     }
 }

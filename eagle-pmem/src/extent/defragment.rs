@@ -28,7 +28,7 @@ impl ExtentTable {
         }
         let gap = &self.gap.range;
         let overlaps = |first: u32, run: u32| first < gap.end && gap.start < first + run;
-        let found = self.iter().find(|(id, extent)| overlaps(id.0, extent.run));
+        let found = self.iter().find(|(id, extent)| overlaps(id.0, extent.run_len));
         found.filter(|_| self.gap.compactions_left > 0).map(|(id, _)| id)
     }
 
@@ -45,7 +45,7 @@ impl ExtentTable {
         let mut costs = vec![0; self.table.len()];
         for (id, extent) in self.iter() {
             // A run moves as a whole, so each of its extents costs all of it.
-            costs[id.0 as usize..][..extent.run as usize].fill(extent.live + 1);
+            costs[id.0 as usize..][..extent.run_len as usize].fill(extent.live_bytes + 1);
         }
         let totals = costs.windows(count as usize).map(|costs| costs.iter().sum::<u64>());
         let (first, _) = (0..).zip(totals).min_by_key(|(_, total)| *total)?;
@@ -82,7 +82,7 @@ mod tests {
         let mut extents = ExtentTable::new(1, BYTES, 8);
         let ids: Vec<ExtentId> = (0..8).map(|_| open(&mut extents, 1).unwrap()).collect();
         for (index, id) in ids.iter().enumerate() {
-            extents.get_mut(*id).live = if index == 4 { 10 } else { 1000 };
+            extents.get_mut(*id).live_bytes = if index == 4 { 10 } else { 1000 };
         }
         for index in [1, 7, 3, 5] {
             extents.free(ids[index]);

@@ -32,9 +32,9 @@ pub(super) struct HoleTracker {
     /// Extents that were opened as holes, and have space only as far as they were written.
     opened: BTreeSet<u32>,
     /// Extents that are being punched. They count as pending free until then.
-    in_progress: Option<Range<u32>>,
+    punching: Option<Range<u32>>,
     /// More extents remain to be punched.
-    has_more: bool,
+    has_more_to_punch: bool,
     /// The file system does not support holes.
     is_unsupported: bool,
 }
@@ -42,108 +42,108 @@ pub(super) struct HoleTracker {
 impl ExtentTable {
     /// Sets the minimum growth step, in bytes.
     pub(crate) fn set_growth_min(&mut self, bytes: u64) {
-        let min = bytes.div_ceil(self.bytes()).max(1);
-        if let Some(growth) = &mut self.growth {
-            growth.min = min;
+        let min = bytes.div_ceil(self.extent_bytes()).max(1);
+        if let Some(growth) = &mut self.backing_store {
+            growth.growth_step_min = min;
         }
     }
 
     /// The growth step in extents, which is also the target number of ready extents.
     pub(super) fn growth_step(&self) -> usize {
         let allocated = self.table.len() - self.hole_count();
-        let min = self.growth.as_ref().map_or(1, |growth| growth.min);
-        let max = GROWTH_BYTES_MAX / self.bytes();
+        let min = self.backing_store.as_ref().map_or(1, |growth| growth.growth_step_min);
+        let max = GROWTH_BYTES_MAX / self.extent_bytes();
         (allocated as u64 / GROWTH_DIVISOR).clamp(min, max.max(min)) as usize
     }
 
     /// The number of free extents without disk space.
     pub(crate) fn hole_count(&self) -> usize {
-        self.growth.as_ref().map_or(0, |growth| growth.holes.free.len())
+        self.backing_store.as_ref().map_or(0, |growth| growth.holes.free.len())
     }
 
     /// Marks free extents as holes if they overlap these unallocated or unwritten ranges of the
     /// file. Call it before any extent is opened.
-    pub(crate) fn register_holes(&mut self, parts: &[Range<u64>]) {
+    pub(crate) fn register_holes(&mut self, ranges: &[Range<u64>]) {
         let mut found = Vec::new();
-        for part in parts {
-            let first = self.index_of(part.start.max(self.start(ExtentId::FIRST)));
+        for range in ranges {
+            let first = self.index_of(range.start.max(self.start_offset(ExtentId::FIRST)));
             let end = self.table.len() as u32;
             let overlaps = |index: &u32| {
-                self.body_of(*index).start < part.end && part.start < self.body_of(*index).end
+                self.punchable_range(*index).start < range.end
+                    && range.start < self.punchable_range(*index).end
             };
             found.extend(
                 (first..end)
-                    .take_while(|index| self.start(ExtentId(*index)) < part.end)
+                    .take_while(|index| self.start_offset(ExtentId(*index)) < range.end)
                     .filter(overlaps),
             );
         }
-        let Some(growth) = self.growth.as_mut().filter(|growth| !growth.is_dax) else {
+        let Some(growth) = self.backing_store.as_mut().filter(|growth| !growth.is_dax) else {
             return;
         };
         for index in found {
-            if self.released.remove(&index) {
+            if self.free_nonresident.remove(&index) {
                 growth.holes.free.insert(index);
             }
         }
     }
 
     /// The part of an extent that is punched: everything after its header's page.
-    fn body_of(&self, index: u32) -> Range<u64> {
-        let start = self.start(ExtentId(index));
-        start + PAGE_BYTES..start + self.bytes()
+    fn punchable_range(&self, index: u32) -> Range<u64> {
+        let start = self.start_offset(ExtentId(index));
+        start + PAGE_BYTES..start + self.extent_bytes()
     }
 
-    fn bodies_of(&self, range: Range<u32>) -> Vec<Range<u64>> {
-        range.map(|index| self.body_of(index)).collect()
+    fn punchable_ranges(&self, range: Range<u32>) -> Vec<Range<u64>> {
+        range.map(|index| self.punchable_range(index)).collect()
     }
 
     /// The next ranges to punch, after which the caller calls [`ExtentTable::finish_punch`]. `None`
     /// if a punch is in progress or there is no surplus.
     pub(crate) fn next_punch(&mut self) -> Option<Vec<Range<u64>>> {
-        let (clean, step) = (self.released.len(), self.growth_step());
-        let growth = self.growth.as_mut()?;
+        let (ready_count, step) = (self.free_nonresident.len(), self.growth_step());
+        let growth = self.backing_store.as_mut()?;
         let holes = &mut growth.holes;
-        let is_free =
-            growth.in_progress.is_none() && !growth.is_full && holes.in_progress.is_none();
-        if growth.is_dax || holes.is_unsupported || !is_free {
+        let is_idle = growth.growing.is_none() && !growth.is_full && holes.punching.is_none();
+        if growth.is_dax || holes.is_unsupported || !is_idle {
             return None;
         }
-        if clean <= if holes.has_more { 2 * step } else { 3 * step } {
-            holes.has_more = false;
+        if ready_count <= if holes.has_more_to_punch { 2 * step } else { 3 * step } {
+            holes.has_more_to_punch = false;
             return None;
         }
-        holes.has_more = true;
-        let count_max = (clean - 2 * step).min(PUNCH_BATCH_MAX);
-        let last = *self.released.last()?;
-        let adjacent = (0..=last).rev().zip(self.released.iter().rev()).take(count_max);
+        holes.has_more_to_punch = true;
+        let count_max = (ready_count - 2 * step).min(PUNCH_BATCH_MAX);
+        let last = *self.free_nonresident.last()?;
+        let adjacent = (0..=last).rev().zip(self.free_nonresident.iter().rev()).take(count_max);
         let count = adjacent.take_while(|(expected, index)| expected == *index).count() as u32;
         let range = last + 1 - count..last + 1;
-        holes.in_progress = Some(range.clone());
+        holes.punching = Some(range.clone());
         for index in range.clone() {
-            self.released.remove(&index);
+            self.free_nonresident.remove(&index);
             self.table[index as usize].state = ExtentState::PendingFree;
         }
-        Some(self.bodies_of(range))
+        Some(self.punchable_ranges(range))
     }
 
     /// Completes a punch. If the file system could not do it, it is not tried again.
-    pub(crate) fn finish_punch(&mut self, is_done: bool) {
-        let growth = self.growth.as_mut().expect("a medium");
-        let range = growth.holes.in_progress.take().expect("a punch is in progress");
-        growth.holes.is_unsupported |= !is_done;
+    pub(crate) fn finish_punch(&mut self, succeeded: bool) {
+        let growth = self.backing_store.as_mut().expect("a medium");
+        let range = growth.holes.punching.take().expect("a punch is in progress");
+        growth.holes.is_unsupported |= !succeeded;
         for index in range {
             // A partly punched extent must also be filled again.
             self.table[index as usize].state = ExtentState::Free;
-            self.growth.as_mut().expect("a medium").holes.free.insert(index);
+            self.backing_store.as_mut().expect("a medium").holes.free.insert(index);
         }
     }
 
     /// Takes up to `count` holes or new extents to allocate.
     pub(super) fn next_to_fill(&mut self, count: usize) -> Option<Range<u32>> {
         let holes = self.take_holes_to_fill(count);
-        self.growth.as_mut()?.fills_holes = holes.is_some();
+        self.backing_store.as_mut()?.fills_holes = holes.is_some();
         let len = self.table.len();
-        let end = (len + count).min(self.writer_limit.max(len));
+        let end = (len + count).min(self.ordinary_extents_max.max(len));
         holes.or_else(|| {
             self.table.resize(end, Extent { state: ExtentState::PendingFree, ..Extent::FREE });
             (end > len).then_some(len as u32..end as u32)
@@ -152,7 +152,7 @@ impl ExtentTable {
 
     /// Returns extents whose allocation failed to their previous free state.
     pub(super) fn cancel_fill(&mut self, range: Range<u32>) {
-        let growth = self.growth.as_mut().expect("a medium");
+        let growth = self.backing_store.as_mut().expect("a medium");
         if !growth.fills_holes && range.end as usize == self.table.len() {
             return self.table.truncate(range.start as usize);
         }
@@ -165,7 +165,7 @@ impl ExtentTable {
 
     /// Takes up to `count_max` adjacent holes to fill.
     pub(super) fn take_holes_to_fill(&mut self, count_max: usize) -> Option<Range<u32>> {
-        let free = &mut self.growth.as_mut()?.holes.free;
+        let free = &mut self.backing_store.as_mut()?.holes.free;
         let first = *free.first()?;
         let count = (first..)
             .zip(free.iter())
@@ -182,25 +182,27 @@ impl ExtentTable {
 
     /// The byte ranges to allocate: the punched parts of holes, or new extents as a whole.
     pub(super) fn bytes_to_fill(&self, range: &Range<u32>) -> Vec<Range<u64>> {
-        if self.growth.as_ref().is_some_and(|growth| growth.fills_holes) {
-            self.bodies_of(range.clone())
+        if self.backing_store.as_ref().is_some_and(|growth| growth.fills_holes) {
+            self.punchable_ranges(range.clone())
         } else {
-            std::iter::once(self.start(ExtentId(range.start))..self.start(ExtentId(range.end)))
-                .collect()
+            std::iter::once(
+                self.start_offset(ExtentId(range.start))..self.start_offset(ExtentId(range.end)),
+            )
+            .collect()
         }
     }
 
     /// The number of holes that can be opened without being filled.
     pub(super) fn openable_holes(&self) -> usize {
-        self.growth
+        self.backing_store
             .as_ref()
-            .filter(|growth| growth.assumes_space())
+            .filter(|growth| growth.expects_growth_to_succeed())
             .map_or(0, |growth| growth.holes.free.len())
     }
 
     /// Takes the first openable hole.
     pub(super) fn take_hole(&mut self) -> Option<u32> {
-        let growth = self.growth.as_mut().filter(|growth| !growth.is_full)?;
+        let growth = self.backing_store.as_mut().filter(|growth| !growth.is_full)?;
         let index = growth.holes.free.pop_first()?;
         growth.holes.opened.insert(index);
         Some(index)
@@ -208,15 +210,15 @@ impl ExtentTable {
 
     /// Whether a free extent has, or is assumed to get, disk space.
     pub(super) fn may_open(&self, index: u32) -> bool {
-        self.growth
-            .as_ref()
-            .is_none_or(|growth| growth.assumes_space() || !growth.holes.free.contains(&index))
+        self.backing_store.as_ref().is_none_or(|growth| {
+            growth.expects_growth_to_succeed() || !growth.holes.free.contains(&index)
+        })
     }
 
     /// Marks the holes among these adjacent extents as opened.
-    pub(super) fn open_holes_in(&mut self, gap: &Range<u32>) {
-        if let Some(growth) = &mut self.growth {
-            let opened: Vec<u32> = growth.holes.free.range(gap.clone()).copied().collect();
+    pub(super) fn open_holes_in(&mut self, extents: &Range<u32>) {
+        if let Some(growth) = &mut self.backing_store {
+            let opened: Vec<u32> = growth.holes.free.range(extents.clone()).copied().collect();
             for index in opened {
                 growth.holes.free.remove(&index);
                 growth.holes.opened.insert(index);
@@ -226,41 +228,41 @@ impl ExtentTable {
 
     /// Returns an extent to the free sets. One that was opened as a hole is still a hole.
     pub(super) fn return_to_free(&mut self, index: u32) {
-        let holes = &mut self.growth.as_mut().expect("a medium").holes;
+        let holes = &mut self.backing_store.as_mut().expect("a medium").holes;
         let was_opened = holes.opened.remove(&index);
         if was_opened {
             holes.free.insert(index)
         } else {
-            self.released.insert(index)
+            self.free_nonresident.insert(index)
         };
     }
 
     /// The free extent that would be opened last, or one of the last.
     pub(crate) fn last_free(&self) -> Option<ExtentId> {
-        let hole = || self.growth.as_ref()?.holes.free.last().copied();
-        self.released.last().copied().or_else(hole).map(ExtentId)
+        let hole = || self.backing_store.as_ref()?.holes.free.last().copied();
+        self.free_nonresident.last().copied().or_else(hole).map(ExtentId)
     }
 
     /// Adds an extent as a hole: only its first page exists in the file.
     pub(crate) fn add_hole(&mut self) -> Option<ExtentId> {
         let index = self.grow(1)?;
-        self.growth.as_mut()?.holes.free.insert(index);
+        self.backing_store.as_mut()?.holes.free.insert(index);
         Some(ExtentId(index))
     }
 
     /// Whether an extent was opened as a hole, and so may have no space beyond what was written.
-    pub(crate) fn was_hole(&self, index: u32) -> bool {
-        self.growth.as_ref().is_some_and(|growth| growth.holes.opened.contains(&index))
+    pub(crate) fn was_opened_as_hole(&self, index: u32) -> bool {
+        self.backing_store.as_ref().is_some_and(|growth| growth.holes.opened.contains(&index))
     }
 
     /// If a recovered extent is a hole, marks it as opened. Returns whether it was one.
     pub(super) fn recover_hole(&mut self, index: u32) -> bool {
-        let Some(growth) = &mut self.growth else { return false };
-        let was_hole = growth.holes.free.remove(&index);
-        if was_hole {
+        let Some(growth) = &mut self.backing_store else { return false };
+        let was_opened_as_hole = growth.holes.free.remove(&index);
+        if was_opened_as_hole {
             growth.holes.opened.insert(index);
         }
-        was_hole
+        was_opened_as_hole
     }
 }
 
@@ -272,14 +274,14 @@ mod tests {
     use crate::sync::SyncPoint;
 
     /// A table with `count` clean extents and a growth step of 64.
-    fn clean(count: usize) -> ExtentTable {
-        ExtentTable::on_medium(1, BYTES, 2000, count, false)
+    fn ready_count(count: usize) -> ExtentTable {
+        ExtentTable::with_backing_store(1, BYTES, 2000, count, false)
     }
 
     fn punch_all(extents: &mut ExtentTable) -> usize {
         let mut count = 0;
-        while let Some(parts) = extents.next_punch() {
-            count += parts.len();
+        while let Some(ranges) = extents.next_punch() {
+            count += ranges.len();
             extents.finish_punch(true);
         }
         count
@@ -289,14 +291,14 @@ mod tests {
     fn surplus_extents_are_punched_and_filled_again() {
         // Punching starts above three growth steps and goes down to two, from the end, sparing
         // header pages. Holes are filled lowest first, and only then is the medium extended.
-        let mut extents = clean(192);
+        let mut extents = ready_count(192);
         assert_eq!(extents.next_punch(), None);
-        let mut extents = clean(193);
+        let mut extents = ready_count(193);
         let first = extents.next_punch().unwrap();
         assert_eq!(extents.next_punch(), None, "one at a time");
         assert_eq!(first.len(), PUNCH_BATCH_MAX);
-        assert!(first.iter().all(|part| part.end - part.start == BYTES as u64 - PAGE_BYTES));
-        assert_eq!(first[63].end, extents.start(ExtentId(193)));
+        assert!(first.iter().all(|range| range.end - range.start == BYTES as u64 - PAGE_BYTES));
+        assert_eq!(first[63].end, extents.start_offset(ExtentId(193)));
         extents.finish_punch(true);
         assert_eq!(punch_all(&mut extents), 1);
         assert_eq!((extents.hole_count(), extents.next_growth()), (65, None));
@@ -306,7 +308,7 @@ mod tests {
         let filled = extents.next_growth().unwrap();
         assert_eq!(
             (filled.len(), filled[0].start),
-            (64, extents.start(ExtentId(128)) + PAGE_BYTES)
+            (64, extents.start_offset(ExtentId(128)) + PAGE_BYTES)
         );
         extents.finish_growth();
         assert_eq!((extents.hole_count(), extents.next_growth()), (1, None));
@@ -318,15 +320,15 @@ mod tests {
         let grown = extents.next_growth().unwrap();
         assert_eq!(
             (grown.len(), grown[0].start, grown[0].end),
-            (1, extents.start(ExtentId(193)), extents.start(ExtentId(257)))
+            (1, extents.start_offset(ExtentId(193)), extents.start_offset(ExtentId(257)))
         );
-        assert!(!extents.growth_failed(), "the reserve is intact");
+        assert!(!extents.on_growth_failed(), "the reserve is intact");
         assert_eq!(extents.next_growth().unwrap(), grown, "the same again");
     }
 
     /// A table with `count` extents of 1 MiB and a growth step of four.
     fn large(count: usize) -> ExtentTable {
-        ExtentTable::on_medium(1, 1 << 20, 100, count, false)
+        ExtentTable::with_backing_store(1, 1 << 20, 100, count, false)
     }
 
     #[test]
@@ -339,8 +341,8 @@ mod tests {
                 open(&mut extents, run).unwrap();
             }
             assert!((0..5).all(|_| open(&mut extents, run).is_some()));
-            extents.growth_failed();
-            let kept = extents.openable();
+            extents.on_growth_failed();
+            let kept = extents.openable_count();
             assert!(kept >= RESERVE_EXTENTS, "{kept} in runs of {run}");
             assert_eq!(extents.openable_by_writers(RESERVE_EXTENTS), kept - RESERVE_EXTENTS);
         }
@@ -353,16 +355,19 @@ mod tests {
         let mut extents = large(2);
         extents.set_low_on_space(true);
         assert!((0..2).all(|_| open(&mut extents, 1).is_some()));
-        assert_eq!(extents.openable(), 0);
+        assert_eq!(extents.openable_count(), 0);
         extents.set_low_on_space(false);
         extents.next_growth().unwrap();
-        assert!(extents.growth_failed());
+        assert!(extents.on_growth_failed());
         for _ in 0..RESERVE_EXTENTS {
             let single = extents.next_growth().unwrap();
             assert_eq!(single[0].end - single[0].start, 1 << 20);
             extents.finish_growth();
         }
-        assert_eq!((extents.openable(), extents.openable_by_writers(RESERVE_EXTENTS)), (2, 0));
+        assert_eq!(
+            (extents.openable_count(), extents.openable_by_writers(RESERVE_EXTENTS)),
+            (2, 0)
+        );
         let whole = extents.next_growth().unwrap();
         assert_eq!(whole[0].end - whole[0].start, 4 << 20);
         extents.finish_growth();
@@ -373,19 +378,19 @@ mod tests {
     fn holes_are_opened_on_demand_unless_the_medium_is_full() {
         // Once the address space is exhausted, single extents and runs are opened in holes. Such an
         // extent is a hole again when freed. No hole is opened while filling fails.
-        let mut extents = ExtentTable::on_medium(1, BYTES, 200, 200, false);
+        let mut extents = ExtentTable::with_backing_store(1, BYTES, 200, 200, false);
         assert_eq!(punch_all(&mut extents), 72);
         let ids: Vec<ExtentId> = (0..128).map(|_| open(&mut extents, 1).unwrap()).collect();
-        assert_eq!(extents.openable(), 72);
+        assert_eq!(extents.openable_count(), 72);
         let run = open(&mut extents, 3).unwrap();
-        assert_eq!((run, extents.openable()), (ExtentId(128), 69));
+        assert_eq!((run, extents.openable_count()), (ExtentId(128), 69));
         extents.shorten_run(run, 1).for_each(|index| extents.make_reusable(index));
-        assert_eq!((extents.hole_count(), extents.openable()), (71, 71));
+        assert_eq!((extents.hole_count(), extents.openable_count()), (71, 71));
         assert_eq!(open(&mut extents, 1).unwrap(), ExtentId(129));
         assert!(extents.next_growth().is_some());
-        extents.growth_failed();
+        extents.on_growth_failed();
         assert_eq!(
-            (extents.openable(), open(&mut extents, 1), open(&mut extents, 2)),
+            (extents.openable_count(), open(&mut extents, 1), open(&mut extents, 2)),
             (0, None, None)
         );
         extents.free(ids[5]).for_each(|index| extents.make_reusable(index));
@@ -400,7 +405,7 @@ mod tests {
     fn holes_of_an_existing_file_are_registered() {
         // An extent is a hole if part of it is unallocated, unless that is only its header's page.
         // One with a valid header is not a hole until it is freed.
-        let mut extents = clean(10);
+        let mut extents = ready_count(10);
         let at = |index: u32| SUPERBLOCKS + u64::from(index) * BYTES as u64;
         extents.register_holes(&[
             0..at(1),
@@ -408,9 +413,12 @@ mod tests {
             at(5)..at(5) + PAGE_BYTES,
             at(9) - 1..at(9) + 1,
         ]);
-        assert_eq!(extents.growth.as_ref().unwrap().holes.free, BTreeSet::from([0, 2, 3, 8]));
-        assert_eq!(extents.openable(), 2000);
-        let header = extents.header_of_body();
+        assert_eq!(
+            extents.backing_store.as_ref().unwrap().holes.free,
+            BTreeSet::from([0, 2, 3, 8])
+        );
+        assert_eq!(extents.openable_count(), 2000);
+        let header = extents.placeholder_header();
         extents.add_recovered(ExtentId(3), &header);
         assert_eq!(extents.hole_count(), 3);
         extents.free(ExtentId(3)).for_each(|index| extents.make_reusable(index));
@@ -419,10 +427,10 @@ mod tests {
             (extents.last_free(), extents.add_hole(), extents.hole_count()),
             (Some(ExtentId(9)), Some(ExtentId(10)), 5)
         );
-        let mut in_place = ExtentTable::on_medium(1, BYTES, 1000, 1000, true);
+        let mut in_place = ExtentTable::with_backing_store(1, BYTES, 1000, 1000, true);
         in_place.register_holes(&[0..at(3), at(4)..at(9)]);
         assert_eq!((in_place.hole_count(), in_place.next_punch()), (0, None));
-        let mut unsupported = clean(500);
+        let mut unsupported = ready_count(500);
         unsupported.next_punch().unwrap();
         unsupported.finish_punch(false);
         assert_eq!(unsupported.next_punch(), None);

@@ -32,7 +32,7 @@ fn memory_of_few_free_extents_is_kept() {
     let released: Vec<Range<u64>> =
         std::iter::from_fn(|| extents.next_to_release(24 << 10)).collect();
     assert_eq!(released.iter().map(|range| range.end - range.start).sum::<u64>(), 6 * BYTES as u64);
-    assert_eq!(released[0].start, extents.start(ids[0]));
+    assert_eq!(released[0].start, extents.start_offset(ids[0]));
     assert_eq!(extents.free_counts(), (10, RESIDENT_FREE_MAX));
     assert!((0..10).all(|_| open(&mut extents, 1).is_some()));
     assert_eq!(open(&mut extents, 1), None);
@@ -68,7 +68,7 @@ fn a_purge_ends_when_an_extent_is_needed_again() {
     let mut extents = ExtentTable::new(1, BYTES, 10);
     let mut ids: VecDeque<ExtentId> = (0..6).map(|_| open(&mut extents, 1).unwrap()).collect();
     extents.free(ids.pop_front().unwrap());
-    extents.purge();
+    extents.start_purge();
     for _ in 0..20 {
         ids.push_back(open(&mut extents, 1).unwrap());
         extents.free(ids.pop_front().unwrap());
@@ -84,7 +84,7 @@ fn a_purge_releases_all_free_extents_once() {
     for id in &ids[..6] {
         extents.free(*id);
     }
-    extents.purge();
+    extents.start_purge();
     let released = std::iter::from_fn(|| extents.next_to_release(1 << 20)).count();
     assert_eq!((released, extents.free_counts()), (6, (6, 0)));
     for id in &ids[6..] {
@@ -104,13 +104,13 @@ fn a_run_finds_a_gap_and_keeps_it() {
     }
     assert!(!extents.hold_run(4));
     assert!(extents.hold_run(3));
-    assert_eq!(extents.openable(), 2);
+    assert_eq!(extents.openable_count(), 2);
     let singles = [open(&mut extents, 1).unwrap(), open(&mut extents, 1).unwrap()];
     assert!(singles.contains(&ids[1]) && singles.contains(&ids[7]));
     assert_eq!(open(&mut extents, 1), None);
     let run = open(&mut extents, 3).unwrap();
-    assert_eq!((run, extents.get(run).run), (ids[3], 3));
-    assert_eq!(extents.id_of(extents.start(ids[5]) + 100), run);
+    assert_eq!((run, extents.get(run).run_len), (ids[3], 3));
+    assert_eq!(extents.id_of(extents.start_offset(ids[5]) + 100), run);
 }
 
 #[test]
@@ -122,7 +122,7 @@ fn a_released_gap_is_free_again() {
         extents.free(*id);
     }
     assert!(extents.hold_run(4));
-    assert_eq!((extents.openable(), open(&mut extents, 1)), (0, None));
+    assert_eq!((extents.openable_count(), open(&mut extents, 1)), (0, None));
     assert!(extents.hold_run(0));
     assert!((0..4).all(|_| open(&mut extents, 1).is_some()));
 }
@@ -133,6 +133,6 @@ fn a_run_cut_short_frees_its_tail() {
     let mut extents = ExtentTable::new(1, BYTES, 4);
     let run = open(&mut extents, 4).unwrap();
     extents.shorten_run(run, 1);
-    assert_eq!((extents.in_use(), extents.get(run).run), (1, 1));
+    assert_eq!((extents.in_use(), extents.get(run).run_len), (1, 1));
     assert!((0..3).all(|_| open(&mut extents, 1).is_some()));
 }

@@ -1,7 +1,7 @@
 //! The append path: allocates space for a record and writes it there. Its checksum is added by the
 //! commit.
 
-use super::{AppendCursor, AppendLane, Log, RecordSlot};
+use super::{AppendCursor, AppendTarget, Log, RecordLocation};
 use crate::extent::{ExtentId, ExtentState};
 use crate::layout::{ExtentKind, RECORD_ALIGN, record_header};
 use crate::offset::{CollectionId, PoolOffset};
@@ -27,7 +27,7 @@ impl Log {
     /// If no space was reserved, or a field exceeds its limit.
     #[inline]
     pub fn append(&mut self, parts: &RecordParts<'_>) -> PoolOffset {
-        self.append_shape(parts, RecordLayout::of(parts, parts.value_len(), None), |value| {
+        self.append_with_layout(parts, RecordLayout::of(parts, parts.value_len(), None), |value| {
             copy_pieces(parts.value, value);
         })
     }
@@ -45,7 +45,7 @@ impl Log {
         fill: impl FnOnce(&mut [u8]),
     ) -> PoolOffset {
         debug_assert!(parts.value.is_empty(), "the value is filled in, not given");
-        self.append_shape(parts, RecordLayout::of(parts, value_len, None), fill)
+        self.append_with_layout(parts, RecordLayout::of(parts, value_len, None), fill)
     }
 
     /// The same for a long value. If the log is not recoverable, the checksum is deferred until the
@@ -54,14 +54,14 @@ impl Log {
     ///
     /// # Panics
     /// As [`Log::append`].
-    pub fn append_long(
+    pub fn append_with_deferred_crc(
         &mut self,
         parts: &RecordParts<'_>,
         value_len: usize,
         fill: impl FnOnce(&mut [u8]),
     ) -> PoolOffset {
         let offset = self.append_with(parts, value_len, fill);
-        if !self.replayed {
+        if !self.is_recoverable {
             *self.flags_mut(offset) |= record_header::DEFERRED_CRC;
         }
         offset
@@ -80,11 +80,11 @@ impl Log {
         fill: impl FnOnce(Record<'_>, &mut [u8]),
     ) -> PoolOffset {
         debug_assert!(parts.value.is_empty(), "the value is filled in, not given");
-        let shape = RecordLayout::of(parts, value_len, None);
-        let slot = self.allocate_record(AppendLane::Appended, shape.len);
-        let (source, bytes) = self.record_and_buffer(source, slot.offset, shape.len);
-        fill(source, shape.write(parts, bytes));
-        self.finish_append(slot.offset)
+        let layout = RecordLayout::of(parts, value_len, None);
+        let location = self.allocate_record(AppendTarget::Appended, layout.len);
+        let (source, bytes) = self.record_and_buffer(source, location.offset, layout.len);
+        fill(source, layout.write(parts, bytes));
+        self.finish_append(location.offset)
     }
 
     /// Appends a copy of a record with some fields changed. The source is unchanged.
@@ -94,11 +94,11 @@ impl Log {
     /// enough.
     pub fn append_copy(&mut self, source: PoolOffset, edit: &RecordEdit<'_>) -> PoolOffset {
         let record = self.read(source);
-        let shape = RecordLayout::of(&edit.apply(record.parts()), record.value().len(), None);
-        let slot = self.allocate_record(AppendLane::Appended, shape.len);
-        let (record, bytes) = self.record_and_buffer(source, slot.offset, shape.len);
-        shape.write(&edit.apply(record.parts()), bytes).copy_from_slice(record.value());
-        self.finish_append(slot.offset)
+        let layout = RecordLayout::of(&edit.apply(record.parts()), record.value().len(), None);
+        let location = self.allocate_record(AppendTarget::Appended, layout.len);
+        let (record, bytes) = self.record_and_buffer(source, location.offset, layout.len);
+        layout.write(&edit.apply(record.parts()), bytes).copy_from_slice(record.value());
+        self.finish_append(location.offset)
     }
 
     /// Marks a record dead that was deleted, expired or evicted without a replacement. A
@@ -107,12 +107,12 @@ impl Log {
     /// # Panics
     /// If the log is recoverable and [`Log::delete_bytes`] were not reserved.
     pub fn delete(&mut self, offset: PoolOffset) {
-        if self.replayed {
+        if self.is_recoverable {
             self.append_tombstone(offset);
         } else {
             self.position.advance(RECORD_ALIGN as u64);
         }
-        self.kill(offset);
+        self.mark_dead(offset);
     }
 
     /// Appends a tombstone that the caller built, for records of its choice. Those must be marked
@@ -123,30 +123,30 @@ impl Log {
     pub fn append_custom_tombstone(&mut self, parts: &RecordParts<'_>) -> PoolOffset {
         assert_eq!(parts.kind, RecordKind::Tombstone);
         let offset = self.append(parts);
-        self.count_tombstone(&self.slot_of(offset), parts.bytes(), None);
+        self.count_tombstone(&self.location_of(offset), parts.bytes(), None);
         offset
     }
 
     /// Appends the tombstone of a record. It stays live until it is known to be unneeded.
     fn append_tombstone(&mut self, offset: PoolOffset) {
-        let shape = RecordLayout::of(&tombstone_of(self.read(offset)), 0, None);
-        let slot = self.allocate_record(AppendLane::Appended, shape.len);
-        let (record, bytes) = self.record_and_buffer(offset, slot.offset, shape.len);
-        shape.write(&tombstone_of(record), bytes);
-        self.count_tombstone(&slot, shape.len, None);
-        self.finish_append(slot.offset);
+        let layout = RecordLayout::of(&tombstone_of(self.read(offset)), 0, None);
+        let location = self.allocate_record(AppendTarget::Appended, layout.len);
+        let (record, bytes) = self.record_and_buffer(offset, location.offset, layout.len);
+        layout.write(&tombstone_of(record), bytes);
+        self.count_tombstone(&location, layout.len, None);
+        self.finish_append(location.offset);
     }
 
     #[inline(always)]
-    fn append_shape(
+    fn append_with_layout(
         &mut self,
         parts: &RecordParts<'_>,
-        shape: RecordLayout,
+        layout: RecordLayout,
         fill: impl FnOnce(&mut [u8]),
     ) -> PoolOffset {
-        let slot = self.allocate_record(AppendLane::Appended, shape.len);
-        fill(shape.write(parts, self.mapping.bytes_mut(slot.range(shape.len))));
-        self.finish_append(slot.offset)
+        let location = self.allocate_record(AppendTarget::Appended, layout.len);
+        fill(layout.write(parts, self.mapping.bytes_mut(location.range(layout.len))));
+        self.finish_append(location.offset)
     }
 
     /// Borrows the record at `source`, together with `len` writable bytes elsewhere.
@@ -156,83 +156,87 @@ impl Log {
         to: PoolOffset,
         len: usize,
     ) -> (Record<'_>, &mut [u8]) {
-        let source_len = self.read(source).bytes_on_medium() as u64;
-        let to = to.byte()..to.byte() + len as u64;
-        let (bytes, to) = self.mapping.split(source.byte()..source.byte() + source_len, to);
+        let source_len = self.read(source).stored_bytes() as u64;
+        let to = to.byte_offset()..to.byte_offset() + len as u64;
+        let (bytes, to) = self
+            .mapping
+            .source_and_target(source.byte_offset()..source.byte_offset() + source_len, to);
         // SAFETY: `bytes` is a complete record, and stays borrowed.
-        (unsafe { Record::trusted(bytes.as_ptr(), bytes.len()) }, to)
+        (unsafe { Record::from_ptr_unchecked(bytes.as_ptr(), bytes.len()) }, to)
     }
 
     /// Allocates the next `len` bytes of an open extent for a new record, and counts it as live.
     #[inline(always)]
-    pub(super) fn allocate_record(&mut self, lane: AppendLane, len: usize) -> RecordSlot {
-        if len as u64 > self.lanes[lane as usize].fast_bytes() {
-            self.allocate_slow(lane, len as u64);
+    pub(super) fn allocate_record(&mut self, target: AppendTarget, len: usize) -> RecordLocation {
+        if len as u64 > self.append_cursors[target as usize].fast_bytes() {
+            self.allocate_slow(target, len as u64);
         }
         let len = len as u64;
-        let cursor = &mut self.lanes[lane as usize];
-        let slot = RecordSlot { offset: PoolOffset::from_byte(cursor.next), seed: cursor.seed };
+        let cursor = &mut self.append_cursors[target as usize];
+        let location =
+            RecordLocation { offset: PoolOffset::from_byte_offset(cursor.next), seed: cursor.seed };
         cursor.next += len;
         let extent = self.extents.get_mut(cursor.extent);
-        extent.used += len;
-        extent.live += len;
-        extent.records += 1;
+        extent.used_bytes += len;
+        extent.live_bytes += len;
+        extent.record_count += 1;
         self.bytes_used += len;
         self.bytes_live += len;
         self.position.advance(len);
-        slot
+        location
     }
 
     /// The slow path of an allocation: computes the pending checksums, or opens a new extent or
     /// run.
     #[cold]
     #[inline(never)]
-    fn allocate_slow(&mut self, lane: AppendLane, len: u64) {
-        if len <= self.lanes[lane as usize].remaining() {
-            self.checksum_pending(lane);
-            self.lanes[lane as usize].extend_fast_path(len);
+    fn allocate_slow(&mut self, target: AppendTarget, len: u64) {
+        if len <= self.append_cursors[target as usize].remaining() {
+            self.checksum_pending(target);
+            self.append_cursors[target as usize].extend_fast_path(len);
             return;
         }
-        let is_bounded =
-            self.group.is_some_and(|group| group.is_bounded) && lane == AppendLane::Appended;
+        let is_bounded = self.open_group.is_some_and(|group| group.is_bounded)
+            && target == AppendTarget::Appended;
         assert!(!is_bounded, "a group exceeds its declared size");
-        self.open_next_extent(lane, len);
+        self.open_next_extent(target, len);
     }
 
     /// Seals the open extent and opens the next one, or a run of adjacent extents if one cannot
     /// hold `len` bytes of records.
-    pub(super) fn open_next_extent(&mut self, lane: AppendLane, len: u64) {
-        self.seal_extent(lane);
-        let count = self.extents.count_for(len);
-        let kind = match lane {
-            AppendLane::Compacted => ExtentKind::Compacted,
-            AppendLane::Appended if count > 1 => ExtentKind::Large,
-            AppendLane::Appended => ExtentKind::Appended,
+    pub(super) fn open_next_extent(&mut self, target: AppendTarget, len: u64) {
+        self.seal_extent(target);
+        let count = self.extents.run_len_for(len);
+        let kind = match target {
+            AppendTarget::Compacted => ExtentKind::Compacted,
+            AppendTarget::Appended if count > 1 => ExtentKind::Oversized,
+            AppendTarget::Appended => ExtentKind::Appended,
         };
         let synced = self.synced_and_stable();
         let opened = self.extents.open(count, kind, self.next_version, &synced);
         let id = opened.expect("space is reserved before it is used");
         // Clears the dead-record bitmaps left by a run's later extents that were freed before its
         // first.
-        self.dead_marks.clear_extents(id.raw()..id.raw() + count);
-        self.extents.get_mut(id).hint = self.hint;
-        self.mapping
-            .include_in_dumps(self.extents.start(id) + u64::from(count) * self.extents.bytes());
-        if lane == AppendLane::Appended {
+        self.dead_bitmaps.clear_extents(id.raw()..id.raw() + count);
+        self.extents.get_mut(id).index_size_hint = self.index_size_hint;
+        self.mapping.include_in_dumps(
+            self.extents.start_offset(id) + u64::from(count) * self.extents.extent_bytes(),
+        );
+        if target == AppendTarget::Appended {
             if !self.domain.is_dax() {
-                self.extents.get_mut(id).previous = self.last_appended;
+                self.extents.get_mut(id).previous_appended = self.last_appended;
             }
             self.last_appended = (self.extents.get(id).sequence, id.raw());
         }
         self.write_header(id);
-        self.hold_run_body(id);
+        self.defer_run_body_write(id);
         let next = self.extents.records_start(id);
-        let cursor = &mut self.lanes[lane as usize];
+        let cursor = &mut self.append_cursors[target as usize];
         *cursor = AppendCursor {
             next,
-            stop: next,
-            end: self.extents.records_stop(id),
-            checksummed: next,
+            fast_path_end: next,
+            end: self.extents.records_limit(id),
+            checksummed_to: next,
             seed: self.extents.get(id).seed,
             extent: id,
         };
@@ -241,36 +245,37 @@ impl Log {
 
     pub(super) fn write_header(&mut self, id: ExtentId) {
         let header = self.extents.header(id).to_bytes();
-        let start = self.extents.start(id);
+        let start = self.extents.start_offset(id);
         if self.domain.is_dax() {
             return self.write_header_dax(start, &header);
         }
         let range = start..start + header.len() as u64;
         self.mapping.bytes_mut(range.clone()).copy_from_slice(&header);
-        self.mark_written(range);
+        self.mark_dirty(range);
     }
 
     /// Seals the open extent, if there is one, and frees it if it has no live records.
-    pub(super) fn seal_extent(&mut self, lane: AppendLane) {
-        self.checksum_pending(lane);
-        self.write_seal(lane);
-        let cursor = std::mem::replace(&mut self.lanes[lane as usize], AppendCursor::CLOSED);
+    pub(super) fn seal_extent(&mut self, target: AppendTarget) {
+        self.checksum_pending(target);
+        self.write_seal(target);
+        let cursor =
+            std::mem::replace(&mut self.append_cursors[target as usize], AppendCursor::CLOSED);
         if cursor.is_closed() {
             return;
         }
         let extent = self.extents.get_mut(cursor.extent);
         extent.state = ExtentState::Sealed;
-        if lane == AppendLane::Appended {
-            self.next_version = extent.version_base + extent.records;
+        if target == AppendTarget::Appended {
+            self.next_version = extent.version_base + extent.record_count;
         }
-        if extent.live == 0 {
+        if extent.live_bytes == 0 {
             self.free_extent(cursor.extent);
         }
     }
 
     #[inline(always)]
     fn finish_append(&mut self, offset: PoolOffset) -> PoolOffset {
-        if self.group.is_some() {
+        if self.open_group.is_some() {
             self.add_to_group(offset);
         }
         offset

@@ -34,7 +34,9 @@ impl fmt::Display for LogCheckError {
         match self {
             Self::Header(id, error) => write!(f, "extent {}: header damaged: {error:?}", id.raw()),
             Self::HeaderStale(id) => write!(f, "extent {}: header does not belong here", id.raw()),
-            Self::Record(offset, error) => write!(f, "record at {:#x}: {error}", offset.byte()),
+            Self::Record(offset, error) => {
+                write!(f, "record at {:#x}: {error}", offset.byte_offset())
+            }
             Self::Accounting { counter, extent, tracked, counted } => {
                 let location = extent.map_or("log".to_owned(), |id| format!("extent {}", id.raw()));
                 write!(f, "{location}: {counter} kept as {tracked}, counted {counted}")
@@ -53,12 +55,13 @@ impl Log {
     /// The problem with the record.
     pub fn verify(&self, offset: PoolOffset) -> Result<(), RecordError> {
         let end = self.extents.records_end(self.extent_of(offset));
-        let record =
-            Record::parse_unverified(self.mapping.bytes(offset.byte()..end.max(offset.byte())))?;
-        if !self.is_checksummed(offset) || record.is_crc_deferred() && !self.replayed {
+        let record = Record::parse_unverified(
+            self.mapping.bytes(offset.byte_offset()..end.max(offset.byte_offset())),
+        )?;
+        if !self.is_checksummed(offset) || record.is_crc_deferred() && !self.is_recoverable {
             return Ok(());
         }
-        record.verify(&self.hasher, self.slot_of(offset).seed, offset)
+        record.verify(&self.hasher, self.location_of(offset).seed, offset)
     }
 
     /// Reads the whole log and compares it with its accounting. `is_live` says which records the
@@ -73,14 +76,14 @@ impl Log {
             let check_counter =
                 |counter, tracked, counted| check_equal(counter, Some(id), tracked, counted);
             let (extent_live, records) = self.check_records(id, &mut is_live)?;
-            check_counter("bytes live", extent.live, extent_live)?;
-            check_counter("records", extent.records, records)?;
+            check_counter("bytes live", extent.live_bytes, extent_live)?;
+            check_counter("records", extent.record_count, records)?;
             if extent.state == ExtentState::Sealed {
                 check_counter("frees due", 0, u64::from(extent_live == 0))?;
             }
-            used += extent.used;
+            used += extent.used_bytes;
             live += extent_live;
-            in_use += u64::from(extent.run);
+            in_use += u64::from(extent.run_len);
         }
         let usage = self.usage();
         check_equal("bytes used", None, usage.bytes_used, used)?;
@@ -89,14 +92,18 @@ impl Log {
     }
 
     fn check_header(&self, id: ExtentId) -> Result<(), LogCheckError> {
-        let start = self.extents.start(id);
+        let start = self.extents.start_offset(id);
         let bytes = self.mapping.bytes(start..start + extent_header::BYTES as u64);
         let header = ExtentHeader::parse(bytes.try_into().expect("a header's bytes"))
             .map_err(|error| LogCheckError::Header(id, error))?;
         let tracked = self.extents.header(id);
         // On persistent memory, a multi-extent run may have become shorter than its header says.
-        let run = if self.domain.is_dax() { header.run.max(tracked.run) } else { tracked.run };
-        if header == (ExtentHeader { run, ..tracked }) {
+        let run_len = if self.domain.is_dax() {
+            header.run_len.max(tracked.run_len)
+        } else {
+            tracked.run_len
+        };
+        if header == (ExtentHeader { run_len, ..tracked }) {
             Ok(())
         } else {
             Err(LogCheckError::HeaderStale(id))
@@ -112,12 +119,12 @@ impl Log {
         let (mut at, end) = (self.extents.records_start(id), self.extents.records_end(id));
         let (mut live, mut records) = (0, 0);
         while at < end {
-            let offset = PoolOffset::from_byte(at);
+            let offset = PoolOffset::from_byte_offset(at);
             self.verify(offset).map_err(|error| LogCheckError::Record(offset, error))?;
             let record = self.read(offset);
-            let len = record.bytes_on_medium() as u64;
+            let len = record.stored_bytes() as u64;
             live += if is_live(offset) { len } else { 0 };
-            records += record.ordinals();
+            records += record.ordinal_count();
             at += len;
         }
         Ok((live, records))
@@ -173,9 +180,9 @@ mod tests {
         while log.extent_of(old[0]).raw() != 0 || log.extents().all(|(id, _)| id.raw() != 0) {
             log.append(&RecordParts::new(RecordKind::String, b"key", &[&[2; 60_000]]));
         }
-        let reopened = log.slot_of(old[0]).seed;
+        let reopened = log.location_of(old[0]).seed;
         let end = log.extents.records_end(log.extent_of(old[0]));
-        let stale = old.iter().filter(|offset| offset.byte() >= end);
+        let stale = old.iter().filter(|offset| offset.byte_offset() >= end);
         let mut stale_count = 0;
         for offset in stale {
             let bytes = log.read(*offset).as_bytes();
@@ -199,16 +206,16 @@ mod tests {
         log.check(|_| true).unwrap();
         assert_eq!(failed_counter(log.check(|_| false)), "bytes live");
         let id = log.extent_of(offset);
-        log.extents.get_mut(id).records += 1;
+        log.extents.get_mut(id).record_count += 1;
         assert_eq!(failed_counter(log.check(|_| true)), "records");
-        log.extents.get_mut(id).records -= 1;
+        log.extents.get_mut(id).record_count -= 1;
         log.bytes_live -= 8;
         assert_eq!(failed_counter(log.check(|_| true)), "bytes live");
         log.bytes_live += 8;
         log.bytes_used += 8;
         assert_eq!(failed_counter(log.check(|_| true)), "bytes used");
         log.bytes_used -= 8;
-        let start = log.extents.start(id);
+        let start = log.extents.start_offset(id);
         log.mapping.bytes_mut(start..start + 1)[0] ^= 1;
         let error = log.check(|_| true).expect_err("a damaged header");
         assert!(matches!(error, LogCheckError::Header(_, ExtentHeaderError::Magic(_))));

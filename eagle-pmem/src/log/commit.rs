@@ -1,7 +1,7 @@
 //! The commit path: computes checksums, collects the ranges written since the last commit, and
 //! reports the position that they reach.
 
-use super::{AppendCursor, AppendLane, Log, RecordSlot};
+use super::{AppendCursor, AppendTarget, Log, RecordLocation};
 use crate::layout::record_header;
 use crate::offset::{LogPosition, PoolOffset};
 use std::ops::Range;
@@ -12,7 +12,7 @@ pub(super) const RELEASE_BYTES_MAX: u64 = 64 << 10;
 /// The ranges to make durable, and the position that is then durable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LogCommit<'a> {
-    /// The position that is durable once the ranges are: [`Log::committable`].
+    /// The position that is durable once the ranges are: [`Log::committable_position`].
     pub position: LogPosition,
     /// The byte ranges of the pool written since the previous commit, in write order. With a file,
     /// they are whole pages in offset order.
@@ -39,8 +39,10 @@ impl Log {
     /// The position that the next commit reaches. This is [`Log::position`], unless the header of a
     /// multi-extent run is not synced yet: then it is the position at which that run was opened.
     #[inline]
-    pub fn committable(&self) -> LogPosition {
-        self.sync.as_ref().map_or(self.position, |sync| sync.committable(self.position))
+    pub fn committable_position(&self) -> LogPosition {
+        self.durability
+            .as_ref()
+            .map_or(self.position, |sync| sync.committable_position(self.position))
     }
 
     /// Ends a batch: starts to persist the bytes written since the last commit, and returns their
@@ -50,7 +52,7 @@ impl Log {
     /// Within an atomic group of records, which must not be partly committed.
     pub fn commit(&mut self) -> LogCommit<'_> {
         let (position, _) = self.end_batch(false);
-        LogCommit { position, ranges: &self.written }
+        LogCommit { position, ranges: &self.dirty_ranges }
     }
 
     /// Ends a batch like [`Log::commit`], for a caller that writes several commits at once: their
@@ -61,26 +63,26 @@ impl Log {
     /// As [`Log::commit`].
     pub fn commit_deferred(&mut self, use_stage: bool) -> DeferredCommit {
         let (position, is_staged) = self.end_batch(use_stage);
-        self.committed = position;
-        self.unwritten.extend_from_slice(&self.written);
-        DeferredCommit { position, is_written: is_staged || self.written.is_empty() }
+        self.committed_position = position;
+        self.unwritten_ranges.extend_from_slice(&self.dirty_ranges);
+        DeferredCommit { position, is_written: is_staged || self.dirty_ranges.is_empty() }
     }
 
     /// Ends a batch, and copies it to the stage if requested and there is space. Returns the
     /// position that it reaches, and whether it was copied.
     fn end_batch(&mut self, use_stage: bool) -> (LogPosition, bool) {
-        assert!(self.group.is_none(), "cannot commit within a group");
+        assert!(self.open_group.is_none(), "cannot commit within a group");
         self.update_pins();
-        self.invalidate_freed();
-        self.append_marker();
+        self.invalidate_freed_headers();
+        self.append_sync_marker();
         self.checksum_all();
-        if std::mem::replace(&mut self.handed_out, true) {
-            self.written.clear();
+        if std::mem::replace(&mut self.are_dirty_ranges_taken, true) {
+            self.dirty_ranges.clear();
         }
         let is_staged = use_stage && self.copy_to_stage();
         self.begin_commit();
-        let position = self.committable();
-        for range in &self.written {
+        let position = self.committable_position();
+        for range in &self.dirty_ranges {
             self.domain.flush(range.clone(), self.mapping.bytes(range.clone()));
         }
         self.drain();
@@ -101,7 +103,7 @@ impl Log {
     /// Releases some memory of freed extents to the system, and returns whether there was any. Each
     /// commit does this; an idle shard without commits should call it too.
     pub fn release_memory(&mut self) -> bool {
-        if self.release_freed() {
+        if self.release_freed_memory() {
             return true;
         }
         match self.extents.next_to_release(RELEASE_BYTES_MAX) {
@@ -120,8 +122,8 @@ impl Log {
 
     /// Makes [`Log::release_memory`] release all free extents, including those that would stay
     /// resident for reuse.
-    pub fn purge(&mut self) {
-        self.extents.purge();
+    pub fn start_memory_purge(&mut self) {
+        self.extents.start_purge();
     }
 
     /// Computes all pending checksums.
@@ -129,38 +131,38 @@ impl Log {
     /// # Panics
     /// Within a group, because it is not yet known whether another record follows its last one.
     pub(super) fn checksum_all(&mut self) {
-        assert!(self.group.is_none(), "cannot compute checksums within a group");
-        self.checksum_pending(AppendLane::Appended);
-        self.checksum_pending(AppendLane::Compacted);
+        assert!(self.open_group.is_none(), "cannot compute checksums within a group");
+        self.checksum_pending(AppendTarget::Appended);
+        self.checksum_pending(AppendTarget::Compacted);
     }
 
     /// Computes the pending checksums of an open extent. This is batched, because reading a record
     /// right after appending it would stall the CPU while it is still storing those bytes.
     ///
     /// Within a group, another record of that group must follow.
-    pub(super) fn checksum_pending(&mut self, lane: AppendLane) {
-        let AppendCursor { next, checksummed, seed, .. } = self.lanes[lane as usize];
-        let mut at = checksummed;
+    pub(super) fn checksum_pending(&mut self, target: AppendTarget) {
+        let AppendCursor { next, checksummed_to, seed, .. } = self.append_cursors[target as usize];
+        let mut at = checksummed_to;
         while at < next {
-            let offset = PoolOffset::from_byte(at);
+            let offset = PoolOffset::from_byte_offset(at);
             let record = self.read(offset);
-            let len = record.bytes_on_medium();
+            let len = record.stored_bytes();
             if !record.is_crc_deferred() {
-                self.write_checksum(RecordSlot { offset, seed }, len);
+                self.write_checksum(RecordLocation { offset, seed }, len);
             }
             at += len as u64;
         }
-        self.mark_checksummed(lane);
+        self.mark_checksummed(target);
     }
 
     /// Records that all records of an open extent have their checksums.
-    pub(super) fn mark_checksummed(&mut self, lane: AppendLane) {
-        let cursor = &mut self.lanes[lane as usize];
-        let range = cursor.checksummed..cursor.next;
+    pub(super) fn mark_checksummed(&mut self, target: AppendTarget) {
+        let cursor = &mut self.append_cursors[target as usize];
+        let range = cursor.checksummed_to..cursor.next;
         if !range.is_empty() {
-            cursor.checksummed = cursor.next;
+            cursor.checksummed_to = cursor.next;
             cursor.extend_fast_path(0);
-            self.mark_written(range);
+            self.mark_dirty(range);
         }
     }
 
@@ -168,26 +170,27 @@ impl Log {
     /// were appended.
     #[inline(always)]
     pub(super) fn is_checksummed(&self, offset: PoolOffset) -> bool {
-        let byte = offset.byte();
-        self.lanes.iter().all(|cursor| byte < cursor.checksummed || byte >= cursor.next)
+        let byte = offset.byte_offset();
+        self.append_cursors.iter().all(|cursor| byte < cursor.checksummed_to || byte >= cursor.next)
     }
 
     #[inline(always)]
-    pub(super) fn write_checksum(&mut self, slot: RecordSlot, len: usize) {
-        let bytes = self.mapping.bytes_mut(slot.range(len));
-        let checksum =
-            self.hasher.checksum(&bytes[record_header::KIND..], slot.seed.at(slot.offset));
+    pub(super) fn write_checksum(&mut self, location: RecordLocation, len: usize) {
+        let bytes = self.mapping.bytes_mut(location.range(len));
+        let checksum = self
+            .hasher
+            .checksum(&bytes[record_header::KIND..], location.seed.for_record_at(location.offset));
         bytes[record_header::CRC..record_header::KIND].copy_from_slice(&checksum.to_le_bytes());
     }
 
     /// Adds a byte range to the next commit.
-    pub(super) fn mark_written(&mut self, range: Range<u64>) {
-        if std::mem::replace(&mut self.handed_out, false) {
-            self.written.clear();
+    pub(super) fn mark_dirty(&mut self, range: Range<u64>) {
+        if std::mem::replace(&mut self.are_dirty_ranges_taken, false) {
+            self.dirty_ranges.clear();
         }
-        match self.written.last_mut() {
+        match self.dirty_ranges.last_mut() {
             Some(last) if last.end == range.start => last.end = range.end,
-            _ => self.written.push(range),
+            _ => self.dirty_ranges.push(range),
         }
     }
 }
@@ -213,7 +216,7 @@ mod tests {
         // nothing.
         let mut log = log();
         let first = append(&mut log, 11);
-        let range = first.byte()..first.byte() + 24;
+        let range = first.byte_offset()..first.byte_offset() + 24;
         let start = range.start - crate::layout::extent_header::BYTES as u64;
         let second = range.end..range.end + 16;
         assert_eq!(log.commit().ranges, std::slice::from_ref(&(start..range.end)));
@@ -271,12 +274,12 @@ mod tests {
     fn damage_is_found_and_moving_does_not_hide_it() {
         // After a bit flips in memory, the record's checksum is wrong by the same bits wherever it
         // is moved.
-        for replayed in [false, true] {
+        for is_recoverable in [false, true] {
             let mut log =
-                Log::anonymous(LogConfig { replayed, ..LogConfig::new(1, 4 << 20) }).unwrap();
+                Log::anonymous(LogConfig { is_recoverable, ..LogConfig::new(1, 4 << 20) }).unwrap();
             let offset = append(&mut log, 1000);
             log.commit();
-            log.mapping.bytes_mut(offset.byte() + 500..offset.byte() + 501)[0] ^= 4;
+            log.mapping.bytes_mut(offset.byte_offset() + 500..offset.byte_offset() + 501)[0] ^= 4;
             assert!(matches!(log.verify(offset), Err(RecordError::Checksum { .. })));
             let moved = log.relocate(offset, 1).unwrap();
             let moved = log.relocate(moved, 1).unwrap();
@@ -301,7 +304,7 @@ mod tests {
         }
         assert_eq!(log.usage().extents_free_resident, 4);
         assert!(!log.release_memory());
-        let byte = log.mapping.bytes(offset.byte() + 5..offset.byte() + 6);
+        let byte = log.mapping.bytes(offset.byte_offset() + 5..offset.byte_offset() + 6);
         assert_eq!(byte, [0], "the first extent freed is the first released");
     }
 }

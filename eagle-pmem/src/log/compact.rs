@@ -9,7 +9,7 @@
 //! it, so a second walk over the same extent would treat the tombstones that the first one moved as
 //! live.
 
-use super::{AppendLane, Log};
+use super::{AppendTarget, Log};
 use crate::error::LogFull;
 use crate::extent::{Extent, ExtentId};
 use crate::layout::record_header;
@@ -35,7 +35,7 @@ pub enum CompactionPolicy {
 pub struct ExtentWalk {
     pub(super) extent: ExtentId,
     pub(super) sequence: u64,
-    pub(super) next: u64,
+    pub(super) next_offset: u64,
     pub(super) ordinal: u64,
 }
 
@@ -77,18 +77,18 @@ impl Log {
     /// [`Log::stop_defragmenting`], single extents are not opened in the place of that run.
     pub fn defragment(&mut self, bytes: usize) -> Option<DefragmentStep> {
         // As many as `reserve` holds.
-        let count = self.extents_for(bytes as u64) as u32;
-        if count < 2 || self.group.is_some() {
+        let count = self.extents_needed_for(bytes as u64) as u32;
+        if count < 2 || self.open_group.is_some() {
             return None;
         }
         let id = self.extents.extent_in_gap(count)?;
-        for lane in [AppendLane::Appended, AppendLane::Compacted] {
-            let cursor = &self.lanes[lane as usize];
+        for target in [AppendTarget::Appended, AppendTarget::Compacted] {
+            let cursor = &self.append_cursors[target as usize];
             if !cursor.is_closed() && cursor.extent == id {
-                self.seal_extent(lane);
+                self.seal_extent(target);
             }
         }
-        if !self.may_compact(self.extents.get(id)) {
+        if !self.is_sealed_and_durable(self.extents.get(id)) {
             return Some(DefragmentStep::Wait);
         }
         self.extents.count_gap_compaction();
@@ -108,18 +108,19 @@ impl Log {
     /// extent half empty, its unused part also counts as dead.
     ///
     /// [`CompactionPolicy::CostBenefit`] skips extents that a snapshot pins
-    /// ([`Log::skips_pinned`]). Their space stays in use, so the copies would only add to it.
+    /// ([`Log::compaction_skips_pinned`]). Their space stays in use, so the copies would only add
+    /// to it.
     pub fn pick_victim(&self, policy: CompactionPolicy, dead_percent_min: u8) -> Option<ExtentId> {
         let next_sequence = self.extents.next_sequence();
-        let floors = self.floors();
+        let floors = self.tombstone_floors();
         let skips_pinned = match policy {
-            CompactionPolicy::CostBenefit => self.skips_pinned(),
+            CompactionPolicy::CostBenefit => self.compaction_skips_pinned(),
             CompactionPolicy::Greedy => false,
-            CompactionPolicy::GreedyUnpinned => self.has_deferred_guard(),
+            CompactionPolicy::GreedyUnpinned => self.has_guard_with_deferred_recall(),
         };
         let score = |id: ExtentId, extent: &Extent| {
             let dead = floors.bytes_dead(id, extent);
-            let (live, dead) = (extent.used - dead, dead + self.bytes_unused(extent));
+            let (live, dead) = (extent.used_bytes - dead, dead + self.bytes_unused(extent));
             match policy {
                 CompactionPolicy::CostBenefit => {
                     let age = (next_sequence - extent.sequence) as f64;
@@ -131,10 +132,10 @@ impl Log {
         let is_candidate = |id: ExtentId, extent: &Extent| {
             let unused = self.bytes_unused(extent);
             let dead = floors.bytes_dead(id, extent) + unused;
-            self.may_compact(extent)
+            self.is_sealed_and_durable(extent)
                 && !(skips_pinned && self.pins.is_pinned(extent.sequence))
                 && dead > 0
-                && dead * 100 >= (extent.used + unused) * u64::from(dead_percent_min)
+                && dead * 100 >= (extent.used_bytes + unused) * u64::from(dead_percent_min)
         };
         let candidates = self.extents.iter().filter(|(id, extent)| is_candidate(*id, extent));
         candidates.max_by(|a, b| score(a.0, a.1).total_cmp(&score(b.0, b.1))).map(|(id, _)| id)
@@ -142,20 +143,22 @@ impl Log {
 
     /// The bytes that a previous process left unused in an extent, if it is underfilled.
     fn bytes_unused(&self, extent: &Extent) -> u64 {
-        if extent.is_underfilled { self.extents.payload() - extent.used } else { 0 }
+        if extent.is_underfilled { self.extents.payload_bytes() - extent.used_bytes } else { 0 }
     }
 
     /// Whether any extent that a previous process left half empty can be compacted.
     pub fn has_underfilled_extents(&self) -> bool {
-        self.extents.iter().any(|(_, extent)| extent.is_underfilled && self.may_compact(extent))
+        self.extents
+            .iter()
+            .any(|(_, extent)| extent.is_underfilled && self.is_sealed_and_durable(extent))
     }
 
     /// Starts a walk over the records of an extent.
-    pub fn walk(&self, extent: ExtentId) -> ExtentWalk {
+    pub fn start_walk(&self, extent: ExtentId) -> ExtentWalk {
         ExtentWalk {
             extent,
             sequence: self.extents.get(extent).sequence,
-            next: self.extents.records_start(extent),
+            next_offset: self.extents.records_start(extent),
             ordinal: 0,
         }
     }
@@ -163,22 +166,24 @@ impl Log {
     /// The next record of a walk. `None` after the last one, or if the extent was freed.
     pub fn walk_next(&self, walk: &mut ExtentWalk) -> Option<WalkedRecord<'_>> {
         let extent = self.extents.get(walk.extent);
-        if extent.sequence != walk.sequence || walk.next >= self.extents.records_end(walk.extent) {
+        if extent.sequence != walk.sequence
+            || walk.next_offset >= self.extents.records_end(walk.extent)
+        {
             return None;
         }
-        let offset = PoolOffset::from_byte(walk.next);
+        let offset = PoolOffset::from_byte_offset(walk.next_offset);
         let record = self.read(offset);
         let version = record.version().unwrap_or(extent.version_base + walk.ordinal);
-        walk.next += record.bytes_on_medium() as u64;
-        walk.ordinal += record.ordinals();
+        walk.next_offset += record.stored_bytes() as u64;
+        walk.ordinal += record.ordinal_count();
         Some(WalkedRecord { offset, version, record })
     }
 
     /// The size of the records that a walk has passed. They are all dead or moved, and their space
     /// is freed when the walk ends. 0 once the extent is freed.
-    pub fn bytes_passed(&self, walk: &ExtentWalk) -> u64 {
+    pub fn bytes_walked(&self, walk: &ExtentWalk) -> u64 {
         if self.extents.get(walk.extent).sequence == walk.sequence {
-            walk.next - self.extents.records_start(walk.extent)
+            walk.next_offset - self.extents.records_start(walk.extent)
         } else {
             0
         }
@@ -188,19 +193,19 @@ impl Log {
     /// they can be compacted. Returns whether it sealed any. Does nothing within an atomic group of
     /// records.
     pub fn seal_if_mostly_dead(&mut self, dead_percent_min: u8) -> bool {
-        if self.group.is_some() {
+        if self.open_group.is_some() {
             return false;
         }
         let mut any = false;
-        for lane in [AppendLane::Appended, AppendLane::Compacted] {
-            let cursor = &self.lanes[lane as usize];
+        for target in [AppendTarget::Appended, AppendTarget::Compacted] {
+            let cursor = &self.append_cursors[target as usize];
             if cursor.is_closed() {
                 continue;
             }
             let extent = self.extents.get(cursor.extent);
-            let dead = extent.used - extent.live;
-            if dead > 0 && dead * 100 >= extent.used * u64::from(dead_percent_min) {
-                self.seal_extent(lane);
+            let dead = extent.used_bytes - extent.live_bytes;
+            if dead > 0 && dead * 100 >= extent.used_bytes * u64::from(dead_percent_min) {
+                self.seal_extent(target);
                 any = true;
             }
         }
@@ -209,7 +214,7 @@ impl Log {
 
     /// All records of an extent with their offsets, dead or live, in offset order.
     pub fn records(&self, extent: ExtentId) -> impl Iterator<Item = (PoolOffset, Record<'_>)> {
-        let mut walk = self.walk(extent);
+        let mut walk = self.start_walk(extent);
         std::iter::from_fn(move || {
             self.walk_next(&mut walk).map(|found| (found.offset, found.record))
         })
@@ -226,53 +231,54 @@ impl Log {
             self.checksum_all();
         }
         let record = self.read(offset);
-        let len = record.bytes_on_medium();
-        let moved = if self.replayed && (record.version().is_none() || record.more_follows()) {
-            self.move_versioned(offset, version)?
-        } else {
-            self.move_verbatim(offset, len)?
-        };
-        if self.replayed && self.read(offset).kind() == RecordKind::Tombstone {
+        let len = record.stored_bytes();
+        let moved =
+            if self.is_recoverable && (record.version().is_none() || record.has_more_in_group()) {
+                self.move_versioned(offset, version)?
+            } else {
+                self.move_verbatim(offset, len)?
+            };
+        if self.is_recoverable && self.read(offset).kind() == RecordKind::Tombstone {
             self.uncount_tombstone(offset, len as u64);
-            let moved_len = self.read(moved).bytes_on_medium();
-            self.count_tombstone(&self.slot_of(moved), moved_len, Some(version));
+            let moved_len = self.read(moved).stored_bytes();
+            self.count_tombstone(&self.location_of(moved), moved_len, Some(version));
         }
-        self.kill_bytes(offset, len as u64);
+        self.mark_dead_with_len(offset, len as u64);
         Ok(moved)
     }
 
     /// Copies a record byte for byte; only the checksum's seed changes.
     fn move_verbatim(&mut self, offset: PoolOffset, len: usize) -> Result<PoolOffset, LogFull> {
         self.reserve_to_move(len)?;
-        let old_seed = self.slot_of(offset).seed.at(offset);
-        let slot = self.allocate_record(AppendLane::Compacted, len);
-        let (record, bytes) = self.record_and_buffer(offset, slot.offset, len);
+        let old_seed = self.location_of(offset).seed.for_record_at(offset);
+        let location = self.allocate_record(AppendTarget::Compacted, len);
+        let (record, bytes) = self.record_and_buffer(offset, location.offset, len);
         bytes.copy_from_slice(record.as_bytes());
-        let crc = record.crc() ^ old_seed ^ slot.seed.at(slot.offset);
+        let crc = record.crc() ^ old_seed ^ location.seed.for_record_at(location.offset);
         bytes[record_header::CRC..record_header::KIND].copy_from_slice(&crc.to_le_bytes());
-        self.mark_checksummed(AppendLane::Compacted);
-        Ok(slot.offset)
+        self.mark_checksummed(AppendTarget::Compacted);
+        Ok(location.offset)
     }
 
     /// Re-encodes a record with an explicit version, and as the last of its group.
     fn move_versioned(&mut self, offset: PoolOffset, version: u64) -> Result<PoolOffset, LogFull> {
-        let old_seed = self.slot_of(offset).seed;
+        let old_seed = self.location_of(offset).seed;
         let record = self.read(offset);
         let damage = record.checksum_error_bits(&self.hasher, old_seed, offset);
-        let shape = RecordLayout::of(&record.parts(), record.value().len(), Some(version));
-        self.reserve_to_move(shape.len)?;
-        let slot = self.allocate_record(AppendLane::Compacted, shape.len);
-        let (record, bytes) = self.record_and_buffer(offset, slot.offset, shape.len);
-        shape.write(&record.parts(), bytes).copy_from_slice(record.value());
-        self.write_checksum(slot, shape.len);
-        let at = slot.offset.byte() + record_header::CRC as u64;
+        let layout = RecordLayout::of(&record.parts(), record.value().len(), Some(version));
+        self.reserve_to_move(layout.len)?;
+        let location = self.allocate_record(AppendTarget::Compacted, layout.len);
+        let (record, bytes) = self.record_and_buffer(offset, location.offset, layout.len);
+        layout.write(&record.parts(), bytes).copy_from_slice(record.value());
+        self.write_checksum(location, layout.len);
+        let at = location.offset.byte_offset() + record_header::CRC as u64;
         for (byte, error_bits) in
             self.mapping.bytes_mut(at..at + 4).iter_mut().zip(damage.to_le_bytes())
         {
             *byte ^= error_bits;
         }
-        self.mark_checksummed(AppendLane::Compacted);
-        Ok(slot.offset)
+        self.mark_checksummed(AppendTarget::Compacted);
+        Ok(location.offset)
     }
 }
 
@@ -285,9 +291,12 @@ mod tests {
     const EXTENT: usize = 64 << 10;
 
     /// A log of a few extents in which every `nth` record is live.
-    fn log(replayed: bool, nth: usize) -> (Log, Vec<PoolOffset>) {
-        let config =
-            LogConfig { extent_bytes: EXTENT, replayed, ..LogConfig::new(1, 64 * EXTENT as u64) };
+    fn log(is_recoverable: bool, nth: usize) -> (Log, Vec<PoolOffset>) {
+        let config = LogConfig {
+            extent_bytes: EXTENT,
+            is_recoverable,
+            ..LogConfig::new(1, 64 * EXTENT as u64)
+        };
         let mut log = Log::anonymous(config).unwrap();
         let all: Vec<PoolOffset> = (0..3000_u32)
             .map(|i| {
@@ -296,7 +305,7 @@ mod tests {
             .collect();
         let is_live = |i: usize| i.is_multiple_of(nth);
         let dead = all.iter().enumerate().filter(|(i, _)| !is_live(*i));
-        dead.for_each(|(_, offset)| log.kill(*offset));
+        dead.for_each(|(_, offset)| log.mark_dead(*offset));
         let live = all
             .iter()
             .enumerate()
@@ -314,7 +323,7 @@ mod tests {
             let (mut log, mut live) = log(replayed, 4);
             let before = log.usage();
             while let Some(victim) = log.pick_victim(CompactionPolicy::CostBenefit, 20) {
-                let mut walk = log.walk(victim);
+                let mut walk = log.start_walk(victim);
                 loop {
                     let slice: Vec<_> = std::iter::from_fn(|| {
                         log.walk_next(&mut walk).map(|found| (found.offset, found.version))
@@ -349,11 +358,11 @@ mod tests {
         // This also holds if the extent was reopened meanwhile and has other records.
         let (mut log, live) = log(false, 1);
         let victim = log.extent_of(live[0]);
-        let mut walk = log.walk(victim);
+        let mut walk = log.start_walk(victim);
         assert!(log.walk_next(&mut walk).is_some());
         for offset in &live {
             if log.extent_of(*offset) == victim {
-                log.kill(*offset);
+                log.mark_dead(*offset);
             }
         }
         assert!(log.walk_next(&mut walk).is_none());
@@ -361,7 +370,7 @@ mod tests {
             log.append(&RecordParts::new(RecordKind::String, b"key", &[&[1; 64]]));
         }
         assert!(log.walk_next(&mut walk).is_none());
-        assert!(log.walk_next(&mut log.walk(victim)).is_some());
+        assert!(log.walk_next(&mut log.start_walk(victim)).is_some());
     }
 
     #[test]
@@ -374,21 +383,20 @@ mod tests {
         assert!(!log.seal_if_mostly_dead(2));
         let records: Vec<_> = log.records(open).map(|(offset, _)| offset).collect();
         for offset in &records[..records.len() / 2] {
-            log.kill(*offset);
+            log.mark_dead(*offset);
         }
         assert!(!log.seal_if_mostly_dead(60) && log.extent(open).state() == ExtentState::Open);
         assert!(log.seal_if_mostly_dead(40) && log.extent(open).state() == ExtentState::Sealed);
-        let (mut walk, mut passed) = (log.walk(open), 0);
+        let (mut walk, mut passed) = (log.start_walk(open), 0);
         while let Some(found) = log.walk_next(&mut walk) {
-            let (offset, version, len) =
-                (found.offset, found.version, found.record.bytes_on_medium());
+            let (offset, version, len) = (found.offset, found.version, found.record.stored_bytes());
             passed += len as u64;
-            assert_eq!(log.bytes_passed(&walk), passed);
+            assert_eq!(log.bytes_walked(&walk), passed);
             if records.iter().position(|known| *known == offset) >= Some(records.len() / 2) {
                 log.relocate(offset, version).unwrap();
             }
         }
-        assert_eq!(log.bytes_passed(&walk), 0, "the extent is free");
+        assert_eq!(log.bytes_walked(&walk), 0, "the extent is free");
     }
 
     #[test]
@@ -408,7 +416,7 @@ mod tests {
             .take(50)
             .copied()
             .collect();
-        more.iter().for_each(|offset| log.kill(*offset));
+        more.iter().for_each(|offset| log.mark_dead(*offset));
         assert_eq!(log.pick_victim(CompactionPolicy::Greedy, 20), Some(young));
     }
 

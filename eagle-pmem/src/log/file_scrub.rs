@@ -23,7 +23,7 @@ use std::ops::Range;
 pub struct FileScrubCursor {
     extent: u32,
     sequence: u64,
-    next: u64,
+    next_offset: u64,
 }
 
 impl FileScrubCursor {
@@ -44,14 +44,14 @@ impl Log {
         let has_mirror = matches!(self.domain, PersistenceDomain::File) && self.is_recovered();
         while has_mirror && (cursor.extent as usize) < self.extents.len() {
             let id = ExtentId::from_index(cursor.extent);
-            if cursor.next == 0 {
-                (cursor.sequence, cursor.next) =
-                    (self.extents.get(id).sequence, self.extents.start(id));
+            if cursor.next_offset == 0 {
+                (cursor.sequence, cursor.next_offset) =
+                    (self.extents.get(id).sequence, self.extents.start_offset(id));
             }
             let end = self.mirrored_end(id).next_multiple_of(PAGE_BYTES);
-            if self.is_mirrored(id, cursor.sequence) && cursor.next < end {
-                let range = cursor.next..end.min(cursor.next + bytes_max);
-                cursor.next = range.end;
+            if self.is_mirrored(id, cursor.sequence) && cursor.next_offset < end {
+                let range = cursor.next_offset..end.min(cursor.next_offset + bytes_max);
+                cursor.next_offset = range.end;
                 return Some(range);
             }
             *cursor = FileScrubCursor { extent: cursor.extent + 1, ..FileScrubCursor::default() };
@@ -90,7 +90,7 @@ impl Log {
         let extent = self.extents.get(id);
         extent.state == ExtentState::Sealed
             && extent.sequence == sequence
-            && self.may_compact(extent)
+            && self.is_sealed_and_durable(extent)
     }
 
     /// The offset after an extent's seal.
@@ -173,7 +173,7 @@ mod tests {
             log.extent(log.extent_of(**offset)).state() == ExtentState::Sealed
         };
         let record = *alive.iter().find(is_sealed).expect("most extents are sealed");
-        let (byte, extent) = (record.byte() + 9, log.extent_of(record));
+        let (byte, extent) = (record.byte_offset() + 9, log.extent_of(record));
         let all = pass(&log, &file).1;
         assert!(all >= log.extent(extent).bytes_used(), "{all} bytes");
         file[byte as usize] ^= 4;

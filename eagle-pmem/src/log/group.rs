@@ -7,7 +7,7 @@
 //! a single header. Others, such as the writes of a transaction, may continue in the next extent.
 //! Recovery ends the log before an incomplete group, in whichever extent that started.
 
-use super::{AppendLane, Log, OpenGroup};
+use super::{AppendTarget, Log, OpenGroup};
 use crate::layout::record_header;
 use crate::offset::PoolOffset;
 
@@ -19,59 +19,59 @@ impl Log {
     /// # Panics
     /// Appending more than `bytes` to it panics.
     pub fn begin_group(&mut self, bytes: usize) {
-        if let Some(outer) = &mut self.group {
-            outer.nested += 1;
+        if let Some(outer) = &mut self.open_group {
+            outer.nested_depth += 1;
             return;
         }
-        if !self.replayed {
+        if !self.is_recoverable {
             return;
         }
-        if bytes as u64 > self.lanes[AppendLane::Appended as usize].remaining() {
-            self.open_next_extent(AppendLane::Appended, bytes as u64);
+        if bytes as u64 > self.append_cursors[AppendTarget::Appended as usize].remaining() {
+            self.open_next_extent(AppendTarget::Appended, bytes as u64);
         }
-        self.group = Some(OpenGroup { is_bounded: true, ..OpenGroup::new(self.position) });
+        self.open_group = Some(OpenGroup { is_bounded: true, ..OpenGroup::new(self.position) });
     }
 
     /// Starts a group of any size, which may continue in the next extent. Space is reserved as for
     /// ungrouped records. Nested groups are part of it.
     pub fn begin_unbounded_group(&mut self) {
-        if let Some(outer) = &mut self.group {
-            outer.nested += 1;
-        } else if self.replayed {
-            self.group = Some(OpenGroup::new(self.position));
+        if let Some(outer) = &mut self.open_group {
+            outer.nested_depth += 1;
+        } else if self.is_recoverable {
+            self.open_group = Some(OpenGroup::new(self.position));
         }
     }
 
     /// Ends the group at the last appended record.
     pub fn end_group(&mut self) {
-        if let Some(outer) = &mut self.group
-            && outer.nested > 0
+        if let Some(outer) = &mut self.open_group
+            && outer.nested_depth > 0
         {
-            outer.nested -= 1;
+            outer.nested_depth -= 1;
             return;
         }
-        let Some(group) = self.group.take() else {
+        let Some(group) = self.open_group.take() else {
             return;
         };
-        if let Some(last) = group.last {
-            *self.flags_mut(last) &= !record_header::MORE;
+        if let Some(last) = group.last_record {
+            *self.flags_mut(last) &= !record_header::MORE_IN_GROUP;
         }
         self.shorten_run();
     }
 
     /// Frees the extents of a run that its group did not need.
     fn shorten_run(&mut self) {
-        let cursor = &mut self.lanes[AppendLane::Appended as usize];
+        let cursor = &mut self.append_cursors[AppendTarget::Appended as usize];
         if cursor.is_closed() {
             return;
         }
         let id = cursor.extent;
-        let count = self.extents.count_for(cursor.next - self.extents.records_start(id));
-        if count < self.extents.get(id).run {
+        let count = self.extents.run_len_for(cursor.next - self.extents.records_start(id));
+        if count < self.extents.get(id).run_len {
             let freed = self.extents.shorten_run(id, count);
-            cursor.set_end(self.extents.records_stop(id));
+            cursor.set_end(self.extents.records_limit(id));
             self.free_unwritten(freed);
-            if let Some(sync) = &mut self.sync {
+            if let Some(sync) = &mut self.durability {
                 sync.shorten_run(id.raw(), count);
             }
             // On persistent memory a header cannot be rewritten atomically, and without it the
@@ -86,16 +86,16 @@ impl Log {
     /// Flags a record as part of the group, and provisionally as not its last.
     #[cold]
     pub(super) fn add_to_group(&mut self, offset: PoolOffset) {
-        *self.flags_mut(offset) |= record_header::MORE;
+        *self.flags_mut(offset) |= record_header::MORE_IN_GROUP;
         let sequence = self.extents.get(self.extent_of(offset)).sequence;
-        if let Some(group) = &mut self.group {
-            group.last = Some(offset);
-            group.first.get_or_insert((group.position, sequence));
+        if let Some(group) = &mut self.open_group {
+            group.last_record = Some(offset);
+            group.first_record.get_or_insert((group.start_position, sequence));
         }
     }
 
     pub(super) fn flags_mut(&mut self, offset: PoolOffset) -> &mut u8 {
-        let at = offset.byte() + record_header::FLAGS as u64;
+        let at = offset.byte_offset() + record_header::FLAGS as u64;
         &mut self.mapping.bytes_mut(at..at + 1)[0]
     }
 }
@@ -107,9 +107,12 @@ mod tests {
 
     const EXTENT: usize = 64 << 10;
 
-    fn log(replayed: bool) -> Log {
-        let config =
-            LogConfig { extent_bytes: EXTENT, replayed, ..LogConfig::new(1, 64 * EXTENT as u64) };
+    fn log(is_recoverable: bool) -> Log {
+        let config = LogConfig {
+            extent_bytes: EXTENT,
+            is_recoverable,
+            ..LogConfig::new(1, 64 * EXTENT as u64)
+        };
         Log::anonymous(config).unwrap()
     }
 
@@ -132,7 +135,7 @@ mod tests {
     }
 
     fn flags(log: &Log, offsets: &[PoolOffset]) -> Vec<bool> {
-        offsets.iter().map(|offset| log.read(*offset).more_follows()).collect()
+        offsets.iter().map(|offset| log.read(*offset).has_more_in_group()).collect()
     }
 
     #[test]
@@ -159,7 +162,7 @@ mod tests {
             let group = append_group(&mut log, records, &[1; 299], bytes);
             let extents: Vec<_> = group.iter().map(|offset| log.extent_of(*offset)).collect();
             assert!(extents.iter().all(|extent| *extent == extents[0]), "{records} records");
-            group.iter().for_each(|offset| log.kill(*offset));
+            group.iter().for_each(|offset| log.mark_dead(*offset));
         }
     }
 
@@ -171,8 +174,11 @@ mod tests {
         let group = append_group(&mut log, 1000, &[1; 299], 20 * EXTENT);
         let run = log.extent_of(group[0]);
         assert!(group.iter().all(|offset| log.extent_of(*offset) == run));
-        assert_eq!(u64::from(log.extent(run).run()), (1000 * 312 + 64_u64).div_ceil(EXTENT as u64));
-        assert_eq!(log.usage().extents, 1 + log.extent(run).run() as usize);
+        assert_eq!(
+            u64::from(log.extent(run).run_len()),
+            (1000 * 312 + 64_u64).div_ceil(EXTENT as u64)
+        );
+        assert_eq!(log.usage().extents, 1 + log.extent(run).run_len() as usize);
         append(&mut log, b"after");
         log.commit();
         log.check(|_| true).unwrap();
@@ -187,7 +193,7 @@ mod tests {
         append_group(&mut log, 1, &[1; EXTENT / 2], EXTENT);
         let alive = append_group(&mut log, 1, &[1; EXTENT / 2], EXTENT);
         assert_eq!(log.extent(run).state(), ExtentState::Sealed);
-        group.iter().rev().for_each(|offset| log.kill(*offset));
+        group.iter().rev().for_each(|offset| log.mark_dead(*offset));
         assert!(log.extents().all(|(id, _)| id != run || log.extent_of(alive[0]) == id));
     }
 

@@ -12,18 +12,17 @@ impl Log {
     /// the same. Otherwise changes nothing and returns false.
     pub fn overwrite_value(&mut self, offset: PoolOffset, value: &[&[u8]]) -> bool {
         let record = self.read(offset);
-        let (key_at, key_len, len) =
-            (record.key_at(), record.key().len(), record.bytes_on_medium());
+        let (key_at, key_len, len) = (record.key_at(), record.key().len(), record.stored_bytes());
         let value_len: usize = value.iter().map(|piece| piece.len()).sum();
         let fits = (key_at + key_len + value_len).next_multiple_of(RECORD_ALIGN) == len;
         if self.is_immutable(offset)
-            || record.is_long()
+            || record.has_long_lengths()
             || value_len > usize::from(u16::MAX)
             || !fits
         {
             return false;
         }
-        let bytes = self.mapping.bytes_mut(offset.byte()..offset.byte() + len as u64);
+        let bytes = self.mapping.bytes_mut(offset.byte_offset()..offset.byte_offset() + len as u64);
         bytes[len - RECORD_ALIGN.min(len - key_at - key_len)..].fill(0);
         bytes[record_header::VALUE_LEN..record_header::BYTES]
             .copy_from_slice(&(value_len as u16).to_le_bytes());
@@ -40,33 +39,33 @@ impl Log {
     }
 
     fn overwrite_in_place(&mut self, offset: PoolOffset, parts: &RecordParts<'_>) -> bool {
-        let len = self.read(offset).bytes_on_medium();
-        let shape = RecordLayout::of(parts, parts.value_len(), None);
-        if shape.len != len {
+        let len = self.read(offset).stored_bytes();
+        let layout = RecordLayout::of(parts, parts.value_len(), None);
+        if layout.len != len {
             return false;
         }
-        let bytes = self.mapping.bytes_mut(offset.byte()..offset.byte() + len as u64);
-        copy_pieces(parts.value, shape.write(parts, bytes));
+        let bytes = self.mapping.bytes_mut(offset.byte_offset()..offset.byte_offset() + len as u64);
+        copy_pieces(parts.value, layout.write(parts, bytes));
         self.finish_in_place(offset, len);
         true
     }
 
     /// Reuses an unreferenced record for another of the same size, if the log allows it. Otherwise
     /// changes nothing and returns false. The old value stays until it is filled
-    /// ([`Log::fill_value`]), and the checksum is deferred as in [`Log::append_long`].
+    /// ([`Log::fill_value`]), and the checksum is deferred as in [`Log::append_with_deferred_crc`].
     pub fn reuse_record(
         &mut self,
         offset: PoolOffset,
         parts: &RecordParts<'_>,
         value_len: usize,
     ) -> bool {
-        let len = self.read(offset).bytes_on_medium();
-        let shape = RecordLayout::of(parts, value_len, None);
-        if self.is_immutable(offset) || shape.len != len {
+        let len = self.read(offset).stored_bytes();
+        let layout = RecordLayout::of(parts, value_len, None);
+        if self.is_immutable(offset) || layout.len != len {
             return false;
         }
-        let bytes = self.mapping.bytes_mut(offset.byte()..offset.byte() + len as u64);
-        shape.write(parts, bytes);
+        let bytes = self.mapping.bytes_mut(offset.byte_offset()..offset.byte_offset() + len as u64);
+        layout.write(parts, bytes);
         *self.flags_mut(offset) |= record_header::DEFERRED_CRC;
         self.finish_in_place(offset, len);
         true
@@ -80,8 +79,8 @@ impl Log {
         }
         let record = self.read(offset);
         let (len, at, value_len) =
-            (record.bytes_on_medium(), record.key_at() + record.key().len(), record.value().len());
-        let bytes = self.mapping.bytes_mut(offset.byte()..offset.byte() + len as u64);
+            (record.stored_bytes(), record.key_at() + record.key().len(), record.value().len());
+        let bytes = self.mapping.bytes_mut(offset.byte_offset()..offset.byte_offset() + len as u64);
         change(&mut bytes[at..at + value_len]);
         self.finish_in_place(offset, len);
         true
@@ -97,11 +96,11 @@ impl Log {
         offset: PoolOffset,
         fill: impl FnOnce(&mut [u8]) -> usize,
     ) -> usize {
-        assert!(!self.replayed, "a replayed log is never changed in place");
+        assert!(!self.is_recoverable, "a replayed log is never changed in place");
         let record = self.read(offset);
         let (len, at, value_len) =
-            (record.bytes_on_medium(), record.key_at() + record.key().len(), record.value().len());
-        let bytes = self.mapping.bytes_mut(offset.byte()..offset.byte() + len as u64);
+            (record.stored_bytes(), record.key_at() + record.key().len(), record.value().len());
+        let bytes = self.mapping.bytes_mut(offset.byte_offset()..offset.byte_offset() + len as u64);
         let filled = fill(&mut bytes[at..at + value_len]);
         self.finish_in_place(offset, len);
         filled
@@ -118,8 +117,8 @@ impl Log {
         if self.is_immutable(offset) || record.expiry().is_none() {
             return false;
         }
-        let len = record.bytes_on_medium();
-        let bytes = self.mapping.bytes_mut(offset.byte()..offset.byte() + len as u64);
+        let len = record.stored_bytes();
+        let bytes = self.mapping.bytes_mut(offset.byte_offset()..offset.byte_offset() + len as u64);
         bytes[record_header::BYTES..][..record_header::EXPIRY_BYTES]
             .copy_from_slice(&expiry.to_le_bytes()[..record_header::EXPIRY_BYTES]);
         self.finish_in_place(offset, len);
@@ -129,7 +128,7 @@ impl Log {
     /// Whether a record must not be changed, because the log is recoverable or a snapshot reads it.
     #[inline(always)]
     pub(super) fn is_immutable(&self, offset: PoolOffset) -> bool {
-        self.replayed || self.pins.has_floor() && self.is_pinned(offset)
+        self.is_recoverable || self.pins.has_guards() && self.is_pinned(offset)
     }
 
     #[cold]
@@ -140,7 +139,7 @@ impl Log {
     #[inline(always)]
     fn finish_in_place(&mut self, offset: PoolOffset, len: usize) {
         if self.is_checksummed(offset) && !self.read(offset).is_crc_deferred() {
-            self.write_checksum(self.slot_of(offset), len);
+            self.write_checksum(self.location_of(offset), len);
         }
         self.position.advance(len as u64);
     }
@@ -151,8 +150,8 @@ mod tests {
     use super::*;
     use crate::{LogConfig, RecordKind};
 
-    fn log(replayed: bool) -> Log {
-        Log::anonymous(LogConfig { replayed, ..LogConfig::new(1, 4 << 20) }).unwrap()
+    fn log(is_recoverable: bool) -> Log {
+        Log::anonymous(LogConfig { is_recoverable, ..LogConfig::new(1, 4 << 20) }).unwrap()
     }
 
     #[test]

@@ -5,7 +5,7 @@
 //! Their space is reclaimed without further action. A shard counts it, so that it does not evict
 //! more keys for the same space.
 
-use super::{AppendLane, Log};
+use super::{AppendTarget, Log};
 use crate::layout::ExtentKind;
 
 impl Log {
@@ -19,47 +19,54 @@ impl Log {
     /// Bytes of dead records that cannot be compacted yet.
     #[inline]
     pub fn bytes_dead_pending(&self) -> u64 {
-        self.sync.as_ref().map_or(0, |sync| sync.dead_unsynced + sync.dead_unstable)
+        self.durability
+            .as_ref()
+            .map_or(0, |sync| sync.dead_bytes_unsynced + sync.dead_bytes_unstable)
     }
 
     /// The part of those bytes that is synced, and waits for transactions to become stable.
     pub fn bytes_dead_unstable(&self) -> u64 {
-        self.sync.as_ref().map_or(0, |sync| sync.dead_unstable)
+        self.durability.as_ref().map_or(0, |sync| sync.dead_bytes_unstable)
     }
 
     /// The part of those bytes that is in sealed extents. The rest also waits for further writes.
     pub fn bytes_dead_pending_sealed(&self) -> u64 {
-        let cursors =
-            [AppendLane::Appended, AppendLane::Compacted].map(|lane| &self.lanes[lane as usize]);
+        let cursors = [AppendTarget::Appended, AppendTarget::Compacted]
+            .map(|target| &self.append_cursors[target as usize]);
         let open = cursors.into_iter().filter(|cursor| !cursor.is_closed());
         let open = open.map(|cursor| self.extents.get(cursor.extent));
-        self.bytes_dead_pending().saturating_sub(open.map(|open| open.used - open.live).sum())
+        self.bytes_dead_pending()
+            .saturating_sub(open.map(|open| open.used_bytes - open.live_bytes).sum())
     }
 
     /// The counter for an extent's dead bytes, or `None` if they can be compacted.
     #[inline]
-    pub(super) fn pending_dead_of(&mut self, sequence: u64, kind: ExtentKind) -> Option<&mut u64> {
+    pub(super) fn pending_dead_counter(
+        &mut self,
+        sequence: u64,
+        kind: ExtentKind,
+    ) -> Option<&mut u64> {
         let is_stable = self.is_before_unstable(sequence) || kind == ExtentKind::Compacted;
-        let sync = self.sync.as_mut()?;
+        let sync = self.durability.as_mut()?;
         match sync.synced.covers(sequence) {
-            false => Some(&mut sync.dead_unsynced),
-            true => (!is_stable).then_some(&mut sync.dead_unstable),
+            false => Some(&mut sync.dead_bytes_unsynced),
+            true => (!is_stable).then_some(&mut sync.dead_bytes_unstable),
         }
     }
 
     /// Recounts the pending bytes, after a sync or after transactions have become stable.
     pub(super) fn recount_pending_dead(&mut self) {
-        let Some(synced) = self.sync.as_ref().map(|sync| sync.synced) else { return };
+        let Some(synced) = self.durability.as_ref().map(|sync| sync.synced) else { return };
         let (mut unsynced, mut unstable) = (0, 0);
         for (_, extent) in self.extents.iter() {
             if !synced.covers(extent.sequence) {
-                unsynced += extent.used - extent.live;
-            } else if !self.may_compact(extent) {
-                unstable += extent.used - extent.live;
+                unsynced += extent.used_bytes - extent.live_bytes;
+            } else if !self.is_sealed_and_durable(extent) {
+                unstable += extent.used_bytes - extent.live_bytes;
             }
         }
-        if let Some(sync) = &mut self.sync {
-            (sync.dead_unsynced, sync.dead_unstable) = (unsynced, unstable);
+        if let Some(sync) = &mut self.durability {
+            (sync.dead_bytes_unsynced, sync.dead_bytes_unstable) = (unsynced, unstable);
         }
     }
 }

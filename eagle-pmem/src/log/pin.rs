@@ -72,10 +72,10 @@ impl Drop for PinGuard {
 #[derive(Debug, Default)]
 pub(super) struct PinState {
     /// Extents with a sequence below this are pinned; 0 without a guard.
-    floor: u64,
+    pinned_below: u64,
     guards: Vec<(u64, Arc<GuardFlags>)>,
     /// Freed extents that wait for a guard, with their former accounting.
-    waiting: Vec<(Range<u32>, Extent)>,
+    freed_but_pinned: Vec<(Range<u32>, Extent)>,
     /// If set, only [`Log::recall_guards`] recalls the guards.
     defers_recall: bool,
 }
@@ -84,27 +84,31 @@ impl PinState {
     /// Whether an extent with this sequence is pinned.
     #[inline]
     pub(super) fn is_pinned(&self, sequence: u64) -> bool {
-        sequence < self.floor
+        sequence < self.pinned_below
     }
 
     /// Whether there is a guard.
     #[inline]
-    pub(super) const fn has_floor(&self) -> bool {
-        self.floor > 0
+    pub(super) const fn has_guards(&self) -> bool {
+        self.pinned_below > 0
     }
 
     /// Holds a freed extent until no guard pins it.
     pub(super) fn hold_freed(&mut self, freed: Range<u32>, extent: Extent) {
-        self.waiting.push((freed, extent));
+        self.freed_but_pinned.push((freed, extent));
     }
 
-    /// The earliest `first_death` of the waiting extents.
-    pub(super) fn first_death(&self) -> u64 {
-        self.waiting.iter().map(|(_, extent)| extent.first_death).min().unwrap_or(u64::MAX)
+    /// The earliest `first_death_version` of the waiting extents.
+    pub(super) fn first_death_version(&self) -> u64 {
+        self.freed_but_pinned
+            .iter()
+            .map(|(_, extent)| extent.first_death_version)
+            .min()
+            .unwrap_or(u64::MAX)
     }
 
-    fn waiting_extents(&self) -> usize {
-        self.waiting.iter().map(|(freed, _)| freed.len()).sum()
+    fn freed_but_pinned_count(&self) -> usize {
+        self.freed_but_pinned.iter().map(|(freed, _)| freed.len()).sum()
     }
 }
 
@@ -116,9 +120,9 @@ impl Log {
     pub fn pin_records(&mut self) -> PinGuard {
         // A checksum that is written later would change a record.
         self.checksum_all();
-        let (floor, flags) = (self.extents.next_sequence(), Arc::new(GuardFlags::default()));
-        self.pins.guards.push((floor, Arc::clone(&flags)));
-        self.pins.floor = floor;
+        let (pinned_below, flags) = (self.extents.next_sequence(), Arc::new(GuardFlags::default()));
+        self.pins.guards.push((pinned_below, Arc::clone(&flags)));
+        self.pins.pinned_below = pinned_below;
         PinGuard(flags)
     }
 
@@ -127,19 +131,19 @@ impl Log {
     ///
     /// # Panics
     /// Within a group.
-    pub fn view(&mut self) -> Self {
+    pub fn read_only_view(&mut self) -> Self {
         let config = LogConfig {
             pool_id: self.extents.pool_id(),
-            extent_bytes: self.extents.bytes() as usize,
+            extent_bytes: self.extents.extent_bytes() as usize,
             capacity_bytes: 0,
-            replayed: self.replayed,
+            is_recoverable: self.is_recoverable,
             huge_pages: false,
-            map: MapMode::Auto,
+            map_mode: MapMode::Auto,
             growth_bytes_min: GROWTH_BYTES_MIN,
         };
         let extents = ExtentTable::new(config.pool_id, config.extent_bytes, 0);
         let mut view = Self::from_parts(config, self.mapping.share(), extents);
-        view.pins.floor = u64::MAX;
+        view.pins.pinned_below = u64::MAX;
         view.position = self.position;
         view.view_guard = Some(self.pin_records());
         view
@@ -154,7 +158,7 @@ impl Log {
     /// commit does this; an idle shard without commits should call it too.
     #[inline]
     pub fn update_pins(&mut self) {
-        if self.pins.has_floor() {
+        if self.pins.has_guards() {
             self.update_guards();
         }
     }
@@ -165,21 +169,23 @@ impl Log {
         let before = self.pins.guards.len();
         self.pins.guards.retain(|(_, flags)| is_held(flags));
         if self.pins.guards.len() < before {
-            self.pins.floor = self.pins.guards.iter().map(|(floor, _)| *floor).max().unwrap_or(0);
-            let floor = self.pins.floor;
-            let (waiting, free) = std::mem::take(&mut self.pins.waiting)
+            self.pins.pinned_below =
+                self.pins.guards.iter().map(|(pinned_below, _)| *pinned_below).max().unwrap_or(0);
+            let pinned_below = self.pins.pinned_below;
+            let (waiting, free) = std::mem::take(&mut self.pins.freed_but_pinned)
                 .into_iter()
-                .partition(|(_, extent): &(_, Extent)| extent.sequence < floor);
-            self.pins.waiting = waiting;
+                .partition(|(_, extent): &(_, Extent)| extent.sequence < pinned_below);
+            self.pins.freed_but_pinned = waiting;
             for (freed, extent) in free {
-                if self.sync.is_none() {
+                if self.durability.is_none() {
                     freed.clone().for_each(|index| self.extents.make_reusable_resident(index));
                 }
                 self.queue_freed(freed, &extent);
             }
         }
-        let keeping = &self.pins;
-        if !keeping.defers_recall && !keeping.waiting.is_empty() && self.extents.is_nearly_full() {
+        let pins = &self.pins;
+        if !pins.defers_recall && !pins.freed_but_pinned.is_empty() && self.extents.is_nearly_full()
+        {
             self.recall_guards();
         }
     }
@@ -197,7 +203,7 @@ impl Log {
     }
 
     /// Whether a guard stays until it is explicitly recalled, even if space is low.
-    pub fn has_deferred_guard(&self) -> bool {
+    pub fn has_guard_with_deferred_recall(&self) -> bool {
         let stays =
             |(_, flags): &(u64, Arc<GuardFlags>)| !flags.is_recalled.load(Ordering::Relaxed);
         self.pins.defers_recall && self.pins.guards.iter().any(stays)
@@ -205,15 +211,15 @@ impl Log {
 
     /// Whether compaction skips pinned extents. It does not when space is low: the first extent
     /// that it frees then triggers the recall, before writes are rejected.
-    pub fn skips_pinned(&self) -> bool {
-        self.pins.has_floor()
-            && (self.has_deferred_guard()
+    pub fn compaction_skips_pinned(&self) -> bool {
+        self.pins.has_guards()
+            && (self.has_guard_with_deferred_recall()
                 || !self.extents.is_nearly_full() && !self.is_nearly_full(0))
     }
 
     /// The size of the freed extents that are still pinned.
     pub fn bytes_pinned(&self) -> u64 {
-        self.pins.waiting_extents() as u64 * self.extents.bytes()
+        self.pins.freed_but_pinned_count() as u64 * self.extents.extent_bytes()
     }
 }
 
@@ -246,7 +252,7 @@ mod tests {
         // thread reads the old ones.
         let mut log = log(64);
         let mut offsets: Vec<PoolOffset> = (0..500).map(|number| put(&mut log, number)).collect();
-        let (view, old) = (log.view(), offsets.clone());
+        let (view, old) = (log.read_only_view(), offsets.clone());
         let reader = std::thread::spawn(move || {
             for _ in 0..20 {
                 for (number, offset) in (0_u32..).zip(&old) {
@@ -263,7 +269,7 @@ mod tests {
             for (number, offset) in (0..).zip(&mut offsets) {
                 if !log.overwrite_value(*offset, &[&[round; 1000]]) {
                     let new = put(&mut log, number);
-                    log.kill(std::mem::replace(offset, new));
+                    log.mark_dead(std::mem::replace(offset, new));
                 }
             }
             log.commit();
@@ -288,7 +294,7 @@ mod tests {
         let second = fill(&mut log);
         let later_guard = log.pin_records();
         let third = fill(&mut log);
-        [first, second, third].iter().flatten().for_each(|offset| log.kill(*offset));
+        [first, second, third].iter().flatten().for_each(|offset| log.mark_dead(*offset));
         log.commit();
         let both = log.bytes_pinned();
         assert!(both >= 6 * EXTENT as u64, "{both}");
@@ -307,7 +313,7 @@ mod tests {
         let mut log = log(32);
         let offsets: Vec<PoolOffset> = (0..1000).map(|number| put(&mut log, number)).collect();
         let _guard = log.pin_records();
-        offsets.iter().step_by(2).for_each(|offset| log.kill(*offset));
+        offsets.iter().step_by(2).for_each(|offset| log.mark_dead(*offset));
         while !log.is_nearly_full(0) {
             log.commit();
             assert_eq!(log.pick_victim(CompactionPolicy::CostBenefit, 20), None);
@@ -328,7 +334,7 @@ mod tests {
             guards.push(log.pin_records());
             for (number, offset) in (0..).zip(&mut offsets) {
                 let new = put(&mut log, number + round);
-                log.kill(std::mem::replace(offset, new));
+                log.mark_dead(std::mem::replace(offset, new));
                 log.commit();
                 if guards.iter().any(PinGuard::is_recalled) {
                     recalled += 1;

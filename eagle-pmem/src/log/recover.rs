@@ -35,15 +35,15 @@ mod report;
 pub use plan::RecoveryVerdict;
 pub use report::{DamageKind, DamagedRange, EXTENT_KINDS, RECORD_KINDS, RecoveryReport};
 
-use super::state::{KnownExtent, LogState, StaleExtents};
+use super::state::{CheckpointedExtent, LogState, StaleExtents};
 use super::superblock_state::SuperblockState;
-use super::{Log, LogConfig, RecordSlot};
+use super::{Log, LogConfig, RecordLocation};
 use crate::domain::{MapMode, PersistenceDomain, SimulatedPmem, WriteBack, detect_write_back};
 use crate::error::PoolError;
 use crate::extent::{ExtentId, ExtentTable};
 use crate::layout::{ExtentHeader, ExtentKind, PAGE_BYTES, SUPERBLOCKS_BYTES, meta};
 use crate::log::WalkedRecord;
-use crate::mapping::{PoolMapping, Sharing};
+use crate::mapping::{PoolMapping, SharedMapMode};
 use crate::pool::PoolFile;
 use crate::record::{Record, RecordKind};
 use crate::superblock::Superblock;
@@ -63,11 +63,11 @@ const SEQUENCES_SKIPPED: u64 = 1 << 16;
 struct PlannedRead {
     id: ExtentId,
     /// The number of record bytes that must be valid; `None` for all up to the seal.
-    durable: Option<u64>,
+    durable_bytes: Option<u64>,
     /// The number of record bytes to read; `None` for all up to the seal.
-    until: Option<u64>,
+    read_limit: Option<u64>,
     /// The size and count of the records that a checkpoint covers.
-    known: (u64, u64),
+    checkpointed: (u64, u64),
 }
 
 /// A range of damaged records between valid ones.
@@ -77,7 +77,7 @@ struct DamagedGap {
     byte: u64,
     len: u64,
     /// The number of records that it held.
-    missing: u64,
+    missing_records: u64,
 }
 
 /// The state of a recovery in progress.
@@ -89,36 +89,36 @@ pub struct RecoveryScan {
     next_planned: usize,
     reader: Option<ExtentReader>,
     /// Extents after the end of the log.
-    dropped: Vec<ExtentId>,
+    dropped_extents: Vec<ExtentId>,
     /// Extents that were free when the checkpoint was taken, but still have valid headers.
     already_freed: Vec<ExtentId>,
     /// Extents that end without a seal.
-    unsealed: Vec<ExtentId>,
+    unsealed_extents: Vec<ExtentId>,
     /// The one among them that ends before an incomplete transaction that clients may have seen.
-    cut: Option<ExtentId>,
+    truncated_extent: Option<ExtentId>,
     /// Byte ranges of records that belong to incomplete transactions.
-    void: Vec<Range<u64>>,
+    discarded_ranges: Vec<Range<u64>>,
     gaps: Vec<DamagedGap>,
     /// Extents whose headers were torn or damaged. They get a deliberately invalid one.
     headerless: Vec<HeaderlessExtent>,
     /// The second and later extents of freed runs, which also get such a header before any extent
     /// is opened.
-    bodies: Vec<ExtentId>,
+    freed_run_bodies: Vec<ExtentId>,
     version_max: u64,
-    hint: u64,
-    id_max: u64,
+    index_size_hint: u64,
+    collection_id_max: u64,
     /// All extents of the pool are zeros.
-    is_untouched: bool,
+    is_all_zeros: bool,
     /// No extent was opened since the checkpoint.
-    is_unchanged: bool,
+    is_unchanged_since_checkpoint: bool,
     report: RecoveryReport,
     bytes_total: u64,
     bytes_done: u64,
     /// Extents that a checkpoint covers, in part or fully.
-    known: HashMap<ExtentId, KnownExtent>,
-    stale: StaleExtents,
+    checkpointed: HashMap<ExtentId, CheckpointedExtent>,
+    stale_extents: StaleExtents,
     /// Extents with lower sequences are covered by the checkpoint, or were free.
-    known_before: u64,
+    checkpoint_next_sequence: u64,
     /// Record ordinals by offset, for the extents in which they were needed.
     ordinals: HashMap<ExtentId, HashMap<u64, u64>>,
 }
@@ -130,13 +130,13 @@ impl RecoveryScan {
     }
 
     /// The expected size of the shard's index, from the newest extent's header; 0 for none.
-    pub const fn hint(&self) -> u64 {
-        self.hint
+    pub const fn index_size_hint(&self) -> u64 {
+        self.index_size_hint
     }
 
     /// The extents that have been freed or reused since the checkpoint.
-    pub const fn stale(&self) -> &StaleExtents {
-        &self.stale
+    pub const fn stale_extents(&self) -> &StaleExtents {
+        &self.stale_extents
     }
 
     /// The bytes of extents read so far, and the total to read.
@@ -158,7 +158,7 @@ impl Log {
         config: LogConfig,
         state: Option<&LogState>,
     ) -> Result<(Self, RecoveryScan), PoolError> {
-        let write_back = match config.map {
+        let write_back = match config.map_mode {
             MapMode::File => None,
             _ if !file.may_write() => None,
             MapMode::Auto => detect_write_back(file.file()).ok(),
@@ -168,7 +168,7 @@ impl Log {
             }
         };
         let log = match write_back {
-            Some(write_back) => Self::from_dax_file(file, config, write_back, Sharing::Sync),
+            Some(write_back) => Self::from_dax_file(file, config, write_back, SharedMapMode::Sync),
             None => Self::from_ordinary_file(file, config),
         };
         Ok(log?.begin_scan(state))
@@ -179,24 +179,24 @@ impl Log {
         mut file: PoolFile,
         config: LogConfig,
         write_back: WriteBack,
-        sharing: Sharing,
+        sharing: SharedMapMode,
     ) -> Result<Self, PoolError> {
         let config = config.with_superblock(file.superblock());
-        let addressable = config.addressable_on_medium(file.bytes())?;
+        let addressable = config.addressable_with_backing_store(file.bytes())?;
         let len = config.mapped_bytes(addressable);
         let bytes = file.prepare_for_dax()?;
         let mut mapping = PoolMapping::anonymous(len, config.huge_pages)?;
         mapping
             .map_shared(file.file(), 0..bytes, sharing)
             .map_err(|source| PoolError::Map { bytes, source })?;
-        let mut log = Self::on_medium(
+        let mut log = Self::with_backing_store(
             config,
             mapping,
             addressable,
             bytes,
             PersistenceDomain::Dax(write_back),
         );
-        log.sharing = sharing;
+        log.dax_sharing = sharing;
         log.superblock_state = Some(Box::new(SuperblockState::new(file.superblock())));
         log.file = Some(file);
         Ok(log)
@@ -205,7 +205,7 @@ impl Log {
     fn from_ordinary_file(file: PoolFile, config: LogConfig) -> Result<Self, PoolError> {
         let config = config.with_superblock(file.superblock());
         let bytes = file.bytes();
-        let addressable = config.addressable_on_medium(bytes)?;
+        let addressable = config.addressable_with_backing_store(bytes)?;
         let mut mapping =
             PoolMapping::anonymous(config.mapped_bytes(addressable), config.huge_pages)?;
         #[cfg(not(miri))]
@@ -213,7 +213,8 @@ impl Log {
             file.read_headers_ahead();
             mapping.map_file(file.file(), bytes.next_multiple_of(PAGE_BYTES))?;
         }
-        let mut log = Self::on_medium(config, mapping, addressable, bytes, PersistenceDomain::File);
+        let mut log =
+            Self::with_backing_store(config, mapping, addressable, bytes, PersistenceDomain::File);
         let holes = file.holes()?;
         log.extents.register_holes(&holes);
         if crate::filesystem::is_on_tmpfs(file.file()) {
@@ -247,9 +248,9 @@ impl Log {
         image: &[u8],
         config: LogConfig,
         state: Option<&LogState>,
-        medium: Box<dyn SimulatedPmem>,
+        pmem: Box<dyn SimulatedPmem>,
     ) -> Result<(Self, RecoveryScan), PoolError> {
-        Ok(Self::from_bytes(image, config, PersistenceDomain::Simulated(medium))?.begin_scan(state))
+        Ok(Self::from_bytes(image, config, PersistenceDomain::Simulated(pmem))?.begin_scan(state))
     }
 
     fn from_bytes(
@@ -257,20 +258,20 @@ impl Log {
         config: LogConfig,
         domain: PersistenceDomain,
     ) -> Result<Self, PoolError> {
-        let config = LogConfig { replayed: true, ..config };
+        let config = LogConfig { is_recoverable: true, ..config };
         let bytes = image.len() as u64;
-        let addressable = config.addressable_on_medium(bytes)?;
+        let addressable = config.addressable_with_backing_store(bytes)?;
         let mut mapping =
             PoolMapping::anonymous(config.mapped_bytes(addressable), config.huge_pages)?;
         mapping.bytes_mut(0..bytes).copy_from_slice(image);
-        let mut log = Self::on_medium(config, mapping, addressable, bytes, domain);
+        let mut log = Self::with_backing_store(config, mapping, addressable, bytes, domain);
         let superblocks = image.first_chunk().and_then(|bytes| Superblock::newest(bytes).ok());
         log.superblock_state =
             superblocks.map(|superblock| Box::new(SuperblockState::new(&superblock)));
         Ok(log)
     }
 
-    fn on_medium(
+    fn with_backing_store(
         config: LogConfig,
         mapping: PoolMapping,
         addressable: usize,
@@ -280,7 +281,7 @@ impl Log {
         let extents = bytes
             .saturating_sub(SUPERBLOCKS_BYTES as u64)
             .div_ceil(config.extent_bytes as u64) as usize;
-        let mut extents = ExtentTable::on_medium(
+        let mut extents = ExtentTable::with_backing_store(
             config.pool_id,
             config.extent_bytes,
             addressable,
@@ -289,11 +290,13 @@ impl Log {
         );
         extents.set_growth_min(config.growth_bytes_min);
         let mut log = Self::from_parts(config, mapping, extents);
-        log.extents.set_writer_limit((config.capacity_bytes / config.extent_bytes as u64) as usize);
-        log.extents_max_privileged = addressable;
-        log.sync = Some(Box::default());
+        log.extents.set_ordinary_extents_max(
+            (config.capacity_bytes / config.extent_bytes as u64) as usize,
+        );
+        log.extents_max_with_headroom = addressable;
+        log.durability = Some(Box::default());
         log.domain = domain;
-        log.medium_bytes_allocated = bytes;
+        log.backing_bytes_allocated = bytes;
         log
     }
 
@@ -303,25 +306,25 @@ impl Log {
             planned: Vec::new(),
             next_planned: 0,
             reader: None,
-            dropped: Vec::new(),
+            dropped_extents: Vec::new(),
             already_freed: Vec::new(),
-            unsealed: Vec::new(),
-            cut: None,
-            void: Vec::new(),
+            unsealed_extents: Vec::new(),
+            truncated_extent: None,
+            discarded_ranges: Vec::new(),
             gaps: Vec::new(),
             headerless: Vec::new(),
-            bodies: Vec::new(),
+            freed_run_bodies: Vec::new(),
             version_max: 0,
-            hint: 0,
-            id_max: 0,
-            is_untouched: false,
-            is_unchanged: false,
+            index_size_hint: 0,
+            collection_id_max: 0,
+            is_all_zeros: false,
+            is_unchanged_since_checkpoint: false,
             report: RecoveryReport::default(),
             bytes_total: 0,
             bytes_done: 0,
-            known: HashMap::new(),
-            stale: StaleExtents::default(),
-            known_before: 0,
+            checkpointed: HashMap::new(),
+            stale_extents: StaleExtents::default(),
+            checkpoint_next_sequence: 0,
             ordinals: HashMap::new(),
         };
         let headers = self.find_headers();
@@ -335,10 +338,10 @@ impl Log {
             appended.map(|(_, header)| header.sequence).max().unwrap_or(0);
         self.recovered_tail.sequence_max = headers.sequence_max();
         self.extents.skip_sequences(headers.sequence_max() + 1);
-        scan.is_untouched = headers.sequence_max() == 0 && self.is_untouched();
+        scan.is_all_zeros = headers.sequence_max() == 0 && self.is_all_zeros();
         scan.report.extents = found.len() as u64;
-        scan.hint = found.first().map_or(0, |(_, newest)| newest.hint);
-        scan.report.extents_all = self.extents.len() as u64;
+        scan.index_size_hint = found.first().map_or(0, |(_, newest)| newest.index_size_hint);
+        scan.report.extents_total = self.extents.len() as u64;
         scan.report.extents_freed = headers.freed_count();
         for (_, header) in found {
             scan.report.extent_kinds[header.kind as usize] += 1;
@@ -346,9 +349,9 @@ impl Log {
         if let Some(state) = state {
             self.apply_checkpoint(state, &headers, &mut scan);
         }
-        scan.bodies.clone_from(&headers.bodies);
-        scan.bytes_total = headers.valid.len() as u64 * self.extents.bytes();
-        scan.is_unchanged =
+        scan.freed_run_bodies.clone_from(&headers.freed_run_bodies);
+        scan.bytes_total = headers.valid.len() as u64 * self.extents.extent_bytes();
+        scan.is_unchanged_since_checkpoint =
             state.is_some_and(|state| self.extents.next_sequence() <= state.next_sequence);
         let tail = self.survey_tail(headers, &mut scan);
         scan.tail_survey = Some(Box::new(tail));
@@ -356,29 +359,31 @@ impl Log {
     }
 
     /// Decides which records are valid, given the verdict on the transactions that all shards found
-    /// ([`RecoveryScan::marks`]). This is not needed if there are none.
+    /// ([`RecoveryScan::transaction_marks`]). This is not needed if there are none.
     ///
     /// # Panics
     /// If it was already decided.
     pub fn apply_verdict(&mut self, scan: &mut RecoveryScan, verdict: &RecoveryVerdict) {
         let tail = scan.tail_survey.take().expect("a recovery is decided once");
         self.plan_reads(&tail, verdict, scan);
-        scan.bytes_total = scan.planned.len() as u64 * self.extents.bytes();
-        let drops_nothing = scan.dropped.is_empty() && scan.already_freed.is_empty();
+        scan.bytes_total = scan.planned.len() as u64 * self.extents.extent_bytes();
+        let drops_nothing = scan.dropped_extents.is_empty() && scan.already_freed.is_empty();
         let is_clean = drops_nothing && scan.headerless.is_empty() && scan.report.damage.is_empty();
-        if scan.is_unchanged && scan.planned.is_empty() && is_clean {
+        if scan.is_unchanged_since_checkpoint && scan.planned.is_empty() && is_clean {
             // Nothing was written after the checkpoint, which covers only synced data.
-            let sync = self.sync.as_mut().expect("a log that is recovered has a medium");
-            sync.synced =
-                SyncPoint { next_sequence: self.extents.next_sequence(), open: [(0, 0); 2] };
+            let sync = self.durability.as_mut().expect("a log that is recovered has a medium");
+            sync.synced = SyncPoint {
+                next_sequence: self.extents.next_sequence(),
+                open_extents: [(0, 0); 2],
+            };
             // One sync is still awaited, because the invalidation of a free extent's header may be
             // only cached.
         }
     }
 
     /// Whether all extents are zeros: nothing was ever written, or none of it survived.
-    fn is_untouched(&self) -> bool {
-        let bytes = self.mapping.bytes(SUPERBLOCKS_BYTES as u64..self.medium_bytes());
+    fn is_all_zeros(&self) -> bool {
+        let bytes = self.mapping.bytes(SUPERBLOCKS_BYTES as u64..self.backing_bytes());
         bytes.chunks(PAGE_BYTES as usize).all(|page| page.iter().all(|byte| *byte == 0))
     }
 
@@ -390,34 +395,36 @@ impl Log {
         scan: &mut RecoveryScan,
     ) {
         scan.version_max = scan.version_max.max(state.next_version.saturating_sub(1));
-        (scan.known, scan.stale) = self.known_extents(state);
-        scan.known_before = state.next_sequence;
-        for (id, known) in &scan.known {
-            known.apply(self.extents.get_mut(*id));
-            self.bytes_used += known.used;
-            self.bytes_live += known.live;
-            self.bytes_tombstones += known.tombstones;
+        (scan.checkpointed, scan.stale_extents) = self.checkpointed_extents(state);
+        scan.checkpoint_next_sequence = state.next_sequence;
+        for (id, checkpointed) in &scan.checkpointed {
+            checkpointed.apply(self.extents.get_mut(*id));
+            self.bytes_used += checkpointed.used_bytes;
+            self.bytes_live += checkpointed.live_bytes;
+            self.bytes_tombstones += checkpointed.tombstone_bytes;
         }
-        let is_gone = |index: &u32| !scan.known.contains_key(&ExtentId::from_index(*index));
+        let is_gone = |index: &u32| !scan.checkpointed.contains_key(&ExtentId::from_index(*index));
         let lost = state.extents.iter().filter(|(index, _)| is_gone(index));
-        let lost = lost.filter(|(index, known)| !headers.was_written((known.sequence, *index)));
-        scan.report.damage.extend(lost.map(|(index, known)| DamagedRange {
+        let lost = lost
+            .filter(|(index, checkpointed)| !headers.was_written((checkpointed.sequence, *index)));
+        scan.report.damage.extend(lost.map(|(index, checkpointed)| DamagedRange {
             extent: *index,
-            byte: self.extents.start(ExtentId::from_index(*index)),
-            len: known.used,
+            byte: self.extents.start_offset(ExtentId::from_index(*index)),
+            len: checkpointed.used_bytes,
             kind: DamageKind::Header,
         }));
         self.extents.skip_sequences(state.next_sequence);
     }
 
     /// The next valid record before the end of the log, or `None` when all are read. Damage is
-    /// added to the report and skipped. The record counts as dead until [`Log::recovered_live`].
+    /// added to the report and skipped. The record counts as dead until
+    /// [`Log::mark_recovered_live`].
     ///
     /// # Panics
     /// If there are undecided transactions ([`Log::apply_verdict`]).
     pub fn scan_next(&mut self, scan: &mut RecoveryScan) -> Option<WalkedRecord<'_>> {
         if scan.tail_survey.is_some() {
-            assert!(!scan.has_marks(), "transactions are decided first");
+            assert!(!scan.has_transaction_marks(), "transactions are decided first");
             self.apply_verdict(scan, &RecoveryVerdict::default());
         }
         loop {
@@ -426,20 +433,21 @@ impl Log {
                 None => {
                     let planned = *scan.planned.get(scan.next_planned)?;
                     scan.next_planned += 1;
-                    let (used, records) = planned.known;
-                    ExtentReader::new(self, planned.id, planned.durable, planned.until)
-                        .skip_known(used, records)
+                    let (used, records) = planned.checkpointed;
+                    ExtentReader::new(self, planned.id, planned.durable_bytes, planned.read_limit)
+                        .skip_checkpointed(used, records)
                 }
             };
             match reader.read_next(self) {
                 ReadStep::Record { offset, version } => {
                     let record = self.read(offset);
-                    let (len, id) = (record.bytes_on_medium() as u64, record.id());
-                    let is_internal = record.is_internal() || scan.is_void(offset);
-                    scan.id_max = scan.id_max.max(id.map_or(0, |id| id.raw()));
+                    let (len, id) = (record.stored_bytes() as u64, record.id());
+                    let is_internal = record.is_internal() || scan.is_discarded(offset);
+                    scan.collection_id_max =
+                        scan.collection_id_max.max(id.map_or(0, |id| id.raw()));
                     scan.version_max = scan.version_max.max(version);
                     scan.report.records += 1;
-                    scan.report.kinds[record.kind() as usize] += 1;
+                    scan.report.record_kinds[record.kind() as usize] += 1;
                     scan.report.bytes += len;
                     self.count_read(&reader);
                     scan.reader = Some(reader);
@@ -447,7 +455,7 @@ impl Log {
                         return Some(WalkedRecord { offset, version, record: self.read(offset) });
                     }
                 }
-                ReadStep::Gap { byte, len, missing } => {
+                ReadStep::Gap { byte, len, missing_records } => {
                     let extent = reader.id().raw();
                     scan.report.damage.push(DamagedRange {
                         extent,
@@ -455,12 +463,12 @@ impl Log {
                         len,
                         kind: DamageKind::Records,
                     });
-                    scan.gaps.push(DamagedGap { id: reader.id(), byte, len, missing });
+                    scan.gaps.push(DamagedGap { id: reader.id(), byte, len, missing_records });
                     scan.reader = Some(reader);
                 }
                 ReadStep::ExtentEnd(end) => {
                     self.finish_extent(&reader, end, scan);
-                    scan.bytes_done += self.extents.bytes();
+                    scan.bytes_done += self.extents.extent_bytes();
                 }
             }
         }
@@ -470,9 +478,9 @@ impl Log {
     /// that the usage is always consistent.
     fn count_read(&mut self, reader: &ExtentReader) {
         let extent = self.extents.get_mut(reader.id());
-        self.bytes_used += reader.used() - extent.used;
-        extent.used = reader.used();
-        extent.records = reader.ordinal();
+        self.bytes_used += reader.used_bytes() - extent.used_bytes;
+        extent.used_bytes = reader.used_bytes();
+        extent.record_count = reader.ordinal();
     }
 
     fn finish_extent(&mut self, reader: &ExtentReader, end: ExtentEnd, scan: &mut RecoveryScan) {
@@ -498,9 +506,9 @@ impl Log {
             }
         }
         let needs_seal = !matches!(end, ExtentEnd::Sealed | ExtentEnd::Complete)
-            && !scan.unsealed.contains(&reader.id());
+            && !scan.unsealed_extents.contains(&reader.id());
         if needs_seal {
-            scan.unsealed.push(reader.id());
+            scan.unsealed_extents.push(reader.id());
         }
     }
 }
@@ -508,12 +516,12 @@ impl Log {
 impl RecoveryScan {
     /// Whether a checkpoint covers the whole extent.
     fn is_fully_checkpointed(&self, id: ExtentId) -> bool {
-        self.known.get(&id).is_some_and(|known| known.is_sealed)
+        self.checkpointed.get(&id).is_some_and(|known| known.is_sealed)
     }
 
     /// Whether an extent was already free at the checkpoint, and only its header remained.
-    fn was_free(&self, id: ExtentId, header: &ExtentHeader) -> bool {
-        header.sequence < self.known_before && !self.known.contains_key(&id)
+    fn was_free_at_checkpoint(&self, id: ExtentId, header: &ExtentHeader) -> bool {
+        header.sequence < self.checkpoint_next_sequence && !self.checkpointed.contains_key(&id)
     }
 
     /// Whether the records returned so far came in version order, as the appended ones do.
@@ -524,8 +532,8 @@ impl RecoveryScan {
     }
 }
 
-fn parse_marker(record: Record<'_>) -> Option<SyncPoint> {
-    let is_marker = record.kind() == RecordKind::Meta && record.tag() == meta::MARKER;
+fn parse_sync_marker(record: Record<'_>) -> Option<SyncPoint> {
+    let is_marker = record.kind() == RecordKind::Meta && record.tag() == meta::SYNC_MARKER;
     if is_marker { SyncPoint::parse(record.value()) } else { None }
 }
 

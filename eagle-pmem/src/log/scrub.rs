@@ -4,7 +4,8 @@
 //! Whether the file still matches is checked by comparing the two (`file_scrub`). After an invalid
 //! record, the rest of its extent is skipped.
 //!
-//! Long values of a purely in-memory log get their deferred checksums here ([`Log::append_long`]).
+//! Long values of a purely in-memory log get their deferred checksums here
+//! ([`Log::append_with_deferred_crc`]).
 
 use super::Log;
 use crate::extent::{ExtentId, ExtentState};
@@ -17,7 +18,7 @@ use crate::record::RecordError;
 pub struct ScrubCursor {
     extent: u32,
     sequence: u64,
-    next: u64,
+    next_offset: u64,
 }
 
 /// The result of one step of a scrub.
@@ -45,28 +46,29 @@ impl Log {
             }
             let id = ExtentId::from_index(cursor.extent);
             let extent = self.extents.get(id);
-            if cursor.next == 0 {
-                (cursor.sequence, cursor.next) = (extent.sequence, self.extents.records_start(id));
+            if cursor.next_offset == 0 {
+                (cursor.sequence, cursor.next_offset) =
+                    (extent.sequence, self.extents.records_start(id));
             }
             let is_current =
                 extent.state == ExtentState::Sealed && extent.sequence == cursor.sequence;
-            if !is_current || cursor.next >= self.extents.records_end(id) {
+            if !is_current || cursor.next_offset >= self.extents.records_end(id) {
                 *cursor = ScrubCursor { extent: cursor.extent + 1, ..ScrubCursor::default() };
                 continue;
             }
-            let offset = PoolOffset::from_byte(cursor.next);
+            let offset = PoolOffset::from_byte_offset(cursor.next_offset);
             if let Err(error) = self.verify(offset) {
                 result.damage = Some((offset, extent.sequence, error));
                 *cursor = ScrubCursor { extent: cursor.extent + 1, ..ScrubCursor::default() };
                 break;
             }
             let record = self.read(offset);
-            let len = record.bytes_on_medium().max(RECORD_ALIGN) as u64;
+            let len = record.stored_bytes().max(RECORD_ALIGN) as u64;
             if record.is_crc_deferred() && !self.is_immutable(offset) {
                 *self.flags_mut(offset) &= !record_header::DEFERRED_CRC;
-                self.write_checksum(self.slot_of(offset), len as usize);
+                self.write_checksum(self.location_of(offset), len as usize);
             }
-            cursor.next += len;
+            cursor.next_offset += len;
             result.records += 1;
             result.bytes += len;
         }
@@ -106,7 +108,7 @@ mod tests {
         };
         assert_eq!(pass(&mut log), (sealed, vec![]));
         for bit in [0, 37, 70, 100] {
-            let byte = all[77].byte() + bit / 8;
+            let byte = all[77].byte_offset() + bit / 8;
             log.mapping.bytes_mut(byte..byte + 1)[0] ^= 1 << (bit % 8);
             assert_eq!(pass(&mut log).1, [all[77]], "bit {bit}");
             log.mapping.bytes_mut(byte..byte + 1)[0] ^= 1 << (bit % 8);
@@ -120,9 +122,9 @@ mod tests {
         let config = LogConfig { extent_bytes: 1 << 20, ..LogConfig::new(1, 16 << 20) };
         let mut log = Log::anonymous(config).unwrap();
         let parts = RecordParts::new(RecordKind::Chunk, b"key", &[]);
-        let offset = log.append_long(&parts, 65536, |value| value.fill(1));
+        let offset = log.append_with_deferred_crc(&parts, 65536, |value| value.fill(1));
         log.commit();
-        log.append_long(&parts, 1_000_000, |value| value.fill(2));
+        log.append_with_deferred_crc(&parts, 1_000_000, |value| value.fill(2));
         log.commit();
         assert_eq!(
             log.fill_value(offset, |value| {
@@ -139,7 +141,7 @@ mod tests {
         assert!(pass(&mut log).is_none() && !log.read(offset).is_crc_deferred());
         assert!(log.change_value(offset, |value| value[7] = 4));
         assert!(pass(&mut log).is_none());
-        let byte = offset.byte() + 5000;
+        let byte = offset.byte_offset() + 5000;
         log.mapping.bytes_mut(byte..byte + 1)[0] ^= 4;
         assert!(pass(&mut log).is_some());
     }

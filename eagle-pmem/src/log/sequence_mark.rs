@@ -36,7 +36,7 @@ impl Log {
         let id = self.extents.last_free().or_else(|| self.add_extent());
         if let Some(id) = id {
             self.invalidate_if_free(id);
-        } else if let Some(sync) = &mut self.sync {
+        } else if let Some(sync) = &mut self.durability {
             sync.sequence_mark = SequenceMark::Pending;
             self.extents.set_assume_space(false);
         }
@@ -44,7 +44,7 @@ impl Log {
 
     /// Adds an extent, if the file has space for its header.
     fn add_extent(&mut self) -> Option<ExtentId> {
-        let start = self.medium_bytes();
+        let start = self.backing_bytes();
         let has_space = self
             .file
             .as_ref()
@@ -56,13 +56,13 @@ impl Log {
     /// invalidated, and the extent is not reusable until that is synced.
     pub(super) fn place_sequence_mark(&mut self, id: ExtentId) {
         let Some(sync) =
-            self.sync.as_mut().filter(|sync| sync.sequence_mark == SequenceMark::Pending)
+            self.durability.as_mut().filter(|sync| sync.sequence_mark == SequenceMark::Pending)
         else {
             return;
         };
         sync.sequence_mark = SequenceMark::Placed(id.raw());
         let former = ExtentHeader::parse_invalidated(self.header_bytes(id))
-            .unwrap_or(self.extents.header_of_body());
+            .unwrap_or(self.extents.placeholder_header());
         self.write_invalidated(
             id,
             &ExtentHeader { sequence: self.extents.next_sequence() - 1, ..former },
@@ -72,10 +72,10 @@ impl Log {
     /// Makes newly grown extents usable: at once, or after one of them has received the sequence
     /// mark.
     pub(super) fn activate_growth(&mut self) {
-        match (self.extents.first_growing(), &mut self.sync) {
+        match (self.extents.first_growing_extent(), &mut self.durability) {
             (Some(index), Some(sync)) if sync.sequence_mark != SequenceMark::Done => {
                 self.position.advance(RECORD_ALIGN as u64);
-                sync.freed.free(index, None, u64::MAX, self.position);
+                sync.freed_extents.enqueue(index, None, u64::MAX, self.position);
             }
             _ => self.extents.finish_growth(),
         }
@@ -83,16 +83,16 @@ impl Log {
 
     /// Makes a freed extent reusable once its invalid header is synced, along with all extents that
     /// waited for the mark in it.
-    pub(super) fn reuse_clean_extent(&mut self, index: u32) {
-        let Some(sync) = &mut self.sync else {
+    pub(super) fn return_freed_extent(&mut self, index: u32) {
+        let Some(sync) = &mut self.durability else {
             return;
         };
         if sync.sequence_mark == SequenceMark::Placed(index) {
             sync.sequence_mark = SequenceMark::Done;
             self.extents.set_assume_space(true);
         }
-        let is_resident = sync.freed.take_resident(index);
-        if self.extents.first_growing() == Some(index) {
+        let is_resident = sync.freed_extents.take_resident(index);
+        if self.extents.first_growing_extent() == Some(index) {
             self.extents.finish_growth();
         } else if is_resident {
             self.extents.make_reusable_resident(index);
@@ -119,10 +119,10 @@ mod tests {
         while let Some(found) = log.scan_next(&mut scan) {
             let (offset, version) = (found.offset, found.version);
             match found.record.key() {
-                b"dead" => log.recovered_dead(offset),
+                b"dead" => log.mark_recovered_dead(offset),
                 _ => {
                     values.push(found.record.value()[0]);
-                    log.recovered_live(offset, version);
+                    log.mark_recovered_live(offset, version);
                 }
             }
         }
@@ -179,7 +179,7 @@ mod tests {
         let durable = file.clone();
         let lost = [1, 2, 3].map(|value| append(&mut log, b"lost", 100 + value, 5000));
         write(&mut log, &mut file);
-        let start = log.extents.start(log.extent_of(lost[0])) as usize;
+        let start = log.extents.start_offset(log.extent_of(lost[0])) as usize;
         assert_eq!(log.extents.in_use(), EXTENTS);
         file[start..start + 512].copy_from_slice(&durable[start..start + 512]);
 

@@ -1,7 +1,7 @@
 //! Space reservation in the log, and the limits that apply to it. Ordinary writes ("writers") leave
 //! a few extents of *headroom*, which only deletes and compaction may use.
 
-use super::{AppendLane, Log, RESERVE_EXTENTS};
+use super::{AppendTarget, Log, RESERVE_EXTENTS};
 use crate::error::LogFull;
 use crate::layout::record_bytes_max;
 use crate::offset::PoolOffset;
@@ -11,22 +11,22 @@ impl Log {
     /// most the reserved address space. If more is in use, nothing can be reserved until compaction
     /// and deletes have caught up.
     pub fn set_limit(&mut self, bytes: u64) {
-        let extents = (bytes / self.extents.bytes()) as usize;
-        let addressable = self.extents.addressable();
+        let extents = (bytes / self.extents.extent_bytes()) as usize;
+        let addressable = self.extents.addressable_extents();
         self.extents_max = extents.clamp(RESERVE_EXTENTS + 1, addressable);
-        self.extents_max_privileged =
+        self.extents_max_with_headroom =
             self.extents_max.max(self.extents.in_use() + RESERVE_EXTENTS).min(addressable);
     }
 
     /// Ensures that records totaling `bytes` (at least their [`crate::RecordParts::bytes`]) can be
-    /// appended before the next call of this or of `reserve_privileged`. Earlier reservations do
+    /// appended before the next call of this or of `reserve_with_headroom`. Earlier reservations do
     /// not accumulate.
     ///
     /// # Errors
     /// If there is no space. Nothing was changed.
     #[inline]
     pub fn reserve(&mut self, bytes: usize) -> Result<(), LogFull> {
-        if bytes as u64 + self.internal_reserve <= self.open_remaining() {
+        if bytes as u64 + self.held_bytes <= self.open_extent_bytes_left() {
             Ok(())
         } else {
             self.reserve_extents(bytes, self.extents_max - RESERVE_EXTENTS, RESERVE_EXTENTS)
@@ -38,15 +38,15 @@ impl Log {
     /// # Errors
     /// If there is no space. Nothing was changed.
     pub fn reserve_scattered(&mut self, bytes: usize) -> Result<(), LogFull> {
-        self.obtain_scattered(bytes, self.extents_max - RESERVE_EXTENTS, RESERVE_EXTENTS)
+        self.reserve_scattered_within(bytes, self.extents_max - RESERVE_EXTENTS, RESERVE_EXTENTS)
     }
 
-    /// The same, with access to the headroom like [`Log::reserve_privileged`].
+    /// The same, with access to the headroom like [`Log::reserve_with_headroom`].
     ///
     /// # Errors
     /// If there is no space even then.
-    pub fn reserve_scattered_privileged(&mut self, bytes: usize) -> Result<(), LogFull> {
-        self.obtain_scattered(bytes, self.extents_max_privileged - 1, 1)
+    pub fn reserve_scattered_with_headroom(&mut self, bytes: usize) -> Result<(), LogFull> {
+        self.reserve_scattered_within(bytes, self.extents_max_with_headroom - 1, 1)
     }
 
     /// Like [`Log::reserve`], for writes that eventually free space. They may use an extent of the
@@ -55,29 +55,30 @@ impl Log {
     /// # Errors
     /// If there is no space even then.
     #[inline]
-    pub fn reserve_privileged(&mut self, bytes: usize) -> Result<(), LogFull> {
-        if bytes as u64 + self.internal_reserve <= self.open_remaining() {
+    pub fn reserve_with_headroom(&mut self, bytes: usize) -> Result<(), LogFull> {
+        if bytes as u64 + self.held_bytes <= self.open_extent_bytes_left() {
             Ok(())
         } else {
-            self.reserve_extents(bytes, self.extents_max_privileged - 1, 1)
+            self.reserve_extents(bytes, self.extents_max_with_headroom - 1, 1)
         }
     }
 
     /// Holds space for later records that must not fail. Nothing else uses it until
-    /// [`Log::release_held`]. Returns false if there is no space, not even in the headroom.
+    /// [`Log::release_held_space`]. Returns false if there is no space, not even in the headroom.
     pub fn hold_space(&mut self, bytes: usize) -> bool {
-        self.internal_reserve += bytes as u64;
-        self.fits_open(0) || self.obtain_scattered(0, self.extents_max_privileged, 0).is_ok()
+        self.held_bytes += bytes as u64;
+        self.fits_open_extent(0)
+            || self.reserve_scattered_within(0, self.extents_max_with_headroom, 0).is_ok()
     }
 
     /// Releases held space, whose records were appended or are no longer needed.
-    pub fn release_held(&mut self, bytes: usize) {
-        self.internal_reserve -= bytes as u64;
+    pub fn release_held_space(&mut self, bytes: usize) {
+        self.held_bytes -= bytes as u64;
     }
 
     /// The bytes that [`Log::delete`] of this record appends: 0 if the log is not recoverable.
     pub fn delete_bytes(&self, offset: PoolOffset) -> usize {
-        if self.replayed { record_bytes_max(self.read(offset).key().len(), 0) } else { 0 }
+        if self.is_recoverable { record_bytes_max(self.read(offset).key().len(), 0) } else { 0 }
     }
 
     /// How many more extents writers can open.
@@ -89,31 +90,31 @@ impl Log {
     /// Whether less than a sixteenth of the pool can be opened, now or once freed extents are
     /// reusable, or too little for records totaling `bytes`.
     pub fn is_nearly_full(&self, bytes: usize) -> bool {
-        self.lacks_extents(self.extents_wanted(bytes))
+        self.lacks_extents(self.free_extents_wanted(bytes))
     }
 
     /// Like [`Log::is_nearly_full`], for writers that need `wanted` extents.
     pub fn lacks_extents(&self, wanted: usize) -> bool {
         let within_limit = self.extents_max.saturating_sub(self.extents.in_use());
-        let left = within_limit.min(self.extents.free_or_pending());
+        let left = within_limit.min(self.extents.free_or_pending_count());
         let usual = (self.extents.in_use() + left) / 16 + 2 * RESERVE_EXTENTS;
         left < usual.max(wanted + RESERVE_EXTENTS)
     }
 
     /// How many more extents can be opened, including the headroom.
-    pub fn extents_left_privileged(&self) -> usize {
-        self.extents.openable()
+    pub fn extents_left_with_headroom(&self) -> usize {
+        self.extents.openable_count()
     }
 
     /// Whether space is held for records that are not appended yet.
     pub fn has_held_space(&self) -> bool {
-        self.internal_reserve > 0
+        self.held_bytes > 0
     }
 
     /// The number of extents that should be free for records totaling `bytes`. A record that is
     /// larger than an extent needs adjacent ones, which takes more free ones to find.
-    pub fn extents_wanted(&self, bytes: usize) -> usize {
-        match self.extents_for(bytes as u64) {
+    pub fn free_extents_wanted(&self, bytes: usize) -> usize {
+        match self.extents_needed_for(bytes as u64) {
             1 => 1,
             count => (3 * count).min(self.extents_max / 2),
         }
@@ -121,12 +122,12 @@ impl Log {
 
     /// Whether records totaling `bytes` would fit if half of the pool were free.
     pub fn can_ever_fit(&self, bytes: usize) -> bool {
-        self.extents_for(bytes as u64) <= self.extents_max / 2
+        self.extents_needed_for(bytes as u64) <= self.extents_max / 2
     }
 
     /// Whether any freed extent can be reused only after the backing store is synced.
     pub fn has_pending_free(&self) -> bool {
-        self.sync.as_ref().is_some_and(|sync| !sync.freed.is_empty())
+        self.durability.as_ref().is_some_and(|sync| !sync.freed_extents.is_empty())
     }
 
     /// Whether the backing store is growing.
@@ -135,37 +136,37 @@ impl Log {
     }
 
     /// The maximum number of extents that records totaling `bytes` need, besides the open one.
-    pub fn extents_for(&self, bytes: u64) -> usize {
+    pub fn extents_needed_for(&self, bytes: u64) -> usize {
         // Records that fit in one extent need at most one more. Otherwise, any two consecutive
         // extents together hold at least one extent's worth, because the record that sealed the
         // first is in the second.
-        let payload = self.extents.payload();
+        let payload = self.extents.payload_bytes();
         if bytes <= payload { 1 } else { (2 * bytes).div_ceil(payload) as usize + 1 }
     }
 
     /// Whether records totaling `bytes` fit in the open extent. They can then be appended
     /// regardless of concurrent compaction.
     #[inline]
-    pub fn fits_open(&self, bytes: usize) -> bool {
-        bytes as u64 + self.internal_reserve <= self.open_remaining()
+    pub fn fits_open_extent(&self, bytes: usize) -> bool {
+        bytes as u64 + self.held_bytes <= self.open_extent_bytes_left()
     }
 
     #[inline(always)]
-    fn open_remaining(&self) -> u64 {
-        self.lanes[AppendLane::Appended as usize].remaining()
+    fn open_extent_bytes_left(&self) -> u64 {
+        self.append_cursors[AppendTarget::Appended as usize].remaining()
     }
 
-    fn obtain_scattered(
+    fn reserve_scattered_within(
         &mut self,
         bytes: usize,
         extents_max: usize,
         reserve: usize,
     ) -> Result<(), LogFull> {
-        let bytes = bytes as u64 + self.internal_reserve;
-        if bytes <= self.open_remaining() {
+        let bytes = bytes as u64 + self.held_bytes;
+        if bytes <= self.open_extent_bytes_left() {
             return Ok(());
         }
-        self.ensure_obtainable(0, self.extents_for(bytes), extents_max, reserve)
+        self.ensure_openable(0, self.extents_needed_for(bytes), extents_max, reserve)
     }
 
     #[cold]
@@ -176,9 +177,9 @@ impl Log {
         reserve: usize,
     ) -> Result<(), LogFull> {
         let bytes = bytes as u64;
-        self.ensure_obtainable(
+        self.ensure_openable(
             bytes,
-            self.extents_for(bytes + self.internal_reserve),
+            self.extents_needed_for(bytes + self.held_bytes),
             extents_max,
             reserve,
         )
@@ -186,14 +187,14 @@ impl Log {
 
     /// Ensures that a record of `len` bytes can be moved, using the whole headroom if needed.
     pub(super) fn reserve_to_move(&mut self, len: usize) -> Result<(), LogFull> {
-        if len as u64 <= self.lanes[AppendLane::Compacted as usize].remaining() {
+        if len as u64 <= self.append_cursors[AppendTarget::Compacted as usize].remaining() {
             return Ok(());
         }
         // Held space may need the next extent, and deletes leave one more than they take.
         let held_extents =
-            if self.fits_open(0) { 0 } else { self.extents_for(self.internal_reserve) + 1 };
-        let count = self.extents.count_for(len as u64) as usize;
-        self.ensure_obtainable(len as u64, count + held_extents, self.extents_max_privileged, 0)
+            if self.fits_open_extent(0) { 0 } else { self.extents_needed_for(self.held_bytes) + 1 };
+        let count = self.extents.run_len_for(len as u64) as usize;
+        self.ensure_openable(len as u64, count + held_extents, self.extents_max_with_headroom, 0)
     }
 
     /// How many extents deletes may open, when they need `count` and leave `reserve` for
@@ -203,7 +204,7 @@ impl Log {
     /// process may die while it moves their records into the last extent. The next process could
     /// then move nothing, and would reject all deletes.
     fn openable_by_deletes(&self, count: usize, reserve: usize) -> usize {
-        let openable = self.extents.openable().saturating_sub(reserve);
+        let openable = self.extents.openable_count().saturating_sub(reserve);
         let is_last = openable == count;
         openable
             - usize::from(is_last && self.extents.iter().any(|(_, extent)| extent.is_underfilled))
@@ -212,7 +213,7 @@ impl Log {
     /// Ensures that `count` extents can be opened with at most `extents_max` in use, and that they
     /// are adjacent if `bytes` may be a single record. If the backing store cannot grow, `reserve`
     /// extents are left free.
-    fn ensure_obtainable(
+    fn ensure_openable(
         &mut self,
         bytes: u64,
         count: usize,
@@ -221,8 +222,11 @@ impl Log {
     ) -> Result<(), LogFull> {
         let free = extents_max.saturating_sub(self.extents.in_use());
         // Space that is held for others need not be adjacent to it.
-        let run =
-            if bytes > self.extents.payload() { count.min(self.extents_for(bytes)) } else { 0 };
+        let run = if bytes > self.extents.payload_bytes() {
+            count.min(self.extents_needed_for(bytes))
+        } else {
+            0
+        };
         loop {
             let is_held = self.extents.hold_run(run as u32);
             let openable = match reserve {
@@ -238,7 +242,7 @@ impl Log {
                 break;
             }
         }
-        Err(LogFull { bytes_wanted: bytes, bytes_free: free as u64 * self.extents.payload() })
+        Err(LogFull { bytes_wanted: bytes, bytes_free: free as u64 * self.extents.payload_bytes() })
     }
 }
 
@@ -291,7 +295,7 @@ mod tests {
             }
             assert!(rounds >= 2, "{rounds} rounds of records of {len} bytes");
             assert!(log.usage().extents <= 38);
-            log.reserve_privileged(1000).unwrap();
+            log.reserve_with_headroom(1000).unwrap();
             fill(&mut log, 900, 1000);
             log.commit();
             log.check(|_| true).unwrap();
@@ -306,7 +310,7 @@ mod tests {
             fill(&mut log, 900, 1000);
         }
         assert_eq!(log.usage().extents, 6);
-        while log.reserve_privileged(1000).is_ok() {
+        while log.reserve_with_headroom(1000).is_ok() {
             fill(&mut log, 900, 1000);
         }
         assert_eq!(log.usage().extents, 7);
@@ -323,10 +327,10 @@ mod tests {
         }
         let (first, _) = log.extents.iter().next().expect("only two are free");
         log.extents.get_mut(first).is_underfilled = true;
-        assert!(log.reserve_privileged(1000).is_err());
+        assert!(log.reserve_with_headroom(1000).is_err());
         log.reserve_to_move(1000).unwrap();
         log.extents.get_mut(first).is_underfilled = false;
-        log.reserve_privileged(1000).unwrap();
+        log.reserve_with_headroom(1000).unwrap();
     }
 
     #[test]
@@ -343,12 +347,12 @@ mod tests {
             // Each extent keeps half of its records, so that none is freed.
             let mut to_move = records.iter().step_by(2);
             for moves in [moves_first, !moves_first] {
-                while !moves && log.reserve_privileged(500).is_ok() {
+                while !moves && log.reserve_with_headroom(500).is_ok() {
                     fill(&mut log, 400, 500);
                 }
                 while moves && log.relocate(*to_move.next().expect("a record"), 0).is_ok() {}
             }
-            log.release_held(HELD);
+            log.release_held_space(HELD);
             fill(&mut log, 100, HELD);
         }
     }

@@ -13,7 +13,7 @@ use std::collections::HashMap;
 /// The size of the state's header: sequence, version and number of extents.
 const HEADER_BYTES: usize = 24;
 /// The size of one extent's entry.
-const EXTENT_BYTES: usize = 64;
+const EXTENT_ENTRY_BYTES: usize = 64;
 
 /// The state of a log when a checkpoint was taken.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -21,64 +21,77 @@ pub struct LogState {
     pub(super) next_sequence: u64,
     pub(super) next_version: u64,
     /// In order of their indexes.
-    pub(super) extents: Vec<(u32, KnownExtent)>,
+    pub(super) extents: Vec<(u32, CheckpointedExtent)>,
 }
 
 /// The accounting of an extent when a checkpoint was taken.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct KnownExtent {
+pub(super) struct CheckpointedExtent {
     pub(super) sequence: u64,
-    pub(super) used: u64,
-    pub(super) live: u64,
-    pub(super) records: u64,
-    pub(super) tombstones: u64,
+    pub(super) used_bytes: u64,
+    pub(super) live_bytes: u64,
+    pub(super) record_count: u64,
+    pub(super) tombstone_bytes: u64,
     pub(super) tombstone_version_max: u64,
-    pub(super) first_death: u64,
-    pub(super) run: u32,
+    pub(super) first_death_version: u64,
+    pub(super) run_len: u32,
     /// It was sealed, so it has not grown since.
     pub(super) is_sealed: bool,
 }
 
-impl KnownExtent {
+impl CheckpointedExtent {
     fn from_extent(extent: &Extent) -> Self {
         Self {
             sequence: extent.sequence,
-            used: extent.used,
-            live: extent.live,
-            records: extent.records,
-            tombstones: extent.tombstones,
+            used_bytes: extent.used_bytes,
+            live_bytes: extent.live_bytes,
+            record_count: extent.record_count,
+            tombstone_bytes: extent.tombstone_bytes,
             tombstone_version_max: extent.tombstone_version_max,
-            first_death: extent.first_death,
-            run: extent.run,
+            first_death_version: extent.first_death_version,
+            run_len: extent.run_len,
             is_sealed: extent.state == ExtentState::Sealed,
         }
     }
 
     /// Restores this accounting into a recovered extent.
     pub(super) fn apply(&self, extent: &mut Extent) {
-        extent.used = self.used;
-        extent.live = self.live;
-        extent.records = self.records;
-        extent.tombstones = self.tombstones;
+        extent.used_bytes = self.used_bytes;
+        extent.live_bytes = self.live_bytes;
+        extent.record_count = self.record_count;
+        extent.tombstone_bytes = self.tombstone_bytes;
         extent.tombstone_version_max = self.tombstone_version_max;
-        extent.first_death = self.first_death;
+        extent.first_death_version = self.first_death_version;
     }
 }
 
 impl LogState {
     /// Serializes the state for a checkpoint.
     pub fn to_bytes(&self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(HEADER_BYTES + EXTENT_BYTES * self.extents.len());
+        let mut bytes = Vec::with_capacity(HEADER_BYTES + EXTENT_ENTRY_BYTES * self.extents.len());
         let mut put = |number: u64| bytes.extend_from_slice(&number.to_le_bytes());
         [self.next_sequence, self.next_version, self.extents.len() as u64]
             .into_iter()
             .for_each(&mut put);
-        for (index, known) in &self.extents {
-            put(u64::from(*index) | u64::from(known.is_sealed) << 32 | u64::from(known.run) << 33);
-            [known.sequence, known.used, known.live, known.records].into_iter().for_each(&mut put);
-            [known.tombstones, known.tombstone_version_max, known.first_death]
-                .into_iter()
-                .for_each(&mut put);
+        for (index, checkpointed) in &self.extents {
+            put(u64::from(*index)
+                | u64::from(checkpointed.is_sealed) << 32
+                | u64::from(checkpointed.run_len) << 33);
+            [
+                checkpointed.sequence,
+                checkpointed.used_bytes,
+                checkpointed.live_bytes,
+                checkpointed.record_count,
+            ]
+            .into_iter()
+            .for_each(&mut put);
+            [
+                checkpointed.tombstone_bytes,
+                checkpointed.tombstone_version_max,
+                checkpointed.first_death_version,
+            ]
+            .into_iter()
+            .for_each(&mut put);
         }
         bytes
     }
@@ -89,7 +102,8 @@ impl LogState {
         let mut words = words.iter().map(|word| u64::from_le_bytes(*word));
         let (next_sequence, next_version, count) = (words.next()?, words.next()?, words.next()?);
         if !rest.is_empty()
-            || bytes.len() as u64 != HEADER_BYTES as u64 + count.checked_mul(EXTENT_BYTES as u64)?
+            || bytes.len() as u64
+                != HEADER_BYTES as u64 + count.checked_mul(EXTENT_ENTRY_BYTES as u64)?
         {
             return None;
         }
@@ -97,18 +111,18 @@ impl LogState {
         for _ in 0..count {
             let packed = words.next()?;
             let mut next = || words.next();
-            let known = KnownExtent {
+            let checkpointed = CheckpointedExtent {
                 sequence: next()?,
-                used: next()?,
-                live: next()?,
-                records: next()?,
-                tombstones: next()?,
+                used_bytes: next()?,
+                live_bytes: next()?,
+                record_count: next()?,
+                tombstone_bytes: next()?,
                 tombstone_version_max: next()?,
-                first_death: next()?,
-                run: (packed >> 33) as u32,
+                first_death_version: next()?,
+                run_len: (packed >> 33) as u32,
                 is_sealed: packed >> 32 & 1 == 1,
             };
-            extents.push((packed as u32, known));
+            extents.push((packed as u32, checkpointed));
         }
         Some(Self { next_sequence, next_version, extents })
     }
@@ -121,16 +135,18 @@ impl Log {
     /// # Panics
     /// Within an atomic group of records.
     pub fn log_state(&self) -> LogState {
-        assert!(self.group.is_none(), "not allowed within a group");
-        let open = &self.lanes[super::AppendLane::Appended as usize];
+        assert!(self.open_group.is_none(), "not allowed within a group");
+        let open = &self.append_cursors[super::AppendTarget::Appended as usize];
         let next_version = if open.is_closed() {
             self.next_version
         } else {
             let extent = self.extents.get(open.extent);
-            extent.version_base + extent.records
+            extent.version_base + extent.record_count
         };
-        let extents =
-            self.extents.iter().map(|(id, extent)| (id.raw(), KnownExtent::from_extent(extent)));
+        let extents = self
+            .extents
+            .iter()
+            .map(|(id, extent)| (id.raw(), CheckpointedExtent::from_extent(extent)));
         LogState {
             next_sequence: self.extents.next_sequence(),
             next_version,
@@ -143,17 +159,17 @@ impl Log {
     /// # Panics
     /// Within a group.
     pub fn seal_all(&mut self) {
-        assert!(self.group.is_none(), "not allowed within a group");
-        self.seal_extent(super::AppendLane::Appended);
-        self.seal_extent(super::AppendLane::Compacted);
+        assert!(self.open_group.is_none(), "not allowed within a group");
+        self.seal_extent(super::AppendTarget::Appended);
+        self.seal_extent(super::AppendTarget::Compacted);
         self.position.advance(crate::layout::RECORD_ALIGN as u64);
     }
 
     /// Whether an offset is in an extent that is in use.
     pub fn is_in_use(&self, offset: PoolOffset) -> bool {
-        let byte = offset.byte();
+        let byte = offset.byte_offset();
         byte >= crate::layout::SUPERBLOCKS_BYTES as u64
-            && byte < self.medium_bytes()
+            && byte < self.backing_bytes()
             && matches!(
                 self.extents.get(self.extent_of(offset)).state(),
                 ExtentState::Open | ExtentState::Sealed
@@ -183,16 +199,16 @@ impl Log {
     }
 
     fn index_of(&self, offset: PoolOffset) -> u32 {
-        self.extents.index_of(offset.byte())
+        self.extents.index_of(offset.byte_offset())
     }
 
     /// Splits the extents of a state into those that are unchanged except for later appends, and
     /// the stale ones.
-    pub(super) fn known_extents(
+    pub(super) fn checkpointed_extents(
         &self,
         state: &LogState,
-    ) -> (HashMap<ExtentId, KnownExtent>, StaleExtents) {
-        let (mut known, mut stale) = (HashMap::new(), StaleExtents::default());
+    ) -> (HashMap<ExtentId, CheckpointedExtent>, StaleExtents) {
+        let (mut checkpointed, mut stale) = (HashMap::new(), StaleExtents::default());
         for (index, extent) in &state.extents {
             let id = ExtentId::from_index(*index);
             let is_current = self.extents.len() > id.index() && {
@@ -200,13 +216,13 @@ impl Log {
                 found.sequence == extent.sequence && found.state == ExtentState::Sealed
             };
             if is_current {
-                known.insert(id, *extent);
+                checkpointed.insert(id, *extent);
             } else {
-                let end = index.saturating_add(extent.run) as usize;
+                let end = index.saturating_add(extent.run_len) as usize;
                 stale.extents.resize(end.max(stale.extents.len()), false);
                 stale.extents[*index as usize..end].fill(true);
             }
         }
-        (known, stale)
+        (checkpointed, stale)
     }
 }

@@ -13,7 +13,7 @@
 //! is drained before anything else of its extent is stored ([`Log::write_header`]), so finding an
 //! extent proves that all earlier ones were written too.
 
-use super::{AppendLane, Log};
+use super::{AppendTarget, Log};
 use crate::error::PoolError;
 use crate::extent::{Extent, ExtentId, ExtentState, GROWTH_BYTES_MAX};
 use crate::layout::{
@@ -24,7 +24,7 @@ use crate::offset::{LogPosition, PoolOffset};
 use crate::pool::PoolFile;
 use crate::record::{RecordKind, RecordLayout, RecordParts};
 use crate::stage::Stage;
-use crate::sync::{SyncMark, SyncPoint};
+use crate::sync::{SyncPoint, SyncTicket};
 use std::ops::Range;
 
 impl Log {
@@ -41,7 +41,7 @@ impl Log {
     /// Whether a commit is complete when [`Log::commit`] returns, so that nothing needs to be
     /// written.
     pub fn commits_synchronously(&self) -> bool {
-        self.sync.is_none() || self.domain.commits_synchronously()
+        self.durability.is_none() || self.domain.commits_synchronously()
     }
 
     /// Sets the stage: the shared-memory buffer in which later commits survive a process crash.
@@ -55,28 +55,28 @@ impl Log {
     }
 
     /// Whether the stage is so full that its contents should be written.
-    pub fn is_stage_filled(&self) -> bool {
-        self.stage.as_ref().is_some_and(Stage::is_filled)
+    pub fn should_drain_stage(&self) -> bool {
+        self.stage.as_ref().is_some_and(Stage::should_drain)
     }
 
     /// Whether [`Log::commit_deferred`] has committed bytes whose write has not started.
-    pub fn has_unwritten(&self) -> bool {
-        !self.unwritten.is_empty()
+    pub fn has_unwritten_commits(&self) -> bool {
+        !self.unwritten_ranges.is_empty()
     }
 
     /// Starts writing everything that [`Log::commit_deferred`] has committed. Returns the position
     /// that this reaches, and the pages in offset order. The caller gets their contents from
     /// [`Log::bytes`] and reports completion with [`Log::finish_write`].
     pub fn begin_write(&mut self) -> (LogPosition, Vec<Range<u64>>) {
-        let mut ranges = std::mem::take(&mut self.unwritten);
+        let mut ranges = std::mem::take(&mut self.unwritten_ranges);
         to_pages(&mut ranges);
         if let Some(stage) = &mut self.stage {
             stage.begin_write();
         }
-        if let Some(sync) = &mut self.sync {
+        if let Some(sync) = &mut self.durability {
             sync.begin_write();
         }
-        (self.committed, ranges)
+        (self.committed_position, ranges)
     }
 
     /// Reports that the commit up to `position` is written, so it survives a process crash.
@@ -84,7 +84,7 @@ impl Log {
         if let Some(stage) = &mut self.stage {
             stage.finish_write();
         }
-        if let Some(sync) = &mut self.sync {
+        if let Some(sync) = &mut self.durability {
             sync.written(position);
         }
     }
@@ -93,65 +93,70 @@ impl Log {
     /// stage or no space in it, if the backing store may lack space too, or if some of the bytes
     /// must not be written yet.
     pub(super) fn copy_to_stage(&mut self) -> bool {
-        let (mapping, medium_bytes) = (&self.mapping, self.medium_bytes_allocated);
+        let (mapping, backing_bytes) = (&self.mapping, self.backing_bytes_allocated);
         let Some(stage) = &mut self.stage else {
             return false;
         };
-        let waits = self.sync.as_ref().is_some_and(|sync| sync.has_runs_to_write());
-        let fits = self.written.iter().all(|range| range.end <= medium_bytes);
-        !waits && fits && stage.add_commit(&self.written, |range| mapping.bytes(range))
+        let waits = self.durability.as_ref().is_some_and(|sync| sync.has_unwritten_run_bodies());
+        let fits = self.dirty_ranges.iter().all(|range| range.end <= backing_bytes);
+        !waits && fits && stage.add_commit(&self.dirty_ranges, |range| mapping.bytes(range))
     }
 
     /// Reports the start of a sync. It covers every commit that was reported by
     /// [`Log::finish_write`].
-    pub fn begin_sync(&mut self) -> SyncMark {
-        match &mut self.sync {
+    pub fn begin_sync(&mut self) -> SyncTicket {
+        match &mut self.durability {
             Some(sync) => sync.begin_sync(),
-            None => crate::sync::MediumState::default().begin_sync(),
+            None => crate::sync::LogSyncState::default().begin_sync(),
         }
     }
 
     /// Reports a completed sync. If that lets freed extents advance, the position moves and another
     /// commit is due.
-    pub fn end_sync(&mut self, mark: SyncMark) {
-        let Some(sync) = &mut self.sync else {
+    pub fn end_sync(&mut self, ticket: SyncTicket) {
+        let Some(sync) = &mut self.durability else {
             return;
         };
-        for index in sync.end_sync(mark) {
-            self.reuse_clean_extent(index);
+        for index in sync.end_sync(ticket) {
+            self.return_freed_extent(index);
         }
         self.update_superblock();
         self.recount_pending_dead();
-        if self.sync.as_ref().is_some_and(|sync| sync.freed.has_to_invalidate()) {
+        if self
+            .durability
+            .as_ref()
+            .is_some_and(|sync| sync.freed_extents.has_headers_to_invalidate())
+        {
             self.position.advance(RECORD_ALIGN as u64);
         }
         self.advance_recovery();
-        if self.is_recovered() && self.group.is_none() {
+        if self.is_recovered() && self.open_group.is_none() {
             self.free_obsolete_tombstones();
         }
     }
 
     /// Whether the log cannot get past a written commit until a sync that starts now has finished.
-    pub fn needs_sync(&self) -> bool {
-        self.sync.as_ref().is_some_and(|sync| sync.needs_header_sync())
+    pub fn is_blocked_on_sync(&self) -> bool {
+        self.durability.as_ref().is_some_and(|sync| sync.needs_header_sync())
     }
 
     /// Whether the log is waiting for a sync for its own purposes, rather than for a reply.
-    pub fn wants_sync(&self) -> bool {
-        self.sync.as_ref().is_some_and(|sync| {
-            sync.freed.wants_sync()
-                || (sync.freed.waits_for_transactions() || !self.is_version_durable())
+    pub fn wants_background_sync(&self) -> bool {
+        self.durability.as_ref().is_some_and(|sync| {
+            sync.freed_extents.wants_sync()
+                || (sync.freed_extents.waits_for_transactions()
+                    || !self.is_format_version_durable())
                     && self.is_superblock_unsynced()
         })
     }
 
     /// The position up to which the backing store is synced.
     pub fn synced_position(&self) -> LogPosition {
-        self.sync.as_ref().map_or(self.position, |sync| sync.synced_to)
+        self.durability.as_ref().map_or(self.position, |sync| sync.synced_to)
     }
 
     /// The byte ranges to allocate and zero next, either to grow the backing store or to fill
-    /// holes. The caller then calls [`Log::finish_growth`] or [`Log::growth_failed`]; until then
+    /// holes. The caller then calls [`Log::finish_growth`] or [`Log::on_growth_failed`]; until then
     /// this returns `None`.
     pub fn next_growth(&mut self) -> Option<Vec<Range<u64>>> {
         // Nothing is overwritten until the recovered data is durably distinguished from the dropped
@@ -170,8 +175,8 @@ impl Log {
 
     /// Reports the result of a punch. If the file system could not do it, it is not requested
     /// again.
-    pub fn finish_punch(&mut self, is_done: bool) {
-        self.extents.finish_punch(is_done);
+    pub fn finish_punch(&mut self, succeeded: bool) {
+        self.extents.finish_punch(succeeded);
     }
 
     /// Reports a completed growth: the file has these bytes as written zeros, which on persistent
@@ -185,29 +190,29 @@ impl Log {
         let mapped = self.map_growth(range);
         match mapped {
             Ok(()) => {
-                self.medium_bytes_allocated = self.medium_bytes_allocated.max(end);
+                self.backing_bytes_allocated = self.backing_bytes_allocated.max(end);
                 self.activate_growth();
                 self.check_free_space();
             }
-            Err(_) => drop(self.extents.growth_failed()),
+            Err(_) => drop(self.extents.on_growth_failed()),
         }
         mapped
     }
 
     /// Reports a failed growth. Until one succeeds, only the backing store's allocated space is
     /// available. Returns whether the next attempt is smaller, and so may succeed at once.
-    pub fn growth_failed(&mut self) -> bool {
-        self.extents.growth_failed()
+    pub fn on_growth_failed(&mut self) -> bool {
+        self.extents.on_growth_failed()
     }
 
     /// Whether less allocated space is free than the reserve for deletes and compaction.
-    pub fn lacks_reserve(&self) -> bool {
-        self.extents.lacks_reserve()
+    pub fn lacks_delete_reserve(&self) -> bool {
+        self.extents.lacks_delete_reserve()
     }
 
     /// Whether a nearly full backing store is about to grow by that reserve.
-    pub fn awaits_reserve(&self) -> bool {
-        self.extents.awaits_reserve()
+    pub fn awaits_delete_reserve(&self) -> bool {
+        self.extents.awaits_delete_reserve()
     }
 
     /// Checks whether the file system has so little free space that it may fill up before a growth
@@ -220,8 +225,8 @@ impl Log {
     /// Grows persistent memory by `count` extents synchronously. This blocks on the file system,
     /// and happens only when appends outpace the background growth. The alternative would be to
     /// reject writes although there is space.
-    pub(super) fn grow_now(&mut self, count: usize, is_for_writers: bool) -> bool {
-        let Some(range) = self.extents.urgent_growth(count, is_for_writers) else {
+    pub(super) fn grow_now(&mut self, count: usize, is_ordinary_write: bool) -> bool {
+        let Some(range) = self.extents.urgent_growth(count, is_ordinary_write) else {
             return false;
         };
         let is_extended = self.file.as_ref().is_none_or(|file| file.extend(range.clone()).is_ok());
@@ -244,55 +249,59 @@ impl Log {
             if len < range.end {
                 return Err(to_error(std::io::ErrorKind::UnexpectedEof.into()));
             }
-            self.mapping.map_shared(file.file(), range, self.sharing).map_err(to_error)?;
+            self.mapping.map_shared(file.file(), range, self.dax_sharing).map_err(to_error)?;
         }
         Ok(())
     }
 
     /// The current size of the backing store.
-    pub fn medium_bytes(&self) -> u64 {
-        self.extents.start(ExtentId::from_index(self.extents.len() as u32))
+    pub fn backing_bytes(&self) -> u64 {
+        self.extents.start_offset(ExtentId::from_index(self.extents.len() as u32))
     }
 
     /// Sets the expected index size that the headers of new extents carry for the next recovery
-    /// ([`crate::RecoveryScan::hint`]).
+    /// ([`crate::RecoveryScan::index_size_hint`]).
     #[inline]
-    pub fn set_hint(&mut self, hint: u64) {
-        self.hint = hint;
+    pub fn set_index_size_hint(&mut self, hint: u64) {
+        self.index_size_hint = hint;
     }
 
     /// Whether an extent may be compacted: it is sealed and, if there is a backing store, fully
     /// synced.
     pub fn is_compactable(&self, id: ExtentId) -> bool {
-        self.may_compact(self.extents.get(id))
+        self.is_sealed_and_durable(self.extents.get(id))
     }
 
     /// Whether an extent is sealed and fully synced, and no transaction in it can be rolled back.
     /// Only then may it be compacted.
-    pub(super) fn may_compact(&self, extent: &Extent) -> bool {
+    pub(super) fn is_sealed_and_durable(&self, extent: &Extent) -> bool {
         let is_stable =
             extent.kind == ExtentKind::Compacted || self.is_before_unstable(extent.sequence);
-        let is_synced = self.sync.as_ref().is_none_or(|sync| sync.synced.covers(extent.sequence));
+        let is_synced =
+            self.durability.as_ref().is_none_or(|sync| sync.synced.covers(extent.sequence));
         extent.state == ExtentState::Sealed && is_synced && is_stable
     }
 
-    /// The earliest `first_death` of the extents that were freed but are not reusable yet.
+    /// The earliest `first_death_version` of the extents that were freed but are not reusable yet.
     pub(super) fn first_death_of_freed(&self) -> u64 {
-        self.sync
+        self.durability
             .as_ref()
-            .map_or(u64::MAX, |sync| sync.freed.first_death())
-            .min(self.pins.first_death())
+            .map_or(u64::MAX, |sync| sync.freed_extents.first_death_version())
+            .min(self.pins.first_death_version())
     }
 
     /// The memory of freed extents that stay resident while they are not reusable yet, in bytes.
     pub(super) fn bytes_freed_resident(&self) -> u64 {
-        self.sync.as_ref().map_or(0, |sync| sync.freed.resident() as u64 * self.extents.bytes())
+        self.durability
+            .as_ref()
+            .map_or(0, |sync| sync.freed_extents.resident() as u64 * self.extents.extent_bytes())
     }
 
     /// The memory of freed extents that is not released yet, in bytes.
     pub(super) fn bytes_unreleased(&self) -> u64 {
-        self.sync.as_ref().map_or(0, |sync| {
-            sync.freed.unreleased() as u64 * self.extents.bytes() - sync.freed.released()
+        self.durability.as_ref().map_or(0, |sync| {
+            sync.freed_extents.unreleased_count() as u64 * self.extents.extent_bytes()
+                - sync.freed_extents.partly_released_bytes()
         })
     }
 
@@ -300,45 +309,45 @@ impl Log {
     /// unwritten bytes are part of the next commit, so it waits for a position beyond the current
     /// one.
     pub(super) fn queue_freed(&mut self, freed: Range<u32>, extent: &Extent) {
-        let &Extent { sequence, kind, first_death, used: bytes_used, .. } = extent;
-        if let Some(pending) = self.pending_dead_of(sequence, kind) {
+        let &Extent { sequence, kind, first_death_version, used_bytes: bytes_used, .. } = extent;
+        if let Some(pending) = self.pending_dead_counter(sequence, kind) {
             *pending = pending.saturating_sub(bytes_used);
         }
-        if let Some(sync) = &mut self.sync {
+        if let Some(sync) = &mut self.durability {
             self.position.advance(RECORD_ALIGN as u64);
             let head = freed.start;
             for index in freed {
                 let body_of = (index != head).then_some(head);
-                sync.freed.free(index, body_of, first_death, self.position);
+                sync.freed_extents.enqueue(index, body_of, first_death_version, self.position);
             }
         }
     }
 
     /// Frees extents that were opened but never written.
     pub(super) fn free_unwritten(&mut self, freed: Range<u32>) {
-        if self.sync.is_some() {
+        if self.durability.is_some() {
             freed.for_each(|index| self.extents.make_reusable(index));
         }
     }
 
     /// Processes the memory of a freed extent: releases a slice of it, keeps it resident, or skips
     /// it on persistent memory.
-    pub(super) fn release_freed(&mut self) -> bool {
-        let extent_bytes = self.extents.bytes();
+    pub(super) fn release_freed_memory(&mut self) -> bool {
+        let extent_bytes = self.extents.extent_bytes();
         let is_dax = self.domain.is_dax();
-        let Some(sync) = self.sync.as_mut() else {
+        let Some(sync) = self.durability.as_mut() else {
             return false;
         };
         // Memory that is mapped from the file is not worth keeping, because a store to it copies
         // the page. Nor is that of a hole, which must be filled before it is reused.
         let is_worth_keeping = |index: u32| {
-            let start = self.extents.start(ExtentId::from_index(index));
+            let start = self.extents.start_offset(ExtentId::from_index(index));
             !is_dax
-                && !self.extents.was_hole(index)
-                && (!self.mapping.is_file_backed(start) || self.replaced.contains(&index))
+                && !self.extents.was_opened_as_hole(index)
+                && (!self.mapping.is_file_backed(start) || self.remapped_extents.contains(&index))
         };
-        if sync.freed.next_unreleased().is_some_and(is_worth_keeping)
-            && self.extents.may_stay_resident(sync.freed.resident())
+        if sync.freed_extents.next_unreleased().is_some_and(is_worth_keeping)
+            && self.extents.may_stay_resident(sync.freed_extents.resident())
         {
             sync.keep_next_resident();
             return true;
@@ -347,13 +356,13 @@ impl Log {
         let Some((index, range)) = sync.next_to_release(extent_bytes, slice) else {
             return false;
         };
-        let start = self.extents.start(ExtentId::from_index(index));
+        let start = self.extents.start_offset(ExtentId::from_index(index));
         // The first page stays resident, because it is written once more with only the header
         // changed.
         let range = start + range.start.max(PAGE_BYTES)..start + range.end;
         if !is_dax {
             if self.mapping.is_file_backed(range.start) && range.end == start + extent_bytes {
-                self.replaced.insert(index);
+                self.remapped_extents.insert(index);
             }
             self.mapping.release_pages(range);
         }
@@ -361,12 +370,12 @@ impl Log {
     }
 
     /// Invalidates the headers of the freed extents for which that is due.
-    pub(super) fn invalidate_freed(&mut self) {
-        let Some(sync) = &mut self.sync else {
+    pub(super) fn invalidate_freed_headers(&mut self) {
+        let Some(sync) = &mut self.durability else {
             return;
         };
         let position = &mut self.position;
-        let due = sync.freed.invalidate(|| {
+        let due = sync.freed_extents.invalidate(|| {
             position.advance(RECORD_ALIGN as u64);
             *position
         });
@@ -378,7 +387,7 @@ impl Log {
             if is_body {
                 self.write_invalid_header(id, latest);
             } else {
-                self.invalidate_header(self.extents.start(id));
+                self.invalidate_header(self.extents.start_offset(id));
             }
             self.place_sequence_mark(id);
         }
@@ -386,12 +395,12 @@ impl Log {
 
     /// Gives an unused extent an invalid header with this sequence, which records that it was used.
     pub(super) fn write_invalid_header(&mut self, id: ExtentId, sequence: u64) {
-        self.write_invalidated(id, &ExtentHeader { sequence, ..self.extents.header_of_body() });
+        self.write_invalidated(id, &ExtentHeader { sequence, ..self.extents.placeholder_header() });
     }
 
     /// Writes a header in invalidated form.
     pub(super) fn write_invalidated(&mut self, id: ExtentId, header: &ExtentHeader) {
-        let start = self.extents.start(id);
+        let start = self.extents.start_offset(id);
         if self.domain.is_dax() {
             self.clear_magic_dax(start);
         }
@@ -399,7 +408,7 @@ impl Log {
         self.mapping
             .bytes_mut(range.clone())
             .copy_from_slice(&header.to_bytes()[extent_header::POOL_ID..]);
-        self.mark_written(range);
+        self.mark_dirty(range);
         self.invalidate_header(start);
     }
 
@@ -409,12 +418,12 @@ impl Log {
         if self.domain.is_dax() {
             // The header has no predecessor anyway. It is not rewritten, because a torn rewrite
             // would lose the run's length.
-            return self.clear_magic_dax(self.extents.start(id));
+            return self.clear_magic_dax(self.extents.start_offset(id));
         }
-        let &Extent { sequence, run, .. } = self.extents.get(id);
+        let &Extent { sequence, run_len, .. } = self.extents.get(id);
         self.write_invalidated(
             id,
-            &ExtentHeader { sequence, run, kind, ..self.extents.header_of_body() },
+            &ExtentHeader { sequence, run_len, kind, ..self.extents.placeholder_header() },
         );
     }
 
@@ -429,11 +438,11 @@ impl Log {
 
     /// Ensures that a run's header is synced before its body (the later extents) is written to the
     /// file.
-    pub(super) fn hold_run_body(&mut self, id: ExtentId) {
-        let run = self.extents.get(id).run;
+    pub(super) fn defer_run_body_write(&mut self, id: ExtentId) {
+        let run = self.extents.get(id).run_len;
         if run > 1
             && !self.domain.is_dax()
-            && let Some(sync) = &mut self.sync
+            && let Some(sync) = &mut self.durability
         {
             // This position is beyond every commit that was started earlier.
             self.position.advance(RECORD_ALIGN as u64);
@@ -459,7 +468,7 @@ impl Log {
 
     /// Waits until all flushed bytes are durable.
     pub(super) fn drain(&mut self) {
-        let end = self.medium_bytes();
+        let end = self.backing_bytes();
         self.domain.drain(|| self.mapping.bytes(0..end));
     }
 
@@ -467,26 +476,26 @@ impl Log {
     pub(super) fn invalidate_header(&mut self, start: u64) {
         let word = start..start + size_of_val(&EXTENT_MAGIC) as u64;
         self.mapping.bytes_mut(word.clone()).fill(0);
-        self.mark_written(word);
+        self.mark_dirty(word);
     }
 
     /// The sync progress once everything appended so far is durable.
     fn sync_progress(&self) -> SyncPoint {
-        let open = self.lanes.map(|cursor| match cursor.is_closed() {
+        let open_extents = self.append_cursors.map(|cursor| match cursor.is_closed() {
             true => (0, 0),
             false => {
                 let extent = self.extents.get(cursor.extent);
-                (extent.sequence, extent.used)
+                (extent.sequence, extent.used_bytes)
             }
         });
-        SyncPoint { next_sequence: self.extents.next_sequence(), open }
+        SyncPoint { next_sequence: self.extents.next_sequence(), open_extents }
     }
 
     /// Rounds the ranges to write to pages, and omits those that wait for a run's header to be
     /// synced.
     pub(super) fn begin_commit(&mut self) {
         let state = self.sync_progress();
-        let Some(sync) = &mut self.sync else {
+        let Some(sync) = &mut self.durability else {
             return;
         };
         sync.begin_commit(state);
@@ -495,14 +504,15 @@ impl Log {
         }
         let extents = &self.extents;
         let first_page = |index: u32| {
-            let start = extents.start(ExtentId::from_index(index));
+            let start = extents.start_offset(ExtentId::from_index(index));
             start..start + PAGE_BYTES
         };
-        self.written.extend(std::mem::take(&mut sync.bodies_due).into_iter().map(first_page));
-        to_pages(&mut self.written);
+        self.dirty_ranges
+            .extend(std::mem::take(&mut sync.run_bodies_to_write).into_iter().map(first_page));
+        to_pages(&mut self.dirty_ranges);
         for run in sync.unsynced_runs() {
-            (run.head + 1..run.head + run.run)
-                .for_each(|body| subtract_range(&mut self.written, first_page(body)));
+            (run.head + 1..run.head + run.run_len)
+                .for_each(|body| subtract_range(&mut self.dirty_ranges, first_page(body)));
         }
     }
 
@@ -511,35 +521,38 @@ impl Log {
     pub(super) fn end_commit(&mut self) {
         if self.domain.is_dax() {
             self.finish_write(self.position);
-            while self.release_freed() {}
-            let mark = self.begin_sync();
-            self.end_sync(mark);
+            while self.release_freed_memory() {}
+            let ticket = self.begin_sync();
+            self.end_sync(ticket);
         }
     }
 
     /// Appends a marker with the sync progress, if that has changed and the open extent has space.
-    pub(super) fn append_marker(&mut self) {
-        let Some(sync) = self.sync.as_ref().filter(|sync| !sync.marked) else {
+    pub(super) fn append_sync_marker(&mut self) {
+        let Some(sync) = self.durability.as_ref().filter(|sync| !sync.is_sync_marker_current)
+        else {
             return;
         };
         let bytes = sync.synced.to_bytes();
         let value: &[&[u8]] = &[&bytes];
-        let parts =
-            RecordParts { tag: meta::MARKER, ..RecordParts::new(RecordKind::Meta, &[], value) };
-        let cursor = &self.lanes[AppendLane::Appended as usize];
+        let parts = RecordParts {
+            tag: meta::SYNC_MARKER,
+            ..RecordParts::new(RecordKind::Meta, &[], value)
+        };
+        let cursor = &self.append_cursors[AppendTarget::Appended as usize];
         if cursor.is_closed() || cursor.remaining() < parts.bytes() as u64 {
             return;
         }
         self.append_internal(&parts);
-        if let Some(sync) = &mut self.sync {
-            sync.marked = true;
+        if let Some(sync) = &mut self.durability {
+            sync.is_sync_marker_current = true;
         }
     }
 
     /// Writes the seal of an open extent after its last record.
-    pub(super) fn write_seal(&mut self, lane: AppendLane) {
-        let cursor = self.lanes[lane as usize];
-        if self.sync.is_none() || cursor.is_closed() {
+    pub(super) fn write_seal(&mut self, target: AppendTarget) {
+        let cursor = self.append_cursors[target as usize];
+        if self.durability.is_none() || cursor.is_closed() {
             return;
         }
         self.write_seal_at(cursor.extent, cursor.next);
@@ -549,20 +562,22 @@ impl Log {
     pub(super) fn write_seal_at(&mut self, id: ExtentId, at: u64) {
         let extent = self.extents.get(id);
         // Only a filler for damaged records can claim a count that overflows.
-        let count = u32::try_from(extent.records).unwrap_or(u32::MAX).to_le_bytes();
+        let count = u32::try_from(extent.record_count).unwrap_or(u32::MAX).to_le_bytes();
         let seed = extent.seed;
         let value: &[&[u8]] = &[&count];
         let parts =
             RecordParts { tag: meta::SEAL, ..RecordParts::new(RecordKind::Meta, &[], value) };
-        let shape = RecordLayout::of(&parts, count.len(), None);
+        let layout = RecordLayout::of(&parts, count.len(), None);
         debug_assert!(
-            shape.len == SEAL_BYTES
-                && at + SEAL_BYTES as u64 <= self.extents.records_stop(id) + SEAL_BYTES as u64
+            layout.len == SEAL_BYTES
+                && at + SEAL_BYTES as u64 <= self.extents.records_limit(id) + SEAL_BYTES as u64
         );
-        let slot = super::RecordSlot { offset: PoolOffset::from_byte(at), seed };
-        shape.write(&parts, self.mapping.bytes_mut(slot.range(shape.len))).copy_from_slice(&count);
-        self.write_checksum(slot, shape.len);
-        self.mark_written(slot.range(shape.len));
+        let location = super::RecordLocation { offset: PoolOffset::from_byte_offset(at), seed };
+        layout
+            .write(&parts, self.mapping.bytes_mut(location.range(layout.len)))
+            .copy_from_slice(&count);
+        self.write_checksum(location, layout.len);
+        self.mark_dirty(location.range(layout.len));
     }
 }
 
@@ -599,13 +614,13 @@ fn subtract_range(ranges: &mut Vec<Range<u64>>, out: Range<u64>) {
 mod tests {
     use super::*;
     #[cfg(not(miri))]
-    use crate::{LogConfig, RecoveryScan, Superblock, WriteBack, mapping::Sharing};
+    use crate::{LogConfig, RecoveryScan, Superblock, WriteBack, mapping::SharedMapMode};
 
     /// Opens a file with a simulated DAX mapping. Returns its log and all its values.
     #[cfg(not(miri))]
     fn open_dax_log(file: PoolFile) -> (Log, Vec<Vec<u8>>) {
         let config = LogConfig { capacity_bytes: 32 << 20, ..LogConfig::new(0, 32 << 20) };
-        let log = Log::from_dax_file(file, config, WriteBack::Eadr, Sharing::Plain).unwrap();
+        let log = Log::from_dax_file(file, config, WriteBack::Eadr, SharedMapMode::Plain).unwrap();
         let (mut log, mut scan) = log.begin_scan(None);
         let mut values = Vec::new();
         while let Some(found) = next(&mut log, &mut scan) {
@@ -622,7 +637,7 @@ mod tests {
     fn next(log: &mut Log, scan: &mut RecoveryScan) -> Option<Vec<u8>> {
         let found = log.scan_next(scan)?;
         let (offset, version, value) = (found.offset, found.version, found.record.value().to_vec());
-        log.recovered_live(offset, version);
+        log.mark_recovered_live(offset, version);
         Some(value)
     }
 
@@ -647,7 +662,7 @@ mod tests {
             log.commit();
         }
         let len = std::fs::metadata(&path).unwrap().len();
-        assert!(len > 8192 + (10 << 20) && len == log.medium_bytes());
+        assert!(len > 8192 + (10 << 20) && len == log.backing_bytes());
         while log.next_growth().is_none() {
             log.reserve(60_000).unwrap();
             log.append_with(&RecordParts::new(RecordKind::Chunk, b"", &[]), 60_000, |value| {
@@ -658,7 +673,7 @@ mod tests {
         let range = log.next_growth().expect("another is tried");
         log.file().unwrap().extend(range[0].clone()).unwrap();
         log.finish_growth().unwrap();
-        assert_eq!(log.medium_bytes(), range[0].end);
+        assert_eq!(log.backing_bytes(), range[0].end);
         drop(log);
         let (_, found) = open_dax_log(PoolFile::open(&path).unwrap());
         assert!(found.starts_with(&values));

@@ -27,7 +27,7 @@ pub(super) struct SuperblockState {
     /// The copy that was written last.
     superblock: Superblock,
     /// The position that must be synced for the last written copy to be durable.
-    writing: Option<LogPosition>,
+    unsynced_copy_position: Option<LogPosition>,
     /// The durable and the desired stable epoch.
     stable_epoch: u64,
     stable_epoch_wanted: u64,
@@ -42,7 +42,7 @@ impl SuperblockState {
     pub(super) fn new(superblock: &Superblock) -> Self {
         Self {
             superblock: *superblock,
-            writing: None,
+            unsynced_copy_position: None,
             stable_epoch: superblock.stable_epoch,
             stable_epoch_wanted: superblock.stable_epoch,
             version: superblock.version,
@@ -60,7 +60,7 @@ impl SuperblockState {
 impl Log {
     /// Declares that transactions of lower epochs are durable on all shards. Once that is recorded
     /// durably, the log drops the state that only they needed.
-    pub fn set_stable_epoch(&mut self, epoch: u64) {
+    pub fn set_all_shards_durable_epoch(&mut self, epoch: u64) {
         match &mut self.superblock_state {
             Some(state) => {
                 state.stable_epoch_wanted = state.stable_epoch_wanted.max(epoch);
@@ -71,13 +71,13 @@ impl Log {
     }
 
     /// The durably recorded epoch below which transactions are durable on all shards.
-    pub fn durable_stable_epoch(&self) -> u64 {
+    pub fn recorded_stable_epoch(&self) -> u64 {
         self.superblock_state.as_ref().map_or(0, |state| state.stable_epoch)
     }
 
     /// Declares that the pool now has records that need at least this format version.
     #[inline]
-    pub fn require_version(&mut self, version: u32) {
+    pub fn require_format_version(&mut self, version: u32) {
         if self.superblock_state.as_ref().is_some_and(|state| state.version_wanted < version) {
             self.raise_version(version);
         }
@@ -93,13 +93,13 @@ impl Log {
     }
 
     /// Writes the required format version to both copies, if either has an older one. See
-    /// [`PoolFile::upgrade`].
+    /// [`PoolFile::upgrade_format`].
     ///
     /// # Errors
     /// On an I/O error.
-    pub fn upgrade(&mut self) -> Result<(), PoolError> {
+    pub fn upgrade_format(&mut self) -> Result<(), PoolError> {
         if let Some(file) = &mut self.file {
-            file.upgrade()?;
+            file.upgrade_format()?;
             if let Some(state) = &mut self.superblock_state {
                 state.superblock = *file.superblock();
             }
@@ -108,24 +108,24 @@ impl Log {
     }
 
     /// Whether both superblock copies have the required format version.
-    pub fn is_version_durable(&self) -> bool {
+    pub fn is_format_version_durable(&self) -> bool {
         self.superblock_state.as_ref().is_none_or(|state| state.version == state.version_wanted)
     }
 
     /// Whether a superblock copy is waiting for a sync.
     pub(super) fn is_superblock_unsynced(&self) -> bool {
-        self.superblock_state.as_ref().is_some_and(|state| state.writing.is_some())
+        self.superblock_state.as_ref().is_some_and(|state| state.unsynced_copy_position.is_some())
     }
 
     /// Writes the next superblock copy, if there is a change and the previous copy is durable.
     pub(super) fn update_superblock(&mut self) {
         let synced_to = self.synced_position();
         let Some(state) = &mut self.superblock_state else { return };
-        if let Some(position) = state.writing {
+        if let Some(position) = state.unsynced_copy_position {
             if synced_to < position {
                 return;
             }
-            state.writing = None;
+            state.unsynced_copy_position = None;
             state.stable_epoch = state.superblock.stable_epoch;
             // The other copy may still have the old version.
             if std::mem::replace(&mut state.version_synced, state.superblock.version)
@@ -147,12 +147,12 @@ impl Log {
         };
         state.superblock = superblock;
         self.position.advance(RECORD_ALIGN as u64);
-        state.writing = Some(self.position);
+        state.unsynced_copy_position = Some(self.position);
         if let Some(file) = &mut self.file {
             file.set_superblock(&superblock);
         }
         let range = superblock.copy_offset()..superblock.copy_offset() + SUPERBLOCK_BYTES as u64;
         self.mapping.bytes_mut(range.clone()).copy_from_slice(&superblock.to_bytes());
-        self.mark_written(range);
+        self.mark_dirty(range);
     }
 }

@@ -1,7 +1,7 @@
 //! The tail of a log, in a form that stays meaningful across restarts. A caller that remembers a
 //! durable tail can detect after a recovery that the pool is an older copy.
 
-use super::{AppendLane, Log};
+use super::{AppendTarget, Log};
 
 /// Identifies the record that was appended last.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -37,12 +37,12 @@ impl Log {
     /// appending.
     #[inline]
     pub fn tail(&self) -> Option<LogTail> {
-        let open = &self.lanes[AppendLane::Appended as usize];
+        let open = &self.append_cursors[AppendTarget::Appended as usize];
         if open.is_closed() {
             return None;
         }
         let extent = self.extents.get(open.extent);
-        let version = extent.version_base + extent.records - 1;
+        let version = extent.version_base + extent.record_count - 1;
         Some(LogTail { sequence: extent.sequence, version })
     }
 

@@ -15,7 +15,7 @@
 //! An extent whose only live records are obsolete tombstones is freed without a walk
 //! ([`Log::free_obsolete_tombstones`]).
 
-use super::{AppendLane, Log, RecordSlot};
+use super::{AppendTarget, Log, RecordLocation};
 use crate::extent::{Extent, ExtentId};
 use crate::offset::PoolOffset;
 use crate::record::RecordKind;
@@ -26,7 +26,7 @@ impl Log {
     pub fn tombstone_floor(&self, except: ExtentId) -> u64 {
         let others = self.extents.iter().filter(|(id, _)| *id != except);
         others
-            .map(|(_, extent)| extent.first_death)
+            .map(|(_, extent)| extent.first_death_version)
             .min()
             .unwrap_or(u64::MAX)
             .min(self.first_death_of_freed())
@@ -34,11 +34,11 @@ impl Log {
 
     /// The sealed extent with the earliest first death. It must be compacted before more tombstones
     /// can be dropped.
-    pub fn floor_holder(&self) -> Option<ExtentId> {
-        let earliest = |(_, extent): &(ExtentId, &Extent)| extent.first_death;
+    pub fn extent_blocking_tombstones(&self) -> Option<ExtentId> {
+        let earliest = |(_, extent): &(ExtentId, &Extent)| extent.first_death_version;
         let (id, extent) = self.extents.iter().min_by_key(earliest)?;
-        let has_dead = extent.first_death != u64::MAX;
-        (has_dead && self.may_compact(extent)).then_some(id)
+        let has_dead = extent.first_death_version != u64::MAX;
+        (has_dead && self.is_sealed_and_durable(extent)).then_some(id)
     }
 
     /// Drops a tombstone that a walk found to be obsolete.
@@ -48,17 +48,22 @@ impl Log {
     pub fn drop_tombstone(&mut self, offset: PoolOffset) {
         let record = self.read(offset);
         assert_eq!(record.kind(), RecordKind::Tombstone);
-        let len = record.bytes_on_medium() as u64;
+        let len = record.stored_bytes() as u64;
         self.uncount_tombstone(offset, len);
-        self.kill_bytes(offset, len);
+        self.mark_dead_with_len(offset, len);
     }
 
-    /// Accounts for a tombstone of `len` bytes that was appended or moved to `slot`.
-    pub(super) fn count_tombstone(&mut self, slot: &RecordSlot, len: usize, version: Option<u64>) {
-        let id = self.extent_of(slot.offset);
+    /// Accounts for a tombstone of `len` bytes that was appended or moved to `location`.
+    pub(super) fn count_tombstone(
+        &mut self,
+        location: &RecordLocation,
+        len: usize,
+        version: Option<u64>,
+    ) {
+        let id = self.extent_of(location.offset);
         let extent = self.extents.get_mut(id);
-        let version = version.unwrap_or(extent.version_base + extent.records - 1);
-        extent.tombstones += len as u64;
+        let version = version.unwrap_or(extent.version_base + extent.record_count - 1);
+        extent.tombstone_bytes += len as u64;
         extent.tombstone_version_max = extent.tombstone_version_max.max(version);
         self.bytes_tombstones += len as u64;
     }
@@ -66,7 +71,7 @@ impl Log {
     /// Accounts for a tombstone that was dropped or moved away from `offset`.
     pub(super) fn uncount_tombstone(&mut self, offset: PoolOffset, len: u64) {
         let id = self.extent_of(offset);
-        self.extents.get_mut(id).tombstones -= len;
+        self.extents.get_mut(id).tombstone_bytes -= len;
         self.bytes_tombstones -= len;
     }
 
@@ -77,19 +82,19 @@ impl Log {
     }
 
     fn free_obsolete_once(&mut self) -> bool {
-        let floors = self.floors();
+        let floors = self.tombstone_floors();
         let is_obsolete = |(id, extent): &(ExtentId, &Extent)| {
-            extent.live > 0
-                && extent.live == extent.tombstones
-                && self.may_compact(extent)
+            extent.live_bytes > 0
+                && extent.live_bytes == extent.tombstone_bytes
+                && self.is_sealed_and_durable(extent)
                 && extent.tombstone_version_max < floors.excluding(*id)
         };
         let obsolete: Vec<ExtentId> =
             self.extents.iter().filter(is_obsolete).map(|(id, _)| id).collect();
         for id in &obsolete {
             let extent = self.extents.get_mut(*id);
-            let bytes = std::mem::take(&mut extent.live);
-            extent.tombstones = 0;
+            let bytes = std::mem::take(&mut extent.live_bytes);
+            extent.tombstone_bytes = 0;
             self.bytes_live -= bytes;
             self.bytes_tombstones -= bytes;
             self.free_extent(*id);
@@ -102,30 +107,33 @@ impl Log {
     /// # Panics
     /// Within an atomic group of records.
     pub fn seal_tombstone_only(&mut self) {
-        assert!(self.group.is_none(), "not allowed within a group");
-        for lane in [AppendLane::Appended, AppendLane::Compacted] {
-            let cursor = &self.lanes[lane as usize];
+        assert!(self.open_group.is_none(), "not allowed within a group");
+        for target in [AppendTarget::Appended, AppendTarget::Compacted] {
+            let cursor = &self.append_cursors[target as usize];
             let extent = (!cursor.is_closed()).then(|| self.extents.get(cursor.extent));
-            if extent.is_some_and(|extent| extent.used > 0 && extent.live == extent.tombstones) {
-                self.seal_extent(lane);
+            if extent.is_some_and(|extent| {
+                extent.used_bytes > 0 && extent.live_bytes == extent.tombstone_bytes
+            }) {
+                self.seal_extent(target);
             }
         }
     }
 
     /// Accounts for the death of a record.
     #[inline]
-    pub(super) fn record_death(&mut self, offset: PoolOffset) {
-        self.mark_dead(offset);
+    pub(super) fn account_death(&mut self, offset: PoolOffset) {
+        self.set_dead_bits(offset);
         let id = self.extent_of(offset);
-        if self.extents.get(id).first_death == u64::MAX && needs_tombstone(self.read(offset).kind())
+        if self.extents.get(id).first_death_version == u64::MAX
+            && needs_tombstone(self.read(offset).kind())
         {
-            self.extents.get_mut(id).first_death = self.latest_version();
+            self.extents.get_mut(id).first_death_version = self.latest_version();
         }
     }
 
     /// Accounts for a record that recovery found dead.
-    pub(super) fn record_recovered_death(&mut self, offset: PoolOffset) {
-        self.mark_dead(offset);
+    pub(super) fn account_recovered_death(&mut self, offset: PoolOffset) {
+        self.set_dead_bits(offset);
         let record = self.read(offset);
         if !needs_tombstone(record.kind()) {
             return;
@@ -133,31 +141,32 @@ impl Log {
         let version = record.version();
         let id = self.extent_of(offset);
         let extent = self.extents.get_mut(id);
-        extent.first_death = extent.first_death.min(version.unwrap_or(extent.version_base));
+        extent.first_death_version =
+            extent.first_death_version.min(version.unwrap_or(extent.version_base));
     }
 
     /// The version of the record appended last.
     fn latest_version(&self) -> u64 {
-        let open = &self.lanes[AppendLane::Appended as usize];
+        let open = &self.append_cursors[AppendTarget::Appended as usize];
         let next = if open.is_closed() {
             self.next_version
         } else {
             let extent = self.extents.get(open.extent);
-            extent.version_base + extent.records
+            extent.version_base + extent.record_count
         };
         next - 1
     }
 
     /// The two lowest first deaths of all extents, with the extent of the lower one. This gives the
     /// floor for every extent at once.
-    pub(super) fn floors(&self) -> TombstoneFloors {
+    pub(super) fn tombstone_floors(&self) -> TombstoneFloors {
         let mut floors =
             TombstoneFloors { holder: None, lowest: self.first_death_of_freed(), second: u64::MAX };
         if self.bytes_tombstones == 0 {
             return floors;
         }
         for (id, extent) in self.extents.iter() {
-            let version = extent.first_death;
+            let version = extent.first_death_version;
             if version < floors.lowest {
                 floors =
                     TombstoneFloors { holder: Some(id), lowest: version, second: floors.lowest };
@@ -169,7 +178,7 @@ impl Log {
     }
 }
 
-/// See [`Log::floors`].
+/// See [`Log::tombstone_floors`].
 #[derive(Clone, Copy)]
 pub(super) struct TombstoneFloors {
     holder: Option<ExtentId>,
@@ -181,9 +190,12 @@ impl TombstoneFloors {
     /// The bytes of an extent that a walk would find dead: dead records, plus its tombstones if all
     /// of them are obsolete.
     pub(super) fn bytes_dead(&self, id: ExtentId, extent: &Extent) -> u64 {
-        let droppable =
-            if extent.tombstone_version_max < self.excluding(id) { extent.tombstones } else { 0 };
-        extent.used - extent.live + droppable
+        let droppable = if extent.tombstone_version_max < self.excluding(id) {
+            extent.tombstone_bytes
+        } else {
+            0
+        };
+        extent.used_bytes - extent.live_bytes + droppable
     }
 
     /// The earliest first death in any other extent.
@@ -205,7 +217,7 @@ mod tests {
 
     fn log() -> Log {
         Log::anonymous(LogConfig {
-            replayed: true,
+            is_recoverable: true,
             extent_bytes: 64 << 10,
             ..LogConfig::new(1, 4 << 20)
         })
@@ -240,9 +252,9 @@ mod tests {
         let version =
             log.records(tombstone).count() as u64 - 1 + log.extent(tombstone).version_base;
         assert!(log.tombstone_floor(tombstone) <= version);
-        assert_eq!(log.floor_holder(), Some(old));
+        assert_eq!(log.extent_blocking_tombstones(), Some(old));
         for offset in &offsets[1..offsets.len() - 1] {
-            log.kill(*offset);
+            log.mark_dead(*offset);
         }
         assert_eq!(log.tombstone_floor(tombstone), u64::MAX);
         assert_eq!(log.usage().bytes_tombstones, 16);
@@ -262,7 +274,7 @@ mod tests {
         }
         fill_extent(&mut log, b"other");
         let victim = log.pick_victim(CompactionPolicy::Greedy, 50).expect("tombstones may go");
-        let (limit, mut walk) = (log.tombstone_floor(victim), log.walk(victim));
+        let (limit, mut walk) = (log.tombstone_floor(victim), log.start_walk(victim));
         while let Some(found) = log.walk_next(&mut walk) {
             let (offset, version, kind) = (found.offset, found.version, found.record.kind());
             if kind == RecordKind::Tombstone {
@@ -270,7 +282,7 @@ mod tests {
                 log.drop_tombstone(offset);
             }
         }
-        assert_eq!(log.extent(victim).tombstones, 0);
+        assert_eq!(log.extent(victim).tombstone_bytes, 0);
     }
 
     #[test]

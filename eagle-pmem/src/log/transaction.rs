@@ -11,7 +11,7 @@
 //!   surveys it.
 //!
 //! The node determines which transactions are stable, and reports it with
-//! [`Log::set_stable_epoch`]. The log first writes that to the superblock.
+//! [`Log::set_all_shards_durable_epoch`]. The log first writes that to the superblock.
 
 use super::Log;
 use crate::layout::record_bytes_max;
@@ -66,14 +66,14 @@ impl Log {
     /// # Panics
     /// If no group is open, or it is nested. Also as [`Log::append`]; holding [`mark_bytes_max`] is
     /// enough.
-    pub fn end_group_with(&mut self, mark: &TransactionMark) {
-        let group = self.group.filter(|group| group.nested == 0);
+    pub fn end_transaction_group(&mut self, mark: &TransactionMark) {
+        let group = self.open_group.filter(|group| group.nested_depth == 0);
         let group = group.expect("a transaction piece is an outermost group");
-        let is_empty = group.first.is_none();
+        let is_empty = group.first_record.is_none();
         if !is_empty || matches!(mark.step, TransactionStep::Prepare(_)) {
             let offset = self.append_mark(mark);
             let (position, sequence) =
-                group.first.unwrap_or((group.position, self.sequence_of(offset)));
+                group.first_record.unwrap_or((group.start_position, self.sequence_of(offset)));
             self.add_unstable(UnstableStart { position, sequence, epoch: mark.id.epoch });
         }
         self.end_group();
@@ -82,9 +82,9 @@ impl Log {
     /// Appends the Commit record, after which other clients may see a transaction.
     ///
     /// # Panics
-    /// Within a group. As [`Log::end_group_with`].
-    pub fn append_commit(&mut self, transaction: TransactionId) {
-        assert!(self.group.is_none(), "a transaction is committed after its pieces");
+    /// Within a group. As [`Log::end_transaction_group`].
+    pub fn append_transaction_commit(&mut self, transaction: TransactionId) {
+        assert!(self.open_group.is_none(), "a transaction is committed after its pieces");
         let position = self.position;
         let offset =
             self.append_mark(&TransactionMark { id: transaction, step: TransactionStep::Commit });
@@ -94,22 +94,22 @@ impl Log {
 
     /// Whether anything was appended to the current group.
     pub fn group_has_records(&self) -> bool {
-        self.group.is_some_and(|group| group.first.is_some())
+        self.open_group.is_some_and(|group| group.first_record.is_some())
     }
 
     /// Whether freed extents are waiting for transactions to become stable.
     pub fn waits_for_transactions(&self) -> bool {
-        self.sync.as_ref().is_some_and(|sync| sync.freed.waits_for_transactions())
+        self.durability.as_ref().is_some_and(|sync| sync.freed_extents.waits_for_transactions())
     }
 
     /// Whether everything before a position is stable.
-    pub fn is_stable(&self, position: LogPosition) -> bool {
-        self.unstable.first().is_none_or(|start| start.position >= position)
+    pub fn is_safe_from_rollback(&self, position: LogPosition) -> bool {
+        self.unstable_transactions.first().is_none_or(|start| start.position >= position)
     }
 
     /// Whether there are records of transactions that are not known to be stable.
     pub fn has_unstable_transactions(&self) -> bool {
-        self.unstable.first().is_some()
+        self.unstable_transactions.first().is_some()
     }
 
     /// Registers the transaction records that recovery found, starting in this extent.
@@ -119,10 +119,10 @@ impl Log {
 
     /// Called once the superblock durably says that transactions of lower epochs are stable.
     pub(super) fn mark_stable(&mut self, epoch: u64) {
-        let before = self.unstable.starts.len();
-        self.unstable.drop_stable(epoch);
+        let before = self.unstable_transactions.starts.len();
+        self.unstable_transactions.drop_stable(epoch);
         self.update_stable_position();
-        if self.unstable.starts.len() < before && self.bytes_dead_unstable() > 0 {
+        if self.unstable_transactions.starts.len() < before && self.bytes_dead_unstable() > 0 {
             self.recount_pending_dead();
         }
     }
@@ -131,31 +131,31 @@ impl Log {
     /// transaction.
     #[inline]
     pub(super) fn is_before_unstable(&self, sequence: u64) -> bool {
-        self.unstable.first().is_none_or(|start| sequence < start.sequence)
+        self.unstable_transactions.first().is_none_or(|start| sequence < start.sequence)
     }
 
     /// The sync progress, limited to the stable part of the log.
     pub(super) fn synced_and_stable(&self) -> SyncPoint {
-        let synced = self.sync.as_ref().map_or(SyncPoint::default(), |sync| sync.synced);
-        match self.unstable.first() {
+        let synced = self.durability.as_ref().map_or(SyncPoint::default(), |sync| sync.synced);
+        match self.unstable_transactions.first() {
             Some(start) if start.sequence < synced.durable_before() => {
-                SyncPoint { open: [(start.sequence, 0), synced.open[1]], ..synced }
+                SyncPoint { open_extents: [(start.sequence, 0), synced.open_extents[1]], ..synced }
             }
             _ => synced,
         }
     }
 
     fn add_unstable(&mut self, start: UnstableStart) {
-        if self.sync.is_some() {
-            self.unstable.add(start);
+        if self.durability.is_some() {
+            self.unstable_transactions.add(start);
             self.update_stable_position();
         }
     }
 
     fn update_stable_position(&mut self) {
-        let stable_to = self.unstable.first().map(|start| start.position);
-        if let Some(sync) = &mut self.sync {
-            sync.freed.stable_to = stable_to;
+        let stable_to = self.unstable_transactions.first().map(|start| start.position);
+        if let Some(sync) = &mut self.durability {
+            sync.freed_extents.transactions_stable_to = stable_to;
         }
     }
 
@@ -179,7 +179,7 @@ impl Log {
         ));
         let (offset, len) = (self.append(parts), parts.bytes() as u64);
         let id = self.extent_of(offset);
-        self.extents.get_mut(id).live -= len;
+        self.extents.get_mut(id).live_bytes -= len;
         self.bytes_live -= len;
         offset
     }

@@ -10,7 +10,7 @@ use crate::offset::CollectionId;
 pub const EXPIRY_MS_MAX: u64 = (1 << 48) - 1;
 
 /// The maximum length of a record's key or value, in bytes.
-pub(crate) const PART_BYTES_MAX: usize = 1 << 30;
+pub(crate) const KEY_OR_VALUE_BYTES_MAX: usize = 1 << 30;
 
 /// The contents of a record to be written.
 #[derive(Clone, Copy, Debug)]
@@ -70,13 +70,13 @@ impl RecordLayout {
         let long = key_len > usize::from(u8::MAX) || value_len > usize::from(u16::MAX);
         let flag = |set: bool, flag: u8| if set { flag } else { 0 };
         let flags = flag(parts.expiry.is_some(), header::EXPIRY)
-            | flag(long, header::LONG)
+            | flag(long, header::LONG_LENGTHS)
             | flag(parts.db != 0, header::DB)
             | flag(parts.id.is_some(), header::ID)
             | flag(version.is_some(), header::VERSION);
         if long {
             assert!(
-                key_len <= PART_BYTES_MAX && value_len <= PART_BYTES_MAX,
+                key_len <= KEY_OR_VALUE_BYTES_MAX && value_len <= KEY_OR_VALUE_BYTES_MAX,
                 "a record's key and value are at most 1 GiB"
             );
         }
@@ -96,7 +96,7 @@ impl RecordLayout {
         bytes[header::KIND] = parts.kind as u8;
         bytes[header::FLAGS] = flags;
         bytes[header::TAG] = parts.tag;
-        let long = flags & header::LONG != 0;
+        let long = flags & header::LONG_LENGTHS != 0;
         bytes[header::KEY_LEN] = if long { 0 } else { self.key_len as u8 };
         let value_len = if long { 0 } else { self.value_len as u16 };
         bytes[header::VALUE_LEN..header::BYTES].copy_from_slice(&value_len.to_le_bytes());
@@ -116,9 +116,9 @@ impl RecordLayout {
             assert!(expiry <= EXPIRY_MS_MAX, "an expiry has 48 bits");
             put(header::BYTES, expiry, header::EXPIRY_BYTES);
         }
-        if flags & header::LONG != 0 {
-            put(header::long_at(flags), self.key_len as u64, 4);
-            put(header::long_at(flags) + 4, self.value_len as u64, 4);
+        if flags & header::LONG_LENGTHS != 0 {
+            put(header::long_lengths_at(flags), self.key_len as u64, 4);
+            put(header::long_lengths_at(flags) + 4, self.value_len as u64, 4);
         }
         if parts.db != 0 {
             put(header::db_at(flags), u64::from(parts.db), header::DB_BYTES);

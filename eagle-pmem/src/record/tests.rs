@@ -21,7 +21,7 @@ fn encode(parts: &RecordParts<'_>, version: Option<u64>) -> Vec<u8> {
     let mut bytes = vec![0xEE; shape.len];
     let value: Vec<u8> = parts.value.concat();
     shape.write(parts, &mut bytes).copy_from_slice(&value);
-    let crc = RecordHasher::new().checksum(&bytes[header::KIND..], SEED.at(OFFSET));
+    let crc = RecordHasher::new().checksum(&bytes[header::KIND..], SEED.for_record_at(OFFSET));
     bytes[..header::KIND].copy_from_slice(&crc.to_le_bytes());
     bytes
 }
@@ -63,15 +63,15 @@ fn written_records_are_read_back() {
         }
         let parsed = Record::parse(&bytes, SEED, OFFSET).expect("a record");
         // SAFETY: the bytes are a record.
-        let trusted = unsafe { Record::trusted(bytes.as_ptr(), bytes.len()) };
+        let trusted = unsafe { Record::from_ptr_unchecked(bytes.as_ptr(), bytes.len()) };
         for record in [parsed, trusted] {
             assert_eq!(record.kind(), parts.kind);
             assert_eq!((record.tag(), record.db()), (parts.tag, parts.db));
             assert_eq!((record.expiry(), record.id()), (parts.expiry, parts.id));
             assert_eq!(record.version(), version);
-            assert!(!record.more_follows());
+            assert!(!record.has_more_in_group());
             assert!(record.key() == key && record.value() == value);
-            assert_eq!(record.bytes_on_medium(), bytes.len());
+            assert_eq!(record.stored_bytes(), bytes.len());
         }
     }
 }

@@ -20,33 +20,33 @@ use crate::offset::LogPosition;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum FreeStep {
     /// The records that superseded its own must be written, up to a position.
-    Superseded,
+    AwaitWrite,
     /// Its memory must be released.
-    Releasing,
+    ReleaseMemory,
     /// All of that must be synced, by a sync with a higher number.
-    Released,
+    AwaitSync,
     /// A body extent: the header of its run's head must become durably invalid.
-    Body,
+    AwaitRunHead,
     /// Its header must be invalidated.
-    Invalid,
+    InvalidateHeader,
     /// The invalidation must be written, up to a position.
-    Invalidating,
+    AwaitHeaderWrite,
     /// The invalidation must be synced, by a sync with a higher number.
-    Invalidated,
+    AwaitHeaderSync,
     /// A durably invalid head: the bodies of its run must become so too.
-    Head,
+    AwaitRunBodies,
 }
 
-const STEPS: usize = FreeStep::Head as usize + 1;
+const STEPS: usize = FreeStep::AwaitRunBodies as usize + 1;
 
 /// A freed extent.
 #[derive(Clone, Copy, Debug)]
 struct FreedExtent {
     index: u32,
     /// For a body extent, the head of its run.
-    body_of: Option<u32>,
+    run_head: Option<u32>,
     /// A lower bound on the log's version when any of its records died.
-    first_death: u64,
+    first_death_version: u64,
     /// The log's position when it was freed.
     freed_at: LogPosition,
     /// The position or sync number that its step waits for; 0 if it waits for something else.
@@ -58,12 +58,12 @@ struct FreedExtent {
 pub(crate) struct FreedExtents {
     /// One queue per step.
     steps: [VecDeque<FreedExtent>; STEPS],
-    /// The bytes already released of the first extent in [`FreeStep::Releasing`].
-    released: u64,
+    /// The bytes already released of the first extent in [`FreeStep::ReleaseMemory`].
+    partly_released_bytes: u64,
     /// Extents that stay resident during these steps, and afterwards.
     resident: Vec<u32>,
     /// Transactions are *stable* (durable on all shards) up to here; `None` if all are.
-    pub(crate) stable_to: Option<LogPosition>,
+    pub(crate) transactions_stable_to: Option<LogPosition>,
 }
 
 impl FreedExtents {
@@ -83,28 +83,29 @@ impl FreedExtents {
 
     /// Queues a freed extent. `position` is beyond the records that superseded its own, and beyond
     /// every commit started so far.
-    pub(crate) fn free(
+    pub(crate) fn enqueue(
         &mut self,
         index: u32,
-        body_of: Option<u32>,
-        first_death: u64,
+        run_head: Option<u32>,
+        first_death_version: u64,
         position: LogPosition,
     ) {
-        let extent = FreedExtent { index, body_of, first_death, freed_at: position, until: 0 };
-        self.push(FreeStep::Superseded, position.raw(), extent);
+        let extent =
+            FreedExtent { index, run_head, first_death_version, freed_at: position, until: 0 };
+        self.push(FreeStep::AwaitWrite, position.raw(), extent);
     }
 
     /// Records that the commit up to `position` is written. `syncs` is the number of syncs started.
     pub(crate) fn on_written(&mut self, position: LogPosition, syncs: u64) {
         while let Some(extent) =
-            self.take_due(FreeStep::Superseded, |until| until <= position.raw())
+            self.take_due(FreeStep::AwaitWrite, |until| until <= position.raw())
         {
-            self.push(FreeStep::Releasing, 0, extent);
+            self.push(FreeStep::ReleaseMemory, 0, extent);
         }
         while let Some(extent) =
-            self.take_due(FreeStep::Invalidating, |until| until <= position.raw())
+            self.take_due(FreeStep::AwaitHeaderWrite, |until| until <= position.raw())
         {
-            self.push(FreeStep::Invalidated, syncs, extent);
+            self.push(FreeStep::AwaitHeaderSync, syncs, extent);
         }
     }
 
@@ -112,41 +113,49 @@ impl FreedExtents {
     /// now.
     pub(crate) fn on_synced(&mut self, number: u64) -> Vec<u32> {
         while !self.waits_for_transactions()
-            && let Some(extent) = self.take_due(FreeStep::Released, |until| until < number)
+            && let Some(extent) = self.take_due(FreeStep::AwaitSync, |until| until < number)
         {
             self.push(
-                if extent.body_of.is_none() { FreeStep::Invalid } else { FreeStep::Body },
+                if extent.run_head.is_none() {
+                    FreeStep::InvalidateHeader
+                } else {
+                    FreeStep::AwaitRunHead
+                },
                 0,
                 extent,
             );
         }
-        let mut clean = Vec::new();
-        while let Some(extent) = self.take_due(FreeStep::Invalidated, |until| until < number) {
-            if extent.body_of.is_none() && self.has_body_of(extent.index) {
-                self.push(FreeStep::Head, 0, extent);
+        let mut reusable = Vec::new();
+        while let Some(extent) = self.take_due(FreeStep::AwaitHeaderSync, |until| until < number) {
+            if extent.run_head.is_none() && self.has_body_of(extent.index) {
+                self.push(FreeStep::AwaitRunBodies, 0, extent);
             } else {
-                clean.push(extent.index);
+                reusable.push(extent.index);
             }
         }
-        for body in std::mem::take(&mut self.steps[FreeStep::Body as usize]) {
-            let is_next = self.steps[FreeStep::Head as usize]
+        for body in std::mem::take(&mut self.steps[FreeStep::AwaitRunHead as usize]) {
+            let is_next = self.steps[FreeStep::AwaitRunBodies as usize]
                 .iter()
-                .any(|head| body.body_of == Some(head.index));
-            self.push(if is_next { FreeStep::Invalid } else { FreeStep::Body }, 0, body);
+                .any(|head| body.run_head == Some(head.index));
+            self.push(
+                if is_next { FreeStep::InvalidateHeader } else { FreeStep::AwaitRunHead },
+                0,
+                body,
+            );
         }
-        for head in std::mem::take(&mut self.steps[FreeStep::Head as usize]) {
+        for head in std::mem::take(&mut self.steps[FreeStep::AwaitRunBodies as usize]) {
             if self.has_body_of(head.index) {
-                self.push(FreeStep::Head, 0, head);
+                self.push(FreeStep::AwaitRunBodies, 0, head);
             } else {
-                clean.push(head.index);
+                reusable.push(head.index);
             }
         }
-        clean
+        reusable
     }
 
     /// Whether a body of the run with this head is not reusable yet.
     fn has_body_of(&self, head: u32) -> bool {
-        self.steps.iter().flatten().any(|extent| extent.body_of == Some(head))
+        self.steps.iter().flatten().any(|extent| extent.run_head == Some(head))
     }
 
     /// The next range of memory to release: an extent and at most `bytes_max` of it. `syncs` is the
@@ -157,28 +166,30 @@ impl FreedExtents {
         bytes_max: u64,
         syncs: u64,
     ) -> Option<(u32, Range<u64>)> {
-        let extent = *self.first(FreeStep::Releasing)?;
-        let start = self.released;
-        self.released = extent_bytes.min(start + bytes_max);
-        let range = start..self.released;
-        if self.released == extent_bytes {
-            self.released = 0;
-            self.steps[FreeStep::Releasing as usize].pop_front();
-            self.push(FreeStep::Released, syncs, extent);
+        let extent = *self.first(FreeStep::ReleaseMemory)?;
+        let start = self.partly_released_bytes;
+        self.partly_released_bytes = extent_bytes.min(start + bytes_max);
+        let range = start..self.partly_released_bytes;
+        if self.partly_released_bytes == extent_bytes {
+            self.partly_released_bytes = 0;
+            self.steps[FreeStep::ReleaseMemory as usize].pop_front();
+            self.push(FreeStep::AwaitSync, syncs, extent);
         }
         Some((extent.index, range))
     }
 
     /// The next extent to release, unless its release has already started.
     pub(crate) fn next_unreleased(&self) -> Option<u32> {
-        self.first(FreeStep::Releasing).filter(|_| self.released == 0).map(|extent| extent.index)
+        self.first(FreeStep::ReleaseMemory)
+            .filter(|_| self.partly_released_bytes == 0)
+            .map(|extent| extent.index)
     }
 
     /// Keeps that extent resident instead.
     pub(crate) fn keep_next_resident(&mut self, syncs: u64) {
-        if let Some(extent) = self.take_due(FreeStep::Releasing, |_| true) {
+        if let Some(extent) = self.take_due(FreeStep::ReleaseMemory, |_| true) {
             self.resident.push(extent.index);
-            self.push(FreeStep::Released, syncs, extent);
+            self.push(FreeStep::AwaitSync, syncs, extent);
         }
     }
 
@@ -199,19 +210,19 @@ impl FreedExtents {
         &mut self,
         position: impl FnOnce() -> LogPosition,
     ) -> Vec<(u32, bool)> {
-        if !self.has_to_invalidate() {
+        if !self.has_headers_to_invalidate() {
             return Vec::new();
         }
         let (position, mut indices) = (position().raw(), Vec::new());
-        while let Some(extent) = self.take_due(FreeStep::Invalid, |_| true) {
-            indices.push((extent.index, extent.body_of.is_some()));
-            self.push(FreeStep::Invalidating, position, extent);
+        while let Some(extent) = self.take_due(FreeStep::InvalidateHeader, |_| true) {
+            indices.push((extent.index, extent.run_head.is_some()));
+            self.push(FreeStep::AwaitHeaderWrite, position, extent);
         }
         indices
     }
 
-    pub(crate) fn has_to_invalidate(&self) -> bool {
-        self.first(FreeStep::Invalid).is_some()
+    pub(crate) fn has_headers_to_invalidate(&self) -> bool {
+        self.first(FreeStep::InvalidateHeader).is_some()
     }
 
     /// Whether no freed extent is waiting.
@@ -221,31 +232,32 @@ impl FreedExtents {
 
     /// Whether any extent is waiting for a sync.
     pub(crate) fn wants_sync(&self) -> bool {
-        self.first(FreeStep::Released).is_some() && !self.waits_for_transactions()
-            || self.first(FreeStep::Invalidated).is_some()
+        self.first(FreeStep::AwaitSync).is_some() && !self.waits_for_transactions()
+            || self.first(FreeStep::AwaitHeaderSync).is_some()
     }
 
     /// Whether the first extent that could advance is waiting for transactions to become stable.
     pub(crate) fn waits_for_transactions(&self) -> bool {
-        let first = self.first(FreeStep::Released);
-        first
-            .is_some_and(|extent| self.stable_to.is_some_and(|position| position < extent.freed_at))
+        let first = self.first(FreeStep::AwaitSync);
+        first.is_some_and(|extent| {
+            self.transactions_stable_to.is_some_and(|position| position < extent.freed_at)
+        })
     }
 
     /// The number of extents whose memory is not released yet.
-    pub(crate) fn unreleased(&self) -> usize {
-        self.steps[FreeStep::Superseded as usize].len()
-            + self.steps[FreeStep::Releasing as usize].len()
+    pub(crate) fn unreleased_count(&self) -> usize {
+        self.steps[FreeStep::AwaitWrite as usize].len()
+            + self.steps[FreeStep::ReleaseMemory as usize].len()
     }
 
     /// The bytes of those extents that are already released.
-    pub(crate) const fn released(&self) -> u64 {
-        self.released
+    pub(crate) const fn partly_released_bytes(&self) -> u64 {
+        self.partly_released_bytes
     }
 
-    /// The earliest `first_death` of the extents that recovery may still read.
-    pub(crate) fn first_death(&self) -> u64 {
-        let readable = self.steps[..FreeStep::Head as usize].iter().flatten();
-        readable.map(|extent| extent.first_death).min().unwrap_or(u64::MAX)
+    /// The earliest `first_death_version` of the extents that recovery may still read.
+    pub(crate) fn first_death_version(&self) -> u64 {
+        let readable = self.steps[..FreeStep::AwaitRunBodies as usize].iter().flatten();
+        readable.map(|extent| extent.first_death_version).min().unwrap_or(u64::MAX)
     }
 }

@@ -23,20 +23,20 @@ pub(super) fn multibulk(
     if argc == 0 || argc > limits.args_max || argc > (bytes.len() - at) / BULK_WIRE_LEN_MIN {
         return None;
     }
-    let first = out.begin();
+    let first = out.start_request();
     let ranges = out.ranges_mut();
     ranges.reserve(argc);
     for _ in 0..argc {
         let arg = parse_header(bytes, at, b'$')
             .filter(|&(len, data)| len <= limits.bulk_len_max && data + len + 2 <= bytes.len());
         let Some((len, data)) = arg else {
-            out.abandon(first);
+            out.abandon_request(first);
             return None;
         };
         ranges.push(ArgRange { start: data as u32, end: (data + len) as u32 });
         at = data + len + 2;
     }
-    out.finish(first, at as u32);
+    out.finish_request(first, at as u32);
     Some(at)
 }
 

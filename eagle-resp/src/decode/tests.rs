@@ -266,10 +266,14 @@ fn a_byte_at_a_time_takes_linear_time() {
         let decoded =
             decoder.decode(&mut bytes[..end], 0, &DecodeLimits::default(), 1, &mut requests);
         assert_eq!(decoded.consumed, if end < 700_009 { 0 } else { end });
-        assert!(decoder.memory() <= 32 + 3 * end, "{} bytes after {end}", decoder.memory());
+        assert!(
+            decoder.memory_bytes() <= 32 + 3 * end,
+            "{} bytes after {end}",
+            decoder.memory_bytes()
+        );
     }
     assert_eq!(requests.args(0, &bytes).len(), 100_000);
-    assert!(decoder.is_idle() && decoder.memory() <= 128);
+    assert!(decoder.is_idle() && decoder.memory_bytes() <= 128);
 }
 
 #[test]
@@ -279,8 +283,8 @@ fn a_length_allocates_nothing() {
     let mut requests = ArgsBatch::new();
     let mut bytes = b"*1048576\r\n$536870912\r\nx".to_vec();
     let decoded = decoder.decode(&mut bytes, 0, &DecodeLimits::default(), 1, &mut requests);
-    assert_eq!(decoded, DecodeResult { consumed: 0, need: 536_870_912 + 1, error: None });
-    assert!(decoder.memory() <= 64 && requests.memory() == 0);
+    assert_eq!(decoded, DecodeResult { consumed: 0, bytes_needed: 536_870_912 + 1, error: None });
+    assert!(decoder.memory_bytes() <= 64 && requests.memory_bytes() == 0);
 }
 
 #[test]
@@ -297,7 +301,7 @@ fn the_missing_bytes_are_reported() {
                     1,
                     &mut ArgsBatch::new(),
                 )
-                .need
+                .bytes_needed
         })
         .collect();
     assert_eq!(needs, [0, 0, 0, 0, 0, 0, 0, 0, 5, 4, 3, 2, 1, 0, 0, 0, 0, 7, 6, 5, 4, 3, 2, 1]);
@@ -315,7 +319,7 @@ fn unescaped_lines_are_restored_from_a_position_on() {
     assert_eq!((batch.len(), decoded.error), (3, Some(ProtocolError::UnbalancedQuotes)));
     assert_eq!(bytes[decoded.consumed..], sent[decoded.consumed..]);
     let done = batch.end(0);
-    batch.restore(done, &mut bytes);
+    batch.restore_inline_bytes(done, &mut bytes);
     assert_eq!(bytes[done..], sent[done..]);
     assert_ne!(bytes[..done], sent[..done], "executed requests are not restored");
     let mut again = ArgsBatch::new();

@@ -7,7 +7,7 @@
 use eagle_resp::{Args, number};
 
 use super::compare::{ConditionOp, ValueCondition};
-pub use crate::call::is;
+pub use crate::call::is_keyword;
 use crate::{
     call::{DbId, UnixMs},
     error::Error,
@@ -19,15 +19,15 @@ pub fn integer(arg: &[u8]) -> Result<i64, Error> {
     number::parse_i64(arg).ok_or(Error::NotInteger)
 }
 
-/// A 32-bit integer, where Redis uses an `int`.
-pub fn int(arg: &[u8]) -> Result<i32, Error> {
+/// A 32-bit integer, where Redis uses an `integer_i32`.
+pub fn integer_i32(arg: &[u8]) -> Result<i32, Error> {
     const RANGE: &str = "ERR value is out of range, value must between -2147483648 and 2147483647";
-    i32::try_from(integer(arg)?).map_err(|_| Error::Line(RANGE))
+    i32::try_from(integer(arg)?).map_err(|_| Error::Message(RANGE))
 }
 
 /// Parses a database index, which must be below `count`.
 pub fn database(arg: &[u8], count: u16) -> Result<DbId, Error> {
-    let index = u16::try_from(int(arg)?).map_err(|_| Error::DbOutOfRange)?;
+    let index = u16::try_from(integer_i32(arg)?).map_err(|_| Error::DbOutOfRange)?;
     if index < count { Ok(DbId(index)) } else { Err(Error::DbOutOfRange) }
 }
 
@@ -96,7 +96,7 @@ impl ExpiryFormat {
     pub(crate) fn from_option(keyword: &[u8]) -> Option<Self> {
         let keywords =
             [("EX", Self::EX), ("PX", Self::PX), ("EXAT", Self::EXAT), ("PXAT", Self::PXAT)];
-        keywords.into_iter().find(|(known, _)| is(keyword, known)).map(|(_, format)| format)
+        keywords.into_iter().find(|(known, _)| is_keyword(keyword, known)).map(|(_, format)| format)
     }
 
     /// Converts `amount` to Unix milliseconds. `None` on 64-bit overflow.
@@ -186,13 +186,13 @@ impl<'a> SetCondition<'a> {
     ) -> Result<bool, Error> {
         let condition = match ConditionOp::parse(keyword) {
             Some(test) => Self::If(test.with_operand(options.value()?)),
-            None if is(keyword, "NX") => Self::IfAbsent,
-            None if is(keyword, "XX") => Self::IfPresent,
+            None if is_keyword(keyword, "NX") => Self::IfAbsent,
+            None if is_keyword(keyword, "XX") => Self::IfPresent,
             None => return Ok(false),
         };
         let is_same = match (*self, condition) {
             (Self::Always, _) => true,
-            (Self::If(before), Self::If(now)) => before.test == now.test,
+            (Self::If(before), Self::If(now)) => before.op == now.op,
             (before, now) => before == now,
         };
         *self = condition;
@@ -216,8 +216,8 @@ impl<'a> SetOptions<'a> {
                 continue;
             }
             match set.ttl {
-                _ if is(keyword, "GET") => set.get = true,
-                TtlOption::Unspecified | TtlOption::Keep if is(keyword, "KEEPTTL") => {
+                _ if is_keyword(keyword, "GET") => set.get = true,
+                TtlOption::Unspecified | TtlOption::Keep if is_keyword(keyword, "KEEPTTL") => {
                     set.ttl = TtlOption::Keep;
                 }
                 ttl => set.ttl = ttl.parse_expiry(keyword, &mut options)?,
@@ -232,7 +232,7 @@ pub(super) fn parse_getex_options(mut options: OptionParser<'_>) -> Result<TtlOp
     let mut ttl = TtlOption::Unspecified;
     while let Some(keyword) = options.next() {
         ttl = match ttl {
-            TtlOption::Unspecified | TtlOption::Persist if is(keyword, "PERSIST") => {
+            TtlOption::Unspecified | TtlOption::Persist if is_keyword(keyword, "PERSIST") => {
                 TtlOption::Persist
             }
             ttl => ttl.parse_expiry(keyword, &mut options)?,

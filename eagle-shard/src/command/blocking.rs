@@ -21,25 +21,28 @@ use crate::{
 };
 
 /// Spec defaults for list commands.
-const LIST: CommandSpec = CommandSpec {
+const LIST_DEFAULTS: CommandSpec = CommandSpec {
     categories: AclCategories::LIST,
     route: CommandRoute::Keys(MultiKeyPlan::BlockingPop),
     group: CommandGroup::List,
     ..CommandSpec::BLANK
 };
 /// Spec defaults for sorted set commands.
-const SORTED_SET: CommandSpec =
-    CommandSpec { categories: AclCategories::SORTEDSET, group: CommandGroup::SortedSet, ..LIST };
+const SORTED_SET_DEFAULTS: CommandSpec = CommandSpec {
+    categories: AclCategories::SORTEDSET,
+    group: CommandGroup::SortedSet,
+    ..LIST_DEFAULTS
+};
 
-pub(super) const ROWS: &[CommandSpec] = &[
+pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "blmove",
-        effect: ReplEffect::Renamed { name: "LMOVE", without: 5 },
+        repl_effect: ReplEffect::Renamed { name: "LMOVE", without: 5 },
         syntax: "source destination {wherefrom: LEFT | RIGHT} {whereto: LEFT | RIGHT} \
                  timeout:double",
         arity: 6,
-        flags: CommandFlags::GROW.union(CommandFlags::BLOCKING),
-        keys: &[KeySpec::one(1, KeyFlags::TAKE), KeySpec::one(2, KeyFlags::EXTEND)],
+        flags: CommandFlags::WRITE_DENYOOM.union(CommandFlags::BLOCKING),
+        keys: &[KeySpec::one(1, KeyFlags::RW_ACCESS_DELETE), KeySpec::one(2, KeyFlags::RW_INSERT)],
         since: "6.2.0",
         complexity: "O(1)",
         time_class: TimeClass::Constant,
@@ -48,17 +51,17 @@ pub(super) const ROWS: &[CommandSpec] = &[
                   was moved.",
         route: CommandRoute::Keys(MultiKeyPlan::BlockingMove),
         run: CommandRunner::Shard(blmove),
-        ..LIST
+        ..LIST_DEFAULTS
     },
     CommandSpec {
         name: "blmovem",
-        effect: ReplEffect::ItemsMoved,
+        repl_effect: ReplEffect::ItemsMoved,
         syntax: "source destination {wherefrom: LEFT | RIGHT} {whereto: LEFT | RIGHT} \
                  timeout:double [how-many: {selector: COUNT count | EXACTLY exactly:integer} \
                  {ordering: OBO | BULK}]",
         arity: -6,
-        flags: CommandFlags::GROW.union(CommandFlags::BLOCKING),
-        keys: &[KeySpec::one(1, KeyFlags::TAKE), KeySpec::one(2, KeyFlags::EXTEND)],
+        flags: CommandFlags::WRITE_DENYOOM.union(CommandFlags::BLOCKING),
+        keys: &[KeySpec::one(1, KeyFlags::RW_ACCESS_DELETE), KeySpec::one(2, KeyFlags::RW_INSERT)],
         since: "8.10.0",
         complexity: "O(N) where N is the number of elements moved.",
         summary: "Moves up to (or exactly) a number of elements from one list to another and \
@@ -66,60 +69,60 @@ pub(super) const ROWS: &[CommandSpec] = &[
                   source list if it becomes empty.",
         route: CommandRoute::Keys(MultiKeyPlan::BlockingMove),
         run: CommandRunner::Shard(blmove),
-        ..LIST
+        ..LIST_DEFAULTS
     },
     CommandSpec {
         name: "blmpop",
-        effect: ReplEffect::Renamed { name: "LMPOP", without: 1 },
+        repl_effect: ReplEffect::Renamed { name: "LMPOP", without: 1 },
         syntax: "timeout:double numkeys key... {where: LEFT | RIGHT} [COUNT count]",
         arity: -5,
         flags: CommandFlags::BLOCKING.union(CommandFlags::WRITE).union(CommandFlags::MOVABLEKEYS),
-        keys: &[KeySpec::counted(3, 1, KeyFlags::TAKE)],
+        keys: &[KeySpec::counted(3, 1, KeyFlags::RW_ACCESS_DELETE)],
         since: "7.0.0",
         complexity: "O(N+M) where N is the number of provided keys and M is the number of elements \
                      returned.",
         summary: "Pops the first element from one of multiple lists. Blocks until an element is \
                   available otherwise. Deletes the list if the last element was popped.",
         run: CommandRunner::Shard(blmpop),
-        ..LIST
+        ..LIST_DEFAULTS
     },
     CommandSpec {
         name: "blpop",
-        effect: ReplEffect::Popped("LPOP"),
+        repl_effect: ReplEffect::Popped("LPOP"),
         syntax: "key... timeout:double",
         arity: -3,
         flags: CommandFlags::BLOCKING.union(CommandFlags::WRITE),
-        keys: &[KeySpec { last: -2, ..KeySpec::rest(1, 1, KeyFlags::TAKE) }],
+        keys: &[KeySpec { last: -2, ..KeySpec::rest(1, 1, KeyFlags::RW_ACCESS_DELETE) }],
         since: "2.0.0",
         complexity: "O(N) where N is the number of provided keys.",
         summary: "Removes and returns the first element in a list. Blocks until an element is \
                   available otherwise. Deletes the list if the last element was popped.",
         history: &[("6.0.0", "`timeout` is interpreted as a double instead of an integer.")],
         run: CommandRunner::Shard(blpop),
-        ..LIST
+        ..LIST_DEFAULTS
     },
     CommandSpec {
         name: "brpop",
-        effect: ReplEffect::Popped("RPOP"),
+        repl_effect: ReplEffect::Popped("RPOP"),
         syntax: "key... timeout:double",
         arity: -3,
         flags: CommandFlags::BLOCKING.union(CommandFlags::WRITE),
-        keys: &[KeySpec { last: -2, ..KeySpec::rest(1, 1, KeyFlags::TAKE) }],
+        keys: &[KeySpec { last: -2, ..KeySpec::rest(1, 1, KeyFlags::RW_ACCESS_DELETE) }],
         since: "2.0.0",
         complexity: "O(N) where N is the number of provided keys.",
         summary: "Removes and returns the last element in a list. Blocks until an element is \
                   available otherwise. Deletes the list if the last element was popped.",
         history: &[("6.0.0", "`timeout` is interpreted as a double instead of an integer.")],
         run: CommandRunner::Shard(brpop),
-        ..LIST
+        ..LIST_DEFAULTS
     },
     CommandSpec {
         name: "brpoplpush",
-        effect: ReplEffect::Renamed { name: "RPOPLPUSH", without: 3 },
+        repl_effect: ReplEffect::Renamed { name: "RPOPLPUSH", without: 3 },
         syntax: "source destination timeout:double",
         arity: 4,
-        flags: CommandFlags::GROW.union(CommandFlags::BLOCKING),
-        keys: &[KeySpec::one(1, KeyFlags::TAKE), KeySpec::one(2, KeyFlags::EXTEND)],
+        flags: CommandFlags::WRITE_DENYOOM.union(CommandFlags::BLOCKING),
+        keys: &[KeySpec::one(1, KeyFlags::RW_ACCESS_DELETE), KeySpec::one(2, KeyFlags::RW_INSERT)],
         since: "2.2.0",
         complexity: "O(1)",
         time_class: TimeClass::Constant,
@@ -133,15 +136,15 @@ pub(super) const ROWS: &[CommandSpec] = &[
         }),
         route: CommandRoute::Keys(MultiKeyPlan::BlockingMove),
         run: CommandRunner::Shard(brpoplpush),
-        ..LIST
+        ..LIST_DEFAULTS
     },
     CommandSpec {
         name: "bzmpop",
-        effect: ReplEffect::Renamed { name: "ZMPOP", without: 1 },
+        repl_effect: ReplEffect::Renamed { name: "ZMPOP", without: 1 },
         syntax: "timeout:double numkeys key... {where: MIN | MAX} [COUNT count]",
         arity: -5,
         flags: CommandFlags::BLOCKING.union(CommandFlags::WRITE).union(CommandFlags::MOVABLEKEYS),
-        keys: &[KeySpec::counted(3, 1, KeyFlags::TAKE)],
+        keys: &[KeySpec::counted(3, 1, KeyFlags::RW_ACCESS_DELETE)],
         since: "7.0.0",
         complexity: "O(K) + O(M*log(N)) where K is the number of provided keys, N being the number \
                      of elements in the sorted set, and M being the number of elements popped.",
@@ -149,15 +152,15 @@ pub(super) const ROWS: &[CommandSpec] = &[
                   a member is available otherwise. Deletes the sorted set if the last element was \
                   popped.",
         run: CommandRunner::Shard(bzmpop),
-        ..SORTED_SET
+        ..SORTED_SET_DEFAULTS
     },
     CommandSpec {
         name: "bzpopmax",
-        effect: ReplEffect::Popped("ZPOPMAX"),
+        repl_effect: ReplEffect::Popped("ZPOPMAX"),
         syntax: "key... timeout:double",
         arity: -3,
         flags: CommandFlags::WRITE_FAST.union(CommandFlags::BLOCKING),
-        keys: &[KeySpec { last: -2, ..KeySpec::rest(1, 1, KeyFlags::TAKE) }],
+        keys: &[KeySpec { last: -2, ..KeySpec::rest(1, 1, KeyFlags::RW_ACCESS_DELETE) }],
         since: "5.0.0",
         complexity: "O(log(N)) with N being the number of elements in the sorted set.",
         summary: "Removes and returns the member with the highest score from one or more sorted \
@@ -165,15 +168,15 @@ pub(super) const ROWS: &[CommandSpec] = &[
                   last element was popped.",
         history: &[("6.0.0", "`timeout` is interpreted as a double instead of an integer.")],
         run: CommandRunner::Shard(bzpopmax),
-        ..SORTED_SET
+        ..SORTED_SET_DEFAULTS
     },
     CommandSpec {
         name: "bzpopmin",
-        effect: ReplEffect::Popped("ZPOPMIN"),
+        repl_effect: ReplEffect::Popped("ZPOPMIN"),
         syntax: "key... timeout:double",
         arity: -3,
         flags: CommandFlags::WRITE_FAST.union(CommandFlags::BLOCKING),
-        keys: &[KeySpec { last: -2, ..KeySpec::rest(1, 1, KeyFlags::TAKE) }],
+        keys: &[KeySpec { last: -2, ..KeySpec::rest(1, 1, KeyFlags::RW_ACCESS_DELETE) }],
         since: "5.0.0",
         complexity: "O(log(N)) with N being the number of elements in the sorted set.",
         summary: "Removes and returns the member with the lowest score from one or more sorted \
@@ -181,13 +184,13 @@ pub(super) const ROWS: &[CommandSpec] = &[
                   the last element was popped.",
         history: &[("6.0.0", "`timeout` is interpreted as a double instead of an integer.")],
         run: CommandRunner::Shard(bzpopmin),
-        ..SORTED_SET
+        ..SORTED_SET_DEFAULTS
     },
 ];
 
-const BAD_TIMEOUT: Error = Error::Line("ERR timeout is not a float or out of range");
-const TOO_LONG: Error = Error::Line("ERR timeout is out of range");
-const NEGATIVE: Error = Error::Line("ERR timeout is negative");
+const BAD_TIMEOUT: Error = Error::Message("ERR timeout is not a float or out of range");
+const TOO_LONG: Error = Error::Message("ERR timeout is out of range");
+const NEGATIVE: Error = Error::Message("ERR timeout is negative");
 
 /// The timeout comes first in commands with `numkeys`, and last in the others.
 fn is_timeout_first(spec: &CommandSpec) -> bool {

@@ -5,8 +5,8 @@
 use eagle_resp::{Protocol, Reply, number::parse_f64};
 
 use super::{
-    args::{integer, is},
-    first_key,
+    args::{integer, is_keyword},
+    first_key_at,
 };
 use crate::{
     call::{Call, KeyRef},
@@ -24,22 +24,22 @@ use crate::{
 };
 
 /// Spec defaults for commands that modify a filter.
-const WRITE: CommandSpec = CommandSpec {
+const WRITE_DEFAULTS: CommandSpec = CommandSpec {
     arity: -3,
-    flags: CommandFlags::GROW,
+    flags: CommandFlags::WRITE_DENYOOM,
     categories: AclCategories::BLOOM,
     route: CommandRoute::Keys(MultiKeyPlan::Single),
     group: CommandGroup::Bloom,
     since: "8.0.0",
-    keys: &[KeySpec::one(1, KeyFlags::CHANGE)],
+    keys: &[KeySpec::one(1, KeyFlags::RW_UPDATE)],
     ..CommandSpec::BLANK
 };
 
 /// Spec defaults for commands that read a filter.
-const READ: CommandSpec = CommandSpec {
+const READ_DEFAULTS: CommandSpec = CommandSpec {
     flags: CommandFlags::READONLY,
-    keys: &[KeySpec::one(1, KeyFlags::SHOW)],
-    ..WRITE
+    keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
+    ..WRITE_DEFAULTS
 };
 
 const SINGLE_COMPLEXITY: &str =
@@ -47,7 +47,7 @@ const SINGLE_COMPLEXITY: &str =
 const MULTI_COMPLEXITY: &str =
     "O(k * n), where k is the number of hash functions and n is the number of items";
 
-pub(in crate::command) const ROWS: &[CommandSpec] = &[
+pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "bf.reserve",
         syntax: "key error-rate:double capacity:integer [EXPANSION expansion:integer] [NONSCALING]",
@@ -56,7 +56,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         time_class: TimeClass::Constant,
         summary: "Creates a new Bloom Filter",
         run: CommandRunner::Shard(reserve),
-        ..WRITE
+        ..WRITE_DEFAULTS
     },
     CommandSpec {
         name: "bf.add",
@@ -65,7 +65,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         complexity: SINGLE_COMPLEXITY,
         summary: "Adds an item to a Bloom Filter",
         run: CommandRunner::Shard(add),
-        ..WRITE
+        ..WRITE_DEFAULTS
     },
     CommandSpec {
         name: "bf.madd",
@@ -74,7 +74,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         summary: "Adds one or more items to a Bloom Filter. A filter will be created if it does \
                   not exist",
         run: CommandRunner::Shard(madd),
-        ..WRITE
+        ..WRITE_DEFAULTS
     },
     CommandSpec {
         name: "bf.insert",
@@ -85,7 +85,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         summary: "Adds one or more items to a Bloom Filter. A filter will be created if it does \
                   not exist",
         run: CommandRunner::Shard(insert),
-        ..WRITE
+        ..WRITE_DEFAULTS
     },
     CommandSpec {
         name: "bf.exists",
@@ -94,7 +94,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         complexity: SINGLE_COMPLEXITY,
         summary: "Checks whether an item exists in a Bloom Filter",
         run: CommandRunner::Shard(exists),
-        ..READ
+        ..READ_DEFAULTS
     },
     CommandSpec {
         name: "bf.mexists",
@@ -102,7 +102,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         complexity: MULTI_COMPLEXITY,
         summary: "Checks whether one or more items exist in a Bloom Filter",
         run: CommandRunner::Shard(mexists),
-        ..READ
+        ..READ_DEFAULTS
     },
     CommandSpec {
         name: "bf.info",
@@ -112,7 +112,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         time_class: TimeClass::Constant,
         summary: "Returns information about a Bloom Filter",
         run: CommandRunner::Shard(info),
-        ..READ
+        ..READ_DEFAULTS
     },
     CommandSpec {
         name: "bf.card",
@@ -122,7 +122,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         time_class: TimeClass::Constant,
         summary: "Returns the cardinality of a Bloom filter",
         run: CommandRunner::Shard(card),
-        ..READ
+        ..READ_DEFAULTS
     },
     CommandSpec {
         name: "bf.scandump",
@@ -131,7 +131,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         complexity: "O(n), where n is the capacity",
         summary: "Begins an incremental save of the bloom filter",
         run: CommandRunner::Shard(scandump),
-        ..READ
+        ..READ_DEFAULTS
     },
     CommandSpec {
         name: "bf.loadchunk",
@@ -140,7 +140,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         complexity: "O(n), where n is the capacity",
         summary: "Restores a filter previously saved using SCANDUMP",
         run: CommandRunner::Shard(loadchunk),
-        ..WRITE
+        ..WRITE_DEFAULTS
     },
 ];
 
@@ -151,28 +151,30 @@ const EXPANSION_MAX: i64 = 32_768;
 /// The maximum size of a `BF.SCANDUMP` chunk, in bytes.
 const DUMP_CHUNK_MAX: u64 = 16 << 20;
 
-const NOT_FOUND: Error = Error::Line("ERR not found");
-const TOO_LARGE: Error = Error::Line("ERR Insufficient memory to create filter");
-const BAD_DATA: Error = Error::Line("ERR received bad data");
+const NOT_FOUND: Error = Error::Message("ERR not found");
+const TOO_LARGE: Error = Error::Message("ERR Insufficient memory to create filter");
+const BAD_DATA: Error = Error::Message("ERR received bad data");
 
 /// The parameters for creating a filter.
 struct BloomParams {
     capacity: i64,
     error: f64,
     expansion: i64,
-    is_fixed: bool,
+    is_non_scaling: bool,
 }
 
 impl Default for BloomParams {
     fn default() -> Self {
-        Self { capacity: 100, error: 0.01, expansion: 2, is_fixed: false }
+        Self { capacity: 100, error: 0.01, expansion: 2, is_non_scaling: false }
     }
 }
 
 impl BloomParams {
     fn build(&self) -> Result<BloomFilter<'static>, Error> {
-        let (error, is_fixed) = (self.error.min(ERROR_MAX), self.is_fixed || self.expansion == 0);
-        let chain = BloomChain::new(self.capacity as u64, error, self.expansion as u32, is_fixed);
+        let (error, is_non_scaling) =
+            (self.error.min(ERROR_MAX), self.is_non_scaling || self.expansion == 0);
+        let chain =
+            BloomChain::new(self.capacity as u64, error, self.expansion as u32, is_non_scaling);
         chain.map(BloomFilter::new).ok_or(TOO_LARGE)
     }
 }
@@ -191,7 +193,7 @@ fn save(
 ) -> Result<(), Error> {
     let entries = changes.iter().map(|(name, value)| (&name[..], &value[..]));
     shard.put_entries(&BLOOM, call.db, key, found, entries)?;
-    shard.notify(call.db, key, KeyEvent::TOUCHED);
+    shard.notify(call.db, key, KeyEvent::MODIFIED);
     Ok(())
 }
 
@@ -199,33 +201,33 @@ fn reserve(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     if call.args.len() > 7 {
         return Err(Error::Arity("bf.reserve"));
     }
-    let rate = parse_f64(call.arg(2)?).ok_or(Error::Line("ERR bad error rate"))?;
+    let rate = parse_f64(call.arg(2)?).ok_or(Error::Message("ERR bad error rate"))?;
     if !(rate > 0.0 && rate < 1.0) {
-        return Err(Error::Line("ERR error rate must be in the range (0.000000, 1.000000)"));
+        return Err(Error::Message("ERR error rate must be in the range (0.000000, 1.000000)"));
     }
-    let capacity = integer(call.arg(3)?).map_err(|_| Error::Line("ERR bad capacity"))?;
+    let capacity = integer(call.arg(3)?).map_err(|_| Error::Message("ERR bad capacity"))?;
     if !(1..=CAPACITY_MAX).contains(&capacity) {
-        return Err(Error::Line("ERR capacity must be in the range [1, 1073741824]"));
+        return Err(Error::Message("ERR capacity must be in the range [1, 1073741824]"));
     }
-    let option_index = |option| call.args.iter().skip(4).position(|arg| is(arg, option));
+    let option_index = |option| call.args.iter().skip(4).position(|arg| is_keyword(arg, option));
     let mut params = BloomParams { capacity, error: rate, ..BloomParams::default() };
-    params.is_fixed = option_index("NONSCALING").is_some();
+    params.is_non_scaling = option_index("NONSCALING").is_some();
     if let Some(option_index) = option_index("EXPANSION") {
         let expansion =
-            call.args.get(4 + option_index + 1).ok_or(Error::Line("ERR no expansion"))?;
-        let expansion = integer(expansion).map_err(|_| Error::Line("ERR bad expansion"))?;
-        if params.is_fixed && expansion != 0 {
-            return Err(Error::Line("Nonscaling filters cannot expand"));
+            call.args.get(4 + option_index + 1).ok_or(Error::Message("ERR no expansion"))?;
+        let expansion = integer(expansion).map_err(|_| Error::Message("ERR bad expansion"))?;
+        if params.is_non_scaling && expansion != 0 {
+            return Err(Error::Message("Nonscaling filters cannot expand"));
         }
         if !(0..=EXPANSION_MAX).contains(&expansion) {
-            return Err(Error::Line("ERR expansion must be in the range [0, 32768]"));
+            return Err(Error::Message("ERR expansion must be in the range [0, 32768]"));
         }
         params.expansion = expansion;
     }
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let found = shard.find(call.db, key, call.now);
     if open(shard, found)?.is_some() {
-        return Err(Error::Line("ERR item exists"));
+        return Err(Error::Message("ERR item exists"));
     }
     save(shard, (call, key), None, &params.build()?.into_changes())?;
     call.reply.ok();
@@ -239,7 +241,7 @@ fn add_all(
     first: usize,
     params: Option<&BloomParams>,
 ) -> Result<Vec<BloomAdd>, Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let found = shard.find(call.db, key, call.now);
     let mut filters = match (open(shard, found)?, params) {
         (Some(filters), _) => filters,
@@ -267,8 +269,8 @@ fn add_result(added: BloomAdd) -> Result<bool, Error> {
     match added {
         BloomAdd::New => Ok(true),
         BloomAdd::Present => Ok(false),
-        BloomAdd::Full => Err(Error::Line("ERR non scaling filter is full")),
-        BloomAdd::TooLarge => Err(Error::Line("ERR problem inserting into filter")),
+        BloomAdd::Full => Err(Error::Message("ERR non scaling filter is full")),
+        BloomAdd::TooLarge => Err(Error::Message("ERR problem inserting into filter")),
     }
 }
 
@@ -314,25 +316,28 @@ fn insert(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         let mut number = |range: std::ops::RangeInclusive<i64>, error| {
             let option = call.args.get(at).ok_or(ARITY)?;
             at += 1;
-            integer(option).ok().filter(|number| range.contains(number)).ok_or(Error::Line(error))
+            integer(option)
+                .ok()
+                .filter(|number| range.contains(number))
+                .ok_or(Error::Message(error))
         };
         match option {
-            _ if is(option, "ITEMS") => break,
-            _ if is(option, "CAPACITY") => {
+            _ if is_keyword(option, "ITEMS") => break,
+            _ if is_keyword(option, "CAPACITY") => {
                 params.capacity = number(1..=CAPACITY_MAX, "Bad capacity")?;
             }
-            _ if is(option, "EXPANSION") => {
+            _ if is_keyword(option, "EXPANSION") => {
                 params.expansion = number(0..=EXPANSION_MAX, "Bad expansion")?;
             }
-            _ if is(option, "ERROR") => {
+            _ if is_keyword(option, "ERROR") => {
                 let rate = parse_f64(call.args.get(at).ok_or(ARITY)?);
                 let rate = rate.filter(|rate| *rate > 0.0 && *rate < 1.0);
-                params.error = rate.ok_or(Error::Line("Bad error rate"))?;
+                params.error = rate.ok_or(Error::Message("Bad error rate"))?;
                 at += 1;
             }
-            _ if is(option, "NOCREATE") => may_create = false,
-            _ if is(option, "NONSCALING") => params.is_fixed = true,
-            _ => return Err(Error::Line("Unknown argument received")),
+            _ if is_keyword(option, "NOCREATE") => may_create = false,
+            _ if is_keyword(option, "NONSCALING") => params.is_non_scaling = true,
+            _ => return Err(Error::Message("Unknown argument received")),
         }
     }
     if at == call.args.len() {
@@ -348,7 +353,7 @@ fn open_for_read<'s>(
     shard: &'s mut Shard,
     call: &Call<'_>,
 ) -> Result<Option<BloomFilter<'s>>, Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let found = shard.find_for_read(call.db, key, call.now);
     open(shard, found)
 }
@@ -370,7 +375,7 @@ fn mexists(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn card(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let size = open_for_read(shard, call)?.map_or(0, |filters| filters.chain.size);
+    let size = open_for_read(shard, call)?.map_or(0, |filters| filters.chain.item_count);
     call.reply.integer(size as i64);
     Ok(())
 }
@@ -378,19 +383,26 @@ fn card(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 fn info(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     /// Bytes that RedisBloom uses for a chain, and for each of its filters.
     const CHAIN_BYTES: u64 = 32;
-    const LINK_BYTES: u64 = 64;
+    const SUB_FILTER_BYTES: u64 = 64;
     if call.args.len() > 3 {
         return Err(Error::Arity("bf.info"));
     }
     let chain = open_for_read(shard, call)?.ok_or(NOT_FOUND)?.chain;
-    let links = chain.links.len() as u64;
-    let capacity = chain.links.iter().fold(0_u64, |sum, link| sum.saturating_add(link.capacity));
+    let sub_filter_count = chain.sub_filters.len() as u64;
+    let capacity = chain
+        .sub_filters
+        .iter()
+        .fold(0_u64, |sum, sub_filter| sum.saturating_add(sub_filter.capacity));
     let fields = [
         ("CAPACITY", "Capacity", Some(capacity)),
-        ("SIZE", "Size", Some(CHAIN_BYTES + LINK_BYTES * links + chain.bytes())),
-        ("FILTERS", "Number of filters", Some(links)),
-        ("ITEMS", "Number of items inserted", Some(chain.size)),
-        ("EXPANSION", "Expansion rate", (!chain.is_fixed()).then_some(chain.growth.into())),
+        ("SIZE", "Size", Some(CHAIN_BYTES + SUB_FILTER_BYTES * sub_filter_count + chain.bytes())),
+        ("FILTERS", "Number of filters", Some(sub_filter_count)),
+        ("ITEMS", "Number of items inserted", Some(chain.item_count)),
+        (
+            "EXPANSION",
+            "Expansion rate",
+            (!chain.is_non_scaling()).then_some(chain.expansion.into()),
+        ),
     ];
     let reply = &mut call.reply;
     let number = |field: Option<u64>, reply: &mut Reply<'_>| match field {
@@ -398,8 +410,8 @@ fn info(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         None => reply.null(),
     };
     if let Some(option) = call.args.get(2) {
-        let field = fields.iter().find(|(name, ..)| is(option, name));
-        let (_, title, field) = field.ok_or(Error::Line("Invalid information value"))?;
+        let field = fields.iter().find(|(name, ..)| is_keyword(option, name));
+        let (_, title, field) = field.ok_or(Error::Message("Invalid information value"))?;
         if reply.protocol == Protocol::Resp3 {
             reply.map(1);
             reply.simple(title);
@@ -421,11 +433,11 @@ fn info(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 /// byte of the first filter has position 1.
 fn locate(chain: &BloomChain, position: u64) -> Option<(usize, u64, u64)> {
     let mut byte = position.checked_sub(1)?;
-    for (nth, link) in chain.links.iter().enumerate() {
-        if byte < link.bytes {
-            return Some((nth, byte, link.bytes - byte));
+    for (nth, sub_filter) in chain.sub_filters.iter().enumerate() {
+        if byte < sub_filter.bytes {
+            return Some((nth, byte, sub_filter.bytes - byte));
         }
-        byte -= link.bytes;
+        byte -= sub_filter.bytes;
     }
     None
 }
@@ -433,7 +445,7 @@ fn locate(chain: &BloomChain, position: u64) -> Option<(usize, u64, u64)> {
 fn scandump(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let filters = open_for_read(shard, call)?.ok_or(NOT_FOUND)?;
     let position = integer(call.arg(2)?);
-    let position = position.map_err(|_| Error::Line("Second argument must be numeric"))?;
+    let position = position.map_err(|_| Error::Message("Second argument must be numeric"))?;
     let reply = &mut call.reply;
     reply.array(2);
     if position == 0 {
@@ -444,10 +456,10 @@ fn scandump(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let location =
         u64::try_from(position).ok().and_then(|position| locate(&filters.chain, position));
     match location {
-        Some((link, byte, left)) => {
+        Some((sub_filter, byte, left)) => {
             let len = left.min(DUMP_CHUNK_MAX);
             reply.integer(position + len as i64);
-            reply.bulk(&filters.read(link, byte as usize, len as usize));
+            reply.bulk(&filters.read(sub_filter, byte as usize, len as usize));
         }
         None => {
             reply.integer(0);
@@ -459,9 +471,9 @@ fn scandump(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 
 fn loadchunk(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let position = integer(call.arg(2)?);
-    let position = position.map_err(|_| Error::Line("ERR Second argument must be numeric"))?;
+    let position = position.map_err(|_| Error::Message("ERR Second argument must be numeric"))?;
     let data = call.arg(3)?;
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let found = shard.find(call.db, key, call.now);
     let filters = match open(shard, found)? {
         Some(mut filters) => {
@@ -469,12 +481,12 @@ fn loadchunk(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
             let start = u64::try_from(position).ok();
             let start = start.and_then(|end| end.checked_sub(data.len() as u64)).ok_or(BAD_DATA)?;
             let location = locate(&filters.chain, start);
-            let (link, byte, left) =
-                location.ok_or(Error::Line("ERR invalid offset - no link found"))?;
+            let (sub_filter, byte, left) =
+                location.ok_or(Error::Message("ERR invalid offset - no link found"))?;
             if data.len() as u64 > left {
-                return Err(Error::Line("ERR invalid chunk - Too big for current filter"));
+                return Err(Error::Message("ERR invalid chunk - Too big for current filter"));
             }
-            filters.write(link, byte as usize, data);
+            filters.write(sub_filter, byte as usize, data);
             filters
         }
         None if position == 1 => BloomFilter::new(BloomChain::read(data).ok_or(BAD_DATA)?),

@@ -5,7 +5,7 @@
 
 use xxhash_rust::xxh3::Xxh3;
 
-use super::{STRING, access, args::is, first_key};
+use super::{STRING_DEFAULTS, access, args::is_keyword, first_key_at};
 use crate::{
     call::Call,
     error::Error,
@@ -15,22 +15,22 @@ use crate::{
     value::StringRef,
 };
 
-pub(super) const ROWS: &[CommandSpec] = &[
+pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "digest",
         syntax: "key",
         arity: 2,
         flags: CommandFlags::READ_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         since: "8.4.0",
         complexity: "O(N) where N is the length of the string value.",
         summary: "Returns the XXH3 hash of a string value.",
         run: CommandRunner::Shard(digest),
-        ..STRING
+        ..STRING_DEFAULTS
     },
     CommandSpec {
         name: "delex",
-        effect: ReplEffect::Expiry,
+        repl_effect: ReplEffect::Expiry,
         variable_flags: Some(access::delex_key_flags),
         syntax: "key [condition: IFEQ ifeq-value | IFNE ifne-value | IFDEQ ifdeq-digest | IFDNE \
                  ifdne-digest]",
@@ -43,35 +43,36 @@ pub(super) const ROWS: &[CommandSpec] = &[
         time_class: TimeClass::NearlyConstant,
         summary: "Conditionally removes the specified key based on value or digest comparison.",
         run: CommandRunner::Shard(delex),
-        ..STRING
+        ..STRING_DEFAULTS
     },
     CommandSpec {
         name: "delifeq",
-        effect: ReplEffect::Expiry,
+        repl_effect: ReplEffect::Expiry,
         syntax: "key value",
         arity: 3,
         flags: CommandFlags::WRITE_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::TAKE)],
+        keys: &[KeySpec::one(1, KeyFlags::RW_ACCESS_DELETE)],
         since: "9.0.0",
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Deletes the key if its value matches the given string.",
         run: CommandRunner::Shard(delifeq),
-        ..STRING
+        ..STRING_DEFAULTS
     },
 ];
 
 const DIGEST_LEN: usize = 16;
 
-const BAD_CONDITION: Error = Error::Line("ERR Invalid condition. Use IFEQ, IFNE, IFDEQ, or IFDNE");
-const BAD_DIGEST: Error = Error::Line("ERR must be exactly 16 hexadecimal characters");
+const BAD_CONDITION: Error =
+    Error::Message("ERR Invalid condition. Use IFEQ, IFNE, IFDEQ, or IFDNE");
+const BAD_DIGEST: Error = Error::Message("ERR must be exactly 16 hexadecimal characters");
 const NOT_A_STRING: Error =
-    Error::Line("ERR Key should be of string type if conditions are specified");
+    Error::Message("ERR Key should be of string type if conditions are specified");
 
 /// A comparison operator and its operand.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ValueCondition<'a> {
-    pub(crate) test: ConditionOp,
+    pub(crate) op: ConditionOp,
     operand: &'a [u8],
 }
 
@@ -96,11 +97,11 @@ impl ConditionOp {
             ("IFDEQ", Self::DigestEq),
             ("IFDNE", Self::DigestNe),
         ];
-        keywords.into_iter().find(|(known, _)| is(option, known)).map(|(_, test)| test)
+        keywords.into_iter().find(|(known, _)| is_keyword(option, known)).map(|(_, op)| op)
     }
 
     pub(super) fn with_operand(self, operand: &[u8]) -> ValueCondition<'_> {
-        ValueCondition { test: self, operand }
+        ValueCondition { op: self, operand }
     }
 }
 
@@ -110,9 +111,9 @@ impl ValueCondition<'_> {
     /// # Errors
     /// The operand is a digest that does not have 16 digits.
     pub(super) fn matches(self, string: Option<StringRef<'_>>) -> Result<bool, Error> {
-        let wants_equal = matches!(self.test, ConditionOp::ValueEq | ConditionOp::DigestEq);
+        let wants_equal = matches!(self.op, ConditionOp::ValueEq | ConditionOp::DigestEq);
         let Some(string) = string else { return Ok(!wants_equal) };
-        let is_equal = match self.test {
+        let is_equal = match self.op {
             ConditionOp::ValueEq | ConditionOp::ValueNe => is_equal(string, self.operand),
             _ if self.operand.len() != DIGEST_LEN => return Err(BAD_DIGEST),
             _ => digest_of(string).as_bytes().eq_ignore_ascii_case(self.operand),
@@ -140,7 +141,7 @@ fn digest_of(string: StringRef<'_>) -> String {
 }
 
 fn digest(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     match shard.find_for_read(call.db, key, call.now) {
         Some(found) => call.reply.bulk(digest_of(shard.string(found)?).as_bytes()),
         None => call.reply.null(),
@@ -149,7 +150,7 @@ fn digest(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn delex(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     if !matches!(call.args.len(), 2 | 4) {
         return Err(Error::Arity(call.spec.name));
     }
@@ -178,7 +179,7 @@ fn delex(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn delifeq(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let found = shard.find(call.db, key, call.now);
     let string = found.map(|found| shard.string(found)).transpose()?;
     let should_delete = ConditionOp::ValueEq.with_operand(call.arg(2)?).matches(string)?;
@@ -211,13 +212,13 @@ mod tests {
     #[test]
     fn a_missing_key_differs_from_every_value() {
         // This holds for every operator, even with a digest of the wrong length.
-        for (test, expected) in [
+        for (op, expected) in [
             (ConditionOp::ValueEq, false),
             (ConditionOp::ValueNe, true),
             (ConditionOp::DigestEq, false),
             (ConditionOp::DigestNe, true),
         ] {
-            assert_eq!(test.with_operand(b"").matches(None), Ok(expected), "{test:?}");
+            assert_eq!(op.with_operand(b"").matches(None), Ok(expected), "{op:?}");
         }
         assert_eq!(
             ConditionOp::DigestEq

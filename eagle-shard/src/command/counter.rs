@@ -5,7 +5,7 @@
 
 use eagle_resp::number::LongDouble;
 
-use super::{STRING, args, first_key};
+use super::{STRING_DEFAULTS, args, first_key_at};
 use crate::{
     call::Call,
     error::Error,
@@ -15,77 +15,77 @@ use crate::{
     value::{StringEncoding, StringRef},
 };
 
-pub(super) const ROWS: &[CommandSpec] = &[
+pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "incr",
         syntax: "key",
         arity: 2,
-        flags: CommandFlags::GROW_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::CHANGE_SHOWN)],
+        flags: CommandFlags::WRITE_DENYOOM_FAST,
+        keys: &[KeySpec::one(1, KeyFlags::RW_ACCESS_UPDATE)],
         since: "1.0.0",
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Increments the integer value of a key by one. Uses 0 as initial value if the key \
                   doesn't exist.",
         run: CommandRunner::Shard(incr),
-        ..STRING
+        ..STRING_DEFAULTS
     },
     CommandSpec {
         name: "decr",
         syntax: "key",
         arity: 2,
-        flags: CommandFlags::GROW_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::CHANGE_SHOWN)],
+        flags: CommandFlags::WRITE_DENYOOM_FAST,
+        keys: &[KeySpec::one(1, KeyFlags::RW_ACCESS_UPDATE)],
         since: "1.0.0",
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Decrements the integer value of a key by one. Uses 0 as initial value if the key \
                   doesn't exist.",
         run: CommandRunner::Shard(decr),
-        ..STRING
+        ..STRING_DEFAULTS
     },
     CommandSpec {
         name: "incrby",
         syntax: "key increment",
         arity: 3,
-        flags: CommandFlags::GROW_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::CHANGE_SHOWN)],
+        flags: CommandFlags::WRITE_DENYOOM_FAST,
+        keys: &[KeySpec::one(1, KeyFlags::RW_ACCESS_UPDATE)],
         since: "1.0.0",
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Increments the integer value of a key by a number. Uses 0 as initial value if \
                   the key doesn't exist.",
         run: CommandRunner::Shard(incrby),
-        ..STRING
+        ..STRING_DEFAULTS
     },
     CommandSpec {
         name: "decrby",
         syntax: "key decrement",
         arity: 3,
-        flags: CommandFlags::GROW_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::CHANGE_SHOWN)],
+        flags: CommandFlags::WRITE_DENYOOM_FAST,
+        keys: &[KeySpec::one(1, KeyFlags::RW_ACCESS_UPDATE)],
         since: "1.0.0",
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Decrements a number from the integer value of a key. Uses 0 as initial value if \
                   the key doesn't exist.",
         run: CommandRunner::Shard(decrby),
-        ..STRING
+        ..STRING_DEFAULTS
     },
     CommandSpec {
         name: "incrbyfloat",
-        effect: ReplEffect::Strings,
+        repl_effect: ReplEffect::SetStrings,
         syntax: "key increment:double",
         arity: 3,
-        flags: CommandFlags::GROW_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::CHANGE_SHOWN)],
+        flags: CommandFlags::WRITE_DENYOOM_FAST,
+        keys: &[KeySpec::one(1, KeyFlags::RW_ACCESS_UPDATE)],
         since: "2.6.0",
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Increment the floating point value of a key by a number. Uses 0 as initial value \
                   if the key doesn't exist.",
         run: CommandRunner::Shard(incrbyfloat),
-        ..STRING
+        ..STRING_DEFAULTS
     },
 ];
 
@@ -108,7 +108,7 @@ fn decrby(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn increment_by(shard: &mut Shard, call: &mut Call<'_>, by: i64) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let old = shard.find(call.db, key, call.now);
     let (value, expires_at) = match old {
         Some(found) => {
@@ -127,7 +127,7 @@ fn increment_by(shard: &mut Shard, call: &mut Call<'_>, by: i64) -> Result<(), E
 }
 
 fn incrbyfloat(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let old = shard.find(call.db, key, call.now);
     let (value, expires_at) = match old {
         Some(found) => (Some(parse_float(shard.string(found)?)?), shard.expiry(found)),

@@ -1,8 +1,8 @@
 //! Commands on whole databases: `DBSIZE`, `FLUSHDB`, `FLUSHALL` and `SWAPDB`.
 
 use super::{
-    GENERIC,
-    args::{self, is},
+    GENERIC_DEFAULTS,
+    args::{self, is_keyword},
 };
 use crate::{
     call::{Call, DbId},
@@ -14,7 +14,7 @@ use crate::{
     },
 };
 
-pub(super) const ROWS: &[CommandSpec] = &[
+pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "dbsize",
         arity: 1,
@@ -27,7 +27,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         time_class: TimeClass::Constant,
         summary: "Returns the number of keys in the database.",
         run: CommandRunner::Shard(dbsize),
-        ..GENERIC
+        ..GENERIC_DEFAULTS
     },
     CommandSpec {
         name: "flushdb",
@@ -46,7 +46,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
             ("6.2.0", "Added the `SYNC` flushing mode modifier."),
         ],
         run: CommandRunner::Shard(flushdb),
-        ..GENERIC
+        ..GENERIC_DEFAULTS
     },
     CommandSpec {
         name: "flushall",
@@ -66,7 +66,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
             ("6.2.0", "Added the `SYNC` flushing mode modifier."),
         ],
         run: CommandRunner::Shard(flushall),
-        ..GENERIC
+        ..GENERIC_DEFAULTS
     },
     CommandSpec {
         name: "swapdb",
@@ -83,7 +83,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
                      databases.",
         summary: "Swaps two Redis databases.",
         run: CommandRunner::Shard(swapdb),
-        ..GENERIC
+        ..GENERIC_DEFAULTS
     },
 ];
 
@@ -95,14 +95,14 @@ fn dbsize(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 
 fn flushdb(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     check_flush(call)?;
-    shard.clear(call.db)?;
+    shard.flush_db(call.db)?;
     call.reply.ok();
     Ok(())
 }
 
 fn flushall(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     check_flush(call)?;
-    shard.clear_all()?;
+    shard.flush_all()?;
     call.reply.ok();
     Ok(())
 }
@@ -111,20 +111,24 @@ fn flushall(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 fn check_flush(call: &Call<'_>) -> Result<(), Error> {
     match call.args.get(1) {
         None => Ok(()),
-        Some(word) if call.args.len() == 2 && (is(word, "ASYNC") || is(word, "SYNC")) => Ok(()),
+        Some(word)
+            if call.args.len() == 2 && (is_keyword(word, "ASYNC") || is_keyword(word, "SYNC")) =>
+        {
+            Ok(())
+        }
         Some(_) => Err(Error::Syntax),
     }
 }
 
 fn swapdb(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let first = args::int(call.arg(1)?).map_err(|_| Error::InvalidFirstDbIndex)?;
-    let second = args::int(call.arg(2)?).map_err(|_| Error::InvalidSecondDbIndex)?;
+    let first = args::integer_i32(call.arg(1)?).map_err(|_| Error::InvalidFirstDbIndex)?;
+    let second = args::integer_i32(call.arg(2)?).map_err(|_| Error::InvalidSecondDbIndex)?;
     let count = shard.config().databases;
     let database = |index: i32| match u16::try_from(index) {
         Ok(index) if index < count => Ok(DbId(index)),
         _ => Err(Error::DbOutOfRange),
     };
-    shard.swap(database(first)?, database(second)?)?;
+    shard.swap_dbs(database(first)?, database(second)?)?;
     call.reply.ok();
     Ok(())
 }

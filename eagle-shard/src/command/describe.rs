@@ -18,7 +18,7 @@ pub fn write_info(spec: &CommandSpec, reply: &mut Reply<'_>) {
     for (name, _) in spec.flags.iter_names() {
         reply.simple(&name.to_ascii_lowercase());
     }
-    let keys = if spec.sharded.is_empty() { spec.keys } else { spec.sharded };
+    let keys = if spec.shard_channels.is_empty() { spec.keys } else { spec.shard_channels };
     let (first, last, step) = key_range(keys);
     reply.integer(first);
     reply.integer(last);
@@ -103,7 +103,7 @@ pub fn categories(spec: &CommandSpec) -> Vec<&'static str> {
     let has = |flag: CommandFlags| spec.flags.contains(flag);
     let own = |category: AclCategories| spec.categories.contains(category);
     let skips_read_category =
-        spec.categories.intersects(AclCategories::SCRIPTING | AclCategories::SHOWS_NO_KEYS);
+        spec.categories.intersects(AclCategories::SCRIPTING | AclCategories::NOT_IN_READ);
     let all = [
         ("keyspace", own(AclCategories::KEYSPACE)),
         ("read", has(CommandFlags::READONLY) && !skips_read_category),
@@ -339,9 +339,9 @@ mod tests {
 
     /// The RESP3 output of a function for a command, with spaces for line ends.
     fn render(name: &str, write: fn(&CommandSpec, &mut Reply<'_>)) -> String {
-        let row = command::rows().find(|row| row.name == name).unwrap();
+        let spec = command::all_commands().find(|spec| spec.name == name).unwrap();
         let mut out = Vec::new();
-        write(row, &mut Reply::new(&mut out, Protocol::Resp3));
+        write(spec, &mut Reply::new(&mut out, Protocol::Resp3));
         String::from_utf8(out).unwrap().replace("\r\n", " ")
     }
 

@@ -4,9 +4,9 @@
 //! frequencies are (LFU). That depends on `maxmemory-policy`.
 
 use super::{
-    GENERIC,
-    args::{OptionParser, integer, is, unix_ms},
-    first_key,
+    GENERIC_DEFAULTS,
+    args::{OptionParser, integer, is_keyword, unix_ms},
+    first_key_at,
 };
 use crate::{
     call::Call,
@@ -21,13 +21,13 @@ use crate::{
     },
 };
 
-pub(super) const ROWS: &[CommandSpec] = &[
+pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "dump",
         syntax: "key",
         arity: 2,
         flags: CommandFlags::READONLY,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         tips: &["nondeterministic_output"],
         since: "2.6.0",
         complexity: "O(1) to access the key and additional O(N*M) to serialize it, where N is the \
@@ -37,15 +37,15 @@ pub(super) const ROWS: &[CommandSpec] = &[
         time_class: TimeClass::NearlyConstant,
         summary: "Returns a serialized representation of the value stored at a key.",
         run: CommandRunner::Shard(dump),
-        ..GENERIC
+        ..GENERIC_DEFAULTS
     },
     CommandSpec {
         name: "restore",
-        effect: ReplEffect::Payload,
+        repl_effect: ReplEffect::RestorePayload,
         syntax: RESTORE_SYNTAX,
         arity: -4,
-        flags: CommandFlags::GROW,
-        keys: &[KeySpec::one(1, KeyFlags::REPLACE)],
+        flags: CommandFlags::WRITE_DENYOOM,
+        keys: &[KeySpec::one(1, KeyFlags::OW_UPDATE)],
         categories: AclCategories::KEYSPACE.union(AclCategories::DANGEROUS),
         since: "2.6.0",
         complexity: RESTORE_COMPLEXITY,
@@ -53,15 +53,15 @@ pub(super) const ROWS: &[CommandSpec] = &[
         summary: "Creates a key from the serialized representation of a value.",
         history: RESTORE_HISTORY,
         run: CommandRunner::Shard(restore),
-        ..GENERIC
+        ..GENERIC_DEFAULTS
     },
     CommandSpec {
         name: "restore-asking",
-        effect: ReplEffect::Payload,
+        repl_effect: ReplEffect::RestorePayload,
         syntax: RESTORE_SYNTAX,
         arity: -4,
-        flags: CommandFlags::GROW.union(CommandFlags::ASKING),
-        keys: &[KeySpec::one(1, KeyFlags::REPLACE)],
+        flags: CommandFlags::WRITE_DENYOOM.union(CommandFlags::ASKING),
+        keys: &[KeySpec::one(1, KeyFlags::OW_UPDATE)],
         categories: AclCategories::KEYSPACE.union(AclCategories::DANGEROUS),
         group: CommandGroup::Server,
         since: "3.0.0",
@@ -71,7 +71,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         history: RESTORE_HISTORY,
         is_internal: true,
         run: CommandRunner::Shard(restore),
-        ..GENERIC
+        ..GENERIC_DEFAULTS
     },
 ];
 
@@ -90,16 +90,16 @@ const RESTORE_HISTORY: &[(&str, &str)] = &[
 ];
 
 fn dump(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let found = match shard.find_for_read(call.db, key, call.now) {
-        Some(found) if Shard::is_timed(found) => {
+        Some(found) if Shard::is_expiring_hash(found) => {
             shard.remove_expired_fields(call.db, key, found, std::iter::empty())
         }
         found => found,
     };
     match found {
         Some(found) => {
-            shard.offload_document(found)?;
+            shard.offload_if_expensive(found)?;
             call.reply.bulk(&shard.dump(found));
         }
         None => call.reply.null(),
@@ -111,7 +111,7 @@ fn dump(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 struct RestoreOptions {
     replaces: bool,
     is_absolute: bool,
-    usage: Option<AccessInfo>,
+    access_info: Option<AccessInfo>,
 }
 
 impl RestoreOptions {
@@ -119,24 +119,24 @@ impl RestoreOptions {
         let mut parsed = Self::default();
         while let Some(option) = options.next() {
             match option {
-                option if is(option, "REPLACE") => parsed.replaces = true,
-                option if is(option, "ABSTTL") => parsed.is_absolute = true,
+                option if is_keyword(option, "REPLACE") => parsed.replaces = true,
+                option if is_keyword(option, "ABSTTL") => parsed.is_absolute = true,
                 option
-                    if is(option, "IDLETIME")
-                        && !matches!(parsed.usage, Some(AccessInfo::LfuCount(_))) =>
+                    if is_keyword(option, "IDLETIME")
+                        && !matches!(parsed.access_info, Some(AccessInfo::LfuCount(_))) =>
                 {
                     let seconds = u64::try_from(integer(options.value()?)?)
-                        .map_err(|_| Error::Line("ERR Invalid IDLETIME value, must be >= 0"))?;
-                    parsed.usage = Some(AccessInfo::IdleSeconds(seconds));
+                        .map_err(|_| Error::Message("ERR Invalid IDLETIME value, must be >= 0"))?;
+                    parsed.access_info = Some(AccessInfo::IdleSeconds(seconds));
                 }
                 option
-                    if is(option, "FREQ")
-                        && !matches!(parsed.usage, Some(AccessInfo::IdleSeconds(_))) =>
+                    if is_keyword(option, "FREQ")
+                        && !matches!(parsed.access_info, Some(AccessInfo::IdleSeconds(_))) =>
                 {
                     let count = u8::try_from(integer(options.value()?)?).map_err(|_| {
-                        Error::Line("ERR Invalid FREQ value, must be >= 0 and <= 255")
+                        Error::Message("ERR Invalid FREQ value, must be >= 0 and <= 255")
                     })?;
-                    parsed.usage = Some(AccessInfo::LfuCount(count));
+                    parsed.access_info = Some(AccessInfo::LfuCount(count));
                 }
                 _ => return Err(Error::Syntax),
             }
@@ -147,22 +147,22 @@ impl RestoreOptions {
 
 fn restore(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let parsed = RestoreOptions::parse(OptionParser::new(call.args, 4))?;
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let old = shard.find(call.db, key, call.now);
     if old.is_some() && !parsed.replaces {
-        return Err(Error::Line("BUSYKEY Target key name already exists."));
+        return Err(Error::Message("BUSYKEY Target key name already exists."));
     }
     let ttl = integer(call.arg(2)?)?;
     if ttl < 0 {
-        return Err(Error::Line("ERR Invalid TTL value, must be >= 0"));
+        return Err(Error::Message("ERR Invalid TTL value, must be >= 0"));
     }
     // The idle time is recorded on the shard that owns the key, so that case is not offloaded.
-    if parsed.usage.is_none() && rdb::is_document(call.arg(3)?) {
-        shard.offload_text(call.arg(3)?, false)?;
+    if parsed.access_info.is_none() && rdb::is_document(call.arg(3)?) {
+        shard.offload_if_long_text(call.arg(3)?, false)?;
     }
     let value = rdb::load(call.arg(3)?).map_err(|error| match error {
-        PayloadError::Checksum => Error::Line("ERR DUMP payload version or checksum are wrong"),
-        PayloadError::Malformed => Error::Line("ERR Bad data format"),
+        PayloadError::Checksum => Error::Message("ERR DUMP payload version or checksum are wrong"),
+        PayloadError::Malformed => Error::Message("ERR Bad data format"),
     })?;
     let base = if parsed.is_absolute { 0 } else { call.now.0 as i64 };
     let expiry = (ttl > 0).then(|| unix_ms(ttl.saturating_add(base)));
@@ -173,8 +173,8 @@ fn restore(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         }
     } else {
         shard.put_value(call.db, key, old, &value, expiry)?;
-        if let Some(usage) = parsed.usage {
-            shard.set_access_info(call.db, key, usage);
+        if let Some(access_info) = parsed.access_info {
+            shard.set_access_info(call.db, key, access_info);
         }
         shard.notify_replaced((call.db, key), old);
         shard.notify(call.db, key, KeyEvent::RESTORE);

@@ -18,8 +18,8 @@
 //! | others, such as `SORT ... BY`   | `RESTORE` of each key that was changed     |
 //!
 //! Redis before 7.4 and Valkey before 9 do not know `HPEXPIREAT`, and would abort a transaction
-//! that contains it. So it is buffered separately ([`EffectBuffer::newer_only`]), and the node
-//! decides where to send it based on its replicas.
+//! that contains it. So it is buffered separately ([`EffectBuffer::for_newer_servers`]), and the
+//! node decides where to send it based on its replicas.
 //!
 //! Based on `propagateNow` and `rewriteClientCommandVector` of Redis 7.2.
 
@@ -27,7 +27,7 @@ use std::collections::BTreeMap;
 
 use eagle_resp::{Args, RespValue, encode_into, number::parse_u64};
 
-use super::{args::is, list::lmove::ListMove, stream};
+use super::{args::is_keyword, list::lmove::ListMove, stream};
 use crate::{
     call::{DbId, KeyRef, UnixMs},
     keyspace::{FoundKey, change::AutoRemoval},
@@ -45,7 +45,7 @@ pub struct EffectBuffer {
     /// The number of commands in `bytes`.
     pub count: u32,
     /// Commands that follow those, and that only newer servers know. Each is independent.
-    pub newer_only: Vec<u8>,
+    pub for_newer_servers: Vec<u8>,
 }
 
 impl EffectBuffer {
@@ -56,8 +56,8 @@ impl EffectBuffer {
     }
 
     /// Adds a command that only newer servers know.
-    pub fn add_newer_only(&mut self, argv: &[&[u8]]) {
-        encode_into(&mut self.newer_only, argv.iter().copied());
+    pub fn add_for_newer_servers(&mut self, argv: &[&[u8]]) {
+        encode_into(&mut self.for_newer_servers, argv.iter().copied());
     }
 
     /// Adds commands that set the expiry times of hash fields.
@@ -72,7 +72,7 @@ impl EffectBuffer {
         for (UnixMs(time), fields) in times {
             let (time, count) = (time.to_string(), fields.len().to_string());
             let head = [b"HPEXPIREAT", key, time.as_bytes(), b"FIELDS", count.as_bytes()];
-            self.add_newer_only(&[&head[..], &fields[..]].concat());
+            self.add_for_newer_servers(&[&head[..], &fields[..]].concat());
         }
     }
 
@@ -109,10 +109,10 @@ pub struct ExecutedCommand<'a> {
 /// Whether the command is propagated verbatim.
 #[must_use]
 pub fn is_verbatim(spec: &CommandSpec, args: Args<'_>) -> bool {
-    match spec.effect {
+    match spec.repl_effect {
         ReplEffect::Verbatim => true,
         ReplEffect::VerbatimUnless(argv) => {
-            !args.iter().any(|arg| argv.iter().any(|part| is(arg, part)))
+            !args.iter().any(|arg| argv.iter().any(|part| is_keyword(arg, part)))
         }
         _ => false,
     }
@@ -122,7 +122,7 @@ pub fn is_verbatim(spec: &CommandSpec, args: Args<'_>) -> bool {
 fn is_inner_verbatim(executed: &ExecutedCommand<'_>) -> bool {
     let at = 3 + executed.spec.key_indices(executed.args).count();
     let name = executed.args.get(at).unwrap_or_default();
-    let spec = super::rows().find(|row| is(name, row.name));
+    let spec = super::all_commands().find(|spec| is_keyword(name, spec.name));
     spec.is_some_and(|spec| is_verbatim(spec, executed.args.from(at)))
 }
 
@@ -131,7 +131,7 @@ impl Shard {
     /// [`Shard::take_changes`].
     pub fn write_effect(&self, executed: &ExecutedCommand<'_>, out: &mut EffectBuffer) {
         let args = executed.args;
-        match executed.spec.effect {
+        match executed.spec.repl_effect {
             ReplEffect::Nothing => {}
             // The command failed after a change. On a replica, its error would mean divergence.
             _ if executed.reply.starts_with(b"-") => self.propagate_changed_keys(executed.db, out),
@@ -144,7 +144,7 @@ impl Shard {
             ReplEffect::Verbatim
             | ReplEffect::VerbatimUnless(_)
             | ReplEffect::Nested
-            | ReplEffect::Keys => {
+            | ReplEffect::ChangedKeys => {
                 self.propagate_changed_keys(executed.db, out);
             }
             ReplEffect::Renamed { name, without } => {
@@ -153,7 +153,7 @@ impl Shard {
                     std::iter::once(name.as_bytes()).chain(argv.map(|(_, part)| part)).collect();
                 out.add(&argv);
             }
-            ReplEffect::Strings => {
+            ReplEffect::SetStrings => {
                 executed
                     .spec
                     .key_indices(args)
@@ -175,11 +175,12 @@ impl Shard {
                 }
                 None => self.propagate_key(executed.db, &args[1], out),
             },
-            ReplEffect::Fields { step } => self.propagate_fields(executed, step, out),
-            ReplEffect::Payload => match self.peek_bytes(executed.db, &args[1]) {
-                (_, Some(found)) if rdb::is_portable(&args[3]) => {
-                    let is_usage_option =
-                        |at: &usize| is(&args[*at], "IDLETIME") || is(&args[*at], "FREQ");
+            ReplEffect::HashFields { step } => self.propagate_fields(executed, step, out),
+            ReplEffect::RestorePayload => match self.peek_bytes(executed.db, &args[1]) {
+                (_, Some(found)) if rdb::is_readable_by_redis_7_0(&args[3]) => {
+                    let is_usage_option = |at: &usize| {
+                        is_keyword(&args[*at], "IDLETIME") || is_keyword(&args[*at], "FREQ")
+                    };
                     let usage = (4..args.len() - 1).find(is_usage_option);
                     let usage = usage.map(|at| [&args[at], &args[at + 1]]);
                     self.propagate_payload(found, &args[1], &args[3], usage, out);
@@ -189,13 +190,13 @@ impl Shard {
             ReplEffect::VerbatimSeparate => {
                 let name = executed.spec.name.as_bytes();
                 let argv = std::iter::once(name).chain(args.iter().skip(1));
-                out.add_newer_only(&argv.collect::<Vec<_>>());
+                out.add_for_newer_servers(&argv.collect::<Vec<_>>());
             }
             ReplEffect::StreamAdd
             | ReplEffect::StreamTrim
-            | ReplEffect::GroupRead
-            | ReplEffect::Claimed { .. }
-            | ReplEffect::Deleted { .. } => stream::effect::propagate(self, executed, out),
+            | ReplEffect::StreamGroupRead
+            | ReplEffect::StreamClaim { .. }
+            | ReplEffect::StreamDelete { .. } => stream::effect::propagate(self, executed, out),
         }
     }
 
@@ -206,7 +207,7 @@ impl Shard {
         bytes: &'k [u8],
     ) -> (KeyRef<'k>, Option<FoundKey>) {
         let key = self.key(bytes);
-        (key, self.peek(db, key))
+        (key, self.find_even_if_expired(db, key))
     }
 
     /// Propagates the current value of a string.
@@ -295,7 +296,7 @@ impl Shard {
     /// Propagates the current value of a key of any type.
     pub(super) fn propagate_key(&self, db: DbId, key: &[u8], out: &mut EffectBuffer) {
         let Some(found) = self.peek_bytes(db, key).1 else { return out.add(&[b"DEL", key]) };
-        match self.entries(&crate::value::TIMED_HASH, found) {
+        match self.entries(&crate::value::EXPIRING_HASH, found) {
             Ok(hash) => self.propagate_ttl_hash(found, key, hash.visible_at(UnixMs(0)), out),
             Err(_) => self.propagate_payload(
                 found,
@@ -317,7 +318,7 @@ impl Shard {
         out: &mut EffectBuffer,
     ) {
         let mut fields = Vec::new();
-        hash.for_each_timed(|(field, value), time| {
+        hash.for_each_with_expiry(|(field, value), time| {
             fields.push((field.to_vec(), value.to_vec(), time));
         });
         let pairs = fields.iter().flat_map(|(field, value, _)| [&field[..], &value[..]]);
@@ -348,7 +349,7 @@ impl Shard {
 /// The fields that a command names, each of which takes `step` arguments. The key, a field or a
 /// value may be the word `FIELDS` too, and options may follow the fields.
 fn named_fields(args: Args<'_>, step: usize) -> Vec<&[u8]> {
-    let keyword = (2..args.len().saturating_sub(2)).find(|at| is(&args[*at], "FIELDS"));
+    let keyword = (2..args.len().saturating_sub(2)).find(|at| is_keyword(&args[*at], "FIELDS"));
     // `HINCRBYFLOAT key field increment`
     let Some(at) = keyword else { return args.get(2).into_iter().collect() };
     let count = parse_u64(&args[at + 1]).and_then(|count| usize::try_from(count).ok());

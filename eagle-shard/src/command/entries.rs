@@ -12,8 +12,8 @@ use eagle_resp::{
 };
 
 use super::{
-    args::{self, OptionParser, is},
-    first_key, scan,
+    args::{self, OptionParser, is_keyword},
+    first_key_at, scan,
 };
 use crate::{
     call::{Call, KeyRef},
@@ -23,7 +23,7 @@ use crate::{
     value::{CollectionType, CollectionView, EntryRef, HASH, decode_score, order::ElementOrder},
 };
 
-const COUNT_RANGE: Error = Error::Line(
+const COUNT_RANGE: Error = Error::Message(
     "ERR value is out of range, value must between -9223372036854775807 and 9223372036854775807",
 );
 
@@ -35,14 +35,14 @@ pub(super) fn open_for_read<'s>(
     shard: &'s mut Shard,
     call: &Call<'_>,
     key: KeyRef<'_>,
-    shape: &'static CollectionType,
+    type_info: &'static CollectionType,
 ) -> Result<Option<CollectionView<'s>>, Error> {
     match shard.find_for_read(call.db, key, call.now) {
-        Some(found) if Shard::is_timed(found) => {
+        Some(found) if Shard::is_expiring_hash(found) => {
             let found = shard.remove_expired_fields(call.db, key, found, std::iter::empty());
-            found.map(|found| shard.entries(shape, found)).transpose()
+            found.map(|found| shard.entries(type_info, found)).transpose()
         }
-        Some(found) => shard.entries(shape, found).map(Some),
+        Some(found) => shard.entries(type_info, found).map(Some),
         None => Ok(None),
     }
 }
@@ -51,42 +51,42 @@ pub(super) fn open_for_read<'s>(
 pub(super) fn scan(
     shard: &mut Shard,
     call: &mut Call<'_>,
-    shape: &'static CollectionType,
+    type_info: &'static CollectionType,
 ) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let cursor = scan::parse_cursor(call.arg(2)?).ok_or(Error::InvalidCursor)?;
-    let Some(entries) = open_for_read(shard, call, key, shape)? else {
+    let Some(entries) = open_for_read(shard, call, key, type_info)? else {
         scan::write_header(&mut call.reply, DashCursor::START, 0);
         return Ok(());
     };
     let (filter, wanted) = scan::ScanFilter::parse_elements(
         OptionParser::new(call.args, 3),
-        shape.redis_type == HASH.redis_type,
+        type_info.redis_type == HASH.redis_type,
     )?;
-    let cursor = if entries.is_large() { cursor } else { 0 };
+    let cursor = if entries.is_multi_record() { cursor } else { 0 };
     let reply = &mut call.reply;
-    let (header_at, mut written) = (reply.deferred(), 0);
-    let step = if filter.no_values { 1 } else { shape.items_per_entry };
+    let (header_at, mut written) = (reply.defer_header(), 0);
+    let step = if filter.no_values { 1 } else { type_info.items_per_entry };
     let next = scan::visit_buckets(cursor, wanted, |cursor, visited| {
         let next = entries.scan(cursor, |(item, value)| {
             *visited += 1;
             if filter.matches_name(item) {
                 reply.bulk(item);
                 if step > 1 {
-                    write_value(shape, value, reply);
+                    write_value(type_info, value, reply);
                 }
                 written += step;
             }
         });
-        reply.flow().map_continue(|()| next)
+        reply.break_if_truncated().map_continue(|()| next)
     });
-    reply.put_at(header_at, |reply| scan::write_header(reply, next, written));
+    reply.insert_at(header_at, |reply| scan::write_header(reply, next, written));
     Ok(())
 }
 
 /// Writes a value for a scan, where scores are strings in both protocols.
-fn write_value(shape: &CollectionType, value: &[u8], reply: &mut Reply<'_>) {
-    if shape.order == ElementOrder::Score {
+fn write_value(type_info: &CollectionType, value: &[u8], reply: &mut Reply<'_>) {
+    if type_info.element_order == ElementOrder::Score {
         let mut text = [0; F64_TEXT_MAX];
         return reply.bulk(format_f64(decode_score(value), &mut text).as_bytes());
     }
@@ -97,12 +97,12 @@ fn write_value(shape: &CollectionType, value: &[u8], reply: &mut Reply<'_>) {
 pub(super) fn random(
     shard: &mut Shard,
     call: &mut Call<'_>,
-    shape: &'static CollectionType,
+    type_info: &'static CollectionType,
 ) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
-    let sample = SampleRequest::parse(call, shape)?;
+    let key = first_key_at(shard, call, 1)?;
+    let sample = SampleRequest::parse(call, type_info)?;
     let mut rng = shard.rng.fork();
-    let entries = open_for_read(shard, call, key, shape)?;
+    let entries = open_for_read(shard, call, key, type_info)?;
     let reply = &mut call.reply;
     match (entries, sample) {
         (None, None) => reply.null(),
@@ -127,11 +127,11 @@ struct SampleRequest {
 
 impl SampleRequest {
     /// `None` if the command has no count, and so returns one entry.
-    fn parse(call: &Call<'_>, shape: &CollectionType) -> Result<Option<Self>, Error> {
+    fn parse(call: &Call<'_>, type_info: &CollectionType) -> Result<Option<Self>, Error> {
         let Some(count) = call.args.get(2) else {
             return Ok(None);
         };
-        if shape.items_per_entry == 1 && call.args.len() > 3 {
+        if type_info.items_per_entry == 1 && call.args.len() > 3 {
             return Err(Error::Syntax);
         }
         let count = args::integer(count)?;
@@ -141,9 +141,13 @@ impl SampleRequest {
         let with_values = match (call.args.get(3), call.args.len()) {
             (None, _) => false,
             (Some(option), 4)
-                if is(
+                if is_keyword(
                     option,
-                    if shape.order == ElementOrder::Score { "WITHSCORES" } else { "WITHVALUES" },
+                    if type_info.element_order == ElementOrder::Score {
+                        "WITHSCORES"
+                    } else {
+                        "WITHVALUES"
+                    },
                 ) =>
             {
                 true
@@ -153,7 +157,11 @@ impl SampleRequest {
         if with_values && !(-COUNT_MAX..=COUNT_MAX).contains(&count) {
             return Err(Error::OutOfRange);
         }
-        Ok(Some(Self { count, with_values, has_scores: shape.order == ElementOrder::Score }))
+        Ok(Some(Self {
+            count,
+            with_values,
+            has_scores: type_info.element_order == ElementOrder::Score,
+        }))
     }
 
     fn write(self, entries: CollectionView<'_>, rng: &mut fastrand::Rng, reply: &mut Reply<'_>) {
@@ -186,6 +194,6 @@ impl SampleRequest {
             (true, false) => reply.bulk(value),
             (false, _) => {}
         }
-        reply.flow()
+        reply.break_if_truncated()
     }
 }

@@ -4,9 +4,9 @@
 //! year 10889 are clamped. Setting an expiry that is not in the future deletes the key.
 
 use super::{
-    GENERIC,
-    args::{self, ExpiryFormat, OptionParser, TimeUnit, is, unix_ms},
-    first_key, peek_key,
+    GENERIC_DEFAULTS,
+    args::{self, ExpiryFormat, OptionParser, TimeUnit, is_keyword, unix_ms},
+    first_key_at, peek_key,
     request_check::quoted,
 };
 use crate::{
@@ -17,73 +17,73 @@ use crate::{
     spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect, TimeClass},
 };
 
-pub(super) const ROWS: &[CommandSpec] = &[
+pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "expire",
-        effect: ReplEffect::Expiry,
+        repl_effect: ReplEffect::Expiry,
         syntax: "key seconds [condition@7.0.0: NX | XX | GT | LT]",
         arity: -3,
         flags: CommandFlags::WRITE_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::CHANGE)],
+        keys: &[KeySpec::one(1, KeyFlags::RW_UPDATE)],
         since: "1.0.0",
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Sets the expiration time of a key in seconds.",
         history: &[("7.0.0", "Added options: `NX`, `XX`, `GT` and `LT`.")],
         run: CommandRunner::Shard(expire),
-        ..GENERIC
+        ..GENERIC_DEFAULTS
     },
     CommandSpec {
         name: "pexpire",
-        effect: ReplEffect::Expiry,
+        repl_effect: ReplEffect::Expiry,
         syntax: "key milliseconds [condition@7.0.0: NX | XX | GT | LT]",
         arity: -3,
         flags: CommandFlags::WRITE_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::CHANGE)],
+        keys: &[KeySpec::one(1, KeyFlags::RW_UPDATE)],
         since: "2.6.0",
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Sets the expiration time of a key in milliseconds.",
         history: &[("7.0.0", "Added options: `NX`, `XX`, `GT` and `LT`.")],
         run: CommandRunner::Shard(pexpire),
-        ..GENERIC
+        ..GENERIC_DEFAULTS
     },
     CommandSpec {
         name: "expireat",
-        effect: ReplEffect::Expiry,
+        repl_effect: ReplEffect::Expiry,
         syntax: "key unix-time-seconds [condition@7.0.0: NX | XX | GT | LT]",
         arity: -3,
         flags: CommandFlags::WRITE_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::CHANGE)],
+        keys: &[KeySpec::one(1, KeyFlags::RW_UPDATE)],
         since: "1.2.0",
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Sets the expiration time of a key to a Unix timestamp.",
         history: &[("7.0.0", "Added options: `NX`, `XX`, `GT` and `LT`.")],
         run: CommandRunner::Shard(expireat),
-        ..GENERIC
+        ..GENERIC_DEFAULTS
     },
     CommandSpec {
         name: "pexpireat",
-        effect: ReplEffect::Expiry,
+        repl_effect: ReplEffect::Expiry,
         syntax: "key unix-time-milliseconds [condition@7.0.0: NX | XX | GT | LT]",
         arity: -3,
         flags: CommandFlags::WRITE_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::CHANGE)],
+        keys: &[KeySpec::one(1, KeyFlags::RW_UPDATE)],
         since: "2.6.0",
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Sets the expiration time of a key to a Unix milliseconds timestamp.",
         history: &[("7.0.0", "Added options: `NX`, `XX`, `GT` and `LT`.")],
         run: CommandRunner::Shard(pexpireat),
-        ..GENERIC
+        ..GENERIC_DEFAULTS
     },
     CommandSpec {
         name: "ttl",
         syntax: "key",
         arity: 2,
         flags: CommandFlags::READ_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         tips: &["nondeterministic_output"],
         since: "1.0.0",
         complexity: "O(1)",
@@ -91,14 +91,14 @@ pub(super) const ROWS: &[CommandSpec] = &[
         summary: "Returns the expiration time in seconds of a key.",
         history: &[("2.8.0", "Added the -2 reply.")],
         run: CommandRunner::Shard(ttl),
-        ..GENERIC
+        ..GENERIC_DEFAULTS
     },
     CommandSpec {
         name: "pttl",
         syntax: "key",
         arity: 2,
         flags: CommandFlags::READ_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         tips: &["nondeterministic_output"],
         since: "2.6.0",
         complexity: "O(1)",
@@ -106,47 +106,47 @@ pub(super) const ROWS: &[CommandSpec] = &[
         summary: "Returns the expiration time in milliseconds of a key.",
         history: &[("2.8.0", "Added the -2 reply.")],
         run: CommandRunner::Shard(pttl),
-        ..GENERIC
+        ..GENERIC_DEFAULTS
     },
     CommandSpec {
         name: "expiretime",
         syntax: "key",
         arity: 2,
         flags: CommandFlags::READ_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         since: "7.0.0",
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Returns the expiration time of a key as a Unix timestamp.",
         run: CommandRunner::Shard(expiretime),
-        ..GENERIC
+        ..GENERIC_DEFAULTS
     },
     CommandSpec {
         name: "pexpiretime",
         syntax: "key",
         arity: 2,
         flags: CommandFlags::READ_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         since: "7.0.0",
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Returns the expiration time of a key as a Unix milliseconds timestamp.",
         run: CommandRunner::Shard(pexpiretime),
-        ..GENERIC
+        ..GENERIC_DEFAULTS
     },
     CommandSpec {
         name: "persist",
-        effect: ReplEffect::Expiry,
+        repl_effect: ReplEffect::Expiry,
         syntax: "key",
         arity: 2,
         flags: CommandFlags::WRITE_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::CHANGE)],
+        keys: &[KeySpec::one(1, KeyFlags::RW_UPDATE)],
         since: "2.2.0",
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Removes the expiration time of a key.",
         run: CommandRunner::Shard(persist),
-        ..GENERIC
+        ..GENERIC_DEFAULTS
     },
 ];
 
@@ -171,7 +171,7 @@ fn expire_generic(
     call: &mut Call<'_>,
     format: ExpiryFormat,
 ) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let conditions = match ExpireConditions::parse(OptionParser::new(call.args, 3)) {
         Ok(conditions) => conditions,
         Err(ConditionError::Unknown(option)) => {
@@ -231,10 +231,10 @@ impl ExpireConditions {
     /// Parses a single condition.
     pub(crate) fn from_option(option: &[u8]) -> Self {
         Self {
-            nx: is(option, "NX"),
-            xx: is(option, "XX"),
-            gt: is(option, "GT"),
-            lt: is(option, "LT"),
+            nx: is_keyword(option, "NX"),
+            xx: is_keyword(option, "XX"),
+            gt: is_keyword(option, "GT"),
+            lt: is_keyword(option, "LT"),
         }
     }
 
@@ -244,17 +244,17 @@ impl ExpireConditions {
         let mut conditions = Self::default();
         for option in options {
             match option {
-                _ if is(option, "NX") => conditions.nx = true,
-                _ if is(option, "XX") => conditions.xx = true,
-                _ if is(option, "GT") => conditions.gt = true,
-                _ if is(option, "LT") => conditions.lt = true,
+                _ if is_keyword(option, "NX") => conditions.nx = true,
+                _ if is_keyword(option, "XX") => conditions.xx = true,
+                _ if is_keyword(option, "GT") => conditions.gt = true,
+                _ if is_keyword(option, "LT") => conditions.lt = true,
                 _ => return Err(ConditionError::Unknown(option)),
             }
         }
         let Self { nx, xx, gt, lt } = conditions;
         match () {
-            () if nx && (xx || gt || lt) => Err(ConditionError::Conflict(Error::Line(NX))),
-            () if gt && lt => Err(ConditionError::Conflict(Error::Line(GT_LT))),
+            () if nx && (xx || gt || lt) => Err(ConditionError::Conflict(Error::Message(NX))),
+            () if gt && lt => Err(ConditionError::Conflict(Error::Message(GT_LT))),
             () => Ok(conditions),
         }
     }
@@ -295,7 +295,7 @@ fn reply_ttl(
     unit: TimeUnit,
     ms: impl FnOnce(UnixMs, UnixMs) -> u64,
 ) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let expires_at = peek_key(shard, call, key).map(|found| shard.expiry(found));
     call.reply.integer(match (expires_at, unit) {
         (None, _) => -2,
@@ -310,7 +310,7 @@ fn reply_ttl(
 }
 
 fn persist(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let found = shard.find(call.db, key, call.now);
     let found = found.filter(|found| shard.expiry(*found).is_some());
     if let Some(found) = found {

@@ -11,10 +11,10 @@ use eagle_resp::{
 };
 
 use super::{
-    STRING,
-    args::{ExpiryArg, ExpiryFormat, OptionParser, is},
+    STRING_DEFAULTS,
+    args::{ExpiryArg, ExpiryFormat, OptionParser, is_keyword},
     counter::parse_float,
-    first_key,
+    first_key_at,
 };
 use crate::{
     call::{Call, KeyRef, UnixMs},
@@ -25,22 +25,22 @@ use crate::{
     value::{StringEncoding, StringRef},
 };
 
-pub(super) const ROWS: &[CommandSpec] = &[CommandSpec {
+pub(super) const COMMANDS: &[CommandSpec] = &[CommandSpec {
     name: "increx",
-    effect: ReplEffect::Strings,
+    repl_effect: ReplEffect::SetStrings,
     syntax: "key [increment: BYFLOAT float:double | BYINT integer:integer] [SATURATE] [LBOUND \
              lowerbound] [UBOUND upperbound] [expiration: EX seconds | PX milliseconds | EXAT \
              unix-time-seconds | PXAT unix-time-milliseconds | PERSIST] [ENX]",
     arity: -2,
-    flags: CommandFlags::GROW_FAST,
-    keys: &[KeySpec::one(1, KeyFlags::CHANGE_SHOWN)],
+    flags: CommandFlags::WRITE_DENYOOM_FAST,
+    keys: &[KeySpec::one(1, KeyFlags::RW_ACCESS_UPDATE)],
     since: "8.8.0",
     complexity: "O(1)",
     time_class: TimeClass::Constant,
     summary: "Increments the numeric value of a key by a number and sets its expiration time. Uses \
               0 as initial value if the key doesn't exist.",
     run: CommandRunner::Shard(increx),
-    ..STRING
+    ..STRING_DEFAULTS
 }];
 
 /// The options, with their values unparsed.
@@ -63,13 +63,23 @@ impl<'a> IncrexOptions<'a> {
         let mut parsed = Self::default();
         while let Some(option) = options.next() {
             let is_repeated = match option {
-                _ if is(option, "BYINT") => parsed.by.replace((options.value()?, false)).is_some(),
-                _ if is(option, "BYFLOAT") => parsed.by.replace((options.value()?, true)).is_some(),
-                _ if is(option, "LBOUND") => parsed.lower.replace(options.value()?).is_some(),
-                _ if is(option, "UBOUND") => parsed.upper.replace(options.value()?).is_some(),
-                _ if is(option, "SATURATE") => std::mem::replace(&mut parsed.saturates, true),
-                _ if is(option, "PERSIST") => std::mem::replace(&mut parsed.persists, true),
-                _ if is(option, "ENX") => std::mem::replace(&mut parsed.keeps_expiry, true),
+                _ if is_keyword(option, "BYINT") => {
+                    parsed.by.replace((options.value()?, false)).is_some()
+                }
+                _ if is_keyword(option, "BYFLOAT") => {
+                    parsed.by.replace((options.value()?, true)).is_some()
+                }
+                _ if is_keyword(option, "LBOUND") => {
+                    parsed.lower.replace(options.value()?).is_some()
+                }
+                _ if is_keyword(option, "UBOUND") => {
+                    parsed.upper.replace(options.value()?).is_some()
+                }
+                _ if is_keyword(option, "SATURATE") => {
+                    std::mem::replace(&mut parsed.saturates, true)
+                }
+                _ if is_keyword(option, "PERSIST") => std::mem::replace(&mut parsed.persists, true),
+                _ if is_keyword(option, "ENX") => std::mem::replace(&mut parsed.keeps_expiry, true),
                 _ => {
                     let format = ExpiryFormat::from_option(option).ok_or(Error::Syntax)?;
                     parsed.expiry.replace(ExpiryArg { format, amount: options.value()? }).is_some()
@@ -108,9 +118,9 @@ trait CounterValue: Copy + PartialOrd {
 }
 
 impl CounterValue for i64 {
-    const BAD_INCREMENT: Error = Error::Line("ERR Increment is not an integer or out of range");
-    const BAD_LOWER: Error = Error::Line("ERR LBOUND is not an integer or out of range");
-    const BAD_UPPER: Error = Error::Line("ERR UBOUND is not an integer or out of range");
+    const BAD_INCREMENT: Error = Error::Message("ERR Increment is not an integer or out of range");
+    const BAD_LOWER: Error = Error::Message("ERR LBOUND is not an integer or out of range");
+    const BAD_UPPER: Error = Error::Message("ERR UBOUND is not an integer or out of range");
     const ENCODING: StringEncoding = StringEncoding::Auto;
     const EVENT: KeyEvent = KeyEvent::INCRBY;
 
@@ -135,7 +145,7 @@ impl CounterValue for i64 {
     }
 
     fn try_sub(self, old: Self) -> Result<Self, Error> {
-        self.checked_sub(old).ok_or(Error::Line("ERR applied increment would overflow"))
+        self.checked_sub(old).ok_or(Error::Message("ERR applied increment would overflow"))
     }
 
     fn write(self, out: &mut Vec<u8>) {
@@ -148,9 +158,9 @@ impl CounterValue for i64 {
 }
 
 impl CounterValue for LongDouble {
-    const BAD_INCREMENT: Error = Error::Line("ERR Increment is not a valid float");
-    const BAD_LOWER: Error = Error::Line("ERR LBOUND is not a valid float");
-    const BAD_UPPER: Error = Error::Line("ERR UBOUND is not a valid float");
+    const BAD_INCREMENT: Error = Error::Message("ERR Increment is not a valid float");
+    const BAD_LOWER: Error = Error::Message("ERR LBOUND is not a valid float");
+    const BAD_UPPER: Error = Error::Message("ERR UBOUND is not a valid float");
     const ENCODING: StringEncoding = StringEncoding::Text;
     const EVENT: KeyEvent = KeyEvent::INCRBYFLOAT;
 
@@ -159,14 +169,18 @@ impl CounterValue for LongDouble {
     }
 
     fn parse_increment(text: &[u8]) -> Result<Self, Error> {
-        const INFINITE: Error = Error::Line("ERR BYFLOAT increment cannot be Infinity");
+        const INFINITE: Error = Error::Message("ERR BYFLOAT increment cannot be Infinity");
         let by = Self::parse(text).ok_or(Self::BAD_INCREMENT)?;
         if by.is_finite() { Ok(by) } else { Err(INFINITE) }
     }
 
     fn parse_stored(string: StringRef<'_>) -> Result<Self, Error> {
         let value = parse_float(string)?;
-        if value.is_finite() { Ok(value) } else { Err(Error::Line("ERR value cannot be Infinity")) }
+        if value.is_finite() {
+            Ok(value)
+        } else {
+            Err(Error::Message("ERR value cannot be Infinity"))
+        }
     }
 
     fn range() -> RangeInclusive<Self> {
@@ -178,7 +192,7 @@ impl CounterValue for LongDouble {
     }
 
     fn try_sub(self, old: Self) -> Result<Self, Error> {
-        self.checked_sub(old).ok_or(Error::Line("ERR applied increment would be Infinity"))
+        self.checked_sub(old).ok_or(Error::Message("ERR applied increment would be Infinity"))
     }
 
     fn write(self, out: &mut Vec<u8>) {
@@ -209,7 +223,7 @@ fn bounds<N: CounterValue>(parsed: &IncrexOptions<'_>) -> Result<RangeInclusive<
     let lower = bound(parsed.lower, N::BAD_LOWER)?.unwrap_or(min);
     let upper = bound(parsed.upper, N::BAD_UPPER)?.unwrap_or(max);
     if lower > upper {
-        return Err(Error::Line("ERR LBOUND can't be greater than UBOUND"));
+        return Err(Error::Message("ERR LBOUND can't be greater than UBOUND"));
     }
     Ok(if lower < min { min } else { lower }..=if upper > max { max } else { upper })
 }
@@ -223,10 +237,10 @@ fn increment_counter<N: CounterValue>(
     let by = N::parse_increment(by)?;
     let bounds = bounds::<N>(parsed)?;
     if parsed.keeps_expiry && parsed.expiry.is_none() {
-        return Err(Error::Line("ERR ENX flag requires an expiration"));
+        return Err(Error::Message("ERR ENX flag requires an expiration"));
     }
     let expires_at = parsed.expiry.map(|expiry| expiry.resolve(call.now, call.spec)).transpose()?;
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let old = shard.find(call.db, key, call.now);
     let zero = N::parse_increment(b"0")?;
     let value = old.map_or(Ok(zero), |found| N::parse_stored(shard.string(found)?))?;

@@ -3,9 +3,9 @@
 use eagle_resp::Args;
 
 use super::{
-    GENERIC,
-    args::{self, OptionParser, is},
-    first_key, for_each_key, peek_key,
+    GENERIC_DEFAULTS,
+    args::{self, OptionParser, is_keyword},
+    first_key_at, for_each_key, peek_key,
 };
 use crate::{
     call::{Call, DbId},
@@ -18,13 +18,13 @@ use crate::{
     },
 };
 
-pub(super) const ROWS: &[CommandSpec] = &[
+pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "del",
         syntax: "key...",
         arity: -2,
         flags: CommandFlags::WRITE,
-        keys: &[KeySpec::rest(1, 1, KeyFlags::REMOVE)],
+        keys: &[KeySpec::rest(1, 1, KeyFlags::RM_DELETE)],
         tips: &["request_policy:multi_shard", "response_policy:agg_sum"],
         route: CommandRoute::Split(ReplyMerge::Sum),
         since: "1.0.0",
@@ -34,14 +34,14 @@ pub(super) const ROWS: &[CommandSpec] = &[
                      Removing a single key that holds a string value is O(1).",
         summary: "Deletes one or more keys.",
         run: CommandRunner::Shard(del),
-        ..GENERIC
+        ..GENERIC_DEFAULTS
     },
     CommandSpec {
         name: "unlink",
         syntax: "key...",
         arity: -2,
         flags: CommandFlags::WRITE_FAST,
-        keys: &[KeySpec::rest(1, 1, KeyFlags::REMOVE)],
+        keys: &[KeySpec::rest(1, 1, KeyFlags::RM_DELETE)],
         tips: &["request_policy:multi_shard", "response_policy:agg_sum"],
         route: CommandRoute::Split(ReplyMerge::Sum),
         since: "4.0.0",
@@ -51,7 +51,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         time_class: TimeClass::NearlyConstant,
         summary: "Asynchronously deletes one or more keys.",
         run: CommandRunner::Shard(unlink),
-        ..GENERIC
+        ..GENERIC_DEFAULTS
     },
     CommandSpec {
         name: "exists",
@@ -66,7 +66,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         summary: "Determines whether one or more keys exist.",
         history: &[("3.0.3", "Accepts multiple `key` arguments.")],
         run: CommandRunner::Shard(exists),
-        ..GENERIC
+        ..GENERIC_DEFAULTS
     },
     CommandSpec {
         name: "touch",
@@ -82,7 +82,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         summary: "Returns the number of existing keys out of those specified after updating the \
                   time they were last accessed.",
         run: CommandRunner::Shard(touch),
-        ..GENERIC
+        ..GENERIC_DEFAULTS
     },
     CommandSpec {
         name: "type",
@@ -95,21 +95,21 @@ pub(super) const ROWS: &[CommandSpec] = &[
         time_class: TimeClass::Constant,
         summary: "Determines the type of value stored at a key.",
         run: CommandRunner::Shard(type_of),
-        ..GENERIC
+        ..GENERIC_DEFAULTS
     },
     CommandSpec {
         name: "rename",
         syntax: "key newkey",
         arity: 3,
         flags: CommandFlags::WRITE,
-        keys: &[KeySpec::one(1, KeyFlags::TAKE), KeySpec::one(2, KeyFlags::REPLACE)],
+        keys: &[KeySpec::one(1, KeyFlags::RW_ACCESS_DELETE), KeySpec::one(2, KeyFlags::OW_UPDATE)],
         route: CommandRoute::Keys(MultiKeyPlan::Move),
         since: "1.0.0",
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Renames a key and overwrites the destination.",
         run: CommandRunner::Shard(rename),
-        ..GENERIC
+        ..GENERIC_DEFAULTS
     },
     CommandSpec {
         name: "renamenx",
@@ -117,7 +117,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         syntax: "key newkey",
         arity: 3,
         flags: CommandFlags::WRITE_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::TAKE), KeySpec::one(2, KeyFlags::CREATE)],
+        keys: &[KeySpec::one(1, KeyFlags::RW_ACCESS_DELETE), KeySpec::one(2, KeyFlags::OW_INSERT)],
         route: CommandRoute::Keys(MultiKeyPlan::Move),
         since: "1.0.0",
         complexity: "O(1)",
@@ -129,7 +129,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
              same.",
         )],
         run: CommandRunner::Shard(renamenx),
-        ..GENERIC
+        ..GENERIC_DEFAULTS
     },
     CommandSpec {
         name: "copy",
@@ -141,15 +141,15 @@ pub(super) const ROWS: &[CommandSpec] = &[
         }),
         syntax: "source destination [DB destination-db] [REPLACE]",
         arity: -3,
-        flags: CommandFlags::GROW,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW), KeySpec::one(2, KeyFlags::REPLACE)],
+        flags: CommandFlags::WRITE_DENYOOM,
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS), KeySpec::one(2, KeyFlags::OW_UPDATE)],
         route: CommandRoute::Keys(MultiKeyPlan::Copy),
         since: "6.2.0",
         complexity: "O(N) worst case for collections, where N is the number of nested items. O(1) \
                      for string values.",
         summary: "Copies the value of a key to a new key.",
         run: CommandRunner::Shard(copy),
-        ..GENERIC
+        ..GENERIC_DEFAULTS
     },
     CommandSpec {
         name: "move",
@@ -158,13 +158,13 @@ pub(super) const ROWS: &[CommandSpec] = &[
         syntax: "key db:integer",
         arity: 3,
         flags: CommandFlags::WRITE_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::CHANGE_SHOWN)],
+        keys: &[KeySpec::one(1, KeyFlags::RW_ACCESS_UPDATE)],
         since: "1.0.0",
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Moves a key to another database.",
         run: CommandRunner::Shard(move_key),
-        ..GENERIC
+        ..GENERIC_DEFAULTS
     },
 ];
 
@@ -173,9 +173,9 @@ fn del(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let mut count = 0;
     let is_group = call.args.len() > 2;
     if is_group {
-        shard.begin_tombstones(call);
+        shard.begin_tombstone_group(call);
     }
-    let result = for_each_key(shard, db, call.args, call.first, 1, |shard, _, key| {
+    let result = for_each_key(shard, db, call.args, call.first_key_hash, 1, |shard, _, key| {
         if let Some(found) = shard.find(db, key, now) {
             shard.remove(db, key, found);
             shard.notify(db, key, KeyEvent::DEL);
@@ -184,7 +184,7 @@ fn del(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         Ok(())
     });
     if is_group {
-        shard.end_tombstones();
+        shard.end_tombstone_group();
     }
     result?;
     call.reply.integer(count);
@@ -197,7 +197,7 @@ fn unlink(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 
 fn exists(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let mut count = 0;
-    for_each_key(shard, call.db, call.args, call.first, 1, |shard, _, key| {
+    for_each_key(shard, call.db, call.args, call.first_key_hash, 1, |shard, _, key| {
         count += i64::from(peek_key(shard, call, key).is_some());
         Ok(())
     })?;
@@ -208,7 +208,7 @@ fn exists(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 fn touch(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let (db, now) = (call.db, call.now);
     let mut count = 0;
-    for_each_key(shard, db, call.args, call.first, 1, |shard, _, key| {
+    for_each_key(shard, db, call.args, call.first_key_hash, 1, |shard, _, key| {
         count += i64::from(shard.find_for_read(db, key, now).is_some());
         Ok(())
     })?;
@@ -217,7 +217,7 @@ fn touch(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn type_of(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     match peek_key(shard, call, key) {
         Some(found) => call.reply.simple(shard.type_name(found)),
         None => call.reply.simple("none"),
@@ -226,7 +226,7 @@ fn type_of(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn rename(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let (db, key) = (call.db, first_key(shard, call, 1)?);
+    let (db, key) = (call.db, first_key_at(shard, call, 1)?);
     let new = shard.key(call.arg(2)?);
     let found = shard.find(db, key, call.now).ok_or(Error::NoSuchKey)?;
     if key.bytes != new.bytes {
@@ -241,7 +241,7 @@ fn rename(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn renamenx(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let (db, key) = (call.db, first_key(shard, call, 1)?);
+    let (db, key) = (call.db, first_key_at(shard, call, 1)?);
     let new = shard.key(call.arg(2)?);
     if shard.find(db, key, call.now).is_none() {
         return Err(Error::NoSuchKey);
@@ -271,8 +271,8 @@ pub fn parse_copy(args: Args<'_>, db: DbId, databases: u16) -> Result<CopyOption
     let mut options = OptionParser::new(args, 3);
     while let Some(option) = options.next() {
         match option {
-            _ if is(option, "REPLACE") => copy.replace = true,
-            _ if is(option, "DB") => copy.db = args::database(options.value()?, databases)?,
+            _ if is_keyword(option, "REPLACE") => copy.replace = true,
+            _ if is_keyword(option, "DB") => copy.db = args::database(options.value()?, databases)?,
             _ => return Err(Error::Syntax),
         }
     }
@@ -280,7 +280,7 @@ pub fn parse_copy(args: Args<'_>, db: DbId, databases: u16) -> Result<CopyOption
 }
 
 fn copy(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let (db, key) = (call.db, first_key(shard, call, 1)?);
+    let (db, key) = (call.db, first_key_at(shard, call, 1)?);
     let new = shard.key(call.arg(2)?);
     let to = parse_copy(call.args, db, shard.config().databases)?;
     if to.db == db && key.bytes == new.bytes {
@@ -299,7 +299,7 @@ fn copy(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn move_key(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let (db, key) = (call.db, first_key(shard, call, 1)?);
+    let (db, key) = (call.db, first_key_at(shard, call, 1)?);
     let to = args::database(call.arg(2)?, shard.config().databases)?;
     if to == db {
         return Err(Error::SameObject);

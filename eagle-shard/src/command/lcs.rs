@@ -8,8 +8,8 @@
 use eagle_resp::{Args, Reply};
 
 use super::{
-    STRING,
-    args::{self, OptionParser, is},
+    STRING_DEFAULTS,
+    args::{self, OptionParser, is_keyword},
     internal::sources,
 };
 use crate::{
@@ -21,26 +21,26 @@ use crate::{
     },
 };
 
-pub(super) const ROWS: &[CommandSpec] = &[CommandSpec {
+pub(super) const COMMANDS: &[CommandSpec] = &[CommandSpec {
     name: "lcs",
     syntax: "key1 key2 [LEN] [IDX] [MINMATCHLEN min-match-len:integer] [WITHMATCHLEN]",
     arity: -3,
     flags: CommandFlags::READONLY,
-    keys: &[KeySpec { last: 1, ..KeySpec::one(1, KeyFlags::SHOW) }],
+    keys: &[KeySpec { last: 1, ..KeySpec::one(1, KeyFlags::RO_ACCESS) }],
     route: CommandRoute::Keys(MultiKeyPlan::Fetch),
     since: "7.0.0",
     complexity: "O(N*M) where N and M are the lengths of s1 and s2, respectively",
     summary: "Finds the longest common substring.",
     run: CommandRunner::Shard(lcs),
-    ..STRING
+    ..STRING_DEFAULTS
 }];
 
-const NOT_STRINGS: Error = Error::Line("ERR The specified keys must contain string values");
+const NOT_STRINGS: Error = Error::Message("ERR The specified keys must contain string values");
 const LEN_AND_IDX: Error =
-    Error::Line("ERR If you want both the length and indexes, please just use IDX.");
-const TOO_LONG: Error = Error::Line("ERR String too long for LCS");
+    Error::Message("ERR If you want both the length and indexes, please just use IDX.");
+const TOO_LONG: Error = Error::Message("ERR String too long for LCS");
 const TOO_LARGE: Error =
-    Error::Line("ERR Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len");
+    Error::Message("ERR Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len");
 
 fn lcs(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let mut both = sources::strings(shard, call, 1..3).into_iter().map(|string| {
@@ -66,10 +66,10 @@ impl LcsOptions {
         let mut parsed = Self::default();
         while let Some(option) = options.next() {
             match option {
-                _ if is(option, "IDX") => parsed.ranges = true,
-                _ if is(option, "LEN") => parsed.len = true,
-                _ if is(option, "WITHMATCHLEN") => parsed.with_range_len = true,
-                _ if is(option, "MINMATCHLEN") => {
+                _ if is_keyword(option, "IDX") => parsed.ranges = true,
+                _ if is_keyword(option, "LEN") => parsed.len = true,
+                _ if is_keyword(option, "WITHMATCHLEN") => parsed.with_range_len = true,
+                _ if is_keyword(option, "MINMATCHLEN") => {
                     let min = args::integer(options.value()?)?;
                     parsed.range_len_min = usize::try_from(min).unwrap_or(0);
                 }
@@ -102,7 +102,7 @@ fn write_lcs(
     }
     reply.map(2);
     reply.bulk(b"matches");
-    let matches = reply.deferred();
+    let matches = reply.defer_header();
     let mut count = 0;
     table.backtrack(a, b, &mut subsequence, |range| {
         if range.len >= parsed.range_len_min {
@@ -110,7 +110,7 @@ fn write_lcs(
             count += 1;
         }
     });
-    reply.array_at(matches, count);
+    reply.set_deferred_array(matches, count);
     reply.bulk(b"len");
     reply.integer(i64::from(len));
     Ok(())

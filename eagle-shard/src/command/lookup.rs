@@ -27,8 +27,8 @@ pub struct SpecLookup {
 /// A spec and the prefix of its name. A slot without a spec is empty.
 #[derive(Clone, Copy, Debug)]
 struct LookupEntry {
-    head: u64,
-    row: Option<&'static CommandSpec>,
+    prefix: u64,
+    spec: Option<&'static CommandSpec>,
     /// The index of the spec.
     index: u16,
 }
@@ -37,28 +37,32 @@ impl SpecLookup {
     /// Builds the table. Panics if two specs have the same name, or if a name is longer than 32
     /// bytes or not in lower case.
     #[must_use]
-    pub fn new(rows: impl IntoIterator<Item = &'static CommandSpec>) -> Self {
-        let rows: Vec<_> = rows.into_iter().collect();
-        let len = (rows.len() * 4).next_power_of_two().max(2);
+    pub fn new(specs: impl IntoIterator<Item = &'static CommandSpec>) -> Self {
+        let specs: Vec<_> = specs.into_iter().collect();
+        let len = (specs.len() * 4).next_power_of_two().max(2);
         let mut lookup = Self {
-            slots: vec![LookupEntry { head: 0, row: None, index: 0 }; len].into_boxed_slice(),
+            slots: vec![LookupEntry { prefix: 0, spec: None, index: 0 }; len].into_boxed_slice(),
             shift: u64::BITS - len.ilog2(),
         };
-        for (index, row) in rows.into_iter().enumerate() {
-            let name = row.name.as_bytes();
+        for (index, spec) in specs.into_iter().enumerate() {
+            let name = spec.name.as_bytes();
             assert!(
                 !name.is_empty() && name.len() <= NAME_LEN_MAX,
                 "name of a command: {}",
-                row.name
+                spec.name
             );
-            assert!(name.iter().all(|byte| !byte.is_ascii_uppercase()), "lower case: {}", row.name);
-            assert!(lookup.find(name).is_none(), "two commands are named {}", row.name);
-            let head = head(name);
-            let mut at = home_slot(head, name.len(), lookup.shift);
-            while lookup.slots[at].row.is_some() {
+            assert!(
+                name.iter().all(|byte| !byte.is_ascii_uppercase()),
+                "lower case: {}",
+                spec.name
+            );
+            assert!(lookup.find(name).is_none(), "two commands are named {}", spec.name);
+            let prefix = prefix(name);
+            let mut at = home_slot(prefix, name.len(), lookup.shift);
+            while lookup.slots[at].spec.is_some() {
                 at = (at + 1) % len;
             }
-            lookup.slots[at] = LookupEntry { head, row: Some(row), index: index as u16 };
+            lookup.slots[at] = LookupEntry { prefix, spec: Some(spec), index: index as u16 };
         }
         lookup
     }
@@ -67,7 +71,7 @@ impl SpecLookup {
     #[inline]
     #[must_use]
     pub fn find(&self, name: &[u8]) -> Option<&'static CommandSpec> {
-        self.find_entry(name)?.row
+        self.find_entry(name)?.spec
     }
 
     /// The index of the command `name`, ignoring case, among the specs given to [`Self::new`].
@@ -82,15 +86,15 @@ impl SpecLookup {
         if name.len() > NAME_LEN_MAX {
             return None;
         }
-        let head = head(name);
-        let mut at = home_slot(head, name.len(), self.shift);
+        let prefix = prefix(name);
+        let mut at = home_slot(prefix, name.len(), self.shift);
         loop {
             let found = &self.slots[at];
-            let row = found.row?;
+            let spec = found.spec?;
             // The prefix covers a whole name of up to eight bytes.
-            let same = found.head == head && row.name.len() == name.len();
+            let same = found.prefix == prefix && spec.name.len() == name.len();
             if same
-                && (name.len() <= 8 || row.name.as_bytes()[8..].eq_ignore_ascii_case(&name[8..]))
+                && (name.len() <= 8 || spec.name.as_bytes()[8..].eq_ignore_ascii_case(&name[8..]))
             {
                 return Some(found);
             }
@@ -104,13 +108,16 @@ impl SpecLookup {
 pub fn subcommand(container: &'static CommandSpec, name: &[u8]) -> Option<&'static CommandSpec> {
     // After the container's name and the bar.
     let start = container.name.len() + 1;
-    container.subcommands.iter().find(|row| row.name.as_bytes()[start..].eq_ignore_ascii_case(name))
+    container
+        .subcommands
+        .iter()
+        .find(|spec| spec.name.as_bytes()[start..].eq_ignore_ascii_case(name))
 }
 
 /// The first eight bytes in lower case, padded with zeros.
 #[inline]
-fn head(name: &[u8]) -> u64 {
-    let head = match (name, name.len()) {
+fn prefix(name: &[u8]) -> u64 {
+    let prefix = match (name, name.len()) {
         ([a, b, c, d, e, f, g, h, ..], _) => u64::from_le_bytes([*a, *b, *c, *d, *e, *f, *g, *h]),
         // Two overlapping halves, which are equal where they overlap.
         ([a, b, c, d, ..], len) => {
@@ -124,7 +131,7 @@ fn head(name: &[u8]) -> u64 {
         ([a], _) => u64::from(*a),
         ([], _) => 0,
     };
-    lower_case(head)
+    lower_case(prefix)
 }
 
 /// Converts eight bytes to ASCII lower case at once (SWAR).
@@ -142,16 +149,16 @@ const fn lower_case(bytes: u64) -> u64 {
 
 /// The first slot to probe.
 #[inline]
-fn home_slot(head: u64, len: usize, shift: u32) -> usize {
+fn home_slot(prefix: u64, len: usize, shift: u32) -> usize {
     // Fibonacci hashing: the high bits of the product depend on all bits of the word.
-    ((head ^ len as u64).wrapping_mul(0x9E37_79B9_7F4A_7C15) >> shift) as usize
+    ((prefix ^ len as u64).wrapping_mul(0x9E37_79B9_7F4A_7C15) >> shift) as usize
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    static ROWS: [CommandSpec; 5] = [
+    static COMMANDS: [CommandSpec; 5] = [
         CommandSpec { name: "get", ..CommandSpec::BLANK },
         CommandSpec { name: "incrby", ..CommandSpec::BLANK },
         CommandSpec { name: "incrbyfloat", ..CommandSpec::BLANK },
@@ -167,11 +174,11 @@ mod tests {
     fn names_are_found_in_any_case() {
         // Every spec is found by its name in lower, upper and mixed case. Names with the same head
         // and long names are distinguished.
-        let lookup = SpecLookup::new(&ROWS);
-        let find = |name: &str| lookup.find(name.as_bytes()).map(|row| row.name);
-        for row in &ROWS {
-            assert_eq!(find(row.name), Some(row.name));
-            assert_eq!(find(&row.name.to_uppercase()), Some(row.name));
+        let lookup = SpecLookup::new(&COMMANDS);
+        let find = |name: &str| lookup.find(name.as_bytes()).map(|spec| spec.name);
+        for spec in &COMMANDS {
+            assert_eq!(find(spec.name), Some(spec.name));
+            assert_eq!(find(&spec.name.to_uppercase()), Some(spec.name));
         }
         assert_eq!(find("gEt"), Some("get"));
         for unknown in ["", "ge", "gets", "incrbyflo", "incrbyfloaT2", "pexpirexxxx", "get\0"] {
@@ -196,8 +203,8 @@ mod tests {
     #[test]
     fn subcommands_are_found_by_their_own_name() {
         // OBJECT FREQ is found by `freq`, not by a part of it and not by its full name.
-        let object = &ROWS[4];
-        assert_eq!(subcommand(object, b"FrEq").map(|row| row.name), Some("object|freq"));
+        let object = &COMMANDS[4];
+        assert_eq!(subcommand(object, b"FrEq").map(|spec| spec.name), Some("object|freq"));
         assert!(subcommand(object, b"fre").is_none());
         assert!(subcommand(object, b"object|freq").is_none());
     }
@@ -205,6 +212,6 @@ mod tests {
     #[test]
     #[should_panic(expected = "two commands are named get")]
     fn a_duplicate_command_name_panics() {
-        let _ = SpecLookup::new(ROWS.iter().chain(&ROWS));
+        let _ = SpecLookup::new(COMMANDS.iter().chain(&COMMANDS));
     }
 }

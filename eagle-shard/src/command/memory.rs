@@ -1,7 +1,7 @@
 //! The shard side of `MEMORY USAGE`. The node owns the specs of `MEMORY`.
 
-use super::first_key;
-use crate::{call::Call, command::args::is, error::Error, shard::Shard};
+use super::first_key_at;
+use crate::{call::Call, command::args::is_keyword, error::Error, shard::Shard};
 
 /// `MEMORY USAGE key [SAMPLES count]`: replies with the bytes of the key's records plus its share
 /// of the index. These are exact, so `SAMPLES` is ignored.
@@ -9,11 +9,14 @@ use crate::{call::Call, command::args::is, error::Error, shard::Shard};
 /// # Errors
 /// The arguments are invalid.
 pub fn usage(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 2)?;
+    let key = first_key_at(shard, call, 2)?;
     let mut index = 3;
     while let Some(option) = call.args.get(index) {
-        let count =
-            call.args.get(index + 1).filter(|_| is(option, "SAMPLES")).ok_or(Error::Syntax)?;
+        let count = call
+            .args
+            .get(index + 1)
+            .filter(|_| is_keyword(option, "SAMPLES"))
+            .ok_or(Error::Syntax)?;
         if eagle_resp::number::parse_i64(count).ok_or(Error::NotInteger)? < 0 {
             return Err(Error::Syntax);
         }

@@ -80,93 +80,93 @@ mod suggest;
 pub mod syntax;
 pub mod throttle;
 
-pub use access::access;
-pub use internal::sources::{COMBINE, COMPUTE, FETCH};
-pub use internal::transfer::{ABANDON, COPY, CUT, EXPORT, IMPORT, MOVED};
-pub use json::put::CHECK as CHECK_JSON;
+pub use access::key_flags_for;
+pub use internal::sources::{FETCH_VALUE, READ_WITH_FETCHED, WRITE_WITH_FETCHED};
+pub use internal::transfer::{ABORT_IMPORT, COPY, DELETE_RENAMED, EXPORT, IMPORT, START_SNAPSHOT};
+pub use json::put::CHECK_MSET as CHECK_JSON;
 pub use key::{CopyOptions, parse_copy};
-pub use scan::{RANDOM, SCAN};
+pub use scan::{SHARD_RANDOMKEY, SHARD_SCAN};
 pub use search::SHARD_SEARCH;
 
 /// Families in the order of the command reference.
 const FAMILIES: [&[CommandSpec]; 57] = [
-    string::ROWS,
-    compare::ROWS,
-    multi_key::ROWS,
-    counter::ROWS,
-    increx::ROWS,
-    throttle::ROWS,
-    range::ROWS,
-    lcs::ROWS,
-    bitmap::ROWS,
-    bitmap::field::ROWS,
-    bitmap::operation::ROWS,
-    hyperloglog::ROWS,
-    hyperloglog::debug::ROWS,
-    hash::ROWS,
-    hash::counter::ROWS,
-    hash::scan::ROWS,
-    hash::expiry::ROWS,
-    list::ROWS,
-    list::pop::ROWS,
-    list::lmove::ROWS,
-    list::search::ROWS,
-    set::ROWS,
-    set::scan::ROWS,
-    set::algebra::ROWS,
-    set::smove::ROWS,
-    sorted_set::ROWS,
-    sorted_set::range::ROWS,
-    sorted_set::pop::ROWS,
-    sorted_set::algebra::ROWS,
-    sorted_set::scan::ROWS,
-    geo::ROWS,
-    geo::search::ROWS,
-    blocking::ROWS,
-    stream::ROWS,
-    stream::range::ROWS,
-    stream::read::ROWS,
-    stream::group::ROWS,
-    stream::pending::ROWS,
-    stream::claim::ROWS,
-    stream::release::ROWS,
-    stream::delete::ROWS,
-    stream::producers::ROWS,
-    stream::info::ROWS,
-    json::put::ROWS,
-    json::get::ROWS,
-    json::array::ROWS,
-    json::scalar::ROWS,
-    bloom::ROWS,
-    expiry::ROWS,
-    key::ROWS,
-    scan::ROWS,
-    sort::ROWS,
-    dump::ROWS,
-    database::ROWS,
-    object::ROWS,
-    search::ROWS,
-    suggest::ROWS,
+    string::COMMANDS,
+    compare::COMMANDS,
+    multi_key::COMMANDS,
+    counter::COMMANDS,
+    increx::COMMANDS,
+    throttle::COMMANDS,
+    range::COMMANDS,
+    lcs::COMMANDS,
+    bitmap::COMMANDS,
+    bitmap::field::COMMANDS,
+    bitmap::operation::COMMANDS,
+    hyperloglog::COMMANDS,
+    hyperloglog::debug::COMMANDS,
+    hash::COMMANDS,
+    hash::counter::COMMANDS,
+    hash::scan::COMMANDS,
+    hash::expiry::COMMANDS,
+    list::COMMANDS,
+    list::pop::COMMANDS,
+    list::lmove::COMMANDS,
+    list::search::COMMANDS,
+    set::COMMANDS,
+    set::scan::COMMANDS,
+    set::algebra::COMMANDS,
+    set::smove::COMMANDS,
+    sorted_set::COMMANDS,
+    sorted_set::range::COMMANDS,
+    sorted_set::pop::COMMANDS,
+    sorted_set::algebra::COMMANDS,
+    sorted_set::scan::COMMANDS,
+    geo::COMMANDS,
+    geo::search::COMMANDS,
+    blocking::COMMANDS,
+    stream::COMMANDS,
+    stream::range::COMMANDS,
+    stream::read::COMMANDS,
+    stream::group::COMMANDS,
+    stream::pending::COMMANDS,
+    stream::claim::COMMANDS,
+    stream::release::COMMANDS,
+    stream::delete::COMMANDS,
+    stream::producers::COMMANDS,
+    stream::info::COMMANDS,
+    json::put::COMMANDS,
+    json::get::COMMANDS,
+    json::array::COMMANDS,
+    json::scalar::COMMANDS,
+    bloom::COMMANDS,
+    expiry::COMMANDS,
+    key::COMMANDS,
+    scan::COMMANDS,
+    sort::COMMANDS,
+    dump::COMMANDS,
+    database::COMMANDS,
+    object::COMMANDS,
+    search::COMMANDS,
+    suggest::COMMANDS,
 ];
 
 /// The specs of all shard commands. A container command is one spec that holds its subcommands.
-pub fn rows() -> impl Iterator<Item = &'static CommandSpec> {
+pub fn all_commands() -> impl Iterator<Item = &'static CommandSpec> {
     FAMILIES.into_iter().flatten()
 }
 
 /// `DEL`, for commands that delete keys on several shards.
-pub static DEL: &CommandSpec = find_spec(key::ROWS, "del");
+pub static DEL: &CommandSpec = find_spec(key::COMMANDS, "del");
 /// `EXISTS`, for commands that look for keys on several shards.
-pub static EXISTS: &CommandSpec = find_spec(key::ROWS, "exists");
+pub static EXISTS: &CommandSpec = find_spec(key::COMMANDS, "exists");
 /// `MSET`, for commands that set keys on several shards.
-pub static MSET: &CommandSpec = find_spec(multi_key::ROWS, "mset");
+pub static MSET: &CommandSpec = find_spec(multi_key::COMMANDS, "mset");
 
 /// Finds a spec by name at compile time.
-const fn find_spec(rows: &'static [CommandSpec], name: &str) -> &'static CommandSpec {
+const fn find_spec(specs: &'static [CommandSpec], name: &str) -> &'static CommandSpec {
     let mut i = 0;
-    while i < rows.len() {
-        if bytes_eq(rows[i].name.as_bytes(), name.as_bytes()) {
-            return &rows[i];
+    while i < specs.len() {
+        if bytes_eq(specs[i].name.as_bytes(), name.as_bytes()) {
+            return &specs[i];
         }
         i += 1;
     }
@@ -182,7 +182,7 @@ const fn bytes_eq(a: &[u8], b: &[u8]) -> bool {
 }
 
 /// Spec defaults for string commands.
-const STRING: CommandSpec = CommandSpec {
+const STRING_DEFAULTS: CommandSpec = CommandSpec {
     categories: AclCategories::STRING,
     route: CommandRoute::Keys(MultiKeyPlan::Single),
     group: CommandGroup::String,
@@ -190,7 +190,7 @@ const STRING: CommandSpec = CommandSpec {
 };
 
 /// Spec defaults for commands on keys of any type.
-const GENERIC: CommandSpec = CommandSpec {
+const GENERIC_DEFAULTS: CommandSpec = CommandSpec {
     categories: AclCategories::KEYSPACE,
     route: CommandRoute::Keys(MultiKeyPlan::Single),
     group: CommandGroup::Generic,
@@ -199,9 +199,9 @@ const GENERIC: CommandSpec = CommandSpec {
 
 /// The first key, which is the argument at `index`. Reuses its hash if the router computed it.
 #[inline]
-fn first_key<'a>(shard: &Shard, call: &Call<'a>, index: usize) -> Result<KeyRef<'a>, Error> {
+fn first_key_at<'a>(shard: &Shard, call: &Call<'a>, index: usize) -> Result<KeyRef<'a>, Error> {
     let bytes = call.arg(index)?;
-    Ok(match call.first {
+    Ok(match call.first_key_hash {
         Some(hashed) => KeyRef { bytes, hashed },
         None => shard.key(bytes),
     })
@@ -235,27 +235,27 @@ fn for_each_key<'a>(
     shard: &mut Shard,
     db: DbId,
     args: Args<'a>,
-    first: Option<HashedKey>,
+    first_key_hash: Option<HashedKey>,
     step: usize,
     mut visit: impl FnMut(&mut Shard, usize, KeyRef<'a>) -> Result<(), Error>,
 ) -> Result<(), Error> {
     if args.len() <= 1 + step {
         // A single key needs no prefetching.
         let bytes = args.get(1).ok_or(Error::Syntax)?;
-        let hashed = first.unwrap_or_else(|| shard.key(bytes).hashed);
+        let hashed = first_key_hash.unwrap_or_else(|| shard.key(bytes).hashed);
         return visit(shard, 1, KeyRef { bytes, hashed });
     }
     let mut keys = args.iter().enumerate().skip(1).step_by(step);
-    let mut first = first;
+    let mut first_key_hash = first_key_hash;
     loop {
         let mut batch: SmallVec<[(usize, KeyRef<'a>, LookupHint); PREFETCH_BATCH]> =
             SmallVec::new();
         for (index, bytes) in keys.by_ref().take(PREFETCH_BATCH) {
-            let hashed = first.take().unwrap_or_else(|| shard.key(bytes).hashed);
+            let hashed = first_key_hash.take().unwrap_or_else(|| shard.key(bytes).hashed);
             batch.push((index, KeyRef { bytes, hashed }, shard.prefetch_bucket(db, hashed)));
         }
         for (_, _, at) in &batch {
-            shard.prefetch_words(db, *at);
+            shard.prefetch_entries(db, *at);
         }
         for (_, _, at) in &batch {
             shard.prefetch_record(db, *at);

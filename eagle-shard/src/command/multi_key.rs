@@ -6,7 +6,7 @@
 use eagle_resp::{Args, OwnedArgs};
 
 use super::{
-    STRING,
+    STRING_DEFAULTS,
     args::{self, OptionParser, SetCondition, SetOptions, TtlOption},
     for_each_key,
 };
@@ -22,66 +22,66 @@ use crate::{
     value::StringEncoding,
 };
 
-pub(super) const ROWS: &[CommandSpec] = &[
+pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "mget",
         syntax: "key...",
         arity: -2,
         flags: CommandFlags::READ_FAST,
-        keys: &[KeySpec::rest(1, 1, KeyFlags::SHOW)],
+        keys: &[KeySpec::rest(1, 1, KeyFlags::RO_ACCESS)],
         tips: &["request_policy:multi_shard"],
         route: CommandRoute::Split(ReplyMerge::PerKey),
         since: "1.0.0",
         complexity: "O(N) where N is the number of keys to retrieve.",
         summary: "Atomically returns the string values of one or more keys.",
         run: CommandRunner::Shard(mget),
-        ..STRING
+        ..STRING_DEFAULTS
     },
     CommandSpec {
         name: "mset",
         syntax: "{data: key value}...",
         arity: -3,
-        flags: CommandFlags::GROW,
-        keys: &[KeySpec::rest(1, 2, KeyFlags::REPLACE)],
+        flags: CommandFlags::WRITE_DENYOOM,
+        keys: &[KeySpec::rest(1, 2, KeyFlags::OW_UPDATE)],
         tips: &["request_policy:multi_shard", "response_policy:all_succeeded"],
         route: CommandRoute::Split(ReplyMerge::Ok),
         since: "1.0.1",
         complexity: "O(N) where N is the number of keys to set.",
         summary: "Atomically creates or modifies the string values of one or more keys.",
         run: CommandRunner::Shard(mset),
-        ..STRING
+        ..STRING_DEFAULTS
     },
     CommandSpec {
         name: "msetnx",
         traits: CommandTraits::NO_OVERWRITE,
         syntax: "{data: key value}...",
         arity: -3,
-        flags: CommandFlags::GROW,
-        keys: &[KeySpec::rest(1, 2, KeyFlags::CREATE)],
+        flags: CommandFlags::WRITE_DENYOOM,
+        keys: &[KeySpec::rest(1, 2, KeyFlags::OW_INSERT)],
         route: CommandRoute::Keys(MultiKeyPlan::SetAll),
         since: "1.0.1",
         complexity: "O(N) where N is the number of keys to set.",
         summary: "Atomically modifies the string values of one or more keys only when all keys \
                   don't exist.",
         run: CommandRunner::Shard(mset_if),
-        ..STRING
+        ..STRING_DEFAULTS
     },
     CommandSpec {
         name: "msetex",
-        effect: ReplEffect::Strings,
+        repl_effect: ReplEffect::SetStrings,
         syntax: "numkeys:integer {data: key value}... [condition: NX | XX] [expiration: EX seconds \
                  | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | \
                  KEEPTTL]",
         arity: -4,
-        flags: CommandFlags::GROW.union(CommandFlags::MOVABLEKEYS),
-        keys: &[KeySpec::counted(2, 2, KeyFlags::REPLACE)],
+        flags: CommandFlags::WRITE_DENYOOM.union(CommandFlags::MOVABLEKEYS),
+        keys: &[KeySpec::counted(2, 2, KeyFlags::OW_UPDATE)],
         route: CommandRoute::Keys(MultiKeyPlan::SetAll),
         since: "8.4.0",
         complexity: "O(N) where N is the number of keys to set.",
         summary: "Atomically sets multiple string keys with an optional shared expiration in a \
                   single operation.",
         run: CommandRunner::Shard(mset_if),
-        ..STRING
+        ..STRING_DEFAULTS
     },
 ];
 
@@ -89,7 +89,7 @@ fn mget(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let (db, now) = (call.db, call.now);
     let reply = &mut call.reply;
     reply.array(call.args.len() - 1);
-    let result = for_each_key(shard, db, call.args, call.first, 1, |shard, _, key| {
+    let result = for_each_key(shard, db, call.args, call.first_key_hash, 1, |shard, _, key| {
         // A key of another type counts as missing.
         match shard.find_for_read(db, key, now).map(|found| shard.string(found)) {
             Some(Ok(string)) => string.write_bulk(reply),
@@ -101,8 +101,8 @@ fn mget(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     if reply.is_truncated() { Ok(()) } else { result }
 }
 
-const BAD_COUNT: Error = Error::Line("ERR invalid numkeys value");
-const BAD_PAIRS: Error = Error::Line("ERR wrong number of key-value pairs");
+const BAD_COUNT: Error = Error::Message("ERR invalid numkeys value");
+const BAD_PAIRS: Error = Error::Message("ERR wrong number of key-value pairs");
 
 /// The key-value pairs to set, with their condition and expiry.
 struct MsetBatch<'a> {
@@ -137,7 +137,8 @@ impl<'a> MsetBatch<'a> {
                 Err(Error::Arity(spec.name))
             };
         }
-        let count = args.get(1).and_then(|count| args::int(count).ok()).filter(|count| *count > 0);
+        let count =
+            args.get(1).and_then(|count| args::integer_i32(count).ok()).filter(|count| *count > 0);
         let end = 2 + 2 * count.ok_or(BAD_COUNT)? as usize;
         if args.len() < end {
             return Err(BAD_PAIRS);
@@ -217,7 +218,7 @@ fn is_counted(spec: &CommandSpec) -> bool {
     spec.keys.iter().any(|range| range.last == KeySpec::COUNTED)
 }
 
-static MSETEX: &CommandSpec = super::find_spec(ROWS, "msetex");
+static MSETEX: &CommandSpec = super::find_spec(COMMANDS, "msetex");
 
 fn mset(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let batch = MsetBatch::parse(call.spec, call.args, call.now)?;
@@ -232,7 +233,7 @@ fn mset_if(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let (db, now) = (call.db, call.now);
     let (mut found, mut keys) = (0, 0);
     if batch.condition != SetCondition::Always {
-        for_each_key(shard, db, batch.pairs, call.first, 2, |shard, _, key| {
+        for_each_key(shard, db, batch.pairs, call.first_key_hash, 2, |shard, _, key| {
             found += usize::from(shard.exists(db, key, now));
             keys += 1;
             Ok(())
@@ -257,7 +258,7 @@ fn set_all(shard: &mut Shard, call: &Call<'_>, batch: &MsetBatch<'_>) -> Result<
     let pairs =
         (1..args.len()).step_by(2).filter_map(|at| Some((args.get(at)?, args.get(at + 1)?)));
     if shard.begin_string_group(pairs)? {
-        let result = for_each_key(shard, db, args, call.first, 2, |shard, index, key| {
+        let result = for_each_key(shard, db, args, call.first_key_hash, 2, |shard, index, key| {
             let old = shard.find(db, key, now);
             shard.put_string_in_group(db, key, old, &args[index + 1], expiry(shard, old));
             shard.notify_overwrite(db, key, old);
@@ -267,7 +268,7 @@ fn set_all(shard: &mut Shard, call: &Call<'_>, batch: &MsetBatch<'_>) -> Result<
         shard.end_string_group();
         return result;
     }
-    for_each_key(shard, db, args, call.first, 2, |shard, index, key| {
+    for_each_key(shard, db, args, call.first_key_hash, 2, |shard, index, key| {
         let old = shard.find(db, key, now);
         shard.put_string(
             db,

@@ -3,7 +3,7 @@
 //! Encodings are those that Redis would choose, although all strings have the same layout here.
 //! Reference counts also mimic Redis: small integers are shared, and everything else has one.
 
-use super::{GENERIC, first_key};
+use super::{GENERIC_DEFAULTS, first_key_at};
 use crate::{
     call::Call,
     error::Error,
@@ -21,12 +21,12 @@ const SHARED_INTEGERS: i64 = 10_000;
 /// The reference count of a shared object (`OBJ_SHARED_REFCOUNT`).
 const SHARED_REFERENCES: i64 = i32::MAX as i64;
 
-const NO_LRU: Error = Error::Line(
+const NO_LRU: Error = Error::Message(
     "ERR An LFU maxmemory policy is selected, idle time not tracked. Please note that when \
      switching between policies at runtime LRU and LFU data will take some time to adjust.",
 );
 
-const NO_LFU: Error = Error::Line(
+const NO_LFU: Error = Error::Message(
     "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note that \
      when switching between policies at runtime LRU and LFU data will take some time to adjust.",
 );
@@ -49,7 +49,7 @@ const HELP: [&str; 15] = [
     "    Prints this help.",
 ];
 
-pub(super) const ROWS: &[CommandSpec] = &[CommandSpec {
+pub(super) const COMMANDS: &[CommandSpec] = &[CommandSpec {
     name: "object",
     arity: -2,
     flags: CommandFlags::empty(),
@@ -71,7 +71,7 @@ pub(super) const ROWS: &[CommandSpec] = &[CommandSpec {
             time_class: TimeClass::Constant,
             summary: "Returns the reference count of a value of a key.",
             run: CommandRunner::Shard(refcount),
-            ..GENERIC
+            ..GENERIC_DEFAULTS
         },
         CommandSpec {
             name: "object|encoding",
@@ -85,7 +85,7 @@ pub(super) const ROWS: &[CommandSpec] = &[CommandSpec {
             time_class: TimeClass::Constant,
             summary: "Returns the internal encoding of a Redis object.",
             run: CommandRunner::Shard(encoding),
-            ..GENERIC
+            ..GENERIC_DEFAULTS
         },
         CommandSpec {
             name: "object|idletime",
@@ -99,7 +99,7 @@ pub(super) const ROWS: &[CommandSpec] = &[CommandSpec {
             time_class: TimeClass::Constant,
             summary: "Returns the time since the last access to a Redis object.",
             run: CommandRunner::Shard(idletime),
-            ..GENERIC
+            ..GENERIC_DEFAULTS
         },
         CommandSpec {
             name: "object|freq",
@@ -113,7 +113,7 @@ pub(super) const ROWS: &[CommandSpec] = &[CommandSpec {
             time_class: TimeClass::Constant,
             summary: "Returns the logarithmic access frequency counter of a Redis object.",
             run: CommandRunner::Shard(freq),
-            ..GENERIC
+            ..GENERIC_DEFAULTS
         },
         CommandSpec {
             name: "object|help",
@@ -125,11 +125,11 @@ pub(super) const ROWS: &[CommandSpec] = &[CommandSpec {
             time_class: TimeClass::Constant,
             summary: "Returns helpful text about the different subcommands.",
             run: CommandRunner::Shard(help),
-            ..GENERIC
+            ..GENERIC_DEFAULTS
         },
     ],
     run: CommandRunner::Container,
-    ..GENERIC
+    ..GENERIC_DEFAULTS
 }];
 
 fn refcount(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
@@ -174,7 +174,7 @@ fn help(_: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 
 /// Looks up the subcommand's key. Replies with null if it is missing.
 fn find_object(shard: &mut Shard, call: &mut Call<'_>) -> Result<Option<FoundKey>, Error> {
-    let key = first_key(shard, call, 2)?;
+    let key = first_key_at(shard, call, 2)?;
     // A miss is counted, but emits no keyspace event.
     let found = shard.find(call.db, key, call.now);
     match found {

@@ -1,6 +1,6 @@
 //! Byte-range commands on strings: `APPEND`, `STRLEN`, `GETRANGE` and `SETRANGE`.
 
-use super::{STRING, args, first_key};
+use super::{STRING_DEFAULTS, args, first_key_at};
 use crate::{
     call::{Call, KeyRef},
     error::Error,
@@ -13,13 +13,13 @@ use crate::{
     value::StringEncoding,
 };
 
-pub(super) const ROWS: &[CommandSpec] = &[
+pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "append",
         syntax: "key value",
         arity: 3,
-        flags: CommandFlags::GROW_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::EXTEND)],
+        flags: CommandFlags::WRITE_DENYOOM_FAST,
+        keys: &[KeySpec::one(1, KeyFlags::RW_INSERT)],
         since: "2.0.0",
         complexity: "O(1). The amortized time complexity is O(1) assuming the appended value is \
                      small and the already present value is of any size, since the dynamic string \
@@ -28,7 +28,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         time_class: TimeClass::NearlyConstant,
         summary: "Appends a string to the value of a key. Creates the key if it doesn't exist.",
         run: CommandRunner::Shard(append),
-        ..STRING
+        ..STRING_DEFAULTS
     },
     CommandSpec {
         name: "strlen",
@@ -41,14 +41,14 @@ pub(super) const ROWS: &[CommandSpec] = &[
         time_class: TimeClass::Constant,
         summary: "Returns the length of a string value.",
         run: CommandRunner::Shard(strlen),
-        ..STRING
+        ..STRING_DEFAULTS
     },
     CommandSpec {
         name: "getrange",
         syntax: "key start end",
         arity: 4,
         flags: CommandFlags::READONLY,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         since: "2.4.0",
         complexity: "O(N) where N is the length of the returned string. The complexity is \
                      ultimately determined by the returned length, but because creating a \
@@ -57,14 +57,14 @@ pub(super) const ROWS: &[CommandSpec] = &[
         summary: "Returns a substring of the string stored at a key.",
         traits: CommandTraits::RETURNS_STRING,
         run: CommandRunner::Shard(getrange),
-        ..STRING
+        ..STRING_DEFAULTS
     },
     CommandSpec {
         name: "substr",
         syntax: "key start end",
         arity: 4,
         flags: CommandFlags::READONLY,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         since: "1.0.0",
         complexity: "O(N) where N is the length of the returned string. The complexity is \
                      ultimately determined by the returned length, but because creating a \
@@ -74,14 +74,14 @@ pub(super) const ROWS: &[CommandSpec] = &[
         deprecated: Some(DeprecationInfo { since: "2.0.0", replaced_by: "`GETRANGE`" }),
         traits: CommandTraits::RETURNS_STRING,
         run: CommandRunner::Shard(substr),
-        ..STRING
+        ..STRING_DEFAULTS
     },
     CommandSpec {
         name: "setrange",
         syntax: "key offset value",
         arity: 4,
-        flags: CommandFlags::GROW,
-        keys: &[KeySpec::one(1, KeyFlags::CHANGE)],
+        flags: CommandFlags::WRITE_DENYOOM,
+        keys: &[KeySpec::one(1, KeyFlags::RW_UPDATE)],
         since: "2.2.0",
         complexity: "O(1), not counting the time taken to copy the new string in place. Usually, \
                      this string is very small so the amortized complexity is O(1). Otherwise, \
@@ -90,17 +90,17 @@ pub(super) const ROWS: &[CommandSpec] = &[
         summary: "Overwrites a part of a string value with another by an offset. Creates the key \
                   if it doesn't exist.",
         run: CommandRunner::Shard(setrange),
-        ..STRING
+        ..STRING_DEFAULTS
     },
 ];
 
 fn append(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let tail = call.arg(2)?;
     let old = shard.find(call.db, key, call.now);
     let len = match old {
         Some(found) if tail.is_empty() => make_raw(shard, call, key, found)?,
-        _ => shard.append(call.db, key, old, tail)?,
+        _ => shard.append_string(call.db, key, old, tail)?,
     };
     shard.notify(call.db, key, KeyEvent::APPEND);
     call.reply.integer(len as i64);
@@ -115,7 +115,7 @@ fn make_raw(
     found: FoundKey,
 ) -> Result<usize, Error> {
     let string = shard.string(found)?;
-    if shard.encoding(found) == StringEncoding::Raw {
+    if shard.string_encoding(found) == StringEncoding::Raw {
         return Ok(string.len());
     }
     let (value, expires_at) = (string.to_vec(), shard.expiry(found));
@@ -124,7 +124,7 @@ fn make_raw(
 }
 
 fn strlen(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let len = match shard.find_for_read(call.db, key, call.now) {
         Some(found) => shard.string_len(found)?,
         None => 0,
@@ -134,7 +134,7 @@ fn strlen(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn getrange(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let (start, end) = (args::integer(call.arg(2)?)?, args::integer(call.arg(3)?)?);
     let Some(found) = shard.find_for_read(call.db, key, call.now) else {
         call.reply.bulk(b"");
@@ -170,7 +170,7 @@ fn substr(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn setrange(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let (at, bytes) = (args::integer(call.arg(2)?)?, call.arg(3)?);
     let at = usize::try_from(at).map_err(|_| Error::OffsetOutOfRange)?;
     let old = shard.find(call.db, key, call.now);

@@ -30,20 +30,20 @@ pub enum ResolvedCommand {
 #[inline]
 #[must_use]
 pub fn resolve_command(lookup: &SpecLookup, args: Args<'_>) -> ResolvedCommand {
-    let Some(row) = args.get(0).and_then(|name| lookup.find(name)) else {
+    let Some(spec) = args.get(0).and_then(|name| lookup.find(name)) else {
         return ResolvedCommand::Unknown;
     };
-    match (row.run, args.get(1)) {
-        (CommandRunner::Container, Some(name)) => subcommand(row, name)
-            .map_or(ResolvedCommand::UnknownSubcommand(row), ResolvedCommand::Known),
-        _ => ResolvedCommand::Known(row),
+    match (spec.run, args.get(1)) {
+        (CommandRunner::Container, Some(name)) => subcommand(spec, name)
+            .map_or(ResolvedCommand::UnknownSubcommand(spec), ResolvedCommand::Known),
+        _ => ResolvedCommand::Known(spec),
     }
 }
 
 /// Rejects a request with the wrong number of arguments.
 #[inline]
-pub fn check_arity(row: &'static CommandSpec, args: Args<'_>) -> Result<(), Error> {
-    if row.accepts_argc(args.len()) { Ok(()) } else { Err(Error::Arity(row.name)) }
+pub fn check_arity(spec: &'static CommandSpec, args: Args<'_>) -> Result<(), Error> {
+    if spec.accepts_argc(args.len()) { Ok(()) } else { Err(Error::Arity(spec.name)) }
 }
 
 /// The error line for an unknown command, which quotes the arguments.
@@ -95,11 +95,11 @@ mod tests {
     #[test]
     fn a_name_resolves_to_a_spec_or_to_unknown() {
         // A command, a subcommand, a container alone, an unknown subcommand and an unknown command.
-        let lookup = SpecLookup::new(command::rows());
+        let lookup = SpecLookup::new(command::all_commands());
         let name = |line: &str| match resolve_command(&lookup, args(line).as_args()) {
-            ResolvedCommand::Known(row) => row.name.to_owned(),
+            ResolvedCommand::Known(spec) => spec.name.to_owned(),
             ResolvedCommand::Unknown => "unknown".to_owned(),
-            ResolvedCommand::UnknownSubcommand(row) => format!("unknown in {}", row.name),
+            ResolvedCommand::UnknownSubcommand(spec) => format!("unknown in {}", spec.name),
         };
         assert_eq!(name("GET k"), "get");
         assert_eq!(name("object ENCODING k"), "object|encoding");
@@ -123,7 +123,7 @@ mod tests {
             format!("ERR unknown command '{0}', with args beginning with: '{0}' ", &long[..128]);
         assert_eq!(line(&format!("{long} {long} never")), expected);
         let object = args("object foo");
-        let container = command::rows().find(|row| row.name == "object").unwrap();
+        let container = command::all_commands().find(|spec| spec.name == "object").unwrap();
         let line = unknown_subcommand(container, object.as_args());
         assert_eq!(line, b"ERR unknown subcommand 'foo'. Try OBJECT HELP.");
     }

@@ -8,8 +8,8 @@ use std::ops::{ControlFlow, RangeInclusive};
 use eagle_resp::{Args, Reply};
 
 use super::{
-    GENERIC,
-    args::{self, OptionParser, is},
+    GENERIC_DEFAULTS,
+    args::{self, OptionParser, is_keyword},
 };
 use crate::{
     call::{Call, DbId, UnixMs},
@@ -33,7 +33,7 @@ const DEFAULT_COUNT: usize = 10;
 /// returns all keys of a small shard. That takes about 50 us.
 const BUCKET_BUDGET_MIN: usize = 4096;
 
-pub(super) const ROWS: &[CommandSpec] = &[
+pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "keys",
         syntax: "pattern",
@@ -47,7 +47,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
                      that the key names in the database and the given pattern have limited length.",
         summary: "Returns all key names that match a pattern.",
         run: CommandRunner::Shard(keys),
-        ..GENERIC
+        ..GENERIC_DEFAULTS
     },
     CommandSpec {
         name: "scan",
@@ -64,7 +64,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         summary: "Iterates over the key names in the database.",
         history: &[("6.0.0", "Added the `TYPE` subcommand.")],
         run: CommandRunner::Shard(scan),
-        ..GENERIC
+        ..GENERIC_DEFAULTS
     },
     CommandSpec {
         name: "randomkey",
@@ -77,22 +77,22 @@ pub(super) const ROWS: &[CommandSpec] = &[
         time_class: TimeClass::Constant,
         summary: "Returns a random key name from the database.",
         run: CommandRunner::Shard(randomkey),
-        ..GENERIC
+        ..GENERIC_DEFAULTS
     },
 ];
 
 fn keys(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let filter = ScanFilter { pattern: pattern(call.arg(1)?), ..ScanFilter::default() };
     let reply = &mut call.reply;
-    let (header, mut count) = (reply.deferred(), 0);
+    let (header, mut count) = (reply.defer_header(), 0);
     shard.for_each_key(call.db, call.now, |key, kind| {
         if filter.matches_key(key, kind) {
             reply.bulk(key);
             count += 1;
         }
-        reply.flow()
+        reply.break_if_truncated()
     });
-    reply.array_at(header, count);
+    reply.set_deferred_array(header, count);
     Ok(())
 }
 
@@ -101,13 +101,13 @@ fn scan(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 /// A shard's part of `SCAN`. Replies with the number of keys visited, then the reply of `SCAN`.
-pub static SCAN: CommandSpec = CommandSpec {
+pub static SHARD_SCAN: CommandSpec = CommandSpec {
     name: "#scan",
     arity: -2,
     flags: CommandFlags::READONLY,
     route: CommandRoute::Cursor,
     run: CommandRunner::Shard(scan_part),
-    ..GENERIC
+    ..GENERIC_DEFAULTS
 };
 
 fn scan_part(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
@@ -141,7 +141,7 @@ fn continue_scan(
     let cursor = parse_cursor(call.arg(1)?).ok_or(Error::InvalidCursor)?;
     let (filter, wanted) = ScanFilter::parse(OptionParser::new(call.args, 2), false)?;
     let reply = &mut call.reply;
-    let (header, mut written, mut examined) = (reply.deferred(), 0, 0);
+    let (header, mut written, mut examined) = (reply.defer_header(), 0, 0);
     let next = visit_buckets(cursor, wanted, |cursor, visited| {
         let next = shard.scan(call.db, cursor, call.now, |key, kind| {
             *visited += 1;
@@ -151,9 +151,9 @@ fn continue_scan(
             }
         });
         examined = *visited;
-        reply.flow().map_continue(|()| next)
+        reply.break_if_truncated().map_continue(|()| next)
     });
-    reply.put_at(header, |reply| {
+    reply.insert_at(header, |reply| {
         write_prefix(reply, examined);
         write_header(reply, next, written);
     });
@@ -242,8 +242,8 @@ pub(super) fn visit_buckets(
 pub(super) fn write_header(reply: &mut Reply<'_>, next: DashCursor, count: usize) {
     reply.array(2);
     reply.bulk(itoa::Buffer::new().format(next.raw()).as_bytes());
-    let header = reply.deferred();
-    reply.array_at(header, count);
+    let header = reply.defer_header();
+    reply.set_deferred_array(header, count);
 }
 
 /// Parses a cursor like C's `strtoul`: digits with an optional sign. A negative cursor wraps
@@ -266,7 +266,7 @@ pub fn parse_cursor(arg: &[u8]) -> Option<u64> {
     Some(if negative { cursor.wrapping_neg() } else { cursor })
 }
 
-const NOT_A_HASH: Error = Error::Line("ERR NOVALUES option can only be used in HSCAN");
+const NOT_A_HASH: Error = Error::Message("ERR NOVALUES option can only be used in HSCAN");
 
 /// Selects the keys, fields or members that a scan returns.
 #[derive(Clone, Copy, Debug, Default)]
@@ -293,17 +293,17 @@ impl<'a> ScanFilter<'a> {
         let (mut filter, mut count) = (Self::default(), DEFAULT_COUNT);
         while let Some(option) = options.next() {
             match option {
-                _ if is(option, "COUNT") => {
+                _ if is_keyword(option, "COUNT") => {
                     let wanted = args::integer(options.value()?)?;
                     count = usize::try_from(wanted)
                         .ok()
                         .filter(|count| *count > 0)
                         .ok_or(Error::Syntax)?;
                 }
-                _ if is(option, "MATCH") => filter.pattern = pattern(options.value()?),
-                _ if is(option, "TYPE") => filter.kind = Some(options.value()?),
-                _ if is(option, "NOVALUES") && is_hash => filter.no_values = true,
-                _ if is(option, "NOVALUES") => return Err(NOT_A_HASH),
+                _ if is_keyword(option, "MATCH") => filter.pattern = pattern(options.value()?),
+                _ if is_keyword(option, "TYPE") => filter.kind = Some(options.value()?),
+                _ if is_keyword(option, "NOVALUES") && is_hash => filter.no_values = true,
+                _ if is_keyword(option, "NOVALUES") => return Err(NOT_A_HASH),
                 _ => return Err(Error::Syntax),
             }
         }
@@ -311,7 +311,7 @@ impl<'a> ScanFilter<'a> {
     }
 
     fn matches_key(&self, key: &[u8], kind: &'static str) -> bool {
-        let type_matches = self.kind.is_none_or(|wanted| is(wanted, kind));
+        let type_matches = self.kind.is_none_or(|wanted| is_keyword(wanted, kind));
         type_matches && self.matches_name(key)
     }
 
@@ -326,13 +326,13 @@ fn pattern(arg: &[u8]) -> Option<&[u8]> {
 }
 
 /// A shard's part of `RANDOMKEY`. Replies with its key count and a random key.
-pub static RANDOM: CommandSpec = CommandSpec {
+pub static SHARD_RANDOMKEY: CommandSpec = CommandSpec {
     name: "#random",
     arity: 1,
     flags: CommandFlags::READONLY,
     route: CommandRoute::Random,
     run: CommandRunner::Shard(random_part),
-    ..GENERIC
+    ..GENERIC_DEFAULTS
 };
 
 fn random_part(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {

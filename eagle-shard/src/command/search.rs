@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// Spec defaults for search commands.
-const SEARCH: CommandSpec = CommandSpec {
+const SEARCH_DEFAULTS: CommandSpec = CommandSpec {
     categories: AclCategories::SEARCH,
     flags: CommandFlags::READONLY,
     route: CommandRoute::Local,
@@ -26,13 +26,13 @@ pub static SHARD_SEARCH: CommandSpec = CommandSpec {
     syntax: "question [argument]...",
     arity: -2,
     run: CommandRunner::Shard(shard_commands::shard_search),
-    ..SEARCH
+    ..SEARCH_DEFAULTS
 };
 
 const QUERY_OPTIONS: &str = "index query [PARAMS {params: nargs:integer {param: name value}...}] \
                              [DIALECT dialect:integer]";
 
-pub(super) const ROWS: &[CommandSpec] = &[
+pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "ft.search",
         syntax: "index query [NOCONTENT] [VERBATIM] [NOSTOPWORDS] [WITHSCORES] [WITHPAYLOADS] \
@@ -52,7 +52,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         time_class: TimeClass::Variable,
         summary: "Searches the index with a textual query, returning either documents or just ids",
         run: CommandRunner::Shard(search_single_shard),
-        ..SEARCH
+        ..SEARCH_DEFAULTS
     },
     CommandSpec {
         name: "ft.aggregate",
@@ -72,7 +72,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         summary: "Run a search query on an index and perform aggregate transformations on the \
                   results",
         run: CommandRunner::Shard(search_single_shard),
-        ..SEARCH
+        ..SEARCH_DEFAULTS
     },
     CommandSpec {
         name: "ft.hybrid",
@@ -86,7 +86,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         time_class: TimeClass::Variable,
         summary: "Performs hybrid search combining text search and vector similarity search",
         run: CommandRunner::Shard(search_single_shard),
-        ..SEARCH
+        ..SEARCH_DEFAULTS
     },
     CommandSpec {
         name: "ft.profile",
@@ -100,7 +100,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         summary: "Performs a `FT.SEARCH` or `FT.AGGREGATE` command and collects performance \
                   information",
         run: CommandRunner::Shard(search_single_shard),
-        ..SEARCH
+        ..SEARCH_DEFAULTS
     },
     CommandSpec {
         name: "ft.explain",
@@ -110,7 +110,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         since: "1.0.0",
         summary: "Returns the execution plan for a complex query",
         run: CommandRunner::Shard(shard_commands::explain),
-        ..SEARCH
+        ..SEARCH_DEFAULTS
     },
     CommandSpec {
         name: "ft.explaincli",
@@ -120,19 +120,19 @@ pub(super) const ROWS: &[CommandSpec] = &[
         since: "1.0.0",
         summary: "Returns the execution plan for a complex query",
         run: CommandRunner::Shard(shard_commands::explain_lines),
-        ..SEARCH
+        ..SEARCH_DEFAULTS
     },
     CommandSpec {
         name: "ft.info",
         syntax: "index",
         arity: 2,
-        categories: AclCategories::SEARCH.union(AclCategories::SHOWS_NO_KEYS),
+        categories: AclCategories::SEARCH.union(AclCategories::NOT_IN_READ),
         route: CommandRoute::Search(SearchKind::Info),
         indexes: IndexAccess::FIRST,
         since: "1.0.0",
         summary: "Returns information and statistics on the index",
         run: CommandRunner::Shard(search_single_shard),
-        ..SEARCH
+        ..SEARCH_DEFAULTS
     },
     CommandSpec {
         name: "ft._list",
@@ -142,7 +142,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         since: "2.0.0",
         summary: "Returns a list of all existing indexes",
         run: CommandRunner::Shard(shard_commands::list_indexes),
-        ..SEARCH
+        ..SEARCH_DEFAULTS
     },
     CommandSpec {
         name: "ft.aliaslist",
@@ -154,7 +154,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         time_class: TimeClass::Variable,
         summary: "Returns the aliases of an index",
         run: CommandRunner::Shard(shard_commands::aliases),
-        ..SEARCH
+        ..SEARCH_DEFAULTS
     },
     CommandSpec {
         name: "ft.tagvals",
@@ -167,7 +167,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         time_class: TimeClass::Variable,
         summary: "Returns the distinct tags indexed in a Tag field",
         run: CommandRunner::Shard(search_single_shard),
-        ..SEARCH
+        ..SEARCH_DEFAULTS
     },
     CommandSpec {
         name: "ft.spellcheck",
@@ -182,7 +182,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         summary: "Performs spelling correction on a query, returning suggestions for misspelled \
                   terms",
         run: CommandRunner::Shard(search_single_shard),
-        ..SEARCH
+        ..SEARCH_DEFAULTS
     },
     CommandSpec {
         name: "ft.dictdump",
@@ -193,7 +193,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         time_class: TimeClass::Variable,
         summary: "Dumps all terms in the given dictionary",
         run: CommandRunner::Shard(shard_commands::dictdump),
-        ..SEARCH
+        ..SEARCH_DEFAULTS
     },
     CommandSpec {
         name: "ft.syndump",
@@ -205,7 +205,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         time_class: TimeClass::Variable,
         summary: "Dumps the contents of a synonym group",
         run: CommandRunner::Shard(shard_commands::synonyms),
-        ..SEARCH
+        ..SEARCH_DEFAULTS
     },
     CommandSpec {
         name: "ft.cursor",
@@ -227,7 +227,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
                 since: "1.1.0",
                 summary: "Reads from a cursor",
                 run: CommandRunner::Shard(search_single_shard),
-                ..SEARCH
+                ..SEARCH_DEFAULTS
             },
             CommandSpec {
                 name: "ft.cursor|del",
@@ -238,9 +238,9 @@ pub(super) const ROWS: &[CommandSpec] = &[
                 since: "1.1.0",
                 summary: "Deletes a cursor",
                 run: CommandRunner::Shard(search_single_shard),
-                ..SEARCH
+                ..SEARCH_DEFAULTS
             },
         ],
-        ..SEARCH
+        ..SEARCH_DEFAULTS
     },
 ];

@@ -14,8 +14,8 @@ use std::{cmp::Ordering, ops::ControlFlow};
 use eagle_resp::{Args, number::parse_f64};
 
 use super::{
-    GENERIC,
-    args::{self, OptionParser, is},
+    GENERIC_DEFAULTS,
+    args::{self, OptionParser, is_keyword},
     internal::sources,
     set, sorted_set,
 };
@@ -32,7 +32,7 @@ use crate::{
     value::{self, packed::PackedItems},
 };
 
-const DERIVED: KeySpec = KeySpec::after_option("", 2, KeyFlags::SHOW).with_notes(
+const DERIVED: KeySpec = KeySpec::after_option("", 2, KeyFlags::RO_ACCESS).with_notes(
     "For the optional BY/GET keyword. It is marked 'unknown' because the key names derive from the \
      content of the key we sort",
 );
@@ -40,19 +40,19 @@ const COMPLEXITY: &str = "O(N+M*log(M)) where N is the number of elements in the
                           sort, and M the number of returned elements. When the elements are not \
                           sorted, complexity is O(N).";
 
-pub(super) const ROWS: &[CommandSpec] = &[
+pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "sort",
-        effect: ReplEffect::VerbatimUnless(&["BY", "GET"]),
+        repl_effect: ReplEffect::VerbatimUnless(&["BY", "GET"]),
         cluster_check: Some(cluster_error),
         syntax: "key [BY by-pattern:pattern] [LIMIT {limit: offset count}] [GET \
                  get-pattern:pattern]... [order: ASC | DESC] [ALPHA:sorting] [STORE destination]",
         arity: -2,
-        flags: CommandFlags::GROW.union(CommandFlags::MOVABLEKEYS),
+        flags: CommandFlags::WRITE_DENYOOM.union(CommandFlags::MOVABLEKEYS),
         keys: &[
-            KeySpec::one(1, KeyFlags::SHOW),
+            KeySpec::one(1, KeyFlags::RO_ACCESS),
             DERIVED,
-            KeySpec::after_option("STORE", 2, KeyFlags::REPLACE).with_notes(
+            KeySpec::after_option("STORE", 2, KeyFlags::OW_UPDATE).with_notes(
                 "For the optional STORE keyword. It is marked 'unknown' because the keyword can \
                  appear anywhere in the argument array",
             ),
@@ -60,7 +60,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         summary: "Sorts the elements in a list, a set, or a sorted set, optionally storing the \
                   result.",
         since: "1.0.0",
-        ..SORT
+        ..SORT_DEFAULTS
     },
     CommandSpec {
         name: "sort_ro",
@@ -69,14 +69,14 @@ pub(super) const ROWS: &[CommandSpec] = &[
                  get-pattern:pattern]... [order: ASC | DESC] [ALPHA:sorting]",
         arity: -2,
         flags: CommandFlags::READONLY.union(CommandFlags::MOVABLEKEYS),
-        keys: &[KeySpec::one(1, KeyFlags::SHOW), DERIVED],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS), DERIVED],
         summary: "Returns the sorted elements of a list, a set, or a sorted set.",
         since: "7.0.0",
-        ..SORT
+        ..SORT_DEFAULTS
     },
 ];
 
-const SORT: CommandSpec = CommandSpec {
+const SORT_DEFAULTS: CommandSpec = CommandSpec {
     categories: AclCategories::SET
         .union(AclCategories::SORTEDSET)
         .union(AclCategories::LIST)
@@ -84,20 +84,20 @@ const SORT: CommandSpec = CommandSpec {
     complexity: COMPLEXITY,
     route: CommandRoute::Keys(MultiKeyPlan::Fetch),
     run: CommandRunner::Shard(sort),
-    ..GENERIC
+    ..GENERIC_DEFAULTS
 };
 
 /// `#values key field...`
 ///
 /// Replies with the string under each key or, where a field is named, with that field of a hash.
-pub static VALUES: CommandSpec = CommandSpec {
+pub static FETCH_SORT_VALUES: CommandSpec = CommandSpec {
     name: "#values",
     syntax: "{data: key field}...",
     arity: -3,
     flags: CommandFlags::READONLY,
-    keys: &[KeySpec::rest(1, 2, KeyFlags::SHOW)],
+    keys: &[KeySpec::rest(1, 2, KeyFlags::RO_ACCESS)],
     run: CommandRunner::Shard(values),
-    ..GENERIC
+    ..GENERIC_DEFAULTS
 };
 
 /// The options of `SORT`.
@@ -121,35 +121,35 @@ impl<'a> SortOptions<'a> {
         while let Some(option) = args.get(at) {
             let mut values = OptionParser::new(args, at + 1);
             at += match option {
-                option if is(option, "ASC") => {
+                option if is_keyword(option, "ASC") => {
                     query.is_reversed = false;
                     1
                 }
-                option if is(option, "DESC") => {
+                option if is_keyword(option, "DESC") => {
                     query.is_reversed = true;
                     1
                 }
-                option if is(option, "ALPHA") => {
+                option if is_keyword(option, "ALPHA") => {
                     query.is_alpha = true;
                     1
                 }
-                option if is(option, "LIMIT") => {
+                option if is_keyword(option, "LIMIT") => {
                     let (offset, count) = (values.value()?, values.value()?);
                     query.limit = Some((args::integer(offset)?, args::integer(count)?));
                     3
                 }
-                option if may_store && is(option, "STORE") => {
+                option if may_store && is_keyword(option, "STORE") => {
                     values.value()?;
                     query.destination = Some(at + 1);
                     2
                 }
-                option if is(option, "BY") => {
+                option if is_keyword(option, "BY") => {
                     let pattern = values.value()?;
                     query.by = Some(pattern);
                     query.is_unsorted |= !pattern.contains(&b'*');
                     2
                 }
-                option if is(option, "GET") => {
+                option if is_keyword(option, "GET") => {
                     query.get.push(values.value()?);
                     2
                 }
@@ -281,13 +281,13 @@ fn decode_fetched(value: &[u8]) -> Option<(SourceOrder, Vec<Vec<u8>>)> {
 /// The elements of the key that is sorted.
 fn elements(shard: &mut Shard, call: &Call<'_>) -> Result<(SourceOrder, Vec<Vec<u8>>), Error> {
     let found = sources::find_all(shard, call, 1..2).pop().flatten();
-    if let Some(value) = shard.fetched.get(1) {
+    if let Some(value) = shard.fetched_values.get(1) {
         return decode_fetched(value).ok_or(Error::WrongType);
     }
     let (mut elements, mut source_order) = (Vec::new(), SourceOrder::Ordered);
     let Some(found) = found else { return Ok((source_order, elements)) };
     if let Ok(list) = shard.entries(&value::LIST, found) {
-        list.items(0, false, |item| {
+        list.for_each_list_item(0, false, |item| {
             elements.push(item.to_vec());
             ControlFlow::Continue(())
         });
@@ -295,7 +295,7 @@ fn elements(shard: &mut Shard, call: &Call<'_>) -> Result<(SourceOrder, Vec<Vec<
         set.for_each(|(member, _)| elements.push(member.to_vec()));
         source_order = SourceOrder::Unordered;
     } else {
-        shard.entries(&value::SORTED_SET, found)?.walk(0, false, |(member, _)| {
+        shard.entries(&value::SORTED_SET, found)?.for_each_from_rank(0, false, |(member, _)| {
             elements.push(member.to_vec());
             ControlFlow::Continue(())
         });
@@ -314,7 +314,7 @@ fn resolve_pattern(
         return Some(element.to_vec());
     }
     let derived_key = DerivedKey::new(pattern, element)?;
-    match shard.fetched.derived(&derived_key.name()) {
+    match shard.fetched_values.derived(&derived_key.name()) {
         Some(value) => value.split_first().map(|(_, value)| value.to_vec()),
         None => read_derived(shard, call, &derived_key),
     }
@@ -350,7 +350,7 @@ fn parse_weight(text: &[u8]) -> Result<f64, Error> {
     let text = text.split(|byte| *byte == 0).next().unwrap_or_default();
     let number = if text.is_empty() { Some(0.0) } else { parse_f64(text.trim_ascii_start()) };
     let number = number.filter(|number| !number.is_nan());
-    number.ok_or(Error::Line("ERR One or more scores can't be converted into double"))
+    number.ok_or(Error::Message("ERR One or more scores can't be converted into double"))
 }
 
 /// Sorts the elements as the options require.
@@ -421,7 +421,7 @@ fn sort(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
                 None => call.reply.null(),
             }
         }
-        if call.reply.flow().is_break() {
+        if call.reply.break_if_truncated().is_break() {
             break;
         }
     }

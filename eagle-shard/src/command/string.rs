@@ -4,12 +4,12 @@
 //! straight between the record and the request or reply.
 
 use super::{
-    STRING, access,
+    STRING_DEFAULTS, access,
     args::{
         ExpiryArg, ExpiryFormat, OptionParser, SetCondition, SetOptions, TtlOption,
         parse_getex_options,
     },
-    discard_reply, first_key,
+    discard_reply, first_key_at,
 };
 use crate::{
     call::{Call, KeyRef, UnixMs},
@@ -23,32 +23,32 @@ use crate::{
     value::StringEncoding,
 };
 
-pub(super) const ROWS: &[CommandSpec] = &[
+pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "get",
         syntax: "key",
         arity: 2,
         flags: CommandFlags::READ_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         since: "1.0.0",
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Returns the string value of a key.",
         traits: CommandTraits::RETURNS_STRING,
         run: CommandRunner::Shard(get),
-        ..STRING
+        ..STRING_DEFAULTS
     },
     CommandSpec {
         name: "set",
-        effect: ReplEffect::Strings,
+        repl_effect: ReplEffect::SetStrings,
         variable_flags: Some(access::set_key_flags),
         syntax: "key value [condition@2.6.12: NX | XX | IFEQ@8.4.0 ifeq-value | IFNE@8.4.0 \
                  ifne-value | IFDEQ@8.4.0 ifdeq-digest | IFDNE@8.4.0 ifdne-digest] [GET@6.2.0] \
                  [expiration: EX@2.6.12 seconds | PX@2.6.12 milliseconds | EXAT@6.2.0 \
                  unix-time-seconds | PXAT@6.2.0 unix-time-milliseconds | KEEPTTL@6.0.0]",
         arity: -3,
-        flags: CommandFlags::GROW,
-        keys: &[KeySpec::one(1, KeyFlags::CHANGE_SHOWN.union(KeyFlags::VARIABLE))
+        flags: CommandFlags::WRITE_DENYOOM,
+        keys: &[KeySpec::one(1, KeyFlags::RW_ACCESS_UPDATE.union(KeyFlags::VARIABLE))
             .with_notes("RW and ACCESS due to the optional `GET` argument")],
         since: "1.0.0",
         complexity: "O(1)",
@@ -64,15 +64,15 @@ pub(super) const ROWS: &[CommandSpec] = &[
         ],
         traits: CommandTraits::STORES_STRING,
         run: CommandRunner::Shard(set),
-        ..STRING
+        ..STRING_DEFAULTS
     },
     CommandSpec {
         name: "getset",
-        effect: ReplEffect::Strings,
+        repl_effect: ReplEffect::SetStrings,
         syntax: "key value",
         arity: 3,
-        flags: CommandFlags::GROW_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::CHANGE_SHOWN)],
+        flags: CommandFlags::WRITE_DENYOOM_FAST,
+        keys: &[KeySpec::one(1, KeyFlags::RW_ACCESS_UPDATE)],
         since: "1.0.0",
         complexity: "O(1)",
         time_class: TimeClass::Constant,
@@ -83,15 +83,15 @@ pub(super) const ROWS: &[CommandSpec] = &[
         }),
         traits: CommandTraits::STORES_STRING,
         run: CommandRunner::Shard(getset),
-        ..STRING
+        ..STRING_DEFAULTS
     },
     CommandSpec {
         name: "setnx",
-        effect: ReplEffect::Strings,
+        repl_effect: ReplEffect::SetStrings,
         syntax: "key value",
         arity: 3,
-        flags: CommandFlags::GROW_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::CREATE)],
+        flags: CommandFlags::WRITE_DENYOOM_FAST,
+        keys: &[KeySpec::one(1, KeyFlags::OW_INSERT)],
         since: "1.0.0",
         complexity: "O(1)",
         time_class: TimeClass::Constant,
@@ -102,15 +102,15 @@ pub(super) const ROWS: &[CommandSpec] = &[
         }),
         traits: CommandTraits::STORES_STRING,
         run: CommandRunner::Shard(setnx),
-        ..STRING
+        ..STRING_DEFAULTS
     },
     CommandSpec {
         name: "setex",
-        effect: ReplEffect::Strings,
+        repl_effect: ReplEffect::SetStrings,
         syntax: "key seconds value",
         arity: 4,
-        flags: CommandFlags::GROW,
-        keys: &[KeySpec::one(1, KeyFlags::REPLACE)],
+        flags: CommandFlags::WRITE_DENYOOM,
+        keys: &[KeySpec::one(1, KeyFlags::OW_UPDATE)],
         since: "2.0.0",
         complexity: "O(1)",
         time_class: TimeClass::Constant,
@@ -122,15 +122,15 @@ pub(super) const ROWS: &[CommandSpec] = &[
         }),
         traits: CommandTraits::STORES_STRING,
         run: CommandRunner::Shard(setex),
-        ..STRING
+        ..STRING_DEFAULTS
     },
     CommandSpec {
         name: "psetex",
-        effect: ReplEffect::Strings,
+        repl_effect: ReplEffect::SetStrings,
         syntax: "key milliseconds value",
         arity: 4,
-        flags: CommandFlags::GROW,
-        keys: &[KeySpec::one(1, KeyFlags::REPLACE)],
+        flags: CommandFlags::WRITE_DENYOOM,
+        keys: &[KeySpec::one(1, KeyFlags::OW_UPDATE)],
         since: "2.6.0",
         complexity: "O(1)",
         time_class: TimeClass::Constant,
@@ -142,42 +142,42 @@ pub(super) const ROWS: &[CommandSpec] = &[
         }),
         traits: CommandTraits::STORES_STRING,
         run: CommandRunner::Shard(psetex),
-        ..STRING
+        ..STRING_DEFAULTS
     },
     CommandSpec {
         name: "getdel",
-        effect: ReplEffect::Expiry,
+        repl_effect: ReplEffect::Expiry,
         syntax: "key",
         arity: 2,
         flags: CommandFlags::WRITE_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::TAKE)],
+        keys: &[KeySpec::one(1, KeyFlags::RW_ACCESS_DELETE)],
         since: "6.2.0",
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Returns the string value of a key after deleting the key.",
         run: CommandRunner::Shard(getdel),
-        ..STRING
+        ..STRING_DEFAULTS
     },
     CommandSpec {
         name: "getex",
-        effect: ReplEffect::Expiry,
+        repl_effect: ReplEffect::Expiry,
         syntax: "key [expiration: EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT \
                  unix-time-milliseconds | PERSIST]",
         arity: -2,
         flags: CommandFlags::WRITE_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::CHANGE_SHOWN)
+        keys: &[KeySpec::one(1, KeyFlags::RW_ACCESS_UPDATE)
             .with_notes("RW and UPDATE because it changes the TTL")],
         since: "6.2.0",
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Returns the string value of a key after setting its expiration time.",
         run: CommandRunner::Shard(getex),
-        ..STRING
+        ..STRING_DEFAULTS
     },
 ];
 
 fn get(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     match shard.find_for_read(call.db, key, call.now) {
         Some(found) => shard.string(found)?.write_bulk(&mut call.reply),
         None => call.reply.null(),
@@ -186,7 +186,7 @@ fn get(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn set(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let value = call.arg(2)?;
     if call.args.len() > 3 {
         return set_with_options(shard, call, key, value);
@@ -245,7 +245,7 @@ fn set_with_options(
 }
 
 fn getset(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let value = call.arg(2)?;
     let reply_start = call.reply.out.len();
     let old = reply_old_value(shard, call, key)?;
@@ -254,7 +254,7 @@ fn getset(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn setnx(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let value = call.arg(2)?;
     let absent = shard.find(call.db, key, call.now).is_none();
     if absent {
@@ -277,7 +277,7 @@ fn set_with_expiry(
     call: &mut Call<'_>,
     format: ExpiryFormat,
 ) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let (amount, value) = (call.arg(2)?, call.arg(3)?);
     let expires_at = ExpiryArg { format, amount }.resolve(call.now, call.spec)?;
     let old = shard.find(call.db, key, call.now);
@@ -287,7 +287,7 @@ fn set_with_expiry(
 }
 
 fn getdel(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     if let Some(found) = reply_old_value(shard, call, key)? {
         shard.remove(call.db, key, found);
         shard.notify(call.db, key, KeyEvent::DEL);
@@ -296,7 +296,7 @@ fn getdel(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn getex(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let ttl = parse_getex_options(OptionParser::new(call.args, 2))?;
     let reply_start = call.reply.out.len();
     // A missing key or a wrong type is reported first. The expiry is validated later.

@@ -17,8 +17,8 @@ use std::ops::ControlFlow;
 use eagle_resp::Args;
 
 use super::{
-    args::is,
-    entries, first_key,
+    args::is_keyword,
+    entries, first_key_at,
     sorted_set::{ScoredMembers, score},
 };
 use crate::{
@@ -40,12 +40,12 @@ const EXAMINED_MAX: usize = 1_000_000;
 /// The slack of extra results that may accumulate before they are pruned to the best.
 const PRUNE_SLACK: usize = 100;
 /// Terminates the text in a member.
-const END: u8 = 0;
+const TEXT_TERMINATOR: u8 = 0;
 /// The exclusive limit on the bytes of a query prefix, because a fuzzy search varies each
 /// character.
 const QUERY_BYTES_MAX: usize = 200;
 
-const SUGGESTION: CommandSpec = CommandSpec {
+const SUGGESTION_DEFAULTS: CommandSpec = CommandSpec {
     categories: AclCategories::SEARCH,
     route: CommandRoute::Keys(MultiKeyPlan::Single),
     group: CommandGroup::Search,
@@ -53,28 +53,28 @@ const SUGGESTION: CommandSpec = CommandSpec {
     ..CommandSpec::BLANK
 };
 
-pub(super) const ROWS: &[CommandSpec] = &[
+pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "ft.sugadd",
         syntax: "key string score:double [INCR] [PAYLOAD payload]",
         arity: -4,
-        flags: CommandFlags::GROW,
-        keys: &[KeySpec::one(1, KeyFlags::CHANGE)],
+        flags: CommandFlags::WRITE_DENYOOM,
+        keys: &[KeySpec::one(1, KeyFlags::RW_UPDATE)],
         complexity: "O(log(N)) where N is the number of suggestions",
         summary: "Adds a suggestion string to an auto-complete suggestion dictionary",
         run: CommandRunner::Shard(add),
-        ..SUGGESTION
+        ..SUGGESTION_DEFAULTS
     },
     CommandSpec {
         name: "ft.sugget",
         syntax: "key prefix [FUZZY] [WITHSCORES] [WITHPAYLOADS] [MAX max:integer]",
         arity: -3,
         flags: CommandFlags::READONLY,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         complexity: "O(log(N)+M) where M is the number of suggestions with the prefix",
         summary: "Gets completion suggestions for a prefix",
         run: CommandRunner::Shard(get),
-        ..SUGGESTION
+        ..SUGGESTION_DEFAULTS
     },
     CommandSpec {
         name: "ft.sugdel",
@@ -85,7 +85,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         complexity: "O(log(N)) where N is the number of suggestions",
         summary: "Deletes a string from a suggestion index",
         run: CommandRunner::Shard(delete),
-        ..SUGGESTION
+        ..SUGGESTION_DEFAULTS
     },
     CommandSpec {
         name: "ft.suglen",
@@ -97,7 +97,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         time_class: TimeClass::Constant,
         summary: "Gets the size of an auto-complete suggestion dictionary",
         run: CommandRunner::Shard(len),
-        ..SUGGESTION
+        ..SUGGESTION_DEFAULTS
     },
 ];
 
@@ -118,13 +118,13 @@ fn lower_case(text: &[u8]) -> String {
 fn member_prefix(text: &[u8]) -> Vec<u8> {
     let folded = lower_case(text);
     let other = if folded.as_bytes() == text { &b""[..] } else { text };
-    [folded.as_bytes(), &[END], other, &[END]].concat()
+    [folded.as_bytes(), &[TEXT_TERMINATOR], other, &[TEXT_TERMINATOR]].concat()
 }
 
 impl<'m> SuggestionEntry<'m> {
     /// Decodes a member. `None` if it was written by another command.
     fn decode(member: &'m [u8]) -> Option<Self> {
-        let mut parts = member.splitn(3, |byte| *byte == END);
+        let mut parts = member.splitn(3, |byte| *byte == TEXT_TERMINATOR);
         let (folded, text) = (std::str::from_utf8(parts.next()?).ok()?, parts.next()?);
         let (score, payload) = parts.next()?.split_first_chunk()?;
         let text = if text.is_empty() { folded.as_bytes() } else { text };
@@ -149,7 +149,7 @@ fn for_each_with_prefix(
     prefix: &[u8],
     mut visit: impl FnMut(&[u8]) -> ControlFlow<()>,
 ) {
-    set.walk(set.count_before(RankBound::Item(prefix)), false, |(member, _)| {
+    set.for_each_from_rank(set.count_before(RankBound::Item(prefix)), false, |(member, _)| {
         if member.starts_with(prefix) { visit(member) } else { ControlFlow::Break(()) }
     });
 }
@@ -167,10 +167,10 @@ fn find_member(set: &CollectionView<'_>, prefix: &[u8]) -> Option<Vec<u8>> {
 fn add(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let (text, mut score) = (call.arg(2)?, score(call.arg(3)?)?);
     let (increments, payload) = parse_add_options(call.args)?;
-    if text.contains(&END) {
-        return Err(Error::Line("ERR Invalid string: it has a zero byte"));
+    if text.contains(&TEXT_TERMINATOR) {
+        return Err(Error::Message("ERR Invalid string: it has a zero byte"));
     }
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let found = shard.find(call.db, key, call.now);
     let set = found.map(|found| shard.entries(&SORTED_SET, found)).transpose()?;
     let prefix = member_prefix(text);
@@ -203,9 +203,9 @@ fn add(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 fn parse_add_options(args: Args<'_>) -> Result<(bool, Option<&[u8]>), Error> {
     let (mut increments, mut payload, mut at) = (false, None, 4);
     while let Some(option) = args.get(at) {
-        if is(option, "INCR") {
+        if is_keyword(option, "INCR") {
             increments = true;
-        } else if is(option, "PAYLOAD") {
+        } else if is_keyword(option, "PAYLOAD") {
             at += 1;
             payload = Some(args.get(at).ok_or(Error::Syntax)?);
         } else {
@@ -224,7 +224,7 @@ fn remove(shard: &mut Shard, call: &Call<'_>, key: KeyRef<'_>, member: &[u8]) ->
 }
 
 fn delete(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let found = shard.find(call.db, key, call.now);
     let set = found.map(|found| shard.entries(&SORTED_SET, found)).transpose()?;
     let member = set.and_then(|set| find_member(&set, &member_prefix(&call.args[2])));
@@ -237,7 +237,7 @@ fn delete(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn len(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let set = entries::open_for_read(shard, call, key, &SORTED_SET)?;
     call.reply.integer(set.map_or(0, |set| set.len()) as i64);
     Ok(())
@@ -245,18 +245,18 @@ fn len(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 
 /// The prefixes that differ from this one by one insertion, deletion or substitution.
 fn fuzzy_prefixes(set: &CollectionView<'_>, prefix: &str) -> Vec<String> {
-    let letters: Vec<char> = prefix.chars().collect();
-    let text = |letters: &[char]| letters.iter().collect::<String>();
+    let chars: Vec<char> = prefix.chars().collect();
+    let text = |chars: &[char]| chars.iter().collect::<String>();
     let mut found = Vec::new();
-    for at in 0..letters.len() {
-        let (before, rest) = (text(&letters[..at]), text(&letters[at + 1..]));
+    for at in 0..chars.len() {
+        let (before, rest) = (text(&chars[..at]), text(&chars[at + 1..]));
         found.push(format!("{before}{rest}"));
         let mut from = before.clone().into_bytes();
-        while let Some(letter) = next_char(set, &before, &from) {
-            found.push(format!("{before}{letter}{rest}"));
-            found.push(format!("{before}{letter}{}{rest}", letters[at]));
+        while let Some(character) = next_char(set, &before, &from) {
+            found.push(format!("{before}{character}{rest}"));
+            found.push(format!("{before}{character}{}{rest}", chars[at]));
             // Skip all members with this prefix: 0xff never occurs in UTF-8.
-            from = [before.as_bytes(), letter.to_string().as_bytes(), &[0xff]].concat();
+            from = [before.as_bytes(), character.to_string().as_bytes(), &[0xff]].concat();
         }
     }
     // A prefix also covers all its extensions.
@@ -267,15 +267,15 @@ fn fuzzy_prefixes(set: &CollectionView<'_>, prefix: &str) -> Vec<String> {
 
 /// The character after a prefix in the first member at or after `from`.
 fn next_char(set: &CollectionView<'_>, prefix: &str, from: &[u8]) -> Option<char> {
-    let mut letter = None;
-    set.walk(set.count_before(RankBound::Item(from)), false, |(member, _)| {
+    let mut character = None;
+    set.for_each_from_rank(set.count_before(RankBound::Item(from)), false, |(member, _)| {
         let rest = member.strip_prefix(prefix.as_bytes()).and_then(SuggestionEntry::decode);
-        letter = rest.and_then(|rest| rest.folded.chars().next());
+        character = rest.and_then(|rest| rest.folded.chars().next());
         // The prefix itself may be a suggestion.
-        let is_whole = member.get(prefix.len()) == Some(&END);
+        let is_whole = member.get(prefix.len()) == Some(&TEXT_TERMINATOR);
         if is_whole { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     });
-    letter
+    character
 }
 
 /// A result: its relevance, text and payload.
@@ -331,13 +331,13 @@ fn get(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let (mut max, mut at) = (DEFAULT_RESULTS, 3);
     while let Some(option) = call.args.get(at) {
         at += 1;
-        if is(option, "FUZZY") {
+        if is_keyword(option, "FUZZY") {
             is_fuzzy = true;
-        } else if is(option, "WITHSCORES") {
+        } else if is_keyword(option, "WITHSCORES") {
             with_scores = true;
-        } else if is(option, "WITHPAYLOADS") {
+        } else if is_keyword(option, "WITHPAYLOADS") {
             with_payloads = true;
-        } else if is(option, "MAX") {
+        } else if is_keyword(option, "MAX") {
             max = super::args::integer(call.arg(at)?)?.max(0) as usize;
             at += 1;
         } else {
@@ -345,9 +345,9 @@ fn get(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         }
     }
     if call.arg(2)?.len() >= QUERY_BYTES_MAX {
-        return Err(Error::Line("Invalid query length"));
+        return Err(Error::Message("Invalid query length"));
     }
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let prefix = lower_case(call.arg(2)?);
     let Some(set) = entries::open_for_read(shard, call, key, &SORTED_SET)? else {
         call.reply.null();

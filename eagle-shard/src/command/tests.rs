@@ -19,7 +19,7 @@ use crate::{
 
 /// All specs, including those of subcommands.
 fn all_specs() -> Vec<&'static CommandSpec> {
-    rows().flat_map(|row| std::iter::once(row).chain(row.subcommands)).collect()
+    all_commands().flat_map(|row| std::iter::once(row).chain(row.subcommands)).collect()
 }
 
 #[test]
@@ -27,7 +27,7 @@ fn command_names_are_unique() {
     // All names are unique, and a subcommand's name starts with that of its container.
     let mut seen = HashSet::new();
     assert!(all_specs().iter().all(|row| seen.insert(row.name)));
-    for row in rows() {
+    for row in all_commands() {
         let prefix = format!("{}|", row.name);
         assert!(row.subcommands.iter().all(|sub| sub.name.starts_with(&prefix)), "{}", row.name);
     }
@@ -63,9 +63,21 @@ fn all_specs_are_complete() {
 #[test]
 fn time_class_agrees_with_complexity() {
     // "O(1)" alone is constant time. With a qualification after it, the time is nearly constant.
-    let internal = [&COMBINE, &COMPUTE, &FETCH, &ABANDON, &COPY, &CUT, &EXPORT, &IMPORT, &MOVED];
-    let steps = [&CHECK_JSON, &SHARD_SEARCH, &SCAN, &RANDOM, &sort::VALUES];
-    let stream_steps = [&stream::read::CHECK, &stream::wait::CHECK_READY, &stream::wait::LAST_ID];
+    let internal = [
+        &WRITE_WITH_FETCHED,
+        &READ_WITH_FETCHED,
+        &FETCH_VALUE,
+        &ABORT_IMPORT,
+        &COPY,
+        &START_SNAPSHOT,
+        &EXPORT,
+        &IMPORT,
+        &DELETE_RENAMED,
+    ];
+    let steps =
+        [&CHECK_JSON, &SHARD_SEARCH, &SHARD_SCAN, &SHARD_RANDOMKEY, &sort::FETCH_SORT_VALUES];
+    let stream_steps =
+        [&stream::read::CHECK_XREADGROUP, &stream::wait::CHECK_READY, &stream::wait::LAST_ID];
     for row in all_specs().into_iter().chain(internal).chain(steps).chain(stream_steps) {
         let expected = match row.complexity.strip_prefix("O(1)") {
             Some("") => TimeClass::Constant,
@@ -159,7 +171,7 @@ fn execute(shard: &mut Shard, spec: &'static CommandSpec, args: Args<'_>) -> Vec
         args,
         db: DbId(0),
         now: UnixMs(1_000_000),
-        first: None,
+        first_key_hash: None,
         reply,
     });
     out
@@ -170,7 +182,7 @@ fn run_line(shard: &mut Shard, line: &str) -> Vec<u8> {
     let parts: OwnedArgs = line.split(' ').map(str::as_bytes).collect();
     let args = parts.as_args();
     let ResolvedCommand::Known(spec) =
-        request_check::resolve_command(&SpecLookup::new(rows()), args)
+        request_check::resolve_command(&SpecLookup::new(all_commands()), args)
     else {
         panic!("no command: {line}")
     };
@@ -281,7 +293,7 @@ fn export_and_import_preserve_a_value() {
 /// Executes a command whose key `b` is on another shard, as the node would.
 fn combine(shard: &mut Shard, other: &mut Shard, line: &str) -> Vec<u8> {
     let fetch: OwnedArgs = [b"#fetch".as_slice(), b"b"].into_iter().collect();
-    let reply = execute(other, &FETCH, fetch.as_args());
+    let reply = execute(other, &FETCH_VALUE, fetch.as_args());
     let value =
         reply.splitn(2, |byte| *byte == b'\n').nth(1).and_then(|rest| rest.strip_suffix(b"\r\n"));
     let parts: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
@@ -290,7 +302,7 @@ fn combine(shard: &mut Shard, other: &mut Shard, line: &str) -> Vec<u8> {
     let begin = [b"#combine", b"1".as_slice(), b"a", count.as_bytes()];
     let end = [index.as_bytes(), value.unwrap_or_default()];
     let args: OwnedArgs = begin.into_iter().chain(parts).chain(end).collect();
-    execute(shard, &COMBINE, args.as_args())
+    execute(shard, &WRITE_WITH_FETCHED, args.as_args())
 }
 
 #[test]

@@ -16,7 +16,7 @@
 
 use eagle_resp::Args;
 
-use super::{STRING, args::integer, first_key};
+use super::{STRING_DEFAULTS, args::integer, first_key_at};
 use crate::{
     call::{Call, UnixMs},
     error::Error,
@@ -26,20 +26,20 @@ use crate::{
     value::StringEncoding,
 };
 
-pub(super) const ROWS: &[CommandSpec] = &[CommandSpec {
+pub(super) const COMMANDS: &[CommandSpec] = &[CommandSpec {
     name: "cl.throttle",
-    effect: ReplEffect::Strings,
+    repl_effect: ReplEffect::SetStrings,
     syntax: "key max-burst:integer count period:integer [quantity:integer]",
     arity: -5,
-    flags: CommandFlags::GROW_FAST,
-    keys: &[KeySpec::one(1, KeyFlags::CHANGE_SHOWN)],
+    flags: CommandFlags::WRITE_DENYOOM_FAST,
+    keys: &[KeySpec::one(1, KeyFlags::RW_ACCESS_UPDATE)],
     // The first Redis version that could load redis-cell.
     since: "4.0.0",
     complexity: "O(1)",
     time_class: TimeClass::Constant,
     summary: "Takes from a rate limit, and says whether the request is within it.",
     run: CommandRunner::Shard(throttle),
-    ..STRING
+    ..STRING_DEFAULTS
 }];
 
 const NS_PER_MS: i128 = 1_000_000;
@@ -68,7 +68,7 @@ impl RateLimit {
         }
         let interval = i128::from(period) * NS_PER_SECOND / i128::from(count);
         if interval == 0 {
-            return Err(Error::Line("ERR zero rates are not supported"));
+            return Err(Error::Message("ERR zero rates are not supported"));
         }
         Ok((Self { limit, interval }, quantity.into()))
     }
@@ -79,7 +79,7 @@ fn throttle(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         return Err(Error::Arity(call.spec.name));
     }
     let (rate, quantity) = RateLimit::parse(call.args)?;
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let old = shard.find(call.db, key, call.now);
     let now = i128::from(call.now.0) * NS_PER_MS;
     let before = match old {
@@ -92,11 +92,11 @@ fn throttle(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let wanted = before.checked_add(cost).ok_or(Error::NotInteger)?;
     let excess = wanted - now - tolerance;
     let is_limited = excess > 0;
-    let empty = if is_limited { before } else { wanted };
+    let empty_at = if is_limited { before } else { wanted };
     if !is_limited && quantity > 0 {
-        let stored = i64::try_from(empty).map_err(|_| Error::NotInteger)?;
+        let stored = i64::try_from(empty_at).map_err(|_| Error::NotInteger)?;
         let expires_at =
-            UnixMs(((empty + NS_PER_MS - 1) / NS_PER_MS).try_into().unwrap_or(u64::MAX));
+            UnixMs(((empty_at + NS_PER_MS - 1) / NS_PER_MS).try_into().unwrap_or(u64::MAX));
         let mut digits = itoa::Buffer::new();
         let digits = digits.format(stored).as_bytes();
         shard.put_string(call.db, key, old, digits, Some(expires_at), StringEncoding::Auto)?;
@@ -105,10 +105,10 @@ fn throttle(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     }
     // A request that can never succeed has no retry time.
     let retry = if is_limited && cost <= tolerance { ceil_seconds(excess) } else { -1 };
-    let left = ((tolerance - (empty - now)) / rate.interval).max(0);
+    let left = ((tolerance - (empty_at - now)) / rate.interval).max(0);
     let left = i64::try_from(left).unwrap_or(i64::MAX);
     call.reply.array(5);
-    for number in [i64::from(is_limited), rate.limit, left, retry, ceil_seconds(empty - now)] {
+    for number in [i64::from(is_limited), rate.limit, left, retry, ceil_seconds(empty_at - now)] {
         call.reply.integer(number);
     }
     Ok(())

@@ -25,18 +25,18 @@
 //!
 //! From: Dash (Lu et al., PVLDB 13(8), 2020), sections 4.1 to 4.4.
 
-use super::word::IndexWord;
+use super::word::IndexEntry;
 use eagle_pmem::MappedCheckpoint;
 use std::mem::offset_of;
 use std::ops::{Deref, DerefMut};
 use std::ptr::NonNull;
 
 /// Entries of a bucket.
-pub(super) const ENTRIES: usize = 28;
+pub(super) const BUCKET_ENTRIES: usize = 28;
 
-const ENTRY_MASK: u32 = (1 << ENTRIES) - 1;
-const NEXT: u32 = 1 << ENTRIES;
-const STASHED_ONE: u32 = NEXT << 1;
+const ENTRY_MASK: u32 = (1 << BUCKET_ENTRIES) - 1;
+const HAS_DISPLACED_IN_NEXT: u32 = 1 << BUCKET_ENTRIES;
+const STASHED_ONE: u32 = HAS_DISPLACED_IN_NEXT << 1;
 const STASHED_MAX: u32 = 7;
 const _: () = assert!(STASHED_ONE as u64 * (STASHED_MAX as u64 + 1) == 1 << u32::BITS);
 
@@ -44,14 +44,14 @@ const _: () = assert!(STASHED_ONE as u64 * (STASHED_MAX as u64 + 1) == 1 << u32:
 #[derive(Clone)]
 #[repr(C, align(64))]
 pub(super) struct Bucket {
-    fingerprints: [u8; ENTRIES],
+    fingerprints: [u8; BUCKET_ENTRIES],
     meta: u32,
-    words: [IndexWord; ENTRIES],
+    entries: [IndexEntry; BUCKET_ENTRIES],
 }
 
 const _: () = assert!(size_of::<Bucket>() == 256 && align_of::<Bucket>() == 64);
 const _: () = assert!(offset_of!(Bucket, fingerprints) == 0 && offset_of!(Bucket, meta) == 28);
-const _: () = assert!(offset_of!(Bucket, words) == 32);
+const _: () = assert!(offset_of!(Bucket, entries) == 32);
 
 /// A set of entry indexes in one bucket, iterated in ascending order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -79,15 +79,18 @@ impl Iterator for EntrySet {
         if self.0 == 0 {
             return None;
         }
-        let entry = self.0.trailing_zeros() as usize;
+        let entry_index = self.0.trailing_zeros() as usize;
         self.0 &= self.0 - 1;
-        Some(entry)
+        Some(entry_index)
     }
 }
 
 impl Bucket {
-    pub(super) const EMPTY: Bucket =
-        Bucket { fingerprints: [0; ENTRIES], meta: 0, words: [IndexWord::ZERO; ENTRIES] };
+    pub(super) const EMPTY: Bucket = Bucket {
+        fingerprints: [0; BUCKET_ENTRIES],
+        meta: 0,
+        entries: [IndexEntry::ZERO; BUCKET_ENTRIES],
+    };
 
     /// Entries with this fingerprint whose home is this bucket (or that are stashed here).
     #[inline]
@@ -120,8 +123,8 @@ impl Bucket {
     }
 
     #[inline]
-    pub(super) fn is_displaced(&self, entry: usize) -> bool {
-        self.meta >> entry & 1 == 1
+    pub(super) fn is_displaced(&self, entry_index: usize) -> bool {
+        self.meta >> entry_index & 1 == 1
     }
 
     /// Unused entries.
@@ -131,41 +134,47 @@ impl Bucket {
     }
 
     #[inline]
-    pub(super) fn fingerprint(&self, entry: usize) -> u8 {
-        self.fingerprints[entry]
+    pub(super) fn fingerprint(&self, entry_index: usize) -> u8 {
+        self.fingerprints[entry_index]
     }
 
     #[inline]
-    pub(super) fn word(&self, entry: usize) -> IndexWord {
-        self.words[entry]
+    pub(super) fn entry(&self, entry_index: usize) -> IndexEntry {
+        self.entries[entry_index]
     }
 
     /// All entries.
-    pub(super) fn words(&self) -> impl Iterator<Item = IndexWord> {
-        self.occupied().map(|entry| self.words[entry])
+    pub(super) fn entries(&self) -> impl Iterator<Item = IndexEntry> {
+        self.occupied().map(|entry_index| self.entries[entry_index])
     }
 
     #[inline]
-    pub(super) fn set_word(&mut self, entry: usize, word: IndexWord) {
-        self.words[entry] = word;
+    pub(super) fn set_entry(&mut self, entry_index: usize, entry: IndexEntry) {
+        self.entries[entry_index] = entry;
     }
 
     /// Fills an unused entry.
     #[inline]
-    pub(super) fn put(&mut self, entry: usize, fingerprint: u8, word: IndexWord, displaced: bool) {
-        debug_assert!(self.fingerprints[entry] == 0 && fingerprint != 0);
-        self.fingerprints[entry] = fingerprint;
-        self.words[entry] = word;
-        self.meta |= u32::from(displaced) << entry;
+    pub(super) fn put(
+        &mut self,
+        entry_index: usize,
+        fingerprint: u8,
+        entry: IndexEntry,
+        displaced: bool,
+    ) {
+        debug_assert!(self.fingerprints[entry_index] == 0 && fingerprint != 0);
+        self.fingerprints[entry_index] = fingerprint;
+        self.entries[entry_index] = entry;
+        self.meta |= u32::from(displaced) << entry_index;
     }
 
     /// Clears an entry and returns its contents.
     #[inline]
-    pub(super) fn take(&mut self, entry: usize) -> (u8, IndexWord) {
-        let fingerprint = std::mem::take(&mut self.fingerprints[entry]);
+    pub(super) fn take(&mut self, entry_index: usize) -> (u8, IndexEntry) {
+        let fingerprint = std::mem::take(&mut self.fingerprints[entry_index]);
         debug_assert!(fingerprint != 0);
-        self.meta &= !(1 << entry);
-        (fingerprint, self.words[entry])
+        self.meta &= !(1 << entry_index);
+        (fingerprint, self.entries[entry_index])
     }
 
     /// Whether the next bucket or the stash may hold entries whose home is this bucket.
@@ -182,8 +191,9 @@ impl Bucket {
 
     /// Records whether the next bucket holds entries whose home is this bucket.
     #[inline]
-    pub(super) fn set_in_next(&mut self, has_entries: bool) {
-        self.meta = (self.meta & !NEXT) | (u32::from(has_entries) << NEXT.trailing_zeros());
+    pub(super) fn set_has_displaced_in_next(&mut self, has_entries: bool) {
+        self.meta = (self.meta & !HAS_DISPLACED_IN_NEXT)
+            | (u32::from(has_entries) << HAS_DISPLACED_IN_NEXT.trailing_zeros());
     }
 
     /// Counts an entry of this home that was added to the stash.
@@ -232,7 +242,9 @@ impl Bucket {
     #[cfg(any(test, not(target_arch = "x86_64")))]
     fn matching_scalar(&self, fingerprint: u8) -> u32 {
         let bits = self.fingerprints.iter().enumerate();
-        bits.fold(0, |mask, (entry, found)| mask | u32::from(*found == fingerprint) << entry)
+        bits.fold(0, |mask, (entry_index, found)| {
+            mask | u32::from(*found == fingerprint) << entry_index
+        })
     }
 
     /// Prefetches the cache line with the fingerprints.
@@ -243,8 +255,8 @@ impl Bucket {
 
     /// Prefetches the cache line with this entry.
     #[inline]
-    pub(super) fn prefetch_word(&self, entry: usize) {
-        prefetch(std::ptr::from_ref(&self.words[entry]));
+    pub(super) fn prefetch_entry(&self, entry_index: usize) {
+        prefetch(std::ptr::from_ref(&self.entries[entry_index]));
     }
 }
 
@@ -402,10 +414,10 @@ mod tests {
     fn next_flag_and_stash_count_are_independent() {
         // The flag and the count beside it change independently.
         let mut bucket = Bucket::EMPTY;
-        bucket.set_in_next(true);
+        bucket.set_has_displaced_in_next(true);
         assert!(bucket.has_overflow() && !bucket.has_stashed());
         bucket.add_stashed();
-        bucket.set_in_next(false);
+        bucket.set_has_displaced_in_next(false);
         assert!(bucket.has_overflow() && bucket.has_stashed());
         bucket.subtract_stashed();
         assert!(!bucket.has_overflow() && bucket.displaced().is_empty());
@@ -415,12 +427,12 @@ mod tests {
     fn put_and_take_update_every_view() {
         // `put` and `take` add an entry to, and remove it from, every view of the bucket.
         let mut bucket = Bucket::EMPTY;
-        bucket.put(3, 9, IndexWord::new(77, 1), true);
-        bucket.put(27, 9, IndexWord::new(78, 1), false);
+        bucket.put(3, 9, IndexEntry::new(77, 1), true);
+        bucket.put(27, 9, IndexEntry::new(78, 1), false);
         assert_eq!(bucket.matching_displaced(9).collect::<Vec<_>>(), [3]);
         assert_eq!(bucket.matching_at_home(9).collect::<Vec<_>>(), [27]);
         assert_eq!((bucket.occupied().count(), bucket.free().count()), (2, 26));
-        assert_eq!(bucket.take(3), (9, IndexWord::new(77, 1)));
+        assert_eq!(bucket.take(3), (9, IndexEntry::new(77, 1)));
         assert!(bucket.displaced().is_empty());
         assert_eq!(bucket.at_home().collect::<Vec<_>>(), [27]);
     }

@@ -9,15 +9,15 @@
 //!
 //! No state is kept between calls, and a client may send any number.
 
-use super::hash::{HashPosition, UNIT_BITS};
-use super::{Dash, EntryPos, IndexWord};
+use super::hash::{BUCKET_SELECT_BITS, HashPosition};
+use super::{Dash, EntryPos, IndexEntry};
 
 /// Width of a cursor. That leaves 11 of the 53 bits that Redis clients support for the shard
 /// number.
 pub const CURSOR_BITS: u32 = 42;
 
 /// The depth from which a cursor could no longer represent the end of a home bucket.
-pub(super) const DEPTH_MAX: u8 = (CURSOR_BITS - UNIT_BITS) as u8;
+pub(super) const DEPTH_MAX: u8 = (CURSOR_BITS - BUCKET_SELECT_BITS) as u8;
 
 /// The position at which a scan resumes. A scan is complete when it returns the start cursor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -49,36 +49,42 @@ impl DashCursor {
 impl Dash {
     /// Visits the entries of the home bucket at `cursor` (often a few dozen, perhaps none) and
     /// returns the next cursor.
-    pub fn scan(&self, cursor: DashCursor, emit: impl FnMut(IndexWord, EntryPos)) -> DashCursor {
-        let Some(position) = self.root.next_initialized(cursor.position()) else {
+    pub fn scan(&self, cursor: DashCursor, emit: impl FnMut(IndexEntry, EntryPos)) -> DashCursor {
+        let Some(position) = self.directories.next_initialized(cursor.position()) else {
             return DashCursor::START;
         };
-        self.scan_home(position, emit).unwrap_or(DashCursor::START)
+        self.scan_home_bucket(position, emit).unwrap_or(DashCursor::START)
     }
 
     /// The same within one root. Returns `None` at the end of that root.
-    pub(super) fn scan_within(
+    pub(super) fn scan_within_root(
         &self,
         cursor: DashCursor,
         root: usize,
-        emit: impl FnMut(IndexWord, EntryPos),
+        emit: impl FnMut(IndexEntry, EntryPos),
     ) -> Option<DashCursor> {
-        let position =
-            self.root.next_initialized(cursor.position()).filter(|next| next.root() == root)?;
-        self.scan_home(position, emit).filter(|next| next.position().root() == root)
+        let position = self
+            .directories
+            .next_initialized(cursor.position())
+            .filter(|next| next.root_index() == root)?;
+        self.scan_home_bucket(position, emit).filter(|next| next.position().root_index() == root)
     }
 
     /// Visits a home bucket. Returns `None` if it is the last.
-    fn scan_home(
+    fn scan_home_bucket(
         &self,
         position: HashPosition,
-        mut emit: impl FnMut(IndexWord, EntryPos),
+        mut emit: impl FnMut(IndexEntry, EntryPos),
     ) -> Option<DashCursor> {
-        let id = self.root.get(position).expect("an initialized root covers all its positions");
+        let id =
+            self.directories.get(position).expect("an initialized root covers all its positions");
         let segment = &self.segments[id as usize];
         let home = segment.home(position);
-        segment.entries_of_home(home, |(bucket, entry), word| {
-            emit(word, EntryPos { segment: id, bucket: bucket as u32, entry: entry as u8 });
+        segment.entries_of_home(home, |(bucket, entry_index), entry| {
+            emit(
+                entry,
+                EntryPos { segment: id, bucket: bucket as u32, entry_index: entry_index as u8 },
+            );
         });
         segment.end_of_home(home).map(|end| DashCursor(end.0 >> (u64::BITS - CURSOR_BITS)))
     }

@@ -52,7 +52,7 @@ impl DirectorySet {
     /// The segment that covers this position, if its root has a directory.
     #[inline]
     pub(super) fn get(&self, position: HashPosition) -> Option<u32> {
-        let directory = self.directories.get(position.root())?;
+        let directory = self.directories.get(position.root_index())?;
         self.cells.get(directory.cell_index(position)).copied()
     }
 
@@ -107,17 +107,17 @@ impl DirectorySet {
     /// Whether a segment of this depth that covers `position` may be split without the directory
     /// getting too sparse.
     pub(super) fn may_split(&self, position: HashPosition, depth: u8) -> bool {
-        let directory = &self.directories[position.root()];
+        let directory = &self.directories[position.root_index()];
         u32::from(depth) - ROOT_BITS < directory.segments.ilog2() + SPARSENESS_MAX_BITS
     }
 
     /// Maps the upper half of the segment with this depth that starts at `first` to `upper`.
     pub(super) fn split(&mut self, first: HashPosition, depth: u8, upper: u32) {
         let depth = depth - ROOT_BITS as u8;
-        if self.directories[first.root()].depth == depth {
-            self.double(first.root());
+        if self.directories[first.root_index()].depth == depth {
+            self.double(first.root_index());
         }
-        let directory = &mut self.directories[first.root()];
+        let directory = &mut self.directories[first.root_index()];
         directory.segments += 1;
         let half = 1 << (directory.depth - depth - 1);
         let start = directory.cell_index(first) + half;
@@ -126,17 +126,17 @@ impl DirectorySet {
 
     /// Maps the positions of its buddy to `lower` too. Both have this depth.
     pub(super) fn merge(&mut self, first: HashPosition, depth: u8, lower: u32) {
-        let directory = &mut self.directories[first.root()];
+        let directory = &mut self.directories[first.root_index()];
         directory.segments -= 1;
         let half = 1 << (directory.depth - (depth - ROOT_BITS as u8));
         let start = directory.cell_index(first) + half;
         self.cells[start..start + half].fill(lower);
-        while self.halve(first.root()) {}
+        while self.halve(first.root_index()) {}
     }
 
     /// The first position at or after this one whose root has a directory.
     pub(super) fn next_initialized(&self, position: HashPosition) -> Option<HashPosition> {
-        let from = position.root();
+        let from = position.root_index();
         let found =
             (from..self.directories.len()).find(|root| !self.directories[*root].is_none())?;
         Some(if found == from {

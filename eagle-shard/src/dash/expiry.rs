@@ -11,7 +11,7 @@
 use super::bucket::Bucket;
 use super::rebuild::BUCKETS_MAX;
 use super::segment::Segment;
-use super::{Dash, EntryPos, IndexWord, SegmentId};
+use super::{Dash, EntryPos, IndexEntry, SegmentId};
 use smallvec::SmallVec;
 
 /// The bounds of one segment, in ms since 1970; `u64::MAX` where nothing expires.
@@ -79,50 +79,51 @@ impl Dash {
     }
 
     /// The first segment from `from` on in which something may have expired by `now_ms`.
-    pub fn next_due(&self, from: SegmentId, now_ms: u64) -> Option<SegmentId> {
+    pub fn next_due_segment(&self, from: SegmentId, now_ms: u64) -> Option<SegmentId> {
         let remaining = self.segments.get(from.0 as usize..)?;
-        let found = remaining.iter().position(|segment| segment.expiry.min_ms <= now_ms)?;
+        let found = remaining.iter().position(|segment| segment.expiry_bounds.min_ms <= now_ms)?;
         Some(SegmentId(from.0 + found as u32))
     }
 
     /// The entries of a segment that may have expired by `now_ms`: a few dozen for each one that
     /// has.
-    pub fn due(&self, segment: SegmentId, now_ms: u64) -> impl Iterator<Item = IndexWord> {
+    pub fn due_entries(&self, segment: SegmentId, now_ms: u64) -> impl Iterator<Item = IndexEntry> {
         let segment = self.segments.get(segment.0 as usize);
         let due = segment
             .into_iter()
             .flat_map(move |segment| segment.due_buckets(now_ms).map(|at| &segment.buckets()[at]));
-        due.flat_map(Bucket::words).filter(|word| word.has_expiry())
+        due.flat_map(Bucket::entries).filter(|entry| entry.has_expiry())
     }
 
     /// Recomputes the bounds of the due buckets. Calls `expiry_of` for each entry that
-    /// [`Dash::due`] returns for the same time, in the same order; `None` means that the entry is
-    /// about to be removed.
+    /// [`Dash::due_entries`] returns for the same time, in the same order; `None` means that the
+    /// entry is about to be removed.
     pub fn update_due_bounds(
         &mut self,
         segment: SegmentId,
         now_ms: u64,
-        mut expiry_of: impl FnMut(IndexWord) -> Option<u64>,
+        mut expiry_of: impl FnMut(IndexEntry) -> Option<u64>,
     ) {
         if (segment.0 as usize) < self.segments.len() {
-            self.before_change(segment.0);
+            self.save_image_before_change(segment.0);
         }
         let Some(segment) = self.segments.get_mut(segment.0 as usize) else {
             return;
         };
         let due: SmallVec<[usize; BUCKETS_MAX]> = segment.due_buckets(now_ms).collect();
         for at in due {
-            let words = segment.buckets()[at].words().filter(|word| word.has_expiry());
-            segment.expiry.by_bucket[at] =
-                words.filter_map(&mut expiry_of).min().unwrap_or(u64::MAX);
+            let entries = segment.buckets()[at].entries().filter(|entry| entry.has_expiry());
+            segment.expiry_bounds.by_bucket[at] =
+                entries.filter_map(&mut expiry_of).min().unwrap_or(u64::MAX);
         }
-        segment.expiry.min_ms = segment.expiry.by_bucket.iter().copied().min().unwrap_or(u64::MAX);
+        segment.expiry_bounds.min_ms =
+            segment.expiry_bounds.by_bucket.iter().copied().min().unwrap_or(u64::MAX);
     }
 }
 
 impl Segment {
     fn due_buckets(&self, now_ms: u64) -> impl Iterator<Item = usize> {
-        let bounds = self.expiry.by_bucket.iter().enumerate();
+        let bounds = self.expiry_bounds.by_bucket.iter().enumerate();
         bounds.filter(move |(_, bound)| **bound <= now_ms).map(|(at, _)| at)
     }
 }

@@ -15,8 +15,8 @@
 //! ```
 //!
 //! A segment of depth `d` holds the positions that start with its `d`-bit prefix. The next
-//! [`UNIT_BITS`] bits select the home bucket, so buckets are in position order too. Except for
-//! displaced and stashed entries the whole table is therefore sorted by position, and splits,
+//! [`BUCKET_SELECT_BITS`] bits select the home bucket, so buckets are in position order too. Except
+//! for displaced and stashed entries the whole table is therefore sorted by position, and splits,
 //! merges, resizes and scan cursors all operate on intervals of positions.
 //!
 //! The root is the top bits of the slot number after a permutation of the 16384 slots. The
@@ -24,16 +24,16 @@
 //! range over all roots.
 //!
 //! An index entry caches 14 bits of its position. The segment determines which bits
-//! ([`HashPosition::window`]): its prefix and the cached bits together must cover the bits that
-//! select the bucket.
+//! ([`HashPosition::cached_bits`]): its prefix and the cached bits together must cover the bits
+//! that select the bucket.
 
-use super::word::WINDOW_BITS;
+use super::word::CACHED_HASH_BITS;
 use crate::slot::{SLOT_COUNT, SlotId};
 
 /// Bits of a position that name its root.
 pub(super) const ROOT_BITS: u32 = 8;
 /// Bits after a segment's prefix that select the home bucket.
-pub(super) const UNIT_BITS: u32 = 8;
+pub(super) const BUCKET_SELECT_BITS: u32 = 8;
 
 /// XXH3-64 of a key. It determines an entry's position, and must not be assumed unique.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,7 +67,7 @@ impl KeyHash {
 
     /// The 56 bits that order the entries of one root.
     #[inline]
-    const fn path(self) -> u64 {
+    const fn ordering_bits(self) -> u64 {
         self.0 >> 8
     }
 }
@@ -96,13 +96,13 @@ impl HashedKey {
 
     #[inline]
     pub(super) fn position(self) -> HashPosition {
-        HashPosition::new(root_of(self.slot), self.hash)
+        HashPosition::new(root_index_of(self.slot), self.hash)
     }
 }
 
 /// The root of a slot's entries, 0..256.
 #[inline]
-pub(super) const fn root_of(slot: SlotId) -> usize {
+pub(super) const fn root_index_of(slot: SlotId) -> usize {
     // An odd factor gives a permutation. 2611 spreads shards, ranges and their combinations well
     // (see the test).
     let mixed = (slot.get() as usize * 2611) % SLOT_COUNT;
@@ -116,24 +116,24 @@ pub(super) struct HashPosition(pub(super) u64);
 impl HashPosition {
     #[inline]
     pub(super) const fn new(root: usize, hash: KeyHash) -> HashPosition {
-        HashPosition((root as u64) << (u64::BITS - ROOT_BITS) | hash.path())
+        HashPosition((root as u64) << (u64::BITS - ROOT_BITS) | hash.ordering_bits())
     }
 
     #[inline]
-    pub(super) const fn root(self) -> usize {
+    pub(super) const fn root_index(self) -> usize {
         (self.0 >> (u64::BITS - ROOT_BITS)) as usize
     }
 
-    /// The `WINDOW_BITS` bits from bit `base` on, counted from the top.
+    /// The `CACHED_HASH_BITS` bits from bit `cached_bits_start` on, counted from the top.
     #[inline]
-    pub(super) const fn window(self, base: u8) -> u16 {
-        ((self.0 << base) >> (u64::BITS - WINDOW_BITS)) as u16
+    pub(super) const fn cached_bits(self, cached_bits_start: u8) -> u16 {
+        ((self.0 << cached_bits_start) >> (u64::BITS - CACHED_HASH_BITS)) as u16
     }
 
     /// The bits that decide the home bucket in a segment of this depth.
     #[inline]
-    pub(super) const fn unit(self, depth: u8) -> u32 {
-        ((self.0 << depth) >> (u64::BITS - UNIT_BITS)) as u32
+    pub(super) const fn bucket_select_bits(self, depth: u8) -> u32 {
+        ((self.0 << depth) >> (u64::BITS - BUCKET_SELECT_BITS)) as u32
     }
 
     /// Bit `at`, counted from the top.
@@ -160,9 +160,9 @@ mod tests {
                     let slots =
                         (first..first + SLOT_COUNT / nodes).filter(|slot| slot % shards == shard);
                     let mut counts = [0; 1 << ROOT_BITS];
-                    slots
-                        .clone()
-                        .for_each(|slot| counts[root_of(SlotId::new(slot as u16).unwrap())] += 1);
+                    slots.clone().for_each(|slot| {
+                        counts[root_index_of(SlotId::new(slot as u16).unwrap())] += 1
+                    });
                     let (count, max_count) = (slots.count(), *counts.iter().max().unwrap());
                     let used = counts.iter().filter(|count| **count > 0).count();
                     let what = format!(
@@ -190,10 +190,10 @@ mod tests {
         // Root, unit, window and single bits come from the bit ranges drawn above.
         let position = HashPosition::new(0xa5, KeyHash::from_raw(0xfedc_ba98_7654_3201));
         assert_eq!(position.0, 0xa5fe_dcba_9876_5432);
-        assert_eq!(position.root(), 0xa5);
-        assert_eq!(position.unit(8), 0xfe);
-        assert_eq!(position.unit(12), 0xed);
-        assert_eq!(position.window(8), 0xfedc >> 2);
+        assert_eq!(position.root_index(), 0xa5);
+        assert_eq!(position.bucket_select_bits(8), 0xfe);
+        assert_eq!(position.bucket_select_bits(12), 0xed);
+        assert_eq!(position.cached_bits(8), 0xfedc >> 2);
         assert!(position.bit(0) && !position.bit(1) && !position.bit(15));
     }
 }

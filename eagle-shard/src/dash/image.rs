@@ -20,7 +20,7 @@
 use eagle_pmem::{CheckpointBlocks, MappedCheckpoint};
 
 use super::{
-    Dash, DetachedTable, IndexWord, Segment,
+    Dash, DetachedTable, IndexEntry, Segment,
     bucket::{self, BucketArray},
     expiry::ExpiryBounds,
     hash::ROOT_BITS,
@@ -28,7 +28,7 @@ use super::{
 
 /// The kind of checkpoint block that holds the image of a segment. `persistence::checkpoint`
 /// numbers the other kinds.
-pub(crate) const SEGMENT: u8 = 3;
+pub(crate) const BLOCK_SEGMENT: u8 = 3;
 
 /// Bytes before the buckets.
 const HEADER_BYTES: usize = 24;
@@ -38,8 +38,8 @@ impl Segment {
         let mut bytes = [0; HEADER_BYTES];
         bytes[..8].copy_from_slice(&self.prefix.to_le_bytes());
         bytes[8..12].copy_from_slice(&self.count.to_le_bytes());
-        bytes[12..16].copy_from_slice(&self.normal.to_le_bytes());
-        (bytes[16], bytes[17]) = (self.depth, self.base);
+        bytes[12..16].copy_from_slice(&self.home_count.to_le_bytes());
+        (bytes[16], bytes[17]) = (self.depth, self.cached_bits_start);
         bytes[20..].copy_from_slice(&(self.buckets.len() as u32).to_le_bytes());
         bytes
     }
@@ -48,26 +48,26 @@ impl Segment {
         let (header, rest) = image.split_first_chunk::<HEADER_BYTES>()?;
         let u32_at =
             |at: usize| u32::from_le_bytes(header[at..at + 4].try_into().expect("4 bytes"));
-        let (normal, count) = (u32_at(12), u32_at(20) as usize);
+        let (home_count, count) = (u32_at(12), u32_at(20) as usize);
         let (buckets, bounds) =
             rest.split_at_checked(count.checked_mul(size_of::<bucket::Bucket>())?)?;
-        let (depth, base) = (header[16], header[17]);
-        let is_valid = normal >= 1
-            && normal as usize <= count
+        let (depth, cached_bits_start) = (header[16], header[17]);
+        let is_valid = home_count >= 1
+            && home_count as usize <= count
             && u32::from(depth) >= ROOT_BITS
-            && base <= depth;
+            && cached_bits_start <= depth;
         if !is_valid || depth >= 64 {
             return None;
         }
         Some(Self {
             buckets: BucketArray::from_checkpoint(buckets, checkpoint)?,
-            expiry: ExpiryBounds::from_bytes(bounds, count)?,
+            expiry_bounds: ExpiryBounds::from_bytes(bounds, count)?,
             prefix: u64::from_le_bytes(header[..8].try_into().expect("8 bytes")),
             count: u32_at(8),
-            normal,
+            home_count,
             depth,
-            base,
-            imaged_for: 0,
+            cached_bits_start,
+            last_checkpoint: 0,
         })
     }
 }
@@ -77,7 +77,7 @@ pub(super) struct ImageWriter {
     /// The number of the checkpoint that it is for.
     number: u32,
     /// Identifies this index in the checkpoint: a database, a collection or the patch table.
-    owner: u64,
+    table_id: u64,
     /// The next segment to write.
     next: usize,
     blocks: CheckpointBlocks,
@@ -86,16 +86,17 @@ pub(super) struct ImageWriter {
 impl ImageWriter {
     /// Writes a segment, unless it was already written.
     fn write_segment(&mut self, segment: &mut Segment) {
-        if segment.imaged_for == self.number {
+        if segment.last_checkpoint == self.number {
             return;
         }
-        segment.imaged_for = self.number;
+        segment.last_checkpoint = self.number;
         if segment.buckets.is_empty() {
             return;
         }
-        let (owner, header) = (self.owner.to_le_bytes(), segment.header());
-        let (buckets, bounds) = (bucket::bytes_of(&segment.buckets), segment.expiry.to_bytes());
-        self.blocks.add_block(SEGMENT, &[&owner, &header, buckets, &bounds]);
+        let (table_id, header) = (self.table_id.to_le_bytes(), segment.header());
+        let (buckets, bounds) =
+            (bucket::bytes_of(&segment.buckets), segment.expiry_bounds.to_bytes());
+        self.blocks.add_block(BLOCK_SEGMENT, &[&table_id, &header, buckets, &bounds]);
     }
 
     /// Writes up to `segments` further segments, and returns how many it wrote.
@@ -104,7 +105,7 @@ impl ImageWriter {
         while done < segments
             && let Some(segment) = all.get_mut(self.next)
         {
-            done += usize::from(segment.imaged_for != self.number);
+            done += usize::from(segment.last_checkpoint != self.number);
             self.write_segment(segment);
             self.next += 1;
         }
@@ -114,17 +115,17 @@ impl ImageWriter {
 
 impl Dash {
     /// The number of the last checkpoint for which an image was started.
-    pub fn imaged_for(&self) -> u32 {
-        self.imaged_for
+    pub fn last_checkpoint(&self) -> u32 {
+        self.last_checkpoint
     }
 
     /// Starts an image of the current contents. The checkpoint number must be nonzero and higher
     /// than all previous ones.
-    pub fn start_image(&mut self, number: u32, owner: u64) {
-        self.imaged_for = number;
+    pub fn start_image(&mut self, number: u32, table_id: u64) {
+        self.last_checkpoint = number;
         self.image_writer = Some(Box::new(ImageWriter {
             number,
-            owner,
+            table_id,
             next: 0,
             blocks: CheckpointBlocks::default(),
         }));
@@ -146,7 +147,7 @@ impl Dash {
     }
 
     /// Aborts the image in progress.
-    pub fn end_image(&mut self) {
+    pub fn abort_image(&mut self) {
         self.image_writer = None;
     }
 
@@ -157,15 +158,15 @@ impl Dash {
 
     /// Must be called before a segment is changed or removed.
     #[inline]
-    pub(super) fn before_change(&mut self, id: u32) {
+    pub(super) fn save_image_before_change(&mut self, id: u32) {
         if let Some(writer) = &mut self.image_writer {
             writer.write_segment(&mut self.segments[id as usize]);
         }
     }
 
     /// Excludes a new segment from the image in progress.
-    pub(super) fn mark_new(&self, segment: &mut Segment) {
-        segment.imaged_for = self.image_writer.as_ref().map_or(0, |writer| writer.number);
+    pub(super) fn exclude_from_image(&self, segment: &mut Segment) {
+        segment.last_checkpoint = self.image_writer.as_ref().map_or(0, |writer| writer.number);
     }
 }
 
@@ -183,8 +184,8 @@ impl DetachedTable {
         done
     }
 
-    /// As [`Dash::end_image`].
-    pub fn end_image(&mut self) {
+    /// As [`Dash::abort_image`].
+    pub fn abort_image(&mut self) {
         self.image_writer = None;
     }
 
@@ -193,7 +194,7 @@ impl DetachedTable {
         self.image_writer.is_some()
     }
 
-    pub(super) fn before_pop(&mut self) {
+    pub(super) fn save_image_before_free(&mut self) {
         if let (Some(writer), Some(last)) = (&mut self.image_writer, self.segments.last_mut()) {
             writer.write_segment(last);
         }
@@ -213,7 +214,7 @@ impl Dash {
             write(&[
                 &segment.header(),
                 bucket::bytes_of(&segment.buckets),
-                &segment.expiry.to_bytes(),
+                &segment.expiry_bounds.to_bytes(),
             ])?;
         }
         Ok(())
@@ -221,11 +222,11 @@ impl Dash {
 
     /// Removes the entries that `keep` rejects, without reading their keys. Only for an index that
     /// was just loaded from images and has no slot counts.
-    pub fn retain(&mut self, mut keep: impl FnMut(IndexWord) -> bool) {
+    pub fn retain(&mut self, mut keep: impl FnMut(IndexEntry) -> bool) {
         for segment in &mut self.segments {
             let before = segment.count;
             let positions: Vec<_> =
-                segment.entries().filter(|(_, word)| !keep(*word)).map(|(pos, _)| pos).collect();
+                segment.entries().filter(|(_, entry)| !keep(*entry)).map(|(pos, _)| pos).collect();
             for pos in positions {
                 segment.remove(pos);
             }
@@ -258,18 +259,18 @@ impl ImageLoader {
         self.segments.sort_unstable_by_key(|segment| segment.prefix);
         let mut dash = Dash::new();
         for at in 0..self.segments.len() {
-            let root = self.segments[at].first_position().root();
-            let is_first = at == 0 || self.segments[at - 1].first_position().root() != root;
+            let root = self.segments[at].first_position().root_index();
+            let is_first = at == 0 || self.segments[at - 1].first_position().root_index() != root;
             if !is_first {
                 continue;
             }
             let root_len = self.segments[at..]
                 .iter()
-                .position(|segment| segment.first_position().root() != root);
+                .position(|segment| segment.first_position().root_index() != root);
             let end = root_len.map_or(self.segments.len(), |count| at + count);
             let depths =
                 self.segments[at..end].iter().map(|segment| (segment.prefix, segment.depth));
-            dash.root.init_root_from_image(root, at as u32, depths)?;
+            dash.directories.init_root_from_image(root, at as u32, depths)?;
         }
         dash.len = self.segments.iter().map(Segment::count).sum();
         dash.segment_bytes = self.segments.iter().map(Segment::bytes).sum();

@@ -37,9 +37,9 @@ mod word;
 pub use cursor::{CURSOR_BITS, DashCursor};
 pub use hash::{HashedKey, KeyHash};
 pub use image::ImageLoader;
-pub use word::{ACCESS_BITS, IndexWord, OFFSET_BITS, TAG_BITS};
+pub use word::{ACCESS_BITS, IndexEntry, OFFSET_BITS, TAG_BITS};
 
-use bucket::ENTRIES;
+use bucket::BUCKET_ENTRIES;
 use directory::DirectorySet;
 use hash::HashPosition;
 use image::ImageWriter;
@@ -55,7 +55,7 @@ const RANDOM_TRIES: usize = 32;
 pub struct EntryPos {
     segment: u32,
     bucket: u32,
-    entry: u8,
+    entry_index: u8,
 }
 
 /// The expected location of a key, passed between the stages of a prefetching lookup.
@@ -83,17 +83,17 @@ impl SegmentId {
 /// The index of one database, or of one large collection.
 #[derive(Default)]
 pub struct Dash {
-    root: DirectorySet,
+    directories: DirectorySet,
     segments: Vec<Segment>,
     /// Ids of unused segments.
-    vacant: Vec<u32>,
+    vacant_segments: Vec<u32>,
     len: usize,
     segment_bytes: usize,
-    slots: SlotCounts,
+    slot_counts: SlotCounts,
     /// The checkpoint image (serialized copy) being written, and the last checkpoint for which one
     /// was started.
     image_writer: Option<Box<ImageWriter>>,
-    imaged_for: u32,
+    last_checkpoint: u32,
 }
 
 /// A detached index that serves no more lookups and is freed incrementally.
@@ -105,16 +105,16 @@ pub struct DetachedTable {
 
 impl DetachedTable {
     /// Frees one segment and returns its entries and its size in bytes; `None` when none is left.
-    pub fn pop(&mut self) -> Option<(Vec<IndexWord>, usize)> {
-        self.before_pop();
+    pub fn free_next_segment(&mut self) -> Option<(Vec<IndexEntry>, usize)> {
+        self.save_image_before_free();
         let segment = self.segments.pop()?;
         self.segment_bytes -= segment.bytes();
-        Some((segment.entries().map(|(_, word)| word).collect(), segment.bytes()))
+        Some((segment.entries().map(|(_, entry)| entry).collect(), segment.bytes()))
     }
 
     /// All entries left.
-    pub fn words(&self) -> impl Iterator<Item = IndexWord> {
-        self.segments.iter().flat_map(Segment::entries).map(|(_, word)| word)
+    pub fn entries(&self) -> impl Iterator<Item = IndexEntry> {
+        self.segments.iter().flat_map(Segment::entries).map(|(_, entry)| entry)
     }
 
     /// Memory usage in bytes.
@@ -144,15 +144,15 @@ impl Dash {
     /// Heap memory in bytes. O(1).
     pub fn bytes(&self) -> usize {
         self.segment_bytes
-            + self.root.bytes()
+            + self.directories.bytes()
             + self.segments.capacity() * size_of::<Segment>()
-            + self.vacant.capacity() * size_of::<u32>()
-            + self.slots.bytes()
+            + self.vacant_segments.capacity() * size_of::<u32>()
+            + self.slot_counts.bytes()
     }
 
     /// Empties the index. Returns the old contents, so that the caller can drop them later.
     pub fn clear(&mut self) -> Dash {
-        let empty = Dash { slots: self.slots.for_empty_index(), ..Dash::default() };
+        let empty = Dash { slot_counts: self.slot_counts.for_empty_index(), ..Dash::default() };
         std::mem::replace(self, empty)
     }
 
@@ -167,7 +167,7 @@ impl Dash {
 
     /// Finds the entry with this hash for which `eq` is true. `eq` rarely sees another key's entry.
     #[inline]
-    pub fn find(&self, hashed: HashedKey, eq: impl FnMut(IndexWord) -> bool) -> Option<EntryPos> {
+    pub fn find(&self, hashed: HashedKey, eq: impl FnMut(IndexEntry) -> bool) -> Option<EntryPos> {
         self.find_at(self.locate_without_prefetch(hashed), eq)
     }
 
@@ -175,13 +175,13 @@ impl Dash {
     #[inline]
     pub fn prefetch_segment(&self, hashed: HashedKey) {
         if let Some(segment) =
-            self.root.get(hashed.position()).and_then(|id| self.segments.get(id as usize))
+            self.directories.get(hashed.position()).and_then(|id| self.segments.get(id as usize))
         {
             segment.prefetch();
         }
     }
 
-    /// Like [`Dash::prefetch_words`], for a key that is probably new: if no fingerprint matches,
+    /// Like [`Dash::prefetch_entries`], for a key that is probably new: if no fingerprint matches,
     /// prefetches the slot that it would get.
     #[inline]
     pub fn prefetch_insert(&self, at: LookupHint) {
@@ -203,45 +203,45 @@ impl Dash {
     /// Second stage, a few dozen nanoseconds later: prefetches the entries whose fingerprints
     /// match.
     #[inline]
-    pub fn prefetch_words(&self, at: LookupHint) {
+    pub fn prefetch_entries(&self, at: LookupHint) {
         if let Some((_, segment)) = self.segment_at(at) {
-            segment.prefetch_words(at.position, at.fingerprint);
+            segment.prefetch_entries(at.position, at.fingerprint);
         }
     }
 
     /// Third stage: returns the most likely match for `find_at`, so that its record can be
     /// prefetched.
     #[inline]
-    pub fn candidate(&self, at: LookupHint) -> Option<IndexWord> {
-        self.segment_at(at)?.1.candidate(at.position, at.fingerprint)
+    pub fn likely_match(&self, at: LookupHint) -> Option<IndexEntry> {
+        self.segment_at(at)?.1.likely_match(at.position, at.fingerprint)
     }
 
     /// Last stage: like `find`. Correct even if the index has changed since `at` was computed, or
     /// if `at` comes from another index.
     #[inline]
-    pub fn find_at(&self, at: LookupHint, eq: impl FnMut(IndexWord) -> bool) -> Option<EntryPos> {
+    pub fn find_at(&self, at: LookupHint, eq: impl FnMut(IndexEntry) -> bool) -> Option<EntryPos> {
         let (id, segment) = self.segment_at(at)?;
-        let (bucket, entry) = segment.find(at.position, at.fingerprint, eq)?;
-        Some(EntryPos { segment: id, bucket: bucket as u32, entry: entry as u8 })
+        let (bucket, entry_index) = segment.find(at.position, at.fingerprint, eq)?;
+        Some(EntryPos { segment: id, bucket: bucket as u32, entry_index: entry_index as u8 })
     }
 
     /// The entry at a location.
     #[inline]
-    pub fn word(&self, pos: EntryPos) -> IndexWord {
-        self.segments[pos.segment as usize].word(pos.in_segment())
+    pub fn entry(&self, pos: EntryPos) -> IndexEntry {
+        self.segments[pos.segment as usize].entry(pos.in_segment())
     }
 
     /// Replaces an entry.
     #[inline]
-    pub fn set(&mut self, pos: EntryPos, word: IndexWord) {
-        self.before_change(pos.segment);
-        self.segments[pos.segment as usize].set(pos.in_segment(), word);
+    pub fn set(&mut self, pos: EntryPos, entry: IndexEntry) {
+        self.save_image_before_change(pos.segment);
+        self.segments[pos.segment as usize].set(pos.in_segment(), entry);
     }
 
     /// Replaces an entry by one that differs only in its access stamp.
     #[inline]
-    pub fn set_access_stamp(&mut self, pos: EntryPos, word: IndexWord) {
-        self.segments[pos.segment as usize].set(pos.in_segment(), word);
+    pub fn set_access_stamp(&mut self, pos: EntryPos, entry: IndexEntry) {
+        self.segments[pos.segment as usize].set(pos.in_segment(), entry);
     }
 
     /// Adds an entry for a key that is not in the index. `rehash` returns the key hash for an entry
@@ -250,53 +250,64 @@ impl Dash {
     pub fn insert(
         &mut self,
         hashed: HashedKey,
-        word: IndexWord,
-        mut rehash: impl FnMut(IndexWord) -> KeyHash,
+        entry: IndexEntry,
+        mut rehash: impl FnMut(IndexEntry) -> KeyHash,
     ) -> EntryPos {
         let (position, fingerprint) = (hashed.position(), hashed.hash.fingerprint());
         self.len += 1;
-        self.slots.add(hashed.slot);
+        self.slot_counts.add(hashed.slot);
         loop {
-            let segment = self.root.get(position).unwrap_or_else(|| self.init_root(position));
-            self.before_change(segment);
-            if let Some((bucket, entry)) =
-                self.segments[segment as usize].insert(position, fingerprint, word)
+            let segment =
+                self.directories.get(position).unwrap_or_else(|| self.init_root(position));
+            self.save_image_before_change(segment);
+            if let Some((bucket, entry_index)) =
+                self.segments[segment as usize].insert(position, fingerprint, entry)
             {
-                return EntryPos { segment, bucket: bucket as u32, entry: entry as u8 };
+                return EntryPos { segment, bucket: bucket as u32, entry_index: entry_index as u8 };
             }
             self.grow_or_split(segment, &mut rehash);
         }
     }
 
     /// Removes an entry and returns it. `hashed` is the hash of its key.
-    pub fn remove(&mut self, pos: EntryPos, hashed: HashedKey) -> IndexWord {
-        self.before_change(pos.segment);
-        let word = self.segments[pos.segment as usize].remove(pos.in_segment());
+    pub fn remove(&mut self, pos: EntryPos, hashed: HashedKey) -> IndexEntry {
+        self.save_image_before_change(pos.segment);
+        let entry = self.segments[pos.segment as usize].remove(pos.in_segment());
         self.len -= 1;
-        self.slots.subtract(hashed.slot);
+        self.slot_counts.subtract(hashed.slot);
         self.after_removal(pos.segment);
-        word
+        entry
     }
 
     /// All entries, in arbitrary order.
-    pub fn iter(&self) -> impl Iterator<Item = (EntryPos, IndexWord)> {
-        (0..self.segments.len() as u32).flat_map(|segment| self.entries(SegmentId(segment)))
+    pub fn iter(&self) -> impl Iterator<Item = (EntryPos, IndexEntry)> {
+        (0..self.segments.len() as u32).flat_map(|segment| self.segment_entries(SegmentId(segment)))
     }
 
     /// The entries of one segment; none if it does not exist.
-    pub fn entries(&self, segment: SegmentId) -> impl Iterator<Item = (EntryPos, IndexWord)> {
+    pub fn segment_entries(
+        &self,
+        segment: SegmentId,
+    ) -> impl Iterator<Item = (EntryPos, IndexEntry)> {
         let found = self.segments.get(segment.0 as usize);
-        found.into_iter().flat_map(Segment::entries).map(move |((bucket, entry), word)| {
-            (EntryPos { segment: segment.0, bucket: bucket as u32, entry: entry as u8 }, word)
+        found.into_iter().flat_map(Segment::entries).map(move |((bucket, entry_index), entry)| {
+            (
+                EntryPos {
+                    segment: segment.0,
+                    bucket: bucket as u32,
+                    entry_index: entry_index as u8,
+                },
+                entry,
+            )
         })
     }
 
     /// Applies `change` to the entries of one segment and returns their number; `None` if the
     /// segment does not exist.
-    pub fn update_words(
+    pub fn update_entries(
         &mut self,
         segment: SegmentId,
-        change: impl FnMut(IndexWord) -> IndexWord,
+        change: impl FnMut(IndexEntry) -> IndexEntry,
     ) -> Option<usize> {
         let segment = self.segments.get_mut(segment.0 as usize)?;
         segment.update(change);
@@ -311,13 +322,13 @@ impl Dash {
         for _ in 0..RANDOM_TRIES {
             let segment = rng.usize(..self.segments.len());
             let buckets = self.segments[segment].buckets();
-            let (bucket, entry) =
-                (rng.usize(..buckets.len().max(BUCKETS_MAX)), rng.usize(..ENTRIES));
-            if buckets.get(bucket).is_some_and(|bucket| bucket.fingerprint(entry) != 0) {
+            let (bucket, entry_index) =
+                (rng.usize(..buckets.len().max(BUCKETS_MAX)), rng.usize(..BUCKET_ENTRIES));
+            if buckets.get(bucket).is_some_and(|bucket| bucket.fingerprint(entry_index) != 0) {
                 return Some(EntryPos {
                     segment: segment as u32,
                     bucket: bucket as u32,
-                    entry: entry as u8,
+                    entry_index: entry_index as u8,
                 });
             }
         }
@@ -326,12 +337,12 @@ impl Dash {
         let mut from_start = (start..self.segments.len()).chain(0..start);
         let segment = from_start.find(|at| self.segments[*at].count() > 0)?;
         let nth = rng.usize(..self.segments[segment].count());
-        self.entries(SegmentId(segment as u32)).nth(nth).map(|(pos, _)| pos)
+        self.segment_entries(SegmentId(segment as u32)).nth(nth).map(|(pos, _)| pos)
     }
 
     /// The entries of a random bucket, chosen about uniformly, or of a whole segment if the table
     /// is sparse. Empty if the index is.
-    pub fn sample(&self, rng: &mut fastrand::Rng) -> impl Iterator<Item = (EntryPos, IndexWord)> {
+    pub fn sample(&self, rng: &mut fastrand::Rng) -> impl Iterator<Item = (EntryPos, IndexEntry)> {
         let chosen = (!self.is_empty()).then(|| {
             for _ in 0..RANDOM_TRIES {
                 let segment = rng.usize(..self.segments.len());
@@ -351,27 +362,27 @@ impl Dash {
         let (segment, buckets) = chosen.unwrap_or((0, 0..0));
         buckets.flat_map(move |at| {
             let bucket = &self.segments[segment].buckets()[at];
-            let pos = move |entry| EntryPos {
+            let pos = move |entry_index| EntryPos {
                 segment: segment as u32,
                 bucket: at as u32,
-                entry: entry as u8,
+                entry_index: entry_index as u8,
             };
-            bucket.occupied().map(move |entry| (pos(entry), bucket.word(entry)))
+            bucket.occupied().map(move |entry_index| (pos(entry_index), bucket.entry(entry_index)))
         })
     }
 
     /// The entry at a position that may be stale, and may now hold another key; `None` if it is
     /// empty.
-    pub fn try_word(&self, pos: EntryPos) -> Option<IndexWord> {
+    pub fn try_entry(&self, pos: EntryPos) -> Option<IndexEntry> {
         let bucket = self.segments.get(pos.segment as usize)?.buckets().get(pos.bucket as usize)?;
-        (bucket.fingerprint(usize::from(pos.entry)) != 0)
-            .then(|| bucket.word(usize::from(pos.entry)))
+        (bucket.fingerprint(usize::from(pos.entry_index)) != 0)
+            .then(|| bucket.entry(usize::from(pos.entry_index)))
     }
 
     #[inline]
     fn locate_without_prefetch(&self, hashed: HashedKey) -> LookupHint {
         let position = hashed.position();
-        let segment = self.root.get(position).unwrap_or(u32::MAX);
+        let segment = self.directories.get(position).unwrap_or(u32::MAX);
         LookupHint { position, fingerprint: hashed.hash.fingerprint(), segment }
     }
 
@@ -381,7 +392,7 @@ impl Dash {
     fn segment_at(&self, at: LookupHint) -> Option<(u32, &Segment)> {
         match self.segments.get(at.segment as usize) {
             Some(segment) if segment.covers(at.position) => Some((at.segment, segment)),
-            _ => self.root.get(at.position).map(|id| (id, &self.segments[id as usize])),
+            _ => self.directories.get(at.position).map(|id| (id, &self.segments[id as usize])),
         }
     }
 }
@@ -389,6 +400,6 @@ impl Dash {
 impl EntryPos {
     #[inline]
     fn in_segment(self) -> (usize, usize) {
-        (self.bucket as usize, usize::from(self.entry))
+        (self.bucket as usize, usize::from(self.entry_index))
     }
 }

@@ -6,14 +6,14 @@
 //! until all entries fit; for colliding hashes the stash doubles until they do. So it always
 //! terminates.
 
-use super::bucket::{Bucket, ENTRIES};
-use super::hash::{HashPosition, KeyHash, UNIT_BITS};
+use super::bucket::{BUCKET_ENTRIES, Bucket};
+use super::hash::{BUCKET_SELECT_BITS, HashPosition, KeyHash};
 use super::segment::Segment;
-use super::word::{IndexWord, WINDOW_BITS};
+use super::word::{CACHED_HASH_BITS, IndexEntry};
 
 /// The sizes of a growing segment: buckets and stash buckets. From 16 buckets on, the totals are
 /// multiples of 2 KiB, to match allocator size classes.
-pub(super) const STAGES: [(u32, u32); 14] = [
+pub(super) const SIZE_CLASSES: [(u32, u32); 14] = [
     (1, 0),
     (2, 0),
     (3, 0),
@@ -34,42 +34,45 @@ pub(super) const STAGES: [(u32, u32); 14] = [
 pub(super) const BUCKETS_MAX: usize = 64;
 
 /// A rebuilt segment is at most this full, in percent, so that it does not grow again at once.
-const REBUILT_FILL_MAX: usize = 88;
+const REBUILT_FILL_PERCENT_MAX: usize = 88;
 
 impl Segment {
     /// Whether each entry caches enough hash bits to find its bucket after a split, so that no key
     /// must be read.
     pub(super) fn can_split_without_rehash(&self) -> bool {
-        u32::from(self.depth + 1 - self.base) + UNIT_BITS <= WINDOW_BITS
+        u32::from(self.depth + 1 - self.cached_bits_start) + BUCKET_SELECT_BITS <= CACHED_HASH_BITS
     }
 
     /// Rehashes every key, so that each entry caches the hash bits that follow the segment's
     /// prefix.
-    pub(super) fn renew_windows(&mut self, rehash: &mut dyn FnMut(IndexWord) -> KeyHash) {
-        let root = self.first_position().root();
+    pub(super) fn refresh_cached_bits(&mut self, rehash: &mut dyn FnMut(IndexEntry) -> KeyHash) {
+        let root = self.first_position().root_index();
         for bucket in &mut *self.buckets {
-            for entry in bucket.occupied() {
-                let word = bucket.word(entry);
-                let position = HashPosition::new(root, rehash(word));
+            for entry_index in bucket.occupied() {
+                let entry = bucket.entry(entry_index);
+                let position = HashPosition::new(root, rehash(entry));
                 debug_assert!(
                     self.depth == 0 || (position.0 ^ self.prefix) >> (64 - self.depth) == 0
                 );
-                bucket.set_word(entry, word.with_window(position.window(self.depth)));
+                bucket.set_entry(
+                    entry_index,
+                    entry.with_cached_bits(position.cached_bits(self.depth)),
+                );
             }
         }
-        self.base = self.depth;
+        self.cached_bits_start = self.depth;
     }
 
     /// Splits a segment into halves. `can_split_without_rehash` must be true.
     pub(super) fn split(&self) -> (Segment, Segment) {
-        let is_upper = |word| usize::from(self.position_of(word).bit(self.depth));
+        let is_upper = |entry| usize::from(self.position_of(entry).bit(self.depth));
         let upper_of = |bucket: &Bucket| {
-            bucket.occupied().map(|entry| is_upper(bucket.word(entry))).sum::<usize>()
+            bucket.occupied().map(|entry_index| is_upper(bucket.entry(entry_index))).sum::<usize>()
         };
         let upper = self.buckets().iter().map(upper_of).sum();
         let half = |count, bit: u64| {
             let prefix = self.prefix | bit << (u64::BITS - 1 - u32::from(self.depth));
-            Segment::rebuilt(&[self], count, prefix, self.depth + 1, self.base)
+            Segment::rebuilt(&[self], count, prefix, self.depth + 1, self.cached_bits_start)
         };
         (half(self.count() - upper, 0), half(upper, 1))
     }
@@ -80,47 +83,70 @@ impl Segment {
         let depth = lower.depth - 1;
         // The bits before the cached ones are in the prefix, so the cached bits can always start
         // earlier.
-        let base = depth.min(lower.base).min(upper.base);
-        Segment::rebuilt(&[lower, upper], lower.count() + upper.count(), lower.prefix, depth, base)
+        let cached_bits_start = depth.min(lower.cached_bits_start).min(upper.cached_bits_start);
+        Segment::rebuilt(
+            &[lower, upper],
+            lower.count() + upper.count(),
+            lower.prefix,
+            depth,
+            cached_bits_start,
+        )
     }
 
     /// The same entries in as few buckets as they need, or `None` if these are not fewer than now.
     pub(super) fn shrunk(&self) -> Option<Segment> {
-        let stage = stage_for(self.count());
-        let fewer = STAGES[stage].0 < self.normal || self.stash_len() > STAGES[stage].1;
-        fewer.then(|| Segment::rebuilt_from(stage, &[self], self.prefix, self.depth, self.base))
+        let size_class = size_class_for(self.count());
+        let fewer = SIZE_CLASSES[size_class].0 < self.home_count
+            || self.stash_len() > SIZE_CLASSES[size_class].1;
+        fewer.then(|| {
+            Segment::rebuilt_from(
+                size_class,
+                &[self],
+                self.prefix,
+                self.depth,
+                self.cached_bits_start,
+            )
+        })
     }
 
     /// The same entries in the next larger size class.
     pub(super) fn grown(&self) -> Segment {
-        let stage =
-            STAGES.iter().position(|stage| stage.0 > self.normal).unwrap_or(STAGES.len() - 1);
-        Segment::rebuilt_from(stage, &[self], self.prefix, self.depth, self.base)
+        let size_class = SIZE_CLASSES
+            .iter()
+            .position(|size_class| size_class.0 > self.home_count)
+            .unwrap_or(SIZE_CLASSES.len() - 1);
+        Segment::rebuilt_from(size_class, &[self], self.prefix, self.depth, self.cached_bits_start)
     }
 
     /// The same entries in full size with a larger stash.
     pub(super) fn with_larger_stash(&self) -> Segment {
         let sizes = larger_stashes().filter(|(_, stash)| *stash > self.stash_len());
-        Segment::rebuilt_in(sizes, &[self], self.prefix, self.depth, self.base)
+        Segment::rebuilt_in(sizes, &[self], self.prefix, self.depth, self.cached_bits_start)
     }
 
     fn stash_len(&self) -> u32 {
-        self.buckets.len() as u32 - self.normal
+        self.buckets.len() as u32 - self.home_count
     }
 
-    fn rebuilt(sources: &[&Segment], count: usize, prefix: u64, depth: u8, base: u8) -> Segment {
-        Segment::rebuilt_from(stage_for(count), sources, prefix, depth, base)
+    fn rebuilt(
+        sources: &[&Segment],
+        count: usize,
+        prefix: u64,
+        depth: u8,
+        cached_bits_start: u8,
+    ) -> Segment {
+        Segment::rebuilt_from(size_class_for(count), sources, prefix, depth, cached_bits_start)
     }
 
     fn rebuilt_from(
-        stage: usize,
+        size_class: usize,
         sources: &[&Segment],
         prefix: u64,
         depth: u8,
-        base: u8,
+        cached_bits_start: u8,
     ) -> Segment {
-        let sizes = STAGES[stage..].iter().copied().chain(larger_stashes());
-        Segment::rebuilt_in(sizes, sources, prefix, depth, base)
+        let sizes = SIZE_CLASSES[size_class..].iter().copied().chain(larger_stashes());
+        Segment::rebuilt_in(sizes, sources, prefix, depth, cached_bits_start)
     }
 
     /// Puts those entries of `sources` whose hashes start with `prefix` into a new segment of the
@@ -130,10 +156,10 @@ impl Segment {
         sources: &[&Segment],
         prefix: u64,
         depth: u8,
-        base: u8,
+        cached_bits_start: u8,
     ) -> Segment {
         for size in sizes {
-            let mut rebuilt = Segment::empty(prefix, depth, base, size);
+            let mut rebuilt = Segment::empty(prefix, depth, cached_bits_start, size);
             if rebuilt.copy_entries(sources) {
                 return rebuilt;
             }
@@ -144,48 +170,50 @@ impl Segment {
     /// Copies the entries of `sources` that belong to this empty segment. Returns false if they do
     /// not all fit.
     fn copy_entries(&mut self, sources: &[&Segment]) -> bool {
-        let mut fill = [0; STAGES[STAGES.len() - 1].0 as usize];
+        let mut fill = [0; SIZE_CLASSES[SIZE_CLASSES.len() - 1].0 as usize];
         let mut overflow = Vec::new();
         for source in sources {
             for (from, bucket) in source.buckets().iter().enumerate() {
-                for entry in bucket.occupied() {
-                    let (word, fingerprint) = (bucket.word(entry), bucket.fingerprint(entry));
-                    let position = source.position_of(word);
+                for entry_index in bucket.occupied() {
+                    let (entry, fingerprint) =
+                        (bucket.entry(entry_index), bucket.fingerprint(entry_index));
+                    let position = source.position_of(entry);
                     if !self.covers(position) {
                         continue;
                     }
                     let expiry_ms =
-                        if word.has_expiry() { source.expiry.get(from) } else { u64::MAX };
+                        if entry.has_expiry() { source.expiry_bounds.get(from) } else { u64::MAX };
                     let home = self.home(position);
-                    if fill[home] == ENTRIES {
-                        overflow.push((position, fingerprint, word, expiry_ms));
+                    if fill[home] == BUCKET_ENTRIES {
+                        overflow.push((position, fingerprint, entry, expiry_ms));
                         continue;
                     }
-                    let word = word.with_window(position.window(self.base));
-                    self.buckets[home].put(fill[home], fingerprint, word, false);
+                    let entry =
+                        entry.with_cached_bits(position.cached_bits(self.cached_bits_start));
+                    self.buckets[home].put(fill[home], fingerprint, entry, false);
                     self.record_expiry(home, expiry_ms);
                     fill[home] += 1;
                 }
             }
         }
         self.count = fill.iter().sum::<usize>() as u32;
-        overflow.into_iter().all(|(position, fingerprint, word, expiry_ms)| {
-            let pos = self.insert(position, fingerprint, word);
+        overflow.into_iter().all(|(position, fingerprint, entry, expiry_ms)| {
+            let pos = self.insert(position, fingerprint, entry);
             pos.map(|(bucket, _)| self.record_expiry(bucket, expiry_ms)).is_some()
         })
     }
 }
 
 /// The smallest size class that holds these entries with some spare capacity.
-pub(super) fn stage_for(count: usize) -> usize {
-    let fits = |(normal, stash): &(u32, u32)| {
-        (normal + stash) as usize * ENTRIES * REBUILT_FILL_MAX / 100 >= count
+pub(super) fn size_class_for(count: usize) -> usize {
+    let fits = |(home_count, stash): &(u32, u32)| {
+        (home_count + stash) as usize * BUCKET_ENTRIES * REBUILT_FILL_PERCENT_MAX / 100 >= count
     };
-    STAGES.iter().position(fits).unwrap_or(STAGES.len() - 1)
+    SIZE_CLASSES.iter().position(fits).unwrap_or(SIZE_CLASSES.len() - 1)
 }
 
 /// Full sizes with ever larger stashes, for entries whose hashes are the same.
 fn larger_stashes() -> impl Iterator<Item = (u32, u32)> {
-    let (normal, stash) = STAGES[STAGES.len() - 1];
-    (1..24).map(move |power| (normal, stash << power))
+    let (home_count, stash) = SIZE_CLASSES[SIZE_CLASSES.len() - 1];
+    (1..24).map(move |power| (home_count, stash << power))
 }

@@ -7,29 +7,29 @@
 //! As entries are removed, a segment merges with its buddy or is rebuilt with fewer buckets. The
 //! thresholds are far enough apart that a table whose size oscillates is not rebuilt each time.
 
-use super::bucket::ENTRIES;
+use super::bucket::BUCKET_ENTRIES;
 use super::cursor::DEPTH_MAX;
 use super::hash::{HashPosition, KeyHash, ROOT_BITS};
-use super::rebuild::{BUCKETS_MAX, STAGES, stage_for};
+use super::rebuild::{BUCKETS_MAX, SIZE_CLASSES, size_class_for};
 use super::segment::Segment;
-use super::{Dash, IndexWord};
+use super::{Dash, IndexEntry};
 
 /// A segment that overflows is grown if it is at least this full, in percent. Otherwise its entries
 /// are concentrated in few buckets, and a split separates them better.
-const GROW_FILL_MIN: usize = 60;
+const GROW_FILL_PERCENT_MIN: usize = 60;
 
 /// Two halves become one segment again when together they would fill at most this much of it, in
 /// percent.
-const MERGE_FILL_MAX: usize = 40;
+const MERGE_FILL_PERCENT_MAX: usize = 40;
 
 /// A segment is rebuilt smaller when less than this of it is in use, in percent.
-const SHRINK_FILL_MAX: usize = 50;
+const SHRINK_FILL_PERCENT_MAX: usize = 50;
 
 /// Number of removals from a segment between checks of whether it can shrink.
 const SHRINK_CHECK_INTERVAL: usize = 16;
 
 /// How full `reserve` expects segments to become, in percent.
-const RESERVED_FILL_MAX: usize = 80;
+const RESERVED_FILL_PERCENT_MAX: usize = 80;
 
 /// Memory that an emptied table may retain, in bytes.
 pub(super) const EMPTY_BYTES_MAX: usize = 128 << 10;
@@ -44,49 +44,49 @@ impl Dash {
         }
         self.clear();
         let per_root = keys.div_ceil(1 << ROOT_BITS);
-        let per_segment_max = BUCKETS_MAX * ENTRIES * RESERVED_FILL_MAX / 100;
+        let per_segment_max = BUCKETS_MAX * BUCKET_ENTRIES * RESERVED_FILL_PERCENT_MAX / 100;
         let depth = (per_root.div_ceil(per_segment_max).max(1)).next_power_of_two().ilog2();
         let per_segment = per_root >> depth;
         // Three standard deviations more than the mean.
-        let stage = stage_for(per_segment + 3 * per_segment.isqrt());
+        let size_class = size_class_for(per_segment + 3 * per_segment.isqrt());
         for root in 0..1u64 << ROOT_BITS {
             let first = self.segments.len() as u32;
             for index in 0..1u64 << depth {
                 let prefix =
                     root << (u64::BITS - ROOT_BITS) | index << (u64::BITS - ROOT_BITS - depth);
                 let depth = (ROOT_BITS + depth) as u8;
-                self.add(Segment::empty(prefix, depth, depth, STAGES[stage]));
+                self.add(Segment::empty(prefix, depth, depth, SIZE_CLASSES[size_class]));
             }
-            self.root.init_root(root as usize, first, depth as u8);
+            self.directories.init_root(root as usize, first, depth as u8);
         }
     }
 
     #[cold]
     pub(super) fn init_root(&mut self, position: HashPosition) -> u32 {
-        let segment = self.add(Segment::for_root(position.root()));
-        self.root.init_root(position.root(), segment, 0);
+        let segment = self.add(Segment::for_root(position.root_index()));
+        self.directories.init_root(position.root_index(), segment, 0);
         segment
     }
 
     /// Takes one step towards fitting another entry: gives the segment more buckets, splits it
     /// (both within limits), or enlarges its stash.
     #[cold]
-    pub(super) fn grow_or_split(&mut self, id: u32, rehash: &mut dyn FnMut(IndexWord) -> KeyHash) {
+    pub(super) fn grow_or_split(&mut self, id: u32, rehash: &mut dyn FnMut(IndexEntry) -> KeyHash) {
         let segment = &mut self.segments[id as usize];
         let (first, depth) = (segment.first_position(), segment.depth());
-        let may_split = depth < DEPTH_MAX && self.root.may_split(first, depth);
-        let is_skewed = segment.count() * 100 < segment.capacity() * GROW_FILL_MIN;
+        let may_split = depth < DEPTH_MAX && self.directories.may_split(first, depth);
+        let is_skewed = segment.count() * 100 < segment.capacity() * GROW_FILL_PERCENT_MIN;
         if !(segment.is_full_size() || is_skewed && may_split) {
             let grown = segment.grown();
             self.replace(id, grown);
         } else if may_split {
             if !segment.can_split_without_rehash() {
-                segment.renew_windows(rehash);
+                segment.refresh_cached_bits(rehash);
             }
             let (lower, upper) = segment.split();
             self.replace(id, lower);
             let upper = self.add(upper);
-            self.root.split(first, depth, upper);
+            self.directories.split(first, depth, upper);
         } else {
             let larger = segment.with_larger_stash();
             self.replace(id, larger);
@@ -112,7 +112,7 @@ impl Dash {
             id = merged;
         }
         let segment = &self.segments[id as usize];
-        if segment.count() * 100 < segment.capacity() * SHRINK_FILL_MAX
+        if segment.count() * 100 < segment.capacity() * SHRINK_FILL_PERCENT_MAX
             && let Some(shrunk) = segment.shrunk()
         {
             self.replace(id, shrunk);
@@ -127,24 +127,24 @@ impl Dash {
             return None;
         }
         let buddy_id =
-            self.root.get(HashPosition(first.0 ^ 1 << (u64::BITS - u32::from(depth))))?;
+            self.directories.get(HashPosition(first.0 ^ 1 << (u64::BITS - u32::from(depth))))?;
         let buddy = &self.segments[buddy_id as usize];
-        let together_max = BUCKETS_MAX * ENTRIES * MERGE_FILL_MAX / 100;
+        let together_max = BUCKETS_MAX * BUCKET_ENTRIES * MERGE_FILL_PERCENT_MAX / 100;
         if buddy.depth() != depth || segment.count() + buddy.count() > together_max {
             return None;
         }
         let (lower, upper) =
             if buddy.first_position() < first { (buddy_id, id) } else { (id, buddy_id) };
         let merged = Segment::merge(&self.segments[lower as usize], &self.segments[upper as usize]);
-        self.root.merge(merged.first_position(), depth, lower);
+        self.directories.merge(merged.first_position(), depth, lower);
         self.replace(lower, merged);
         self.replace(upper, Segment::vacant());
-        self.vacant.push(upper);
+        self.vacant_segments.push(upper);
         Some(lower)
     }
 
     fn add(&mut self, segment: Segment) -> u32 {
-        let id = self.vacant.pop().unwrap_or_else(|| {
+        let id = self.vacant_segments.pop().unwrap_or_else(|| {
             if self.segments.is_empty() {
                 // Most large collections have only one segment.
                 self.segments.reserve_exact(1);
@@ -157,8 +157,8 @@ impl Dash {
     }
 
     fn replace(&mut self, id: u32, mut segment: Segment) {
-        self.before_change(id);
-        self.mark_new(&mut segment);
+        self.save_image_before_change(id);
+        self.exclude_from_image(&mut segment);
         let old = &mut self.segments[id as usize];
         self.segment_bytes += segment.bytes();
         self.segment_bytes -= old.bytes();

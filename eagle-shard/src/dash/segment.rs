@@ -26,11 +26,11 @@
 //!
 //! From: Dash, section 4.3 (displacement, stashing).
 
-use super::bucket::{self, Bucket, BucketArray, ENTRIES};
+use super::bucket::{self, BUCKET_ENTRIES, Bucket, BucketArray};
 use super::expiry::ExpiryBounds;
-use super::hash::{HashPosition, ROOT_BITS, UNIT_BITS};
-use super::rebuild::STAGES;
-use super::word::{IndexWord, WINDOW_BITS};
+use super::hash::{BUCKET_SELECT_BITS, HashPosition, ROOT_BITS};
+use super::rebuild::SIZE_CLASSES;
+use super::word::{CACHED_HASH_BITS, IndexEntry};
 
 /// Maximum length of the chain of entries that are displaced for one insert.
 const DISPLACEMENTS_MAX: usize = 4;
@@ -43,15 +43,15 @@ pub(super) type BucketPos = (usize, usize);
 pub(super) struct Segment {
     /// The home buckets, then the stash; empty in a segment that is not in use.
     pub(super) buckets: BucketArray,
-    pub(super) expiry: ExpiryBounds,
+    pub(super) expiry_bounds: ExpiryBounds,
     pub(super) prefix: u64,
     pub(super) count: u32,
-    pub(super) normal: u32,
+    pub(super) home_count: u32,
     pub(super) depth: u8,
-    pub(super) base: u8,
+    pub(super) cached_bits_start: u8,
     /// The last checkpoint that has written this segment, or that started before it existed (see
     /// `image`).
-    pub(super) imaged_for: u32,
+    pub(super) last_checkpoint: u32,
 }
 
 const _: () = assert!(size_of::<Segment>() == 64);
@@ -61,33 +61,41 @@ impl Segment {
     pub(super) fn vacant() -> Segment {
         Segment {
             buckets: BucketArray::default(),
-            expiry: ExpiryBounds::none(),
+            expiry_bounds: ExpiryBounds::none(),
             prefix: 0,
             count: 0,
-            normal: 0,
+            home_count: 0,
             depth: u8::MAX,
-            base: 0,
-            imaged_for: 0,
+            cached_bits_start: 0,
+            last_checkpoint: 0,
         }
     }
 
     /// An empty segment for all positions of a root.
     pub(super) fn for_root(root: usize) -> Segment {
         let depth = ROOT_BITS as u8;
-        Segment::empty((root as u64) << (u64::BITS - ROOT_BITS), depth, depth, STAGES[0])
+        Segment::empty((root as u64) << (u64::BITS - ROOT_BITS), depth, depth, SIZE_CLASSES[0])
     }
 
-    pub(super) fn empty(prefix: u64, depth: u8, base: u8, (normal, stash): (u32, u32)) -> Segment {
-        debug_assert!(base <= depth && u32::from(depth - base) + UNIT_BITS <= WINDOW_BITS);
+    pub(super) fn empty(
+        prefix: u64,
+        depth: u8,
+        cached_bits_start: u8,
+        (home_count, stash): (u32, u32),
+    ) -> Segment {
+        debug_assert!(
+            cached_bits_start <= depth
+                && u32::from(depth - cached_bits_start) + BUCKET_SELECT_BITS <= CACHED_HASH_BITS
+        );
         Segment {
-            buckets: vec![Bucket::EMPTY; (normal + stash) as usize].into(),
-            expiry: ExpiryBounds::none(),
+            buckets: vec![Bucket::EMPTY; (home_count + stash) as usize].into(),
+            expiry_bounds: ExpiryBounds::none(),
             prefix,
             count: 0,
-            normal,
+            home_count,
             depth,
-            base,
-            imaged_for: 0,
+            cached_bits_start,
+            last_checkpoint: 0,
         }
     }
 
@@ -115,7 +123,7 @@ impl Segment {
 
     /// Heap bytes.
     pub(super) fn bytes(&self) -> usize {
-        size_of_val(&*self.buckets) + self.expiry.bytes()
+        size_of_val(&*self.buckets) + self.expiry_bounds.bytes()
     }
 
     #[inline]
@@ -125,42 +133,45 @@ impl Segment {
 
     /// The number of entry slots.
     pub(super) fn capacity(&self) -> usize {
-        self.buckets.len() * ENTRIES
+        self.buckets.len() * BUCKET_ENTRIES
     }
 
     /// Whether only its stash can still grow.
     pub(super) fn is_full_size(&self) -> bool {
-        self.normal == STAGES[STAGES.len() - 1].0
+        self.home_count == SIZE_CLASSES[SIZE_CLASSES.len() - 1].0
     }
 
     #[inline]
     pub(super) fn home(&self, position: HashPosition) -> usize {
-        ((position.unit(self.depth) * self.normal) >> UNIT_BITS) as usize
+        ((position.bucket_select_bits(self.depth) * self.home_count) >> BUCKET_SELECT_BITS) as usize
     }
 
     /// The first position after those whose home is bucket `home`; `None` if there is none.
     pub(super) fn end_of_home(&self, home: usize) -> Option<HashPosition> {
-        let unit = ((home as u64 + 1) << UNIT_BITS).div_ceil(u64::from(self.normal));
-        let end = (unit << (u64::BITS - UNIT_BITS)) >> self.depth;
-        let whole = u64::from(unit == 1 << UNIT_BITS) << (u64::BITS - u32::from(self.depth));
+        let select_bits =
+            ((home as u64 + 1) << BUCKET_SELECT_BITS).div_ceil(u64::from(self.home_count));
+        let end = (select_bits << (u64::BITS - BUCKET_SELECT_BITS)) >> self.depth;
+        let whole = u64::from(select_bits == 1 << BUCKET_SELECT_BITS)
+            << (u64::BITS - u32::from(self.depth));
         self.prefix.checked_add(end | whole).map(HashPosition)
     }
 
     #[inline]
     pub(super) fn next(&self, bucket: usize) -> usize {
-        if bucket + 1 == self.normal as usize { 0 } else { bucket + 1 }
+        if bucket + 1 == self.home_count as usize { 0 } else { bucket + 1 }
     }
 
     #[inline]
     fn previous(&self, bucket: usize) -> usize {
-        if bucket == 0 { self.normal as usize - 1 } else { bucket - 1 }
+        if bucket == 0 { self.home_count as usize - 1 } else { bucket - 1 }
     }
 
     /// The known bits of an entry's position, up to the end of its cached bits.
     #[inline]
-    pub(super) fn position_of(&self, word: IndexWord) -> HashPosition {
-        let window = (u64::from(word.window()) << (u64::BITS - WINDOW_BITS)) >> self.base;
-        HashPosition(self.prefix | window)
+    pub(super) fn position_of(&self, entry: IndexEntry) -> HashPosition {
+        let cached_bits = (u64::from(entry.cached_bits()) << (u64::BITS - CACHED_HASH_BITS))
+            >> self.cached_bits_start;
+        HashPosition(self.prefix | cached_bits)
     }
 
     /// Finds the entry with this position and fingerprint for which `eq` is true.
@@ -169,14 +180,15 @@ impl Segment {
         &self,
         position: HashPosition,
         fingerprint: u8,
-        mut eq: impl FnMut(IndexWord) -> bool,
+        mut eq: impl FnMut(IndexEntry) -> bool,
     ) -> Option<BucketPos> {
-        let (home, window) = (self.home(position), position.window(self.base));
-        let mut is_match = |word: IndexWord| word.window() == window && eq(word);
+        let (home, cached_bits) =
+            (self.home(position), position.cached_bits(self.cached_bits_start));
+        let mut is_match = |entry: IndexEntry| entry.cached_bits() == cached_bits && eq(entry);
         let bucket = &self.buckets[home];
-        for entry in bucket.matching_at_home(fingerprint) {
-            if is_match(bucket.word(entry)) {
-                return Some((home, entry));
+        for entry_index in bucket.matching_at_home(fingerprint) {
+            if is_match(bucket.entry(entry_index)) {
+                return Some((home, entry_index));
             }
         }
         if bucket.has_overflow() {
@@ -190,21 +202,21 @@ impl Segment {
         &self,
         home: usize,
         fingerprint: u8,
-        mut is_match: impl FnMut(IndexWord) -> bool,
+        mut is_match: impl FnMut(IndexEntry) -> bool,
     ) -> Option<BucketPos> {
         let next = self.next(home);
-        for entry in self.buckets[next].matching_displaced(fingerprint) {
-            if is_match(self.buckets[next].word(entry)) {
-                return Some((next, entry));
+        for entry_index in self.buckets[next].matching_displaced(fingerprint) {
+            if is_match(self.buckets[next].entry(entry_index)) {
+                return Some((next, entry_index));
             }
         }
         if !self.buckets[home].has_stashed() {
             return None;
         }
-        for (stash, bucket) in self.buckets.iter().enumerate().skip(self.normal as usize) {
-            for entry in bucket.matching_at_home(fingerprint) {
-                if is_match(bucket.word(entry)) {
-                    return Some((stash, entry));
+        for (stash, bucket) in self.buckets.iter().enumerate().skip(self.home_count as usize) {
+            for entry_index in bucket.matching_at_home(fingerprint) {
+                if is_match(bucket.entry(entry_index)) {
+                    return Some((stash, entry_index));
                 }
             }
         }
@@ -213,17 +225,26 @@ impl Segment {
 
     /// The first entry that `find` would compare, if it is in the home bucket or displaced from it.
     #[inline]
-    pub(super) fn candidate(&self, position: HashPosition, fingerprint: u8) -> Option<IndexWord> {
-        let (home, window) = (self.home(position), position.window(self.base));
-        let is_match = |word: &IndexWord| word.window() == window;
+    pub(super) fn likely_match(
+        &self,
+        position: HashPosition,
+        fingerprint: u8,
+    ) -> Option<IndexEntry> {
+        let (home, cached_bits) =
+            (self.home(position), position.cached_bits(self.cached_bits_start));
+        let is_match = |entry: &IndexEntry| entry.cached_bits() == cached_bits;
         let bucket = &self.buckets[home];
-        let at_home =
-            bucket.matching_at_home(fingerprint).map(|entry| bucket.word(entry)).find(is_match);
+        let at_home = bucket
+            .matching_at_home(fingerprint)
+            .map(|entry_index| bucket.entry(entry_index))
+            .find(is_match);
         if at_home.is_some() || !bucket.has_overflow() {
             return at_home;
         }
         let next = &self.buckets[self.next(home)];
-        next.matching_displaced(fingerprint).map(|entry| next.word(entry)).find(is_match)
+        next.matching_displaced(fingerprint)
+            .map(|entry_index| next.entry(entry_index))
+            .find(is_match)
     }
 
     #[inline]
@@ -234,17 +255,17 @@ impl Segment {
     /// Prefetches the matching entries. If there are none and the bucket has overflowed, prefetches
     /// the next bucket's fingerprints.
     #[inline]
-    pub(super) fn prefetch_words(&self, position: HashPosition, fingerprint: u8) {
+    pub(super) fn prefetch_entries(&self, position: HashPosition, fingerprint: u8) {
         let home = self.home(position);
         let bucket = &self.buckets[home];
         let matching = bucket.matching_at_home(fingerprint);
         if matching.is_empty() && bucket.has_overflow() {
             self.buckets[self.next(home)].prefetch_fingerprints();
         }
-        matching.for_each(|entry| bucket.prefetch_word(entry));
+        matching.for_each(|entry_index| bucket.prefetch_entry(entry_index));
     }
 
-    /// Like `prefetch_words`, but if nothing matches, prefetches the first free slot of the home
+    /// Like `prefetch_entries`, but if nothing matches, prefetches the first free slot of the home
     /// bucket.
     #[inline]
     pub(super) fn prefetch_insert(&self, position: HashPosition, fingerprint: u8) {
@@ -252,9 +273,9 @@ impl Segment {
         let bucket = &self.buckets[home];
         let (matching, free) = (bucket.matching_at_home(fingerprint), bucket.free());
         if matching.is_empty() && !free.is_empty() {
-            bucket.prefetch_word(free.first());
+            bucket.prefetch_entry(free.first());
         } else {
-            self.prefetch_words(position, fingerprint);
+            self.prefetch_entries(position, fingerprint);
         }
     }
 
@@ -264,23 +285,26 @@ impl Segment {
     }
 
     #[inline]
-    pub(super) fn word(&self, (bucket, entry): BucketPos) -> IndexWord {
-        self.buckets[bucket].word(entry)
+    pub(super) fn entry(&self, (bucket, entry_index): BucketPos) -> IndexEntry {
+        self.buckets[bucket].entry(entry_index)
     }
 
     /// Replaces an entry, but keeps its cached hash bits.
     #[inline]
-    pub(super) fn set(&mut self, (bucket, entry): BucketPos, word: IndexWord) {
+    pub(super) fn set(&mut self, (bucket, entry_index): BucketPos, entry: IndexEntry) {
         let bucket = &mut self.buckets[bucket];
-        bucket.set_word(entry, word.with_window(bucket.word(entry).window()));
+        bucket.set_entry(
+            entry_index,
+            entry.with_cached_bits(bucket.entry(entry_index).cached_bits()),
+        );
     }
 
     /// Applies `change` to every entry, but keeps the cached hash bits.
-    pub(super) fn update(&mut self, mut change: impl FnMut(IndexWord) -> IndexWord) {
+    pub(super) fn update(&mut self, mut change: impl FnMut(IndexEntry) -> IndexEntry) {
         for bucket in &mut *self.buckets {
-            for entry in bucket.occupied() {
-                let word = bucket.word(entry);
-                bucket.set_word(entry, change(word).with_window(word.window()));
+            for entry_index in bucket.occupied() {
+                let entry = bucket.entry(entry_index);
+                bucket.set_entry(entry_index, change(entry).with_cached_bits(entry.cached_bits()));
             }
         }
     }
@@ -290,21 +314,21 @@ impl Segment {
         &mut self,
         position: HashPosition,
         fingerprint: u8,
-        word: IndexWord,
+        entry: IndexEntry,
     ) -> Option<BucketPos> {
-        let word = word.with_window(position.window(self.base));
+        let entry = entry.with_cached_bits(position.cached_bits(self.cached_bits_start));
         let home = self.home(position);
         let free = self.buckets[home].free();
-        let (bucket, entry) = if !free.is_empty() {
+        let (bucket, entry_index) = if !free.is_empty() {
             (home, free.first())
         } else if let Some(pos) = self.displace(home) {
             pos
         } else {
-            return self.stash(home, fingerprint, word);
+            return self.stash(home, fingerprint, entry);
         };
-        self.put((bucket, entry), fingerprint, word, bucket != home);
+        self.put((bucket, entry_index), fingerprint, entry, bucket != home);
         self.count += 1;
-        Some((bucket, entry))
+        Some((bucket, entry_index))
     }
 
     /// Frees a slot for an entry whose home is full: in the home, by moving a displaced entry back,
@@ -338,90 +362,92 @@ impl Segment {
     }
 
     fn shift(&mut self, from: BucketPos, to: usize, displaced: bool) {
-        let (fingerprint, word) = self.take(from);
-        if word.has_expiry() {
-            self.record_expiry(to, self.expiry.get(from.0));
+        let (fingerprint, entry) = self.take(from);
+        if entry.has_expiry() {
+            self.record_expiry(to, self.expiry_bounds.get(from.0));
         }
-        let entry = self.buckets[to].free().first();
-        self.put((to, entry), fingerprint, word, displaced);
+        let entry_index = self.buckets[to].free().first();
+        self.put((to, entry_index), fingerprint, entry, displaced);
     }
 
     /// Fills a slot in the home bucket, or in the next one as displaced.
     fn put(
         &mut self,
-        (bucket, entry): BucketPos,
+        (bucket, entry_index): BucketPos,
         fingerprint: u8,
-        word: IndexWord,
+        entry: IndexEntry,
         displaced: bool,
     ) {
-        self.buckets[bucket].put(entry, fingerprint, word, displaced);
+        self.buckets[bucket].put(entry_index, fingerprint, entry, displaced);
         if displaced {
             let home = self.previous(bucket);
-            self.buckets[home].set_in_next(true);
+            self.buckets[home].set_has_displaced_in_next(true);
         }
     }
 
     /// Clears a slot in the home bucket or the next one.
-    fn take(&mut self, (bucket, entry): BucketPos) -> (u8, IndexWord) {
-        let displaced = self.buckets[bucket].is_displaced(entry);
-        let taken = self.buckets[bucket].take(entry);
+    fn take(&mut self, (bucket, entry_index): BucketPos) -> (u8, IndexEntry) {
+        let displaced = self.buckets[bucket].is_displaced(entry_index);
+        let taken = self.buckets[bucket].take(entry_index);
         if displaced {
             let (home, more) =
                 (self.previous(bucket), !self.buckets[bucket].displaced().is_empty());
-            self.buckets[home].set_in_next(more);
+            self.buckets[home].set_has_displaced_in_next(more);
         }
         taken
     }
 
-    fn stash(&mut self, home: usize, fingerprint: u8, word: IndexWord) -> Option<BucketPos> {
-        let mut stash = self.normal as usize..self.buckets.len();
+    fn stash(&mut self, home: usize, fingerprint: u8, entry: IndexEntry) -> Option<BucketPos> {
+        let mut stash = self.home_count as usize..self.buckets.len();
         let bucket = stash.find(|at| !self.buckets[*at].free().is_empty())?;
-        let entry = self.buckets[bucket].free().first();
-        self.buckets[bucket].put(entry, fingerprint, word, false);
+        let entry_index = self.buckets[bucket].free().first();
+        self.buckets[bucket].put(entry_index, fingerprint, entry, false);
         self.buckets[home].add_stashed();
         self.count += 1;
-        Some((bucket, entry))
+        Some((bucket, entry_index))
     }
 
     /// Removes an entry.
-    pub(super) fn remove(&mut self, (bucket, entry): BucketPos) -> IndexWord {
+    pub(super) fn remove(&mut self, (bucket, entry_index): BucketPos) -> IndexEntry {
         self.count -= 1;
-        if bucket < self.normal as usize {
-            return self.take((bucket, entry)).1;
+        if bucket < self.home_count as usize {
+            return self.take((bucket, entry_index)).1;
         }
-        let (_, word) = self.buckets[bucket].take(entry);
-        let home = self.home(self.position_of(word));
+        let (_, entry) = self.buckets[bucket].take(entry_index);
+        let home = self.home(self.position_of(entry));
         self.buckets[home].subtract_stashed();
-        word
+        entry
     }
 
     /// Records that an entry of this bucket expires at `at_ms` or later.
     pub(super) fn record_expiry(&mut self, bucket: usize, at_ms: u64) {
-        self.expiry.record(bucket, self.buckets.len(), at_ms);
+        self.expiry_bounds.record(bucket, self.buckets.len(), at_ms);
     }
 
     /// All entries.
-    pub(super) fn entries(&self) -> impl Iterator<Item = (BucketPos, IndexWord)> {
+    pub(super) fn entries(&self) -> impl Iterator<Item = (BucketPos, IndexEntry)> {
         self.buckets.iter().enumerate().flat_map(|(at, bucket)| {
-            bucket.occupied().map(move |entry| ((at, entry), bucket.word(entry)))
+            bucket.occupied().map(move |entry_index| ((at, entry_index), bucket.entry(entry_index)))
         })
     }
 
     /// Visits the entries whose home is this bucket, including displaced and stashed ones.
-    pub(super) fn entries_of_home(&self, home: usize, mut emit: impl FnMut(BucketPos, IndexWord)) {
+    pub(super) fn entries_of_home(&self, home: usize, mut emit: impl FnMut(BucketPos, IndexEntry)) {
         let (bucket, next) = (&self.buckets[home], self.next(home));
-        bucket.at_home().for_each(|entry| emit((home, entry), bucket.word(entry)));
-        self.buckets[next]
-            .displaced()
-            .for_each(|entry| emit((next, entry), self.buckets[next].word(entry)));
+        bucket
+            .at_home()
+            .for_each(|entry_index| emit((home, entry_index), bucket.entry(entry_index)));
+        self.buckets[next].displaced().for_each(|entry_index| {
+            emit((next, entry_index), self.buckets[next].entry(entry_index))
+        });
         if !bucket.has_stashed() {
             return;
         }
-        for (stash, bucket) in self.buckets.iter().enumerate().skip(self.normal as usize) {
-            for entry in bucket.occupied() {
-                let word = bucket.word(entry);
-                if self.home(self.position_of(word)) == home {
-                    emit((stash, entry), word);
+        for (stash, bucket) in self.buckets.iter().enumerate().skip(self.home_count as usize) {
+            for entry_index in bucket.occupied() {
+                let entry = bucket.entry(entry_index);
+                if self.home(self.position_of(entry)) == home {
+                    emit((stash, entry_index), entry);
                 }
             }
         }

@@ -5,8 +5,8 @@
 //! counts its root, and from then on `insert` and `remove` maintain the counts.
 
 use super::{
-    CURSOR_BITS, Dash, DashCursor, EntryPos, IndexWord,
-    hash::{ROOT_BITS, root_of},
+    CURSOR_BITS, Dash, DashCursor, EntryPos, IndexEntry,
+    hash::{ROOT_BITS, root_index_of},
 };
 use crate::slot::{SLOT_COUNT, SlotId};
 
@@ -58,13 +58,13 @@ impl DashCursor {
 impl Dash {
     /// Whether the entries of a slot are counted. If not, the next query for it scans its whole
     /// root.
-    pub fn has_counted(&self, slot: SlotId) -> bool {
-        self.slots.has_counted(root_of(slot))
+    pub fn is_slot_counted(&self, slot: SlotId) -> bool {
+        self.slot_counts.has_counted(root_index_of(slot))
     }
 
     /// The number of entries in a slot, or 0 if it has not been counted.
     pub fn counted_in_slot(&self, slot: SlotId) -> usize {
-        if self.has_counted(slot) { self.slots.counts[slot.index()] as usize } else { 0 }
+        if self.is_slot_counted(slot) { self.slot_counts.counts[slot.index()] as usize } else { 0 }
     }
 
     /// The number of entries in a slot. The first query calls `slot_of` for each entry of the
@@ -72,25 +72,25 @@ impl Dash {
     pub fn len_in_slot(
         &mut self,
         slot: SlotId,
-        mut slot_of: impl FnMut(IndexWord) -> SlotId,
+        mut slot_of: impl FnMut(IndexEntry) -> SlotId,
     ) -> usize {
-        let root = root_of(slot);
-        if !self.slots.has_counted(root) {
-            let mut slots = std::mem::take(&mut self.slots);
+        let root = root_index_of(slot);
+        if !self.slot_counts.has_counted(root) {
+            let mut slots = std::mem::take(&mut self.slot_counts);
             if slots.counts.is_empty() {
                 slots = SlotCounts { counts: vec![0; SLOT_COUNT], counted: [0; 4] };
             }
             let all = (0..SLOT_COUNT as u16).filter_map(SlotId::new);
-            all.filter(|other| root_of(*other) == root)
+            all.filter(|other| root_index_of(*other) == root)
                 .for_each(|other| slots.counts[other.index()] = 0);
-            self.scan_root(slot, None, |word, _| {
-                slots.add(slot_of(word));
+            self.scan_root(slot, None, |entry, _| {
+                slots.add(slot_of(entry));
                 true
             });
             slots.counted[root / 64] |= 1 << (root % 64);
-            self.slots = slots;
+            self.slot_counts = slots;
         }
-        self.slots.counts[slot.index()] as usize
+        self.slot_counts.counts[slot.index()] as usize
     }
 
     /// Visits one home bucket of a slot's root; the first one if there is no cursor. Returns the
@@ -99,10 +99,10 @@ impl Dash {
         &self,
         slot: SlotId,
         cursor: Option<DashCursor>,
-        emit: impl FnMut(IndexWord, EntryPos),
+        emit: impl FnMut(IndexEntry, EntryPos),
     ) -> Option<DashCursor> {
-        let root = root_of(slot);
-        self.scan_within(cursor.unwrap_or(DashCursor::at_root(root)), root, emit)
+        let root = root_index_of(slot);
+        self.scan_within_root(cursor.unwrap_or(DashCursor::at_root(root)), root, emit)
     }
 
     /// Scans a slot's root, from a cursor or from its start, until `emit` returns false. Returns
@@ -111,15 +111,15 @@ impl Dash {
         &self,
         slot: SlotId,
         from: Option<DashCursor>,
-        mut emit: impl FnMut(IndexWord, EntryPos) -> bool,
+        mut emit: impl FnMut(IndexEntry, EntryPos) -> bool,
     ) -> Option<DashCursor> {
-        let root = root_of(slot);
+        let root = root_index_of(slot);
         let mut cursor = from.unwrap_or(DashCursor::at_root(root));
         loop {
             let mut should_continue = true;
             // An empty root leads to the next.
-            let next = self.scan_within(cursor, root, |word, pos| {
-                should_continue = should_continue && emit(word, pos);
+            let next = self.scan_within_root(cursor, root, |entry, pos| {
+                should_continue = should_continue && emit(entry, pos);
             });
             if !should_continue {
                 return Some(cursor);

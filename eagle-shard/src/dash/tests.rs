@@ -19,7 +19,7 @@ pub(super) fn seed() -> u64 {
 /// hash.
 struct TableFixture<H: Fn(u64) -> HashedKey> {
     dash: Dash,
-    model: HashMap<u64, IndexWord>,
+    model: HashMap<u64, IndexEntry>,
     hash: H,
 }
 
@@ -33,9 +33,9 @@ impl<H: Fn(u64) -> HashedKey> TableFixture<H> {
     }
 
     fn insert(&mut self, key: u64) {
-        let word = IndexWord::new(key, (key % 8) as u8).with_access_stamp((key % 1024) as u16);
+        let word = IndexEntry::new(key, (key % 8) as u8).with_access_stamp((key % 1024) as u16);
         let pos = self.dash.insert((self.hash)(key), word, |word| (self.hash)(word.offset()).hash);
-        assert_eq!(without_window(self.dash.word(pos)), word);
+        assert_eq!(without_window(self.dash.entry(pos)), word);
         self.model.insert(key, word);
     }
 
@@ -50,18 +50,18 @@ impl<H: Fn(u64) -> HashedKey> TableFixture<H> {
     /// Checks that the table equals the model, and that all counters and invariants hold.
     fn check(&mut self) {
         assert_eq!(self.dash.len(), self.model.len());
-        let all: HashMap<u64, IndexWord> =
+        let all: HashMap<u64, IndexEntry> =
             self.dash.iter().map(|(_, word)| (word.offset(), without_window(word))).collect();
         assert_eq!(all, self.model);
         let mut slots = HashMap::new();
         for key in self.model.keys() {
             let pos = self.find(*key).expect("what was inserted is found");
-            assert_eq!(self.dash.word(pos).offset(), *key);
+            assert_eq!(self.dash.entry(pos).offset(), *key);
             *slots.entry((self.hash)(*key).slot.get()).or_insert(0) += 1;
         }
         for slot in 0..SLOT_COUNT as u16 {
             let slot = SlotId::new(slot).unwrap();
-            let slot_of = |word: IndexWord| (self.hash)(word.offset()).slot;
+            let slot_of = |word: IndexEntry| (self.hash)(word.offset()).slot;
             assert_eq!(
                 self.dash.len_in_slot(slot, slot_of),
                 slots.get(&slot.get()).copied().unwrap_or(0)
@@ -73,8 +73,8 @@ impl<H: Fn(u64) -> HashedKey> TableFixture<H> {
 }
 
 /// A word without its position window.
-fn without_window(word: IndexWord) -> IndexWord {
-    word.with_window(0)
+fn without_window(word: IndexEntry) -> IndexEntry {
+    word.with_cached_bits(0)
 }
 
 fn uniform(key: u64) -> HashedKey {
@@ -107,7 +107,7 @@ fn agrees_with_a_map<H: Fn(u64) -> HashedKey>(hash: H, keys: u64, steps: usize) 
                 (None, true) => fixture.insert(key),
                 (None, false) => assert!(!fixture.model.contains_key(&key)),
                 (Some(pos), true) => {
-                    let word = IndexWord::new(key, 1)
+                    let word = IndexEntry::new(key, 1)
                         .with_access_stamp(rng.u16(..1024))
                         .with_expiry(rng.bool());
                     fixture.dash.set(pos, word);
@@ -184,7 +184,7 @@ fn scan_visits_every_stable_element() {
         let mut calls = 0;
         loop {
             cursor = fixture.dash.scan(cursor, |word, pos| {
-                assert_eq!(fixture.dash.word(pos), word);
+                assert_eq!(fixture.dash.entry(pos), word);
                 seen.insert(word.offset());
             });
             if cursor == DashCursor::START {
@@ -248,8 +248,8 @@ fn stages_of_a_lookup_lead_to_the_word() {
     (0..100_000).for_each(|key| fixture.insert(key));
     let candidate = |key| {
         let at = fixture.dash.locate(uniform(key));
-        fixture.dash.prefetch_words(at);
-        fixture.dash.candidate(at).map(IndexWord::offset)
+        fixture.dash.prefetch_entries(at);
+        fixture.dash.likely_match(at).map(IndexEntry::offset)
     };
     let right = (0..100_000).filter(|key| candidate(*key) == Some(*key)).count();
     let wrong = (100_000..200_000).filter(|key| candidate(*key).is_some()).count();
@@ -273,8 +273,8 @@ fn sweeps_find_all_expired_entries() {
             if fixture.find(key).is_none() && expiry(key) > now {
                 fixture.insert(key);
                 let pos = fixture.find(key).unwrap();
-                fixture.dash.set(pos, fixture.dash.word(pos).with_expiry(true));
-                fixture.model.insert(key, without_window(fixture.dash.word(pos)));
+                fixture.dash.set(pos, fixture.dash.entry(pos).with_expiry(true));
+                fixture.model.insert(key, without_window(fixture.dash.entry(pos)));
                 fixture.dash.record_expiry(pos, expiry(key));
             }
         }
@@ -285,8 +285,8 @@ fn sweeps_find_all_expired_entries() {
             }
         }
         let (mut gone, mut from) = (Vec::new(), SegmentId::FIRST);
-        while let Some(segment) = fixture.dash.next_due(from, now) {
-            let due: Vec<IndexWord> = fixture.dash.due(segment, now).collect();
+        while let Some(segment) = fixture.dash.next_due_segment(from, now) {
+            let due: Vec<IndexEntry> = fixture.dash.due_entries(segment, now).collect();
             let mut visited = Vec::new();
             fixture.dash.update_due_bounds(segment, now, |word| {
                 visited.push(word);
@@ -301,7 +301,7 @@ fn sweeps_find_all_expired_entries() {
             from = segment.next();
         }
         expired += gone.len();
-        assert_eq!(fixture.dash.next_due(SegmentId::FIRST, now), None);
+        assert_eq!(fixture.dash.next_due_segment(SegmentId::FIRST, now), None);
         gone.into_iter().for_each(|key| fixture.remove(key));
         assert!(
             fixture.model.keys().all(|key| expiry(*key) > now),
@@ -342,7 +342,7 @@ fn random_entries_are_spread() {
         let mut draws = HashMap::new();
         for _ in 0..count * 50 {
             let pos = fixture.dash.random(&mut rng).unwrap();
-            *draws.entry(fixture.dash.word(pos).offset()).or_insert(0) += 1;
+            *draws.entry(fixture.dash.entry(pos).offset()).or_insert(0) += 1;
         }
         let drawn = draws.len() as u64;
         assert!(drawn * 100 >= count * 99, "{drawn} of {count}");
@@ -364,7 +364,7 @@ fn clear_returns_the_old_entries() {
     assert_eq!((before.len(), fixture.dash.len()), (10_000, 0));
     assert_eq!(fixture.dash.bytes(), 0);
     assert_eq!(fixture.dash.find_at(located, |_| true), None);
-    assert_eq!(fixture.dash.candidate(located), None);
+    assert_eq!(fixture.dash.likely_match(located), None);
 }
 
 #[test]
@@ -375,8 +375,8 @@ fn an_empty_or_small_table_is_small() {
     let (mut keys, mut elements) = (Dash::new(), Dash::new());
     for n in 0..1_000 {
         let element = KeyHash::of(1, &n.to_string().into_bytes());
-        keys.insert(uniform(n), IndexWord::new(n, 0), |word| uniform(word.offset()).hash);
-        elements.insert(HashedKey::of_element(element), IndexWord::new(n, 0), |_| {
+        keys.insert(uniform(n), IndexEntry::new(n, 0), |word| uniform(word.offset()).hash);
+        elements.insert(HashedKey::of_element(element), IndexEntry::new(n, 0), |_| {
             unreachable!("read at so small a size")
         });
     }
@@ -398,13 +398,13 @@ fn segments_are_full_before_they_split() {
         loop {
             let hash = KeyHash::from_raw(rng.u64(..));
             if segment
-                .insert(HashPosition::new(0, hash), hash.fingerprint(), IndexWord::new(1, 0))
+                .insert(HashPosition::new(0, hash), hash.fingerprint(), IndexEntry::new(1, 0))
                 .is_some()
             {
                 continue;
             }
             let load = segment.count() as f64 / segment.capacity() as f64;
-            loads.entry(segment.capacity() / ENTRIES).or_default().push(load);
+            loads.entry(segment.capacity() / BUCKET_ENTRIES).or_default().push(load);
             if segment.is_full_size() {
                 break;
             }
@@ -438,7 +438,7 @@ fn index_bytes_per_key_are_bounded() {
         while dash.len() < thousands * 1_000 {
             let hashed =
                 HashedKey::of_key(5, format!("key:{:010}", rng.u64(..10_000_000_000)).as_bytes());
-            dash.insert(hashed, IndexWord::new(dash.len() as u64, 0), |_| {
+            dash.insert(hashed, IndexEntry::new(dash.len() as u64, 0), |_| {
                 unreachable!("read at so small a depth")
             });
         }

@@ -20,30 +20,30 @@ pub const TAG_BITS: u32 = 3;
 /// Bits of the access stamp.
 pub const ACCESS_BITS: u32 = 10;
 /// The number of cached hash bits.
-pub(super) const WINDOW_BITS: u32 = 14;
+pub(super) const CACHED_HASH_BITS: u32 = 14;
 
 const TAG_AT: u32 = OFFSET_BITS;
 const EXPIRY_AT: u32 = TAG_AT + TAG_BITS;
 const ACCESS_AT: u32 = EXPIRY_AT + 1;
-const WINDOW_AT: u32 = ACCESS_AT + ACCESS_BITS;
-const _: () = assert!(WINDOW_AT + WINDOW_BITS == u64::BITS);
-const _: () = assert!(size_of::<IndexWord>() == 8);
+const CACHED_HASH_AT: u32 = ACCESS_AT + ACCESS_BITS;
+const _: () = assert!(CACHED_HASH_AT + CACHED_HASH_BITS == u64::BITS);
+const _: () = assert!(size_of::<IndexEntry>() == 8);
 
 /// The log offset of an entry's record, and the metadata that is available without reading it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(transparent)]
-pub struct IndexWord(u64);
+pub struct IndexEntry(u64);
 
-impl IndexWord {
-    pub(super) const ZERO: IndexWord = IndexWord(0);
+impl IndexEntry {
+    pub(super) const ZERO: IndexEntry = IndexEntry(0);
 
     /// An entry without an expiry or an access stamp.
     ///
     /// Panics if `offset` needs more than [`OFFSET_BITS`] or `tag` more than [`TAG_BITS`].
     #[inline]
-    pub const fn new(offset: u64, tag: u8) -> IndexWord {
+    pub const fn new(offset: u64, tag: u8) -> IndexEntry {
         assert!(offset >> OFFSET_BITS == 0 && tag >> TAG_BITS == 0);
-        IndexWord(offset | (tag as u64) << TAG_AT)
+        IndexEntry(offset | (tag as u64) << TAG_AT)
     }
 
     /// The record's log offset.
@@ -71,37 +71,37 @@ impl IndexWord {
     }
 
     #[inline]
-    pub(super) const fn window(self) -> u16 {
-        self.field(WINDOW_AT, WINDOW_BITS) as u16
+    pub(super) const fn cached_bits(self) -> u16 {
+        self.field(CACHED_HASH_AT, CACHED_HASH_BITS) as u16
     }
 
     /// The same with another offset. Panics if it needs more than [`OFFSET_BITS`].
     #[inline]
-    pub const fn with_offset(self, offset: u64) -> IndexWord {
+    pub const fn with_offset(self, offset: u64) -> IndexEntry {
         self.with_field(0, OFFSET_BITS, offset)
     }
 
     /// The same with another type tag. Panics if it needs more than [`TAG_BITS`].
     #[inline]
-    pub const fn with_tag(self, tag: u8) -> IndexWord {
+    pub const fn with_tag(self, tag: u8) -> IndexEntry {
         self.with_field(TAG_AT, TAG_BITS, tag as u64)
     }
 
     /// The same with or without an expiry.
     #[inline]
-    pub const fn with_expiry(self, has_expiry: bool) -> IndexWord {
+    pub const fn with_expiry(self, has_expiry: bool) -> IndexEntry {
         self.with_field(EXPIRY_AT, 1, has_expiry as u64)
     }
 
     /// The same with another access stamp. Panics if it needs more than [`ACCESS_BITS`].
     #[inline]
-    pub const fn with_access_stamp(self, stamp: u16) -> IndexWord {
+    pub const fn with_access_stamp(self, stamp: u16) -> IndexEntry {
         self.with_field(ACCESS_AT, ACCESS_BITS, stamp as u64)
     }
 
     #[inline]
-    pub(super) const fn with_window(self, window: u16) -> IndexWord {
-        self.with_field(WINDOW_AT, WINDOW_BITS, window as u64)
+    pub(super) const fn with_cached_bits(self, cached_bits: u16) -> IndexEntry {
+        self.with_field(CACHED_HASH_AT, CACHED_HASH_BITS, cached_bits as u64)
     }
 
     #[inline]
@@ -110,10 +110,10 @@ impl IndexWord {
     }
 
     #[inline]
-    const fn with_field(self, at: u32, bits: u32, value: u64) -> IndexWord {
+    const fn with_field(self, at: u32, bits: u32, value: u64) -> IndexEntry {
         assert!(value >> bits == 0);
         let mask = ((1 << bits) - 1) << at;
-        IndexWord((self.0 & !mask) | value << at)
+        IndexEntry((self.0 & !mask) | value << at)
     }
 }
 
@@ -124,17 +124,18 @@ mod tests {
     #[test]
     fn fields_do_not_touch_each_other() {
         // Each field, set to all ones and back, leaves the others as they were.
-        let word = IndexWord::new(0x5_5555_5555, 5)
+        let entry = IndexEntry::new(0x5_5555_5555, 5)
             .with_expiry(true)
             .with_access_stamp(0x155)
-            .with_window(0x1555);
-        let seen =
-            |w: IndexWord| (w.offset(), w.tag(), w.has_expiry(), w.access_stamp(), w.window());
-        assert_eq!(seen(word), (0x5_5555_5555, 5, true, 0x155, 0x1555));
-        assert_eq!(seen(word.with_offset((1 << 36) - 1)), ((1 << 36) - 1, 5, true, 0x155, 0x1555));
-        assert_eq!(seen(word.with_tag(7)), (0x5_5555_5555, 7, true, 0x155, 0x1555));
-        assert_eq!(seen(word.with_expiry(false)), (0x5_5555_5555, 5, false, 0x155, 0x1555));
-        assert_eq!(seen(word.with_access_stamp(0x3ff)), (0x5_5555_5555, 5, true, 0x3ff, 0x1555));
-        assert_eq!(seen(word.with_window(0x3fff)), (0x5_5555_5555, 5, true, 0x155, 0x3fff));
+            .with_cached_bits(0x1555);
+        let seen = |w: IndexEntry| {
+            (w.offset(), w.tag(), w.has_expiry(), w.access_stamp(), w.cached_bits())
+        };
+        assert_eq!(seen(entry), (0x5_5555_5555, 5, true, 0x155, 0x1555));
+        assert_eq!(seen(entry.with_offset((1 << 36) - 1)), ((1 << 36) - 1, 5, true, 0x155, 0x1555));
+        assert_eq!(seen(entry.with_tag(7)), (0x5_5555_5555, 7, true, 0x155, 0x1555));
+        assert_eq!(seen(entry.with_expiry(false)), (0x5_5555_5555, 5, false, 0x155, 0x1555));
+        assert_eq!(seen(entry.with_access_stamp(0x3ff)), (0x5_5555_5555, 5, true, 0x3ff, 0x1555));
+        assert_eq!(seen(entry.with_cached_bits(0x3fff)), (0x5_5555_5555, 5, true, 0x155, 0x3fff));
     }
 }

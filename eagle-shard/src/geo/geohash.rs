@@ -9,9 +9,9 @@
 use std::ops::Range;
 
 /// The longitude and latitude ranges that can be stored: those of Web Mercator.
-pub(crate) const WORLD: [Range<f64>; 2] = [-180.0..180.0, -85.051_128_78..85.051_128_78];
+pub(crate) const MERCATOR_RANGES: [Range<f64>; 2] = [-180.0..180.0, -85.051_128_78..85.051_128_78];
 /// The whole globe, which standard geohashes divide.
-const GLOBE: [Range<f64>; 2] = [-180.0..180.0, -90.0..90.0];
+const GLOBE_RANGES: [Range<f64>; 2] = [-180.0..180.0, -90.0..90.0];
 
 /// Bits per axis in the smallest cell.
 pub(crate) const STEPS: u8 = 26;
@@ -35,7 +35,7 @@ pub(crate) struct GeoCell {
 impl GeoCell {
     /// The cell of this size that contains a point.
     pub(crate) fn containing(point: GeoPoint, steps: u8) -> Self {
-        Self::encode(&WORLD, point, steps)
+        Self::encode(&MERCATOR_RANGES, point, steps)
     }
 
     fn encode(world: &[Range<f64>; 2], point: GeoPoint, steps: u8) -> Self {
@@ -66,7 +66,8 @@ impl GeoCell {
     /// The longitude and latitude ranges of the cell.
     pub(crate) fn ranges(self) -> [Range<f64>; 2] {
         let side = |axis: usize, part: u32| {
-            let (Range { start, end }, parts) = (&WORLD[axis], (1_u64 << self.steps) as f64);
+            let (Range { start, end }, parts) =
+                (&MERCATOR_RANGES[axis], (1_u64 << self.steps) as f64);
             let at = |part: f64| start + part / parts * (end - start);
             at(f64::from(part))..at(f64::from(part) + 1.0)
         };
@@ -78,7 +79,7 @@ impl GeoCell {
         let ranges = self.ranges();
         [0, 1].map(|axis| {
             let Range { start, end } = ranges[axis];
-            f64::midpoint(start, end).clamp(WORLD[axis].start, WORLD[axis].end)
+            f64::midpoint(start, end).clamp(MERCATOR_RANGES[axis].start, MERCATOR_RANGES[axis].end)
         })
     }
 
@@ -107,7 +108,7 @@ impl GeoCell {
 /// The standard geohash string of a point: eleven characters, of which the last is constant.
 pub(crate) fn geohash_string(point: GeoPoint) -> [u8; 11] {
     const LETTERS: &[u8; 32] = b"0123456789bcdefghjkmnpqrstuvwxyz";
-    let bits = GeoCell::encode(&GLOBE, point, STEPS).bits;
+    let bits = GeoCell::encode(&GLOBE_RANGES, point, STEPS).bits;
     std::array::from_fn(|at| match at {
         10 => LETTERS[0],
         at => LETTERS[(bits >> (47 - 5 * at) & 31) as usize],

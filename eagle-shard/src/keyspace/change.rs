@@ -140,13 +140,13 @@ impl KeyEvent {
     pub const XGROUP_CREATE_STREAM: Self =
         Self { name: "xgroup-create", class: EventClass::STREAM.union(EventClass::CHANGE) };
     /// The key has changed, and Redis has no name for it.
-    pub const TOUCHED: Self = Self { name: "", class: EventClass::CHANGE };
+    pub const MODIFIED: Self = Self { name: "", class: EventClass::CHANGE };
     /// An internal change of the value, for which Redis emits no event.
     pub const INTERNAL: Self = Self { name: "", class: EventClass::INTERNAL };
     /// A field of a hash has expired.
     pub const FIELD: Self = Self { name: "", class: EventClass::FIELD };
     /// The instant at which a snapshot is taken. Always recorded.
-    pub const CUT: Self = Self { name: "", class: EventClass::empty() };
+    pub const SNAPSHOT_POINT: Self = Self { name: "", class: EventClass::empty() };
     /// The database was flushed. The change's key is empty.
     pub const FLUSHED: Self = Self { name: "flushed", class: EventClass::CHANGE };
     /// The database was swapped with another. The change's key is empty.
@@ -167,9 +167,9 @@ pub struct KeyChange<'a> {
 /// Changes in the order in which they happened.
 #[derive(Debug, Default)]
 pub struct ChangeList {
-    wanted: EventClass,
+    wanted_classes: EventClass,
     /// Keys that the shard's search indexes must read again. Not passed to the owner.
-    pub(crate) touched: DirtyKeys,
+    pub(crate) dirty_keys: DirtyKeys,
     /// Database, event, and the key's range in `keys`.
     list: Vec<(DbId, KeyEvent, Range<usize>)>,
     keys: Vec<u8>,
@@ -197,16 +197,16 @@ impl ChangeList {
 
     /// Whether the last change marks the instant at which a snapshot is taken.
     #[must_use]
-    pub fn has_cut(&self) -> bool {
-        self.list.last().is_some_and(|(_, event, _)| *event == KeyEvent::CUT)
+    pub fn ends_at_snapshot_point(&self) -> bool {
+        self.list.last().is_some_and(|(_, event, _)| *event == KeyEvent::SNAPSHOT_POINT)
     }
 
-    pub(crate) fn record_cut(&mut self) {
-        self.list.push((DbId(0), KeyEvent::CUT, 0..0));
+    pub(crate) fn record_snapshot_point(&mut self) {
+        self.list.push((DbId(0), KeyEvent::SNAPSHOT_POINT, 0..0));
     }
 
     /// The keys and fields that expired or were evicted.
-    pub fn auto_removals(&self) -> AutoRemovals<'_> {
+    pub fn expirations_and_evictions(&self) -> AutoRemovals<'_> {
         AutoRemovals { changes: self, at: 0 }
     }
 
@@ -246,7 +246,7 @@ impl ChangeList {
         fields: impl Iterator<Item = &'f [u8]>,
     ) {
         let mut fields = fields.peekable();
-        if !self.wanted.contains(EventClass::SUBKEYS) || fields.peek().is_none() {
+        if !self.wanted_classes.contains(EventClass::SUBKEYS) || fields.peek().is_none() {
             return;
         }
         let start = self.keys.len();
@@ -266,15 +266,15 @@ impl ChangeList {
 
     /// Sets whether the shard's search indexes track the changes.
     pub(crate) fn set_indexed(&mut self, is_indexed: bool) {
-        self.wanted.set(EventClass::INDEXED, is_indexed);
+        self.wanted_classes.set(EventClass::INDEXED, is_indexed);
     }
 
     #[cold]
     fn push(&mut self, db: DbId, key: &[u8], event: KeyEvent) {
-        if self.wanted.contains(EventClass::INDEXED) {
-            self.touched.record_change(db, key, event);
+        if self.wanted_classes.contains(EventClass::INDEXED) {
+            self.dirty_keys.record_change(db, key, event);
         }
-        if self.wanted.intersects(event.class) {
+        if self.wanted_classes.intersects(event.class) {
             let start = self.keys.len();
             self.keys.extend_from_slice(key);
             self.list.push((db, event, start..self.keys.len()));
@@ -366,7 +366,7 @@ impl Shard {
         fields: impl Iterator<Item = &'f [u8]> + Clone,
     ) {
         self.stats.expired_fields += fields.clone().count() as u64;
-        if !self.changes.wanted.is_empty() {
+        if !self.changes.wanted_classes.is_empty() {
             fields.clone().for_each(|field| self.changes.push(db, field, KeyEvent::FIELD));
             self.notify_fields_removed(db, key, KeyEvent::HEXPIRED, fields);
         }
@@ -381,7 +381,7 @@ impl Shard {
         event: KeyEvent,
         fields: impl Iterator<Item = &'f [u8]>,
     ) {
-        if !self.changes.wanted.is_empty() {
+        if !self.changes.wanted_classes.is_empty() {
             self.changes.push(db, key.bytes, event);
             self.changes.push_fields(db, key.bytes, event, fields);
         }
@@ -396,7 +396,7 @@ impl Shard {
         event: KeyEvent,
         fields: impl Iterator<Item = &'f [u8]>,
     ) {
-        if !self.changes.wanted.is_empty() {
+        if !self.changes.wanted_classes.is_empty() {
             self.notify_removal(db, key, event);
             self.changes.push_fields(db, key.bytes, event, fields);
         }
@@ -404,13 +404,13 @@ impl Shard {
 
     /// Whether field-level events are enabled.
     pub(crate) fn wants_field_events(&self) -> bool {
-        self.changes.wanted.contains(EventClass::SUBKEYS)
+        self.changes.wanted_classes.contains(EventClass::SUBKEYS)
     }
 
     /// Records an event for a key.
     #[inline]
     pub fn notify(&mut self, db: DbId, key: KeyRef<'_>, event: KeyEvent) {
-        if !self.changes.wanted.is_empty() {
+        if !self.changes.wanted_classes.is_empty() {
             self.changes.push(db, key.bytes, event);
         }
     }
@@ -421,11 +421,13 @@ impl Shard {
         if let Some(old) = old
             && self
                 .changes
-                .wanted
+                .wanted_classes
                 .intersects(EventClass::OVERWRITTEN.union(EventClass::TYPE_CHANGED))
         {
             self.changes.push(db, key.bytes, KeyEvent::OVERWRITTEN);
-            if self.peek(db, key).map(|found| self.type_name(found)) != Some(self.type_name(old)) {
+            if self.find_even_if_expired(db, key).map(|found| self.type_name(found))
+                != Some(self.type_name(old))
+            {
                 self.changes.push(db, key.bytes, KeyEvent::TYPE_CHANGED);
             }
         }
@@ -434,9 +436,9 @@ impl Shard {
     /// Records a removal from a value, and the deletion of the key if it is now empty.
     #[inline]
     pub(crate) fn notify_removal(&mut self, db: DbId, key: KeyRef<'_>, event: KeyEvent) {
-        if !self.changes.wanted.is_empty() {
+        if !self.changes.wanted_classes.is_empty() {
             self.changes.push(db, key.bytes, event);
-            if self.peek(db, key).is_none() {
+            if self.find_even_if_expired(db, key).is_none() {
                 self.changes.push(db, key.bytes, KeyEvent::DEL);
             }
         }
@@ -445,14 +447,14 @@ impl Shard {
     /// Records an event for a key that is still in the index.
     #[inline]
     pub(crate) fn notify_found(&mut self, db: DbId, found: FoundKey, event: KeyEvent) {
-        if !self.changes.wanted.is_empty() {
+        if !self.changes.wanted_classes.is_empty() {
             self.changes.push(db, self.log.read(found.offset()).key(), event);
         }
     }
 
     /// Records an event for all keys of a database.
     pub(crate) fn notify_database(&mut self, db: DbId, event: KeyEvent) {
-        if !self.changes.wanted.is_empty() {
+        if !self.changes.wanted_classes.is_empty() {
             self.changes.push(db, b"", event);
         }
     }
@@ -468,9 +470,9 @@ impl Shard {
     }
 
     /// From now on, records only changes of these classes.
-    pub fn select_changes(&mut self, wanted: EventClass) {
-        let is_indexed = self.changes.wanted.contains(EventClass::INDEXED);
-        self.changes.wanted = wanted;
+    pub fn set_recorded_events(&mut self, wanted: EventClass) {
+        let is_indexed = self.changes.wanted_classes.contains(EventClass::INDEXED);
+        self.changes.wanted_classes = wanted;
         self.changes.set_indexed(is_indexed);
     }
 
@@ -483,8 +485,8 @@ impl Shard {
 
     /// Moves the pending changes into an empty list. Swaps the buffers to reuse the allocation.
     pub fn take_changes(&mut self, into: &mut ChangeList) {
-        into.wanted = self.changes.wanted;
+        into.wanted_classes = self.changes.wanted_classes;
         std::mem::swap(&mut self.changes, into);
-        std::mem::swap(&mut self.changes.touched, &mut into.touched);
+        std::mem::swap(&mut self.changes.dirty_keys, &mut into.dirty_keys);
     }
 }

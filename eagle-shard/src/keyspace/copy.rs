@@ -19,8 +19,9 @@ use crate::{
     keyspace::{FoundKey, NewValue},
     shard::Shard,
     value::{
-        ValueForm, collection_of,
-        large::{HEAD_BYTES, large_bytes_max},
+        ValueType,
+        large::{HEAD_VALUE_BYTES, large_string_bytes_max},
+        large_collection_id,
     },
 };
 
@@ -59,21 +60,24 @@ impl Shard {
         let value_len = self.record(found).value().len() + self.patch_bytes(found);
         let bytes =
             record_bytes_max(to.1.bytes.len(), value_len) + self.log.delete_bytes(found.offset());
-        let found =
-            if self.reserve_space(bytes)? { self.find_again(from.0, from.1) } else { found };
+        let found = if self.reserve_space(bytes)? {
+            self.find_after_reserve(from.0, from.1)
+        } else {
+            found
+        };
         let expiry = self.expiry(found);
-        self.unlink(from.0, from.1.hashed, found);
+        self.remove_from_index(from.0, from.1.hashed, found);
         self.log.begin_group(bytes);
         let offset = if self.uses_patches(found) {
-            self.append_merged(found, to, expiry)
+            self.append_with_patch_merged(found, to, expiry)
         } else {
-            let space = self.databases.space(usize::from(to.0.0));
+            let stored_db = self.databases.stored_db(usize::from(to.0.0));
             let edit =
-                RecordEdit { key: Some(to.1.bytes), db: Some(space), ..RecordEdit::default() };
+                RecordEdit { key: Some(to.1.bytes), db: Some(stored_db), ..RecordEdit::default() };
             self.log.append_copy(found.offset(), &edit)
         };
-        let old = self.peek(to.0, to.1);
-        self.link_record(to.0, to.1, old, offset, found.form(), expiry);
+        let old = self.find_even_if_expired(to.0, to.1);
+        self.link_record(to.0, to.1, old, offset, found.value_type(), expiry);
         self.log.delete(found.offset());
         self.log.end_group();
         self.notify_replaced(to, old);
@@ -96,46 +100,51 @@ impl Shard {
     ) -> Result<(), Error> {
         assert!(from.0 != to.0 || from.1.bytes != to.1.bytes, "a key cannot be copied onto itself");
         let record = self.record(found);
-        let bytes = match (found.form(), collection_of(record)) {
-            (ValueForm::LargeString, _) => self.copy_bytes(found.offset(), to.1.bytes.len()),
+        let bytes = match (found.value_type(), large_collection_id(record)) {
+            (ValueType::LargeString, _) => {
+                self.large_string_copy_bytes(found.offset(), to.1.bytes.len())
+            }
             (_, Some(id)) => return self.copy_collection(found, to, id),
-            (ValueForm::Collection(_), None) if record.id().is_some() => {
-                let (old, expiry) = (self.peek(to.0, to.1), self.expiry(found));
-                self.put_merged(found, to, old, expiry)?;
+            (ValueType::Collection(_), None) if record.id().is_some() => {
+                let (old, expiry) = (self.find_even_if_expired(to.0, to.1), self.expiry(found));
+                self.put_with_patch_merged(found, to, old, expiry)?;
                 self.notify_replaced(to, old);
                 return Ok(());
             }
             (_, None) => record_bytes_max(to.1.bytes.len(), record.value().len()),
         };
-        let longest = match found.form() {
-            ValueForm::LargeString => large_bytes_max(to.1.bytes.len(), 1),
+        let longest = match found.value_type() {
+            ValueType::LargeString => large_string_bytes_max(to.1.bytes.len(), 1),
             _ => bytes,
         };
-        let (moved, placement) = self.reserve_for_each(bytes, std::iter::once(longest))?;
-        let found = if moved { self.find_again(from.0, from.1) } else { found };
+        let (may_have_moved, placement) = self.reserve_for_each(bytes, std::iter::once(longest))?;
+        let found = if may_have_moved { self.find_after_reserve(from.0, from.1) } else { found };
         let expiry = self.expiry(found);
         placement.begin_group(&mut self.log, bytes);
-        let offset = match found.form() {
-            ValueForm::String | ValueForm::Collection(_) => {
-                let space = self.databases.space(usize::from(to.0.0));
-                let edit =
-                    RecordEdit { key: Some(to.1.bytes), db: Some(space), ..RecordEdit::default() };
+        let offset = match found.value_type() {
+            ValueType::String | ValueType::Collection(_) => {
+                let stored_db = self.databases.stored_db(usize::from(to.0.0));
+                let edit = RecordEdit {
+                    key: Some(to.1.bytes),
+                    db: Some(stored_db),
+                    ..RecordEdit::default()
+                };
                 self.log.append_copy(found.offset(), &edit)
             }
-            ValueForm::LargeString => {
+            ValueType::LargeString => {
                 let id = self.copy_chunks(found.offset());
                 let record = self.record(found);
                 let (tag, head) = (
                     record.tag(),
-                    <[u8; HEAD_BYTES]>::try_from(record.value()).expect("a head's bytes"),
+                    <[u8; HEAD_VALUE_BYTES]>::try_from(record.value()).expect("a head's bytes"),
                 );
-                let (form, kind) = (ValueForm::LargeString, RecordKind::Head);
-                let new = NewValue { form, kind, tag, expiry, id: Some(id), value: &[&head] };
+                let (value_type, kind) = (ValueType::LargeString, RecordKind::Head);
+                let new = NewValue { value_type, kind, tag, expiry, id: Some(id), value: &[&head] };
                 self.log.append(&self.record_parts(to.0, to.1, new))
             }
         };
-        let old = self.peek(to.0, to.1);
-        self.link_record(to.0, to.1, old, offset, found.form(), expiry);
+        let old = self.find_even_if_expired(to.0, to.1);
+        self.link_record(to.0, to.1, old, offset, found.value_type(), expiry);
         self.log.end_group();
         self.notify_replaced(to, old);
         Ok(())
@@ -155,10 +164,10 @@ impl Shard {
         to: (DbId, KeyRef<'_>),
         source: CollectionId,
     ) -> Result<(), Error> {
-        let (form, expiry) = (found.form(), self.expiry(found));
+        let (value_type, expiry) = (found.value_type(), self.expiry(found));
         let mut next = Some(ExportCursor::START);
         while let Some(cursor) = next {
-            next = self.copy_elements(source, (form, expiry), to, cursor)?;
+            next = self.copy_elements(source, (value_type, expiry), to, cursor)?;
         }
         Ok(())
     }
@@ -166,7 +175,9 @@ impl Shard {
     /// Whether a copy of this key's value takes more than one slice.
     #[must_use]
     pub fn is_copied_in_slices(&self, db: DbId, key: KeyRef<'_>) -> bool {
-        let collection = self.peek(db, key).and_then(|found| collection_of(self.record(found)));
+        let collection = self
+            .find_even_if_expired(db, key)
+            .and_then(|found| large_collection_id(self.record(found)));
         collection.is_some_and(|id| self.collections.get(id).len() > SLICE_ELEMENTS)
     }
 
@@ -188,17 +199,17 @@ impl Shard {
     ) -> Result<CopyProgress, Error> {
         assert!(from.0 != to.0 || from.1.bytes != to.1.bytes, "a key cannot be copied onto itself");
         let is_first = cursor == ExportCursor::START;
-        let is_free = replace || !self.exists(to.0, to.1, now);
+        let may_write_destination = replace || !self.exists(to.0, to.1, now);
         let found = if is_first {
             self.find_for_read(from.0, from.1, now)
         } else {
             self.find(from.0, from.1, now)
         };
-        let Some(found) = found.filter(|_| is_free) else {
+        let Some(found) = found.filter(|_| may_write_destination) else {
             self.abort_import(to.0, to.1);
             return Ok(CopyProgress::Nothing);
         };
-        let source = collection_of(self.record(found));
+        let source = large_collection_id(self.record(found));
         if !is_first && (source.is_none() || self.pending_import(to.0, to.1, source).is_none()) {
             // The source was replaced by another value, for example by a database swap.
             self.abort_import(to.0, to.1);
@@ -207,7 +218,8 @@ impl Shard {
         let Some(source) = source else {
             return self.copy_key(from, found, to).map(|()| CopyProgress::Complete);
         };
-        let next = self.copy_elements(source, (found.form(), self.expiry(found)), to, cursor)?;
+        let next =
+            self.copy_elements(source, (found.value_type(), self.expiry(found)), to, cursor)?;
         Ok(next.map_or(CopyProgress::Complete, CopyProgress::Partial))
     }
 
@@ -216,17 +228,21 @@ impl Shard {
     fn copy_elements(
         &mut self,
         source: CollectionId,
-        (form, expiry): (ValueForm, Option<UnixMs>),
+        (value_type, expiry): (ValueType, Option<UnixMs>),
         to: (DbId, KeyRef<'_>),
         cursor: ExportCursor,
     ) -> Result<Option<ExportCursor>, Error> {
         if cursor == ExportCursor::START {
-            self.start_import(to.0, to.1, Some(source), form);
+            self.start_import(to.0, to.1, Some(source), value_type);
         }
         let mut slice = Vec::with_capacity(2 * SLICE_ELEMENTS);
         let limits = (SLICE_ELEMENTS, SLICE_BYTES);
-        let (_, bytes) =
-            self.collections.get(source).slice(&self.log, cursor.cursor(), limits, &mut slice);
+        let (_, bytes) = self.collections.get(source).scan_offsets(
+            &self.log,
+            cursor.cursor(),
+            limits,
+            &mut slice,
+        );
         let reserved = self.reserve_space(bytes + record_bytes_max(to.1.bytes.len(), 0));
         if reserved.is_err() {
             self.abort_import(to.0, to.1);
@@ -234,8 +250,12 @@ impl Shard {
         reserved?;
         // Records may have moved.
         slice.clear();
-        let (next, _) =
-            self.collections.get(source).slice(&self.log, cursor.cursor(), limits, &mut slice);
+        let (next, _) = self.collections.get(source).scan_offsets(
+            &self.log,
+            cursor.cursor(),
+            limits,
+            &mut slice,
+        );
         let id = self
             .pending_import(to.0, to.1, Some(source))
             .expect("its first slice was copied before");
@@ -243,7 +263,7 @@ impl Shard {
         self.collections.change(id, |copy| copy.add_copies(log, &slice));
         let next = ExportCursor::after(next);
         if next.is_none() {
-            self.finish_import(to.0, to.1, form, expiry);
+            self.finish_import(to.0, to.1, value_type, expiry);
         }
         Ok(next)
     }

@@ -69,13 +69,13 @@ impl Shard {
     #[must_use]
     pub fn digest(&self, db: DbId, now: UnixMs) -> DataDigest {
         let mut all = DataDigest::default();
-        for (pos, word) in self.databases[usize::from(db.0)].dash.iter() {
-            let record = self.log.read(offset_of(word));
+        for (pos, entry) in self.databases[usize::from(db.0)].key_index.iter() {
+            let record = self.log.read(offset_of(entry));
             if record.expiry().is_some_and(|at| at <= now.0) {
                 continue;
             }
-            let (mut digest, found) = (DataDigest::default(), FoundKey::new(&self.log, pos, word));
-            if Shard::is_timed(found)
+            let (mut digest, found) = (DataDigest::default(), FoundKey::new(&self.log, pos, entry));
+            if Shard::is_expiring_hash(found)
                 && self.hash_at(found, now).is_some_and(|hash| hash.len() == 0)
             {
                 continue;
@@ -97,12 +97,12 @@ impl Shard {
 
     /// A hash with expiring fields, as clients see it at `now`.
     fn hash_at(&self, found: FoundKey, now: UnixMs) -> Option<CollectionView<'_>> {
-        self.entries(&value::TIMED_HASH, found).ok().map(|hash| hash.visible_at(now))
+        self.entries(&value::EXPIRING_HASH, found).ok().map(|hash| hash.visible_at(now))
     }
 
     fn digest_value(&self, found: FoundKey, now: UnixMs, digest: &mut DataDigest) {
-        let shape = found.form().shape();
-        digest.mix(&shape.map_or(STRING, |shape| shape.redis_type).to_be_bytes());
+        let type_info = found.value_type().collection_type();
+        digest.mix(&type_info.map_or(STRING, |type_info| type_info.redis_type).to_be_bytes());
         if let Ok(string) = self.string(found) {
             digest.mix(&string.to_vec());
         }
@@ -113,7 +113,7 @@ impl Shard {
                 ControlFlow::Continue(())
             });
         } else if let Some(hash) = self.hash_at(found, now) {
-            hash.for_each_timed(|(field, value), time| {
+            hash.for_each_with_expiry(|(field, value), time| {
                 let mut pair = DataDigest::default();
                 pair.mix(field);
                 pair.mix(value);
@@ -122,21 +122,21 @@ impl Shard {
                 }
                 digest.combine(&pair.0);
             });
-        } else if let Some(shape) = shape
-            && let Ok(entries) = self.entries(shape, found)
+        } else if let Some(type_info) = type_info
+            && let Ok(entries) = self.entries(type_info, found)
         {
             entries.for_each(|(item, value)| {
-                match (shape.order, shape.items_per_entry) {
+                match (type_info.element_order, type_info.items_per_entry) {
                     // The order of its items is part of a list.
                     (ElementOrder::Position, _) => {
-                        return digest.mix(if entries.is_large() { value } else { item });
+                        return digest.mix(if entries.is_multi_record() { value } else { item });
                     }
                     (_, 1) => return digest.combine(item),
                     _ => {}
                 }
                 let mut pair = DataDigest::default();
                 pair.mix(item);
-                match shape.order {
+                match type_info.element_order {
                     ElementOrder::Score => pair.mix(format_17g(decode_score(value)).as_bytes()),
                     _ => pair.mix(value),
                 }

@@ -28,10 +28,10 @@ use crate::{
     keyspace::{FoundKey, offset_of},
     shard::Shard,
     value::{
-        EntryRef, StringEncoding, ValueForm,
+        EntryRef, StringEncoding, ValueType,
         collection::timed::with_expiry_prefix,
-        collection_of,
         elements::{ElementTable, element_bytes_max},
+        large_collection_id,
         order::ElementOrder,
         packed::PackedView,
         patch::PatchedView,
@@ -95,9 +95,9 @@ impl ExportCursor {
 }
 
 impl ExportedValue {
-    fn new(form: ValueForm, encoding: u8, expiry: Option<UnixMs>) -> Self {
+    fn new(value_type: ValueType, encoding: u8, expiry: Option<UnixMs>) -> Self {
         let mut bytes = vec![0; HEADER_BYTES];
-        bytes[0] = form.number();
+        bytes[0] = value_type.number();
         bytes[ENCODING_AT] = encoding;
         bytes[EXPIRY_AT..CURSOR_AT]
             .copy_from_slice(&expiry.map_or(NO_EXPIRY, |at| at.0).to_le_bytes());
@@ -107,11 +107,11 @@ impl ExportedValue {
     /// Wraps bytes from [`ExportedValue::as_bytes`]; `None` if they are invalid.
     #[must_use]
     pub fn from_bytes(bytes: Vec<u8>) -> Option<Self> {
-        let (form, encoding) = (bytes.get(..HEADER_BYTES)?[0], bytes[ENCODING_AT]);
-        let is_valid = match ValueForm::try_from_number(form)? {
-            ValueForm::String => StringEncoding::from_byte(encoding).is_some(),
-            ValueForm::LargeString => false,
-            ValueForm::Collection(_) => encoding <= NEXT_SLICE,
+        let (value_type, encoding) = (bytes.get(..HEADER_BYTES)?[0], bytes[ENCODING_AT]);
+        let is_valid = match ValueType::try_from_number(value_type)? {
+            ValueType::String => StringEncoding::from_byte(encoding).is_some(),
+            ValueType::LargeString => false,
+            ValueType::Collection(_) => encoding <= NEXT_SLICE,
         };
         is_valid.then_some(Self(bytes))
     }
@@ -138,8 +138,8 @@ impl ExportedValue {
         self.0[CURSOR_AT..HEADER_BYTES].copy_from_slice(&cursor.raw().to_le_bytes());
     }
 
-    fn form(&self) -> ValueForm {
-        ValueForm::from_number(self.0[0])
+    fn value_type(&self) -> ValueType {
+        ValueType::from_number(self.0[0])
     }
 
     fn encoding(&self) -> u8 {
@@ -206,8 +206,8 @@ impl Shard {
         db: DbId,
         mut each: impl FnMut(&[u8], FoundKey) -> Result<(), E>,
     ) -> Result<(), E> {
-        for (pos, word) in self.databases[usize::from(db.0)].dash.iter() {
-            each(self.log.read(offset_of(word)).key(), FoundKey::new(&self.log, pos, word))?;
+        for (pos, entry) in self.databases[usize::from(db.0)].key_index.iter() {
+            each(self.log.read(offset_of(entry)).key(), FoundKey::new(&self.log, pos, entry))?;
         }
         Ok(())
     }
@@ -215,20 +215,23 @@ impl Shard {
     /// Serializes a key's expiry and its value from `cursor` on, for another shard.
     #[must_use]
     pub fn export(&self, found: FoundKey, cursor: ExportCursor) -> ExportedValue {
-        let (form, expiry) = (found.form(), self.expiry(found));
+        let (value_type, expiry) = (found.value_type(), self.expiry(found));
         let record = self.record(found);
-        match form {
-            ValueForm::String | ValueForm::LargeString => {
-                let mut exported =
-                    ExportedValue::new(ValueForm::String, self.encoding(found) as u8, expiry);
+        match value_type {
+            ValueType::String | ValueType::LargeString => {
+                let mut exported = ExportedValue::new(
+                    ValueType::String,
+                    self.string_encoding(found) as u8,
+                    expiry,
+                );
                 let string = self.string(found).expect("its form is that of a string");
                 exported.0.reserve_exact(string.len());
                 string.for_each(|piece| exported.0.extend_from_slice(piece));
                 exported
             }
-            ValueForm::Collection(_) => match collection_of(record) {
+            ValueType::Collection(_) => match large_collection_id(record) {
                 None => {
-                    let mut exported = ExportedValue::new(form, PACKED, expiry);
+                    let mut exported = ExportedValue::new(value_type, PACKED, expiry);
                     let packed = PackedView::new(record.value());
                     match self.patches.get(&self.log, record) {
                         Some(patch) => {
@@ -238,28 +241,28 @@ impl Shard {
                     }
                     exported
                 }
-                Some(id) => self.export_slice(form, self.collections.get(id), expiry, cursor),
+                Some(id) => self.export_slice(value_type, self.collections.get(id), expiry, cursor),
             },
         }
     }
 
     fn export_slice(
         &self,
-        form: ValueForm,
+        value_type: ValueType,
         elements: &ElementTable,
         expiry: Option<UnixMs>,
         cursor: ExportCursor,
     ) -> ExportedValue {
         let encoding = if cursor == ExportCursor::START { FIRST_SLICE } else { NEXT_SLICE };
-        let mut exported = ExportedValue::new(form, encoding, expiry);
+        let mut exported = ExportedValue::new(value_type, encoding, expiry);
         let (mut cursor, mut count) = (cursor.0, 0);
         while count < SLICE_ELEMENTS && exported.0.len() < SLICE_BYTES {
             cursor = elements.scan(&self.log, cursor, |record| {
                 exported.push(record.key());
-                if form.order() == ElementOrder::Position {
+                if value_type.element_order() == ElementOrder::Position {
                     exported.push_tagged(record.tag(), record.value());
-                } else if form.order() == ElementOrder::Expiry
-                    && !ElementOrder::Expiry.is_ranked(record)
+                } else if value_type.element_order() == ElementOrder::Expiry
+                    && !ElementOrder::Expiry.is_in_ordered_index(record)
                 {
                     // The field never expires.
                     exported.push(&with_expiry_prefix(record.value(), None));
@@ -294,26 +297,26 @@ impl Shard {
             return Ok(false);
         }
         let expiry = exported.expiry();
-        match (exported.form(), exported.encoding()) {
-            (ValueForm::String | ValueForm::LargeString, encoding) => {
+        match (exported.value_type(), exported.encoding()) {
+            (ValueType::String | ValueType::LargeString, encoding) => {
                 let encoding =
                     StringEncoding::from_byte(encoding).expect("validated in from_bytes");
                 self.put_string(db, key, old, exported.body(), expiry, encoding)?;
                 self.notify_replaced((db, key), old);
             }
-            (form, PACKED) => {
-                let mut packing = std::mem::take(&mut self.packed_editor);
-                packing.begin(Some(PackedView::new(exported.body())));
-                let done = self.put_packed(db, key, old, form, &mut packing, expiry);
-                self.packed_editor = packing;
+            (value_type, PACKED) => {
+                let mut editor = std::mem::take(&mut self.packed_editor);
+                editor.begin(Some(PackedView::new(exported.body())));
+                let done = self.put_packed(db, key, old, value_type, &mut editor, expiry);
+                self.packed_editor = editor;
                 done?;
                 self.notify_replaced((db, key), old);
             }
-            (form, encoding) => {
+            (value_type, encoding) => {
                 if encoding == FIRST_SLICE {
-                    self.start_import(db, key, None, form);
+                    self.start_import(db, key, None, value_type);
                 }
-                let imported = self.import_slice(db, key, form, exported);
+                let imported = self.import_slice(db, key, value_type, exported);
                 if imported.is_err() {
                     self.abort_import(db, key);
                 }
@@ -327,7 +330,7 @@ impl Shard {
         &mut self,
         db: DbId,
         key: KeyRef<'_>,
-        form: ValueForm,
+        value_type: ValueType,
         exported: &ExportedValue,
     ) -> Result<(), Error> {
         let elements = exported.elements();
@@ -338,14 +341,14 @@ impl Shard {
         let log = &mut self.log;
         self.collections.change(id, |imported| {
             elements.for_each(|(field, value)| match value.split_first() {
-                Some((tag, value)) if form.order() == ElementOrder::Position => {
+                Some((tag, value)) if value_type.element_order() == ElementOrder::Position => {
                     imported.put_imported(log, field, (*tag, value));
                 }
                 _ => drop(imported.put(log, field, value)),
             });
         });
         if ExportedValue::next_slice(&exported.0).is_none() {
-            self.finish_import(db, key, form, exported.expiry());
+            self.finish_import(db, key, value_type, exported.expiry());
         }
         Ok(())
     }
@@ -356,11 +359,11 @@ impl Shard {
         db: DbId,
         key: KeyRef<'_>,
         source: Option<CollectionId>,
-        form: ValueForm,
+        value_type: ValueType,
     ) {
         self.abort_import(db, key);
-        let id = self.new_collection(form.order());
-        self.imports.push(PendingImport { db, key: key.bytes.into(), id, source });
+        let id = self.new_collection(value_type.element_order());
+        self.pending_imports.push(PendingImport { db, key: key.bytes.into(), id, source });
     }
 
     /// The partially imported collection for this key, if it comes from `source`.
@@ -370,7 +373,7 @@ impl Shard {
         key: KeyRef<'_>,
         source: Option<CollectionId>,
     ) -> Option<CollectionId> {
-        let pending = &self.imports[self.import_index(db, key)?];
+        let pending = &self.pending_imports[self.import_index(db, key)?];
         (pending.source == source).then_some(pending.id)
     }
 
@@ -380,29 +383,31 @@ impl Shard {
         &mut self,
         db: DbId,
         key: KeyRef<'_>,
-        form: ValueForm,
+        value_type: ValueType,
         expiry: Option<UnixMs>,
     ) {
-        let (id, old) = (self.take_import(db, key), self.peek(db, key));
-        self.put_collection_head(db, key, old, form, id, expiry);
+        let (id, old) = (self.take_import(db, key), self.find_even_if_expired(db, key));
+        self.put_collection_head(db, key, old, value_type, id, expiry);
         self.notify_replaced((db, key), old);
     }
 
     /// Takes the imported collection for a key. The caller must then write its head record.
     pub(crate) fn take_import(&mut self, db: DbId, key: KeyRef<'_>) -> CollectionId {
         let at = self.import_index(db, key).expect("the import is pending");
-        self.imports.swap_remove(at).id
+        self.pending_imports.swap_remove(at).id
     }
 
     /// Drops the partially imported collection for this key, if any.
     pub fn abort_import(&mut self, db: DbId, key: KeyRef<'_>) {
         if let Some(at) = self.import_index(db, key) {
-            let pending = self.imports.swap_remove(at);
+            let pending = self.pending_imports.swap_remove(at);
             self.drop_elements(pending.id);
         }
     }
 
     fn import_index(&self, db: DbId, key: KeyRef<'_>) -> Option<usize> {
-        self.imports.iter().position(|pending| pending.db == db && *pending.key == *key.bytes)
+        self.pending_imports
+            .iter()
+            .position(|pending| pending.db == db && *pending.key == *key.bytes)
     }
 }

@@ -19,12 +19,12 @@ use smallvec::SmallVec;
 use super::change::KeyEvent;
 use crate::{
     call::DbId,
-    dash::{DetachedTable, IndexWord},
+    dash::{DetachedTable, IndexEntry},
     error::Error,
     keyspace::offset_of,
-    persistence::checkpoint::active_job,
+    persistence::checkpoint::active_checkpoint_job,
     shard::Shard,
-    value::{ValueForm, tree::RankTree},
+    value::{ValueType, tree::RankTree},
 };
 
 /// Prefetch distance, in records.
@@ -41,9 +41,9 @@ pub(crate) enum LazyFreeItem {
     /// The rest of a flushed database's index, or of a collection's table.
     Table(DetachedTable),
     /// Offsets of chunks; 0 means none.
-    Chunks(Vec<u64>),
+    RecordOffsets(Vec<u64>),
     /// The ordered index of a collection. It holds only memory.
-    Order(Box<RankTree>),
+    OrderedIndex(Box<RankTree>),
 }
 
 /// The queue of data that waits to be freed.
@@ -58,22 +58,22 @@ impl LazyFreeItem {
     fn bytes(&self) -> usize {
         match self {
             Self::Table(detached) => detached.bytes(),
-            Self::Chunks(chunks) => chunks.capacity() * size_of::<u64>(),
-            Self::Order(tree) => tree.bytes(),
+            Self::RecordOffsets(chunks) => chunks.capacity() * size_of::<u64>(),
+            Self::OrderedIndex(tree) => tree.bytes(),
         }
     }
 }
 
 impl LazyFreeQueue {
-    pub(crate) fn push(&mut self, dead: LazyFreeItem) {
-        self.bytes += dead.bytes();
-        self.items.push(dead);
+    pub(crate) fn push(&mut self, item: LazyFreeItem) {
+        self.bytes += item.bytes();
+        self.items.push(item);
     }
 
     /// Removes the last item, which has been freed completely.
     fn pop(&mut self) {
-        let dead = self.items.pop();
-        self.bytes -= dead.map_or(0, |dead| dead.bytes());
+        let item = self.items.pop();
+        self.bytes -= item.map_or(0, |item| item.bytes());
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -93,13 +93,15 @@ impl LazyFreeQueue {
         to: &mut CheckpointBlocks,
     ) -> usize {
         let mut done = 0;
-        for dead in &mut self.items {
-            match dead {
+        for item in &mut self.items {
+            match item {
                 LazyFreeItem::Table(detached) => {
                     done += detached.write_image_slice(segments - done, to);
                 }
-                LazyFreeItem::Order(tree) => done += tree.write_image_slice(segments - done, to),
-                LazyFreeItem::Chunks(_) => {}
+                LazyFreeItem::OrderedIndex(tree) => {
+                    done += tree.write_image_slice(segments - done, to)
+                }
+                LazyFreeItem::RecordOffsets(_) => {}
             }
             if done == segments {
                 break;
@@ -110,35 +112,36 @@ impl LazyFreeQueue {
 
     /// Whether a queued item is still being written to a checkpoint.
     pub(crate) fn is_writing_image(&self) -> bool {
-        self.items.iter().any(|dead| match dead {
+        self.items.iter().any(|item| match item {
             LazyFreeItem::Table(detached) => detached.is_writing_image(),
-            LazyFreeItem::Order(tree) => tree.is_writing_image(),
-            LazyFreeItem::Chunks(_) => false,
+            LazyFreeItem::OrderedIndex(tree) => tree.is_writing_image(),
+            LazyFreeItem::RecordOffsets(_) => false,
         })
     }
 
     /// Stops writing the queued items to a checkpoint.
-    pub(crate) fn end_image(&mut self) {
-        for dead in &mut self.items {
-            match dead {
-                LazyFreeItem::Table(detached) => detached.end_image(),
-                LazyFreeItem::Order(tree) => tree.end_image(),
-                LazyFreeItem::Chunks(_) => {}
+    pub(crate) fn abort_image(&mut self) {
+        for item in &mut self.items {
+            match item {
+                LazyFreeItem::Table(detached) => detached.abort_image(),
+                LazyFreeItem::OrderedIndex(tree) => tree.abort_image(),
+                LazyFreeItem::RecordOffsets(_) => {}
             }
         }
     }
 
     /// All records that still count as alive.
     pub(crate) fn offsets(&self) -> impl Iterator<Item = PoolOffset> {
-        self.items.iter().flat_map(|dead| {
-            let (table, chunks) = match dead {
+        self.items.iter().flat_map(|item| {
+            let (table, chunks) = match item {
                 LazyFreeItem::Table(detached) => (Some(detached), None),
-                LazyFreeItem::Chunks(chunks) => (None, Some(chunks)),
-                LazyFreeItem::Order(_) => (None, None),
+                LazyFreeItem::RecordOffsets(chunks) => (None, Some(chunks)),
+                LazyFreeItem::OrderedIndex(_) => (None, None),
             };
-            let words = table.into_iter().flat_map(DetachedTable::words).map(IndexWord::offset);
+            let entries =
+                table.into_iter().flat_map(DetachedTable::entries).map(IndexEntry::offset);
             let chunks = chunks.into_iter().flatten().copied();
-            words.chain(chunks).filter(|raw| *raw != 0).map(PoolOffset::from_raw)
+            entries.chain(chunks).filter(|raw| *raw != 0).map(PoolOffset::from_raw)
         })
     }
 }
@@ -148,13 +151,13 @@ impl Shard {
     ///
     /// # Errors
     /// Out of memory: a persistent log has no space for the flush record.
-    pub fn clear(&mut self, db: DbId) -> Result<(), Error> {
-        if self.databases[usize::from(db.0)].dash.is_empty() {
+    pub fn flush_db(&mut self, db: DbId) -> Result<(), Error> {
+        if self.databases[usize::from(db.0)].key_index.is_empty() {
             self.notify_database(db, KeyEvent::FLUSHED);
             return Ok(());
         }
         self.reserve_tombstones(FLUSH_BYTES)?;
-        self.clear_reserved(db);
+        self.flush_db_reserved(db);
         self.notify_database(db, KeyEvent::FLUSHED);
         self.clear_log_if_empty();
         Ok(())
@@ -163,15 +166,15 @@ impl Shard {
     /// Removes all keys of all databases, atomically with respect to a crash.
     ///
     /// # Errors
-    /// As [`Shard::clear`].
-    pub fn clear_all(&mut self) -> Result<(), Error> {
+    /// As [`Shard::flush_db`].
+    pub fn flush_all(&mut self) -> Result<(), Error> {
         let used = self.databases.len() as u16;
         let databases = (0..used).map(DbId).filter(|db| self.len(*db) > 0);
         let databases: SmallVec<[DbId; 16]> = databases.collect();
         let bytes = databases.len() * FLUSH_BYTES;
         self.reserve_tombstones(bytes)?;
         self.log.begin_group(bytes);
-        databases.into_iter().for_each(|db| self.clear_reserved(db));
+        databases.into_iter().for_each(|db| self.flush_db_reserved(db));
         self.log.end_group();
         (0..used).for_each(|db| self.notify_database(DbId(db), KeyEvent::FLUSHED));
         self.clear_log_if_empty();
@@ -179,12 +182,12 @@ impl Shard {
     }
 
     /// Removes all keys of a database. Space for the flush record must be reserved.
-    fn clear_reserved(&mut self, db: DbId) {
-        self.append_flush_marker(db);
+    fn flush_db_reserved(&mut self, db: DbId) {
+        self.append_flush_record(db);
         let database = &mut self.databases[usize::from(db.0)];
-        let gone = database.dash.clear();
-        database.expires = 0;
-        self.lazy_free.push(LazyFreeItem::Table(gone.detach()));
+        let old_index = database.key_index.clear();
+        database.expiring_keys = 0;
+        self.lazy_free.push(LazyFreeItem::Table(old_index.detach()));
         self.record_flush();
     }
 
@@ -192,12 +195,12 @@ impl Shard {
     ///
     /// # Errors
     /// Out of memory: a persistent log has no space for the swap record.
-    pub fn swap(&mut self, first: DbId, second: DbId) -> Result<(), Error> {
+    pub fn swap_dbs(&mut self, first: DbId, second: DbId) -> Result<(), Error> {
         if first == second {
             return Ok(());
         }
         self.databases.swap_databases(usize::from(first.0), usize::from(second.0));
-        if let Err(error) = self.append_swap_marker() {
+        if let Err(error) = self.append_swap_record() {
             self.databases.swap_databases(usize::from(first.0), usize::from(second.0));
             return Err(error);
         }
@@ -208,48 +211,49 @@ impl Shard {
 
     /// The index of the database whose records carry this stored number.
     #[inline]
-    pub(crate) fn database_index(&self, space: u16) -> Option<usize> {
-        self.databases.index_of_space(space)
+    pub(crate) fn database_index(&self, stored_db: u16) -> Option<usize> {
+        self.databases.index_of_stored_db(stored_db)
     }
 
     /// Clears a non-persistent log if no key is left and no import is pending.
     fn clear_log_if_empty(&mut self) {
-        let has_pending_imports = !self.imports.is_empty() || self.large.has_incoming();
-        if self.is_empty() && !has_pending_imports && self.config.in_place {
+        let has_pending_imports =
+            !self.pending_imports.is_empty() || self.large_strings.has_partly_received();
+        if self.is_empty() && !has_pending_imports && self.config.is_memory_only {
             self.log.clear();
             self.record_flush();
             self.lazy_free = LazyFreeQueue::default();
-            self.large.clear();
+            self.large_strings.clear();
             self.collections.clear();
         }
     }
 
     /// Appends the flush record of a database.
-    fn append_flush_marker(&mut self, db: DbId) {
-        if self.config.in_place {
+    fn append_flush_record(&mut self, db: DbId) {
+        if self.config.is_memory_only {
             return;
         }
-        let space = self.databases.space(usize::from(db.0));
-        let parts = RecordParts { db: space, ..RecordParts::new(RecordKind::Flush, &[], &[]) };
-        let marker = self.log.append(&parts);
-        if let Some(before) = self.databases[usize::from(db.0)].flush_marker.replace(marker) {
-            self.log.kill(before);
+        let stored_db = self.databases.stored_db(usize::from(db.0));
+        let parts = RecordParts { db: stored_db, ..RecordParts::new(RecordKind::Flush, &[], &[]) };
+        let offset = self.log.append(&parts);
+        if let Some(before) = self.databases[usize::from(db.0)].flush_record.replace(offset) {
+            self.log.mark_dead(before);
         }
     }
 
     /// Appends a swap record with the stored number of each database.
-    fn append_swap_marker(&mut self) -> Result<(), Error> {
-        if self.config.in_place {
+    fn append_swap_record(&mut self) -> Result<(), Error> {
+        if self.config.is_memory_only {
             return Ok(());
         }
-        let spaces: Vec<u8> =
-            self.databases.iter().flat_map(|database| database.space.to_le_bytes()).collect();
-        let value: &[&[u8]] = &[&spaces];
+        let stored_dbs: Vec<u8> =
+            self.databases.iter().flat_map(|database| database.stored_db.to_le_bytes()).collect();
+        let value: &[&[u8]] = &[&stored_dbs];
         let parts = RecordParts::new(RecordKind::Swap, &[], value);
-        self.reserve_privileged(parts.bytes())?;
-        let marker = self.log.append(&parts);
-        if let Some(before) = self.swap_marker.replace(marker) {
-            self.log.kill(before);
+        self.reserve_with_headroom(parts.bytes())?;
+        let offset = self.log.append(&parts);
+        if let Some(before) = self.swap_record.replace(offset) {
+            self.log.mark_dead(before);
         }
         Ok(())
     }
@@ -261,43 +265,45 @@ impl Shard {
         while done < units {
             match self.lazy_free.items.last_mut() {
                 None => break,
-                Some(LazyFreeItem::Chunks(chunks)) => {
+                Some(LazyFreeItem::RecordOffsets(chunks)) => {
                     let rest = chunks.len().saturating_sub(units - done);
                     done += chunks.len() - rest;
                     for raw in chunks.drain(rest..).filter(|raw| *raw != 0) {
-                        self.log.kill(PoolOffset::from_raw(raw));
+                        self.log.mark_dead(PoolOffset::from_raw(raw));
                     }
                     if chunks.is_empty() {
                         self.lazy_free.pop();
                     }
                 }
-                Some(LazyFreeItem::Order(tree)) => {
+                Some(LazyFreeItem::OrderedIndex(tree)) => {
                     let before = tree.bytes();
                     let freed =
                         tree.free((units - done).div_ceil(LEAVES_PER_RECORD) * LEAVES_PER_RECORD);
                     self.lazy_free.bytes = self.lazy_free.bytes + tree.bytes() - before;
                     if freed == 0 {
-                        if let Some(job) = active_job(&mut self.snapshot, &mut self.checkpoint_job)
+                        if let Some(job) =
+                            active_checkpoint_job(&mut self.snapshot_job, &mut self.checkpoint_job)
                         {
-                            job.collect_tree(tree);
+                            job.take_blocks_of_tree(tree);
                         }
                         self.lazy_free.pop();
                     }
                     done += freed / LEAVES_PER_RECORD + 1;
                 }
-                Some(LazyFreeItem::Table(detached)) => match detached.pop() {
+                Some(LazyFreeItem::Table(detached)) => match detached.free_next_segment() {
                     None => {
                         // Collect the last blocks that were written early for a checkpoint.
-                        if let Some(job) = active_job(&mut self.snapshot, &mut self.checkpoint_job)
+                        if let Some(job) =
+                            active_checkpoint_job(&mut self.snapshot_job, &mut self.checkpoint_job)
                         {
-                            job.collect_table(detached);
+                            job.take_blocks_of_table(detached);
                         }
                         self.lazy_free.pop();
                     }
-                    Some((words, bytes)) => {
+                    Some((entries, bytes)) => {
                         self.lazy_free.bytes -= bytes;
-                        self.kill_records(&words);
-                        done += words.len() + 1;
+                        self.mark_records_dead(&entries);
+                        done += entries.len() + 1;
                     }
                 },
             }
@@ -306,14 +312,17 @@ impl Shard {
     }
 
     /// Marks the records of these entries as dead, with their dependent records.
-    fn kill_records(&mut self, words: &[IndexWord]) {
-        for (at, word) in words.iter().enumerate() {
-            if let Some(ahead) = words.get(at + PREFETCH_DISTANCE) {
+    fn mark_records_dead(&mut self, entries: &[IndexEntry]) {
+        for (at, entry) in entries.iter().enumerate() {
+            if let Some(ahead) = entries.get(at + PREFETCH_DISTANCE) {
                 self.log.prefetch(offset_of(*ahead));
             }
             // The entries of elements have the tag of a value without dependent records.
-            self.drop_dependents(ValueForm::from_entry(&self.log, *word), offset_of(*word));
-            self.log.kill(offset_of(*word));
+            self.drop_dependent_records(
+                ValueType::from_entry(&self.log, *entry),
+                offset_of(*entry),
+            );
+            self.log.mark_dead(offset_of(*entry));
         }
     }
 }

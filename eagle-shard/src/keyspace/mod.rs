@@ -23,33 +23,39 @@ use eagle_pmem::{CollectionId, Log, PoolOffset, Record, RecordEdit, RecordKind, 
 use self::change::KeyEvent;
 use crate::{
     call::{DbId, KeyRef, UnixMs},
-    dash::{Dash, EntryPos, HashedKey, IndexWord, KeyHash},
+    dash::{Dash, EntryPos, HashedKey, IndexEntry, KeyHash},
     error::Error,
     memory::access_time::{self, AccessInfo, AccessMetric},
     shard::Shard,
-    value::{ValueForm, collection_of},
+    value::{ValueType, large_collection_id},
 };
 
 /// The pool format version that introduced the extended types, such as JSON documents
-/// ([`ValueForm::is_extended`]).
+/// ([`ValueType::is_extended`]).
 pub(crate) const EXTENDED_TYPES_VERSION: u32 = 7;
 
 /// The keys of one database.
 pub(crate) struct Database {
-    pub(crate) dash: Dash,
+    pub(crate) key_index: Dash,
     /// The database number stored in its records.
-    pub(crate) space: u16,
+    pub(crate) stored_db: u16,
     /// Keys with an expiry.
-    pub(crate) expires: usize,
+    pub(crate) expiring_keys: usize,
     /// The record of its last flush, with a persistent log.
-    pub(crate) flush_marker: Option<PoolOffset>,
+    pub(crate) flush_record: Option<PoolOffset>,
     /// Memory of its index when [`crate::keyspace::databases`] last sampled it.
-    pub(crate) bytes_seen: usize,
+    pub(crate) sampled_index_bytes: usize,
 }
 
 impl Database {
-    pub(crate) fn new(space: u16) -> Self {
-        Self { dash: Dash::new(), space, expires: 0, flush_marker: None, bytes_seen: 0 }
+    pub(crate) fn new(stored_db: u16) -> Self {
+        Self {
+            key_index: Dash::new(),
+            stored_db,
+            expiring_keys: 0,
+            flush_record: None,
+            sampled_index_bytes: 0,
+        }
     }
 }
 
@@ -57,33 +63,33 @@ impl Database {
 #[derive(Clone, Copy, Debug)]
 pub struct FoundKey {
     pub(crate) pos: EntryPos,
-    pub(crate) word: IndexWord,
-    form: ValueForm,
+    pub(crate) entry: IndexEntry,
+    value_type: ValueType,
 }
 
 impl FoundKey {
     /// The handle for an index entry.
     #[inline]
-    pub(crate) fn new(log: &Log, pos: EntryPos, word: IndexWord) -> Self {
-        Self { pos, word, form: ValueForm::from_entry(log, word) }
+    pub(crate) fn new(log: &Log, pos: EntryPos, entry: IndexEntry) -> Self {
+        Self { pos, entry, value_type: ValueType::from_entry(log, entry) }
     }
 
     /// The log offset of its record.
     #[inline]
     pub(crate) fn offset(self) -> PoolOffset {
-        offset_of(self.word)
+        offset_of(self.entry)
     }
 
     #[inline]
-    pub(crate) fn form(self) -> ValueForm {
-        self.form
+    pub(crate) fn value_type(self) -> ValueType {
+        self.value_type
     }
 }
 
 /// The log offset of an entry's record.
 #[inline]
-pub(crate) fn offset_of(word: IndexWord) -> PoolOffset {
-    PoolOffset::from_raw(word.offset())
+pub(crate) fn offset_of(entry: IndexEntry) -> PoolOffset {
+    PoolOffset::from_raw(entry.offset())
 }
 
 /// Compares two keys. Inlined for keys of 8 to 32 bytes, which most are.
@@ -95,7 +101,7 @@ fn keys_equal(one: &[u8], other: &[u8]) -> bool {
     match (one.last_chunk::<8>(), other.last_chunk::<8>()) {
         (Some(last), Some(other_last)) if one.len() <= 32 => {
             let words = one.as_chunks::<8>().0.iter().zip(other.as_chunks::<8>().0);
-            last == other_last && words.into_iter().all(|(word, other)| word == other)
+            last == other_last && words.into_iter().all(|(chunk, other)| chunk == other)
         }
         _ => one == other,
     }
@@ -104,7 +110,7 @@ fn keys_equal(one: &[u8], other: &[u8]) -> bool {
 /// A value to be stored under a key, as the fields of its record.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct NewValue<'a> {
-    pub(crate) form: ValueForm,
+    pub(crate) value_type: ValueType,
     pub(crate) kind: RecordKind,
     /// The record's tag: encoding of the value.
     pub(crate) tag: u8,
@@ -119,8 +125,8 @@ impl Shard {
     /// [`ExecOptions`](crate::shard::ExecOptions) forbids that.
     #[inline]
     pub fn find(&mut self, db: DbId, key: KeyRef<'_>, now: UnixMs) -> Option<FoundKey> {
-        let found = self.peek(db, key)?;
-        if found.word.has_expiry()
+        let found = self.find_even_if_expired(db, key)?;
+        if found.entry.has_expiry()
             && !self.exec_options.is_replicated
             && self.has_expired(found, now)
         {
@@ -141,7 +147,7 @@ impl Shard {
             return None;
         };
         self.stats.hits += 1;
-        Some(self.touch(db, found))
+        Some(self.record_access(db, found))
     }
 
     /// Counts a keyspace miss and emits its event.
@@ -162,7 +168,7 @@ impl Shard {
     /// Whether the key is in the index, expired or not. Has no side effects.
     #[must_use]
     pub fn contains_key(&self, db: DbId, key: KeyRef<'_>) -> bool {
-        self.peek(db, key).is_some()
+        self.find_even_if_expired(db, key).is_some()
     }
 
     /// Whether the key is visible to clients now. Unlike [`Shard::exists`], this has no side
@@ -180,38 +186,41 @@ impl Shard {
 
     /// The entry of a visible key. Has no side effects.
     pub(crate) fn find_visible(&self, db: DbId, key: KeyRef<'_>, now: UnixMs) -> Option<FoundKey> {
-        self.peek(db, key).filter(|found| !self.has_expired(*found, now))
+        self.find_even_if_expired(db, key).filter(|found| !self.has_expired(*found, now))
     }
 
     /// When a key in the index expires, or has expired.
     #[must_use]
     pub fn expiry_of(&self, db: DbId, key: KeyRef<'_>) -> Option<UnixMs> {
-        self.peek(db, key).and_then(|found| self.expiry(found))
+        self.find_even_if_expired(db, key).and_then(|found| self.expiry(found))
     }
 
     /// Updates the key's access stamp.
     #[inline]
-    pub fn touch(&mut self, db: DbId, found: FoundKey) -> FoundKey {
-        if !self.exec_options.touches_keys {
+    pub fn record_access(&mut self, db: DbId, found: FoundKey) -> FoundKey {
+        if !self.exec_options.records_access {
             return found;
         }
-        let stamp =
-            self.evictor.metric().on_access(found.word.access_stamp(), self.clock, &mut self.rng);
-        if found.word.access_stamp() == stamp {
+        let stamp = self.evictor.metric().on_access(
+            found.entry.access_stamp(),
+            self.idle_clock,
+            &mut self.rng,
+        );
+        if found.entry.access_stamp() == stamp {
             return found;
         }
-        let word = found.word.with_access_stamp(stamp);
-        self.databases[usize::from(db.0)].dash.set_access_stamp(found.pos, word);
-        FoundKey { word, ..found }
+        let entry = found.entry.with_access_stamp(stamp);
+        self.databases[usize::from(db.0)].key_index.set_access_stamp(found.pos, entry);
+        FoundKey { entry, ..found }
     }
 
     /// Sets a key's idle time or LFU count as supplied by another server, if the current policy
     /// tracks it.
     pub fn set_access_info(&mut self, db: DbId, key: KeyRef<'_>, access: AccessInfo) {
-        if let Some(stamp) = self.evictor.metric().import_stamp(access, self.clock) {
-            let found = self.find_again(db, key);
-            let word = found.word.with_access_stamp(stamp);
-            self.databases[usize::from(db.0)].dash.set_access_stamp(found.pos, word);
+        if let Some(stamp) = self.evictor.metric().import_stamp(access, self.idle_clock) {
+            let found = self.find_after_reserve(db, key);
+            let entry = found.entry.with_access_stamp(stamp);
+            self.databases[usize::from(db.0)].key_index.set_access_stamp(found.pos, entry);
         }
     }
 
@@ -252,14 +261,14 @@ impl Shard {
     #[inline]
     #[must_use]
     pub fn type_name(&self, found: FoundKey) -> &'static str {
-        found.form().type_name()
+        found.value_type().type_name()
     }
 
     /// When the key expires.
     #[inline]
     #[must_use]
     pub fn expiry(&self, found: FoundKey) -> Option<UnixMs> {
-        if found.word.has_expiry() { self.record(found).expiry().map(UnixMs) } else { None }
+        if found.entry.has_expiry() { self.record(found).expiry().map(UnixMs) } else { None }
     }
 
     /// The key's idle time in milliseconds: whole seconds for two minutes, then rounded to 10
@@ -269,7 +278,8 @@ impl Shard {
     pub fn idle_ms(&self, found: FoundKey) -> Option<u64> {
         match self.evictor.metric() {
             AccessMetric::Lru => Some(
-                access_time::reported_idle_seconds(found.word.access_stamp(), self.clock) * 1000,
+                access_time::reported_idle_seconds(found.entry.access_stamp(), self.idle_clock)
+                    * 1000,
             ),
             AccessMetric::Lfu { .. } => None,
         }
@@ -281,8 +291,8 @@ impl Shard {
         match self.evictor.metric() {
             AccessMetric::Lru => None,
             AccessMetric::Lfu { decay_minutes, .. } => Some(access_time::decayed_count(
-                found.word.access_stamp(),
-                self.clock,
+                found.entry.access_stamp(),
+                self.idle_clock,
                 decay_minutes,
             )),
         }
@@ -292,29 +302,29 @@ impl Shard {
     /// sample of elements for a large collection.
     #[must_use]
     pub fn memory_usage(&self, found: FoundKey) -> usize {
-        let entry = size_of::<IndexWord>() + size_of::<u8>();
+        let entry_bytes = size_of::<IndexEntry>() + size_of::<u8>();
         let record = self.record(found);
-        let dependent_bytes = match (found.form(), collection_of(record)) {
-            (ValueForm::String, _) => 0,
-            (ValueForm::LargeString, _) => self.large.memory_usage(&self.log, record),
-            (ValueForm::Collection(_), Some(id)) => {
+        let dependent_bytes = match (found.value_type(), large_collection_id(record)) {
+            (ValueType::String, _) => 0,
+            (ValueType::LargeString, _) => self.large_strings.memory_usage(&self.log, record),
+            (ValueType::Collection(_), Some(id)) => {
                 self.collections.get(id).memory_usage(&self.log)
             }
-            (ValueForm::Collection(_), None) => self.patch_bytes(found),
+            (ValueType::Collection(_), None) => self.patch_bytes(found),
         };
-        entry + record.bytes_on_medium() + dependent_bytes
+        entry_bytes + record.stored_bytes() + dependent_bytes
     }
 
     /// How many keys the database has; expired ones count until they are removed.
     #[must_use]
     pub fn len(&self, db: DbId) -> usize {
-        self.databases[usize::from(db.0)].dash.len()
+        self.databases[usize::from(db.0)].key_index.len()
     }
 
     /// How many keys of the database have an expiry.
     #[must_use]
-    pub fn expires(&self, db: DbId) -> usize {
-        self.databases[usize::from(db.0)].expires
+    pub fn expiring_key_count(&self, db: DbId) -> usize {
+        self.databases[usize::from(db.0)].expiring_keys
     }
 
     /// The number of allocated databases: a fixed minimum, or up to the highest one ever written.
@@ -326,12 +336,12 @@ impl Shard {
     /// Whether no database has a key.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.databases.iter().all(|database| database.dash.is_empty())
+        self.databases.iter().all(|database| database.key_index.is_empty())
     }
 
     /// Removes the key.
     pub fn remove(&mut self, db: DbId, key: KeyRef<'_>, found: FoundKey) {
-        self.unlink(db, key.hashed, found);
+        self.remove_from_index(db, key.hashed, found);
         self.delete_record(found);
     }
 
@@ -349,47 +359,54 @@ impl Shard {
         found: FoundKey,
         expiry: Option<UnixMs>,
     ) -> Result<(), Error> {
-        if expiry.is_none() && !found.word.has_expiry() {
+        if expiry.is_none() && !found.entry.has_expiry() {
             return Ok(());
         }
         if let Some(at) = expiry
             && self.log.set_expiry(found.offset(), at.0)
         {
-            self.databases[usize::from(db.0)].dash.record_expiry(found.pos, at.0);
+            self.databases[usize::from(db.0)].key_index.record_expiry(found.pos, at.0);
             return Ok(());
         }
         if self.uses_patches(found) {
-            return self.put_merged(found, (db, key), Some(found), expiry);
+            return self.put_with_patch_merged(found, (db, key), Some(found), expiry);
         }
         let record = self.record(found);
         let bytes = eagle_pmem::layout::record_bytes_max(record.key().len(), record.value().len());
-        let found = if self.reserve_privileged(bytes)? { self.find_again(db, key) } else { found };
+        let found = if self.reserve_with_headroom(bytes)? {
+            self.find_after_reserve(db, key)
+        } else {
+            found
+        };
         let edit = RecordEdit { expiry: Some(expiry.map(|at| at.0)), ..RecordEdit::default() };
         let offset = self.log.append_copy(found.offset(), &edit);
-        self.log.kill(found.offset());
-        self.update_entry(db, found, found.word.with_offset(offset.raw()), expiry);
+        self.log.mark_dead(found.offset());
+        self.update_entry(db, found, found.entry.with_offset(offset.raw()), expiry);
         Ok(())
     }
 
     /// Points an entry at a copy of its record.
     #[inline]
     pub(crate) fn replace_offset(&mut self, db: DbId, found: FoundKey, offset: PoolOffset) {
-        self.databases[usize::from(db.0)].dash.set(found.pos, found.word.with_offset(offset.raw()));
+        self.databases[usize::from(db.0)]
+            .key_index
+            .set(found.pos, found.entry.with_offset(offset.raw()));
     }
 
     /// The key's entry, expired or not.
     #[inline]
-    pub(crate) fn peek(&self, db: DbId, key: KeyRef<'_>) -> Option<FoundKey> {
-        let dash = &self.databases[usize::from(db.0)].dash;
-        let pos = dash
-            .find(key.hashed, |word| keys_equal(self.log.read(offset_of(word)).key(), key.bytes))?;
-        Some(FoundKey::new(&self.log, pos, dash.word(pos)))
+    pub(crate) fn find_even_if_expired(&self, db: DbId, key: KeyRef<'_>) -> Option<FoundKey> {
+        let key_index = &self.databases[usize::from(db.0)].key_index;
+        let pos = key_index.find(key.hashed, |entry| {
+            keys_equal(self.log.read(offset_of(entry)).key(), key.bytes)
+        })?;
+        Some(FoundKey::new(&self.log, pos, key_index.entry(pos)))
     }
 
     /// Looks up a key again after compaction may have moved it.
     #[cold]
-    pub(crate) fn find_again(&self, db: DbId, key: KeyRef<'_>) -> FoundKey {
-        self.peek(db, key).expect("reserving space removes no key")
+    pub(crate) fn find_after_reserve(&self, db: DbId, key: KeyRef<'_>) -> FoundKey {
+        self.find_even_if_expired(db, key).expect("reserving space removes no key")
     }
 
     /// Stores a value under a key. `old` must be the key's current entry, if it has one.
@@ -412,14 +429,14 @@ impl Shard {
     ///
     /// # Errors
     /// Out of memory, even with that headroom. Nothing was changed.
-    pub(crate) fn put_privileged(
+    pub(crate) fn put_with_headroom(
         &mut self,
         db: DbId,
         key: KeyRef<'_>,
         old: Option<FoundKey>,
         new: NewValue<'_>,
     ) -> Result<(), Error> {
-        self.put_with(db, key, old, new, Self::reserve_privileged)
+        self.put_with(db, key, old, new, Self::reserve_with_headroom)
     }
 
     #[inline]
@@ -429,20 +446,20 @@ impl Shard {
         key: KeyRef<'_>,
         old: Option<FoundKey>,
         new: NewValue<'_>,
-        make_room: impl FnOnce(&mut Self, usize) -> Result<bool, Error>,
+        reserve: impl FnOnce(&mut Self, usize) -> Result<bool, Error>,
     ) -> Result<(), Error> {
         let parts = self.record_parts(db, key, new);
         if let Some(found) = old
             && self.is_single_record(found)
             && self.log.overwrite(found.offset(), &parts)
         {
-            self.update_entry(db, found, found.word.with_tag(new.form.tag()), new.expiry);
+            self.update_entry(db, found, found.entry.with_tag(new.value_type.tag()), new.expiry);
             return Ok(());
         }
-        let moved = make_room(self, parts.bytes())?;
-        let old = if moved { old.map(|_| self.find_again(db, key)) } else { old };
+        let may_have_moved = reserve(self, parts.bytes())?;
+        let old = if may_have_moved { old.map(|_| self.find_after_reserve(db, key)) } else { old };
         let offset = self.log.append(&parts);
-        self.link_record(db, key, old, offset, new.form, new.expiry);
+        self.link_record(db, key, old, offset, new.value_type, new.expiry);
         Ok(())
     }
 
@@ -457,7 +474,7 @@ impl Shard {
         RecordParts {
             kind: new.kind,
             tag: new.tag,
-            db: self.databases.space(usize::from(db.0)),
+            db: self.databases.stored_db(usize::from(db.0)),
             expiry: new.expiry.map(|at| at.0),
             id: new.id,
             key: key.bytes,
@@ -473,28 +490,28 @@ impl Shard {
         key: KeyRef<'_>,
         old: Option<FoundKey>,
         offset: PoolOffset,
-        form: ValueForm,
+        value_type: ValueType,
         expiry: Option<UnixMs>,
     ) {
-        let word = IndexWord::new(offset.raw(), form.tag());
-        if form.is_extended() {
-            self.log.require_version(EXTENDED_TYPES_VERSION);
+        let entry = IndexEntry::new(offset.raw(), value_type.tag());
+        if value_type.is_extended() {
+            self.log.require_format_version(EXTENDED_TYPES_VERSION);
         }
         if let Some(found) = old {
             self.supersede(found);
-            self.update_entry(db, found, word, expiry);
+            self.update_entry(db, found, entry, expiry);
             return;
         }
-        let word = word
-            .with_access_stamp(self.evictor.metric().initial_stamp(self.clock))
+        let entry = entry
+            .with_access_stamp(self.evictor.metric().initial_stamp(self.idle_clock))
             .with_expiry(expiry.is_some());
         let (log, seed) = (&self.log, self.config.seed);
-        let rehash = |word: IndexWord| KeyHash::of(seed, log.read(offset_of(word)).key());
+        let rehash = |entry: IndexEntry| KeyHash::of(seed, log.read(offset_of(entry)).key());
         let database = &mut self.databases[usize::from(db.0)];
-        let pos = database.dash.insert(key.hashed, word, rehash);
+        let pos = database.key_index.insert(key.hashed, entry, rehash);
         if let Some(at) = expiry {
-            database.expires += 1;
-            database.dash.record_expiry(pos, at.0);
+            database.expiring_keys += 1;
+            database.key_index.record_expiry(pos, at.0);
         }
         self.notify(db, key, KeyEvent::NEW);
     }
@@ -505,41 +522,41 @@ impl Shard {
         &mut self,
         db: DbId,
         found: FoundKey,
-        word: IndexWord,
+        entry: IndexEntry,
         expiry: Option<UnixMs>,
     ) {
         let metric = self.evictor.metric();
-        let touches = self.exec_options.touches_keys;
+        let touches = self.exec_options.records_access;
         let stamp = if touches {
-            metric.on_access(found.word.access_stamp(), self.clock, &mut self.rng)
+            metric.on_access(found.entry.access_stamp(), self.idle_clock, &mut self.rng)
         } else {
-            found.word.access_stamp()
+            found.entry.access_stamp()
         };
-        let word = word.with_access_stamp(stamp).with_expiry(expiry.is_some());
-        if word == found.word && expiry.is_none() {
+        let entry = entry.with_access_stamp(stamp).with_expiry(expiry.is_some());
+        if entry == found.entry && expiry.is_none() {
             return;
         }
         let database = &mut self.databases[usize::from(db.0)];
-        database.dash.set(found.pos, word);
-        database.expires += usize::from(expiry.is_some());
-        database.expires -= usize::from(found.word.has_expiry());
+        database.key_index.set(found.pos, entry);
+        database.expiring_keys += usize::from(expiry.is_some());
+        database.expiring_keys -= usize::from(found.entry.has_expiry());
         if let Some(at) = expiry {
-            database.dash.record_expiry(found.pos, at.0);
+            database.key_index.record_expiry(found.pos, at.0);
         }
     }
 
     /// Removes the key's entry from the index.
-    pub(crate) fn unlink(&mut self, db: DbId, hashed: HashedKey, found: FoundKey) {
+    pub(crate) fn remove_from_index(&mut self, db: DbId, hashed: HashedKey, found: FoundKey) {
         let database = &mut self.databases[usize::from(db.0)];
-        let word = database.dash.remove(found.pos, hashed);
-        debug_assert_eq!(word.offset(), found.word.offset(), "a stale entry position was used");
-        database.expires -= usize::from(found.word.has_expiry());
+        let entry = database.key_index.remove(found.pos, hashed);
+        debug_assert_eq!(entry.offset(), found.entry.offset(), "a stale entry position was used");
+        database.expiring_keys -= usize::from(found.entry.has_expiry());
     }
 
     /// Deletes a record that has no replacement.
     pub(crate) fn delete_record(&mut self, found: FoundKey) {
-        self.drop_dependents(found.form(), found.offset());
-        let reserved = self.log.reserve_privileged(self.log.delete_bytes(found.offset()));
+        self.drop_dependent_records(found.value_type(), found.offset());
+        let reserved = self.log.reserve_with_headroom(self.log.delete_bytes(found.offset()));
         reserved.expect("tombstone space was reserved before the command began");
         self.log.delete(found.offset());
     }
@@ -547,17 +564,17 @@ impl Shard {
     /// Marks a record as dead that a newer one has replaced.
     #[inline]
     fn supersede(&mut self, found: FoundKey) {
-        self.drop_dependents(found.form(), found.offset());
-        self.log.kill(found.offset());
+        self.drop_dependent_records(found.value_type(), found.offset());
+        self.log.mark_dead(found.offset());
     }
 
     /// Frees a value's dependent records: chunks, elements or patch.
     #[inline]
-    pub(crate) fn drop_dependents(&mut self, form: ValueForm, record: PoolOffset) {
-        match form {
-            ValueForm::String => {}
-            ValueForm::LargeString => self.drop_large(record),
-            ValueForm::Collection(_) => match collection_of(self.log.read(record)) {
+    pub(crate) fn drop_dependent_records(&mut self, value_type: ValueType, record: PoolOffset) {
+        match value_type {
+            ValueType::String => {}
+            ValueType::LargeString => self.drop_large_string(record),
+            ValueType::Collection(_) => match large_collection_id(self.log.read(record)) {
                 Some(id) => self.drop_elements(id),
                 None => self.drop_patch(record),
             },
@@ -567,10 +584,10 @@ impl Shard {
     /// Whether a value has no dependent records.
     #[inline]
     fn is_single_record(&self, found: FoundKey) -> bool {
-        match found.form() {
-            ValueForm::String => true,
-            ValueForm::LargeString => false,
-            ValueForm::Collection(_) => self.record(found).id().is_none(),
+        match found.value_type() {
+            ValueType::String => true,
+            ValueType::LargeString => false,
+            ValueType::Collection(_) => self.record(found).id().is_none(),
         }
     }
 
@@ -584,7 +601,7 @@ impl Shard {
     pub(crate) fn expire(&mut self, db: DbId, hashed: HashedKey, found: FoundKey) {
         self.stats.expired += 1;
         self.notify_found(db, found, KeyEvent::EXPIRED);
-        self.unlink(db, hashed, found);
+        self.remove_from_index(db, hashed, found);
         self.delete_record(found);
     }
 }

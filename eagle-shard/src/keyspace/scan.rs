@@ -7,11 +7,11 @@ use std::ops::ControlFlow;
 
 use crate::{
     call::{DbId, UnixMs},
-    dash::{DashCursor, IndexWord},
+    dash::{DashCursor, IndexEntry},
     keyspace::{FoundKey, offset_of},
     shard::Shard,
     slot::{SlotBits, SlotId},
-    value::ValueForm,
+    value::ValueType,
 };
 
 /// Maximum number of index entries that [`Shard::average_ttl_ms`] examines.
@@ -32,8 +32,8 @@ impl Shard {
         now: UnixMs,
         mut emit: impl FnMut(&[u8], &'static str),
     ) -> DashCursor {
-        let dash = &self.databases[usize::from(db.0)].dash;
-        dash.scan(cursor, |word, _| self.emit_unexpired(word, now, &mut emit))
+        let key_index = &self.databases[usize::from(db.0)].key_index;
+        key_index.scan(cursor, |entry, _| self.emit_unexpired(entry, now, &mut emit))
     }
 
     /// The same, with the memory usage of each key.
@@ -44,10 +44,12 @@ impl Shard {
         now: UnixMs,
         mut emit: impl FnMut(&[u8], &'static str, usize),
     ) -> DashCursor {
-        let dash = &self.databases[usize::from(db.0)].dash;
-        dash.scan(cursor, |word, pos| {
-            let bytes = || self.memory_usage(FoundKey::new(&self.log, pos, word));
-            self.emit_unexpired(word, now, &mut |key: &[u8], kind| emit(key, kind, bytes()));
+        let key_index = &self.databases[usize::from(db.0)].key_index;
+        key_index.scan(cursor, |entry, pos| {
+            let bytes = || self.memory_usage(FoundKey::new(&self.log, pos, entry));
+            self.emit_unexpired(entry, now, &mut |key: &[u8], type_name| {
+                emit(key, type_name, bytes())
+            });
         })
     }
 
@@ -61,10 +63,10 @@ impl Shard {
         now: UnixMs,
         mut emit: impl FnMut(&[u8], &'static str),
     ) -> Option<DashCursor> {
-        let dash = &self.databases[usize::from(db.0)].dash;
-        dash.scan_slot(slot, cursor, |word, _| {
-            if SlotId::of(self.log.read(offset_of(word)).key()) == slot {
-                self.emit_unexpired(word, now, &mut emit);
+        let key_index = &self.databases[usize::from(db.0)].key_index;
+        key_index.scan_slot(slot, cursor, |entry, _| {
+            if SlotId::of(self.log.read(offset_of(entry)).key()) == slot {
+                self.emit_unexpired(entry, now, &mut emit);
             }
         })
     }
@@ -77,8 +79,10 @@ impl Shard {
         mut emit: impl FnMut(&[u8], &'static str) -> ControlFlow<()>,
     ) {
         let mut flow = ControlFlow::Continue(());
-        for (_, word) in self.databases[usize::from(db.0)].dash.iter() {
-            self.emit_unexpired(word, now, &mut |key: &[u8], kind| flow = emit(key, kind));
+        for (_, entry) in self.databases[usize::from(db.0)].key_index.iter() {
+            self.emit_unexpired(entry, now, &mut |key: &[u8], type_name| {
+                flow = emit(key, type_name)
+            });
             if flow.is_break() {
                 return;
             }
@@ -90,13 +94,13 @@ impl Shard {
     #[must_use]
     pub fn average_ttl_ms(&self, db: DbId, now: UnixMs) -> Option<u64> {
         let database = &self.databases[usize::from(db.0)];
-        if database.expires == 0 {
+        if database.expiring_keys == 0 {
             return None;
         }
         let expiring =
-            database.dash.iter().take(TTL_ENTRIES_MAX).filter(|(_, word)| word.has_expiry());
+            database.key_index.iter().take(TTL_ENTRIES_MAX).filter(|(_, entry)| entry.has_expiry());
         let ttls = expiring
-            .filter_map(|(_, word)| self.log.read(offset_of(word)).expiry()?.checked_sub(now.0));
+            .filter_map(|(_, entry)| self.log.read(offset_of(entry)).expiry()?.checked_sub(now.0));
         let (sum, count) =
             ttls.take(TTL_KEYS_MAX).fold((0u64, 0), |(sum, count), ttl| (sum + ttl, count + 1));
         sum.checked_div(count)
@@ -104,43 +108,44 @@ impl Shard {
 
     /// A random key of the database, chosen about uniformly; `None` if it is empty.
     pub fn random_key(&mut self, db: DbId, now: UnixMs) -> Option<&[u8]> {
-        let dash = &self.databases[usize::from(db.0)].dash;
+        let key_index = &self.databases[usize::from(db.0)].key_index;
         let (log, foreign) = (&self.log, self.foreign_slots.as_deref());
-        let is_visible = |word: &IndexWord| {
-            let is_alive = !word.has_expiry()
-                || log.read(offset_of(*word)).expiry().is_none_or(|at| at > now.0);
-            let is_local =
-                |foreign: &SlotBits| !foreign.has(SlotId::of(log.read(offset_of(*word)).key()));
+        let is_visible = |entry: &IndexEntry| {
+            let is_alive = !entry.has_expiry()
+                || log.read(offset_of(*entry)).expiry().is_none_or(|at| at > now.0);
+            let is_local = |foreign: &SlotBits| {
+                !foreign.contains(SlotId::of(log.read(offset_of(*entry)).key()))
+            };
             is_alive && foreign.is_none_or(is_local)
         };
         let mut tries = 0;
         let found = loop {
-            let word = dash.word(dash.random(&mut self.rng)?);
+            let entry = key_index.entry(key_index.random(&mut self.rng)?);
             tries += 1;
-            if is_visible(&word) {
-                break Some(word);
+            if is_visible(&entry) {
+                break Some(entry);
             }
             if tries == RANDOM_TRIES {
                 break None;
             }
         };
         // Nearly all are expired: take the first that is not.
-        let word = match found {
-            Some(word) => word,
-            None => dash.iter().map(|(_, word)| word).find(is_visible)?,
+        let entry = match found {
+            Some(entry) => entry,
+            None => key_index.iter().map(|(_, entry)| entry).find(is_visible)?,
         };
-        Some(log.read(offset_of(word)).key())
+        Some(log.read(offset_of(entry)).key())
     }
 
     fn emit_unexpired(
         &self,
-        word: IndexWord,
+        entry: IndexEntry,
         now: UnixMs,
         emit: &mut impl FnMut(&[u8], &'static str),
     ) {
-        let record = self.log.read(offset_of(word));
+        let record = self.log.read(offset_of(entry));
         if record.expiry().is_none_or(|at| at > now.0) && !self.is_foreign_key(record.key()) {
-            emit(record.key(), ValueForm::from_entry(&self.log, word).type_name());
+            emit(record.key(), ValueType::from_entry(&self.log, entry).type_name());
         }
     }
 }

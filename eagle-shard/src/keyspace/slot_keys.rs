@@ -7,20 +7,20 @@ use std::sync::Arc;
 
 use crate::{
     call::DbId,
-    dash::{DashCursor, IndexWord},
+    dash::{DashCursor, IndexEntry},
     keyspace::offset_of,
     shard::Shard,
     slot::{SLOT_COUNT, SlotBits, SlotId},
 };
 
 /// Maximum number of entries counted for one query over many slots.
-const COUNTED_MAX: usize = 16 << 10;
+const COUNTED_ENTRIES_MAX: usize = 16 << 10;
 /// The number of sub-tables (*roots*) in the index. A slot's keys are counted by scanning its root.
 const ROOTS: usize = 256;
 
 /// How many roots may be counted in one call, for an index with `len` entries.
 fn roots_max(len: usize) -> usize {
-    (COUNTED_MAX * ROOTS / (len + 1)).max(1)
+    (COUNTED_ENTRIES_MAX * ROOTS / (len + 1)).max(1)
 }
 
 impl Shard {
@@ -34,7 +34,7 @@ impl Shard {
     /// `count_foreign_keys` has counted them.
     #[must_use]
     pub fn visible_len(&self, db: DbId) -> usize {
-        let hidden = |slot| self.databases[usize::from(db.0)].dash.counted_in_slot(slot);
+        let hidden = |slot| self.databases[usize::from(db.0)].key_index.counted_in_slot(slot);
         self.len(db).saturating_sub(self.iter_foreign_slots().map(hidden).sum())
     }
 
@@ -42,7 +42,7 @@ impl Shard {
     pub(crate) fn count_foreign_keys(&mut self, db: DbId) {
         let mut roots = roots_max(self.len(db));
         for slot in self.iter_foreign_slots().collect::<Vec<_>>() {
-            if !self.databases[usize::from(db.0)].dash.has_counted(slot) && roots > 0 {
+            if !self.databases[usize::from(db.0)].key_index.is_slot_counted(slot) && roots > 0 {
                 self.len_in_slot(db, slot);
                 roots -= 1;
             }
@@ -52,14 +52,14 @@ impl Shard {
     fn iter_foreign_slots(&self) -> impl Iterator<Item = SlotId> {
         let foreign = self.foreign_slots.as_deref();
         foreign.into_iter().flat_map(|foreign| {
-            (0..SLOT_COUNT as u16).filter_map(SlotId::new).filter(|slot| foreign.has(*slot))
+            (0..SLOT_COUNT as u16).filter_map(SlotId::new).filter(|slot| foreign.contains(*slot))
         })
     }
 
     /// Whether a key is in a foreign slot.
     #[inline]
     pub fn is_foreign_key(&self, key: &[u8]) -> bool {
-        self.foreign_slots.as_ref().is_some_and(|foreign| foreign.has(SlotId::of(key)))
+        self.foreign_slots.as_ref().is_some_and(|foreign| foreign.contains(SlotId::of(key)))
     }
 
     /// Up to `count_max` keys of these slots, and whether there may be more. The work per call is
@@ -72,7 +72,7 @@ impl Shard {
     ) -> (Vec<Vec<u8>>, bool) {
         let (mut keys, mut roots) = (Vec::new(), roots_max(self.len(db)));
         for slot in slots {
-            if !self.databases[usize::from(db.0)].dash.has_counted(slot) {
+            if !self.databases[usize::from(db.0)].key_index.is_slot_counted(slot) {
                 if roots == 0 {
                     return (keys, true);
                 }
@@ -91,19 +91,19 @@ impl Shard {
     /// The number of keys of the database in a slot.
     pub fn len_in_slot(&mut self, db: DbId, slot: SlotId) -> usize {
         let log = &self.log;
-        let slot_of = |word: IndexWord| SlotId::of(log.read(offset_of(word)).key());
-        self.databases[usize::from(db.0)].dash.len_in_slot(slot, slot_of)
+        let slot_of = |entry: IndexEntry| SlotId::of(log.read(offset_of(entry)).key());
+        self.databases[usize::from(db.0)].key_index.len_in_slot(slot, slot_of)
     }
 
     /// Up to `count_max` keys of a slot. A client that migrates a slot calls this repeatedly and
     /// removes the keys, so the scan resumes where the last one for this slot ended.
     pub fn keys_in_slot(&mut self, db: DbId, slot: SlotId, count_max: usize) -> Vec<Vec<u8>> {
         let count = self.len_in_slot(db, slot).min(count_max);
-        let (dash, log) = (&self.databases[usize::from(db.0)].dash, &self.log);
+        let (key_index, log) = (&self.databases[usize::from(db.0)].key_index, &self.log);
         let search = |from: Option<DashCursor>| {
             let mut keys: Vec<Vec<u8>> = Vec::new();
-            let end = dash.scan_root(slot, from, |word, _| {
-                let key = log.read(offset_of(word)).key();
+            let end = key_index.scan_root(slot, from, |entry, _| {
+                let key = log.read(offset_of(entry)).key();
                 if keys.len() < count && SlotId::of(key) == slot {
                     keys.push(key.to_vec());
                 }
@@ -111,13 +111,13 @@ impl Shard {
             });
             (keys, end)
         };
-        let from = self.last_slot.filter(|(last, _)| *last == slot).map(|(_, cursor)| cursor);
+        let from = self.last_slot_scan.filter(|(last, _)| *last == slot).map(|(_, cursor)| cursor);
         let (mut keys, mut end) = search(from);
         if keys.len() < count && from.is_some() {
             // Keys were added before the cursor.
             (keys, end) = search(None);
         }
-        self.last_slot = end.map(|end| (slot, end));
+        self.last_slot_scan = end.map(|end| (slot, end));
         keys
     }
 }
@@ -138,7 +138,7 @@ mod tests {
         let mut shard = Shard::new(ShardConfig::default()).expect("a shard");
         let put = |shard: &mut Shard, name: &str| {
             let key = shard.key(name.as_bytes());
-            let found = shard.peek(DB, key);
+            let found = shard.find_even_if_expired(DB, key);
             shard.put_string(DB, key, found, b"v", None, StringEncoding::Auto).expect("room");
         };
         let slot = SlotId::of(b"a");
@@ -159,7 +159,7 @@ mod tests {
             }
             for name in keys {
                 let key = shard.key(&name);
-                let found = shard.peek(DB, key).expect("it is there");
+                let found = shard.find_even_if_expired(DB, key).expect("it is there");
                 shard.remove(DB, key, found);
                 assert!(seen.insert(name), "a key that was removed");
             }
@@ -181,7 +181,7 @@ mod tests {
         let mut shard = Shard::new(ShardConfig::default()).expect("a shard");
         for name in ["{a}1", "{a}2", "{b}1"] {
             let key = shard.key(name.as_bytes());
-            let found = shard.peek(DB, key);
+            let found = shard.find_even_if_expired(DB, key);
             let until = Some(UnixMs(100));
             shard.put_string(DB, key, found, b"v", until, StringEncoding::Auto).expect("room");
         }

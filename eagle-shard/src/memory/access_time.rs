@@ -32,21 +32,21 @@ use crate::call::UnixMs;
 pub(crate) const AGING_PERIOD_SECONDS: u64 = 128;
 
 /// Log2 of a unit's length in seconds, by level.
-const UNIT_BITS: [u32; 4] = [0, 3, 6, 10];
+const UNIT_SECONDS_LOG2: [u32; 4] = [0, 3, 6, 10];
 /// Units after which a stamp moves to the next level, or is clamped. Low enough that the stamp does
 /// not wrap before the next pass.
 const UNITS_MAX: [u64; 4] = [120, 230, 240, 240];
 /// Granularity of reported idle times in seconds, by level. No unit is longer.
 const REPORTED_SECONDS: [u64; 4] = [1, 10, 100, 1200];
 /// The longest idle time that can be represented: about 68 hours.
-pub const IDLE_SECONDS_MAX: u64 = UNITS_MAX[3] << UNIT_BITS[3];
+pub const IDLE_SECONDS_MAX: u64 = UNITS_MAX[3] << UNIT_SECONDS_LOG2[3];
 
 const STAMP_BITS: u32 = 8;
 const STAMP_MASK: u64 = (1 << STAMP_BITS) - 1;
 
 // On every level, a stamp does not wrap before the next pass.
 const fn survives_period(level: usize) -> bool {
-    let bits = UNIT_BITS[level];
+    let bits = UNIT_SECONDS_LOG2[level];
     ((UNITS_MAX[level] + 1) << bits) + AGING_PERIOD_SECONDS < (STAMP_MASK - 1) << bits
 }
 const _: () =
@@ -122,7 +122,7 @@ impl AccessMetric {
             Self::Lru => {
                 let idle = idle_seconds(stamp, now);
                 let level = level(stamp);
-                if idle < UNITS_MAX[level] << UNIT_BITS[level] {
+                if idle < UNITS_MAX[level] << UNIT_SECONDS_LOG2[level] {
                     stamp
                 } else {
                     stamp_for_idle(now, idle)
@@ -161,14 +161,16 @@ const fn level(stamp: u16) -> usize {
 pub(crate) fn stamp_for_idle(now: UnixMs, idle_seconds: u64) -> u16 {
     let second = now.0 / 1000;
     let idle = idle_seconds.min(IDLE_SECONDS_MAX).min(second);
-    let level = (0..3).find(|level| idle < UNITS_MAX[*level] << UNIT_BITS[*level]).unwrap_or(3);
-    (level << STAMP_BITS) as u16 | (((second - idle) >> UNIT_BITS[level]) & STAMP_MASK) as u16
+    let level =
+        (0..3).find(|level| idle < UNITS_MAX[*level] << UNIT_SECONDS_LOG2[*level]).unwrap_or(3);
+    (level << STAMP_BITS) as u16
+        | (((second - idle) >> UNIT_SECONDS_LOG2[level]) & STAMP_MASK) as u16
 }
 
 /// The idle time of an LRU stamp in seconds, counted from the end of its unit.
 #[inline]
 pub(crate) fn idle_seconds(stamp: u16, now: UnixMs) -> u64 {
-    let (second, bits) = (now.0 / 1000, UNIT_BITS[level(stamp)]);
+    let (second, bits) = (now.0 / 1000, UNIT_SECONDS_LOG2[level(stamp)]);
     let units = (second >> bits).wrapping_sub(u64::from(stamp)) & STAMP_MASK;
     let within = second & ((1 << bits) - 1);
     // An access within the current unit counts as now.
@@ -178,7 +180,7 @@ pub(crate) fn idle_seconds(stamp: u16, now: UnixMs) -> u64 {
 /// The idle time reported to clients, rounded to the stamp's precision.
 pub(crate) fn reported_idle_seconds(stamp: u16, now: UnixMs) -> u64 {
     let level = level(stamp);
-    let (half_unit, step) = ((1 << UNIT_BITS[level]) / 2, REPORTED_SECONDS[level]);
+    let (half_unit, step) = ((1 << UNIT_SECONDS_LOG2[level]) / 2, REPORTED_SECONDS[level]);
     (idle_seconds(stamp, now) + half_unit + step / 2) / step * step
 }
 
@@ -236,7 +238,7 @@ mod tests {
                     assert!(idle.abs_diff(second) <= second / 6, "{idle} s shown after {second} s");
                 } else {
                     assert!(
-                        idle >= IDLE_SECONDS_MAX - (2 << UNIT_BITS[3]),
+                        idle >= IDLE_SECONDS_MAX - (2 << UNIT_SECONDS_LOG2[3]),
                         "{idle} s shown after {second} s"
                     );
                 }

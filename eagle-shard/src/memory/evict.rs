@@ -1,8 +1,8 @@
 //! Eviction: removes keys under `maxmemory-policy` to free memory.
 //!
 //! Victims are found by sampling, as in Redis (`evict.c`): the coldest sampled keys enter a pool of
-//! the [`POOL_KEYS`] best candidates, and the best of those is evicted. A candidate's *coldness* is
-//! Redis' idle score: idle time, inverse frequency or earliest expiry.
+//! the [`CANDIDATES_MAX`] best candidates, and the best of those is evicted. A candidate's
+//! *coldness* is Redis' idle score: idle time, inverse frequency or earliest expiry.
 //!
 //! Keys are sampled one index bucket at a time. A bucket holds the LRU/LFU access stamps of about
 //! twenty keys in four cache lines, and no record is read, so the cost of Redis' five samples buys
@@ -30,13 +30,13 @@ use super::access_time::AccessMetric;
 use crate::{
     background::AgingPass,
     call::{DbId, UnixMs},
-    dash::{EntryPos, HashedKey, IndexWord, SegmentId},
+    dash::{EntryPos, HashedKey, IndexEntry, SegmentId},
     keyspace::{Database, FoundKey, change::KeyEvent, offset_of},
     shard::Shard,
 };
 
 /// Candidates kept (`EVPOOL_SIZE`).
-const POOL_KEYS: usize = 16;
+const CANDIDATES_MAX: usize = 16;
 
 /// Buckets sampled for an evictable key before falling back to the expiry bounds.
 const RANDOM_SAMPLES_MAX: usize = 8;
@@ -126,7 +126,7 @@ impl EvictionConfig {
 }
 
 /// The keys of a bucket, or of a segment if few are evictable.
-type SampledKeys = SmallVec<[(EntryPos, IndexWord); 32]>;
+type SampledKeys = SmallVec<[(EntryPos, IndexEntry); 32]>;
 
 /// A key in the eviction pool.
 #[derive(Clone, Copy, Debug)]
@@ -144,7 +144,7 @@ pub(crate) struct KeyEvictor {
     config: EvictionConfig,
     metric: AccessMetric,
     /// The coldest last.
-    pool: Vec<EvictCandidate>,
+    candidate_pool: Vec<EvictCandidate>,
     /// Where to resume the search for keys with an expiry when sampling finds none.
     expiry_cursor: (u16, SegmentId),
     /// The last search for a victim found only keys in slots of other nodes.
@@ -159,17 +159,17 @@ impl KeyEvictor {
     }
 
     fn offer(&mut self, candidate: EvictCandidate) {
-        let is_full = self.pool.len() == POOL_KEYS;
-        if is_full && candidate.coldness <= self.pool[0].coldness
-            || self.pool.iter().any(|known| known.offset == candidate.offset)
+        let is_full = self.candidate_pool.len() == CANDIDATES_MAX;
+        if is_full && candidate.coldness <= self.candidate_pool[0].coldness
+            || self.candidate_pool.iter().any(|pooled| pooled.offset == candidate.offset)
         {
             return;
         }
         if is_full {
-            self.pool.remove(0);
+            self.candidate_pool.remove(0);
         }
-        let at = self.pool.partition_point(|known| known.coldness < candidate.coldness);
-        self.pool.insert(at, candidate);
+        let at = self.candidate_pool.partition_point(|pooled| pooled.coldness < candidate.coldness);
+        self.candidate_pool.insert(at, candidate);
     }
 }
 
@@ -183,20 +183,20 @@ impl Shard {
             self.evictor = KeyEvictor { config, metric, ..KeyEvictor::default() };
         }
         if needs_reset {
-            self.aging = AgingPass::reset();
+            self.access_aging = AgingPass::reset();
             self.age_access_stamps(IMMEDIATE_RESET_KEYS);
         }
     }
 
     /// Whether any key can be evicted now.
-    pub(crate) fn has_evictable(&self) -> bool {
-        self.eviction_enabled && !self.guard.covers_all() && self.has_candidates()
+    pub(crate) fn can_evict_now(&self) -> bool {
+        self.eviction_enabled && !self.protected_keys.covers_all() && self.has_candidates()
     }
 
     /// Whether any key can be evicted, now or after locks and pauses end. No write is rejected
     /// while this is true.
     #[must_use]
-    pub fn will_evict(&self) -> bool {
+    pub fn can_evict_eventually(&self) -> bool {
         self.has_candidates() && !(self.evictor.found_only_foreign && self.foreign_slots.is_some())
     }
 
@@ -206,7 +206,7 @@ impl Shard {
     }
 
     /// Whether later evictions can make up for current writes.
-    pub(crate) fn is_cache(&self) -> bool {
+    pub(crate) fn is_evicting_cache(&self) -> bool {
         self.evicts_all_keys() || self.has_candidates()
     }
 
@@ -215,7 +215,7 @@ impl Shard {
         match self.evictor.config.policy {
             None => false,
             Some(EvictPolicy { volatile: true, .. }) => {
-                self.databases.iter().any(|database| database.expires > 0)
+                self.databases.iter().any(|database| database.expiring_keys > 0)
             }
             Some(EvictPolicy { volatile: false, .. }) => !self.is_empty(),
         }
@@ -223,32 +223,34 @@ impl Shard {
 
     /// Whether compaction walks evict keys: if compaction is needed anyway and many keys are
     /// evictable.
-    pub(crate) fn evicts_on_walks(&self) -> bool {
-        let Some(policy) = self.evictor.config.policy.filter(|_| !self.config.in_place) else {
+    pub(crate) fn evicts_during_compaction(&self) -> bool {
+        let Some(policy) = self.evictor.config.policy.filter(|_| !self.config.is_memory_only)
+        else {
             return false;
         };
         let count = |of: fn(&Database) -> usize| self.databases.iter().map(of).sum::<usize>();
         !policy.volatile
-            || count(|database| database.expires) * 2 >= count(|database| database.dash.len())
+            || count(|database| database.expiring_keys) * 2
+                >= count(|database| database.key_index.len())
     }
 
     /// Samples keys to compute the eviction threshold and the extent with the most victims. `None`
     /// if no key is evictable.
     pub(crate) fn sample_threshold(&mut self) -> Option<(EvictThreshold, Option<ExtentId>)> {
-        let policy = self.evictor.config.policy.filter(|_| self.has_evictable())?;
+        let policy = self.evictor.config.policy.filter(|_| self.can_evict_now())?;
         let mut seen: Vec<(u64, Reverse<u64>, ExtentId)> = Vec::with_capacity(THRESHOLD_KEYS);
         for _ in 0..THRESHOLD_BUCKETS {
             let db = self.random_database(policy);
             let mut rng = self.rng.fork();
-            let entries = self.databases[usize::from(db)].dash.sample(&mut rng);
-            for (_, word) in candidates(entries, policy, self.evictor.config.samples) {
-                let extent = self.log.extent_of(offset_of(word));
+            let entries = self.databases[usize::from(db)].key_index.sample(&mut rng);
+            for (_, entry) in candidates(entries, policy, self.evictor.config.samples) {
+                let extent = self.log.extent_of(offset_of(entry));
                 // On a tie, older keys are evicted first.
                 let age = Reverse(self.log.extent(extent).sequence());
-                seen.push((self.coldness(policy.order, word), age, extent));
+                seen.push((self.coldness(policy.order, entry), age, extent));
             }
         }
-        let sampled_at = self.clock;
+        let sampled_at = self.idle_clock;
         if policy.order == EvictionOrder::Random {
             // Extents are chosen uniformly, so every key is equally likely to be evicted.
             let mut extents: Vec<ExtentId> = seen.into_iter().map(|(.., extent)| extent).collect();
@@ -275,13 +277,13 @@ impl Shard {
     }
 
     /// Whether a walk evicts the key of this entry.
-    pub(crate) fn should_evict(&mut self, threshold: EvictThreshold, word: IndexWord) -> bool {
-        let is_evictable = word.has_expiry() || !threshold.policy.volatile;
+    pub(crate) fn should_evict(&mut self, threshold: EvictThreshold, entry: IndexEntry) -> bool {
+        let is_evictable = entry.has_expiry() || !threshold.policy.volatile;
         is_evictable
-            && !self.is_protected(self.log.read(offset_of(word)).key())
+            && !self.is_protected(self.log.read(offset_of(entry)).key())
             && match threshold.policy.order {
                 EvictionOrder::Random => self.rng.bool(),
-                order => self.coldness(order, word) >= threshold.coldness,
+                order => self.coldness(order, entry) >= threshold.coldness,
             }
     }
 
@@ -290,37 +292,38 @@ impl Shard {
         let Some(policy) = self.evictor.config.policy else {
             return false;
         };
-        if !self.has_evictable() {
+        if !self.can_evict_now() {
             return false;
         }
         let mut tries = 0;
-        while self.guard.is_empty() && self.foreign_slots.is_none() || tries < LOCKED_TRIES {
+        while self.protected_keys.is_empty() && self.foreign_slots.is_none() || tries < LOCKED_TRIES
+        {
             tries += 1;
             if policy.order == EvictionOrder::Random {
-                let (db, pos, word) = self.random_evictable(policy);
-                if self.is_protected(self.log.read(offset_of(word)).key()) {
+                let (db, pos, entry) = self.random_evictable(policy);
+                if self.is_protected(self.log.read(offset_of(entry)).key()) {
                     continue;
                 }
-                return self.evict(DbId(db), FoundKey::new(&self.log, pos, word));
+                return self.evict(DbId(db), FoundKey::new(&self.log, pos, entry));
             }
             self.fill_pool(policy);
-            while let Some(candidate) = self.evictor.pool.pop() {
+            while let Some(candidate) = self.evictor.candidate_pool.pop() {
                 if let Some(found) = self.recheck_candidate(policy, &candidate) {
                     return self.evict(DbId(candidate.db), found);
                 }
             }
         }
-        self.evictor.found_only_foreign = self.guard.is_empty();
+        self.evictor.found_only_foreign = self.protected_keys.is_empty();
         false
     }
 
     /// Evicts the given key.
     pub(crate) fn evict(&mut self, db: DbId, found: FoundKey) -> bool {
         let hashed = HashedKey::of_key(self.config.seed, self.record(found).key());
-        let is_gone = self.remove_batched(db, hashed, found, KeyEvent::EVICTED);
-        self.stats.evicted += u64::from(is_gone);
+        let is_removed = self.remove_batched(db, hashed, found, KeyEvent::EVICTED);
+        self.stats.evicted += u64::from(is_removed);
         self.evictor.found_only_foreign = false;
-        is_gone
+        is_removed
     }
 
     /// The entry of a candidate, if it still exists and is at least as cold as before.
@@ -329,23 +332,24 @@ impl Shard {
         policy: EvictPolicy,
         candidate: &EvictCandidate,
     ) -> Option<FoundKey> {
-        let dash = &self.databases[usize::from(candidate.db)].dash;
-        let word = dash.try_word(candidate.pos)?;
-        let is_same = word.offset() == candidate.offset && (word.has_expiry() || !policy.volatile);
-        let is_cold = is_same && self.coldness(policy.order, word) >= candidate.coldness;
-        let is_cold = is_cold && !self.is_protected(self.log.read(offset_of(word)).key());
-        is_cold.then(|| FoundKey::new(&self.log, candidate.pos, word))
+        let key_index = &self.databases[usize::from(candidate.db)].key_index;
+        let entry = key_index.try_entry(candidate.pos)?;
+        let is_same =
+            entry.offset() == candidate.offset && (entry.has_expiry() || !policy.volatile);
+        let is_cold = is_same && self.coldness(policy.order, entry) >= candidate.coldness;
+        let is_cold = is_cold && !self.is_protected(self.log.read(offset_of(entry)).key());
+        is_cold.then(|| FoundKey::new(&self.log, candidate.pos, entry))
     }
 
     /// The eviction score of an entry: the higher, the better the victim.
     #[inline]
-    fn coldness(&self, order: EvictionOrder, word: IndexWord) -> u64 {
+    fn coldness(&self, order: EvictionOrder, entry: IndexEntry) -> u64 {
         match order {
             EvictionOrder::Ttl => {
-                let expiry = self.log.read(offset_of(word)).expiry();
+                let expiry = self.log.read(offset_of(entry)).expiry();
                 UnixMs::MAX.0 - expiry.unwrap_or(UnixMs::MAX.0).min(UnixMs::MAX.0)
             }
-            _ => self.evictor.metric.coldness(word.access_stamp(), self.clock),
+            _ => self.evictor.metric.coldness(entry.access_stamp(), self.idle_clock),
         }
     }
 
@@ -357,7 +361,7 @@ impl Shard {
             tries += 1;
             let db = self.random_database(policy);
             let mut rng = self.rng.fork();
-            let entries = self.databases[usize::from(db)].dash.sample(&mut rng);
+            let entries = self.databases[usize::from(db)].key_index.sample(&mut rng);
             let found = candidates(entries, policy, samples);
             seen += self.offer_all(db, policy.order, &found);
         }
@@ -371,41 +375,41 @@ impl Shard {
         &mut self,
         db: u16,
         order: EvictionOrder,
-        found: &[(EntryPos, IndexWord)],
+        found: &[(EntryPos, IndexEntry)],
     ) -> usize {
         if order == EvictionOrder::Ttl {
-            found.iter().for_each(|(_, word)| self.log.prefetch(offset_of(*word)));
+            found.iter().for_each(|(_, entry)| self.log.prefetch(offset_of(*entry)));
         }
         // Start at a random key, so that ties do not always favour the first in a bucket.
         let (head, tail) = found.split_at(self.rng.usize(..found.len().max(1)));
-        for (pos, word) in tail.iter().chain(head) {
-            let coldness = self.coldness(order, *word);
-            self.evictor.offer(EvictCandidate { db, pos: *pos, offset: word.offset(), coldness });
+        for (pos, entry) in tail.iter().chain(head) {
+            let coldness = self.coldness(order, *entry);
+            self.evictor.offer(EvictCandidate { db, pos: *pos, offset: entry.offset(), coldness });
         }
         found.len()
     }
 
     /// A random evictable key. There must be one.
-    fn random_evictable(&mut self, policy: EvictPolicy) -> (u16, EntryPos, IndexWord) {
+    fn random_evictable(&mut self, policy: EvictPolicy) -> (u16, EntryPos, IndexEntry) {
         for _ in 0..RANDOM_SAMPLES_MAX {
             let db = self.random_database(policy);
-            let dash = &self.databases[usize::from(db)].dash;
-            let pos = dash.random(&mut self.rng).expect("a database with keys");
-            let word = dash.word(pos);
-            if word.has_expiry() || !policy.volatile {
-                return (db, pos, word);
+            let key_index = &self.databases[usize::from(db)].key_index;
+            let pos = key_index.random(&mut self.rng).expect("a database with keys");
+            let entry = key_index.entry(pos);
+            if entry.has_expiry() || !policy.volatile {
+                return (db, pos, entry);
             }
         }
         let (db, found) = self.next_expiring(policy, usize::MAX - EXPIRY_READS_MAX);
-        let (pos, word) = found[self.rng.usize(..found.len())];
-        (db, pos, word)
+        let (pos, entry) = found[self.rng.usize(..found.len())];
+        (db, pos, entry)
     }
 
     /// A random database, weighted by its number of evictable keys. There must be one.
     fn random_database(&mut self, policy: EvictPolicy) -> u16 {
         let count = |shard: &Self, db: usize| {
             let database = &shard.databases[db];
-            if policy.volatile { database.expires } else { database.dash.len() }
+            if policy.volatile { database.expiring_keys } else { database.key_index.len() }
         };
         let all: usize = (0..self.databases.len()).map(|db| count(self, db)).sum();
         let mut nth = self.rng.usize(..all);
@@ -426,17 +430,17 @@ impl Shard {
                 self.evictor.expiry_cursor = (0, SegmentId::FIRST);
                 continue;
             };
-            let next = if database.expires == 0 {
+            let next = if database.expiring_keys == 0 {
                 None
             } else {
-                database.dash.next_due(from, UnixMs::MAX.0)
+                database.key_index.next_due_segment(from, UnixMs::MAX.0)
             };
             let Some(segment) = next else {
                 self.evictor.expiry_cursor = (db + 1, SegmentId::FIRST);
                 continue;
             };
             self.evictor.expiry_cursor = (db, segment.next());
-            let found = candidates(database.dash.entries(segment), policy, samples);
+            let found = candidates(database.key_index.segment_entries(segment), policy, samples);
             if !found.is_empty() {
                 return (db, found);
             }
@@ -446,13 +450,13 @@ impl Shard {
 
 /// Filters the evictable entries. Limits their number if their records must be read.
 fn candidates(
-    entries: impl Iterator<Item = (EntryPos, IndexWord)>,
+    entries: impl Iterator<Item = (EntryPos, IndexEntry)>,
     policy: EvictPolicy,
     samples: usize,
 ) -> SampledKeys {
     let limit =
         if policy.order == EvictionOrder::Ttl { samples + EXPIRY_READS_MAX } else { usize::MAX };
-    entries.filter(|(_, word)| word.has_expiry() || !policy.volatile).take(limit).collect()
+    entries.filter(|(_, entry)| entry.has_expiry() || !policy.volatile).take(limit).collect()
 }
 
 #[cfg(test)]

@@ -38,75 +38,78 @@ pub(crate) struct ExpirySweeper {
 }
 
 impl Shard {
-    /// Removes expired keys, with a budget of about `units` records read or removed. Returns the
+    /// Removes expired keys, with a budget of about `budget` records read or removed. Returns the
     /// budget used.
-    pub(crate) fn sweep_expired(&mut self, now: UnixMs, units: usize) -> usize {
-        if !self.sweeper.is_running {
-            if self.clock < self.sweeper.next_round {
+    pub(crate) fn sweep_expired(&mut self, now: UnixMs, budget: usize) -> usize {
+        if !self.expiry_sweeper.is_running {
+            if self.idle_clock < self.expiry_sweeper.next_round {
                 return 0;
             }
-            let next_round = UnixMs(self.clock.0 + EXPIRY_ROUND_MS);
-            let records = std::mem::take(&mut self.sweeper.records);
-            self.sweeper =
+            let next_round = UnixMs(self.idle_clock.0 + EXPIRY_ROUND_MS);
+            let records = std::mem::take(&mut self.expiry_sweeper.records);
+            self.expiry_sweeper =
                 ExpirySweeper { next_round, records, is_running: true, ..ExpirySweeper::default() };
         }
         let mut done = 0;
-        while done < units {
-            let (db, segment) = (self.sweeper.db, self.sweeper.segment);
+        while done < budget {
+            let (db, segment) = (self.expiry_sweeper.db, self.expiry_sweeper.segment);
             let Some(database) = self.databases.get(usize::from(db)) else {
-                self.sweeper.is_running = false;
+                self.expiry_sweeper.is_running = false;
                 break;
             };
-            let due =
-                if database.expires == 0 { None } else { database.dash.next_due(segment, now.0) };
+            let due = if database.expiring_keys == 0 {
+                None
+            } else {
+                database.key_index.next_due_segment(segment, now.0)
+            };
             let Some(due) = due else {
-                (self.sweeper.db, self.sweeper.segment) = (db + 1, SegmentId::FIRST);
+                (self.expiry_sweeper.db, self.expiry_sweeper.segment) = (db + 1, SegmentId::FIRST);
                 continue;
             };
-            let (used, is_done) = self.sweep_segment(DbId(db), due, now, units - done);
+            let (used, is_done) = self.sweep_segment(DbId(db), due, now, budget - done);
             done += used;
-            self.sweeper.segment = if is_done { due.next() } else { due };
+            self.expiry_sweeper.segment = if is_done { due.next() } else { due };
         }
         done
     }
 
-    /// Removes at most `units` expired keys from one segment. Returns the budget used, and whether
+    /// Removes at most `budget` expired keys from one segment. Returns the budget used, and whether
     /// none are left.
     fn sweep_segment(
         &mut self,
         db: DbId,
         segment: SegmentId,
         now: UnixMs,
-        units: usize,
+        budget: usize,
     ) -> (usize, bool) {
-        let dash = &mut self.databases[usize::from(db.0)].dash;
-        let mut records = std::mem::take(&mut self.sweeper.records);
+        let key_index = &mut self.databases[usize::from(db.0)].key_index;
+        let mut records = std::mem::take(&mut self.expiry_sweeper.records);
         records.clear();
-        records.extend(dash.due(segment, now.0).map(|word| word.offset()));
-        let (mut read, mut kept, mut is_done) = (0, 0, true);
-        dash.update_due_bounds(segment, now.0, |word| {
+        records.extend(key_index.due_entries(segment, now.0).map(|entry| entry.offset()));
+        let (mut read, mut expired_count, mut is_done) = (0, 0, true);
+        key_index.update_due_bounds(segment, now.0, |entry| {
             if let Some(ahead) = records.get(read + PREFETCH_DISTANCE) {
                 self.log.prefetch(PoolOffset::from_raw(*ahead));
             }
             read += 1;
-            let record = self.log.read(PoolOffset::from_raw(word.offset()));
+            let record = self.log.read(PoolOffset::from_raw(entry.offset()));
             let expiry = record.expiry().expect("its index word has the expiry flag");
-            let is_guarded =
-                !self.guard.is_empty() && self.guard.has_key(self.config.seed, record.key());
-            let is_foreign = |foreign: &Arc<SlotBits>| foreign.has(SlotId::of(record.key()));
-            let is_guarded = is_guarded || self.foreign_slots.as_ref().is_some_and(is_foreign);
-            if expiry > now.0 || is_guarded {
+            let is_protected = !self.protected_keys.is_empty()
+                && self.protected_keys.has_key(self.config.seed, record.key());
+            let is_foreign = |foreign: &Arc<SlotBits>| foreign.contains(SlotId::of(record.key()));
+            let is_protected = is_protected || self.foreign_slots.as_ref().is_some_and(is_foreign);
+            if expiry > now.0 || is_protected {
                 return Some(expiry);
             }
-            if kept == units {
+            if expired_count == budget {
                 is_done = false;
                 return Some(expiry);
             }
-            records[kept] = word.offset();
-            kept += 1;
+            records[expired_count] = entry.offset();
+            expired_count += 1;
             None
         });
-        records.truncate(kept);
+        records.truncate(expired_count);
         let removed = records.len();
         for (at, raw) in records.iter().enumerate() {
             if !self.expire_record(db, PoolOffset::from_raw(*raw)) {
@@ -116,34 +119,34 @@ impl Shard {
             }
         }
         self.flush_tombstones();
-        self.sweeper.records = records;
+        self.expiry_sweeper.records = records;
         (1 + removed + read / ENTRIES_PER_RECORD * 4, is_done)
     }
 
     /// Removes the key of an expired record. Returns false if there is no space for its tombstone.
     fn expire_record(&mut self, db: DbId, offset: PoolOffset) -> bool {
         let (hashed, found) = self.find_record(db, offset);
-        let is_gone = self.remove_batched(db, hashed, found, KeyEvent::EXPIRED);
-        self.stats.expired += u64::from(is_gone);
-        is_gone
+        let is_removed = self.remove_batched(db, hashed, found, KeyEvent::EXPIRED);
+        self.stats.expired += u64::from(is_removed);
+        is_removed
     }
 
     /// Marks records that could not be removed as due again.
     fn mark_due(&mut self, db: DbId, records: &[u64], now: UnixMs) {
         for raw in records {
             let (_, found) = self.find_record(db, PoolOffset::from_raw(*raw));
-            self.databases[usize::from(db.0)].dash.record_expiry(found.pos, now.0);
+            self.databases[usize::from(db.0)].key_index.record_expiry(found.pos, now.0);
         }
     }
 
     /// The entry of a record that is in the index.
     fn find_record(&self, db: DbId, offset: PoolOffset) -> (HashedKey, FoundKey) {
         let hashed = HashedKey::of_key(self.config.seed, self.log.read(offset).key());
-        let dash = &self.databases[usize::from(db.0)].dash;
-        let pos = dash
-            .find(hashed, |word| word.offset() == offset.raw())
+        let key_index = &self.databases[usize::from(db.0)].key_index;
+        let pos = key_index
+            .find(hashed, |entry| entry.offset() == offset.raw())
             .expect("its entry was just read");
-        let word = dash.word(pos);
-        (hashed, FoundKey::new(&self.log, pos, word))
+        let entry = key_index.entry(pos);
+        (hashed, FoundKey::new(&self.log, pos, entry))
     }
 }

@@ -19,28 +19,28 @@ use crate::{
     persistence::compact::ReclaimUrgency,
     shard::Shard,
     spec::{CommandFlags, CommandGroup, CommandSpec, ReplEffect},
-    value::large::large_bytes_max,
+    value::large::large_string_bytes_max,
 };
 
 /// With fewer free extents than this, not counting the headroom, writers must compact.
-const LOW_EXTENTS: usize = 4;
+const COMPACT_BELOW_FREE_EXTENTS: usize = 4;
 
 /// Records that the compactor examines between two checks of free space.
-const STEP_RECORDS: usize = 64;
+const RECORDS_PER_RECLAIM_CALL: usize = 64;
 
 /// Dead bytes to reclaim per byte appended, in percent. Above 100, so that free space grows.
 const RECLAIM_PERCENT: usize = 150;
 
 /// With fewer free extents than this, writers wait if eviction can help, because some commands
 /// cannot wait once they have started.
-const LAST_EXTENTS: usize = 2;
+const WAIT_BELOW_FREE_EXTENTS: usize = 2;
 
 /// In a cache, waiting writers resume when the extents in use divided by this, up to the maximum,
 /// are free again. Transactions start only then, since they may write more than their arguments.
-const HEADROOM_DIVISOR: usize = 16;
-const HEADROOM_EXTENTS_MAX: usize = 64;
+const CACHE_MARGIN_DIVISOR: usize = 16;
+const CACHE_MARGIN_EXTENTS_MAX: usize = 64;
 /// The same divisor when the headroom is included.
-const PRIVILEGED_HEADROOM_DIVISOR: usize = 4;
+const CACHE_MARGIN_WITH_HEADROOM_DIVISOR: usize = 4;
 
 /// Maximum size of a tombstone without its key, in bytes.
 const TOMBSTONE_BYTES_MAX: usize = 48;
@@ -52,11 +52,11 @@ pub struct WriteSize {
     /// In bytes; 0 if unknown.
     pub bytes: usize,
     /// Whether it grows the data, and so must not use the headroom.
-    pub grows: bool,
+    pub grows_data: bool,
     /// Whether this is an estimate. The shard waits for that much space, but rejects nothing.
     pub is_estimate: bool,
     /// The most bytes that may have to be contiguous. Strings are split into chunks.
-    pub longest: u32,
+    pub contiguous_bytes_max: u32,
 }
 
 impl WriteSize {
@@ -68,12 +68,13 @@ impl WriteSize {
     }
 
     fn exact(spec: &CommandSpec, bytes: usize) -> Self {
-        let longest = if spec.group == CommandGroup::String { 0 } else { saturate(bytes) };
+        let contiguous_bytes_max =
+            if spec.group == CommandGroup::String { 0 } else { saturate(bytes) };
         Self {
             bytes,
-            grows: spec.flags.contains(CommandFlags::DENYOOM),
+            grows_data: spec.flags.contains(CommandFlags::DENYOOM),
             is_estimate: false,
-            longest,
+            contiguous_bytes_max,
         }
     }
 
@@ -81,7 +82,12 @@ impl WriteSize {
     #[must_use]
     pub fn estimate(args: Args<'_>) -> Self {
         let longest = args.iter().map(<[u8]>::len).max().unwrap_or(0) + TOMBSTONE_BYTES_MAX;
-        Self { bytes: args.bytes_len(), grows: true, is_estimate: true, longest: saturate(longest) }
+        Self {
+            bytes: args.bytes_len(),
+            grows_data: true,
+            is_estimate: true,
+            contiguous_bytes_max: saturate(longest),
+        }
     }
 
     /// The size for each key of a command: its arguments from that key up to the next.
@@ -99,9 +105,9 @@ impl WriteSize {
     /// Adds another part on the same shard.
     pub fn add(&mut self, other: Self) {
         self.bytes += other.bytes;
-        self.grows |= other.grows;
+        self.grows_data |= other.grows_data;
         self.is_estimate |= other.is_estimate;
-        self.longest = self.longest.max(other.longest);
+        self.contiguous_bytes_max = self.contiguous_bytes_max.max(other.contiguous_bytes_max);
     }
 }
 
@@ -135,10 +141,10 @@ impl Placement {
         }
     }
 
-    fn fits_privileged(self, log: &mut Log, bytes: usize) -> bool {
+    fn fits_with_headroom(self, log: &mut Log, bytes: usize) -> bool {
         match self {
-            Self::Contiguous => log.reserve_privileged(bytes).is_ok(),
-            Self::Scattered => log.reserve_scattered_privileged(bytes).is_ok(),
+            Self::Contiguous => log.reserve_with_headroom(bytes).is_ok(),
+            Self::Scattered => log.reserve_scattered_with_headroom(bytes).is_ok(),
         }
     }
 }
@@ -152,7 +158,7 @@ impl Shard {
     #[inline]
     pub(crate) fn reserve_space(&mut self, bytes: usize) -> Result<bool, Error> {
         self.compactor.add_debt(bytes);
-        if !self.compactor.is_low() && self.log.reserve(bytes).is_ok() {
+        if !self.compactor.is_space_low() && self.log.reserve(bytes).is_ok() {
             return Ok(false);
         }
         self.compact_for_space(bytes, ReclaimUrgency::ForWrite, Placement::Contiguous)
@@ -161,7 +167,7 @@ impl Shard {
     /// Like [`Shard::reserve_space`], for records that need not be contiguous.
     pub(crate) fn reserve_scattered(&mut self, bytes: usize) -> Result<bool, Error> {
         self.compactor.add_debt(bytes);
-        if !self.compactor.is_low() && self.log.reserve_scattered(bytes).is_ok() {
+        if !self.compactor.is_space_low() && self.log.reserve_scattered(bytes).is_ok() {
             return Ok(false);
         }
         self.compact_for_space(bytes, ReclaimUrgency::ForWrite, Placement::Scattered)
@@ -174,8 +180,9 @@ impl Shard {
         bytes: usize,
         mut sizes: impl Iterator<Item = usize>,
     ) -> Result<(bool, Placement), Error> {
-        let record_max = self.log.shared_record_bytes_max();
-        if bytes > record_max && !self.config.in_place && sizes.all(|size| size <= record_max) {
+        let record_max = self.log.single_extent_record_bytes_max();
+        if bytes > record_max && !self.config.is_memory_only && sizes.all(|size| size <= record_max)
+        {
             Ok((self.reserve_scattered(bytes)?, Placement::Scattered))
         } else {
             Ok((self.reserve_space(bytes)?, Placement::Contiguous))
@@ -185,25 +192,25 @@ impl Shard {
     /// Reserves space for a crash-atomic group of records, and starts the group. Returns whether
     /// records may have moved, like [`Shard::reserve_space`].
     pub(crate) fn reserve_and_start_group(&mut self, bytes: usize) -> Result<bool, Error> {
-        if self.log.shared_record_bytes_max() > large_bytes_max(0, 1) {
-            let moved = self.reserve_scattered(bytes)?;
+        if self.log.single_extent_record_bytes_max() > large_string_bytes_max(0, 1) {
+            let may_have_moved = self.reserve_scattered(bytes)?;
             self.log.begin_unbounded_group();
-            return Ok(moved);
+            return Ok(may_have_moved);
         }
         // Chunks larger than an extent need adjacent extents.
-        let moved = self.reserve_space(bytes)?;
+        let may_have_moved = self.reserve_space(bytes)?;
         self.log.begin_group(bytes);
-        Ok(moved)
+        Ok(may_have_moved)
     }
 
     /// Reserves space for this shard's part of a multi-shard command, plus `marker_bytes` for the
     /// transaction's Prepare and Commit records.
     pub(crate) fn reserve_for_part(&mut self, part: WriteSize, marker_bytes: usize) -> bool {
         let bytes = part.bytes + marker_bytes;
-        self.exec_options.can_wait = false;
+        self.exec_options.can_wait_for_space = false;
         if !self.holds_space_for(part) {
             true
-        } else if part.grows {
+        } else if part.grows_data {
             self.log.reserve_scattered(bytes).is_ok() || self.reserve_scattered(bytes).is_ok()
         } else {
             self.reserve_tombstones(bytes).is_ok()
@@ -216,41 +223,42 @@ impl Shard {
         let bytes = part.bytes + self.markers_bytes();
         part.bytes > 0
             && self.log.can_ever_fit(bytes)
-            && (!part.is_estimate || self.is_cache() && self.log.reserve_scattered(bytes).is_ok())
+            && (!part.is_estimate
+                || self.is_evicting_cache() && self.log.reserve_scattered(bytes).is_ok())
     }
 
     /// Whether a part of a multi-shard command should wait for space that will become free.
     pub fn should_wait_for_space(&mut self, part: WriteSize) -> bool {
-        let fits = match part.grows {
+        let fits = match part.grows_data {
             true => Placement::fits,
-            false => Placement::fits_privileged,
+            false => Placement::fits_with_headroom,
         };
         // As much as `reserve_for_part` requests, which would otherwise reject a part that did not
         // wait.
         let bytes = part.bytes + self.markers_bytes();
-        if self.config.in_place {
+        if self.config.is_memory_only {
             return false;
         }
-        let longest = part.longest as usize;
-        let needs_run = part.grows && longest > self.log.shared_record_bytes_max();
+        let longest = part.contiguous_bytes_max as usize;
+        let needs_run = part.grows_data && longest > self.log.single_extent_record_bytes_max();
         let (bytes, placement) = if !fits(Placement::Scattered, &mut self.log, bytes) {
             (bytes, Placement::Scattered)
         } else if needs_run && !Placement::Contiguous.fits(&mut self.log, longest) {
             (longest, Placement::Contiguous)
         } else {
-            return part.grows && self.lacks_headroom();
+            return part.grows_data && self.lacks_cache_margin();
         };
-        let could_wait = std::mem::replace(&mut self.exec_options.can_wait, true);
-        let lacks = self.may_wait_for(bytes, placement, !part.grows);
-        self.exec_options.can_wait = could_wait;
+        let could_wait = std::mem::replace(&mut self.exec_options.can_wait_for_space, true);
+        let lacks = self.may_wait_for(bytes, placement, !part.grows_data);
+        self.exec_options.can_wait_for_space = could_wait;
         lacks
     }
 
     /// Like [`Shard::reserve_space`], for a write that takes no more space in the end. It may use
     /// the headroom.
     #[inline]
-    pub(crate) fn reserve_privileged(&mut self, bytes: usize) -> Result<bool, Error> {
-        if !self.compactor.is_low() && self.log.reserve_privileged(bytes).is_ok() {
+    pub(crate) fn reserve_with_headroom(&mut self, bytes: usize) -> Result<bool, Error> {
+        if !self.compactor.is_space_low() && self.log.reserve_with_headroom(bytes).is_ok() {
             return Ok(false);
         }
         self.compact_for_space(bytes, ReclaimUrgency::ForDelete, Placement::Contiguous)
@@ -258,40 +266,40 @@ impl Shard {
 
     /// Whether the tombstones that a command may write fit without compaction.
     pub(crate) fn tombstones_fit(&mut self, call: &Call<'_>) -> bool {
-        self.log.reserve_privileged(tombstone_bytes_max(call)).is_ok()
+        self.log.reserve_with_headroom(tombstone_bytes_max(call)).is_ok()
     }
 
     /// Reserves space for the tombstones that a command may write, if the log is persistent.
     pub(crate) fn reserve_for_command(&mut self, call: &Call<'_>) -> Result<(), Error> {
         self.compactor.begin_write();
-        if self.config.in_place {
+        if self.config.is_memory_only {
             return Ok(());
         }
         let mut bytes = tombstone_bytes_max(call);
-        if bytes > self.log.shared_record_bytes_max() && deletes_only_keys(call.spec) {
+        if bytes > self.log.single_extent_record_bytes_max() && deletes_only_keys(call.spec) {
             // Do not count its long values, which would need contiguous space.
             let keys = call.spec.key_indices(call.args).filter_map(|index| call.args.get(index));
             bytes = keys.map(|key| key.len() + TOMBSTONE_BYTES_MAX).sum();
         }
-        if self.log.reserve_privileged(bytes).is_ok() {
+        if self.log.reserve_with_headroom(bytes).is_ok() {
             return Ok(());
         }
-        let could_wait = self.exec_options.can_wait;
+        let could_wait = self.exec_options.can_wait_for_space;
         // A write that grows the data waits only if eviction can free space.
-        self.exec_options.can_wait &=
-            !call.spec.flags.contains(CommandFlags::DENYOOM) || self.is_cache();
+        self.exec_options.can_wait_for_space &=
+            !call.spec.flags.contains(CommandFlags::DENYOOM) || self.is_evicting_cache();
         let reserved = self.reserve_tombstones(bytes);
-        self.exec_options.can_wait = could_wait;
+        self.exec_options.can_wait_for_space = could_wait;
         reserved
     }
 
     /// Starts a crash-atomic group of tombstones for a command's keys. The space must be reserved.
-    pub(crate) fn begin_tombstones(&mut self, call: &Call<'_>) {
+    pub(crate) fn begin_tombstone_group(&mut self, call: &Call<'_>) {
         self.log.begin_group(tombstone_bytes_max(call));
     }
 
     /// Ends that group.
-    pub(crate) fn end_tombstones(&mut self) {
+    pub(crate) fn end_tombstone_group(&mut self) {
         self.log.end_group();
     }
 
@@ -299,9 +307,9 @@ impl Shard {
     /// must be reserved.
     pub(crate) fn atomically<T>(&mut self, bytes: usize, change: impl FnOnce(&mut Self) -> T) -> T {
         self.log.begin_group(bytes);
-        self.is_atomic = true;
+        self.is_in_atomic_group = true;
         let done = change(self);
-        self.is_atomic = false;
+        self.is_in_atomic_group = false;
         self.log.end_group();
         done
     }
@@ -310,32 +318,32 @@ impl Shard {
     pub(crate) fn reserve_tombstones(&mut self, bytes: usize) -> Result<(), Error> {
         // Do not compact in a nearly full pool: moving live records takes space that the next
         // deletes need.
-        if self.config.in_place || self.log.reserve_privileged(bytes).is_ok() {
+        if self.config.is_memory_only || self.log.reserve_with_headroom(bytes).is_ok() {
             return Ok(());
         }
-        self.reserve_privileged(bytes).map(drop)
+        self.reserve_with_headroom(bytes).map(drop)
     }
 
     /// Updates the compactor's free space flags. Once per batch is enough, since the log's own
     /// check covers the batch's appends.
     pub(crate) fn update_free_space(&mut self) {
-        self.compactor.set_low(self.log.extents_left() < LOW_EXTENTS);
+        self.compactor.set_space_low(self.log.extents_left() < COMPACT_BELOW_FREE_EXTENTS);
         let needed = self.compactor.needed_bytes;
         if needed == 0 {
             self.log.stop_defragmenting();
         }
-        let is_nearly_full =
-            !self.config.in_place && (self.lacks_extents() || needed > 0 && self.is_wait_stalled());
+        let is_nearly_full = !self.config.is_memory_only
+            && (self.lacks_extents() || needed > 0 && self.is_wait_stalled());
         self.compactor.set_nearly_full(is_nearly_full);
     }
 
     /// Whether too few extents are free, wherever they are.
     fn lacks_extents(&self) -> bool {
         let needed = self.compactor.needed_bytes;
-        let count = self.log.extents_for(needed as u64);
+        let count = self.log.extents_needed_for(needed as u64);
         self.log.lacks_extents(match self.compactor.needed_placement {
             // A run of adjacent extents is held in addition to as many single extents.
-            Placement::Contiguous => self.log.extents_wanted(needed).min(2 * count),
+            Placement::Contiguous => self.log.free_extents_wanted(needed).min(2 * count),
             Placement::Scattered => count,
         })
     }
@@ -347,13 +355,13 @@ impl Shard {
         if self.compactor.needed_placement != Placement::Contiguous || self.lacks_extents() {
             return None;
         }
-        if !self.compactor.is_walking() {
+        if !self.compactor.is_compacting() {
             match self.log.defragment(self.compactor.needed_bytes)? {
                 DefragmentStep::Compact(extent) => self.start_walk(extent),
                 DefragmentStep::Wait => return Some(false),
             };
         }
-        self.reclaim(STEP_RECORDS, ReclaimUrgency::ForWrite).map(|_| true)
+        self.reclaim(RECORDS_PER_RECLAIM_CALL, ReclaimUrgency::ForWrite).map(|_| true)
     }
 
     /// Whether waiting writers do not fit and no space is about to be freed, because the free
@@ -368,14 +376,14 @@ impl Shard {
     fn needed_bytes_fit(&mut self) -> bool {
         let (needed, placement) = (self.compactor.needed_bytes, self.compactor.needed_placement);
         match self.compactor.needed_for_deletes {
-            true => placement.fits_privileged(&mut self.log, needed),
+            true => placement.fits_with_headroom(&mut self.log, needed),
             false => placement.fits(&mut self.log, needed),
         }
     }
 
     /// Whether the last command was rejected only until space becomes free. It has changed nothing,
     /// and can be retried once [`Shard::awaits_space`] is false.
-    pub fn should_retry(&mut self) -> bool {
+    pub fn should_retry_for_space(&mut self) -> bool {
         if self.compactor.needed_bytes > 0 {
             // If space was freed since the rejection, it is retried immediately.
             if self.awaits_space() || !self.compactor.needed_for_deletes && self.needed_bytes_fit()
@@ -388,21 +396,21 @@ impl Shard {
     }
 
     /// Whether the current command can wait for these bytes, and they will become free.
-    fn may_wait_for(&mut self, bytes: usize, placement: Placement, frees: bool) -> bool {
-        if !self.exec_options.can_wait || !self.log.can_ever_fit(bytes) {
+    fn may_wait_for(&mut self, bytes: usize, placement: Placement, frees_space: bool) -> bool {
+        if !self.exec_options.can_wait_for_space || !self.log.can_ever_fit(bytes) {
             return false;
         }
         (self.compactor.needed_bytes, self.compactor.needed_placement) = (bytes, placement);
-        self.compactor.needed_for_deletes = frees;
-        self.should_retry()
+        self.compactor.needed_for_deletes = frees_space;
+        self.should_retry_for_space()
     }
 
     /// Whether the pool is so full that writers should wait for evictions.
     #[must_use]
     pub fn is_out_of_space(&self) -> bool {
         self.compactor.is_nearly_full()
-            && self.will_evict()
-            && self.log.extents_left() < LAST_EXTENTS
+            && self.can_evict_eventually()
+            && self.log.extents_left() < WAIT_BELOW_FREE_EXTENTS
     }
 
     /// Whether a delete is waiting for space. After a start on a full disk, space is available once
@@ -416,49 +424,51 @@ impl Shard {
     /// be.
     pub fn awaits_space(&mut self) -> bool {
         self.update_free_space();
-        if self.config.in_place {
+        if self.config.is_memory_only {
             false
         } else if self.is_delete_waiting() {
             !self.needed_bytes_fit()
         } else if self.compactor.needed_bytes == 0 || self.needed_bytes_fit() {
-            self.lacks_headroom()
+            self.lacks_cache_margin()
         } else {
-            self.will_evict()
+            self.can_evict_eventually()
                 || self.has_reclaimable_space()
-                || self.is_cache() && self.log.has_held_space()
+                || self.is_evicting_cache() && self.log.has_held_space()
         }
     }
 
     /// Whether a cache has less free space than a transaction may need, and more will be freed.
-    fn lacks_headroom(&self) -> bool {
-        if !self.is_cache() {
+    fn lacks_cache_margin(&self) -> bool {
+        if !self.is_evicting_cache() {
             return false;
         }
         let in_use = self.log.usage().extents;
         // A sixteenth of a small pool is too little for one long result, such as that of `BITOP`.
-        let floor = (in_use / PRIVILEGED_HEADROOM_DIVISOR).clamp(LAST_EXTENTS, LAST_EXTENTS + 1);
-        let wanted = (in_use / HEADROOM_DIVISOR).clamp(floor, HEADROOM_EXTENTS_MAX);
+        let floor = (in_use / CACHE_MARGIN_WITH_HEADROOM_DIVISOR)
+            .clamp(WAIT_BELOW_FREE_EXTENTS, WAIT_BELOW_FREE_EXTENTS + 1);
+        let wanted = (in_use / CACHE_MARGIN_DIVISOR).clamp(floor, CACHE_MARGIN_EXTENTS_MAX);
         let is_short = self.log.extents_left() < wanted;
-        (is_short || self.is_reserve_short()) && self.log.has_pending_free()
-            || is_short && self.compactor.is_nearly_full() && self.will_evict()
+        (is_short || self.is_headroom_short()) && self.log.has_pending_free()
+            || is_short && self.compactor.is_nearly_full() && self.can_evict_eventually()
     }
 
-    fn is_reserve_short(&self) -> bool {
-        let wanted = self.log.usage().extents / PRIVILEGED_HEADROOM_DIVISOR;
-        self.log.extents_left_privileged() < wanted.min(HEADROOM_EXTENTS_MAX)
+    fn is_headroom_short(&self) -> bool {
+        let wanted = self.log.usage().extents / CACHE_MARGIN_WITH_HEADROOM_DIVISOR;
+        self.log.extents_left_with_headroom() < wanted.min(CACHE_MARGIN_EXTENTS_MAX)
     }
 
     /// Whether compaction pauses because a running transaction may need a cache's last free
     /// extents. The space that it would free would come too late.
     pub(crate) fn is_compaction_paused(&self) -> bool {
-        self.log.has_held_space() && self.is_reserve_short() && self.is_cache()
+        self.log.has_held_space() && self.is_headroom_short() && self.is_evicting_cache()
     }
 
     /// Whether the pool has dead or freed space, which becomes usable after the next syncs or when
     /// a snapshot is aborted. A burst of overwrites can outrun that.
     fn has_reclaimable_space(&self) -> bool {
         let usage = self.log.usage();
-        let threshold = (usage.bytes / 10).max(LOW_EXTENTS as u64 * self.config.extent_size as u64);
+        let threshold = (usage.bytes / 10)
+            .max(COMPACT_BELOW_FREE_EXTENTS as u64 * self.config.extent_size as u64);
         self.log.has_pending_free()
             || !self.lazy_free.is_empty()
             || usage.bytes_dead > threshold
@@ -468,19 +478,20 @@ impl Shard {
     /// Whether a snapshot pins space that writers could otherwise use.
     fn snapshot_pins_space(&self) -> bool {
         self.log.bytes_pinned() > 0
-            || self.log.has_deferred_guard()
+            || self.log.has_guard_with_deferred_recall()
                 && self.log.usage().bytes_dead > self.config.extent_size as u64
     }
 
-    /// From now on, a snapshot is aborted in favour of writers only by [`Shard::recall_snapshot`].
-    pub fn defer_snapshot_recall(&mut self) {
-        if !self.config.in_place {
+    /// From now on, a snapshot is aborted in favour of writers only by
+    /// [`Shard::abort_snapshot_for_space`].
+    pub fn defer_snapshot_abort(&mut self) {
+        if !self.config.is_memory_only {
             self.log.defer_recall();
         }
     }
 
     /// Aborts a snapshot if it pins space that writers need.
-    pub fn recall_snapshot(&self) {
+    pub fn abort_snapshot_for_space(&self) {
         if self.snapshot_pins_space() {
             self.log.recall_guards();
         }
@@ -496,12 +507,12 @@ impl Shard {
     /// Whether writers of a pool may have to wait soon.
     #[must_use]
     pub fn is_pool_low(&self) -> bool {
-        !self.config.in_place && self.log.extents_left() < LOW_EXTENTS
+        !self.config.is_memory_only && self.log.extents_left() < COMPACT_BELOW_FREE_EXTENTS
     }
 
     /// Sets whether writers are waiting for space.
     pub fn set_writers_waiting(&mut self, are_waiting: bool) {
-        self.compactor.has_waiters = are_waiting;
+        self.compactor.has_waiting_writers = are_waiting;
         if !are_waiting {
             self.compactor.needed_bytes = 0;
         }
@@ -510,19 +521,19 @@ impl Shard {
     /// Whether writers are waiting for space, so that the disk must be synced immediately.
     #[must_use]
     pub fn has_waiting_writers(&self) -> bool {
-        self.compactor.has_waiters
+        self.compactor.has_waiting_writers
     }
 
     /// Whether writes are rejected because the log is full.
     #[must_use]
-    pub fn is_full(&self) -> bool {
+    pub fn is_log_full(&self) -> bool {
         // On an idle shard no write clears the flag when space is free again.
-        self.compactor.is_full() && self.log.extents_left() < LOW_EXTENTS
+        self.compactor.is_full() && self.log.extents_left() < COMPACT_BELOW_FREE_EXTENTS
     }
 
     /// The error for a full log: out of memory, or pool full.
     pub(crate) fn out_of_space_error(&self) -> Error {
-        if self.config.in_place { Error::OutOfMemory } else { Error::PoolFull }
+        if self.config.is_memory_only { Error::OutOfMemory } else { Error::PoolFull }
     }
 
     #[cold]
@@ -532,20 +543,24 @@ impl Shard {
         urgency: ReclaimUrgency,
         placement: Placement,
     ) -> Result<bool, Error> {
-        if self.is_atomic {
+        if self.is_in_atomic_group {
             // Space was reserved before the group started, and nothing may move within it.
             return Ok(false);
         }
-        let frees = urgency == ReclaimUrgency::ForDelete;
-        let cannot_wait = self.is_space_reserved || !self.exec_options.can_wait && self.is_cache();
-        if cannot_wait && !self.config.in_place && placement.fits_privileged(&mut self.log, bytes) {
+        let frees_space = urgency == ReclaimUrgency::ForDelete;
+        let cannot_wait = self.is_space_reserved
+            || !self.exec_options.can_wait_for_space && self.is_evicting_cache();
+        if cannot_wait
+            && !self.config.is_memory_only
+            && placement.fits_with_headroom(&mut self.log, bytes)
+        {
             // Compaction would use up this space, and what it frees is usable only after a sync.
             return Ok(false);
         }
         let mut debt = bytes * RECLAIM_PERCENT / 100;
         loop {
-            let is_enough = match frees {
-                true => placement.fits_privileged(&mut self.log, bytes),
+            let is_enough = match frees_space {
+                true => placement.fits_with_headroom(&mut self.log, bytes),
                 false => placement.fits(&mut self.log, bytes),
             };
             if is_enough && debt == 0 {
@@ -553,15 +568,16 @@ impl Shard {
             }
             let urgency = if is_enough { ReclaimUrgency::ForWrite } else { urgency };
             let may_compact = urgency == ReclaimUrgency::ForDelete || !self.is_compaction_paused();
-            let Some(passed) = may_compact.then(|| self.reclaim(STEP_RECORDS, urgency)).flatten()
+            let Some(reclaimed) =
+                may_compact.then(|| self.reclaim(RECORDS_PER_RECLAIM_CALL, urgency)).flatten()
             else {
-                if is_enough || self.try_use_reserve(bytes, placement, frees) {
+                if is_enough || self.try_use_headroom(bytes, placement, frees_space) {
                     break;
                 }
                 self.compactor.set_full(true);
                 return Err(self.out_of_space_error());
             };
-            debt = debt.saturating_sub(passed);
+            debt = debt.saturating_sub(reclaimed);
         }
         self.compactor.set_full(false);
         self.update_free_space();
@@ -570,28 +586,30 @@ impl Shard {
 
     /// Whether a writer that finds no space uses the headroom. It may if it was promised space, or
     /// if it cannot wait and the space will be freed again.
-    fn try_use_reserve(&mut self, bytes: usize, placement: Placement, frees: bool) -> bool {
+    fn try_use_headroom(&mut self, bytes: usize, placement: Placement, frees_space: bool) -> bool {
         // A command that writes in pieces is retried from the start, and then needs space for all
         // of them. More may follow, so it requests twice as much.
         let so_far = self.compactor.bytes_of_write();
         let all = if self.log.can_ever_fit(2 * so_far) { 2 * so_far } else { so_far };
-        let is_piece = !frees && so_far > bytes;
-        let is_short = bytes <= self.log.shared_record_bytes_max();
+        let is_piece = !frees_space && so_far > bytes;
+        let is_short = bytes <= self.log.single_extent_record_bytes_max();
         let (needed, needed_placement) = match is_piece {
             true => (all, if is_short { Placement::Scattered } else { placement }),
             false => (bytes, placement),
         };
         let is_allowed = self.is_space_reserved
-            || !self.may_wait_for(needed, needed_placement, frees)
-                && (self.is_cache() || !self.exec_options.can_wait && self.snapshot_pins_space());
-        is_allowed && placement.fits_privileged(&mut self.log, bytes)
+            || !self.may_wait_for(needed, needed_placement, frees_space)
+                && (self.is_evicting_cache()
+                    || !self.exec_options.can_wait_for_space && self.snapshot_pins_space());
+        is_allowed && placement.fits_with_headroom(&mut self.log, bytes)
     }
 }
 
 /// Whether a command is known to delete no element named in its arguments. Among the commands that
 /// grow the data, only one that sets field expiries does, if they are in the past.
 fn deletes_only_keys(spec: &CommandSpec) -> bool {
-    spec.flags.contains(CommandFlags::DENYOOM) && !matches!(spec.effect, ReplEffect::Fields { .. })
+    spec.flags.contains(CommandFlags::DENYOOM)
+        && !matches!(spec.repl_effect, ReplEffect::HashFields { .. })
 }
 
 /// Maximum size of the tombstones for all keys of a command, in bytes.

@@ -38,12 +38,12 @@
 //!
 //! Memory is freed by compacting dead records. While few are dead, keys are evicted if the policy
 //! allows it, and the next compaction reclaims them. So no key is evicted while
-//! [`DEAD_PERCENT_KEPT`] or more of the log can be reclaimed without eviction.
+//! [`DEAD_PERCENT_TOLERATED`] or more of the log can be reclaimed without eviction.
 
 use crate::{call::UnixMs, error::Error, persistence::compact::ReclaimUrgency, shard::Shard};
 
 /// Records that the compactor examines between two checks of free memory.
-const STEP_RECORDS: usize = 64;
+const RECORDS_PER_RECLAIM_CALL: usize = 64;
 
 /// One free extent keeps its memory for reuse per this many extents of the shard's share of the
 /// limit.
@@ -66,7 +66,7 @@ const SURPLUS_PERCENT: u64 = 75;
 
 /// Dead records that cannot be compacted yet may exceed the limit by [`LAG_EXCESS_DIVISOR`], or by
 /// this many bytes if that is more. Then writers wait.
-const AWAITED_BYTES_MIN: u64 = 16 << 20;
+const PENDING_DEAD_BYTES_MIN: u64 = 16 << 20;
 
 /// Bytes that the log of an empty shard may keep permanently.
 const EMPTY_LOG_BYTES_MAX: u64 = 64 << 10;
@@ -75,7 +75,7 @@ const EMPTY_LOG_BYTES_MAX: u64 = 64 << 10;
 const RELEASE_MS_MAX: u64 = 1_000;
 
 /// Percentage of dead bytes in the log below which keys are evicted instead of compacting.
-pub(crate) const DEAD_PERCENT_KEPT: u64 = 12;
+pub(crate) const DEAD_PERCENT_TOLERATED: u64 = 12;
 
 /// Bytes that a writer frees per byte it uses, in percent, while less than half the headroom is
 /// left.
@@ -83,7 +83,7 @@ const RECLAIM_PERCENT: u64 = 150;
 
 /// A writer's budget for freeing memory: a base per command, plus one per this many bytes written.
 const WORK_MAX: usize = 256;
-const WORK_BYTES: usize = 256;
+const BYTES_PER_WORK_UNIT: usize = 256;
 /// Multiplier of that budget when the limit is exceeded by more than [`EXCESS_DIVISOR`].
 const WORK_EXCESS_FACTOR: usize = 4;
 /// Maximum extra budget when it is exceeded by more than [`LAG_EXCESS_DIVISOR`].
@@ -98,14 +98,14 @@ pub(crate) struct MemoryLimit {
     /// The log's size when `budget` was reported.
     log_bytes: u64,
     /// Dead bytes when compaction last failed to reclaim any.
-    dead_left: u64,
+    unreclaimable_dead_bytes: u64,
     /// Bytes that writers have used and not yet freed.
     debt: u64,
     /// Keys that this shard must evict as its share of the node's evictions.
     evictions_due: u64,
     /// A flushed database is being swept, or its memory returned to the OS. Deleted large values do
     /// not count, since there may always be some.
-    is_clearing: bool,
+    is_sweeping_flushed: bool,
     /// When the lazy-free queue was last non-empty.
     swept_at: UnixMs,
 }
@@ -134,7 +134,7 @@ pub struct MemoryBudget {
     /// Whether other shards can free memory.
     pub others_can_free: bool,
     /// The most that eviction can free on any other shard.
-    pub others: EvictAbility,
+    pub others_can_evict: EvictAbility,
     /// Whether a shard is sweeping flushed data, which frees memory without eviction.
     pub is_sweeping: bool,
     /// While all shards shrink together: the bytes that this one may still use. If negative, it
@@ -145,56 +145,66 @@ pub struct MemoryBudget {
 impl Shard {
     /// The shard's memory usage in bytes; see the module documentation for what counts.
     #[must_use]
-    pub fn memory(&self) -> u64 {
+    pub fn memory_bytes(&self) -> u64 {
         self.log_bytes() + (self.index_bytes() + self.other_bytes()) as u64
     }
 
     /// Reports the node's free memory to the shard; `None` if there is no limit.
     pub fn set_memory_budget(&mut self, budget: Option<MemoryBudget>) {
-        let part = budget.map_or(u64::MAX, |budget| budget.limit / u64::from(self.config.count));
+        let part =
+            budget.map_or(u64::MAX, |budget| budget.limit / u64::from(self.config.shard_count));
         self.log.set_resident_limit(
             (part / EXTENTS_PER_FREE_EXTENT / self.config.extent_size as u64) as usize,
         );
-        let dead_left = self.limit.dead_left.min(self.dead_bytes());
-        self.limit = MemoryLimit { budget, log_bytes: self.log_bytes(), dead_left, ..self.limit };
+        let unreclaimable_dead_bytes =
+            self.memory_limit.unreclaimable_dead_bytes.min(self.dead_bytes());
+        self.memory_limit = MemoryLimit {
+            budget,
+            log_bytes: self.log_bytes(),
+            unreclaimable_dead_bytes,
+            ..self.memory_limit
+        };
     }
 
     /// Bytes that become free once the disk is written and synced.
     #[must_use]
-    pub fn awaited_bytes(&self) -> u64 {
+    pub fn bytes_freed_by_sync(&self) -> u64 {
         self.log.bytes_reclaim_pending()
     }
 
     /// The node's free bytes as far as this shard knows; negative above the limit.
     #[inline]
     #[must_use]
-    pub fn free_memory(&self) -> i64 {
-        self.limit.budget.map_or(i64::MAX, |budget| self.adjust_free_bytes(budget.free_bytes))
+    pub fn free_memory_bytes(&self) -> i64 {
+        self.memory_limit
+            .budget
+            .map_or(i64::MAX, |budget| self.adjust_free_bytes(budget.free_bytes))
     }
 
     /// Adjusts a reported number of free bytes for the log's changes since the report.
     #[inline]
     fn adjust_free_bytes(&self, bytes: i64) -> i64 {
-        let grown = self.log_bytes() as i64 - self.limit.log_bytes as i64;
+        let grown = self.log_bytes() as i64 - self.memory_limit.log_bytes as i64;
         bytes - grown + self.log.bytes_reclaim_pending() as i64
     }
 
     /// Whether this shard has shrunk enough, so that the others must free the rest.
     fn has_shrunk_enough(&self) -> bool {
-        let spare = self.limit.budget.and_then(|budget| budget.shard_allowance);
-        spare.is_some_and(|spare| self.adjust_free_bytes(spare) >= 0)
+        let allowance = self.memory_limit.budget.and_then(|budget| budget.shard_allowance);
+        allowance.is_some_and(|allowance| self.adjust_free_bytes(allowance) >= 0)
     }
 
     /// Whether a command that may grow the data can run without freeing memory first.
     #[inline]
     #[must_use]
     pub fn can_admit_now(&self) -> bool {
-        !self.evicts_for_pool() && self.has_memory()
+        !self.must_evict_for_pool() && self.has_memory()
     }
 
     #[inline]
     fn has_memory(&self) -> bool {
-        self.free_memory() >= self.limit.budget.map_or(i64::MIN, |budget| budget.headroom() / 2)
+        self.free_memory_bytes()
+            >= self.memory_limit.budget.map_or(i64::MIN, |budget| budget.headroom() / 2)
     }
 
     /// Admits a command that may grow the data by about `bytes`, freeing memory if needed.
@@ -203,7 +213,7 @@ impl Shard {
     /// Out of memory: the node is above its limit, and no memory can be freed.
     #[inline]
     pub fn admit_write(&mut self, bytes: usize) -> Result<(), Error> {
-        if self.evicts_for_pool() {
+        if self.must_evict_for_pool() {
             self.free_pool_space(WORK_MAX);
         }
         if self.has_memory() { Ok(()) } else { self.free_memory_for_write(bytes) }
@@ -213,19 +223,21 @@ impl Shard {
     /// limit.
     #[inline]
     #[must_use]
-    pub fn evicts_for_pool(&self) -> bool {
-        self.compactor.is_nearly_full() && self.has_evictable() && !self.has_many_pending()
+    pub fn must_evict_for_pool(&self) -> bool {
+        self.compactor.is_nearly_full()
+            && self.can_evict_now()
+            && !self.has_much_pending_dead_space()
     }
 
     /// What eviction can free on this shard, given the node's `limit` in bytes.
     #[must_use]
-    pub fn reclaimable(&self, limit: u64) -> EvictAbility {
-        if !self.will_evict() {
+    pub fn evict_ability(&self, limit: u64) -> EvictAbility {
+        if !self.can_evict_eventually() {
             let has_leftovers =
                 self.foreign_slots.is_none() && self.log_bytes() > EMPTY_LOG_BYTES_MAX;
             let is_freeing = self.evicts_all_keys() && has_leftovers;
             if is_freeing { EvictAbility::Later } else { EvictAbility::Nothing }
-        } else if !self.has_evictable() {
+        } else if !self.can_evict_now() {
             EvictAbility::Later
         } else if self.has_surplus(limit) {
             EvictAbility::Surplus
@@ -235,27 +247,30 @@ impl Shard {
     }
 
     fn has_surplus(&self, limit: u64) -> bool {
-        let share = limit / u64::from(self.config.count);
-        self.memory().saturating_sub(self.awaited_bytes()) >= share / 100 * SURPLUS_PERCENT
+        let share = limit / u64::from(self.config.shard_count);
+        self.memory_bytes().saturating_sub(self.bytes_freed_by_sync())
+            >= share / 100 * SURPLUS_PERCENT
     }
 
     /// Whether the shard keeps its keys, because another shard has more than its share.
     #[must_use]
     pub fn defers_eviction(&self) -> bool {
         let defers = |budget: MemoryBudget| {
-            budget.others == EvictAbility::Surplus && !self.has_surplus(budget.limit)
+            budget.others_can_evict == EvictAbility::Surplus && !self.has_surplus(budget.limit)
         };
-        self.limit.budget.is_some_and(defers) && self.exceeds_by_less_than(LAG_EXCESS_DIVISOR)
+        self.memory_limit.budget.is_some_and(defers)
+            && self.exceeds_by_less_than(LAG_EXCESS_DIVISOR)
     }
 
     /// Whether memory is short, and other shards have to evict for this one.
     #[must_use]
     pub fn needs_other_shards(&self) -> bool {
         let is_short = |budget: MemoryBudget| {
-            self.free_memory() < budget.headroom() && budget.others >= EvictAbility::Now
+            self.free_memory_bytes() < budget.headroom()
+                && budget.others_can_evict >= EvictAbility::Now
         };
-        self.limit.budget.is_some_and(is_short)
-            && (self.defers_eviction() || !self.has_evictable() || !self.will_evict())
+        self.memory_limit.budget.is_some_and(is_short)
+            && (self.defers_eviction() || !self.can_evict_now() || !self.can_evict_eventually())
     }
 
     /// Whether writers should wait, because the limit is exceeded and other shards are evicting.
@@ -273,10 +288,11 @@ impl Shard {
     #[inline]
     #[must_use]
     pub fn has_compaction_backlog(&self) -> bool {
-        self.limit.budget.is_some_and(|budget| {
-            let backlog_max = (budget.limit / LAG_EXCESS_DIVISOR).max(AWAITED_BYTES_MIN) as i64;
+        self.memory_limit.budget.is_some_and(|budget| {
+            let backlog_max =
+                (budget.limit / LAG_EXCESS_DIVISOR).max(PENDING_DEAD_BYTES_MIN) as i64;
             self.log.bytes_dead_pending() as i64 > backlog_max
-                && self.log.bytes_dead_pending_sealed() as i64 - self.free_memory().max(0)
+                && self.log.bytes_dead_pending_sealed() as i64 - self.free_memory_bytes().max(0)
                     > backlog_max
         })
     }
@@ -284,48 +300,51 @@ impl Shard {
     /// Whether the shard can free memory on request.
     #[must_use]
     pub fn can_free_memory(&self) -> bool {
-        !self.lazy_free.is_empty() || self.has_evictable() || self.has_more_dead()
+        !self.lazy_free.is_empty() || self.can_evict_now() || self.has_dead_space_grown()
     }
 
     /// Whether memory should and can be freed ahead of writers.
     #[must_use]
     pub fn should_free_memory(&self) -> bool {
-        let is_short =
-            self.limit.budget.is_some_and(|budget| self.free_memory() < budget.headroom())
-                && !self.has_shrunk_enough();
-        self.evicts_for_pool() && !self.is_compaction_paused()
+        let is_short = self
+            .memory_limit
+            .budget
+            .is_some_and(|budget| self.free_memory_bytes() < budget.headroom())
+            && !self.has_shrunk_enough();
+        self.must_evict_for_pool() && !self.is_compaction_paused()
             || is_short
                 && (!self.lazy_free.is_empty()
-                    || self.may_evict() && self.has_evictable()
-                    || self.has_many_dead()
-                    || self.free_memory() < 0 && self.has_more_dead())
+                    || self.may_evict() && self.can_evict_now()
+                    || self.has_much_dead_space()
+                    || self.free_memory_bytes() < 0 && self.has_dead_space_grown())
     }
 
     /// Schedules this many evictions, to match those that other shards did for the node.
     pub fn schedule_evictions(&mut self, keys: u64) {
-        self.limit.evictions_due = keys;
+        self.memory_limit.evictions_due = keys;
     }
 
     /// Records that a database was flushed and its memory will be freed.
     pub(crate) fn record_flush(&mut self) {
-        (self.limit.is_clearing, self.limit.swept_at) = (true, self.clock);
+        (self.memory_limit.is_sweeping_flushed, self.memory_limit.swept_at) =
+            (true, self.idle_clock);
     }
 
     /// Checks whether the flushed memory is free. `is_releasing` is true if memory still waits to
     /// be returned to the OS, which by now may be unrelated to the flush.
     pub(crate) fn update_flush_state(&mut self, is_releasing: bool) {
-        if self.limit.is_clearing && !self.lazy_free.is_empty() {
-            self.limit.swept_at = self.clock;
+        if self.memory_limit.is_sweeping_flushed && !self.lazy_free.is_empty() {
+            self.memory_limit.swept_at = self.idle_clock;
         }
-        let since_ms = self.clock.0.saturating_sub(self.limit.swept_at.0);
-        self.limit.is_clearing &=
+        let since_ms = self.idle_clock.0.saturating_sub(self.memory_limit.swept_at.0);
+        self.memory_limit.is_sweeping_flushed &=
             !self.lazy_free.is_empty() || is_releasing && since_ms < RELEASE_MS_MAX;
     }
 
     /// Whether flushed data is being swept, or its memory returned to the OS.
     #[must_use]
     pub fn is_sweeping_flushed(&self) -> bool {
-        self.limit.is_clearing
+        self.memory_limit.is_sweeping_flushed
     }
 
     /// Whether this shard may evict keys to free memory.
@@ -335,7 +354,7 @@ impl Shard {
 
     /// Whether a sweep of flushed data is freeing memory, while the node stays near its limit.
     fn awaits_sweep(&self) -> bool {
-        self.limit.budget.is_some_and(|budget| budget.is_sweeping)
+        self.memory_limit.budget.is_some_and(|budget| budget.is_sweeping)
             && self.exceeds_by_less_than(LAG_EXCESS_DIVISOR)
     }
 
@@ -343,9 +362,9 @@ impl Shard {
     pub(crate) fn needs_sync_for_space(&self) -> bool {
         let is_significant =
             |budget: MemoryBudget| self.log.bytes_reclaim_pending() as i64 > budget.headroom();
-        self.compactor.is_low() && self.log.bytes_reclaim_pending() > 0
-            || self.limit.budget.is_some_and(is_significant)
-            || self.has_many_pending() && self.is_log_low()
+        self.compactor.is_space_low() && self.log.bytes_reclaim_pending() > 0
+            || self.memory_limit.budget.is_some_and(is_significant)
+            || self.has_much_pending_dead_space() && self.is_log_space_low()
     }
 
     /// Whether memory or the pool is short, and much of it waits for transactions to be stable.
@@ -353,35 +372,37 @@ impl Shard {
         let unstable = self.log.bytes_dead_unstable();
         let is_significant = |budget: MemoryBudget| unstable as i64 > budget.headroom();
         unstable > 0
-            && (self.compactor.has_waiters
-                || self.is_memory_short() && self.limit.budget.is_some_and(is_significant)
-                || self.has_many_pending() && self.is_log_low())
+            && (self.compactor.has_waiting_writers
+                || self.is_memory_short() && self.memory_limit.budget.is_some_and(is_significant)
+                || self.has_much_pending_dead_space() && self.is_log_space_low())
     }
 
     /// Whether a quarter of the limit or less is left.
     pub(crate) fn is_memory_short(&self) -> bool {
-        self.limit.budget.is_some_and(|budget| self.free_memory() < (budget.limit / 4) as i64)
+        self.memory_limit
+            .budget
+            .is_some_and(|budget| self.free_memory_bytes() < (budget.limit / 4) as i64)
     }
 
     /// Frees memory ahead of writers, with a budget of about `records` records. Returns the budget
     /// used.
     pub(crate) fn free_memory_ahead(&mut self, records: usize) -> usize {
-        let mut done = if self.evicts_for_pool() { self.free_pool_space(records) } else { 0 };
-        let Some(budget) = self.limit.budget else {
+        let mut done = if self.must_evict_for_pool() { self.free_pool_space(records) } else { 0 };
+        let Some(budget) = self.memory_limit.budget else {
             return done;
         };
         if !self.is_memory_short() || self.awaits_sweep() {
-            self.limit.evictions_due = 0;
+            self.memory_limit.evictions_due = 0;
         }
-        while done < records && self.limit.evictions_due > 0 && self.evict_one() {
-            self.limit.evictions_due -= 1;
+        while done < records && self.memory_limit.evictions_due > 0 && self.evict_one() {
+            self.memory_limit.evictions_due -= 1;
             done += EVICTION_WORK;
         }
         self.flush_tombstones();
-        if self.free_memory() < budget.headroom() {
+        if self.free_memory_bytes() < budget.headroom() {
             // Free a little extra, so that it lasts for more than a slice or two.
             while done < records
-                && self.free_memory() < budget.headroom() * 5 / 4
+                && self.free_memory_bytes() < budget.headroom() * 5 / 4
                 && !self.has_shrunk_enough()
             {
                 match self.free_memory_step() {
@@ -400,7 +421,7 @@ impl Shard {
         // Much may have been freed since the last commit.
         self.update_free_space();
         let mut done = 0;
-        while done < records && self.evicts_for_pool() && !self.is_compaction_paused() {
+        while done < records && self.must_evict_for_pool() && !self.is_compaction_paused() {
             let Some(work) = self.free_pool_space_step() else { break };
             done += work;
             self.update_free_space();
@@ -410,10 +431,13 @@ impl Shard {
 
     /// One step of freeing pool space. `None` if nothing can be done now.
     fn free_pool_space_step(&mut self) -> Option<usize> {
-        if !self.lazy_free.is_empty() || self.has_many_dead() {
-            let freed = self.reclaim(STEP_RECORDS, ReclaimUrgency::ForWrite);
-            if freed.or_else(|| self.reclaim(STEP_RECORDS, ReclaimUrgency::MemoryLimit)).is_some() {
-                return Some(STEP_RECORDS);
+        if !self.lazy_free.is_empty() || self.has_much_dead_space() {
+            let freed = self.reclaim(RECORDS_PER_RECLAIM_CALL, ReclaimUrgency::ForWrite);
+            if freed
+                .or_else(|| self.reclaim(RECORDS_PER_RECLAIM_CALL, ReclaimUrgency::MemoryLimit))
+                .is_some()
+            {
+                return Some(RECORDS_PER_RECLAIM_CALL);
             }
             // Compaction itself is out of space, so more dead records would not help.
             if self.log.has_pending_free() || self.log.bytes_pinned() > 0 {
@@ -421,22 +445,24 @@ impl Shard {
             }
         }
         match self.defragment() {
-            Some(has_worked) => has_worked.then_some(STEP_RECORDS),
+            Some(has_worked) => has_worked.then_some(RECORDS_PER_RECLAIM_CALL),
             None => self.evict_step().map(|(_, work)| work),
         }
     }
 
     #[cold]
     fn free_memory_for_write(&mut self, bytes: usize) -> Result<(), Error> {
-        self.limit.debt += bytes as u64 * RECLAIM_PERCENT / 100;
-        let work_max = WORK_MAX + bytes / WORK_BYTES;
-        let wanted = self.limit.budget.map_or(0, MemoryBudget::headroom) + bytes as i64;
+        self.memory_limit.debt += bytes as u64 * RECLAIM_PERCENT / 100;
+        let work_max = WORK_MAX + bytes / BYTES_PER_WORK_UNIT;
+        let wanted = self.memory_limit.budget.map_or(0, MemoryBudget::headroom) + bytes as i64;
         let mut work = 0;
-        while self.limit.debt > 0 || self.free_memory() < 0 && !self.has_shrunk_enough() {
+        while self.memory_limit.debt > 0
+            || self.free_memory_bytes() < 0 && !self.has_shrunk_enough()
+        {
             // An eviction reduces the debt only once its record is compacted, but may count as free
             // memory.
-            if self.free_memory() >= wanted {
-                self.limit.debt = 0;
+            if self.free_memory_bytes() >= wanted {
+                self.memory_limit.debt = 0;
                 break;
             }
             let is_enough = if self.exceeds_by_less_than(EXCESS_DIVISOR) {
@@ -450,14 +476,14 @@ impl Shard {
                 break;
             }
             let Some((bytes, done)) = self.free_memory_step() else {
-                self.limit.debt = 0;
-                return if self.free_memory() >= 0 || self.will_free_memory() {
+                self.memory_limit.debt = 0;
+                return if self.free_memory_bytes() >= 0 || self.will_free_memory() {
                     Ok(())
                 } else {
                     Err(Error::OutOfMemory)
                 };
             };
-            self.limit.debt = self.limit.debt.saturating_sub(bytes);
+            self.memory_limit.debt = self.memory_limit.debt.saturating_sub(bytes);
             work += done;
         }
         Ok(())
@@ -465,9 +491,9 @@ impl Shard {
 
     /// Whether memory will be freed although this shard cannot free any now.
     fn will_free_memory(&self) -> bool {
-        let Some(budget) = self.limit.budget else { return true };
+        let Some(budget) = self.memory_limit.budget else { return true };
         self.has_shrunk_enough()
-            || budget.others.max(self.reclaimable(budget.limit)) > EvictAbility::Nothing
+            || budget.others_can_evict.max(self.evict_ability(budget.limit)) > EvictAbility::Nothing
             || budget.others_can_free && self.exceeds_by_less_than(LAG_EXCESS_DIVISOR)
     }
 
@@ -476,20 +502,20 @@ impl Shard {
     fn free_memory_step(&mut self) -> Option<(u64, usize)> {
         let before = self.log.memory_bytes();
         if self.log.release_memory() {
-            return Some((before - self.log.memory_bytes(), STEP_RECORDS));
+            return Some((before - self.log.memory_bytes(), RECORDS_PER_RECLAIM_CALL));
         }
-        if self.lazy_free.is_empty() && !self.has_many_dead() {
+        if self.lazy_free.is_empty() && !self.has_much_dead_space() {
             if let Some(freed) = self.evict_if_allowed() {
                 return Some(freed);
             }
-            if self.free_memory() >= 0 || !self.has_more_dead() {
+            if self.free_memory_bytes() >= 0 || !self.has_dead_space_grown() {
                 return None;
             }
         }
-        match self.reclaim(STEP_RECORDS, ReclaimUrgency::MemoryLimit) {
-            Some(bytes) => Some((bytes as u64, STEP_RECORDS)),
+        match self.reclaim(RECORDS_PER_RECLAIM_CALL, ReclaimUrgency::MemoryLimit) {
+            Some(bytes) => Some((bytes as u64, RECORDS_PER_RECLAIM_CALL)),
             None => self.evict_if_allowed().or_else(|| {
-                self.limit.dead_left = self.dead_bytes();
+                self.memory_limit.unreclaimable_dead_bytes = self.dead_bytes();
                 None
             }),
         }
@@ -501,53 +527,57 @@ impl Shard {
     }
 
     fn evict_step(&mut self) -> Option<(u64, usize)> {
-        if self.evicts_on_walks()
-            && let Some(bytes) = self.reclaim(STEP_RECORDS, ReclaimUrgency::Evicting)
+        if self.evicts_during_compaction()
+            && let Some(bytes) = self.reclaim(RECORDS_PER_RECLAIM_CALL, ReclaimUrgency::Evicting)
         {
-            return Some((bytes as u64, STEP_RECORDS));
+            return Some((bytes as u64, RECORDS_PER_RECLAIM_CALL));
         }
-        let is_gone = self.evict_one();
+        let is_evicted = self.evict_one();
         self.flush_tombstones();
-        is_gone.then_some((0, EVICTION_WORK))
+        is_evicted.then_some((0, EVICTION_WORK))
     }
 
     /// Dead bytes that the compactor has not processed yet and can reclaim.
     fn dead_bytes(&self) -> u64 {
         // The compactor also processes live records: those of transactions that are not stable yet.
         let dead = self.log.usage().bytes_dead;
-        dead.saturating_sub(self.compactor.bytes_passed(&self.log))
+        dead.saturating_sub(self.compactor.bytes_walked(&self.log))
             .saturating_sub(self.log.bytes_dead_pending())
     }
 
     /// Whether there is enough dead space that no eviction is needed.
-    fn has_many_dead(&self) -> bool {
-        self.has_more_dead() && self.dead_bytes() * 100 > self.log_bytes() * DEAD_PERCENT_KEPT
+    fn has_much_dead_space(&self) -> bool {
+        self.has_dead_space_grown()
+            && self.dead_bytes() * 100 > self.log_bytes() * DEAD_PERCENT_TOLERATED
     }
 
     /// The same, for dead records that can be compacted after the next sync or epoch.
-    fn has_many_pending(&self) -> bool {
+    fn has_much_pending_dead_space(&self) -> bool {
         let threshold =
-            (self.log_bytes() * DEAD_PERCENT_KEPT / 100).max(self.config.extent_size as u64);
+            (self.log_bytes() * DEAD_PERCENT_TOLERATED / 100).max(self.config.extent_size as u64);
         self.log.bytes_dead_pending() > threshold
             && self.log.bytes_dead_pending_sealed() > threshold
     }
 
     /// Whether dead space has grown since compaction last failed.
-    fn has_more_dead(&self) -> bool {
+    fn has_dead_space_grown(&self) -> bool {
         self.dead_bytes()
-            > self.limit.dead_left + self.config.extent_size as u64 / DEAD_RETRY_DIVISOR
+            > self.memory_limit.unreclaimable_dead_bytes
+                + self.config.extent_size as u64 / DEAD_RETRY_DIVISOR
             || self.has_many_tombstones()
     }
 
     /// Whether the node exceeds its limit by less than the limit divided by `divisor`.
     #[inline]
-    fn exceeds_by_less_than(&self, part: u64) -> bool {
-        self.limit.budget.is_none_or(|budget| self.free_memory() > -((budget.limit / part) as i64))
+    fn exceeds_by_less_than(&self, divisor: u64) -> bool {
+        self.memory_limit
+            .budget
+            .is_none_or(|budget| self.free_memory_bytes() > -((budget.limit / divisor) as i64))
     }
 
     #[inline]
     fn log_bytes(&self) -> u64 {
-        self.log.memory_bytes() - self.compactor.bytes_passed(&self.log)
+        self.log.memory_bytes() - self.compactor.bytes_walked(&self.log)
     }
 }
 

@@ -32,7 +32,7 @@ use eagle_pmem::{
 };
 
 use crate::{
-    dash::{Dash, ImageLoader, image::SEGMENT},
+    dash::{Dash, ImageLoader, image::BLOCK_SEGMENT},
     keyspace::{flush::LazyFreeItem, offset_of},
     shard::Shard,
     value::{
@@ -41,38 +41,38 @@ use crate::{
     },
 };
 
-pub(crate) use online::{CheckpointCut, CheckpointJob, active_job};
+pub(crate) use online::{CheckpointCut, CheckpointJob, active_checkpoint_job};
 
-const LOG: u8 = 1;
-const SHARD: u8 = 2;
+const BLOCK_LOG: u8 = 1;
+const BLOCK_SHARD: u8 = 2;
 // 3 is `SEGMENT`, which `dash` writes.
-pub(crate) const STRING: u8 = 4;
-const DEAD: u8 = 5;
-pub(crate) const ORDER: u8 = 6;
-pub(crate) const STRING_PATCHES: u8 = 7;
+pub(crate) const BLOCK_STRING: u8 = 4;
+const BLOCK_DEAD_RECORDS: u8 = 5;
+pub(crate) const BLOCK_ORDERED_LEAF: u8 = 6;
+pub(crate) const BLOCK_STRING_PATCHES: u8 = 7;
 
 /// In the list of dead records, marks that some string is only partly received, and has chunks but
 /// no head record with its key. If it never gets one, the next recovery must drop it.
-const ORPHAN: u64 = 0;
+const HAS_ORPHAN_CHUNKS: u64 = 0;
 
 /// Table ids below this are database indexes, except the last, which is the patch table. The rest
 /// are collection ids.
-pub(crate) const COLLECTIONS_FROM: u64 = 1 << 16;
-pub(crate) const PATCHES: u64 = COLLECTIONS_FROM - 1;
-/// The number of `u64`s in the [`SHARD`] block before the databases.
+pub(crate) const FIRST_COLLECTION_TABLE_ID: u64 = 1 << 16;
+pub(crate) const PATCH_TABLE_ID: u64 = FIRST_COLLECTION_TABLE_ID - 1;
+/// The number of `u64`s in the [`BLOCK_SHARD`] block before the databases.
 const SHARD_WORDS: usize = 4;
 /// The number of `u64`s per database in that block.
 const DATABASE_WORDS: usize = 4;
 
 /// The index as read from a checkpoint.
 pub(crate) struct CheckpointIndex {
-    ids_used: u64,
-    swap_mark: Option<PoolOffset>,
+    collection_id_max: u64,
+    swap_record: Option<PoolOffset>,
     /// Indexed by the database number stored in records.
     databases: Vec<CheckpointDatabase>,
     collections: Vec<(CollectionId, Dash)>,
     /// For each ordered collection, its order and its ordered entries.
-    orders: Vec<(CollectionId, ElementOrder, Vec<TreeEntry>)>,
+    ordered_indexes: Vec<(CollectionId, ElementOrder, Vec<TreeEntry>)>,
     patches: Dash,
     strings: Vec<CheckpointString>,
     dead: Vec<u64>,
@@ -83,15 +83,15 @@ struct CheckpointString {
     id: CollectionId,
     are_patches: bool,
     offsets: Vec<u64>,
-    stamps: Vec<u64>,
+    hashes: Vec<u64>,
 }
 
 struct CheckpointDatabase {
-    space: u16,
-    flush_mark: Option<PoolOffset>,
+    stored_db: u16,
+    flush_record: Option<PoolOffset>,
     len: usize,
-    expires: usize,
-    dash: Dash,
+    expiring_keys: usize,
+    key_index: Dash,
 }
 
 impl Shard {
@@ -100,18 +100,18 @@ impl Shard {
     #[must_use]
     pub fn can_checkpoint(&self) -> bool {
         self.replay.is_none()
-            && self.imports.is_empty()
-            && !self.compactor.is_walking()
-            && self.log.is_version_durable()
+            && self.pending_imports.is_empty()
+            && !self.compactor.is_compacting()
+            && self.log.is_format_version_durable()
     }
 
     /// Prepares the last commit before shutdown: finishes pending work where possible and seals the
     /// open extents. Returns whether a checkpoint can be taken once that commit is synced.
     pub fn prepare_shutdown(&mut self) -> bool {
-        if self.config.in_place || self.replay.is_some() {
+        if self.config.is_memory_only || self.replay.is_some() {
             return false;
         }
-        self.finish_walk();
+        self.finish_compaction();
         self.log.seal_all();
         self.can_checkpoint()
     }
@@ -119,8 +119,8 @@ impl Shard {
     /// Whether the shard was recovered from the given checkpoint. If not, the checkpoint must be
     /// removed before anything is committed.
     #[must_use]
-    pub fn restored_checkpoint(&self) -> bool {
-        self.restored_checkpoint
+    pub fn was_restored_from_checkpoint(&self) -> bool {
+        self.was_restored_from_checkpoint
     }
 
     /// Writes a checkpoint of the committed data, which must be synced before the checkpoint is
@@ -133,75 +133,79 @@ impl Shard {
     /// If none can be taken now ([`Shard::can_checkpoint`]).
     pub fn write_checkpoint(&self, to: &mut CheckpointWriter) -> Result<(), PoolError> {
         assert!(self.can_checkpoint(), "a checkpoint needs a consistent state");
-        to.add_block(LOG, &[&self.log.log_state().to_bytes()])?;
-        to.add_block(SHARD, &[&self.shard_block()])?;
-        for (owner, database) in (0_u64..).zip(self.databases.iter()) {
-            write_table(owner, &database.dash, to)?;
+        to.add_block(BLOCK_LOG, &[&self.log.log_state().to_bytes()])?;
+        to.add_block(BLOCK_SHARD, &[&self.shard_block()])?;
+        for (table_id, database) in (0_u64..).zip(self.databases.iter()) {
+            write_table(table_id, &database.key_index, to)?;
         }
-        write_table(PATCHES, self.patches.table(), to)?;
-        for (id, dash) in self.collections.tables() {
-            write_table(COLLECTIONS_FROM + id.raw(), dash, to)?;
+        write_table(PATCH_TABLE_ID, self.patches.table(), to)?;
+        for (id, key_index) in self.collections.tables() {
+            write_table(FIRST_COLLECTION_TABLE_ID + id.raw(), key_index, to)?;
         }
-        for (id, order, tree) in self.collections.trees() {
-            tree.write_images(id, order, |leaf| to.add_block(ORDER, &[leaf]))?;
+        for (id, order, tree) in self.collections.ordered_indexes() {
+            tree.write_images(id, order, |leaf| to.add_block(BLOCK_ORDERED_LEAF, &[leaf]))?;
         }
-        self.large.write_blocks(|kind, payload| to.add_block(kind, payload))?;
-        let orphan = self.large.has_incoming().then_some(ORPHAN);
+        self.large_strings.write_blocks(|kind, payload| to.add_block(kind, payload))?;
+        let orphan = self.large_strings.has_partly_received().then_some(HAS_ORPHAN_CHUNKS);
         let dead: Vec<u64> = self.lazy_free.offsets().map(PoolOffset::raw).chain(orphan).collect();
-        to.add_block(DEAD, &[&words_to_bytes(&dead)])
+        to.add_block(BLOCK_DEAD_RECORDS, &[&u64s_to_bytes(&dead)])
     }
 
     fn shard_block(&self) -> Vec<u8> {
-        let mark = |mark: Option<PoolOffset>| mark.map_or(0, PoolOffset::raw);
+        let offset = |offset: Option<PoolOffset>| offset.map_or(0, PoolOffset::raw);
         let mut words = vec![
             self.config.seed,
-            self.ids_used,
-            mark(self.swap_marker),
+            self.collection_id_max,
+            offset(self.swap_record),
             self.databases.len() as u64,
         ];
         for database in self.databases.iter() {
-            words.extend([u64::from(database.space), mark(database.flush_marker)]);
-            words.extend([database.dash.len() as u64, database.expires as u64]);
+            words.extend([u64::from(database.stored_db), offset(database.flush_record)]);
+            words.extend([database.key_index.len() as u64, database.expiring_keys as u64]);
         }
-        words_to_bytes(&words)
+        u64s_to_bytes(&words)
     }
 
     /// Restores a checkpoint, without its stale entries. The databases are ordered by their stored
     /// number until the last swap is applied.
     pub(crate) fn restore_checkpoint(&mut self, loaded: CheckpointIndex, stale: &StaleExtents) {
-        self.restored_checkpoint = true;
-        self.ids_used = loaded.ids_used;
+        self.was_restored_from_checkpoint = true;
+        self.collection_id_max = loaded.collection_id_max;
         let log = &self.log;
-        let fresh = |mark: Option<PoolOffset>| mark.filter(|mark| !log.is_stale(stale, *mark));
-        self.swap_marker = fresh(loaded.swap_mark);
+        let fresh =
+            |offset: Option<PoolOffset>| offset.filter(|offset| !log.is_stale(stale, *offset));
+        self.swap_record = fresh(loaded.swap_record);
         self.databases.ensure_allocated(loaded.databases.len());
         for (own, mut database) in self.databases.iter_mut().zip(loaded.databases) {
-            let expires =
-                database.expires.saturating_sub(remove_stale(&mut database.dash, log, stale));
-            (own.flush_marker, own.expires) = (fresh(database.flush_mark), expires);
-            own.dash = database.dash;
+            let expires = database.expiring_keys.saturating_sub(remove_stale(
+                &mut database.key_index,
+                log,
+                stale,
+            ));
+            (own.flush_record, own.expiring_keys) = (fresh(database.flush_record), expires);
+            own.key_index = database.key_index;
         }
-        for (id, mut dash) in loaded.collections {
-            remove_stale(&mut dash, log, stale);
-            self.collections.restore(id, self.config.seed, dash);
+        for (id, mut key_index) in loaded.collections {
+            remove_stale(&mut key_index, log, stale);
+            self.collections.restore(id, self.config.seed, key_index);
         }
-        for (id, order, mut entries) in loaded.orders {
+        for (id, order, mut entries) in loaded.ordered_indexes {
             entries.retain(|entry| !log.is_stale(stale, entry.offset()));
-            self.collections.restore_order(id, order, &entries);
+            self.collections.restore_ordered_index(id, order, &entries);
         }
         let mut patches = loaded.patches;
         remove_stale(&mut patches, log, stale);
         self.patches.restore(patches);
         let keep = |raw: &u64| *raw == 0 || !log.is_stale(stale, PoolOffset::from_raw(*raw));
-        for CheckpointString { id, are_patches, mut offsets, mut stamps } in loaded.strings {
-            for (raw, stamp) in offsets.iter_mut().zip(&mut stamps).filter(|(raw, _)| !keep(raw)) {
-                (*raw, *stamp) = (0, 0);
+        for CheckpointString { id, are_patches, mut offsets, mut hashes } in loaded.strings {
+            for (raw, hash) in offsets.iter_mut().zip(&mut hashes).filter(|(raw, _)| !keep(raw)) {
+                (*raw, *hash) = (0, 0);
             }
-            self.large.restore(id, are_patches, offsets, stamps);
+            self.large_strings.restore(id, are_patches, offsets, hashes);
         }
         let dead: Vec<u64> = loaded.dead.into_iter().filter(keep).collect();
         if !dead.is_empty() {
-            self.lazy_free.push(LazyFreeItem::Chunks(dead));
+            self.lazy_free.push(LazyFreeItem::RecordOffsets(dead));
         }
     }
 }
@@ -214,14 +218,15 @@ impl Shard {
             CheckpointIndex::read_tables(image, self.config.seed, self.config.databases)?;
         self.databases.ensure_allocated(loaded.databases.len());
         for (own, database) in self.databases.iter_mut().zip(loaded.databases) {
-            (own.space, own.expires, own.dash) = (database.space, database.expires, database.dash);
+            (own.stored_db, own.expiring_keys, own.key_index) =
+                (database.stored_db, database.expiring_keys, database.key_index);
         }
-        for (id, dash) in loaded.collections {
-            self.collections.restore(id, self.config.seed, dash);
+        for (id, key_index) in loaded.collections {
+            self.collections.restore(id, self.config.seed, key_index);
         }
         self.patches.restore(loaded.patches);
-        for CheckpointString { id, are_patches, offsets, stamps } in loaded.strings {
-            self.large.restore(id, are_patches, offsets, stamps);
+        for CheckpointString { id, are_patches, offsets, hashes } in loaded.strings {
+            self.large_strings.restore(id, are_patches, offsets, hashes);
         }
         Some(())
     }
@@ -236,10 +241,11 @@ impl CheckpointIndex {
         databases: u16,
     ) -> Option<(LogState, Self)> {
         let (log, mut loaded) = Self::read_tables(checkpoint, seed, databases)?;
-        loaded.databases.sort_by_key(|database| database.space);
-        let by_space =
-            (0..).zip(&loaded.databases).all(|(space, database)| database.space == space);
-        by_space.then_some((log?, loaded))
+        loaded.databases.sort_by_key(|database| database.stored_db);
+        let is_complete = (0..)
+            .zip(&loaded.databases)
+            .all(|(stored_db, database)| database.stored_db == stored_db);
+        is_complete.then_some((log?, loaded))
     }
 
     /// Like `read`, but the log state is optional, and the databases are in the order that clients
@@ -251,62 +257,69 @@ impl CheckpointIndex {
     ) -> Option<(Option<LogState>, Self)> {
         let (mut log, mut loaded) = (None, None);
         let mut images: HashMap<u64, ImageLoader> = HashMap::new();
-        let mut orders: HashMap<u64, TreeImageLoader<'_>> = HashMap::new();
+        let mut ordered_indexes: HashMap<u64, TreeImageLoader<'_>> = HashMap::new();
         for (kind, payload) in checkpoint.blocks() {
             match (kind, &mut loaded) {
-                (LOG, None) => log = Some(LogState::parse(payload)?),
-                (SHARD, None) => {
+                (BLOCK_LOG, None) => log = Some(LogState::parse(payload)?),
+                (BLOCK_SHARD, None) => {
                     loaded =
-                        Some(Self::from_shard_block(&bytes_to_words(payload)?, seed, databases)?);
+                        Some(Self::from_shard_block(&bytes_to_u64s(payload)?, seed, databases)?);
                 }
-                (SEGMENT, Some(_)) => {
-                    let (owner, image) = payload.split_first_chunk::<8>()?;
-                    if !images.entry(u64::from_le_bytes(*owner)).or_default().add(image, checkpoint)
+                (BLOCK_SEGMENT, Some(_)) => {
+                    let (table_id, image) = payload.split_first_chunk::<8>()?;
+                    if !images
+                        .entry(u64::from_le_bytes(*table_id))
+                        .or_default()
+                        .add(image, checkpoint)
                     {
                         return None;
                     }
                 }
-                (STRING | STRING_PATCHES, Some(loaded)) => {
-                    let words = bytes_to_words(payload)?;
+                (BLOCK_STRING | BLOCK_STRING_PATCHES, Some(loaded)) => {
+                    let words = bytes_to_u64s(payload)?;
                     let (id, words) = words.split_first()?;
-                    let (offsets, stamps) = words.split_at(words.len() / 2);
-                    if offsets.len() != stamps.len() {
+                    let (offsets, hashes) = words.split_at(words.len() / 2);
+                    if offsets.len() != hashes.len() {
                         return None;
                     }
                     loaded.strings.push(CheckpointString {
                         id: parse_id(*id)?,
-                        are_patches: kind == STRING_PATCHES,
+                        are_patches: kind == BLOCK_STRING_PATCHES,
                         offsets: offsets.to_vec(),
-                        stamps: stamps.to_vec(),
+                        hashes: hashes.to_vec(),
                     });
                 }
                 // The snapshot reader builds the ordered indexes that it needs.
-                (ORDER, Some(_)) if log.is_none() => {}
-                (ORDER, Some(_)) => TreeImageLoader::add(&mut orders, payload)?,
-                (DEAD, Some(loaded)) => loaded.dead = bytes_to_words(payload)?,
+                (BLOCK_ORDERED_LEAF, Some(_)) if log.is_none() => {}
+                (BLOCK_ORDERED_LEAF, Some(_)) => {
+                    TreeImageLoader::add(&mut ordered_indexes, payload)?
+                }
+                (BLOCK_DEAD_RECORDS, Some(loaded)) => loaded.dead = bytes_to_u64s(payload)?,
                 _ => return None,
             }
         }
         let mut loaded = loaded?;
-        for (owner, images) in images {
-            let dash = images.into_dash()?;
-            match owner.checked_sub(COLLECTIONS_FROM) {
-                None if owner == PATCHES => loaded.patches = dash,
-                None => loaded.databases.get_mut(usize::try_from(owner).ok()?)?.dash = dash,
-                Some(id) => loaded.collections.push((parse_id(id)?, dash)),
+        for (table_id, images) in images {
+            let key_index = images.into_dash()?;
+            match table_id.checked_sub(FIRST_COLLECTION_TABLE_ID) {
+                None if table_id == PATCH_TABLE_ID => loaded.patches = key_index,
+                None => {
+                    loaded.databases.get_mut(usize::try_from(table_id).ok()?)?.key_index = key_index
+                }
+                Some(id) => loaded.collections.push((parse_id(id)?, key_index)),
             }
         }
-        for (id, images) in orders {
+        for (id, images) in ordered_indexes {
             let order = images.order;
-            loaded.orders.push((parse_id(id)?, order, images.into_entries()?));
+            loaded.ordered_indexes.push((parse_id(id)?, order, images.into_entries()?));
         }
         let is_complete =
-            loaded.databases.iter().all(|database| database.dash.len() == database.len);
+            loaded.databases.iter().all(|database| database.key_index.len() == database.len);
         is_complete.then_some((log, loaded))
     }
 
     fn from_shard_block(words: &[u64], seed: u64, databases: u16) -> Option<Self> {
-        let (&[stored_seed, ids_used, swap_mark, count], rows) =
+        let (&[stored_seed, collection_id_max, swap_record, count], rows) =
             words.split_first_chunk::<SHARD_WORDS>()?;
         let (rows, rest) = rows.as_chunks::<DATABASE_WORDS>();
         if stored_seed != seed
@@ -316,21 +329,21 @@ impl CheckpointIndex {
         {
             return None;
         }
-        let database = |&[space, flush_mark, len, expires]: &[u64; DATABASE_WORDS]| {
+        let database = |&[stored_db, flush_record, len, expires]: &[u64; DATABASE_WORDS]| {
             Some(CheckpointDatabase {
-                space: u16::try_from(space).ok()?,
-                flush_mark: parse_marker(flush_mark),
+                stored_db: u16::try_from(stored_db).ok()?,
+                flush_record: parse_offset(flush_record),
                 len: usize::try_from(len).ok()?,
-                expires: usize::try_from(expires).ok()?,
-                dash: Dash::new(),
+                expiring_keys: usize::try_from(expires).ok()?,
+                key_index: Dash::new(),
             })
         };
         Some(Self {
-            ids_used,
-            swap_mark: parse_marker(swap_mark),
+            collection_id_max,
+            swap_record: parse_offset(swap_record),
             databases: rows.iter().map(database).collect::<Option<_>>()?,
             collections: Vec::new(),
-            orders: Vec::new(),
+            ordered_indexes: Vec::new(),
             patches: Dash::new(),
             strings: Vec::new(),
             dead: Vec::new(),
@@ -341,43 +354,47 @@ impl CheckpointIndex {
 /// The number of databases in use in a checkpoint; `None` if it is invalid.
 #[must_use]
 pub fn checkpoint_database_count(checkpoint: &MappedCheckpoint) -> Option<u16> {
-    let (_, payload) = checkpoint.blocks().find(|(kind, _)| *kind == SHARD)?;
-    u16::try_from(*bytes_to_words(payload)?.get(SHARD_WORDS - 1)?).ok()
+    let (_, payload) = checkpoint.blocks().find(|(kind, _)| *kind == BLOCK_SHARD)?;
+    u16::try_from(*bytes_to_u64s(payload)?.get(SHARD_WORDS - 1)?).ok()
 }
 
 /// Removes entries that point into stale extents. Returns how many of them had an expiry.
-fn remove_stale(dash: &mut Dash, log: &eagle_pmem::Log, stale: &StaleExtents) -> usize {
+fn remove_stale(key_index: &mut Dash, log: &eagle_pmem::Log, stale: &StaleExtents) -> usize {
     let mut expires = 0;
     if !stale.is_empty() {
-        dash.retain(|word| {
-            let is_stale = log.is_stale(stale, offset_of(word));
-            expires += usize::from(is_stale && word.has_expiry());
+        key_index.retain(|entry| {
+            let is_stale = log.is_stale(stale, offset_of(entry));
+            expires += usize::from(is_stale && entry.has_expiry());
             !is_stale
         });
     }
     expires
 }
 
-fn write_table(owner: u64, dash: &Dash, to: &mut CheckpointWriter) -> Result<(), PoolError> {
-    let owner = owner.to_le_bytes();
-    dash.write_images(|&[header, buckets, bounds]| {
-        to.add_block(SEGMENT, &[&owner, header, buckets, bounds])
+fn write_table(
+    table_id: u64,
+    key_index: &Dash,
+    to: &mut CheckpointWriter,
+) -> Result<(), PoolError> {
+    let table_id = table_id.to_le_bytes();
+    key_index.write_images(|&[header, buckets, bounds]| {
+        to.add_block(BLOCK_SEGMENT, &[&table_id, header, buckets, bounds])
     })
 }
 
-pub(crate) fn words_to_bytes(words: &[u64]) -> Vec<u8> {
-    words.iter().flat_map(|word| word.to_le_bytes()).collect()
+pub(crate) fn u64s_to_bytes(words: &[u64]) -> Vec<u8> {
+    words.iter().flat_map(|number| number.to_le_bytes()).collect()
 }
 
-fn bytes_to_words(bytes: &[u8]) -> Option<Vec<u64>> {
+fn bytes_to_u64s(bytes: &[u8]) -> Option<Vec<u64>> {
     let (words, rest) = bytes.as_chunks::<8>();
-    rest.is_empty().then(|| words.iter().map(|word| u64::from_le_bytes(*word)).collect())
+    rest.is_empty().then(|| words.iter().map(|number| u64::from_le_bytes(*number)).collect())
 }
 
 fn parse_id(raw: u64) -> Option<CollectionId> {
     (raw >> CollectionId::BITS == 0).then(|| CollectionId::from_raw(raw))
 }
 
-fn parse_marker(raw: u64) -> Option<PoolOffset> {
+fn parse_offset(raw: u64) -> Option<PoolOffset> {
     (raw != 0 && raw >> PoolOffset::BITS == 0).then(|| PoolOffset::from_raw(raw))
 }

@@ -9,9 +9,9 @@
 //!
 //! While dead space is above its bound, compaction keeps pace with writers regardless of the
 //! slice's budget: for each byte appended since the last slice it skips [`PACE_PERCENT`] of a dead
-//! byte, up to [`PACE_BYTES_MAX`]. That is more than one turn appends with 50 connections and
-//! pipelines of 32 (110 KB), so the bound also holds on a saturated core. Near the memory limit,
-//! writers reclaim their own space ([`crate::memory::limit`]) at any load.
+//! byte, up to [`PACED_BYTES_PER_SLICE_MAX`]. That is more than one turn appends with 50
+//! connections and pipelines of 32 (110 KB), so the bound also holds on a saturated core. Near the
+//! memory limit, writers reclaim their own space ([`crate::memory::limit`]) at any load.
 //!
 //! Thresholds:
 //!
@@ -31,9 +31,9 @@ use eagle_pmem::{
 
 use crate::{
     call::{DbId, UnixMs},
-    dash::{HashedKey, IndexWord, LookupHint},
+    dash::{HashedKey, IndexEntry, LookupHint},
     keyspace::FoundKey,
-    memory::{evict::EvictThreshold, free_space::Placement, limit::DEAD_PERCENT_KEPT},
+    memory::{evict::EvictThreshold, free_space::Placement, limit::DEAD_PERCENT_TOLERATED},
     shard::Shard,
     value::large::ChunkId,
 };
@@ -41,18 +41,18 @@ use smallvec::SmallVec;
 
 /// Percentage of dead bytes in the used bytes above which compaction runs when memory is plentiful
 /// and the core is busy.
-const LAZY_PERCENT: u64 = 35;
+const DEAD_PERCENT_MAX_BUSY: u64 = 35;
 /// The same when copies are also written to disk, where space is cheaper than memory. Overwriting
 /// one of 300,000 keys, in pipelines of 32 with `sync everysec`, takes 0.72 us of CPU time instead
 /// of 0.82.
-const LAZY_PERCENT_ON_DISK: u64 = 50;
+const DEAD_PERCENT_MAX_BUSY_ON_DISK: u64 = 50;
 /// The same when memory is short or the core idle.
-const EAGER_PERCENT: u64 = 18;
+const DEAD_PERCENT_MAX_EAGER: u64 = 18;
 /// The same on an idle core without recent appends. Copying then delays no client and causes no
 /// wear in memory. The last bytes reclaimed cost about fifty copied bytes each, once.
-const QUIET_PERCENT: u64 = 2;
+const DEAD_PERCENT_MAX_QUIET: u64 = 2;
 /// The same when copies are written to disk.
-const QUIET_PERCENT_ON_DISK: u64 = 8;
+const DEAD_PERCENT_MAX_QUIET_ON_DISK: u64 = 8;
 /// Time without appends after which the shard counts as quiet, in milliseconds.
 const QUIET_MS: u64 = 200;
 /// The log is low on space when less than this percentage of its capacity is free.
@@ -76,21 +76,21 @@ const EMPTY_SHARD_DEAD_PERCENT: u8 = 50;
 const PACE_PERCENT: u64 = 125;
 /// Limit on those dead bytes in one slice; the rest waits for the next. Dead records are skipped by
 /// their flags, and copying the live ones between them takes about 50 to 100 us.
-const PACE_BYTES_MAX: u64 = 256 << 10;
+const PACED_BYTES_PER_SLICE_MAX: u64 = 256 << 10;
 /// Limit on the bytes copied for pacing in one slice, for extents with many live records.
-const PACE_MOVED_BYTES_MAX: u64 = 128 << 10;
+const MOVED_BYTES_PER_SLICE_MAX: u64 = 128 << 10;
 /// Limit on the debt, in bytes: appends made while dead space was within its bound need no
 /// compaction.
 const DEBT_BYTES_MAX: u64 = 4 << 20;
 
 /// Records examined between two checks of whether to stop.
-const STEP_RECORDS: usize = 64;
+const RECORDS_PER_RECLAIM_CALL: usize = 64;
 /// Moved bytes that count as one record, so that a slice over long records takes no longer than one
 /// over short records.
 const BYTES_PER_RECORD: usize = 1 << 10;
 
 /// Records whose index entries are prefetched together.
-const BATCH: usize = 16;
+const RECORDS_PER_PREFETCH_BATCH: usize = 16;
 
 /// How urgently free space is needed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -112,14 +112,14 @@ pub(crate) enum ReclaimUrgency {
 pub(crate) struct LogCompactor {
     walk: Option<ExtentWalk>,
     /// The last record that the walk has processed.
-    passed: Option<PoolOffset>,
+    last_processed: Option<PoolOffset>,
     /// Tombstones below this version may be dropped on the walk.
     tombstone_floor: u64,
     /// Selects the keys to evict while the walk frees space.
-    threshold: Option<EvictThreshold>,
+    evict_threshold: Option<EvictThreshold>,
     /// The most recently sampled threshold.
-    last_threshold: Option<EvictThreshold>,
-    is_low: bool,
+    last_evict_threshold: Option<EvictThreshold>,
+    is_space_low: bool,
     /// The pool is so full that keys should be evicted, if the policy allows it.
     is_nearly_full: bool,
     /// A write was rejected, and no space has been freed since.
@@ -133,7 +133,7 @@ pub(crate) struct LogCompactor {
     /// The value of `debt` at the start of the last write command.
     debt_before: u64,
     /// Writers are waiting for free space.
-    pub(crate) has_waiters: bool,
+    pub(crate) has_waiting_writers: bool,
     /// Bytes appended for which no compaction has been done yet.
     debt: u64,
     /// When a slice last saw an append.
@@ -141,7 +141,7 @@ pub(crate) struct LogCompactor {
     /// Whether that was at least `QUIET_MS` ago.
     is_quiet: bool,
     /// Dead space, in extents, when the search for a victim last failed during a snapshot.
-    searched_at: Option<u64>,
+    dead_extents_at_last_search: Option<u64>,
 }
 
 /// A record found by a walk, with its prefetch state.
@@ -151,10 +151,10 @@ struct MoveCandidate {
     version: u64,
     bytes: usize,
     kind: RecordKind,
-    space: u16,
+    stored_db: u16,
     /// The collection that it belongs to.
     element_of: Option<CollectionId>,
-    located: Option<LookupHint>,
+    lookup_hint: Option<LookupHint>,
     /// The walk's position before this record, and the dead bytes skipped just before it.
     before: ExtentWalk,
     dead_before: usize,
@@ -164,7 +164,7 @@ struct MoveCandidate {
 #[derive(Default)]
 struct WalkBatch {
     /// Records that may be live.
-    candidates: SmallVec<[MoveCandidate; BATCH]>,
+    candidates: SmallVec<[MoveCandidate; RECORDS_PER_PREFETCH_BATCH]>,
     /// Records examined.
     records: usize,
     /// Dead bytes after the last candidate.
@@ -186,13 +186,13 @@ struct BatchResult {
 impl LogCompactor {
     /// Whether free space is so low that writers must reclaim what they append.
     #[inline]
-    pub(crate) fn is_low(&self) -> bool {
-        self.is_low
+    pub(crate) fn is_space_low(&self) -> bool {
+        self.is_space_low
     }
 
-    pub(crate) fn set_low(&mut self, is_low: bool) {
-        self.is_low = is_low;
-        self.is_full &= is_low;
+    pub(crate) fn set_space_low(&mut self, is_space_low: bool) {
+        self.is_space_low = is_space_low;
+        self.is_full &= is_space_low;
     }
 
     /// Whether keys should be evicted to free pool space, if the policy allows it.
@@ -232,25 +232,25 @@ impl LogCompactor {
 
     /// Whether writers are out of space, or nearly so.
     fn is_needed(&self) -> bool {
-        self.is_low || self.needed_bytes > 0
+        self.is_space_low || self.needed_bytes > 0
     }
 
     /// Bytes that the walk has processed. They become free when it ends.
     #[inline]
-    pub(crate) fn bytes_passed(&self, log: &Log) -> u64 {
-        self.walk.as_ref().map_or(0, |walk| log.bytes_passed(walk))
+    pub(crate) fn bytes_walked(&self, log: &Log) -> u64 {
+        self.walk.as_ref().map_or(0, |walk| log.bytes_walked(walk))
     }
 
     /// Whether a walk is in progress.
-    pub(crate) fn is_walking(&self) -> bool {
+    pub(crate) fn is_compacting(&self) -> bool {
         self.walk.is_some()
     }
 
     /// The walk's extent and the last record processed in it.
-    pub(crate) fn passed(&self, log: &Log) -> Option<(ExtentId, PoolOffset)> {
+    pub(crate) fn last_processed(&self, log: &Log) -> Option<(ExtentId, PoolOffset)> {
         let walk = self.walk?;
-        let is_there = log.extent(walk.extent()).sequence() == walk.sequence();
-        is_there.then_some((walk.extent(), self.passed?))
+        let is_current = log.extent(walk.extent()).sequence() == walk.sequence();
+        is_current.then_some((walk.extent(), self.last_processed?))
     }
 }
 
@@ -258,26 +258,26 @@ impl Shard {
     /// Whether dead space is above its bound.
     pub(crate) fn wants_compaction(&self, is_idle: bool) -> bool {
         let usage = self.log.usage();
-        let is_short = self.is_log_low() || self.is_memory_short();
+        let is_short = self.is_log_space_low() || self.is_memory_short();
         let percent = match is_idle {
             // The threshold below which writes are rejected.
             _ if self.compactor.is_needed() => DEAD_PERCENT_MIN.into(),
-            true if self.compactor.is_quiet => self.quiet_percent(),
-            false if !is_short => self.lazy_percent(),
-            _ => EAGER_PERCENT,
+            true if self.compactor.is_quiet => self.quiet_dead_percent_max(),
+            false if !is_short => self.busy_dead_percent_max(),
+            _ => DEAD_PERCENT_MAX_EAGER,
         };
         let has_dead =
             usage.extents as u64 > EXTENTS_MIN && usage.bytes_dead * 100 > usage.bytes * percent;
         has_dead
             || self.has_many_tombstones()
-            || self.compactor.is_low() && self.log.has_underfilled_extents()
+            || self.compactor.is_space_low() && self.log.has_underfilled_extents()
     }
 
     /// Whether the log is low on capacity. A pool also reserves space for a snapshot, during which
     /// all live data may be rewritten.
-    pub(crate) fn is_log_low(&self) -> bool {
+    pub(crate) fn is_log_space_low(&self) -> bool {
         let usage = self.log.usage();
-        let for_snapshot = if self.config.in_place { 0 } else { usage.bytes_live };
+        let for_snapshot = if self.config.is_memory_only { 0 } else { usage.bytes_live };
         let left = usage.bytes_max.saturating_sub(usage.bytes + self.log.bytes_pinned());
         left.saturating_sub(for_snapshot) * 100 < usage.bytes_max * LOW_SPACE_PERCENT
     }
@@ -298,24 +298,26 @@ impl Shard {
             self.log.free_obsolete_tombstones();
         }
         let debt = self.compactor.debt.min(DEBT_BYTES_MAX) * PACE_PERCENT / 100;
-        let (mut to_pay, mut done) = (debt.min(PACE_BYTES_MAX), 0);
+        let (mut to_pay, mut done) = (debt.min(PACED_BYTES_PER_SLICE_MAX), 0);
         self.compactor.debt = 0;
-        let moved_max = self.stats.moved_bytes + PACE_MOVED_BYTES_MAX;
+        let moved_max = self.stats.moved_bytes + MOVED_BYTES_PER_SLICE_MAX;
         let keeps_pace = |shard: &Self, to_pay| to_pay > 0 && shard.stats.moved_bytes < moved_max;
         while (done < records || keeps_pace(self, to_pay))
             && self.lazy_free.is_empty()
             && self.wants_compaction(is_idle)
             && !self.is_compaction_paused()
         {
-            let Some(passed) = self.reclaim(STEP_RECORDS, ReclaimUrgency::Background) else {
+            let Some(reclaimed) =
+                self.reclaim(RECORDS_PER_RECLAIM_CALL, ReclaimUrgency::Background)
+            else {
                 break;
             };
-            done += STEP_RECORDS;
-            to_pay = to_pay.saturating_sub(passed as u64);
+            done += RECORDS_PER_RECLAIM_CALL;
+            to_pay = to_pay.saturating_sub(reclaimed as u64);
         }
         if self.wants_compaction(is_idle) {
             self.compactor.debt =
-                (debt.saturating_sub(PACE_BYTES_MAX) + to_pay) * 100 / PACE_PERCENT;
+                (debt.saturating_sub(PACED_BYTES_PER_SLICE_MAX) + to_pay) * 100 / PACE_PERCENT;
         }
         done
     }
@@ -324,7 +326,7 @@ impl Shard {
     /// otherwise not worthwhile.
     pub(crate) fn shrink_empty_shard(&mut self) {
         let usage = self.log.usage();
-        if self.config.in_place
+        if self.config.is_memory_only
             || !self.is_empty()
             || usage.bytes_used <= EMPTY_SHARD_BYTES
             || !self.lazy_free.is_empty()
@@ -334,10 +336,10 @@ impl Shard {
         self.log.seal_tombstone_only();
         self.log.free_obsolete_tombstones();
         // Only a flush or swap record or two are live.
-        if self.compactor.is_walking()
+        if self.compactor.is_compacting()
             || self.log.pick_victim(CompactionPolicy::Greedy, EMPTY_SHARD_DEAD_PERCENT).is_some()
         {
-            self.reclaim(STEP_RECORDS, ReclaimUrgency::ForWrite);
+            self.reclaim(RECORDS_PER_RECLAIM_CALL, ReclaimUrgency::ForWrite);
         }
     }
 
@@ -349,12 +351,20 @@ impl Shard {
         compactor.is_quiet = now.0 - compactor.appended_at.0 >= QUIET_MS;
     }
 
-    fn lazy_percent(&self) -> u64 {
-        if self.config.in_place { LAZY_PERCENT } else { LAZY_PERCENT_ON_DISK }
+    fn busy_dead_percent_max(&self) -> u64 {
+        if self.config.is_memory_only {
+            DEAD_PERCENT_MAX_BUSY
+        } else {
+            DEAD_PERCENT_MAX_BUSY_ON_DISK
+        }
     }
 
-    fn quiet_percent(&self) -> u64 {
-        if self.config.in_place { QUIET_PERCENT } else { QUIET_PERCENT_ON_DISK }
+    fn quiet_dead_percent_max(&self) -> u64 {
+        if self.config.is_memory_only {
+            DEAD_PERCENT_MAX_QUIET
+        } else {
+            DEAD_PERCENT_MAX_QUIET_ON_DISK
+        }
     }
 
     /// Whether the last slice found no recent appends.
@@ -377,10 +387,10 @@ impl Shard {
             }
         }
         if urgency == ReclaimUrgency::Evicting {
-            let passed = self.reclaim_evicting(records);
-            self.compactor.threshold = None;
+            let reclaimed = self.reclaim_evicting(records);
+            self.compactor.evict_threshold = None;
             self.flush_tombstones();
-            return passed;
+            return reclaimed;
         }
         self.continue_walk(records, urgency)
     }
@@ -388,11 +398,10 @@ impl Shard {
     /// The same, but also evicts cold keys. `None` if no key can be evicted or no extent can be
     /// walked.
     fn reclaim_evicting(&mut self, records: usize) -> Option<usize> {
-        let known = self
-            .compactor
-            .last_threshold
-            .filter(|threshold| self.compactor.walk.is_some() && threshold.is_valid(self.clock));
-        let threshold = match known {
+        let cached = self.compactor.last_evict_threshold.filter(|threshold| {
+            self.compactor.walk.is_some() && threshold.is_valid(self.idle_clock)
+        });
+        let threshold = match cached {
             Some(threshold) => threshold,
             None => {
                 let (threshold, victim) = self.sample_threshold()?;
@@ -402,7 +411,7 @@ impl Shard {
                 threshold
             }
         };
-        (self.compactor.threshold, self.compactor.last_threshold) =
+        (self.compactor.evict_threshold, self.compactor.last_evict_threshold) =
             (Some(threshold), Some(threshold));
         self.continue_walk(records, ReclaimUrgency::Evicting)
     }
@@ -412,28 +421,28 @@ impl Shard {
             Some(walk) => walk,
             None => self.pick_and_start_walk(urgency)?,
         };
-        let (mut passed, mut done) = (0, 0);
+        let (mut reclaimed, mut done) = (0, 0);
         while done < records {
             let moved = self.stats.moved_bytes;
             let Some(batch) = self.compact_batch(&mut walk) else {
                 self.compactor.walk = Some(walk);
-                return if done > 0 { Some(passed) } else { None };
+                return if done > 0 { Some(reclaimed) } else { None };
             };
-            passed += batch.dead;
+            reclaimed += batch.dead;
             done += batch.records + (self.stats.moved_bytes - moved) as usize / BYTES_PER_RECORD;
             if batch.is_last {
                 self.end_walk(walk);
-                return Some(passed);
+                return Some(reclaimed);
             }
         }
         self.compactor.walk = Some(walk);
-        Some(passed)
+        Some(reclaimed)
     }
 
     /// Finishes the current walk, as far as free space allows.
-    pub(crate) fn finish_walk(&mut self) {
-        while self.compactor.is_walking()
-            && self.reclaim(STEP_RECORDS, ReclaimUrgency::ForDelete).is_some()
+    pub(crate) fn finish_compaction(&mut self) {
+        while self.compactor.is_compacting()
+            && self.reclaim(RECORDS_PER_RECLAIM_CALL, ReclaimUrgency::ForDelete).is_some()
         {}
     }
 
@@ -442,12 +451,16 @@ impl Shard {
     fn victim_during_snapshot(&mut self) -> Option<ExtentId> {
         // A search visits all extents. After a failed one, wait until there is more dead space.
         let dead = self.log.usage().bytes_dead / self.config.extent_size as u64;
-        if self.compactor.searched_at.replace(dead) == Some(dead) {
+        if self.compactor.dead_extents_at_last_search.replace(dead) == Some(dead) {
             return None;
         }
-        let percent = if self.is_log_low() { EAGER_PERCENT } else { self.lazy_percent() };
+        let percent = if self.is_log_space_low() {
+            DEAD_PERCENT_MAX_EAGER
+        } else {
+            self.busy_dead_percent_max()
+        };
         let victim = self.log.pick_victim(CompactionPolicy::CostBenefit, percent as u8)?;
-        self.compactor.searched_at = None;
+        self.compactor.dead_extents_at_last_search = None;
         Some(victim)
     }
 
@@ -459,13 +472,16 @@ impl Shard {
             }
             ReclaimUrgency::MemoryLimit => self.victim_at_memory_limit(),
             ReclaimUrgency::Background
-                if self.log.skips_pinned() && !self.compactor.is_needed() =>
+                if self.log.compaction_skips_pinned() && !self.compactor.is_needed() =>
             {
                 Some(self.victim_during_snapshot()?)
             }
             ReclaimUrgency::Background => {
-                let percent =
-                    if self.compactor.is_quiet { self.quiet_percent() } else { EAGER_PERCENT };
+                let percent = if self.compactor.is_quiet {
+                    self.quiet_dead_percent_max()
+                } else {
+                    DEAD_PERCENT_MAX_EAGER
+                };
                 let victim = self.log.pick_victim(CompactionPolicy::CostBenefit, percent as u8 / 2);
                 let is_needed = self.compactor.is_needed();
                 victim.or_else(|| {
@@ -479,22 +495,22 @@ impl Shard {
         };
         let extent = victim.or_else(|| {
             let is_due = urgency == ReclaimUrgency::ForDelete || self.has_many_tombstones();
-            self.log.floor_holder().filter(|_| is_due)
+            self.log.extent_blocking_tombstones().filter(|_| is_due)
         })?;
         Some(self.start_walk(extent))
     }
 
     pub(crate) fn start_walk(&mut self, extent: ExtentId) -> ExtentWalk {
-        self.compactor.passed = None;
+        self.compactor.last_processed = None;
         self.compactor.tombstone_floor = self.log.tombstone_floor(extent);
-        *self.compactor.walk.insert(self.log.walk(extent))
+        *self.compactor.walk.insert(self.log.start_walk(extent))
     }
 
     /// The extent that frees the most memory at the memory limit. Seals an open one if there is no
     /// other.
     fn victim_at_memory_limit(&mut self) -> Option<ExtentId> {
         let log = &mut self.log;
-        let found = log.pick_victim(CompactionPolicy::CostBenefit, DEAD_PERCENT_KEPT as u8);
+        let found = log.pick_victim(CompactionPolicy::CostBenefit, DEAD_PERCENT_TOLERATED as u8);
         found.or_else(|| log.pick_victim(CompactionPolicy::Greedy, DEAD_PERCENT_MIN)).or_else(
             || {
                 log.seal_if_mostly_dead(DEAD_PERCENT_MIN);
@@ -506,7 +522,7 @@ impl Shard {
     fn end_walk(&mut self, mut walk: ExtentWalk) {
         debug_assert!(self.log.walk_next(&mut walk).is_none());
         self.compactor.walk = None;
-        self.compactor.passed = None;
+        self.compactor.last_processed = None;
     }
 
     /// Compacts the next batch of a walk; `None` if there is no space to move its first record.
@@ -521,7 +537,7 @@ impl Shard {
             match self.move_if_alive(candidate) {
                 Ok(true) => {
                     moved = true;
-                    self.stats.moved += 1;
+                    self.stats.moved_records += 1;
                     self.stats.moved_bytes += candidate.bytes as u64;
                 }
                 Ok(false) => dead += candidate.bytes,
@@ -534,7 +550,7 @@ impl Shard {
                     });
                 }
             }
-            self.compactor.passed = Some(candidate.offset);
+            self.compactor.last_processed = Some(candidate.offset);
         }
         Some(BatchResult {
             records: batch.records,
@@ -547,12 +563,15 @@ impl Shard {
     /// entries of the others.
     fn next_batch(&self, walk: &mut ExtentWalk) -> WalkBatch {
         let mut batch = WalkBatch::default();
-        self.log.prefetch_unmarked(walk, STEP_RECORDS);
-        while batch.candidates.len() < BATCH && batch.records < STEP_RECORDS {
-            let (passed, dead_before) = self.log.skip_dead(walk, STEP_RECORDS - batch.records);
-            batch.records += passed;
+        self.log.prefetch_unmarked(walk, RECORDS_PER_RECLAIM_CALL);
+        while batch.candidates.len() < RECORDS_PER_PREFETCH_BATCH
+            && batch.records < RECORDS_PER_RECLAIM_CALL
+        {
+            let (skipped, dead_before) =
+                self.log.skip_dead(walk, RECORDS_PER_RECLAIM_CALL - batch.records);
+            batch.records += skipped;
             let before = *walk;
-            if batch.records == STEP_RECORDS {
+            if batch.records == RECORDS_PER_RECLAIM_CALL {
                 batch.dead_after = dead_before;
                 break;
             }
@@ -560,12 +579,13 @@ impl Shard {
                 (batch.dead_after, batch.is_last) = (dead_before, true);
                 break;
             };
-            let (kind, space) = (record.kind(), record.db());
+            let (kind, stored_db) = (record.kind(), record.db());
             let element_of = if kind == RecordKind::Element { record.id() } else { None };
-            let located = match kind {
+            let lookup_hint = match kind {
                 RecordKind::String | RecordKind::Packed | RecordKind::Head => {
                     let hashed = HashedKey::of_key(self.config.seed, record.key());
-                    self.database_index(space).map(|db| self.databases[db].dash.locate(hashed))
+                    self.database_index(stored_db)
+                        .map(|db| self.databases[db].key_index.locate(hashed))
                 }
                 RecordKind::Element => {
                     let elements = element_of.and_then(|id| self.collections.find(id));
@@ -574,15 +594,15 @@ impl Shard {
                 RecordKind::Patch => Some(self.patches.locate(record)),
                 _ => None,
             };
-            let bytes = record.bytes_on_medium();
+            let bytes = record.stored_bytes();
             let candidate = MoveCandidate {
                 offset,
                 version,
                 bytes,
                 kind,
-                space,
+                stored_db,
                 element_of,
-                located,
+                lookup_hint,
                 before,
                 dead_before,
             };
@@ -594,15 +614,15 @@ impl Shard {
 
     /// Prefetches a candidate's index entries.
     fn prefetch_candidate(&self, candidate: &MoveCandidate) {
-        let Some(at) = candidate.located else {
+        let Some(at) = candidate.lookup_hint else {
             return;
         };
         match candidate.element_of {
-            Some(id) => self.collections.get(id).prefetch_words(at),
-            None if candidate.kind == RecordKind::Patch => self.patches.prefetch_words(at),
+            Some(id) => self.collections.get(id).prefetch_entries(at),
+            None if candidate.kind == RecordKind::Patch => self.patches.prefetch_entries(at),
             None => {
-                let db = self.database_index(candidate.space).expect("it was located there");
-                self.databases[db].dash.prefetch_words(at);
+                let db = self.database_index(candidate.stored_db).expect("it was located there");
+                self.databases[db].key_index.prefetch_entries(at);
             }
         }
     }
@@ -612,11 +632,11 @@ impl Shard {
         let &MoveCandidate { offset, version, kind, .. } = candidate;
         match kind {
             RecordKind::String | RecordKind::Packed | RecordKind::Head => {
-                self.move_keyed(candidate)
+                self.move_key_record(candidate)
             }
             RecordKind::Element => self.move_element(candidate),
             RecordKind::Patch => {
-                let pos = candidate.located.and_then(|at| self.patches.find_offset(at, offset));
+                let pos = candidate.lookup_hint.and_then(|at| self.patches.find_offset(at, offset));
                 let Some(pos) = pos else {
                     return Ok(false);
                 };
@@ -626,32 +646,33 @@ impl Shard {
             }
             RecordKind::Chunk => {
                 let chunk = self.log.read(offset);
-                let pos = ChunkId::from_record(chunk).filter(|_| self.large.owns(chunk, offset));
+                let pos =
+                    ChunkId::from_record(chunk).filter(|_| self.large_strings.owns(chunk, offset));
                 let Some(pos) = pos else {
-                    if self.large.take_spare(offset) {
-                        self.log.kill(offset);
+                    if self.large_strings.take_spare(offset) {
+                        self.log.mark_dead(offset);
                     }
                     return Ok(false);
                 };
                 let moved = self.log.relocate(offset, version)?;
-                self.large.on_moved(pos, moved);
+                self.large_strings.on_moved(pos, moved);
                 Ok(true)
             }
             RecordKind::Flush => {
-                let Some(db) = self.database_index(candidate.space) else {
+                let Some(db) = self.database_index(candidate.stored_db) else {
                     return Ok(false);
                 };
-                if self.databases[db].flush_marker != Some(offset) {
+                if self.databases[db].flush_record != Some(offset) {
                     return Ok(false);
                 }
-                self.databases[db].flush_marker = Some(self.log.relocate(offset, version)?);
+                self.databases[db].flush_record = Some(self.log.relocate(offset, version)?);
                 Ok(true)
             }
             RecordKind::Swap => {
-                if self.swap_marker != Some(offset) {
+                if self.swap_record != Some(offset) {
                     return Ok(false);
                 }
-                self.swap_marker = Some(self.log.relocate(offset, version)?);
+                self.swap_record = Some(self.log.relocate(offset, version)?);
                 Ok(true)
             }
             RecordKind::Tombstone if version < self.compactor.tombstone_floor => {
@@ -665,31 +686,33 @@ impl Shard {
         }
     }
 
-    fn move_keyed(&mut self, candidate: &MoveCandidate) -> Result<bool, eagle_pmem::LogFull> {
-        let (Some(located), Some(db)) = (candidate.located, self.database_index(candidate.space))
+    fn move_key_record(&mut self, candidate: &MoveCandidate) -> Result<bool, eagle_pmem::LogFull> {
+        let (Some(lookup_hint), Some(db)) =
+            (candidate.lookup_hint, self.database_index(candidate.stored_db))
         else {
             return Ok(false);
         };
         let offset = candidate.offset;
-        let dash = &self.databases[db].dash;
-        let Some(pos) = dash.find_at(located, |word: IndexWord| word.offset() == offset.raw())
+        let key_index = &self.databases[db].key_index;
+        let Some(pos) =
+            key_index.find_at(lookup_hint, |entry: IndexEntry| entry.offset() == offset.raw())
         else {
             return Ok(false);
         };
-        let word = dash.word(pos);
-        if let Some(threshold) = self.compactor.threshold
-            && self.should_evict(threshold, word)
-            && self.evict(DbId(db as u16), FoundKey::new(&self.log, pos, word))
+        let entry = key_index.entry(pos);
+        if let Some(threshold) = self.compactor.evict_threshold
+            && self.should_evict(threshold, entry)
+            && self.evict(DbId(db as u16), FoundKey::new(&self.log, pos, entry))
         {
             return Ok(false);
         }
         let moved = self.log.relocate(offset, candidate.version)?;
-        self.databases[db].dash.set(pos, word.with_offset(moved.raw()));
+        self.databases[db].key_index.set(pos, entry.with_offset(moved.raw()));
         Ok(true)
     }
 
     fn move_element(&mut self, candidate: &MoveCandidate) -> Result<bool, eagle_pmem::LogFull> {
-        let (Some(at), Some(id)) = (candidate.located, candidate.element_of) else {
+        let (Some(at), Some(id)) = (candidate.lookup_hint, candidate.element_of) else {
             return Ok(false);
         };
         // The collection may have been evicted, earlier in this batch, since it was located.
@@ -706,16 +729,16 @@ impl Shard {
 
     /// The live tombstones: all except those that the walk has processed.
     pub(crate) fn tombstones(&self) -> impl Iterator<Item = PoolOffset> {
-        let passed = self.compactor.passed(&self.log);
-        let is_passed = move |extent: ExtentId, offset: PoolOffset| {
-            passed.is_some_and(|(at, last)| at == extent && offset <= last)
+        let processed = self.compactor.last_processed(&self.log);
+        let is_processed = move |extent: ExtentId, offset: PoolOffset| {
+            processed.is_some_and(|(at, last)| at == extent && offset <= last)
         };
         let records = |(extent, _)| self.log.records(extent).map(move |found| (extent, found));
         let is_tombstone = |record: &Record<'_>| record.kind() == RecordKind::Tombstone;
         let found = self.log.extents().flat_map(records);
         found
             .filter(move |(extent, (offset, record))| {
-                is_tombstone(record) && !is_passed(*extent, *offset)
+                is_tombstone(record) && !is_processed(*extent, *offset)
             })
             .map(|found| found.1.0)
     }

@@ -29,7 +29,7 @@ use crate::{
 #[derive(Default)]
 struct FoundMarkers {
     shards: ShardSet,
-    last: HashMap<u16, usize>,
+    last_piece: HashMap<u16, usize>,
 }
 
 /// The markers of all shards, grouped by transaction.
@@ -46,7 +46,7 @@ impl MarkerTable {
                 let found = transactions.entry(marker.id).or_default();
                 if let TransactionStep::Prepare(writers) = &marker.step {
                     writers.iter().for_each(|writer| found.shards.insert(writer));
-                    found.last.insert(shard, at);
+                    found.last_piece.insert(shard, at);
                 }
             }
         }
@@ -61,7 +61,7 @@ impl MarkerTable {
         let found = &self.found[&transaction];
         let is_present = |shard: u16| {
             let end = ends.get(usize::from(shard)).copied().unwrap_or_default();
-            found.last.get(&shard).is_some_and(|at| *at < end)
+            found.last_piece.get(&shard).is_some_and(|at| *at < end)
         };
         let mut writers = found.shards.iter().peekable();
         writers.peek().is_some() && writers.all(is_present)
@@ -114,13 +114,13 @@ pub fn decide_transactions(
         }
     }
     let verdict = |(markers, end): (&Vec<TransactionMark>, &usize)| {
-        let is_void = |at: &usize| {
+        let is_discarded = |at: &usize| {
             markers[*at].step != TransactionStep::Commit
                 && !transactions.is_complete(markers[*at].id, &ends)
         };
         RecoveryVerdict {
-            end: (*end < markers.len()).then_some(*end),
-            void: (0..*end).filter(is_void).collect(),
+            truncate_before_mark: (*end < markers.len()).then_some(*end),
+            discarded_marks: (0..*end).filter(is_discarded).collect(),
         }
     };
     shards.iter().zip(&ends).map(verdict).collect()
@@ -130,18 +130,18 @@ impl Shard {
     /// The transaction markers that recovery has found and that may not be stable.
     #[must_use]
     pub fn transaction_markers(&self) -> Vec<TransactionMark> {
-        self.replay.as_ref().map_or_else(Vec::new, |replay| replay.scan.marks())
+        self.replay.as_ref().map_or_else(Vec::new, |replay| replay.scan.transaction_marks())
     }
 
     /// The epoch recorded in the pool, below which transactions are stable.
     #[must_use]
     pub fn stable_epoch(&self) -> u64 {
-        self.log.durable_stable_epoch()
+        self.log.recorded_stable_epoch()
     }
 
     /// Whether the recovery has its verdict on transactions.
     #[must_use]
-    pub fn is_decided(&self) -> bool {
+    pub fn has_recovery_verdict(&self) -> bool {
         self.replay.as_ref().is_none_or(|replay| replay.scan.is_decided())
     }
 
@@ -162,27 +162,27 @@ impl Shard {
     /// Ends the piece. It is atomic with respect to a crash even without a transaction.
     pub fn end_group(&mut self, marker: Option<&TransactionMark>) {
         match marker {
-            Some(marker) => self.log.end_group_with(marker),
+            Some(marker) => self.log.end_transaction_group(marker),
             None => self.log.end_group(),
         }
     }
 
     /// Whether anything was written in the current piece.
     #[must_use]
-    pub fn has_written_group(&self) -> bool {
+    pub fn group_has_records(&self) -> bool {
         self.log.group_has_records()
     }
 
     /// Appends the `Commit` marker, after which clients may see the transaction on this shard.
-    pub fn append_commit(&mut self, transaction: TransactionId) {
-        self.log.append_commit(transaction);
+    pub fn append_transaction_commit(&mut self, transaction: TransactionId) {
+        self.log.append_transaction_commit(transaction);
     }
 
-    /// Reserves space for a transaction's markers until [`Shard::release_markers`], and for its
-    /// announced writes until [`Shard::release_part`]. Returns the bytes reserved for the writes.
-    /// `None` if there is no space; the transaction must then write nothing.
+    /// Reserves space for a transaction's markers until [`Shard::release_marker_space`], and for
+    /// its announced writes until [`Shard::release_reserved_bytes`]. Returns the bytes reserved for
+    /// the writes. `None` if there is no space; the transaction must then write nothing.
     pub fn reserve_transaction(&mut self, part: WriteSize) -> Option<usize> {
-        if self.config.in_place {
+        if self.config.is_memory_only {
             return Some(0);
         }
         let markers = self.markers_bytes();
@@ -191,45 +191,45 @@ impl Shard {
         if self.log.hold_space(markers + reserved) {
             return fits.then_some(reserved);
         }
-        self.log.release_held(reserved);
+        self.log.release_held_space(reserved);
         None
     }
 
     /// Releases this many bytes of a transaction's reservation, which are written now or never.
-    pub fn release_part(&mut self, bytes: usize) {
-        self.log.release_held(bytes);
+    pub fn release_reserved_bytes(&mut self, bytes: usize) {
+        self.log.release_held_space(bytes);
     }
 
     /// Releases the reservation for markers, once the last marker and any `Commit` are written.
-    pub fn release_markers(&mut self) {
-        if !self.config.in_place {
-            self.log.release_held(self.markers_bytes());
+    pub fn release_marker_space(&mut self) {
+        if !self.config.is_memory_only {
+            self.log.release_held_space(self.markers_bytes());
         }
     }
 
     /// The size of three markers: one after a command's writes, the last one, and the `Commit`.
     pub(crate) fn markers_bytes(&self) -> usize {
-        3 * mark_bytes_max(self.config.count.into())
+        3 * mark_bytes_max(self.config.shard_count.into())
     }
 
     /// Protects these keys, given by hash, or all keys from expiry and eviction, because a crash
     /// may roll back their last write.
     pub fn protect_keys(&mut self, covers_all: bool, keys: impl Iterator<Item = u64>) {
-        self.guard.covers_all = covers_all;
-        self.guard.keys.clear();
-        self.guard.keys.extend(keys);
+        self.protected_keys.covers_all = covers_all;
+        self.protected_keys.keys.clear();
+        self.protected_keys.keys.extend(keys);
     }
 
     /// Removes that protection.
     pub fn unprotect_keys(&mut self) {
-        if !self.guard.is_empty() {
-            self.guard = ProtectedKeys::default();
+        if !self.protected_keys.is_empty() {
+            self.protected_keys = ProtectedKeys::default();
         }
     }
 
     /// Whether a key is protected from expiry and eviction.
     pub(crate) fn is_protected(&self, key: &[u8]) -> bool {
-        !self.guard.is_empty() && self.guard.has_key(self.config.seed, key)
+        !self.protected_keys.is_empty() && self.protected_keys.has_key(self.config.seed, key)
             || self.is_foreign_key(key)
     }
 
@@ -244,7 +244,7 @@ impl Shard {
     #[must_use]
     pub fn needs_stable_transactions(&self) -> bool {
         self.log.waits_for_transactions()
-            && (self.compactor.is_low()
+            && (self.compactor.is_space_low()
                 || self.compactor.is_nearly_full()
                 || self.has_waiting_writers())
             || self.awaits_stable_transactions()
@@ -252,8 +252,8 @@ impl Shard {
 
     /// Records that transactions of lower epochs are durable on all shards, so the records that
     /// only they need may be dropped.
-    pub fn set_stable_epoch(&mut self, epoch: u64) {
-        self.log.set_stable_epoch(epoch);
+    pub fn set_all_shards_durable_epoch(&mut self, epoch: u64) {
+        self.log.set_all_shards_durable_epoch(epoch);
     }
 
     /// Whether there are transactions that are not known to be stable.
@@ -264,8 +264,8 @@ impl Shard {
 
     /// Whether no crash can roll back the writes before this position, once they are synced.
     #[must_use]
-    pub fn is_stable(&self, position: eagle_pmem::LogPosition) -> bool {
-        self.log.is_stable(position)
+    pub fn is_safe_from_rollback(&self, position: eagle_pmem::LogPosition) -> bool {
+        self.log.is_safe_from_rollback(position)
     }
 }
 

@@ -26,29 +26,29 @@ impl Shard {
         }
         self.collections.reload(&self.log);
         self.patches.reload(&self.log);
-        self.aging = AgingPass::default();
-        self.sweeper = ExpirySweeper::default();
+        self.access_aging = AgingPass::default();
+        self.expiry_sweeper = ExpirySweeper::default();
     }
 
     fn reload_database(&mut self, db: DbId) {
         let (log, seed) = (&self.log, self.config.seed);
         let database = &mut self.databases[usize::from(db.0)];
-        let before: Dash = database.dash.clear();
+        let before: Dash = database.key_index.clear();
         let mut expires = 0;
-        for (_, word) in before.iter() {
-            let record = log.read(offset_of(word));
-            assert_eq!(record.db(), database.space, "a record is of its database");
-            let rehash = |word| KeyHash::of(seed, log.read(offset_of(word)).key());
+        for (_, index_entry) in before.iter() {
+            let record = log.read(offset_of(index_entry));
+            assert_eq!(record.db(), database.stored_db, "a record is of its database");
+            let rehash = |index_entry| KeyHash::of(seed, log.read(offset_of(index_entry)).key());
             let expiry = record.expiry();
-            let entry = word.with_expiry(expiry.is_some());
-            let pos = database.dash.insert(hash_key(seed, record.key()), entry, rehash);
+            let rebuilt = index_entry.with_expiry(expiry.is_some());
+            let pos = database.key_index.insert(hash_key(seed, record.key()), rebuilt, rehash);
             if let Some(at) = expiry {
                 expires += 1;
-                database.dash.record_expiry(pos, at);
+                database.key_index.record_expiry(pos, at);
             }
         }
-        assert_eq!(expires, database.expires, "as many keys expire as before");
-        assert_eq!(database.dash.len(), before.len(), "as many keys as before");
+        assert_eq!(expires, database.expiring_keys, "as many keys expire as before");
+        assert_eq!(database.key_index.len(), before.len(), "as many keys as before");
     }
 }
 

@@ -23,10 +23,10 @@ use eagle_pmem::{
 use super::{checkpoint::CheckpointIndex, recovery};
 use crate::{
     call::UnixMs,
-    dash::{Dash, HashedKey, IndexWord, KeyHash, LookupHint},
+    dash::{Dash, HashedKey, IndexEntry, KeyHash, LookupHint},
     keyspace::{EXTENDED_TYPES_VERSION, offset_of},
     shard::{Shard, ShardConfig},
-    value::{ValueForm, large::ChunkId},
+    value::{ValueType, large::ChunkId},
 };
 use classify::classify;
 
@@ -36,7 +36,7 @@ const HINT_KEYS_BITS: u32 = 48;
 const HINT_KEYS_MAX: u64 = (1 << HINT_KEYS_BITS) - 1;
 
 /// Records that are looked up together.
-const BATCH: usize = 32;
+const BATCH_RECORDS: usize = 32;
 
 /// The progress of a recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,12 +51,12 @@ pub struct LoadProgress {
 pub(crate) struct LogReplay {
     pub(crate) scan: RecoveryScan,
     /// The last flush of each database, by its stored number: the record and its version.
-    flushed: HashMap<u16, (PoolOffset, u64)>,
+    last_flushes: HashMap<u16, (PoolOffset, u64)>,
     /// The last swap of databases: its record and version.
-    swapped: Option<(PoolOffset, u64)>,
+    last_swap: Option<(PoolOffset, u64)>,
     tombstones: Vec<TombstoneEntry>,
     /// Tombstones that each cover many expired or evicted keys, with their versions.
-    shared: Vec<(PoolOffset, u64)>,
+    shared_tombstones: Vec<(PoolOffset, u64)>,
     /// Whether the head record of a collection or a large string was found.
     has_heads: bool,
     /// Whether a key of an extended type, such as a JSON document, was found.
@@ -97,7 +97,7 @@ struct ReplayedRecord {
     hashed: Option<HashedKey>,
     hint: Option<LookupHint>,
     /// The type of its value; `None` for a tombstone.
-    form: Option<ValueForm>,
+    value_type: Option<ValueType>,
     /// Whether it is a head record, which has dependent records.
     is_head: bool,
     expiry: Option<u64>,
@@ -163,8 +163,8 @@ impl std::error::Error for ReplayError {
 
 impl Shard {
     /// Opens a shard on a pool file, with its newest checkpoint if there is one. A new pool is
-    /// empty; otherwise the shard is loading until [`Shard::loading`] is `None`. The hash seed and
-    /// pool id come from the file.
+    /// empty; otherwise the shard is loading until [`Shard::load_progress`] is `None`. The hash
+    /// seed and pool id come from the file.
     ///
     /// # Errors
     /// The log cannot be created: the capacity is invalid, or the address space cannot be reserved.
@@ -179,7 +179,7 @@ impl Shard {
             seed: superblock.hash_seed,
             pool_id: superblock.pool_id,
             extent_size: superblock.extent_bytes,
-            in_place: false,
+            is_memory_only: false,
             ..config.clone()
         };
         let (state, loaded) = checkpoint
@@ -199,7 +199,7 @@ impl Shard {
         checkpoint: Option<&MappedCheckpoint>,
         accept_damage: bool,
     ) -> Result<Self, PoolError> {
-        let config = ShardConfig { in_place: false, ..config.clone() };
+        let config = ShardConfig { is_memory_only: false, ..config.clone() };
         let (state, loaded) = checkpoint
             .and_then(|checkpoint| CheckpointIndex::read(checkpoint, config.seed, config.databases))
             .unzip();
@@ -214,15 +214,15 @@ impl Shard {
     pub fn with_simulated(
         config: &ShardConfig,
         image: &[u8],
-        medium: Box<dyn SimulatedPmem>,
+        pmem: Box<dyn SimulatedPmem>,
         checkpoint: Option<&MappedCheckpoint>,
         accept_damage: bool,
     ) -> Result<Self, PoolError> {
-        let config = ShardConfig { in_place: false, ..config.clone() };
+        let config = ShardConfig { is_memory_only: false, ..config.clone() };
         let (state, loaded) = checkpoint
             .and_then(|checkpoint| CheckpointIndex::read(checkpoint, config.seed, config.databases))
             .unzip();
-        let (log, scan) = Log::from_simulated(image, log_config(&config), state.as_ref(), medium)?;
+        let (log, scan) = Log::from_simulated(image, log_config(&config), state.as_ref(), pmem)?;
         Ok(Self::start_recovery(config, log, scan, loaded, accept_damage))
     }
 
@@ -235,21 +235,22 @@ impl Shard {
     ) -> Self {
         let mut shard = Self::with_log(config, log);
         match loaded {
-            Some(loaded) => shard.restore_checkpoint(loaded, scan.stale()),
-            None => shard.reserve_as_hinted(scan.hint()),
+            Some(loaded) => shard.restore_checkpoint(loaded, scan.stale_extents()),
+            None => shard.reserve_as_hinted(scan.index_size_hint()),
         }
         let markers = shard
             .databases
             .iter()
-            .filter_map(|database| Some((database.space, (database.flush_marker?, 0))));
-        let (flushed, tombstones, shared) = (markers.collect(), Vec::new(), Vec::new());
-        let swapped = shard.swap_marker.map(|marker| (marker, 0));
+            .filter_map(|database| Some((database.stored_db, (database.flush_record?, 0))));
+        let (last_flushes, tombstones, shared_tombstones) =
+            (markers.collect(), Vec::new(), Vec::new());
+        let last_swap = shard.swap_record.map(|marker| (marker, 0));
         shard.replay = Some(Box::new(LogReplay {
             scan,
-            flushed,
-            swapped,
+            last_flushes,
+            last_swap,
             tombstones,
-            shared,
+            shared_tombstones,
             has_heads: false,
             has_extended_types: false,
             accept_damage,
@@ -261,40 +262,40 @@ impl Shard {
     /// index.
     #[inline]
     pub(crate) fn store_size_hint(&mut self) {
-        if self.config.in_place {
+        if self.config.is_memory_only {
             return;
         }
         if let Some(largest) = self.databases.largest() {
-            let keys = (largest.dash.len() as u64).min(HINT_KEYS_MAX);
-            self.log.set_hint(keys | u64::from(largest.space) << HINT_KEYS_BITS);
+            let keys = (largest.key_index.len() as u64).min(HINT_KEYS_MAX);
+            self.log.set_index_size_hint(keys | u64::from(largest.stored_db) << HINT_KEYS_BITS);
         }
     }
 
     fn reserve_as_hinted(&mut self, size_hint: u64) {
         // Cap the hint: a record takes at least 16 bytes.
-        let keys = (size_hint & HINT_KEYS_MAX).min(self.log.medium_bytes() / 16);
-        if let Some(db) = self.databases.index_of_space((size_hint >> HINT_KEYS_BITS) as u16)
+        let keys = (size_hint & HINT_KEYS_MAX).min(self.log.backing_bytes() / 16);
+        if let Some(db) = self.databases.index_of_stored_db((size_hint >> HINT_KEYS_BITS) as u16)
             && keys > 0
         {
-            self.databases[db].dash.reserve(keys as usize);
+            self.databases[db].key_index.reserve(keys as usize);
         }
     }
 
     /// The progress of a recovery; `None` when it has finished and its writes are durable.
     #[must_use]
-    pub fn loading(&self) -> Option<LoadProgress> {
+    pub fn load_progress(&self) -> Option<LoadProgress> {
         if let Some(replay) = &self.replay {
             let (bytes_done, bytes_total) = replay.scan.progress();
             return Some(LoadProgress { bytes_done, bytes_total });
         }
-        let total = self.recovery.bytes;
+        let total = self.recovery_report.bytes;
         (!self.log.is_recovered()).then_some(LoadProgress { bytes_done: total, bytes_total: total })
     }
 
     /// The report of the last recovery.
     #[must_use]
-    pub fn recovery(&self) -> &RecoveryReport {
-        &self.recovery
+    pub fn recovery_report(&self) -> &RecoveryReport {
+        &self.recovery_report
     }
 
     /// The end of the log, as found by the recovery.
@@ -311,16 +312,16 @@ impl Shard {
     }
 
     /// Continues a recovery by about `records` records. After the last one, the caller must commit
-    /// and sync until [`Shard::loading`] is `None`.
+    /// and sync until [`Shard::load_progress`] is `None`.
     ///
     /// # Errors
     /// The pool cannot be used. It was not modified.
-    pub fn load(&mut self, now: UnixMs, records: usize) -> Result<(), ReplayError> {
+    pub fn continue_loading(&mut self, now: UnixMs, records: usize) -> Result<(), ReplayError> {
         self.set_time(now);
-        if !self.is_decided() {
+        if !self.has_recovery_verdict() {
             let markers = self.transaction_markers();
             assert!(
-                markers.is_empty() || self.config.count == 1,
+                markers.is_empty() || self.config.shard_count == 1,
                 "transactions are decided for all shards of a node together"
             );
             self.apply_verdict(&recovery::decide_transactions(self.stable_epoch(), &[markers])[0]);
@@ -331,7 +332,7 @@ impl Shard {
         let mut left = records;
         loop {
             let count = self.replay_batch(&mut replay)?;
-            if count < BATCH {
+            if count < BATCH_RECORDS {
                 return self.end_replay(*replay);
             }
             left = left.saturating_sub(count);
@@ -342,34 +343,35 @@ impl Shard {
         }
     }
 
-    /// Applies the next batch of records. Fewer than [`BATCH`] means that the scan has ended.
+    /// Applies the next batch of records. Fewer than [`BATCH_RECORDS`] means that the scan has
+    /// ended.
     fn replay_batch(&mut self, replay: &mut LogReplay) -> Result<usize, ReplayError> {
-        let mut batch = [None; BATCH];
+        let mut batch = [None; BATCH_RECORDS];
         let mut count = 0;
-        while count < BATCH {
+        while count < BATCH_RECORDS {
             let Some(found) = self.log.scan_next(&mut replay.scan) else { break };
             let replayed = classify(&found, self.config.seed, self.config.databases)?;
             if let (RecordOwner::Database(db), Some(hashed)) = (replayed.owner, replayed.hashed) {
-                self.databases[db].dash.prefetch_segment(hashed);
+                self.databases[db].key_index.prefetch_segment(hashed);
             }
             batch[count] = Some(replayed);
             count += 1;
         }
         for replayed in batch.iter_mut().flatten() {
             if let (RecordOwner::Database(db), Some(hashed)) = (replayed.owner, replayed.hashed) {
-                replayed.hint = Some(self.databases[db].dash.locate(hashed));
+                replayed.hint = Some(self.databases[db].key_index.locate(hashed));
             }
         }
         for replayed in batch.iter().flatten() {
             if let (RecordOwner::Database(db), Some(at)) = (replayed.owner, replayed.hint) {
-                self.databases[db].dash.prefetch_insert(at);
+                self.databases[db].key_index.prefetch_insert(at);
             }
         }
         for replayed in batch.iter().flatten() {
             if let (RecordOwner::Database(db), Some(at)) = (replayed.owner, replayed.hint)
-                && let Some(word) = self.databases[db].dash.candidate(at)
+                && let Some(entry) = self.databases[db].key_index.likely_match(at)
             {
-                self.log.prefetch(offset_of(word));
+                self.log.prefetch(offset_of(entry));
             }
         }
         for replayed in batch.iter().flatten() {
@@ -381,68 +383,74 @@ impl Shard {
     fn apply_record(&mut self, replayed: &ReplayedRecord, replay: &mut LogReplay) {
         match replayed.owner {
             RecordOwner::Database(db) => {
-                let stamp = self.evictor.metric().initial_stamp(self.clock);
+                let stamp = self.evictor.metric().initial_stamp(self.idle_clock);
                 let database = &mut self.databases[db];
                 replay.has_heads |= replayed.is_head;
-                replay.has_extended_types |= replayed.form.is_some_and(ValueForm::is_extended);
+                replay.has_extended_types |=
+                    replayed.value_type.is_some_and(ValueType::is_extended);
                 let target = ReplayTarget {
-                    dash: &mut database.dash,
+                    key_index: &mut database.key_index,
                     log: &mut self.log,
                     seed: self.config.seed,
                     stamp,
                 };
                 let (before, after) = target.insert(replayed, replay);
-                database.expires = database.expires + usize::from(after) - usize::from(before);
+                database.expiring_keys =
+                    database.expiring_keys + usize::from(after) - usize::from(before);
             }
             RecordOwner::Collection(id) => {
                 let (log, seed) = (&mut self.log, self.config.seed);
                 self.collections.change_or_add(id, seed, |elements| {
-                    if replayed.form.is_some() {
+                    if replayed.value_type.is_some() {
                         elements.infer_order(log.read(replayed.offset));
                     }
                     elements.replay(log, replayed.offset, |elements, log, hashed| {
-                        let (dash, seed) = elements.table();
-                        let _ = ReplayTarget { dash, log, seed, stamp: 0 }
+                        let (key_index, seed) = elements.table();
+                        let _ = ReplayTarget { key_index, log, seed, stamp: 0 }
                             .insert(&ReplayedRecord { hashed: Some(hashed), ..*replayed }, replay);
                     });
                 });
             }
             RecordOwner::LargeString(pos) => self.apply_chunk(pos, replayed, replay),
             RecordOwner::Patches(id) => self.apply_patch(id, replayed, replay),
-            RecordOwner::Flush(space) => {
-                let before = replay.flushed.get(&space).copied();
-                if apply_marker(&mut self.log, replayed, before) {
-                    replay.flushed.insert(space, (replayed.offset, replayed.version));
+            RecordOwner::Flush(stored_db) => {
+                let before = replay.last_flushes.get(&stored_db).copied();
+                if keep_newer_record(&mut self.log, replayed, before) {
+                    replay.last_flushes.insert(stored_db, (replayed.offset, replayed.version));
                 }
             }
             RecordOwner::Swap => {
-                if apply_marker(&mut self.log, replayed, replay.swapped) {
-                    replay.swapped = Some((replayed.offset, replayed.version));
+                if keep_newer_record(&mut self.log, replayed, replay.last_swap) {
+                    replay.last_swap = Some((replayed.offset, replayed.version));
                 }
             }
             RecordOwner::SharedTombstone => {
-                self.log.recovered_live(replayed.offset, replayed.version);
-                replay.shared.push((replayed.offset, replayed.version));
+                self.log.mark_recovered_live(replayed.offset, replayed.version);
+                replay.shared_tombstones.push((replayed.offset, replayed.version));
             }
         }
     }
 
     fn apply_chunk(&mut self, pos: ChunkId, replayed: &ReplayedRecord, replay: &mut LogReplay) {
-        let [chunk, patch] = self.large.replayed_records(pos);
+        let [chunk, patch] = self.large_strings.replayed_records(pos);
         let mut is_newer =
             |old: &PoolOffset| self.log.is_newer(&mut replay.scan, replayed.version, *old);
         // A patch applies to the chunk written before it, so a newer chunk makes it dead.
         let existing = [chunk, patch.filter(|_| pos.is_patch)];
         if !existing.iter().flatten().all(&mut is_newer) {
-            return self.log.recovered_dead(replayed.offset);
+            return self.log.mark_recovered_dead(replayed.offset);
         }
         let dead = if pos.is_patch { [None, patch] } else { [chunk, patch.filter(is_newer)] };
         if !pos.is_patch && dead[1].is_some() {
-            self.large.take_patch(pos.id, pos.index);
+            self.large_strings.take_patch(pos.id, pos.index);
         }
-        dead.into_iter().flatten().for_each(|old| self.log.recovered_superseded(old));
-        self.log.recovered_live(replayed.offset, replayed.version);
-        self.large.replay_record(pos, replayed.offset, self.log.read(replayed.offset).value());
+        dead.into_iter().flatten().for_each(|old| self.log.mark_recovered_superseded(old));
+        self.log.mark_recovered_live(replayed.offset, replayed.version);
+        self.large_strings.replay_record(
+            pos,
+            replayed.offset,
+            self.log.read(replayed.offset).value(),
+        );
     }
 
     fn apply_patch(&mut self, id: CollectionId, replayed: &ReplayedRecord, replay: &mut LogReplay) {
@@ -450,12 +458,12 @@ impl Shard {
         let is_newer =
             before.is_none_or(|old| self.log.is_newer(&mut replay.scan, replayed.version, old));
         if !is_newer {
-            return self.log.recovered_dead(replayed.offset);
+            return self.log.mark_recovered_dead(replayed.offset);
         }
         if let Some(old) = before {
-            self.log.recovered_superseded(old);
+            self.log.mark_recovered_superseded(old);
         }
-        self.log.recovered_live(replayed.offset, replayed.version);
+        self.log.mark_recovered_live(replayed.offset, replayed.version);
         self.patches.set(&self.log, id, replayed.offset);
     }
 
@@ -464,21 +472,23 @@ impl Shard {
             return Err(ReplayError::Damaged(Box::new(replay.scan.report().clone())));
         }
         self.apply_flushes(&mut replay);
-        self.apply_shared_tombstones(&replay.shared, &mut replay.scan);
+        self.apply_shared_tombstones(&replay.shared_tombstones, &mut replay.scan);
         self.remove_tombstones(&replay.tombstones);
-        self.collections.drop_dead_loose(&mut self.log);
+        self.collections.drop_packed_loose_records(&mut self.log);
         self.apply_swap(&replay)?;
         // Without such values there is no need to scan all keys.
-        let has_large = replay.has_heads || self.collections.len() > 0 || !self.large.is_empty();
-        let has_parts = has_large || self.patches.len() > 0;
+        let has_large =
+            replay.has_heads || self.collections.len() > 0 || !self.large_strings.is_empty();
+        let has_dependent_records = has_large || self.patches.len() > 0;
         let report = replay.scan.report();
         // Records that a checkpoint listed as dead may have left dependent records behind.
-        let is_newer =
-            report.records > 0 || !replay.scan.stale().is_empty() || !self.lazy_free.is_empty();
-        if has_parts && is_newer || !report.damage.is_empty() {
+        let is_newer = report.records > 0
+            || !replay.scan.stale_extents().is_empty()
+            || !self.lazy_free.is_empty();
+        if has_dependent_records && is_newer || !report.damage.is_empty() {
             self.drop_orphans(&mut replay)?;
         }
-        self.collections.build_orders(&self.log);
+        self.collections.build_ordered_indexes(&self.log);
         let damage = &replay.scan.report().damage;
         let quarantine = if damage.is_empty() {
             Ok(None)
@@ -486,38 +496,40 @@ impl Shard {
             self.log.write_quarantine(damage, self.now.0 / 1000)
         };
         let quarantine = quarantine.map_err(ReplayError::Quarantine)?;
-        self.log.upgrade().map_err(ReplayError::Upgrade)?;
+        self.log.upgrade_format().map_err(ReplayError::Upgrade)?;
         let (report, id_max) = self.log.end_scan(replay.scan);
         if replay.has_extended_types {
             // The crash may have happened before a superblock copy recorded the version.
-            self.log.require_version(EXTENDED_TYPES_VERSION);
+            self.log.require_format_version(EXTENDED_TYPES_VERSION);
         }
-        self.ids_used = self.ids_used.max(id_max);
-        self.recovery = RecoveryReport { quarantine, ..report };
+        self.collection_id_max = self.collection_id_max.max(id_max);
+        self.recovery_report = RecoveryReport { quarantine, ..report };
         Ok(())
     }
 
     /// Removes keys that are older than the last flush of their database.
     fn apply_flushes(&mut self, replay: &mut LogReplay) {
-        for (space, (marker, version)) in std::mem::take(&mut replay.flushed) {
-            let Some(db) = self.database_index(space) else { continue };
+        for (stored_db, (marker, version)) in std::mem::take(&mut replay.last_flushes) {
+            let Some(db) = self.database_index(stored_db) else { continue };
             let (log, seed, scan) = (&mut self.log, self.config.seed, &mut replay.scan);
             let database = &mut self.databases[db];
-            database.flush_marker = Some(marker);
+            database.flush_record = Some(marker);
             if version == 0 {
                 // The flush record comes from a checkpoint, whose index has none of the flushed
                 // keys.
                 continue;
             }
-            let is_dead = |word: &IndexWord| log.is_newer(scan, version, offset_of(*word));
-            let dead: Vec<IndexWord> =
-                database.dash.iter().map(|(_, word)| word).filter(is_dead).collect();
-            for word in dead {
-                let hashed = HashedKey::of_key(seed, log.read(offset_of(word)).key());
-                remove_if(&mut database.dash, hashed, |other| other.offset() == word.offset());
-                database.expires -= usize::from(word.has_expiry());
-                if !is_tombstone(log, word) {
-                    log.recovered_superseded(offset_of(word));
+            let is_dead = |entry: &IndexEntry| log.is_newer(scan, version, offset_of(*entry));
+            let dead: Vec<IndexEntry> =
+                database.key_index.iter().map(|(_, entry)| entry).filter(is_dead).collect();
+            for entry in dead {
+                let hashed = HashedKey::of_key(seed, log.read(offset_of(entry)).key());
+                remove_if(&mut database.key_index, hashed, |other| {
+                    other.offset() == entry.offset()
+                });
+                database.expiring_keys -= usize::from(entry.has_expiry());
+                if !is_tombstone(log, entry) {
+                    log.mark_recovered_superseded(offset_of(entry));
                 }
             }
         }
@@ -526,10 +538,10 @@ impl Shard {
     /// Removes the index entries that point at tombstones.
     fn remove_tombstones(&mut self, tombstones: &[TombstoneEntry]) {
         for TombstoneEntry { owner, hashed, offset } in tombstones {
-            let is_match = |word: IndexWord| word.offset() == offset.raw();
+            let is_match = |entry: IndexEntry| entry.offset() == offset.raw();
             match *owner {
                 RecordOwner::Database(db) => {
-                    remove_if(&mut self.databases[db].dash, *hashed, is_match);
+                    remove_if(&mut self.databases[db].key_index, *hashed, is_match);
                 }
                 RecordOwner::Collection(id) => {
                     self.collections
@@ -542,11 +554,11 @@ impl Shard {
 
     /// Gives each database the stored number that the last swap assigned to it.
     fn apply_swap(&mut self, replay: &LogReplay) -> Result<(), ReplayError> {
-        let Some((marker, _)) = replay.swapped else {
+        let Some((marker, _)) = replay.last_swap else {
             return Ok(());
         };
-        self.swap_marker = Some(marker);
-        let spaces: Vec<u16> = self
+        self.swap_record = Some(marker);
+        let stored_dbs: Vec<u16> = self
             .log
             .read(marker)
             .value()
@@ -555,12 +567,12 @@ impl Shard {
             .iter()
             .map(|bytes| u16::from_le_bytes(*bytes))
             .collect();
-        self.databases.ensure_allocated(spaces.len().min(self.config.databases.into()));
-        for (db, space) in spaces.into_iter().enumerate() {
-            match self.databases.index_of_space(space) {
+        self.databases.ensure_allocated(stored_dbs.len().min(self.config.databases.into()));
+        for (db, stored_db) in stored_dbs.into_iter().enumerate() {
+            match self.databases.index_of_stored_db(stored_db) {
                 Some(at) if at == db => {}
                 Some(at) if db < self.databases.len() => self.databases.swap_databases(db, at),
-                _ if usize::from(space) == db => {}
+                _ if usize::from(stored_db) == db => {}
                 _ => {
                     return Err(ReplayError::Database {
                         number: db as u16,
@@ -575,7 +587,7 @@ impl Shard {
 
 /// The index that a replayed record is inserted into, and its log.
 struct ReplayTarget<'a> {
-    dash: &'a mut Dash,
+    key_index: &'a mut Dash,
     log: &'a mut Log,
     seed: u64,
     stamp: u16,
@@ -586,30 +598,30 @@ impl ReplayTarget<'_> {
     /// the compactor drops them. Returns whether the entry had an expiry before, and whether it has
     /// one now.
     fn insert(self, replayed: &ReplayedRecord, replay: &mut LogReplay) -> (bool, bool) {
-        let Self { dash, log, seed, stamp } = self;
+        let Self { key_index, log, seed, stamp } = self;
         let hashed = replayed.hashed.expect("an indexed record has a hash");
         let key = log.read(replayed.offset).key();
-        let is_same = |word: IndexWord| log.read(offset_of(word)).key() == key;
+        let is_same = |entry: IndexEntry| log.read(offset_of(entry)).key() == key;
         let pos = match replayed.hint {
-            Some(at) => dash.find_at(at, is_same),
-            None => dash.find(hashed, is_same),
+            Some(at) => key_index.find_at(at, is_same),
+            None => key_index.find(hashed, is_same),
         };
-        let old = pos.map(|pos| dash.word(pos));
+        let old = pos.map(|pos| key_index.entry(pos));
         let is_newer =
             old.is_none_or(|old| log.is_newer(&mut replay.scan, replayed.version, offset_of(old)));
-        if is_newer || replayed.form.is_none() {
-            log.recovered_live(replayed.offset, replayed.version);
+        if is_newer || replayed.value_type.is_none() {
+            log.mark_recovered_live(replayed.offset, replayed.version);
         } else {
-            log.recovered_dead(replayed.offset);
+            log.mark_recovered_dead(replayed.offset);
         }
-        let had_expiry = old.is_some_and(IndexWord::has_expiry);
+        let had_expiry = old.is_some_and(IndexEntry::has_expiry);
         if !is_newer {
             return (had_expiry, had_expiry);
         }
         if let Some(old) = old.filter(|old| !is_tombstone(log, *old)) {
-            log.recovered_superseded(offset_of(old));
+            log.mark_recovered_superseded(offset_of(old));
         }
-        if replayed.form.is_none() {
+        if replayed.value_type.is_none() {
             replay.tombstones.push(TombstoneEntry {
                 owner: replayed.owner,
                 hashed,
@@ -617,52 +629,52 @@ impl ReplayTarget<'_> {
             });
         }
         // A tombstone's expiry is not that of a key.
-        let expiry = replayed.expiry.filter(|_| replayed.form.is_some());
-        let word = IndexWord::new(replayed.offset.raw(), replayed.form.map_or(0, ValueForm::tag))
-            .with_access_stamp(stamp)
-            .with_expiry(expiry.is_some());
+        let expiry = replayed.expiry.filter(|_| replayed.value_type.is_some());
+        let entry =
+            IndexEntry::new(replayed.offset.raw(), replayed.value_type.map_or(0, ValueType::tag))
+                .with_access_stamp(stamp)
+                .with_expiry(expiry.is_some());
         let pos = match pos {
             Some(pos) => {
-                dash.set(pos, word);
+                key_index.set(pos, entry);
                 pos
             }
-            None => {
-                dash.insert(hashed, word, |word| KeyHash::of(seed, log.read(offset_of(word)).key()))
-            }
+            None => key_index
+                .insert(hashed, entry, |entry| KeyHash::of(seed, log.read(offset_of(entry)).key())),
         };
         if let Some(at) = expiry {
-            dash.record_expiry(pos, at);
+            key_index.record_expiry(pos, at);
         }
-        (had_expiry, word.has_expiry())
+        (had_expiry, entry.has_expiry())
     }
 }
 
 /// Whether an entry of the index under replay is a tombstone. All tag values are used by value
 /// types, so the record must be read.
-pub(crate) fn is_tombstone(log: &Log, word: IndexWord) -> bool {
-    log.read(offset_of(word)).kind() == RecordKind::Tombstone
+pub(crate) fn is_tombstone(log: &Log, entry: IndexEntry) -> bool {
+    log.read(offset_of(entry)).kind() == RecordKind::Tombstone
 }
 
 /// Keeps the newer of two flush or swap records. Returns whether that is the one just found.
-fn apply_marker(
+fn keep_newer_record(
     log: &mut Log,
     replayed: &ReplayedRecord,
     before: Option<(PoolOffset, u64)>,
 ) -> bool {
     if before.is_some_and(|(_, version)| replayed.version <= version) {
-        log.recovered_dead(replayed.offset);
+        log.mark_recovered_dead(replayed.offset);
         return false;
     }
     if let Some((old, _)) = before {
-        log.recovered_superseded(old);
+        log.mark_recovered_superseded(old);
     }
-    log.recovered_live(replayed.offset, replayed.version);
+    log.mark_recovered_live(replayed.offset, replayed.version);
     true
 }
 
-fn remove_if(dash: &mut Dash, hashed: HashedKey, is_match: impl FnMut(IndexWord) -> bool) {
-    if let Some(pos) = dash.find(hashed, is_match) {
-        dash.remove(pos, hashed);
+fn remove_if(key_index: &mut Dash, hashed: HashedKey, is_match: impl FnMut(IndexEntry) -> bool) {
+    if let Some(pos) = key_index.find(hashed, is_match) {
+        key_index.remove(pos, hashed);
     }
 }
 
@@ -672,9 +684,9 @@ pub(crate) fn log_config(config: &ShardConfig) -> LogConfig {
         pool_id: config.pool_id,
         extent_bytes: config.extent_size,
         capacity_bytes: config.capacity_max,
-        replayed: !config.in_place,
+        is_recoverable: !config.is_memory_only,
         huge_pages: config.huge_pages,
         growth_bytes_min: config.growth_bytes_min,
-        map: config.map,
+        map_mode: config.map_mode,
     }
 }

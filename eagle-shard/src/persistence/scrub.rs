@@ -40,10 +40,10 @@ pub(crate) struct LogScrubber {
     stats: ScrubStats,
     /// The remaining read allowance, in thousandths of a byte.
     credit: u64,
-    last: UnixMs,
-    mirror: FileScrubCursor,
+    last_slice_at: UnixMs,
+    file_cursor: FileScrubCursor,
     /// Corruption already found, by byte offset and extent sequence.
-    known: HashSet<(u64, u64)>,
+    known_damage: HashSet<(u64, u64)>,
     /// Corruption that is not reported yet: offset and description.
     unreported: Vec<(u64, String)>,
 }
@@ -51,25 +51,25 @@ pub(crate) struct LogScrubber {
 impl Shard {
     /// Sets the scrub rate in bytes per second; 0 disables it.
     pub fn set_scrub_rate(&mut self, bytes_per_second: u64) {
-        self.scrub.bytes_per_second = bytes_per_second;
+        self.scrubber.bytes_per_second = bytes_per_second;
     }
 
     /// The scrubber's counters.
     #[must_use]
     pub fn scrub_stats(&self) -> ScrubStats {
-        self.scrub.stats
+        self.scrubber.stats
     }
 
     /// Takes the corruption found since the last call: pool offset and description.
     pub fn take_scrub_damage(&mut self) -> Vec<(u64, String)> {
-        std::mem::take(&mut self.scrub.unreported)
+        std::mem::take(&mut self.scrubber.unreported)
     }
 
     /// Does one short step of scrubbing. Returns whether another is due immediately.
     pub(crate) fn scrub_slice(&mut self, now: UnixMs) -> bool {
-        let scrub = &mut self.scrub;
-        let passed_ms = now.0.saturating_sub(scrub.last.0).min(1000);
-        scrub.last = now;
+        let scrub = &mut self.scrubber;
+        let passed_ms = now.0.saturating_sub(scrub.last_slice_at.0).min(1000);
+        scrub.last_slice_at = now;
         let earned = scrub.bytes_per_second.saturating_mul(passed_ms);
         scrub.credit =
             scrub.credit.saturating_add(earned).min(scrub.bytes_per_second.saturating_mul(1000));
@@ -84,7 +84,7 @@ impl Shard {
         scrub.stats.bytes += done.bytes;
         scrub.stats.passes += u64::from(done.is_pass_done);
         if let Some((offset, sequence, error)) = done.damage {
-            scrub.record_damage(offset.byte(), sequence, || error.to_string());
+            scrub.record_damage(offset.byte_offset(), sequence, || error.to_string());
         }
         scrub.credit / 1000 >= SLICE_BYTES_MAX
     }
@@ -93,9 +93,9 @@ impl Shard {
     /// caller reads it past all caches and passes it to [`Shard::compare_file`]. `None` at the end
     /// of a pass, or if there is nothing to compare.
     pub fn next_scrub_range(&mut self, bytes_max: u64) -> Option<Range<u64>> {
-        let before = self.scrub.mirror;
-        let range = self.log.next_file_scrub_range(&mut self.scrub.mirror, bytes_max);
-        self.scrub.stats.file_passes +=
+        let before = self.scrubber.file_cursor;
+        let range = self.log.next_file_scrub_range(&mut self.scrubber.file_cursor, bytes_max);
+        self.scrubber.stats.file_passes +=
             u64::from(range.is_none() && before != FileScrubCursor::default());
         range
     }
@@ -103,18 +103,18 @@ impl Shard {
     /// Compares the file's bytes from `start`, as requested by [`Shard::next_scrub_range`], with
     /// memory, or records why they cannot be read.
     pub fn compare_file(&mut self, start: u64, bytes: Result<&[u8], String>) {
-        let (scrub, log) = (&mut self.scrub, &self.log);
-        let sequence = scrub.mirror.sequence();
+        let (scrub, log) = (&mut self.scrubber, &self.log);
+        let sequence = scrub.file_cursor.sequence();
         match bytes {
             Ok(bytes) => {
                 scrub.stats.file_bytes += bytes.len() as u64;
-                if let Some(byte) = log.find_mismatch(&scrub.mirror, start, bytes) {
+                if let Some(byte) = log.find_mismatch(&scrub.file_cursor, start, bytes) {
                     scrub.record_damage(byte, sequence, || {
                         "the file has not what was written there".to_owned()
                     });
                 }
             }
-            Err(reason) if log.is_still_mirrored(&scrub.mirror) => {
+            Err(reason) if log.is_still_mirrored(&scrub.file_cursor) => {
                 scrub.record_damage(start, sequence, || {
                     format!("the file cannot be read there: {reason}")
                 });
@@ -127,7 +127,7 @@ impl Shard {
 impl LogScrubber {
     /// Counts corruption and queues its report, unless it is already known.
     fn record_damage(&mut self, byte: u64, sequence: u64, describe: impl FnOnce() -> String) {
-        if self.known.insert((byte, sequence)) {
+        if self.known_damage.insert((byte, sequence)) {
             self.stats.damaged += 1;
             self.unreported.push((byte, describe()));
         }

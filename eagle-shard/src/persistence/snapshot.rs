@@ -33,7 +33,7 @@ use crate::{
     search::IndexCatalog,
     shard::{Shard, ShardConfig},
     slot::SlotBits,
-    value::{BLOOM, DOCUMENT, HASH, LIST, STREAM, collection_of},
+    value::{BLOOM, DOCUMENT, HASH, LIST, STREAM, large_collection_id},
 };
 
 /// Prefetch distance, in records.
@@ -49,11 +49,11 @@ pub struct SnapshotCut {
     config: ShardConfig,
     log: Log,
     /// The log position.
-    pub cut: ShardCut,
+    pub log_position: ShardCut,
     /// The time of the cut, on the clock of the shard's commands.
     pub taken_at: UnixMs,
     /// Databases with their number of keys, and how many of these expire.
-    pub sizes: Vec<(DbId, u64, u64)>,
+    pub db_sizes: Vec<(DbId, u64, u64)>,
     /// Memory usage of the data at the cut.
     pub memory_bytes: u64,
     /// The search index definitions. Later changes reach replicas through the replication stream.
@@ -63,8 +63,8 @@ pub struct SnapshotCut {
 impl std::fmt::Debug for SnapshotCut {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("SnapshotCut")
-            .field("cut", &self.cut)
-            .field("sizes", &self.sizes)
+            .field("cut", &self.log_position)
+            .field("sizes", &self.db_sizes)
             .finish_non_exhaustive()
     }
 }
@@ -82,27 +82,39 @@ impl Shard {
             // is restarted later.
             self.abort_checkpoint();
         }
-        let sizes = (0..)
+        let db_sizes = (0..)
             .map(DbId)
             .zip(self.databases.iter())
-            .filter(|(_, database)| !database.dash.is_empty());
-        let sizes = sizes
-            .map(|(db, database)| (db, database.dash.len() as u64, database.expires as u64))
+            .filter(|(_, database)| !database.key_index.is_empty());
+        let db_sizes = db_sizes
+            .map(|(db, database)| {
+                (db, database.key_index.len() as u64, database.expiring_keys as u64)
+            })
             .collect();
-        let memory_bytes = self.memory();
-        let cut = ShardCut { pool_id: self.config.pool_id, position: self.log.position().raw() };
-        let log = self.log.view();
+        let memory_bytes = self.memory_bytes();
+        let log_position =
+            ShardCut { pool_id: self.config.pool_id, position: self.log.position().raw() };
+        let log = self.log.read_only_view();
         let config = self.config.clone();
         let taken_at = self.now;
         // A flush in this turn has not reached the definitions yet.
         self.index_dirty_keys();
         let catalog = Arc::clone(self.catalog());
-        let cut = SnapshotCut { number, config, log, cut, taken_at, sizes, memory_bytes, catalog };
-        self.snapshot_cut = Some(Box::new(cut));
+        let log_position = SnapshotCut {
+            number,
+            config,
+            log,
+            log_position,
+            taken_at,
+            db_sizes,
+            memory_bytes,
+            catalog,
+        };
+        self.snapshot_cut = Some(Box::new(log_position));
         self.snapshot_number = number;
         let blocks = CheckpointBlocks::with_header(self.config.pool_id);
-        self.snapshot = Some(Box::new(self.start_images(blocks)));
-        self.changes.record_cut();
+        self.snapshot_job = Some(Box::new(self.start_images(blocks)));
+        self.changes.record_snapshot_point();
     }
 
     /// Takes the cut of the last snapshot.
@@ -113,20 +125,20 @@ impl Shard {
     /// The number of the snapshot whose index is still being written.
     #[must_use]
     pub fn snapshot_in_progress(&self) -> Option<u64> {
-        self.snapshot.is_some().then_some(self.snapshot_number)
+        self.snapshot_job.is_some().then_some(self.snapshot_number)
     }
 
     /// Takes the next bytes of the index, if there are at least `min_bytes` or it is complete. Also
     /// returns whether they are the last.
     pub fn take_snapshot_bytes(&mut self, min_bytes: usize) -> Option<(Vec<u8>, bool)> {
-        let snapshot = self.snapshot.as_mut()?;
+        let snapshot = self.snapshot_job.as_mut()?;
         let is_complete = snapshot.is_complete;
         if !is_complete && snapshot.blocks.len() < min_bytes {
             return None;
         }
         let bytes = snapshot.blocks.take();
         if is_complete {
-            self.snapshot = None;
+            self.snapshot_job = None;
         }
         Some((bytes, is_complete))
     }
@@ -134,7 +146,7 @@ impl Shard {
     /// Aborts the snapshot in progress.
     pub fn abort_snapshot(&mut self) {
         self.snapshot_cut = None;
-        if self.snapshot.take().is_some_and(|snapshot| !snapshot.is_complete) {
+        if self.snapshot_job.take().is_some_and(|snapshot| !snapshot.is_complete) {
             self.abort_images();
         }
     }
@@ -153,7 +165,7 @@ impl SnapshotCut {
     /// # Panics
     /// Never: the log is a view.
     #[must_use]
-    pub fn recall(&self) -> RecallSignal {
+    pub fn abort_signal(&self) -> RecallSignal {
         self.log.view_guard().expect("a view has a guard").recall_signal()
     }
 }
@@ -189,10 +201,10 @@ impl FrozenShard {
     #[must_use]
     pub fn has_field_expiries(&self) -> bool {
         let shard = &self.0;
-        shard.databases.iter().flat_map(|database| database.dash.iter()).any(|(pos, word)| {
-            let found = FoundKey::new(&shard.log, pos, word);
-            Shard::is_timed(found)
-                && !(word.has_expiry() && shard.has_expired(found, shard.now))
+        shard.databases.iter().flat_map(|database| database.key_index.iter()).any(|(pos, entry)| {
+            let found = FoundKey::new(&shard.log, pos, entry);
+            Shard::is_expiring_hash(found)
+                && !(entry.has_expiry() && shard.has_expired(found, shard.now))
                 && shard.entries(&HASH, found).is_ok_and(|hash| hash.has_expiries())
         })
     }
@@ -201,10 +213,10 @@ impl FrozenShard {
     #[must_use]
     pub fn module_types(&self) -> Vec<rdb::ModuleType> {
         let mut types = Vec::new();
-        for (pos, word) in self.0.databases.iter().flat_map(|database| database.dash.iter()) {
-            let module_type = match FoundKey::new(&self.0.log, pos, word).form() {
-                form if form == DOCUMENT.form => rdb::ModuleType::Json,
-                form if form == BLOOM.form => rdb::ModuleType::Bloom,
+        for (pos, entry) in self.0.databases.iter().flat_map(|database| database.key_index.iter()) {
+            let module_type = match FoundKey::new(&self.0.log, pos, entry).value_type() {
+                value_type if value_type == DOCUMENT.value_type => rdb::ModuleType::Json,
+                value_type if value_type == BLOOM.value_type => rdb::ModuleType::Bloom,
                 _ => continue,
             };
             if !types.contains(&module_type) {
@@ -231,10 +243,10 @@ impl FrozenShard {
         for db in (0..self.0.databases.len() as u16).map(DbId) {
             // Take the index out, since the ordered indexes of collections are built and dropped
             // meanwhile.
-            let dash =
-                std::mem::replace(&mut self.0.databases[usize::from(db.0)].dash, Dash::new());
-            let written = self.write_database(db, &dash, file, &mut on_key);
-            self.0.databases[usize::from(db.0)].dash = dash;
+            let key_index =
+                std::mem::replace(&mut self.0.databases[usize::from(db.0)].key_index, Dash::new());
+            let written = self.write_database(db, &key_index, file, &mut on_key);
+            self.0.databases[usize::from(db.0)].key_index = key_index;
             written?;
         }
         Ok(())
@@ -243,15 +255,15 @@ impl FrozenShard {
     fn write_database<W: Write>(
         &mut self,
         db: DbId,
-        dash: &Dash,
+        key_index: &Dash,
         file: &mut RdbWriter<W>,
         on_key: &mut impl FnMut(),
     ) -> io::Result<()> {
-        let mut entries = dash.iter();
+        let mut entries = key_index.iter();
         let mut sorted: Vec<FoundKey> = Vec::new();
         loop {
             sorted.clear();
-            let found = |(pos, word)| FoundKey::new(&self.0.log, pos, word);
+            let found = |(pos, entry)| FoundKey::new(&self.0.log, pos, entry);
             sorted.extend(entries.by_ref().take(SORT_BATCH_KEYS).map(found));
             if sorted.is_empty() {
                 return Ok(());
@@ -261,7 +273,8 @@ impl FrozenShard {
                 if let Some(ahead) = sorted.get(nth + PREFETCH_DISTANCE) {
                     self.0.log.prefetch(ahead.offset());
                 }
-                let has_expired = found.word.has_expiry() && self.0.has_expired(*found, self.0.now);
+                let has_expired =
+                    found.entry.has_expiry() && self.0.has_expired(*found, self.0.now);
                 if !has_expired && !self.0.is_foreign_key(self.0.log.read(found.offset()).key()) {
                     self.write_key(db, *found, file)?;
                 }
@@ -277,12 +290,14 @@ impl FrozenShard {
         file: &mut RdbWriter<W>,
     ) -> io::Result<()> {
         let shard = &mut self.0;
-        let is_ordered = [LIST.form, STREAM.form, DOCUMENT.form].contains(&found.form());
-        let id = if is_ordered { collection_of(shard.log.read(found.offset())) } else { None };
+        let is_ordered =
+            [LIST.value_type, STREAM.value_type, DOCUMENT.value_type].contains(&found.value_type());
+        let id =
+            if is_ordered { large_collection_id(shard.log.read(found.offset())) } else { None };
         if let Some(id) = id {
-            shard.collections.build_order(&shard.log, id);
+            shard.collections.build_ordered_index(&shard.log, id);
         }
-        if found.form() == STREAM.form
+        if found.value_type() == STREAM.value_type
             && let Some(producers) =
                 shard.stream(Some(found)).ok().and_then(|stream| rdb::dump_producers(&stream))
         {
@@ -291,7 +306,7 @@ impl FrozenShard {
         file.begin_key(db, shard.expiry(found));
         rdb::write_value(shard, found, file.format(), file);
         if let Some(id) = id {
-            shard.collections.drop_order(id);
+            shard.collections.drop_ordered_index(id);
         }
         file.end_key()
     }

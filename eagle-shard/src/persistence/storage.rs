@@ -5,14 +5,14 @@
 
 use std::ops::Range;
 
-use eagle_pmem::{LogPosition, PersistenceDomain, PoolError, PoolFile, Stage, SyncMark};
+use eagle_pmem::{LogPosition, PersistenceDomain, PoolError, PoolFile, Stage, SyncTicket};
 
 use crate::shard::Shard;
 
 impl Shard {
     /// The persistence domain of the log.
     #[must_use]
-    pub fn domain(&self) -> &PersistenceDomain {
+    pub fn persistence_domain(&self) -> &PersistenceDomain {
         self.log.domain()
     }
 
@@ -53,17 +53,17 @@ impl Shard {
 
     /// Whether the stage is so full that its contents must be written.
     #[must_use]
-    pub fn is_stage_filled(&self) -> bool {
-        self.log.is_stage_filled()
+    pub fn should_drain_stage(&self) -> bool {
+        self.log.should_drain_stage()
     }
 
     /// Whether some committed data is not being written yet.
     #[must_use]
-    pub fn has_unwritten(&self) -> bool {
-        self.log.has_unwritten()
+    pub fn has_unwritten_commits(&self) -> bool {
+        self.log.has_unwritten_commits()
     }
 
-    /// Starts writing everything that [`Shard::commit_to_write`] has committed. Returns its end
+    /// Starts writing everything that [`Shard::commit_deferred`] has committed. Returns its end
     /// position and the pool ranges.
     pub fn begin_write(&mut self) -> (LogPosition, Vec<Range<u64>>) {
         self.log.begin_write()
@@ -75,30 +75,33 @@ impl Shard {
     }
 
     /// Starts a sync. It covers every commit reported by [`Shard::on_written`].
-    pub fn begin_sync(&mut self) -> SyncMark {
+    pub fn begin_sync(&mut self) -> SyncTicket {
         self.log.begin_sync()
     }
 
-    /// Completes a sync. Another commit may then be due; see [`Shard::position`].
-    pub fn end_sync(&mut self, marker: SyncMark) {
-        self.log.end_sync(marker);
-        if self.replay.is_none() && self.log.is_recovered() && !self.lost_heads.is_empty() {
-            self.delete_lost_heads();
+    /// Completes a sync. Another commit may then be due; see [`Shard::log_position`].
+    pub fn end_sync(&mut self, ticket: SyncTicket) {
+        self.log.end_sync(ticket);
+        if self.replay.is_none()
+            && self.log.is_recovered()
+            && !self.incomplete_key_records.is_empty()
+        {
+            self.delete_incomplete_keys();
         }
     }
 
     /// Whether the log cannot advance past a written commit until a sync that starts now has
     /// finished.
     #[must_use]
-    pub fn needs_sync(&self) -> bool {
-        self.log.needs_sync()
+    pub fn is_blocked_on_sync(&self) -> bool {
+        self.log.is_blocked_on_sync()
     }
 
     /// Whether a sync is useful although no reply waits for it: to reuse freed extents, or to
     /// reclaim the memory of dead records.
     #[must_use]
-    pub fn wants_sync(&self) -> bool {
-        self.log.wants_sync() || self.needs_sync_for_space()
+    pub fn wants_background_sync(&self) -> bool {
+        self.log.wants_background_sync() || self.needs_sync_for_space()
     }
 
     /// File ranges to allocate and fill with zeros in the background. Returns `None` from then
@@ -115,8 +118,8 @@ impl Shard {
 
     /// Reports whether the holes were punched. If the file system cannot do that, it is not tried
     /// again.
-    pub fn on_punched(&mut self, is_done: bool) {
-        self.log.finish_punch(is_done);
+    pub fn on_punched(&mut self, succeeded: bool) {
+        self.log.finish_punch(succeeded);
     }
 
     /// Reports that the growth is done: the zeros are written and, if commits are durable
@@ -134,22 +137,22 @@ impl Shard {
     /// Reports that the growth failed. Until one succeeds, writes that need more space are
     /// rejected. Returns whether the next attempt is smaller, and may succeed immediately.
     pub fn on_growth_failed(&mut self) -> bool {
-        self.log.growth_failed()
+        self.log.on_growth_failed()
     }
 
     /// Whether the pool has less free space than its reserve for deletes.
     #[must_use]
-    pub fn lacks_reserve(&self) -> bool {
-        self.log.lacks_reserve()
+    pub fn lacks_delete_reserve(&self) -> bool {
+        self.log.lacks_delete_reserve()
     }
 
     /// Whether that is about to change, on a disk that is nearly full.
     #[must_use]
-    pub fn awaits_reserve(&self) -> bool {
-        self.log.awaits_reserve()
+    pub fn awaits_delete_reserve(&self) -> bool {
+        self.log.awaits_delete_reserve()
     }
 
-    /// Bytes that count as used ([`Shard::memory`]) but are freed by the next sync or two.
+    /// Bytes that count as used ([`Shard::memory_bytes`]) but are freed by the next sync or two.
     #[must_use]
     pub fn memory_awaiting_sync(&self) -> u64 {
         self.log.bytes_reclaim_pending()
@@ -158,6 +161,6 @@ impl Shard {
     /// The current size of the pool file in bytes.
     #[must_use]
     pub fn pool_file_bytes(&self) -> u64 {
-        self.log.medium_bytes()
+        self.log.backing_bytes()
     }
 }

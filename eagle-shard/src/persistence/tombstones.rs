@@ -26,7 +26,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::replay::is_tombstone;
 use crate::{
     call::DbId,
-    dash::{HashedKey, IndexWord, KeyHash},
+    dash::{HashedKey, IndexEntry, KeyHash},
     keyspace::{FoundKey, change::KeyEvent, offset_of},
     shard::Shard,
     slot::{SLOT_COUNT, SlotId},
@@ -51,7 +51,7 @@ const _: () = assert!(SLOT_COUNT << CHECK_BITS == 1 << u32::BITS);
 /// Removed keys whose shared tombstone has not been written yet.
 #[derive(Default)]
 pub(crate) struct PendingTombstone {
-    space: u16,
+    stored_db: u16,
     value: Vec<u8>,
 }
 
@@ -67,41 +67,42 @@ impl Shard {
         found: FoundKey,
         reason: KeyEvent,
     ) -> bool {
-        if self.config.in_place {
+        if self.config.is_memory_only {
             self.notify_found(db, found, reason);
-            self.unlink(db, hashed, found);
-            self.drop_dependents(found.form(), found.offset());
+            self.remove_from_index(db, hashed, found);
+            self.drop_dependent_records(found.value_type(), found.offset());
             self.log.delete(found.offset());
             return true;
         }
-        let space = self.databases.space(usize::from(db.0));
-        if space != self.pending_tombstone.space
+        let stored_db = self.databases.stored_db(usize::from(db.0));
+        if stored_db != self.pending_tombstone.stored_db
             || self.pending_tombstone.value.len() == SHARED_KEYS_MAX * SIGNATURE_BYTES
         {
             self.flush_tombstones();
-            self.pending_tombstone.space = space;
+            self.pending_tombstone.stored_db = stored_db;
         }
         // A pending shared tombstone must always fit the open extent, because compaction may take
         // the last free one meanwhile.
-        let is_last =
-            !self.log.fits_open(shared_bytes(self.pending_tombstone.value.len() + SIGNATURE_BYTES));
-        if is_last {
+        let fills_extent = !self.log.fits_open_extent(shared_tombstone_bytes(
+            self.pending_tombstone.value.len() + SIGNATURE_BYTES,
+        ));
+        if fills_extent {
             self.flush_tombstones();
-            if self.log.reserve_privileged(shared_bytes(SIGNATURE_BYTES)).is_err() {
+            if self.log.reserve_with_headroom(shared_tombstone_bytes(SIGNATURE_BYTES)).is_err() {
                 return false;
             }
         }
         let signature = KeySignature::new(self.config.seed, hashed, self.record(found).key());
         self.pending_tombstone.value.extend_from_slice(&signature.to_bytes());
-        if is_last {
+        if fills_extent {
             // Write it before the key's record dies: its extent may be freed then, but is not
             // reused before this is durable.
             self.flush_tombstones();
         }
         self.notify_found(db, found, reason);
-        self.unlink(db, hashed, found);
-        self.drop_dependents(found.form(), found.offset());
-        self.log.kill(found.offset());
+        self.remove_from_index(db, hashed, found);
+        self.drop_dependent_records(found.value_type(), found.offset());
+        self.log.mark_dead(found.offset());
         true
     }
 
@@ -114,7 +115,7 @@ impl Shard {
         let pieces: &[&[u8]] = &[&value];
         self.log.append_custom_tombstone(&RecordParts {
             tag: SHARED_TAG,
-            db: self.pending_tombstone.space,
+            db: self.pending_tombstone.stored_db,
             ..RecordParts::new(RecordKind::Tombstone, &[], pieces)
         });
         value.clear();
@@ -135,21 +136,21 @@ impl Shard {
             let keys: Vec<KeySignature> =
                 shared.value().as_chunks().0.iter().map(KeySignature::parse).collect();
             for signature in keys {
-                let (log, dash) = (&self.log, &self.databases[db].dash);
-                let is_match = |word: IndexWord| {
-                    !is_tombstone(log, word)
+                let (log, key_index) = (&self.log, &self.databases[db].key_index);
+                let is_match = |entry: IndexEntry| {
+                    !is_tombstone(log, entry)
                         && KeySignature::new(
                             seed,
                             signature.hashed,
-                            log.read(offset_of(word)).key(),
+                            log.read(offset_of(entry)).key(),
                         ) == signature
                 };
-                let Some(pos) = dash.find(signature.hashed, is_match) else { continue };
-                let word = dash.word(pos);
-                if self.log.is_older(scan, offset_of(word), *version) {
-                    self.databases[db].dash.remove(pos, signature.hashed);
-                    self.databases[db].expires -= usize::from(word.has_expiry());
-                    self.log.recovered_superseded(offset_of(word));
+                let Some(pos) = key_index.find(signature.hashed, is_match) else { continue };
+                let entry = key_index.entry(pos);
+                if self.log.is_older(scan, offset_of(entry), *version) {
+                    self.databases[db].key_index.remove(pos, signature.hashed);
+                    self.databases[db].expiring_keys -= usize::from(entry.has_expiry());
+                    self.log.mark_recovered_superseded(offset_of(entry));
                 }
             }
         }
@@ -195,7 +196,7 @@ pub(crate) fn is_valid_shared_tombstone(value: &[u8]) -> bool {
 }
 
 /// Maximum record size of a shared tombstone with a value of this length.
-const fn shared_bytes(value_len: usize) -> usize {
+const fn shared_tombstone_bytes(value_len: usize) -> usize {
     record_bytes_max(0, value_len)
 }
 

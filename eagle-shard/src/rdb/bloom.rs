@@ -25,19 +25,23 @@ const WRITE_CHUNK_BYTES: usize = 1 << 20;
 pub(super) fn write(filters: &BloomFilter<'_>, out: &mut impl RdbSink) {
     let chain = &filters.chain;
     module::begin(BLOOM.name, VERSION, out);
-    for field in [chain.size, chain.links.len() as u64, chain.options().into(), chain.growth.into()]
-    {
+    for field in [
+        chain.item_count,
+        chain.sub_filters.len() as u64,
+        chain.options().into(),
+        chain.expansion.into(),
+    ] {
         put_unsigned(field, out);
     }
-    for (nth, link) in chain.links.iter().enumerate() {
-        put_unsigned(link.capacity, out);
-        put_double(link.error, out);
-        put_unsigned(link.hashes.into(), out);
-        put_double(link.bits_per_item, out);
-        put_unsigned(link.bits, out);
-        put_unsigned(link.power.into(), out);
+    for (nth, sub_filter) in chain.sub_filters.iter().enumerate() {
+        put_unsigned(sub_filter.capacity, out);
+        put_double(sub_filter.error_rate, out);
+        put_unsigned(sub_filter.hash_count.into(), out);
+        put_double(sub_filter.bits_per_item, out);
+        put_unsigned(sub_filter.bits, out);
+        put_unsigned(sub_filter.bits_log2.into(), out);
         module::begin_string(out);
-        let end = link.bytes as usize;
+        let end = sub_filter.bytes as usize;
         let pieces = |emit: &mut dyn FnMut(&[u8])| {
             for start in (0..end).step_by(WRITE_CHUNK_BYTES) {
                 emit(&filters.read(nth, start, WRITE_CHUNK_BYTES.min(end - start)));
@@ -46,7 +50,7 @@ pub(super) fn write(filters: &BloomFilter<'_>, out: &mut impl RdbSink) {
         // Compress for `DUMP` too: a nearly empty filter takes almost no memory in the shard.
         let compresses = out.compresses().unwrap_or(true);
         put_long_string(out, end, &pieces, compresses);
-        put_unsigned(link.size, out);
+        put_unsigned(sub_filter.item_count, out);
     }
     module::end(out);
 }
@@ -59,9 +63,9 @@ pub(super) fn read(reader: &mut RdbReader<'_>, version: u64) -> Option<Vec<(Vec<
     let (size, count) = (read_unsigned(reader)?, read_unsigned(reader)?);
     let options = if version < OPTIONS_VERSION { 0 } else { read_unsigned(reader)? };
     let growth = if version < EXPANSION_VERSION { 2 } else { read_unsigned(reader)? };
-    let (mut links, mut bits) = (Vec::new(), Vec::new());
+    let (mut sub_filters, mut bits) = (Vec::new(), Vec::new());
     for _ in 0..count {
-        let (capacity, error) = (read_unsigned(reader)?, read_double(reader)?);
+        let (capacity, error_rate) = (read_unsigned(reader)?, read_double(reader)?);
         let (hashes, bits_per_item) = (read_unsigned(reader)?, read_double(reader)?);
         let (count, power) = match version {
             0 => ((capacity as f64 * bits_per_item) as u64, 0),
@@ -70,19 +74,19 @@ pub(super) fn read(reader: &mut RdbReader<'_>, version: u64) -> Option<Vec<(Vec<
         module::expect_string(reader)?;
         // The bits are decompressed only after the chain is validated, and never as a whole.
         bits.push(*reader);
-        links.push(SubFilter {
+        sub_filters.push(SubFilter {
             bytes: reader.skip_string()? as u64,
             bits: count,
-            size: read_unsigned(reader)?,
-            error,
+            item_count: read_unsigned(reader)?,
+            error_rate,
             bits_per_item,
-            hashes: u32::try_from(hashes).ok()?,
+            hash_count: u32::try_from(hashes).ok()?,
             capacity,
-            power: u8::try_from(power).ok()?,
+            bits_log2: u8::try_from(power).ok()?,
         });
     }
     let (options, growth) = (u32::try_from(options).ok()?, u32::try_from(growth).ok()?);
-    let mut filters = BloomFilter::new(BloomChain::from_parts(size, options, growth, links)?);
+    let mut filters = BloomFilter::new(BloomChain::from_parts(size, options, growth, sub_filters)?);
     for (nth, mut bits) in bits.into_iter().enumerate() {
         let mut start = 0;
         bits.string_pieces(|piece| {

@@ -24,13 +24,13 @@ const STRING_REFERENCE: u64 = 7;
 /// Decodes a document.
 pub(super) fn read(bytes: &[u8]) -> Option<JsonDocument> {
     let mut decoder = CborDecoder { reader: RdbReader(bytes), strings: Vec::new() };
-    let mut tree = JsonDocument::default();
-    decoder.read_value(&mut tree)?;
+    let mut document = JsonDocument::default();
+    decoder.read_value(&mut document)?;
     if !decoder.reader.0.is_empty() {
         return None;
     }
     // A corrupt document may have duplicate keys.
-    text::read(&write::write(tree.root(), &write::JsonLayout::default())).ok()
+    text::parse(&write::write(document.root(), &write::JsonLayout::default())).ok()
 }
 
 struct CborDecoder<'a> {
@@ -54,35 +54,35 @@ impl CborDecoder<'_> {
         Some((first >> 5, first & 31, number))
     }
 
-    fn read_value(&mut self, tree: &mut JsonDocument) -> Option<()> {
-        let (kind, form, number) = self.read_head()?;
+    fn read_value(&mut self, document: &mut JsonDocument) -> Option<()> {
+        let (kind, info, number) = self.read_head()?;
         let token = match kind {
             NUMBER => i64::try_from(number).map_or(JsonToken::Unsigned(number), JsonToken::Integer),
             NEGATIVE => JsonToken::Integer(-1 - i64::try_from(number).ok()?),
-            TEXT => return self.read_text(number, tree),
+            TEXT => return self.read_text(number, document),
             ARRAY => {
-                tree.push(JsonToken::Array).ok()?;
-                (0..number).try_for_each(|_| self.read_value(tree))?;
+                document.push(JsonToken::Array).ok()?;
+                (0..number).try_for_each(|_| self.read_value(document))?;
                 JsonToken::End
             }
             MAP => {
-                tree.push(JsonToken::Object).ok()?;
+                document.push(JsonToken::Object).ok()?;
                 for _ in 0..number {
                     let (kind, _, number) = self.read_head()?;
                     let key = self.read_string(kind, number)?;
-                    tree.push(JsonToken::Key(&key)).ok()?;
-                    self.read_value(tree)?;
+                    document.push(JsonToken::Key(&key)).ok()?;
+                    self.read_value(document)?;
                 }
                 JsonToken::End
             }
             TAG if number == STRING_DEFINITION || number == STRING_REFERENCE => {
                 let content = self.read_string(kind, number)?;
-                return tree.push(JsonToken::String(&content)).ok();
+                return document.push(JsonToken::String(&content)).ok();
             }
-            TAG => return self.read_typed_array(number, tree),
+            TAG => return self.read_typed_array(number, document),
             BYTES => return None,
-            _ => match form {
-                20 | 21 => JsonToken::Bool(form == 21),
+            _ => match info {
+                20 | 21 => JsonToken::Bool(info == 21),
                 22 | 23 => JsonToken::Null,
                 25 => float_token(f64::from(decode_f16(number as u16))),
                 26 => float_token(f64::from(f32::from_bits(number as u32))),
@@ -90,12 +90,12 @@ impl CborDecoder<'_> {
                 _ => return None,
             },
         };
-        tree.push(token).ok()
+        document.push(token).ok()
     }
 
-    fn read_text(&mut self, len: u64, tree: &mut JsonDocument) -> Option<()> {
+    fn read_text(&mut self, len: u64, document: &mut JsonDocument) -> Option<()> {
         let content = self.reader.take(usize::try_from(len).ok()?)?;
-        tree.push(JsonToken::String(content)).ok()
+        document.push(JsonToken::String(content)).ok()
     }
 
     /// Reads a string after its head: a literal, a definition or a reference.
@@ -117,45 +117,45 @@ impl CborDecoder<'_> {
     }
 
     /// Reads a typed array of numbers with this tag.
-    fn read_typed_array(&mut self, tag: u64, tree: &mut JsonDocument) -> Option<()> {
+    fn read_typed_array(&mut self, tag: u64, document: &mut JsonDocument) -> Option<()> {
         let (_, _, len) = self.read_head().filter(|(kind, ..)| *kind == BYTES)?;
         let bytes = self.reader.take(usize::try_from(len).ok()?)?;
-        tree.push(JsonToken::Array).ok()?;
+        document.push(JsonToken::Array).ok()?;
         match tag {
-            64 => push_numbers(bytes, tree, |[byte]| integer(byte)),
-            72 => push_numbers(bytes, tree, |byte| integer(i8::from_le_bytes(byte))),
-            69 => push_numbers(bytes, tree, |bytes| integer(u16::from_le_bytes(bytes))),
-            77 => push_numbers(bytes, tree, |bytes| integer(i16::from_le_bytes(bytes))),
-            70 => push_numbers(bytes, tree, |bytes| integer(u32::from_le_bytes(bytes))),
-            78 => push_numbers(bytes, tree, |bytes| integer(i32::from_le_bytes(bytes))),
-            71 => push_numbers(bytes, tree, |bytes| {
+            64 => push_numbers(bytes, document, |[byte]| integer(byte)),
+            72 => push_numbers(bytes, document, |byte| integer(i8::from_le_bytes(byte))),
+            69 => push_numbers(bytes, document, |bytes| integer(u16::from_le_bytes(bytes))),
+            77 => push_numbers(bytes, document, |bytes| integer(i16::from_le_bytes(bytes))),
+            70 => push_numbers(bytes, document, |bytes| integer(u32::from_le_bytes(bytes))),
+            78 => push_numbers(bytes, document, |bytes| integer(i32::from_le_bytes(bytes))),
+            71 => push_numbers(bytes, document, |bytes| {
                 let number = u64::from_le_bytes(bytes);
                 i64::try_from(number).map_or(JsonToken::Unsigned(number), JsonToken::Integer)
             }),
-            79 => push_numbers(bytes, tree, |bytes| integer(i64::from_le_bytes(bytes))),
-            84 => {
-                push_numbers(bytes, tree, |bytes| f32_token(decode_f16(u16::from_le_bytes(bytes))))
-            }
-            85 => push_numbers(bytes, tree, |bytes| f32_token(f32::from_le_bytes(bytes))),
-            86 => push_numbers(bytes, tree, |bytes| float_token(f64::from_le_bytes(bytes))),
+            79 => push_numbers(bytes, document, |bytes| integer(i64::from_le_bytes(bytes))),
+            84 => push_numbers(bytes, document, |bytes| {
+                f32_token(decode_f16(u16::from_le_bytes(bytes)))
+            }),
+            85 => push_numbers(bytes, document, |bytes| f32_token(f32::from_le_bytes(bytes))),
+            86 => push_numbers(bytes, document, |bytes| float_token(f64::from_le_bytes(bytes))),
             // bfloat16: the upper half of an `f32`.
-            0x1_0000 => push_numbers(bytes, tree, |[low, high]| {
+            0x1_0000 => push_numbers(bytes, document, |[low, high]| {
                 f32_token(f32::from_le_bytes([0, 0, low, high]))
             }),
             _ => None,
         }?;
-        tree.push(JsonToken::End).ok()
+        document.push(JsonToken::End).ok()
     }
 }
 
 /// Appends numbers of `N` bytes each.
 fn push_numbers<const N: usize>(
     bytes: &[u8],
-    tree: &mut JsonDocument,
+    document: &mut JsonDocument,
     token: impl Fn([u8; N]) -> JsonToken<'static>,
 ) -> Option<()> {
     let (numbers, []) = bytes.as_chunks::<N>() else { return None };
-    numbers.iter().try_for_each(|number| tree.push(token(*number)).ok())
+    numbers.iter().try_for_each(|number| document.push(token(*number)).ok())
 }
 
 fn integer(number: impl Into<i64>) -> JsonToken<'static> {

@@ -36,10 +36,10 @@ pub(super) fn read(reader: &mut RdbReader<'_>, version: u64) -> Option<JsonDocum
             let mut tree = JsonDocument::default();
             read_node(reader, &mut tree)?;
             // Old trees may have duplicate keys, and strings of arbitrary bytes.
-            text::read(&write::write(tree.root(), &write::JsonLayout::default())).ok()
+            text::parse(&write::write(tree.root(), &write::JsonLayout::default())).ok()
         }
         2 => {
-            let document = text::read(&read_string(reader)?).ok()?;
+            let document = text::parse(&read_string(reader)?).ok()?;
             if read_unsigned(reader)? > 0 {
                 // The names of an index and of a field.
                 read_string(reader)?;
@@ -47,7 +47,7 @@ pub(super) fn read(reader: &mut RdbReader<'_>, version: u64) -> Option<JsonDocum
             }
             Some(document)
         }
-        VERSION => text::read(&read_string(reader)?).ok(),
+        VERSION => text::parse(&read_string(reader)?).ok(),
         4 => cbor::read(&read_string(reader)?),
         // The other variants refer to strings of earlier documents.
         VERSION_MAX => match read_string(reader)?.split_first()? {
@@ -123,7 +123,7 @@ mod tests {
         let (db, from, to) = (DbId(0), shard.key(b"from"), shard.key(b"to"));
         for len in [2, 60_000] {
             let body: Vec<String> = (0..len).map(|number| format!("{{\"a\":{number}}}")).collect();
-            let document = text::read(format!("[{}]", body.join(",")).as_bytes()).expect("JSON");
+            let document = text::parse(format!("[{}]", body.join(",")).as_bytes()).expect("JSON");
             let old = shard.find(db, from, UnixMs(1));
             shard.put_document(db, from, old, &document, None).expect("room");
             let found = shard.find(db, from, UnixMs(1)).expect("it is there");

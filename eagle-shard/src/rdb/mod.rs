@@ -137,7 +137,7 @@ mod kind {
 }
 
 /// A field, its value, and when it expires.
-pub type TimedField = (Vec<u8>, Vec<u8>, Option<UnixMs>);
+pub type ExpiringField = (Vec<u8>, Vec<u8>, Option<UnixMs>);
 
 /// A parsed RDB value.
 #[derive(Debug, PartialEq)]
@@ -153,7 +153,7 @@ pub enum RdbValue {
     /// A hash.
     Hash(Vec<(Vec<u8>, Vec<u8>)>),
     /// A hash with expiring fields.
-    TimedHash(Vec<TimedField>),
+    ExpiringHash(Vec<ExpiringField>),
     /// A stream.
     Stream(Box<StreamValue>),
     /// A JSON document.
@@ -200,7 +200,7 @@ fn finish_payload(mut out: Vec<u8>) -> Vec<u8> {
 /// need no conversion.
 #[must_use]
 pub fn convert_for_valkey(payload: &[u8]) -> Option<Vec<u8>> {
-    let Ok(RdbValue::TimedHash(fields)) = load(payload) else { return None };
+    let Ok(RdbValue::ExpiringHash(fields)) = load(payload) else { return None };
     let mut out = vec![kind::HASH_EXPIRING_VALKEY];
     format::put_number(&mut out, fields.len() as u64);
     for (field, value, time) in &fields {
@@ -232,7 +232,7 @@ pub(crate) fn is_document(payload: &[u8]) -> bool {
 }
 
 /// Whether Redis 7.0 can read a payload, and therefore any server that may replicate this one.
-pub(crate) fn is_portable(payload: &[u8]) -> bool {
+pub(crate) fn is_readable_by_redis_7_0(payload: &[u8]) -> bool {
     let version = payload.last_chunk::<FOOTER_BYTES>().and_then(|footer| footer.first_chunk());
     payload.first().is_some_and(|kind| *kind <= kind::STREAM_2)
         && version.is_some_and(|version| u16::from_le_bytes(*version) <= VERSION)
@@ -304,7 +304,7 @@ impl Shard {
                 let fields = fields.iter().map(|(field, value)| (&field[..], &value[..]));
                 self.replace_entries(&value::HASH, db, key, old, fields)?;
             }
-            RdbValue::TimedHash(fields) => self.replace_timed(db, key, old, fields)?,
+            RdbValue::ExpiringHash(fields) => self.replace_expiring_hash(db, key, old, fields)?,
             RdbValue::SortedSet(members) => {
                 let members: Vec<(&[u8], ScoreBytes)> = members
                     .iter()
@@ -328,14 +328,14 @@ impl Shard {
                     // Reserve space first: the old value is removed only if the new one fits.
                     let bytes = self.stream_change_bytes_max(key, found, &changes);
                     self.reserve_space(bytes)?;
-                    let found = self.find_again(db, key);
+                    let found = self.find_after_reserve(db, key);
                     self.remove(db, key, found);
                 }
                 self.change_stream(db, key, None, &changes)?;
             }
         }
         if expiry.is_some() {
-            let found = self.find_again(db, key);
+            let found = self.find_after_reserve(db, key);
             self.set_expiry(db, key, found, expiry)?;
         }
         Ok(())
@@ -385,10 +385,10 @@ mod tests {
         let field = |name: &[u8], value: &[u8], time| (name.to_vec(), value.to_vec(), time);
         assert_eq!(
             load(&packed),
-            Ok(RdbValue::TimedHash(vec![field(b"b", b"2", time), field(b"a", b"1", None)]))
+            Ok(RdbValue::ExpiringHash(vec![field(b"b", b"2", time), field(b"a", b"1", None)]))
         );
         let value = load(&table).expect("a payload");
-        assert_eq!(value, RdbValue::TimedHash(vec![field(b"field", b"value", time)]));
+        assert_eq!(value, RdbValue::ExpiringHash(vec![field(b"field", b"value", time)]));
         let mut shard = Shard::new(crate::shard::ShardConfig::default()).expect("a shard");
         let key = shard.key(b"hash");
         shard.put_value(db, key, None, &value, None).expect("room");
@@ -401,7 +401,9 @@ mod tests {
         );
 
         // Without an expiring field, Redis 7.0 can read it.
-        shard.put_timed(db, key, Some(found), &[(b"field", b"value", None)]).expect("room");
+        shard
+            .put_fields_with_expiry(db, key, Some(found), &[(b"field", b"value", None)])
+            .expect("room");
         let found = shard.find(db, key, UnixMs(1)).expect("it is there");
         assert_eq!(
             load(&shard.dump(found)),
@@ -426,7 +428,7 @@ mod tests {
             "16 02 01 66 01 76 00 60 22 25 aa 3f 00 00 01 67 01 77 ff ff ff ff ff ff ff ff";
         let early = "16 02 81 00 00 3f aa 25 22 60 00 01 66 01 76 00 01 67 01 77";
         let field = |name: &[u8], value: &[u8], time| (name.to_vec(), value.to_vec(), time);
-        let hash = RdbValue::TimedHash(vec![
+        let hash = RdbValue::ExpiringHash(vec![
             field(b"f", b"v", Some(UnixMs(70_000_000_000_000))),
             field(b"g", b"w", None),
         ]);
@@ -442,7 +444,7 @@ mod tests {
         let written = shard.dump_as(found, RdbFormat::Valkey);
         assert_eq!(read::value(&written, RdbDialect::Valkey), Some(value));
         let plain = shard.dump_as(found, RdbFormat::Plain);
-        assert!(is_portable(&plain) && matches!(load(&plain), Ok(RdbValue::Hash(_))));
+        assert!(is_readable_by_redis_7_0(&plain) && matches!(load(&plain), Ok(RdbValue::Hash(_))));
     }
 
     /// The node of a stream with three entries.
@@ -462,7 +464,7 @@ mod tests {
             shard.put_value(DbId(0), key, None, &value, None).expect("room");
             let found = shard.find(DbId(0), key, UnixMs(1));
             let stream = shard.stream(found).expect("a stream");
-            assert_eq!((stream.len(), stream.metadata().added), (3, 3));
+            assert_eq!((stream.len(), stream.metadata().entries_added), (3, 3));
         }
     }
 
@@ -477,7 +479,7 @@ mod tests {
         table.extend_from_slice(&1_900_000_000_000_u64.to_le_bytes());
         table.extend_from_slice(b"\x02\x01\x01a\x011\x00\x01b\x012");
         let payload = finish_payload(table);
-        assert_eq!(load(&payload), Ok(RdbValue::TimedHash(fields)));
+        assert_eq!(load(&payload), Ok(RdbValue::ExpiringHash(fields)));
         let other = convert_for_valkey(&payload).expect("it is one");
         assert_eq!(other[other.len() - FOOTER_BYTES..][..2], VALKEY_VERSION.to_le_bytes());
         assert_eq!(load(&other), load(&payload));
@@ -503,8 +505,11 @@ mod tests {
         let found = shard.find(DbId(0), key, UnixMs(1));
         let stream = shard.stream(found).expect("a stream");
         let group = stream.group(b"g").expect("a group");
-        let owned =
-            |name| stream.consumer(group, name).map(|consumer| stream.owned_count(group, consumer));
+        let owned = |name| {
+            stream
+                .consumer(group, name)
+                .map(|consumer| stream.consumer_pending_count(group, consumer))
+        };
         assert_eq!((stream.len(), stream.pending_count(group)), (3, 2));
         assert_eq!((owned(b"c"), owned(b"nobody")), (Some(1), None));
         assert_eq!(stream.released_count(group), 1);

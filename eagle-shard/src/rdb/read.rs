@@ -1,7 +1,7 @@
 //! Parses RDB values in all encodings that Redis has had.
 
 use super::{
-    RdbDialect, RdbValue, TimedField, format::opcode, kind, module, packed, snapshot, stream,
+    ExpiringField, RdbDialect, RdbValue, format::opcode, kind, module, packed, snapshot, stream,
 };
 use crate::call::UnixMs;
 
@@ -199,7 +199,7 @@ fn parse_scores(items: Vec<Vec<u8>>) -> Option<Vec<(Vec<u8>, f64)>> {
 }
 
 /// Reads hash fields, each preceded by its expiry relative to `first`; 0 means none.
-fn timed_fields(reader: &mut RdbReader<'_>, first: u64) -> Option<Vec<TimedField>> {
+fn expiring_fields(reader: &mut RdbReader<'_>, first: u64) -> Option<Vec<ExpiringField>> {
     let count = reader.count()?;
     let field = |_| {
         let time = match reader.number()? {
@@ -212,7 +212,7 @@ fn timed_fields(reader: &mut RdbReader<'_>, first: u64) -> Option<Vec<TimedField
 }
 
 /// The same in Valkey's encoding: each expiry follows its value, and -1 means none.
-fn valkey_fields(reader: &mut RdbReader<'_>) -> Option<Vec<TimedField>> {
+fn valkey_fields(reader: &mut RdbReader<'_>) -> Option<Vec<ExpiringField>> {
     let count = reader.count()?;
     let field = |_| {
         let (field, value) = (reader.string()?, reader.string()?);
@@ -223,7 +223,7 @@ fn valkey_fields(reader: &mut RdbReader<'_>) -> Option<Vec<TimedField>> {
 }
 
 /// The same in a listpack: field, value and time, in turn.
-fn packed_timed_fields(reader: &mut RdbReader<'_>) -> Option<Vec<TimedField>> {
+fn packed_expiring_fields(reader: &mut RdbReader<'_>) -> Option<Vec<ExpiringField>> {
     let mut items = packed::listpack(&reader.string()?)?.into_iter();
     let mut fields = Vec::with_capacity(items.len() / 3);
     while let Some(field) = items.next() {
@@ -264,22 +264,24 @@ pub(super) fn value(bytes: &[u8], dialect: RdbDialect) -> Option<RdbValue> {
             RdbValue::SortedSet((0..count).map(member).collect::<Option<_>>()?)
         }
         kind::HASH_EXPIRING_VALKEY if dialect == RdbDialect::Valkey => {
-            RdbValue::TimedHash(valkey_fields(&mut reader)?)
+            RdbValue::ExpiringHash(valkey_fields(&mut reader)?)
         }
         kind::HASH_METADATA_PRE_GA..=kind::HASH_LISTPACK_EX if dialect == RdbDialect::Valkey => {
             return None;
         }
         // Their times are absolute.
-        kind::HASH_METADATA_PRE_GA => RdbValue::TimedHash(timed_fields(&mut reader, 1)?),
-        kind::HASH_LISTPACK_EX_PRE_GA => RdbValue::TimedHash(packed_timed_fields(&mut reader)?),
+        kind::HASH_METADATA_PRE_GA => RdbValue::ExpiringHash(expiring_fields(&mut reader, 1)?),
+        kind::HASH_LISTPACK_EX_PRE_GA => {
+            RdbValue::ExpiringHash(packed_expiring_fields(&mut reader)?)
+        }
         kind::HASH_METADATA => {
             let first = u64::from_le_bytes(reader.chunk()?);
-            RdbValue::TimedHash(timed_fields(&mut reader, first)?)
+            RdbValue::ExpiringHash(expiring_fields(&mut reader, first)?)
         }
         kind::HASH_LISTPACK_EX => {
             // Skip the earliest expiry, which is also in the listpack.
             reader.take(8)?;
-            RdbValue::TimedHash(packed_timed_fields(&mut reader)?)
+            RdbValue::ExpiringHash(packed_expiring_fields(&mut reader)?)
         }
         kind::HASH_ZIPMAP => RdbValue::Hash(pairs(packed::zipmap(&reader.string()?)?)?),
         kind::LIST_ZIPLIST => RdbValue::List(packed::ziplist(&reader.string()?)?),
@@ -313,7 +315,7 @@ fn is_empty(value: &RdbValue) -> bool {
         RdbValue::List(items) | RdbValue::Set(items) => items.is_empty(),
         RdbValue::SortedSet(members) => members.is_empty(),
         RdbValue::Hash(fields) => fields.is_empty(),
-        RdbValue::TimedHash(fields) => fields.is_empty(),
+        RdbValue::ExpiringHash(fields) => fields.is_empty(),
         RdbValue::String(_) | RdbValue::Stream(_) | RdbValue::Document(_) | RdbValue::Bloom(_) => {
             false
         }

@@ -53,8 +53,8 @@ const RELEASED_MARKER: &[u8] = b"released";
 #[derive(Debug, Default, PartialEq)]
 struct GroupValue {
     name: Vec<u8>,
-    last: StreamId,
-    read: Option<u64>,
+    last_delivered: StreamId,
+    entries_read: Option<u64>,
     consumers: Vec<(Vec<u8>, u64, Option<u64>)>,
     /// IDs with their consumer's number, delivery time and delivery count.
     pending: Vec<(StreamId, PendingEntry)>,
@@ -123,9 +123,9 @@ impl StreamValue {
             duplicates: number()?,
         };
         let count = reader.count()?;
-        let sent =
+        let ids =
             (0..count).map(|_| Some((reader.string()?, reader.string()?, read_raw_id(reader)?)));
-        self.idempotent_ids = sent.collect::<Option<_>>()?;
+        self.idempotent_ids = ids.collect::<Option<_>>()?;
         self.meta.producers = producers;
         self.read_released(reader)
     }
@@ -149,14 +149,14 @@ impl StreamValue {
         (count, first, last): (u64, StreamId, StreamId),
     ) {
         let meta = &mut self.meta;
-        meta.last = meta.last.max(last).max(meta.max_deleted);
-        meta.added = meta.added.max(count);
+        meta.last_id = meta.last_id.max(last).max(meta.max_deleted);
+        meta.entries_added = meta.entries_added.max(count);
         if kind == kind::STREAM {
             // Redis 7 estimates what older servers do not write.
-            meta.added = count;
-            let last = meta.last;
+            meta.entries_added = count;
+            let last = meta.last_id;
             for group in &mut self.groups {
-                group.read = match group.last {
+                group.entries_read = match group.last_delivered {
                     _ if count == 0 => Some(0),
                     id if id == last => Some(count),
                     id if id < first => Some(0),
@@ -175,7 +175,7 @@ impl StreamValue {
             stream.add(*id, fields.iter().map(Vec::as_slice));
         }
         for value in &self.groups {
-            stream.add_group(&value.name, value.last, value.read);
+            stream.add_group(&value.name, value.last_delivered, value.entries_read);
             let mut group = stream.group(&value.name).unwrap_or_default();
             for (name, seen_ms, active_ms) in value.real_consumers() {
                 let consumer = stream.add_consumer((&value.name, &mut group), name, *seen_ms);
@@ -186,10 +186,11 @@ impl StreamValue {
                 );
             }
             value.pending.iter().for_each(|(id, pending)| stream.set_pending(group, *id, *pending));
-            for (id, PendingEntry { deliveries, .. }) in value.released_entries() {
+            for (id, PendingEntry { delivery_count, .. }) in value.released_entries() {
                 group.releases += 1;
-                let (consumer, release) = (PendingEntry::NO_CONSUMER, group.releases);
-                let released = PendingEntry { consumer, delivered_ms: 0, deliveries, release };
+                let (consumer, release_order) = (PendingEntry::NO_CONSUMER, group.releases);
+                let released =
+                    PendingEntry { consumer, delivered_ms: 0, delivery_count, release_order };
                 stream.set_pending(group, id, released);
             }
             stream.set_group(&value.name, group);
@@ -211,8 +212,8 @@ impl StreamValue {
     ) -> Result<(), E> {
         let text = |id: StreamId| id.write(&mut IdText::default()).to_vec();
         for group in &self.groups {
-            let read = group.read.map_or_else(|| "-1".to_owned(), |read| read.to_string());
-            let (name, last) = (&group.name[..], text(group.last));
+            let read = group.entries_read.map_or_else(|| "-1".to_owned(), |read| read.to_string());
+            let (name, last) = (&group.name[..], text(group.last_delivered));
             emit(&[
                 b"XGROUP",
                 b"CREATE",
@@ -233,7 +234,7 @@ impl StreamValue {
                 let may_be_deleted =
                     first.is_none_or(|first| *id < first) || *id <= self.meta.max_deleted;
                 let (id, time) = (text(*id), pending.delivered_ms.to_string());
-                let count = pending.deliveries.to_string();
+                let count = pending.delivery_count.to_string();
                 let head = [b"XCLAIM", key, name, consumer, b"0", &id, b"TIME", time.as_bytes()];
                 let mut request =
                     [&head[..], &[b"RETRYCOUNT", count.as_bytes(), b"FORCE", b"JUSTID"]].concat();
@@ -242,8 +243,8 @@ impl StreamValue {
             }
             group.emit_release_commands(key, emit)?;
         }
-        let added = self.meta.added.to_string();
-        let (last, deleted) = (text(self.meta.last), text(self.meta.max_deleted));
+        let added = self.meta.entries_added.to_string();
+        let (last, deleted) = (text(self.meta.last_id), text(self.meta.max_deleted));
         let deleted: [&[u8]; 2] = [b"MAXDELETEDID", &deleted];
         emit(
             &[&[b"XSETID", key, &last, b"ENTRIESADDED", added.as_bytes()], &deleted[..]].concat(),
@@ -304,11 +305,11 @@ pub(super) fn read_trailer(
     value: &mut StreamValue,
 ) -> Option<u64> {
     let len = reader.number()?;
-    value.meta = StreamMeta { last: id(reader)?, added: len, ..StreamMeta::default() };
+    value.meta = StreamMeta { last_id: id(reader)?, entries_added: len, ..StreamMeta::default() };
     if kind >= kind::STREAM_2 {
         // The first entry's ID is known.
         id(reader)?;
-        (value.meta.max_deleted, value.meta.added) = (id(reader)?, reader.number()?);
+        (value.meta.max_deleted, value.meta.entries_added) = (id(reader)?, reader.number()?);
     }
     for _ in 0..reader.count()? {
         value.groups.push(read_group(reader, kind)?);
@@ -328,7 +329,7 @@ fn read_redis_producers(reader: &mut RdbReader<'_>, value: &mut StreamValue) -> 
         let producer = reader.string()?;
         for _ in 0..reader.count()? {
             let (name, entry) = (reader.string()?, id(reader)?);
-            if entry <= value.meta.last {
+            if entry <= value.meta.last_id {
                 value.idempotent_ids.push((producer.clone(), name, entry));
             }
         }
@@ -382,15 +383,15 @@ pub(super) fn read_node(
 fn read_group(reader: &mut RdbReader<'_>, kind: u8) -> Option<GroupValue> {
     let ms = |reader: &mut RdbReader<'_>| reader.chunk().map(u64::from_le_bytes);
     let mut group =
-        GroupValue { name: reader.string()?, last: id(reader)?, ..GroupValue::default() };
+        GroupValue { name: reader.string()?, last_delivered: id(reader)?, ..GroupValue::default() };
     if kind >= kind::STREAM_2 {
-        group.read = Some(reader.number()?).filter(|read| *read != u64::MAX);
+        group.entries_read = Some(reader.number()?).filter(|read| *read != u64::MAX);
     }
     for _ in 0..reader.count()? {
         let id = read_raw_id(reader)?;
         let pending = PendingEntry {
             delivered_ms: ms(reader)?,
-            deliveries: reader.number()?,
+            delivery_count: reader.number()?,
             ..PendingEntry::default()
         };
         group.pending.push((id, pending));
@@ -414,12 +415,12 @@ fn read_group(reader: &mut RdbReader<'_>, kind: u8) -> Option<GroupValue> {
     }
     if are_owned.contains(&false) {
         let known = group.consumers.iter().position(|(name, ..)| name == PLACEHOLDER_CONSUMER);
-        let nobody = known.unwrap_or_else(|| {
+        let placeholder = known.unwrap_or_else(|| {
             group.consumers.push((PLACEHOLDER_CONSUMER.to_vec(), 0, None));
             group.consumers.len() - 1
         });
         let unowned = group.pending.iter_mut().zip(are_owned).filter(|(_, is_owned)| !is_owned);
-        unowned.for_each(|((_, pending), _)| pending.consumer = nobody as u64);
+        unowned.for_each(|((_, pending), _)| pending.consumer = placeholder as u64);
         group.set_released(released, known.is_none());
     }
     Some(group)
@@ -442,11 +443,11 @@ pub(super) fn write(stream: &StreamView<'_>, out: &mut impl RdbSink) {
     });
     let meta = stream.metadata();
     put_number(out, stream.len() as u64);
-    for id in [meta.last, stream.first(), meta.max_deleted] {
+    for id in [meta.last_id, stream.first_id(), meta.max_deleted] {
         put_number(out, id.ms);
         put_number(out, id.seq);
     }
-    put_number(out, meta.added);
+    put_number(out, meta.entries_added);
     put_number(out, stream.group_count() as u64);
     stream.for_each_group(|name, group| write_group(stream, name, group, out));
 }
@@ -457,9 +458,9 @@ pub(super) fn write_producers(stream: &StreamView<'_>, out: &mut impl RdbSink) {
     let ProducerStats { duration_s, ids_max, added, duplicates } = stream.metadata().producers;
     [duration_s, ids_max, added, duplicates].iter().for_each(|number| put_number(out, *number));
     put_number(out, stream.idempotency_id_count() as u64);
-    stream.for_each_idempotent(|sent, id| {
-        put_string(out, sent.producer);
-        put_string(out, sent.id);
+    stream.for_each_idempotent(|idempotency_key, id| {
+        put_string(out, idempotency_key.producer);
+        put_string(out, idempotency_key.id);
         out.put(&id.to_bytes());
     });
     if has_released(stream) {
@@ -479,7 +480,7 @@ fn write_released(stream: &StreamView<'_>, out: &mut impl RdbSink) {
     stream.for_each_group(|_, group| {
         let mut released = Vec::new();
         stream.for_each_pending(group, StreamId::ZERO, |id, pending| {
-            released.extend(pending.is_released().then_some((pending.release, id)));
+            released.extend(pending.is_released().then_some((pending.release_order, id)));
             ControlFlow::Continue(())
         });
         released.sort_unstable();
@@ -509,39 +510,40 @@ fn for_each_node(stream: &StreamView<'_>, mut emit: impl FnMut(NodeWriter) -> Co
 
 fn write_group(stream: &StreamView<'_>, name: &[u8], group: ConsumerGroup, out: &mut impl RdbSink) {
     put_string(out, name);
-    put_number(out, group.last.ms);
-    put_number(out, group.last.seq);
+    put_number(out, group.last_delivered.ms);
+    put_number(out, group.last_delivered.seq);
     put_number(out, group.read.unwrap_or(u64::MAX));
     put_number(out, stream.pending_count(group) as u64);
     stream.for_each_pending(group, StreamId::ZERO, |id, pending| {
         out.put(&id.to_bytes());
         out.put(&pending.delivered_ms.to_le_bytes());
-        put_number(out, pending.deliveries);
+        put_number(out, pending.delivery_count);
         out.control_flow()
     });
     // Older servers do not support entries without a consumer.
-    let nobody = StreamConsumer { number: PendingEntry::NO_CONSUMER, ..StreamConsumer::default() };
+    let placeholder =
+        StreamConsumer { number: PendingEntry::NO_CONSUMER, ..StreamConsumer::default() };
     let has_named_placeholder = stream.consumer(group, PLACEHOLDER_CONSUMER).is_some();
     let is_new = !has_named_placeholder && stream.released_count(group) > 0;
     put_number(out, (stream.consumer_count(group) + usize::from(is_new)) as u64);
     let mut write = |name: &[u8], seen_ms: u64, all: &[StreamConsumer]| {
         put_string(out, name);
         out.put(&seen_ms.to_le_bytes());
-        let owned = all.iter().map(|consumer| stream.owned_count(group, *consumer));
+        let owned = all.iter().map(|consumer| stream.consumer_pending_count(group, *consumer));
         put_number(out, owned.sum::<usize>() as u64);
         for consumer in all {
-            stream.for_each_owned(group, *consumer, StreamId::ZERO, |id| {
+            stream.for_each_consumer_pending(group, *consumer, StreamId::ZERO, |id| {
                 out.put(&id.to_bytes());
                 out.control_flow()
             });
         }
     };
     stream.for_each_consumer(group, |name, consumer| {
-        let all = [consumer, nobody];
+        let all = [consumer, placeholder];
         write(name, consumer.seen_ms, if name == PLACEHOLDER_CONSUMER { &all } else { &all[..1] });
     });
     if is_new {
-        write(PLACEHOLDER_CONSUMER, 0, &[nobody]);
+        write(PLACEHOLDER_CONSUMER, 0, &[placeholder]);
     }
 }
 

@@ -32,7 +32,7 @@ pub(super) fn value(
     } else if let Ok(list) = shard.entries(&value::LIST, found) {
         write_type_and_key(out, kind::LIST, key);
         put_number(out, list.len() as u64);
-        list.items(0, false, |item| {
+        list.for_each_list_item(0, false, |item| {
             out.put_string(item);
             out.control_flow()
         });
@@ -44,7 +44,7 @@ pub(super) fn value(
             out.control_flow()
         });
     } else if let Ok(entries) = shard.entries(&value::HASH, found) {
-        hash(entries, Shard::is_timed(found), key, format, out);
+        hash(entries, Shard::is_expiring_hash(found), key, format, out);
     } else if let Ok(set) = shard.entries(&value::SORTED_SET, found) {
         write_type_and_key(out, kind::SORTED_SET, key);
         put_number(out, set.len() as u64);
@@ -53,9 +53,9 @@ pub(super) fn value(
             out.put(&decode_score(score).to_le_bytes());
             out.control_flow()
         });
-    } else if let Ok(written) = shard.document(found) {
+    } else if let Ok(json) = shard.document(found) {
         write_type_and_key(out, kind::MODULE, key);
-        document::write(&written, out);
+        document::write(&json, out);
     } else if let Ok(entries) = shard.entries(&value::BLOOM, found) {
         write_type_and_key(out, kind::MODULE, key);
         bloom::write(&BloomFilter::open(entries).expect("a filter has a header"), out);
@@ -75,16 +75,17 @@ fn write_type_and_key(out: &mut impl RdbSink, kind: u8, key: Option<&[u8]>) {
 /// Writes a hash, whose fields may have expiry times.
 fn hash(
     hash: CollectionView<'_>,
-    is_timed: bool,
+    has_field_ttls: bool,
     key: Option<&[u8]>,
     format: RdbFormat,
     out: &mut impl RdbSink,
 ) {
-    let (count, first) = if is_timed { count_timed(hash) } else { (hash.len(), None) };
+    let (count, first) =
+        if has_field_ttls { count_and_first_expiry(hash) } else { (hash.len(), None) };
     match (first, format) {
         (Some(first), RdbFormat::Redis) => {
             write_type_and_key(out, kind::HASH_METADATA, key);
-            return write_timed_hash(hash, count, first, out);
+            return write_expiring_hash(hash, count, first, out);
         }
         (Some(_), RdbFormat::Valkey) => {
             write_type_and_key(out, kind::HASH_EXPIRING_VALKEY, key);
@@ -103,19 +104,24 @@ fn hash(
 
 /// The number of visible fields of a hash, and their earliest expiry, if any. Computed here because
 /// the snapshot reader has no ordered index.
-fn count_timed(hash: CollectionView<'_>) -> (usize, Option<UnixMs>) {
+fn count_and_first_expiry(hash: CollectionView<'_>) -> (usize, Option<UnixMs>) {
     let (mut count, mut first) = (0, None);
-    hash.for_each_timed(|_, time| {
+    hash.for_each_with_expiry(|_, time| {
         count += 1;
         first = first.into_iter().chain(time).min();
     });
     (count, first)
 }
 
-fn write_timed_hash(hash: CollectionView<'_>, count: usize, first: UnixMs, out: &mut impl RdbSink) {
+fn write_expiring_hash(
+    hash: CollectionView<'_>,
+    count: usize,
+    first: UnixMs,
+    out: &mut impl RdbSink,
+) {
     out.put(&first.0.to_le_bytes());
     put_number(out, count as u64);
-    hash.for_each_timed(|(field, value), time| {
+    hash.for_each_with_expiry(|(field, value), time| {
         if out.control_flow().is_continue() {
             // 0 means that the field never expires.
             put_number(out, time.map_or(0, |time| time.0 - first.0 + 1));
@@ -127,7 +133,7 @@ fn write_timed_hash(hash: CollectionView<'_>, count: usize, first: UnixMs, out: 
 
 fn write_valkey_hash(hash: CollectionView<'_>, count: usize, out: &mut impl RdbSink) {
     put_number(out, count as u64);
-    hash.for_each_timed(|(field, value), time| {
+    hash.for_each_with_expiry(|(field, value), time| {
         if out.control_flow().is_continue() {
             write_valkey_field((field, value), time, out);
         }

@@ -13,9 +13,9 @@ use super::exec::{
 use crate::{
     call::{Call, DbId, UnixMs},
     command::{
+        all_commands,
         lookup::SpecLookup,
         request_check::{self, ResolvedCommand},
-        rows,
     },
     shard::{Shard, ShardConfig},
     spec::SearchKind,
@@ -38,7 +38,7 @@ impl SearchFixture {
     /// A shard that has executed these commands, including index definitions.
     fn new(lines: &[&str]) -> Self {
         let config = ShardConfig { extent_size: 256 << 10, ..ShardConfig::default() };
-        let (shard, commands) = (Shard::new(config).unwrap(), SpecLookup::new(rows()));
+        let (shard, commands) = (Shard::new(config).unwrap(), SpecLookup::new(all_commands()));
         let mut fixture = Self { shard, commands, now: 1_000_000 };
         for line in lines {
             fixture.run(line);
@@ -62,7 +62,7 @@ impl SearchFixture {
         let mut out = Vec::new();
         let (db, now) = (DbId(0), UnixMs(self.now));
         let reply = Reply::new(&mut out, protocol);
-        self.shard.execute(&mut Call { spec, args, db, now, first: None, reply });
+        self.shard.execute(&mut Call { spec, args, db, now, first_key_hash: None, reply });
         String::from_utf8_lossy(&out).replace("\r\n", " ").trim_end().to_owned()
     }
 
@@ -239,7 +239,7 @@ fn an_index_reflects_each_change() {
     }
     fixture.run("FLUSHALL");
     assert_eq!(fixture.run("FT._LIST"), "*0");
-    assert!(fixture.shard.end_indexing() && fixture.shard.search.bytes() == 0);
+    assert!(fixture.shard.index_at_turn_end() && fixture.shard.search.bytes() == 0);
 }
 
 #[test]
@@ -580,10 +580,10 @@ fn a_document_that_matches_all_the_time_is_found() {
                 // The index is being built.
                 continue;
             }
-            let ResultSlice { task, found, .. } =
+            let ResultSlice { continuation_id, results, .. } =
                 ResultSlice::read(&response[1..]).expect("an answer");
-            keys.extend(found.into_iter().map(|found| found.key));
-            if task == 0 {
+            keys.extend(results.into_iter().map(|results| results.key));
+            if continuation_id == 0 {
                 break;
             }
             slices += 1;
@@ -594,7 +594,7 @@ fn a_document_that_matches_all_the_time_is_found() {
                 let line = set(&other, &mut rng);
                 fixture.run(if rng.bool() { &line } else { "DEL x1 x2 x3 x4 x5 x6 x7 x8 x9" });
             }
-            request = ShardRequest::NextSlice(task);
+            request = ShardRequest::NextSlice(continuation_id);
         }
         keys.retain(|key| key.starts_with(b"k"));
         keys.sort_unstable();

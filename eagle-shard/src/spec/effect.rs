@@ -1,4 +1,4 @@
-//! How a command's changes are propagated to replicas ([`crate::command::effect`]).
+//! How a command's changes are propagated to replicas ([`crate::command::repl_effect`]).
 
 /// What is sent to replicas to reproduce a command's changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -16,7 +16,7 @@ pub enum ReplEffect {
         without: usize,
     },
     /// `SET` of each of its keys.
-    Strings,
+    SetStrings,
     /// The key's new expiry, or its deletion.
     Expiry,
     /// The command with this name, on the key that this one popped from.
@@ -26,21 +26,21 @@ pub enum ReplEffect {
     /// `SREM` of the members in its reply.
     MembersRemoved,
     /// The new state of the fields that it names.
-    Fields {
+    HashFields {
         /// Arguments per field.
         step: usize,
     },
     /// The payload that it restored, and when the key expires.
-    Payload,
+    RestorePayload,
     /// `XADD` with the ID of the entry.
     StreamAdd,
     /// `XTRIM` to the stream's new length.
     StreamTrim,
     /// The group's new read position and pending entries.
-    GroupRead,
+    StreamGroupRead,
     /// The updated pending entries. Their IDs are its arguments from this index on, or else in its
     /// reply.
-    Claimed {
+    StreamClaim {
         /// The index.
         first: Option<usize>,
     },
@@ -48,12 +48,12 @@ pub enum ReplEffect {
     /// it.
     VerbatimSeparate,
     /// `XDEL` and `XACK` of the entries that it deleted and acknowledged.
-    Deleted {
+    StreamDelete {
         /// The index of its first option. A group may precede it.
         options: usize,
     },
     /// The new value of each changed key.
-    Keys,
+    ChangedKeys,
     /// The effect of the command nested in its arguments (`#combine`).
     Nested,
     /// Nothing: it is a step of another command, which is propagated instead.

@@ -29,10 +29,10 @@ const FILTERS_MAX: usize = 1000;
 /// Bytes of a chunk.
 const CHUNK_BYTES: usize = 128;
 /// The key of the header.
-const HEADER: &[u8] = b"";
+const HEADER_KEY: &[u8] = b"";
 /// Bytes of a header without filters, and of each filter in it.
 const HEAD_BYTES: usize = 20;
-const LINK_BYTES: usize = 53;
+const SUB_FILTER_BYTES: usize = 53;
 /// Each hash sets one bit. Even an error rate near 0 needs no more hashes.
 const HASHES_MAX: u32 = 1075;
 
@@ -57,44 +57,53 @@ pub struct SubFilter {
     /// The same in bits.
     pub bits: u64,
     /// Items that were added to it.
-    pub size: u64,
+    pub item_count: u64,
     /// Its false positive rate.
-    pub error: f64,
+    pub error_rate: f64,
     /// Bits for each item.
     pub bits_per_item: f64,
     /// Bits that an item sets.
-    pub hashes: u32,
+    pub hash_count: u32,
     /// Its capacity in items.
     pub capacity: u64,
     /// If not 0, only 2 to this power bits are used.
-    pub power: u8,
+    pub bits_log2: u8,
 }
 
 impl SubFilter {
-    fn new(capacity: u64, error: f64) -> Self {
-        let bits_per_item = (error.ln() / LN_2_SQUARED).abs();
+    fn new(capacity: u64, error_rate: f64) -> Self {
+        let bits_per_item = (error_rate.ln() / LN_2_SQUARED).abs();
         let bytes = ((capacity as f64 * bits_per_item) as u64).clamp(1, 1 << 60).div_ceil(64) * 8;
-        let hashes = (LN_2 * bits_per_item).ceil() as u32;
-        Self { bytes, bits: 8 * bytes, size: 0, error, bits_per_item, hashes, capacity, power: 0 }
+        let hash_count = (LN_2 * bits_per_item).ceil() as u32;
+        Self {
+            bytes,
+            bits: 8 * bytes,
+            item_count: 0,
+            error_rate,
+            bits_per_item,
+            hash_count,
+            capacity,
+            bits_log2: 0,
+        }
     }
 
     fn is_valid(&self) -> bool {
         let hashes = (LN_2 * self.bits_per_item).ceil() as u32;
-        (f64::MIN_POSITIVE..1.0).contains(&self.error)
+        (f64::MIN_POSITIVE..1.0).contains(&self.error_rate)
             && self.bytes <= BYTES_MAX
             && self.bits != 0
             && self.bits == 8 * self.bytes
-            && self.power < 64
-            && (self.power == 0 || self.bits >= 1 << self.power)
-            && (1..=HASHES_MAX).contains(&self.hashes)
-            && self.hashes == hashes
+            && self.bits_log2 < 64
+            && (self.bits_log2 == 0 || self.bits >= 1 << self.bits_log2)
+            && (1..=HASHES_MAX).contains(&self.hash_count)
+            && self.hash_count == hashes
     }
 
     /// The bit positions of an item with these hashes.
     fn bit_positions(&self, (first, step): (u64, u64)) -> impl Iterator<Item = u64> + use<> {
-        let count = if self.power > 0 { 1 << self.power } else { self.bits };
+        let count = if self.bits_log2 > 0 { 1 << self.bits_log2 } else { self.bits };
         let position = move |nth| first.wrapping_add(step.wrapping_mul(nth)) % count;
-        (0..u64::from(self.hashes)).map(position)
+        (0..u64::from(self.hash_count)).map(position)
     }
 }
 
@@ -102,35 +111,44 @@ impl SubFilter {
 #[derive(Clone, Debug, PartialEq)]
 pub struct BloomChain {
     /// Items that were added.
-    pub size: u64,
+    pub item_count: u64,
     options: u32,
     /// The factor by which each filter's capacity exceeds the previous one's.
-    pub growth: u32,
+    pub expansion: u32,
     /// Its filters, the newest last.
-    pub links: Vec<SubFilter>,
+    pub sub_filters: Vec<SubFilter>,
 }
 
 impl BloomChain {
     /// An empty chain with this capacity. `None` if it would be too large.
     #[must_use]
-    pub fn new(capacity: u64, error: f64, growth: u32, is_fixed: bool) -> Option<Self> {
-        let (options, part) = if is_fixed { (NO_SCALING, 1.0) } else { (0, TIGHTENING) };
-        let links = vec![SubFilter::new(capacity, error * part)];
-        let chain = Self { size: 0, options: NO_ROUND | FORCE_64 | options, growth, links };
+    pub fn new(capacity: u64, error: f64, expansion: u32, is_non_scaling: bool) -> Option<Self> {
+        let (options, part) = if is_non_scaling { (NO_SCALING, 1.0) } else { (0, TIGHTENING) };
+        let sub_filters = vec![SubFilter::new(capacity, error * part)];
+        let chain =
+            Self { item_count: 0, options: NO_ROUND | FORCE_64 | options, expansion, sub_filters };
         (chain.bytes() <= BYTES_MAX).then_some(chain)
     }
 
     /// A chain with parameters from another server. `None` if they are invalid.
     #[must_use]
-    pub fn from_parts(size: u64, options: u32, growth: u32, links: Vec<SubFilter>) -> Option<Self> {
-        let chain = Self { size, options, growth, links };
-        let is_valid = (1..=FILTERS_MAX).contains(&chain.links.len())
+    pub fn from_parts(
+        item_count: u64,
+        options: u32,
+        expansion: u32,
+        sub_filters: Vec<SubFilter>,
+    ) -> Option<Self> {
+        let chain = Self { item_count, options, expansion, sub_filters };
+        let is_valid = (1..=FILTERS_MAX).contains(&chain.sub_filters.len())
             && options & !ALL_OPTIONS == 0
-            && i64::try_from(size).is_ok()
-            && chain.links.iter().all(SubFilter::is_valid)
+            && i64::try_from(item_count).is_ok()
+            && chain.sub_filters.iter().all(SubFilter::is_valid)
             && chain.bytes() <= BYTES_MAX
-            && chain.links.iter().try_fold(0_u64, |sum, link| sum.checked_add(link.size))
-                == Some(size);
+            && chain
+                .sub_filters
+                .iter()
+                .try_fold(0_u64, |sum, sub_filter| sum.checked_add(sub_filter.item_count))
+                == Some(item_count);
         is_valid.then_some(chain)
     }
 
@@ -142,59 +160,62 @@ impl BloomChain {
 
     /// Whether it does not grow.
     #[must_use]
-    pub const fn is_fixed(&self) -> bool {
+    pub const fn is_non_scaling(&self) -> bool {
         self.options & NO_SCALING != 0
     }
 
     /// Bytes of all bits.
     #[must_use]
     pub fn bytes(&self) -> u64 {
-        self.links.iter().fold(0, |sum, link| sum.saturating_add(link.bytes))
+        self.sub_filters.iter().fold(0, |sum, sub_filter| sum.saturating_add(sub_filter.bytes))
     }
 
     /// Parses a header.
     #[must_use]
     pub fn read(header: &[u8]) -> Option<Self> {
-        let (head, links) = header.split_at_checked(HEAD_BYTES)?;
+        let (head, sub_filters) = header.split_at_checked(HEAD_BYTES)?;
         let u32_at = |bytes: &[u8], at: usize| {
             u32::from_le_bytes(bytes[at..at + 4].try_into().expect("4 bytes"))
         };
         let u64_at = |bytes: &[u8], at: usize| {
             u64::from_le_bytes(bytes[at..at + 8].try_into().expect("8 bytes"))
         };
-        let link = |bytes: &[u8; LINK_BYTES]| SubFilter {
+        let sub_filter = |bytes: &[u8; SUB_FILTER_BYTES]| SubFilter {
             bytes: u64_at(bytes, 0),
             bits: u64_at(bytes, 8),
-            size: u64_at(bytes, 16),
-            error: f64::from_bits(u64_at(bytes, 24)),
+            item_count: u64_at(bytes, 16),
+            error_rate: f64::from_bits(u64_at(bytes, 24)),
             bits_per_item: f64::from_bits(u64_at(bytes, 32)),
-            hashes: u32_at(bytes, 40),
+            hash_count: u32_at(bytes, 40),
             capacity: u64_at(bytes, 44),
-            power: bytes[52],
+            bits_log2: bytes[52],
         };
-        let (links, []) = links.as_chunks::<LINK_BYTES>() else { return None };
-        let is_complete = u32_at(head, 8) as usize == links.len();
-        let links = links.iter().map(link).collect();
-        Self::from_parts(u64_at(head, 0), u32_at(head, 12), u32_at(head, 16), links)
+        let (sub_filters, []) = sub_filters.as_chunks::<SUB_FILTER_BYTES>() else { return None };
+        let is_complete = u32_at(head, 8) as usize == sub_filters.len();
+        let sub_filters = sub_filters.iter().map(sub_filter).collect();
+        Self::from_parts(u64_at(head, 0), u32_at(head, 12), u32_at(head, 16), sub_filters)
             .filter(|_| is_complete)
     }
 
     /// Serializes the header.
     #[must_use]
     pub fn write(&self) -> Vec<u8> {
-        let mut header = Vec::with_capacity(HEAD_BYTES + LINK_BYTES * self.links.len());
-        header.extend_from_slice(&self.size.to_le_bytes());
-        for field in [self.links.len() as u32, self.options, self.growth] {
+        let mut header = Vec::with_capacity(HEAD_BYTES + SUB_FILTER_BYTES * self.sub_filters.len());
+        header.extend_from_slice(&self.item_count.to_le_bytes());
+        for field in [self.sub_filters.len() as u32, self.options, self.expansion] {
             header.extend_from_slice(&field.to_le_bytes());
         }
-        for link in &self.links {
-            let [error, bits_per_item] = [link.error, link.bits_per_item].map(f64::to_bits);
-            for field in [link.bytes, link.bits, link.size, error, bits_per_item] {
+        for sub_filter in &self.sub_filters {
+            let [error, bits_per_item] =
+                [sub_filter.error_rate, sub_filter.bits_per_item].map(f64::to_bits);
+            for field in
+                [sub_filter.bytes, sub_filter.bits, sub_filter.item_count, error, bits_per_item]
+            {
                 header.extend_from_slice(&field.to_le_bytes());
             }
-            header.extend_from_slice(&link.hashes.to_le_bytes());
-            header.extend_from_slice(&link.capacity.to_le_bytes());
-            header.push(link.power);
+            header.extend_from_slice(&sub_filter.hash_count.to_le_bytes());
+            header.extend_from_slice(&sub_filter.capacity.to_le_bytes());
+            header.push(sub_filter.bits_log2);
         }
         header
     }
@@ -231,9 +252,9 @@ pub struct BloomFilter<'a> {
     changed: BTreeMap<[u8; 6], [u8; CHUNK_BYTES]>,
 }
 
-fn chunk_key(link: usize, chunk: usize) -> [u8; 6] {
+fn chunk_key(filter_index: usize, chunk: usize) -> [u8; 6] {
     let mut key = [0; 6];
-    key[..2].copy_from_slice(&(link as u16).to_le_bytes());
+    key[..2].copy_from_slice(&(filter_index as u16).to_le_bytes());
     key[2..].copy_from_slice(&(chunk as u32).to_le_bytes());
     key
 }
@@ -248,7 +269,7 @@ impl<'a> BloomFilter<'a> {
     /// Opens a stored chain.
     #[must_use]
     pub fn open(entries: CollectionView<'a>) -> Option<Self> {
-        let chain = BloomChain::read(entries.get(HEADER)?)?;
+        let chain = BloomChain::read(entries.get(HEADER_KEY)?)?;
         Some(Self { chain, stored: Some(entries), changed: BTreeMap::new() })
     }
 
@@ -257,9 +278,9 @@ impl<'a> BloomFilter<'a> {
         changed.or_else(|| self.stored.as_ref()?.get(key))
     }
 
-    fn has_bit(&self, link: usize, bit: u64) -> bool {
+    fn has_bit(&self, filter_index: usize, bit: u64) -> bool {
         let (byte, mask) = ((bit / 8) as usize, 1 << (bit % 8));
-        let chunk = self.chunk(&chunk_key(link, byte / CHUNK_BYTES));
+        let chunk = self.chunk(&chunk_key(filter_index, byte / CHUNK_BYTES));
         chunk.is_some_and(|chunk| chunk[byte % CHUNK_BYTES] & mask != 0)
     }
 
@@ -267,8 +288,10 @@ impl<'a> BloomFilter<'a> {
     #[must_use]
     pub fn contains(&self, item: &[u8]) -> bool {
         let hashes = self.chain.hashes(item);
-        let mut links = self.chain.links.iter().enumerate().rev();
-        links.any(|(nth, link)| link.bit_positions(hashes).all(|bit| self.has_bit(nth, bit)))
+        let mut sub_filters = self.chain.sub_filters.iter().enumerate().rev();
+        sub_filters.any(|(nth, sub_filter)| {
+            sub_filter.bit_positions(hashes).all(|bit| self.has_bit(nth, bit))
+        })
     }
 
     /// Adds an item.
@@ -277,43 +300,44 @@ impl<'a> BloomFilter<'a> {
             return BloomAdd::Present;
         }
         // A restored chain may claim any size, and a header with a larger one cannot be read.
-        if self.chain.size == i64::MAX.cast_unsigned() {
+        if self.chain.item_count == i64::MAX.cast_unsigned() {
             return BloomAdd::TooLarge;
         }
         let hashes = self.chain.hashes(item);
-        let last = self.chain.links.last().expect("a chain has a filter");
-        if last.size >= last.capacity {
-            if self.chain.is_fixed() {
+        let last = self.chain.sub_filters.last().expect("a chain has a filter");
+        if last.item_count >= last.capacity {
+            if self.chain.is_non_scaling() {
                 return BloomAdd::Full;
             }
-            let capacity = last.capacity.checked_mul(self.chain.growth.into());
+            let capacity = last.capacity.checked_mul(self.chain.expansion.into());
             let Some(capacity) = capacity.filter(|capacity| *capacity > 0) else {
                 return BloomAdd::TooLarge;
             };
-            let next = SubFilter::new(capacity, last.error * TIGHTENING);
+            let next = SubFilter::new(capacity, last.error_rate * TIGHTENING);
             let bytes = self.chain.bytes().saturating_add(next.bytes);
-            if bytes > BYTES_MAX || self.chain.links.len() == FILTERS_MAX || !next.is_valid() {
+            if bytes > BYTES_MAX || self.chain.sub_filters.len() == FILTERS_MAX || !next.is_valid()
+            {
                 return BloomAdd::TooLarge;
             }
-            self.chain.links.push(next);
+            self.chain.sub_filters.push(next);
         }
-        let nth = self.chain.links.len() - 1;
-        for bit in self.chain.links[nth].bit_positions(hashes) {
+        let nth = self.chain.sub_filters.len() - 1;
+        for bit in self.chain.sub_filters[nth].bit_positions(hashes) {
             let byte = (bit / 8) as usize;
             let old = self.read(nth, byte, 1)[0];
             self.write(nth, byte, &[old | 1 << (bit % 8)]);
         }
-        self.chain.links[nth].size += 1;
-        self.chain.size += 1;
+        self.chain.sub_filters[nth].item_count += 1;
+        self.chain.item_count += 1;
         BloomAdd::New
     }
 
     /// Reads a range of a filter's bit array.
     #[must_use]
-    pub fn read(&self, link: usize, start: usize, len: usize) -> Vec<u8> {
+    pub fn read(&self, sub_filter: usize, start: usize, len: usize) -> Vec<u8> {
         let mut bytes = vec![0; len];
         for (chunk, within, range) in chunk_ranges(start, len) {
-            if let Some(chunk) = self.chunk(&chunk_key(link, chunk)) {
+            if let Some(chunk) = self.chunk(&chunk_key(sub_filter, chunk)) {
                 bytes[range].copy_from_slice(&chunk[within]);
             }
         }
@@ -321,9 +345,9 @@ impl<'a> BloomFilter<'a> {
     }
 
     /// Writes a range of a filter's bit array.
-    pub fn write(&mut self, link: usize, start: usize, bytes: &[u8]) {
+    pub fn write(&mut self, sub_filter: usize, start: usize, bytes: &[u8]) {
         for (chunk, within, range) in chunk_ranges(start, bytes.len()) {
-            let key = chunk_key(link, chunk);
+            let key = chunk_key(sub_filter, chunk);
             let old = self.chunk(&key);
             if old.is_none() && bytes[range.clone()].iter().all(|byte| *byte == 0) {
                 continue;
@@ -339,7 +363,7 @@ impl<'a> BloomFilter<'a> {
     #[must_use]
     pub fn into_changes(self) -> Vec<(Vec<u8>, Vec<u8>)> {
         let changed = self.changed.into_iter().map(|(key, chunk)| (key.to_vec(), chunk.to_vec()));
-        [(HEADER.to_vec(), self.chain.write())].into_iter().chain(changed).collect()
+        [(HEADER_KEY.to_vec(), self.chain.write())].into_iter().chain(changed).collect()
     }
 }
 
@@ -407,20 +431,26 @@ mod tests {
         }
         assert!((0..count).all(|number| filters.contains(number.to_string().as_bytes())));
         assert_eq!(BloomChain::read(&filters.chain.write()), Some(filters.chain.clone()));
-        let links = filters.chain.links.iter();
-        let parameters = |link: &SubFilter| {
-            [link.bytes, link.bits, link.hashes.into(), link.capacity, link.size]
+        let sub_filters = filters.chain.sub_filters.iter();
+        let parameters = |sub_filter: &SubFilter| {
+            [
+                sub_filter.bytes,
+                sub_filter.bits,
+                sub_filter.hash_count.into(),
+                sub_filter.capacity,
+                sub_filter.item_count,
+            ]
         };
-        (filters.chain.size, links.map(parameters).collect())
+        (filters.chain.item_count, sub_filters.map(parameters).collect())
     }
 
     #[test]
     fn filters_are_those_of_redisbloom() {
         // The sizes and false positives that RedisBloom's tests expect, and hashes recorded from
         // it: every hash and bit is identical.
-        let (size, links) = grown(10, 0.01, 100);
+        let (size, sub_filters) = grown(10, 0.01, 100);
         assert_eq!(
-            (size, &links[..]),
+            (size, &sub_filters[..]),
             (
                 99,
                 &[
@@ -431,8 +461,8 @@ mod tests {
                 ][..]
             )
         );
-        let (size, links) = grown(100, 0.001, 4000);
-        assert_eq!((size, links[5]), (3997, [9216, 73728, 16, 3200, 897]));
+        let (size, sub_filters) = grown(100, 0.001, 4000);
+        assert_eq!((size, sub_filters[5]), (3997, [9216, 73728, 16, 3200, 897]));
         let data: Vec<u8> = (0..16_u8).map(|at| at.wrapping_mul(37)).collect();
         for (len, hash) in [
             (0, 0),
@@ -452,7 +482,7 @@ mod tests {
             filters.add(item);
         }
         let header = filters.chain.write();
-        assert_eq!(filters.chain.links.len(), 2);
+        assert_eq!(filters.chain.sub_filters.len(), 2);
         for at in 0..header.len() {
             assert_eq!(BloomChain::read(&header[..at]), None);
             let mut changed = header.clone();

@@ -25,8 +25,9 @@
 use eagle_pmem::{CollectionId, RecordKind, layout::record_bytes_max};
 
 use super::{
-    CollectionType, HASH, PackedLimits, TIMED_HASH, collection_of,
+    CollectionType, EXPIRING_HASH, HASH, PackedLimits,
     elements::{ElementTable, PREFETCH_DISTANCE, element_bytes_max},
+    large_collection_id,
     order::ElementOrder,
     packed::{self, PackedEditor, PackedView},
     patch::{PatchBuilder, PatchedView},
@@ -47,15 +48,15 @@ pub(crate) mod timed;
 pub use entries::{CollectionView, EntryRef};
 
 impl PackedLimits {
-    /// Whether a packed collection with `step` items per entry is within these limits and those of
-    /// the packed format.
-    fn allows(&self, packed: PackedView<'_>, step: usize) -> bool {
-        self.allows_size(packed.len(), packed.bytes_len(), step)
+    /// Whether a packed collection with `items_per_entry` items per entry is within these limits
+    /// and those of the packed format.
+    fn allows(&self, packed: PackedView<'_>, items_per_entry: usize) -> bool {
+        self.allows_size(packed.len(), packed.bytes_len(), items_per_entry)
     }
 
     /// The same for a collection of this many items and bytes.
-    fn allows_size(&self, items: usize, bytes: usize, step: usize) -> bool {
-        items <= (self.entries_max.saturating_mul(step)).min(packed::ITEMS_MAX)
+    fn allows_size(&self, items: usize, bytes: usize, items_per_entry: usize) -> bool {
+        items <= (self.entries_max.saturating_mul(items_per_entry)).min(packed::ITEMS_MAX)
             && bytes <= packed::BYTES_MAX
     }
 
@@ -80,28 +81,32 @@ impl Shard {
     #[inline]
     pub fn entries(
         &self,
-        shape: &'static CollectionType,
+        type_info: &'static CollectionType,
         found: FoundKey,
     ) -> Result<CollectionView<'_>, Error> {
-        if found.form() != shape.form {
-            let is_hash = found.form() == TIMED_HASH.form && shape.form == HASH.form;
+        if found.value_type() != type_info.value_type {
+            let is_hash = found.value_type() == EXPIRING_HASH.value_type
+                && type_info.value_type == HASH.value_type;
             return if is_hash {
-                self.entries(&TIMED_HASH, found).map(|hash| hash.visible_at(self.field_clock()))
+                self.entries(&EXPIRING_HASH, found)
+                    .map(|hash| hash.visible_at(self.field_expiry_time()))
             } else {
                 Err(Error::WrongType)
             };
         }
         let record = self.record(found);
         let Some(id) = record.id() else {
-            return Ok(CollectionView::packed(shape, PackedView::new(record.value())));
+            return Ok(CollectionView::packed(type_info, PackedView::new(record.value())));
         };
         if record.kind() == RecordKind::Head {
-            return Ok(CollectionView::large(shape, self.collections.get(id), &self.log));
+            return Ok(CollectionView::large(type_info, self.collections.get(id), &self.log));
         }
         let base = PackedView::new(record.value());
         Ok(match self.patches.get(&self.log, record) {
-            Some(patch) => CollectionView::patched(shape, PatchedView::new(base, patch.value())),
-            None => CollectionView::packed(shape, base),
+            Some(patch) => {
+                CollectionView::patched(type_info, PatchedView::new(base, patch.value()))
+            }
+            None => CollectionView::packed(type_info, base),
         })
     }
 
@@ -111,37 +116,37 @@ impl Shard {
     /// Another type, or out of memory. Nothing was changed.
     pub fn put_entries<'p>(
         &mut self,
-        shape: &'static CollectionType,
+        type_info: &'static CollectionType,
         db: DbId,
         key: KeyRef<'_>,
         old: Option<FoundKey>,
         entries: impl Iterator<Item = EntryRef<'p>> + Clone,
     ) -> Result<usize, Error> {
         if let Some(found) = old {
-            if Self::is_timed(found) && shape.form == HASH.form {
+            if Self::is_expiring_hash(found) && type_info.value_type == HASH.value_type {
                 // A field that is set again loses its expiry.
                 let entries: Vec<_> = entries.map(|(field, value)| (field, value, None)).collect();
-                return self.put_timed(db, key, old, &entries);
+                return self.put_fields_with_expiry(db, key, old, &entries);
             }
-            check_type(shape, found)?;
-            if let Some(id) = collection_of(self.record(found)) {
-                self.touch(db, found);
-                return self.put_elements(shape, id, entries);
+            check_type(type_info, found)?;
+            if let Some(id) = large_collection_id(self.record(found)) {
+                self.record_access(db, found);
+                return self.put_elements(type_info, id, entries);
             }
-            if self.config.in_place
-                && shape.items_per_entry > 1
-                && shape.order == ElementOrder::None
-                && self.set_value_in_place(shape, found, entries.clone())
+            if self.config.is_memory_only
+                && type_info.items_per_entry > 1
+                && type_info.element_order == ElementOrder::None
+                && self.set_value_in_place(type_info, found, entries.clone())
             {
-                self.touch(db, found);
+                self.record_access(db, found);
                 return Ok(0);
             }
-            if let Some(added) = self.patch_add(shape, db, key, found, entries.clone())? {
+            if let Some(added) = self.patch_add(type_info, db, key, found, entries.clone())? {
                 return Ok(added);
             }
         }
         let expiry = old.and_then(|found| self.expiry(found));
-        self.rewrite_with_entries(shape, (db, key), old, (old, expiry), entries)
+        self.rewrite_with_entries(type_info, (db, key), old, (old, expiry), entries)
     }
 
     /// Stores a collection of these entries under a key, replacing `old` of any type. Returns their
@@ -151,20 +156,20 @@ impl Shard {
     /// Out of memory. Nothing was changed.
     pub fn replace_entries<'p>(
         &mut self,
-        shape: &'static CollectionType,
+        type_info: &'static CollectionType,
         db: DbId,
         key: KeyRef<'_>,
         old: Option<FoundKey>,
         entries: impl Iterator<Item = EntryRef<'p>> + Clone,
     ) -> Result<usize, Error> {
-        self.rewrite_with_entries(shape, (db, key), old, (None, None), entries)
+        self.rewrite_with_entries(type_info, (db, key), old, (None, None), entries)
     }
 
     /// Rewrites the collection of `base`, or an empty one, with additional entries under a key,
     /// replacing `old`. Returns how many are new.
     fn rewrite_with_entries<'p>(
         &mut self,
-        shape: &'static CollectionType,
+        type_info: &'static CollectionType,
         (db, key): (DbId, KeyRef<'_>),
         old: Option<FoundKey>,
         (base, expiry): (Option<FoundKey>, Option<UnixMs>),
@@ -173,22 +178,26 @@ impl Shard {
         let mut editor = std::mem::take(&mut self.packed_editor);
         self.load_packed(&mut editor, base);
         let before = editor.packed().len();
-        let added =
-            if pack(&mut editor, shape, (shape.limits)(&self.config.packed), entries.clone()) {
-                let added = (editor.packed().len() - before) / shape.items_per_entry;
-                if let Some(found) = base
-                    && added == 0
-                    && shape.items_per_entry == 1
-                {
-                    self.packed_editor = editor;
-                    self.touch(db, found);
-                    return Ok(0);
-                }
-                self.put_packed(db, key, old, shape.form, &mut editor, expiry).map(|()| added)
-            } else {
-                self.load_packed(&mut editor, base);
-                self.convert_to_large(shape, (db, key), old, expiry, editor.packed(), entries)
-            };
+        let added = if pack(
+            &mut editor,
+            type_info,
+            (type_info.packed_limits)(&self.config.packed_limits),
+            entries.clone(),
+        ) {
+            let added = (editor.packed().len() - before) / type_info.items_per_entry;
+            if let Some(found) = base
+                && added == 0
+                && type_info.items_per_entry == 1
+            {
+                self.packed_editor = editor;
+                self.record_access(db, found);
+                return Ok(0);
+            }
+            self.put_packed(db, key, old, type_info.value_type, &mut editor, expiry).map(|()| added)
+        } else {
+            self.load_packed(&mut editor, base);
+            self.convert_to_large(type_info, (db, key), old, expiry, editor.packed(), entries)
+        };
         self.packed_editor = editor;
         added
     }
@@ -200,28 +209,32 @@ impl Shard {
     /// Another type, or out of memory: nothing was changed.
     pub fn remove_entries<'f>(
         &mut self,
-        shape: &'static CollectionType,
+        type_info: &'static CollectionType,
         db: DbId,
         key: KeyRef<'_>,
         found: FoundKey,
         items: impl Iterator<Item = &'f [u8]> + Clone,
     ) -> Result<usize, Error> {
-        let shape =
-            if Self::is_timed(found) && shape.form == HASH.form { &TIMED_HASH } else { shape };
-        check_type(shape, found)?;
-        if let Some(id) = collection_of(self.record(found)) {
-            self.touch(db, found);
+        let type_info = if Self::is_expiring_hash(found) && type_info.value_type == HASH.value_type
+        {
+            &EXPIRING_HASH
+        } else {
+            type_info
+        };
+        check_type(type_info, found)?;
+        if let Some(id) = large_collection_id(self.record(found)) {
+            self.record_access(db, found);
             return Ok(self.remove_elements(db, key, found, id, items));
         }
-        if let Some(removed) = self.patch_remove(shape, db, key, found, items.clone())? {
+        if let Some(removed) = self.patch_remove(type_info, db, key, found, items.clone())? {
             return Ok(removed);
         }
         let mut editor = std::mem::take(&mut self.packed_editor);
         self.load_packed(&mut editor, Some(found));
         let before = editor.packed().len();
         for item in items {
-            if let Some(span) = editor.packed().find(item, shape.items_per_entry) {
-                editor.remove(span, shape.items_per_entry);
+            if let Some(span) = editor.packed().find(item, type_info.items_per_entry) {
+                editor.remove(span, type_info.items_per_entry);
             }
         }
         let left = editor.packed().len();
@@ -232,24 +245,24 @@ impl Shard {
             Ok(())
         } else {
             let expiry = self.expiry(found);
-            self.put_packed(db, key, Some(found), shape.form, &mut editor, expiry)
+            self.put_packed(db, key, Some(found), type_info.value_type, &mut editor, expiry)
         };
         self.packed_editor = editor;
-        done.map(|()| (before - left) / shape.items_per_entry)
+        done.map(|()| (before - left) / type_info.items_per_entry)
     }
 
     /// The most that adding or removing one item may append. A packed collection may be rewritten
     /// or become large.
     pub(crate) fn change_bytes_max(
         &self,
-        shape: &'static CollectionType,
+        type_info: &'static CollectionType,
         key: KeyRef<'_>,
         old: Option<FoundKey>,
         item: &[u8],
     ) -> usize {
         let mut bytes = 2 * record_bytes_max(key.bytes.len(), 0) + 2 * element_bytes_max(item, &[]);
-        match old.and_then(|found| self.entries(shape, found).ok()) {
-            Some(entries) if entries.is_large() => bytes,
+        match old.and_then(|found| self.entries(type_info, found).ok()) {
+            Some(entries) if entries.is_multi_record() => bytes,
             Some(entries) => {
                 entries.for_each(|(item, value)| bytes += element_bytes_max(item, value));
                 bytes
@@ -262,25 +275,25 @@ impl Shard {
     /// full rewrite is needed.
     fn patch_add<'p>(
         &mut self,
-        shape: &'static CollectionType,
+        type_info: &'static CollectionType,
         db: DbId,
         key: KeyRef<'_>,
         found: FoundKey,
         entries: impl Iterator<Item = EntryRef<'p>> + Clone,
     ) -> Result<Option<usize>, Error> {
-        let limits = *(shape.limits)(&self.config.packed);
+        let limits = *(type_info.packed_limits)(&self.config.packed_limits);
         let mut builder = std::mem::take(&mut self.patch_builder);
         let added =
-            self.load_patch(found, &mut builder).and_then(|base| match shape.items_per_entry {
-                _ if shape.order != ElementOrder::None => {
-                    ranked::patch(&mut builder, base, shape.order, &limits, entries)
+            self.load_patch(found, &mut builder).and_then(|base| match type_info.items_per_entry {
+                _ if type_info.element_order != ElementOrder::None => {
+                    ranked::patch(&mut builder, base, type_info.element_order, &limits, entries)
                 }
                 1 => members::patch(&mut builder, base, &limits, entries.map(|(member, _)| member)),
                 _ => patch(&mut builder, base, &limits, entries),
             });
         let done = match added {
-            Some(0) if shape.items_per_entry == 1 => {
-                self.touch(db, found);
+            Some(0) if type_info.items_per_entry == 1 => {
+                self.record_access(db, found);
                 Ok(true)
             }
             Some(_) => self.put_patch(db, key, found, &mut builder, Self::reserve_space),
@@ -294,7 +307,7 @@ impl Shard {
     /// if a full rewrite is needed.
     fn patch_remove<'f>(
         &mut self,
-        shape: &'static CollectionType,
+        type_info: &'static CollectionType,
         db: DbId,
         key: KeyRef<'_>,
         found: FoundKey,
@@ -304,15 +317,17 @@ impl Shard {
         let counts = self.load_patch(found, &mut builder).and_then(|base| {
             let before = builder.patched(base).len();
             for item in items {
-                if let Some((number, _)) = builder.patched(base).find(item, shape.items_per_entry) {
-                    builder.splice(base, number, shape.items_per_entry, &[]);
+                if let Some((number, _)) =
+                    builder.patched(base).find(item, type_info.items_per_entry)
+                {
+                    builder.splice(base, number, type_info.items_per_entry, &[]);
                 }
                 if builder.is_too_large(base) {
                     return None;
                 }
             }
             let left = builder.patched(base).len();
-            Some(((before - left) / shape.items_per_entry, left))
+            Some(((before - left) / type_info.items_per_entry, left))
         });
         let done = match counts {
             None => Ok(false),
@@ -322,7 +337,7 @@ impl Shard {
                 Ok(true)
             }
             // It takes less space in the end.
-            Some(_) => self.put_patch(db, key, found, &mut builder, Self::reserve_privileged),
+            Some(_) => self.put_patch(db, key, found, &mut builder, Self::reserve_with_headroom),
         };
         self.patch_builder = builder;
         Ok(if done? { counts.map(|counts| counts.0) } else { None })
@@ -332,23 +347,23 @@ impl Shard {
     /// unchanged, and the log allows it.
     fn set_value_in_place<'p>(
         &mut self,
-        shape: &'static CollectionType,
+        type_info: &'static CollectionType,
         found: FoundKey,
         mut entries: impl Iterator<Item = EntryRef<'p>>,
     ) -> bool {
         let (Some((item, value)), None) = (entries.next(), entries.next()) else {
             return false;
         };
-        let limits = (shape.limits)(&self.config.packed);
+        let limits = (type_info.packed_limits)(&self.config.packed_limits);
         let packed = PackedView::new(self.record(found).value());
         let Some(span) =
-            packed.find(item, shape.items_per_entry).map(|span| packed.next_span(span))
+            packed.find(item, type_info.items_per_entry).map(|span| packed.next_span(span))
         else {
             return false;
         };
         let fits = span.bytes().len() == value.len()
             && limits.allows_item(value)
-            && limits.allows(packed, shape.items_per_entry);
+            && limits.allows(packed, type_info.items_per_entry);
         fits && self
             .log
             .change_value(found.offset(), |bytes| bytes[span.bytes()].copy_from_slice(value))
@@ -358,21 +373,21 @@ impl Shard {
     /// a head record that replaces `old`. Returns how many are new.
     fn convert_to_large<'p>(
         &mut self,
-        shape: &'static CollectionType,
+        type_info: &'static CollectionType,
         (db, key): (DbId, KeyRef<'_>),
         old: Option<FoundKey>,
         expiry: Option<UnixMs>,
         packed: PackedView<'_>,
         entries: impl Iterator<Item = EntryRef<'p>> + Clone,
     ) -> Result<usize, Error> {
-        let before = CollectionView::packed(shape, packed);
+        let before = CollectionView::packed(type_info, packed);
         let mut others = record_bytes_max(key.bytes.len(), 0);
         before.for_each(|(item, value)| others += element_bytes_max(item, value));
         let bytes = others + elements_bytes(entries.clone());
         let sizes = entries.clone().map(|(item, value)| element_bytes_max(item, value));
-        let (moved, _) = self.reserve_for_each(bytes, sizes.chain([others]))?;
-        let old = if moved { old.map(|_| self.find_again(db, key)) } else { old };
-        let id = self.new_collection(shape.order);
+        let (may_have_moved, _) = self.reserve_for_each(bytes, sizes.chain([others]))?;
+        let old = if may_have_moved { old.map(|_| self.find_after_reserve(db, key)) } else { old };
+        let id = self.new_collection(type_info.element_order);
         let log = &mut self.log;
         let added = self.collections.change(id, |elements| {
             before.for_each(|(item, value)| {
@@ -380,13 +395,13 @@ impl Shard {
             });
             entries.filter(|(item, value)| elements.put(log, item, value)).count()
         });
-        self.put_collection_head(db, key, old, shape.form, id, expiry);
+        self.put_collection_head(db, key, old, type_info.value_type, id, expiry);
         Ok(added)
     }
 
     fn put_elements<'p>(
         &mut self,
-        shape: &CollectionType,
+        type_info: &CollectionType,
         id: CollectionId,
         entries: impl Iterator<Item = EntryRef<'p>> + Clone,
     ) -> Result<usize, Error> {
@@ -394,11 +409,12 @@ impl Shard {
         let sizes = entries.clone().map(|(item, value)| element_bytes_max(item, value));
         let (_, placement) = self.reserve_for_each(bytes, sizes)?;
         placement.begin_group(&mut self.log, bytes);
-        if shape.order == ElementOrder::Expiry {
+        if type_info.element_order == ElementOrder::Expiry {
             self.collections.change(id, ElementTable::enable_expiries);
         }
         let log = &mut self.log;
-        let put = if shape.items_per_entry == 1 { ElementTable::add } else { ElementTable::put };
+        let put =
+            if type_info.items_per_entry == 1 { ElementTable::add } else { ElementTable::put };
         let added = self.collections.change(id, |elements| {
             let (mut ahead, mut added) = (entries.clone().map(|entry| entry.0), 0);
             for (nth, (item, value)) in entries.enumerate() {
@@ -444,37 +460,37 @@ impl Shard {
 }
 
 #[inline]
-fn check_type(shape: &CollectionType, found: FoundKey) -> Result<(), Error> {
-    if found.form() == shape.form { Ok(()) } else { Err(Error::WrongType) }
+fn check_type(type_info: &CollectionType, found: FoundKey) -> Result<(), Error> {
+    if found.value_type() == type_info.value_type { Ok(()) } else { Err(Error::WrongType) }
 }
 
 /// Adds `entries` to a packed collection. Returns false, leaving it in an unspecified state, if it
 /// must become large.
 fn pack<'p>(
     editor: &mut PackedEditor,
-    shape: &CollectionType,
+    type_info: &CollectionType,
     limits: &PackedLimits,
     entries: impl Iterator<Item = EntryRef<'p>> + Clone,
 ) -> bool {
-    if shape.items_per_entry == 1 {
+    if type_info.items_per_entry == 1 {
         return members::pack(editor, limits, entries.map(|(member, _)| member));
     }
-    if shape.order != ElementOrder::None {
-        return ranked::pack(editor, shape.order, limits, entries);
+    if type_info.element_order != ElementOrder::None {
+        return ranked::pack(editor, type_info.element_order, limits, entries);
     }
     if !limits.allows_entries(entries.clone()) {
         return false;
     }
     for (item, value) in entries {
-        match editor.packed().find(item, shape.items_per_entry) {
+        match editor.packed().find(item, type_info.items_per_entry) {
             Some(span) => editor.replace(editor.packed().next_span(span), value),
-            None if editor.packed().len() + shape.items_per_entry > packed::ITEMS_MAX => {
+            None if editor.packed().len() + type_info.items_per_entry > packed::ITEMS_MAX => {
                 return false;
             }
             None => [item, value].iter().for_each(|item| editor.push(item)),
         }
     }
-    limits.allows(editor.packed(), shape.items_per_entry)
+    limits.allows(editor.packed(), type_info.items_per_entry)
 }
 
 /// Adds `entries` to a patch of `base`. Returns how many are new, or `None` if a full rewrite is

@@ -17,7 +17,7 @@
 //! Items of lists have positions, and up to 64 may share a *node* record ([`sequence`]).
 //!
 //! Invariant: the table holds exactly the collections with a head in the index, and those being
-//! imported (`Shard::imports`).
+//! imported (`Shard::pending_imports`).
 
 use eagle_pmem::{
     CheckpointBlocks, CollectionId, Log, PoolOffset, Record, RecordEdit, RecordKind, RecordParts,
@@ -30,7 +30,7 @@ mod prefetch;
 pub(crate) mod sequence;
 
 use super::{
-    ValueForm,
+    ValueType,
     by_id::IdMap,
     node,
     order::ElementOrder,
@@ -38,9 +38,9 @@ use super::{
 };
 use crate::{
     call::{DbId, KeyRef, UnixMs},
-    dash::{Dash, DashCursor, EntryPos, HashedKey, IndexWord, KeyHash, LookupHint},
+    dash::{Dash, DashCursor, EntryPos, HashedKey, IndexEntry, KeyHash, LookupHint},
     keyspace::{FoundKey, NewValue, flush::LazyFreeItem, offset_of},
-    persistence::checkpoint::{COLLECTIONS_FROM, CheckpointCut},
+    persistence::checkpoint::{CheckpointCut, FIRST_COLLECTION_TABLE_ID},
     shard::Shard,
 };
 
@@ -55,59 +55,69 @@ pub(crate) struct ElementTable {
     id: CollectionId,
     /// The hash seed of its elements, derived from the shard's seed and its id.
     seed: u64,
-    dash: Dash,
+    field_index: Dash,
     order: ElementOrder,
     /// The ordered index, if the elements have an order; for a hash, of those that expire. It may
     /// be absent during replay.
-    tree: Option<Box<RankTree>>,
+    ordered_index: Option<Box<RankTree>>,
     /// The number of *loose* records at each end: single items that are not packed into a node yet
     /// ([`super::node`]).
-    loose: [u32; 2],
+    loose_counts: [u32; 2],
     /// Whether replay has found a watermark record, so that loose records may have been packed and
     /// be dead.
-    has_new_limit: bool,
+    has_new_watermark: bool,
 }
 
 impl ElementTable {
     fn new(id: CollectionId, seed: u64, order: ElementOrder) -> Self {
         // An odd multiplier, so that consecutive ids give unrelated seeds.
         let seed = seed ^ id.raw().wrapping_mul(0x9E37_79B9_7F4A_7C15);
-        let tree = (order != ElementOrder::None).then(|| Box::new(RankTree::new()));
-        Self { id, seed, dash: Dash::new(), order, tree, loose: [0; 2], has_new_limit: false }
+        let ordered_index = (order != ElementOrder::None).then(|| Box::new(RankTree::new()));
+        Self {
+            id,
+            seed,
+            field_index: Dash::new(),
+            order,
+            ordered_index,
+            loose_counts: [0; 2],
+            has_new_watermark: false,
+        }
     }
 
     /// The number of elements; for a list, of items.
     #[inline]
     pub(crate) fn len(&self) -> usize {
-        match &self.tree {
+        match &self.ordered_index {
             Some(tree) if self.order == ElementOrder::Position => tree.len(),
-            _ => self.dash.len(),
+            _ => self.field_index.len(),
         }
     }
 
     /// Memory of the table in bytes.
     fn bytes(&self) -> usize {
-        size_of::<Self>() + self.dash.bytes() + self.tree.as_ref().map_or(0, |tree| tree.bytes())
+        size_of::<Self>()
+            + self.field_index.bytes()
+            + self.ordered_index.as_ref().map_or(0, |tree| tree.bytes())
     }
 
     /// Table and seed, for replay.
     pub(crate) fn table(&mut self) -> (&mut Dash, u64) {
-        (&mut self.dash, self.seed)
+        (&mut self.field_index, self.seed)
     }
 
-    pub(crate) fn hashed(&self, field: &[u8]) -> HashedKey {
+    pub(crate) fn hash_field(&self, field: &[u8]) -> HashedKey {
         HashedKey::of_element(KeyHash::of(self.seed, field))
     }
 
     fn find(&self, log: &Log, hashed: HashedKey, field: &[u8]) -> Option<EntryPos> {
-        self.dash.find(hashed, |word| log.read(offset_of(word)).key() == field)
+        self.field_index.find(hashed, |entry| log.read(offset_of(entry)).key() == field)
     }
 
     /// The record of a field.
     #[inline]
     pub(crate) fn get<'l>(&self, log: &'l Log, field: &[u8]) -> Option<Record<'l>> {
-        let pos = self.find(log, self.hashed(field), field)?;
-        Some(log.read(offset_of(self.dash.word(pos))))
+        let pos = self.find(log, self.hash_field(field), field)?;
+        Some(log.read(offset_of(self.field_index.entry(pos))))
     }
 
     /// The records of all elements, in arbitrary order.
@@ -119,13 +129,13 @@ impl ElementTable {
         &'s self,
         log: &'s Log,
     ) -> impl Iterator<Item = (PoolOffset, Record<'s>)> {
-        let mut ahead = self.dash.iter().map(|(_, word)| offset_of(word));
+        let mut ahead = self.field_index.iter().map(|(_, entry)| offset_of(entry));
         ahead.by_ref().take(PREFETCH_DISTANCE).for_each(|offset| log.prefetch(offset));
-        self.dash.iter().map(move |(_, word)| {
+        self.field_index.iter().map(move |(_, entry)| {
             if let Some(offset) = ahead.next() {
                 log.prefetch(offset);
             }
-            (offset_of(word), log.read(offset_of(word)))
+            (offset_of(entry), log.read(offset_of(entry)))
         })
     }
 
@@ -134,14 +144,14 @@ impl ElementTable {
     /// # Panics
     /// If the elements have no order.
     #[inline]
-    pub(crate) fn tree(&self) -> &RankTree {
-        self.tree.as_ref().expect("a type with an order")
+    pub(crate) fn ordered_index(&self) -> &RankTree {
+        self.ordered_index.as_ref().expect("a type with an order")
     }
 
     /// The ordered index, if there is one.
     #[inline]
-    pub(crate) fn ordered(&self) -> Option<&RankTree> {
-        self.tree.as_deref()
+    pub(crate) fn try_ordered_index(&self) -> Option<&RankTree> {
+        self.ordered_index.as_deref()
     }
 
     /// How the elements are ordered.
@@ -153,7 +163,8 @@ impl ElementTable {
     /// Allows elements with an expiry from now on.
     pub(crate) fn enable_expiries(&mut self) {
         if self.order == ElementOrder::None {
-            (self.order, self.tree) = (ElementOrder::Expiry, Some(Box::new(RankTree::new())));
+            (self.order, self.ordered_index) =
+                (ElementOrder::Expiry, Some(Box::new(RankTree::new())));
         }
     }
 
@@ -167,18 +178,18 @@ impl ElementTable {
     /// Adds an element's record to the ordered index.
     #[inline]
     fn index_element(&mut self, log: &Log, offset: PoolOffset) {
-        if let Some(tree) = &mut self.tree
+        if let Some(tree) = &mut self.ordered_index
             && let record = log.read(offset)
-            && self.order.is_ranked(record)
+            && self.order.is_in_ordered_index(record)
         {
             let key = self.order.rank_key(record.key(), record.value());
             let ranked = TreeEntry::new(key, offset);
             if self.order != ElementOrder::Position {
                 return tree.insert(ranked, &compare(log, record.key()));
             }
-            let weight = self.weight(log, record);
+            let weight = self.item_count(log, record);
             self.adjust_loose_count(record.tag(), 1);
-            let tree = self.tree.as_mut().expect("it is there");
+            let tree = self.ordered_index.as_mut().expect("it is there");
             tree.insert(ranked.with_weight(weight), &compare(log, record.key()));
         }
     }
@@ -186,9 +197,9 @@ impl ElementTable {
     /// Removes an element's record from the ordered index. It must not have changed yet.
     #[inline]
     fn unindex_element(&mut self, log: &Log, offset: PoolOffset) {
-        if let Some(tree) = &mut self.tree
+        if let Some(tree) = &mut self.ordered_index
             && let record = log.read(offset)
-            && self.order.is_ranked(record)
+            && self.order.is_in_ordered_index(record)
         {
             let key = self.order.rank_key(record.key(), record.value());
             let removed = tree.remove(TreeProbe { key, compare: &compare(log, record.key()) });
@@ -199,9 +210,10 @@ impl ElementTable {
 
     /// The record of a replayed element, if it belongs in the ordered index.
     fn ranked_record(&self, log: &Log, hashed: HashedKey, field: &[u8]) -> Option<PoolOffset> {
-        let offset = offset_of(self.dash.word(self.find(log, hashed, field)?));
+        let offset = offset_of(self.field_index.entry(self.find(log, hashed, field)?));
         let record = log.read(offset);
-        (record.kind() == RecordKind::Element && self.order.is_ranked(record)).then_some(offset)
+        (record.kind() == RecordKind::Element && self.order.is_in_ordered_index(record))
+            .then_some(offset)
     }
 
     /// Replays a record. An ordered index from a checkpoint is maintained; any other is built at
@@ -210,48 +222,48 @@ impl ElementTable {
         &mut self,
         log: &mut Log,
         record: PoolOffset,
-        enter: impl FnOnce(&mut Self, &mut Log, HashedKey),
+        insert_record: impl FnOnce(&mut Self, &mut Log, HashedKey),
     ) {
-        let hashed = self.hashed(log.read(record).key());
-        self.has_new_limit |=
-            log.read(record).tag() == node::LIMIT && self.order == ElementOrder::Position;
-        if self.tree.is_none() {
-            return enter(self, log, hashed);
+        let hashed = self.hash_field(log.read(record).key());
+        self.has_new_watermark |=
+            log.read(record).tag() == node::WATERMARK_TAG && self.order == ElementOrder::Position;
+        if self.ordered_index.is_none() {
+            return insert_record(self, log, hashed);
         }
         let before = self.ranked_record(log, hashed, log.read(record).key());
-        enter(self, log, hashed);
+        insert_record(self, log, hashed);
         let after = self.ranked_record(log, hashed, log.read(record).key());
         if before != after {
             before.into_iter().for_each(|offset| self.unindex_element(log, offset));
             after.into_iter().for_each(|offset| self.index_element(log, offset));
         }
-        self.update_node_weight(log, record);
+        self.update_node_item_count(log, record);
     }
 
     /// Builds the ordered index after a replay, unless the checkpoint had it. If replay found no
     /// element, the first one gives the order.
-    fn build_order(&mut self, log: &Log) {
+    fn build_ordered_index(&mut self, log: &Log) {
         let is_complete = |tree: &RankTree| match self.order {
             // Deletion bitmaps and watermarks are not in the ordered index.
             ElementOrder::Position | ElementOrder::Expiry => true,
-            _ => tree.len() == self.dash.len(),
+            _ => tree.len() == self.field_index.len(),
         };
-        if self.ordered().is_some_and(is_complete) {
+        if self.try_ordered_index().is_some_and(is_complete) {
             return self.count_loose(log);
         }
-        let first = self.dash.iter().next().map(|(_, word)| log.read(offset_of(word)));
+        let first = self.field_index.iter().next().map(|(_, entry)| log.read(offset_of(entry)));
         first.into_iter().for_each(|element| self.infer_order(element));
         if self.order == ElementOrder::None {
             return;
         }
         let mut entries: Vec<TreeEntry> = self
             .records_with_offsets(log)
-            .filter(|(_, record)| self.order.is_ranked(*record))
+            .filter(|(_, record)| self.order.is_in_ordered_index(*record))
             .map(|(offset, record)| {
                 let ranked =
                     TreeEntry::new(self.order.rank_key(record.key(), record.value()), offset);
-                if record.tag() == node::NODE {
-                    ranked.with_weight(self.weight(log, record))
+                if record.tag() == node::NODE_TAG {
+                    ranked.with_weight(self.item_count(log, record))
                 } else {
                     ranked
                 }
@@ -259,7 +271,7 @@ impl ElementTable {
             .collect();
         let item = |entry: &TreeEntry| log.read(entry.offset()).key();
         entries.sort_unstable_by(|a, b| a.key.cmp(&b.key).then_with(|| item(a).cmp(item(b))));
-        self.tree = Some(Box::new(RankTree::from_sorted(&entries)));
+        self.ordered_index = Some(Box::new(RankTree::from_sorted(&entries)));
         self.count_loose(log);
     }
 
@@ -268,8 +280,8 @@ impl ElementTable {
     /// # Panics
     /// If there is none.
     pub(crate) fn random<'l>(&self, log: &'l Log, rng: &mut fastrand::Rng) -> Record<'l> {
-        let pos = self.dash.random(rng).expect("a collection has elements");
-        log.read(offset_of(self.dash.word(pos)))
+        let pos = self.field_index.random(rng).expect("a collection has elements");
+        log.read(offset_of(self.field_index.entry(pos)))
     }
 
     /// Continues a scan: visits the records of one bucket and returns the next cursor.
@@ -279,12 +291,12 @@ impl ElementTable {
         cursor: DashCursor,
         mut emit: impl FnMut(Record<'l>),
     ) -> DashCursor {
-        self.dash.scan(cursor, |word, _| emit(log.read(offset_of(word))))
+        self.field_index.scan(cursor, |entry, _| emit(log.read(offset_of(entry))))
     }
 
     /// Scans buckets into `slice` until it has at least `elements` records or `bytes` bytes.
     /// Returns the next cursor, and the maximum log size of a copy of the records.
-    pub(crate) fn slice(
+    pub(crate) fn scan_offsets(
         &self,
         log: &Log,
         mut cursor: DashCursor,
@@ -294,9 +306,9 @@ impl ElementTable {
         let mut copy_bytes = 0;
         while slice.len() < elements && copy_bytes < bytes {
             let first = slice.len();
-            cursor = self.dash.scan(cursor, |word, _| {
-                log.prefetch(offset_of(word));
-                slice.push(offset_of(word));
+            cursor = self.field_index.scan(cursor, |entry, _| {
+                log.prefetch(offset_of(entry));
+                slice.push(offset_of(entry));
             });
             let records = slice[first..].iter().map(|offset| log.read(*offset));
             copy_bytes += records
@@ -313,39 +325,39 @@ impl ElementTable {
     pub(crate) fn memory_usage(&self, log: &Log) -> usize {
         let (mut sampled, mut bytes) = (0, 0);
         for record in self.records(log).take(MEMORY_SAMPLES) {
-            (sampled, bytes) = (sampled + 1, bytes + record.bytes_on_medium());
+            (sampled, bytes) = (sampled + 1, bytes + record.stored_bytes());
         }
-        self.bytes() + bytes * self.dash.len() / sampled.max(1)
+        self.bytes() + bytes * self.field_index.len() / sampled.max(1)
     }
 
     /// Sets a field to a value. Space for the record must be reserved. Returns whether the field is
     /// new.
     pub(crate) fn put(&mut self, log: &mut Log, field: &[u8], value: &[u8]) -> bool {
-        self.put_stored(log, field, self.order.stored(value))
+        self.put_tagged(log, field, self.order.tag_and_value(value))
     }
 
     /// The same for a record with this tag and value.
-    pub(crate) fn put_stored(
+    pub(crate) fn put_tagged(
         &mut self,
         log: &mut Log,
         field: &[u8],
         (tag, value): (u8, &[u8]),
     ) -> bool {
-        let hashed = self.hashed(field);
+        let hashed = self.hash_field(field);
         let Some(pos) = self.find(log, hashed, field) else {
             self.append(log, hashed, field, (tag, value));
             return true;
         };
         let value: &[&[u8]] = &[value];
         let parts = self.parts(tag, field, value);
-        let word = self.dash.word(pos);
-        self.unindex_element(log, offset_of(word));
-        let offset = if log.overwrite(offset_of(word), &parts) {
-            offset_of(word)
+        let entry = self.field_index.entry(pos);
+        self.unindex_element(log, offset_of(entry));
+        let offset = if log.overwrite(offset_of(entry), &parts) {
+            offset_of(entry)
         } else {
             let offset = log.append(&parts);
-            log.kill(offset_of(word));
-            self.dash.set(pos, word.with_offset(offset.raw()));
+            log.mark_dead(offset_of(entry));
+            self.field_index.set(pos, entry.with_offset(offset.raw()));
             offset
         };
         self.index_element(log, offset);
@@ -354,10 +366,10 @@ impl ElementTable {
 
     /// Like [`ElementTable::put`], but leaves an existing field unchanged.
     pub(crate) fn add(&mut self, log: &mut Log, field: &[u8], value: &[u8]) -> bool {
-        let hashed = self.hashed(field);
+        let hashed = self.hash_field(field);
         let is_new = self.find(log, hashed, field).is_none();
         if is_new {
-            self.append(log, hashed, field, self.order.stored(value));
+            self.append(log, hashed, field, self.order.tag_and_value(value));
         }
         is_new
     }
@@ -392,7 +404,7 @@ impl ElementTable {
             }
             for source in batch {
                 let field = log.read(*source).key();
-                let hashed = self.hashed(field);
+                let hashed = self.hash_field(field);
                 if self.find(log, hashed, field).is_none() {
                     let offset = log.append_copy(
                         *source,
@@ -400,7 +412,7 @@ impl ElementTable {
                     );
                     self.insert(log, hashed, offset);
                     self.index_element(log, offset);
-                    self.update_node_weight(log, offset);
+                    self.update_node_item_count(log, offset);
                 }
             }
         }
@@ -408,27 +420,27 @@ impl ElementTable {
 
     fn insert(&mut self, log: &Log, hashed: HashedKey, offset: PoolOffset) {
         let seed = self.seed;
-        let rehash = |word| KeyHash::of(seed, log.read(offset_of(word)).key());
-        self.dash.insert(hashed, IndexWord::new(offset.raw(), 0), rehash);
+        let rehash = |entry| KeyHash::of(seed, log.read(offset_of(entry)).key());
+        self.field_index.insert(hashed, IndexEntry::new(offset.raw(), 0), rehash);
     }
 
     fn reload(&mut self, log: &Log) {
-        let before = self.dash.clear();
-        for (_, word) in before.iter() {
-            let element = log.read(offset_of(word));
+        let before = self.field_index.clear();
+        for (_, entry) in before.iter() {
+            let element = log.read(offset_of(entry));
             assert_eq!(element.id(), Some(self.id), "an element belongs to its collection");
-            self.insert(log, self.hashed(element.key()), offset_of(word));
+            self.insert(log, self.hash_field(element.key()), offset_of(entry));
         }
-        self.tree = None;
-        self.build_order(log);
+        self.ordered_index = None;
+        self.build_ordered_index(log);
     }
 
     /// Removes an element from the table and returns its record, which the caller must mark dead.
     fn detach(&mut self, log: &Log, field: &[u8]) -> Option<PoolOffset> {
-        let hashed = self.hashed(field);
+        let hashed = self.hash_field(field);
         let pos = self.find(log, hashed, field)?;
-        self.unindex_element(log, offset_of(self.dash.word(pos)));
-        Some(offset_of(self.dash.remove(pos, hashed)))
+        self.unindex_element(log, offset_of(self.field_index.entry(pos)));
+        Some(offset_of(self.field_index.remove(pos, hashed)))
     }
 
     /// Removes a field, with a tombstone if the log is persistent; its space must be reserved.
@@ -441,26 +453,26 @@ impl ElementTable {
 
     /// The lookup hint for an element's record.
     pub(crate) fn locate(&self, element: Record<'_>) -> LookupHint {
-        self.dash.locate(self.hashed(element.key()))
+        self.field_index.locate(self.hash_field(element.key()))
     }
 
     /// Prefetches the index entries for a hint.
-    pub(crate) fn prefetch_words(&self, at: LookupHint) {
-        self.dash.prefetch_words(at);
+    pub(crate) fn prefetch_entries(&self, at: LookupHint) {
+        self.field_index.prefetch_entries(at);
     }
 
     /// The entry that points at `offset`.
     pub(crate) fn find_offset(&self, at: LookupHint, offset: PoolOffset) -> Option<EntryPos> {
-        self.dash.find_at(at, |word| word.offset() == offset.raw())
+        self.field_index.find_at(at, |entry| entry.offset() == offset.raw())
     }
 
     /// Updates an element whose record was relocated.
     pub(crate) fn on_moved(&mut self, log: &Log, pos: EntryPos, offset: PoolOffset) {
-        let word = self.dash.word(pos);
-        self.dash.set(pos, word.with_offset(offset.raw()));
-        if let Some(tree) = &mut self.tree
+        let entry = self.field_index.entry(pos);
+        self.field_index.set(pos, entry.with_offset(offset.raw()));
+        if let Some(tree) = &mut self.ordered_index
             && let record = log.read(offset)
-            && self.order.is_ranked(record)
+            && self.order.is_in_ordered_index(record)
         {
             let key = self.order.rank_key(record.key(), record.value());
             tree.on_moved(TreeProbe { key, compare: &compare(log, record.key()) }, offset);
@@ -480,14 +492,14 @@ pub(crate) struct CollectionTable {
     /// Memory of their tables in bytes.
     elements_bytes: usize,
     /// The checkpoint in progress.
-    cut: Option<CheckpointCut>,
+    checkpoint: Option<CheckpointCut>,
 }
 
 impl CollectionTable {
     /// Starts a checkpoint. Each existing collection is written in its current state, by
     /// [`CollectionTable::write_image_slice`] or just before it changes. Returns their ids.
-    pub(crate) fn start_image(&mut self, cut: CheckpointCut) -> Vec<CollectionId> {
-        self.cut = Some(cut);
+    pub(crate) fn start_image(&mut self, checkpoint: CheckpointCut) -> Vec<CollectionId> {
+        self.checkpoint = Some(checkpoint);
         self.by_id.keys().copied().collect()
     }
 
@@ -500,24 +512,24 @@ impl CollectionTable {
         to: &mut CheckpointBlocks,
     ) -> usize {
         self.by_id.get_mut(&id).map_or(0, |elements| {
-            start_collection_image(self.cut, elements);
-            let done = elements.dash.write_image_slice(segments, to);
-            let order = elements.tree.as_mut().filter(|_| done < segments);
+            start_collection_image(self.checkpoint, elements);
+            let done = elements.field_index.write_image_slice(segments, to);
+            let order = elements.ordered_index.as_mut().filter(|_| done < segments);
             done + order.map_or(0, |tree| tree.write_image_slice(segments - done, to))
         })
     }
 
     /// Ends a completed checkpoint.
     pub(crate) fn end_image(&mut self) {
-        self.cut = None;
+        self.checkpoint = None;
     }
 
     /// Aborts the checkpoint.
     pub(crate) fn abort_image(&mut self) {
-        self.cut = None;
+        self.checkpoint = None;
         for elements in self.by_id.values_mut() {
-            elements.dash.end_image();
-            elements.tree.iter_mut().for_each(|tree| tree.end_image());
+            elements.field_index.abort_image();
+            elements.ordered_index.iter_mut().for_each(|tree| tree.abort_image());
         }
     }
 
@@ -559,7 +571,7 @@ impl CollectionTable {
         change: impl FnOnce(&mut ElementTable) -> T,
     ) -> T {
         let elements = self.by_id.get_mut(&id).expect("every head record has its collection");
-        start_collection_image(self.cut, elements);
+        start_collection_image(self.checkpoint, elements);
         let before = elements.bytes();
         let result = change(elements);
         self.elements_bytes = self.elements_bytes + elements.bytes() - before;
@@ -580,52 +592,54 @@ impl CollectionTable {
     }
 
     /// Drops the dead loose records that replay has found.
-    pub(crate) fn drop_dead_loose(&mut self, log: &mut Log) {
-        for elements in self.by_id.values_mut().filter(|elements| elements.has_new_limit) {
+    pub(crate) fn drop_packed_loose_records(&mut self, log: &mut Log) {
+        for elements in self.by_id.values_mut().filter(|elements| elements.has_new_watermark) {
             let before = elements.bytes();
-            elements.drop_dead_loose(log);
+            elements.drop_packed_loose_records(log);
             self.elements_bytes = self.elements_bytes + elements.bytes() - before;
         }
     }
 
     /// Builds the ordered indexes of all collections after a replay.
-    pub(crate) fn build_orders(&mut self, log: &Log) {
+    pub(crate) fn build_ordered_indexes(&mut self, log: &Log) {
         for elements in self.by_id.values_mut() {
             let before = elements.bytes();
-            elements.build_order(log);
+            elements.build_ordered_index(log);
             self.elements_bytes = self.elements_bytes + elements.bytes() - before;
         }
     }
 
     /// Builds the ordered index of one collection for a snapshot reader, which then calls
-    /// [`CollectionTable::drop_order`].
-    pub(crate) fn build_order(&mut self, log: &Log, id: CollectionId) {
+    /// [`CollectionTable::drop_ordered_index`].
+    pub(crate) fn build_ordered_index(&mut self, log: &Log, id: CollectionId) {
         if let Some(elements) = self.by_id.get_mut(&id) {
-            elements.build_order(log);
+            elements.build_ordered_index(log);
         }
     }
 
     /// Frees a collection's ordered index.
-    pub(crate) fn drop_order(&mut self, id: CollectionId) {
+    pub(crate) fn drop_ordered_index(&mut self, id: CollectionId) {
         if let Some(elements) = self.by_id.get_mut(&id) {
-            elements.tree = None;
+            elements.ordered_index = None;
         }
     }
 
     /// The tables of all collections.
     pub(crate) fn tables(&self) -> impl Iterator<Item = (CollectionId, &Dash)> {
-        self.by_id.iter().map(|(id, elements)| (*id, &elements.dash))
+        self.by_id.iter().map(|(id, elements)| (*id, &elements.field_index))
     }
 
     /// The ordered indexes of all collections that have one.
-    pub(crate) fn trees(&self) -> impl Iterator<Item = (CollectionId, ElementOrder, &RankTree)> {
+    pub(crate) fn ordered_indexes(
+        &self,
+    ) -> impl Iterator<Item = (CollectionId, ElementOrder, &RankTree)> {
         self.by_id
             .iter()
-            .filter_map(|(id, elements)| Some((*id, elements.order, elements.ordered()?)))
+            .filter_map(|(id, elements)| Some((*id, elements.order, elements.try_ordered_index()?)))
     }
 
     /// Restores a collection's ordered index from a checkpoint. Replay then maintains it.
-    pub(crate) fn restore_order(
+    pub(crate) fn restore_ordered_index(
         &mut self,
         id: CollectionId,
         order: ElementOrder,
@@ -633,15 +647,15 @@ impl CollectionTable {
     ) {
         if self.by_id.contains_key(&id) {
             self.change(id, |elements| {
-                (elements.order, elements.tree) =
+                (elements.order, elements.ordered_index) =
                     (order, Some(Box::new(RankTree::from_sorted(entries))));
             });
         }
     }
 
     /// Adds a collection with a table from a checkpoint.
-    pub(crate) fn restore(&mut self, id: CollectionId, seed: u64, dash: Dash) {
-        self.change_or_add(id, seed, |elements| elements.dash = dash);
+    pub(crate) fn restore(&mut self, id: CollectionId, seed: u64, field_index: Dash) {
+        self.change_or_add(id, seed, |elements| elements.field_index = field_index);
     }
 
     /// Removes the collections that `keep` rejects, and returns their elements.
@@ -657,10 +671,10 @@ impl CollectionTable {
         id: CollectionId,
     ) -> impl Iterator<Item = LazyFreeItem> + use<> {
         let mut elements = self.by_id.remove(&id).expect("every head record has its collection");
-        start_collection_image(self.cut, &mut elements);
+        start_collection_image(self.checkpoint, &mut elements);
         self.elements_bytes -= elements.bytes();
-        let tree = elements.tree.take().map(LazyFreeItem::Order);
-        tree.into_iter().chain([LazyFreeItem::Table(elements.dash.detach())])
+        let tree = elements.ordered_index.take().map(LazyFreeItem::OrderedIndex);
+        tree.into_iter().chain([LazyFreeItem::Table(elements.field_index.detach())])
     }
 
     /// Rebuilds each table from the records that it points at.
@@ -684,32 +698,37 @@ impl CollectionTable {
         for (id, elements) in &self.by_id {
             bytes += elements.bytes();
             let mut ranked = 0;
-            for (pos, word) in elements.dash.iter() {
-                let record = log.read(offset_of(word));
+            for (pos, entry) in elements.field_index.iter() {
+                let record = log.read(offset_of(entry));
                 assert_eq!((record.kind(), record.id()), (RecordKind::Element, Some(*id)));
-                let is_unranked = matches!(record.tag(), node::MARKER | node::LIMIT)
-                    || record.tag() == ElementOrder::None.tag();
-                assert!(elements.order.is_ranked(record) || is_unranked, "a tag of another order");
-                ranked += usize::from(elements.order.is_ranked(record));
+                let is_unranked =
+                    matches!(record.tag(), node::DELETION_BITMAP_TAG | node::WATERMARK_TAG)
+                        || record.tag() == ElementOrder::None.tag();
+                assert!(
+                    elements.order.is_in_ordered_index(record) || is_unranked,
+                    "a tag of another order"
+                );
+                ranked += usize::from(elements.order.is_in_ordered_index(record));
                 assert_eq!(
-                    elements.find(log, elements.hashed(record.key()), record.key()),
+                    elements.find(log, elements.hash_field(record.key()), record.key()),
                     Some(pos)
                 );
-                offsets.push(offset_of(word));
+                offsets.push(offset_of(entry));
             }
-            if let Some(tree) = &elements.tree {
-                let entry = |ranked: TreeEntry| (ranked.key, log.read(ranked.offset()).key());
-                assert!(tree.iter_from(0).map(entry).is_sorted(), "elements are in order");
-                assert!(tree.iter_from(0).all(
-                    |ranked| ranked.weight() == elements.weight(log, log.read(ranked.offset()))
-                ));
+            if let Some(tree) = &elements.ordered_index {
+                let sort_key = |ranked: TreeEntry| (ranked.key, log.read(ranked.offset()).key());
+                assert!(tree.iter_from(0).map(sort_key).is_sorted(), "elements are in order");
+                assert!(
+                    tree.iter_from(0).all(|ranked| ranked.weight()
+                        == elements.item_count(log, log.read(ranked.offset())))
+                );
                 assert!(tree.iter_from(0).count() == ranked && elements.are_loose_at_ends(log));
                 assert!(
                     ranked == elements.len()
                         || matches!(elements.order, ElementOrder::Expiry | ElementOrder::Position)
                 );
                 let in_table: HashSet<u64> =
-                    elements.dash.iter().map(|(_, word)| word.offset()).collect();
+                    elements.field_index.iter().map(|(_, entry)| entry.offset()).collect();
                 assert!(tree.iter_from(0).all(|ranked| in_table.contains(&ranked.offset().raw())));
             }
         }
@@ -721,14 +740,16 @@ impl CollectionTable {
 /// Starts writing a collection to the checkpoint in progress, unless that has started or the
 /// collection is newer than the checkpoint.
 #[inline]
-fn start_collection_image(cut: Option<CheckpointCut>, elements: &mut ElementTable) {
-    if let Some(cut) = cut
-        && elements.id.raw() <= cut.ids
-        && elements.dash.imaged_for() != cut.number
+fn start_collection_image(checkpoint: Option<CheckpointCut>, elements: &mut ElementTable) {
+    if let Some(checkpoint) = checkpoint
+        && elements.id.raw() <= checkpoint.collection_id_max
+        && elements.field_index.last_checkpoint() != checkpoint.number
     {
-        elements.dash.start_image(cut.number, COLLECTIONS_FROM + elements.id.raw());
-        if let Some(tree) = &mut elements.tree {
-            tree.start_image(cut.number, elements.id, elements.order);
+        elements
+            .field_index
+            .start_image(checkpoint.number, FIRST_COLLECTION_TABLE_ID + elements.id.raw());
+        if let Some(tree) = &mut elements.ordered_index {
+            tree.start_image(checkpoint.number, elements.id, elements.order);
         }
     }
 }
@@ -736,7 +757,7 @@ fn start_collection_image(cut: Option<CheckpointCut>, elements: &mut ElementTabl
 impl Shard {
     /// Creates an empty collection without a head record.
     pub(crate) fn new_collection(&mut self, order: ElementOrder) -> CollectionId {
-        let id = self.new_id();
+        let id = self.new_collection_id();
         self.collections.add(id, self.config.seed, order);
         id
     }
@@ -748,20 +769,20 @@ impl Shard {
         db: DbId,
         key: KeyRef<'_>,
         old: Option<FoundKey>,
-        form: ValueForm,
+        value_type: ValueType,
         id: CollectionId,
         expiry: Option<UnixMs>,
     ) {
         let head = NewValue {
-            form,
+            value_type,
             kind: RecordKind::Head,
-            tag: form.collection_tag(),
+            tag: value_type.collection_tag(),
             expiry,
             id: Some(id),
             value: &[],
         };
         let offset = self.log.append(&self.record_parts(db, key, head));
-        self.link_record(db, key, old, offset, form, expiry);
+        self.link_record(db, key, old, offset, value_type, expiry);
     }
 
     /// Queues a collection's elements for lazy freeing.

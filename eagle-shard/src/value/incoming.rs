@@ -15,8 +15,8 @@
 use eagle_pmem::{PoolOffset, RecordKind, RecordParts, layout::record_bytes_max};
 
 use super::{
-    StringEncoding, ValueForm,
-    large::{CHUNK_BYTES, ChunkId, large_bytes_max},
+    StringEncoding, ValueType,
+    large::{CHUNK_BYTES, ChunkId, large_string_bytes_max},
 };
 use crate::{
     call::{DbId, KeyRef, UnixMs},
@@ -33,7 +33,7 @@ pub struct IncomingString {
     len: usize,
     /// The index of the next chunk. The first chunk is not written here, since it is the command's
     /// argument.
-    next: usize,
+    next_chunk: usize,
     /// Bytes of that chunk that are written.
     filled: usize,
 }
@@ -49,23 +49,23 @@ pub enum ChunkProgress {
 
 impl IncomingString {
     /// Bytes of the first chunk, which the command has as its argument.
-    pub const FIRST_BYTES: usize = CHUNK_BYTES;
+    pub const FIRST_CHUNK_BYTES: usize = CHUNK_BYTES;
 
     /// Bytes that the next chunk still needs; 0 if the string is complete.
     #[must_use]
-    pub fn next_len(&self) -> usize {
+    pub fn bytes_missing_in_chunk(&self) -> usize {
         self.chunk_len() - self.filled
     }
 
     /// Bytes that are written.
     #[must_use]
     pub fn bytes_written(&self) -> usize {
-        self.len.min(self.next * CHUNK_BYTES) - CHUNK_BYTES + self.filled
+        self.len.min(self.next_chunk * CHUNK_BYTES) - CHUNK_BYTES + self.filled
     }
 
     /// Bytes of the next chunk.
     fn chunk_len(&self) -> usize {
-        (self.len - self.len.min(self.next * CHUNK_BYTES)).min(CHUNK_BYTES)
+        (self.len - self.len.min(self.next_chunk * CHUNK_BYTES)).min(CHUNK_BYTES)
     }
 }
 
@@ -74,18 +74,18 @@ impl Shard {
     ///
     /// # Panics
     /// If it is no longer than its first chunk.
-    pub fn begin_string(&mut self, len: usize) -> IncomingString {
+    pub fn begin_incoming_string(&mut self, len: usize) -> IncomingString {
         assert!(len > CHUNK_BYTES, "a short string comes at once");
-        let id = self.add_large(len.div_ceil(CHUNK_BYTES));
-        self.large.incoming += 1;
-        IncomingString { id, len, next: 1, filled: 0 }
+        let id = self.add_large_string(len.div_ceil(CHUNK_BYTES));
+        self.large_strings.incoming_count += 1;
+        IncomingString { id, len, next_chunk: 1, filled: 0 }
     }
 
     /// Whether a chunk may be written in parts. Records in a persistent log are immutable, so there
     /// a chunk is written whole.
     #[must_use]
     pub fn allows_partial_chunks(&self) -> bool {
-        self.config.in_place
+        self.config.is_memory_only
     }
 
     /// Writes all or part of the rest of the next chunk. `fill` writes the bytes directly into the
@@ -101,12 +101,12 @@ impl Shard {
         string: &mut IncomingString,
         fill: impl FnOnce(&mut [u8]) -> usize,
     ) -> Result<ChunkProgress, Error> {
-        let (index, len) = (string.next, string.chunk_len());
+        let (index, len) = (string.next_chunk, string.chunk_len());
         assert!(len > 0, "no more is to come");
         if self.allows_partial_chunks() {
             return self.fill_chunk(string, fill).map(ChunkProgress::Written);
         }
-        if self.is_cache() && self.is_pool_low() {
+        if self.is_evicting_cache() && self.is_pool_low() {
             // The whole command can wait for evictions. A chunk cannot.
             return Err(self.out_of_space_error());
         }
@@ -119,11 +119,11 @@ impl Shard {
         let offset = self.log.append_with(&parts, len, |buffer| filled = fill(buffer));
         if filled < len {
             let part = self.log.read(offset).value()[..filled].to_vec();
-            self.log.kill(offset);
+            self.log.mark_dead(offset);
             return Ok(ChunkProgress::Partial(part));
         }
         self.set_chunk(string.id, index, offset);
-        string.next += 1;
+        string.next_chunk += 1;
         Ok(ChunkProgress::Written(len))
     }
 
@@ -133,9 +133,9 @@ impl Shard {
         string: &mut IncomingString,
         fill: impl FnOnce(&mut [u8]) -> usize,
     ) -> Result<usize, Error> {
-        let (id, index, len) = (string.id, string.next, string.chunk_len());
-        let slot = ChunkId::chunk(id, index);
-        if string.filled == 0 && self.large.offset(slot).is_none() {
+        let (id, index, len) = (string.id, string.next_chunk, string.chunk_len());
+        let chunk_id = ChunkId::chunk(id, index);
+        if string.filled == 0 && self.large_strings.offset(chunk_id).is_none() {
             let number = (index as u32).to_le_bytes();
             let parts =
                 RecordParts { id: Some(id), ..RecordParts::new(RecordKind::Chunk, &number, &[]) };
@@ -143,26 +143,26 @@ impl Shard {
                 Some(offset) => offset,
                 None => {
                     self.reserve_space(record_bytes_max(size_of::<u32>(), len))?;
-                    self.log.append_long(&parts, len, |_| {})
+                    self.log.append_with_deferred_crc(&parts, len, |_| {})
                 }
             };
             self.set_chunk(id, index, offset);
         }
         // The compactor may have moved it.
-        let offset = self.large.offset(slot).expect("it was written");
+        let offset = self.large_strings.offset(chunk_id).expect("it was written");
         let written = self.log.fill_value(offset, |value| fill(&mut value[string.filled..]));
         string.filled += written;
         if string.filled == len {
-            (string.next, string.filled) = (index + 1, 0);
+            (string.next_chunk, string.filled) = (index + 1, 0);
         }
         Ok(written)
     }
 
     /// The written parts of a string, in order.
     pub fn written_chunks(&self, string: &IncomingString) -> impl Iterator<Item = &[u8]> {
-        let end = string.next + usize::from(string.filled > 0);
+        let end = string.next_chunk + usize::from(string.filled > 0);
         let mut left = string.bytes_written();
-        self.large.chunks_of(string.id)[1..end].iter().map(move |raw| {
+        self.large_strings.chunks_of(string.id)[1..end].iter().map(move |raw| {
             let value = self.log.read(PoolOffset::from_raw(*raw)).value();
             let written = &value[..left.min(value.len())];
             left -= written.len();
@@ -172,14 +172,14 @@ impl Shard {
 
     /// Drops a string that will not be stored.
     #[expect(clippy::needless_pass_by_value, reason = "nobody is to use it any more")]
-    pub fn drop_string(&mut self, string: IncomingString) {
-        self.large.incoming -= 1;
+    pub fn drop_incoming_string(&mut self, string: IncomingString) {
+        self.large_strings.incoming_count -= 1;
         self.drop_chunks(string.id);
     }
 
     /// Makes the next command store this string, which is complete except for its first chunk.
     pub fn set_incoming_string(&mut self, string: IncomingString) {
-        debug_assert_eq!(string.next_len(), 0, "it has come");
+        debug_assert_eq!(string.bytes_missing_in_chunk(), 0, "it has come");
         self.incoming_string = Some(string);
     }
 
@@ -199,7 +199,7 @@ impl Shard {
     /// Stores a string that is at least one chunk long, or the pending string whose first chunk is
     /// `value`.
     #[cold]
-    pub(super) fn put_long(
+    pub(super) fn put_long_string(
         &mut self,
         db: DbId,
         key: KeyRef<'_>,
@@ -212,10 +212,15 @@ impl Shard {
             return self.put_incoming(db, key, old, value, expiry, string);
         }
         if value.len() > CHUNK_BYTES {
-            return self.put_large(db, key, old, value, expiry);
+            return self.put_large_string(db, key, old, value, expiry);
         }
-        let (form, kind, tag) = (ValueForm::String, RecordKind::String, encoding as u8);
-        self.put(db, key, old, NewValue { form, kind, tag, expiry, id: None, value: &[value] })
+        let (value_type, kind, tag) = (ValueType::String, RecordKind::String, encoding as u8);
+        self.put(
+            db,
+            key,
+            old,
+            NewValue { value_type, kind, tag, expiry, id: None, value: &[value] },
+        )
     }
 
     fn put_incoming(
@@ -228,19 +233,19 @@ impl Shard {
         string: IncomingString,
     ) -> Result<(), Error> {
         assert_eq!(first.len(), CHUNK_BYTES, "its first chunk is whole");
-        let bytes_max = large_bytes_max(key.bytes.len(), 1);
-        let moved = match self.reserve_space(bytes_max) {
-            Ok(moved) => moved,
+        let bytes_max = large_string_bytes_max(key.bytes.len(), 1);
+        let may_have_moved = match self.reserve_space(bytes_max) {
+            Ok(may_have_moved) => may_have_moved,
             Err(error) => {
                 self.incoming_string = Some(string);
                 return Err(error);
             }
         };
-        let old = if moved { old.map(|_| self.find_again(db, key)) } else { old };
-        self.large.incoming -= 1;
+        let old = if may_have_moved { old.map(|_| self.find_after_reserve(db, key)) } else { old };
+        self.large_strings.incoming_count -= 1;
         self.log.begin_group(bytes_max);
         self.append_chunk(string.id, 0, first);
-        self.put_head(db, key, old, string.id, string.len, expiry);
+        self.put_string_head(db, key, old, string.id, string.len, expiry);
         self.log.end_group();
         Ok(())
     }
@@ -254,8 +259,8 @@ mod tests {
     const DB: DbId = DbId(0);
     const NOW: UnixMs = UnixMs(1_700_000_000_000);
 
-    fn shard(in_place: bool) -> Shard {
-        Shard::new(ShardConfig { extent_size: 1 << 18, in_place, ..ShardConfig::default() })
+    fn shard(is_memory_only: bool) -> Shard {
+        Shard::new(ShardConfig { extent_size: 1 << 18, is_memory_only, ..ShardConfig::default() })
             .unwrap()
     }
 
@@ -265,10 +270,10 @@ mod tests {
 
     /// Writes a string's chunks, in random parts.
     fn receive(shard: &mut Shard, value: &[u8], rng: &mut fastrand::Rng) -> IncomingString {
-        let mut string = shard.begin_string(value.len());
-        while string.next_len() > 0 {
+        let mut string = shard.begin_incoming_string(value.len());
+        while string.bytes_missing_in_chunk() > 0 {
             let from = CHUNK_BYTES + string.bytes_written();
-            let rest = &value[from..from + string.next_len()];
+            let rest = &value[from..from + string.bytes_missing_in_chunk()];
             let count = if rng.bool() { rest.len() } else { rng.usize(0..rest.len()) };
             let added = shard.add_chunk(&mut string, |buffer| {
                 buffer[..count].copy_from_slice(&rest[..count]);
@@ -305,7 +310,7 @@ mod tests {
                 assert!(written == value[CHUNK_BYTES..]);
                 shard.check().unwrap();
                 if rng.u8(0..4) == 0 {
-                    shard.drop_string(string);
+                    shard.drop_incoming_string(string);
                     continue;
                 }
                 shard.set_incoming_string(string);
@@ -320,7 +325,7 @@ mod tests {
                 shard.commit();
                 shard.check().unwrap();
             }
-            assert_eq!(shard.large.incoming, 0);
+            assert_eq!(shard.large_strings.incoming_count, 0);
         }
     }
 
@@ -333,7 +338,7 @@ mod tests {
             let key = shard.key(b"old");
             shard.put_string(DB, key, None, &value, None, StringEncoding::Auto).unwrap();
             let string = receive(&mut shard, &value, &mut rng);
-            shard.clear_all().unwrap();
+            shard.flush_all().unwrap();
             shard.set_incoming_string(string);
             let key = shard.key(b"new");
             let first = &value[..CHUNK_BYTES];

@@ -19,7 +19,7 @@
 //! one.
 //!
 //! Invariant: each string in the table has a head in the index or the lazy-free queue, or is still
-//! being received ([`super::incoming`]).
+//! being received ([`super::incoming_count`]).
 
 mod change;
 mod patch;
@@ -33,7 +33,9 @@ use eagle_pmem::{
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{by_id::IdMap, spare::SpareChunk, string::StringEncoding};
-use crate::persistence::checkpoint::{CheckpointCut, STRING, STRING_PATCHES, words_to_bytes};
+use crate::persistence::checkpoint::{
+    BLOCK_STRING, BLOCK_STRING_PATCHES, CheckpointCut, u64s_to_bytes,
+};
 
 pub(crate) use pieces::{ChunkedSlice, ZEROS, is_hole};
 
@@ -51,11 +53,11 @@ const HOLE: u64 = 0;
 
 /// The hard limit on a string's length in bytes, whatever the configuration. It bounds the chunk
 /// table.
-pub(crate) const LARGE_BYTES_MAX: usize = 64 << 30;
-const CHUNKS_MAX: usize = LARGE_BYTES_MAX / CHUNK_BYTES;
+pub(crate) const LARGE_STRING_BYTES_MAX: usize = 64 << 30;
+const CHUNKS_MAX: usize = LARGE_STRING_BYTES_MAX / CHUNK_BYTES;
 
 /// The length of a head's value: length and checksum.
-pub(crate) const HEAD_BYTES: usize = 16;
+pub(crate) const HEAD_VALUE_BYTES: usize = 16;
 
 /// Identifies a chunk or chunk patch of a large string.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -120,7 +122,7 @@ struct LargeString {
     /// It ends with the last chunk that ever had a patch.
     patches: ChunkTable,
     /// The last checkpoint that it was written into.
-    imaged_for: u32,
+    last_checkpoint: u32,
 }
 
 impl LargeString {
@@ -150,10 +152,11 @@ impl LargeString {
         mut write: impl FnMut(u8, &[&[u8]]) -> Result<(), E>,
     ) -> Result<(), E> {
         let id = id.raw().to_le_bytes();
-        for (block, table) in [(STRING, &self.chunks), (STRING_PATCHES, &self.patches)] {
-            if block == STRING || !table.offsets.is_empty() {
+        for (block, table) in [(BLOCK_STRING, &self.chunks), (BLOCK_STRING_PATCHES, &self.patches)]
+        {
+            if block == BLOCK_STRING || !table.offsets.is_empty() {
                 let (offsets, hashes) = (&table.offsets, &table.hashes);
-                write(block, &[&id, &words_to_bytes(offsets), &words_to_bytes(hashes)])?;
+                write(block, &[&id, &u64s_to_bytes(offsets), &u64s_to_bytes(hashes)])?;
             }
         }
         Ok(())
@@ -172,12 +175,12 @@ pub(crate) struct LargeStrings {
     strings: IdMap<LargeString>,
     /// The number of table slots of all strings.
     slots: usize,
-    /// The number of strings without a head record yet: see [`super::incoming`].
-    pub(super) incoming: usize,
-    /// Dead chunks whose space is kept for reuse: see [`super::spare`].
-    pub(super) spare: Vec<SpareChunk>,
+    /// The number of strings without a head record yet: see [`super::incoming_count`].
+    pub(super) incoming_count: usize,
+    /// Dead chunks whose space is kept for reuse: see [`super::spare_chunks`].
+    pub(super) spare_chunks: Vec<SpareChunk>,
     /// The checkpoint in progress, and the blocks written early for it.
-    cut: Option<CheckpointCut>,
+    checkpoint: Option<CheckpointCut>,
     blocks: CheckpointBlocks,
 }
 
@@ -195,8 +198,8 @@ impl LargeStrings {
 
     /// Starts a checkpoint. Each existing string is written in its current state, by
     /// [`LargeStrings::write_image`] or just before it changes. Returns their ids.
-    pub(crate) fn start_image(&mut self, cut: CheckpointCut) -> Vec<CollectionId> {
-        self.cut = Some(cut);
+    pub(crate) fn start_image(&mut self, checkpoint: CheckpointCut) -> Vec<CollectionId> {
+        self.checkpoint = Some(checkpoint);
         self.strings.keys().copied().collect()
     }
 
@@ -204,26 +207,28 @@ impl LargeStrings {
     /// early to `to`.
     pub(crate) fn write_image(&mut self, id: CollectionId, to: &mut CheckpointBlocks) {
         if self.strings.contains_key(&id) {
-            self.before_change(id);
+            self.save_image_before_change(id);
         }
         to.append(&mut self.blocks);
     }
 
     /// Ends a completed or aborted checkpoint.
     pub(crate) fn end_image(&mut self, to: &mut CheckpointBlocks) {
-        self.cut = None;
+        self.checkpoint = None;
         to.append(&mut self.blocks);
     }
 
     /// Must be called before a string is changed or removed.
     #[inline]
-    fn before_change(&mut self, id: CollectionId) {
-        let Some(cut) = self.cut.filter(|cut| id.raw() <= cut.ids) else {
+    fn save_image_before_change(&mut self, id: CollectionId) {
+        let Some(checkpoint) =
+            self.checkpoint.filter(|checkpoint| id.raw() <= checkpoint.collection_id_max)
+        else {
             return;
         };
         let string = self.strings.get_mut(&id).expect("a string that changes is there");
-        if string.imaged_for != cut.number {
-            string.imaged_for = cut.number;
+        if string.last_checkpoint != checkpoint.number {
+            string.last_checkpoint = checkpoint.number;
             let blocks = &mut self.blocks;
             let Ok(()) = string.write_blocks(id, |kind, payload| {
                 blocks.add_block(kind, payload);
@@ -234,7 +239,7 @@ impl LargeStrings {
 
     /// Applies `change` to a string.
     fn change<T>(&mut self, id: CollectionId, change: impl FnOnce(&mut LargeString) -> T) -> T {
-        self.before_change(id);
+        self.save_image_before_change(id);
         let string = self.strings.get_mut(&id).expect("a live record has a string");
         let before = string.slots();
         let changed = change(string);
@@ -245,24 +250,24 @@ impl LargeStrings {
     /// All records of chunks and patches, spare ones too.
     pub(crate) fn records(&self) -> impl Iterator<Item = PoolOffset> {
         let owned = self.strings.values().flat_map(LargeString::records);
-        owned.chain(self.spare.iter().map(|spare| spare.offset))
+        owned.chain(self.spare_chunks.iter().map(|spare| spare.offset))
     }
 
     /// How many strings should have a head.
     pub(crate) fn head_count(&self) -> usize {
-        self.strings.len() - self.incoming
+        self.strings.len() - self.incoming_count
     }
 
     /// Whether a record is the head of an existing string.
     pub(crate) fn has_head(&self, record: Record<'_>) -> bool {
         record.kind() == RecordKind::Head
-            && super::collection_of(record).is_none()
+            && super::large_collection_id(record).is_none()
             && record.id().is_some_and(|id| self.strings.contains_key(&id))
     }
 
     /// Whether any string is being received.
-    pub(crate) fn has_incoming(&self) -> bool {
-        self.incoming > 0
+    pub(crate) fn has_partly_received(&self) -> bool {
+        self.incoming_count > 0
     }
 
     /// The offsets of a string's chunks. They have no patches while it is being received.
@@ -271,7 +276,7 @@ impl LargeStrings {
     }
 
     /// The string with this head.
-    pub(crate) fn pieces<'a>(&'a self, log: &'a Log, head: Record<'a>) -> ChunkedSlice<'a> {
+    pub(crate) fn chunked_slice<'a>(&'a self, log: &'a Log, head: Record<'a>) -> ChunkedSlice<'a> {
         let LargeString { chunks, patches, .. } = &self.strings[&id_of(head)];
         let (chunks, patches) = (&chunks.offsets, &patches.offsets);
         ChunkedSlice { log, chunks, patches, start: 0, end: len_of(head) }
@@ -280,7 +285,7 @@ impl LargeStrings {
     /// Bytes of the records of the string with this head, and of their tables.
     pub(crate) fn memory_usage(&self, log: &Log, head: Record<'_>) -> usize {
         let string = &self.strings[&id_of(head)];
-        let bytes: usize = string.records().map(|offset| log.read(offset).bytes_on_medium()).sum();
+        let bytes: usize = string.records().map(|offset| log.read(offset).stored_bytes()).sum();
         bytes + string.slots() * 2 * size_of::<u64>()
     }
 
@@ -324,7 +329,7 @@ impl LargeStrings {
 
     /// Removes a string. Returns the offsets of its chunks and patches; 0 means none.
     fn remove(&mut self, id: CollectionId) -> Vec<u64> {
-        self.before_change(id);
+        self.save_image_before_change(id);
         let string = self.strings.remove(&id).expect("a head has its string");
         self.slots -= string.slots();
         let mut records = string.chunks.offsets;
@@ -393,7 +398,7 @@ impl LargeStrings {
     /// Drops all strings.
     pub(crate) fn clear(&mut self) {
         self.strings = IdMap::default();
-        self.spare = Vec::new();
+        self.spare_chunks = Vec::new();
         self.slots = 0;
     }
 
@@ -449,8 +454,8 @@ fn number_of(head: Record<'_>, nth: usize) -> u64 {
 /// Whether a record is a valid head.
 pub(crate) fn is_head(record: Record<'_>) -> bool {
     record.id().is_some()
-        && record.value().len() == HEAD_BYTES
-        && number_of(record, 0) <= LARGE_BYTES_MAX as u64
+        && record.value().len() == HEAD_VALUE_BYTES
+        && number_of(record, 0) <= LARGE_STRING_BYTES_MAX as u64
         && StringEncoding::from_byte(record.tag()).is_some()
 }
 
@@ -464,8 +469,9 @@ pub(crate) fn is_chunk(record: Record<'_>) -> bool {
 }
 
 /// Maximum log size of a string with this many chunks, including its head.
-pub(crate) fn large_bytes_max(key_len: usize, chunks: usize) -> usize {
-    chunks * record_bytes_max(CHUNK_KEY_BYTES, CHUNK_BYTES) + record_bytes_max(key_len, HEAD_BYTES)
+pub(crate) fn large_string_bytes_max(key_len: usize, chunks: usize) -> usize {
+    chunks * record_bytes_max(CHUNK_KEY_BYTES, CHUNK_BYTES)
+        + record_bytes_max(key_len, HEAD_VALUE_BYTES)
 }
 
 #[cfg(test)]

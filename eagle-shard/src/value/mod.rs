@@ -30,7 +30,7 @@ pub(crate) mod tree;
 pub mod types;
 
 use crate::{
-    dash::{IndexWord, TAG_BITS},
+    dash::{IndexEntry, TAG_BITS},
     keyspace::offset_of,
 };
 use order::ElementOrder;
@@ -40,13 +40,13 @@ pub use collection::{CollectionView, EntryRef, ranked::RankBound};
 pub(crate) use order::{ScoreBytes, decode_score};
 pub use string::{StringEncoding, StringRef};
 pub use types::{
-    BLOOM, CollectionType, DOCUMENT, EncodingLimits, HASH, LIST, PackedLimits, SET, SORTED_SET,
-    STREAM, TIMED_HASH,
+    BLOOM, CollectionType, DOCUMENT, EXPIRING_HASH, EncodingLimits, HASH, LIST, PackedLimits, SET,
+    SORTED_SET, STREAM,
 };
 
 /// The type of a value, and how it is stored in records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ValueForm {
+pub(crate) enum ValueType {
     /// A string in one record.
     String,
     /// A string in chunks. The key's record is their head record.
@@ -69,7 +69,7 @@ const FIRST_EXTENDED: u8 = 1 << TAG_BITS;
 /// from a string encoding.
 const COLLECTION_FLAG: u8 = 0x10;
 
-impl ValueForm {
+impl ValueType {
     /// Its number.
     #[inline]
     pub(crate) const fn number(self) -> u8 {
@@ -104,10 +104,10 @@ impl ValueForm {
 
     /// The type of an entry.
     #[inline]
-    pub(crate) fn from_entry(log: &Log, word: IndexWord) -> Self {
-        match word.tag() {
+    pub(crate) fn from_entry(log: &Log, entry: IndexEntry) -> Self {
+        match entry.tag() {
             LARGE_STRING => {
-                Self::from_record(log.read(offset_of(word))).unwrap_or(Self::LargeString)
+                Self::from_record(log.read(offset_of(entry))).unwrap_or(Self::LargeString)
             }
             tag => Self::from_number(tag),
         }
@@ -115,7 +115,7 @@ impl ValueForm {
 
     /// The type with this number; `None` if it is invalid.
     pub(crate) fn try_from_number(number: u8) -> Option<Self> {
-        Some(Self::from_number(number)).filter(|form| match form {
+        Some(Self::from_number(number)).filter(|value_type| match value_type {
             Self::Collection(index) => usize::from(*index) < types::COLLECTION_TYPES.len(),
             Self::String | Self::LargeString => true,
         })
@@ -127,7 +127,7 @@ impl ValueForm {
         match record.kind() {
             RecordKind::Packed | RecordKind::Head if record.tag() & COLLECTION_FLAG != 0 => {
                 Self::try_from_number(record.tag() ^ COLLECTION_FLAG)
-                    .filter(|form| form.shape().is_some())
+                    .filter(|value_type| value_type.collection_type().is_some())
             }
             RecordKind::Head => Some(Self::LargeString),
             RecordKind::Packed => None,
@@ -143,7 +143,7 @@ impl ValueForm {
 
     /// The descriptor of its type; `None` for strings.
     #[inline]
-    pub(crate) fn shape(self) -> Option<&'static CollectionType> {
+    pub(crate) fn collection_type(self) -> Option<&'static CollectionType> {
         match self {
             Self::String | Self::LargeString => None,
             Self::Collection(index) => Some(types::COLLECTION_TYPES[usize::from(index)]),
@@ -151,19 +151,20 @@ impl ValueForm {
     }
 
     /// How the entries of its type are ordered.
-    pub(crate) fn order(self) -> ElementOrder {
-        self.shape().map_or(ElementOrder::None, |shape| shape.order)
+    pub(crate) fn element_order(self) -> ElementOrder {
+        self.collection_type()
+            .map_or(ElementOrder::None, |collection_type| collection_type.element_order)
     }
 
     /// Packed items per entry.
     pub(crate) fn items_per_entry(self) -> usize {
-        self.shape().map_or(1, |shape| shape.items_per_entry)
+        self.collection_type().map_or(1, |collection_type| collection_type.items_per_entry)
     }
 
     /// The type, as `TYPE` prints it.
     #[inline]
     pub(crate) fn type_name(self) -> &'static str {
-        self.shape().map_or("string", |shape| shape.name)
+        self.collection_type().map_or("string", |collection_type| collection_type.name)
     }
 }
 
@@ -174,6 +175,6 @@ pub(crate) fn is_collection_head(record: Record<'_>) -> bool {
 
 /// The id of the large collection that a record is the head of.
 #[inline]
-pub(crate) fn collection_of(record: Record<'_>) -> Option<CollectionId> {
+pub(crate) fn large_collection_id(record: Record<'_>) -> Option<CollectionId> {
     if is_collection_head(record) { record.id() } else { None }
 }

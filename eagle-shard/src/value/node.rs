@@ -41,7 +41,7 @@ const BYTES_MAX: usize = 4 << 10;
 /// The longest item that is put into a node. For longer ones a record's overhead is small.
 const ITEM_BYTES_MAX: usize = 1 << 10;
 /// Bytes before the items.
-const HEADER: usize = 1;
+const HEADER_BYTES: usize = 1;
 
 /// The length of a position, which is the key of a list item.
 pub(crate) const POSITION_BYTES: usize = 8;
@@ -52,15 +52,15 @@ const ID_BYTES: usize = 16;
 pub(crate) type ElementKey = SmallVec<[u8; ID_BYTES]>;
 
 /// The tag of a node.
-pub(crate) const NODE: u8 = 4;
-/// The tag of a deletion bitmap. Its key is the node's key followed by [`MARKER_SUFFIX`].
-pub(crate) const MARKER: u8 = 5;
+pub(crate) const NODE_TAG: u8 = 4;
+/// The tag of a deletion bitmap. Its key is the node's key followed by [`DELETION_BITMAP_SUFFIX`].
+pub(crate) const DELETION_BITMAP_TAG: u8 = 5;
 /// The tags of loose records, by end.
-pub(crate) const LOOSE: [u8; 2] = [6, 7];
+pub(crate) const LOOSE_TAGS: [u8; 2] = [6, 7];
 /// The tag of a watermark record. Its key is the tag of the loose records that it applies to.
-pub(crate) const LIMIT: u8 = 8;
+pub(crate) const WATERMARK_TAG: u8 = 8;
 
-const MARKER_SUFFIX: u8 = 0xFF;
+const DELETION_BITMAP_SUFFIX: u8 = 0xFF;
 
 /// An end of a list or stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,33 +74,33 @@ impl SequenceEnd {
     #[inline]
     pub(crate) const fn from_loose_tag(tag: u8) -> Option<Self> {
         match tag {
-            tag if tag == LOOSE[0] => Some(Self::First),
-            tag if tag == LOOSE[1] => Some(Self::Last),
+            tag if tag == LOOSE_TAGS[0] => Some(Self::First),
+            tag if tag == LOOSE_TAGS[1] => Some(Self::Last),
             _ => None,
         }
     }
 
     /// The tag of loose records at this end.
     #[inline]
-    pub(crate) const fn tag(self) -> u8 {
-        LOOSE[self as usize]
+    pub(crate) const fn loose_tag(self) -> u8 {
+        LOOSE_TAGS[self as usize]
     }
 }
 
 /// Whether an element's tag is one of this module's.
 pub(crate) const fn is_tag(tag: u8) -> bool {
-    matches!(tag, NODE..=LIMIT)
+    matches!(tag, NODE_TAG..=WATERMARK_TAG)
 }
 
 /// Whether an element with this tag belongs in the ordered index.
 #[inline]
 pub(crate) const fn has_position(tag: u8) -> bool {
-    tag == NODE || SequenceEnd::from_loose_tag(tag).is_some()
+    tag == NODE_TAG || SequenceEnd::from_loose_tag(tag).is_some()
 }
 
 /// Whether an item is too long for a node.
 #[inline]
-pub(crate) const fn is_long(item: &[u8]) -> bool {
+pub(crate) const fn is_too_long_for_node(item: &[u8]) -> bool {
     item.len() > ITEM_BYTES_MAX
 }
 
@@ -108,17 +108,17 @@ pub(crate) const fn is_long(item: &[u8]) -> bool {
 pub(crate) fn is_valid(element: Record<'_>) -> bool {
     let (key, value) = (element.key(), element.value());
     match element.tag() {
-        NODE => {
+        NODE_TAG => {
             let Some((count, items)) = value.split_first() else { return false };
             let count = usize::from(*count);
             let are_valid = match key.len() {
                 POSITION_BYTES => items_end(items, 0, count) == Some(items.len()),
-                _ => is_entry(key) && NodeEntries::are_valid(key, items, count),
+                _ => is_stream_entry_key(key) && NodeEntries::are_valid(key, items, count),
             };
             (1..=ITEMS_MAX).contains(&count) && are_valid
         }
-        MARKER => node_key(key).is_some() && value.len() == size_of::<u64>(),
-        LIMIT => {
+        DELETION_BITMAP_TAG => node_key(key).is_some() && value.len() == size_of::<u64>(),
+        WATERMARK_TAG => {
             key.len() == 1
                 && SequenceEnd::from_loose_tag(key[0]).is_some()
                 && value.len() >= POSITION_BYTES
@@ -129,24 +129,24 @@ pub(crate) fn is_valid(element: Record<'_>) -> bool {
 
 /// Whether a key is that of a stream entry.
 #[inline]
-pub(crate) fn is_entry(key: &[u8]) -> bool {
+pub(crate) fn is_stream_entry_key(key: &[u8]) -> bool {
     key.len() == ID_BYTES && key != [0; ID_BYTES]
 }
 
 /// The key of a node's deletion bitmap.
 #[inline]
-pub(crate) fn marker_key(node: &[u8]) -> SmallVec<[u8; 24]> {
+pub(crate) fn deletion_bitmap_key(node: &[u8]) -> SmallVec<[u8; 24]> {
     let mut key = SmallVec::from_slice(node);
-    key.push(MARKER_SUFFIX);
+    key.push(DELETION_BITMAP_SUFFIX);
     key
 }
 
 /// The node key for the key of a deletion bitmap. `None` for any other key.
 #[inline]
-pub(crate) fn node_key(marker: &[u8]) -> Option<&[u8]> {
-    marker
-        .strip_suffix(&[MARKER_SUFFIX])
-        .filter(|node| node.len() == POSITION_BYTES || is_entry(node))
+pub(crate) fn node_key(bitmap_key: &[u8]) -> Option<&[u8]> {
+    bitmap_key
+        .strip_suffix(&[DELETION_BITMAP_SUFFIX])
+        .filter(|node| node.len() == POSITION_BYTES || is_stream_entry_key(node))
 }
 
 /// A view of a node's items.
@@ -155,14 +155,14 @@ pub(crate) struct NodeView<'a> {
     key: &'a [u8],
     value: &'a [u8],
     /// The bitmap of deleted items.
-    pub(crate) deleted: u64,
+    pub(crate) deleted_bits: u64,
 }
 
 impl<'a> NodeView<'a> {
     /// A view of a node record with this bitmap of deleted items.
     #[inline]
-    pub(crate) fn new(record: Record<'a>, deleted: u64) -> Self {
-        Self { key: record.key(), value: record.value(), deleted }
+    pub(crate) fn new(record: Record<'a>, deleted_bits: u64) -> Self {
+        Self { key: record.key(), value: record.value(), deleted_bits }
     }
 
     /// The number of items written, including deleted ones.
@@ -174,7 +174,7 @@ impl<'a> NodeView<'a> {
     /// The number of live items.
     #[inline]
     pub(crate) fn len(self) -> usize {
-        usize::from(self.value[0]) - self.deleted.count_ones() as usize
+        usize::from(self.value[0]) - self.deleted_bits.count_ones() as usize
     }
 
     /// Visits the live items from an index on, until `emit` breaks.
@@ -186,7 +186,7 @@ impl<'a> NodeView<'a> {
     ) -> ControlFlow<()> {
         if self.key.len() == POSITION_BYTES {
             return self
-                .live_items(PackedItems::from(self.value, HEADER))
+                .live_items(PackedItems::from(self.value, HEADER_BYTES))
                 .skip(from)
                 .try_for_each(|item| emit((self.key, item)));
         }
@@ -207,7 +207,7 @@ impl<'a> NodeView<'a> {
         let count = from.saturating_add(1);
         if self.key.len() == POSITION_BYTES {
             let items: SmallVec<[&[u8]; ITEMS_MAX]> =
-                self.live_items(PackedItems::from(self.value, HEADER)).take(count).collect();
+                self.live_items(PackedItems::from(self.value, HEADER_BYTES)).take(count).collect();
             return items.into_iter().rev().try_for_each(|item| emit((self.key, item)));
         }
         let (entries, mut fields) =
@@ -220,11 +220,11 @@ impl<'a> NodeView<'a> {
     }
 
     fn entries(self) -> NodeEntries<'a> {
-        NodeEntries::new(self.key, &self.value[HEADER..])
+        NodeEntries::new(self.key, &self.value[HEADER_BYTES..])
     }
 
     fn live_items<T>(self, items: impl Iterator<Item = T>) -> impl Iterator<Item = T> {
-        let mut deleted = self.deleted;
+        let mut deleted = self.deleted_bits;
         items.filter(move |_| {
             let is_live = deleted & 1 == 0;
             deleted >>= 1;
@@ -248,7 +248,7 @@ impl<'a> NodeView<'a> {
     pub(crate) fn bits(self, range: &Range<usize>) -> u64 {
         let without_first =
             |bits: u64, count: usize| (0..count).fold(bits, |bits, _| bits & bits.wrapping_sub(1));
-        let live = !self.deleted & u64::MAX >> (ITEMS_MAX - usize::from(self.value[0]));
+        let live = !self.deleted_bits & u64::MAX >> (ITEMS_MAX - usize::from(self.value[0]));
         let from = without_first(live, range.start);
         from & !without_first(from, range.len())
     }
@@ -313,7 +313,10 @@ impl NodeWriter {
 
     fn begin(&mut self, item: &[u8]) {
         let bytes = self.bytes.len() - self.records.last().map_or(0, |record| record.end);
-        if self.count == self.items_per_node || is_long(item) || bytes + item.len() > BYTES_MAX {
+        if self.count == self.items_per_node
+            || is_too_long_for_node(item)
+            || bytes + item.len() > BYTES_MAX
+        {
             self.close();
         }
         if self.count == 0 {
@@ -323,7 +326,7 @@ impl NodeWriter {
 
     fn end(&mut self, item: &[u8]) {
         self.count += 1;
-        if is_long(item) {
+        if is_too_long_for_node(item) {
             self.close();
         }
     }
@@ -334,7 +337,7 @@ impl NodeWriter {
             0 => return,
             1 => {
                 // A single item is stored as a plain element.
-                let value = &self.bytes[begin + HEADER..];
+                let value = &self.bytes[begin + HEADER_BYTES..];
                 let mut item = Vec::with_capacity(value.len());
                 if self.ids.0 == StreamId::ZERO {
                     item.extend(PackedItems::from(value, 0).flatten());
@@ -348,7 +351,7 @@ impl NodeWriter {
             }
             count => {
                 self.bytes[begin] = count as u8;
-                NODE
+                NODE_TAG
             }
         };
         self.records.push(NodeRecord { end: self.bytes.len(), tag, id: self.ids.0 });

@@ -6,7 +6,7 @@
 use eagle_pmem::Record;
 
 use super::{
-    collection::timed::{EXPIRY_LEN, expiry_key},
+    collection::timed::{EXPIRY_PREFIX_BYTES, expiry_key},
     node,
 };
 
@@ -49,7 +49,7 @@ impl ElementOrder {
     /// Whether an element's record belongs in the ordered index. Fields that never expire do not:
     /// their records are those of a plain hash.
     #[inline]
-    pub(crate) fn is_ranked(self, element: Record<'_>) -> bool {
+    pub(crate) fn is_in_ordered_index(self, element: Record<'_>) -> bool {
         match self {
             Self::None => false,
             Self::Position => element.tag() == self.tag() || node::has_position(element.tag()),
@@ -59,10 +59,10 @@ impl ElementOrder {
 
     /// The tag and value of an element's record.
     #[inline]
-    pub(crate) fn stored(self, value: &[u8]) -> (u8, &[u8]) {
+    pub(crate) fn tag_and_value(self, value: &[u8]) -> (u8, &[u8]) {
         match self {
             Self::Expiry if expiry_key(value) == u64::MAX => {
-                (Self::None.tag(), &value[EXPIRY_LEN..])
+                (Self::None.tag(), &value[EXPIRY_PREFIX_BYTES..])
             }
             _ => (self.tag(), value),
         }
@@ -87,7 +87,7 @@ impl ElementOrder {
             Self::None => true,
             Self::Score => is_score(element.value()),
             Self::Position => node::is_valid(element),
-            Self::Expiry => element.value().len() >= EXPIRY_LEN,
+            Self::Expiry => element.value().len() >= EXPIRY_PREFIX_BYTES,
         }
     }
 }

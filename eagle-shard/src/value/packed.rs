@@ -29,7 +29,7 @@ use crate::{
     error::Error,
     keyspace::{FoundKey, NewValue},
     shard::Shard,
-    value::ValueForm,
+    value::ValueType,
 };
 
 /// The hard limit on packed items, whatever the configuration: the range of `count`.
@@ -43,19 +43,19 @@ const SPARE_AT: usize = 2;
 const ITEMS_AT: usize = 4;
 
 /// The length byte of an item whose length takes 4 bytes more.
-const LONG: u8 = u8::MAX;
+const LONG_LENGTH_MARKER: u8 = u8::MAX;
 
 /// A record that has grown gets its size divided by this as spare bytes.
 const SPARE_DIVISOR: usize = 8;
 
 /// Maximum spare bytes of a record.
-const SPARE_MAX: usize = INTEGERS - 1;
+const SPARE_BYTES_MAX: usize = INTEGERS_FLAG - 1;
 
 /// The flag in `spare` that means that the items are integers.
-const INTEGERS: usize = 1 << 15;
+const INTEGERS_FLAG: usize = 1 << 15;
 
 /// The filler for spare bytes.
-static SPARE: [u8; SPARE_MAX] = [0; SPARE_MAX];
+static SPARE_ZEROS: [u8; SPARE_BYTES_MAX] = [0; SPARE_BYTES_MAX];
 
 /// A view of the items of a packed collection.
 #[derive(Clone, Copy)]
@@ -76,25 +76,25 @@ impl<'a> PackedView<'a> {
     /// The items of a record's value.
     #[inline]
     pub(crate) fn new(value: &'a [u8]) -> Self {
-        let spare = read_u16(value, SPARE_AT) & SPARE_MAX;
+        let spare = read_u16(value, SPARE_AT) & SPARE_BYTES_MAX;
         Self { bytes: &value[..value.len() - spare] }
     }
 
-    /// Whether an untrusted value is a non-empty packed collection of whole entries of `step`
-    /// items.
-    pub(crate) fn is_valid(value: &[u8], step: usize) -> bool {
-        let Some(head) = value.first_chunk::<ITEMS_AT>() else {
+    /// Whether an untrusted value is a non-empty packed collection of whole entries of
+    /// `items_per_entry` items.
+    pub(crate) fn is_valid(value: &[u8], items_per_entry: usize) -> bool {
+        let Some(header) = value.first_chunk::<ITEMS_AT>() else {
             return false;
         };
-        let (count, spare) = (read_u16(head, 0), read_u16(head, SPARE_AT));
-        let Some(end) = value.len().checked_sub(spare & SPARE_MAX) else {
+        let (count, spare) = (read_u16(header, 0), read_u16(header, SPARE_AT));
+        let Some(end) = value.len().checked_sub(spare & SPARE_BYTES_MAX) else {
             return false;
         };
-        if spare & INTEGERS != 0 && step != 1 {
+        if spare & INTEGERS_FLAG != 0 && items_per_entry != 1 {
             return false;
         }
         count > 0
-            && count.is_multiple_of(step)
+            && count.is_multiple_of(items_per_entry)
             && items_end(&value[..end], ITEMS_AT, count) == Some(end)
     }
 
@@ -108,13 +108,13 @@ impl<'a> PackedView<'a> {
     pub(crate) fn write(self, out: &mut Vec<u8>) {
         let start = out.len();
         out.extend_from_slice(self.bytes);
-        out[start..start + ITEMS_AT].copy_from_slice(&head(self.len(), self.has_integers()));
+        out[start..start + ITEMS_AT].copy_from_slice(&header(self.len(), self.has_integers()));
     }
 
     /// Whether the items are integers.
     #[inline]
     pub(crate) fn has_integers(self) -> bool {
-        read_u16(self.bytes, SPARE_AT) & INTEGERS != 0
+        read_u16(self.bytes, SPARE_AT) & INTEGERS_FLAG != 0
     }
 
     /// The size in bytes, without spare bytes.
@@ -131,15 +131,19 @@ impl<'a> PackedView<'a> {
 
     /// The first item equal to `wanted`, comparing only the first item of each entry.
     #[inline]
-    pub(crate) fn find(self, wanted: &[u8], step: usize) -> Option<ItemSpan> {
-        self.find_numbered(wanted, step).map(|found| found.1)
+    pub(crate) fn find(self, wanted: &[u8], items_per_entry: usize) -> Option<ItemSpan> {
+        self.find_with_index(wanted, items_per_entry).map(|found| found.1)
     }
 
     /// The same, with its index among the items. An entry has one or two. An integer is found by
     /// its text.
     #[inline]
-    pub(crate) fn find_numbered(self, wanted: &[u8], step: usize) -> Option<(usize, ItemSpan)> {
-        if step == 2 {
+    pub(crate) fn find_with_index(
+        self,
+        wanted: &[u8],
+        items_per_entry: usize,
+    ) -> Option<(usize, ItemSpan)> {
+        if items_per_entry == 2 {
             self.find_among::<2>(wanted)
         } else if self.has_integers() {
             self.find_among::<1>(PackedInt::parse(wanted)?.item())
@@ -233,7 +237,7 @@ impl<'a> Iterator for PackedItems<'a> {
 #[inline]
 fn span(bytes: &[u8], begin: usize) -> ItemSpan {
     match bytes[begin] {
-        LONG => {
+        LONG_LENGTH_MARKER => {
             let len = bytes[begin + 1..begin + 5].try_into().expect("4 bytes");
             ItemSpan { begin, at: begin + 5, end: begin + 5 + u32::from_le_bytes(len) as usize }
         }
@@ -245,7 +249,7 @@ fn span(bytes: &[u8], begin: usize) -> ItemSpan {
 /// fewer.
 pub(crate) fn items_end(bytes: &[u8], begin: usize, count: usize) -> Option<usize> {
     (0..count).try_fold(begin, |next, _| {
-        let is_long = *bytes.get(next)? == LONG;
+        let is_long = *bytes.get(next)? == LONG_LENGTH_MARKER;
         if is_long && bytes.len() - next < 5 {
             return None;
         }
@@ -256,8 +260,8 @@ pub(crate) fn items_end(bytes: &[u8], begin: usize, count: usize) -> Option<usiz
 /// An item's length prefix, and how many of its 5 bytes are used.
 #[inline]
 fn length_prefix(item: &[u8]) -> ([u8; 5], usize) {
-    let mut prefix = [LONG; 5];
-    if item.len() < usize::from(LONG) {
+    let mut prefix = [LONG_LENGTH_MARKER; 5];
+    if item.len() < usize::from(LONG_LENGTH_MARKER) {
         prefix[0] = item.len() as u8;
         return (prefix, 1);
     }
@@ -266,11 +270,11 @@ fn length_prefix(item: &[u8]) -> ([u8; 5], usize) {
 }
 
 /// The header of a collection without spare bytes.
-pub(crate) fn head(count: usize, has_integers: bool) -> [u8; ITEMS_AT] {
+pub(crate) fn header(count: usize, has_integers: bool) -> [u8; ITEMS_AT] {
     let count = u16::try_from(count)
         .expect("a packed collection has at most ITEMS_MAX items")
         .to_le_bytes();
-    [count[0], count[1], 0, if has_integers { (INTEGERS >> 8) as u8 } else { 0 }]
+    [count[0], count[1], 0, if has_integers { (INTEGERS_FLAG >> 8) as u8 } else { 0 }]
 }
 
 /// Appends an item with its length.
@@ -310,7 +314,7 @@ impl PackedEditor {
     /// Starts an empty set of integers or of strings.
     pub(crate) fn begin_members(&mut self, has_integers: bool) {
         self.bytes.clear();
-        self.bytes.extend_from_slice(&head(0, has_integers));
+        self.bytes.extend_from_slice(&header(0, has_integers));
     }
 
     /// Starts with the items of `source`, with its patch applied.
@@ -407,41 +411,44 @@ impl Shard {
         db: DbId,
         key: KeyRef<'_>,
         old: Option<FoundKey>,
-        form: ValueForm,
+        value_type: ValueType,
         editor: &mut PackedEditor,
         expiry: Option<UnixMs>,
     ) -> Result<(), Error> {
         let len = editor.bytes.len();
         let spare_max = len / SPARE_DIVISOR;
-        let changed = old.filter(|found| found.form() == form);
+        let changed = old.filter(|found| found.value_type() == value_type);
         let patch_bytes = changed.map_or(0, |found| self.patch_bytes(found));
         let old_len = old.map_or(0, |found| self.record(found).value().len()) + patch_bytes;
         let is_compatible =
-            |found: &FoundKey| found.form() == form && self.expiry(*found) == expiry;
-        let old_len_max = len + (2 * spare_max).min(SPARE_MAX);
+            |found: &FoundKey| found.value_type() == value_type && self.expiry(*found) == expiry;
+        let old_len_max = len + (2 * spare_max).min(SPARE_BYTES_MAX);
         let found =
             old.filter(|found| is_compatible(found) && (len..=old_len_max).contains(&old_len));
         if let Some(found) = found
             && self.log.change_value(found.offset(), |value| editor.write_into(value))
         {
-            self.touch(db, found);
+            self.record_access(db, found);
             return Ok(());
         }
-        let spare =
-            if self.config.in_place && old.is_some() && len > old_len { spare_max } else { 0 };
+        let spare = if self.config.is_memory_only && old.is_some() && len > old_len {
+            spare_max
+        } else {
+            0
+        };
         editor.set_spare(spare);
-        let value: &[&[u8]] = &[&editor.bytes, &SPARE[..spare]];
+        let value: &[&[u8]] = &[&editor.bytes, &SPARE_ZEROS[..spare]];
         let id = changed.and_then(|_| self.new_base_id(len));
         let new = NewValue {
-            form,
+            value_type,
             kind: RecordKind::Packed,
-            tag: form.collection_tag(),
+            tag: value_type.collection_tag(),
             expiry,
             id,
             value,
         };
         let done = if len <= old_len {
-            self.put_privileged(db, key, old, new)
+            self.put_with_headroom(db, key, old, new)
         } else {
             self.put(db, key, old, new)
         };
@@ -472,8 +479,8 @@ impl PackedEditor {
     }
 
     fn set_spare(&mut self, spare: usize) {
-        assert!(spare <= SPARE_MAX, "spare bytes are counted in 15 bits");
-        let spare = spare | read_u16(&self.bytes, SPARE_AT) & INTEGERS;
+        assert!(spare <= SPARE_BYTES_MAX, "spare bytes are counted in 15 bits");
+        let spare = spare | read_u16(&self.bytes, SPARE_AT) & INTEGERS_FLAG;
         self.bytes[SPARE_AT..ITEMS_AT].copy_from_slice(&(spare as u16).to_le_bytes());
     }
 }

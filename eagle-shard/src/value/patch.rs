@@ -69,14 +69,14 @@ const PATCH_SIZE_DIVISOR: usize = 4;
 
 /// Higher ids are reserved for large collections and strings. Bases use one id per merge, and
 /// without one they are written whole.
-const ID_MAX: u64 = 3 << (CollectionId::BITS - 2);
+const BASE_ID_MAX: u64 = 3 << (CollectionId::BITS - 2);
 
 const ITEMS_AT: usize = 4;
 const SPLICES_AT: usize = 6;
-const SPLICES: usize = 8;
+const HEADER_BYTES: usize = 8;
 
 /// The size of a splice's header.
-const SPLICE_BYTES: usize = 6;
+const SPLICE_HEADER_BYTES: usize = 6;
 
 /// A view of a packed collection with its patch applied.
 #[derive(Clone, Copy)]
@@ -105,7 +105,7 @@ impl<'a> PatchedView<'a> {
             passed: 0,
             splice: SpliceHeader::default(),
             splices: read_u16(self.patch, SPLICES_AT),
-            put: PackedItems::from(self.patch, SPLICES),
+            inserted: PackedItems::from(self.patch, HEADER_BYTES),
             left: 0,
         };
         items.read_next_splice();
@@ -116,46 +116,59 @@ impl<'a> PatchedView<'a> {
     /// the next item if it belongs to the same entry. Only for collections with unique entries,
     /// whose splices keep entries whole.
     #[inline]
-    pub(crate) fn find(self, wanted: &[u8], step: usize) -> Option<(usize, Option<&'a [u8]>)> {
-        self.find_in_base(wanted, step).or_else(|| self.find_inserted(wanted, step))
+    pub(crate) fn find(
+        self,
+        wanted: &[u8],
+        items_per_entry: usize,
+    ) -> Option<(usize, Option<&'a [u8]>)> {
+        self.find_in_base(wanted, items_per_entry)
+            .or_else(|| self.find_inserted(wanted, items_per_entry))
     }
 
     /// The same among the remaining base items: searches the base directly, then applies the
     /// splices to the index.
-    fn find_in_base(self, wanted: &[u8], step: usize) -> Option<(usize, Option<&'a [u8]>)> {
-        let (number, span) = self.base.find_numbered(wanted, step)?;
+    fn find_in_base(
+        self,
+        wanted: &[u8],
+        items_per_entry: usize,
+    ) -> Option<(usize, Option<&'a [u8]>)> {
+        let (number, span) = self.base.find_with_index(wanted, items_per_entry)?;
         let (mut moved, mut following) = (number, None);
-        for (splice, mut put) in splices(self.patch) {
+        for (splice, mut inserted) in splices(self.patch) {
             if splice.at > number {
-                following = (step > 1 && splice.at == number + 1 && splice.taken > 0)
-                    .then(|| put.next())
+                following = (items_per_entry > 1 && splice.at == number + 1 && splice.removed > 0)
+                    .then(|| inserted.next())
                     .flatten();
                 break;
             }
-            if number < splice.at + splice.taken {
+            if number < splice.at + splice.removed {
                 return None;
             }
-            moved = moved + splice.put - splice.taken;
+            moved = moved + splice.inserted - splice.removed;
         }
-        let following =
-            following.or_else(|| (step > 1).then(|| self.base.item(self.base.next_span(span))));
+        let following = following
+            .or_else(|| (items_per_entry > 1).then(|| self.base.item(self.base.next_span(span))));
         Some((moved, following))
     }
 
     /// The same among the items that splices insert.
-    fn find_inserted(self, wanted: &[u8], step: usize) -> Option<(usize, Option<&'a [u8]>)> {
+    fn find_inserted(
+        self,
+        wanted: &[u8],
+        items_per_entry: usize,
+    ) -> Option<(usize, Option<&'a [u8]>)> {
         let integer = if self.base.has_integers() { Some(PackedInt::parse(wanted)?) } else { None };
         let wanted = integer.as_ref().map_or(wanted, PackedInt::item);
         let (mut kept, mut passed) = (0, 0);
-        for (splice, mut put) in splices(self.patch) {
+        for (splice, mut inserted) in splices(self.patch) {
             passed += splice.at - kept;
-            kept = splice.at + splice.taken;
+            kept = splice.at + splice.removed;
             let first = passed;
-            passed += splice.put;
+            passed += splice.inserted;
             for number in first..passed {
-                let item = put.next()?;
-                if item == wanted && number.is_multiple_of(step) {
-                    let following = if number + 1 < passed { put.next() } else { None };
+                let item = inserted.next()?;
+                if item == wanted && number.is_multiple_of(items_per_entry) {
+                    let following = if number + 1 < passed { inserted.next() } else { None };
                     return Some((number, following));
                 }
             }
@@ -171,21 +184,21 @@ impl<'a> PatchedView<'a> {
 
     /// Appends it to `out` as a packed collection without a patch.
     pub(crate) fn write(self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&packed::head(self.len(), self.base.has_integers()));
+        out.extend_from_slice(&packed::header(self.len(), self.base.has_integers()));
         self.items().for_each(|item| write_item(out, item));
     }
 
     /// Whether the patch, which must be valid, matches this base.
-    fn fits(self, step: usize) -> bool {
-        let (mut taken, mut put) = (0, 0);
+    fn fits(self, items_per_entry: usize) -> bool {
+        let (mut removed, mut inserted) = (0, 0);
         let ends_within = splices(self.patch).all(|(splice, _)| {
-            (taken, put) = (taken + splice.taken, put + splice.put);
-            splice.at + splice.taken <= self.base.len()
+            (removed, inserted) = (removed + splice.removed, inserted + splice.inserted);
+            splice.at + splice.removed <= self.base.len()
         });
         ends_within
-            && self.base.len() + put == self.len() + taken
+            && self.base.len() + inserted == self.len() + removed
             && self.len() > 0
-            && self.len().is_multiple_of(step)
+            && self.len().is_multiple_of(items_per_entry)
     }
 }
 
@@ -193,8 +206,8 @@ impl<'a> PatchedView<'a> {
 #[derive(Clone, Copy, Default)]
 struct SpliceHeader {
     at: usize,
-    taken: usize,
-    put: usize,
+    removed: usize,
+    inserted: usize,
 }
 
 impl SpliceHeader {
@@ -202,20 +215,20 @@ impl SpliceHeader {
     fn read(bytes: &[u8], at: usize) -> Self {
         Self {
             at: read_u16(bytes, at),
-            taken: read_u16(bytes, at + 2),
-            put: read_u16(bytes, at + 4),
+            removed: read_u16(bytes, at + 2),
+            inserted: read_u16(bytes, at + 4),
         }
     }
 }
 
 /// The splices of a valid patch, each with the items that it inserts.
 fn splices(patch: &[u8]) -> impl Iterator<Item = (SpliceHeader, PackedItems<'_>)> {
-    let mut next = SPLICES;
+    let mut next = HEADER_BYTES;
     (0..read_u16(patch, SPLICES_AT)).map(move |_| {
         let splice = SpliceHeader::read(patch, next);
-        let items = PackedItems::from(patch, next + SPLICE_BYTES);
+        let items = PackedItems::from(patch, next + SPLICE_HEADER_BYTES);
         let mut following = items.clone();
-        following.by_ref().take(splice.put).for_each(drop);
+        following.by_ref().take(splice.inserted).for_each(drop);
         next = following.at();
         (splice, items)
     })
@@ -223,20 +236,21 @@ fn splices(patch: &[u8]) -> impl Iterator<Item = (SpliceHeader, PackedItems<'_>)
 
 /// Whether a record's value is a valid patch, for any base.
 pub(crate) fn is_valid(patch: &[u8]) -> bool {
-    if patch.len() < SPLICES {
+    if patch.len() < HEADER_BYTES {
         return false;
     }
-    let (mut next, mut free) = (SPLICES, 0);
+    let (mut next, mut free) = (HEADER_BYTES, 0);
     for _ in 0..read_u16(patch, SPLICES_AT) {
-        if patch.len() - next < SPLICE_BYTES {
+        if patch.len() - next < SPLICE_HEADER_BYTES {
             return false;
         }
         let splice = SpliceHeader::read(patch, next);
-        let items = items_end(patch, next + SPLICE_BYTES, splice.put);
-        let Some(end) = items.filter(|_| splice.at >= free && splice.taken + splice.put > 0) else {
+        let items = items_end(patch, next + SPLICE_HEADER_BYTES, splice.inserted);
+        let Some(end) = items.filter(|_| splice.at >= free && splice.removed + splice.inserted > 0)
+        else {
             return false;
         };
-        (next, free) = (end, splice.at + splice.taken + 1);
+        (next, free) = (end, splice.at + splice.removed + 1);
     }
     next == patch.len()
 }
@@ -254,7 +268,7 @@ pub(crate) struct PatchedItems<'a> {
     /// The number of splices after it.
     splices: usize,
     /// The inserted items, and how many of the current splice are left.
-    put: PackedItems<'a>,
+    inserted: PackedItems<'a>,
     left: usize,
 }
 
@@ -265,14 +279,14 @@ impl<'a> PatchedItems<'a> {
         while self.until == 0 {
             if self.left > 0 {
                 self.left -= 1;
-                let item = self.put.next();
+                let item = self.inserted.next();
                 if self.left == 0 {
                     self.read_next_splice();
                 }
                 return item;
             }
-            self.base.by_ref().take(self.splice.taken).for_each(drop);
-            self.left = self.splice.put;
+            self.base.by_ref().take(self.splice.removed).for_each(drop);
+            self.left = self.splice.inserted;
             if self.left == 0 {
                 self.read_next_splice();
             }
@@ -288,9 +302,9 @@ impl<'a> PatchedItems<'a> {
             return;
         }
         self.splices -= 1;
-        self.splice = self.put.splice();
+        self.splice = self.inserted.splice();
         self.until = self.splice.at - self.passed;
-        self.passed = self.splice.at + self.splice.taken;
+        self.passed = self.splice.at + self.splice.removed;
     }
 }
 
@@ -299,7 +313,7 @@ impl<'a> PackedItems<'a> {
     #[inline]
     fn splice(&mut self) -> SpliceHeader {
         let splice = SpliceHeader::read(self.bytes(), self.at());
-        *self = PackedItems::from(self.bytes(), self.at() + SPLICE_BYTES);
+        *self = PackedItems::from(self.bytes(), self.at() + SPLICE_HEADER_BYTES);
         splice
     }
 }
@@ -321,8 +335,10 @@ impl Shard {
     /// A new base id for a changed packed collection of this size; `None` if the next change should
     /// rewrite it too.
     pub(crate) fn new_base_id(&mut self, bytes: usize) -> Option<CollectionId> {
-        let is_base = !self.config.in_place && bytes > BASE_BYTES_MIN && self.ids_used < ID_MAX;
-        is_base.then(|| self.new_id())
+        let is_base = !self.config.is_memory_only
+            && bytes > BASE_BYTES_MIN
+            && self.collection_id_max < BASE_ID_MAX;
+        is_base.then(|| self.new_collection_id())
     }
 
     /// Loads the current patch of a packed collection into the builder. Returns the base, or `None`
@@ -352,29 +368,29 @@ impl Shard {
         builder: &mut PatchBuilder,
         reserve: impl FnOnce(&mut Self, usize) -> Result<bool, Error>,
     ) -> Result<bool, Error> {
-        let (base, form) = (self.record(found), found.form());
+        let (base, value_type) = (self.record(found), found.value_type());
         let id = base.id().expect("a base has an id");
         let parts = RecordParts {
             id: Some(id),
-            tag: form.collection_tag(),
+            tag: value_type.collection_tag(),
             ..RecordParts::new(RecordKind::Patch, &[], &[])
         };
         let value: &[&[u8]] = &[&builder.bytes];
-        let written = builder.written() + RecordParts { value, ..parts }.bytes();
-        if written > base.bytes_on_medium() || builder.is_too_large(PackedView::new(base.value())) {
+        let written = builder.total_patch_bytes() + RecordParts { value, ..parts }.bytes();
+        if written > base.stored_bytes() || builder.is_too_large(PackedView::new(base.value())) {
             return Ok(false);
         }
-        builder.set_written(written);
+        builder.set_total_patch_bytes(written);
         let value: &[&[u8]] = &[&builder.bytes];
         let parts = RecordParts { value, ..parts };
-        let moved = reserve(self, parts.bytes())?;
-        let found = if moved { self.find_again(db, key) } else { found };
+        let may_have_moved = reserve(self, parts.bytes())?;
+        let found = if may_have_moved { self.find_after_reserve(db, key) } else { found };
         let offset = self.log.append(&parts);
         if let Some(before) = self.patches.set(&self.log, id, offset) {
-            self.log.kill(before);
+            self.log.mark_dead(before);
         }
         self.stats.patches += 1;
-        self.touch(db, found);
+        self.record_access(db, found);
         Ok(true)
     }
 
@@ -383,7 +399,7 @@ impl Shard {
         if let Some(id) = self.log.read(base).id()
             && let Some(patch) = self.patches.remove(&self.log, id)
         {
-            self.log.kill(patch);
+            self.log.mark_dead(patch);
         }
     }
 
@@ -398,7 +414,7 @@ impl Shard {
     ///
     /// # Errors
     /// Out of memory. Nothing was changed.
-    pub(crate) fn put_merged(
+    pub(crate) fn put_with_patch_merged(
         &mut self,
         found: FoundKey,
         to: (DbId, KeyRef<'_>),
@@ -407,14 +423,14 @@ impl Shard {
     ) -> Result<(), Error> {
         let mut editor = std::mem::take(&mut self.packed_editor);
         self.load_packed(&mut editor, Some(found));
-        let done = self.put_packed(to.0, to.1, old, found.form(), &mut editor, expiry);
+        let done = self.put_packed(to.0, to.1, old, found.value_type(), &mut editor, expiry);
         self.packed_editor = editor;
         done
     }
 
     /// Merges a patched collection, appends it under another key, and drops its patch. The space
     /// must be reserved.
-    pub(crate) fn append_merged(
+    pub(crate) fn append_with_patch_merged(
         &mut self,
         found: FoundKey,
         to: (DbId, KeyRef<'_>),
@@ -422,12 +438,12 @@ impl Shard {
     ) -> PoolOffset {
         let mut editor = std::mem::take(&mut self.packed_editor);
         self.load_packed(&mut editor, Some(found));
-        let (form, id, value) =
-            (found.form(), self.new_base_id(editor.value().len()), editor.value());
+        let (value_type, id, value) =
+            (found.value_type(), self.new_base_id(editor.value().len()), editor.value());
         let new = NewValue {
-            form,
+            value_type,
             kind: RecordKind::Packed,
-            tag: form.collection_tag(),
+            tag: value_type.collection_tag(),
             expiry,
             id,
             value: &[value],
@@ -447,7 +463,7 @@ impl Shard {
         } else {
             None
         };
-        patch.map_or(0, |patch| patch.bytes_on_medium())
+        patch.map_or(0, |patch| patch.stored_bytes())
     }
 }
 

@@ -13,7 +13,7 @@ use super::large::LargeStrings;
 use crate::shard::Shard;
 
 /// Maximum number of spare chunks: 4 MB.
-const SPARE_MAX: usize = 64;
+const SPARE_CHUNKS_MAX: usize = 64;
 /// Minimum size of a chunk that is worth keeping.
 const BYTES_MIN: usize = 8 << 10;
 
@@ -28,8 +28,8 @@ pub(crate) struct SpareChunk {
 impl LargeStrings {
     /// Removes a chunk from the spare list, and returns whether it was on it.
     pub(crate) fn take_spare(&mut self, offset: PoolOffset) -> bool {
-        let at = self.spare.iter().position(|spare| spare.offset == offset);
-        at.map(|at| self.spare.swap_remove(at)).is_some()
+        let at = self.spare_chunks.iter().position(|spare| spare.offset == offset);
+        at.map(|at| self.spare_chunks.swap_remove(at)).is_some()
     }
 }
 
@@ -37,10 +37,13 @@ impl Shard {
     /// Keeps a dead chunk as a spare, or marks it dead in the log.
     pub(super) fn recycle_chunk(&mut self, offset: PoolOffset) {
         let len = self.log.read(offset).value().len();
-        if self.config.in_place && len >= BYTES_MIN && self.large.spare.len() < SPARE_MAX {
-            self.large.spare.push(SpareChunk { offset, len });
+        if self.config.is_memory_only
+            && len >= BYTES_MIN
+            && self.large_strings.spare_chunks.len() < SPARE_CHUNKS_MAX
+        {
+            self.large_strings.spare_chunks.push(SpareChunk { offset, len });
         } else {
-            self.log.kill(offset);
+            self.log.mark_dead(offset);
         }
     }
 
@@ -55,13 +58,15 @@ impl Shard {
         let parts =
             RecordParts { id: Some(id), ..RecordParts::new(RecordKind::Chunk, &number, &[]) };
         // The last one is the most likely to be in a cache.
-        while let Some(at) = self.large.spare.iter().rposition(|spare| spare.len == len) {
-            let SpareChunk { offset, .. } = self.large.spare.swap_remove(at);
+        while let Some(at) =
+            self.large_strings.spare_chunks.iter().rposition(|spare| spare.len == len)
+        {
+            let SpareChunk { offset, .. } = self.large_strings.spare_chunks.swap_remove(at);
             if self.log.reuse_record(offset, &parts, len) {
                 return Some(offset);
             }
             // A snapshot still reads it.
-            self.log.kill(offset);
+            self.log.mark_dead(offset);
         }
         None
     }
@@ -69,8 +74,8 @@ impl Shard {
     /// Marks all spare chunks dead. Returns their size in bytes.
     pub(crate) fn drop_spare_chunks(&mut self) -> usize {
         let live = self.log.usage().bytes_live;
-        for spare in std::mem::take(&mut self.large.spare) {
-            self.log.kill(spare.offset);
+        for spare in std::mem::take(&mut self.large_strings.spare_chunks) {
+            self.log.mark_dead(spare.offset);
         }
         (live - self.log.usage().bytes_live) as usize
     }
@@ -92,7 +97,7 @@ mod tests {
     fn large_strings_that_are_set_again_move_nothing() {
         // 40 one-megabyte strings are each set ten times in random order. Almost nothing is moved,
         // no value has bytes of another, and all space is freed when idle.
-        let config = ShardConfig { in_place: true, ..ShardConfig::default() };
+        let config = ShardConfig { is_memory_only: true, ..ShardConfig::default() };
         let (mut shard, mut rng) = (Shard::new(config).unwrap(), fastrand::Rng::with_seed(1));
         let mut seeds = [0_u8; 40];
         let value = |seed: u8| vec![seed; (1 << 20) - usize::from(seed % 3) * 1000];

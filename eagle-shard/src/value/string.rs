@@ -13,8 +13,9 @@ use eagle_resp::{Reply, number};
 use smallvec::SmallVec;
 
 use super::{
-    LIST, ValueForm, collection_of,
-    large::{CHUNK_BYTES, ChunkedSlice, LARGE_BYTES_MAX, large_bytes_max},
+    LIST, ValueType,
+    large::{CHUNK_BYTES, ChunkedSlice, LARGE_STRING_BYTES_MAX, large_string_bytes_max},
+    large_collection_id,
     packed::PackedView,
 };
 use crate::{
@@ -150,12 +151,12 @@ impl Shard {
     /// The key holds another type.
     #[inline]
     pub fn string(&self, found: FoundKey) -> Result<StringRef<'_>, Error> {
-        match found.form() {
-            ValueForm::String => Ok(StringRef::Whole(self.record(found).value())),
-            ValueForm::LargeString => {
-                Ok(StringRef::Chunks(self.large.pieces(&self.log, self.record(found))))
-            }
-            ValueForm::Collection(_) => Err(Error::WrongType),
+        match found.value_type() {
+            ValueType::String => Ok(StringRef::Whole(self.record(found).value())),
+            ValueType::LargeString => Ok(StringRef::Chunks(
+                self.large_strings.chunked_slice(&self.log, self.record(found)),
+            )),
+            ValueType::Collection(_) => Err(Error::WrongType),
         }
     }
 
@@ -171,27 +172,27 @@ impl Shard {
     #[must_use]
     pub fn encoding_name(&self, found: FoundKey) -> &'static str {
         let record = self.record(found);
-        if let Some(shape) = found.form().shape() {
-            let is_large = collection_of(record).is_some();
-            let at = match shape.form == LIST.form {
-                true if self.is_long_list(found, is_large) => 2,
+        if let Some(type_info) = found.value_type().collection_type() {
+            let is_large = large_collection_id(record).is_some();
+            let at = match type_info.value_type == LIST.value_type {
+                true if self.is_quicklist(found, is_large) => 2,
                 true => 0,
                 false if is_large => 2,
                 false => usize::from(PackedView::new(record.value()).has_integers()),
             };
-            return shape.encodings[at];
+            return type_info.encodings[at];
         }
-        match found.form() {
-            ValueForm::LargeString => "raw",
+        match found.value_type() {
+            ValueType::LargeString => "raw",
             _ => string_encoding_name(record),
         }
     }
 
     /// Whether Redis would store a list as a quicklist. One that was large stays so until it has
     /// shrunk to half of the limit.
-    fn is_long_list(&self, found: FoundKey, was_large: bool) -> bool {
+    fn is_quicklist(&self, found: FoundKey, was_large: bool) -> bool {
         const ITEM_BYTES_MIN: usize = 2;
-        let (limits, divisor) = (&self.config.packed.list, if was_large { 2 } else { 1 });
+        let (limits, divisor) = (&self.config.packed_limits.list, if was_large { 2 } else { 1 });
         let (entries_max, bytes_max) =
             (limits.entries_max / divisor, limits.item_bytes_max / divisor);
         self.entries(&LIST, found).is_ok_and(|list| {
@@ -202,7 +203,7 @@ impl Shard {
 
     /// The encoding of the string under a key, for a caller that writes it elsewhere.
     #[must_use]
-    pub fn encoding(&self, found: FoundKey) -> StringEncoding {
+    pub fn string_encoding(&self, found: FoundKey) -> StringEncoding {
         StringEncoding::from_tag(self.record(found).tag())
     }
 
@@ -221,10 +222,10 @@ impl Shard {
         encoding: StringEncoding,
     ) -> Result<(), Error> {
         if value.len() >= ONE_RECORD_BYTES_MAX {
-            return self.put_long(db, key, old, value, expiry, encoding);
+            return self.put_long_string(db, key, old, value, expiry, encoding);
         }
-        let (form, kind, tag) = (ValueForm::String, RecordKind::String, encoding as u8);
-        let new = NewValue { form, kind, tag, expiry, id: None, value: &[value] };
+        let (value_type, kind, tag) = (ValueType::String, RecordKind::String, encoding as u8);
+        let new = NewValue { value_type, kind, tag, expiry, id: None, value: &[value] };
         self.put(db, key, old, new)
     }
 
@@ -237,7 +238,7 @@ impl Shard {
         &mut self,
         pairs: impl Iterator<Item = (&'a [u8], &'a [u8])>,
     ) -> Result<bool, Error> {
-        if self.config.in_place {
+        if self.config.is_memory_only {
             return Ok(false);
         }
         let mut bytes = 0;
@@ -246,7 +247,7 @@ impl Shard {
             bytes += record_bytes_max(key.len(), 0)
                 + match value.len() {
                     len if len > ONE_RECORD_BYTES_MAX => {
-                        large_bytes_max(key.len(), len.div_ceil(CHUNK_BYTES))
+                        large_string_bytes_max(key.len(), len.div_ceil(CHUNK_BYTES))
                     }
                     len => record_bytes_max(key.len(), len),
                 };
@@ -265,13 +266,13 @@ impl Shard {
         expiry: Option<UnixMs>,
     ) {
         if value.len() > ONE_RECORD_BYTES_MAX {
-            return self.put_large_in_group(db, key, old, value, expiry);
+            return self.put_large_string_in_group(db, key, old, value, expiry);
         }
-        let (form, tag, value): (_, _, &[&[u8]]) =
-            (ValueForm::String, StringEncoding::Auto as u8, &[value]);
-        let new = NewValue { form, kind: RecordKind::String, tag, expiry, id: None, value };
+        let (value_type, tag, value): (_, _, &[&[u8]]) =
+            (ValueType::String, StringEncoding::Auto as u8, &[value]);
+        let new = NewValue { value_type, kind: RecordKind::String, tag, expiry, id: None, value };
         let offset = self.log.append(&self.record_parts(db, key, new));
-        self.link_record(db, key, old, offset, form, expiry);
+        self.link_record(db, key, old, offset, value_type, expiry);
     }
 
     /// Ends a group of string writes.
@@ -283,7 +284,7 @@ impl Shard {
     ///
     /// # Errors
     /// Another type, longer than allowed, or out of memory. Nothing was changed.
-    pub fn append(
+    pub fn append_string(
         &mut self,
         db: DbId,
         key: KeyRef<'_>,
@@ -335,8 +336,10 @@ impl Shard {
         self.check_string_len(*at, bytes.len())?;
         let len = old_len.max(at + bytes.len());
         match old {
-            Some(found) if found.form() == ValueForm::String && len <= ONE_RECORD_BYTES_MAX => {
-                self.splice(db, key, found, len, ranges)?;
+            Some(found)
+                if found.value_type() == ValueType::String && len <= ONE_RECORD_BYTES_MAX =>
+            {
+                self.splice_single_record(db, key, found, len, ranges)?;
             }
             None if len <= ONE_RECORD_BYTES_MAX => {
                 let mut value: SmallVec<[&[u8]; 4]> = SmallVec::new();
@@ -345,18 +348,18 @@ impl Shard {
                     value.extend([&super::large::ZEROS[..at - end], bytes]);
                     end = at + bytes.len();
                 }
-                let (form, kind, tag) =
-                    (ValueForm::String, RecordKind::String, StringEncoding::Raw as u8);
-                let new = NewValue { form, kind, tag, expiry: None, id: None, value: &value };
+                let (value_type, kind, tag) =
+                    (ValueType::String, RecordKind::String, StringEncoding::Raw as u8);
+                let new = NewValue { value_type, kind, tag, expiry: None, id: None, value: &value };
                 self.put(db, key, None, new)?;
             }
-            _ => self.splice_large(db, key, old, len, ranges)?,
+            _ => self.splice_large_string(db, key, old, len, ranges)?,
         }
         Ok(len)
     }
 
     /// Writes into a string that is and stays one record.
-    fn splice(
+    fn splice_single_record(
         &mut self,
         db: DbId,
         key: KeyRef<'_>,
@@ -374,26 +377,27 @@ impl Shard {
                     .for_each(|(at, bytes)| value[*at..at + bytes.len()].copy_from_slice(bytes));
             });
             if in_place {
-                self.touch(db, found);
+                self.record_access(db, found);
                 return Ok(());
             }
         }
-        let (form, kind, tag) = (ValueForm::String, RecordKind::String, StringEncoding::Raw as u8);
-        let new = NewValue { form, kind, tag, expiry, id: None, value: &[] };
-        let moved =
+        let (value_type, kind, tag) =
+            (ValueType::String, RecordKind::String, StringEncoding::Raw as u8);
+        let new = NewValue { value_type, kind, tag, expiry, id: None, value: &[] };
+        let may_have_moved =
             self.reserve_space(eagle_pmem::layout::record_bytes_max(key.bytes.len(), len))?;
-        let found = if moved { self.find_again(db, key) } else { found };
+        let found = if may_have_moved { self.find_after_reserve(db, key) } else { found };
         let parts = self.record_parts(db, key, new);
         let offset = self.log.append_from(found.offset(), &parts, len, |old, value| {
             splice_value(old, value, ranges);
         });
-        self.link_record(db, key, Some(found), offset, ValueForm::String, expiry);
+        self.link_record(db, key, Some(found), offset, ValueType::String, expiry);
         Ok(())
     }
 
     fn check_string_len(&self, at: usize, bytes: usize) -> Result<(), Error> {
         let len = at.checked_add(bytes).ok_or(Error::StringTooLong)?;
-        if len > self.config.string_len_max.min(LARGE_BYTES_MAX) {
+        if len > self.config.string_len_max.min(LARGE_STRING_BYTES_MAX) {
             Err(Error::StringTooLong)
         } else {
             Ok(())

@@ -30,11 +30,11 @@ const LEAF_MAX: usize = 64;
 /// Children of a branch, at most.
 const BRANCH_MAX: usize = 64;
 /// Neighbours with at most this many entries or children together are merged.
-const MERGED_MAX: usize = 48;
+const MERGED_LEN_MAX: usize = 48;
 /// Entries per leaf, and children per branch, in a bulk-loaded tree.
 const BULK_LOAD_FILL: usize = 56;
 /// No leaf.
-const NONE: u32 = u32::MAX;
+const NO_LEAF: u32 = u32::MAX;
 
 /// The tree's entry for an element.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,32 +42,35 @@ pub(crate) struct TreeEntry {
     /// Its rank key.
     pub(crate) key: u64,
     /// The offset of its record, and its weight minus 1 in the higher bits.
-    word: u64,
+    offset_and_weight: u64,
 }
 
 impl TreeEntry {
     /// An entry of weight 1.
     #[inline]
     pub(crate) const fn new(key: u64, offset: PoolOffset) -> Self {
-        Self { key, word: offset.raw() }
+        Self { key, offset_and_weight: offset.raw() }
     }
 
     /// The offset of its record.
     #[inline]
     pub(crate) const fn offset(self) -> PoolOffset {
-        PoolOffset::from_raw(self.word & ((1 << PoolOffset::BITS) - 1))
+        PoolOffset::from_raw(self.offset_and_weight & ((1 << PoolOffset::BITS) - 1))
     }
 
     /// Its number of items, at least 1.
     #[inline]
     pub(crate) const fn weight(self) -> usize {
-        (self.word >> PoolOffset::BITS) as usize + 1
+        (self.offset_and_weight >> PoolOffset::BITS) as usize + 1
     }
 
     /// The same element with another weight.
     #[inline]
     pub(crate) const fn with_weight(self, weight: usize) -> Self {
-        Self { key: self.key, word: self.offset().raw() | (weight as u64 - 1) << PoolOffset::BITS }
+        Self {
+            key: self.key,
+            offset_and_weight: self.offset().raw() | (weight as u64 - 1) << PoolOffset::BITS,
+        }
     }
 
     /// The same entry with another log offset.
@@ -148,7 +151,7 @@ struct TreeLeaf {
     prev: u32,
     next: u32,
     /// The last checkpoint that has written it, or that started before it existed.
-    imaged_for: u32,
+    last_checkpoint: u32,
 }
 
 /// A leaf or branch, with its parent's summary of it.
@@ -189,15 +192,16 @@ impl LeafArena {
     }
 
     fn get_mut(&mut self, leaf: u32) -> &mut TreeLeaf {
-        self.before_change(leaf as usize);
+        self.save_image_before_change(leaf as usize);
         &mut self.all[leaf as usize]
     }
 
     /// Adds a leaf after another, or the first one.
     fn add(&mut self, prev: u32, entries: Vec<TreeEntry>) -> u32 {
         self.capacity += entries.capacity();
-        let right = if prev == NONE { NONE } else { self.get(prev).next };
-        let leaf = TreeLeaf { entries, prev, next: right, imaged_for: self.current_checkpoint() };
+        let right = if prev == NO_LEAF { NO_LEAF } else { self.get(prev).next };
+        let leaf =
+            TreeLeaf { entries, prev, next: right, last_checkpoint: self.current_checkpoint() };
         let new = if let Some(free) = self.free.pop() {
             // The old leaf was written to the image before it was removed.
             self.all[free as usize] = leaf;
@@ -206,10 +210,10 @@ impl LeafArena {
             self.all.push(leaf);
             u32::try_from(self.all.len() - 1).expect("a pool has room for fewer elements")
         };
-        if prev != NONE {
+        if prev != NO_LEAF {
             self.get_mut(prev).next = new;
         }
-        if right != NONE {
+        if right != NO_LEAF {
             self.get_mut(right).prev = new;
         }
         new
@@ -218,10 +222,10 @@ impl LeafArena {
     /// Removes a leaf, and returns its entries.
     fn remove(&mut self, leaf: u32) -> Vec<TreeEntry> {
         let TreeLeaf { prev, next: right, .. } = *self.get(leaf);
-        if prev != NONE {
+        if prev != NO_LEAF {
             self.get_mut(prev).next = right;
         }
-        if right != NONE {
+        if right != NO_LEAF {
             self.get_mut(right).prev = prev;
         }
         self.free.push(leaf);
@@ -232,7 +236,7 @@ impl LeafArena {
 
     /// Inserts an entry into a leaf. A full leaf is split, and the new right leaf is returned.
     fn insert(&mut self, leaf: u32, entry: TreeEntry, probe: TreeProbe<'_>) -> Option<TreeChild> {
-        self.before_change(leaf as usize);
+        self.save_image_before_change(leaf as usize);
         let this = &mut self.all[leaf as usize];
         let at = this.entries.partition_point(|other| probe.order(*other) == Ordering::Less);
         if this.entries.len() < LEAF_MAX {
@@ -245,9 +249,9 @@ impl LeafArena {
             return None;
         }
         // Sequential inserts at either end leave full leaves.
-        let right = if at == LEAF_MAX && this.next == NONE {
+        let right = if at == LEAF_MAX && this.next == NO_LEAF {
             vec![entry]
-        } else if at == 0 && this.prev == NONE {
+        } else if at == 0 && this.prev == NO_LEAF {
             self.capacity = self.capacity + 1 - this.entries.capacity();
             std::mem::replace(&mut this.entries, vec![entry])
         } else {
@@ -289,7 +293,7 @@ impl RankTree {
     /// An empty tree.
     pub(crate) fn new() -> Self {
         let mut leaves = LeafArena::default();
-        let leaf = leaves.add(NONE, Vec::new());
+        let leaf = leaves.add(NO_LEAF, Vec::new());
         Self { leaves, root: TreeNode::Leaf(leaf), len: 0 }
     }
 
@@ -299,7 +303,7 @@ impl RankTree {
             return Self::new();
         }
         let mut leaves = LeafArena::default();
-        let (mut last, mut level) = (NONE, Vec::new());
+        let (mut last, mut level) = (NO_LEAF, Vec::new());
         for part in entries.chunks(BULK_LOAD_FILL) {
             last = leaves.add(last, part.to_vec());
             level.push(TreeChild {
@@ -334,7 +338,7 @@ impl RankTree {
     /// Frees up to `leaves` leaves of a tree that is being dropped. Returns how many it freed.
     pub(crate) fn free(&mut self, leaves: usize) -> usize {
         let rest = self.leaves.all.len().saturating_sub(leaves);
-        (rest..self.leaves.all.len()).for_each(|leaf| self.leaves.before_change(leaf));
+        (rest..self.leaves.all.len()).for_each(|leaf| self.leaves.save_image_before_change(leaf));
         self.leaves
             .all
             .drain(rest..)
@@ -502,9 +506,9 @@ impl RankTree {
     /// The same, with the item's index in the first entry.
     pub(crate) fn iter_from_item(&self, rank: usize) -> (usize, impl Iterator<Item = TreeEntry>) {
         let (mut leaf, mut next, within) =
-            if rank < self.len { self.locate_rank(rank) } else { (NONE, 0, 0) };
+            if rank < self.len { self.locate_rank(rank) } else { (NO_LEAF, 0, 0) };
         let entries = std::iter::from_fn(move || {
-            if leaf == NONE {
+            if leaf == NO_LEAF {
                 return None;
             }
             let entries = &self.leaves.get(leaf).entries;
@@ -529,15 +533,15 @@ impl RankTree {
         rank: usize,
     ) -> (usize, impl Iterator<Item = TreeEntry>) {
         let (mut leaf, mut next, within) =
-            if rank < self.len { self.locate_rank(rank) } else { (NONE, 0, 0) };
+            if rank < self.len { self.locate_rank(rank) } else { (NO_LEAF, 0, 0) };
         let entries = std::iter::from_fn(move || {
-            if leaf == NONE {
+            if leaf == NO_LEAF {
                 return None;
             }
             let entry = *self.leaves.get(leaf).entries.get(next)?;
             if next == 0 {
                 leaf = self.leaves.get(leaf).prev;
-                next = if leaf == NONE { 0 } else { self.leaves.get(leaf).entries.len() - 1 };
+                next = if leaf == NO_LEAF { 0 } else { self.leaves.get(leaf).entries.len() - 1 };
             } else {
                 next -= 1;
             }
@@ -619,9 +623,11 @@ fn remove(
 /// Whether two neighbours are small enough to merge.
 fn may_merge(leaves: &LeafArena, left: &TreeChild, right: &TreeChild) -> bool {
     match (&left.node, &right.node) {
-        (TreeNode::Branch(left), TreeNode::Branch(right)) => left.len() + right.len() <= MERGED_MAX,
+        (TreeNode::Branch(left), TreeNode::Branch(right)) => {
+            left.len() + right.len() <= MERGED_LEN_MAX
+        }
         (TreeNode::Leaf(left), TreeNode::Leaf(right)) => {
-            leaves.get(*left).entries.len() + leaves.get(*right).entries.len() <= MERGED_MAX
+            leaves.get(*left).entries.len() + leaves.get(*right).entries.len() <= MERGED_LEN_MAX
         }
         _ => unreachable!("all leaves are equally deep"),
     }

@@ -5,108 +5,108 @@
 //! commands. TYPE, OBJECT ENCODING, DEBUG DIGEST, replay and all generic key operations read the
 //! descriptor.
 
-use super::{ValueForm, order::ElementOrder};
+use super::{ValueType, order::ElementOrder};
 
 /// The descriptor of a collection type.
 #[derive(Debug)]
 pub struct CollectionType {
     /// How its keys are tagged in the index and the log.
-    pub(crate) form: ValueForm,
+    pub(crate) value_type: ValueType,
     /// As `TYPE` prints it.
     pub(crate) name: &'static str,
     /// Packed items per entry: a field and its value, or a member.
     pub(crate) items_per_entry: usize,
     /// How entries are ordered.
-    pub(crate) order: ElementOrder,
+    pub(crate) element_order: ElementOrder,
     /// As `OBJECT ENCODING` prints them: packed, packed as integers, and large.
     pub(crate) encodings: [&'static str; 3],
     /// Redis' type number, which is part of each digest.
     pub(crate) redis_type: u32,
     /// Selects its size limits for the packed encoding.
-    pub(crate) limits: fn(&EncodingLimits) -> &PackedLimits,
+    pub(crate) packed_limits: fn(&EncodingLimits) -> &PackedLimits,
 }
 
 /// Fields with values.
 pub static HASH: CollectionType = CollectionType {
-    form: ValueForm::Collection(0),
+    value_type: ValueType::Collection(0),
     name: "hash",
     items_per_entry: 2,
-    order: ElementOrder::None,
+    element_order: ElementOrder::None,
     encodings: ["listpack", "listpack", "hashtable"],
     redis_type: 4,
-    limits: |limits| &limits.hash,
+    packed_limits: |limits| &limits.hash,
 };
 
 /// Unique members.
 pub static SET: CollectionType = CollectionType {
-    form: ValueForm::Collection(1),
+    value_type: ValueType::Collection(1),
     name: "set",
     items_per_entry: 1,
-    order: ElementOrder::None,
+    element_order: ElementOrder::None,
     encodings: ["listpack", "intset", "hashtable"],
     redis_type: 2,
-    limits: |limits| &limits.set,
+    packed_limits: |limits| &limits.set,
 };
 
 /// Unique members with scores.
 pub static SORTED_SET: CollectionType = CollectionType {
-    form: ValueForm::Collection(2),
+    value_type: ValueType::Collection(2),
     name: "zset",
     items_per_entry: 2,
-    order: ElementOrder::Score,
+    element_order: ElementOrder::Score,
     encodings: ["listpack", "listpack", "skiplist"],
     redis_type: 3,
-    limits: |limits| &limits.sorted_set,
+    packed_limits: |limits| &limits.sorted_set,
 };
 
 /// A sequence of items.
 pub static LIST: CollectionType = CollectionType {
-    form: ValueForm::Collection(3),
+    value_type: ValueType::Collection(3),
     name: "list",
     items_per_entry: 1,
-    order: ElementOrder::Position,
+    element_order: ElementOrder::Position,
     encodings: ["listpack", "listpack", "quicklist"],
     redis_type: 1,
-    limits: |limits| &limits.list,
+    packed_limits: |limits| &limits.list,
 };
 
 /// Entries by ID, with consumer groups. Each item follows its key ([`super::stream`]).
 pub static STREAM: CollectionType = CollectionType {
-    form: ValueForm::Collection(4),
+    value_type: ValueType::Collection(4),
     name: "stream",
     items_per_entry: 2,
-    order: ElementOrder::Position,
+    element_order: ElementOrder::Position,
     encodings: ["stream"; 3],
     redis_type: 6,
-    limits: |limits| &limits.stream,
+    packed_limits: |limits| &limits.stream,
 };
 
 /// Hashes whose fields may expire. Each value has an expiry prefix ([`super::collection`]).
-pub static TIMED_HASH: CollectionType = CollectionType {
-    form: ValueForm::Collection(5),
-    order: ElementOrder::Expiry,
+pub static EXPIRING_HASH: CollectionType = CollectionType {
+    value_type: ValueType::Collection(5),
+    element_order: ElementOrder::Expiry,
     encodings: ["listpackex", "listpackex", "hashtable"],
     ..HASH
 };
 
 /// JSON documents: tokens in their order ([`super::document`]).
 pub static DOCUMENT: CollectionType = CollectionType {
-    form: ValueForm::Collection(6),
+    value_type: ValueType::Collection(6),
     name: "ReJSON-RL",
     items_per_entry: 1,
-    order: ElementOrder::Position,
+    element_order: ElementOrder::Position,
     encodings: ["raw"; 3],
     redis_type: 5,
-    limits: |limits| &limits.list,
+    packed_limits: |limits| &limits.list,
 };
 
 /// Bloom filters: a header and chunks of bits ([`super::bloom`]).
 pub static BLOOM: CollectionType = CollectionType {
-    form: ValueForm::Collection(7),
+    value_type: ValueType::Collection(7),
     name: "MBbloom--",
     encodings: ["raw"; 3],
     redis_type: 5,
-    limits: |_| &BLOOM_LIMITS,
+    packed_limits: |_| &BLOOM_LIMITS,
     ..HASH
 };
 
@@ -116,7 +116,7 @@ static BLOOM_LIMITS: PackedLimits =
 
 /// The descriptors, in the order of their type numbers.
 pub(super) static COLLECTION_TYPES: [&CollectionType; 8] =
-    [&HASH, &SET, &SORTED_SET, &LIST, &STREAM, &TIMED_HASH, &DOCUMENT, &BLOOM];
+    [&HASH, &SET, &SORTED_SET, &LIST, &STREAM, &EXPIRING_HASH, &DOCUMENT, &BLOOM];
 
 /// The size limits of the packed encoding, for each type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -168,8 +168,8 @@ mod tests {
 
     #[test]
     fn each_descriptor_is_at_the_index_of_its_form() {
-        for (number, shape) in (0..).zip(COLLECTION_TYPES) {
-            assert_eq!(shape.form, ValueForm::Collection(number), "{}", shape.name);
+        for (number, type_info) in (0..).zip(COLLECTION_TYPES) {
+            assert_eq!(type_info.value_type, ValueType::Collection(number), "{}", type_info.name);
         }
     }
 }

@@ -108,7 +108,7 @@ pub fn cluster(input: &[u8]) -> ParseCounts {
                 // The message is parsed and then dropped, because it is addressed to another node.
                 BusFrame::Raft { from, message } => {
                     control_plane.on_raft_message(
-                        control_plane.cluster(),
+                        control_plane.cluster_id(),
                         control_plane.id(),
                         from,
                         &message,

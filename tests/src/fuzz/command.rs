@@ -81,7 +81,7 @@ pub fn command(data: &[u8]) {
 fn count_replies(mut bytes: &[u8]) -> usize {
     let mut total = 0;
     while !bytes.is_empty() {
-        match value::skip(bytes) {
+        match value::frame_len(bytes) {
             Ok(Some(len)) => bytes = &bytes[len..],
             // The last reply may be incomplete.
             Ok(None) => return total,

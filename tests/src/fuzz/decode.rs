@@ -83,14 +83,14 @@ fn run(
             batch.clear();
             let received = buffer.clone();
             let decoded = decoder.decode(&mut buffer, from, &choice.limits, choice.max, &mut batch);
-            let memory = decoder.memory() + batch.memory();
+            let memory = decoder.memory_bytes() + batch.memory_bytes();
             assert!(
                 memory <= MEMORY_BASE + MEMORY_PER_BYTE * (bytes.len() - rest.len()),
                 "holds {memory} bytes"
             );
             assert!(batch.len() <= choice.max, "more requests than asked for");
             let mut restored = buffer.clone();
-            batch.restore(from, &mut restored);
+            batch.restore_inline_bytes(from, &mut restored);
             assert_eq!(restored, received, "what was decoded can be decoded again");
             check_offsets(&batch, &buffer, from, from + decoded.consumed);
             for i in 0..batch.len() {

@@ -98,7 +98,7 @@ impl PoolBuilder {
         put(extent_header::SEQUENCE, &sequence.to_le_bytes());
         put(extent_header::VERSION_BASE, &base.to_le_bytes());
         put(extent_header::KIND, &[kind]);
-        put(extent_header::RUN, &run.to_le_bytes());
+        put(extent_header::RUN_LEN, &run.to_le_bytes());
         put(extent_header::DURABLE_BEFORE, &input.small_or_large().to_le_bytes());
         put(extent_header::DURABLE_EXCEPT, &input.small_or_large().to_le_bytes());
         put(extent_header::PREVIOUS, &input.small_or_large().to_le_bytes());
@@ -137,7 +137,7 @@ impl PoolBuilder {
         let (db, id, version) = (u16::from(input.byte()), input.number(5), input.small_or_large());
         let (expiry, key_len, value_len) = (input.byte(), input.byte(), input.number(2) as u16);
         let mut fields = vec![kind, flags, tag];
-        let is_long = flags & record_header::LONG != 0;
+        let is_long = flags & record_header::LONG_LENGTHS != 0;
         let lens = if is_long { (0, 0) } else { (key_len, value_len) };
         fields.push(lens.0);
         fields.extend(lens.1.to_le_bytes());
@@ -192,7 +192,7 @@ fn build_pool(data: &[u8]) -> Vec<u8> {
                     value.extend(input.small_or_large().to_le_bytes());
                     value.extend((input.number(2) as u32).to_le_bytes());
                 }
-                writer.append_meta(layout::meta::MARKER, &value);
+                writer.append_meta(layout::meta::SYNC_MARKER, &value);
             }
             b'F' => {
                 let (count, len) = (input.number(4) as u32, usize::from(input.byte()));
@@ -203,7 +203,7 @@ fn build_pool(data: &[u8]) -> Vec<u8> {
             b'G' => {
                 if let Some(last) = writer.last {
                     let (next, flags) = (writer.next, last + record_header::FLAGS);
-                    writer.file[flags] |= record_header::MORE;
+                    writer.file[flags] |= record_header::MORE_IN_GROUP;
                     writer.write_checksum(last, next - last);
                 }
             }
@@ -229,7 +229,7 @@ pub fn open(data: &[u8]) {
     for accept_damage in [false, true] {
         let Some(mut shard) = load(&file, accept_damage) else { continue };
         let mut written = file.clone();
-        while shard.loading().is_some() {
+        while shard.load_progress().is_some() {
             commit(&mut shard, &mut written);
         }
         commit(&mut shard, &mut written);
@@ -259,10 +259,10 @@ fn load(file: &[u8], accept_damage: bool) -> Option<Shard> {
         ..ShardConfig::default()
     };
     let mut shard = Shard::with_image(&config, file, None, accept_damage).expect("a small shard");
-    while shard.loading().is_some_and(|loading| loading.bytes_done < loading.bytes_total) {
-        shard.load(NOW, 100).ok()?;
+    while shard.load_progress().is_some_and(|loading| loading.bytes_done < loading.bytes_total) {
+        shard.continue_loading(NOW, 100).ok()?;
     }
-    shard.load(NOW, 1).ok()?;
+    shard.continue_loading(NOW, 1).ok()?;
     Some(shard)
 }
 
@@ -277,7 +277,7 @@ fn commit(shard: &mut Shard, file: &mut Vec<u8>) {
         file[start..end].copy_from_slice(shard.pool_bytes(range.clone()));
     }
     shard.on_written(position);
-    let is_all = position == shard.position();
+    let is_all = position == shard.log_position();
     let marker = shard.begin_sync();
     shard.end_sync(marker);
     if !is_all {
@@ -298,7 +298,7 @@ fn commit(shard: &mut Shard, file: &mut Vec<u8>) {
 
 /// Reads and changes every key.
 fn exercise_keys(shard: &mut Shard) {
-    let lookup = SpecLookup::new(command::rows());
+    let lookup = SpecLookup::new(command::all_commands());
     for db in (0..DATABASES).map(DbId) {
         let listed = execute(shard, &lookup, db, &[b"KEYS", b"*"]);
         for key in parse_bulks(&listed) {
@@ -339,7 +339,14 @@ fn execute(shard: &mut Shard, lookup: &SpecLookup, db: DbId, argv: &[&[u8]]) -> 
     };
     let mut out = Vec::new();
     let reply = Reply::new(&mut out, Protocol::Resp2);
-    shard.execute(&mut Call { spec, args: args.as_args(), db, now: NOW, first: None, reply });
+    shard.execute(&mut Call {
+        spec,
+        args: args.as_args(),
+        db,
+        now: NOW,
+        first_key_hash: None,
+        reply,
+    });
     out
 }
 

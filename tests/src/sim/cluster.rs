@@ -194,7 +194,7 @@ impl SimCluster {
     /// Gives a node unrelated data at its next start, and returns the new incarnation.
     pub fn lose_data(&mut self, host: usize) -> u64 {
         // No other node has this incarnation.
-        let incarnation = incarnation::unrelated(self.incarnation(host), self.rng.u64(..));
+        let incarnation = incarnation::new_lineage(self.incarnation(host), self.rng.u64(..));
         self.set_incarnation(host, incarnation);
         incarnation
     }
@@ -440,8 +440,8 @@ impl SimCluster {
         while let Some(plane) = &mut self.hosts[host].control
             && let Some(turn) = plane.next_ready()
         {
-            let cluster = plane.cluster();
-            self.send_raft(host, cluster, turn.send);
+            let cluster = plane.cluster_id();
+            self.send_raft(host, cluster, turn.messages);
             if self.maybe_crash(host) {
                 return Ok(());
             }
@@ -458,8 +458,8 @@ impl SimCluster {
             self.hosts[host].control.as_mut().map(ControlPlane::take_actions).unwrap_or_default();
         for action in actions {
             match action {
-                ControlAction::SendRequest { request_id, at, request } => {
-                    self.send(host, &at, &BusMessage::Request { number: request_id, request });
+                ControlAction::SendRequest { request_id, address, request } => {
+                    self.send(host, &address, &BusMessage::Request { number: request_id, request });
                 }
                 ControlAction::Respond(ticket, response) => {
                     if let Some((requester, request_id)) = self.requests.remove(&ticket) {
@@ -486,7 +486,7 @@ impl SimCluster {
                 }
                 ControlAction::Forward(to, message) => {
                     let cluster =
-                        self.hosts[host].control.as_ref().map_or(0, ControlPlane::cluster);
+                        self.hosts[host].control.as_ref().map_or(0, ControlPlane::cluster_id);
                     self.send_raft(host, cluster, vec![(to, message)]);
                 }
                 ControlAction::ReplyToClient(ticket, result) => self.results.push((ticket, result)),
@@ -532,11 +532,11 @@ impl SimCluster {
     /// Checks the invariants, comparing a node's applied entries with those of all other nodes.
     fn check_invariants(&mut self, host: usize) -> Result<(), String> {
         let Some(plane) = &self.hosts[host].control else { return Ok(()) };
-        let (member, cluster, me) = (plane.member(), plane.cluster(), plane.view().me);
+        let (member, cluster, me) = (plane.raft_member(), plane.cluster_id(), plane.view().me);
         if let Some(reason) = member.stop_reason() {
             return Err(format!("node {host} stopped: {reason}"));
         }
-        if member.lacks_acknowledged() {
+        if member.lacks_acked_entries() {
             return Err(format!("node {host} has lost entries that it has acknowledged"));
         }
         if member.is_leader() {
@@ -547,14 +547,14 @@ impl SimCluster {
         }
         let (start_cluster, applied) = self.hosts[host].applied_at_start;
         if start_cluster == cluster
-            && member.applied() < applied
+            && member.applied_index() < applied
             && plane.view().raft.leader.is_some()
         {
             return Err(format!("node {host} would serve slots that it has lost"));
         }
         let checked =
             if self.hosts[host].checked.0 == cluster { self.hosts[host].checked.1 } else { 0 };
-        let applied = member.applied();
+        let applied = member.applied_index();
         let entries = if applied > checked { member.entries() } else { Vec::new() };
         self.hosts[host].checked = (cluster, applied);
         for entry in entries.into_iter().filter(|entry| entry.index > checked) {

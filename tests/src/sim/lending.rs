@@ -42,7 +42,7 @@ impl SimNode {
         // A borrower posts the messages of the lender, and borrows no further core for them.
         let (quarters, now) = (mem::take(&mut self.lending.quarters), self.now());
         let sender_actions = mem::take(&mut self.actions);
-        self.cores[to].serve_lent(CoreId(from as u16), message, now, &mut self.actions);
+        self.cores[to].serve_as_borrower(CoreId(from as u16), message, now, &mut self.actions);
         self.execute_actions(to);
         (self.lending.quarters, self.actions) = (quarters, sender_actions);
         Ok(())

@@ -147,7 +147,7 @@ impl SimReplication {
         replica: &mut SimNode,
         file: &SnapshotFile,
     ) -> Result<(usize, ConnId), String> {
-        let conn = replica.connect_as(0, PeerAddr::Node { holds_locks: false });
+        let conn = replica.connect_as(0, PeerAddr::Internal { holds_locks: false });
         let mut emit = |args: &[&[u8]]| {
             replica.send(conn, &encode(args));
             self.requests += 1;
@@ -166,7 +166,8 @@ impl SimReplication {
             self.sent += bytes.len() as u64;
             self.partial.extend_from_slice(bytes);
             let mut complete = 0;
-            while let Ok(Some(len @ 1..)) = eagle_resp::value::skip(&self.partial[complete..]) {
+            while let Ok(Some(len @ 1..)) = eagle_resp::value::frame_len(&self.partial[complete..])
+            {
                 complete += len;
                 self.requests += 1;
             }
@@ -205,12 +206,12 @@ impl SimReplication {
     /// Reports the replica's offset to the primary.
     fn acknowledge(&mut self, primary: &SimNode) {
         let (replicas, end) = (&primary.cores[0].shared().replicas, self.stream.end());
-        replicas.set_good(1);
+        replicas.set_good_count(1);
         replicas.set_acking_replicas(1, usize::from(self.applied == end));
         let mut have_enough = false;
         let applied = self.applied;
         self.ack_waiters.retain(|(acks, offset)| {
-            acks.set_count(usize::from(applied >= *offset && !acks.in_aof()));
+            acks.set_count(usize::from(applied >= *offset && !acks.requires_sync()));
             have_enough |= acks.is_satisfied();
             !acks.is_satisfied() && Arc::strong_count(acks) > 1
         });
@@ -226,7 +227,12 @@ impl SimReplication {
                 last_ack_ms: primary.now().unix.0,
             };
             replicas.publish(
-                StreamStatus { offset: end, backlog_bytes: end, is_on: true, is_own: true },
+                StreamStatus {
+                    offset: end,
+                    backlog_bytes: end,
+                    is_on: true,
+                    carries_own_changes: true,
+                },
                 vec![replica],
             );
             replicas.signal_satisfied_waits();

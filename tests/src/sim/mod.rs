@@ -244,7 +244,8 @@ impl SimNode {
     }
 
     fn with_shards(params: SimParams, config: Config, shards: Vec<(Shard, SimFile)>) -> Self {
-        let loads: Vec<bool> = shards.iter().map(|(shard, _)| shard.loading().is_some()).collect();
+        let loads: Vec<bool> =
+            shards.iter().map(|(shard, _)| shard.load_progress().is_some()).collect();
         let mut shared = SharedState::new(config, params.seed, STARTED_UNIX_MS, 0);
         shared.loading = LoadingProgress::begin(&loads, STARTED_UNIX_MS);
         shared.epochs = EpochTracker::new(params.cores.into());
@@ -254,7 +255,7 @@ impl SimNode {
         let (mut cores, mut files) = (Vec::new(), Vec::new());
         for (index, (opened, file)) in (0..).zip(shards) {
             let (id, shard) = (CoreId(index), opened.config().clone());
-            let (count, credit, seed) = (params.cores, params.credit, params.seed);
+            let (count, peer_credit, seed) = (params.cores, params.credit, params.seed);
             // Even seeds use a tiny limit, so that messages are split constantly.
             let message_bytes_max =
                 if params.seed.is_multiple_of(2) { 64 } else { MESSAGE_BYTES_MAX };
@@ -264,7 +265,7 @@ impl SimNode {
                 cores: count,
                 shard,
                 commit,
-                credit,
+                peer_credit,
                 message_bytes_max,
                 seed,
                 stopwatch,
@@ -528,7 +529,7 @@ impl SimNode {
         let now = self.now();
         if self.cores[core].is_loading() {
             let records = self.rng.usize(1..200);
-            self.cores[core].step(CoreEvent::Load { records }, now, &mut self.actions);
+            self.cores[core].step(CoreEvent::LoadRecords { records }, now, &mut self.actions);
         }
         if self.rng.u8(0..20) == 0 {
             self.cores[core].step(CoreEvent::Tick, now, &mut self.actions);
@@ -663,7 +664,7 @@ impl SimNode {
         if let Some((range, _)) = self.reads[core].take_if(|(_, due)| *due <= turn) {
             let now = self.now();
             let bytes = Ok(self.files[core].durable(&range));
-            self.cores[core].step(CoreEvent::ReadDone { bytes }, now, &mut self.actions);
+            self.cores[core].step(CoreEvent::ScrubReadDone { bytes }, now, &mut self.actions);
             let found = self.cores[core].shard().scrub_stats().damaged;
             assert!(
                 found == 0 || self.has_bit_flips,
@@ -706,9 +707,9 @@ impl SimNode {
 
     fn execute_actions(&mut self, core: usize) {
         let mut actions = std::mem::take(&mut self.actions);
-        self.propagated.append(&mut actions.stream);
+        self.propagated.append(&mut actions.replication_batches);
         self.collect_jobs(core, &mut actions);
-        for (to, message) in actions.post.drain(..) {
+        for (to, message) in actions.messages.drain(..) {
             let Err(message) = self.serve_lent(core, to.index(), message) else { continue };
             let due = self.random_due_turn();
             let link = self.links.entry((core, to.index())).or_default();
@@ -723,7 +724,7 @@ impl SimNode {
         for action in actions.storage.drain(..) {
             self.start_io(core, action);
         }
-        for range in actions.read.drain(..) {
+        for range in actions.scrub_reads.drain(..) {
             assert!(self.reads[core].is_none(), "one read is in flight per core");
             self.reads[core] = Some((range, self.turn + self.params.delay_max));
         }
@@ -746,10 +747,10 @@ impl SimNode {
                 );
             }
         }
-        for conn in actions.pause.drain(..) {
+        for conn in actions.pause_reading.drain(..) {
             self.connections.get_mut(&(core, conn)).expect("connected").paused = true;
         }
-        for conn in actions.resume.drain(..) {
+        for conn in actions.resume_reading.drain(..) {
             self.connections.get_mut(&(core, conn)).expect("connected").paused = false;
         }
         for conn in actions.close.drain(..).chain(actions.lingering_close.drain(..)) {

@@ -17,14 +17,14 @@ pub(super) fn superblocks(config: &ShardConfig) -> Vec<u8> {
         generation: 0,
         pool_id: config.pool_id,
         shard: config.index,
-        shards: config.count,
+        shards: config.shard_count,
         slot_map: SlotMap::Modulo,
         extent_bytes: config.extent_size,
         hash_seed: config.seed,
         boot_id: [1; 16],
         checkpoint: 0,
         stable_epoch: 0,
-        together: 0,
+        colocation_patterns_id: 0,
     };
     [superblock.to_bytes(), Superblock { generation: 1, ..superblock }.to_bytes()].concat()
 }
@@ -33,8 +33,8 @@ pub(super) fn superblocks(config: &ShardConfig) -> Vec<u8> {
 pub(super) fn new_pool(config: &ShardConfig, file: &mut SimFile) -> Shard {
     let mut shard =
         Shard::with_image(config, &file.contents(), None, false).expect("a small shard fits");
-    while shard.loading().is_some() {
-        shard.load(UnixMs(STARTED_UNIX_MS), 1).expect("an empty pool loads");
+    while shard.load_progress().is_some() {
+        shard.continue_loading(UnixMs(STARTED_UNIX_MS), 1).expect("an empty pool loads");
         let commit = shard.commit();
         let (position, ranges) = (commit.position, commit.ranges.to_vec());
         for range in ranges {
@@ -63,10 +63,10 @@ pub(super) fn shard_config(params: &SimParams, config: &Config, index: u16) -> S
     ShardConfig {
         huge_pages: true,
         index,
-        count: params.cores,
+        shard_count: params.cores,
         extent_size,
         capacity_max,
-        in_place: !params.is_durable,
+        is_memory_only: !params.is_durable,
         string_len_max: usize::try_from(config.proto_max_bulk_len).unwrap_or(usize::MAX),
         ..ShardConfig::default()
     }

@@ -99,7 +99,7 @@ impl SimNode {
             let due = self.random_due_turn();
             self.process.jobs.push((due, core, job));
         }
-        self.process.acks.append(&mut actions.acks);
+        self.process.acks.append(&mut actions.ack_waits);
         if self.process.writes_files {
             let cores = self.cores.len();
             actions.snapshot.drain(..).for_each(|part| self.process.add_part(core, cores, part));
@@ -146,10 +146,10 @@ impl SimNode {
                 let after = Arc::new(after.map_err(|line| format!("ERR {line}"))?);
                 shared.libraries.update(|_| Ok(after.clone()))
             }
-            JobTask::ChangeDefinitions(args) => {
-                let (after, _) = shared.definitions.load().with_command(args.as_args())?;
+            JobTask::ChangeIndexDefinitions(args) => {
+                let (after, _) = shared.index_definitions.load().with_command(args.as_args())?;
                 let after = Arc::new(after);
-                shared.definitions.update(|_| Ok(after.clone()))
+                shared.index_definitions.update(|_| Ok(after.clone()))
             }
             _ => Err("ERR the simulator has no files and no other servers".to_owned()),
         }
@@ -192,16 +192,16 @@ impl SimNode {
 
 /// Serializes a snapshot. Returns `None` if a shard has reclaimed the space that the snapshot pins.
 fn serialize_snapshot(shared: &SharedState, parts: Vec<CollectedPart>) -> Option<Vec<u8>> {
-    if parts.iter().any(|part| part.cut.recall().is_recalled()) {
+    if parts.iter().any(|part| part.cut.abort_signal().is_recalled()) {
         return None;
     }
     let libraries = shared.libraries.load().clone();
     let functions: Vec<&[u8]> = libraries.iter().map(|library| &library.source[..]).collect();
-    let cuts: Vec<_> = parts.iter().map(|part| part.cut.cut).collect();
+    let cuts: Vec<_> = parts.iter().map(|part| part.cut.log_position).collect();
     let created_at = parts.iter().map(|part| part.cut.taken_at).max().expect("a node has a core");
     let open = |CollectedPart { cut, index, .. }| {
-        let index =
-            MappedCheckpoint::from_bytes(&index, cut.cut.pool_id).expect("the index is complete");
+        let index = MappedCheckpoint::from_bytes(&index, cut.log_position.pool_id)
+            .expect("the index is complete");
         FrozenShard::open(cut, &index).expect("the index matches the cut")
     };
     let mut shards: Vec<FrozenShard> = parts.into_iter().map(open).collect();

@@ -50,7 +50,7 @@ impl ShardTarget {
         Self {
             shard: empty_shard(&config),
             config,
-            lookup: SpecLookup::new(command::rows()),
+            lookup: SpecLookup::new(command::all_commands()),
             now: START_TIME,
             db: DbId(0),
             protocol: Protocol::Resp2,
@@ -79,8 +79,8 @@ impl ShardTarget {
             return reply.error_line(&line);
         }
         let (db, now) = (self.db, self.now);
-        self.shard.execute(&mut Call { spec, args, db, now, first: None, reply });
-        self.shard.end_indexing();
+        self.shard.execute(&mut Call { spec, args, db, now, first_key_hash: None, reply });
+        self.shard.index_at_turn_end();
     }
 
     fn apply_definition(

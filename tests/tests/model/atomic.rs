@@ -162,8 +162,9 @@ fn nobody_sees_a_part_of_a_script_that_locks_one_shard() {
     let encoded = |args: &[String]| encode(&args.iter().map(String::as_bytes).collect::<Vec<_>>());
     let mut found = 0;
     for seed in seeds(0..24) {
-        let together = vec!["bull:*:".to_owned()];
-        let config = Config { script_keys_share_tag: true, together, ..Config::default() };
+        let colocated_patterns = vec!["bull:*:".to_owned()];
+        let config =
+            Config { script_keys_share_tag: true, colocated_patterns, ..Config::default() };
         let params = SimParams::random(seed);
         let mut sim = SimNode::with_config(params.clone(), config.clone());
         let clients: Vec<_> = (0..5).map(|client| sim.connect(client % sim.cores.len())).collect();
@@ -215,7 +216,7 @@ fn cross_shard_writes_fail_if_any_shard_cannot_write() {
     let [client, loser] = [1, 0].map(|core| sim.connect(core));
     let [failed, healthy] = [0, 1].map(|core: usize| {
         let mut keys = (0..).map(|number: u32| format!("k{number}"));
-        keys.find(|key| sim.cores[core].owns(key.as_bytes())).expect("one of them is there")
+        keys.find(|key| sim.cores[core].owns_key(key.as_bytes())).expect("one of them is there")
     });
     sim.request(client, &["SET", &healthy, "old"]);
     sim.stalled[0] = true;

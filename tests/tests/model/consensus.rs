@@ -42,7 +42,7 @@ fn move_a_slot(sim: &mut SimCluster, nodes: usize) -> Result<(), String> {
     if from.is_some() {
         let entry =
             TopologyEntry::SlotAssign { slots: [slot].into_iter().collect(), from, to: Some(to) };
-        sim.propose(node, 1000 + sim.now, ClusterChange::Change(entry))?;
+        sim.propose(node, 1000 + sim.now, ClusterChange::Propose(entry))?;
     }
     Ok(())
 }
@@ -55,7 +55,7 @@ fn choose_an_epoch(sim: &mut SimCluster, nodes: usize) -> Result<(), String> {
     sim.propose(
         node,
         ticket,
-        ClusterChange::Change(TopologyEntry::GroupEpoch { node: id, epoch: Some(ticket) }),
+        ClusterChange::Propose(TopologyEntry::GroupEpoch { node: id, epoch: Some(ticket) }),
     )
 }
 
@@ -67,7 +67,7 @@ fn run(seed: u64, bug: RaftBug) -> Result<u64, String> {
     for node in 0..nodes {
         let entry =
             TopologyEntry::SlotAssign { slots: slots(node), from: None, to: node_id(&sim, node) };
-        sim.propose(node, 0, ClusterChange::Change(entry))?;
+        sim.propose(node, 0, ClusterChange::Propose(entry))?;
     }
     if sim.results.len() < nodes {
         return Err("a node that is alone decides at once".to_owned());
@@ -102,23 +102,23 @@ fn run(seed: u64, bug: RaftBug) -> Result<u64, String> {
     if !has_converged(&sim, nodes) {
         return Err(format!("the cluster does not settle:{}", describe_cluster(&sim, nodes)));
     }
-    let assigned = sim.topology(0).map_or(0, |topology| topology.assigned_slots());
+    let assigned = sim.topology(0).map_or(0, |topology| topology.assigned_slot_count());
     if assigned != nodes * usize::from(SLOTS) {
         return Err(format!("{assigned} slots have an owner"));
     }
     if granted == 0 && bug == RaftBug::Nothing && seed.is_multiple_of(4) {
         return Err("no client was told that a slot has moved".to_owned());
     }
-    let cluster = sim.control_plane(0).expect("all are up").cluster();
+    let cluster = sim.control_plane(0).expect("all are up").cluster_id();
     Ok(sim.applied(cluster))
 }
 
 /// Describes the cluster as each running node sees it.
 fn describe_cluster(sim: &SimCluster, nodes: usize) -> String {
     let of = |control: &ControlPlane| {
-        let (view, member) = (control.view(), control.member());
+        let (view, member) = (control.view(), control.raft_member());
         let (node_count, version) = (view.topology.nodes().count(), view.topology.version());
-        let (cluster, conf) = (control.cluster(), member.conf());
+        let (cluster, conf) = (control.cluster_id(), member.conf_state());
         format!(
             "\n{member:?} of cluster {cluster:x}: {node_count} nodes at version {version}, {conf:?}"
         )
@@ -130,13 +130,13 @@ fn describe_cluster(sim: &SimCluster, nodes: usize) -> String {
 /// applied every entry.
 fn has_converged(sim: &SimCluster, nodes: usize) -> bool {
     let Some(first) = sim.control_plane(0) else { return false };
-    let (cluster, topology) = (first.cluster(), first.topology());
+    let (cluster, topology) = (first.cluster_id(), first.topology());
     let voters = if nodes < 5 { 3 } else { 5 };
     topology.nodes().count() == nodes
         && (0..nodes).all(|node| {
             sim.control_plane(node).is_some_and(|control| {
                 let view = control.view();
-                control.cluster() == cluster
+                control.cluster_id() == cluster
                     && control.topology() == topology
                     && view.raft.leader.is_some()
                     && view.raft.voters.len() == voters
@@ -194,7 +194,7 @@ fn a_forgotten_node_leaves_and_can_rejoin() {
             sim.stop(gone, 100);
         }
         run_until(&mut sim, "the others have a leader", |sim| known_nodes(sim, first) == Some(3));
-        sim.propose(first, 2, ClusterChange::Change(TopologyEntry::NodeForget { node: id }))
+        sim.propose(first, 2, ClusterChange::Propose(TopologyEntry::NodeForget { node: id }))
             .expect("a proposal");
         run_until(&mut sim, "it is forgotten", |sim| {
             [first, second].iter().all(|node| known_nodes(sim, *node) == Some(2))
@@ -247,7 +247,7 @@ fn a_link_that_breaks_between_two_nodes_stops_neither() {
                 }
                 let entry = TopologyEntry::GroupEpoch { node: first.expect("a name"), epoch: None };
                 sim.results.clear();
-                sim.propose(other, ticket, ClusterChange::Change(entry)).expect("a proposal");
+                sim.propose(other, ticket, ClusterChange::Propose(entry)).expect("a proposal");
                 run_until(&mut sim, "it is done", |sim| sim.results == [(ticket, Ok(()))]);
                 run_until(&mut sim, "all know", |sim| has_converged(sim, nodes));
                 sim.cut_links.clear();
@@ -268,7 +268,7 @@ fn relayed_duplicates_do_not_multiply_messages() {
         let sent = sim.raft_messages_sent;
         for ticket in 2..202 {
             let entry = TopologyEntry::GroupEpoch { node: first.expect("a name"), epoch: None };
-            sim.propose(leader_index, ticket, ClusterChange::Change(entry)).expect("a proposal");
+            sim.propose(leader_index, ticket, ClusterChange::Propose(entry)).expect("a proposal");
             sim.step().expect("nothing goes wrong");
         }
         sim.raft_messages_sent - sent

@@ -74,11 +74,12 @@ impl PersistedShard {
     ) -> Result<Self, ReplayError> {
         let mut shard =
             Shard::with_image(&config(), &file, checkpoint, accept_damage).expect("a small shard");
-        while shard.loading().is_some_and(|loading| loading.bytes_done < loading.bytes_total) {
-            shard.load(NOW, 500)?;
+        while shard.load_progress().is_some_and(|loading| loading.bytes_done < loading.bytes_total)
+        {
+            shard.continue_loading(NOW, 500)?;
         }
-        shard.load(NOW, 1)?;
-        let lookup = SpecLookup::new(command::rows());
+        shard.continue_loading(NOW, 1)?;
+        let lookup = SpecLookup::new(command::all_commands());
         Ok(Self { shard, file, lookup, history: HashMap::new() })
     }
 
@@ -94,7 +95,7 @@ impl PersistedShard {
                 .copy_from_slice(self.shard.pool_bytes(range.clone()));
         }
         self.shard.on_written(position);
-        let is_all = position == self.shard.position();
+        let is_all = position == self.shard.log_position();
         let marker = self.shard.begin_sync();
         self.shard.end_sync(marker);
         if !is_all {
@@ -107,7 +108,7 @@ impl PersistedShard {
 
     /// Finishes recovery, including its writes.
     fn finish_recovery(&mut self) {
-        while self.shard.loading().is_some() {
+        while self.shard.load_progress().is_some() {
             self.commit();
         }
         self.commit();
@@ -128,7 +129,7 @@ impl PersistedShard {
             args: args.as_args(),
             db,
             now: NOW,
-            first: None,
+            first_key_hash: None,
             reply,
         });
         out
@@ -178,10 +179,10 @@ impl PersistedShard {
         }
         let mut markers = 0;
         while markers < MARKERS {
-            let before = fixture.shard.position();
+            let before = fixture.shard.log_position();
             fixture.commit();
             markers += 1;
-            if fixture.shard.position() == before {
+            if fixture.shard.log_position() == before {
                 // The marker did not fit, so start the next extent.
                 fixture.execute(
                     DbId(0),
@@ -452,7 +453,7 @@ fn checkpoint_corruption_is_always_detected() {
         let whole = MappedCheckpoint::from_bytes(&bytes, pool_id).expect("a whole checkpoint");
         let opened = PersistedShard::open_with(fixture.file.clone(), Some(&whole), false)
             .expect("an intact pool");
-        assert!(opened.shard.restored_checkpoint() && digest(&opened.shard) == before);
+        assert!(opened.shard.was_restored_from_checkpoint() && digest(&opened.shard) == before);
         for _ in 0..3000 {
             let mut changed = bytes.clone();
             let (at, bit) = (rng.usize(..changed.len()), rng.u8(0..10));

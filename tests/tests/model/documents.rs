@@ -3,7 +3,7 @@
 
 use eagle_shard::value::document::{
     path::JsonPath,
-    read::read,
+    read::parse,
     write::{JsonLayout, write},
 };
 use eagle_tests::documents;
@@ -58,12 +58,12 @@ fn random_texts_parse_as_in_serde_json() {
         let mut text = documents::value(&mut rng);
         maybe_corrupt(&mut rng, &mut text);
         let shown = text[..text.len().min(300)].escape_ascii();
-        match (read(&text), serde_json::from_slice::<Value>(&text)) {
+        match (parse(&text), serde_json::from_slice::<Value>(&text)) {
             (Ok(document), Ok(expected)) => {
                 let written = write(document.root(), &JsonLayout::default());
                 let again = serde_json::from_slice(&written).expect("it was written as JSON");
                 assert!(is_same(&again, &expected), "seed {seed}: {shown}");
-                let document = read(&written).expect("it was written as JSON");
+                let document = parse(&written).expect("it was written as JSON");
                 assert_eq!(write(document.root(), &JsonLayout::default()), written, "seed {seed}");
                 valid += 1;
             }
@@ -132,7 +132,7 @@ fn random_paths_match_a_naive_search() {
     for seed in 0..TEXTS {
         let mut rng = Rng::with_seed(seed);
         let text = documents::value(&mut rng);
-        let Ok(document) = read(&text) else { continue };
+        let Ok(document) = parse(&text) else { continue };
         let root: Value = serde_json::from_slice(&text).expect("it was read");
         for _ in 0..PATHS {
             let steps: Vec<NaivePathStep> =
@@ -169,7 +169,8 @@ fn random_paths_match_a_naive_search() {
             if let Ok(path) = JsonPath::parse(&path)
                 && let Ok(parts) = path.find(document.root())
             {
-                others += parts.iter().filter(|part| part.range().end <= document.len()).count();
+                others +=
+                    parts.iter().filter(|part| part.token_range().end <= document.len()).count();
             }
         }
     }

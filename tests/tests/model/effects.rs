@@ -29,12 +29,12 @@ struct TestShard {
 }
 
 impl TestShard {
-    fn new(seed: u64, in_place: bool) -> Self {
-        let config = ShardConfig { seed, in_place, ..ShardConfig::default() };
+    fn new(seed: u64, is_memory_only: bool) -> Self {
+        let config = ShardConfig { seed, is_memory_only, ..ShardConfig::default() };
         let shard = Shard::new(config).expect("memory for a shard");
         Self {
             shard,
-            lookup: SpecLookup::new(command::rows()),
+            lookup: SpecLookup::new(command::all_commands()),
             options: ExecOptions::default(),
             now: START_TIME,
         }
@@ -52,7 +52,7 @@ impl TestShard {
         request_check::check_arity(spec, args).ok()?;
         let mut out = Vec::new();
         let reply = Reply::new(&mut out, Protocol::Resp2);
-        let mut call = Call { spec, args, db, now: self.now, first: None, reply };
+        let mut call = Call { spec, args, db, now: self.now, first_key_hash: None, reply };
         self.shard.execute_with(&mut call, self.options);
         Some((spec, out))
     }
@@ -131,7 +131,9 @@ struct ShardPair {
 impl ShardPair {
     fn new(seed: u64) -> Self {
         let mut primary = TestShard::new(seed, seed.is_multiple_of(2));
-        primary.shard.select_changes(EventClass::CHANGE | EventClass::INTERNAL | EventClass::FIELD);
+        primary
+            .shard
+            .set_recorded_events(EventClass::CHANGE | EventClass::INTERNAL | EventClass::FIELD);
         let mut replica = TestShard::new(seed + 1, seed.is_multiple_of(3));
         // Only the primary expires keys.
         replica.options = ExecOptions { is_replicated: true, ..ExecOptions::default() };
@@ -146,7 +148,8 @@ impl ShardPair {
             lost.add_removal(&loss);
             (loss.db, lost)
         };
-        let lost: Vec<_> = self.primary.shard.changes().auto_removals().map(lose).collect();
+        let lost: Vec<_> =
+            self.primary.shard.changes().expirations_and_evictions().map(lose).collect();
         lost.iter().for_each(|(db, lost)| self.replay(*db, lost));
         let mut commands = EffectBuffer::default();
         if let Some(done) = done
@@ -167,7 +170,7 @@ impl ShardPair {
             (bytes, requests)
         };
         assert_eq!(decode(commands.bytes.clone()).1.len(), commands.count as usize);
-        let (bytes, requests) = decode([&commands.bytes[..], &commands.newer_only].concat());
+        let (bytes, requests) = decode([&commands.bytes[..], &commands.for_newer_servers].concat());
         for at in 0..requests.len() {
             let argv: Vec<&[u8]> = requests.args(at, &bytes).iter().collect();
             let text = format!(
@@ -189,7 +192,7 @@ fn shorten(word: &[u8]) -> String {
 
 /// The write commands that a shard executes on its own.
 fn write_specs() -> impl Iterator<Item = &'static CommandSpec> {
-    command::rows()
+    command::all_commands()
         .flat_map(|row| {
             if row.subcommands.is_empty() { std::slice::from_ref(row) } else { row.subcommands }
         })

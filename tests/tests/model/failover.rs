@@ -60,7 +60,7 @@ fn a_primary_that_is_replaced_during_a_transaction_can_still_write() {
     let mut sim = SimNode::with_config(params, config);
     let shared = sim.cores[0].shared().clone();
     shared.replicas.set_generation(1);
-    let at = sim.connect_as(0, PeerAddr::Node { holds_locks: false });
+    let at = sim.connect_as(0, PeerAddr::Internal { holds_locks: false });
     sim.run_until(500, |_| false);
     sim.stalled[1] = true;
     for args in [&[&b"MULTI"[..]][..], &[b"INCR", b"{a}1"], &[b"INCR", b"{a}2"], &[b"EXEC"]] {
@@ -75,7 +75,7 @@ fn a_primary_that_is_replaced_during_a_transaction_can_still_write() {
     shared.change_config(make_replica).expect("nothing refuses it");
     sim.run_until(500, |_| false);
     sim.stalled[1] = false;
-    let at = sim.connect_as(0, PeerAddr::Node { holds_locks: false });
+    let at = sim.connect_as(0, PeerAddr::Internal { holds_locks: false });
     assert_eq!(sim.request(at, &["INCR", "{a}1"]), RespValue::Integer(2));
 }
 
@@ -89,8 +89,8 @@ fn a_node_with_new_data_takes_no_role_before_its_group_knows() {
     run_ticks(&mut sim, 1);
     sim.meet(1, 1, 0).expect("no violation");
     run_ticks(&mut sim, 30);
-    let (node, of) = (sim.id(1), sim.id(0));
-    sim.propose(0, 2, ClusterChange::Change(TopologyEntry::Replicate { node, of }))
+    let (node, primary) = (sim.id(1), sim.id(0));
+    sim.propose(0, 2, ClusterChange::Propose(TopologyEntry::Replicate { node, primary }))
         .expect("no violation");
     run_ticks(&mut sim, 10);
     sim.link_faults.insert((1, 0), LinkFault::Lossy);
@@ -133,14 +133,21 @@ fn a_new_leader_outlasts_the_lease_that_the_old_one_has_granted() {
         sim.meet(node, 1, 0).expect("no violation");
         run_ticks(&mut sim, 40);
     }
-    let (node, of) = (sim.id(1), sim.id(0));
-    sim.propose(0, 2, ClusterChange::Change(TopologyEntry::Replicate { node, of }))
+    let (node, primary) = (sim.id(1), sim.id(0));
+    sim.propose(0, 2, ClusterChange::Propose(TopologyEntry::Replicate { node, primary }))
         .expect("no violation");
     run_ticks(&mut sim, 10);
-    let group = |sim: &SimCluster| sim.topology(1).and_then(|known| known.group_of(of)).cloned();
-    let member = group(&sim).expect("a group").replicas[&node];
-    let entry = TopologyEntry::InSync { node, member, incarnation: 1, since: 0, is_in: true };
-    sim.propose(0, 3, ClusterChange::Change(entry)).expect("no violation");
+    let group =
+        |sim: &SimCluster| sim.topology(1).and_then(|known| known.group_of(primary)).cloned();
+    let joined_version = group(&sim).expect("a group").replicas[&node];
+    let entry = TopologyEntry::InSync {
+        node,
+        joined_version,
+        incarnation: 1,
+        primary_epoch: 0,
+        is_in_sync: true,
+    };
+    sim.propose(0, 3, ClusterChange::Propose(entry)).expect("no violation");
     run_ticks(&mut sim, 150);
     for (leader, lease_ms) in [(3, 500), (2, 10_000)] {
         let id = sim.id(leader);
@@ -148,13 +155,16 @@ fn a_new_leader_outlasts_the_lease_that_the_old_one_has_granted() {
             sim.control_plane_mut(node).expect("it is up").transfer_leadership(Some(id));
         }
         run_ticks(&mut sim, 30);
-        assert_eq!(sim.control_plane(0).expect("it is up").view().raft.lease_ms, Some(lease_ms));
+        assert_eq!(
+            sim.control_plane(0).expect("it is up").view().raft.lease_duration_ms,
+            Some(lease_ms)
+        );
     }
     for (inside, outside) in [0, 2].into_iter().flat_map(|at| [1, 3, 4].map(|other| (at, other))) {
         sim.cut_links.extend([(inside, outside), (outside, inside)]);
     }
     run_ticks(&mut sim, 100);
-    assert_eq!(group(&sim).map(|group| group.primary), Some(of));
+    assert_eq!(group(&sim).map(|group| group.primary), Some(primary));
     run_ticks(&mut sim, 100);
     assert_eq!(group(&sim).map(|group| group.primary), Some(node));
 }

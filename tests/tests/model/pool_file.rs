@@ -42,12 +42,12 @@ fn superblock() -> Superblock {
         boot_id: [9; 16],
         checkpoint: 0,
         stable_epoch: 0,
-        together: 0,
+        colocation_patterns_id: 0,
     }
 }
 
 fn execute(shard: &mut Shard, db: u16, argv: &[&[u8]]) -> Vec<u8> {
-    let lookup = SpecLookup::new(command::rows());
+    let lookup = SpecLookup::new(command::all_commands());
     let mut args = OwnedArgs::default();
     argv.iter().for_each(|word| args.push(word));
     let request_check::ResolvedCommand::Known(spec) =
@@ -62,7 +62,7 @@ fn execute(shard: &mut Shard, db: u16, argv: &[&[u8]]) -> Vec<u8> {
         args: args.as_args(),
         db: DbId(db),
         now: NOW,
-        first: None,
+        first_key_hash: None,
         reply,
     });
     out
@@ -78,10 +78,10 @@ fn load(path: &Path, accept_damage: bool) -> Result<Shard, ReplayError> {
     let pool = PoolFile::open(path).expect("a pool");
     let mut shard =
         Shard::with_pool(&ShardConfig::default(), pool, None, accept_damage).expect("addresses");
-    while shard.loading().is_some_and(|loading| loading.bytes_done < loading.bytes_total) {
-        shard.load(NOW, 1000)?;
+    while shard.load_progress().is_some_and(|loading| loading.bytes_done < loading.bytes_total) {
+        shard.continue_loading(NOW, 1000)?;
     }
-    shard.load(NOW, 1)?;
+    shard.continue_loading(NOW, 1)?;
     Ok(shard)
 }
 
@@ -95,7 +95,7 @@ fn commit(shard: &mut Shard, path: &Path) {
         file.write_all_at(shard.pool_bytes(range.clone()), range.start).expect("a write");
     }
     shard.on_written(position);
-    let is_all = position == shard.position();
+    let is_all = position == shard.log_position();
     let marker = shard.begin_sync();
     shard.end_sync(marker);
     if !is_all {
@@ -105,20 +105,20 @@ fn commit(shard: &mut Shard, path: &Path) {
 
 /// Writes two transactions: one in two parts, and one that never commits and must be rolled back.
 fn write_transactions(shard: &mut Shard, path: &Path) {
-    let transaction = |number| TransactionId { epoch: 1, home: 0, number };
+    let transaction = |number| TransactionId { epoch: 1, coordinator: 0, number };
     let last = TransactionStep::Prepare([0].into_iter().collect());
     let pieces = [
-        ("SET string value", 1, TransactionStep::Write),
-        ("SET string lost", 2, TransactionStep::Write),
+        ("SET string value", 1, TransactionStep::PieceEnd),
+        ("SET string lost", 2, TransactionStep::PieceEnd),
         ("HSET packed one 1", 1, last),
-        ("DEL name", 2, TransactionStep::Write),
+        ("DEL name", 2, TransactionStep::PieceEnd),
     ];
     for (line, number, step) in pieces {
         shard.begin_group();
         execute_line(shard, 0, line);
         shard.end_group(Some(&TransactionMark { id: transaction(number), step }));
     }
-    shard.append_commit(transaction(1));
+    shard.append_transaction_commit(transaction(1));
     commit(shard, path);
 }
 
@@ -126,7 +126,7 @@ fn write_transactions(shard: &mut Shard, path: &Path) {
 fn build_pool(path: &Path, version: u32) {
     PoolFile::create(path, &superblock()).expect("a pool");
     let mut shard = load(path, false).expect("an empty pool");
-    while shard.loading().is_some() {
+    while shard.load_progress().is_some() {
         commit(&mut shard, path);
     }
     let long = "y".repeat(100);
@@ -430,7 +430,7 @@ fn corrupt_bytes_are_quarantined_before_they_are_dropped() {
     assert_eq!(fs::read(&path).expect("a pool"), file, "refused, nothing is changed");
 
     let mut shard = load(&path, true).expect("damage is accepted");
-    let (quarantine, bytes) = shard.recovery().quarantine.clone().expect("a quarantine");
+    let (quarantine, bytes) = shard.recovery_report().quarantine.clone().expect("a quarantine");
     assert!(quarantine.to_string_lossy().ends_with("shard-00.quarantine-1700000000"));
     let stored = read_quarantine(&quarantine).expect("a quarantine");
     let range = damage.range(u64::MAX);
@@ -442,9 +442,9 @@ fn corrupt_bytes_are_quarantined_before_they_are_dropped() {
     assert_eq!(bytes, range.end - range.start);
     assert_eq!(fs::read(&path).expect("a pool"), file, "until it is committed, nothing is changed");
     assert_eq!(execute_line(&mut shard, 0, "GET number"), "$-1\r\n");
-    while shard.loading().is_some() {
+    while shard.load_progress().is_some() {
         commit(&mut shard, &path);
     }
     let again = load(&path, false).expect("no damage is left");
-    assert_eq!(again.recovery().quarantine, None);
+    assert_eq!(again.recovery_report().quarantine, None);
 }

@@ -36,7 +36,7 @@ fn params(seed: u64) -> SimParams {
 
 /// All write commands except flushes, which are generated separately and rarely.
 fn write_specs() -> impl Iterator<Item = &'static CommandSpec> {
-    command::rows()
+    command::all_commands()
         .flat_map(|row| {
             if row.subcommands.is_empty() { std::slice::from_ref(row) } else { row.subcommands }
         })

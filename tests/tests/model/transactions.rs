@@ -234,7 +234,8 @@ impl TransactionFixture {
         for nth in 0..self.clients.len() {
             self.collect_replies(nth);
         }
-        self.moved += self.sim.cores.iter().map(|core| core.shard().stats.moved).sum::<u64>();
+        self.moved +=
+            self.sim.cores.iter().map(|core| core.shard().stats.moved_records).sum::<u64>();
     }
 
     fn collect_replies(&mut self, nth: usize) {
@@ -367,7 +368,7 @@ fn a_reply_waits_for_each_shard_that_writes() {
         let at = sim.connect(0);
         let [a, b] = [0, 1].map(|core: usize| {
             let mut keys = (0..).map(|number: u32| format!("k{number}"));
-            keys.find(|key| sim.cores[core].owns(key.as_bytes())).expect("one of them is there")
+            keys.find(|key| sim.cores[core].owns_key(key.as_bytes())).expect("one of them is there")
         });
         let script = "redis.call('SET', KEYS[1], 1) return redis.call('SET', KEYS[2], 1)";
         let requests: [&[&[&str]]; 3] = [

@@ -248,7 +248,7 @@ fn is_unknown_to_oracles(row: &CommandSpec) -> bool {
 /// The non-admin shard commands that existed before this version.
 fn comparable_specs(version: &str) -> impl Iterator<Item = &'static CommandSpec> {
     let changed = if version > "8" { CHANGED_IN_8 } else { CHANGED_SINCE_7_0 };
-    eagle_shard::command::rows()
+    eagle_shard::command::all_commands()
         .flat_map(|row| {
             if row.subcommands.is_empty() { std::slice::from_ref(row) } else { row.subcommands }
         })

@@ -559,7 +559,7 @@ fn value(rng: &mut Rng, name: &str) -> String {
             ];
             one_of(rng, &limits).to_owned()
         }
-        ValueFormat::Grammar(grammar) => grammar.example().to_owned(),
+        ValueFormat::Custom(grammar) => grammar.example().to_owned(),
     }
 }
 

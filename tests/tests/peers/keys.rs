@@ -14,7 +14,7 @@ const NEXT_VERSION: &str = "8.9";
 
 /// The commands and subcommands with keys that Redis 8.8 has and that clients may send.
 fn keyed_specs() -> impl Iterator<Item = &'static CommandSpec> {
-    eagle_shard::command::rows()
+    eagle_shard::command::all_commands()
         .flat_map(|row| {
             if row.subcommands.is_empty() { std::slice::from_ref(row) } else { row.subcommands }
         })

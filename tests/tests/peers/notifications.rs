@@ -245,7 +245,7 @@ fn random_commands_emit_the_events_of_redis() {
     // Every command of Redis 7.0 with random arguments, on keys of all types.
     let now_ms =
         SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_millis() as u64;
-    let rows = eagle_shard::command::rows()
+    let rows = eagle_shard::command::all_commands()
         .flat_map(|row| {
             if row.subcommands.is_empty() { std::slice::from_ref(row) } else { row.subcommands }
         })
@@ -470,7 +470,7 @@ fn every_changed_key_is_reported() {
     // Runs random commands on one shard. Every key whose value or expiry changed must be reported,
     // and new keys must be reported as new.
     const NOW: UnixMs = UnixMs(1_700_000_000_000);
-    let rows = eagle_shard::command::rows()
+    let rows = eagle_shard::command::all_commands()
         .flat_map(|row| {
             if row.subcommands.is_empty() { std::slice::from_ref(row) } else { row.subcommands }
         })
@@ -484,7 +484,7 @@ fn every_changed_key_is_reported() {
         let mut rng = Rng::with_seed(seed);
         let mut shard = Shard::new(ShardConfig { extent_size: 1 << 18, ..ShardConfig::default() })
             .expect("memory");
-        shard.select_changes(EventClass::all());
+        shard.set_recorded_events(EventClass::all());
         let snapshot = |shard: &mut Shard| -> Vec<_> {
             let state_of = |name: &Vec<u8>| {
                 let found = shard.find(DbId(0), shard.key(name), NOW)?;
@@ -507,7 +507,7 @@ fn every_changed_key_is_reported() {
                 args: args.as_args(),
                 db,
                 now: NOW,
-                first: None,
+                first_key_hash: None,
                 reply,
             });
             shard.take_changes(&mut changes);

@@ -46,7 +46,7 @@ fn transcripts() -> Vec<(PathBuf, Transcript)> {
 fn shard_transcripts() -> BTreeMap<&'static str, (PathBuf, Transcript)> {
     let mut files: BTreeMap<String, _> =
         transcripts().into_iter().map(|(path, text)| (name(&path), (path, text))).collect();
-    let found = command::rows().filter_map(|row| Some((row.name, files.remove(row.name)?)));
+    let found = command::all_commands().filter_map(|row| Some((row.name, files.remove(row.name)?)));
     found.collect()
 }
 
@@ -83,7 +83,7 @@ fn a_shard_matches_the_transcripts() {
 #[test]
 fn a_shard_that_only_appends_answers_the_same() {
     // With a replayable log: records are immutable, and deletes write tombstones.
-    let config = ShardConfig { in_place: false, ..ShardConfig::default() };
+    let config = ShardConfig { is_memory_only: false, ..ShardConfig::default() };
     run_transcripts(
         &mut ShardTarget::new(config),
         ClockMode::Simulated,
@@ -173,7 +173,7 @@ fn check_or_bless(process: Option<ServerProcess>, oracle: OracleServer) {
 fn every_command_has_a_transcript() {
     // Each command has a file, which uses every subcommand and every option of its syntax.
     let files = shard_transcripts();
-    for row in command::rows() {
+    for row in command::all_commands() {
         let (path, transcript) =
             files.get(row.name).unwrap_or_else(|| panic!("{} has no transcript", row.name));
         let args: Vec<Vec<String>> =

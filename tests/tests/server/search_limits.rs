@@ -186,7 +186,7 @@ fn definitions_of_earlier_releases_open() {
     let commands: [OwnedArgs; 4] =
         commands.map(|line| line.split(' ').map(str::as_bytes).collect());
     let dir = Arc::new(tempfile::tempdir().expect("a directory"));
-    let stored = IndexCatalog::default().adopt(&commands, 1).dump();
+    let stored = IndexCatalog::default().with_cluster_definitions(&commands, 1).dump();
     fs::write(dir.path().join("eagle.search"), stored).expect("a file");
     let node = ServerProcess::start_in(&eagledb_path(), &dir, &OPTIONS);
     let mut conn = RawClient::connect(node.address());

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use eagle_resp::{OwnedArgs, encode};
-use eagle_shard::command::args::is;
+use eagle_shard::command::args::is_keyword;
 
 use super::{CommandPipeline, PipelineError};
 use crate::{
@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// Commands that may fail on a replica, with their errors.
-const TOLERATED: [(&str, &str); 2] = [
+const TOLERATED_ERRORS: [(&str, &str); 2] = [
     // Redis propagates it although it has failed.
     ("BF.ADD", "ERR non scaling filter is full"),
     // A temporary index is dropped without locks, so a full sync may already lack it.
@@ -37,7 +37,7 @@ const TOLERATED_IF_SKIPPING: [(&str, &str); 4] = [
 pub(super) struct ReplayState {
     skips_unknown: bool,
     /// Counts of skipped commands, by name.
-    skipped: BTreeMap<String, u64>,
+    skipped_counts: BTreeMap<String, u64>,
     /// The argument of the last `SELECT`.
     db: Vec<u8>,
     is_in_transaction: bool,
@@ -46,7 +46,7 @@ pub(super) struct ReplayState {
 impl ReplayState {
     pub(super) fn new(skips_unknown: bool) -> Self {
         let db = b"0".to_vec();
-        Self { skips_unknown, skipped: BTreeMap::new(), db, is_in_transaction: false }
+        Self { skips_unknown, skipped_counts: BTreeMap::new(), db, is_in_transaction: false }
     }
 }
 
@@ -64,9 +64,9 @@ impl CommandPipeline {
             return Ok(());
         }
         match argv[..] {
-            [_] if is(name, "MULTI") => self.replay.is_in_transaction = true,
-            [_] if is(name, "EXEC") => self.replay.is_in_transaction = false,
-            [_, db] if is(name, "SELECT") => self.replay.db = db.to_vec(),
+            [_] if is_keyword(name, "MULTI") => self.replay.is_in_transaction = true,
+            [_] if is_keyword(name, "EXEC") => self.replay.is_in_transaction = false,
+            [_, db] if is_keyword(name, "SELECT") => self.replay.db = db.to_vec(),
             _ => {}
         }
         let Some((key, db)) = overwritten_key(&argv, &self.replay.db) else {
@@ -88,28 +88,30 @@ impl CommandPipeline {
     }
 
     /// Counts of skipped commands, by name.
-    pub(crate) fn skipped(&self) -> BTreeMap<String, u64> {
-        self.replay.skipped.clone()
+    pub(crate) fn skipped_counts(&self) -> BTreeMap<String, u64> {
+        self.replay.skipped_counts.clone()
     }
 
     fn count_skipped(&mut self, name: &[u8]) {
         let name = format!("command {}", name.escape_ascii());
-        if !self.replay.skipped.contains_key(&name) {
+        if !self.replay.skipped_counts.contains_key(&name) {
             tracing::warn!("The {name} is unknown, and is left out from now on (skip-unknown)");
         }
-        *self.replay.skipped.entry(name).or_insert(0) += 1;
+        *self.replay.skipped_counts.entry(name).or_insert(0) += 1;
     }
 
-    /// Sends a request that may fail with the error that [`TOLERATED`] or `others` lists for its
-    /// name.
+    /// Sends a request that may fail with the error that [`TOLERATED_ERRORS`] or `others` lists for
+    /// its name.
     fn send_tolerating(
         &mut self,
         request: &[u8],
         name: &[u8],
         others: &[(&str, &'static str)],
     ) -> Result<(), PipelineError> {
-        if let Some((_, line)) = TOLERATED.iter().chain(others).find(|(known, _)| is(name, known)) {
-            self.replies.lock().tolerated.push_back((self.sent + 1, line));
+        if let Some((_, line)) =
+            TOLERATED_ERRORS.iter().chain(others).find(|(known, _)| is_keyword(name, known))
+        {
+            self.replies.lock().tolerated_errors.push_back((self.sent + 1, line));
         }
         self.send(request)
     }
@@ -118,15 +120,15 @@ impl CommandPipeline {
 /// The key that a command overwrites with a value of any type, and its database. `db` is the
 /// selected database.
 fn overwritten_key<'a>(argv: &[&'a [u8]], db: &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
-    let replaces = |options: &[&[u8]]| options.iter().any(|arg| is(arg, "REPLACE"));
+    let replaces = |options: &[&[u8]]| options.iter().any(|arg| is_keyword(arg, "REPLACE"));
     match *argv {
-        [name, from, to] if is(name, "RENAME") => (from != to).then_some((to, db)),
-        [name, _, to, ref options @ ..] if is(name, "COPY") && replaces(options) => {
-            let named = options.windows(2).rfind(|pair| is(pair[0], "DB"));
+        [name, from, to] if is_keyword(name, "RENAME") => (from != to).then_some((to, db)),
+        [name, _, to, ref options @ ..] if is_keyword(name, "COPY") && replaces(options) => {
+            let named = options.windows(2).rfind(|pair| is_keyword(pair[0], "DB"));
             Some((to, named.map_or(db, |pair| pair[1])))
         }
         [name, key, _, _, ref options @ ..] if replaces(options) => {
-            (is(name, "RESTORE") || is(name, "RESTORE-ASKING")).then_some((key, db))
+            (is_keyword(name, "RESTORE") || is_keyword(name, "RESTORE-ASKING")).then_some((key, db))
         }
         _ => None,
     }

@@ -1,8 +1,8 @@
 //! A cluster bus connection: optional TLS, then the authentication handshake, then frames.
 //!
 //! An empty secret keeps nobody out, so it is only accepted for loopback connections, unless
-//! protected mode is off ([`BusOptions::is_open`]). The port may still listen on all addresses, as
-//! it does by default for a cluster on one machine.
+//! protected mode is off ([`BusOptions::allows_empty_secret`]). The port may still listen on all
+//! addresses, as it does by default for a cluster on one machine.
 
 use std::{
     fmt, io,
@@ -25,7 +25,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 use super::{
     address_book::AddressBook,
     challenge::{GREETING_BYTES, HandshakeGreeting, HandshakeSide, NONCE_BYTES, PROOF_BYTES},
-    frame::{BusFrame, FrameHeader, HEADER_BYTES, kind_of},
+    frame::{BusFrame, FrameHeader, HEADER_BYTES, frame_kind},
 };
 use crate::{
     cluster::{ClusterRequest, ClusterResponse, NodeAddress, RpcError},
@@ -36,7 +36,7 @@ use crate::{
 /// The timeout for connecting and authenticating.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a node's announced address is tried before its actual address is tried too.
-const HEAD_START: Duration = Duration::from_millis(100);
+const FALLBACK_ADDRESS_DELAY: Duration = Duration::from_millis(100);
 /// The response timeout. The other node may have to wait for an election.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the kernel waits for the peer to acknowledge data. Without this, a broken link would
@@ -44,7 +44,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The reason why nodes on other hosts are rejected, and the remedy.
-pub(crate) const NEEDS_SECRET: &str = "cluster-secret is empty, so nodes of other hosts are \
+pub(crate) const NEEDS_SECRET_MESSAGE: &str = "cluster-secret is empty, so nodes of other hosts are \
      refused. Give all nodes the same cluster-secret, or set 'protected-mode no' if only they \
      reach the cluster port";
 
@@ -56,7 +56,7 @@ pub(crate) struct BusOptions {
     /// The cluster secret.
     pub(crate) secret: Arc<[u8]>,
     /// Whether an empty secret is also accepted for other hosts.
-    pub(crate) is_open: Arc<AtomicBool>,
+    pub(crate) allows_empty_secret: Arc<AtomicBool>,
     /// The actual addresses of other nodes.
     pub(crate) addresses: AddressBook,
     /// Set if nodes use TLS.
@@ -116,7 +116,7 @@ impl BusOptions {
         let announced = self.open_with_timeout(at);
         let Some(actual) = self.addresses.actual_address(at) else { return announced.await };
         let actual = async {
-            sleep(HEAD_START).await;
+            sleep(FALLBACK_ADDRESS_DELAY).await;
             self.open_with_timeout(&actual).await
         };
         tokio::pin!(announced, actual);
@@ -140,7 +140,7 @@ impl BusOptions {
 
     async fn open(&self, at: &NodeAddress) -> io::Result<BusConnection> {
         let stream = TcpStream::connect((&*at.host, at.port)).await?;
-        let endpoints = self.prepare(&stream)?;
+        let endpoints = self.configure_socket(&stream)?;
         let mut socket: Box<dyn BusSocket> = match &self.tls {
             None => Box::new(stream),
             Some(tls) => {
@@ -177,7 +177,7 @@ impl BusOptions {
     }
 
     async fn accept_handshake(&self, stream: TcpStream) -> io::Result<BusConnection> {
-        let endpoints = self.prepare(&stream)?;
+        let endpoints = self.configure_socket(&stream)?;
         let mut socket: Box<dyn BusSocket> = match &self.tls {
             None => Box::new(stream),
             Some(tls) => Box::new(TlsAcceptor::from(Arc::clone(&tls.server)).accept(stream).await?),
@@ -200,11 +200,14 @@ impl BusOptions {
     }
 
     /// Configures the socket. Returns the local and the remote address.
-    fn prepare(&self, stream: &TcpStream) -> io::Result<(SocketAddr, SocketAddr)> {
+    fn configure_socket(&self, stream: &TcpStream) -> io::Result<(SocketAddr, SocketAddr)> {
         let (local, remote) = (stream.local_addr()?, stream.peer_addr()?);
         let is_loopback = remote.ip().to_canonical().is_loopback();
-        if self.secret.is_empty() && !is_loopback && !self.is_open.load(Ordering::Relaxed) {
-            return Err(io::Error::other(NEEDS_SECRET));
+        if self.secret.is_empty()
+            && !is_loopback
+            && !self.allows_empty_secret.load(Ordering::Relaxed)
+        {
+            return Err(io::Error::other(NEEDS_SECRET_MESSAGE));
         }
         stream.set_nodelay(true)?;
         socket2::SockRef::from(stream).set_tcp_user_timeout(Some(TCP_USER_TIMEOUT))?;
@@ -259,7 +262,7 @@ pub(crate) async fn write_frame(
 ) -> io::Result<()> {
     socket.write_all(frame).await?;
     socket.flush().await?;
-    kind_of(frame).into_iter().for_each(|kind| traffic.sent.add(kind));
+    frame_kind(frame).into_iter().for_each(|kind| traffic.sent.add(kind));
     Ok(())
 }
 

@@ -14,7 +14,7 @@
 
 use std::fmt;
 
-use eagle_resp::value::skip;
+use eagle_resp::value::frame_len;
 
 use crate::{
     cluster::{
@@ -105,7 +105,7 @@ impl fmt::Display for FrameError {
 
 /// The kind of an encoded frame.
 #[must_use]
-pub fn kind_of(frame: &[u8]) -> Option<TrafficKind> {
+pub fn frame_kind(frame: &[u8]) -> Option<TrafficKind> {
     TrafficKind::from_u8(*frame.get(HEADER_BYTES - 1)?)
 }
 
@@ -250,7 +250,7 @@ impl FrameHeader {
 fn is_publish_batch(mut commands: &[u8]) -> bool {
     let bulk = |bytes: &[u8]| {
         let is_bulk = bytes.first() == Some(&b'$') && bytes.get(1) != Some(&b'-');
-        skip(bytes).ok().flatten().filter(|_| is_bulk)
+        frame_len(bytes).ok().flatten().filter(|_| is_bulk)
     };
     while !commands.is_empty() {
         let Some(rest) = commands.strip_prefix(PUBLISH_PREFIX) else { return false };
@@ -269,7 +269,7 @@ fn is_search_request(request: &[u8]) -> bool {
     request.is_empty()
         || request.first() == Some(&b'*')
             && is_known
-            && matches!(skip(request), Ok(Some(len)) if len == request.len())
+            && matches!(frame_len(request), Ok(Some(len)) if len == request.len())
 }
 
 /// Encodes the sender's port, the length of its host name and the name, followed by `rest`.
@@ -304,11 +304,11 @@ mod tests {
         // read.
         let from = NodeAddress { host: "10.0.0.1".to_owned(), port: 16379 };
         let (health, no_failover) = (crate::cluster::ServiceHealth::Failing, true);
-        let pools = NodeStatus { generation: 4, is_empty: true, ..NodeStatus::default() };
+        let pools = NodeStatus { generation: 4, has_no_keys: true, ..NodeStatus::default() };
         let status = NodeStatus {
             primary_epoch: 1,
             incarnation: 2,
-            offset: 3,
+            replication_offset: 3,
             awaits_election: true,
             health,
             no_failover,

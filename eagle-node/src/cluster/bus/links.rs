@@ -25,7 +25,7 @@ use tokio::{
 use super::connection::{BusConnection, BusOptions, write_frame};
 use crate::{
     cluster::{NodeAddress, driver::ControlEvent},
-    shared::cluster::traffic::{QUEUED_MAX, can_enqueue},
+    shared::cluster::traffic::{QUEUED_BYTES_MAX, can_enqueue},
 };
 
 /// How long an idle connection stays open.
@@ -76,7 +76,7 @@ impl BusLinks {
         let (bytes, unsent) = (frame.len() as u64, status.unsent_bytes.load(Ordering::Relaxed));
         if can_enqueue(bytes, unsent) {
             status.unsent_bytes.fetch_add(bytes, Ordering::Relaxed);
-            if unsent < QUEUED_MAX / 2 {
+            if unsent < QUEUED_BYTES_MAX / 2 {
                 status.is_full.store(false, Ordering::Relaxed);
             }
             // The link ends only when its queue is dropped.

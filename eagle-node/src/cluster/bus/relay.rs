@@ -7,7 +7,7 @@
 use std::{io, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use eagle_resp::value::skip;
+use eagle_resp::value::frame_len;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::UnixStream,
@@ -42,8 +42,12 @@ pub(crate) async fn broadcast_published(
             let view = shared.cluster.view();
             others = view.as_deref().map(peer_addresses).unwrap_or_default();
             // Open connections were authenticated with the node's previous ID.
-            let name = view.map(|view| view.me);
-            links.retain(if std::mem::replace(&mut me, name) == name { &others } else { &[] });
+            let node_id = view.map(|view| view.me);
+            links.retain(if std::mem::replace(&mut me, node_id) == node_id {
+                &others
+            } else {
+                &[]
+            });
         }
         let frame = Bytes::from(BusFrame::Publish(commands).encode(0));
         for address in &others {
@@ -142,7 +146,7 @@ impl CoreLink {
             if stream.read_buf(&mut reply).await? == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
-            match skip(&reply) {
+            match frame_len(&reply) {
                 Ok(Some(_)) => return Ok(reply),
                 Ok(None) => {}
                 Err(_) => return Err(io::ErrorKind::InvalidData.into()),

@@ -9,10 +9,10 @@ impl ClusterThread {
     pub(super) fn perform_action(&mut self, action: ControlAction) {
         match action {
             ControlAction::Forward(to, message) => self.send_raft_messages(vec![(to, message)]),
-            ControlAction::SendRequest { request_id, at, request } => {
+            ControlAction::SendRequest { request_id, address, request } => {
                 let (bus, events) = (self.bus.clone(), self.events.clone());
                 tokio::spawn(async move {
-                    let result = bus.call(&at, request).await;
+                    let result = bus.call(&address, request).await;
                     if let Ok((_, here)) = &result {
                         let _ = events.send(ControlEvent::LocalAddress(here.ip())).await;
                     }
@@ -23,7 +23,7 @@ impl ClusterThread {
             }
             ControlAction::Respond(waiter_id, mut response) => {
                 if let ClusterResponse::Status(status) = &mut response {
-                    status.unreached = self.unreachable_nodes();
+                    status.unreachable = self.unreachable_nodes();
                 }
                 if let Some(reply) = self.pending_requests.remove(&waiter_id) {
                     // The other node may have given up.
@@ -36,7 +36,7 @@ impl ClusterThread {
                 let work = move || {
                     let result = handover.hand_over(Some(to), false);
                     let response = result.map_or_else(
-                        |error| ClusterResponse::Refused(error.to_string()),
+                        |error| ClusterResponse::Rejected(error.to_string()),
                         |()| ClusterResponse::Done,
                     );
                     if let Some(reply) = reply {

@@ -39,14 +39,14 @@ impl HealthChecks {
         let Some(view) = shared.cluster.view() else { return };
         let group = view.topology.group_of(view.me).filter(|group| !group.replicas.is_empty());
         let is_primary = group.is_some_and(|group| group.primary == view.me);
-        let is_renewed = !is_primary || self.lease.0 != view.raft.lease_us;
-        self.lease = (view.raft.lease_us, if is_renewed { 0 } else { self.lease.1 + 1 });
-        let fault = if self.lease.1 > RENEWAL_TICKS_MAX || !control_plane.member().has_live_leader()
-        {
-            Some(ServiceFault::NoLeader)
-        } else {
-            shared.loading.is_loading().then_some(ServiceFault::Loading)
-        };
+        let is_renewed = !is_primary || self.lease.0 != view.raft.lease_requested_us;
+        self.lease = (view.raft.lease_requested_us, if is_renewed { 0 } else { self.lease.1 + 1 });
+        let fault =
+            if self.lease.1 > RENEWAL_TICKS_MAX || !control_plane.raft_member().has_live_leader() {
+                Some(ServiceFault::NoLeader)
+            } else {
+                shared.loading.is_loading().then_some(ServiceFault::Loading)
+            };
         let was_failing = self.health() == ServiceHealth::Failing;
         let fault = self.monitor.tick(&shared.heartbeat, fault, is_primary, timeout);
         match (was_failing, self.health() == ServiceHealth::Failing, fault) {

@@ -45,7 +45,7 @@ pub(crate) use super::bus::connection::BusOptions;
 use super::{
     bus::{
         address_book::AddressBook,
-        connection::{BusTls, NEEDS_SECRET, SharedNodeId},
+        connection::{BusTls, NEEDS_SECRET_MESSAGE, SharedNodeId},
         frame::BusFrame,
         links::{BusLinks, unix_ms},
         listener,
@@ -78,14 +78,14 @@ use crate::{
 const TICK: Duration = Duration::from_millis(100);
 /// A voter starts an election after 1 to 2 seconds without a leader. A voter that is silent for 30
 /// seconds is replaced.
-const TUNING: RaftTuning =
+const RAFT_TUNING: RaftTuning =
     RaftTuning { election_ticks: 10..20, voter_timeout_ticks: 300, entries_max: 512 };
 /// Ticks between heartbeats to each node, and between refreshes of the view.
 const HEARTBEAT_TICKS: u64 = 10;
 /// Ticks between heartbeats if the node's group has replicas.
 const GROUP_HEARTBEAT_TICKS: u64 = 3;
 /// Milliseconds of silence after which a member is looked for at other addresses.
-const LOST_MS: u64 = 5_000;
+const LOST_NODE_SILENCE_MS: u64 = 5_000;
 /// The capacity of the thread's event queue.
 const EVENT_QUEUE_LEN: usize = 1024;
 /// Maximum number of Raft messages handled in one batch.
@@ -153,7 +153,7 @@ pub(crate) struct ClusterHandle {
     handover: PrimaryHandover,
     thread: Mutex<Option<JoinHandle<()>>>,
     /// Records how far the pools (the shards' log files) are written. `None` if the node has none.
-    pub(crate) positions: Option<Arc<PositionRecorder>>,
+    pub(crate) position_recorder: Option<Arc<PositionRecorder>>,
 }
 
 /// The client port is too high to derive a cluster port from it.
@@ -189,10 +189,10 @@ pub(crate) fn bus_options(config: &Config, node: Option<NodeId>) -> Result<BusOp
     let tls = tls.map(|(server, client)| BusTls { client, server });
     let secret = config.cluster.secret.0.clone().into();
     // `eagle-node cluster` may connect to nodes on any host.
-    let is_open = Arc::new(AtomicBool::new(node.is_none()));
+    let allows_empty_secret = Arc::new(AtomicBool::new(node.is_none()));
     let (node_id, addresses, traffic) =
         (SharedNodeId::new(node), AddressBook::default(), Arc::default());
-    Ok(BusOptions { node_id, secret, is_open, addresses, tls, traffic })
+    Ok(BusOptions { node_id, secret, allows_empty_secret, addresses, tls, traffic })
 }
 
 /// Parses `host:port`, with a node's client port. The cluster port follows an `@` if it is not
@@ -221,11 +221,11 @@ fn local_node_of(config: &Config, bus_port: u16, incarnation: u64) -> LocalNode 
         port: or(announce_config.port, config.port),
         tls_port: or(announce_config.tls_port, config.tls.port),
         bus_port: or(announce_config.bus_port, bus_port),
-        shard_ports: match config.cluster.shard_ports {
+        shard_ports: match config.cluster.first_shard_port {
             0 => Vec::new(),
             first => (first..).take(usize::from(config.shards)).collect(),
         },
-        node_timeout_ms: config.failover_ms(),
+        node_timeout_ms: config.failover_timeout_ms(),
     };
     LocalNode { incarnation, addresses, learns_host: announce_config.ip.is_empty() }
 }
@@ -254,7 +254,7 @@ fn unusable_state(error: impl fmt::Display) -> StartError {
 /// The seed nodes from `cluster-join`.
 fn seed_nodes(config: &Config) -> Result<Vec<NodeAddress>, StartError> {
     let nodes: Option<Vec<NodeAddress>> =
-        config.cluster.join.iter().map(|entry| parse_node_address(entry)).collect();
+        config.cluster.seed_nodes.iter().map(|entry| parse_node_address(entry)).collect();
     nodes.ok_or_else(|| {
         StartError::Cluster(
             "cluster-join",
@@ -264,31 +264,36 @@ fn seed_nodes(config: &Config) -> Result<Vec<NodeAddress>, StartError> {
 }
 
 /// Warns about an empty cluster secret, if other hosts can reach this node.
-fn warn_of_no_secret(config: &Config, listeners: &[TcpListener], port: u16, is_open: bool) {
+fn warn_of_no_secret(
+    config: &Config,
+    listeners: &[TcpListener],
+    port: u16,
+    allows_empty_secret: bool,
+) {
     let is_local = |listener: &TcpListener| {
         listener.local_addr().is_ok_and(|address| address.ip().to_canonical().is_loopback())
     };
     if !config.cluster.secret.0.is_empty() || listeners.iter().all(is_local) {
         return;
     }
-    if is_open {
+    if allows_empty_secret {
         tracing::warn!(
             "cluster-secret is empty: whoever reaches port {port} can change the cluster. To \
              change that, stop all nodes, and start them with the same cluster-secret"
         );
     } else {
-        tracing::warn!("{NEEDS_SECRET}");
+        tracing::warn!("{NEEDS_SECRET_MESSAGE}");
     }
 }
 
 /// Runs the control plane on its own thread.
 fn spawn_thread(
     runtime: tokio::runtime::Runtime,
-    host: ClusterThread,
+    cluster_thread: ClusterThread,
     events: Receiver<ControlEvent>,
 ) -> std::io::Result<thread::JoinHandle<()>> {
     thread::Builder::new().name("cluster".to_owned()).spawn(move || {
-        runtime.block_on(host.run(events));
+        runtime.block_on(cluster_thread.run(events));
         // A DNS lookup may hang, so shutdown does not wait for it.
         runtime.shutdown_background();
     })
@@ -300,7 +305,7 @@ impl ClusterHandle {
     pub(crate) fn start(
         shared: &Arc<SharedState>,
         loopback: &Arc<LoopbackListeners>,
-        positions: Option<Arc<PositionRecorder>>,
+        position_recorder: Option<Arc<PositionRecorder>>,
         clock: NodeClock,
         shutdown_handles: (&Arc<ShutdownState>, &CoreWaker),
     ) -> Result<Option<Self>, StartError> {
@@ -310,16 +315,21 @@ impl ClusterHandle {
         }
         let port = bus_port_of(&config)
             .map_err(|error| StartError::Cluster("cluster-port", error.to_string()))?;
-        let local = local_node_of(&config, port, pool_report::incarnation(positions.as_deref()));
+        let local = local_node_of(
+            &config,
+            port,
+            pool_report::initial_incarnation(position_recorder.as_deref()),
+        );
         let (store, (identity, persisted)) = open_store(&config, &local).map_err(unusable_state)?;
-        let (mut bus, has_left) = (bus_options(&config, Some(identity.id))?, identity.has_left);
+        let (mut bus, has_left) =
+            (bus_options(&config, Some(identity.id))?, identity.has_left_cluster);
         bus.traffic = Arc::clone(&shared.cluster.traffic);
         let (listeners, seeds) = (listener::listen(&config, port)?, seed_nodes(&config)?);
         let control_plane =
-            ControlPlane::new(identity, persisted, local, TUNING, &seeds, fastrand::u64(..))
+            ControlPlane::new(identity, persisted, local, RAFT_TUNING, &seeds, fastrand::u64(..))
                 .map_err(unusable_state)?;
         let (events, receiver) = channel(EVENT_QUEUE_LEN);
-        let mut host = ClusterThread {
+        let mut cluster_thread = ClusterThread {
             control_plane,
             store,
             links: BusLinks::new(bus.clone(), events.clone()),
@@ -328,7 +338,7 @@ impl ClusterHandle {
             events: events.clone(),
             config_version,
             port,
-            positions: positions.clone(),
+            position_recorder: position_recorder.clone(),
             ticks: 0,
             has_stopped: false,
             last_waiter_id: 0,
@@ -343,15 +353,20 @@ impl ClusterHandle {
             lease: PrimaryLease::default(),
             checks: HealthChecks::default(),
         };
-        let handover = host.handover.clone();
-        host.start_pool_check();
-        host.update_open_access(&config);
-        warn_of_no_secret(&config, &listeners, port, bus.is_open.load(Ordering::Relaxed));
-        let system = |error| StartError::System { what: "start the cluster's thread", error };
+        let handover = cluster_thread.handover.clone();
+        cluster_thread.start_pool_check();
+        cluster_thread.update_empty_secret_policy(&config);
+        warn_of_no_secret(
+            &config,
+            &listeners,
+            port,
+            bus.allows_empty_secret.load(Ordering::Relaxed),
+        );
+        let system = |error| StartError::System { operation: "start the cluster's thread", error };
         let runtime =
             tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(system)?;
-        runtime.block_on(host.drive());
-        host.roles =
+        runtime.block_on(cluster_thread.process_ready());
+        cluster_thread.roles =
             RoleTracker::at_start(shared, read_synced_group(Path::new(&config.dir)), has_left);
         let ((publish_sender, published), (searches, search_receiver)) =
             (unbounded_channel(), unbounded_channel());
@@ -362,8 +377,9 @@ impl ClusterHandle {
         for listener in listeners {
             runtime.spawn(listener::accept(listener, bus.clone(), events.clone(), inbound.clone()));
         }
-        let thread = Mutex::new(Some(spawn_thread(runtime, host, receiver).map_err(system)?));
-        Ok(Some(Self { events, publish_sender, searches, handover, thread, positions }))
+        let thread =
+            Mutex::new(Some(spawn_thread(runtime, cluster_thread, receiver).map_err(system)?));
+        Ok(Some(Self { events, publish_sender, searches, handover, thread, position_recorder }))
     }
 
     /// Sends search requests to other nodes. `on_result` is called when all have responded.
@@ -435,7 +451,7 @@ struct ClusterThread {
     config_version: u64,
     /// The cluster port.
     port: u16,
-    positions: Option<Arc<PositionRecorder>>,
+    position_recorder: Option<Arc<PositionRecorder>>,
     ticks: u64,
     has_stopped: bool,
     last_waiter_id: WaiterId,
@@ -477,9 +493,9 @@ impl ClusterThread {
                     self.handle_event_batch(event, &mut receiver);
                 }
             }
-            self.drive().await;
+            self.process_ready().await;
             if let Some((_, can_transfer)) = self.shutdown
-                && !(can_transfer && self.control_plane.member().is_leader())
+                && !(can_transfer && self.control_plane.raft_member().is_leader())
             {
                 return;
             }
@@ -493,7 +509,7 @@ impl ClusterThread {
             let (version, config) = self.shared.config();
             self.config_version = version;
             self.control_plane.set_local_node(local_node_of(&config, self.port, 0));
-            self.update_open_access(&config);
+            self.update_empty_secret_policy(&config);
         }
         self.exchange_pool_state();
         self.report_status();
@@ -503,7 +519,8 @@ impl ClusterThread {
             // The first attempt may have got lost.
             self.control_plane.transfer_leadership(None);
         }
-        let period = if self.is_in_group() { GROUP_HEARTBEAT_TICKS } else { HEARTBEAT_TICKS };
+        let period =
+            if self.has_replicated_group() { GROUP_HEARTBEAT_TICKS } else { HEARTBEAT_TICKS };
         if !self.ticks.is_multiple_of(period) && !is_changed {
             return;
         }
@@ -519,12 +536,12 @@ impl ClusterThread {
             port: self.port,
             status: node_status,
         };
-        let heartbeat = Bytes::from(heartbeat.encode(self.control_plane.cluster()));
+        let heartbeat = Bytes::from(heartbeat.encode(self.control_plane.cluster_id()));
         for address in &addresses {
             self.links.send(address, heartbeat.clone());
         }
         self.last_heard.retain(|node, _| topology.node(*node).is_some());
-        self.update_open_access(&self.shared.config().1);
+        self.update_empty_secret_policy(&self.shared.config().1);
         self.publish_view(true);
     }
 
@@ -535,25 +552,29 @@ impl ClusterThread {
     }
 
     /// Whether the node's group has replicas.
-    fn is_in_group(&self) -> bool {
+    fn has_replicated_group(&self) -> bool {
         let group = self.control_plane.topology().group_of(self.control_plane.id());
         group.is_some_and(|group| !group.replicas.is_empty())
     }
 
     fn own_status(&self) -> Option<NodeStatus> {
-        let address = self.shared.replicas.offset();
-        let node_status = self.control_plane.own_status(address, self.roles.awaits_election())?;
+        let offset = self.shared.replicas.offset();
+        let node_status = self.control_plane.own_status(offset, self.roles.awaits_election())?;
         let no_failover = self.shared.config().1.cluster.no_failover;
         Some(NodeStatus { health: self.checks.health(), no_failover, ..node_status })
     }
 
     /// Reports the node's status, and asks the leader to renew its lease.
     fn report_status(&mut self) {
-        let timeout = self.shared.config().1.failover_ms().div_ceil(TICK.as_millis() as u64);
+        let timeout =
+            self.shared.config().1.failover_timeout_ms().div_ceil(TICK.as_millis() as u64);
         self.checks.tick(&self.shared, &self.control_plane, timeout);
         self.control_plane.report_own_status(self.own_status(), timeout);
         // The request is sent on the next tick, so not before now.
-        self.lease.record_request_time(self.control_plane.member().now() + 1, self.clock.mono_us());
+        self.lease.record_request_time(
+            self.control_plane.raft_member().now_tick() + 1,
+            self.clock.mono_us(),
+        );
     }
 
     /// Further addresses to try for members that have been silent for a while: their host names,
@@ -563,7 +584,7 @@ impl ClusterThread {
         let (me, now) = (self.control_plane.id(), unix_ms());
         let is_lost = |node: &&TopologyNode| {
             let last_heard = self.last_heard.get(&node.id).copied().unwrap_or_default();
-            node.id != me && now.saturating_sub(last_heard) > LOST_MS
+            node.id != me && now.saturating_sub(last_heard) > LOST_NODE_SILENCE_MS
         };
         let lost: Vec<&TopologyNode> = topology.nodes().filter(is_lost).collect();
         if lost.is_empty() {
@@ -574,7 +595,7 @@ impl ClusterThread {
         let named = names.map(|at| NodeAddress { host: at.hostname.clone(), port: at.bus_port });
         let (_, config) = self.shared.config();
         named
-            .chain(config.cluster.join.iter().filter_map(|entry| parse_node_address(entry)))
+            .chain(config.cluster.seed_nodes.iter().filter_map(|entry| parse_node_address(entry)))
             .collect()
     }
 
@@ -582,14 +603,14 @@ impl ClusterThread {
     /// off, or if the cluster already has remote nodes. Such a cluster was formed without a secret,
     /// perhaps by an older release. Adding a secret requires stopping all nodes, so an upgrade must
     /// not demand one.
-    fn update_open_access(&self, config: &Config) {
+    fn update_empty_secret_policy(&self, config: &Config) {
         let is_remote = |node: &TopologyNode| match node.addresses.host.parse::<IpAddr>() {
             Ok(address) => !address.to_canonical().is_loopback(),
             Err(_) => !matches!(&*node.addresses.host, "" | "localhost"),
         };
         let (me, topology) = (self.control_plane.id(), self.control_plane.topology());
         let has_remote = topology.nodes().any(|node| node.id != me && is_remote(node));
-        self.bus.is_open.store(!config.protected_mode || has_remote, Ordering::Relaxed);
+        self.bus.allows_empty_secret.store(!config.protected_mode || has_remote, Ordering::Relaxed);
     }
 
     /// Handles an event. After a Raft message it handles further queued ones, so that one write
@@ -626,7 +647,7 @@ impl ClusterThread {
             ControlEvent::Heartbeat { node, .. } if node == self.control_plane.id() => {}
             ControlEvent::Heartbeat { cluster, node, from, node_status } => {
                 match node_status {
-                    _ if cluster != self.control_plane.cluster() => {}
+                    _ if cluster != self.control_plane.cluster_id() => {}
                     Some(node_status) => self.control_plane.record_status(node, node_status),
                     None => self.control_plane.withdraw_candidate(node),
                 }
@@ -658,10 +679,10 @@ impl ClusterThread {
     }
 
     /// Performs the control plane's pending I/O and actions.
-    async fn drive(&mut self) {
+    async fn process_ready(&mut self) {
         while let Some(ready) = self.control_plane.next_ready() {
-            if !ready.send.is_empty() {
-                self.send_raft_messages(ready.send);
+            if !ready.messages.is_empty() {
+                self.send_raft_messages(ready.messages);
                 // Lets the links send now, so that the other nodes write in parallel with this one.
                 tokio::task::yield_now().await;
             }
@@ -676,7 +697,7 @@ impl ClusterThread {
             }
             self.send_raft_messages(messages);
         }
-        if let Some(reason) = self.control_plane.member().stop_reason()
+        if let Some(reason) = self.control_plane.raft_member().stop_reason()
             && !std::mem::replace(&mut self.has_stopped, true)
         {
             tracing::error!("This node no longer follows its cluster: {reason}");
@@ -712,7 +733,7 @@ impl ClusterThread {
     }
 
     fn send_raft_messages(&mut self, messages: Vec<(NodeAddress, Vec<u8>)>) {
-        let (cluster, from) = (self.control_plane.cluster(), self.control_plane.bus_address());
+        let (cluster, from) = (self.control_plane.cluster_id(), self.control_plane.bus_address());
         for (to, message) in messages {
             let frame = BusFrame::Raft { from: from.clone(), message }.encode(cluster);
             self.links.send(&to, frame.into());
@@ -736,19 +757,20 @@ impl ClusterThread {
     fn publish_view(&mut self, is_active: bool) {
         let mut view = self.control_plane.view();
         view.raft.leader = view.raft.leader.filter(|_| is_active);
-        view.raft.lease_us = self.lease.renew(self.control_plane.last_lease_tick());
+        view.raft.lease_requested_us = self.lease.renew(self.control_plane.last_lease_tick());
         for node in view.topology.nodes().filter(|node| node.id != view.me) {
-            let health = self.links.status(&bus_address_of(node));
+            let link_status = self.links.status(&bus_address_of(node));
             let node_status = self.control_plane.status_of(node.id).unwrap_or_default();
             let link = NodeLink {
                 no_failover: node_status.no_failover,
                 is_unhealthy: node_status.health != ServiceHealth::Healthy,
-                is_up: health.is_some_and(|health| health.is_up.load(Ordering::Acquire)),
+                is_up: link_status
+                    .is_some_and(|link_status| link_status.is_up.load(Ordering::Acquire)),
                 last_seen_unix_ms: self.last_heard.get(&node.id).copied().unwrap_or_default(),
-                since_unix_ms: health
-                    .map_or(0, |health| health.since_unix_ms.load(Ordering::Relaxed)),
-                unsent_bytes: health
-                    .map_or(0, |health| health.unsent_bytes.load(Ordering::Relaxed)),
+                since_unix_ms: link_status
+                    .map_or(0, |link_status| link_status.since_unix_ms.load(Ordering::Relaxed)),
+                unsent_bytes: link_status
+                    .map_or(0, |link_status| link_status.unsent_bytes.load(Ordering::Relaxed)),
             };
             let is_up = link.is_up && link.is_alive(unix_ms());
             view.links.insert(node.id, NodeLink { is_up, ..link });
@@ -767,7 +789,7 @@ impl ClusterThread {
         if is_published {
             self.shared.cluster.publish(view.clone());
         }
-        if is_published && self.is_in_group() {
+        if is_published && self.has_replicated_group() {
             // Clients may be waiting until this node serves, or knows where to redirect them.
             self.handover.wake_cores();
         }

@@ -9,34 +9,34 @@ use crate::{
 
 /// The incarnation (the ID of its data) with which the node starts. Without pools it gets a new one
 /// each time.
-pub(super) fn incarnation(positions: Option<&PositionRecorder>) -> u64 {
+pub(super) fn initial_incarnation(positions: Option<&PositionRecorder>) -> u64 {
     positions.map_or_else(entropy, PositionRecorder::incarnation)
 }
 
 impl ClusterThread {
     /// Makes the node take no role until its pools are checked.
     pub(super) fn start_pool_check(&mut self) {
-        let watermarks = self.positions.as_deref().map(PositionRecorder::watermarks);
+        let watermarks = self.position_recorder.as_deref().map(PositionRecorder::watermarks);
         self.control_plane.start_pool_check(watermarks.unwrap_or_default());
     }
 
     /// Reports the state of the pools to the control plane. Stores the incarnation that results
     /// from its check, and its watermarks of other nodes.
     pub(super) fn exchange_pool_state(&mut self) {
-        let report = match &self.positions {
+        let report = match &self.position_recorder {
             Some(positions) => positions.report(),
-            None => Some(PoolReport { are_off: true, ..PoolReport::default() }),
+            None => Some(PoolReport { are_disabled: true, ..PoolReport::default() }),
         };
         let Some(report) = report else { return };
         let (loading, link) = (&self.shared.loading, self.shared.primary_link.status());
-        let has_stored = loading.keys() > 0 && !report.are_off;
+        let has_stored = loading.keys() > 0 && !report.are_disabled;
         let are_empty =
             !loading.is_loading() && !has_stored && link.full_syncs + link.partial_resyncs == 0;
         self.control_plane.report_pools(PoolReport { are_empty, ..report });
         if let Some((positions, incarnation)) =
-            self.positions.as_ref().zip(self.control_plane.checked_incarnation())
+            self.position_recorder.as_ref().zip(self.control_plane.checked_incarnation())
         {
-            positions.set_checked(incarnation, self.control_plane.watermarks());
+            positions.set_check_result(incarnation, self.control_plane.watermarks());
         }
     }
 }

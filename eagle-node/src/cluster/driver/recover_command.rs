@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use super::{BusOptions, TUNING};
+use super::{BusOptions, RAFT_TUNING};
 use crate::{
     cluster::{
         ClusterRecoveryError, ClusterRequest, ClusterResponse, StoredClusterState,
@@ -27,12 +27,12 @@ pub(crate) async fn recover(
     let (mut store, persisted) = ClusterStore::open(path)?;
     let (identity, persisted) =
         persisted.ok_or_else(|| ClusterRecoveryError::EmptyFile(path.to_path_buf()))?;
-    let stored = StoredClusterState::new(identity, persisted, TUNING)?;
+    let stored = StoredClusterState::new(identity, persisted, RAFT_TUNING)?;
     let mut alive = Vec::new();
     for (node, address) in stored.other_voters() {
         let response =
-            bus.call(&address, ClusterRequest::Introduce).await.map(|(response, _)| response);
-        if let Ok(ClusterResponse::Introduction { cluster, .. }) = response
+            bus.call(&address, ClusterRequest::Identify).await.map(|(response, _)| response);
+        if let Ok(ClusterResponse::Identity { cluster, .. }) = response
             && cluster == stored.cluster()
         {
             alive.push(node);

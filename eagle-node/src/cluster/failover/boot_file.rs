@@ -17,7 +17,7 @@ const FILE_NAME: &str = "eagle.boot";
 pub(super) struct BootRecord {
     boot_id: String,
     pub(super) salt: u64,
-    pub(super) is_clean: bool,
+    pub(super) is_clean_shutdown: bool,
 }
 
 fn current_boot_id() -> String {
@@ -29,16 +29,16 @@ impl BootRecord {
     pub(super) fn read(dir: &Path) -> Option<Self> {
         let text = fs::read_to_string(dir.join(FILE_NAME)).ok()?;
         let fields: Vec<&str> = text.split_whitespace().collect();
-        let [boot_id, salt, is_clean] = fields[..] else { return None };
+        let [boot_id, salt, is_clean_shutdown] = fields[..] else { return None };
         Some(Self {
             boot_id: boot_id.to_owned(),
             salt: salt.parse().ok()?,
-            is_clean: is_clean == "1",
+            is_clean_shutdown: is_clean_shutdown == "1",
         })
     }
 
-    pub(super) fn write(dir: &Path, salt: u64, is_clean: bool) -> io::Result<()> {
-        let text = format!("{} {salt} {}\n", current_boot_id(), u8::from(is_clean));
+    pub(super) fn write(dir: &Path, salt: u64, is_clean_shutdown: bool) -> io::Result<()> {
+        let text = format!("{} {salt} {}\n", current_boot_id(), u8::from(is_clean_shutdown));
         replace_file(&dir.join(FILE_NAME), text.as_bytes())
     }
 
@@ -49,7 +49,7 @@ impl BootRecord {
 
     /// Whether the machine has rebooted since a process that did not shut down cleanly.
     pub(super) fn has_lost_power(&self) -> bool {
-        !self.is_clean && self.boot_id != current_boot_id()
+        !self.is_clean_shutdown && self.boot_id != current_boot_id()
     }
 }
 

@@ -53,7 +53,7 @@ pub struct NodeStatus {
     /// The incarnation of its data: an ID that changes whenever acknowledged writes may be lost.
     pub incarnation: u64,
     /// Its replication offset.
-    pub offset: u64,
+    pub replication_offset: u64,
     /// It has restarted since that election, and must be re-elected to serve as the primary.
     pub awaits_election: bool,
     /// Whether it can serve.
@@ -64,7 +64,7 @@ pub struct NodeStatus {
     /// directory or has not checked it yet.
     pub generation: u64,
     /// It has no keys that could be lost.
-    pub is_empty: bool,
+    pub has_no_keys: bool,
 }
 
 impl NodeStatus {
@@ -72,11 +72,20 @@ impl NodeStatus {
     #[must_use]
     pub fn encode(self) -> Vec<u8> {
         // Older releases read only the first flag, and no generation.
-        let Self { awaits_election, health, no_failover, is_empty, .. } = self;
-        let flags =
-            [awaits_election.into(), health as u8, no_failover.into(), is_empty.into(), 0, 0, 0, 0];
+        let Self { awaits_election, health, no_failover, has_no_keys, .. } = self;
+        let flags = [
+            awaits_election.into(),
+            health as u8,
+            no_failover.into(),
+            has_no_keys.into(),
+            0,
+            0,
+            0,
+            0,
+        ];
         let flags = u64::from_le_bytes(flags);
-        let numbers = [self.primary_epoch, self.incarnation, self.offset, flags, self.generation];
+        let numbers =
+            [self.primary_epoch, self.incarnation, self.replication_offset, flags, self.generation];
         numbers.into_iter().flat_map(u64::to_le_bytes).collect()
     }
 
@@ -84,21 +93,21 @@ impl NodeStatus {
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (numbers, _) = bytes.as_chunks::<8>();
-        let [primary_epoch, incarnation, offset, flags] = *numbers.first_chunk()?;
-        let [primary_epoch, incarnation, offset] =
-            [primary_epoch, incarnation, offset].map(u64::from_le_bytes);
-        let [awaits_election, no_failover, is_empty] = [0, 2, 3].map(|at| flags[at] == 1);
+        let [primary_epoch, incarnation, replication_offset, flags] = *numbers.first_chunk()?;
+        let [primary_epoch, incarnation, replication_offset] =
+            [primary_epoch, incarnation, replication_offset].map(u64::from_le_bytes);
+        let [awaits_election, no_failover, has_no_keys] = [0, 2, 3].map(|at| flags[at] == 1);
         let health = ServiceHealth::decode(flags[1]);
         let generation = numbers.get(4).copied().map_or(0, u64::from_le_bytes);
         Some(Self {
             primary_epoch,
             incarnation,
-            offset,
+            replication_offset,
             awaits_election,
             health,
             no_failover,
             generation,
-            is_empty,
+            has_no_keys,
         })
     }
 }
@@ -107,7 +116,7 @@ impl NodeStatus {
 #[derive(Debug, Default)]
 pub(crate) struct ElectionState {
     /// Ticks of silence after which a primary is replaced.
-    timeout: u64,
+    timeout_ticks: u64,
     /// The tick since which this node has been the leader with that timeout.
     leader_since: Option<u64>,
     /// When each initial primary was last seen as the only in-sync node. It grants itself its first
@@ -120,15 +129,15 @@ pub(crate) struct ElectionState {
     failing_since: BTreeMap<NodeId, u64>,
     /// Elections that did not wait for a lease: the epoch of each, and when this node learned of
     /// it.
-    elected: BTreeMap<GroupId, (u64, u64)>,
+    recent_elections: BTreeMap<GroupId, (u64, u64)>,
     /// For how many ticks each group has needed a primary.
     down_ticks: BTreeMap<GroupId, u64>,
     /// Elections that are proposed but not yet decided.
-    proposed: BTreeMap<GroupId, (NodeId, TopologyProposal)>,
+    proposed_elections: BTreeMap<GroupId, (NodeId, TopologyProposal)>,
 }
 
 impl ElectionState {
-    pub(crate) fn mark_heard(&mut self, node: NodeId, now: u64) {
+    pub(crate) fn record_last_heard(&mut self, node: NodeId, now: u64) {
         self.last_heard.insert(node, now);
     }
 
@@ -152,13 +161,16 @@ impl ElectionState {
 
     /// Records the elections that are new in this topology.
     fn record_elections(&mut self, topology: &Topology, now: u64) {
-        let known = std::mem::take(&mut self.elected);
-        for group in topology.groups().filter(|group| group.before.is_some()) {
-            let same = known.get(&group.id).filter(|(since, _)| *since == group.since);
-            self.elected.insert(group.id, same.copied().unwrap_or((group.since, now)));
+        let known = std::mem::take(&mut self.recent_elections);
+        for group in topology.groups().filter(|group| group.previous_primary.is_some()) {
+            let same = known
+                .get(&group.id)
+                .filter(|(primary_epoch, _)| *primary_epoch == group.primary_epoch);
+            self.recent_elections
+                .insert(group.id, same.copied().unwrap_or((group.primary_epoch, now)));
         }
         let known = std::mem::take(&mut self.alone_in_sync_at);
-        for group in topology.groups().filter(|group| group.since == 0) {
+        for group in topology.groups().filter(|group| group.primary_epoch == 0) {
             let before = known.get(&group.id).filter(|_| group.in_sync.len() > 1);
             self.alone_in_sync_at.insert(group.id, before.copied().unwrap_or(now));
         }
@@ -166,19 +178,19 @@ impl ElectionState {
 
     /// Whether the leases of all previous primaries have ended.
     fn have_leases_ended(&self, topology: &Topology, group: &ReplicaGroup, now: u64) -> bool {
-        let ticks = self.timeout.max(ticks_to_outlast(topology.longest_lease_ms(group)));
-        self.elected.get(&group.id).is_none_or(|(_, learned)| now - learned >= ticks)
+        let ticks = self.timeout_ticks.max(ticks_to_outlast(topology.longest_lease_ms(group)));
+        self.recent_elections.get(&group.id).is_none_or(|(_, learned)| now - learned >= ticks)
     }
 }
 
 impl ControlPlane {
     /// Records the status that a node has reported.
     pub fn record_status(&mut self, node: NodeId, status: NodeStatus) {
-        self.elections.mark_heard(node, self.now);
+        self.elections.record_last_heard(node, self.now_tick);
         self.raise_watermark(node, status);
         self.elections.statuses.insert(node, status);
         if status.health == ServiceHealth::Failing {
-            self.elections.failing_since.entry(node).or_insert(self.now);
+            self.elections.failing_since.entry(node).or_insert(self.now_tick);
         } else {
             self.elections.failing_since.remove(&node);
         }
@@ -204,11 +216,11 @@ impl ControlPlane {
     /// renews its lease. `timeout` is `cluster-node-timeout` in ticks.
     pub fn report_own_status(&mut self, status: Option<NodeStatus>, timeout: u64) {
         let me = self.identity.id;
-        if std::mem::replace(&mut self.elections.timeout, timeout.max(1)) > timeout {
+        if std::mem::replace(&mut self.elections.timeout_ticks, timeout.max(1)) > timeout {
             // This node may have granted longer leases until now.
             self.elections.leader_since = None;
         }
-        self.member.set_longest_lease(timeout.saturating_mul(TICK_MS) / 2);
+        self.raft_member.set_lease_ms_max(timeout.saturating_mul(TICK_MS) / 2);
         self.check_pools(status.is_some_and(|status| status.awaits_election));
         if let Some(status) = status {
             self.record_status(me, status);
@@ -217,48 +229,52 @@ impl ControlPlane {
         // Several renewals per lease, because responses may get lost.
         let interval = (self.lease_ms().map_or(timeout / 2, |ms| ms / TICK_MS) / 4)
             .clamp(1, RENEWAL_TICKS_MAX);
-        self.member.set_renewal_interval((status.is_some() && is_primary).then_some(interval));
+        self.raft_member.set_renewal_interval((status.is_some() && is_primary).then_some(interval));
     }
 
     /// The epoch at which this node was elected, if it is the primary of a group with replicas.
     pub(crate) fn elected_epoch(&self) -> Option<u64> {
         let me = self.identity.id;
         let group = self.topology().group_of(me)?;
-        (group.primary == me && !group.replicas.is_empty()).then_some(group.since)
+        (group.primary == me && !group.replicas.is_empty()).then_some(group.primary_epoch)
     }
 
     /// The duration of this node's lease: the leader's grant, capped by the bound that the node
     /// announces. `None` if neither is known.
     pub(crate) fn lease_ms(&self) -> Option<u64> {
         let bound_ms = Some(self.local_node.addresses.node_timeout_ms / 2).filter(|ms| *ms > 0);
-        self.member.granted_ms().into_iter().chain(bound_ms).min()
+        self.raft_member.granted_lease_ms().into_iter().chain(bound_ms).min()
     }
 
     /// The last status of another node, if that node is alive.
     pub(crate) fn recent_status(&self, node: NodeId) -> Option<NodeStatus> {
         let last_heard = self.elections.last_heard.get(&node)?;
-        self.elections.statuses.get(&node).copied().filter(|_| self.now - last_heard < ALIVE_TICKS)
+        self.elections
+            .statuses
+            .get(&node)
+            .copied()
+            .filter(|_| self.now_tick - last_heard < ALIVE_TICKS)
     }
 
     /// This node's status, if its group has replicas. A stopped node reports none, because it would
     /// not learn of its election.
     #[must_use]
-    pub fn own_status(&self, offset: u64, awaits_election: bool) -> Option<NodeStatus> {
+    pub fn own_status(&self, replication_offset: u64, awaits_election: bool) -> Option<NodeStatus> {
         let group = self.topology().group_of(self.identity.id);
-        let group =
-            group.filter(|of| !of.replicas.is_empty() && self.member.stop_reason().is_none())?;
+        let group = group
+            .filter(|of| !of.replicas.is_empty() && self.raft_member.stop_reason().is_none())?;
         let status = NodeStatus {
-            primary_epoch: group.since,
-            offset,
+            primary_epoch: group.primary_epoch,
+            replication_offset,
             awaits_election,
             ..NodeStatus::default()
         };
-        Some(self.describe_pools(group, status))
+        Some(self.with_pool_state(group, status))
     }
 
     /// See [`crate::cluster::RaftMember::last_lease_tick`].
     pub fn last_lease_tick(&mut self) -> Option<u64> {
-        self.member.last_lease_tick()
+        self.raft_member.last_lease_tick()
     }
 
     /// Starts a manual failover: asks the current primary to hand over to this replica.
@@ -266,12 +282,12 @@ impl ControlPlane {
         let me = self.identity.id;
         let group = self.topology().group_of(me).filter(|group| group.primary != me);
         let primary = group.and_then(|group| {
-            Some((bus_address_of(self.topology().node(group.primary)?), group.since))
+            Some((bus_address_of(self.topology().node(group.primary)?), group.primary_epoch))
         });
         match primary {
-            Some((at, since)) => {
-                let request = ClusterRequest::Succeed { node: me, since };
-                self.send_request(at, request, RequestPurpose::Handover(waiter, since));
+            Some((at, primary_epoch)) => {
+                let request = ClusterRequest::HandOverPrimary { node: me, primary_epoch };
+                self.send_request(at, request, RequestPurpose::Handover(waiter, primary_epoch));
             }
             None => self.notify_waiter(waiter, Err(TopologyError::Outdated.into())),
         }
@@ -282,17 +298,22 @@ impl ControlPlane {
     pub(in crate::cluster) fn on_handover_response(
         &mut self,
         waiter: ProposalWaiter,
-        since: u64,
+        primary_epoch: u64,
         result: Result<ClusterResponse, RpcError>,
     ) {
         match result {
             Ok(ClusterResponse::Done) => self.notify_waiter(waiter, Ok(())),
-            Ok(ClusterResponse::Refused(reply)) => {
+            Ok(ClusterResponse::Rejected(reply)) => {
                 self.notify_waiter(waiter, Err(ClusterChangeError::Refused(reply)));
             }
             _ => {
                 let node = self.identity.id;
-                let entry = TopologyEntry::Lead { node, since, is_forced: false, has_ended: false };
+                let entry = TopologyEntry::ElectPrimary {
+                    node,
+                    primary_epoch,
+                    is_forced: false,
+                    have_leases_ended: false,
+                };
                 let proposal = self.new_proposal(entry);
                 self.submit_proposal(waiter, proposal);
             }
@@ -302,42 +323,49 @@ impl ControlPlane {
     /// Elects new primaries where needed.
     pub(crate) fn run_elections(&mut self) {
         let topology = Arc::clone(self.topology());
-        self.elections.record_elections(&topology, self.now);
-        if !self.member.is_leader() || !self.member.is_current() {
+        self.elections.record_elections(&topology, self.now_tick);
+        if !self.raft_member.is_leader() || !self.raft_member.is_caught_up() {
             // The next leader decides. This one's proposals must not reach it later.
-            let dropped = std::mem::take(&mut self.elections.proposed);
+            let dropped = std::mem::take(&mut self.elections.proposed_elections);
             self.cancel_proposals(|known| {
-                dropped.values().any(|(_, proposal)| proposal.request == known)
+                dropped.values().any(|(_, proposal)| proposal.request_id == known)
             });
             self.elections.leader_since = None;
-            return self.member.deny_leases(Vec::new());
+            return self.raft_member.deny_leases(Vec::new());
         }
-        let now = self.now;
+        let now = self.now_tick;
         let leader_since = *self.elections.leader_since.get_or_insert(now);
-        self.elections.proposed.retain(|_, (_, proposal)| !topology.has_decided(proposal.request));
+        self.elections
+            .proposed_elections
+            .retain(|_, (_, proposal)| !topology.has_decided(proposal.request_id));
         for group in topology.groups().filter(|group| !group.replicas.is_empty()) {
             let is_lost = self.needs_primary(group, leader_since);
             self.elections.warn_if_down(group, is_lost);
-            if !self.elections.proposed.contains_key(&group.id)
+            if !self.elections.proposed_elections.contains_key(&group.id)
                 && (is_lost || self.is_failing(group.primary, leader_since))
                 && let Some(node) = self.best_candidate(group)
                 && (is_lost
                     || self.status_of(node).is_some_and(|of| of.health == ServiceHealth::Healthy))
             {
-                let has_ended = is_lost && self.elections.have_leases_ended(&topology, group, now);
-                let entry =
-                    TopologyEntry::Lead { node, since: group.since, is_forced: false, has_ended };
+                let have_leases_ended =
+                    is_lost && self.elections.have_leases_ended(&topology, group, now);
+                let entry = TopologyEntry::ElectPrimary {
+                    node,
+                    primary_epoch: group.primary_epoch,
+                    is_forced: false,
+                    have_leases_ended,
+                };
                 let proposal = self.new_proposal(entry);
                 tracing::warn!(
                     "Primary {} is unavailable: {node} becomes the primary",
                     group.primary
                 );
-                self.elections.proposed.insert(group.id, (group.primary, proposal));
+                self.elections.proposed_elections.insert(group.id, (group.primary, proposal));
             }
         }
         let proposed: Vec<(NodeId, TopologyProposal)> =
-            self.elections.proposed.values().cloned().collect();
-        self.member.deny_leases(proposed.iter().map(|(old, _)| old.raft_id()).collect());
+            self.elections.proposed_elections.values().cloned().collect();
+        self.raft_member.deny_leases(proposed.iter().map(|(old, _)| old.raft_id()).collect());
         proposed.iter().for_each(|(_, proposal)| self.propose_once(proposal));
     }
 
@@ -352,20 +380,22 @@ impl ControlPlane {
             .alone_in_sync_at
             .get(&group.id)
             .map_or(leader_since, |alone_in_sync_at| leader_since.max(*alone_in_sync_at));
-        let ends =
-            (last_heard + elections.timeout).max(foreign_lease_start + ticks_to_outlast(bound_ms));
-        let is_silent = primary != self.identity.id && self.now >= ends;
+        let ends = (last_heard + elections.timeout_ticks)
+            .max(foreign_lease_start + ticks_to_outlast(bound_ms));
+        let is_silent = primary != self.identity.id && self.now_tick >= ends;
         let status = elections.statuses.get(&primary);
-        let awaits_election = status
-            .is_some_and(|status| status.awaits_election && status.primary_epoch == group.since);
+        let awaits_election = status.is_some_and(|status| {
+            status.awaits_election && status.primary_epoch == group.primary_epoch
+        });
         is_silent || awaits_election || !group.in_sync.contains(&primary)
     }
 
     /// Whether a primary cannot serve, after a full timeout to get a lease from this leader.
     fn is_failing(&self, primary: NodeId, leader_since: u64) -> bool {
-        let since = self.elections.failing_since.get(&primary);
-        since.is_some_and(|since| self.now - since.max(&leader_since) >= FAILING_TICKS)
-            && self.now - leader_since >= self.elections.timeout
+        let failing_since = self.elections.failing_since.get(&primary);
+        failing_since.is_some_and(|failing_since| {
+            self.now_tick - failing_since.max(&leader_since) >= FAILING_TICKS
+        }) && self.now_tick - leader_since >= self.elections.timeout_ticks
     }
 
     /// The healthiest live in-sync node with the highest offset. The current primary wins a tie.
@@ -373,14 +403,15 @@ impl ControlPlane {
         let candidates = group.in_sync.iter().filter_map(|node| {
             let status = self.elections.statuses.get(node)?;
             let last_heard = *self.elections.last_heard.get(node)?;
-            let is_alive = *node == self.identity.id || self.now - last_heard < ALIVE_TICKS;
+            let is_alive = *node == self.identity.id || self.now_tick - last_heard < ALIVE_TICKS;
             let known = self.topology().node(*node)?.incarnation;
-            let is_eligible =
-                is_alive && status.primary_epoch == group.since && status.incarnation == known;
+            let is_eligible = is_alive
+                && status.primary_epoch == group.primary_epoch
+                && status.incarnation == known;
             let is_willing = !status.no_failover || *node == group.primary;
             (is_eligible && is_willing).then_some((
                 Reverse(status.health),
-                status.offset,
+                status.replication_offset,
                 *node == group.primary,
                 *node,
             ))

@@ -93,7 +93,7 @@ impl Drop for WritePauseGuard<'_> {
 }
 
 /// The group of which this node is the primary, if the cluster can elect another.
-fn led_group(view: &ClusterView) -> Option<&ReplicaGroup> {
+fn own_group_if_primary(view: &ClusterView) -> Option<&ReplicaGroup> {
     let group = view.topology.group_of(view.me)?;
     (group.primary == view.me && view.raft.leader.is_some()).then_some(group)
 }
@@ -105,7 +105,7 @@ fn is_candidate(view: &ClusterView, node: NodeId) -> bool {
 
 /// The in-sync replica that takes over at shutdown, preferably a healthy one.
 fn choose_candidate(view: &ClusterView) -> Option<NodeId> {
-    let in_sync = led_group(view)?.in_sync.iter().copied();
+    let in_sync = own_group_if_primary(view)?.in_sync.iter().copied();
     in_sync
         .filter(|node| is_candidate(view, *node))
         .min_by_key(|node| view.links[node].is_unhealthy)
@@ -159,13 +159,21 @@ impl PrimaryHandover {
         }
         let view = self.shared.cluster.view();
         let candidate = view.as_deref().and_then(|view| {
-            Some((to.or_else(|| choose_candidate(view))?, led_group(view)?.since))
+            Some((
+                to.or_else(|| choose_candidate(view))?,
+                own_group_if_primary(view)?.primary_epoch,
+            ))
         });
-        let Some((node, since)) = candidate else {
+        let Some((node, primary_epoch)) = candidate else {
             return Err(HandoverError::NoReplica);
         };
-        self.elect(TopologyEntry::Lead { node, since, is_forced: false, has_ended: false })
-            .map_err(HandoverError::Election)
+        self.elect(TopologyEntry::ElectPrimary {
+            node,
+            primary_epoch,
+            is_forced: false,
+            have_leases_ended: false,
+        })
+        .map_err(HandoverError::Election)
     }
 
     /// Waits until the entry is applied, and until this node replicates the new primary.
@@ -174,7 +182,7 @@ impl PrimaryHandover {
         let (sender, receiver) = mpsc::channel();
         // The receiver is gone if the result comes too late.
         let sender = Box::new(move |result| drop(sender.send(result)));
-        let change = ControlEvent::ClusterChange(ClusterChange::Change(entry), sender);
+        let change = ControlEvent::ClusterChange(ClusterChange::Propose(entry), sender);
         self.events.blocking_send(change).map_err(|_| ClusterChangeError::ShuttingDown)?;
         receiver.recv_timeout(ELECTION_TIMEOUT).unwrap_or(Err(ClusterChangeError::Undecided))?;
         while !self.shared.primary_link.is_up() && Instant::now() < deadline {
@@ -182,7 +190,8 @@ impl PrimaryHandover {
         }
         // The new primary is serving once it continues the stream.
         let deadline = deadline.min(Instant::now() + FIRST_COMMAND_TIMEOUT);
-        while self.shared.primary_link.status().received <= end && Instant::now() < deadline {
+        while self.shared.primary_link.status().received_offset <= end && Instant::now() < deadline
+        {
             thread::sleep(POLL_INTERVAL);
         }
         Ok(())
@@ -192,7 +201,7 @@ impl PrimaryHandover {
     fn has_candidate(&self) -> bool {
         let view = self.shared.cluster.view();
         view.as_deref().is_some_and(|view| {
-            led_group(view)
+            own_group_if_primary(view)
                 .is_some_and(|group| group.replicas.keys().any(|node| is_candidate(view, *node)))
         })
     }
@@ -211,7 +220,7 @@ impl PrimaryHandover {
             let shared = &handover.shared;
             let is_ready = || {
                 let candidate = shared.cluster.view().and_then(|view| choose_candidate(&view));
-                shared.replicas.in_sync() > 0 && candidate.is_some()
+                shared.replicas.in_sync_count() > 0 && candidate.is_some()
             };
             while !is_ready() && handover.has_candidate() && Instant::now() < deadline {
                 thread::sleep(POLL_INTERVAL);

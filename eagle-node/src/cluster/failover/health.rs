@@ -21,7 +21,7 @@ const STALL_TICKS: u64 = 4;
 /// Ticks that a core gets after a stall to read the replicas' acknowledgements.
 const CATCH_UP_TICKS: u64 = 10;
 /// The first hold-down lasts two timeouts. It doubles at most this many times.
-const DOUBLINGS_MAX: u32 = 5;
+const HOLD_DOWN_DOUBLINGS_MAX: u32 = 5;
 /// Number of fault-free timeouts after which the hold-down is reset.
 const RESET_AFTER_TIMEOUTS: u64 = 128;
 
@@ -54,7 +54,7 @@ pub struct HealthMonitor {
     /// Each core's heartbeat count, and the ticks since it changed.
     cores: Vec<(u64, u64)>,
     /// Ticks until the last stall of a core no longer counts.
-    catch_up: u64,
+    catch_up_ticks: u64,
     /// Consecutive ticks with a fault that prevents serving, other than a silent core.
     faulty_ticks: u64,
     /// Consecutive ticks without any fault.
@@ -64,7 +64,7 @@ pub struct HealthMonitor {
     /// How often it was demoted for that.
     demotions: u32,
     /// Ticks without a fault until it is healthy again.
-    hold_down: u64,
+    hold_down_ticks: u64,
     health: ServiceHealth,
 }
 
@@ -88,8 +88,9 @@ impl HealthMonitor {
         let reported = heartbeat.worst_fault().max(node_fault);
         let fault = reported.max((silence >= STALL_TICKS).then_some(ServiceFault::CoreHung));
         let is_stalled = fault == Some(ServiceFault::CoreHung);
-        self.catch_up = if is_stalled { CATCH_UP_TICKS } else { self.catch_up.saturating_sub(1) };
-        heartbeat.set_stalled(self.catch_up > 0);
+        self.catch_up_ticks =
+            if is_stalled { CATCH_UP_TICKS } else { self.catch_up_ticks.saturating_sub(1) };
+        heartbeat.set_stalled(self.catch_up_ticks > 0);
 
         let stops_service = reported.is_some_and(ServiceFault::requires_failover);
         self.faulty_ticks = if stops_service { self.faulty_ticks + 1 } else { 0 };
@@ -98,7 +99,7 @@ impl HealthMonitor {
         self.update_hold_down(is_failing, is_primary, timeout);
         self.health = if is_failing {
             ServiceHealth::Failing
-        } else if fault.is_some() || self.hold_down > 0 {
+        } else if fault.is_some() || self.hold_down_ticks > 0 {
             ServiceHealth::Degraded
         } else {
             ServiceHealth::Healthy
@@ -119,7 +120,7 @@ impl HealthMonitor {
 
     fn update_hold_down(&mut self, is_failing: bool, is_primary: bool, timeout: u64) {
         if self.faultless_ticks > 0 {
-            self.hold_down = self.hold_down.saturating_sub(1);
+            self.hold_down_ticks = self.hold_down_ticks.saturating_sub(1);
         }
         if self.faultless_ticks > timeout.saturating_mul(RESET_AFTER_TIMEOUTS) {
             self.demotions = 0;
@@ -129,8 +130,8 @@ impl HealthMonitor {
             let was_failing = self.has_failed_as_primary && self.faultless_ticks < timeout;
             self.has_failed_as_primary = is_failing || was_failing;
         } else if std::mem::take(&mut self.has_failed_as_primary) {
-            self.hold_down = timeout.saturating_mul(2 << self.demotions);
-            self.demotions = (self.demotions + 1).min(DOUBLINGS_MAX);
+            self.hold_down_ticks = timeout.saturating_mul(2 << self.demotions);
+            self.demotions = (self.demotions + 1).min(HOLD_DOWN_DOUBLINGS_MAX);
         }
     }
 }

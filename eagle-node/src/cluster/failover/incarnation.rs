@@ -29,7 +29,7 @@ pub fn successor(of: u64, random: u64) -> u64 {
 
 /// A new incarnation for stale pools.
 #[must_use]
-pub fn unrelated(to: u64, random: u64) -> u64 {
+pub fn new_lineage(to: u64, random: u64) -> u64 {
     to ^ (random | (1 << LINEAGE_SHIFT))
 }
 
@@ -54,7 +54,7 @@ mod tests {
             assert!(!is_stale(known, known) && !is_stale(next, known));
             assert!(!is_stale(successor(next, 2), known));
             assert!(is_stale(known, next) && is_stale(successor(known, 2), next));
-            assert!(is_stale(unrelated(next, 0), known));
+            assert!(is_stale(new_lineage(next, 0), known));
         }
     }
 }

@@ -27,7 +27,7 @@ pub(crate) fn ticks_to_outlast(lease_ms: u64) -> u64 {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LeaseRequest {
     /// Distinguishes this start of the member from others.
-    pub(crate) start: u64,
+    pub(crate) start_id: u64,
     pub(crate) tick: u64,
     /// Distinguishes requests within one tick.
     pub(crate) serial: u64,
@@ -35,14 +35,14 @@ pub(crate) struct LeaseRequest {
 
 impl LeaseRequest {
     pub(crate) fn encode(self) -> Vec<u8> {
-        [self.start, self.tick, self.serial].map(u64::to_le_bytes).concat()
+        [self.start_id, self.tick, self.serial].map(u64::to_le_bytes).concat()
     }
 
     /// Also returns the duration that the leader has granted, in milliseconds.
     pub(crate) fn decode(context: &[u8]) -> Option<(Self, Option<u64>)> {
         let number = |at: usize| context.as_chunks().0.get(at).copied().map(u64::from_le_bytes);
-        let (start, tick, serial) = (number(0)?, number(1)?, number(2).unwrap_or_default());
-        Some((Self { start, tick, serial }, number(3).filter(|ms| *ms > 0)))
+        let (start_id, tick, serial) = (number(0)?, number(1)?, number(2).unwrap_or_default());
+        Some((Self { start_id, tick, serial }, number(3).filter(|ms| *ms > 0)))
     }
 }
 
@@ -50,9 +50,9 @@ impl LeaseRequest {
 #[derive(Debug, Default)]
 pub(crate) struct LeaseGrants {
     /// The longest lease that this member grants. 0 if unspecified.
-    pub(crate) longest_ms: u64,
+    pub(crate) lease_ms_max: u64,
     /// The last request of each member.
-    last: BTreeMap<u64, LeaseRequest>,
+    last_requests: BTreeMap<u64, LeaseRequest>,
     serial: u64,
 }
 
@@ -66,16 +66,17 @@ impl LeaseGrants {
     /// the leader may have been deposed since.
     pub(crate) fn grant(&mut self, member: u64, context: &[u8], bound_ms: u64) -> Option<Vec<u8>> {
         let (request, _) = LeaseRequest::decode(context)?;
-        let is_duplicate = self.last.get(&member).is_some_and(|last| {
-            last.start == request.start
+        let is_duplicate = self.last_requests.get(&member).is_some_and(|last| {
+            last.start_id == request.start_id
                 && (request.tick, request.serial) <= (last.tick, last.serial)
         });
         if is_duplicate {
             return None;
         }
-        self.last.insert(member, request);
+        self.last_requests.insert(member, request);
         self.serial += 1;
-        let lease_ms = if bound_ms > 0 { self.longest_ms.min(bound_ms) } else { self.longest_ms };
+        let lease_ms =
+            if bound_ms > 0 { self.lease_ms_max.min(bound_ms) } else { self.lease_ms_max };
         Some([request.encode(), [lease_ms, self.serial].map(u64::to_le_bytes).concat()].concat())
     }
 }
@@ -85,7 +86,7 @@ impl LeaseGrants {
 pub struct PrimaryLease {
     /// Each tick with a timestamp from before its request was sent, in monotonic microseconds.
     request_times: VecDeque<(u64, u64)>,
-    last_us: u64,
+    lease_start_us: u64,
 }
 
 impl PrimaryLease {
@@ -105,8 +106,8 @@ impl PrimaryLease {
     /// lease, or 0 if no request was answered.
     pub fn renew(&mut self, answered_tick: Option<u64>) -> u64 {
         let request_time = self.request_times.iter().find(|(tick, _)| Some(*tick) == answered_tick);
-        self.last_us = request_time.map_or(self.last_us, |(_, us)| *us);
-        self.last_us
+        self.lease_start_us = request_time.map_or(self.lease_start_us, |(_, us)| *us);
+        self.lease_start_us
     }
 }
 
@@ -117,11 +118,11 @@ mod tests {
     #[test]
     fn a_request_is_granted_once_and_within_the_bound_of_its_member() {
         // A request from an older release has no serial.
-        let mut grants = LeaseGrants { longest_ms: 2_500, ..LeaseGrants::default() };
+        let mut grants = LeaseGrants { lease_ms_max: 2_500, ..LeaseGrants::default() };
         let mut grant = |context: &[u8], bound_ms| {
             LeaseRequest::decode(&grants.grant(1, context, bound_ms)?).map(|(_, ms)| ms)
         };
-        let request = |tick, serial| LeaseRequest { start: 9, tick, serial }.encode();
+        let request = |tick, serial| LeaseRequest { start_id: 9, tick, serial }.encode();
         assert_eq!(grant(&request(5, 1), 7_500), Some(Some(2_500)));
         assert_eq!([grant(&request(5, 1), 0), grant(&request(4, 0), 0)], [None, None]);
         assert_eq!(grant(&request(5, 2), 500), Some(Some(500)));

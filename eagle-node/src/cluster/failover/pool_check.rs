@@ -33,9 +33,9 @@ use crate::{
 };
 
 /// Ticks for which a node waits for the watermarks of all other nodes. Some may hang.
-const WATERMARK_TICKS: u64 = 10;
+const WATERMARK_TIMEOUT_TICKS: u64 = 10;
 
-const STALE: &str = "this node was the last in sync of its group, and its pools are new or an \
+const STALE_POOLS_REASON: &str = "this node was the last in sync of its group, and its pools are new or an \
      older copy. The group stays down, so that no newer data is replaced. Start this node with \
      its current folder, or accept the loss: send CLUSTER FAILOVER TAKEOVER to the node of the \
      group that has the best data, which may be this one";
@@ -59,7 +59,7 @@ pub struct PoolReport {
     /// The node has started without stored keys, and has not replicated any since.
     pub are_empty: bool,
     /// The node has `pool none`, so each start is meant to be empty.
-    pub are_off: bool,
+    pub are_disabled: bool,
 }
 
 /// The state of the check.
@@ -77,7 +77,7 @@ pub(crate) struct PoolCheck {
     /// The node has been a primary with slots since its start.
     has_been_primary: bool,
     /// An operator has accepted the stale pools.
-    is_accepted: bool,
+    is_stale_accepted: bool,
     has_warned: bool,
 }
 
@@ -85,24 +85,24 @@ impl ControlPlane {
     /// Makes the node check its pools before it takes a role. `watermarks` are those that it had
     /// stored for other nodes when it stopped.
     pub fn start_pool_check(&mut self, watermarks: BTreeMap<NodeId, GenerationWatermark>) {
-        self.pools = PoolCheck { is_pending: true, watermarks, ..PoolCheck::default() };
+        self.pool_check = PoolCheck { is_pending: true, watermarks, ..PoolCheck::default() };
     }
 
     /// Called on each tick, once the pools are loaded.
     pub fn report_pools(&mut self, report: PoolReport) {
-        self.pools.report = Some(report);
+        self.pool_check.report = Some(report);
     }
 
     /// The incarnation of the node's data. `None` while the check, which may change it, is pending.
     #[must_use]
     pub fn checked_incarnation(&self) -> Option<u64> {
-        (!self.pools.is_pending).then_some(self.local_node.incarnation)
+        (!self.pool_check.is_pending).then_some(self.local_node.incarnation)
     }
 
     /// The watermarks of other nodes, which the cluster thread persists.
     #[must_use]
     pub fn watermarks(&self) -> &BTreeMap<NodeId, GenerationWatermark> {
-        &self.pools.watermarks
+        &self.pool_check.watermarks
     }
 
     /// Raises a node's watermark from its heartbeat.
@@ -111,9 +111,11 @@ impl ControlPlane {
             return;
         }
         let NodeStatus { incarnation, generation, .. } = status;
-        let known = self.pools.watermarks.get(&node);
+        let known = self.pool_check.watermarks.get(&node);
         if known.is_none_or(|old| old.incarnation != incarnation || old.generation < generation) {
-            self.pools.watermarks.insert(node, GenerationWatermark { incarnation, generation });
+            self.pool_check
+                .watermarks
+                .insert(node, GenerationWatermark { incarnation, generation });
         }
     }
 
@@ -123,12 +125,12 @@ impl ControlPlane {
         from: NodeId,
         watermark: Option<GenerationWatermark>,
     ) {
-        self.pools.responses.insert(from, watermark);
+        self.pool_check.responses.insert(from, watermark);
     }
 
     /// An operator has sent `CLUSTER FAILOVER TAKEOVER` to this node.
     pub(crate) fn accept_stale_pools(&mut self) {
-        self.pools.is_accepted = self.has_unannounced_pools();
+        self.pool_check.is_stale_accepted = self.has_unannounced_incarnation();
     }
 
     /// The node's group, if it has replicas.
@@ -140,23 +142,24 @@ impl ControlPlane {
         self.topology().node(self.identity.id).map(|node| node.incarnation)
     }
 
-    fn has_unannounced_pools(&self) -> bool {
-        self.pools.is_pending
+    fn has_unannounced_incarnation(&self) -> bool {
+        self.pool_check.is_pending
             || self.known_incarnation().is_some_and(|known| known != self.local_node.incarnation)
     }
 
     /// Whether the node has no keys that could be lost.
-    pub(crate) fn is_empty(&self) -> bool {
-        self.pools.report.is_some_and(|report| report.are_empty) && !self.pools.has_been_primary
+    pub(crate) fn has_no_keys(&self) -> bool {
+        self.pool_check.report.is_some_and(|report| report.are_empty)
+            && !self.pool_check.has_been_primary
     }
 
     /// Whether the node may take its role.
     pub(crate) fn pool_state(&self) -> PoolState {
         let me = self.identity.id;
         let Some(group) = self.replicated_group() else { return PoolState::Current };
-        if self.must_stay_down() || group.primary == me && !group.in_sync.contains(&me) {
+        if self.is_last_in_sync_and_stale() || group.primary == me && !group.in_sync.contains(&me) {
             PoolState::Stale
-        } else if self.has_unannounced_pools() {
+        } else if self.has_unannounced_incarnation() {
             PoolState::Unchecked
         } else {
             PoolState::Current
@@ -165,48 +168,54 @@ impl ControlPlane {
 
     /// Whether the node is the last one in sync and lacks writes that it acknowledged. Without
     /// pools, there is nothing to protect once all nodes of the group have restarted.
-    fn must_stay_down(&self) -> bool {
+    fn is_last_in_sync_and_stale(&self) -> bool {
         let me = self.identity.id;
         let (Some(group), Some(known)) = (self.replicated_group(), self.known_incarnation()) else {
             return false;
         };
         let is_empty = |node: NodeId| match node == me {
-            true => self.is_empty() && self.pools.report.is_some_and(|report| report.are_off),
-            false => self.recent_status(node).is_some_and(|status| status.is_empty),
+            true => {
+                self.has_no_keys()
+                    && self.pool_check.report.is_some_and(|report| report.are_disabled)
+            }
+            false => self.recent_status(node).is_some_and(|status| status.has_no_keys),
         };
         incarnation::is_stale(self.local_node.incarnation, known)
             && group.in_sync.iter().all(|node| *node == me)
-            && !self.pools.is_accepted
+            && !self.pool_check.is_stale_accepted
             && !group.members().all(is_empty)
     }
 
     /// The reason why the group stays down and how to fix it, if this node's pools are the cause.
     pub(crate) fn stale_reason(&self) -> Option<String> {
-        (self.member.is_current() && self.must_stay_down()).then(|| STALE.to_owned())
+        (self.raft_member.is_caught_up() && self.is_last_in_sync_and_stale())
+            .then(|| STALE_POOLS_REASON.to_owned())
     }
 
     /// Adds the state of the pools to a heartbeat.
-    pub(crate) fn describe_pools(&self, group: &ReplicaGroup, status: NodeStatus) -> NodeStatus {
-        let generation = self.pools.report.and_then(|report| report.generation);
-        let is_down = self.pool_state() != PoolState::Current && !self.pools.has_been_primary;
+    pub(crate) fn with_pool_state(&self, group: &ReplicaGroup, status: NodeStatus) -> NodeStatus {
+        let generation = self.pool_check.report.and_then(|report| report.generation);
+        let is_down = self.pool_state() != PoolState::Current && !self.pool_check.has_been_primary;
         NodeStatus {
             // No leader elects a node whose incarnation is not the announced one.
             incarnation: match self.known_incarnation() {
-                Some(known) if self.pools.is_pending => !known,
+                Some(known) if self.pool_check.is_pending => !known,
                 _ => self.local_node.incarnation,
             },
-            generation: generation.filter(|_| !self.has_unannounced_pools()).unwrap_or_default(),
-            is_empty: self.is_empty(),
+            generation: generation
+                .filter(|_| !self.has_unannounced_incarnation())
+                .unwrap_or_default(),
+            has_no_keys: self.has_no_keys(),
             awaits_election: status.awaits_election || is_down && group.primary == self.identity.id,
             ..status
         }
     }
 
     /// The entry that announces the node's addresses and incarnation, if one is needed.
-    pub(crate) fn announcement(&self, known: &TopologyNode) -> Option<TopologyEntry> {
+    pub(crate) fn announcement_entry(&self, known: &TopologyNode) -> Option<TopologyEntry> {
         let mut node = self.own_node();
-        let is_unchecked = self.pools.is_pending && self.replicated_group().is_some();
-        if !self.member.is_current() || is_unchecked || self.must_stay_down() {
+        let is_unchecked = self.pool_check.is_pending && self.replicated_group().is_some();
+        if !self.raft_member.is_caught_up() || is_unchecked || self.is_last_in_sync_and_stale() {
             node.incarnation = known.incarnation;
         }
         if node.incarnation == known.incarnation {
@@ -214,29 +223,30 @@ impl ControlPlane {
         }
         // The other in-sync nodes may be gone by the time this is applied.
         let entry = Box::new(TopologyEntry::NodeAddress { node });
-        Some(TopologyEntry::IfSame { version: self.topology().version(), entry })
+        Some(TopologyEntry::IfVersion { version: self.topology().version(), entry })
     }
 
     /// Advances the check by one tick. `awaits_election` means that the node is a primary waiting
     /// to be re-elected.
     pub(crate) fn check_pools(&mut self, awaits_election: bool) {
-        if !self.member.is_current() {
+        if !self.raft_member.is_caught_up() {
             return;
         }
-        if self.pools.is_pending && self.poll_watermarks() {
+        if self.pool_check.is_pending && self.poll_watermarks() {
             self.end_pool_check();
         }
-        let (me, topology) = (self.identity.id, self.member.topology());
-        self.pools.watermarks.retain(|node, _| topology.node(*node).is_some());
-        let is_primary = topology.group_of(me).is_some_and(|of| of.primary == me && !of.is_new);
-        self.pools.has_been_primary |=
+        let (me, topology) = (self.identity.id, self.raft_member.topology());
+        self.pool_check.watermarks.retain(|node, _| topology.node(*node).is_some());
+        let is_primary =
+            topology.group_of(me).is_some_and(|of| of.primary == me && !of.never_owned_slots);
+        self.pool_check.has_been_primary |=
             is_primary && !awaits_election && self.pool_state() == PoolState::Current;
-        self.pools.is_accepted &= self.has_unannounced_pools();
-        let is_down = self.must_stay_down();
-        if is_down && !self.pools.has_warned {
-            tracing::error!("No keys are served: {STALE}");
+        self.pool_check.is_stale_accepted &= self.has_unannounced_incarnation();
+        let is_down = self.is_last_in_sync_and_stale();
+        if is_down && !self.pool_check.has_warned {
+            tracing::error!("No keys are served: {STALE_POOLS_REASON}");
         }
-        self.pools.has_warned = is_down;
+        self.pool_check.has_warned = is_down;
     }
 
     /// Requests the other nodes' watermarks. Returns true once a majority of the voters has
@@ -246,9 +256,9 @@ impl ControlPlane {
             return true;
         }
         let (cluster, me) = (self.identity.cluster, self.identity.id);
-        let Some(requested_at) = self.pools.requested_at else {
+        let Some(requested_at) = self.pool_check.requested_at else {
             let is_unanswered = |node: &&TopologyNode| {
-                node.id != me && !self.pools.responses.contains_key(&node.id)
+                node.id != me && !self.pool_check.responses.contains_key(&node.id)
             };
             let others = self.topology().nodes().filter(is_unanswered);
             for (node, at) in others.map(|node| (node.id, bus_address_of(node))).collect::<Vec<_>>()
@@ -259,39 +269,39 @@ impl ControlPlane {
                     RequestPurpose::Watermark(node),
                 );
             }
-            self.pools.requested_at = Some(self.now);
+            self.pool_check.requested_at = Some(self.now_tick);
             return false;
         };
-        let voters = &self.member.conf().voters;
-        let answered = self.pools.responses.keys().chain([&me]);
+        let voters = &self.raft_member.conf_state().voters;
+        let answered = self.pool_check.responses.keys().chain([&me]);
         let is_majority =
             answered.filter(|node| voters.contains(&node.raft_id())).count() > voters.len() / 2;
-        let is_late = self.now - requested_at >= WATERMARK_TICKS;
+        let is_late = self.now_tick - requested_at >= WATERMARK_TIMEOUT_TICKS;
         if is_late && !is_majority {
-            self.pools.requested_at = None;
+            self.pool_check.requested_at = None;
         }
         let is_outstanding = self
-            .outstanding
+            .outstanding_requests
             .values()
             .any(|purpose| matches!(purpose, RequestPurpose::Watermark(_)));
         is_majority && (is_late || !is_outstanding)
     }
 
     fn end_pool_check(&mut self) {
-        let Some(report) = self.pools.report else { return };
+        let Some(report) = self.pool_check.report else { return };
         let known = self.known_incarnation();
         let is_above = |watermark: &GenerationWatermark| {
             Some(watermark.incarnation) == known
                 && report.generation.is_some_and(|generation| generation < watermark.generation)
         };
-        let is_old_directory = self.pools.responses.values().flatten().any(is_above);
+        let is_old_directory = self.pool_check.responses.values().flatten().any(is_above);
         if is_old_directory {
             tracing::warn!("This folder is an older copy: other nodes know of later writes to it");
         }
         if is_old_directory || report.are_rolled_back {
             self.local_node.incarnation =
-                incarnation::unrelated(self.local_node.incarnation, self.rng.u64(..));
+                incarnation::new_lineage(self.local_node.incarnation, self.rng.u64(..));
         }
-        self.pools.is_pending = false;
+        self.pool_check.is_pending = false;
     }
 }

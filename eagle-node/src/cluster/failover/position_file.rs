@@ -69,13 +69,13 @@ impl FileId {
 
 /// The pools as found at startup, before any is changed.
 #[derive(Debug)]
-pub(crate) struct FoundPools {
+pub(crate) struct PoolsAtStartup {
     /// The ID of the first pool.
     pool_id: u64,
     files: Vec<fs::Metadata>,
 }
 
-impl FoundPools {
+impl PoolsAtStartup {
     /// Returns `None` if there are none, or they cannot be opened.
     pub(crate) fn inspect(pools: &[(u16, PathBuf)]) -> Option<Self> {
         let pool_id = PoolFile::open_read_only(&pools.first()?.1).ok()?.superblock().pool_id;
@@ -118,18 +118,18 @@ impl PositionRecord {
     }
 
     /// Whether some pool is not the file that this record describes.
-    fn has_other_files(&self, found: &FoundPools) -> bool {
+    fn has_other_files(&self, found: &PoolsAtStartup) -> bool {
         let mut pairs = self.pools.iter().zip(&found.files);
         pairs.any(|(pool, file)| !pool.file.is_same(FileId::of(file)))
     }
 
     /// Whether files were overwritten in place. A change of their owner looks the same.
-    fn has_touched_files(&self, dir: &Path, found: &FoundPools) -> bool {
-        let is_touched = |file: &fs::Metadata| {
+    fn has_overwritten_files(&self, dir: &Path, found: &PoolsAtStartup) -> bool {
+        let is_overwritten = |file: &fs::Metadata| {
             (file.ctime(), file.ctime_nsec())
                 > (file.mtime(), file.mtime_nsec()).max(self.boot_changed)
         };
-        BootRecord::changed_at(dir) != self.boot_changed || found.files.iter().any(is_touched)
+        BootRecord::changed_at(dir) != self.boot_changed || found.files.iter().any(is_overwritten)
     }
 }
 
@@ -137,7 +137,7 @@ impl PositionRecord {
 /// them.
 fn find_incarnation(
     dir: &Path,
-    found: &FoundPools,
+    found: &PoolsAtStartup,
     record: &mut PositionRecord,
     (is_resharded, sync): (bool, SyncMode),
 ) -> u64 {
@@ -148,16 +148,16 @@ fn find_incarnation(
     // An older release keeps no record.
     let is_recorded = record.pool_id == found.pool_id;
     let is_copy = is_recorded && record.has_other_files(found);
-    let is_touched = is_recorded && record.has_touched_files(dir, found);
+    let is_overwritten = is_recorded && record.has_overwritten_files(dir, found);
     if boot.has_lost_power() {
         record.generation |= UNSYNCED_MASK;
         record.pools.iter_mut().for_each(|pool| pool.written = pool.synced);
     }
     let has_lost_unsynced = boot.has_lost_power() && sync != SyncMode::Always;
-    if is_copy && !boot.is_clean {
+    if is_copy && !boot.is_clean_shutdown {
         tracing::warn!("The pools are a copy of pools that were in use, and may lack writes");
-        incarnation::unrelated(before, entropy())
-    } else if is_copy || is_touched || is_resharded || has_lost_unsynced {
+        incarnation::new_lineage(before, entropy())
+    } else if is_copy || is_overwritten || is_resharded || has_lost_unsynced {
         incarnation::successor(before, entropy())
     } else {
         before
@@ -182,8 +182,8 @@ struct PositionFile {
 
 impl PositionFile {
     /// Stores an incarnation durably, and then the record.
-    fn store(&mut self, incarnation: u64, is_clean: bool) -> io::Result<()> {
-        BootRecord::write(&self.dir, self.record.pool_id ^ incarnation, is_clean)?;
+    fn store(&mut self, incarnation: u64, is_clean_shutdown: bool) -> io::Result<()> {
+        BootRecord::write(&self.dir, self.record.pool_id ^ incarnation, is_clean_shutdown)?;
         self.incarnation = incarnation;
         self.record.boot_changed = BootRecord::changed_at(&self.dir);
         let path = self.dir.join(FILE_NAME);
@@ -259,7 +259,7 @@ pub(crate) struct PositionRecorder {
     shared: Arc<SharedState>,
     /// The incarnation and the record at startup.
     incarnation: u64,
-    found: PositionRecord,
+    initial_record: PositionRecord,
     state: Mutex<RecorderState>,
     file: Mutex<PositionFile>,
 }
@@ -272,7 +272,7 @@ impl PositionRecorder {
     pub(crate) fn start(
         shared: &Arc<SharedState>,
         dir: &Path,
-        found: Option<&FoundPools>,
+        found: Option<&PoolsAtStartup>,
         pools: &[&PoolFile],
     ) -> io::Result<Arc<Self>> {
         let pool_id = pools[0].superblock().pool_id;
@@ -311,14 +311,14 @@ impl PositionRecorder {
         let recorder = Arc::new(Self {
             shared: Arc::clone(shared),
             incarnation,
-            found: record,
+            initial_record: record,
             state: Mutex::new(RecorderState { generation, ..RecorderState::default() }),
             file: Mutex::new(file),
         });
         let weak = Arc::downgrade(&recorder);
         thread::Builder::new().name("position".to_owned()).spawn(move || {
             let mut has_failed = false;
-            while let Some(result) = weak.upgrade().map(|recorder| recorder.record()) {
+            while let Some(result) = weak.upgrade().map(|recorder| recorder.record_positions()) {
                 if let Some(error) = result.as_ref().err().filter(|_| !has_failed) {
                     tracing::warn!("'{FILE_NAME}' cannot be written: {error}");
                 }
@@ -336,7 +336,7 @@ impl PositionRecorder {
 
     /// The watermarks stored by the last process.
     pub(crate) fn watermarks(&self) -> BTreeMap<NodeId, GenerationWatermark> {
-        self.found.watermarks.clone()
+        self.initial_record.watermarks.clone()
     }
 
     /// Compares the pools with their recorded positions. `None` while some are still loading.
@@ -348,7 +348,7 @@ impl PositionRecorder {
                 let (sequence, version) = pool.written;
                 position.was_damaged || position.recovered.is_before(LogTail { sequence, version })
             };
-            let shard = self.found.pools.iter().zip(&positions).position(lacks_records);
+            let shard = self.initial_record.pools.iter().zip(&positions).position(lacks_records);
             if let Some(shard) = shard {
                 tracing::warn!("The pool of shard {shard} lacks writes that it once had");
             }
@@ -360,7 +360,7 @@ impl PositionRecorder {
 
     /// Called when the control plane has checked the pools. From now on their positions are
     /// recorded.
-    pub(crate) fn set_checked(
+    pub(crate) fn set_check_result(
         &self,
         incarnation: u64,
         watermarks: &BTreeMap<NodeId, GenerationWatermark>,
@@ -369,7 +369,7 @@ impl PositionRecorder {
         lock(&self.state).checked = Some(CheckedPools { incarnation, watermarks });
     }
 
-    fn record(&self) -> io::Result<()> {
+    fn record_positions(&self) -> io::Result<()> {
         let mut file = lock(&self.file);
         let checked = lock(&self.state).checked.clone().filter(|_| !file.is_closed);
         if let Some((checked, positions)) = checked.zip(self.shared.pool_positions.read()) {
@@ -381,7 +381,7 @@ impl PositionRecorder {
 
     /// Called at shutdown, when all pools are synced.
     pub(crate) fn close(&self) {
-        let recorded = self.record();
+        let recorded = self.record_positions();
         let mut file = lock(&self.file);
         file.is_closed = true;
         let incarnation = if file.is_checked { file.incarnation } else { self.incarnation };

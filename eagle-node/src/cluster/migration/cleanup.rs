@@ -25,9 +25,14 @@ use crate::{
 const DELETE_BATCH_KEYS: &[u8] = b"256";
 
 /// The migration with this ID, if `number` is its current attempt.
-fn find_attempt(view: &ClusterView, id: MigrationId, number: u64) -> Option<&SlotMigration> {
+fn find_attempt(
+    view: &ClusterView,
+    id: MigrationId,
+    attempt_number: u64,
+) -> Option<&SlotMigration> {
     let matches_attempt = |migration: &&SlotMigration| {
-        migration.id == id && migration.attempt.is_some_and(|attempt| attempt.number == number)
+        migration.id == id
+            && migration.attempt.is_some_and(|attempt| attempt.number == attempt_number)
     };
     view.topology.migrations().find(matches_attempt)
 }
@@ -43,7 +48,7 @@ impl SlotMigrator {
             self.shared.cluster.migrations.sync_with_topology(&view, unix_ms());
             self.propose_definitions(&view);
             self.auto_rebalance(&mut stability);
-            if view.topology.leftovers_of(view.me).is_none() {
+            if view.topology.leftover_slots_of(view.me).is_none() {
                 continue;
             }
             if let Err(error) = self.delete_leftovers()
@@ -64,10 +69,10 @@ impl SlotMigrator {
         let Some(view) = self.view_if_primary() else { return Ok(()) };
         let topology = &view.topology;
         let Some(group) = topology.group_of(view.me).map(|group| group.id) else { return Ok(()) };
-        let Some((leftover, marker)) = topology.leftovers_of(view.me) else { return Ok(()) };
+        let Some((leftover, marker)) = topology.leftover_slots_of(view.me) else { return Ok(()) };
         let incoming_slots = topology
             .migrations()
-            .filter(|migration| migration.into == group && migration.attempt.is_some());
+            .filter(|migration| migration.target == group && migration.attempt.is_some());
         let incoming_slots: SlotSet =
             incoming_slots.flat_map(|migration| migration.slots.iter()).collect();
         let slots = leftover.without(&incoming_slots);
@@ -76,7 +81,11 @@ impl SlotMigrator {
         }
         self.close_stale_incoming(&view)?;
         self.remove_keys(&slots)?;
-        Ok((self.propose)(TopologyEntry::MoveClean { group, mark: marker, slots })?)
+        Ok((self.propose)(TopologyEntry::LeftoversDeleted {
+            group,
+            leftovers_version: marker,
+            slots,
+        })?)
     }
 
     /// Prepares an incoming migration. Its keys may arrive as soon as this returns.
@@ -86,20 +95,21 @@ impl SlotMigrator {
     pub(crate) fn prepare_incoming(
         &self,
         id: MigrationId,
-        number: u64,
+        attempt_number: u64,
     ) -> Result<(), MigrationError> {
-        let is_known = |view: &ClusterView| find_attempt(view, id, number).is_some();
+        let is_known = |view: &ClusterView| find_attempt(view, id, attempt_number).is_some();
         self.wait_for_view(is_known).ok_or(MigrationError::UnknownMigration)?;
         let _one_at_a_time = self.cleanup_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let view = self.view_if_primary().ok_or(MigrationError::TargetNotPrimary)?;
-        let migration = find_attempt(&view, id, number).ok_or(MigrationError::UnknownMigration)?;
-        if view.topology.primary_of(migration.into) != Some(view.me) {
+        let migration =
+            find_attempt(&view, id, attempt_number).ok_or(MigrationError::UnknownMigration)?;
+        if view.topology.primary_of(migration.target) != Some(view.me) {
             return Err(MigrationError::NotTarget);
         }
         self.close_stale_incoming(&view)?;
         self.remove_keys(&migration.slots)?;
         let incoming =
-            Arc::new(IncomingMigration::new(id, number, migration.slots.iter().collect()));
+            Arc::new(IncomingMigration::new(id, attempt_number, migration.slots.iter().collect()));
         let with_new = |migrations: &[Arc<IncomingMigration>]| {
             migrations.iter().chain([&incoming]).cloned().collect()
         };

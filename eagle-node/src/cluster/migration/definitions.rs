@@ -46,10 +46,10 @@ impl SlotMigrator {
             return;
         }
         let commands =
-            IndexDefinitions::encode_commands(&self.shared.definitions.load().commands());
+            IndexDefinitions::encode_commands(&self.shared.index_definitions.load().commands());
         // After a failure, the caller retries.
         if !commands.is_empty()
-            && (self.propose)(TopologyEntry::Define { known: 0, commands }).is_ok()
+            && (self.propose)(TopologyEntry::SetDefinitions { base_version: 0, commands }).is_ok()
         {
             tracing::info!("The search indexes of this node are now those of its cluster");
         }

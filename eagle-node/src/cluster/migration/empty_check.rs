@@ -42,10 +42,13 @@ pub(crate) fn change_if_empty(
     }
     let undo_entry = match (slot, shared.cluster.view()) {
         (Some((slot, to)), Some(view))
-            if view.topology.migrating(slot).is_none_or(|migration| migration.to.is_none()) =>
+            if view
+                .topology
+                .key_migration(slot)
+                .is_none_or(|migration| migration.migrating_to.is_none()) =>
         {
             let number = SlotNumber(slot);
-            let marked = propose(&ClusterChange::Change(TopologyEntry::SlotMigrating {
+            let marked = propose(&ClusterChange::Propose(TopologyEntry::SlotMigrating {
                 slot: number,
                 from: view.me,
                 to,
@@ -63,7 +66,7 @@ pub(crate) fn change_if_empty(
         return Ok(propose(proposal)?);
     }
     if let Some(entry) = undo_entry {
-        propose(&ClusterChange::Change(entry))?;
+        propose(&ClusterChange::Propose(entry))?;
     }
     counted?;
     Err(EmptyCheckError::NotEmpty { reply: not_empty_error.to_owned() })

@@ -1,5 +1,5 @@
 //! Recovers slots whose key-by-key migration was interrupted
-//! ([`crate::shared::cluster::migration::keys`]).
+//! ([`crate::shared::cluster::migration::key_migrations`]).
 //!
 //! ```text
 //!   fence old connections ─▶ find keys on both nodes ─▶ MIGRATE REPLACE them ─▶ resume writes
@@ -13,7 +13,8 @@ use eagle_resp::RespValue;
 use eagle_shard::slot::SlotId;
 
 use super::{
-    POLL_INTERVAL, RETRY_DELAY, SlotMigrator, error::MigrationError, migrate_command::fence,
+    POLL_INTERVAL, RETRY_DELAY, SlotMigrator, error::MigrationError,
+    migrate_command::fence_old_connections,
 };
 use crate::{client::connection::ServerConnection, shared::cluster::ClusterView, topology::NodeId};
 
@@ -34,8 +35,9 @@ fn check_reply(reply: RespValue) -> Result<RespValue, MigrationError> {
 
 impl SlotMigrator {
     /// Recovers interrupted slots until the node shuts down.
-    pub(super) fn recover_slots(&self) {
-        let (migrations, mut logged) = (&self.shared.cluster.migrations.keys, String::new());
+    pub(super) fn recover_interrupted_slots(&self) {
+        let (migrations, mut logged) =
+            (&self.shared.cluster.migrations.key_migrations, String::new());
         while !self.listeners.is_closed() {
             thread::sleep(POLL_INTERVAL);
             let mut has_failed = false;
@@ -70,14 +72,15 @@ impl SlotMigrator {
     }
 
     fn recover_slot(&self, view: &ClusterView, slot: SlotId) -> Result<(), MigrationError> {
-        let importer = view.topology.migrating(slot).and_then(|migration| migration.into);
+        let importer = view.topology.key_migration(slot).and_then(|migration| migration.importing);
         // A `SETSLOT` that raced with a failover names the former primary.
         let primary_of = |node: NodeId| view.topology.group_of(node).map(|group| group.primary);
         let importer = importer.and_then(|(into, _)| primary_of(into));
         let target = view.migrates_to(slot).and_then(primary_of);
         let Some(node) = target.filter(|_| target == importer) else { return Ok(()) };
         let (mut target, credentials) = self.connect_to(view, node)?;
-        fence(&mut target, &self.shared, RETRY_DELAY).map_err(MigrationError::Fence)?;
+        fence_old_connections(&mut target, &self.shared, RETRY_DELAY)
+            .map_err(MigrationError::Fence)?;
         let mut local = ServerConnection::loopback(self.listeners.connect(0)?);
         let (number, all) = (slot.get().to_string(), u32::MAX.to_string());
         let listed =

@@ -113,7 +113,7 @@ pub(crate) fn migrate(
     let Some((first, ..)) = dumped.first() else { return Ok(false) };
     let mut target = connect(&options, &config, tls_connect)?;
     if may_be_member(shared, options.port) {
-        fence(&mut target, shared, options.timeout)?;
+        fence_old_connections(&mut target, shared, options.timeout)?;
     }
     let restore: &[u8] = if config.cluster.is_enabled { b"RESTORE-ASKING" } else { b"RESTORE" };
     let mut restored = Vec::new();
@@ -121,7 +121,7 @@ pub(crate) fn migrate(
     if !options.keeps_source {
         moved.get_or_init(|| restored.into_iter().collect());
         if let (Err(_), Some(view)) = (&rejection, shared.cluster.view()) {
-            shared.cluster.migrations.keys.interrupt(&view, SlotId::of(first));
+            shared.cluster.migrations.key_migrations.interrupt(&view, SlotId::of(first));
         }
     }
     rejection.map_err(|error| MigrateCommandError::from_io(&error))?.map_or(Ok(true), Err)
@@ -213,16 +213,18 @@ fn may_be_member(shared: &SharedState, port: u16) -> bool {
 ///
 /// # Errors
 /// The error reply, if the target does not respond or does not know this node as a primary.
-pub(crate) fn fence(
+pub(crate) fn fence_old_connections(
     target: &mut ServerConnection,
     shared: &SharedState,
     timeout: Duration,
 ) -> Result<(), MigrateCommandError> {
     let Some(view) = shared.cluster.view() else { return Ok(()) };
-    let since = view.topology.group_of(view.me).map_or(0, |group| group.since);
-    let (node, since) = (view.me.to_string(), since.to_string());
-    let generation = format!("{}-{}", shared.run_id, shared.cluster.migrations.keys.generation());
-    let argv = ["CLUSTER", "SYNCSLOTS", "SOURCE", &node, &since, &generation].map(str::as_bytes);
+    let primary_epoch = view.topology.group_of(view.me).map_or(0, |group| group.primary_epoch);
+    let (node, primary_epoch) = (view.me.to_string(), primary_epoch.to_string());
+    let generation =
+        format!("{}-{}", shared.run_id, shared.cluster.migrations.key_migrations.generation());
+    let argv =
+        ["CLUSTER", "SYNCSLOTS", "SOURCE", &node, &primary_epoch, &generation].map(str::as_bytes);
     let started = Instant::now();
     loop {
         match target.call(&argv).map_err(|error| MigrateCommandError::from_io(&error))? {

@@ -105,7 +105,7 @@ impl SlotMigrator {
         for (name, work) in [
             ("migration", run_outgoing_migrations),
             ("slot-cleanup", Self::run_cleanup),
-            ("interrupted", Self::recover_slots),
+            ("interrupted", Self::recover_interrupted_slots),
         ] {
             let migrator = Arc::clone(&migrator);
             thread::Builder::new().name(name.to_owned()).spawn(move || work(&migrator))?;
@@ -132,7 +132,7 @@ impl SlotMigrator {
             failures
                 .retain(|id, _| view.topology.migrations().any(|migration| migration.id == *id));
             let is_due = |migration: &&SlotMigration| {
-                view.topology.primary_of(migration.from) == Some(view.me)
+                view.topology.primary_of(migration.source) == Some(view.me)
                     && failures.get(&migration.id).is_none_or(|failures| failures.retry_at <= now)
             };
             let Some(next) = view.topology.migrations().find(is_due).cloned() else { continue };
@@ -155,7 +155,7 @@ impl SlotMigrator {
             });
             let timeout_ms = self.shared.config().1.cluster.node_timeout_ms;
             if failures.since.elapsed() > ABORT_TIMEOUT + 2 * Duration::from_millis(timeout_ms)
-                && (self.propose)(TopologyEntry::MoveStop { id: next.id }).is_ok()
+                && (self.propose)(TopologyEntry::MigrationCancel { id: next.id }).is_ok()
             {
                 tracing::error!("The migration of slots {} is aborted: {reason}", next.slots);
                 self.update_status(next.id, |status| {

@@ -53,28 +53,28 @@ impl SlotMigrator {
             return;
         }
         let Some(planned) = view.topology.plan_for_new_node(view.me) else { return };
-        if let TopologyEntry::Replicate { of, .. } = planned
-            && view.topology.has_better_replica(view.me, of)
+        if let TopologyEntry::Replicate { primary, .. } = planned
+            && view.topology.has_better_replica_candidate(view.me, primary)
             && stability.since.elapsed() < SECOND_CHOICE_PERIOD
         {
             return;
         }
         *stability = TopologyStability::new();
         let description = match &planned {
-            TopologyEntry::Replicate { of, .. } => format!("replicates the node {of}"),
-            TopologyEntry::MoveBegin { moves } => {
-                let slots: usize = moves.iter().map(|of| of.slots.len()).sum();
+            TopologyEntry::Replicate { primary, .. } => format!("replicates the node {primary}"),
+            TopologyEntry::MigrationStart { migrations } => {
+                let slots: usize = migrations.iter().map(|primary| primary.slots.len()).sum();
                 format!("takes {slots} slots from others")
             }
             _ => return,
         };
         let planned =
-            TopologyEntry::IfSame { version: view.topology.version(), entry: Box::new(planned) };
+            TopologyEntry::IfVersion { version: view.topology.version(), entry: Box::new(planned) };
         let change = |change: &ClusterChange| match change {
-            ClusterChange::Change(entry) => (self.propose)(entry.clone()),
+            ClusterChange::Propose(entry) => (self.propose)(entry.clone()),
             _ => Ok(()),
         };
-        let proposal = ClusterChange::Change(planned);
+        let proposal = ClusterChange::Propose(planned);
         match change_if_empty(&self.listeners, &self.shared, (None, HAS_KEYS), &proposal, change) {
             Ok(()) => tracing::info!("This node is new in its cluster, and {description}"),
             Err(reason) => tracing::info!(

@@ -20,7 +20,7 @@ use std::{
 
 use eagle_resp::{OwnedArgs, encode};
 use eagle_shard::{
-    rdb::snapshot::PIECE_BYTES,
+    rdb::snapshot::STRING_PIECE_BYTES,
     slot::{SlotBits, SlotId},
 };
 
@@ -156,7 +156,7 @@ impl SlotStream {
 /// Sends a command. A long string is sent in chunks, so that it does not occupy the target for
 /// long.
 fn send_chunked(pipeline: &mut CommandPipeline, request: &[u8]) -> Result<(), PipelineError> {
-    let argv = if request.len() > PIECE_BYTES { split_args(request) } else { Vec::new() };
+    let argv = if request.len() > STRING_PIECE_BYTES { split_args(request) } else { Vec::new() };
     let (key, value, expiry) = match argv.as_slice() {
         // An empty value has no chunks.
         [b"SET", key, value] if !value.is_empty() => (key, value, None),
@@ -164,7 +164,7 @@ fn send_chunked(pipeline: &mut CommandPipeline, request: &[u8]) -> Result<(), Pi
         _ => return pipeline.send(request),
     };
     let mut name = &b"SET"[..];
-    for chunk in value.chunks(PIECE_BYTES) {
+    for chunk in value.chunks(STRING_PIECE_BYTES) {
         pipeline.send(&encode(&[std::mem::replace(&mut name, b"APPEND"), key, chunk]))?;
     }
     expiry.map_or(Ok(()), |time| pipeline.send(&encode(&[b"PEXPIREAT", key, time])))
@@ -245,14 +245,14 @@ fn touches_slots(request: &[u8], slots: &SlotBits) -> Result<bool, MigrationErro
     }
     let args: OwnedArgs = argv.iter().copied().collect();
     let name = || String::from_utf8_lossy(argv[0]).into_owned();
-    let FoundCommand::Command(row) = table::find(args.as_args()) else {
+    let FoundCommand::Command(command) = table::find(args.as_args()) else {
         return Err(MigrationError::UnknownCommand { name: name() });
     };
-    if is_flush(row.spec) {
+    if is_flush(command.spec) {
         return Err(MigrationError::Flushed);
     }
-    let is_in_slots = |at: usize| slots.has(SlotId::of(argv[at]));
-    let mut keys = row.spec.key_indices(args.as_args()).map(is_in_slots);
+    let is_in_slots = |at: usize| slots.contains(SlotId::of(argv[at]));
+    let mut keys = command.spec.key_indices(args.as_args()).map(is_in_slots);
     let Some(first) = keys.next() else { return Ok(false) };
     if keys.all(|other| other == first) {
         return Ok(first);

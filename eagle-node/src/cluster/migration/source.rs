@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// The number of connections that carry the snapshot.
-const PIPELINES: usize = 4;
+const SNAPSHOT_PIPELINES: usize = 4;
 /// How long the target may be silent.
 const TARGET_TIMEOUT: Duration = Duration::from_secs(20);
 /// The target's maximum lag, in bytes and commands, at which the slots are paused. The limits
@@ -34,7 +34,7 @@ const TARGET_TIMEOUT: Duration = Duration::from_secs(20);
 const LAG_MAX: (u64, u64) = (64 << 10, 1000);
 /// How fast the target must respond just before the pause. This limit grows in the same way.
 const PING_LATENCY_MAX: Duration = Duration::from_millis(20);
-const DOUBLINGS_MAX: u64 = 8;
+const LIMIT_DOUBLINGS_MAX: u64 = 8;
 /// How long the slots are paused for the target to catch up. The time doubles after each failure.
 const PAUSE_MIN: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(4);
@@ -57,7 +57,7 @@ struct OutgoingMigration<'m> {
     local_loader: ShardedLoader,
     slot_stream: SlotStream,
     /// The target's primary.
-    node: NodeId,
+    target_node: NodeId,
     /// The function libraries that it has been sent.
     libraries: Arc<LibrarySet>,
 }
@@ -75,18 +75,19 @@ impl SlotMigrator {
         let attempt_id = fastrand::u64(1..);
         let source = self.view_if_primary().ok_or(MigrationError::SourceNotPrimary)?.me;
         self.update_status(migration.id, |status| status.state = MigrationState::Connecting);
-        (self.propose)(TopologyEntry::MoveAttempt {
+        (self.propose)(TopologyEntry::MigrationNewAttempt {
             id: migration.id,
-            number: attempt_id,
-            by: source,
+            attempt: attempt_id,
+            source_primary: source,
         })?;
         let view = self.view_if_primary().ok_or(MigrationError::SourceNotPrimary)?;
-        let node = view.topology.primary_of(migration.into).ok_or(MigrationError::UnknownTarget)?;
-        let address = self.client_address_of(&view, node)?;
+        let target_node =
+            view.topology.primary_of(migration.target).ok_or(MigrationError::UnknownTarget)?;
+        let address = self.client_address_of(&view, target_node)?;
         let mut target = self.connect(&address)?;
         send_syncslots(&mut target, b"TAKE", (migration, attempt_id))?;
         let pipelines =
-            (0..PIPELINES).map(|_| self.open_pipeline(&address, (migration, attempt_id)));
+            (0..SNAPSHOT_PIPELINES).map(|_| self.open_pipeline(&address, (migration, attempt_id)));
         let mut loader =
             ShardedLoader::from_pipelines(pipelines.collect::<Result<_, MigrationError>>()?);
         self.update_status(migration.id, |status| status.state = MigrationState::Snapshotting);
@@ -111,7 +112,7 @@ impl SlotMigrator {
             loader,
             local_loader,
             slot_stream,
-            node,
+            target_node,
             libraries,
         }
         .stream_writes()
@@ -149,7 +150,7 @@ impl SlotMigrator {
         let mut target =
             ServerConnection::connect(&address, &config, self.tls_connect, Arc::default())?;
         target.stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
-        let [user, password] = config.node_login();
+        let [user, password] = config.node_credentials();
         if password.is_empty() {
             return Ok((target, None));
         }
@@ -183,7 +184,7 @@ impl SlotMigrator {
             lower_priority();
             let options = LoadOptions {
                 skips_unknown: false,
-                is_trusted: false,
+                ignores_checksums: false,
                 expires_before: 0,
                 loading: &LoadingProgress::default(),
                 base_offset: 0,
@@ -240,14 +241,14 @@ impl OutgoingMigration<'_> {
                     return Ok(());
                 }
             }
-            let factor = 1 << started.elapsed().as_secs().min(DOUBLINGS_MAX);
+            let factor = 1 << started.elapsed().as_secs().min(LIMIT_DOUBLINGS_MAX);
             if unsent > LAG_MAX.0 * factor || in_flight > LAG_MAX.1 * factor {
                 if unsent == 0 {
                     thread::sleep(SHORT_SLEEP);
                 }
                 continue;
             }
-            self.migrator.send_libraries(self.node, &mut self.libraries)?;
+            self.migrator.send_libraries(self.target_node, &mut self.libraries)?;
             // With few writes, a stalled target is only a few commands behind. Clients would then
             // wait for as long as it stalls.
             let pinged_at = Instant::now();
@@ -294,11 +295,11 @@ impl OutgoingMigration<'_> {
         }
         self.migrator.shared.cluster.freeze_slots(None);
         let woken = self.local_loader.ping_all_cores();
-        let held_ms = started.elapsed().as_millis() as u64;
-        self.migrator.update_status(self.migration.id, |status| status.frozen_ms += held_ms);
+        let paused_ms = started.elapsed().as_millis() as u64;
+        self.migrator.update_status(self.migration.id, |status| status.frozen_ms += paused_ms);
         if has_moved {
             tracing::info!(
-                "The slots {} have moved. Clients waited {held_ms} ms: the target had all after \
+                "The slots {} have moved. Clients waited {paused_ms} ms: the target had all after \
                  {ready_ms} ms, and the cluster decided after {decided_ms} ms",
                 self.migration.slots
             );
@@ -318,7 +319,7 @@ impl OutgoingMigration<'_> {
             thread::sleep(SHORT_SLEEP);
         }
         // No client changes the libraries while the slots are paused.
-        self.migrator.send_libraries(self.node, &mut self.libraries)?;
+        self.migrator.send_libraries(self.target_node, &mut self.libraries)?;
         let end = query_relay(&self.migrator.relay, RelayMessage::EndOffset)
             .ok_or(MigrationError::ShuttingDown)?;
         if !self.slot_stream.wait_for_offset(end, deadline) {
@@ -342,7 +343,7 @@ impl OutgoingMigration<'_> {
     /// moved.
     fn commit_attempt(&self) -> Result<bool, MigrationError> {
         let (migrator, id) = (self.migrator, self.migration.id);
-        let _ = (migrator.propose)(TopologyEntry::MoveEnd { id, number: self.attempt_id });
+        let _ = (migrator.propose)(TopologyEntry::MigrationCommit { id, attempt: self.attempt_id });
         loop {
             if migrator.listeners.is_closed() {
                 // The slots stay paused until the node has shut down.
@@ -357,14 +358,14 @@ impl OutgoingMigration<'_> {
             if current.is_none_or(|current| current.number != self.attempt_id) {
                 let owner =
                     self.migration.slots.iter().next().and_then(|slot| view.topology.owner(slot));
-                return Ok(owner != view.topology.primary_of(self.migration.from));
+                return Ok(owner != view.topology.primary_of(self.migration.source));
             }
             // The commit may still be applied, unless a new attempt starts first.
             let source: NodeId = view.me;
-            let _ = (migrator.propose)(TopologyEntry::MoveAttempt {
+            let _ = (migrator.propose)(TopologyEntry::MigrationNewAttempt {
                 id,
-                number: fastrand::u64(1..),
-                by: source,
+                attempt: fastrand::u64(1..),
+                source_primary: source,
             });
             thread::sleep(POLL_INTERVAL);
         }

@@ -37,7 +37,7 @@ pub struct LogWrite {
     /// Replaces the stored snapshot, and the entries up to its index.
     pub snapshot: Option<Snapshot>,
     /// The snapshot comes from the leader and replaces all entries.
-    pub is_received: bool,
+    pub is_leader_snapshot: bool,
     /// These replace all entries from the first one's index onwards.
     pub entries: Vec<Entry>,
 }
@@ -63,7 +63,7 @@ impl PersistedLog {
     pub fn apply_write(&mut self, write: &LogWrite) {
         if let Some(snapshot) = &write.snapshot {
             let index = snapshot.get_metadata().index;
-            self.entries.retain(|entry| !write.is_received && entry.index > index);
+            self.entries.retain(|entry| !write.is_leader_snapshot && entry.index > index);
             self.snapshot = snapshot.clone();
         }
         if let Some(first) = write.entries.first() {

@@ -13,7 +13,7 @@
 //!   restart with the old members and be elected by too few. The same holds for the roles and
 //!   addresses of nodes.
 //! - Other commits need not be on disk, because the leader resends them. Until then a restarted
-//!   member serves nothing ([`RaftMember::is_current`]).
+//!   member serves nothing ([`RaftMember::is_caught_up`]).
 //! - A member whose log is an old copy does not vote until the leader has sent it a snapshot.
 //! - A member that cannot decode an entry stops. It resumes after an upgrade to a release that can.
 
@@ -39,7 +39,7 @@ use crate::{
 };
 
 /// Maximum bytes of entries per message, unless a single entry is larger.
-const MESSAGE_BYTES: u64 = 1 << 20;
+const MESSAGE_BYTES_MAX: u64 = 1 << 20;
 /// Maximum number of in-flight append messages per member.
 const INFLIGHT_MESSAGES_MAX: usize = 64;
 /// Maximum lag, in entries, at which a learner may become a voter.
@@ -60,7 +60,7 @@ pub struct RaftTuning {
 #[derive(Debug, Default, PartialEq)]
 pub struct RaftReady {
     /// May be sent at once.
-    pub send: Vec<RaftMessage>,
+    pub messages: Vec<RaftMessage>,
     /// Must be on disk before [`RaftMember::on_persisted`] is called.
     pub write: LogWrite,
 }
@@ -69,7 +69,7 @@ pub struct RaftReady {
 #[derive(Debug, Default, PartialEq)]
 pub struct PersistOutcome {
     /// Messages to send.
-    pub send: Vec<RaftMessage>,
+    pub messages: Vec<RaftMessage>,
     /// The request IDs and results of the applied proposals.
     pub applied: Vec<(u128, Result<(), TopologyError>)>,
 }
@@ -94,7 +94,7 @@ pub struct RaftMember {
     ready: Option<(Ready, LogWrite)>,
     /// Committed entries that change the membership, and whose commit is not on disk yet.
     committed: Vec<Entry>,
-    now: u64,
+    now_tick: u64,
     /// When each member was last heard.
     last_heard: BTreeMap<u64, u64>,
     was_leader: bool,
@@ -109,7 +109,7 @@ pub struct RaftMember {
     grants: LeaseGrants,
     /// The member has acknowledged entries up to this index. Its log may be an old copy that lacks
     /// some.
-    acknowledged: u64,
+    acked_index: u64,
     /// Members whose lease requests are ignored.
     denied_members: Vec<u64>,
     stop_reason: Option<String>,
@@ -147,7 +147,7 @@ impl RaftMember {
             pre_vote: true,
             check_quorum: true,
             applied: persisted.snapshot_index(),
-            max_size_per_msg: MESSAGE_BYTES,
+            max_size_per_msg: MESSAGE_BYTES_MAX,
             max_inflight_msgs: INFLIGHT_MESSAGES_MAX,
             ..raft::Config::default()
         };
@@ -161,7 +161,7 @@ impl RaftMember {
             start_id,
             ready: None,
             committed,
-            now: 0,
+            now_tick: 0,
             last_heard,
             was_leader: false,
             catch_up_index: None,
@@ -169,11 +169,11 @@ impl RaftMember {
             lease_responses: Vec::new(),
             lease_requests: 0,
             grants: LeaseGrants::default(),
-            acknowledged: 0,
+            acked_index: 0,
             denied_members: Vec::new(),
             stop_reason: None,
         };
-        if member.conf().voters == [id] && member.conf().voters_outgoing.is_empty() {
+        if member.conf_state().voters == [id] && member.conf_state().voters_outgoing.is_empty() {
             // The only voter can elect itself. This has no effect if the log has a newer
             // configuration.
             let _ = member.raft.campaign();
@@ -188,8 +188,8 @@ impl RaftMember {
         if self.stop_reason.is_some() {
             return;
         }
-        self.now += 1;
-        if self.lacks_acknowledged() {
+        self.now_tick += 1;
+        if self.lacks_acked_entries() {
             return;
         }
         self.raft.tick();
@@ -204,7 +204,7 @@ impl RaftMember {
         if self.leader().is_none() {
             self.catch_up_index = None;
         } else if self.catch_up_index.is_none()
-            || self.renewal_interval.is_some_and(|interval| self.now.is_multiple_of(interval))
+            || self.renewal_interval.is_some_and(|interval| self.now_tick.is_multiple_of(interval))
         {
             self.request_lease();
         }
@@ -215,8 +215,11 @@ impl RaftMember {
     pub(crate) fn request_lease(&mut self) {
         // A response meant for an earlier start would be stale.
         self.lease_requests += 1;
-        let request =
-            LeaseRequest { start: self.start_id, tick: self.now, serial: self.lease_requests };
+        let request = LeaseRequest {
+            start_id: self.start_id,
+            tick: self.now_tick,
+            serial: self.lease_requests,
+        };
         if let Some(context) = self.grant_lease(self.id(), &request.encode()) {
             self.raft.read_index(context);
         }
@@ -233,13 +236,14 @@ impl RaftMember {
     }
 
     /// Sets the longest lease that this member grants as the leader.
-    pub(crate) fn set_longest_lease(&mut self, longest_ms: u64) {
-        self.grants.longest_ms = longest_ms;
+    pub(crate) fn set_lease_ms_max(&mut self, longest_ms: u64) {
+        self.grants.lease_ms_max = longest_ms;
     }
 
     /// The lease duration that came with [`Self::last_lease_tick`], if the leader specified one.
-    pub(crate) fn granted_ms(&self) -> Option<u64> {
-        let known = self.lease_responses.iter().filter(|(_, index, _)| *index <= self.applied());
+    pub(crate) fn granted_lease_ms(&self) -> Option<u64> {
+        let known =
+            self.lease_responses.iter().filter(|(_, index, _)| *index <= self.applied_index());
         known.max_by_key(|(request_tick, ..)| *request_tick)?.2
     }
 
@@ -251,17 +255,17 @@ impl RaftMember {
 
     /// Whether the member has detected lost entries and has not caught up yet.
     #[must_use]
-    pub fn lacks_acknowledged(&self) -> bool {
-        self.raft.raft.raft_log.committed < self.acknowledged
+    pub fn lacks_acked_entries(&self) -> bool {
+        self.raft.raft.raft_log.committed < self.acked_index
     }
 
     /// Requests a snapshot from the sender of a heartbeat, because a leader never resends entries
     /// that it considers acknowledged.
     fn request_snapshot(&mut self, heartbeat: &Message) {
-        if !self.lacks_acknowledged() {
+        if !self.lacks_acked_entries() {
             tracing::warn!("The log of this node is an old copy. It fetches the leader's state");
         }
-        self.acknowledged = self.acknowledged.max(heartbeat.commit);
+        self.acked_index = self.acked_index.max(heartbeat.commit);
         let mut request = Message {
             from: self.id(),
             to: heartbeat.from,
@@ -295,13 +299,13 @@ impl RaftMember {
             MessageType::MsgRequestVote
             | MessageType::MsgRequestPreVote
             | MessageType::MsgTimeoutNow
-                if self.lacks_acknowledged() =>
+                if self.lacks_acked_entries() =>
             {
                 return;
             }
             _ => {}
         }
-        self.last_heard.insert(message.from, self.now);
+        self.last_heard.insert(message.from, self.now_tick);
         // A message that does not fit the current state is treated as lost.
         let _ = self.raft.step(message);
     }
@@ -336,7 +340,7 @@ impl RaftMember {
             let messages = ready.take_messages();
             for read_state in ready.take_read_states() {
                 if let Some((request, lease_ms)) = LeaseRequest::decode(&read_state.request_ctx)
-                    && request.start == self.start_id
+                    && request.start_id == self.start_id
                 {
                     self.catch_up_index = self.catch_up_index.or(Some(read_state.index));
                     self.lease_responses.push((request.tick, read_state.index, lease_ms));
@@ -346,12 +350,12 @@ impl RaftMember {
             let is_written = ready.must_sync() || changes_membership(ready.committed_entries());
             let write = LogWrite {
                 hard_state: is_written.then(|| self.raft.raft.hard_state()),
-                is_received: snapshot.is_some(),
+                is_leader_snapshot: snapshot.is_some(),
                 snapshot,
                 entries: ready.take_entries(),
             };
             self.ready = Some((ready, write.clone()));
-            return Some(RaftReady { send: self.encode_messages(messages), write });
+            return Some(RaftReady { messages: self.encode_messages(messages), write });
         }
         let (log, entries_max) = (self.raft.store(), self.tuning.entries_max);
         if log.persisted.entries.len() > entries_max
@@ -381,20 +385,20 @@ impl RaftMember {
         };
         let log = self.raft.mut_store();
         log.persisted.apply_write(&write);
-        if write.is_received
+        if write.is_leader_snapshot
             && let Err(error) = log.restore_from_snapshot()
         {
             self.stop_reason = Some(format!("the leader's topology cannot be read: {error}"));
             return outcome;
         }
-        outcome.send = self.encode_messages(ready.take_persisted_messages());
+        outcome.messages = self.encode_messages(ready.take_persisted_messages());
         self.apply(ready.take_committed_entries(), &mut outcome);
         if self.stop_reason.is_some() {
             return outcome;
         }
         let mut light = self.raft.advance(ready);
         let messages = light.take_messages();
-        outcome.send.extend(self.encode_messages(messages));
+        outcome.messages.extend(self.encode_messages(messages));
         let committed = light.take_committed_entries();
         if changes_membership(&committed) {
             self.committed = committed;
@@ -412,7 +416,7 @@ impl RaftMember {
 
     /// The tick of the last answered lease request whose commit index has been applied.
     pub fn last_lease_tick(&mut self) -> Option<u64> {
-        let applied = self.applied();
+        let applied = self.applied_index();
         let known = self.lease_responses.iter().filter(|(_, index, _)| *index <= applied);
         let last = known.map(|(request_tick, ..)| *request_tick).max();
         self.lease_responses
@@ -422,8 +426,8 @@ impl RaftMember {
 
     /// The current tick.
     #[must_use]
-    pub fn now(&self) -> u64 {
-        self.now
+    pub fn now_tick(&self) -> u64 {
+        self.now_tick
     }
 
     /// Ignores lease requests from these members from now on.
@@ -441,7 +445,7 @@ impl RaftMember {
     pub fn transfer_leadership(&mut self, to: Option<u64>) -> bool {
         let raft = &self.raft.raft;
         let voters = self
-            .conf()
+            .conf_state()
             .voters
             .iter()
             .filter(|voter| **voter != raft.id && self.is_reachable(**voter));
@@ -476,8 +480,8 @@ impl RaftMember {
     /// Whether the topology is as recent as the leader's was when this member found it. A node that
     /// was down may have lost slots meanwhile, and must not serve them.
     #[must_use]
-    pub fn is_current(&self) -> bool {
-        self.catch_up_index.is_some_and(|index| self.applied() >= index)
+    pub fn is_caught_up(&self) -> bool {
+        self.catch_up_index.is_some_and(|index| self.applied_index() >= index)
     }
 
     /// The current term.
@@ -495,12 +499,12 @@ impl RaftMember {
     /// Whether all entries that this member has are applied.
     #[must_use]
     pub fn has_applied_all(&self) -> bool {
-        self.applied() == self.raft.raft.raft_log.last_index()
+        self.applied_index() == self.raft.raft.raft_log.last_index()
     }
 
     /// The index of the last applied entry.
     #[must_use]
-    pub fn applied(&self) -> u64 {
+    pub fn applied_index(&self) -> u64 {
         self.raft.store().applied
     }
 
@@ -512,7 +516,7 @@ impl RaftMember {
 
     /// The members at that entry.
     #[must_use]
-    pub fn conf(&self) -> &ConfState {
+    pub fn conf_state(&self) -> &ConfState {
         &self.raft.store().conf
     }
 
@@ -532,7 +536,7 @@ impl RaftMember {
     fn is_reachable(&self, member: u64) -> bool {
         self.last_heard
             .get(&member)
-            .is_some_and(|heard| self.now - heard < self.tuning.election_ticks.start as u64)
+            .is_some_and(|heard| self.now_tick - heard < self.tuning.election_ticks.start as u64)
     }
 
     fn encode_messages(&mut self, messages: Vec<Message>) -> Vec<RaftMessage> {
@@ -570,7 +574,7 @@ impl RaftMember {
                 let proposal: TopologyProposal =
                     serde_json::from_slice(&entry.data).map_err(RaftStateError::InvalidProposal)?;
                 let topology = Arc::make_mut(&mut self.raft.mut_store().topology);
-                outcome.applied.push((proposal.request, topology.apply(&proposal)));
+                outcome.applied.push((proposal.request_id, topology.apply(&proposal)));
                 return Ok(());
             }
             EntryType::EntryConfChange => return Err(RaftStateError::LegacyConfChange),
@@ -587,7 +591,7 @@ impl RaftMember {
 
     /// On the leader, updates the Raft membership to match the topology.
     fn reconcile_members(&mut self) {
-        let now = self.now;
+        let now = self.now_tick;
         let raft = &self.raft.raft;
         if raft.has_pending_conf() || raft.lead_transferee.is_some() {
             return;
@@ -614,7 +618,7 @@ impl RaftMember {
         let nodes = self.topology().nodes();
         let members =
             nodes.map(|node| (node.id.raft_id(), node.addresses.failure_domain())).collect();
-        match voters::next(self.conf(), &members, raft.id, health) {
+        match voters::next(self.conf_state(), &members, raft.id, health) {
             voters::VoterStep::None => {}
             // If it gets lost, a later tick proposes it again.
             voters::VoterStep::Change(change) => {
@@ -623,7 +627,7 @@ impl RaftMember {
             voters::VoterStep::TransferLeadership(to) => self.raft.transfer_leader(to),
         }
         // Silence is counted from the first tick in which a member could have been heard.
-        for id in self.conf().voters.clone() {
+        for id in self.conf_state().voters.clone() {
             self.last_heard.entry(id).or_insert(now);
         }
     }

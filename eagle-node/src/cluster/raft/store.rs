@@ -35,11 +35,11 @@ pub(crate) struct ClusterStore {
     /// `None` after an error, because redb must then reopen the file.
     database: Option<Database>,
     /// A sync has failed.
-    has_failed: Arc<AtomicBool>,
+    has_sync_failed: Arc<AtomicBool>,
 }
 
-fn open(path: &Path, has_failed: &Arc<AtomicBool>) -> Result<Database, StoreError> {
-    let backend = StoreBackend::open(path, has_failed)
+fn open(path: &Path, has_sync_failed: &Arc<AtomicBool>) -> Result<Database, StoreError> {
+    let backend = StoreBackend::open(path, has_sync_failed)
         .map_err(|error| StoreError::Open(path.to_path_buf(), error))?;
     let mut builder = Database::builder();
     builder.set_cache_size(CACHE_BYTES).create_with_backend(backend).map_err(|error| match error {
@@ -53,9 +53,9 @@ impl ClusterStore {
     pub(crate) fn open(
         path: &Path,
     ) -> Result<(Self, Option<(NodeIdentity, PersistedLog)>), StoreError> {
-        let has_failed = Arc::default();
-        let database = Some(open(path, &has_failed)?);
-        let store = Self { path: path.to_path_buf(), database, has_failed };
+        let has_sync_failed = Arc::default();
+        let database = Some(open(path, &has_sync_failed)?);
+        let store = Self { path: path.to_path_buf(), database, has_sync_failed };
         let persisted =
             store.read().map_err(|error| StoreError::Read(path.to_path_buf(), error))?;
         Ok((store, persisted))
@@ -94,22 +94,22 @@ impl ClusterStore {
             return Ok(());
         }
 
-        if self.has_failed.load(Ordering::Acquire) {
+        if self.has_sync_failed.load(Ordering::Acquire) {
             return Err(StoreError::NotSynced(self.path.clone()));
         }
         let database = match self.database.take() {
             Some(database) => Ok(database),
-            None => open(&self.path, &self.has_failed),
+            None => open(&self.path, &self.has_sync_failed),
         };
         let written = database.and_then(|database| {
             let changed = apply_write(&database, write);
-            if changed.is_ok() || self.has_failed.load(Ordering::Acquire) {
+            if changed.is_ok() || self.has_sync_failed.load(Ordering::Acquire) {
                 // Its lock keeps other processes out.
                 self.database = Some(database);
             }
             changed.map_err(|error| StoreError::Write(self.path.clone(), Box::new(error)))
         });
-        written.map_err(|error| match self.has_failed.load(Ordering::Acquire) {
+        written.map_err(|error| match self.has_sync_failed.load(Ordering::Acquire) {
             true => StoreError::SyncFailed(Box::new(error)),
             false => error,
         })
@@ -137,7 +137,7 @@ fn apply_write(database: &Database, write: &StateWrite) -> Result<(), redb::Erro
         let log_write = &write.log;
         if let Some(snapshot) = &log_write.snapshot {
             let index = snapshot.get_metadata().index;
-            log.retain(|entry, _| !log_write.is_received && entry > index)?;
+            log.retain(|entry, _| !log_write.is_leader_snapshot && entry > index)?;
             metadata.insert("snapshot", &*bytes(snapshot))?;
         }
         if let Some(first) = log_write.entries.first() {
@@ -189,7 +189,7 @@ mod tests {
             LogWrite { entries: entries(2..9, 1), ..LogWrite::default() },
             LogWrite { entries: entries(5..7, 2), hard_state, ..LogWrite::default() },
             LogWrite { snapshot: Some(snapshot.clone()), ..LogWrite::default() },
-            LogWrite { snapshot: Some(snapshot), is_received: true, ..LogWrite::default() },
+            LogWrite { snapshot: Some(snapshot), is_leader_snapshot: true, ..LogWrite::default() },
         ];
         for log in changes {
             persisted.apply_write(&log);
@@ -218,7 +218,7 @@ mod tests {
             ..StateWrite::default()
         };
         store.write(&write).expect("written");
-        store.has_failed.store(true, Ordering::Release);
+        store.has_sync_failed.store(true, Ordering::Release);
         assert!(store.write(&write).is_err_and(|error| error.is_permanent()));
         assert!(ClusterStore::open(&path).is_err(), "others stay away");
         drop(store);

@@ -22,18 +22,18 @@ use redb::{BackendError, StorageBackend, backends::FileBackend};
 #[derive(Debug)]
 pub(super) struct StoreBackend {
     file: FileBackend,
-    has_failed: Arc<AtomicBool>,
+    has_sync_failed: Arc<AtomicBool>,
 }
 
 type BackendResult<T> = std::result::Result<T, BackendError>;
 
 impl StoreBackend {
-    /// Opens or creates a file. `has_failed` is set when a sync fails.
-    pub(super) fn open(path: &Path, has_failed: &Arc<AtomicBool>) -> io::Result<Self> {
+    /// Opens or creates a file. `has_sync_failed` is set when a sync fails.
+    pub(super) fn open(path: &Path, has_sync_failed: &Arc<AtomicBool>) -> io::Result<Self> {
         let mut options = OpenOptions::new();
         let file = options.read(true).write(true).create(true).truncate(false).open(path)?;
         drop_page_cache(&file);
-        Ok(Self { file: FileBackend::new(file), has_failed: Arc::clone(has_failed) })
+        Ok(Self { file: FileBackend::new(file), has_sync_failed: Arc::clone(has_sync_failed) })
     }
 }
 
@@ -57,7 +57,7 @@ impl StorageBackend for StoreBackend {
     }
 
     fn sync_data(&self) -> BackendResult<()> {
-        self.file.sync_data().inspect_err(|_| self.has_failed.store(true, Ordering::Release))
+        self.file.sync_data().inspect_err(|_| self.has_sync_failed.store(true, Ordering::Release))
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> BackendResult<()> {

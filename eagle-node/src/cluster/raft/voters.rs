@@ -62,7 +62,7 @@ pub(super) fn next(
     }
     let voters: BTreeSet<u64> = conf.voters.iter().copied().collect();
     let learners: BTreeSet<u64> = conf.learners.iter().copied().collect();
-    let mut wanted = wanted(&voters, &learners, members, me, health);
+    let mut desired_voters = desired_voters(&voters, &learners, members, me, health);
     let mut changes = Vec::new();
     if members.contains_key(&me) {
         let known = voters.union(&learners);
@@ -71,15 +71,15 @@ pub(super) fn next(
                 .filter(|id| !members.contains_key(id))
                 .map(|id| (ConfChangeType::RemoveNode, *id)),
         );
-    } else if let Some(next) = wanted.iter().find(|id| voters.contains(id)) {
+    } else if let Some(next) = desired_voters.iter().find(|id| voters.contains(id)) {
         return VoterStep::TransferLeadership(*next);
     } else {
-        wanted.insert(me);
+        desired_voters.insert(me);
     }
     let new = members.keys().filter(|id| !voters.contains(id) && !learners.contains(id));
     changes.extend(new.map(|id| (ConfChangeType::AddLearnerNode, *id)));
-    changes.extend(wanted.difference(&voters).map(|id| (ConfChangeType::AddNode, *id)));
-    let demoted = voters.difference(&wanted).filter(|id| members.contains_key(id));
+    changes.extend(desired_voters.difference(&voters).map(|id| (ConfChangeType::AddNode, *id)));
+    let demoted = voters.difference(&desired_voters).filter(|id| members.contains_key(id));
     changes.extend(demoted.map(|id| (ConfChangeType::AddLearnerNode, *id)));
     if changes.is_empty() {
         return VoterStep::None;
@@ -96,7 +96,7 @@ pub(super) fn next(
 }
 
 /// The members that should vote: an odd number. The leader and current voters are preferred.
-fn wanted(
+fn desired_voters(
     voters: &BTreeSet<u64>,
     learners: &BTreeSet<u64>,
     members: &MemberDomains<'_>,
@@ -123,12 +123,12 @@ fn wanted(
     let count = if count % 2 == 0 { count.saturating_sub(1) } else { count };
     let choose = |count| spread_voters(&eligible, count, members, me, &health);
     let chosen = choose(count);
-    if count == 5 && has_majority(&chosen, members) != [false; 2] {
+    if count == 5 && domain_has_majority(&chosen, members) != [false; 2] {
         let fewer = choose(3);
         // A lagging voter may be dead. Two of those among three would stop the cluster.
         let is_safe =
             fewer == *voters || fewer.iter().all(|id| health(*id) == MemberProgress::Current);
-        if is_safe && has_majority(&fewer, members) < has_majority(&chosen, members) {
+        if is_safe && domain_has_majority(&fewer, members) < domain_has_majority(&chosen, members) {
             return fewer;
         }
     }
@@ -180,7 +180,7 @@ fn count_colocated(
 }
 
 /// Whether some zone has a majority of these voters, and whether some host has.
-fn has_majority(voters: &BTreeSet<u64>, members: &MemberDomains<'_>) -> [bool; 2] {
+fn domain_has_majority(voters: &BTreeSet<u64>, members: &MemberDomains<'_>) -> [bool; 2] {
     let count = |id: &u64| count_colocated(*id, voters.iter().copied(), members);
     [0, 1].map(|level| voters.iter().any(|id| 2 * count(id)[level] > voters.len()))
 }

@@ -4,9 +4,11 @@
 use std::collections::BTreeMap;
 
 use eagle_resp::{Args, Reply, number};
-use eagle_shard::{command::args::is, error::Error, slot::SlotId};
+use eagle_shard::{command::args::is_keyword, error::Error, slot::SlotId};
 
-use super::{INVALID_SLOT, error::SlotRequestError, node, parse_slot, unknown_node, view};
+use super::{
+    INVALID_SLOT, error::SlotRequestError, node, parse_slot, require_cluster_view, unknown_node,
+};
 use crate::{
     config::Config,
     core::{
@@ -58,7 +60,7 @@ fn log_change(_: &Config, args: Args<'_>) {
 
 /// Proposes a change to the control plane.
 fn propose(entry: TopologyEntry) -> StartOutcome {
-    StartOutcome::BackgroundJob(JobTask::Cluster(vec![ClusterChange::Change(entry)]), log_change)
+    StartOutcome::BackgroundJob(JobTask::Cluster(vec![ClusterChange::Propose(entry)]), log_change)
 }
 
 /// Replies with the given error line.
@@ -70,9 +72,9 @@ fn reject(core: &mut Core, call: &mut NodeCall<'_>, line: &str) -> StartOutcome 
 /// Parses the slot arguments, given singly or as ranges.
 fn slots(args: Args<'_>) -> Result<SlotSet, SlotRequestError> {
     let mut slots: Vec<SlotId> = Vec::new();
-    if is(&args[1], "ADDSLOTSRANGE") || is(&args[1], "DELSLOTSRANGE") {
+    if is_keyword(&args[1], "ADDSLOTSRANGE") || is_keyword(&args[1], "DELSLOTSRANGE") {
         if args.len() % 2 == 1 {
-            let name = if is(&args[1], "ADDSLOTSRANGE") {
+            let name = if is_keyword(&args[1], "ADDSLOTSRANGE") {
                 "cluster|addslotsrange"
             } else {
                 "cluster|delslotsrange"
@@ -102,7 +104,7 @@ fn slots(args: Args<'_>) -> Result<SlotSet, SlotRequestError> {
 }
 
 fn add_slots(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
-    let (view, _) = view(core)?;
+    let (view, _) = require_cluster_view(core)?;
     let slots = match slots(call.args) {
         Ok(slots) => slots,
         Err(SlotRequestError::Fixed(error)) => return Err(error),
@@ -120,7 +122,7 @@ fn add_slots(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, E
     }
     let assign = |(from, slots): (_, Vec<SlotId>)| {
         let slots = slots.into_iter().collect();
-        ClusterChange::Change(TopologyEntry::SlotAssign { slots, from, to: Some(view.me) })
+        ClusterChange::Propose(TopologyEntry::SlotAssign { slots, from, to: Some(view.me) })
     };
     Ok(StartOutcome::BackgroundJob(
         JobTask::Cluster(owners.into_iter().map(assign).collect()),
@@ -129,7 +131,7 @@ fn add_slots(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, E
 }
 
 fn delete_slots(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
-    let (view, _) = view(core)?;
+    let (view, _) = require_cluster_view(core)?;
     let slots = match slots(call.args) {
         Ok(slots) => slots,
         Err(SlotRequestError::Fixed(error)) => return Err(error),
@@ -163,10 +165,10 @@ fn not_owner_error(slot: SlotId) -> String {
 }
 
 fn flush_slots(core: &mut Core, _: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
-    let (view, _) = view(core)?;
+    let (view, _) = require_cluster_view(core)?;
     let slots = view.topology.slots_of(view.me);
     let entry = TopologyEntry::SlotAssign { slots, from: Some(view.me), to: None };
-    let cluster_change = Box::new(ClusterChange::Change(entry));
+    let cluster_change = Box::new(ClusterChange::Propose(entry));
     let error_line = "ERR DB must be empty to perform CLUSTER FLUSHSLOTS.".to_owned();
     Ok(StartOutcome::BackgroundJob(
         JobTask::ClusterIfEmpty { slot: None, error: error_line, cluster_change },
@@ -175,7 +177,7 @@ fn flush_slots(core: &mut Core, _: &mut NodeCall<'_>) -> Result<StartOutcome, Er
 }
 
 fn forget(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
-    let (view, _) = view(core)?;
+    let (view, _) = require_cluster_view(core)?;
     match node(&view, &call.args[2]) {
         None => {
             // Tools send FORGET to every node, but the first call has already removed it
@@ -188,7 +190,7 @@ fn forget(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Erro
             Ok(StartOutcome::Replied)
         }
         Some(id) if id == view.me => {
-            Err(Error::Line("ERR I tried hard but I can't forget myself..."))
+            Err(Error::Message("ERR I tried hard but I can't forget myself..."))
         }
         Some(node) => Ok(propose(TopologyEntry::NodeForget { node })),
     }
@@ -196,7 +198,7 @@ fn forget(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Erro
 
 fn meet(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     const BUS_OFFSET: i64 = 10_000;
-    view(core)?;
+    require_cluster_view(core)?;
     let text = |at: usize| String::from_utf8_lossy(&call.args[at]).into_owned();
     let host = text(2);
     let Some(port) = number::parse_i64(&call.args[3]) else {
@@ -224,11 +226,11 @@ fn meet(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error>
 }
 
 fn reset(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
-    let (view, _) = view(core)?;
+    let (view, _) = require_cluster_view(core)?;
     let is_hard = match call.args.get(2) {
         None => false,
-        Some(arg) if is(arg, "SOFT") && call.args.len() == 3 => false,
-        Some(arg) if is(arg, "HARD") && call.args.len() == 3 => true,
+        Some(arg) if is_keyword(arg, "SOFT") && call.args.len() == 3 => false,
+        Some(arg) if is_keyword(arg, "HARD") && call.args.len() == 3 => true,
         Some(_) => return Err(Error::Syntax),
     };
     let cluster_change = ClusterChange::Reset { is_hard };
@@ -247,13 +249,13 @@ fn reset(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error
 }
 
 fn set_epoch(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
-    let (view, _) = view(core)?;
+    let (view, _) = require_cluster_view(core)?;
     let epoch = number::parse_i64(&call.args[2]).ok_or(Error::NotInteger)?;
     let Ok(epoch) = u64::try_from(epoch) else {
         return Ok(reject(core, call, &format!("ERR Invalid config epoch specified: {epoch}")));
     };
     if view.topology.nodes().count() > 1 {
-        return Err(Error::Line(
+        return Err(Error::Message(
             "ERR The user can assign a config epoch only when the node does not know any other \
              node.",
         ));
@@ -262,7 +264,7 @@ fn set_epoch(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, E
 }
 
 fn bump_epoch(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
-    let (view, _) = view(core)?;
+    let (view, _) = require_cluster_view(core)?;
     let epoch = epoch(&view);
     if epoch > 0 && epoch == view.topology.epoch() {
         call.reply.simple(&format!("STILL {epoch}"));
@@ -281,31 +283,32 @@ fn merge_bump_epoch(core: &mut Core, _: &MergeCall<'_>, _: Vec<CoreReport>, repl
 }
 
 fn set_slot(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
-    const INVALID: Error =
-        Error::Line("ERR Invalid CLUSTER SETSLOT action or number of arguments. Try CLUSTER HELP");
-    let (view, _) = view(core)?;
+    const INVALID: Error = Error::Message(
+        "ERR Invalid CLUSTER SETSLOT action or number of arguments. Try CLUSTER HELP",
+    );
+    let (view, _) = require_cluster_view(core)?;
     let is_primary =
         |id: NodeId| view.topology.group_of(id).is_none_or(|group| group.primary == id);
     if !is_primary(view.me) {
-        return Err(Error::Line("ERR You can use SETSLOT only with masters."));
+        return Err(Error::Message("ERR You can use SETSLOT only with masters."));
     }
     let slot = parse_slot(&call.args[2]).map_err(|_| INVALID_SLOT)?;
     let (number, owner, me) = (SlotNumber(slot), view.topology.owner(slot), view.me);
     let action = &call.args[3];
-    if is(action, "STABLE") && call.args.len() == 4 {
+    if is_keyword(action, "STABLE") && call.args.len() == 4 {
         return Ok(propose(TopologyEntry::SlotStable { slot: number, node: me }));
     }
     let Some(name) = call.args.get(4).filter(|_| call.args.len() == 5) else { return Err(INVALID) };
     let found = node(&view, name);
-    if is(action, "NODE") {
+    if is_keyword(action, "NODE") {
         let Some(to) = found else { return Ok(reject(core, call, &unknown_node(name))) };
         if !is_primary(to) {
-            return Err(Error::Line("ERR Target node is not a master"));
+            return Err(Error::Message("ERR Target node is not a master"));
         }
         return Ok(assign_slot(call, &view, slot, to));
     }
-    let is_migrating = is(action, "MIGRATING");
-    if !is_migrating && !is(action, "IMPORTING") {
+    let is_migrating = is_keyword(action, "MIGRATING");
+    if !is_migrating && !is_keyword(action, "IMPORTING") {
         return Err(INVALID);
     }
     if is_migrating && owner != Some(me) {
@@ -320,15 +323,15 @@ fn set_slot(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Er
         return Ok(reject(core, call, &line));
     };
     if !is_primary(other) {
-        return Err(Error::Line("ERR Target node is not a master"));
+        return Err(Error::Message("ERR Target node is not a master"));
     }
-    if view.topology.is_replacing(if is_migrating { other } else { me }) {
-        return Err(Error::Line(super::REPLACING));
+    if view.topology.is_replacing_lost_node(if is_migrating { other } else { me }) {
+        return Err(Error::Message(super::TARGET_IS_REPLACING));
     }
     Ok(propose(if is_migrating {
         TopologyEntry::SlotMigrating { slot: number, from: me, to: other }
     } else {
-        TopologyEntry::SlotImporting { slot: number, into: me, from: other }
+        TopologyEntry::SlotImporting { slot: number, importer: me, from: other }
     }))
 }
 
@@ -340,7 +343,7 @@ fn assign_slot(
     to: NodeId,
 ) -> StartOutcome {
     let (owner, me) = (view.topology.owner(slot), view.me);
-    if owner == Some(to) && view.topology.migrating(slot).is_none() {
+    if owner == Some(to) && view.topology.key_migration(slot).is_none() {
         call.reply.ok();
         return StartOutcome::Replied;
     }
@@ -363,7 +366,7 @@ fn assign_slot(
     let task = JobTask::ClusterIfEmpty {
         slot: Some((slot, to)),
         error: error_line,
-        cluster_change: Box::new(ClusterChange::Change(entry)),
+        cluster_change: Box::new(ClusterChange::Propose(entry)),
     };
     StartOutcome::BackgroundJob(task, log_change)
 }
@@ -373,30 +376,30 @@ fn assign_slot(
 fn replicate(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     const NOT_EMPTY: &str =
         "ERR To set a master the node must be empty and without assigned slots.";
-    let (view, _) = view(core)?;
+    let (view, _) = require_cluster_view(core)?;
     let Some(new_primary) = node(&view, &call.args[2]) else {
         return Ok(reject(core, call, &unknown_node(&call.args[2])));
     };
     if new_primary == view.me {
-        return Err(Error::Line("ERR Can't replicate myself"));
+        return Err(Error::Message("ERR Can't replicate myself"));
     }
     let primary = |id: NodeId| view.topology.group_of(id).map_or(id, |group| group.primary);
     if primary(new_primary) != new_primary {
-        return Err(Error::Line("ERR I can only replicate a master, not a replica."));
+        return Err(Error::Message("ERR I can only replicate a master, not a replica."));
     }
-    let entry = TopologyEntry::Replicate { node: view.me, of: new_primary };
+    let entry = TopologyEntry::Replicate { node: view.me, primary: new_primary };
     if primary(view.me) != view.me {
         return Ok(propose(entry));
     }
     if !view.topology.slots_of(view.me).is_empty() {
-        return Err(Error::Line(NOT_EMPTY));
+        return Err(Error::Message(NOT_EMPTY));
     }
-    if view.topology.key_migrations().any(|(_, moving)| moving.to == Some(view.me)) {
+    if view.topology.key_migrations().any(|(_, moving)| moving.migrating_to == Some(view.me)) {
         // Keys may arrive after they were counted.
-        return Err(Error::Line(NOT_EMPTY));
+        return Err(Error::Message(NOT_EMPTY));
     }
     let (error_line, cluster_change) =
-        (NOT_EMPTY.to_owned(), Box::new(ClusterChange::Change(entry)));
+        (NOT_EMPTY.to_owned(), Box::new(ClusterChange::Propose(entry)));
     Ok(StartOutcome::BackgroundJob(
         JobTask::ClusterIfEmpty { slot: None, error: error_line, cluster_change },
         log_change,
@@ -406,19 +409,21 @@ fn replicate(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, E
 /// Promotes this replica. By default the current primary hands over; `FORCE` does not involve it.
 /// Only `TAKEOVER` can lose acknowledged writes.
 fn failover(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
-    let (view, _) = view(core)?;
+    let (view, _) = require_cluster_view(core)?;
     let mode = call.args.get(2);
-    let is_forced = mode.is_some_and(|arg| is(arg, "TAKEOVER"));
-    let is_known = mode.is_none_or(|arg| is_forced || is(arg, "FORCE"));
+    let is_forced = mode.is_some_and(|arg| is_keyword(arg, "TAKEOVER"));
+    let is_known = mode.is_none_or(|arg| is_forced || is_keyword(arg, "FORCE"));
     if call.args.len() > 3 || !is_known {
         return Err(Error::Syntax);
     }
     // A primary whose stored data (its pools) is stale can only resume serving through TAKEOVER.
-    let may_lead = is_forced && view.raft.pools == PoolState::Stale;
-    let group =
-        view.topology.group_of(view.me).filter(|group| group.primary != view.me || may_lead);
+    let may_resume_as_primary = is_forced && view.raft.pool_state == PoolState::Stale;
+    let group = view
+        .topology
+        .group_of(view.me)
+        .filter(|group| group.primary != view.me || may_resume_as_primary);
     let Some(group) = group else {
-        return Err(Error::Line("ERR You should send CLUSTER FAILOVER to a replica"));
+        return Err(Error::Message("ERR You should send CLUSTER FAILOVER to a replica"));
     };
     if mode.is_none() {
         return Ok(StartOutcome::BackgroundJob(
@@ -426,17 +431,17 @@ fn failover(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Er
             log_change,
         ));
     }
-    Ok(propose(TopologyEntry::Lead {
+    Ok(propose(TopologyEntry::ElectPrimary {
         node: view.me,
-        since: group.since,
+        primary_epoch: group.primary_epoch,
         is_forced,
-        has_ended: false,
+        have_leases_ended: false,
     }))
 }
 
 /// The control plane stores each change before it is applied.
 pub(super) fn save(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
-    view(core)?;
+    require_cluster_view(core)?;
     call.reply.ok();
     Ok(())
 }

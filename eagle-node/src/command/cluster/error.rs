@@ -35,7 +35,7 @@ impl From<Error> for SlotRequestError {
 
 impl From<&'static str> for SlotRequestError {
     fn from(line: &'static str) -> Self {
-        Self::Fixed(Error::Line(line))
+        Self::Fixed(Error::Message(line))
     }
 }
 

@@ -4,12 +4,12 @@
 use eagle_resp::{Args, Reply, number};
 use eagle_shard::{
     call::DbId,
-    command::args::is,
+    command::args::is_keyword,
     error::Error,
     slot::{SLOT_COUNT, SlotId},
 };
 
-use super::{parse_slot, view};
+use super::{parse_slot, require_cluster_view};
 use crate::core::{
     Core,
     call::{
@@ -31,7 +31,7 @@ const DB: DbId = DbId(0);
 
 pub(super) fn keyslot(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     if !core.config().cluster.is_enabled {
-        return Err(super::DISABLED);
+        return Err(super::CLUSTER_DISABLED);
     }
     call.reply.integer(i64::from(SlotId::of(&call.args[2]).get()));
     Ok(())
@@ -40,11 +40,11 @@ pub(super) fn keyslot(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Er
 /// Parses the slot argument.
 fn parse_slot_arg(args: Args<'_>, error_line: &'static str) -> Result<SlotId, Error> {
     number::parse_i64(&args[2]).ok_or(Error::NotInteger)?;
-    parse_slot(&args[2]).map_err(|_| Error::Line(error_line))
+    parse_slot(&args[2]).map_err(|_| Error::Message(error_line))
 }
 
 fn count(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
-    view(core)?;
+    require_cluster_view(core)?;
     let slot = parse_slot_arg(call.args, "ERR Invalid slot")?;
     Ok(send_to_owner(core, call.session, slot))
 }
@@ -52,9 +52,9 @@ fn count(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error
 /// Runs the command on the slot's core, at a point where no transaction or script is in progress.
 fn send_to_owner(core: &Core, session: &Session, slot: SlotId) -> StartOutcome {
     if session.keys_are_locked() {
-        StartOutcome::FanOutTo(vec![core.core_of(slot)])
+        StartOutcome::FanOutTo(vec![core.core_of_slot(slot)])
     } else {
-        StartOutcome::LockAll
+        StartOutcome::LockAllAndRestart
     }
 }
 
@@ -76,10 +76,10 @@ fn counts(reports: Vec<CoreReport>) -> impl Iterator<Item = u64> {
 
 fn get(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     const INVALID: &str = "ERR Invalid slot or number of keys";
-    view(core)?;
+    require_cluster_view(core)?;
     number::parse_i64(&call.args[3]).ok_or(Error::NotInteger)?;
     let slot = parse_slot_arg(call.args, INVALID)?;
-    number_of_keys(call.args).ok_or(Error::Line(INVALID))?;
+    number_of_keys(call.args).ok_or(Error::Message(INVALID))?;
     Ok(send_to_owner(core, call.session, slot))
 }
 
@@ -115,32 +115,35 @@ enum SlotStatsFilter {
 impl SlotStatsFilter {
     /// Returns `None` if the arguments are not a filter.
     fn parse(args: Args<'_>) -> Result<Option<Self>, Error> {
-        const LIMIT: Error =
-            Error::Line("ERR Limit has to lie in between 1 and 16384 (maximum number of slots).");
-        if is(&args[2], "SLOTSRANGE") && args.len() == 5 {
+        const LIMIT: Error = Error::Message(
+            "ERR Limit has to lie in between 1 and 16384 (maximum number of slots).",
+        );
+        if is_keyword(&args[2], "SLOTSRANGE") && args.len() == 5 {
             return Ok(Some(Self::Range(parse_slot(&args[3])?.get(), parse_slot(&args[4])?.get())));
         }
-        if !is(&args[2], "ORDERBY") {
+        if !is_keyword(&args[2], "ORDERBY") {
             return Ok(None);
         }
-        if !is(&args[3], "KEY-COUNT") {
-            return Err(Error::Line("ERR Unrecognized sort metric for ORDERBY."));
+        if !is_keyword(&args[3], "KEY-COUNT") {
+            return Err(Error::Message("ERR Unrecognized sort metric for ORDERBY."));
         }
         let (mut limit, mut order, mut at) = (None, None, 4);
         while let Some(arg) = args.get(at) {
-            let is_new = if is(arg, "LIMIT") {
+            let is_new = if is_keyword(arg, "LIMIT") {
                 at += 1;
                 let count = number::parse_i64(args.get(at).ok_or(Error::Syntax)?);
                 let count = count.and_then(|count| usize::try_from(count).ok());
                 let count = count.filter(|count| (1..=SLOT_COUNT).contains(count)).ok_or(LIMIT)?;
                 limit.replace(count).is_none()
-            } else if is(arg, "ASC") || is(arg, "DESC") {
-                order.replace(is(arg, "DESC")).is_none()
+            } else if is_keyword(arg, "ASC") || is_keyword(arg, "DESC") {
+                order.replace(is_keyword(arg, "DESC")).is_none()
             } else {
                 return Err(Error::Syntax);
             };
             if !is_new {
-                return Err(Error::Line("ERR Multiple filters of the same type are disallowed."));
+                return Err(Error::Message(
+                    "ERR Multiple filters of the same type are disallowed.",
+                ));
             }
             at += 1;
         }
@@ -152,7 +155,7 @@ impl SlotStatsFilter {
 }
 
 fn stats(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
-    view(core)?;
+    require_cluster_view(core)?;
     match SlotStatsFilter::parse(call.args)? {
         Some(SlotStatsFilter::Range(first, last)) if first > last => {
             let line =
@@ -171,14 +174,16 @@ fn stats(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error
 /// Each reported number packs the slot into its upper 32 bits and the key count into the lower.
 fn stats_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     let filter = SlotStatsFilter::parse(call.args).ok().flatten();
-    let slots = view(core).map(|(view, _)| view.topology.slots_of(view.me)).unwrap_or_default();
+    let slots = require_cluster_view(core)
+        .map(|(view, _)| view.topology.slots_of(view.me))
+        .unwrap_or_default();
     let mut counts = Vec::new();
     for slot in slots.iter() {
         let is_selected = match &filter {
             Some(SlotStatsFilter::Range(first, last)) => (*first..=*last).contains(&slot.get()),
             _ => true,
         };
-        if is_selected && core.core_of(slot) == core.id() {
+        if is_selected && core.core_of_slot(slot) == core.id() {
             let count = core.shard_mut().len_in_slot(DB, slot) as u64;
             counts.push(u64::from(slot.get()) << 32 | count);
         }

@@ -11,9 +11,9 @@
 use std::sync::Arc;
 
 use eagle_resp::{Args, Reply, number};
-use eagle_shard::{call::DbId, command::args::is, error::Error, slot::SlotId};
+use eagle_shard::{call::DbId, command::args::is_keyword, error::Error, slot::SlotId};
 
-use super::{error::SlotRequestError, node, parse_slot, unknown_node, view};
+use super::{error::SlotRequestError, node, parse_slot, require_cluster_view, unknown_node};
 use crate::{
     config::Config,
     core::{
@@ -38,7 +38,7 @@ pub(super) const CANCEL: NodeHandler =
 pub(super) const MIGRATION: NodeHandler =
     NodeHandler::AllCores { begin: migration, per_core: refresh_topology, merge: merge_migration };
 pub(super) const SYNC: NodeHandler =
-    NodeHandler::AllCores { begin: sync, per_core: sync_each, merge: merge_sync };
+    NodeHandler::AllCores { begin: begin_syncslots, per_core: sync_each, merge: merge_sync };
 
 fn refresh_topology(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     core.update_cluster_view(call.now);
@@ -51,7 +51,7 @@ fn log_change(_: &Config, args: Args<'_>) {
 }
 
 fn propose(entries: Vec<TopologyEntry>) -> StartOutcome {
-    let changes = entries.into_iter().map(ClusterChange::Change).collect();
+    let changes = entries.into_iter().map(ClusterChange::Propose).collect();
     StartOutcome::BackgroundJob(JobTask::Cluster(changes), log_change)
 }
 
@@ -66,9 +66,9 @@ fn own_group(view: &ClusterView) -> Option<GroupId> {
     (group.primary == view.me).then_some(group.id)
 }
 
-fn new_migration(slots: SlotSet, from: GroupId, into: GroupId) -> SlotMigration {
+fn new_migration(slots: SlotSet, source: GroupId, target: GroupId) -> SlotMigration {
     let id = MigrationId::new(std::array::from_fn(|_| fastrand::u8(..)));
-    SlotMigration { id, slots, from, into, attempt: None }
+    SlotMigration { id, slots, source, target, attempt: None }
 }
 
 /// Parses pairs of first and last slots, up to the first non-numeric argument. Returns the slots
@@ -95,16 +95,16 @@ fn parse_ranges(args: Args<'_>, mut at: usize) -> Result<(SlotSet, usize), SlotR
 }
 
 fn migrate(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
-    let (view, _) = view(core)?;
+    let (view, _) = require_cluster_view(core)?;
     match parse_migrateslots(&view, call.args) {
-        Ok(migrations) => Ok(propose(vec![TopologyEntry::MoveBegin { moves: migrations }])),
+        Ok(migrations) => Ok(propose(vec![TopologyEntry::MigrationStart { migrations }])),
         Err(error) => reject(core, call, &error.to_string()),
     }
 }
 
 /// valkey-cli 9.1 sends a keyword with the zero byte that ends a C string, and Valkey accepts that.
-fn is_keyword(arg: &[u8], keyword: &str) -> bool {
-    is(arg.strip_suffix(b"\0").unwrap_or(arg), keyword)
+fn is_c_keyword(arg: &[u8], keyword: &str) -> bool {
+    is_keyword(arg.strip_suffix(b"\0").unwrap_or(arg), keyword)
 }
 
 /// Parses `CLUSTER MIGRATESLOTS` into migrations.
@@ -115,16 +115,16 @@ fn parse_migrateslots(
     const SYNTAX: &str = "ERR syntax error";
     let own = own_group(view).ok_or("ERR Slot migration can only be used on primary nodes.")?;
     for (slot, manual) in view.topology.key_migrations() {
-        if manual.into.is_some_and(|(into, _)| into == view.me) {
+        if manual.importing.is_some_and(|(into, _)| into == view.me) {
             return Err("ERR Slots are being manually imported".into());
         }
-        if manual.to.is_some() && view.topology.owner(slot) == Some(view.me) {
+        if manual.migrating_to.is_some() && view.topology.owner(slot) == Some(view.me) {
             return Err("ERR Slots are being manually migrated".into());
         }
     }
     let (mut migrations, mut at): (Vec<SlotMigration>, usize) = (Vec::new(), 2);
     while let Some(arg) = args.get(at) {
-        if !is_keyword(arg, "SLOTSRANGE") {
+        if !is_c_keyword(arg, "SLOTSRANGE") {
             return Err(SYNTAX.into());
         }
         let (slots, next) = parse_ranges(args, at + 1)?;
@@ -144,7 +144,7 @@ fn parse_migrateslots(
                 return Err("ERR Slot ranges in migrations overlap".into());
             }
         }
-        let named = args.get(next).filter(|arg| is_keyword(arg, "NODE")).and(args.get(next + 1));
+        let named = args.get(next).filter(|arg| is_c_keyword(arg, "NODE")).and(args.get(next + 1));
         let name = named.ok_or(SYNTAX)?;
         let Some(to) = node(view, name) else {
             return Err(SlotRequestError::UnknownTarget(name.to_vec()));
@@ -154,8 +154,8 @@ fn parse_migrateslots(
         if into == own {
             return Err("ERR Target node can not be this node.".into());
         }
-        if view.topology.is_replacing(to) {
-            return Err(super::REPLACING.into());
+        if view.topology.is_replacing_lost_node(to) {
+            return Err(super::TARGET_IS_REPLACING.into());
         }
         migrations.push(new_migration(slots, own, into));
         at = next + 2;
@@ -164,13 +164,13 @@ fn parse_migrateslots(
 }
 
 fn cancel(core: &mut Core, _: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
-    let (view, _) = view(core)?;
+    let (view, _) = require_cluster_view(core)?;
     let own = own_group(&view);
-    let migrations = view.topology.migrations().filter(|other| Some(other.from) == own);
+    let migrations = view.topology.migrations().filter(|other| Some(other.source) == own);
     let cancellations: Vec<TopologyEntry> =
-        migrations.map(|other| TopologyEntry::MoveStop { id: other.id }).collect();
+        migrations.map(|other| TopologyEntry::MigrationCancel { id: other.id }).collect();
     if cancellations.is_empty() {
-        return Err(Error::Line("ERR No migrations ongoing"));
+        return Err(Error::Message("ERR No migrations ongoing"));
     }
     Ok(propose(cancellations))
 }
@@ -179,7 +179,7 @@ fn cancel(core: &mut Core, _: &mut NodeCall<'_>) -> Result<StartOutcome, Error> 
 fn all_migrations(core: &Core, view: &ClusterView, unix_ms: u64) -> Arc<Vec<MigrationStatus>> {
     let migrations = &core.shared().cluster.migrations;
     migrations.sync_with_topology(view, unix_ms);
-    migrations.log()
+    migrations.statuses()
 }
 
 fn involves_own_group(view: &ClusterView, status: &MigrationStatus) -> bool {
@@ -194,7 +194,7 @@ fn is_source(view: &ClusterView, status: &MigrationStatus) -> bool {
 }
 
 pub(super) fn get_slot_migrations(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
-    let (view, _) = view(core)?;
+    let (view, _) = require_cluster_view(core)?;
     let statuses = all_migrations(core, &view, call.now.unix.0);
     let shown: Vec<&MigrationStatus> =
         statuses.iter().filter(|status| involves_own_group(&view, status)).collect();
@@ -250,23 +250,23 @@ fn format_ranges(slots: &SlotSet) -> String {
 }
 
 fn migration(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
-    const UNKNOWN: Error = Error::Line("ERR unknown argument");
-    let (view, _) = view(core)?;
+    const UNKNOWN: Error = Error::Message("ERR unknown argument");
+    let (view, _) = require_cluster_view(core)?;
     let (action, args) = (call.args[2].to_vec(), call.args);
-    if is(&action, "IMPORT") {
+    if is_keyword(&action, "IMPORT") {
         if args.len() % 2 == 0 {
             return Err(Error::Arity("cluster|migration"));
         }
         return match parse_import(&view, args) {
-            Ok(new) => Ok(propose(vec![TopologyEntry::MoveBegin { moves: vec![new] }])),
+            Ok(new) => Ok(propose(vec![TopologyEntry::MigrationStart { migrations: vec![new] }])),
             Err(error) => reject(core, call, &error.to_string()),
         };
     }
-    let is_status = is(&action, "STATUS");
-    if !is_status && !is(&action, "CANCEL") {
+    let is_status = is_keyword(&action, "STATUS");
+    if !is_status && !is_keyword(&action, "CANCEL") {
         return Err(UNKNOWN);
     }
-    let id = match (is(&args[3], "ID"), is(&args[3], "ALL"), args.len()) {
+    let id = match (is_keyword(&args[3], "ID"), is_keyword(&args[3], "ALL"), args.len()) {
         (true, _, 5) => Some(String::from_utf8_lossy(&args[4]).into_owned()),
         (_, true, 4) => None,
         (true, ..) | (_, true, _) => return Err(Error::Arity("cluster|migration")),
@@ -275,11 +275,12 @@ fn migration(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, E
     let is_match = |other: MigrationId| id.as_ref().is_none_or(|id| *id == other.to_string());
     if !is_status {
         let own = own_group(&view);
-        let is_own = |other: &&SlotMigration| Some(other.from) == own || Some(other.into) == own;
+        let is_own =
+            |other: &&SlotMigration| Some(other.source) == own || Some(other.target) == own;
         let migrations =
             view.topology.migrations().filter(is_own).filter(|other| is_match(other.id));
         let cancellations: Vec<TopologyEntry> =
-            migrations.map(|other| TopologyEntry::MoveStop { id: other.id }).collect();
+            migrations.map(|other| TopologyEntry::MigrationCancel { id: other.id }).collect();
         if cancellations.is_empty() {
             call.reply.integer(0);
             return Ok(StartOutcome::Replied);
@@ -363,8 +364,8 @@ fn parse_import(view: &ClusterView, args: Args<'_>) -> Result<SlotMigration, Slo
     let from = source.and_then(|node| view.topology.group_of(node)).map(|group| group.id);
     let from = from.filter(|from| *from != own);
     let from = from.ok_or("ERR this node is already the owner of the slot range")?;
-    if view.topology.is_replacing(view.me) {
-        return Err(super::REPLACING.into());
+    if view.topology.is_replacing_lost_node(view.me) {
+        return Err(super::TARGET_IS_REPLACING.into());
     }
     Ok(new_migration(slots, from, own))
 }
@@ -376,32 +377,32 @@ fn merge_migration(
     _: Vec<CoreReport>,
     reply: &mut Reply<'_>,
 ) {
-    if !is(&call.args[2], "IMPORT") {
+    if !is_keyword(&call.args[2], "IMPORT") {
         return reply.integer(call.merge_arg);
     }
     let slots = parse_ranges(call.args, 3).ok().map(|(slots, _)| slots);
-    let id = view(core).ok().and_then(|(view, _)| {
+    let id = require_cluster_view(core).ok().and_then(|(view, _)| {
         let own = own_group(&view);
         let is_match = |other: &&SlotMigration| {
-            Some(other.into) == own && Some(&other.slots) == slots.as_ref()
+            Some(other.target) == own && Some(&other.slots) == slots.as_ref()
         };
         view.topology.migrations().find(is_match).map(|other| other.id)
     });
     // The migration may have finished already.
-    let migrations = core.shared().cluster.migrations.log();
+    let migrations = core.shared().cluster.migrations.statuses();
     let id = id.or_else(|| migrations.first().map(|status| status.id));
     reply.bulk(id.map(|id| id.to_string()).unwrap_or_default().as_bytes());
 }
 
-fn sync(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+fn begin_syncslots(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     const MIGRATION_ENDED: Error =
-        Error::Line("ERR This move of slots has ended, or keys were removed");
-    view(core)?;
+        Error::Message("ERR This move of slots has ended, or keys were removed");
+    require_cluster_view(core)?;
     let arg = &call.args[2];
-    if is(arg, "LIST") && call.args.len() == 5 && call.session.is_internal() {
+    if is_keyword(arg, "LIST") && call.args.len() == 5 && call.session.is_internal() {
         return Ok(StartOutcome::FanOut);
     }
-    if is(arg, "SOURCE") {
+    if is_keyword(arg, "SOURCE") {
         return admit_source(core, call);
     }
     let text = |at: usize| call.args.get(at).and_then(|arg| std::str::from_utf8(arg).ok());
@@ -410,20 +411,20 @@ fn sync(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error>
     let is_match =
         |incoming: &&Arc<IncomingMigration>| incoming.id == id && incoming.attempt == attempt;
     match arg {
-        arg if is(arg, "TAKE") => {
+        arg if is_keyword(arg, "TAKE") => {
             Ok(StartOutcome::BackgroundJob(JobTask::ImportSlots { id, attempt }, |_, _| {}))
         }
-        arg if is(arg, "HAVE") => {
-            Ok(StartOutcome::BackgroundJob(JobTask::AwaitSlots(id), |_, _| {}))
+        arg if is_keyword(arg, "HAVE") => {
+            Ok(StartOutcome::BackgroundJob(JobTask::AwaitSlotMigration(id), |_, _| {}))
         }
-        arg if is(arg, "FEED") => {
+        arg if is_keyword(arg, "FEED") => {
             let incoming =
                 core.incoming_migrations().iter().find(is_match).cloned().ok_or(MIGRATION_ENDED)?;
             call.session.attach_migration(incoming);
             call.reply.ok();
             Ok(StartOutcome::Replied)
         }
-        arg if is(arg, "READY") => {
+        arg if is_keyword(arg, "READY") => {
             let incoming = core.incoming_migrations().iter().find(is_match);
             incoming.filter(|incoming| incoming.try_mark_ready()).ok_or(MIGRATION_ENDED)?;
             call.reply.ok();
@@ -434,10 +435,10 @@ fn sync(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error>
 }
 
 /// `CLUSTER SYNCSLOTS SOURCE node since generation`: the named node's `MIGRATE` sends keys over
-/// this connection ([`crate::shared::cluster::migration::keys`]).
+/// this connection ([`crate::shared::cluster::migration::key_migrations`]).
 fn admit_source(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     const GENERATION_BYTES_MAX: usize = 64;
-    let (view, _) = view(core)?;
+    let (view, _) = require_cluster_view(core)?;
     let generation = call.args.get(5).filter(|arg| arg.len() <= GENERATION_BYTES_MAX);
     let generation = generation.filter(|_| call.args.len() == 6).ok_or(Error::Syntax)?;
     let since = number::parse_u64(&call.args[4]).ok_or(Error::Syntax)?;
@@ -445,36 +446,38 @@ fn admit_source(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome
         return reject(core, call, &unknown_node(&call.args[3]));
     };
     let group = view.topology.group_of(source);
-    if group.is_none_or(|group| group.primary != source || group.since != since) {
-        return Err(Error::Line("TRYAGAIN The source is not known as a primary here"));
+    if group.is_none_or(|group| group.primary != source || group.primary_epoch != since) {
+        return Err(Error::Message("TRYAGAIN The source is not known as a primary here"));
     }
-    let token = core.shared().cluster.migrations.keys.admit(source, since, generation);
+    let token =
+        core.shared().cluster.migrations.key_migrations.admit_source(source, since, generation);
     call.session.fencing_token = Some(Box::new(token));
     // All cores forward what they accepted from older connections before the source continues.
     Ok(StartOutcome::FanOut)
 }
 
 fn sync_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
-    if !is(&call.args[2], "LIST") {
+    if !is_keyword(&call.args[2], "LIST") {
         return refresh_topology(core, call);
     }
     let slots = std::str::from_utf8(&call.args[4]).ok().and_then(|text| text.parse().ok());
     let (slots, limit): (SlotSet, _) =
         (slots.unwrap_or_default(), number::parse_u64(&call.args[3]));
-    let own: Vec<SlotId> = slots.iter().filter(|slot| core.core_of(*slot) == core.id()).collect();
+    let own: Vec<SlotId> =
+        slots.iter().filter(|slot| core.core_of_slot(*slot) == core.id()).collect();
     let limit = limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(1);
     let (keys, has_more) = core.shard_mut().keys_in_slots(DbId(0), own.into_iter(), limit);
-    CoreReport { core: core.id(), payload: ReportPayload::Scanned(Ok((has_more.into(), keys))) }
+    CoreReport { core: core.id(), payload: ReportPayload::SlotKeys(Ok((has_more.into(), keys))) }
 }
 
 /// Replies OK or, for LIST, with a flag for whether there may be more keys and a batch of keys.
 fn merge_sync(_: &mut Core, call: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut Reply<'_>) {
-    if !is(&call.args[2], "LIST") {
+    if !is_keyword(&call.args[2], "LIST") {
         return reply.ok();
     }
     let (mut any_has_more, mut all_keys) = (0, Vec::new());
     for report in reports {
-        if let ReportPayload::Scanned(Ok((has_more, mut keys))) = report.payload {
+        if let ReportPayload::SlotKeys(Ok((has_more, mut keys))) = report.payload {
             any_has_more |= has_more;
             all_keys.append(&mut keys);
         }

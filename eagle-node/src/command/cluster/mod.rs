@@ -73,25 +73,25 @@ pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
     ("readwrite", NodeHandler::Local(read_write)),
 ];
 
-const DISABLED: Error = Error::Line("ERR This instance has cluster support disabled");
-const REPLACING: &str = "ERR Target node is about to replace a lost replica";
-const NOT_JOINED: Error = Error::Line("CLUSTERDOWN This node does not know its cluster yet");
-const INVALID_SLOT: Error = Error::Line("ERR Invalid or out of range slot");
+const CLUSTER_DISABLED: Error = Error::Message("ERR This instance has cluster support disabled");
+const TARGET_IS_REPLACING: &str = "ERR Target node is about to replace a lost replica";
+const NOT_JOINED: Error = Error::Message("CLUSTERDOWN This node does not know its cluster yet");
+const INVALID_SLOT: Error = Error::Message("ERR Invalid or out of range slot");
 
 /// This core's view of the cluster, and whether the cluster serves keys. Fails if cluster mode is
 /// off or the node has not joined yet.
-fn view(core: &Core) -> Result<(Arc<ClusterView>, bool), Error> {
+fn require_cluster_view(core: &Core) -> Result<(Arc<ClusterView>, bool), Error> {
     if !core.config().cluster.is_enabled {
-        return Err(DISABLED);
+        return Err(CLUSTER_DISABLED);
     }
-    let (view, is_up) = core.cluster().ok_or(NOT_JOINED)?;
-    Ok((Arc::clone(view), is_up))
+    let (cluster_view, is_up) = core.cluster().ok_or(NOT_JOINED)?;
+    Ok((Arc::clone(cluster_view), is_up))
 }
 
 /// Parses a node ID argument. `None` if the cluster has no such node.
-fn node(view: &ClusterView, name: &[u8]) -> Option<NodeId> {
+fn node(cluster_view: &ClusterView, name: &[u8]) -> Option<NodeId> {
     let id = std::str::from_utf8(name).ok()?.parse().ok()?;
-    view.topology.node(id).map(|node| node.id)
+    cluster_view.topology.node(id).map(|node| node.id)
 }
 
 /// The error line for a node that is not in the cluster.
@@ -109,7 +109,7 @@ fn parse_slot(arg: &[u8]) -> Result<SlotId, Error> {
 
 fn asking(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     if !core.config().cluster.is_enabled {
-        return Err(DISABLED);
+        return Err(CLUSTER_DISABLED);
     }
     call.session.set_asking();
     call.reply.ok();
@@ -130,7 +130,7 @@ fn set_replica_reads(
     is_enabled: bool,
 ) -> Result<(), Error> {
     if !core.config().cluster.is_enabled && !call.session.accepts_redirects() {
-        return Err(DISABLED);
+        return Err(CLUSTER_DISABLED);
     }
     call.session.options.reads_replicas = is_enabled;
     call.reply.ok();
@@ -139,7 +139,7 @@ fn set_replica_reads(
 
 fn print_help(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     if !core.config().cluster.is_enabled {
-        return Err(DISABLED);
+        return Err(CLUSTER_DISABLED);
     }
     reply_help("CLUSTER", HELP, &mut call.reply);
     Ok(())

@@ -16,7 +16,7 @@ use eagle_resp::{Args, OwnedArgs, Reply};
 use eagle_shard::{
     call::DbId,
     command::{
-        args::is,
+        args::is_keyword,
         scan::{parse_count, pattern_slot, scan_slot, scan_slots},
     },
     dash::CURSOR_BITS,
@@ -24,7 +24,7 @@ use eagle_shard::{
     slot::{SLOT_COUNT, SlotId},
 };
 
-use super::{parse_slot, view};
+use super::{parse_slot, require_cluster_view};
 use crate::{
     core::{
         Core,
@@ -36,16 +36,16 @@ use crate::{
 };
 
 /// Shorter ranges are scanned slot by slot, which reads 1/256 of a shard's keys per slot.
-const RANGE_MIN: u16 = 256;
+const RANGE_SLOTS_MIN: u16 = 256;
 
 pub(super) const SCAN: NodeHandler = NodeHandler::AllCores { begin, per_core, merge };
 
 /// A short hash tag for each slot: the first alphanumeric string that hashes to it.
 static SLOT_TAGS: LazyLock<Vec<String>> = LazyLock::new(|| {
     let letters = || ('0'..='9').chain('A'..='Z').chain('a'..='z');
-    let (mut tags, mut left) = (vec![String::new(); SLOT_COUNT], SLOT_COUNT);
+    let (mut tags, mut untagged) = (vec![String::new(); SLOT_COUNT], SLOT_COUNT);
     let mut candidates = vec![String::new()];
-    while left > 0 {
+    while untagged > 0 {
         candidates = candidates
             .iter()
             .flat_map(|candidate| letters().map(move |letter| format!("{candidate}{letter}")))
@@ -54,7 +54,7 @@ static SLOT_TAGS: LazyLock<Vec<String>> = LazyLock::new(|| {
             let text = &mut tags[SlotId::of(candidate.as_bytes()).index()];
             if text.is_empty() {
                 candidate.clone_into(text);
-                left -= 1;
+                untagged -= 1;
             }
         }
     }
@@ -72,7 +72,7 @@ struct ClusterScanArgs {
     /// The only slot to scan, if `SLOT` or the pattern implies one.
     only_slot: Option<SlotId>,
     /// `SLOT` and the pattern imply different slots, so no key matches.
-    is_empty: bool,
+    matches_nothing: bool,
     /// The remaining options, in the form of a `SCAN` command.
     options: OwnedArgs,
 }
@@ -83,7 +83,7 @@ impl ClusterScanArgs {
         let mut options: OwnedArgs = [&b"SCAN"[..], b"0"].into_iter().collect();
         for at in (2..args.len()).step_by(2) {
             let pair = args.from(at);
-            if !is(&pair[0], "SLOT") {
+            if !is_keyword(&pair[0], "SLOT") {
                 options.extend(pair.first(pair.len().min(2)).iter());
             } else if only_slot.replace(parse_slot(pair.get(1).ok_or(Error::Syntax)?)?).is_some() {
                 return Err(Error::Syntax);
@@ -99,12 +99,19 @@ impl ClusterScanArgs {
             }
         };
         if only_slot.is_some_and(|only_slot| slot.is_some_and(|slot| slot != only_slot)) {
-            return Err(Error::Line("ERR the cursor is of another slot than SLOT names"));
+            return Err(Error::Message("ERR the cursor is of another slot than SLOT names"));
         }
         let matched = pattern_slot(options.as_args());
-        let is_empty =
+        let matches_nothing =
             only_slot.zip(matched).is_some_and(|(only_slot, matched)| only_slot != matched);
-        Ok(Self { slot, fingerprint, cursor, only_slot: only_slot.or(matched), is_empty, options })
+        Ok(Self {
+            slot,
+            fingerprint,
+            cursor,
+            only_slot: only_slot.or(matched),
+            matches_nothing,
+            options,
+        })
     }
 }
 
@@ -139,12 +146,12 @@ impl ScanPosition {
         let view = core.cluster().filter(|_| request.only_slot.is_none());
         let own = view.map(|(view, _)| view.topology.slots_of(view.me)).unwrap_or_default();
         let end = own.ranges().find(|range| range.contains(&first.get())).map(|range| *range.end());
-        let end = end.filter(|end| end - first.get() >= RANGE_MIN);
+        let end = end.filter(|end| end - first.get() >= RANGE_SLOTS_MIN);
         let last = end.and_then(SlotId::new).unwrap_or(first);
-        let fingerprint = core.scan_cursor_tag() + 2 * u64::from(last.get() - first.get());
+        let fingerprint = core.node_scan_fingerprint() + 2 * u64::from(last.get() - first.get());
         let cursor = if request.fingerprint == fingerprint { request.cursor } else { 0 };
         if first == last {
-            return Self { first, last, fingerprint, core: core.core_of(first), cursor };
+            return Self { first, last, fingerprint, core: core.core_of_slot(first), cursor };
         }
         let shard = u16::try_from(cursor >> CURSOR_BITS).ok().filter(|shard| *shard < core.cores());
         let cursor = shard.map_or(0, |_| cursor & ((1 << CURSOR_BITS) - 1));
@@ -166,10 +173,10 @@ impl ScanPosition {
 }
 
 fn begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
-    view(core)?;
+    require_cluster_view(core)?;
     let request = ClusterScanArgs::parse(call.args)?;
     let next = match (request.slot, request.only_slot) {
-        _ if request.is_empty => "0".to_owned(),
+        _ if request.matches_nothing => "0".to_owned(),
         (Some(slot), only_slot) if only_slot.is_none_or(|only_slot| only_slot == slot) => {
             return Ok(StartOutcome::FanOutTo(vec![
                 ScanPosition::resolve(core, &request, slot).core,

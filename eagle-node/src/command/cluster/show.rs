@@ -6,7 +6,7 @@ use std::{fmt::Write as _, sync::atomic::Ordering};
 use eagle_resp::Reply;
 use eagle_shard::{error::Error, slot::SlotId};
 
-use super::{node, unknown_node, view};
+use super::{node, require_cluster_view, unknown_node};
 use crate::{
     config::{Config, EndpointType},
     core::{
@@ -44,20 +44,20 @@ fn addresses(view: &ClusterView, node: &TopologyNode, call: &NodeCall<'_>) -> No
 }
 
 pub(super) fn my_id(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
-    let (view, _) = view(core)?;
+    let (view, _) = require_cluster_view(core)?;
     call.reply.bulk(view.me.to_string().as_bytes());
     Ok(())
 }
 
 pub(super) fn my_shard_id(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
-    let (view, _) = view(core)?;
+    let (view, _) = require_cluster_view(core)?;
     let group = view.topology.group_of(view.me).map(|group| group.id.to_string());
     call.reply.bulk(group.unwrap_or_default().as_bytes());
     Ok(())
 }
 
 pub(super) fn info(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
-    let (view, is_up) = view(core)?;
+    let (view, is_up) = require_cluster_view(core)?;
     let text = info_text(core.shared(), (&view, is_up), core.config(), call.now.unix.0);
     call.reply.verbatim("txt", text.as_bytes());
     Ok(())
@@ -74,7 +74,7 @@ pub(crate) fn info_text(
     let slots_of = |node: &TopologyNode| topology.slots_of(node.id).len();
     let failed = topology.nodes().filter(|node| has_failed(view, node, config, unix_ms));
     let failed: usize = failed.map(slots_of).sum();
-    let assigned = topology.assigned_slots();
+    let assigned = topology.assigned_slot_count();
     let size = topology.nodes().filter(|node| slots_of(node) > 0).count().max(1);
     let epoch = topology.group_of(view.me).map_or(0, |group| group.epoch);
     let mut text = String::new();
@@ -105,7 +105,7 @@ pub(crate) fn info_text(
 }
 
 pub(super) fn nodes(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
-    let (view, _) = view(core)?;
+    let (view, _) = require_cluster_view(core)?;
     let mut text = String::new();
     for node in view.topology.nodes() {
         write_node_line(&view, node, core.config(), call, &mut text);
@@ -144,32 +144,35 @@ fn write_node_line(
     if link.map_or(is_me && config.cluster.no_failover, |link| link.no_failover) {
         flags.push_str(",nofailover");
     }
-    let (heard_ms, is_up) = link.map_or((0, is_me), |link| (link.last_seen_unix_ms, link.is_up));
+    let (last_seen_ms, is_up) =
+        link.map_or((0, is_me), |link| (link.last_seen_unix_ms, link.is_up));
     let epoch = group.map_or(0, |group| group.epoch);
     let state = if is_up || is_me { "connected" } else { "disconnected" };
-    let _ = write!(text, " {flags} {primary} 0 {heard_ms} {epoch} {state}");
+    let _ = write!(text, " {flags} {primary} 0 {last_seen_ms} {epoch} {state}");
     let slots = view.topology.slots_of(node.id);
     if !slots.is_empty() {
         let _ = write!(text, " {slots}");
     }
     for (slot, migration) in view.topology.key_migrations().filter(|_| is_me) {
-        if let Some(to) = migration.to.filter(|_| view.topology.owner(slot) == Some(view.me)) {
+        if let Some(to) =
+            migration.migrating_to.filter(|_| view.topology.owner(slot) == Some(view.me))
+        {
             let _ = write!(text, " [{}->-{to}]", slot.get());
         }
-        if let Some((_, from)) = migration.into.filter(|(into, _)| *into == view.me) {
+        if let Some((_, from)) = migration.importing.filter(|(into, _)| *into == view.me) {
             let _ = write!(text, " [{}-<-{from}]", slot.get());
         }
     }
 }
 
 pub(super) fn slots(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
-    let (view, _) = view(core)?;
+    let (view, _) = require_cluster_view(core)?;
     let config = core.config();
-    let speaks_tls = call.session.uses_tls();
+    let uses_tls = call.session.uses_tls();
     let mut ranges: Vec<(u16, u16, u16, &TopologyNode)> = Vec::new();
     for node in view.topology.nodes() {
         for slot in view.topology.slots_of(node.id).iter() {
-            let port = node.addresses.port_of(slot, speaks_tls);
+            let port = node.addresses.port_of(slot, uses_tls);
             match ranges.last_mut() {
                 Some((_, last, range_port, owner))
                     if *last + 1 == slot.get() && *range_port == port && owner.id == node.id =>
@@ -192,7 +195,7 @@ pub(super) fn slots(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Erro
         call.reply.integer(i64::from(last));
         write_slots_node(&view, node, port, config, call);
         for replica in replicas {
-            let port = SlotId::new(first).map(|slot| replica.addresses.port_of(slot, speaks_tls));
+            let port = SlotId::new(first).map(|slot| replica.addresses.port_of(slot, uses_tls));
             write_slots_node(&view, replica, port.unwrap_or_default(), config, call);
         }
     }
@@ -240,7 +243,7 @@ fn write_endpoint(addresses: &NodeEndpoints, config: &Config, reply: &mut Reply<
 }
 
 pub(super) fn shards(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
-    let (view, _) = view(core)?;
+    let (view, _) = require_cluster_view(core)?;
     call.reply.array(view.topology.groups().count());
     for group in view.topology.groups() {
         let slots: SlotSet = view.topology.slots_of(group.primary);
@@ -276,7 +279,7 @@ fn write_shard_node(
     // Other nodes do not report their replication offsets.
     let offset = match (node.id == view.me, is_primary) {
         (true, true) => core.shared().replicas.offset(),
-        (true, false) => core.shared().primary_link.status().offset,
+        (true, false) => core.shared().primary_link.status().applied_offset,
         (false, _) => 0,
     };
     let reply = &mut call.reply;
@@ -306,7 +309,7 @@ fn write_shard_node(
 }
 
 pub(super) fn links(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
-    let (view, _) = view(core)?;
+    let (view, _) = require_cluster_view(core)?;
     let links = view.links.iter().filter(|(_, link)| link.is_up);
     let reply = &mut call.reply;
     reply.array(links.clone().count());
@@ -329,13 +332,13 @@ pub(super) fn links(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Erro
 }
 
 pub(super) fn replicas(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
-    let (view, _) = view(core)?;
+    let (view, _) = require_cluster_view(core)?;
     let Some(id) = node(&view, &call.args[2]) else {
         reply_error(core, call, unknown_node(&call.args[2]).as_bytes());
         return Ok(());
     };
     if view.topology.group_of(id).is_some_and(|group| group.primary != id) {
-        return Err(Error::Line("ERR The specified node is not a master"));
+        return Err(Error::Message("ERR The specified node is not a master"));
     }
     let mut lines: Vec<String> = Vec::new();
     for replica in replicas_of(&view, id) {
@@ -350,7 +353,7 @@ pub(super) fn replicas(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), E
 
 /// The only failure report is this node's own.
 pub(super) fn failure_reports(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
-    let (view, _) = view(core)?;
+    let (view, _) = require_cluster_view(core)?;
     let found = node(&view, &call.args[2]).and_then(|id| view.topology.node(id));
     match found {
         Some(node) => {

@@ -653,8 +653,13 @@ fn elect(fixture: &mut TestNode) {
     let node = TopologyNode { id: third, incarnation: 1, addresses: NodeEndpoints::default() };
     for entry in [
         TopologyEntry::NodeJoin { node, group, slots: SlotSet::default() },
-        TopologyEntry::Replicate { node: third, of: ME },
-        TopologyEntry::Lead { node: ME, since: 0, is_forced: false, has_ended: true },
+        TopologyEntry::Replicate { node: third, primary: ME },
+        TopologyEntry::ElectPrimary {
+            node: ME,
+            primary_epoch: 0,
+            is_forced: false,
+            have_leases_ended: true,
+        },
     ] {
         fixture.apply_entry(entry).expect("a valid change");
     }
@@ -682,8 +687,13 @@ fn clients_wait_for_a_node_that_is_about_to_serve() {
         assert_replies(&mut fixture, client, &[("GET b", down), ("GET foo", MOVED)]);
         fixture.confirm_primary();
         assert_replies(&mut fixture, client, &[("GET b", "$1\r\n1")]);
-        let since = fixture.primary_since();
-        let again = TopologyEntry::Lead { node: ME, since, is_forced: false, has_ended: true };
+        let primary_epoch = fixture.primary_since();
+        let again = TopologyEntry::ElectPrimary {
+            node: ME,
+            primary_epoch,
+            is_forced: false,
+            have_leases_ended: true,
+        };
         fixture.apply_entry(again).expect("a valid change");
         assert_eq!(fixture.call(client, "GET b"), "");
         fixture.advance(4_000);

@@ -26,7 +26,7 @@ impl<'a> PopulateArgs<'a> {
         let number = |at: usize| {
             let number = args.get(at).map_or(Some(0), eagle_resp::number::parse_i64);
             let number = number.and_then(|number| u64::try_from(number).ok());
-            number.ok_or(Error::Line("ERR value is out of range, must be positive"))
+            number.ok_or(Error::Message("ERR value is out of range, must be positive"))
         };
         let (count, value_len) = (number(2)?, number(4)?);
         Ok(Self { count, prefix: args.get(3).unwrap_or(b"key"), value_len: value_len as usize })
@@ -48,7 +48,7 @@ impl<'a> PopulateArgs<'a> {
             key.clear();
             key.extend_from_slice(self.prefix);
             let _ = write!(key, ":{number}");
-            if !core.owns(&key) {
+            if !core.owns_key(&key) {
                 continue;
             }
             value.clear();

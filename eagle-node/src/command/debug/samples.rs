@@ -2,7 +2,7 @@
 //! decoders.
 
 use eagle_resp::{Protocol, Reply};
-use eagle_shard::{command::args::is, error::Error};
+use eagle_shard::{command::args::is_keyword, error::Error};
 
 /// Writes the sample reply with this name.
 #[expect(clippy::approx_constant, reason = "Redis' sample is this number, not pi")]
@@ -11,27 +11,29 @@ pub(super) fn write(name: &[u8], reply: &mut Reply<'_>) -> Result<(), Error> {
         string|integer|double|bignum|null|array|set|map|attrib|push|verbatim|true|false";
     const NO_PUSH: &str = "ERR RESP2 is not supported by this command";
     match name {
-        name if is(name, "string") => reply.bulk(b"Hello World"),
-        name if is(name, "integer") => reply.integer(12345),
-        name if is(name, "double") => reply.double(3.141),
-        name if is(name, "bignum") => reply.big_number("1234567999999999999999999999999999999"),
-        name if is(name, "null") => reply.null(),
-        name if is(name, "array") => {
+        name if is_keyword(name, "string") => reply.bulk(b"Hello World"),
+        name if is_keyword(name, "integer") => reply.integer(12345),
+        name if is_keyword(name, "double") => reply.double(3.141),
+        name if is_keyword(name, "bignum") => {
+            reply.big_number("1234567999999999999999999999999999999")
+        }
+        name if is_keyword(name, "null") => reply.null(),
+        name if is_keyword(name, "array") => {
             reply.array(3);
             (0..3).for_each(|number| reply.integer(number));
         }
-        name if is(name, "set") => {
+        name if is_keyword(name, "set") => {
             reply.set(3);
             (0..3).for_each(|number| reply.integer(number));
         }
-        name if is(name, "map") => {
+        name if is_keyword(name, "map") => {
             reply.map(3);
             for number in 0..3 {
                 reply.integer(number);
                 reply.boolean(number == 1);
             }
         }
-        name if is(name, "attrib") => {
+        name if is_keyword(name, "attrib") => {
             if reply.protocol == Protocol::Resp3 {
                 reply.attribute(1);
                 reply.bulk(b"key-popularity");
@@ -42,19 +44,21 @@ pub(super) fn write(name: &[u8], reply: &mut Reply<'_>) -> Result<(), Error> {
             // An attribute is not a reply by itself.
             reply.bulk(b"Some real reply following the attribute");
         }
-        name if is(name, "push") => {
+        name if is_keyword(name, "push") => {
             if reply.protocol == Protocol::Resp2 {
-                return Err(Error::Line(NO_PUSH));
+                return Err(Error::Message(NO_PUSH));
             }
             reply.push(2);
             reply.bulk(b"server-cpu-usage");
             reply.integer(42);
             reply.bulk(b"Some real reply following the push reply");
         }
-        name if is(name, "verbatim") => reply.verbatim("txt", b"This is a verbatim\nstring"),
-        name if is(name, "true") => reply.boolean(true),
-        name if is(name, "false") => reply.boolean(false),
-        _ => return Err(Error::Line(UNKNOWN)),
+        name if is_keyword(name, "verbatim") => {
+            reply.verbatim("txt", b"This is a verbatim\nstring")
+        }
+        name if is_keyword(name, "true") => reply.boolean(true),
+        name if is_keyword(name, "false") => reply.boolean(false),
+        _ => return Err(Error::Message(UNKNOWN)),
     }
     Ok(())
 }
@@ -106,7 +110,7 @@ mod tests {
             for (protocol, expected) in [(Protocol::Resp2, resp2), (Protocol::Resp3, resp3)] {
                 let mut out = Vec::new();
                 let mut reply = Reply::new(&mut out, protocol);
-                if let Err(Error::Line(line)) = write(name.as_bytes(), &mut reply) {
+                if let Err(Error::Message(line)) = write(name.as_bytes(), &mut reply) {
                     reply.error_line(line);
                 }
                 assert_eq!(String::from_utf8(out).unwrap(), expected, "{name}");

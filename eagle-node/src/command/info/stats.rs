@@ -179,7 +179,7 @@ stat_table! {
     LOG_FREE_BYTES = stat(|s| s.usage.log_free_bytes).health(&["pool.log_free_bytes"]);
     LOG_MAX_BYTES = stat(|s| s.usage.log_bytes_max)
         .shard_gauge("eagle_log_max_bytes", "Maximum size of the log.");
-    COMPACTED_RECORDS = stat(|s| s.shard.moved).info("compacted_records")
+    COMPACTED_RECORDS = stat(|s| s.shard.moved_records).info("compacted_records")
         .health(&["pool.compacted_records"])
         .shard_counter("eagle_compacted_records_total", "Records that compaction moved.");
     COMPACTED_BYTES = stat(|s| s.shard.moved_bytes).info("compacted_bytes")
@@ -190,10 +190,10 @@ stat_table! {
     POOL_BYTES = stat(|s| s.pool_bytes).info("eagle_pool_file_bytes").health(&["pool.bytes"])
         .core_health("pool_bytes")
         .shard_gauge("eagle_pool_bytes", "Size of the pool file.");
-    POOL_FAILED = stat(|s| u64::from(s.has_failed))
+    POOL_FAILED = stat(|s| u64::from(s.has_storage_failed))
         .shard_gauge("eagle_pool_failed",
             "1 after a write or sync failed. Nothing is written until a restart.");
-    POOL_LACKS_SPACE = stat(|s| u64::from(s.lacks_space))
+    POOL_LACKS_SPACE = stat(|s| u64::from(s.lacks_storage_space))
         .shard_gauge("eagle_pool_lacks_space",
             "1 while the pool cannot grow. Writes that do not fit are rejected.");
     COMMITS = stat(|s| s.storage.commits).info("eagle_commits").health(&["pool.commits"]);
@@ -258,7 +258,7 @@ stat_table! {
     COMMANDS = stat(StatsSnapshot::commands_processed).info("total_commands_processed")
         .health(&["totals.commands"])
         .core_counter("eagle_core_commands_total", "Commands of the core's clients.");
-    REQUESTS_SERVED = stat(|s| s.stats.served).info("commands_of_other_cores")
+    REQUESTS_SERVED = stat(|s| s.stats.peer_requests_served).info("commands_of_other_cores")
         .core_health("questions_served")
         .core_counter("eagle_core_questions_served_total",
             "Requests that this core executed for other cores.");
@@ -281,7 +281,7 @@ stat_table! {
     CONNECTIONS_RECEIVED = stat(|s| s.stats.connections).info("total_connections_received")
         .health(&["totals.connections"])
         .core_counter("eagle_core_connections_received_total", "Connections accepted.");
-    REJECTED_CONNECTIONS = stat(|s| s.stats.rejected).info("rejected_connections")
+    REJECTED_CONNECTIONS = stat(|s| s.stats.rejected_connections).info("rejected_connections")
         .health(&["clients.rejected"]);
     EVICTED_CLIENTS = stat(|s| s.stats.evicted_clients).info("evicted_clients")
         .health(&["clients.evicted"]);
@@ -299,10 +299,10 @@ stat_table! {
 
     LINK_UP = link_stat(|s| u64::from(s.is_up))
         .node_gauge("eagle_link_up", "1 while the link to the primary is up.");
-    LINK_LAG_BYTES = link_stat(|s| s.received.saturating_sub(s.offset)).info("eagle_link_lag_bytes")
+    LINK_LAG_BYTES = link_stat(|s| s.received_offset.saturating_sub(s.applied_offset)).info("eagle_link_lag_bytes")
         .node_gauge("eagle_link_lag_bytes",
             "Bytes received from the primary that are not applied yet.");
-    LINK_OFFSET = link_stat(|s| s.offset).info("slave_repl_offset")
+    LINK_OFFSET = link_stat(|s| s.applied_offset).info("slave_repl_offset")
         .node_gauge("eagle_link_offset_bytes", "Bytes of the replication stream that are applied.");
     LINK_DIVERGENCES = link_stat(|s| s.divergences).info("eagle_link_divergences")
         .node_counter("eagle_link_divergences_total",

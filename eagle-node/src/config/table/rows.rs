@@ -15,58 +15,58 @@ const MB: i64 = 1 << 20;
 #[rustfmt::skip]
 pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
     live("port", ValueFormat::Integer(0, 65535), "6379", ConfigField::U16(|c| &mut c.port),
-        "TCP port for clients, 0 for none").by_runtime()
+        "TCP port for clients, 0 for none").needs_runtime()
         .long("The TCP port for clients. 0 opens none: clients then use tls-port or unixsocket."),
     live("tls-port", ValueFormat::Integer(0, 65535), "0", ConfigField::U16(|c| &mut c.tls.port),
-        "TCP port for clients with TLS, 0 for none").by_runtime()
+        "TCP port for clients with TLS, 0 for none").needs_runtime()
         .long("The TCP port for clients that use TLS. It needs tls-cert-file and tls-key-file. Set \
                'port 0' to refuse clients without TLS."),
     live("tls-cert-file", ValueFormat::Text, "", ConfigField::Text(|c| &mut c.tls.cert_file),
-        "certificate of the server and its chain, PEM").by_runtime()
+        "certificate of the server and its chain, PEM").needs_runtime()
         .long("The certificate of the server, then the certificates of its issuers, in PEM. CONFIG \
                SET reads the file again, even if the name is the same. Open connections keep the \
                old certificate."),
     live("tls-key-file", ValueFormat::Text, "", ConfigField::Text(|c| &mut c.tls.key_file),
-        "private key of tls-cert-file, PEM").by_runtime()
+        "private key of tls-cert-file, PEM").needs_runtime()
         .long("The private key of tls-cert-file, in PEM, without a passphrase."),
     live("tls-ca-cert-file", ValueFormat::Text, "", ConfigField::Text(|c| &mut c.tls.ca_cert_file),
-        "certificates of the authorities that are trusted, PEM").by_runtime()
+        "certificates of the authorities that are trusted, PEM").needs_runtime()
         .long("The authorities that sign the certificates of clients and of other servers, in PEM. \
                At least one authority is needed unless tls-auth-clients is 'no'."),
     live("tls-ca-cert-dir", ValueFormat::Text, "", ConfigField::Text(|c| &mut c.tls.ca_cert_dir),
-        "folder with such certificates").by_runtime()
+        "folder with such certificates").needs_runtime()
         .long("A folder with certificates of authorities, in addition to tls-ca-cert-file. The \
                server reads files that end in .pem, .crt or .cer, and links that 'openssl rehash' \
                made."),
     live("tls-auth-clients", ValueFormat::Choice(&["no", "yes", "optional"]), "yes",
         ConfigField::Choice(|c| &mut c.tls.auth_clients),
-        "whether clients need a certificate").by_runtime()
+        "whether clients need a certificate").needs_runtime()
         .long("Whether clients of tls-port need a certificate. With 'optional', a client may have \
                none, but a wrong one is refused."),
     live("tls-protocols", ValueFormat::Text, "", ConfigField::Text(|c| &mut c.tls.protocols),
-        "allowed versions of TLS, \"\" for 1.2 and 1.3").by_runtime()
+        "allowed versions of TLS, \"\" for 1.2 and 1.3").needs_runtime()
         .long("The versions of TLS that may be used: \"TLSv1.2 TLSv1.3\" or one of them. \"\" \
                allows both."),
     live("tls-prefer-server-ciphers", ValueFormat::Flag, "no",
         ConfigField::Flag(|c| &mut c.tls.prefers_server_ciphers),
-        "let the server choose the cipher").by_runtime()
+        "let the server choose the cipher").needs_runtime()
         .long("Choose the cipher that the server prefers. Otherwise the client's order decides."),
     live("tls-session-caching", ValueFormat::Flag, "yes",
         ConfigField::Flag(|c| &mut c.tls.session_caching),
-        "let returning clients resume their TLS session").by_runtime()
+        "let returning clients resume their TLS session").needs_runtime()
         .long("Let a client that connects again resume its TLS session. This makes the handshake \
                cheaper."),
     live("tls-client-cert-file", ValueFormat::Text, "",
         ConfigField::Text(|c| &mut c.tls.client_cert_file),
-        "certificate for connections to other servers, PEM").by_runtime()
+        "certificate for connections to other servers, PEM").needs_runtime()
         .long("The certificate that this server shows to other servers, in PEM. \"\" uses \
                tls-cert-file."),
     live("tls-client-key-file", ValueFormat::Text, "",
         ConfigField::Text(|c| &mut c.tls.client_key_file),
-        "private key of tls-client-cert-file, PEM").by_runtime()
+        "private key of tls-client-cert-file, PEM").needs_runtime()
         .long("The private key of tls-client-cert-file, in PEM, without a passphrase."),
     live("bind", ValueFormat::Addresses, "* -::*", ConfigField::Words(|c| &mut c.bind),
-        "addresses for clients; '* -::*' are all").by_runtime()
+        "addresses for clients; '* -::*' are all").needs_runtime()
         .long("The addresses on which the server accepts clients. '*' is all of IPv4 and '::*' all \
                of IPv6. An address with '-' before it may be missing on this machine."),
     fixed("admin-port", ValueFormat::Integer(0, 65535), "9121", ConfigField::AdminPort,
@@ -88,7 +88,7 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         .long("The permissions of the Unix socket, such as 770. 0 keeps those with which the \
                system creates it."),
     live("dir", ValueFormat::Text, ".", ConfigField::Text(|c| &mut c.dir),
-        "folder of the data").protected().by_runtime()
+        "folder of the data").protected().needs_runtime()
         .long("The working directory. Pools, snapshots and relative paths of other directives are \
                in it. CONFIG SET changes the directory for new files; open pools stay where they \
                are."),
@@ -100,7 +100,7 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
                more CPU time if its keys are on several shards. Each shard takes about 3 MB of \
                memory and 16 MB of disk before it has any data. The next start with another number \
                moves the keys to their new shards first."),
-    fixed("together", ValueFormat::Words, "", ConfigField::Words(|c| &mut c.together),
+    fixed("together", ValueFormat::Words, "", ConfigField::Words(|c| &mut c.colocated_patterns),
         "patterns of keys that share a shard, such as \"bull:*:\"")
         .long("Patterns of keys that belong together. A pattern matches a prefix of a key, and * \
                stands for any characters, as few as possible. All keys with the same prefix are \
@@ -164,7 +164,7 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         .long("The number of databases that SELECT can choose."),
     live("maxclients", ValueFormat::Integer(1, U32), "10000",
         ConfigField::U32(|c| &mut c.maxclients),
-        "connections at most").by_runtime()
+        "connections at most").needs_runtime()
         .long("How many clients may be connected. Others are refused. Each connection needs an \
                open file (LimitNOFILE, ulimit -n)."),
     live("timeout", ValueFormat::Integer(0, I32), "300", ConfigField::U32(|c| &mut c.timeout),
@@ -179,17 +179,17 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
                this to net.core.somaxconn."),
     live("tcp-keepalive", ValueFormat::Integer(0, I32), "300",
         ConfigField::U32(|c| &mut c.tcp_keepalive_s),
-        "seconds between TCP keep-alives, 0 for none").by_runtime()
+        "seconds between TCP keep-alives, 0 for none").needs_runtime()
         .long("How many seconds a connection is idle before TCP checks that the client still \
                exists. 0 turns this off."),
     live("disable-thp", ValueFormat::Flag, "yes", ConfigField::Flag(|c| &mut c.disable_thp),
-        "use small memory pages for data").at_start()
+        "use small memory pages for data").startup_only()
         .long("Use memory pages of 4 KiB for data. 'no' allows huge pages: commands are up to a \
                tenth faster, but pauses of some milliseconds become more likely."),
     live("protected-mode", ValueFormat::Flag, "yes", ConfigField::Flag(|c| &mut c.protected_mode),
         "without a password, refuse clients of other hosts")
         .long("While the default user has no password, refuse clients of other hosts."),
-    live("requirepass", ValueFormat::Text, "", ConfigField::Secret,
+    live("requirepass", ValueFormat::Text, "", ConfigField::Requirepass,
         "password of the default user, \"\" for none")
         .long("The password of the default user. \"\" is no password."),
     fixed("aclfile", ValueFormat::Text, "", ConfigField::Text(|c| &mut c.aclfile),
@@ -306,7 +306,7 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
                and cached scripts may take parts of it again. 0 means as much as maxmemory, but at \
                least 128 MB, or half of the machine's memory if maxmemory is 0."),
     live("maxmemory-policy", ValueFormat::Choice(EvictionPolicy::NAMES), "noeviction",
-        ConfigField::Policy,
+        ConfigField::EvictionPolicy,
         "keys that are evicted at maxmemory")
         .long("Which keys are evicted at maxmemory. 'noeviction' evicts none and refuses writes. \
                'volatile' policies evict only keys that expire."),
@@ -325,7 +325,7 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         "minutes until an LFU access counter falls by one")
         .long("After how many minutes the access counter of a key falls by one. 0 never lowers \
                it."),
-    live("save", ValueFormat::Grammar(CustomSyntax::SavePoints), "",
+    live("save", ValueFormat::Custom(CustomSyntax::SavePoints), "",
         ConfigField::Text(|c| &mut c.save),
         "when to take a snapshot: seconds and changes")
         .long("Take a snapshot after this many seconds if there were this many changes, such as \
@@ -359,7 +359,7 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         "seconds that a shutdown waits for replicas and clients")
         .long("How many seconds the server waits when it stops: for replicas that lag, and for \
                requests in progress."),
-    live("notify-keyspace-events", ValueFormat::Grammar(CustomSyntax::Events), "",
+    live("notify-keyspace-events", ValueFormat::Custom(CustomSyntax::Events), "",
         ConfigField::Text(|c| &mut c.notify_keyspace_events),
         "keyspace events to publish, \"\" for none")
         .long("Which keyspace events are published to subscribers, in the flag letters of Redis: \
@@ -373,7 +373,7 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         ConfigField::Flag(|c| &mut c.latency_tracking),
         "measure how long commands take")
         .long("Measure how long each command takes, for INFO latencystats and the metrics."),
-    live("latency-tracking-info-percentiles", ValueFormat::Grammar(CustomSyntax::Percentiles),
+    live("latency-tracking-info-percentiles", ValueFormat::Custom(CustomSyntax::Percentiles),
         "50 99 99.9", ConfigField::Text(|c| &mut c.latency_percentiles),
         "percentiles that INFO latencystats shows")
         .long("The percentiles that INFO latencystats shows."),
@@ -410,13 +410,13 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         "large replies that COMMANDLOG keeps")
         .long("How many commands with a large reply COMMANDLOG keeps."),
     live("oom-score-adj", ValueFormat::Choice(OomScoreAdj::NAMES), "no", ConfigField::OomScoreAdj,
-        "change the score by which Linux kills processes").by_runtime()
+        "change the score by which Linux kills processes").needs_runtime()
         .long("Change the score by which Linux chooses a process to kill when memory runs out. \
                'yes' and 'relative' add the first of oom-score-adj-values to the score. 'absolute' \
                sets it."),
-    live("oom-score-adj-values", ValueFormat::Grammar(CustomSyntax::OomScores), "0 200 800",
+    live("oom-score-adj-values", ValueFormat::Custom(CustomSyntax::OomScores), "0 200 800",
         ConfigField::Text(|c| &mut c.oom_score_adj_values),
-        "these scores; only the first is used").by_runtime()
+        "these scores; only the first is used").needs_runtime()
         .long("Three scores from -2000 to 2000: for a server, a replica and a child process. Only \
                the first is used. A process with a higher score is killed earlier."),
     fixed("enable-debug-command", ValueFormat::Choice(AllowedClients::NAMES), "no",
@@ -432,7 +432,7 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         ConfigField::Flag(|c| &mut c.cluster.is_enabled),
         "be a node of a cluster")
         .long("Be a node of a cluster. The nodes share the keys by 16384 slots."),
-    fixed("cluster-join", ValueFormat::Words, "", ConfigField::Words(|c| &mut c.cluster.join),
+    fixed("cluster-join", ValueFormat::Words, "", ConfigField::Words(|c| &mut c.cluster.seed_nodes),
         "nodes whose cluster a new node joins, each host:port")
         .long("The nodes whose cluster a new node joins when it starts: host:port, separated by \
                spaces. The first node of the list creates the cluster."),
@@ -465,7 +465,7 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         "never take over from the primary automatically").alias("cluster-slave-no-failover")
         .long("Never become the primary automatically, neither when the primary fails nor when it \
                stops. CLUSTER FAILOVER still works."),
-    live("cluster-zone", ValueFormat::Grammar(CustomSyntax::Zone), "",
+    live("cluster-zone", ValueFormat::Custom(CustomSyntax::Zone), "",
         ConfigField::Text(|c| &mut c.cluster.zone),
         "zone or rack of this node, \"\" for none")
         .long("The failure domain of this node: an availability zone, a rack, or the machine of a \
@@ -494,11 +494,11 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         ConfigField::U16(|c| &mut c.cluster.announced.bus_port),
         "port of this node for nodes, 0 for cluster-port")
         .long("The port at which other nodes find this node. 0 is cluster-port."),
-    live("cluster-announce-hostname", ValueFormat::Grammar(CustomSyntax::Hostname), "",
+    live("cluster-announce-hostname", ValueFormat::Custom(CustomSyntax::Hostname), "",
         ConfigField::Text(|c| &mut c.cluster.announced.hostname),
         "host name of this node for clients, \"\" for none")
         .long("The host name that this node announces to clients. \"\" is none."),
-    live("cluster-announce-human-nodename", ValueFormat::Grammar(CustomSyntax::NodeName), "",
+    live("cluster-announce-human-nodename", ValueFormat::Custom(CustomSyntax::NodeName), "",
         ConfigField::Text(|c| &mut c.cluster.announced.nodename),
         "readable name of this node, \"\" for none")
         .long("The name of this node in 'eagle-node cluster status'. \"\" is none."),
@@ -509,7 +509,7 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
                'hostname' its host name. 'unknown-endpoint' is only the port: clients use the host \
                that they know."),
     live("cluster-require-full-coverage", ValueFormat::Flag, "yes",
-        ConfigField::Flag(|c| &mut c.cluster.needs_all_slots),
+        ConfigField::Flag(|c| &mut c.cluster.requires_full_coverage),
         "serve no keys while a slot has no owner")
         .long("Serve no keys while a slot of the cluster has no owner. With 'no', each node serves \
                the slots that it owns."),
@@ -523,21 +523,21 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         "allow sharded pub/sub while the cluster is down")
         .long("Let clients use SPUBLISH and SSUBSCRIBE while the cluster is down."),
     live("tls-cluster", ValueFormat::Flag, "no", ConfigField::Flag(|c| &mut c.cluster.uses_tls),
-        "use TLS between nodes, and for MIGRATE").by_runtime()
+        "use TLS between nodes, and for MIGRATE").needs_runtime()
         .long("Use TLS between the nodes of a cluster, and for MIGRATE. All nodes need the same \
                value."),
     fixed("shard-ports", ValueFormat::Integer(0, 65535), "0",
-        ConfigField::U16(|c| &mut c.cluster.shard_ports),
+        ConfigField::U16(|c| &mut c.cluster.first_shard_port),
         "first of a TCP port for each shard, 0 for none")
         .long("The first of several TCP ports: one for each shard, served by the core of the \
                shard. CLUSTER SLOTS, MOVED and ASK name these ports, so clients reach the right \
                core at once. 0 opens none."),
-    live("import-mode", ValueFormat::Flag, "no", ConfigField::Flag(|c| &mut c.is_importing),
+    live("import-mode", ValueFormat::Flag, "no", ConfigField::Flag(|c| &mut c.is_import_mode),
         "keep expired keys while another server is copied")
         .long("Keep expired keys. A tool that copies another server needs this: its connections \
                send CLIENT IMPORT-SOURCE ON, and see them. Other clients do not. Keys are evicted \
                all the same."),
-    fixed("replicaof", ValueFormat::Grammar(CustomSyntax::Primary), "",
+    fixed("replicaof", ValueFormat::Custom(CustomSyntax::Primary), "",
         ConfigField::Text(|c| &mut c.replica.primary),
         "host and port of the primary to replicate").alias("slaveof")
         .long("The host and port of a Redis, Valkey or EagleDB to replicate. This replaces all \
@@ -551,7 +551,7 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         "user for the primary").alias("primaryuser")
         .long("The user for the server that replicaof names. \"\" is the default user."),
     live("tls-replication", ValueFormat::Flag, "no", ConfigField::Flag(|c| &mut c.replica.uses_tls),
-        "use TLS to the primary").by_runtime()
+        "use TLS to the primary").needs_runtime()
         .long("Use TLS to the server that replicaof names."),
     live("replica-read-only", ValueFormat::Flag, "yes",
         ConfigField::Flag(|c| &mut c.replica.is_read_only),
@@ -603,13 +603,13 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         "seconds between PINGs to replicas").alias("repl-ping-slave-period")
         .long("How many seconds pass between PINGs to replicas."),
     live("replicas-know-field-expiry", ValueFormat::Flag, "no",
-        ConfigField::Flag(|c| &mut c.replica.know_field_expiry),
+        ConfigField::Flag(|c| &mut c.replica.assumes_field_expiry),
         "send expiring fields to replicas of unknown version")
         .long("Send hashes with expiring fields to replicas that do not report their version. \
                Redis 7.4 needs 'yes' for that. An older Redis loses all its data if it gets such a \
                hash in a full sync. Redis 8, Valkey 9 and EagleDB do not need this."),
     live("replicas-have-modules", ValueFormat::Flag, "no",
-        ConfigField::Flag(|c| &mut c.replica.have_modules),
+        ConfigField::Flag(|c| &mut c.replica.assumes_modules),
         "send JSON and Bloom filters to replicas unchecked")
         .long("Trust that replicas have the modules for JSON, Bloom filters and search. With 'no', \
                this server connects to a replica and queries its modules before it sends such \

@@ -41,7 +41,7 @@ pub(crate) type DbKey = (DbId, Box<[u8]>);
 /// A blocked client.
 #[derive(Debug)]
 pub(crate) struct BlockedClient {
-    pub(crate) from: CoreId,
+    pub(crate) client_core: CoreId,
     pub(crate) request: PeerRequest,
     pub(crate) args: OwnedArgs,
     /// Its deadline, in monotonic microseconds.
@@ -72,7 +72,7 @@ impl BlockedClient {
     }
 
     /// Whether it may wait for several list items (`BLMOVEM`).
-    pub(crate) fn waits_for_many(&self) -> bool {
+    pub(crate) fn waits_for_many_items(&self) -> bool {
         let spec = self.request.meta.spec;
         spec.route == CommandRoute::Keys(MultiKeyPlan::BlockingMove) && !moves_one_item(spec)
     }
@@ -118,7 +118,7 @@ pub(crate) struct BlockedClients {
     next_id: u64,
     ready: VecDeque<DbKey>,
     /// Ready keys that are deferred because they are locked.
-    locked: Vec<DbKey>,
+    ready_but_locked: Vec<DbKey>,
     /// The configuration version that last changed the ACL. Clients that blocked earlier have their
     /// permissions checked again.
     acl_version: u32,
@@ -136,7 +136,7 @@ impl BlockedClients {
 
     /// Whether there are ready keys, not counting those deferred for a lock.
     #[inline]
-    pub(crate) fn has_ready(&self) -> bool {
+    pub(crate) fn has_ready_keys(&self) -> bool {
         !self.ready.is_empty()
     }
 
@@ -153,9 +153,10 @@ impl BlockedClients {
     }
 
     /// The earliest deadline, in monotonic microseconds.
-    pub(crate) fn due_us(&self) -> Option<u64> {
-        let over = self.by_deadline.first().map(|(deadline_us, _)| *deadline_us);
-        over.into_iter()
+    pub(crate) fn next_deadline_us(&self) -> Option<u64> {
+        let first_timeout_us = self.by_deadline.first().map(|(deadline_us, _)| *deadline_us);
+        first_timeout_us
+            .into_iter()
             .chain(self.claimable_us.values().copied())
             .min()
             .filter(|deadline_us| *deadline_us < u64::MAX)
@@ -210,12 +211,12 @@ impl BlockedClients {
             let key_queue = self.queues.entry(db).or_default().entry(key.into()).or_default();
             if key_queue.waiter_ids.insert(waiter_id) {
                 key_queue.group_readers += usize::from(waiter.reads_for_group());
-                key_queue.multi_item_waiters += usize::from(waiter.waits_for_many());
+                key_queue.multi_item_waiters += usize::from(waiter.waits_for_many_items());
                 key_queue.claimers += usize::from(claims);
             }
         }
         self.by_deadline.insert((waiter.deadline_us, waiter_id));
-        self.by_client.insert((waiter.from, waiter.request.conn), waiter_id);
+        self.by_client.insert((waiter.client_core, waiter.request.conn), waiter_id);
         self.waiters.insert(waiter_id, Arc::new(waiter));
     }
 
@@ -229,7 +230,7 @@ impl BlockedClients {
             let Some(key_queue) = queues.get_mut(key) else { continue };
             if key_queue.waiter_ids.remove(&waiter_id) {
                 key_queue.group_readers -= usize::from(waiter.reads_for_group());
-                key_queue.multi_item_waiters -= usize::from(waiter.waits_for_many());
+                key_queue.multi_item_waiters -= usize::from(waiter.waits_for_many_items());
                 key_queue.claimers -= usize::from(claims);
             }
             if key_queue.waiter_ids.is_empty() {
@@ -237,7 +238,7 @@ impl BlockedClients {
             }
         }
         self.by_deadline.remove(&(waiter.deadline_us, waiter_id));
-        self.by_client.remove(&(waiter.from, waiter.request.conn));
+        self.by_client.remove(&(waiter.client_core, waiter.request.conn));
         Some(waiter)
     }
 
@@ -285,7 +286,7 @@ impl BlockedClients {
     }
 
     /// Pops the next ready key.
-    pub(crate) fn next_ready(&mut self) -> Option<DbKey> {
+    pub(crate) fn pop_ready_key(&mut self) -> Option<DbKey> {
         let name = self.ready.pop_front()?;
         if let Some(key_queue) = self.key_queue(&name) {
             key_queue.is_ready = false;
@@ -297,13 +298,13 @@ impl BlockedClients {
     pub(crate) fn defer_locked(&mut self, name: DbKey) {
         if let Some(key_queue) = self.key_queue(&name) {
             key_queue.is_ready = true;
-            self.locked.push(name);
+            self.ready_but_locked.push(name);
         }
     }
 
     /// Requeues all deferred keys after an unlock.
     pub(crate) fn requeue_deferred(&mut self) {
-        self.ready.extend(self.locked.drain(..));
+        self.ready.extend(self.ready_but_locked.drain(..));
     }
 
     fn key_queue(&mut self, (db, key): &DbKey) -> Option<&mut KeyQueue> {
@@ -369,7 +370,7 @@ mod tests {
             first_arg: 0,
             argc: args.as_args().len() as u32,
         };
-        BlockedClient { from: CoreId(0), request, args, deadline_us: u64::MAX }
+        BlockedClient { client_core: CoreId(0), request, args, deadline_us: u64::MAX }
     }
 
     /// Applies a change and returns the keys that became ready.
@@ -380,7 +381,7 @@ mod tests {
         kind: Option<&'static str>,
     ) -> Vec<String> {
         queue.signal_change(KeyChange { db: DbId(0), key, event }, |_, _| kind);
-        std::iter::from_fn(|| queue.next_ready())
+        std::iter::from_fn(|| queue.pop_ready_key())
             .map(|(_, key)| String::from_utf8_lossy(&key).into_owned())
             .collect()
     }
@@ -417,7 +418,7 @@ mod tests {
         queue.signal_change(KeyChange { db: DbId(1), key: b"a", event: KeyEvent::NEW }, |_, _| {
             Some("list")
         });
-        assert!(!queue.has_ready(), "it is in another database");
+        assert!(!queue.has_ready_keys(), "it is in another database");
         assert_eq!(ready(&mut queue, b"", KeyEvent::SWAPPED, None).len(), 6);
     }
 
@@ -433,18 +434,18 @@ mod tests {
             );
         };
         (0..3).for_each(|_| appears(&mut queue));
-        let name = queue.next_ready().expect("it is ready");
-        assert!(!queue.has_ready());
+        let name = queue.pop_ready_key().expect("it is ready");
+        assert!(!queue.has_ready_keys());
         queue.defer_locked(name);
         appears(&mut queue);
-        assert!(!queue.has_ready(), "it is deferred");
+        assert!(!queue.has_ready_keys(), "it is deferred");
         queue.requeue_deferred();
-        let name = queue.next_ready().expect("it is ready again");
-        assert!(queue.next_ready().is_none());
+        let name = queue.pop_ready_key().expect("it is ready again");
+        assert!(queue.pop_ready_key().is_none());
         assert!(queue.remove(0).is_some() && queue.is_empty());
         queue.defer_locked(name);
         queue.requeue_deferred();
-        assert!(!queue.has_ready() && queue.queues[&DbId(0)].is_empty());
+        assert!(!queue.has_ready_keys() && queue.queues[&DbId(0)].is_empty());
     }
 
     #[test]

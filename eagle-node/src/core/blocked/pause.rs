@@ -36,7 +36,7 @@ use crate::{
         event::ShutdownMode,
         rpc::message::{RequestId, RequestOutcome},
         transaction::{
-            fan_out::{FanOut, FanOutKind, node_context},
+            fan_out::{FanOut, FanOutKind, internal_request_context},
             snapshot::NO_CLIENT,
         },
     },
@@ -92,11 +92,11 @@ pub struct PauseState {
     /// The widest active pause, which is checked before each command.
     mode: Option<PauseMode>,
     /// Clients that wait until this core is quiescent.
-    pub(crate) requests: Vec<PauseRequest>,
+    pub(crate) quiescence_waiters: Vec<ReportRequest>,
     /// All commands started before the pause have finished, and the pause was acknowledged.
     is_quiescent: bool,
     /// This core is counted as quiescent for the final snapshot.
-    is_counted: bool,
+    is_counted_quiescent: bool,
     /// The node is shutting down. Paused writes will never be executed.
     is_shutting_down: bool,
     /// When replies started waiting for replicas during shutdown, in monotonic microseconds.
@@ -105,7 +105,7 @@ pub struct PauseState {
 
 /// A client's request for a report that this core sends later, such as once it is quiescent.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct PauseRequest {
+pub(crate) struct ReportRequest {
     /// The client's core and connection.
     pub from: CoreId,
     pub conn: ConnId,
@@ -138,7 +138,7 @@ impl PauseState {
     }
 
     /// Whether the requests of a paused client are dropped when it disconnects.
-    pub(crate) fn drops_on_disconnect(&self) -> bool {
+    pub(crate) fn drops_input_on_disconnect(&self) -> bool {
         let is_for = |purpose: PausePurpose| self.pauses[purpose as usize].is_some();
         let hands_over = is_for(PausePurpose::Handover) || is_for(PausePurpose::Failover);
         self.is_by_client() || self.is_for_shutdown() || self.is_for_final_snapshot() || hands_over
@@ -211,11 +211,11 @@ impl Core {
     pub fn has_finished_writes(&self) -> bool {
         let has_paused = |session: &Session| {
             let is_own =
-                |request: &PauseRequest| (request.from, request.conn) == (self.id, session.conn);
-            self.ongoing.pause.requests.iter().any(is_own)
+                |request: &ReportRequest| (request.from, request.conn) == (self.id, session.conn);
+            self.ongoing.pause.quiescence_waiters.iter().any(is_own)
         };
         let is_done = |session: &Session| {
-            let waits = session.is_waiting()
+            let waits = session.is_command_blocked()
                 && session.activity.last_command.is_some_and(CommandSpec::writes);
             !session.has_started_writing()
                 && session.replies.pending_write_count() <= usize::from(waits)
@@ -232,8 +232,8 @@ impl Core {
             return;
         }
         self.ongoing.pause.is_quiescent = is_paused && !waits;
-        for request in std::mem::take(&mut self.ongoing.pause.requests) {
-            let payload = if waits { ReportPayload::Busy } else { ReportPayload::Done };
+        for request in std::mem::take(&mut self.ongoing.pause.quiescence_waiters) {
+            let payload = if waits { ReportPayload::ScriptBusy } else { ReportPayload::Done };
             let report = Box::new(CoreReport { core: self.id, payload });
             self.peers.respond(
                 request.from,
@@ -247,7 +247,8 @@ impl Core {
     fn has_busy_writer(&self) -> bool {
         let is_busy = |session: &Session| {
             let script = session.script.as_ref();
-            script.is_some_and(|script| script.busy.is_some()) && session.has_started_writing()
+            script.is_some_and(|script| script.busy_guard.is_some())
+                && session.has_started_writing()
         };
         self.has_busy_scripts()
             && self.sessions.all.iter().flatten().any(|session| is_busy(session))
@@ -257,7 +258,7 @@ impl Core {
     pub(crate) fn abort_pause(&mut self) {
         let args = OwnedArgs::default();
         let spec = table::spec_by_name("client|unpause");
-        let context = node_context(spec, args.as_args(), DbId(0), Protocol::Resp2);
+        let context = internal_request_context(spec, args.as_args(), DbId(0), Protocol::Resp2);
         let fan_out =
             FanOut::new(NO_CLIENT, context.meta, OwnedArgs::default(), FanOutKind::Reports);
         let fan_out = self.ongoing.fan_outs.insert(fan_out) as u32;
@@ -279,24 +280,27 @@ impl Core {
     /// Starts or ends the write pause that lets the final snapshot include every acknowledged
     /// write.
     fn update_final_snapshot_pause(&mut self, now: TurnTime) {
-        let (holds, is_held) = (
+        let (wants_pause, is_paused) = (
             self.shared.snapshots.pause_holder().is_some(),
             self.ongoing.pause.is_for_final_snapshot(),
         );
-        if self.draining || !holds && !is_held {
+        if self.draining || !wants_pause && !is_paused {
             return;
         }
         self.release_stale_write_pause();
-        match (holds, is_held) {
+        match (wants_pause, is_paused) {
             (true, false) => {
                 self.pause(PausePurpose::FinalSnapshot, PauseMode::Writes, u64::MAX, now);
             }
             (false, true) => self.unpause(PausePurpose::FinalSnapshot, now),
             _ => {}
         }
-        let is_quiescent = holds && (self.ongoing.pause.is_counted || self.has_finished_writes());
+        let is_quiescent =
+            wants_pause && (self.ongoing.pause.is_counted_quiescent || self.has_finished_writes());
         self.ongoing.pause.is_quiescent |= is_quiescent;
-        if std::mem::replace(&mut self.ongoing.pause.is_counted, is_quiescent) != is_quiescent {
+        if std::mem::replace(&mut self.ongoing.pause.is_counted_quiescent, is_quiescent)
+            != is_quiescent
+        {
             self.shared.snapshots.count_quiescent(is_quiescent);
         }
     }
@@ -304,7 +308,7 @@ impl Core {
     /// Checks whether this core is quiescent, and retries waiting commands, which may have timed
     /// out.
     pub(crate) fn poll_pause(&mut self, now: TurnTime) {
-        if !self.ongoing.pause.requests.is_empty() {
+        if !self.ongoing.pause.quiescence_waiters.is_empty() {
             self.acknowledge_pause();
             self.drain_local_messages(now);
         }
@@ -312,7 +316,7 @@ impl Core {
         if self.draining {
             self.drop_unreplicated_replies(now);
         }
-        self.wake(WakeOn::EndOfTurn, now);
+        self.wake_parked(WakeOn::EndOfTurn, now);
     }
 
     /// During shutdown, drops the replies that replicas do not acknowledge in time. Their clients
@@ -321,7 +325,7 @@ impl Core {
         if !self.durability.gate.replicas.is_fully_acked() {
             let since_us = *self.ongoing.pause.replica_wait_since_us.get_or_insert(now.mono_us);
             if now.mono_us >= since_us + REPLICA_WAIT_US_MAX {
-                self.drop_gated();
+                self.drop_undurable_replies();
             }
         }
     }
@@ -341,7 +345,7 @@ impl Core {
     /// Resumes the paused clients. Those that another pause covers stop again.
     pub(crate) fn resume_paused_clients(&mut self) {
         // They are only added to the backlog, so the time does not matter.
-        self.wake(WakeOn::PauseEnds, TurnTime::default());
+        self.wake_parked(WakeOn::PauseEnds, TurnTime::default());
     }
 
     /// Enables or disables active expiry. Any pause suspends it regardless.
@@ -360,10 +364,10 @@ impl Core {
     /// Recomputes whether active expiry runs. It never does on a replica, where the primary decides
     /// which keys have expired.
     pub(crate) fn update_active_expiry(&mut self) {
-        self.keeps_expired = self.config.keeps_expired();
+        self.keeps_expired_keys = self.config.keeps_expired_keys();
         self.shard.active_expire = self.active_expiry
             && !self.is_cron_paused
-            && !self.keeps_expired
+            && !self.keeps_expired_keys
             && self.ongoing.pause.mode().is_none();
     }
 
@@ -380,7 +384,7 @@ impl Core {
         } else if stops {
             session.stop_reason = StopReason::Paused;
             session.activity.last_command = Some(spec);
-            self.sessions.blocked += 1;
+            self.sessions.blocked_count += 1;
             self.ongoing.parked.add_client(WakeOn::PauseEnds, session);
         }
         stops
@@ -388,33 +392,34 @@ impl Core {
 
     /// Whether the node is waiting for its replicas before it shuts down.
     #[must_use]
-    pub fn waits_for_replicas(&self) -> bool {
+    pub fn is_shutdown_awaiting_replicas(&self) -> bool {
         self.ongoing.pause.is_for_shutdown()
     }
 
     /// At shutdown, drops the paused commands and refuses further writes, because another server
     /// may have taken over.
     pub(crate) fn drop_paused_commands(&mut self) {
-        if !self.ongoing.pause.drops_on_disconnect() {
+        if !self.ongoing.pause.drops_input_on_disconnect() {
             return;
         }
         self.ongoing.pause.is_shutting_down = true;
         for parked in self.ongoing.parked.take(WakeOn::PauseEnds) {
             if let ParkedEntry::Client(conn, _) = parked {
-                self.kill(conn, true);
+                self.kill_client(conn, true);
             }
         }
     }
 
     /// Handles a client's `SHUTDOWN`. Success is signaled by closing the connection. If the
     /// shutdown is aborted, the client gets an error.
-    pub fn request_shutdown(&mut self, session: &mut Session, mode: ShutdownMode) {
+    pub fn record_shutdown_requester(&mut self, session: &mut Session, mode: ShutdownMode) {
         if mode == ShutdownMode::Orderly
             && !self.draining
             && self.shared.replicas.acking_replicas() > 0
         {
             let (spec, args) = (table::spec_by_name("shutdown"), OwnedArgs::default());
-            let context = node_context(spec, args.as_args(), session.db, session.protocol);
+            let context =
+                internal_request_context(spec, args.as_args(), session.db, session.protocol);
             let fan_out = self.begin_fan_out(session, &context, FanOutKind::Reports, 0, false);
             self.ongoing.parked.add_command(WakeOn::Shutdown, fan_out);
         } else {
@@ -423,12 +428,12 @@ impl Core {
     }
 
     /// Completes pending `SHUTDOWN` commands, when the node shuts down or the shutdown is aborted.
-    pub(crate) fn reply_to_shutdowns(&mut self, ends: bool) {
+    pub(crate) fn reply_to_shutdowns(&mut self, is_shutting_down: bool) {
         for parked in self.ongoing.parked.take(WakeOn::Shutdown) {
             let ParkedEntry::Command(index) = parked else { continue };
             let fan_out = self.ongoing.fan_outs.remove(index as usize);
-            if ends {
-                self.kill(fan_out.conn, false);
+            if is_shutting_down {
+                self.kill_client(fan_out.conn, false);
             } else {
                 let line = b"-ERR Errors trying to SHUTDOWN. Check logs.\r\n";
                 self.end_fan_out(&fan_out, line.to_vec());

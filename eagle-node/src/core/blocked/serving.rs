@@ -46,7 +46,7 @@ use crate::{
             link::GatedResponse,
             message::{PeerRequest, RequestId, RequestKind},
         },
-        transaction::fan_out::node_context,
+        transaction::fan_out::internal_request_context,
     },
     origin::{ConnId, CoreId, TurnTime},
     table,
@@ -88,7 +88,9 @@ impl OngoingWork {
     /// acknowledged. The writes of an open atomic group only become visible when the group ends.
     #[inline]
     pub(crate) fn can_serve_blocked(&self) -> bool {
-        self.blocked.has_ready() && !self.transactions.in_slice() && !self.pause.is_quiescent()
+        self.blocked_clients.has_ready_keys()
+            && !self.transactions.in_atomic_group()
+            && !self.pause.is_quiescent()
     }
 }
 
@@ -105,7 +107,7 @@ impl Core {
     /// Blocks a client because its keys have no data for it.
     pub(crate) fn block_client(
         &mut self,
-        from: CoreId,
+        client_core: CoreId,
         request: &PeerRequest,
         context: &RequestContext<'_>,
         wait_ms: u64,
@@ -114,7 +116,7 @@ impl Core {
             0 => u64::MAX,
             ms => context.now.mono_us.saturating_add(ms.saturating_mul(1000)),
         };
-        let last: Vec<Vec<u8>> = match context.meta.spec.route {
+        let last_ids: Vec<Vec<u8>> = match context.meta.spec.route {
             CommandRoute::Keys(MultiKeyPlan::Streams) => wait::dollar_key_indices(context.args)
                 .into_iter()
                 .map(|index| {
@@ -124,21 +126,23 @@ impl Core {
                 .collect(),
             _ => Vec::new(),
         };
-        let args = match &last[..] {
+        let args = match &last_ids[..] {
             [] => copy_args(context.args),
-            last => wait::resolve_dollar_ids(context.args, last.iter().map(Vec::as_slice)),
+            last_ids => wait::resolve_dollar_ids(context.args, last_ids.iter().map(Vec::as_slice)),
         };
         let request = PeerRequest { first_arg: 0, ..*request };
-        let (is_first, waiter) =
-            (self.ongoing.blocked.is_empty(), BlockedClient { from, request, args, deadline_us });
+        let (is_first, waiter) = (
+            self.ongoing.blocked_clients.is_empty(),
+            BlockedClient { client_core, request, args, deadline_us },
+        );
         let claims = waiter.uses_claim();
-        self.ongoing.blocked.add(waiter);
+        self.ongoing.blocked_clients.add(waiter);
         if is_first || claims {
             self.update_change_filter();
         }
         if claims {
             // Checking it once determines when the first entry becomes claimable.
-            self.ongoing.blocked.signal_newest_waiter();
+            self.ongoing.blocked_clients.signal_newest_waiter();
         }
     }
 
@@ -153,7 +157,7 @@ impl Core {
             eagle_shard::command::blocking::timeout(context.meta.spec, context.args).unwrap_or(0);
         self.block_client(from, request, context, wait_ms);
         // The keys may have been created since the command was tried.
-        self.ongoing.blocked.signal_newest_waiter();
+        self.ongoing.blocked_clients.signal_newest_waiter();
         self.serve_ready_keys(context.now);
     }
 
@@ -162,17 +166,17 @@ impl Core {
     #[cold]
     pub(crate) fn serve_ready_keys(&mut self, now: TurnTime) {
         while self.ongoing.can_serve_blocked()
-            && let Some(name) = self.ongoing.blocked.next_ready()
+            && let Some(name) = self.ongoing.blocked_clients.pop_ready_key()
         {
             if !self.serve_key(&name, now) {
-                self.ongoing.blocked.defer_locked(name);
+                self.ongoing.blocked_clients.defer_locked(name);
             }
         }
     }
 
     /// Serves the ready keys that were deferred, after an unlock.
-    pub(crate) fn serve_unlocked(&mut self, now: TurnTime) {
-        self.ongoing.blocked.requeue_deferred();
+    pub(crate) fn serve_unlocked_ready_keys(&mut self, now: TurnTime) {
+        self.ongoing.blocked_clients.requeue_deferred();
         if self.ongoing.can_serve_blocked() {
             self.serve_ready_keys(now);
         }
@@ -181,10 +185,11 @@ impl Core {
     /// Tries each client blocked on a key once. Returns false if the key is locked; the remaining
     /// clients are then served after the unlock.
     fn serve_key(&mut self, name: &DbKey, now: TurnTime) -> bool {
-        let (hash, mut last) = (self.key(&name.1).hashed.hash.raw(), None);
+        let (hash, mut last) = (self.hash_key(&name.1).hashed.hash.raw(), None);
         while !self.ongoing.locks.is_locked(hash) {
-            let kind = self.shard.type_of(name.0, self.key(&name.1), now.unix);
-            let Some((waiter_id, waiter)) = self.ongoing.blocked.next_waiter(name, last, kind)
+            let kind = self.shard.type_of(name.0, self.hash_key(&name.1), now.unix);
+            let Some((waiter_id, waiter)) =
+                self.ongoing.blocked_clients.next_waiter(name, last, kind)
             else {
                 return true;
             };
@@ -200,36 +205,37 @@ impl Core {
     /// keys, or for storage space.
     fn serve_waiter(&mut self, waiter_id: u64, waiter: &BlockedClient, now: TurnTime) -> bool {
         let (meta, args) = (waiter.request.meta, waiter.args.as_args());
-        let context = RequestContext { meta, args, reply_max: self.reply_bytes_max(&meta), now };
+        let context =
+            RequestContext { meta, args, reply_bytes_max: self.reply_bytes_max(&meta), now };
         if waiter.reads_stream() {
             match self.ms_until_entries(&context) {
                 Some(0) => {}
                 later => {
                     let due_us =
                         later.map(|ms| now.mono_us.saturating_add(ms.saturating_mul(1000)));
-                    self.ongoing.blocked.schedule_recheck(waiter_id, due_us);
+                    self.ongoing.blocked_clients.schedule_recheck(waiter_id, due_us);
                     return true;
                 }
             }
         }
-        if waiter.waits_for_many()
+        if waiter.waits_for_many_items()
             && !lmove::is_ready(&mut self.shard, meta.spec, args, meta.db, now.unix)
         {
             return true;
         }
         let can_serve_directly = waiter.request.kind == RequestKind::RunBlocking
-            && self.ongoing.blocked.has_current_acl(waiter)
+            && self.ongoing.blocked_clients.has_current_acl(waiter)
             && self.server_state_error(meta.spec).is_none();
         if !can_serve_directly {
             return self.lock_keys_for_waiter(waiter_id, waiter, &context);
         }
-        let start_ns = self.metrics.samples.start_nested();
-        let (mut reply, client) = (Vec::new(), (waiter.from, waiter.request.conn));
-        let timer = self.metrics.times.start_request_timer(&waiter.request, args);
+        let start_ns = self.metrics.timing.start_nested();
+        let (mut reply, client) = (Vec::new(), (waiter.client_core, waiter.request.conn));
+        let timer = self.metrics.call_times.start_request_timer(&waiter.request, args);
         let done = self.execute(CommandCaller::new(client, false), &context, true, &mut reply);
-        self.end_request_timer(waiter.from, &waiter.request, args, timer);
-        if let Some(ns) = self.metrics.samples.end_nested(start_ns, reply.len()) {
-            self.report_costly_part(waiter.from, &waiter.request, args, (ns, reply.len()));
+        self.end_request_timer(waiter.client_core, &waiter.request, args, timer);
+        if let Some(ns) = self.metrics.timing.end_nested(start_ns, reply.len()) {
+            self.report_costly_part(waiter.client_core, &waiter.request, args, (ns, reply.len()));
         }
         match done {
             Ok(ExecOutcome { block_ms: Some(_), .. }) => {}
@@ -245,7 +251,7 @@ impl Core {
     /// Milliseconds until a stream has entries for this command, if it will without any further
     /// change. An error counts as an entry.
     fn ms_until_entries(&mut self, context: &RequestContext<'_>) -> Option<u64> {
-        let meta = RequestMeta { spec: &wait::CHECK_READY, is_tracked: false, ..context.meta };
+        let meta = RequestMeta { spec: &wait::CHECK_READY, tracks_reads: false, ..context.meta };
         let mut reply = Vec::new();
         let context = RequestContext { meta, ..*context };
         self.execute(CommandCaller::NODE, &context, false, &mut reply).ok()?;
@@ -267,7 +273,8 @@ impl Core {
             redirect::command_keys(context.meta.spec, context.args).into_vec();
         keys.sort_unstable();
         keys.dedup();
-        let hashes: KeyHashes = keys.iter().map(|key| self.key(key).hashed.hash.raw()).collect();
+        let hashes: KeyHashes =
+            keys.iter().map(|key| self.hash_key(key).hashed.hash.raw()).collect();
         if hashes.iter().any(|hash| self.ongoing.locks.is_locked(*hash)) {
             return false;
         }
@@ -294,11 +301,11 @@ impl Core {
         durable_position: Option<DurablePosition>,
     ) {
         match durable_position
-            .filter(|durable_position| !self.durability.gate.reached().covers(*durable_position))
+            .filter(|durable_position| !self.durability.gate.watermarks().covers(*durable_position))
         {
             Some(durable_position) => {
                 let Some(waiter) = self.remove_waiter(waiter_id) else { return };
-                let (to, request_id) = (waiter.from, waiter.request.request_id);
+                let (to, request_id) = (waiter.client_core, waiter.request.request_id);
                 self.peers.push_gated(GatedResponse {
                     to,
                     request_id,
@@ -316,13 +323,18 @@ impl Core {
     /// Unblocks a client, and notifies its core of the reason.
     fn unblock_waiter(&mut self, waiter_id: u64, wake_reason: WakeReason, payload: &[&[u8]]) {
         if let Some(waiter) = self.remove_waiter(waiter_id) {
-            self.send_unblocked(waiter.from, waiter.request.request_id, wake_reason, payload);
+            self.send_unblocked(
+                waiter.client_core,
+                waiter.request.request_id,
+                wake_reason,
+                payload,
+            );
         }
     }
 
     fn remove_waiter(&mut self, waiter_id: u64) -> Option<Arc<BlockedClient>> {
-        let waiter = self.ongoing.blocked.remove(waiter_id);
-        if self.ongoing.blocked.is_empty()
+        let waiter = self.ongoing.blocked_clients.remove(waiter_id);
+        if self.ongoing.blocked_clients.is_empty()
             || waiter.as_ref().is_some_and(|waiter| waiter.uses_claim())
         {
             self.update_change_filter();
@@ -340,7 +352,7 @@ impl Core {
     ) {
         let tag = [wake_reason as u8];
         let args: OwnedArgs = std::iter::once(&tag[..]).chain(payload.iter().copied()).collect();
-        let context = node_context(
+        let context = internal_request_context(
             table::spec_by_name("client|unblock"),
             args.as_args(),
             DbId(0),
@@ -350,7 +362,7 @@ impl Core {
             to,
             request_id,
             ConnId { index: 0, generation: 0 },
-            RequestKind::Unblocked,
+            RequestKind::BlockingEnded,
             &context,
         );
         self.count_response_memory(to, None, context.args.bytes_len());
@@ -359,28 +371,28 @@ impl Core {
     /// Unblocks the clients that have timed out, and rechecks those that can now claim an idle
     /// entry.
     pub(crate) fn expire_blocked_clients(&mut self, mono_us: u64) {
-        self.ongoing.blocked.signal_claimable(mono_us);
-        while let Some(waiter_id) = self.ongoing.blocked.first_timed_out(mono_us) {
+        self.ongoing.blocked_clients.signal_claimable(mono_us);
+        while let Some(waiter_id) = self.ongoing.blocked_clients.first_timed_out(mono_us) {
             self.unblock_waiter(waiter_id, WakeReason::NoData, &[]);
         }
     }
 
     /// Cancels a client's wait.
     pub(crate) fn unblock_client(&mut self, from: CoreId, conn: ConnId) {
-        if let Some(waiter_id) = self.ongoing.blocked.waiter_id_of((from, conn)) {
+        if let Some(waiter_id) = self.ongoing.blocked_clients.waiter_id_of((from, conn)) {
             self.unblock_waiter(waiter_id, WakeReason::NoData, &[]);
         }
     }
 
     /// Redirects blocked clients whose keys this node no longer serves.
     pub(crate) fn redirect_blocked_clients(&mut self) {
-        for (waiter_id, waiter) in self.ongoing.blocked.all() {
+        for (waiter_id, waiter) in self.ongoing.blocked_clients.all() {
             let (meta, args) = (waiter.request.meta, waiter.args.as_args());
             let keys = redirect::command_keys(meta.spec, args);
             if let Some(reason) = self.redirect_for_keys(meta.spec, &keys, meta.slot_check) {
                 let mut line = Vec::new();
                 Reply::new(&mut line, meta.protocol).error_line(&reason.to_string());
-                let durable_position = self.redirect_position(&reason);
+                let durable_position = self.redirect_durable_position(&reason);
                 self.reply_to_waiter(waiter_id, line, durable_position);
             }
         }
@@ -388,8 +400,8 @@ impl Core {
 
     /// Unblocks all clients after the server has become a replica: they must not consume the
     /// primary's data.
-    pub(crate) fn demote_waiters(&mut self) {
-        for (waiter_id, _) in self.ongoing.blocked.all() {
+    pub(crate) fn unblock_key_waiters_on_demotion(&mut self) {
+        for (waiter_id, _) in self.ongoing.blocked_clients.all() {
             self.unblock_waiter(waiter_id, WakeReason::Demoted, &[]);
         }
     }

@@ -28,7 +28,7 @@ use crate::{
 };
 
 /// Maximum stall for pool space, in microseconds. Writers are then refused.
-const WAIT_US_MAX: u64 = 10_000_000;
+const SPACE_WAIT_US_MAX: u64 = 10_000_000;
 /// The maximum for a cache, where eviction is certain to free space unless the disk or a
 /// transaction hangs.
 const CACHE_WAIT_US_MAX: u64 = 60_000_000;
@@ -37,8 +37,8 @@ const DELETE_WAIT_US_MAX: u64 = 3_000_000;
 /// Maximum stall for memory. Writers then exceed the limit.
 const MEMORY_WAIT_US_MAX: u64 = 1_000_000;
 /// Maximum stall for a snapshot: the first if the pool is large enough for one, the second if not.
-const SNAPSHOT_US_MAX: u64 = 5_000_000;
-const SNAPSHOT_US_MIN: u64 = 1_000_000;
+const SNAPSHOT_WAIT_US_LONG: u64 = 5_000_000;
+const SNAPSHOT_WAIT_US_SHORT: u64 = 1_000_000;
 /// The polling interval, since other cores and the snapshot thread send no event.
 const POLL_US: u64 = 2_000;
 
@@ -48,14 +48,14 @@ pub(crate) struct WriteStall {
     /// When the stall started, in monotonic microseconds.
     since_us: Option<u64>,
     /// The last stall freed no space, and no writer has had to wait since.
-    is_exhausted: bool,
+    was_futile: bool,
     /// The stall for memory has timed out, so writers proceed in this turn.
     has_timed_out: bool,
     /// The time of the next poll during a stall.
     poll_us: u64,
     /// This shard's most recently admitted part of a transaction was refused because of
     /// `maxmemory`.
-    pub(crate) is_part_refused: bool,
+    pub(crate) is_transaction_refused: bool,
     /// Bytes reserved for the writes of each client's transaction.
     reserved: AHashMap<ClientId, usize>,
 }
@@ -64,11 +64,11 @@ impl WriteStall {
     /// Whether a command that finds no space may wait for it.
     #[inline]
     pub(crate) const fn may_wait(&self) -> bool {
-        !self.is_exhausted
+        !self.was_futile
     }
 
     /// When the core needs a turn, in monotonic microseconds.
-    pub(crate) fn due_us(&self) -> Option<u64> {
+    pub(crate) fn next_poll_us(&self) -> Option<u64> {
         self.since_us.map(|_| self.poll_us)
     }
 
@@ -97,7 +97,7 @@ impl WriteStall {
     }
 
     /// How many of the all-keys locks belong to the stall. They do not prevent eviction.
-    pub(crate) fn lock_count(&self) -> u32 {
+    pub(crate) fn all_keys_lock_count(&self) -> u32 {
         u32::from(self.since_us.is_some())
     }
 
@@ -109,9 +109,9 @@ impl WriteStall {
         context: &RequestContext<'_>,
     ) {
         let written = WriteSize::by_key(context.meta.spec, context.args);
-        let bytes = written.map(|part| part.bytes).sum();
+        let bytes = written.map(|write_size| write_size.bytes).sum();
         let reserved = self.release_reserved(client, bytes);
-        shard.release_part(reserved);
+        shard.release_reserved_bytes(reserved);
         shard.is_space_reserved = reserved > 0;
     }
 }
@@ -119,14 +119,19 @@ impl WriteStall {
 impl Core {
     /// Whether the command that was just refused should wait instead. If so, stalls all writers.
     pub(crate) fn waits_for_space(&mut self, now: TurnTime) -> bool {
-        let waits = self.shard.should_retry();
+        let waits = self.shard.should_retry_for_space();
         self.stall_writers_if(waits, now)
     }
 
     /// Whether this shard's part of a transaction must wait for space before its keys are locked.
     /// If so, stalls all writers.
-    pub(crate) fn waits_for_pool(&mut self, part: WriteSize, now: TurnTime) -> bool {
-        let waits = self.ongoing.write_stall.may_wait() && self.shard.should_wait_for_space(part);
+    pub(crate) fn waits_for_transaction_space(
+        &mut self,
+        write_size: WriteSize,
+        now: TurnTime,
+    ) -> bool {
+        let waits =
+            self.ongoing.write_stall.may_wait() && self.shard.should_wait_for_space(write_size);
         self.stall_writers_if(waits, now)
     }
 
@@ -145,7 +150,7 @@ impl Core {
         if waits && self.ongoing.write_stall.since_us.is_none() {
             let space = &mut self.ongoing.write_stall;
             (space.since_us, space.poll_us) = (Some(now.mono_us), now.mono_us);
-            self.ongoing.locks.lock_everything(false);
+            self.ongoing.locks.lock_all_keys(false);
             self.shard.set_writers_waiting(true);
         }
         waits
@@ -157,11 +162,11 @@ impl Core {
         let is_stuck = self.draining || self.storage_error().is_some();
         self.ongoing.write_stall.has_timed_out = false;
         let Some(since_us) = self.ongoing.write_stall.since_us else {
-            let is_out = !is_stuck && self.shard.is_out_of_space();
-            let waits = is_out && self.ongoing.write_stall.may_wait()
+            let is_out_of_space = !is_stuck && self.shard.is_out_of_space();
+            let waits = is_out_of_space && self.ongoing.write_stall.may_wait()
                 || !is_stuck && self.shard.has_compaction_backlog();
             self.stall_writers_if(waits, now);
-            self.ongoing.write_stall.is_exhausted &= is_out;
+            self.ongoing.write_stall.was_futile &= is_out_of_space;
             return;
         };
         let waited_us = now.mono_us.saturating_sub(since_us);
@@ -177,13 +182,13 @@ impl Core {
             return self.poll_for_space(now);
         }
         let space = &mut self.ongoing.write_stall;
-        space.is_exhausted |= lacks_space || is_stuck;
+        space.was_futile |= lacks_space || is_stuck;
         (space.since_us, space.has_timed_out) = (None, lacks_memory);
         self.shard.eviction_enabled = !is_paused;
         self.shard.set_writers_waiting(false);
         self.ongoing.parked.move_entries(WakeOn::Space, WakeOn::NextTurn);
-        self.ongoing.locks.unlock_everything(false);
-        self.serve_unlocked(now);
+        self.ongoing.locks.unlock_all_keys(false);
+        self.serve_unlocked_ready_keys(now);
         self.serve_lock_waiters(now);
     }
 
@@ -202,13 +207,13 @@ impl Core {
 fn may_wait_longer_for_space(shard: &Shard, waited_us: u64) -> bool {
     let is_deleting = shard.is_delete_waiting();
     let spares_snapshot = !is_deleting && shard.has_space_for_snapshot();
-    if waited_us >= if spares_snapshot { SNAPSHOT_US_MAX } else { SNAPSHOT_US_MIN } {
-        shard.recall_snapshot();
+    if waited_us >= if spares_snapshot { SNAPSHOT_WAIT_US_LONG } else { SNAPSHOT_WAIT_US_SHORT } {
+        shard.abort_snapshot_for_space();
     }
     let max_us = match is_deleting {
-        _ if shard.will_evict() => CACHE_WAIT_US_MAX,
+        _ if shard.can_evict_eventually() => CACHE_WAIT_US_MAX,
         true => DELETE_WAIT_US_MAX,
-        false => WAIT_US_MAX,
+        false => SPACE_WAIT_US_MAX,
     };
     waited_us < max_us
 }

@@ -81,7 +81,7 @@ impl ParkedTable {
 impl Core {
     /// Wakes the commands and clients that wait for an event. They may park on it again.
     #[inline]
-    pub(crate) fn wake(&mut self, event: WakeOn, now: TurnTime) {
+    pub(crate) fn wake_parked(&mut self, event: WakeOn, now: TurnTime) {
         if self.ongoing.parked.has(event) {
             for parked in self.ongoing.parked.take(event) {
                 match parked {

@@ -82,14 +82,14 @@ impl DelayedReplies {
     }
 
     /// The earliest deadline, in monotonic microseconds.
-    pub(crate) fn due_us(&self) -> Option<u64> {
+    pub(crate) fn next_deadline_us(&self) -> Option<u64> {
         (!self.replies.is_empty() && self.first_deadline_us < u64::MAX)
             .then_some(self.first_deadline_us)
     }
 
     /// Adds a delayed reply.
     pub(crate) fn add(&mut self, delay: ReplyDelay, finished: FinishedFanOut) {
-        let first_deadline_us = self.due_us().unwrap_or(u64::MAX);
+        let first_deadline_us = self.next_deadline_us().unwrap_or(u64::MAX);
         self.first_deadline_us = first_deadline_us.min(delay.deadline_us);
         self.replies.push((delay, finished));
     }
@@ -117,9 +117,9 @@ impl Core {
         deadline_us: u64,
         delays_reports: bool,
     ) {
-        self.ongoing.acks.push(acks.clone());
+        self.ongoing.ack_waits.push(acks.clone());
         let delay = ReplyDelay { deadline_us, slept_us: None, acks: Some(acks) };
-        self.ongoing.delayed.waiting.push(AckWaiter { conn, delay, delays_reports });
+        self.ongoing.delayed_replies.waiting.push(AckWaiter { conn, delay, delays_reports });
     }
 
     /// Returns the delay that holds the merged reply until enough replicas have acknowledged, and
@@ -127,35 +127,35 @@ impl Core {
     pub fn reply_with_ack_count(
         &mut self,
         conn: ConnId,
-        in_aof: bool,
+        requires_sync: bool,
         reply: &mut Reply<'_>,
     ) -> Option<ReplyDelay> {
-        let waiting = &mut self.ongoing.delayed.waiting;
+        let waiting = &mut self.ongoing.delayed_replies.waiting;
         let at = waiting.iter().position(|waiting| waiting.conn == conn);
         if at.is_none() {
-            reply.integer(self.acked_replica_count(conn, in_aof));
+            reply.integer(self.acked_replica_count(conn, requires_sync));
         }
-        at.map(|at| self.ongoing.delayed.waiting.swap_remove(at).delay)
+        at.map(|at| self.ongoing.delayed_replies.waiting.swap_remove(at).delay)
     }
 
     /// How many replicas are known, without waiting, to have acknowledged all writes so far. The
     /// running transaction's writes do not count.
     #[must_use]
-    pub fn acked_replica_count(&self, conn: ConnId, in_aof: bool) -> i64 {
+    pub fn acked_replica_count(&self, conn: ConnId, requires_sync: bool) -> i64 {
         let own = Some((self.id, conn));
         let is_new = |event: &StreamEvent| match event {
             StreamEvent::Commands { transaction, .. } => *transaction != own,
             _ => false,
         };
-        if self.ongoing.stream.has_pending(is_new) {
+        if self.ongoing.replication.has_pending(is_new) {
             return 0;
         }
-        self.shared.replicas.acked_count(in_aof) as i64
+        self.shared.replicas.acked_count(requires_sync) as i64
     }
 
     /// Sends the replies that are due or have enough acknowledgements, or all of them if `all`.
     pub(crate) fn send_due_replies(&mut self, all: bool, now: TurnTime) {
-        let delayed = &mut self.ongoing.delayed;
+        let delayed = &mut self.ongoing.delayed_replies;
         if delayed.replies.is_empty() && delayed.waiting.is_empty() {
             return;
         }
@@ -167,7 +167,7 @@ impl Core {
             };
             for (delay, mut finished) in delayed.replies.extract_if(.., is_due) {
                 delay.complete_reply(&mut finished.reply);
-                self.ongoing.finished.push(finished);
+                self.ongoing.finished_fan_outs.push(finished);
             }
             let times = delayed.replies.iter().map(|(delay, _)| delay.deadline_us);
             delayed.first_deadline_us = times.min().unwrap_or(u64::MAX);

@@ -16,7 +16,7 @@ use crate::{
         blocked::{pause::PauseState, serving::WakeReason},
         connection::{CloseState, Session, StopReason, input::InputBuffer, table::SessionTable},
         rpc::message::{RequestId, RequestKind, RequestOutcome},
-        transaction::fan_out::node_context,
+        transaction::fan_out::internal_request_context,
     },
     origin::{ConnId, CoreId, TurnTime},
     table,
@@ -53,7 +53,7 @@ impl Session {
     /// Whether the client is blocked.
     #[must_use]
     pub fn is_blocked(&self) -> bool {
-        self.stop_reason == StopReason::Paused || self.is_waiting
+        self.stop_reason == StopReason::Paused || self.is_command_blocked
     }
 
     /// Whether it is in a blocking command, which may or may not have blocked yet.
@@ -71,7 +71,7 @@ impl PauseState {
     pub(crate) fn closes_session(&self, session: &Session) -> bool {
         session.socket.is_eof
             && session.close_state == CloseState::Open
-            && self.drops_on_disconnect()
+            && self.drops_input_on_disconnect()
     }
 }
 
@@ -79,18 +79,18 @@ impl SessionTable {
     /// Marks a client as blocked.
     pub(crate) fn mark_blocked(&mut self, conn: ConnId) {
         if let Some(session) = self.get_mut(conn)
-            && !std::mem::replace(&mut session.is_waiting, true)
+            && !std::mem::replace(&mut session.is_command_blocked, true)
         {
-            self.blocked += 1;
+            self.blocked_count += 1;
         }
     }
 
     /// Marks a client as unblocked, before its command is retried.
     pub(crate) fn mark_unblocked(&mut self, conn: ConnId) {
         if let Some(session) = self.get_mut(conn)
-            && std::mem::take(&mut session.is_waiting)
+            && std::mem::take(&mut session.is_command_blocked)
         {
-            self.blocked -= 1;
+            self.blocked_count -= 1;
         }
     }
 }
@@ -99,7 +99,7 @@ impl Core {
     /// How many clients are blocked.
     #[must_use]
     pub fn blocked_clients(&self) -> u64 {
-        self.sessions.blocked as u64
+        self.sessions.blocked_count as u64
     }
 
     /// Unblocks the client with this ID, if it is on this core and in a blocking command.
@@ -118,8 +118,8 @@ impl Core {
     /// on keys to the new primary.
     pub(crate) fn unblock_all_on_demotion(&mut self) {
         // The topology that names the new primary was published before the new role.
-        self.refresh_cluster();
-        let is_clustered = self.slots.is_some();
+        self.refresh_cluster_view();
+        let is_clustered = self.slot_view.is_some();
         let is_redirected = |session: &Session| {
             is_clustered && session.activity.last_command.is_some_and(|spec| !spec.keys.is_empty())
         };
@@ -130,14 +130,14 @@ impl Core {
             self.unblock_session(conn, UnblockMode::Demoted);
         }
         if !is_clustered {
-            self.demote_waiters();
+            self.unblock_key_waiters_on_demotion();
         }
     }
 
     /// Handles end of input from a client. If it is blocked, its input is dropped. `DEBUG SLEEP` is
     /// the exception: a sleeping Redis finds the requests in the socket when it wakes.
     pub(crate) fn unblock_on_eof(&mut self, conn: ConnId) {
-        let is_paused = self.ongoing.pause.drops_on_disconnect();
+        let is_paused = self.ongoing.pause.drops_input_on_disconnect();
         let Some(session) = self.sessions.get_mut(conn) else {
             return;
         };
@@ -153,9 +153,9 @@ impl Core {
 
     /// Cleans up the blocking state of a client that has disconnected.
     pub(crate) fn unblock_on_disconnect(&mut self, session: &Session) {
-        self.sessions.blocked -= usize::from(session.is_blocked());
-        self.ongoing.delayed.remove_client(session.conn);
-        if !session.watched.is_empty() {
+        self.sessions.blocked_count -= usize::from(session.is_blocked());
+        self.ongoing.delayed_replies.remove_client(session.conn);
+        if !session.watched_keys.is_empty() {
             self.broadcast_unwatch(session.conn);
         }
         if session.is_in_blocking_command() {
@@ -177,18 +177,18 @@ impl Core {
         if mode == UnblockMode::Demoted {
             session.close_after_replies();
         }
-        if let Some((delay, mut finished)) = self.ongoing.delayed.take(conn) {
+        if let Some((delay, mut finished)) = self.ongoing.delayed_replies.take(conn) {
             match reply_override {
                 Some(reply_override) => finished.reply = reply_override,
                 None => delay.complete_reply(&mut finished.reply),
             }
-            return self.ongoing.finished.push(finished);
+            return self.ongoing.finished_fan_outs.push(finished);
         }
         if let Some((_, fan_out)) = self
             .ongoing
             .fan_outs
             .iter_mut()
-            .find(|(_, fan_out)| fan_out.conn == conn && fan_out.barrier)
+            .find(|(_, fan_out)| fan_out.conn == conn && fan_out.is_barrier)
         {
             (fan_out.reply_override, fan_out.is_unblocked) = (reply_override, true);
         }
@@ -198,7 +198,7 @@ impl Core {
     /// Cancels a connection's waits on all cores.
     pub(crate) fn broadcast_stop_waiting(&mut self, conn: ConnId) {
         let none = OwnedArgs::default();
-        let context = node_context(
+        let context = internal_request_context(
             table::spec_by_name("client|unblock"),
             none.as_args(),
             DbId(0),
@@ -223,7 +223,7 @@ impl Core {
             .iter_mut()
             .filter(|delayed| delayed.to == from && delayed.conn == conn)
         {
-            delayed.due_us = 0..0;
+            delayed.report_window_us = 0..0;
         }
         self.unblock_client(from, conn);
         for waiting in self.ongoing.locks.cancel_blocking_waiters(from, conn) {

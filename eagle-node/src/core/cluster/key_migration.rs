@@ -69,8 +69,15 @@ impl Core {
                 [&b"DEL"[..]].into_iter().chain(keys.as_args().iter()).collect();
             let meta = RequestMeta::plain(DEL, meta.db, meta.protocol);
             let context =
-                RequestContext { meta, args: del_args.as_args(), reply_max: usize::MAX, now };
-            self.request_part(*core, index, part, conn, (RequestKind::RunPart, true), &context);
+                RequestContext { meta, args: del_args.as_args(), reply_bytes_max: usize::MAX, now };
+            self.request_part(
+                *core,
+                index,
+                part,
+                conn,
+                (RequestKind::RunLockedPart, true),
+                &context,
+            );
         }
     }
 
@@ -81,14 +88,14 @@ impl Core {
         migrated: &MigratedKeys,
         out: &mut Vec<u8>,
     ) {
-        let Some(error) = fan_out.parts.iter().find(|part| part.starts_with(b"-")) else {
+        let Some(error) = fan_out.responses.iter().find(|part| part.starts_with(b"-")) else {
             let status = if fan_out.merge_arg == 0 { "NOKEY" } else { "OK" };
             return Reply::new(out, fan_out.meta.protocol).simple(status);
         };
         out.extend_from_slice(error);
         let key = migrated.get().and_then(|keys| keys.as_args().get(0));
         if let (Some(key), Some((view, _))) = (key, self.cluster()) {
-            self.shared.cluster.migrations.keys.interrupt(view, SlotId::of(key));
+            self.shared.cluster.migrations.key_migrations.interrupt(view, SlotId::of(key));
         }
     }
 
@@ -96,7 +103,7 @@ impl Core {
     /// for their locks and is checked again.
     pub(crate) fn is_redirect_premature(&self, redirect: &SlotRedirect, keys: &[&[u8]]) -> bool {
         let is_written =
-            |key: &&[u8]| self.ongoing.locks.is_write_locked(self.key(key).hashed.hash.raw());
+            |key: &&[u8]| self.ongoing.locks.is_write_locked(self.hash_key(key).hashed.hash.raw());
         matches!(redirect, SlotRedirect::Ask(..) | SlotRedirect::PartlyMigrated)
             && keys.iter().any(is_written)
     }
@@ -116,28 +123,31 @@ impl Core {
     }
 
     /// How far the log must be durable and replicated before a redirect is sent.
-    pub(crate) fn redirect_position(&mut self, redirect: &SlotRedirect) -> Option<DurablePosition> {
-        if !matches!(redirect, SlotRedirect::Ask(..)) || !self.durability.gate.is_active() {
+    pub(crate) fn redirect_durable_position(
+        &mut self,
+        redirect: &SlotRedirect,
+    ) -> Option<DurablePosition> {
+        if !matches!(redirect, SlotRedirect::Ask(..)) || !self.durability.gate.may_hold_replies() {
             return None;
         }
-        let replicated = self.batch_with_deletions();
+        let replica_batch = self.batch_with_deletions();
         if self.storage_error().is_some() {
             // The log cannot advance.
-            return Some(DurablePosition::replicated(replicated));
+            return Some(DurablePosition::replica_batch(replica_batch));
         }
         let position =
-            DurablePosition::new(self.shard.position(), self.durability.durability_level(None));
-        self.durability.storage.wait_for(position, self.durability.gate.reached());
-        Some(DurablePosition { replicated, ..position })
+            DurablePosition::new(self.shard.log_position(), self.durability.durability_level(None));
+        self.durability.storage.request_durability(position, self.durability.gate.watermarks());
+        Some(DurablePosition { replica_batch, ..position })
     }
 
     /// Whether this connection delivers keys for an interrupted `MIGRATE`, or from a replaced
     /// primary.
-    pub(crate) fn is_fenced(&self, session: &Session) -> bool {
+    pub(crate) fn is_migration_source_fenced(&self, session: &Session) -> bool {
         let (Some(token), Some((view, _))) = (&session.fencing_token, self.cluster()) else {
             return false;
         };
-        !self.shared.cluster.migrations.keys.accepts(view, token)
+        !self.shared.cluster.migrations.key_migrations.accepts(view, token)
     }
 }
 
@@ -150,5 +160,5 @@ pub(crate) fn writes_interrupted_slot(
 ) -> bool {
     let is_script =
         spec.group == CommandGroup::Scripting && !spec.flags.contains(CommandFlags::READONLY);
-    (spec.writes() || is_script) && shared.cluster.migrations.keys.is_interrupted(slot)
+    (spec.writes() || is_script) && shared.cluster.migrations.key_migrations.is_interrupted(slot)
 }

@@ -85,9 +85,9 @@ pub(crate) enum SlotRedirect {
     /// Some of its keys are here, and some are on the slot's migration target.
     PartlyMigrated,
     /// A `MIGRATE` was interrupted, and the other node may have a copy of its keys.
-    Interrupted,
+    MigrateInterrupted,
     /// The cluster serves no keys.
-    Down,
+    ClusterDown,
     /// The cluster serves no writes.
     ReadOnly,
     /// No node owns the slot.
@@ -107,10 +107,10 @@ impl fmt::Display for SlotRedirect {
             Self::PartlyMigrated => {
                 out.write_str("TRYAGAIN Multiple keys request during rehashing of slot")
             }
-            Self::Interrupted => {
+            Self::MigrateInterrupted => {
                 out.write_str("TRYAGAIN The migration of this slot was interrupted")
             }
-            Self::Down => out.write_str("CLUSTERDOWN The cluster is down"),
+            Self::ClusterDown => out.write_str("CLUSTERDOWN The cluster is down"),
             Self::ReadOnly => {
                 out.write_str("CLUSTERDOWN The cluster is down and only accepts read commands")
             }
@@ -128,14 +128,14 @@ pub(crate) struct SlotView {
     version: u64,
     view: Option<Arc<ClusterView>>,
     /// Nodes that recently left the cluster, oldest first.
-    departed: Vec<NodeId>,
+    departed_nodes: Vec<NodeId>,
     /// Other nodes' slots that a client has deleted here: each one's owner, and until when this
     /// node may claim it, in monotonic microseconds.
-    claimable: BTreeMap<u16, (NodeId, u64)>,
+    claimable_slots: BTreeMap<u16, (NodeId, u64)>,
     /// Bitmap of the slots that are served and have all their keys here.
-    served: Box<[u64; SLOT_COUNT / 64]>,
+    served_slots: Box<[u64; SLOT_COUNT / 64]>,
     /// Bitmap of the slots of the primary that this node replicates.
-    replicated: Box<[u64; SLOT_COUNT / 64]>,
+    replicated_slots: Box<[u64; SLOT_COUNT / 64]>,
     /// When a Raft leader was last known, in monotonic microseconds; 0 if never.
     leader_seen_us: u64,
     /// The time of the last refresh, in monotonic microseconds.
@@ -145,14 +145,14 @@ pub(crate) struct SlotView {
     lease_until_us: u64,
     /// When this node first learned that it is the primary of such a group.
     primary_since_us: Option<u64>,
-    is_up: bool,
+    is_serving: bool,
     /// The cluster is serving keys, although this node may not be.
     is_cluster_up: bool,
     /// The election epoch in which this node last served as primary, or timed out waiting to.
     served_epoch: Option<u64>,
     /// While this node is about to serve as a new primary: its election epoch, and until when
     /// clients wait for it, in monotonic microseconds.
-    promotion: Option<(u64, u64)>,
+    pending_promotion: Option<(u64, u64)>,
     /// The state of atomic slot migrations.
     pub(crate) migrations: MigrationView,
 }
@@ -162,18 +162,18 @@ impl SlotView {
         Self {
             version: u64::MAX,
             view: None,
-            departed: Vec::new(),
-            claimable: BTreeMap::new(),
-            served: Box::new([0; SLOT_COUNT / 64]),
-            replicated: Box::new([0; SLOT_COUNT / 64]),
+            departed_nodes: Vec::new(),
+            claimable_slots: BTreeMap::new(),
+            served_slots: Box::new([0; SLOT_COUNT / 64]),
+            replicated_slots: Box::new([0; SLOT_COUNT / 64]),
             leader_seen_us: 0,
             refreshed_us: 0,
             lease_until_us: u64::MAX,
             primary_since_us: None,
-            is_up: false,
+            is_serving: false,
             is_cluster_up: false,
             served_epoch: None,
-            promotion: None,
+            pending_promotion: None,
             migrations: MigrationView::default(),
         }
     }
@@ -184,14 +184,14 @@ impl SlotView {
 
     #[inline]
     fn serves_slot(&self, slot: SlotId) -> bool {
-        self.served[slot.index() / 64] >> (slot.index() % 64) & 1 == 1
+        self.served_slots[slot.index() / 64] >> (slot.index() % 64) & 1 == 1
     }
 
     /// Whether this node, as a replica, serves the command's reads on a slot.
     fn allows_replica_read(&self, spec: &CommandSpec, slot: SlotId, slot_check: SlotCheck) -> bool {
-        self.replicated[slot.index() / 64] >> (slot.index() % 64) & 1 == 1
+        self.replicated_slots[slot.index() / 64] >> (slot.index() % 64) & 1 == 1
             && matches!(slot_check, SlotCheck::Checked { reads_replicas: true, .. })
-            && spec.sharded.is_empty()
+            && spec.shard_channels.is_empty()
     }
 
     /// Installs a new view. Returns whether the topology is unchanged.
@@ -205,9 +205,9 @@ impl SlotView {
         if !is_same {
             let departed =
                 before.topology.nodes().filter(|node| now.topology.node(node.id).is_none());
-            self.departed.extend(departed.map(|node| node.id));
-            let surplus = self.departed.len().saturating_sub(DEPARTED_MAX);
-            self.departed.drain(..surplus);
+            self.departed_nodes.extend(departed.map(|node| node.id));
+            let surplus = self.departed_nodes.len().saturating_sub(DEPARTED_MAX);
+            self.departed_nodes.drain(..surplus);
         }
         is_same
     }
@@ -220,65 +220,72 @@ impl SlotView {
 
     /// Recomputes when this primary's lease expires.
     fn renew_lease(&mut self, config: &Config) {
-        let granted_ms = self.view.as_ref().and_then(|view| view.raft.lease_ms);
-        let half_us = granted_ms.unwrap_or(config.failover_ms() / 2).saturating_mul(1000);
+        let granted_ms = self.view.as_ref().and_then(|view| view.raft.lease_duration_ms);
+        let lease_duration_us =
+            granted_ms.unwrap_or(config.failover_timeout_ms() / 2).saturating_mul(1000);
         let group = self.view.as_ref().and_then(|view| {
             let group = view.topology.group_of(view.me)?;
             let needs_lease = group.primary == view.me && !group.replicas.is_empty();
-            needs_lease.then_some((view.raft.lease_us, group.since))
+            needs_lease.then_some((view.raft.lease_requested_us, group.primary_epoch))
         });
         self.lease_until_us = match group {
             None => {
                 self.primary_since_us = None;
                 u64::MAX
             }
-            Some((0, 0)) => *self.primary_since_us.get_or_insert(self.refreshed_us) + half_us,
+            Some((0, 0)) => {
+                *self.primary_since_us.get_or_insert(self.refreshed_us) + lease_duration_us
+            }
             // An elected primary must obtain a lease before it serves.
             Some((0, _)) => 0,
-            Some((requested_us, _)) => requested_us + half_us,
+            Some((requested_us, _)) => requested_us + lease_duration_us,
         };
     }
 
     /// Recomputes which slots are served.
-    fn recompute_served_slots(&mut self, config: &Config, confirmed: u64) {
-        self.served.fill(0);
-        self.replicated.fill(0);
+    fn recompute_served_slots(&mut self, config: &Config, confirmed_epoch: u64) {
+        self.served_slots.fill(0);
+        self.replicated_slots.fill(0);
         let Some(view) = &self.view else {
-            (self.is_up, self.is_cluster_up) = (false, false);
+            (self.is_serving, self.is_cluster_up) = (false, false);
             return;
         };
         // After startup or an election, a node assumes its role with a short delay. A new primary
         // then serves once its in-sync replicas have reached its offset.
         let group = view.topology.group_of(view.me).filter(|group| group.primary == view.me);
         let is_confirmed = group.is_none_or(|group| {
-            group.since == 0 || group.replicas.is_empty() || group.since == confirmed
+            group.primary_epoch == 0
+                || group.replicas.is_empty()
+                || group.primary_epoch == confirmed_epoch
         });
         let is_replica = view.topology.group_of(view.me).is_some() && group.is_none();
         let has_role = is_replica || config.replica.primary.is_empty() && is_confirmed;
-        let is_covered = view.topology.is_covered() || !config.cluster.needs_all_slots;
+        let is_covered =
+            view.topology.has_full_coverage() || !config.cluster.requires_full_coverage;
         self.is_cluster_up = is_covered && self.has_recent_leader(config);
         let serves = has_role && self.refreshed_us <= self.lease_until_us;
-        self.is_up = serves && self.is_cluster_up;
+        self.is_serving = serves && self.is_cluster_up;
         let election_epoch =
-            group.filter(|group| !group.replicas.is_empty()).map(|group| group.since);
-        if self.is_up {
+            group.filter(|group| !group.replicas.is_empty()).map(|group| group.primary_epoch);
+        if self.is_serving {
             for slot in view.topology.slots_of(view.me).iter() {
-                self.served[slot.index() / 64] |= 1 << (slot.index() % 64);
+                self.served_slots[slot.index() / 64] |= 1 << (slot.index() % 64);
             }
             if let Some(group) = view.topology.group_of(view.me).filter(|of| of.primary != view.me)
             {
                 for slot in view.topology.slots_of(group.primary).iter() {
-                    self.replicated[slot.index() / 64] |= 1 << (slot.index() % 64);
+                    self.replicated_slots[slot.index() / 64] |= 1 << (slot.index() % 64);
                 }
             }
             for (slot, _) in view.topology.key_migrations() {
-                self.served[slot.index() / 64] &= !(1 << (slot.index() % 64));
+                self.served_slots[slot.index() / 64] &= !(1 << (slot.index() % 64));
             }
             self.served_epoch = election_epoch;
         }
         // At startup, no leader is known yet.
-        let is_awaited = !serves && is_covered && (self.is_cluster_up || self.leader_seen_us == 0);
-        self.promotion = self.next_promotion(election_epoch, is_awaited);
+        let do_clients_wait =
+            !serves && is_covered && (self.is_cluster_up || self.leader_seen_us == 0);
+        self.pending_promotion = self.next_promotion(election_epoch, do_clients_wait);
     }
 }
 
@@ -288,11 +295,11 @@ impl SlotView {
     fn next_promotion(
         &mut self,
         election_epoch: Option<u64>,
-        is_awaited: bool,
+        do_clients_wait: bool,
     ) -> Option<(u64, u64)> {
         let election_epoch =
-            election_epoch.filter(|_| is_awaited && self.served_epoch != election_epoch)?;
-        let known = self.promotion.filter(|(known, _)| *known == election_epoch);
+            election_epoch.filter(|_| do_clients_wait && self.served_epoch != election_epoch)?;
+        let known = self.pending_promotion.filter(|(known, _)| *known == election_epoch);
         let promotion =
             known.unwrap_or((election_epoch, self.refreshed_us + PROMOTION_WAIT_US_MAX));
         if self.refreshed_us <= promotion.1 {
@@ -303,7 +310,7 @@ impl SlotView {
     }
 
     fn is_promotion_overdue(&self) -> bool {
-        self.promotion.is_some_and(|(_, until_us)| self.refreshed_us > until_us)
+        self.pending_promotion.is_some_and(|(_, until_us)| self.refreshed_us > until_us)
     }
 }
 
@@ -327,15 +334,15 @@ pub(crate) fn endpoint(addresses: &NodeEndpoints, config: &Config) -> String {
 impl Core {
     /// Creates the slot view, if cluster mode is enabled.
     pub(crate) fn init_cluster_view(&mut self) {
-        self.slots = self.config.cluster.is_enabled.then(|| Box::new(SlotView::new()));
-        if self.slots.is_some() {
-            self.shard.keep_definitions();
+        self.slot_view = self.config.cluster.is_enabled.then(|| Box::new(SlotView::new()));
+        if self.slot_view.is_some() {
+            self.shard.keep_definitions_on_flush();
         }
     }
 
     /// Loads the published cluster view, if there is a new one.
     pub(crate) fn update_cluster_view(&mut self, now: TurnTime) {
-        let Some(slots) = &mut self.slots else { return };
+        let Some(slots) = &mut self.slot_view else { return };
         // Read the version first: if another view is published in between, the core refreshes
         // again.
         let version = self.shared.cluster.version();
@@ -344,8 +351,8 @@ impl Core {
         if has_leader {
             slots.leader_seen_us = now.mono_us;
         }
-        let is_known = version == slots.version && !slots.is_promotion_overdue();
-        if is_known && (!slots.is_up || slots.has_recent_leader(&self.config)) {
+        let is_view_current = version == slots.version && !slots.is_promotion_overdue();
+        if is_view_current && (!slots.is_serving || slots.has_recent_leader(&self.config)) {
             return;
         }
         let is_first = slots.version == u64::MAX;
@@ -354,11 +361,11 @@ impl Core {
         let are_released = slots.migrations.refresh(&self.shared.cluster.migrations);
         let is_same = slots.install_view(self.shared.cluster.view());
         slots.renew_lease(&self.config);
-        if !is_same || !slots.is_up || !slots.has_recent_leader(&self.config) {
+        if !is_same || !slots.is_serving || !slots.has_recent_leader(&self.config) {
             self.update_served_slots();
         }
         if !is_same {
-            self.adopt_cluster_definitions(is_first);
+            self.adopt_cluster_index_definitions(is_first);
         }
         if are_released {
             self.resume_paused_clients();
@@ -366,29 +373,29 @@ impl Core {
     }
 
     /// The same without reading the clock, using the time of the last refresh.
-    pub(crate) fn refresh_cluster(&mut self) {
-        if let Some(mono_us) = self.slots.as_ref().map(|slots| slots.refreshed_us) {
+    pub(crate) fn refresh_cluster_view(&mut self) {
+        if let Some(mono_us) = self.slot_view.as_ref().map(|slots| slots.refreshed_us) {
             self.update_cluster_view(TurnTime { mono_us, ..TurnTime::default() });
         }
     }
 
     /// Whether clients are waiting for this node to start serving as primary.
     pub(crate) fn is_promotion_pending(&self) -> bool {
-        self.slots.as_ref().is_some_and(|slots| slots.promotion.is_some())
+        self.slot_view.as_ref().is_some_and(|slots| slots.pending_promotion.is_some())
     }
 
     /// Whether this node serves under a lease that it must renew.
     #[inline]
     #[must_use]
     pub fn has_lease(&self) -> bool {
-        self.slots.as_ref().is_some_and(|slots| slots.lease_until_us != u64::MAX)
+        self.slot_view.as_ref().is_some_and(|slots| slots.lease_until_us != u64::MAX)
     }
 
     /// Checks the lease against a time that was read after the requests arrived. If it has expired,
     /// the node serves none of them, because another node may be the primary by now.
     pub fn check_lease(&mut self, mono_us: u64) {
-        if let Some(slots) = &mut self.slots
-            && slots.is_up
+        if let Some(slots) = &mut self.slot_view
+            && slots.is_serving
             && mono_us > slots.lease_until_us
         {
             slots.refreshed_us = mono_us;
@@ -399,37 +406,38 @@ impl Core {
     /// Whether a node has recently left the cluster.
     #[must_use]
     pub fn has_left_cluster(&self, node: NodeId) -> bool {
-        self.slots.as_ref().is_some_and(|slots| slots.departed.contains(&node))
+        self.slot_view.as_ref().is_some_and(|slots| slots.departed_nodes.contains(&node))
     }
 
     /// Records slots that a client has deleted here. This node may claim those of other nodes for a
     /// while.
     pub(crate) fn mark_slots_claimable(&mut self, deleted: &SlotSet, now: TurnTime) {
-        let Some(slots) = self.slots.as_deref_mut() else { return };
+        let Some(slots) = self.slot_view.as_deref_mut() else { return };
         let Some(view) = &slots.view else { return };
-        slots.claimable.retain(|_, (_, until_us)| *until_us > now.mono_us);
+        slots.claimable_slots.retain(|_, (_, until_us)| *until_us > now.mono_us);
         for slot in deleted.iter() {
             if let Some(owner) = view.topology.owner(slot).filter(|owner| *owner != view.me) {
-                slots.claimable.insert(slot.get(), (owner, now.mono_us + CLAIMABLE_US));
+                slots.claimable_slots.insert(slot.get(), (owner, now.mono_us + CLAIMABLE_US));
             }
         }
     }
 
     /// Whether this node may claim a slot from its owner.
     pub(crate) fn may_claim_slot(&self, slot: SlotId, owner: NodeId, now: TurnTime) -> bool {
-        let claim = self.slots.as_ref().and_then(|slots| slots.claimable.get(&slot.get()));
+        let claim =
+            self.slot_view.as_ref().and_then(|slots| slots.claimable_slots.get(&slot.get()));
         claim.is_some_and(|(from, until_us)| *from == owner && now.mono_us < *until_us)
     }
 
     /// Recomputes which slots are served under the current configuration.
     pub(crate) fn update_served_slots(&mut self) {
-        if let Some(slots) = &mut self.slots {
-            let was_awaited = slots.promotion.is_some();
+        if let Some(slots) = &mut self.slot_view {
+            let was_awaited = slots.pending_promotion.is_some();
             slots.recompute_served_slots(&self.config, self.shared.cluster.confirmed_epoch());
-            if let Some(view) = slots.view.as_ref().filter(|_| slots.is_up) {
-                self.shared.cluster.migrations.keys.begin_serving(view);
+            if let Some(view) = slots.view.as_ref().filter(|_| slots.is_serving) {
+                self.shared.cluster.migrations.key_migrations.begin_serving(view);
             }
-            let is_promoted = was_awaited && slots.promotion.is_none();
+            let is_promoted = was_awaited && slots.pending_promotion.is_none();
             self.hide_foreign_keys();
             self.redirect_blocked_clients();
             self.unsubscribe_foreign_channels();
@@ -440,26 +448,27 @@ impl Core {
     }
 
     /// Whether this node owns the slot.
-    pub(crate) fn has_slot(&self, slot: SlotId) -> bool {
-        let view = self.slots.as_ref().and_then(|slots| slots.view.as_ref());
+    pub(crate) fn is_slot_owner(&self, slot: SlotId) -> bool {
+        let view = self.slot_view.as_ref().and_then(|slots| slots.view.as_ref());
         view.is_none_or(|view| view.topology.owner(slot) == Some(view.me))
     }
 
     /// This core's view of the cluster, and whether the node serves keys.
     #[must_use]
     pub fn cluster(&self) -> Option<(&Arc<ClusterView>, bool)> {
-        let slots = self.slots.as_ref()?;
-        slots.view.as_ref().map(|view| (view, slots.is_up))
+        let slots = self.slot_view.as_ref()?;
+        slots.view.as_ref().map(|view| (view, slots.is_serving))
     }
 
     /// Which key commands the cluster allows, as far as this core knows.
     pub(crate) fn cluster_availability(&self) -> ClusterAvailability {
-        let Some(slots) = &self.slots else { return ClusterAvailability::Everything };
-        let has_slots = slots.view.as_ref().is_some_and(|view| view.topology.assigned_slots() > 0);
+        let Some(slots) = &self.slot_view else { return ClusterAvailability::Up };
+        let has_slots =
+            slots.view.as_ref().is_some_and(|view| view.topology.assigned_slot_count() > 0);
         match has_slots {
-            true if slots.is_up => ClusterAvailability::Everything,
-            true if self.config.cluster.reads_when_down => ClusterAvailability::Reads,
-            _ => ClusterAvailability::Nothing,
+            true if slots.is_serving => ClusterAvailability::Up,
+            true if self.config.cluster.reads_when_down => ClusterAvailability::ReadOnly,
+            _ => ClusterAvailability::Down,
         }
     }
 
@@ -479,29 +488,30 @@ impl Core {
             // Before the first full sync, a replica has nothing to read.
             *reads_replicas &= !writes && self.shared.primary_link.has_data();
         }
-        let keys: KeyList<'_> = if !spec.sharded.is_empty() && spec.group == CommandGroup::Cluster {
-            // A cluster scan may start on any node.
-            args.get(1).filter(|cursor| *cursor != b"0").into_iter().collect()
-        } else if !spec.sharded.is_empty() {
-            spec.sharded
-                .iter()
-                .flat_map(|range| range.indices(args))
-                .map(|index| &args[index])
-                .collect()
-        } else if is_exec {
-            session.queued_keys()?.iter().collect()
-        } else {
-            if self.is_trivially_served(spec, resolved.key) {
-                return None;
-            }
-            command_keys(spec, args)
-        };
+        let keys: KeyList<'_> =
+            if !spec.shard_channels.is_empty() && spec.group == CommandGroup::Cluster {
+                // A cluster scan may start on any node.
+                args.get(1).filter(|cursor| *cursor != b"0").into_iter().collect()
+            } else if !spec.shard_channels.is_empty() {
+                spec.shard_channels
+                    .iter()
+                    .flat_map(|range| range.indices(args))
+                    .map(|index| &args[index])
+                    .collect()
+            } else if is_exec {
+                session.queued_keys()?.iter().collect()
+            } else {
+                if self.is_trivially_served(spec, resolved.key) {
+                    return None;
+                }
+                command_keys(spec, args)
+            };
         let redirect = self.redirect_for_keys(spec, &keys, session.slot_check)?;
         if self.is_redirect_premature(&redirect, &keys) {
             return None;
         }
         drop(keys);
-        if matches!(redirect, SlotRedirect::Down | SlotRedirect::ReadOnly)
+        if matches!(redirect, SlotRedirect::ClusterDown | SlotRedirect::ReadOnly)
             && self.is_promotion_pending()
         {
             self.park_until_slots_settle(session, spec);
@@ -514,7 +524,7 @@ impl Core {
         let (line, protocol) = (redirect.to_string(), session.protocol);
         session.flag_transaction_dirty();
         self.metrics.stats.count_error(Some(row), &line);
-        let durable_position = self.redirect_position(&redirect);
+        let durable_position = self.redirect_durable_position(&redirect);
         session.replies.write_ready(|out| {
             Reply::new(out, protocol).error_line(&line);
             durable_position
@@ -527,7 +537,7 @@ impl Core {
     fn is_trivially_served(&self, spec: &CommandSpec, first: Option<HashedKey>) -> bool {
         let Some(first) = first else { return true };
         let is_single_key = matches!(spec.keys, [range] if range.last == 0);
-        is_single_key && self.slots.as_ref().is_some_and(|slots| slots.serves_slot(first.slot))
+        is_single_key && self.slot_view.as_ref().is_some_and(|slots| slots.serves_slot(first.slot))
     }
 
     /// The redirect or error for a command with these keys, if it is not served here.
@@ -537,11 +547,11 @@ impl Core {
         keys: &[&[u8]],
         slot_check: SlotCheck,
     ) -> Option<SlotRedirect> {
-        let slots = self.slots.as_deref().filter(|_| slot_check != SlotCheck::Unchecked)?;
+        let slots = self.slot_view.as_deref().filter(|_| slot_check != SlotCheck::Unchecked)?;
         let (first, others) = keys.split_first()?;
         let slot = SlotId::of(first);
-        let is_crossing = others.iter().any(|key| SlotId::of(key) != slot);
-        if !is_crossing
+        let is_cross_slot = others.iter().any(|key| SlotId::of(key) != slot);
+        if !is_cross_slot
             && (slots.serves_slot(slot) || slots.allows_replica_read(spec, slot, slot_check))
         {
             return None;
@@ -549,7 +559,7 @@ impl Core {
         let owner = slots.view.as_deref().and_then(|view| view.topology.owner(slot));
         match owner {
             None => Some(SlotRedirect::Unbound),
-            Some(_) if is_crossing => Some(SlotRedirect::CrossSlot),
+            Some(_) if is_cross_slot => Some(SlotRedirect::CrossSlot),
             Some(_) => self.redirect_for_slot(spec, slot, keys.iter().copied(), slot_check),
         }
     }
@@ -563,26 +573,26 @@ impl Core {
         slot_check: SlotCheck,
     ) -> Option<SlotRedirect> {
         let SlotCheck::Checked { is_asking, uses_tls, .. } = slot_check else { return None };
-        let slots = self.slots.as_deref().filter(|slots| !slots.serves_slot(slot))?;
+        let slots = self.slot_view.as_deref().filter(|slots| !slots.serves_slot(slot))?;
         if slots.allows_replica_read(spec, slot, slot_check) {
             return None;
         }
         let Some(view) = &slots.view else { return Some(SlotRedirect::Unbound) };
         let Some(owner) = view.topology.owner(slot) else { return Some(SlotRedirect::Unbound) };
         let settings = &self.config.cluster;
-        let allows = if spec.sharded.is_empty() {
+        let allows = if spec.shard_channels.is_empty() {
             settings.reads_when_down
         } else {
             settings.publishes_when_down
         };
-        let migration = view.topology.migrating(slot).unwrap_or_default();
-        let migrating_to = migration.to.filter(|_| owner == view.me);
-        let is_importing = migration.into.is_some_and(|(into, _)| into == view.me);
+        let migration = view.topology.key_migration(slot).unwrap_or_default();
+        let migrating_to = migration.migrating_to.filter(|_| owner == view.me);
+        let is_importing = migration.importing.is_some_and(|(into, _)| into == view.me);
         // A node that cannot serve its own keys still redirects for those of other nodes.
         let is_up =
-            if owner == view.me || is_importing { slots.is_up } else { slots.is_cluster_up };
+            if owner == view.me || is_importing { slots.is_serving } else { slots.is_cluster_up };
         if !is_up && !allows {
-            return Some(SlotRedirect::Down);
+            return Some(SlotRedirect::ClusterDown);
         }
         if !is_up && spec.writes() {
             return Some(SlotRedirect::ReadOnly);
@@ -599,18 +609,21 @@ impl Core {
             return (owner != view.me)
                 .then(|| moved(redirect_address(&self.config, view, owner, slot, uses_tls)));
         }
-        if !spec.sharded.is_empty() || self.core_of(slot) != self.id || self.is_node_loading() {
+        if !spec.shard_channels.is_empty()
+            || self.core_of_slot(slot) != self.id
+            || self.is_node_loading()
+        {
             // The core that owns the keys checks whether they are present, once it has loaded them.
             return None;
         }
         let (mut present, mut missing): (Vec<&[u8]>, Vec<&[u8]>) = keys
             .filter(|key| SlotId::of(key) == slot)
-            .partition(|key| self.shard.contains_key(DbId(0), self.key(key)));
+            .partition(|key| self.shard.contains_key(DbId(0), self.hash_key(key)));
         present.dedup();
         missing.dedup();
         match migrating_to {
             Some(_) if missing.is_empty() && writes_interrupted_slot(&self.shared, spec, slot) => {
-                Some(SlotRedirect::Interrupted)
+                Some(SlotRedirect::MigrateInterrupted)
             }
             _ if missing.is_empty() => None,
             Some(_) if !present.is_empty() => Some(SlotRedirect::PartlyMigrated),
@@ -625,8 +638,8 @@ impl Core {
     /// Whether this core knows which keys of a slot are present: the slot is not migrating, or this
     /// core owns it.
     pub(crate) fn knows_slot_keys(&self, slot: SlotId, slot_check: SlotCheck) -> bool {
-        let serves = self.slots.as_ref().is_none_or(|slots| slots.serves_slot(slot));
-        serves || slot_check == SlotCheck::Unchecked || self.core_of(slot) == self.id
+        let serves = self.slot_view.as_ref().is_none_or(|slots| slots.serves_slot(slot));
+        serves || slot_check == SlotCheck::Unchecked || self.core_of_slot(slot) == self.id
     }
 
     /// The slot check for a request that came from another core or has waited. Responds with a
@@ -638,8 +651,9 @@ impl Core {
         args: Args<'_>,
     ) -> bool {
         let spec = request.meta.spec;
-        let is_checked = request.kind.is_standalone() || request.kind == RequestKind::RunBlocking;
-        if !is_checked || self.is_trivially_served(spec, request.meta.key) {
+        let is_checked =
+            request.kind.is_single_command() || request.kind == RequestKind::RunBlocking;
+        if !is_checked || self.is_trivially_served(spec, request.meta.first_key) {
             return false;
         }
         let keys = command_keys(spec, args);
@@ -653,8 +667,8 @@ impl Core {
         let row = table::row(spec);
         self.metrics.stats.count_rejected(row);
         self.metrics.stats.count_error(Some(row), &line);
-        let durable_position = self.redirect_position(&redirect);
-        let reached = self.durability.gate.reached();
+        let durable_position = self.redirect_durable_position(&redirect);
+        let reached = self.durability.gate.watermarks();
         if let Some(position) = durable_position.filter(|position| !reached.covers(*position)) {
             let mut reply = Vec::new();
             Reply::new(&mut reply, request.meta.protocol).error_line(&line);
@@ -682,7 +696,7 @@ impl Core {
 
     /// The core that owns the keys of a slot.
     #[inline]
-    pub(crate) fn core_of(&self, slot: SlotId) -> CoreId {
+    pub(crate) fn core_of_slot(&self, slot: SlotId) -> CoreId {
         CoreId(self.slot_map.shard_of(slot.get(), self.cores))
     }
 }

@@ -34,43 +34,44 @@ use crate::{
 /// A core's cached view of the slot migrations.
 #[derive(Debug, Default)]
 pub(crate) struct MigrationView {
-    frozen: Option<Arc<SlotBits>>,
+    frozen_slots: Option<Arc<SlotBits>>,
     incoming_migrations: Arc<[Arc<IncomingMigration>]>,
     /// Slots that other replication groups own, but whose keys are still stored here.
-    foreign: SlotSet,
+    foreign_slots: SlotSet,
 }
 
 impl MigrationView {
     /// Reloads the migration state. Returns whether the frozen slots were released.
     pub(crate) fn refresh(&mut self, migrations: &SlotMigrations) -> bool {
         self.incoming_migrations = migrations.incoming();
-        let before = std::mem::replace(&mut self.frozen, migrations.frozen());
-        before.is_some() && self.frozen.is_none()
+        let before = std::mem::replace(&mut self.frozen_slots, migrations.frozen_slots());
+        before.is_some() && self.frozen_slots.is_none()
     }
 
     /// Whether a slot is frozen, so that its clients wait.
     pub(crate) fn is_frozen(&self, slot: SlotId) -> bool {
-        self.frozen.as_ref().is_some_and(|frozen| frozen.has(slot))
+        self.frozen_slots.as_ref().is_some_and(|frozen| frozen.contains(slot))
     }
 }
 
 impl Core {
     /// Makes the shard hide the keys of slots that its group no longer owns.
     pub(crate) fn hide_foreign_keys(&mut self) {
-        let Some(slots) = &mut self.slots else { return };
+        let Some(slots) = &mut self.slot_view else { return };
         let view = slots.view();
-        let foreign =
-            view.and_then(|view| view.topology.leftovers_of(view.me)).map(|(foreign, _)| foreign);
+        let foreign = view
+            .and_then(|view| view.topology.leftover_slots_of(view.me))
+            .map(|(foreign, _)| foreign);
         let foreign = foreign.cloned().unwrap_or_default();
-        if foreign != slots.migrations.foreign {
+        if foreign != slots.migrations.foreign_slots {
             let bits = (!foreign.is_empty()).then(|| Arc::new(foreign.iter().collect()));
-            let before = std::mem::replace(&mut slots.migrations.foreign, foreign);
-            let lost = slots.migrations.foreign.without(&before);
+            let before = std::mem::replace(&mut slots.migrations.foreign_slots, foreign);
+            let lost = slots.migrations.foreign_slots.without(&before);
             self.shard.set_foreign_slots(bits);
             if !lost.is_empty() {
                 let lost: SlotBits = lost.iter().collect();
-                self.ongoing.watched.touch_slots(&lost);
-                self.ongoing.tracked.mark_slots_lost(&lost);
+                self.ongoing.watched_keys.touch_slots(&lost);
+                self.ongoing.tracking.mark_slots_lost(&lost);
             }
         }
     }
@@ -78,13 +79,14 @@ impl Core {
     /// Whether a command must wait until the owner of its slot is decided. If so, stops its
     /// session.
     #[inline]
-    pub(crate) fn waits_for_slots(
+    pub(crate) fn waits_for_frozen_slots(
         &mut self,
         session: &mut Session,
         row: &'static CommandRow,
         key: Option<HashedKey>,
     ) -> bool {
-        let has_frozen = self.slots.as_ref().is_some_and(|slots| slots.migrations.frozen.is_some());
+        let has_frozen =
+            self.slot_view.as_ref().is_some_and(|slots| slots.migrations.frozen_slots.is_some());
         if !has_frozen
             || session.slot_check == SlotCheck::Unchecked
             || !self.uses_frozen_slot(session, row, key)
@@ -104,7 +106,7 @@ impl Core {
     ) -> bool {
         if matches!(self.handler_of(row), Some(NodeHandler::Transaction)) {
             let keys = session.queued_keys().into_iter().flat_map(|keys| keys.iter());
-            let mut keys = keys.chain(session.watched.names());
+            let mut keys = keys.chain(session.watched_keys.names());
             return session.may_flush() || keys.any(|key| self.is_slot_frozen(SlotId::of(key)));
         }
         match key {
@@ -116,10 +118,14 @@ impl Core {
 
     /// The error if a client may not flush now. Incoming keys may already belong to this node, and
     /// outgoing keys to another.
-    pub(crate) fn flush_error(&self, session: &Session, spec: &CommandSpec) -> Option<Error> {
+    pub(crate) fn flush_during_migration_error(
+        &self,
+        session: &Session,
+        spec: &CommandSpec,
+    ) -> Option<Error> {
         const MIGRATING: Error =
-            Error::Line("TRYAGAIN Slots are about to move. Try again in a moment");
-        let slots = self.slots.as_ref().filter(|_| is_flush(spec) && !session.is_internal())?;
+            Error::Message("TRYAGAIN Slots are about to move. Try again in a moment");
+        let slots = self.slot_view.as_ref().filter(|_| is_flush(spec) && !session.is_internal())?;
         let view = slots.view()?;
         let group = view.topology.group_of(view.me)?.id;
         let may_flush = |incoming: &Arc<IncomingMigration>| incoming.try_flush();
@@ -128,7 +134,7 @@ impl Core {
                 incoming.id == migration.id
                     && migration.attempt.is_some_and(|attempt| attempt.number == incoming.attempt)
             };
-            migration.into == group
+            migration.target == group
                 && migration.attempt.is_some()
                 && !slots
                     .migrations
@@ -137,27 +143,27 @@ impl Core {
                     .find(is_match)
                     .is_some_and(may_flush)
         });
-        (is_importing || slots.migrations.frozen.is_some()).then_some(MIGRATING)
+        (is_importing || slots.migrations.frozen_slots.is_some()).then_some(MIGRATING)
     }
 
     /// Whether a slot is frozen, so that its clients wait.
     pub(crate) fn is_slot_frozen(&self, slot: SlotId) -> bool {
-        self.slots.as_ref().is_some_and(|slots| slots.migrations.is_frozen(slot))
+        self.slot_view.as_ref().is_some_and(|slots| slots.migrations.is_frozen(slot))
     }
 
     /// Whether this node owns a slot and it is not migrating, even if the node is not serving.
-    pub(crate) fn owns_slot(&self, slot: SlotId) -> bool {
-        let view = self.slots.as_ref().and_then(|slots| slots.view());
+    pub(crate) fn owns_stable_slot(&self, slot: SlotId) -> bool {
+        let view = self.slot_view.as_ref().and_then(|slots| slots.view());
         !self.is_slot_frozen(slot)
             && view.is_some_and(|view| {
                 view.topology.owner(slot) == Some(view.me)
-                    && view.topology.migrating(slot).is_none()
+                    && view.topology.key_migration(slot).is_none()
             })
     }
 
     /// The incoming slot migrations.
     pub(crate) fn incoming_migrations(&self) -> &[Arc<IncomingMigration>] {
-        self.slots.as_ref().map_or(&[], |slots| &slots.migrations.incoming_migrations)
+        self.slot_view.as_ref().map_or(&[], |slots| &slots.migrations.incoming_migrations)
     }
 
     /// Parks a command before it starts, until this node knows whether it serves the keys.
@@ -168,7 +174,7 @@ impl Core {
     ) {
         session.stop_reason = StopReason::Paused;
         session.activity.last_command = Some(spec);
-        self.sessions.blocked += 1;
+        self.sessions.blocked_count += 1;
         self.ongoing.parked.add_client(WakeOn::PauseEnds, session);
     }
 }

@@ -2,9 +2,9 @@
 //! largest are disconnected.
 //!
 //! Without `maxmemory-clients`, the limit is derived from `maxmemory`
-//! ([`Config::clients_limit`](crate::config::Config::clients_limit)), because client memory does
-//! not count towards that. If neither is set, it is half of the machine's memory. In these cases
-//! only clients with large buffers are disconnected.
+//! ([`Config::client_memory_limit`](crate::config::Config::client_memory_limit)), because client
+//! memory does not count towards that. If neither is set, it is half of the machine's memory. In
+//! these cases only clients with large buffers are disconnected.
 //!
 //! A core checks the limit at the end of each turn, after each large reply, and ten times a second
 //! when idle. It evicts its clients in the highest size class that exists on any core
@@ -12,11 +12,11 @@
 //! does evicts them. `CLIENT NO-EVICT` protects a client, but its memory still counts. Based on
 //! Redis 7.2, `src/networking.c` (`evictClients`, `getClientEvictionLimit`).
 
-use super::{CloseState, Session, command_memory::LARGE_BYTES};
+use super::{CloseState, Session, command_memory::LARGE_BUFFER_BYTES};
 use crate::{
     core::{Core, event::CoreActions},
     origin::ConnId,
-    shared::client_memory::{ClientMemory, class_of},
+    shared::client_memory::{ClientMemory, size_class_of},
 };
 
 /// A core publishes its total when it has changed by the limit divided by this, so that ordinary
@@ -44,7 +44,7 @@ pub(crate) struct CoreClientMemory {
     /// Bytes used by this core's sessions.
     bytes: u64,
     /// The value that this core last published to the shared counter.
-    published: u64,
+    published_bytes: u64,
     /// Evicted connections that the runtime has yet to close.
     evicted: Vec<ConnId>,
 }
@@ -64,7 +64,7 @@ impl CoreClientMemory {
         let is_counted = session.close_state != CloseState::Closed;
         let bytes = if is_counted { session.memory() as u64 } else { 0 };
         let class = (is_counted && !session.options.no_evict && !session.is_internal())
-            .then(|| class_of(bytes));
+            .then(|| size_class_of(bytes));
         self.replace(session, SessionUsage { bytes, class }, client_memory);
     }
 
@@ -85,7 +85,7 @@ impl CoreClientMemory {
     }
 
     fn publish(&mut self, client_memory: &ClientMemory) {
-        client_memory.replace(std::mem::replace(&mut self.published, self.bytes), self.bytes);
+        client_memory.replace(std::mem::replace(&mut self.published_bytes, self.bytes), self.bytes);
     }
 }
 
@@ -93,7 +93,7 @@ impl Core {
     /// Loads the configured limit. Starts accounting for all sessions if there was no limit before,
     /// or stops if there is none now.
     pub(crate) fn update_client_limit(&mut self) {
-        let limit = match self.config.clients_limit() {
+        let limit = match self.config.client_memory_limit() {
             0 => self.shared.host.usable_bytes / 2,
             limit => limit,
         };
@@ -115,8 +115,8 @@ impl Core {
     /// Enforces the limit in the middle of a turn if a session has many reply bytes, because one
     /// turn can serve thousands of clients.
     #[inline]
-    pub(crate) fn check_client_growth(&mut self, conn: ConnId, bytes: usize) {
-        if bytes >= LARGE_BYTES
+    pub(crate) fn enforce_client_memory_limit(&mut self, conn: ConnId, bytes: usize) {
+        if bytes >= LARGE_BUFFER_BYTES
             && let Some(session) = super::table::find_session(&mut self.sessions.all, conn)
         {
             self.sessions.client_memory.account(session, &self.shared.client_memory);
@@ -137,13 +137,14 @@ impl Core {
         let (local, shared) = (&mut self.sessions.client_memory, &self.shared.client_memory);
         let limit = local.limit;
         if limit == 0
-            || local.bytes.abs_diff(local.published) <= limit / PUBLISH_DIVISOR
+            || local.bytes.abs_diff(local.published_bytes) <= limit / PUBLISH_DIVISOR
                 && !shared.exceeds(limit)
         {
             return;
         }
         local.publish(shared);
-        let is_configured = self.config.maxmemory_clients != 0 && self.config.clients_limit() > 0;
+        let is_configured =
+            self.config.maxmemory_clients != 0 && self.config.client_memory_limit() > 0;
         let min_class = u8::from(!is_configured);
         while self.shared.client_memory.exceeds(limit)
             && let Some(top) = self.shared.client_memory.top_class().filter(|top| *top >= min_class)
@@ -151,7 +152,7 @@ impl Core {
         {}
         let overshoot = limit.saturating_add((limit / OVERSHOOT_DIVISOR).max(OVERSHOOT_BYTES_MIN));
         if self.shared.client_memory.exceeds(overshoot) {
-            self.evict_while_above(overshoot, class_of(OVERSHOOT_CLIENT_BYTES));
+            self.evict_while_above(overshoot, size_class_of(OVERSHOOT_CLIENT_BYTES));
         }
     }
 
@@ -173,7 +174,7 @@ impl Core {
             if !shared.claim_eviction(bytes, limit) {
                 return false;
             }
-            local.published -= bytes;
+            local.published_bytes -= bytes;
             local.remove(session, shared);
             if std::mem::replace(&mut session.close_state, CloseState::Closed) == CloseState::Closed
             {

@@ -1,7 +1,7 @@
 //! Limits on the memory that commands hold outside their session buffers. None of it counts towards
 //! `maxmemory`, so one client cannot cause the eviction of other clients' keys.
 //!
-//! Each limit is a fraction of the client memory limit ([`Core::clients_limit`]):
+//! Each limit is a fraction of the client memory limit ([`Core::client_memory_limit`]):
 //!
 //! | memory | fraction | when exceeded |
 //! | --- | --- | --- |
@@ -15,8 +15,8 @@
 //! | arguments of offloaded commands | 1 | further ones are refused |
 //! | cached scripts, tracked keys | 1/2 each | old entries are dropped |
 //!
-//! Responses below [`LARGE_BYTES`] are not counted, so that ordinary commands write to no shared
-//! counter. Flow control between cores bounds their number.
+//! Responses below [`LARGE_BUFFER_BYTES`] are not counted, so that ordinary commands write to no
+//! shared counter. Flow control between cores bounds their number.
 
 use eagle_resp::Args;
 use eagle_shard::{
@@ -39,7 +39,7 @@ use crate::{
 };
 
 /// The size at which a response or buffer counts as large.
-pub(crate) const LARGE_BYTES: usize = 64 << 10;
+pub(crate) const LARGE_BUFFER_BYTES: usize = 64 << 10;
 /// Fetched values may use the limit divided by this. A command copies them several times.
 const FETCHED_DIVISOR: usize = 8;
 /// The floor of the limit on responses in messages.
@@ -56,7 +56,7 @@ const RETRY_US: u64 = 2_000;
 
 /// Whether this is a step that fetches values for a command on another shard.
 pub(crate) fn fetches_values(spec: &CommandSpec) -> bool {
-    std::ptr::eq(spec, &data::FETCH) || std::ptr::eq(spec, &data::sort::VALUES)
+    std::ptr::eq(spec, &data::FETCH_VALUE) || std::ptr::eq(spec, &data::sort::FETCH_SORT_VALUES)
 }
 
 impl OngoingWork {
@@ -68,7 +68,7 @@ impl OngoingWork {
 
 impl Core {
     /// The client memory limit: as configured, or else half of the machine's memory.
-    pub(crate) fn clients_limit(&self) -> usize {
+    pub(crate) fn client_memory_limit(&self) -> usize {
         match self.sessions.client_memory.limit() {
             0 => usize::MAX,
             limit => usize::try_from(limit).unwrap_or(usize::MAX),
@@ -77,12 +77,12 @@ impl Core {
 
     /// The size limit of a table that each core maintains for all clients.
     pub(crate) fn table_bytes_max(&self) -> usize {
-        (self.clients_limit() / 2 / usize::from(self.cores)).max(TABLE_BYTES_MIN)
+        (self.client_memory_limit() / 2 / usize::from(self.cores)).max(TABLE_BYTES_MIN)
     }
 
     /// Passes the current limit to the components that enforce it themselves.
     pub(super) fn update_command_limits(&mut self) {
-        let (memory, limit) = (&self.shared.command_memory, self.clients_limit());
+        let (memory, limit) = (&self.shared.command_memory, self.client_memory_limit());
         let (searches, cursors) = (memory.searches.clone(), memory.cursors.clone());
         self.shard.set_search_memory(SearchMemory { searches, cursors, limit });
         self.ongoing.scripts.bytes_max = self.table_bytes_max();
@@ -92,7 +92,7 @@ impl Core {
     #[inline]
     pub(crate) fn response_bytes_max(&self, request: &PeerRequest) -> usize {
         match request.kind {
-            RequestKind::RunLocked => self.step_bytes_max(request),
+            RequestKind::RunLockedStep => self.step_bytes_max(request),
             _ => self.reply_bytes_max(&request.meta),
         }
     }
@@ -101,15 +101,19 @@ impl Core {
     #[inline]
     pub(crate) fn reply_bytes_max(&self, meta: &RequestMeta) -> usize {
         let bytes_max = self.sessions.output_limit.bytes();
-        if self.has_too_many_responses(meta) { bytes_max.min(LARGE_BYTES) } else { bytes_max }
+        if self.has_too_many_responses(meta) {
+            bytes_max.min(LARGE_BUFFER_BYTES)
+        } else {
+            bytes_max
+        }
     }
 
     /// Whether large responses have reached their limit and this command's may be truncated.
     /// Transactions, scripts and replayed commands must run to completion.
     #[inline]
     fn has_too_many_responses(&self, meta: &RequestMeta) -> bool {
-        self.shared.command_memory.responses.bytes() >= self.clients_limit()
-            && meta.as_of.0 == 0
+        self.shared.command_memory.responses.bytes() >= self.client_memory_limit()
+            && meta.transaction_time.0 == 0
             && !meta.is_replayed
     }
 
@@ -124,10 +128,11 @@ impl Core {
         if matches!(request.request_id, RequestId::Reply { .. }) {
             return bytes_max;
         }
-        if meta.is_speculative
-            && self.shared.command_memory.fetched.bytes() >= self.clients_limit() / FETCHED_DIVISOR
+        if meta.is_retryable_fetch
+            && self.shared.command_memory.fetched.bytes()
+                >= self.client_memory_limit() / FETCHED_DIVISOR
         {
-            return LARGE_BYTES;
+            return LARGE_BUFFER_BYTES;
         }
         let is_part_of_reply = matches!(
             spec.route,
@@ -135,11 +140,13 @@ impl Core {
                 | CommandRoute::Broadcast(_)
                 | CommandRoute::Keys(MultiKeyPlan::RandomFields | MultiKeyPlan::Streams)
         );
-        if std::ptr::eq(spec, &data::sort::VALUES) {
+        if std::ptr::eq(spec, &data::sort::FETCH_SORT_VALUES) {
             // A pattern can name one large value for each element.
             bytes_max
-        } else if !spec.writes() && (is_part_of_reply || std::ptr::eq(spec, &data::COMPUTE)) {
-            if self.has_too_many_responses(meta) { LARGE_BYTES } else { bytes_max }
+        } else if !spec.writes()
+            && (is_part_of_reply || std::ptr::eq(spec, &data::READ_WITH_FETCHED))
+        {
+            if self.has_too_many_responses(meta) { LARGE_BUFFER_BYTES } else { bytes_max }
         } else {
             usize::MAX
         }
@@ -154,7 +161,7 @@ impl Core {
         spec: Option<&CommandSpec>,
         bytes: usize,
     ) {
-        if bytes >= LARGE_BYTES {
+        if bytes >= LARGE_BUFFER_BYTES {
             let memory = &self.shared.command_memory;
             let is_fetched = spec.is_some_and(fetches_values);
             let counter = if is_fetched { &memory.fetched } else { &memory.responses };
@@ -168,14 +175,14 @@ impl Core {
     /// responses.
     #[inline]
     pub(crate) fn is_message_memory_full(&self) -> bool {
-        let bytes_max = (self.clients_limit() / 2).max(IN_MESSAGES_BYTES_MIN);
+        let bytes_max = (self.client_memory_limit() / 2).max(IN_MESSAGES_BYTES_MIN);
         self.shared.command_memory.in_messages.bytes() >= bytes_max
     }
 
     /// Whether a command that is broadcast to all cores must wait for flow control credit. Only
     /// large arguments need credit: each core gets a copy, which outlives an evicted client.
     pub(crate) fn lacks_broadcast_credit(&mut self, session: &mut Session, args: Args<'_>) -> bool {
-        args.bytes_len() >= LARGE_BYTES && {
+        args.bytes_len() >= LARGE_BUFFER_BYTES && {
             let cores: Vec<CoreId> = (0..self.cores).map(CoreId).collect();
             !self.has_credit_for_all(session, &cores)
         }
@@ -183,18 +190,18 @@ impl Core {
 
     /// Accounts for a shard's response that a multi-core command holds until its reply is complete.
     #[inline]
-    pub(crate) fn count_part_memory(&mut self, index: u32, bytes: usize) {
+    pub(crate) fn count_shard_response_memory(&mut self, index: u32, bytes: usize) {
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
         fan_out.received_bytes += bytes;
-        if fan_out.received_bytes >= LARGE_BYTES {
-            self.reserve_for_parts(index);
+        if fan_out.received_bytes >= LARGE_BUFFER_BYTES {
+            self.reserve_for_shard_responses(index);
         }
     }
 
     #[cold]
-    fn reserve_for_parts(&mut self, index: u32) {
+    fn reserve_for_shard_responses(&mut self, index: u32) {
         let meta = self.ongoing.fan_outs[index as usize].meta;
-        let is_over = self.has_too_many_responses(&meta);
+        let is_over_limit = self.has_too_many_responses(&meta);
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
         let memory = &self.shared.command_memory;
         let counter = match meta.spec.route {
@@ -209,11 +216,11 @@ impl Core {
         };
         fan_out.memory.get_or_insert_with(|| counter.reserve(0)).resize(fan_out.received_bytes);
         // Its slices are too small to be truncated, and their number is unbounded.
-        if is_over
+        if is_over_limit
             && meta.spec.route == CommandRoute::Keys(MultiKeyPlan::RandomFields)
             && !meta.spec.writes()
         {
-            fan_out.failure = fan_out.failure.or(Some(FanOutFailure::TooLong));
+            fan_out.failure = fan_out.failure.or(Some(FanOutFailure::ReplyTooLong));
         }
     }
 
@@ -222,10 +229,10 @@ impl Core {
     #[inline]
     pub(crate) fn waits_for_script_memory(&mut self, session: &mut Session, now: TurnTime) -> bool {
         let waits = self.shared.command_memory.scripts.bytes()
-            >= self.clients_limit() / SCRIPTS_DIVISOR
+            >= self.client_memory_limit() / SCRIPTS_DIVISOR
             && !session.is_internal();
         if waits {
-            session.stop_reason = StopReason::Credit;
+            session.stop_reason = StopReason::AwaitsCredit;
             self.ongoing.parked.add_client(WakeOn::Memory, session);
             self.ongoing.schedule_memory_retry(now);
         }
@@ -243,7 +250,7 @@ impl Core {
     pub(crate) fn retry_memory_waiters(&mut self, now: TurnTime) {
         if self.ongoing.memory_retry_us.take_if(|due_us| *due_us <= now.mono_us).is_some() {
             self.ongoing.offloads.may_start = true;
-            self.wake(WakeOn::Memory, now);
+            self.wake_parked(WakeOn::Memory, now);
         }
         if self.ongoing.offloads.may_start {
             self.start_offloads(now);

@@ -61,27 +61,27 @@ impl BufferSizes {
 
 /// Counts a connection that is closed because it exceeded a limit.
 fn count_exceeded_limit(exceeded: &ExceededLimit, stats: &mut CoreStats) {
-    stats.closed_by_output += u64::from(*exceeded == ExceededLimit::Output);
-    stats.closed_by_input += u64::from(*exceeded == ExceededLimit::Input);
+    stats.closed_by_output_limit += u64::from(*exceeded == ExceededLimit::Output);
+    stats.closed_by_input_limit += u64::from(*exceeded == ExceededLimit::Input);
 }
 
 impl SessionTable {
     /// The largest connection buffers that the clients cron saw in the last two seconds.
     pub(crate) fn largest_buffers(&self) -> BufferSizes {
-        let [this, last] = self.largest;
+        let [this, last] = self.largest_buffers;
         BufferSizes { query: this.query.max(last.query), unsent: this.unsent.max(last.unsent) }
     }
 }
 
 impl Core {
     /// Sends replies, pauses reading and closes connections for the sessions marked in this turn.
-    pub(crate) fn process_touched_sessions(&mut self, now: TurnTime, actions: &mut CoreActions) {
-        let reached = self.durability.gate.reached();
-        self.touch_due_sessions(reached, now);
-        let mut touched = std::mem::take(&mut self.sessions.touched);
+    pub(crate) fn flush_marked_sessions(&mut self, now: TurnTime, actions: &mut CoreActions) {
+        let watermarks = self.durability.gate.watermarks();
+        self.mark_due_sessions(watermarks, now);
+        let mut marked = std::mem::take(&mut self.sessions.to_flush);
         let is_crowded = self.sessions.scheduler.is_crowded(now);
         let input_max = if is_crowded { PENDING_INPUT_CROWDED } else { PENDING_INPUT_MAX };
-        for conn in touched.drain(..) {
+        for conn in marked.drain(..) {
             let Some(session) = find_session(&mut self.sessions.all, conn) else {
                 continue;
             };
@@ -104,7 +104,7 @@ impl Core {
                 continue;
             }
             apply_backpressure(session, input_max, actions);
-            if session.replies.is_sendable(reached) {
+            if session.replies.is_sendable(watermarks) {
                 match update_linger(session, is_crowded, now) {
                     LingerState::No => actions.send.push(conn),
                     LingerState::Starts => {
@@ -115,18 +115,20 @@ impl Core {
                 }
             } else {
                 if let Some(buffer) = session.replies.reclaim_buffer() {
-                    super::table::recycle_buffer(&mut self.sessions.spare, buffer);
+                    super::table::recycle_buffer(&mut self.sessions.spare_buffers, buffer);
                 }
-                if self.durability.gate.is_active() && session.replies.is_gated(reached) {
-                    self.sessions.gated.push(conn);
+                if self.durability.gate.may_hold_replies()
+                    && session.replies.awaits_durability(watermarks)
+                {
+                    self.sessions.awaiting_durability.push(conn);
                 }
             }
             if is_ready_to_close(session) {
-                if session.close_state == CloseState::Refused && !session.socket.is_eof {
+                if session.close_state == CloseState::AfterError && !session.socket.is_eof {
                     // It does not count as a client while it reads its last reply.
                     session.socket.counts_as_client = false;
                     session.input = InputBuffer::default();
-                    self.sessions.open -= 1;
+                    self.sessions.open_count -= 1;
                     self.shared.remove_client();
                     actions.lingering_close.push(conn);
                 } else {
@@ -136,26 +138,27 @@ impl Core {
             }
         }
         // The loop executes no commands, so it cannot have marked further sessions.
-        self.sessions.touched = touched;
+        self.sessions.to_flush = marked;
         // A client that cannot finish sending its pipeline may never start reading.
-        actions.pause.iter().for_each(|conn| self.sessions.end_socket_wait(*conn));
+        actions.pause_reading.iter().for_each(|conn| self.sessions.end_socket_wait(*conn));
         self.sessions.scheduler.end_turn(self.sessions.backlog.len(), now);
     }
 
     /// Marks the sessions whose replies can now be sent: those that waited for a commit, and those
     /// that were held back long enough.
-    fn touch_due_sessions(&mut self, reached: DurableWatermarks, now: TurnTime) {
-        let waits = self.durability.gate.is_active() || !self.sessions.gated.is_empty();
-        if waits && self.durability.passed != reached {
-            self.durability.passed = reached;
-            for conn in std::mem::take(&mut self.sessions.gated) {
-                self.sessions.touch(conn);
+    fn mark_due_sessions(&mut self, watermarks: DurableWatermarks, now: TurnTime) {
+        let waits = self.durability.gate.may_hold_replies()
+            || !self.sessions.awaiting_durability.is_empty();
+        if waits && self.durability.flushed_watermarks != watermarks {
+            self.durability.flushed_watermarks = watermarks;
+            for conn in std::mem::take(&mut self.sessions.awaiting_durability) {
+                self.sessions.mark_for_flush(conn);
             }
         }
         while self.sessions.lingering.front().is_some_and(|(_, until_us)| *until_us <= now.mono_us)
         {
             if let Some((conn, _)) = self.sessions.lingering.pop_front() {
-                self.sessions.touch(conn);
+                self.sessions.mark_for_flush(conn);
             }
         }
     }
@@ -179,10 +182,10 @@ impl Core {
         self.expire_replica_local_keys(now);
         self.begin_due_snapshot(now);
         self.drop_idle_index(now);
-        self.wake(WakeOn::NextTick, now);
-        let slice =
+        self.wake_parked(WakeOn::NextTick, now);
+        let sessions_to_scan =
             if self.is_cron_paused { 0 } else { self.sessions.all.len().div_ceil(SWEEP_TICKS) };
-        for _ in 0..slice {
+        for _ in 0..sessions_to_scan {
             self.sessions.sweep_cursor = if self.sessions.sweep_cursor + 1 < self.sessions.all.len()
             {
                 self.sessions.sweep_cursor + 1
@@ -190,7 +193,8 @@ impl Core {
                 0
             };
             if self.sessions.sweep_cursor == 0 {
-                self.sessions.largest = [BufferSizes::default(), self.sessions.largest[0]];
+                self.sessions.largest_buffers =
+                    [BufferSizes::default(), self.sessions.largest_buffers[0]];
             }
             let Some(session) = self.sessions.all[self.sessions.sweep_cursor].as_deref_mut() else {
                 continue;
@@ -198,11 +202,11 @@ impl Core {
             if session.close_state == CloseState::Closed {
                 continue;
             }
-            self.sessions.largest[0].record_max(session);
+            self.sessions.largest_buffers[0].record_max(session);
             if session.is_replica()
                 && now.mono_us.saturating_sub(session.activity.active_us) < SWEEP_US_MAX
             {
-                self.ongoing.stream.report_replica_alive(session.id);
+                self.ongoing.replication.report_replica_alive(session.id);
             }
             if self.sessions.idle_tracker.check_idle(session, &self.config, now)
                 || exceeded_limit(session, &self.config, now).is_some()
@@ -314,16 +318,16 @@ fn apply_backpressure(session: &mut Session, pending_max: usize, actions: &mut C
     let stuck = session.lists.is_backlogged || session.stop_reason != StopReason::None;
     if !session.socket.is_read_paused && stuck && pending > pending_max {
         session.socket.is_read_paused = true;
-        actions.pause.push(session.conn);
+        actions.pause_reading.push(session.conn);
     } else if session.socket.is_read_paused && (!stuck || pending < pending_max / 2) {
         session.socket.is_read_paused = false;
-        actions.resume.push(session.conn);
+        actions.resume_reading.push(session.conn);
     }
 }
 
 /// Whether a closing session has nothing left to do.
 fn is_ready_to_close(session: &Session) -> bool {
-    let ends = matches!(session.close_state, CloseState::AfterReplies | CloseState::Refused)
+    let ends = matches!(session.close_state, CloseState::AfterReplies | CloseState::AfterError)
         || (session.socket.is_eof
             && !session.lists.is_backlogged
             && session.stop_reason == StopReason::None);

@@ -139,7 +139,7 @@ impl SessionTable {
         let skips = !self.scheduler.skipped_backlog
             && self.scheduler.is_crowded(now)
             && !self.backlog.is_empty()
-            && self.touched.iter().any(is_interactive);
+            && self.to_flush.iter().any(is_interactive);
         self.scheduler.skipped_backlog = skips;
         skips
     }
@@ -148,8 +148,8 @@ impl SessionTable {
 impl Core {
     /// Whether this turn has run so long that pipelines must wait for the next.
     #[inline]
-    pub(crate) fn is_turn_long(&mut self) -> bool {
-        let now_ns = self.metrics.samples.now_ns();
+    pub(crate) fn is_turn_over_budget(&mut self) -> bool {
+        let now_ns = self.metrics.timing.now_ns();
         if self.sessions.scheduler.turn_start_ns == 0 {
             self.sessions.scheduler.turn_start_ns = now_ns;
         }
@@ -159,7 +159,7 @@ impl Core {
     /// Whether a read of this size is deferred to the next turn.
     #[inline]
     pub(crate) fn should_defer_input(&mut self, bytes: usize) -> bool {
-        bytes > INTERACTIVE_BYTES_MAX && self.is_turn_long()
+        bytes > INTERACTIVE_BYTES_MAX && self.is_turn_over_budget()
     }
 }
 

@@ -11,17 +11,17 @@
 //! ```
 
 /// Bytes of a request that must have arrived before capacity is reserved for the rest.
-const RECEIVED_MIN: usize = 8 << 10;
+const RECEIVED_BYTES_MIN: usize = 8 << 10;
 /// Reserve at most this multiple of the received bytes: a client can declare a length and send
 /// nothing.
 const RESERVE_FACTOR: usize = 32;
 /// The cap on that reservation, unless more bytes than this have already arrived.
-const RESERVE_MAX: usize = 4 << 20;
+const RESERVE_BYTES_MAX: usize = 4 << 20;
 /// The minimum size of a request whose rest is received in place. Smaller ones arrive in few
 /// pieces.
-const IN_PLACE_MIN: usize = 64 << 10;
+const IN_PLACE_BYTES_MIN: usize = 64 << 10;
 /// Maximum bytes per in-place receive, so that other clients only wait for microseconds.
-const RECEIVE_MAX: usize = 256 << 10;
+const RECEIVE_BYTES_MAX: usize = 256 << 10;
 
 /// Bytes received and not executed yet.
 #[derive(Debug, Default)]
@@ -30,10 +30,10 @@ pub(crate) struct InputBuffer {
     /// The length of the executed prefix of `bytes`.
     consumed: usize,
     /// A lower bound on the bytes that the last request still needs; 0 if unknown.
-    need: usize,
+    bytes_needed: usize,
     /// The length to fill the buffer to before the core processes it, and the capacity to reserve.
     /// 0 means up to the end of the request.
-    fill_to: usize,
+    fill_target: usize,
     capacity_wanted: usize,
     /// While the runtime has the buffer: its length and capacity.
     lent: Option<LentBuffer>,
@@ -63,7 +63,7 @@ impl InputBuffer {
 
     /// Whether the last request is still incomplete after `bytes` more.
     pub(crate) fn needs_more_than(&self, bytes: usize) -> bool {
-        self.need > bytes
+        self.bytes_needed > bytes
     }
 
     /// The pending bytes.
@@ -73,14 +73,14 @@ impl InputBuffer {
 
     /// Sets the length to fill the buffer to, and its capacity. The rest of the request is received
     /// elsewhere.
-    pub(crate) fn fill_to(&mut self, len: usize, capacity_wanted: usize) {
+    pub(crate) fn fill_target(&mut self, len: usize, capacity_wanted: usize) {
         self.compact();
-        (self.fill_to, self.capacity_wanted) = (len, capacity_wanted);
+        (self.fill_target, self.capacity_wanted) = (len, capacity_wanted);
     }
 
     /// Accounts for request bytes that were received outside this buffer.
     pub(crate) fn count_bypassed(&mut self, bytes: usize) {
-        self.need = self.need.saturating_sub(bytes);
+        self.bytes_needed = self.bytes_needed.saturating_sub(bytes);
     }
 
     /// Removes `len` bytes at offset `at`.
@@ -93,12 +93,12 @@ impl InputBuffer {
     pub(crate) fn replace_prefix(&mut self, len: usize, head: &[u8]) {
         let from = self.consumed + len - head.len();
         self.bytes[from..from + head.len()].copy_from_slice(head);
-        (self.consumed, self.fill_to, self.capacity_wanted) = (from, 0, 0);
+        (self.consumed, self.fill_target, self.capacity_wanted) = (from, 0, 0);
     }
 
     /// Replaces the pending bytes. The number of missing bytes is unchanged.
     pub(crate) fn replace(&mut self, bytes: Vec<u8>) {
-        *self = Self { bytes, need: self.need, ..Self::default() };
+        *self = Self { bytes, bytes_needed: self.bytes_needed, ..Self::default() };
     }
 
     /// Moves the pending bytes to the start of the buffer.
@@ -115,29 +115,31 @@ impl InputBuffer {
             self.consumed = 0;
         }
         self.bytes.extend_from_slice(bytes);
-        self.need = self.need.saturating_sub(bytes.len());
+        self.bytes_needed = self.bytes_needed.saturating_sub(bytes.len());
     }
 
-    /// Records that the last request needs at least `need` more bytes.
-    pub(crate) fn set_needed(&mut self, need: usize) {
-        self.need = need;
+    /// Records that the last request needs at least `bytes_needed` more bytes.
+    pub(crate) fn set_needed(&mut self, bytes_needed: usize) {
+        self.bytes_needed = bytes_needed;
     }
 
     /// Reserves capacity for the rest of a request, in proportion to what the client has sent so
     /// far.
     fn reserve_for_request(&mut self) {
-        if self.fill_to > 0 {
+        if self.fill_target > 0 {
             self.bytes.reserve_exact(self.capacity_wanted.saturating_sub(self.bytes.len()));
             return;
         }
         let (received_len, spare) = (self.len(), self.bytes.capacity() - self.bytes.len());
-        if self.need > spare
-            && spare < received_len.min(RECEIVE_MAX)
-            && received_len >= RECEIVED_MIN
+        if self.bytes_needed > spare
+            && spare < received_len.min(RECEIVE_BYTES_MAX)
+            && received_len >= RECEIVED_BYTES_MIN
         {
             // Above that cap the buffer doubles, so that few bytes are moved.
-            let additional =
-                self.need.min(RESERVE_FACTOR * received_len).min(RESERVE_MAX.max(received_len));
+            let additional = self
+                .bytes_needed
+                .min(RESERVE_FACTOR * received_len)
+                .min(RESERVE_BYTES_MAX.max(received_len));
             if self.consumed == 0 {
                 self.bytes.reserve_exact(additional);
             } else {
@@ -151,9 +153,9 @@ impl InputBuffer {
     /// Whether the rest of a large request should be received in place.
     pub(crate) fn wants_in_place_receive(&self) -> bool {
         let received_len = self.len();
-        self.need > 0
-            && received_len >= RECEIVED_MIN
-            && received_len + self.need >= IN_PLACE_MIN
+        self.bytes_needed > 0
+            && received_len >= RECEIVED_BYTES_MIN
+            && received_len + self.bytes_needed >= IN_PLACE_BYTES_MIN
             && self.lent.is_none()
     }
 
@@ -165,11 +167,11 @@ impl InputBuffer {
         }
         self.reserve_for_request();
         let spare = self.bytes.capacity() - self.bytes.len();
-        let wanted = match self.fill_to {
-            0 => self.need,
-            len => self.need.min(len.saturating_sub(self.bytes.len())),
+        let wanted = match self.fill_target {
+            0 => self.bytes_needed,
+            len => self.bytes_needed.min(len.saturating_sub(self.bytes.len())),
         };
-        let receive_len = wanted.min(spare).min(RECEIVE_MAX);
+        let receive_len = wanted.min(spare).min(RECEIVE_BYTES_MAX);
         if self.consumed > 0 || receive_len == 0 {
             return None;
         }
@@ -181,23 +183,23 @@ impl InputBuffer {
     pub(crate) fn finish_receive(&mut self, bytes: Vec<u8>, received: usize) {
         debug_assert!(self.lent.is_some() && self.bytes.is_empty(), "it was lent");
         (self.bytes, self.consumed, self.lent) = (bytes, 0, None);
-        self.need = self.need.saturating_sub(received);
+        self.bytes_needed = self.bytes_needed.saturating_sub(received);
     }
 
-    /// Takes the buffer out for decoding and execution, from offset [`Self::start`]. The input is
-    /// empty until it is restored.
-    pub(crate) fn lend(&mut self) -> Vec<u8> {
-        (self.consumed, self.need) = (0, 0);
+    /// Takes the buffer out for decoding and execution, from offset [`Self::pending_offset`]. The
+    /// input is empty until it is restored.
+    pub(crate) fn take_buffer(&mut self) -> Vec<u8> {
+        (self.consumed, self.bytes_needed) = (0, 0);
         std::mem::take(&mut self.bytes)
     }
 
     /// The offset of the pending bytes in the buffer.
-    pub(crate) fn start(&self) -> usize {
+    pub(crate) fn pending_offset(&self) -> usize {
         self.consumed
     }
 
     /// Takes the buffer back, executed up to `consumed`.
-    pub(crate) fn give_back(&mut self, bytes: Vec<u8>, consumed: usize) {
+    pub(crate) fn restore_buffer(&mut self, bytes: Vec<u8>, consumed: usize) {
         if consumed == bytes.len() {
             // An idle connection holds no buffer.
             *self = Self::default();
@@ -239,7 +241,7 @@ mod tests {
         }
         assert_eq!((input.len(), input.needs_more_than(0)), (TOTAL, false));
         assert!(rounds <= 8, "{rounds}");
-        let bytes = input.lend();
+        let bytes = input.take_buffer();
         assert!(bytes.starts_with(&[b'a'; 16 << 10]) && bytes.ends_with(b"x"));
     }
 
@@ -247,13 +249,13 @@ mod tests {
     fn huge_request_causes_few_reallocations() {
         // 64 MB, in pieces of the maximum in-place size, and in pieces of one buffer as with TLS.
         const TOTAL: usize = 64 << 20;
-        for piece in [RECEIVE_MAX, 16 << 10] {
+        for piece in [RECEIVE_BYTES_MAX, 16 << 10] {
             let mut input = InputBuffer::default();
             input.extend(&[0; 16 << 10]);
             input.set_needed(TOTAL - (16 << 10));
             let (mut moves, mut capacity) = (0, input.memory());
             while input.needs_more_than(0) {
-                if piece == RECEIVE_MAX {
+                if piece == RECEIVE_BYTES_MAX {
                     let (mut bytes, count) = input.lend_for_receive().expect("it is large");
                     receive(&mut bytes, count);
                     input.finish_receive(bytes, count);
@@ -275,8 +277,8 @@ mod tests {
         let mut bytes = vec![b'd'; 10_000];
         bytes.extend_from_slice(&[b'w'; 10_000]);
         input.extend(&bytes);
-        let bytes = input.lend();
-        input.give_back(bytes, 10_000);
+        let bytes = input.take_buffer();
+        input.restore_buffer(bytes, 10_000);
         input.set_needed(100_000);
         let (bytes, count) = input.lend_for_receive().expect("a large request waits");
         assert!(bytes == [b'w'; 10_000] && count == 100_000);

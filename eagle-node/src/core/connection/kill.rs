@@ -6,7 +6,7 @@
 use crate::{
     core::{
         Core,
-        blocked::pause::PauseRequest,
+        blocked::pause::ReportRequest,
         call::{CoreReport, ReportPayload},
         connection::Session,
         rpc::message::RequestOutcome,
@@ -20,7 +20,7 @@ const WAIT_MAX_US: u64 = 10_000_000;
 /// A `CLIENT KILL` that this core has yet to report on.
 #[derive(Debug)]
 struct PendingKill {
-    request: PauseRequest,
+    request: ReportRequest,
     killed: u64,
     /// The killed clients with writes in progress.
     writers: Vec<ConnId>,
@@ -51,7 +51,7 @@ impl Core {
     /// A kill within a transaction does not wait: the victims may be waiting for its locks.
     pub(crate) fn report_when_killed(
         &mut self,
-        request: PauseRequest,
+        request: ReportRequest,
         (killed, writers, in_transaction): (u64, Vec<ConnId>, bool),
         now: TurnTime,
     ) {
@@ -63,8 +63,8 @@ impl Core {
     /// Sends the reports of kills whose victims have no writes in progress any more.
     #[inline]
     pub(crate) fn report_finished_kills(&mut self, now: TurnTime) {
-        if !self.ongoing.kills.0.is_empty() {
-            for kill in std::mem::take(&mut self.ongoing.kills.0) {
+        if !self.ongoing.pending_kills.0.is_empty() {
+            for kill in std::mem::take(&mut self.ongoing.pending_kills.0) {
                 self.report_or_defer_kill(kill, now);
             }
             self.drain_local_messages(now);
@@ -76,9 +76,9 @@ impl Core {
             self.sessions.get_mut(*conn).is_some_and(|session| has_writes_in_progress(session))
         });
         if !kill.writers.is_empty() && now.mono_us < kill.deadline_us && !self.draining {
-            return self.ongoing.kills.0.push(kill);
+            return self.ongoing.pending_kills.0.push(kill);
         }
-        let PauseRequest { from, request_id, request_bytes, .. } = kill.request;
+        let ReportRequest { from, request_id, request_bytes, .. } = kill.request;
         let report =
             Box::new(CoreReport { core: self.id, payload: ReportPayload::Killed(kill.killed) });
         self.peers.respond(from, request_id, request_bytes, RequestOutcome::Report(report));

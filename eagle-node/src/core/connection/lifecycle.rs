@@ -13,10 +13,10 @@ impl SessionTable {
         if let Some(session) = self.get_mut(conn) {
             session.client_replies().mark_sent(bytes);
             session.activity.active_us = now.mono_us;
-            if session.stop_reason == StopReason::Socket && session.replies.is_idle() {
+            if session.stop_reason == StopReason::SocketFull && session.replies.is_idle() {
                 self.end_socket_wait(conn);
             }
-            self.touch(conn);
+            self.mark_for_flush(conn);
         }
     }
 }
@@ -37,21 +37,21 @@ impl Core {
         }
         if session.is_internal() {
             self.sessions.all[index] = Some(session);
-            return self.sessions.touch(conn);
+            return self.sessions.mark_for_flush(conn);
         }
-        if self.slots.is_some() {
+        if self.slot_view.is_some() {
             let port = match &session.peer {
                 PeerAddr::Tcp { local, .. } => local.port(),
                 _ => 0,
             };
-            let first = self.config.cluster.shard_ports;
+            let first = self.config.cluster.first_shard_port;
             let is_shard_port = first > 0 && port == first + self.id.0;
             session.enable_slot_checks(port > 0 && port == self.config.tls.port, is_shard_port);
         }
-        self.sessions.open += 1;
+        self.sessions.open_count += 1;
         self.metrics.stats.connections += 1;
         let rejection = if self.shared.add_client() > self.config.maxclients as usize {
-            self.metrics.stats.rejected += 1;
+            self.metrics.stats.rejected_connections += 1;
             Some("ERR max number of clients reached")
         } else {
             dispatch::protected_mode_error(&self.config, &session.peer)
@@ -64,14 +64,14 @@ impl Core {
             session.close_after_error();
         }
         self.sessions.all[index] = Some(session);
-        self.sessions.touch(conn);
+        self.sessions.mark_for_flush(conn);
     }
 
     pub(crate) fn on_end_of_stream(&mut self, conn: ConnId) {
         if let Some(session) = self.sessions.get_mut(conn) {
             // Complete requests are still executed, and their replies are sent.
             session.socket.is_eof = true;
-            self.sessions.touch(conn);
+            self.sessions.mark_for_flush(conn);
             self.unblock_on_eof(conn);
         }
     }
@@ -85,7 +85,7 @@ impl Core {
             self.disable_tracking(&mut session);
             self.unblock_on_disconnect(&session);
             if session.is_replica() {
-                self.ongoing.stream.report_replica_disconnect(session.id);
+                self.ongoing.replication.report_replica_disconnect(session.id);
             }
             self.sessions.client_memory.remove(&mut session, &self.shared.client_memory);
             if tracing::enabled!(tracing::Level::DEBUG) {
@@ -96,7 +96,7 @@ impl Core {
                 self.unregister_monitor(conn);
             }
             if session.socket.counts_as_client {
-                self.sessions.open -= 1;
+                self.sessions.open_count -= 1;
                 self.shared.remove_client();
             }
         }

@@ -60,15 +60,15 @@ pub enum StopReason {
     /// A multi-shard or multi-core command is executing, and later requests wait for it.
     Barrier,
     /// Too many requests to another core are in flight.
-    Credit,
+    AwaitsCredit,
     /// Too many replies are queued after one that is pending from another core.
-    Replies,
+    AwaitsReplies,
     /// Commands are paused.
     Paused,
     /// The current snapshot has to end first.
-    Snapshot,
+    AwaitsSnapshot,
     /// The socket buffer is full after sending a long string ([`socket_io`]).
-    Socket,
+    SocketFull,
 }
 
 /// Whether and how a session is closing.
@@ -80,7 +80,7 @@ pub enum CloseState {
     AfterReplies,
     /// Likewise, but the last reply gives the reason. The client must be able to read it, even if
     /// it continues to send.
-    Refused,
+    AfterError,
     /// Closed at the end of the turn, even with unsent replies.
     Immediate,
     /// The runtime was asked to close it.
@@ -129,7 +129,7 @@ pub struct Session {
     /// Its fieldsets for `HIMPORT SET`.
     pub(crate) fieldsets: FieldsetTable,
     /// Its command is blocked (`BLPOP`, `WAIT`).
-    pub(super) is_waiting: bool,
+    pub(super) is_command_blocked: bool,
     /// Its transaction, from `MULTI` on.
     pub(super) transaction: Option<Box<MultiState>>,
     /// The script that it runs.
@@ -141,11 +141,11 @@ pub struct Session {
     /// Its `CLIENT TRACKING` state, if enabled.
     pub(crate) tracking: Option<Box<ClientTracking>>,
     /// The replica's handshake, if the peer is a replica.
-    pub(in crate::core) replica: Option<Box<ReplicaHandshake>>,
+    pub(in crate::core) replica_handshake: Option<Box<ReplicaHandshake>>,
     /// Its subscriptions, if any.
     pub(crate) subscriptions: Option<Box<ClientSubscriptions>>,
     /// Keys that it watches.
-    pub watched: WatchSet,
+    pub watched_keys: WatchSet,
     /// Its age and traffic.
     pub activity: SessionActivity,
     /// The timers of its unsent replies.
@@ -167,7 +167,7 @@ pub struct Session {
     pub(super) decoder: Decoder,
     pub(super) input: InputBuffer,
     /// The long string of a partial request, if it is being streamed to the log.
-    pub(super) streamed_value: Option<Box<StreamedValue>>,
+    pub(super) value_streamed_to_log: Option<Box<StreamedValue>>,
     pub(super) replies: ReplyQueue,
 }
 
@@ -175,7 +175,7 @@ impl Session {
     /// A new connection's state.
     #[must_use]
     pub fn new(conn: ConnId, id: u64, peer: PeerAddr, fd: i32, acl: &Acl, now: TurnTime) -> Self {
-        let is_internal = matches!(peer, PeerAddr::Node { .. });
+        let is_internal = matches!(peer, PeerAddr::Internal { .. });
         let mut session = Self {
             conn,
             core: CoreId(0),
@@ -196,15 +196,15 @@ impl Session {
             slot_check: SlotCheck::Unchecked,
             options: ClientOptions { is_replaying: is_internal, ..ClientOptions::default() },
             fieldsets: FieldsetTable::default(),
-            is_waiting: false,
+            is_command_blocked: false,
             transaction: None,
             script: None,
             incoming_migration: None,
             fencing_token: None,
-            replica: None,
+            replica_handshake: None,
             subscriptions: None,
             tracking: None,
-            watched: WatchSet::default(),
+            watched_keys: WatchSet::default(),
             activity: SessionActivity {
                 created_us: now.mono_us,
                 active_us: now.mono_us,
@@ -221,7 +221,7 @@ impl Session {
             lists: ListMembership::default(),
             decoder: Decoder::default(),
             input: InputBuffer::default(),
-            streamed_value: None,
+            value_streamed_to_log: None,
             replies: ReplyQueue::default(),
         };
         session.log_out(acl);
@@ -309,19 +309,19 @@ impl Session {
     #[inline]
     #[must_use]
     pub fn is_internal(&self) -> bool {
-        matches!(self.peer, PeerAddr::Node { .. })
+        matches!(self.peer, PeerAddr::Internal { .. })
     }
 
     /// Whether its command is blocked.
-    pub(super) fn is_waiting(&self) -> bool {
-        self.is_waiting
+    pub(super) fn is_command_blocked(&self) -> bool {
+        self.is_command_blocked
     }
 
     /// Whether it is an internal session that works for a command which already holds the key
     /// locks, such as `MIGRATE`.
     #[inline]
-    pub(crate) fn has_locks(&self) -> bool {
-        matches!(self.peer, PeerAddr::Node { holds_locks: true })
+    pub(crate) fn acts_for_lock_holder(&self) -> bool {
+        matches!(self.peer, PeerAddr::Internal { holds_locks: true })
     }
 
     /// Whether it uses TLS. Only known in cluster mode.
@@ -383,7 +383,7 @@ impl Session {
     /// has had a chance to read that reply.
     pub fn close_after_error(&mut self) {
         if matches!(self.close_state, CloseState::Open | CloseState::AfterReplies) {
-            self.close_state = CloseState::Refused;
+            self.close_state = CloseState::AfterError;
         }
     }
 
@@ -401,17 +401,17 @@ impl Session {
     #[must_use]
     pub fn is_runnable(&self) -> bool {
         // A transaction is completed, although its client may have disconnected.
-        let may = match self.transaction {
-            _ if self.script.is_some() => self.has_pending_call(),
-            Some(_) if self.is_in_transaction() => self.is_running_transaction(),
+        let is_allowed = match self.transaction {
+            _ if self.script.is_some() => self.has_pending_script_call(),
+            Some(_) if self.is_in_transaction() => self.is_executing_exec_queue(),
             _ => self.close_state == CloseState::Open,
         };
-        self.stop_reason == StopReason::None && may
+        self.stop_reason == StopReason::None && is_allowed
     }
 
     /// Whether it has requests that have not started.
-    pub(super) fn has_requests(&self) -> bool {
-        !self.input.is_empty() || self.is_running_transaction() || self.has_pending_call()
+    pub(super) fn has_unstarted_requests(&self) -> bool {
+        !self.input.is_empty() || self.is_executing_exec_queue() || self.has_pending_script_call()
     }
 
     /// Whether it receives the commands of all clients (`MONITOR`).
@@ -423,12 +423,12 @@ impl Session {
     /// Bytes received and not executed yet (`qbuf` of `CLIENT LIST`).
     #[must_use]
     pub fn query_bytes(&self) -> usize {
-        self.input.len() + self.bytes_in_log()
+        self.input.len() + self.bytes_streamed_to_log()
     }
 
     /// Bytes of a long string that are already in the log, although the request is incomplete.
-    pub(super) fn bytes_in_log(&self) -> usize {
-        self.streamed_value.as_ref().map_or(0, |value| value.bytes_written())
+    pub(super) fn bytes_streamed_to_log(&self) -> usize {
+        self.value_streamed_to_log.as_ref().map_or(0, |value| value.bytes_written())
     }
 
     /// Bytes of replies not yet taken by the kernel (`obl` and `oll` of `CLIENT LIST`).
@@ -452,7 +452,7 @@ impl Session {
         let barrier =
             if self.stop_reason == StopReason::Barrier { self.accounting.barrier_bytes } else { 0 };
         let commands = transaction + script + barrier;
-        size_of::<Self>() + buffers + self.bytes_in_log() + commands + self.names_bytes()
+        size_of::<Self>() + buffers + self.bytes_streamed_to_log() + commands + self.names_bytes()
     }
 
     /// Bytes of all the names stored for it, such as channels and watched keys. The client controls
@@ -463,6 +463,10 @@ impl Session {
         let own = self.identity.name.capacity()
             + self.identity.lib_name.capacity()
             + self.identity.lib_ver.capacity();
-        self.watched.bytes() + subscriptions_bytes + tracking_bytes + own + self.fieldsets.memory()
+        self.watched_keys.bytes()
+            + subscriptions_bytes
+            + tracking_bytes
+            + own
+            + self.fieldsets.memory()
     }
 }

@@ -38,7 +38,7 @@ impl ReplyLimit {
                 config.client_output_buffer_limit.normal.hard_bytes,
                 "client-output-buffer-limit normal",
             ),
-            (config.clients_limit(), "maxmemory-clients"),
+            (config.client_memory_limit(), "maxmemory-clients"),
             (host.usable_bytes / 2, "half of the memory"),
             (BYTES_MAX, "no reply has more"),
         ];
@@ -72,7 +72,7 @@ impl ReplyLimit {
         }
         session.close_state = CloseState::Immediate;
         session.client_replies().discard();
-        stats.closed_by_output += 1;
+        stats.closed_by_output_limit += 1;
         tracing::warn!(
             "Client id={} name={} closed for overcoming of output buffer limits: a reply takes \
              more than {} bytes ({}), alone or with other unsent replies",

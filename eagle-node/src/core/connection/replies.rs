@@ -37,7 +37,7 @@ const SLOT_WATERMARKS: [usize; 2] = [4096, 2048];
 pub enum MuteMode {
     /// None: all replies are sent.
     #[default]
-    Off,
+    Unmuted,
     /// The reply to this request.
     This,
     /// The replies to this request and the next.
@@ -45,7 +45,7 @@ pub enum MuteMode {
     /// The reply to the next request.
     Next,
     /// All replies.
-    On,
+    All,
 }
 
 #[derive(Debug)]
@@ -68,7 +68,7 @@ struct ReplyGate {
 #[derive(Debug, Default)]
 pub struct ReplyQueue {
     /// Full buffers, which are sent before `out` and need no further commit, and their total size.
-    full: VecDeque<Vec<u8>>,
+    full_buffers: VecDeque<Vec<u8>>,
     full_bytes: usize,
     out: Vec<u8>,
     gates: VecDeque<ReplyGate>,
@@ -85,7 +85,7 @@ pub struct ReplyQueue {
     /// The sequence number of the request in `slots[0]`.
     first_request: u32,
     /// Bytes passed to the runtime that the kernel has not accepted yet.
-    in_flight: usize,
+    in_flight_bytes: usize,
     mute: MuteMode,
 }
 
@@ -93,7 +93,7 @@ impl ReplyQueue {
     /// Encodes a reply that is available now. `write` appends to the given buffer, and returns the
     /// durable position that the reply waits for.
     pub fn write_ready(&mut self, write: impl FnOnce(&mut Vec<u8>) -> Option<DurablePosition>) {
-        if self.mute != MuteMode::Off {
+        if self.mute != MuteMode::Unmuted {
             // The command is still executed.
             write(&mut Vec::new());
             self.advance_mute();
@@ -103,7 +103,7 @@ impl ReplyQueue {
             }
             let from = self.out.len();
             let gate = write(&mut self.out);
-            self.gate(from, gate);
+            self.add_gate(from, gate);
         } else {
             let start = self.parked.len();
             let gate = write(&mut self.parked);
@@ -116,7 +116,7 @@ impl ReplyQueue {
     fn grow_or_rotate(&mut self) {
         if self.out.len() >= FULL_BYTES && self.gates.is_empty() {
             self.full_bytes += self.out.len();
-            self.full.push_back(std::mem::take(&mut self.out));
+            self.full_buffers.push_back(std::mem::take(&mut self.out));
         } else if self.out.capacity() < FULL_BYTES {
             self.out.reserve(FULL_BYTES + RETAINED_BYTES_MAX - self.out.len());
         }
@@ -124,8 +124,8 @@ impl ReplyQueue {
 
     /// Appends a push message after the replies so far. It waits for no commit. If the client is
     /// blocked, the message overtakes the single pending reply.
-    pub fn push_message(&mut self, bytes: &[u8], is_waiting: bool) {
-        if self.slots.is_empty() || is_waiting && self.slots.len() == 1 {
+    pub fn push_message(&mut self, bytes: &[u8], is_client_blocked: bool) {
+        if self.slots.is_empty() || is_client_blocked && self.slots.len() == 1 {
             self.out.extend_from_slice(bytes);
         } else {
             let start = self.parked.len();
@@ -134,10 +134,11 @@ impl ReplyQueue {
         }
     }
 
-    /// Reserves a slot for a later reply. Returns the request's sequence number for [`Self::fill`].
+    /// Reserves a slot for a later reply. Returns the request's sequence number for
+    /// [`Self::fill_slot`].
     pub fn reserve_slot(&mut self) -> u32 {
         let request = self.first_request.wrapping_add(self.slots.len() as u32);
-        let is_muted = self.mute != MuteMode::Off;
+        let is_muted = self.mute != MuteMode::Unmuted;
         self.slots.push_back(ReplySlot::Pending { is_muted, has_effect: true, writes: false });
         self.pending_effects += 1;
         self.pending_count += 1;
@@ -163,7 +164,7 @@ impl ReplyQueue {
 
     /// Suppresses replies, starting with this request. `SKIP` is ignored while all replies are off.
     pub fn mute(&mut self, mute: MuteMode) {
-        if self.mute != MuteMode::On || mute != MuteMode::ThisAndNext {
+        if self.mute != MuteMode::All || mute != MuteMode::ThisAndNext {
             self.mute = mute;
         }
     }
@@ -171,8 +172,8 @@ impl ReplyQueue {
     /// Frees the unsent replies of a closed connection, and suppresses all later ones. Its
     /// transaction may still run for a long time.
     pub(crate) fn discard(&mut self) {
-        (self.full, self.out, self.parked) = Default::default();
-        (self.full_bytes, self.parked_garbage, self.mute) = (0, 0, MuteMode::On);
+        (self.full_buffers, self.out, self.parked) = Default::default();
+        (self.full_bytes, self.parked_garbage, self.mute) = (0, 0, MuteMode::All);
         self.gates.clear();
         for slot in &mut self.slots {
             match slot {
@@ -188,7 +189,7 @@ impl ReplyQueue {
     #[inline]
     #[must_use]
     pub fn is_muted(&self) -> bool {
-        self.mute != MuteMode::Off
+        self.mute != MuteMode::Unmuted
     }
 
     /// The `CLIENT REPLY` mode for the next reply.
@@ -204,14 +205,14 @@ impl ReplyQueue {
 
     fn advance_mute(&mut self) {
         self.mute = match self.mute {
-            MuteMode::On => MuteMode::On,
+            MuteMode::All => MuteMode::All,
             MuteMode::ThisAndNext => MuteMode::Next,
-            MuteMode::This | MuteMode::Next | MuteMode::Off => MuteMode::Off,
+            MuteMode::This | MuteMode::Next | MuteMode::Unmuted => MuteMode::Unmuted,
         };
     }
 
     /// Fills the slot reserved for `request`. The reply waits for no commit other than `gate`.
-    pub fn fill(&mut self, request: u32, reply: &[u8], gate: Option<DurablePosition>) {
+    pub fn fill_slot(&mut self, request: u32, reply: &[u8], gate: Option<DurablePosition>) {
         let index = request.wrapping_sub(self.first_request) as usize;
         let ReplySlot::Pending { is_muted, has_effect, writes } = self.slots[index] else {
             unreachable!("a reply fills a pending slot")
@@ -246,22 +247,22 @@ impl ReplyQueue {
         }
     }
 
-    /// Like [`Self::fill`], for a reply in pieces. They are not copied if no earlier reply is
+    /// Like [`Self::fill_slot`], for a reply in pieces. They are not copied if no earlier reply is
     /// pending or gated.
     pub(crate) fn fill_pieces(&mut self, request: u32, pieces: Vec<Vec<u8>>) {
         let is_next = request == self.first_request && self.gates.is_empty();
         let is_unmuted =
             matches!(self.slots.front(), Some(ReplySlot::Pending { is_muted: false, .. }));
         if pieces.len() == 1 || !is_next || !is_unmuted {
-            return self.fill(request, &pieces.concat(), None);
+            return self.fill_slot(request, &pieces.concat(), None);
         }
         if !self.out.is_empty() {
             self.full_bytes += self.out.len();
-            self.full.push_back(std::mem::take(&mut self.out));
+            self.full_buffers.push_back(std::mem::take(&mut self.out));
         }
         self.full_bytes += pieces.iter().map(Vec::len).sum::<usize>();
-        self.full.extend(pieces);
-        self.fill(request, &[], None);
+        self.full_buffers.extend(pieces);
+        self.fill_slot(request, &[], None);
     }
 
     /// Compacts the parked replies. A client that never stops sending may always have a pending
@@ -285,14 +286,14 @@ impl ReplyQueue {
     }
 
     fn gate_at_end(&mut self, gate: Option<DurablePosition>) {
-        self.gate(self.out.len(), gate);
+        self.add_gate(self.out.len(), gate);
     }
 
-    fn gate(&mut self, from: usize, durable_position: Option<DurablePosition>) {
+    fn add_gate(&mut self, from: usize, durable_position: Option<DurablePosition>) {
         let Some(mut durable_position) = durable_position else { return };
         // The last gate must imply all earlier ones, because a script checks only that one.
-        let replicated = self.gates.back().map_or(0, |last| last.durable_position.replicated);
-        durable_position.replicated = durable_position.replicated.max(replicated);
+        let replicated = self.gates.back().map_or(0, |last| last.durable_position.replica_batch);
+        durable_position.replica_batch = durable_position.replica_batch.max(replicated);
         if self.gates.back().is_none_or(|last| !last.durable_position.covers(durable_position)) {
             self.gates.push_back(ReplyGate { from, durable_position });
         }
@@ -301,29 +302,32 @@ impl ReplyQueue {
     /// Holds back the last replies until a position is durable.
     pub(crate) fn delay_until_durable(&mut self, durable_position: DurablePosition) {
         if self.out.is_empty()
-            && let Some(last) = self.full.pop_back()
+            && let Some(last) = self.full_buffers.pop_back()
         {
             self.full_bytes -= last.len();
             self.out = last;
         }
         let from = self.out.len().saturating_sub(1);
-        self.gate(from.max(self.gates.back().map_or(0, |gate| gate.from)), Some(durable_position));
+        self.add_gate(
+            from.max(self.gates.back().map_or(0, |gate| gate.from)),
+            Some(durable_position),
+        );
     }
 
     /// Moves the sendable bytes into `into`, which must be empty. Returns false if there are none,
     /// or a send is in flight. Call [`Self::mark_sent`] as the kernel accepts the bytes.
-    pub fn take(&mut self, reached: DurableWatermarks, into: &mut Vec<u8>) -> bool {
+    pub fn take_sendable(&mut self, watermarks: DurableWatermarks, into: &mut Vec<u8>) -> bool {
         debug_assert!(into.is_empty());
-        if self.in_flight > 0 {
+        if self.in_flight_bytes > 0 {
             return false;
         }
-        if let Some(full) = self.full.pop_front() {
+        if let Some(full) = self.full_buffers.pop_front() {
             self.full_bytes -= full.len();
-            self.in_flight = full.len();
+            self.in_flight_bytes = full.len();
             *into = full;
             return true;
         }
-        while self.gates.front().is_some_and(|gate| reached.covers(gate.durable_position)) {
+        while self.gates.front().is_some_and(|gate| watermarks.covers(gate.durable_position)) {
             self.gates.pop_front();
         }
         match self.gates.front().map(|gate| gate.from) {
@@ -336,8 +340,8 @@ impl ReplyQueue {
                 }
             }
         }
-        self.in_flight = into.len();
-        self.in_flight > 0
+        self.in_flight_bytes = into.len();
+        self.in_flight_bytes > 0
     }
 
     /// Takes all ready replies, durable or not, with the last position that they wait for.
@@ -345,10 +349,10 @@ impl ReplyQueue {
         let durable_position = self.gates.drain(..).next_back().map(|gate| gate.durable_position);
         self.full_bytes = 0;
         let out = std::mem::take(&mut self.out);
-        if self.full.is_empty() {
+        if self.full_buffers.is_empty() {
             return (out, durable_position);
         }
-        let mut all: Vec<u8> = self.full.drain(..).flatten().collect();
+        let mut all: Vec<u8> = self.full_buffers.drain(..).flatten().collect();
         all.extend_from_slice(&out);
         (all, durable_position)
     }
@@ -356,17 +360,19 @@ impl ReplyQueue {
     /// Whether all ready replies, and one more after them, can be sent immediately.
     #[inline]
     pub(crate) fn can_send_directly(&self) -> bool {
-        self.in_flight == 0
+        self.in_flight_bytes == 0
             && self.out.len() <= RETAINED_BYTES_MAX
             && self.gates.is_empty()
             && self.slots.is_empty()
-            && self.full.is_empty()
-            && self.mute == MuteMode::Off
+            && self.full_buffers.is_empty()
+            && self.mute == MuteMode::Unmuted
     }
 
     /// Records that all ready replies were sent directly, except for `rest`.
     pub(crate) fn finish_direct_send(&mut self, rest: Vec<u8>) {
-        debug_assert!(self.gates.is_empty() && self.slots.is_empty() && self.full.is_empty());
+        debug_assert!(
+            self.gates.is_empty() && self.slots.is_empty() && self.full_buffers.is_empty()
+        );
         if rest.is_empty() {
             self.out.clear();
         } else {
@@ -376,42 +382,44 @@ impl ReplyQueue {
 
     /// Records that the kernel has accepted `bytes` of the send in flight.
     pub fn mark_sent(&mut self, bytes: usize) {
-        self.in_flight -= bytes.min(self.in_flight);
+        self.in_flight_bytes -= bytes.min(self.in_flight_bytes);
     }
 
     /// Whether something may be sent now.
     #[must_use]
-    pub fn is_sendable(&self, reached: DurableWatermarks) -> bool {
-        self.in_flight == 0 && (!self.full.is_empty() || self.has_ungated_bytes(reached))
+    pub fn is_sendable(&self, watermarks: DurableWatermarks) -> bool {
+        self.in_flight_bytes == 0
+            && (!self.full_buffers.is_empty() || self.has_ungated_bytes(watermarks))
     }
 
     /// Whether part of `out` can be sent.
-    fn has_ungated_bytes(&self, reached: DurableWatermarks) -> bool {
-        let stops = |gate: &&ReplyGate| !reached.covers(gate.durable_position);
+    fn has_ungated_bytes(&self, watermarks: DurableWatermarks) -> bool {
+        let stops = |gate: &&ReplyGate| !watermarks.covers(gate.durable_position);
         self.gates.iter().find(stops).map_or(self.out.len(), |gate| gate.from) > 0
     }
 
     /// Whether replies wait for a commit, in `out` or parked.
     #[must_use]
-    pub fn is_gated(&self, reached: DurableWatermarks) -> bool {
+    pub fn awaits_durability(&self, watermarks: DurableWatermarks) -> bool {
         let parked = |slot: &ReplySlot| match slot {
-            ReplySlot::Ready { gate, .. } => gate.is_some_and(|gate| !reached.covers(gate)),
+            ReplySlot::Ready { gate, .. } => gate.is_some_and(|gate| !watermarks.covers(gate)),
             _ => false,
         };
-        self.gates.iter().any(|gate| !reached.covers(gate.durable_position))
+        self.gates.iter().any(|gate| !watermarks.covers(gate.durable_position))
             || self.slots.iter().any(parked)
     }
 
     /// Bytes not yet taken by the kernel, including replies that wait or are parked.
     #[must_use]
     pub fn unsent_bytes(&self) -> usize {
-        self.full_bytes + self.out.len() + self.parked.len() - self.parked_garbage + self.in_flight
+        self.full_bytes + self.out.len() + self.parked.len() - self.parked_garbage
+            + self.in_flight_bytes
     }
 
     /// Memory of the buffers in bytes.
     #[must_use]
     pub fn memory(&self) -> usize {
-        self.full_bytes + self.out.capacity() + self.parked.capacity() + self.in_flight
+        self.full_bytes + self.out.capacity() + self.parked.capacity() + self.in_flight_bytes
     }
 
     /// Whether there are no pending or unsent replies.
@@ -478,12 +486,12 @@ mod tests {
     use crate::core::durability::commit_gate::DurabilityLevel;
 
     fn at(committed: u64) -> DurableWatermarks {
-        DurableWatermarks::all(LogPosition::from_raw(committed))
+        DurableWatermarks::all_at(LogPosition::from_raw(committed))
     }
 
     fn take(replies: &mut ReplyQueue, committed: u64) -> Vec<u8> {
         let mut bytes = Vec::new();
-        replies.take(at(committed), &mut bytes);
+        replies.take_sendable(at(committed), &mut bytes);
         replies.mark_sent(bytes.len());
         bytes
     }
@@ -508,9 +516,9 @@ mod tests {
         let fourth = replies.reserve_slot();
         put(&mut replies, b"5", None);
         assert_eq!(take(&mut replies, 0), b"1");
-        replies.fill(fourth, b"4", None);
+        replies.fill_slot(fourth, b"4", None);
         assert_eq!(take(&mut replies, 0), b"");
-        replies.fill(second, b"2", None);
+        replies.fill_slot(second, b"2", None);
         assert_eq!(take(&mut replies, 0), b"2345");
         assert!(replies.is_idle());
     }
@@ -526,7 +534,7 @@ mod tests {
             put(&mut replies, &local, None);
             let next = replies.reserve_slot();
             put(&mut replies, b"behind", None);
-            replies.fill(awaited, b"remote", None);
+            replies.fill_slot(awaited, b"remote", None);
             awaited = next;
             let bytes = take(&mut replies, 0);
             let before: &[u8] = if round == 0 { b"" } else { b"behind" };
@@ -585,10 +593,10 @@ mod tests {
         let remote = replies.reserve_slot();
         put(&mut replies, b"e", Some(20));
         assert_eq!(take(&mut replies, 9), b"a");
-        replies.fill(remote, b"d", None);
+        replies.fill_slot(remote, b"d", None);
         assert!(!replies.is_sendable(at(9)));
         assert_eq!(take(&mut replies, 10), b"bcd");
-        assert!(replies.is_gated(at(19)));
+        assert!(replies.awaits_durability(at(19)));
         assert_eq!(take(&mut replies, 20), b"e");
     }
 
@@ -610,8 +618,10 @@ mod tests {
         let mut take = |written, synced| {
             let [written, synced] = [written, synced].map(LogPosition::from_raw);
             let mut bytes = Vec::new();
-            replies
-                .take(DurableWatermarks { written, ..DurableWatermarks::all(synced) }, &mut bytes);
+            replies.take_sendable(
+                DurableWatermarks { written, ..DurableWatermarks::all_at(synced) },
+                &mut bytes,
+            );
             replies.mark_sent(bytes.len());
             bytes
         };
@@ -627,9 +637,9 @@ mod tests {
         let mut replies = ReplyQueue::default();
         put(&mut replies, b"xy", None);
         let mut bytes = Vec::new();
-        assert!(replies.take(at(0), &mut bytes));
+        assert!(replies.take_sendable(at(0), &mut bytes));
         put(&mut replies, b"z", None);
-        assert!(!replies.take(at(0), &mut Vec::new()));
+        assert!(!replies.take_sendable(at(0), &mut Vec::new()));
         replies.mark_sent(1);
         assert!(!replies.is_sendable(at(0)));
         replies.mark_sent(1);
@@ -645,15 +655,15 @@ mod tests {
         put(&mut replies, b"skip", None);
         let muted = replies.reserve_slot();
         put(&mut replies, b"3", None);
-        replies.mute(MuteMode::On);
+        replies.mute(MuteMode::All);
         put(&mut replies, b"off", None);
         let off = replies.reserve_slot();
         put(&mut replies, b"off", None);
-        replies.mute(MuteMode::Off);
+        replies.mute(MuteMode::Unmuted);
         put(&mut replies, b"4", None);
-        replies.fill(off, b"off", None);
-        replies.fill(muted, b"muted", None);
-        replies.fill(first, b"1", None);
+        replies.fill_slot(off, b"off", None);
+        replies.fill_slot(muted, b"muted", None);
+        replies.fill_slot(first, b"1", None);
         assert_eq!(take(&mut replies, 0), b"134");
         assert!(replies.is_idle());
     }

@@ -1,9 +1,9 @@
 //! Direct socket I/O in the middle of a turn, for long strings.
 //!
 //! All other bytes enter a core through events and leave through actions, and are copied on the
-//! way. A long string is received directly into the shard's log (`dispatch::streamed_value`) and
-//! sent from there. The send must happen during the command, because the next command may change
-//! the string.
+//! way. A long string is received directly into the shard's log (`dispatch::value_streamed_to_log`)
+//! and sent from there. The send must happen during the command, because the next command may
+//! change the string.
 //!
 //! ```text
 //!  socket ──▶ SocketIo::receive ──▶ log ──▶ Reply::bulk_pieces ──▶ DirectSender ──▶ SocketIo::send ──▶ socket
@@ -82,7 +82,7 @@ impl SessionTable {
     /// Resumes a session that was waiting for its socket.
     pub(crate) fn end_socket_wait(&mut self, conn: ConnId) {
         self.socket_waits.remove(&conn);
-        self.resume_session(conn, StopReason::Socket);
+        self.resume_session(conn, StopReason::SocketFull);
     }
 
     /// Resumes the sessions whose socket wait has timed out. Their replies are copied from now on,
@@ -115,8 +115,8 @@ impl Core {
             && !session.keys_are_locked()
             && session.replies.can_send_directly()
             // The replication stream must be flushed before replies.
-            && self.ongoing.stream.is_flushed()
-            && self.read_position(context).is_none()
+            && self.ongoing.replication.is_flushed()
+            && self.read_durable_position(context).is_none()
     }
 
     /// Executes a command whose reply may be sent directly.
@@ -143,7 +143,7 @@ impl Core {
             && session.is_runnable()
             && !session.socket.is_read_paused
         {
-            session.stop_reason = StopReason::Socket;
+            session.stop_reason = StopReason::SocketFull;
             self.sessions.socket_waits.insert(session.conn, context.now.mono_us);
         }
     }

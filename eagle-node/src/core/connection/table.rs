@@ -9,7 +9,7 @@ use crate::{
 };
 
 /// The maximum number of spare output buffers.
-const SPARE_MAX: usize = 64;
+const SPARE_BUFFERS_MAX: usize = 64;
 /// The maximum capacity of a spare buffer.
 const SPARE_BYTES_MAX: usize = 64 << 10;
 
@@ -18,18 +18,18 @@ pub(crate) struct SessionTable {
     /// Indexed by connection index.
     pub all: Vec<Option<Box<Session>>>,
     /// The number of open client connections.
-    pub open: usize,
+    pub open_count: usize,
     /// How many of them are blocked.
-    pub blocked: usize,
+    pub blocked_count: usize,
     /// Sessions with activity in this turn, to be flushed at its end.
-    pub touched: Vec<ConnId>,
+    pub to_flush: Vec<ConnId>,
     /// Sessions whose replies are held back for later ones, sorted by deadline (monotonic
     /// microseconds).
     pub lingering: VecDeque<(ConnId, u64)>,
     /// Sessions with unexecuted requests, served round-robin.
     pub backlog: VecDeque<ConnId>,
     /// Sessions whose replies wait until their data is durable.
-    pub gated: Vec<ConnId>,
+    pub awaiting_durability: Vec<ConnId>,
     /// Sessions that wait for socket buffer space, and since when (monotonic microseconds).
     pub socket_waits: BTreeMap<ConnId, u64>,
     /// Decides each session's quota per turn.
@@ -43,9 +43,9 @@ pub(crate) struct SessionTable {
     /// Counts the clients that were closed as idle.
     pub idle_tracker: IdleTracker,
     /// The largest buffers in the current and the previous pass of the clients cron.
-    pub largest: [BufferSizes; 2],
+    pub largest_buffers: [BufferSizes; 2],
     /// Spare output buffers, shared by all connections.
-    pub spare: Vec<Vec<u8>>,
+    pub spare_buffers: Vec<Vec<u8>>,
 }
 
 impl SessionTable {
@@ -53,20 +53,20 @@ impl SessionTable {
     pub(crate) fn new(output_limit: ReplyLimit) -> Self {
         Self {
             all: Vec::new(),
-            open: 0,
-            blocked: 0,
-            touched: Vec::new(),
+            open_count: 0,
+            blocked_count: 0,
+            to_flush: Vec::new(),
             lingering: VecDeque::new(),
             backlog: VecDeque::new(),
-            gated: Vec::new(),
+            awaiting_durability: Vec::new(),
             socket_waits: BTreeMap::new(),
             scheduler: FairScheduler::default(),
             output_limit,
             client_memory: client_eviction::CoreClientMemory::default(),
             sweep_cursor: 0,
             idle_tracker: IdleTracker::default(),
-            largest: Default::default(),
-            spare: Vec::new(),
+            largest_buffers: Default::default(),
+            spare_buffers: Vec::new(),
         }
     }
 
@@ -92,12 +92,12 @@ impl SessionTable {
 
     /// Marks a session to be flushed at the end of the turn: its replies are sent, and its limits
     /// checked.
-    pub(crate) fn touch(&mut self, conn: ConnId) {
+    pub(crate) fn mark_for_flush(&mut self, conn: ConnId) {
         if let Some(session) = find_session(&mut self.all, conn)
             && !session.lists.is_touched
         {
             session.lists.is_touched = true;
-            self.touched.push(conn);
+            self.to_flush.push(conn);
         }
     }
 
@@ -111,7 +111,7 @@ impl SessionTable {
     pub(crate) fn put_back(&mut self, mut session: Box<Session>) {
         if !session.lists.is_touched {
             session.lists.is_touched = true;
-            self.touched.push(session.conn);
+            self.to_flush.push(session.conn);
         }
         let index = session.conn.index as usize;
         self.all[index] = Some(session);
@@ -119,7 +119,7 @@ impl SessionTable {
 
     /// Retains an output buffer for reuse.
     pub(crate) fn recycle_buffer(&mut self, buffer: Vec<u8>) {
-        recycle_buffer(&mut self.spare, buffer);
+        recycle_buffer(&mut self.spare_buffers, buffer);
     }
 }
 
@@ -133,7 +133,7 @@ pub(crate) fn find_session(
 
 /// Retains an output buffer for reuse, unless there are enough spares or it is too large.
 pub(crate) fn recycle_buffer(spare: &mut Vec<Vec<u8>>, mut buffer: Vec<u8>) {
-    if spare.len() < SPARE_MAX && (1..=SPARE_BYTES_MAX).contains(&buffer.capacity()) {
+    if spare.len() < SPARE_BUFFERS_MAX && (1..=SPARE_BYTES_MAX).contains(&buffer.capacity()) {
         buffer.clear();
         spare.push(buffer);
     }
@@ -153,6 +153,6 @@ mod tests {
         for len in 0..200 {
             recycle_buffer(&mut spare, vec![0; len + 1]);
         }
-        assert!(spare.len() == SPARE_MAX && spare.iter().all(Vec::is_empty));
+        assert!(spare.len() == SPARE_BUFFERS_MAX && spare.iter().all(Vec::is_empty));
     }
 }

@@ -36,7 +36,7 @@ impl Core {
         if session.access.is_restricted
             && let Err(denied) = session.user.check(row, args, session.db, self.shard.catalog())
             // The database of a queued command is only known when it runs.
-            && !(session.is_queueing() && matches!(denied, AclDenial::Database(_)))
+            && !(session.is_queueing_multi() && matches!(denied, AclDenial::Database(_)))
         {
             return Some(self.reject_denied(session, row, args, denied, now));
         }
@@ -46,17 +46,17 @@ impl Core {
         {
             return Some(flow);
         }
-        self.slots.as_ref()?;
-        if self.is_fenced(session) {
-            let error = Error::Line("TRYAGAIN The source has given up this MIGRATE");
+        self.slot_view.as_ref()?;
+        if self.is_migration_source_fenced(session) {
+            let error = Error::Message("TRYAGAIN The source has given up this MIGRATE");
             return Some(self.reject_command(session, row, error));
         }
         if let Some(migration) = &session.incoming_migration {
             let is_accepted = resolved
                 .key
-                .is_none_or(|key| migration.is_receiving() && migration.slots.has(key.slot));
+                .is_none_or(|key| migration.is_receiving() && migration.slots.contains(key.slot));
             session.slot_check = SlotCheck::Unchecked;
-            let error = Error::Line("ERR This move of slots has ended");
+            let error = Error::Message("ERR This move of slots has ended");
             return (!is_accepted).then(|| self.reject_command(session, row, error));
         }
         if !session.keys_are_locked()
@@ -67,9 +67,9 @@ impl Core {
         let reason = row
             .spec
             .cluster_check
-            .filter(|_| !session.is_queueing())
+            .filter(|_| !session.is_queueing_multi())
             .and_then(|refuses| refuses(args));
-        reason.map(|line| self.reject_command(session, row, Error::Line(line)))
+        reason.map(|line| self.reject_command(session, row, Error::Message(line)))
     }
 
     /// Redirects a command from this replica to its primary: writes, and also reads unless the
@@ -85,7 +85,7 @@ impl Core {
         let reads =
             row.spec.flags.contains(CommandFlags::READONLY) && !session.options.reads_replicas;
         let primary = &self.config.replica.primary;
-        if primary.is_empty() || self.slots.is_some() || !(writes || reads) {
+        if primary.is_empty() || self.slot_view.is_some() || !(writes || reads) {
             return None;
         }
         let line = format!("REDIRECT {}", primary.replace(' ', ":"));
@@ -151,7 +151,7 @@ impl Core {
         let line = match session.user.check(row, args, meta.db, self.shard.catalog()) {
             Err(denied) => Some(self.denial_error(&session, row, args, denied, now)),
             Ok(()) => {
-                let state_error = self.server_state_error(meta.spec).map(Error::Line);
+                let state_error = self.server_state_error(meta.spec).map(Error::Message);
                 let error = state_error.or_else(|| self.admit_command(meta.spec).err());
                 error.map(|error| {
                     let mut line = String::new();

@@ -48,25 +48,25 @@ pub struct RequestMeta {
     /// The connection's protocol.
     pub protocol: Protocol,
     /// Slot and hash of the first key.
-    pub key: Option<HashedKey>,
+    pub first_key: Option<HashedKey>,
     /// Do not update the keys' access time (`CLIENT NO-TOUCH`).
     pub no_touch: bool,
     /// It is one step of a multi-step write command, so a missing key does not count as a miss.
-    pub is_step: bool,
+    pub is_write_step: bool,
     /// It is a step that fetches values, and is resent if its response is truncated for lack of
     /// memory.
-    pub is_speculative: bool,
+    pub is_retryable_fetch: bool,
     /// The client caches the keys that the command reads (`CLIENT TRACKING`).
-    pub is_tracked: bool,
+    pub tracks_reads: bool,
     /// Another server has already executed it, and everything before it. Expired keys still count
     /// as present.
     pub is_replayed: bool,
     /// It is part of a transaction or script, which has locked its keys.
     pub in_transaction: bool,
     /// When its transaction or script started, or 0. Keys do not expire while that runs.
-    pub as_of: UnixMs,
+    pub transaction_time: UnixMs,
     /// How durable the reply must be.
-    pub level: DurabilityLevel,
+    pub durability: DurabilityLevel,
     /// Whether the core that owns the keys checks that the node serves their slot.
     pub slot_check: SlotCheck,
     /// The configuration version under which its permissions were checked.
@@ -79,7 +79,11 @@ impl RequestMeta {
     /// The time against which it checks key expiry.
     #[inline]
     pub(crate) fn effective_time(&self, now: TurnTime) -> TurnTime {
-        if self.as_of == UnixMs(0) { now } else { TurnTime { unix: self.as_of, ..now } }
+        if self.transaction_time == UnixMs(0) {
+            now
+        } else {
+            TurnTime { unix: self.transaction_time, ..now }
+        }
     }
 
     /// The metadata of a keyless command whose reply waits for no commit.
@@ -88,15 +92,15 @@ impl RequestMeta {
             spec,
             db,
             protocol,
-            key: None,
+            first_key: None,
             no_touch: false,
             is_replayed: false,
             in_transaction: false,
-            as_of: UnixMs(0),
-            is_step: false,
-            is_speculative: false,
-            is_tracked: false,
-            level: DurabilityLevel::Written,
+            transaction_time: UnixMs(0),
+            is_write_step: false,
+            is_retryable_fetch: false,
+            tracks_reads: false,
+            durability: DurabilityLevel::Written,
             slot_check: SlotCheck::Unchecked,
             acl_version: 0,
             write_estimate: WriteSize::default(),
@@ -110,14 +114,14 @@ pub(crate) struct RequestContext<'a> {
     pub meta: RequestMeta,
     pub args: Args<'a>,
     /// The maximum size of its reply, in bytes.
-    pub reply_max: usize,
+    pub reply_bytes_max: usize,
     pub now: TurnTime,
 }
 
 impl RequestContext<'_> {
     /// The hashes of its keys. The first is already known.
     pub(crate) fn key_hashes(&self, seed: u64) -> impl Iterator<Item = u64> {
-        let mut first = self.meta.key;
+        let mut first = self.meta.first_key;
         self.meta.spec.key_indices(self.args).map(move |index| {
             let hashed = first.take().unwrap_or_else(|| hash_key(seed, &self.args[index]));
             hashed.hash.raw()

@@ -100,7 +100,9 @@ impl Core {
         });
         match no_reply {
             None => {}
-            Some(NoReply::Truncated) => self.handle_truncated_reply(session, mute != MuteMode::Off),
+            Some(NoReply::Truncated) => {
+                self.handle_truncated_reply(session, mute != MuteMode::Unmuted)
+            }
             Some(NoReply::Stalled) => {
                 session.replies.restore_mute(mute);
                 self.queue_locally(session, context);
@@ -124,7 +126,7 @@ impl Core {
             self.id,
             request_id,
             session.conn,
-            RequestKind::for_standalone(context),
+            RequestKind::for_single_command(context),
             context,
         );
     }
@@ -157,7 +159,7 @@ impl Core {
         let writes = context.meta.spec.writes();
         self.ongoing.keyspace_events.current_client = caller.client;
         if let Some(reason) = self.storage_error()
-            && (writes || self.read_position(context).is_some())
+            && (writes || self.read_durable_position(context).is_some())
         {
             reject_unwritable(&mut self.metrics.stats, context, refusable, reason, out);
             return Ok(ExecOutcome::default());
@@ -193,8 +195,8 @@ impl Core {
             args: context.args,
             db: context.meta.db,
             now: context.now.unix,
-            first: context.meta.key,
-            reply: Reply::with_limit(out, context.meta.protocol, context.reply_max),
+            first_key_hash: context.meta.first_key,
+            reply: Reply::with_limit(out, context.meta.protocol, context.reply_bytes_max),
         };
         call.reply.sink = sink.map(|sink| sink as &mut dyn ReplySink);
         let reply_start = call.reply.out.len();
@@ -214,7 +216,7 @@ impl Core {
                 if call.reply.is_truncated() { &[][..] } else { &call.reply.out[reply_start..] };
             self.publish_command_changes(caller, context, reply);
         }
-        if context.meta.is_tracked {
+        if context.meta.tracks_reads {
             self.track_read_keys(context);
         }
         if !refusable && block_ms.is_some() && blocks_for_one_item(context.meta.spec) {
@@ -224,7 +226,7 @@ impl Core {
         }
         let mut no_reply = call.reply.is_truncated().then_some(NoReply::Truncated);
         if out.get(reply_start) == Some(&b'-') {
-            let is_full = options.can_wait && out[reply_start..].starts_with(b"-OOM");
+            let is_full = options.can_wait_for_space && out[reply_start..].starts_with(b"-OOM");
             if self.shard.wants_offload() {
                 no_reply = Some(NoReply::NeedsOffload);
             } else if is_full && self.waits_for_space(context.now) {
@@ -236,8 +238,8 @@ impl Core {
         if no_reply.is_some() {
             out.truncate(reply_start);
         }
-        let durable_position = match self.durability.gate.is_active() {
-            true => self.reply_position(context, transaction.is_some()),
+        let durable_position = match self.durability.gate.may_hold_replies() {
+            true => self.reply_durable_position(context, transaction.is_some()),
             false => None,
         };
         no_reply.map_or(Ok(ExecOutcome { durable_position, block_ms }), Err)
@@ -250,16 +252,16 @@ impl Core {
         context: &RequestContext<'_>,
         refusable: bool,
     ) -> ExecOptions {
-        let RequestMeta { spec, no_touch, is_replayed, is_step, .. } = context.meta;
+        let RequestMeta { spec, no_touch, is_replayed, is_write_step, .. } = context.meta;
         let writes = spec.writes();
         ExecOptions {
-            touches_keys: (!no_touch || spec.traits.contains(CommandTraits::ALWAYS_TOUCHES))
+            records_access: (!no_touch || spec.traits.contains(CommandTraits::ALWAYS_TOUCHES))
                 && (writes || !self.config.maxmemory_policy.counts_only_writes()),
             // A replica removes no expired keys: its primary decides which have expired.
             removes_expired: writes || is_replayed || self.may_remove_expired(spec),
             is_replicated: is_replayed,
-            counts_misses: !is_step,
-            can_wait: refusable
+            counts_misses: !is_write_step,
+            can_wait_for_space: refusable
                 && self.ongoing.write_stall.may_wait()
                 && !self.shard.has_incoming_string(),
             may_offload: refusable,
@@ -284,7 +286,7 @@ impl Core {
 
     /// The durable position that the reply to an executed command waits for.
     #[inline]
-    fn reply_position(
+    fn reply_durable_position(
         &mut self,
         context: &RequestContext<'_>,
         in_log_transaction: bool,
@@ -292,14 +294,16 @@ impl Core {
         let durable_position = if context.meta.spec.writes() {
             self.mark_keys_dirty(context);
             // The last record of a transaction carries the durable position for all of it.
-            let replicated = self.durability.gate.replicas.require_batch();
-            let position = DurablePosition::new(self.shard.position(), context.meta.level);
-            (!in_log_transaction).then_some(DurablePosition { replicated, ..position })
+            let replica_batch = self.durability.gate.replicas.require_batch();
+            let position = DurablePosition::new(self.shard.log_position(), context.meta.durability);
+            (!in_log_transaction).then_some(DurablePosition { replica_batch, ..position })
         } else {
-            self.read_position(context)
+            self.read_durable_position(context)
         };
         if let Some(durable_position) = durable_position {
-            self.durability.storage.wait_for(durable_position, self.durability.gate.reached());
+            self.durability
+                .storage
+                .request_durability(durable_position, self.durability.gate.watermarks());
         }
         durable_position
     }
@@ -308,8 +312,9 @@ impl Core {
     #[inline]
     fn may_remove_expired(&self, spec: &CommandSpec) -> bool {
         // A keyless command does not check locks.
-        let is_guarded = self.ongoing.transactions.has_joined() && spec.keys.is_empty();
-        self.ongoing.pause.mode().is_none() && !self.keeps_expired && !is_guarded
+        let may_see_uncommitted =
+            self.ongoing.transactions.has_uncommitted_writes() && spec.keys.is_empty();
+        self.ongoing.pause.mode().is_none() && !self.keeps_expired_keys && !may_see_uncommitted
     }
 
     /// The error line for clients if storage cannot be written now.
@@ -331,15 +336,15 @@ impl Core {
     fn admit_timed(&mut self, context: &RequestContext<'_>) -> Result<(), Error> {
         let bytes = context.args.bytes_len();
         if self.config.memory_limit() == 0 || self.config.latency_threshold_ms == 0 {
-            return self.admit(bytes);
+            return self.admit_write(bytes);
         }
-        let (evicted, start_ns) = (self.shard.stats.evicted, self.metrics.samples.now_ns());
-        let admitted = self.admit(bytes);
+        let (evicted, start_ns) = (self.shard.stats.evicted, self.metrics.timing.now_ns());
+        let admitted = self.admit_write(bytes);
         if self.shard.stats.evicted > evicted {
             self.metrics.record_latency_event(
                 &self.config,
                 LatencyEvent::EvictionCycle,
-                (self.metrics.samples.now_ns() - start_ns) / 1000,
+                (self.metrics.timing.now_ns() - start_ns) / 1000,
                 context.now,
             );
         }
@@ -365,8 +370,11 @@ impl Core {
 
     /// The durable position that a reply waits for if it exposes these keys. The data must be as
     /// durable as the connection requires.
-    pub(crate) fn read_position(&self, context: &RequestContext<'_>) -> Option<DurablePosition> {
-        let level = context.meta.level;
+    pub(crate) fn read_durable_position(
+        &self,
+        context: &RequestContext<'_>,
+    ) -> Option<DurablePosition> {
+        let level = context.meta.durability;
         if self.durability.gate.replicas.is_on() {
             return self.read_position_with_replicas(context);
         }
@@ -377,26 +385,26 @@ impl Core {
     #[cold]
     fn read_position_with_replicas(&self, context: &RequestContext<'_>) -> Option<DurablePosition> {
         let reads_all = context.meta.spec.keys.is_empty();
-        let replicated = self
+        let replica_batch = self
             .durability
             .gate
             .replicas
             .batch_for_read(context.key_hashes(self.hash_seed), reads_all);
         let position = self.read_log_position(context);
         let start = LogPosition::from_raw(0);
-        (replicated > 0 || position.is_some()).then(|| {
+        (replica_batch > 0 || position.is_some()).then(|| {
             let position = position.unwrap_or(start);
-            DurablePosition { position, level: context.meta.level, replicated }
+            DurablePosition { position, level: context.meta.durability, replica_batch }
         })
     }
 
     /// The log position that a reply waits for if it exposes these keys.
     fn read_log_position(&self, context: &RequestContext<'_>) -> Option<LogPosition> {
-        let level = context.meta.level;
+        let level = context.meta.durability;
         if !self.durability.gate.is_dirty(level) {
             return None;
         }
-        let now = self.shard.position();
+        let now = self.shard.log_position();
         if context.meta.spec.keys.is_empty() {
             self.durability.gate.any_dirty_position(level, now)
         } else {
@@ -436,7 +444,7 @@ fn reject_unwritable(
 ) {
     // Each core refuses its own part of a keyless command.
     if refusable && !context.meta.spec.keys.is_empty() {
-        write_rejection(stats, context, Error::Line(reason), out);
+        write_rejection(stats, context, Error::Message(reason), out);
     } else {
         Reply::new(out, context.meta.protocol).error_line(reason);
     }

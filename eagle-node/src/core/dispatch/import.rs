@@ -34,6 +34,6 @@ impl Core {
                 return self.run_data_command(session, context, owner);
             }
         };
-        self.fail_command(session, row, Error::Line(error))
+        self.fail_command(session, row, Error::Message(error))
     }
 }

@@ -13,8 +13,8 @@ use crate::{
 };
 
 impl SessionTable {
-    pub(crate) fn add_to_backlog_if(&mut self, session: &mut Session, more: bool) {
-        if more && !session.lists.is_backlogged && session.is_runnable() {
+    pub(crate) fn add_to_backlog_if(&mut self, session: &mut Session, has_more: bool) {
+        if has_more && !session.lists.is_backlogged && session.is_runnable() {
             session.lists.is_backlogged = true;
             self.backlog.push_back(session.conn);
         }
@@ -22,7 +22,7 @@ impl SessionTable {
 
     /// Resumes a session's requests after a transaction.
     pub(crate) fn continue_session(&mut self, session: &mut Session) {
-        let has_requests = session.has_requests();
+        let has_requests = session.has_unstarted_requests();
         self.add_to_backlog_if(session, has_requests);
     }
 
@@ -34,14 +34,14 @@ impl SessionTable {
         if session.stop_reason != stop_reason {
             return;
         }
-        self.blocked -= usize::from(session.is_blocked());
-        session.is_waiting = false;
+        self.blocked_count -= usize::from(session.is_blocked());
+        session.is_command_blocked = false;
         session.stop_reason = StopReason::None;
-        if !session.lists.is_backlogged && session.has_requests() {
+        if !session.lists.is_backlogged && session.has_unstarted_requests() {
             session.lists.is_backlogged = true;
             self.backlog.push_back(conn);
         }
-        self.touch(conn);
+        self.mark_for_flush(conn);
     }
 }
 
@@ -63,7 +63,7 @@ impl Core {
             // shutdown. Internal sessions still complete their commands.
             return;
         }
-        if self.slots.is_some() {
+        if self.slot_view.is_some() {
             self.update_cluster_view(now);
         }
         let Some(mut session) = self.sessions.take(conn) else {
@@ -74,21 +74,25 @@ impl Core {
             if session.is_in_transaction() || session.input.needs_more_than(bytes.len()) {
                 // The transaction must complete first, or a partial request needs more bytes.
                 session.input.extend(bytes);
-                self.stream_pending_value(&mut session);
+                self.stream_large_value_to_log(&mut session);
             } else if session.is_runnable() && self.should_defer_input(bytes.len()) {
-                if !self.try_start_streaming(&mut session, bytes) {
+                if !self.try_stream_to_log(&mut session, bytes) {
                     session.input.extend(bytes);
                     self.sessions.add_to_backlog_if(&mut session, true);
                 }
             } else if session.input.is_empty() && session.is_runnable() {
                 let progress = self.run_requests(&mut session, bytes, 0, now);
-                if let Some(lent) = self.ongoing.lent_args.take() {
-                    self.ongoing.fan_outs.transfer_input(lent, bytes.to_vec(), bytes.len());
+                if let Some(args_in_input) = self.ongoing.offload_args_in_input.take() {
+                    self.ongoing.fan_outs.transfer_input(
+                        args_in_input,
+                        bytes.to_vec(),
+                        bytes.len(),
+                    );
                 }
                 if session.close_state == CloseState::Open {
                     session.input.extend(&bytes[progress.consumed..]);
-                    session.input.set_needed(progress.need);
-                    self.stream_pending_value(&mut session);
+                    session.input.set_needed(progress.bytes_needed);
+                    self.stream_large_value_to_log(&mut session);
                 }
                 self.sessions.add_to_backlog_if(&mut session, progress.has_more);
             } else {
@@ -100,7 +104,7 @@ impl Core {
         }
         let unsent = session.unsent_bytes();
         self.sessions.put_back(session);
-        self.check_client_growth(conn, unsent);
+        self.enforce_client_memory_limit(conn, unsent);
     }
 
     /// Whether the rest of a large request should be received in place.
@@ -109,28 +113,42 @@ impl Core {
     }
 
     /// Lends the runtime the buffer of a partial large request, with the number of bytes to receive
-    /// into it. [`crate::core::event::CoreEvent::Filled`] returns the buffer.
-    pub fn lend_input(&mut self, conn: ConnId) -> Option<(Vec<u8>, usize)> {
+    /// into it. [`crate::core::event::CoreEvent::BufferFilled`] returns the buffer.
+    pub fn lend_receive_buffer(&mut self, conn: ConnId) -> Option<(Vec<u8>, usize)> {
         let session = self.sessions.get_mut(conn)?;
-        let waits = session.close_state == CloseState::Open
+        let can_receive = session.close_state == CloseState::Open
             && session.is_runnable()
             && !session.lists.is_backlogged;
-        if waits && !session.is_in_transaction() { session.input.lend_for_receive() } else { None }
+        if can_receive && !session.is_in_transaction() {
+            session.input.lend_for_receive()
+        } else {
+            None
+        }
     }
 
     /// Takes back a lent buffer with `bytes` more in it.
-    pub(crate) fn on_filled(&mut self, conn: ConnId, buffer: Vec<u8>, bytes: usize, now: TurnTime) {
+    pub(crate) fn on_buffer_filled(
+        &mut self,
+        conn: ConnId,
+        buffer: Vec<u8>,
+        bytes: usize,
+        now: TurnTime,
+    ) {
         let Some(mut session) = self.sessions.take(conn) else {
             return;
         };
         self.metrics.stats.count_input(&mut session, bytes, now);
         if session.close_state == CloseState::Open {
             session.input.finish_receive(buffer, bytes);
-            let more = self.write_streamed_value(&mut session, true);
-            self.metrics.stats.count_input(&mut session, more, now);
+            let extra_bytes_received = self.pump_streamed_value(&mut session, true);
+            self.metrics.stats.count_input(&mut session, extra_bytes_received, now);
             let is_complete = !session.input.needs_more_than(0);
-            let is_late = self.draining && !session.is_internal();
-            if is_complete && session.is_runnable() && !session.is_in_transaction() && !is_late {
+            let is_dropped_by_shutdown = self.draining && !session.is_internal();
+            if is_complete
+                && session.is_runnable()
+                && !session.is_in_transaction()
+                && !is_dropped_by_shutdown
+            {
                 if self.should_defer_input(bytes) {
                     self.sessions.add_to_backlog_if(&mut session, true);
                 } else if !session.lists.is_backlogged {
@@ -151,39 +169,40 @@ impl Core {
                 continue;
             };
             session.lists.is_backlogged = false;
-            if session.is_runnable() && session.has_requests() {
+            if session.is_runnable() && session.has_unstarted_requests() {
                 self.run_input(&mut session, now);
             }
             self.sessions.put_back(session);
-            if self.is_turn_long() {
+            if self.is_turn_over_budget() {
                 break;
             }
         }
     }
 
     fn run_input(&mut self, session: &mut Session, now: TurnTime) {
-        if session.has_pending_call() {
+        if session.has_pending_script_call() {
             return self.resume_script(session, now);
         }
-        if session.is_running_transaction() {
+        if session.is_executing_exec_queue() {
             return self.run_transaction(session, now);
         }
-        if session.streamed_value.is_some() && !self.is_streamed_value_complete(session) {
+        if session.value_streamed_to_log.is_some() && !self.is_streamed_value_complete(session) {
             return;
         }
-        let start = session.input.start();
-        let mut bytes = session.input.lend();
+        let start = session.input.pending_offset();
+        let mut bytes = session.input.take_buffer();
         let progress = self.run_requests(session, &mut bytes, start, now);
-        match self.ongoing.lent_args.take() {
-            None => session.input.give_back(bytes, progress.consumed),
-            Some(lent) => {
-                let rest = self.ongoing.fan_outs.transfer_input(lent, bytes, progress.consumed);
-                session.input.give_back(rest, 0);
+        match self.ongoing.offload_args_in_input.take() {
+            None => session.input.restore_buffer(bytes, progress.consumed),
+            Some(args_in_input) => {
+                let rest =
+                    self.ongoing.fan_outs.transfer_input(args_in_input, bytes, progress.consumed);
+                session.input.restore_buffer(rest, 0);
             }
         }
-        session.input.set_needed(progress.need);
-        if progress.need > 0 {
-            self.stream_pending_value(session);
+        session.input.set_needed(progress.bytes_needed);
+        if progress.bytes_needed > 0 {
+            self.stream_large_value_to_log(session);
         }
         self.sessions.add_to_backlog_if(session, progress.has_more);
     }

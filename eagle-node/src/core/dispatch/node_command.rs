@@ -30,7 +30,7 @@ impl Core {
         // do at verbose levels.
         let _connection =
             row.spec.flags.contains(CommandFlags::ADMIN).then(|| connection_span(session));
-        let mut out = std::mem::take(&mut self.scratch);
+        let mut out = std::mem::take(&mut self.reply_scratch);
         out.clear();
         let protocol = session.protocol;
         let reply = Reply::with_limit(
@@ -62,7 +62,7 @@ impl Core {
             Err(error) => self.fail_command(session, row, error),
         };
         if out.capacity() <= SCRATCH_CAPACITY_MAX {
-            self.scratch = out;
+            self.reply_scratch = out;
         }
         flow
     }
@@ -85,18 +85,18 @@ impl Core {
                 DispatchFlow::Next
             }
             StartOutcome::FanOut => self.start_reports(session, row, args, 0),
-            StartOutcome::FanOutTo(cores) => self.request_reports_from(session, row, args, &cores),
-            StartOutcome::Retry => {
-                session.stop_reason = StopReason::Credit;
+            StartOutcome::FanOutTo(cores) => self.start_reports_from(session, row, args, &cores),
+            StartOutcome::RetryLater => {
+                session.stop_reason = StopReason::AwaitsCredit;
                 DispatchFlow::Wait
             }
             StartOutcome::FanOutWith(merge_arg) => {
                 self.start_reports(session, row, args, merge_arg)
             }
-            StartOutcome::Lock => {
+            StartOutcome::LockKeysAndRestart => {
                 self.run_as_transaction(session, row, args, (KeyScope::Declared, true), now)
             }
-            StartOutcome::LockAll => {
+            StartOutcome::LockAllAndRestart => {
                 self.run_as_transaction(session, row, args, (KeyScope::All, true), now)
             }
             StartOutcome::BackgroundJob(task, log_job) => {

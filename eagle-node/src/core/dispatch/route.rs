@@ -38,7 +38,7 @@ impl Core {
         context: RequestContext<'_>,
         owner: CoreId,
     ) -> DispatchFlow {
-        if let Some(error) = self.flush_error(session, context.meta.spec) {
+        if let Some(error) = self.flush_during_migration_error(session, context.meta.spec) {
             return self.reject_command(session, table::row(context.meta.spec), error);
         }
         let waits = match context.meta.spec.route {
@@ -98,11 +98,11 @@ impl Core {
             CommandRoute::Keys(steps) => self.start_multi_step(session, context, steps),
             CommandRoute::Split(merge) => {
                 let is_single =
-                    self.ongoing.per_shard.is_none() && self.has_single_owner(context, owner);
+                    self.ongoing.sharded_batch.is_none() && self.has_single_owner(context, owner);
                 if is_single || !context.meta.spec.keys_are_complete(context.args) {
                     self.run_on_one_shard(session, context, owner)
                 } else {
-                    self.begin_per_shard(session, context, merge)
+                    self.begin_split_command(session, context, merge)
                 }
             }
             CommandRoute::Broadcast(_) if context.meta.spec.writes() => {
@@ -115,7 +115,7 @@ impl Core {
             }
             CommandRoute::Broadcast(merge) => self.start_read_all_shards(session, context, merge),
             CommandRoute::Cursor => self.begin_scan(session, context),
-            CommandRoute::Search(topic) => self.begin_search(session, context, topic),
+            CommandRoute::Search(search_kind) => self.begin_search(session, context, search_kind),
             CommandRoute::Random => self.start_on_all_shards(session, context),
         }
     }
@@ -135,7 +135,7 @@ impl Core {
             .spec
             .key_indices(context.args)
             .skip(1)
-            .all(|index| self.owner(&self.key(&context.args[index])) == owner)
+            .all(|index| self.owning_core(&self.hash_key(&context.args[index])) == owner)
     }
 
     fn run_on_one_shard(
@@ -146,26 +146,29 @@ impl Core {
     ) -> DispatchFlow {
         if owner != self.id {
             if !self.has_credit(owner, session) {
-                session.stop_reason = StopReason::Credit;
+                session.stop_reason = StopReason::AwaitsCredit;
                 return DispatchFlow::Wait;
             }
             let request = session.reserve_reply_slot(context.meta.spec);
             let request_id = RequestId::Reply { conn: session.conn, request };
-            let kind =
-                if session.keys_are_locked() { RequestKind::RunLocked } else { RequestKind::Run };
+            let kind = if session.keys_are_locked() {
+                RequestKind::RunLockedStep
+            } else {
+                RequestKind::Run
+            };
             self.send_request(owner, request_id, session.conn, kind, &context);
             return DispatchFlow::Next;
         }
         if !self.ongoing.locks.is_empty() && !session.keys_are_locked() {
             let (client, keys) = ((self.id, session.conn), context.key_hashes(self.hash_seed));
-            let kind = RequestKind::for_standalone(&context);
+            let kind = RequestKind::for_single_command(&context);
             if self.ongoing.locks.must_wait(kind, context.meta.spec.writes(), client, keys) {
                 if self.is_blocked_by_busy_script(kind, &context) {
                     let row = table::row(context.meta.spec);
-                    return self.reject_command(session, row, self.busy_error());
+                    return self.reject_command(session, row, self.busy_script_error());
                 }
                 if !self.has_credit(self.id, session) {
-                    session.stop_reason = StopReason::Credit;
+                    session.stop_reason = StopReason::AwaitsCredit;
                     return DispatchFlow::Wait;
                 }
                 let request = session.reserve_reply_slot(context.meta.spec);
@@ -176,9 +179,9 @@ impl Core {
         }
         if session.keys_are_locked()
             && context.meta.spec.writes()
-            && !self.ongoing.transactions.in_slice()
+            && !self.ongoing.transactions.in_atomic_group()
         {
-            self.join_transaction(self.id, session.conn);
+            self.enlist_shard(self.id, session.conn);
         }
         self.execute_for_session(session, &context);
         DispatchFlow::Next

@@ -32,18 +32,18 @@ use crate::{
 };
 
 /// The minimum length of a streamed string: three chunks.
-const STREAMED_LEN_MIN: usize = 3 * IncomingString::FIRST_BYTES;
+const STREAMED_LEN_MIN: usize = 3 * IncomingString::FIRST_CHUNK_BYTES;
 /// Bytes of a request that must have arrived before streaming starts. A client can declare a length
 /// and send nothing.
-const RECEIVED_MIN: usize = 8 << 10;
+const RECEIVED_BYTES_MIN: usize = 8 << 10;
 /// The maximum length of the request before the string. That prefix is retained.
-const HEAD_MAX: usize = 4 << 10;
+const HEAD_BYTES_MAX: usize = 4 << 10;
 /// Bytes of a further chunk that the kernel receives into the input. They signal that more is
 /// available, which the core then receives directly into the log.
-const FIRST_PIECE: usize = 4 << 10;
+const FIRST_PIECE_BYTES: usize = 4 << 10;
 /// The bulk header of a string of exactly one chunk, without the `$`.
 const FIRST_HEADER: &[u8] = b"65536\r\n";
-const _: () = assert!(IncomingString::FIRST_BYTES == 65536);
+const _: () = assert!(IncomingString::FIRST_CHUNK_BYTES == 65536);
 
 /// The streamed string of a partial request.
 #[derive(Debug)]
@@ -73,50 +73,50 @@ impl StreamedValue {
 impl Core {
     /// Streams the received part of a long string, if the last request in the input has an eligible
     /// one.
-    pub(super) fn stream_pending_value(&mut self, session: &mut Session) {
-        if session.streamed_value.is_none() {
+    pub(super) fn stream_large_value_to_log(&mut self, session: &mut Session) {
+        if session.value_streamed_to_log.is_none() {
             self.start_streaming_if_eligible(session);
         }
-        self.write_streamed_value(session, false);
+        self.pump_streamed_value(session, false);
     }
 
     /// Consumes these bytes if they are only the start of a request with a long string. That
     /// executes nothing, so it need not wait for the next turn, by which time more would be
     /// buffered.
-    pub(super) fn try_start_streaming(&mut self, session: &mut Session, bytes: &mut [u8]) -> bool {
-        if !session.input.is_empty() || bytes.len() < RECEIVED_MIN || bytes[0] != b'*' {
+    pub(super) fn try_stream_to_log(&mut self, session: &mut Session, bytes: &mut [u8]) -> bool {
+        if !session.input.is_empty() || bytes.len() < RECEIVED_BYTES_MIN || bytes[0] != b'*' {
             return false;
         }
         let (limits, mut requests) =
-            (decoder_limits(&self.config, session), std::mem::take(&mut self.requests));
+            (decoder_limits(&self.config, session), std::mem::take(&mut self.request_batch));
         requests.clear();
         let decoded = session.decoder.decode(bytes, 0, &limits, 1, &mut requests);
         let is_partial = requests.is_empty() && decoded.error.is_none();
-        self.requests = requests;
-        if !is_partial || decoded.need < IncomingString::FIRST_BYTES {
+        self.request_batch = requests;
+        if !is_partial || decoded.bytes_needed < IncomingString::FIRST_CHUNK_BYTES {
             session.decoder = Decoder::new();
             return false;
         }
         session.input.extend(bytes);
-        session.input.set_needed(decoded.need);
-        self.stream_pending_value(session);
+        session.input.set_needed(decoded.bytes_needed);
+        self.stream_large_value_to_log(session);
         true
     }
 
     #[inline]
     fn start_streaming_if_eligible(&mut self, session: &mut Session) {
-        if session.input.len() >= RECEIVED_MIN
-            && session.input.needs_more_than(IncomingString::FIRST_BYTES)
+        if session.input.len() >= RECEIVED_BYTES_MIN
+            && session.input.needs_more_than(IncomingString::FIRST_CHUNK_BYTES)
             && self.can_stream_values(session)
         {
-            session.streamed_value = self.new_streamed_value(session).map(Box::new);
+            session.value_streamed_to_log = self.new_streamed_value(session).map(Box::new);
         }
     }
 
     fn new_streamed_value(&mut self, session: &mut Session) -> Option<StreamedValue> {
-        let (string, before) = session.decoder.partial().split_last()?;
+        let (string, before) = session.decoder.partial_ranges().split_last()?;
         let (start, len) = (string.start as usize, (string.end - string.start) as usize);
-        if len < STREAMED_LEN_MIN || start > HEAD_MAX {
+        if len < STREAMED_LEN_MIN || start > HEAD_BYTES_MAX {
             return None;
         }
         let bytes = session.input.pending();
@@ -132,7 +132,11 @@ impl Core {
         }
         let head = bytes[..start].to_vec();
         session.decoder = Decoder::new();
-        Some(StreamedValue { string: self.shard.begin_string(len), head, is_collapsed: false })
+        Some(StreamedValue {
+            string: self.shard.begin_incoming_string(len),
+            head,
+            is_collapsed: false,
+        })
     }
 
     /// Whether the session's next command would run immediately, and nothing else needs its
@@ -140,25 +144,31 @@ impl Core {
     fn can_stream_values(&self, session: &Session) -> bool {
         session.is_authenticated()
             && !session.is_internal()
-            && !session.is_queueing()
+            && !session.is_queueing_multi()
             && !session.is_in_transaction()
             && !self.metrics.monitor.has_monitors()
-            && !self.ongoing.stream.is_on()
+            && !self.ongoing.replication.is_on()
             && self.ongoing.locks.is_empty()
             && !self.shard.is_pool_low()
             && self.ongoing.pause.mode().is_none()
     }
 
-    /// Writes the received part of a long string to the log. With `receives`, also receives more
-    /// from the socket directly into the log, and returns that byte count.
-    pub(super) fn write_streamed_value(&mut self, session: &mut Session, receives: bool) -> usize {
-        let Some(mut value) = session.streamed_value.take_if(|value| !value.is_collapsed) else {
+    /// Writes the received part of a long string to the log. With `reads_socket`, also receives
+    /// more from the socket directly into the log, and returns that byte count.
+    pub(super) fn pump_streamed_value(
+        &mut self,
+        session: &mut Session,
+        reads_socket: bool,
+    ) -> usize {
+        let Some(mut value) = session.value_streamed_to_log.take_if(|value| !value.is_collapsed)
+        else {
             return 0;
         };
-        let (conn, first_end) = (session.conn, value.head.len() + IncomingString::FIRST_BYTES);
+        let (conn, first_end) =
+            (session.conn, value.head.len() + IncomingString::FIRST_CHUNK_BYTES);
         let mut received = 0;
         loop {
-            let len = value.string.next_len();
+            let len = value.string.bytes_missing_in_chunk();
             let Some(buffered) = session.input.len().checked_sub(first_end).filter(|_| len > 0)
             else {
                 break;
@@ -171,10 +181,10 @@ impl Core {
                     bytes.len()
                 })
             } else if buffered == 0
-                && receives
+                && reads_socket
                 // Receive at least one piece, so that long turns do not fragment the string
                 // further.
-                && (received == 0 || !self.is_turn_long())
+                && (received == 0 || !self.is_turn_over_budget())
                 && (min_len == 1 || self.has_readable_bytes(session, len))
             {
                 let Some(socket_io) = &self.socket_io else { break };
@@ -203,22 +213,24 @@ impl Core {
                 }
             }
         }
-        let next = value.string.next_len();
+        let next = value.string.bytes_missing_in_chunk();
         if next > 0 {
             let more = match session.input.len() < first_end {
                 true => 0,
-                false if self.shard.allows_partial_chunks() => next.min(FIRST_PIECE),
+                false if self.shard.allows_partial_chunks() => next.min(FIRST_PIECE_BYTES),
                 false => next,
             };
-            session.input.fill_to(first_end + more, first_end + IncomingString::FIRST_BYTES);
+            session
+                .input
+                .fill_target(first_end + more, first_end + IncomingString::FIRST_CHUNK_BYTES);
         } else {
-            if receives {
+            if reads_socket {
                 received += self.receive_crlf(session);
             }
             value.is_collapsed = true;
             session.input.replace_prefix(value.head.len(), &value.current_head());
         }
-        session.streamed_value = Some(value);
+        session.value_streamed_to_log = Some(value);
         received
     }
 
@@ -246,12 +258,12 @@ impl Core {
 
     /// Whether the input of a session with a streamed string is ready to be decoded.
     pub(super) fn is_streamed_value_complete(&mut self, session: &mut Session) -> bool {
-        self.write_streamed_value(session, false);
-        if session.streamed_value.as_ref().is_some_and(|value| !value.is_collapsed) {
+        self.pump_streamed_value(session, false);
+        if session.value_streamed_to_log.as_ref().is_some_and(|value| !value.is_collapsed) {
             return false;
         }
         if !self.can_stream_values(session)
-            && let Some(value) = session.streamed_value.take()
+            && let Some(value) = session.value_streamed_to_log.take()
         {
             reassemble_request(&mut self.shard, session, *value);
         }
@@ -267,7 +279,7 @@ impl Core {
         bytes: &[u8],
         now: TurnTime,
     ) -> (usize, DispatchFlow) {
-        let value = if requests.is_empty() { None } else { session.streamed_value.take() };
+        let value = if requests.is_empty() { None } else { session.value_streamed_to_log.take() };
         let Some(value) = value else {
             return self.run_batch(session, requests, bytes, 0, now);
         };
@@ -278,11 +290,11 @@ impl Core {
         match self.shard.take_incoming_string() {
             // The command was not started.
             Some(string) if result.0 == 0 => {
-                session.streamed_value =
+                session.value_streamed_to_log =
                     Some(Box::new(StreamedValue { string, head, is_collapsed }));
             }
             // The command was refused, or did not set its key.
-            Some(string) => self.shard.drop_string(string),
+            Some(string) => self.shard.drop_incoming_string(string),
             None => {}
         }
         result
@@ -290,8 +302,8 @@ impl Core {
 
     /// Drops the streamed string of a client that has disconnected.
     pub(crate) fn drop_streamed_value(&mut self, session: &mut Session) {
-        if let Some(value) = session.streamed_value.take() {
-            self.shard.drop_string(value.string);
+        if let Some(value) = session.value_streamed_to_log.take() {
+            self.shard.drop_incoming_string(value.string);
         }
     }
 }
@@ -300,7 +312,7 @@ impl Core {
 #[cold]
 fn reassemble_request(shard: &mut Shard, session: &mut Session, value: StreamedValue) {
     let (bytes, head) = (session.input.pending(), value.current_head().len());
-    let first_end = bytes.len().min(head + IncomingString::FIRST_BYTES);
+    let first_end = bytes.len().min(head + IncomingString::FIRST_CHUNK_BYTES);
     let len = value.head.len() + bytes.len() - head + value.bytes_written();
     let mut whole = Vec::with_capacity(len);
     whole.extend_from_slice(&value.head);
@@ -309,7 +321,7 @@ fn reassemble_request(shard: &mut Shard, session: &mut Session, value: StreamedV
         whole.extend_from_slice(chunk);
     }
     whole.extend_from_slice(&bytes[first_end..]);
-    shard.drop_string(value.string);
+    shard.drop_incoming_string(value.string);
     session.input.replace(whole);
     session.decoder = Decoder::new();
 }

@@ -41,10 +41,10 @@ pub(crate) struct Checkpointer {
     in_flight: bool,
     /// Where the last checkpoint was cut. `None` before the first, in which case the bytes read
     /// during recovery also count.
-    cut: Option<LogPosition>,
+    last_cut: Option<LogPosition>,
     start_us: u64,
     bytes: u64,
-    retry_us: u64,
+    retry_at_us: u64,
     /// Whether a client has requested a checkpoint.
     is_requested: bool,
 }
@@ -107,7 +107,7 @@ impl DurabilityState {
                 self.checkpointer.stage = CheckpointStage::Idle;
             }
             CheckpointStage::Requested => {
-                if context.shard.checkpoint_cut().is_some() {
+                if context.shard.checkpoint_position().is_some() {
                     (self.checkpointer.stage, self.checkpointer.start_us) =
                         (CheckpointStage::Writing, context.now.mono_us);
                     self.checkpointer.submit(Action::Begin, actions);
@@ -121,20 +121,21 @@ impl DurabilityState {
 
     fn is_checkpoint_due(&self, context: &DurabilityContext<'_>) -> bool {
         let (state, bytes_min) = (&self.checkpointer, context.config.checkpoint_bytes);
-        let appended = context.shard.position().raw() - state.cut.map_or(0, LogPosition::raw);
-        let read = if state.cut.is_none() { context.shard.recovery().bytes } else { 0 };
+        let appended =
+            context.shard.log_position().raw() - state.last_cut.map_or(0, LogPosition::raw);
+        let read = if state.last_cut.is_none() { context.shard.recovery_report().bytes } else { 0 };
         let appended = appended + read;
-        let is_worth_it = bytes_min > 0
+        let has_enough_appended = bytes_min > 0
             && appended >= bytes_min
             && appended >= context.shard.usage().index_bytes as u64;
-        (is_worth_it || state.is_requested && appended > 0)
+        (has_enough_appended || state.is_requested && appended > 0)
             && !context.draining
-            && context.now.mono_us >= state.retry_us
+            && context.now.mono_us >= state.retry_at_us
     }
 
     fn write_checkpoint(&mut self, context: &mut DurabilityContext<'_>, actions: &mut CoreActions) {
         let (state, waiting) = (&mut self.checkpointer, context.shard.checkpoint_bytes_waiting());
-        let Some(cut) = context.shard.checkpoint_cut().filter(|_| !context.draining) else {
+        let Some(cut) = context.shard.checkpoint_position().filter(|_| !context.draining) else {
             context.shard.abort_checkpoint();
             state.stage = CheckpointStage::Aborting;
             return state.submit(Action::Drop, actions);
@@ -145,12 +146,15 @@ impl DurabilityState {
             state.bytes += bytes.len() as u64;
             *context.background_due = true;
             state.submit(Action::Write(bytes), actions);
-        } else if is_complete && self.gate.synced_to() >= cut && context.shard.is_stable(cut) {
-            (state.stage, state.cut) = (CheckpointStage::Finishing, Some(cut));
+        } else if is_complete
+            && self.gate.synced_to() >= cut
+            && context.shard.is_safe_from_rollback(cut)
+        {
+            (state.stage, state.last_cut) = (CheckpointStage::Finishing, Some(cut));
             state.submit(Action::Finish, actions);
         } else if is_complete {
             let durable_position = DurablePosition::new(cut, DurabilityLevel::Synced);
-            self.storage.wait_for(durable_position, self.gate.storage_watermarks());
+            self.storage.request_durability(durable_position, self.gate.storage_watermarks());
         }
     }
 
@@ -184,7 +188,7 @@ impl DurabilityState {
                     RETRY_US / 1_000_000
                 );
                 state.stage = CheckpointStage::Aborting;
-                state.retry_us = context.now.mono_us + RETRY_US;
+                state.retry_at_us = context.now.mono_us + RETRY_US;
                 context.shard.abort_checkpoint();
             }
         }

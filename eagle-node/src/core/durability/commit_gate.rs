@@ -63,20 +63,20 @@ pub struct DurablePosition {
     /// The required level.
     pub level: DurabilityLevel,
     /// The replication batch that all in-sync replicas must have; 0 for none.
-    pub replicated: u64,
+    pub replica_batch: u64,
 }
 
 impl DurablePosition {
     /// A condition that needs no replicas.
     #[must_use]
     pub fn new(position: LogPosition, level: DurabilityLevel) -> Self {
-        Self { position, level, replicated: 0 }
+        Self { position, level, replica_batch: 0 }
     }
 
     /// A condition that only needs replicas.
     #[must_use]
-    pub fn replicated(replicated: u64) -> Self {
-        Self { replicated, ..Self::new(LogPosition::from_raw(0), DurabilityLevel::Written) }
+    pub fn replica_batch(replica_batch: u64) -> Self {
+        Self { replica_batch, ..Self::new(LogPosition::from_raw(0), DurabilityLevel::Written) }
     }
 
     /// Whether this condition implies the other.
@@ -84,7 +84,7 @@ impl DurablePosition {
     pub fn covers(self, other: Self) -> bool {
         self.position >= other.position
             && self.level >= other.level
-            && self.replicated >= other.replicated
+            && self.replica_batch >= other.replica_batch
     }
 }
 
@@ -96,14 +96,14 @@ pub struct DurableWatermarks {
     /// Everything before it is synced; never beyond `written`.
     pub synced: LogPosition,
     /// All in-sync replicas have the replication batches up to this number.
-    pub replicated: u64,
+    pub replica_batch: u64,
 }
 
 impl DurableWatermarks {
     /// With the same position for both levels.
     #[must_use]
-    pub fn all(position: LogPosition) -> Self {
-        Self { written: position, synced: position, replicated: u64::MAX }
+    pub fn all_at(position: LogPosition) -> Self {
+        Self { written: position, synced: position, replica_batch: u64::MAX }
     }
 
     /// The position at this level.
@@ -120,7 +120,7 @@ impl DurableWatermarks {
     #[must_use]
     pub fn covers(self, durable_position: DurablePosition) -> bool {
         durable_position.position <= self.at(durable_position.level)
-            && durable_position.replicated <= self.replicated
+            && durable_position.replica_batch <= self.replica_batch
     }
 }
 
@@ -199,16 +199,16 @@ impl KeyFilter {
 #[derive(Debug)]
 pub struct CommitGate {
     mode: CommitMode,
-    reached: DurableWatermarks,
+    watermarks: DurableWatermarks,
     /// The end of the commit whose writes are in flight.
     writing: Option<LogPosition>,
     /// The position that the sync in flight covers.
     syncing: Option<LogPosition>,
     has_failed: bool,
     /// Keys changed since the last commit started.
-    next: KeyFilter,
+    uncommitted_keys: KeyFilter,
     /// Keys changed by the commit whose writes are in flight.
-    current: KeyFilter,
+    being_written: KeyFilter,
     /// Keys changed by commits that are written but not covered by a sync yet.
     unsynced: KeyFilter,
     /// Keys changed by commits that the sync in flight covers.
@@ -217,7 +217,7 @@ pub struct CommitGate {
     /// the current epoch, and among later ones.
     unstable_from: [Option<LogPosition>; 2],
     /// The keys of these transactions.
-    unlocked: [KeyFilter; 2],
+    unstable_keys: [KeyFilter; 2],
     /// Tracks the acknowledgements of replicas.
     pub replicas: ReplicaGate,
 }
@@ -228,16 +228,16 @@ impl CommitGate {
     pub fn new(mode: CommitMode, position: LogPosition) -> Self {
         Self {
             mode,
-            reached: DurableWatermarks::all(position),
+            watermarks: DurableWatermarks::all_at(position),
             writing: None,
             syncing: None,
             has_failed: false,
-            next: KeyFilter::new(),
-            current: KeyFilter::new(),
+            uncommitted_keys: KeyFilter::new(),
+            being_written: KeyFilter::new(),
             unsynced: KeyFilter::new(),
             being_synced: KeyFilter::new(),
             unstable_from: [None; 2],
-            unlocked: [KeyFilter::new(), KeyFilter::new()],
+            unstable_keys: [KeyFilter::new(), KeyFilter::new()],
             replicas: ReplicaGate::default(),
         }
     }
@@ -245,14 +245,14 @@ impl CommitGate {
     /// Whether replies ever have to wait.
     #[inline]
     #[must_use]
-    pub fn is_active(&self) -> bool {
-        self.is_reported() || self.replicas.is_on()
+    pub fn may_hold_replies(&self) -> bool {
+        self.has_async_commits() || self.replicas.is_on()
     }
 
     /// Whether commit completions are reported to the gate.
     #[inline]
     #[must_use]
-    pub fn is_reported(&self) -> bool {
+    pub fn has_async_commits(&self) -> bool {
         self.mode == CommitMode::Reported
     }
 
@@ -260,13 +260,13 @@ impl CommitGate {
     /// regardless of what happens to other shards.
     #[inline]
     #[must_use]
-    pub fn reached(&self) -> DurableWatermarks {
-        let replicated = self.replicas.acked();
+    pub fn watermarks(&self) -> DurableWatermarks {
+        let replica_batch = self.replicas.acked_batch();
         match self.first_unstable() {
-            None => DurableWatermarks { replicated, ..self.reached },
+            None => DurableWatermarks { replica_batch, ..self.watermarks },
             Some(position) => {
-                let synced = self.reached.synced.min(position);
-                DurableWatermarks { synced, replicated, ..self.reached }
+                let synced = self.watermarks.synced.min(position);
+                DurableWatermarks { synced, replica_batch, ..self.watermarks }
             }
         }
     }
@@ -275,14 +275,14 @@ impl CommitGate {
     #[inline]
     #[must_use]
     pub fn storage_watermarks(&self) -> DurableWatermarks {
-        self.reached
+        self.watermarks
     }
 
     /// How far this shard's log is synced.
     #[inline]
     #[must_use]
     pub fn synced_to(&self) -> LogPosition {
-        self.reached.synced
+        self.watermarks.synced
     }
 
     fn first_unstable(&self) -> Option<LogPosition> {
@@ -291,8 +291,9 @@ impl CommitGate {
 
     /// Whether a reply that waits for this position also waits for the end of an epoch.
     #[must_use]
-    pub fn needs_epoch(&self, position: LogPosition) -> bool {
-        self.first_unstable().is_some_and(|first| position > first && self.reached.synced > first)
+    pub fn needs_epoch_end(&self, position: LogPosition) -> bool {
+        self.first_unstable()
+            .is_some_and(|first| position > first && self.watermarks.synced > first)
     }
 
     /// Records that a transaction's keys were unlocked. `position` is the end of the log before its
@@ -303,28 +304,28 @@ impl CommitGate {
         position: LogPosition,
         level: DurabilityLevel,
         keys: &[u64],
-        is_everything: bool,
+        is_all_keys: bool,
     ) {
         if self.mode == CommitMode::Immediate || level == DurabilityLevel::Synced {
             return;
         }
         self.unstable_from[1].get_or_insert(position);
-        keys.iter().for_each(|hash| self.unlocked[1].set(*hash));
-        self.unlocked[1].matches_all |= is_everything;
-        self.unlocked[1].has_keys = true;
+        keys.iter().for_each(|hash| self.unstable_keys[1].set(*hash));
+        self.unstable_keys[1].matches_all |= is_all_keys;
+        self.unstable_keys[1].has_keys = true;
     }
 
     /// Starts an epoch. The transactions unlocked so far are stable when it ends.
     pub fn begin_epoch(&mut self) {
         self.unstable_from[0] = self.unstable_from[0].or(self.unstable_from[1].take());
-        let [first, second] = &mut self.unlocked;
+        let [first, second] = &mut self.unstable_keys;
         first.drain_from(second);
     }
 
     /// Ends the epoch.
     pub fn end_epoch(&mut self) {
         self.unstable_from[0] = None;
-        self.unlocked[0].clear();
+        self.unstable_keys[0].clear();
     }
 
     /// Whether a write or sync has failed. Writes are then refused permanently.
@@ -337,16 +338,16 @@ impl CommitGate {
     /// Records a write to a key.
     pub fn mark_dirty(&mut self, hash: u64) {
         self.replicas.mark_dirty(Some(hash));
-        if self.is_reported() {
-            self.next.set(hash);
+        if self.has_async_commits() {
+            self.uncommitted_keys.set(hash);
         }
     }
 
     /// Records a write that may affect any key.
     pub fn mark_all_dirty(&mut self) {
         self.replicas.mark_dirty(None);
-        if self.is_reported() {
-            self.next.set_all();
+        if self.has_async_commits() {
+            self.uncommitted_keys.set_all();
         }
     }
 
@@ -379,11 +380,12 @@ impl CommitGate {
         log_end: LogPosition,
         is_in: impl Fn(&KeyFilter) -> bool,
     ) -> Option<LogPosition> {
-        if is_in(&self.next) || level == DurabilityLevel::Synced && self.unlocked.iter().any(&is_in)
+        if is_in(&self.uncommitted_keys)
+            || level == DurabilityLevel::Synced && self.unstable_keys.iter().any(&is_in)
         {
             return Some(log_end);
         }
-        if is_in(&self.current) {
+        if is_in(&self.being_written) {
             // After a failure no commit is in flight, and the log never reaches the position of the
             // last one.
             return Some(self.writing.unwrap_or(log_end));
@@ -392,9 +394,9 @@ impl CommitGate {
             return None;
         }
         if is_in(&self.unsynced) {
-            return Some(self.reached.written);
+            return Some(self.watermarks.written);
         }
-        is_in(&self.being_synced).then(|| self.syncing.unwrap_or(self.reached.written))
+        is_in(&self.being_synced).then(|| self.syncing.unwrap_or(self.watermarks.written))
     }
 
     /// Whether any write is below this level.
@@ -402,8 +404,8 @@ impl CommitGate {
     #[must_use]
     pub fn is_dirty(&self, level: DurabilityLevel) -> bool {
         let is_any = |filters: &[&KeyFilter]| filters.iter().any(|filter| filter.has_keys);
-        let [first, second] = &self.unlocked;
-        is_any(&[&self.next, &self.current])
+        let [first, second] = &self.unstable_keys;
+        is_any(&[&self.uncommitted_keys, &self.being_written])
             || level == DurabilityLevel::Synced
                 && is_any(&[&self.unsynced, &self.being_synced, first, second])
     }
@@ -420,36 +422,37 @@ impl CommitGate {
     pub fn begin_commit(&mut self, position: LogPosition, log_end: LogPosition) {
         debug_assert!(self.can_commit());
         if self.mode == CommitMode::Immediate {
-            self.reached = DurableWatermarks::all(position);
+            self.watermarks = DurableWatermarks::all_at(position);
             return;
         }
-        if position > self.reached.written {
+        if position > self.watermarks.written {
             self.writing = Some(position);
             if position == log_end {
-                std::mem::swap(&mut self.current, &mut self.next);
+                std::mem::swap(&mut self.being_written, &mut self.uncommitted_keys);
             } else {
-                self.current.add(&self.next);
+                self.being_written.add(&self.uncommitted_keys);
             }
         }
     }
 
     /// Completes the write of the commit in flight.
     pub fn finish_write(&mut self) {
-        self.reached.written =
+        self.watermarks.written =
             self.writing.take().expect("the commit reported is the one in flight");
-        self.unsynced.drain_from(&mut self.current);
+        self.unsynced.drain_from(&mut self.being_written);
     }
 
     /// Starts a sync, which covers everything written so far.
     pub fn begin_sync(&mut self) {
         debug_assert!(self.syncing.is_none(), "one sync is in flight at a time");
-        self.syncing = Some(self.reached.written);
+        self.syncing = Some(self.watermarks.written);
         std::mem::swap(&mut self.being_synced, &mut self.unsynced);
     }
 
     /// Completes the sync in flight.
     pub fn finish_sync(&mut self) {
-        self.reached.synced = self.syncing.take().expect("the sync reported is the one in flight");
+        self.watermarks.synced =
+            self.syncing.take().expect("the sync reported is the one in flight");
         self.being_synced.clear();
     }
 
@@ -517,13 +520,13 @@ mod tests {
         gate.finish_sync();
         assert_eq!([1, 2].map(|hash| dirty_at(&gate, hash)), [None, Some(at(20))]);
         assert_eq!(
-            gate.reached(),
-            DurableWatermarks { written: at(20), ..DurableWatermarks::all(at(10)) }
+            gate.watermarks(),
+            DurableWatermarks { written: at(20), ..DurableWatermarks::all_at(at(10)) }
         );
         gate.begin_sync();
         gate.finish_sync();
         assert!(!gate.is_dirty(DurabilityLevel::Synced));
-        assert_eq!(gate.reached(), DurableWatermarks::all(at(20)));
+        assert_eq!(gate.watermarks(), DurableWatermarks::all_at(at(20)));
     }
 
     #[test]
@@ -538,6 +541,6 @@ mod tests {
                 && !gate.can_commit()
                 && gate.dirty_position(1, DurabilityLevel::Written, at(10)).is_some()
         );
-        assert_eq!(gate.reached(), DurableWatermarks::all(at(0)));
+        assert_eq!(gate.watermarks(), DurableWatermarks::all_at(at(0)));
     }
 }

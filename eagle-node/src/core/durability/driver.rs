@@ -13,7 +13,7 @@ use crate::{
 
 impl Core {
     /// Splits the core into its durability state and the context for calling it.
-    pub(crate) fn durability_parts(
+    pub(crate) fn split_durability(
         &mut self,
         now: TurnTime,
     ) -> (&mut DurabilityState, DurabilityContext<'_>) {
@@ -33,7 +33,7 @@ impl Core {
 
     /// Commits the turn's writes, and starts any other storage work that is due.
     pub(crate) fn commit(&mut self, now: TurnTime, actions: &mut CoreActions) {
-        let (durability, mut context) = self.durability_parts(now);
+        let (durability, mut context) = self.split_durability(now);
         durability.commit(&mut context, actions);
         if self.shared.pool_positions.is_enabled() {
             self.publish_pool_position();
@@ -47,7 +47,7 @@ impl Core {
         result: Result<(), i32>,
         now: TurnTime,
     ) {
-        let (durability, mut context) = self.durability_parts(now);
+        let (durability, mut context) = self.split_durability(now);
         if durability.on_storage_io(&mut context, operation, result).is_err() {
             self.on_commit_failed();
         }
@@ -55,20 +55,25 @@ impl Core {
 
     /// Handles the completion of the last checkpoint operation.
     pub(crate) fn on_checkpoint_io(&mut self, result: Result<(), i32>, now: TurnTime) {
-        let (durability, mut context) = self.durability_parts(now);
+        let (durability, mut context) = self.split_durability(now);
         durability.on_checkpoint_io(&mut context, result);
     }
 
     /// Handles the completion of the scrub read in flight.
     pub(crate) fn on_scrub_read(&mut self, bytes: Result<&[u8], i32>, now: TurnTime) {
-        let (durability, mut context) = self.durability_parts(now);
+        let (durability, mut context) = self.split_durability(now);
         durability.on_scrub_read(&mut context, bytes);
     }
 
     /// Loads the next records of the shard's log file (its pool).
-    pub(crate) fn load_slice(&mut self, records: usize, now: TurnTime, actions: &mut CoreActions) {
-        let (durability, mut context) = self.durability_parts(now);
-        durability.load_slice(&mut context, records, actions);
+    pub(crate) fn load_next_records(
+        &mut self,
+        records: usize,
+        now: TurnTime,
+        actions: &mut CoreActions,
+    ) {
+        let (durability, mut context) = self.split_durability(now);
+        durability.load_next_records(&mut context, records, actions);
     }
 
     /// Whether any core of the node is still loading. Refreshed at the end of each turn.
@@ -77,7 +82,8 @@ impl Core {
         self.durability.is_node_loading()
     }
 
-    /// Whether the core needs [`crate::core::event::CoreEvent::Load`] to load further records.
+    /// Whether the core needs [`crate::core::event::CoreEvent::LoadRecords`] to load further
+    /// records.
     #[inline]
     #[must_use]
     pub fn is_loading(&self) -> bool {
@@ -98,7 +104,7 @@ impl Core {
 
     /// Whether no storage operation is in flight, and everything is as durable as it can be.
     #[must_use]
-    pub fn is_settled(&self) -> bool {
+    pub fn is_storage_settled(&self) -> bool {
         self.durability.is_settled(&self.shard) && self.are_transactions_stable()
     }
 
@@ -110,15 +116,15 @@ impl Core {
 
     /// Whether a write or sync has failed.
     #[must_use]
-    pub fn has_failed(&self) -> bool {
+    pub fn has_storage_failed(&self) -> bool {
         self.durability.has_failed()
     }
 
     /// Whether the pool file failed to grow last time or has reached its limit. Writes that need
     /// space are then refused.
     #[must_use]
-    pub fn lacks_space(&self) -> bool {
-        self.durability.lacks_space(&self.shard)
+    pub fn lacks_storage_space(&self) -> bool {
+        self.durability.lacks_storage_space(&self.shard)
     }
 
     /// The fault that prevents this core from serving, if any.

@@ -39,15 +39,15 @@ pub(crate) struct DurabilityState {
     /// Whether acknowledged writes survive the process.
     pub is_durable: bool,
     /// When commits are synced, as configured.
-    pub sync: SyncMode,
+    pub sync_mode: SyncMode,
     /// The progress of recovery after startup.
     pub recovery: RecoveryPhase,
     /// Whether any core of the node is still loading.
     pub is_node_loading: bool,
     /// The position up to which responses and replies have passed the commit gate.
-    pub passed: DurableWatermarks,
+    pub flushed_watermarks: DurableWatermarks,
     /// The pool's log position, for the next startup.
-    pub position: PositionTracker,
+    pub tail_tracker: PositionTracker,
 }
 
 /// The parts of a core that the durability layer borrows for each call.
@@ -78,25 +78,25 @@ impl DurabilityState {
     pub(crate) fn new(
         commit: CommitMode,
         shard: &Shard,
-        sync: SyncMode,
+        sync_mode: SyncMode,
         is_node_loading: bool,
     ) -> Self {
-        let position = shard.position();
+        let position = shard.log_position();
         Self {
             gate: CommitGate::new(commit, position),
             storage: StorageOperations::new(position),
             checkpointer: Checkpointer::default(),
             scrubber: Scrubber::default(),
             is_durable: commit == CommitMode::Reported || shard.pool_file().is_some(),
-            sync,
-            recovery: if shard.loading().is_some() {
+            sync_mode,
+            recovery: if shard.load_progress().is_some() {
                 RecoveryPhase::Loading
             } else {
                 RecoveryPhase::Open
             },
             is_node_loading,
-            passed: DurableWatermarks::all(position),
-            position: PositionTracker::default(),
+            flushed_watermarks: DurableWatermarks::all_at(position),
+            tail_tracker: PositionTracker::default(),
         }
     }
 }

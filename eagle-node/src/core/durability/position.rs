@@ -40,15 +40,15 @@ impl Core {
         if self.durability.is_recovering() {
             return;
         }
-        let reached = self.durability.gate.reached();
-        let end = self.shard.log_tail().map(|tail| (self.shard.position(), tail));
-        let tracker = &mut self.durability.position;
+        let reached = self.durability.gate.watermarks();
+        let end = self.shard.log_tail().map(|tail| (self.shard.log_position(), tail));
+        let tracker = &mut self.durability.tail_tracker;
         let has_moved = tracker.written.advance(reached.written, end)
             | tracker.synced.advance(reached.synced, end);
         if tracker.is_published && !has_moved {
             return;
         }
-        let report = self.shard.recovery();
+        let report = self.shard.recovery_report();
         let position = PoolPosition {
             recovered: self.shard.recovered_tail(),
             was_truncated: report.torn_bytes > 0,

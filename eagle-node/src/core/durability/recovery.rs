@@ -35,7 +35,8 @@ impl RecoveryPhase {
 }
 
 impl DurabilityState {
-    /// Whether the core needs [`crate::core::event::CoreEvent::Load`] to load the next slice.
+    /// Whether the core needs [`crate::core::event::CoreEvent::LoadRecords`] to load the next
+    /// slice.
     pub(crate) fn is_loading(&self) -> bool {
         self.recovery == RecoveryPhase::Loading
     }
@@ -57,7 +58,7 @@ impl DurabilityState {
     }
 
     /// Loads a slice.
-    pub(crate) fn load_slice(
+    pub(crate) fn load_next_records(
         &mut self,
         context: &mut DurabilityContext<'_>,
         records: usize,
@@ -66,16 +67,16 @@ impl DurabilityState {
         if !self.is_loading() {
             return;
         }
-        if !context.shard.is_decided()
-            && context.loading.knows_cores()
+        if !context.shard.has_recovery_verdict()
+            && context.loading.has_core_list()
             && !resolve_transactions(context)
         {
             return;
         }
-        let loaded = context.shard.load(context.now.unix, records).and_then(|()| {
+        let loaded = context.shard.continue_loading(context.now.unix, records).and_then(|()| {
             // Once all records are read, finish loading immediately.
             if is_fully_read(context.shard) {
-                context.shard.load(context.now.unix, 1)
+                context.shard.continue_loading(context.now.unix, 1)
             } else {
                 Ok(())
             }
@@ -90,12 +91,12 @@ impl DurabilityState {
                 Some(format!("the pool of shard {} cannot be loaded: {error}{hint}", context.id.0));
             return;
         }
-        if let Some(progress) = context.shard.loading() {
+        if let Some(progress) = context.shard.load_progress() {
             context.loading.record_progress(context.id, progress);
         }
         if is_fully_read(context.shard) {
             self.recovery = RecoveryPhase::Committing;
-            while !self.gate.is_reported() && context.shard.loading().is_some() {
+            while !self.gate.has_async_commits() && context.shard.load_progress().is_some() {
                 // Without a commit gate, each commit is durable at once.
                 let position = context.shard.commit().position;
                 self.gate.begin_commit(position, position);
@@ -107,7 +108,8 @@ impl DurabilityState {
     /// Starts serving once all loaded data is durable. On a nearly full disk, the space kept back
     /// for deletes has been allocated by then, if possible.
     pub(crate) fn open_if_durable(&mut self, context: &mut DurabilityContext<'_>, unix_ms: u64) {
-        let is_ready = context.shard.loading().is_none() && !context.shard.awaits_reserve();
+        let is_ready =
+            context.shard.load_progress().is_none() && !context.shard.awaits_delete_reserve();
         if self.recovery == RecoveryPhase::Committing && is_ready {
             self.recovery = RecoveryPhase::Open;
             let keys =
@@ -118,9 +120,12 @@ impl DurabilityState {
     }
 
     fn log_recovery_summary(&self, context: &DurabilityContext<'_>, keys: u64) {
-        let (report, core) = (context.shard.recovery(), context.id.0);
-        let beyond =
-            if context.shard.restored_checkpoint() { " beyond its checkpoint" } else { "" };
+        let (report, core) = (context.shard.recovery_report(), context.id.0);
+        let beyond = if context.shard.was_restored_from_checkpoint() {
+            " beyond its checkpoint"
+        } else {
+            ""
+        };
         let (records, extents) = (report.records, report.extents);
         tracing::info!(
             "Core {core} has {keys} keys: it has loaded {records} records of {extents} \
@@ -162,7 +167,7 @@ fn resolve_transactions(context: &mut DurabilityContext<'_>) -> bool {
     let Some(found) = context.loading.submit_transactions(context.id, found) else { return false };
     let stable_epoch = found.iter().map(|found| found.stable_epoch).max().unwrap_or_default();
     let epochs = found.iter().flat_map(|found| &found.marks).map(|mark| u64::from(mark.id.epoch));
-    context.epochs.raise(epochs.max().unwrap_or_default().max(stable_epoch) + 1);
+    context.epochs.raise_epoch(epochs.max().unwrap_or_default().max(stable_epoch) + 1);
     let marks: Vec<Vec<TransactionMark>> = found.into_iter().map(|found| found.marks).collect();
     let verdicts = recovery::decide_transactions(stable_epoch, &marks);
     context.shard.apply_verdict(&verdicts[context.id.index()]);
@@ -171,5 +176,5 @@ fn resolve_transactions(context: &mut DurabilityContext<'_>) -> bool {
 
 /// Whether all records of the shard's pool have been read.
 fn is_fully_read(shard: &Shard) -> bool {
-    shard.loading().is_none_or(|loading| loading.bytes_done == loading.bytes_total)
+    shard.load_progress().is_none_or(|loading| loading.bytes_done == loading.bytes_total)
 }

@@ -15,7 +15,7 @@ use super::{DurabilityContext, DurabilityState};
 use crate::core::{durability::recovery::RecoveryPhase, event::CoreActions};
 
 /// The maximum size of a read. Comparing it takes about 20 us.
-const READ_BYTES: u64 = 256 << 10;
+const READ_BYTES_MAX: u64 = 256 << 10;
 /// The maximum lag that the scrubber catches up on, in microseconds.
 const LAG_US_MAX: u64 = 200_000;
 /// The pause between two passes, in microseconds.
@@ -25,7 +25,7 @@ const PASS_INTERVAL_US: u64 = 1_000_000;
 #[derive(Debug, Default)]
 pub(crate) struct Scrubber {
     reading: Option<Range<u64>>,
-    next_us: u64,
+    next_read_us: u64,
 }
 
 impl Scrubber {
@@ -44,19 +44,19 @@ impl DurabilityState {
     ) {
         let (state, rate) =
             (&mut self.scrubber, u64::from(context.config.scrub_mb_per_second) << 20);
-        let may_start = state.is_idle() && rate > 0 && context.now.mono_us >= state.next_us;
+        let may_start = state.is_idle() && rate > 0 && context.now.mono_us >= state.next_read_us;
         if !may_start || self.recovery != RecoveryPhase::Open || context.draining {
             return;
         }
-        let Some(range) = context.shard.next_scrub_range(READ_BYTES) else {
-            state.next_us = context.now.mono_us + PASS_INTERVAL_US;
+        let Some(range) = context.shard.next_scrub_range(READ_BYTES_MAX) else {
+            state.next_read_us = context.now.mono_us + PASS_INTERVAL_US;
             return;
         };
         let budget_us = (range.end - range.start) * 1_000_000 / rate;
-        state.next_us =
-            state.next_us.max(context.now.mono_us.saturating_sub(LAG_US_MAX)) + budget_us;
+        state.next_read_us =
+            state.next_read_us.max(context.now.mono_us.saturating_sub(LAG_US_MAX)) + budget_us;
         state.reading = Some(range.clone());
-        actions.read.push(range);
+        actions.scrub_reads.push(range);
     }
 
     /// Handles the completion of the read in flight.

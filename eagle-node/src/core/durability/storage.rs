@@ -36,7 +36,7 @@
 
 use std::ops::Range;
 
-use eagle_pmem::{LogPosition, SyncMark};
+use eagle_pmem::{LogPosition, SyncTicket};
 use eagle_shard::shard::Shard;
 
 use super::{DurabilityContext, DurabilityState};
@@ -65,7 +65,7 @@ const GROW_RETRY_US: u64 = 1_000_000;
 /// The same while no space is kept back for deletes.
 const GROW_RETRY_URGENT_US: u64 = 50_000;
 /// A write or sync that replies wait for is reported as hung after this long.
-const HUNG_US: u64 = 500_000;
+const HUNG_AFTER_US: u64 = 500_000;
 
 /// The storage operations that a core has in progress.
 #[derive(Debug, Default)]
@@ -76,15 +76,15 @@ pub(crate) struct StorageOperations {
     is_punching: bool,
     punching_bytes: u64,
     /// Whether a reply of the next commit waits only for the write.
-    next_is_urgent: bool,
+    is_next_write_awaited: bool,
     /// A client or the node needs the log synced up to here.
-    sync_wanted: LogPosition,
+    sync_wanted_to: LogPosition,
     last_sync_us: u64,
     last_write_us: u64,
     /// How far the log is committed, and how far it is in the file. The bytes in between are staged
     /// or in flight.
-    committed: LogPosition,
-    in_file: LogPosition,
+    committed_to: LogPosition,
+    in_file_to: LogPosition,
     grow_retry_us: u64,
     /// Whether the last attempt to grow failed.
     cannot_grow: bool,
@@ -100,7 +100,7 @@ struct InFlightWrite {
     position: LogPosition,
     start_us: u64,
     /// A sync is linked to it.
-    linked: bool,
+    has_linked_sync: bool,
     /// Its last commit is not staged, so replies wait for this write.
     is_awaited: bool,
     ranges: Vec<Range<u64>>,
@@ -112,7 +112,7 @@ struct InFlightWrite {
 #[derive(Debug)]
 struct InFlightSync {
     /// The part of the log that it covers. `None` while the preceding write is in flight.
-    mark: Option<SyncMark>,
+    mark: Option<SyncTicket>,
     start_us: u64,
     /// Whether the next sync became due while this one was in flight.
     delays_next: bool,
@@ -157,29 +157,30 @@ impl StorageStats {
 impl StorageOperations {
     /// The state for a pool file that has everything up to `position`.
     pub(crate) fn new(position: LogPosition) -> Self {
-        Self { committed: position, in_file: position, ..Self::default() }
+        Self { committed_to: position, in_file_to: position, ..Self::default() }
     }
 
     /// Records that a reply waits for this durable position.
     #[inline]
-    pub(crate) fn wait_for(
+    pub(crate) fn request_durability(
         &mut self,
         durable_position: DurablePosition,
-        reached: DurableWatermarks,
+        watermarks: DurableWatermarks,
     ) {
         match durable_position.level {
             DurabilityLevel::Synced => {
-                self.sync_wanted = self.sync_wanted.max(durable_position.position);
+                self.sync_wanted_to = self.sync_wanted_to.max(durable_position.position);
             }
             DurabilityLevel::Written => {
-                self.next_is_urgent |= durable_position.position > self.started_position(reached);
+                self.is_next_write_awaited |=
+                    durable_position.position > self.started_position(watermarks);
             }
         }
     }
 
     /// The position up to which commits have started.
-    fn started_position(&self, reached: DurableWatermarks) -> LogPosition {
-        self.writing.as_ref().map_or(reached.written, |writing| writing.position)
+    fn started_position(&self, watermarks: DurableWatermarks) -> LogPosition {
+        self.writing.as_ref().map_or(watermarks.written, |writing| writing.position)
     }
 
     /// Whether no operation is in flight.
@@ -191,14 +192,14 @@ impl StorageOperations {
 impl DurabilityState {
     /// Whether a client waits for synced writes of a transaction that a crash of another shard
     /// could still roll back.
-    pub(crate) fn awaits_epoch(&self) -> bool {
-        self.gate.needs_epoch(self.storage.sync_wanted)
+    pub(crate) fn awaits_epoch_end(&self) -> bool {
+        self.gate.needs_epoch_end(self.storage.sync_wanted_to)
     }
 
     /// The level of durability that a connection's replies wait for.
     #[inline]
     pub(crate) fn durability_level(&self, durability: Option<SyncMode>) -> DurabilityLevel {
-        match durability.unwrap_or(self.sync) {
+        match durability.unwrap_or(self.sync_mode) {
             SyncMode::Always => DurabilityLevel::Synced,
             SyncMode::EverySec | SyncMode::No => DurabilityLevel::Written,
         }
@@ -210,9 +211,9 @@ impl DurabilityState {
         context: &mut DurabilityContext<'_>,
         actions: &mut CoreActions,
     ) {
-        if !self.gate.is_reported() {
+        if !self.gate.has_async_commits() {
             if self.is_loaded()
-                && context.shard.position() != self.gate.storage_watermarks().written
+                && context.shard.log_position() != self.gate.storage_watermarks().written
             {
                 let position = context.shard.commit().position;
                 self.gate.begin_commit(position, position);
@@ -231,19 +232,22 @@ impl DurabilityState {
 
     /// Commits the turn's writes, to the stage if that is sufficient.
     fn commit_turn(&mut self, context: &mut DurabilityContext<'_>) {
-        let reached = self.gate.storage_watermarks();
-        if !self.gate.can_commit() || context.shard.committable() == reached.written {
+        let watermarks = self.gate.storage_watermarks();
+        if !self.gate.can_commit() || context.shard.committable_position() == watermarks.written {
             return;
         }
         let storage = &mut self.storage;
-        if self.sync == SyncMode::Always && storage.syncing.is_some() && !storage.next_is_urgent {
+        if self.sync_mode == SyncMode::Always
+            && storage.syncing.is_some()
+            && !storage.is_next_write_awaited
+        {
             return;
         }
-        let stages = self.sync != SyncMode::Always && !self.recovery.wants_sync();
-        let committed = context.shard.commit_to_write(stages);
-        storage.next_is_urgent = false;
-        storage.committed = committed.position;
-        self.gate.begin_commit(committed.position, context.shard.position());
+        let uses_stage = self.sync_mode != SyncMode::Always && !self.recovery.wants_sync();
+        let committed = context.shard.commit_deferred(uses_stage);
+        storage.is_next_write_awaited = false;
+        storage.committed_to = committed.position;
+        self.gate.begin_commit(committed.position, context.shard.log_position());
         if committed.is_written {
             self.gate.finish_write();
             self.count_written(context, context.now.mono_us);
@@ -255,26 +259,27 @@ impl DurabilityState {
         let is_awaited = !self.gate.can_commit();
         self.retry_write(context, actions);
         let storage = &self.storage;
-        if storage.writing.is_some() || storage.in_file == storage.committed {
+        if storage.writing.is_some() || storage.in_file_to == storage.committed_to {
             return;
         }
         let can_sync = storage.syncing.is_none();
         // Do not make replies that only need the write wait for a periodic sync.
-        let is_synced = can_sync
+        let should_sync = can_sync
             && if is_awaited { self.is_sync_wanted(context) } else { self.is_sync_due(context) };
-        let is_late = context.now.mono_us.saturating_sub(storage.last_write_us) >= WRITE_EVERY_US;
+        let is_overdue =
+            context.now.mono_us.saturating_sub(storage.last_write_us) >= WRITE_EVERY_US;
         if !(is_awaited
-            || is_synced
-            || is_late
-            || context.shard.is_stage_filled()
-            || !context.shard.has_unwritten())
+            || should_sync
+            || is_overdue
+            || context.shard.should_drain_stage()
+            || !context.shard.has_unwritten_commits())
         {
             return;
         }
         let (position, ranges) = context.shard.begin_write();
         // An empty write completes immediately. A sync then starts separately.
-        let linked = is_synced && !ranges.is_empty();
-        if linked && !is_awaited {
+        let has_linked_sync = should_sync && !ranges.is_empty();
+        if has_linked_sync && !is_awaited {
             // The sync does not cover bytes that are staged from now on.
             debug_assert_eq!(position, self.gate.storage_watermarks().written);
             self.gate.begin_sync();
@@ -284,14 +289,14 @@ impl DurabilityState {
         let writing = InFlightWrite {
             position,
             start_us: context.now.mono_us,
-            linked,
+            has_linked_sync,
             is_awaited,
             ranges: ranges.clone(),
             retry_us: 0,
         };
         storage.writing = Some(writing);
         storage.last_write_us = context.now.mono_us;
-        if linked {
+        if has_linked_sync {
             storage.syncing = Some(InFlightSync {
                 mark: None,
                 start_us: context.now.mono_us,
@@ -303,7 +308,7 @@ impl DurabilityState {
             let ended = self.on_write_done(context, Ok(()));
             debug_assert!(ended.is_ok());
         } else {
-            actions.storage.push(Action::Write { ranges, sync: linked });
+            actions.storage.push(Action::Write { ranges, sync: has_linked_sync });
         }
     }
 
@@ -313,37 +318,38 @@ impl DurabilityState {
             && (1..=context.now.mono_us).contains(&writing.retry_us)
         {
             writing.retry_us = 0;
-            actions
-                .storage
-                .push(Action::Write { ranges: writing.ranges.clone(), sync: writing.linked });
+            actions.storage.push(Action::Write {
+                ranges: writing.ranges.clone(),
+                sync: writing.has_linked_sync,
+            });
         }
     }
 
     /// Whether the next commit must be synced.
     fn is_sync_wanted(&self, context: &DurabilityContext<'_>) -> bool {
-        self.sync == SyncMode::Always
-            || self.storage.sync_wanted > self.gate.storage_watermarks().synced
+        self.sync_mode == SyncMode::Always
+            || self.storage.sync_wanted_to > self.gate.storage_watermarks().synced
             || context.draining
             || self.recovery.wants_sync()
     }
 
     /// Whether the committed bytes must be synced now.
     fn is_sync_due(&self, context: &DurabilityContext<'_>) -> bool {
-        let (storage, reached) = (&self.storage, self.gate.storage_watermarks());
+        let (storage, watermarks) = (&self.storage, self.gate.storage_watermarks());
         let since_us = context.now.mono_us.saturating_sub(storage.last_sync_us);
-        let unsynced = reached.written > reached.synced;
+        let unsynced = watermarks.written > watermarks.synced;
         // A sync for bytes that are not written yet is linked to their write, or waits for the
         // write in flight.
-        let waited_for =
-            storage.sync_wanted > reached.synced && storage.sync_wanted <= reached.written;
+        let waited_for = storage.sync_wanted_to > watermarks.synced
+            && storage.sync_wanted_to <= watermarks.written;
         let for_space = match context.shard.has_waiting_writers() {
             // Only synced data can be compacted.
-            true => unsynced || context.shard.wants_sync(),
-            false => since_us >= SYNC_FOR_SPACE_US && context.shard.wants_sync(),
+            true => unsynced || context.shard.wants_background_sync(),
+            false => since_us >= SYNC_FOR_SPACE_US && context.shard.wants_background_sync(),
         };
         let unblocks_progress = || {
-            let always = self.sync == SyncMode::Always || context.draining;
-            always && unsynced || self.recovery.wants_sync() || context.shard.needs_sync()
+            let always = self.sync_mode == SyncMode::Always || context.draining;
+            always && unsynced || self.recovery.wants_sync() || context.shard.is_blocked_on_sync()
         };
         self.is_periodic_sync_due(context)
             || waited_for
@@ -353,24 +359,24 @@ impl DurabilityState {
 
     /// With `everysec`, whether a second has passed since the last sync.
     fn is_periodic_sync_due(&self, context: &DurabilityContext<'_>) -> bool {
-        let reached = self.gate.storage_watermarks();
+        let watermarks = self.gate.storage_watermarks();
         let since_us = context.now.mono_us.saturating_sub(self.storage.last_sync_us);
-        self.sync == SyncMode::EverySec
-            && reached.written > reached.synced
+        self.sync_mode == SyncMode::EverySec
+            && watermarks.written > watermarks.synced
             && since_us >= SYNC_EVERY_US
     }
 
     /// Syncs the written bytes if that is due and nothing is staged. Staged bytes get a sync linked
     /// to their write.
     fn begin_sync(&mut self, context: &mut DurabilityContext<'_>, actions: &mut CoreActions) {
-        let is_late = self.is_periodic_sync_due(context);
+        let is_overdue = self.is_periodic_sync_due(context);
         let storage = &mut self.storage;
         if let Some(syncing) = &mut storage.syncing {
-            storage.stats.syncs_delayed += u64::from(is_late && !syncing.delays_next);
-            syncing.delays_next |= is_late;
+            storage.stats.syncs_delayed += u64::from(is_overdue && !syncing.delays_next);
+            syncing.delays_next |= is_overdue;
             return;
         }
-        let is_in_file = storage.in_file >= self.gate.storage_watermarks().written;
+        let is_in_file = storage.in_file_to >= self.gate.storage_watermarks().written;
         if is_in_file && self.is_sync_due(context) {
             let mark = Some(context.shard.begin_sync());
             self.gate.begin_sync();
@@ -439,7 +445,7 @@ impl DurabilityState {
             return Ok(());
         }
         if let Err(code) = result {
-            if writing.linked {
+            if writing.has_linked_sync {
                 self.storage.syncing = None;
             }
             return Err(self.log_storage_failure(context, "write", code));
@@ -448,12 +454,12 @@ impl DurabilityState {
             return Ok(());
         }
         context.shard.on_written(writing.position);
-        self.storage.in_file = writing.position;
+        self.storage.in_file_to = writing.position;
         if writing.is_awaited {
             self.gate.finish_write();
             self.count_written(context, writing.start_us);
         }
-        if writing.linked {
+        if writing.has_linked_sync {
             // The sync covers this write and all earlier ones: no other write has completed since
             // it started.
             let mark = context.shard.begin_sync();
@@ -467,7 +473,7 @@ impl DurabilityState {
 
     /// Counts a written commit, unless the mode is `always`, where replies wait for the sync.
     fn count_written(&mut self, context: &mut DurabilityContext<'_>, start_us: u64) {
-        if self.sync != SyncMode::Always {
+        if self.sync_mode != SyncMode::Always {
             self.count_commit(context, start_us);
         }
     }
@@ -493,7 +499,7 @@ impl DurabilityState {
             context.now.mono_us.saturating_sub(syncing.start_us),
             context.now,
         );
-        if self.sync == SyncMode::Always {
+        if self.sync_mode == SyncMode::Always {
             self.count_commit(context, syncing.start_us);
         }
         self.open_if_durable(context, context.now.unix.0);
@@ -534,7 +540,7 @@ impl DurabilityState {
         storage.stats.growths_failed += 1;
         storage.cannot_grow = true;
         let pause_us =
-            if context.shard.lacks_reserve() { GROW_RETRY_URGENT_US } else { GROW_RETRY_US };
+            if context.shard.lacks_delete_reserve() { GROW_RETRY_URGENT_US } else { GROW_RETRY_US };
         storage.grow_retry_us = context.now.mono_us + pause_us;
     }
 
@@ -592,7 +598,7 @@ impl DurabilityState {
 
     /// Whether no operation is in flight, and everything is as durable as it can be.
     pub(crate) fn is_settled(&self, shard: &Shard) -> bool {
-        let all = DurableWatermarks::all(shard.position());
+        let all = DurableWatermarks::all_at(shard.log_position());
         let durable = !self.is_durable
             || self.gate.has_failed()
             || !self.is_loaded()
@@ -612,8 +618,10 @@ impl DurabilityState {
 
     /// Whether the pool file failed to grow last time or has reached its limit. Writes that need
     /// space are then refused.
-    pub(crate) fn lacks_space(&self, shard: &Shard) -> bool {
-        self.storage.cannot_grow || self.storage.is_disk_full || self.is_durable && shard.is_full()
+    pub(crate) fn lacks_storage_space(&self, shard: &Shard) -> bool {
+        self.storage.cannot_grow
+            || self.storage.is_disk_full
+            || self.is_durable && shard.is_log_full()
     }
 
     /// The fault that prevents storage from accepting writes, if any.
@@ -623,18 +631,19 @@ impl DurabilityState {
             storage.writing.as_ref().map(|writing| writing.start_us),
             storage.syncing.as_ref().map(|syncing| syncing.start_us),
         ];
-        let is_late = start_times.into_iter().flatten().any(|us| now.mono_us >= us + HUNG_US);
+        let is_overdue =
+            start_times.into_iter().flatten().any(|us| now.mono_us >= us + HUNG_AFTER_US);
         let is_awaited = !self.gate.can_commit()
-            || storage.sync_wanted > self.gate.storage_watermarks().synced
+            || storage.sync_wanted_to > self.gate.storage_watermarks().synced
             || shard.has_waiting_writers();
         if self.has_failed() {
             Some(ServiceFault::DiskFailed)
         } else if storage.cannot_grow || storage.is_disk_full {
             Some(ServiceFault::DiskFull)
-        } else if is_late && is_awaited {
+        } else if is_overdue && is_awaited {
             Some(ServiceFault::DiskHung)
         } else {
-            self.lacks_space(shard).then_some(ServiceFault::PoolLimit)
+            self.lacks_storage_space(shard).then_some(ServiceFault::PoolLimit)
         }
     }
 

@@ -25,7 +25,7 @@ use crate::{
         rpc::message::{
             BUSY_PREFIX, PeerRequest, REDIRECT_PREFIX, RequestId, RequestKind, WOULD_BLOCK,
         },
-        transaction::fan_out::node_context,
+        transaction::fan_out::internal_request_context,
     },
     origin::{ConnId, CoreId, TurnTime},
 };
@@ -54,7 +54,7 @@ pub(crate) struct LockedKeys {
     /// The keys grouped by shard, in ascending shard order.
     pub(crate) shards: Vec<(CoreId, OwnedArgs)>,
     /// Whether all keys of these shards are locked.
-    is_everything: bool,
+    is_all_keys: bool,
     stage: LockStage,
     /// A key that the connection watches has changed (`WATCH`).
     pub(crate) is_watch_dirty: bool,
@@ -63,7 +63,7 @@ pub(crate) struct LockedKeys {
     /// The error is a redirect, because another node has the keys.
     pub(crate) is_redirect: bool,
     /// The error is due to a busy script. Only the shards remaining in the list are locked.
-    pub(crate) is_busy: bool,
+    pub(crate) is_refused_as_busy: bool,
     /// A key, and the slot check that its shard performs once the keys are locked.
     slot_check_key: Option<(HashedKey, SlotCheck)>,
     /// The estimated writes on each shard, which reserves space for them.
@@ -76,19 +76,19 @@ impl LockedKeys {
         Self {
             spec,
             shards,
-            is_everything: false,
+            is_all_keys: false,
             stage: LockStage::Initial,
             is_watch_dirty: false,
             error_reply: None,
             is_redirect: false,
-            is_busy: false,
+            is_refused_as_busy: false,
             slot_check_key: None,
             write_estimates: Vec::new(),
         }
     }
 
     /// A lock set for all keys of all shards. Nothing is locked yet.
-    pub(crate) fn everything(spec: &'static CommandSpec, cores: u16) -> Self {
+    pub(crate) fn all_keys(spec: &'static CommandSpec, cores: u16) -> Self {
         Self::whole_shards(spec, (0..cores).map(CoreId))
     }
 
@@ -99,18 +99,18 @@ impl LockedKeys {
         shards: impl IntoIterator<Item = CoreId>,
     ) -> Self {
         let shards = shards.into_iter().map(|core| (core, OwnedArgs::default())).collect();
-        Self { is_everything: true, ..Self::new(spec, shards) }
+        Self { is_all_keys: true, ..Self::new(spec, shards) }
     }
 
     /// Whether there are any keys.
     pub(crate) fn has_keys(&self) -> bool {
-        self.is_everything || self.shards.iter().any(|(_, keys)| !keys.as_args().is_empty())
+        self.is_all_keys || self.shards.iter().any(|(_, keys)| !keys.as_args().is_empty())
     }
 
     /// Restarts acquisition after the keys were unlocked.
     pub(crate) fn restart(&mut self) {
         (self.stage, self.error_reply, self.is_redirect) = (LockStage::Initial, None, false);
-        self.is_busy = false;
+        self.is_refused_as_busy = false;
     }
 
     /// Like [`Self::restart`], when some shards have already locked their keys.
@@ -134,7 +134,8 @@ impl LockedKeys {
                     (self.error_reply, self.is_redirect) = (Some(response[1..].to_vec()), true);
                 }
                 Some(&BUSY_PREFIX) => {
-                    (self.error_reply, self.is_busy) = (Some(response[1..].to_vec()), true);
+                    (self.error_reply, self.is_refused_as_busy) =
+                        (Some(response[1..].to_vec()), true);
                 }
                 Some(_) => self.is_watch_dirty = true,
             }
@@ -154,10 +155,10 @@ impl Core {
         let Some(first) = keys.get(0).filter(|_| slot_check != SlotCheck::Unchecked) else {
             return;
         };
-        let key = self.key(first);
+        let key = self.hash_key(first);
         locks.slot_check_key = Some((key.hashed, slot_check));
-        if locks.is_everything {
-            let owner = self.owner(&key);
+        if locks.is_all_keys {
+            let owner = self.owning_core(&key);
             let shard = locks.shards.iter_mut().find(|(core, _)| *core == owner);
             shard.expect("all shards are held").1 = keys.into();
         }
@@ -180,7 +181,7 @@ impl Core {
                 locks.stage = LockStage::TriedAll;
                 return !self.lock_missing(index, locks, responses, now);
             }
-            LockStage::InOrder(requested) if locks.is_busy => {
+            LockStage::InOrder(requested) if locks.is_refused_as_busy => {
                 locks.shards.truncate(requested - 1);
                 locks.stage = LockStage::Locked;
                 return true;
@@ -188,11 +189,8 @@ impl Core {
             // A single shard cannot deadlock, so skip the try-lock.
             LockStage::Initial if locks.shards.len() < 2 => locks.restart_in_order(),
             LockStage::Initial => {
-                let kind = if locks.is_everything {
-                    RequestKind::TryLockAll
-                } else {
-                    RequestKind::TryLock
-                };
+                let kind =
+                    if locks.is_all_keys { RequestKind::TryLockAll } else { RequestKind::TryLock };
                 self.expect_responses(index, locks.shards.len());
                 for (part, (core, keys)) in locks.shards.iter().enumerate() {
                     self.request_part(
@@ -219,7 +217,7 @@ impl Core {
             locks.stage = LockStage::Locked;
             return true;
         };
-        let kind = if locks.is_everything { RequestKind::LockAll } else { RequestKind::Lock };
+        let kind = if locks.is_all_keys { RequestKind::LockAll } else { RequestKind::Lock };
         self.expect_responses(index, 1);
         let request = lock_request(locks, *core, keys, now);
         self.request_part(*core, index, 0, conn, (kind, false), &request);
@@ -229,7 +227,7 @@ impl Core {
 
     /// Whether a request has to wait for locked keys or for space.
     #[inline]
-    pub(crate) fn must_wait(
+    pub(crate) fn must_request_wait(
         &mut self,
         from: CoreId,
         request: &PeerRequest,
@@ -244,15 +242,15 @@ impl Core {
                 self.request_key_hashes(request.kind, context),
             )
         };
-        let part = request.meta.write_estimate;
-        is_blocked || part.bytes > 0 && self.waits_for_admission(part, context.now)
+        let write_size = request.meta.write_estimate;
+        is_blocked || write_size.bytes > 0 && self.waits_for_admission(write_size, context.now)
     }
 
     /// Grants the locks of a lock request.
     pub(crate) fn grant_locks(&mut self, request: &PeerRequest, context: &RequestContext<'_>) {
         let writes = request.meta.spec.writes();
         if request.kind.locks_all() {
-            self.ongoing.locks.lock_everything(writes);
+            self.ongoing.locks.lock_all_keys(writes);
         } else {
             let keys = self.request_key_hashes(request.kind, context);
             self.ongoing.locks.lock(writes, &keys);
@@ -271,7 +269,7 @@ impl Core {
         let is_missing = |part: &usize| responses[*part] == WOULD_BLOCK;
         let missing: Vec<usize> = (0..responses.len()).filter(is_missing).collect();
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
-        fan_out.parts = responses.to_vec();
+        fan_out.responses = responses.to_vec();
         fan_out.pending_responses = missing.len() as u32;
         let conn = fan_out.conn;
         for part in &missing {
@@ -289,11 +287,11 @@ impl Core {
         if writes {
             self.reserve_for_transaction(None);
         }
-        if locks.is_everything {
-            self.ongoing.locks.lock_everything(writes);
+        if locks.is_all_keys {
+            self.ongoing.locks.lock_all_keys(writes);
         } else {
             let keys = locks.shards.iter().flat_map(|(_, keys)| keys.as_args().iter());
-            let hashes: KeyHashes = keys.map(|key| self.key(key).hashed.hash.raw()).collect();
+            let hashes: KeyHashes = keys.map(|key| self.hash_key(key).hashed.hash.raw()).collect();
             self.ongoing.locks.lock(writes, &hashes);
         }
         locks.stage = LockStage::Locked;
@@ -332,7 +330,8 @@ impl Core {
         conn: ConnId,
         now: TurnTime,
     ) {
-        let kind = if locks.is_everything { RequestKind::BusyAll } else { RequestKind::Busy };
+        let kind =
+            if locks.is_all_keys { RequestKind::ScriptBusyAll } else { RequestKind::ScriptBusy };
         for (core, keys) in &locks.shards {
             let request_id = RequestId::Reply { conn, request: 0 };
             self.send_request(
@@ -354,7 +353,7 @@ impl Core {
         conn: ConnId,
         now: TurnTime,
     ) {
-        let kind = if locks.is_everything { RequestKind::UnlockAll } else { RequestKind::Unlock };
+        let kind = if locks.is_all_keys { RequestKind::UnlockAll } else { RequestKind::Unlock };
         self.send_request(
             to,
             RequestId::Reply { conn, request: 0 },
@@ -385,13 +384,13 @@ fn lock_request<'k>(
     keys: &'k OwnedArgs,
     now: TurnTime,
 ) -> RequestContext<'k> {
-    let context = node_context(locks.spec, keys.as_args(), DbId(0), Protocol::Resp2);
-    let (key, slot_check) = locks.slot_check_key.unzip();
+    let context = internal_request_context(locks.spec, keys.as_args(), DbId(0), Protocol::Resp2);
+    let (first_key, slot_check) = locks.slot_check_key.unzip();
     let write_estimate = locks.write_estimates.iter().find(|(core, _)| *core == to);
     let write_estimate =
         write_estimate.map_or(WriteSize::default(), |(_, write_estimate)| *write_estimate);
     let meta = RequestMeta {
-        key,
+        first_key,
         slot_check: slot_check.unwrap_or_default(),
         write_estimate,
         ..context.meta

@@ -38,7 +38,7 @@ pub(crate) type KeyHashes = SmallVec<[u64; 4]>;
 const RUNNING_TICKET: u64 = 0;
 
 /// The reader count that marks an exclusive lock.
-const WRITER: u32 = u32::MAX;
+const EXCLUSIVE: u32 = u32::MAX;
 
 /// A request that waits for locks.
 #[derive(Debug)]
@@ -70,7 +70,7 @@ pub struct LockTable {
     /// One command has an exclusive lock on all keys.
     is_all_exclusive: bool,
     /// How many commands share a lock on all keys.
-    all_readers: u32,
+    all_keys_readers: u32,
     /// Keyed by increasing ticket, so in arrival order.
     waiting: BTreeMap<u64, LockWaiter>,
     /// The last ticket issued.
@@ -95,7 +95,8 @@ impl LockTable {
     }
 
     fn update_in_use(&mut self) {
-        let is_locked = !self.locked.is_empty() || self.is_all_exclusive || self.all_readers > 0;
+        let is_locked =
+            !self.locked.is_empty() || self.is_all_exclusive || self.all_keys_readers > 0;
         self.is_in_use = is_locked || !self.waiting.is_empty();
     }
 
@@ -117,18 +118,18 @@ impl LockTable {
     /// Whether a key is locked, so that a writer has to wait.
     #[must_use]
     pub(crate) fn is_locked(&self, key: u64) -> bool {
-        self.is_all_exclusive || self.all_readers > 0 || self.locked.contains_key(&key)
+        self.is_all_exclusive || self.all_keys_readers > 0 || self.locked.contains_key(&key)
     }
 
     /// Whether a key is locked exclusively.
     #[must_use]
     pub(crate) fn is_write_locked(&self, key: u64) -> bool {
-        self.is_all_exclusive || self.locked.get(&key) == Some(&WRITER)
+        self.is_all_exclusive || self.locked.get(&key) == Some(&EXCLUSIVE)
     }
 
     /// Whether a request must wait regardless of its keys.
     fn blocks_all_keys(&self, kind: RequestKind, writes: bool, ticket: Option<u64>) -> bool {
-        let is_locked = self.is_all_exclusive || writes && self.all_readers > 0;
+        let is_locked = self.is_all_exclusive || writes && self.all_keys_readers > 0;
         let first = self.all_keys_waiters.first().filter(|_| kind.takes_locks());
         let is_queued = first.is_some_and(|first| ticket.is_none_or(|ticket| *first < ticket));
         let is_taken = kind.needs_all_keys()
@@ -138,7 +139,8 @@ impl LockTable {
 
     /// Whether a new request must wait for a key.
     fn blocks_key(&self, kind: RequestKind, writes: bool, key: u64) -> bool {
-        let is_locked = self.locked.get(&key).is_some_and(|readers| writes || *readers == WRITER);
+        let is_locked =
+            self.locked.get(&key).is_some_and(|readers| writes || *readers == EXCLUSIVE);
         // A lock request never overtakes another, so none starves.
         is_locked || kind.takes_locks() && self.by_key.contains_key(&key)
     }
@@ -146,7 +148,7 @@ impl LockTable {
     /// Returns whether all keys are locked, and the hashes of the locked keys. Ignores `uncounted`
     /// shared locks on all keys.
     pub(crate) fn locked(&self, uncounted: u32) -> (bool, impl Iterator<Item = u64>) {
-        (self.is_all_exclusive || self.all_readers > uncounted, self.locked.keys().copied())
+        (self.is_all_exclusive || self.all_keys_readers > uncounted, self.locked.keys().copied())
     }
 
     /// The requests that wait.
@@ -187,12 +189,12 @@ impl LockTable {
         for key in keys {
             let readers = self.locked.entry(*key).or_insert(0);
             if !writes {
-                assert!(*readers < WRITER - 1, "a shared lock excludes writers");
+                assert!(*readers < EXCLUSIVE - 1, "a shared lock excludes writers");
                 *readers += 1;
-            } else if *readers != WRITER {
+            } else if *readers != EXCLUSIVE {
                 // Two keys of a command may have the same hash.
                 assert!(*readers == 0, "an exclusive lock excludes readers");
-                *readers = WRITER;
+                *readers = EXCLUSIVE;
                 self.exclusive_count += 1;
             }
         }
@@ -200,27 +202,27 @@ impl LockTable {
     }
 
     /// Locks all keys, which must be available.
-    pub fn lock_everything(&mut self, writes: bool) {
+    pub fn lock_all_keys(&mut self, writes: bool) {
         if writes {
             let is_available =
-                !self.is_all_exclusive && self.locked.is_empty() && self.all_readers == 0;
+                !self.is_all_exclusive && self.locked.is_empty() && self.all_keys_readers == 0;
             assert!(is_available, "no key is locked");
             self.is_all_exclusive = true;
         } else {
-            self.all_readers += 1;
+            self.all_keys_readers += 1;
         }
         self.update_in_use();
     }
 
     /// Releases a lock on all keys. [`Self::pop_runnable`] then returns the requests that can
     /// proceed.
-    pub fn unlock_everything(&mut self, writes: bool) {
+    pub fn unlock_all_keys(&mut self, writes: bool) {
         if writes {
             assert!(self.is_all_exclusive, "only a held lock is released");
             self.is_all_exclusive = false;
         } else {
-            self.all_readers =
-                self.all_readers.checked_sub(1).expect("only a held lock is released");
+            self.all_keys_readers =
+                self.all_keys_readers.checked_sub(1).expect("only a held lock is released");
         }
         self.wake_all();
         self.update_in_use();
@@ -230,11 +232,11 @@ impl LockTable {
     pub(crate) fn unlock(&mut self, keys: &[u64]) {
         for (index, key) in keys.iter().enumerate() {
             match self.locked.get(key).copied() {
-                Some(readers) if (2..WRITER).contains(&readers) => {
+                Some(readers) if (2..EXCLUSIVE).contains(&readers) => {
                     self.locked.insert(*key, readers - 1);
                 }
                 Some(readers) => {
-                    self.exclusive_count -= usize::from(readers == WRITER);
+                    self.exclusive_count -= usize::from(readers == EXCLUSIVE);
                     self.locked.remove(key);
                 }
                 None => assert!(keys[..index].contains(key), "only a held key is released"),
@@ -309,7 +311,7 @@ impl LockTable {
         let (kind, writes) = (waiting.request.kind, waiting.request.meta.spec.writes());
         let is_first = |tickets: &BTreeSet<u64>| tickets.first() == Some(&ticket);
         let is_locked =
-            |key| self.locked.get(key).is_some_and(|readers| writes || *readers == WRITER);
+            |key| self.locked.get(key).is_some_and(|readers| writes || *readers == EXCLUSIVE);
         is_first(&self.by_client[&waiting.client()])
             && !self.blocks_all_keys(kind, writes, Some(ticket))
             && waiting.keys.iter().all(|key| !is_locked(key) && is_first(&self.by_key[key]))

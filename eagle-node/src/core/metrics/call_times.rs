@@ -196,7 +196,7 @@ impl CoreMetrics {
     /// Records the time of a finished script or transaction, including the commands that it ran.
     pub(crate) fn record_elapsed(&mut self, row: &CommandRow, timer: Option<CallTimer>) {
         if let Some(timer) = timer {
-            let ns = self.times.elapsed_ns(timer);
+            let ns = self.call_times.elapsed_ns(timer);
             self.stats.record_call_time(row, ns);
         }
     }
@@ -204,7 +204,7 @@ impl CoreMetrics {
     /// Records the time of a completed fan-out, including the step that built the reply.
     pub(crate) fn record_fan_out_time(&mut self, fan_out: &FanOut) {
         let Some(parts_ns) = fan_out.call_ns else { return };
-        let times = &mut self.times;
+        let times = &mut self.call_times;
         let step_ns = times.step.take().map_or(0, |timer| times.stop(timer));
         let Some(row) = times.row_of(fan_out.meta.spec) else { return };
         self.stats.record_call_time(row, parts_ns + step_ns);
@@ -230,7 +230,7 @@ impl Core {
             return self.end_long_dispatch_timer(session, row, timer, is_finished);
         }
         if is_finished {
-            let ns = self.metrics.times.stop_call(row, args, timer);
+            let ns = self.metrics.call_times.stop_call(row, args, timer);
             self.metrics.stats.record_call_time(row, ns);
         }
     }
@@ -243,13 +243,13 @@ impl Core {
         is_finished: bool,
     ) {
         let is_script = matches!(self.handler_of(row), Some(NodeHandler::Script { .. }));
-        let fan_out = self.metrics.times.new_fan_out.take();
+        let fan_out = self.metrics.call_times.new_fan_out.take();
         match (is_script, &mut session.script) {
             (true, _) if is_finished => self.metrics.record_elapsed(row, Some(timer)),
             (true, Some(script)) => script.timer = Some(timer),
             (true, None) => {}
             (false, _) => {
-                let ns = self.metrics.times.stop(timer);
+                let ns = self.metrics.call_times.stop(timer);
                 match fan_out {
                     _ if is_finished => self.metrics.stats.record_call_time(row, ns),
                     Some(index) if self.ongoing.fan_outs.is_fan_out_of(index, session) => {
@@ -271,7 +271,7 @@ impl Core {
         args: Args<'_>,
         timer: Option<CallTimer>,
     ) {
-        let times = &mut self.metrics.times;
+        let times = &mut self.metrics.call_times;
         match request.request_id {
             RequestId::Reply { .. } => {
                 let Some(row) = times.row_of(request.meta.spec) else { return };
@@ -292,11 +292,11 @@ impl Core {
     /// Runs a step of a fan-out, and adds its time to the fan-out's.
     pub(crate) fn time_step(&mut self, index: u32, step: impl FnOnce(&mut Self)) {
         let is_timed = self.ongoing.fan_outs[index as usize].call_ns.is_some();
-        let timer = is_timed.then(|| self.metrics.times.start());
-        let outer = std::mem::replace(&mut self.metrics.times.step, timer);
+        let timer = is_timed.then(|| self.metrics.call_times.start());
+        let outer = std::mem::replace(&mut self.metrics.call_times.step, timer);
         step(self);
-        if let Some(timer) = std::mem::replace(&mut self.metrics.times.step, outer) {
-            let ns = self.metrics.times.stop(timer);
+        if let Some(timer) = std::mem::replace(&mut self.metrics.call_times.step, outer) {
+            let ns = self.metrics.call_times.stop(timer);
             self.ongoing.fan_outs.add_part_time(index, ns);
         }
     }

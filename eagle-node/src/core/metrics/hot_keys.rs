@@ -39,7 +39,7 @@ const RETAINED_MIN: usize = 256;
 /// Longer keys are not tracked, because they would take too much memory.
 const KEY_BYTES_MAX: usize = 4 << 10;
 /// The number of keys on the status page.
-const PAGE_KEYS: usize = 10;
+const STATUS_PAGE_KEYS: usize = 10;
 /// The keys measured per tick while the page shows the largest.
 const KEYS_PER_TICK: usize = 1000;
 
@@ -128,11 +128,11 @@ pub struct HotKeyReport {
     /// The user and system CPU time of the process meanwhile, in microseconds.
     pub cpu_us: [u64; 2],
     /// The total of all commands.
-    pub all: CostTotal,
+    pub all_total: CostTotal,
     /// The total of commands on the selected slots.
-    pub selected: CostTotal,
+    pub selected_total: CostTotal,
     /// The total of the sampled commands.
-    pub sampled: CostTotal,
+    pub sampled_total: CostTotal,
     /// Nanoseconds by key, in descending order.
     pub by_time: Vec<(Vec<u8>, u64)>,
     /// Bytes by key, in descending order.
@@ -216,9 +216,9 @@ impl HotKeyTracker {
             start_unix_ms: started.unix.0,
             duration_us: until.mono_us.saturating_sub(started.mono_us),
             cpu_us: [0, 1].map(|at| end_us[at].saturating_sub(start_cpu_us[at])),
-            all: self.all,
-            selected: self.selected,
-            sampled: self.sampled,
+            all_total: self.all,
+            selected_total: self.selected,
+            sampled_total: self.sampled,
             by_time: self.by_time.largest(self.options.count),
             by_bytes: self.by_bytes.largest(self.options.count),
         }
@@ -250,11 +250,11 @@ struct LargestKeyScan {
 
 impl LargestKeyScan {
     fn record(found: &mut Vec<LargeKey>, db: DbId, (key, kind, bytes): (&[u8], &'static str, u64)) {
-        let is_full = found.len() == PAGE_KEYS;
+        let is_full = found.len() == STATUS_PAGE_KEYS;
         if is_full && found.last().is_some_and(|last| last.bytes >= bytes) {
             return;
         }
-        found.truncate(if is_full { PAGE_KEYS - 1 } else { PAGE_KEYS });
+        found.truncate(if is_full { STATUS_PAGE_KEYS - 1 } else { STATUS_PAGE_KEYS });
         let position = found.partition_point(|known| known.bytes >= bytes);
         found.insert(position, LargeKey { db, key: key.to_vec(), kind, bytes });
     }
@@ -267,7 +267,7 @@ impl LargestKeyScan {
         let mut keys: Vec<_> =
             self.current.iter().chain(self.previous.iter().filter(is_new)).cloned().collect();
         keys.sort_by_key(|key| std::cmp::Reverse(key.bytes));
-        keys.truncate(PAGE_KEYS);
+        keys.truncate(STATUS_PAGE_KEYS);
         keys
     }
 }
@@ -278,14 +278,14 @@ pub struct HotKeys {
     /// For `HOTKEYS`.
     for_command: Option<Box<HotKeyTracker>>,
     /// For the status page.
-    for_page: Option<Box<(HotKeyTracker, LargestKeyScan)>>,
+    for_status_page: Option<Box<(HotKeyTracker, LargestKeyScan)>>,
 }
 
 impl HotKeys {
     /// Whether any tracker is running.
     #[must_use]
     pub fn is_on(&self) -> bool {
-        self.for_page.is_some() || self.is_command_tracking()
+        self.for_status_page.is_some() || self.is_command_tracking()
     }
 
     fn is_command_tracking(&self) -> bool {
@@ -307,14 +307,14 @@ impl HotKeys {
             {
                 for_command.record(&keys, cost);
             }
-            if let Some(for_page) = &mut self.for_page {
+            if let Some(for_page) = &mut self.for_status_page {
                 for_page.0.record(&keys, cost);
             }
         }
     }
 
     fn scan_key_sizes(&mut self, shard: &Shard, now: TurnTime) {
-        let Some(for_page) = &mut self.for_page else {
+        let Some(for_page) = &mut self.for_status_page else {
             return;
         };
         let largest = &mut for_page.1;
@@ -352,27 +352,27 @@ pub struct KeyStats {
     /// The largest keys, in descending order.
     pub largest: Vec<LargeKey>,
     /// The slowest commands in the slow log, slowest first.
-    pub slow: Vec<CommandLogEntry>,
+    pub slowest_commands: Vec<CommandLogEntry>,
 }
 
 impl CoreMetrics {
     /// The key stats for the status page, while it requests them.
     pub(crate) fn key_stats(&self, now: TurnTime) -> Option<Box<KeyStats>> {
-        let for_page = self.hot_keys.for_page.as_ref()?;
+        let for_page = self.hot_keys.for_status_page.as_ref()?;
         let (tracker, largest) = &**for_page;
         let mut slow: Vec<&CommandLogEntry> =
-            self.logs[CommandLogKind::Slow as usize].entries().collect();
+            self.command_logs[CommandLogKind::Slow as usize].entries().collect();
         slow.sort_by_key(|entry| std::cmp::Reverse(entry.amount));
         Some(Box::new(KeyStats {
             hot: tracker.report(now, [0; 2]),
             largest: largest.keys(),
-            slow: slow.into_iter().take(PAGE_KEYS).cloned().collect(),
+            slowest_commands: slow.into_iter().take(STATUS_PAGE_KEYS).cloned().collect(),
         }))
     }
 
     /// Reconfigures the timing samples: tracking needs one per command.
     fn reconfigure_timing(&mut self, config: &Config) {
-        self.samples.configure(config, self.hot_keys.is_on());
+        self.timing.configure(config, self.hot_keys.is_on());
     }
 }
 
@@ -428,14 +428,14 @@ impl Core {
         {
             self.stop_hot_key_tracking(now);
         }
-        if is_shown != self.metrics.hot_keys.for_page.is_some() {
-            self.metrics.hot_keys.for_page = is_shown.then(|| {
+        if is_shown != self.metrics.hot_keys.for_status_page.is_some() {
+            self.metrics.hot_keys.for_status_page = is_shown.then(|| {
                 let (slots, sample_ratio) = (Vec::new(), 1);
                 let [by_time, by_bytes] = [true; 2];
                 let options = HotKeyOptions {
                     by_time,
                     by_bytes,
-                    count: PAGE_KEYS,
+                    count: STATUS_PAGE_KEYS,
                     duration_s: 0,
                     sample_ratio,
                     slots,
@@ -478,7 +478,7 @@ mod tests {
             let key = format!("{size}");
             LargestKeyScan::record(&mut largest.current, DbId(0), (key.as_bytes(), "string", size));
         }
-        assert_eq!(largest.current.len(), PAGE_KEYS);
+        assert_eq!(largest.current.len(), STATUS_PAGE_KEYS);
         assert!(largest.current.iter().all(|key| key.bytes >= 95));
         largest.previous = std::mem::take(&mut largest.current);
         largest.previous.dedup();

@@ -28,13 +28,13 @@ pub(crate) struct CoreMetrics {
     /// Its ACL log.
     pub acl_log: acl::log::AclLog,
     /// Its timing samples, which find slow commands.
-    pub samples: TimingSamples,
+    pub timing: TimingSamples,
     /// Its command timers.
-    pub times: CallTimes,
+    pub call_times: CallTimes,
     /// Its `MONITOR` state.
     pub monitor: MonitorState,
     /// Its logs of slow or large commands, indexed by [`slowlog::CommandLogKind`].
-    pub logs: [CommandLog; 3],
+    pub command_logs: [CommandLog; 3],
     /// The cost of commands per key, while hot key tracking is on.
     pub hot_keys: HotKeys,
     /// Its latency events.
@@ -45,14 +45,14 @@ pub(crate) struct CoreMetrics {
 
 impl CoreMetrics {
     /// Empty metrics.
-    pub(crate) fn new(stats: CoreStats, samples: TimingSamples, times: CallTimes) -> Self {
+    pub(crate) fn new(stats: CoreStats, timing: TimingSamples, call_times: CallTimes) -> Self {
         Self {
             stats,
             acl_log: acl::log::AclLog::default(),
-            samples,
-            times,
+            timing,
+            call_times,
             monitor: MonitorState::default(),
-            logs: Default::default(),
+            command_logs: Default::default(),
             hot_keys: HotKeys::default(),
             latency_events: LatencyEvents::default(),
             memory: MemoryAccounting::default(),

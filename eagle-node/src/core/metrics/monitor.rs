@@ -69,7 +69,7 @@ impl MonitorState {
     ) {
         // The internal steps of a command are shown only as that command.
         if !spec.flags.intersects(CommandFlags::ADMIN | CommandFlags::SKIP_MONITOR)
-            && !matches!(session.peer, PeerAddr::Node { holds_locks: true })
+            && !matches!(session.peer, PeerAddr::Internal { holds_locks: true })
             && self.lines.len() <= LINES_BYTES_MAX
             && session.transaction.as_mut().is_none_or(|transaction| transaction.should_show_next())
         {
@@ -164,7 +164,7 @@ impl Core {
             if core == self.id {
                 self.deliver_monitor_lines(&lines);
             } else {
-                let waiting = self.peers.links[core.index()].outbox.lines();
+                let waiting = self.peers.links[core.index()].outbox.monitor_lines();
                 waiting.has_overflowed |= lines.has_overflowed;
                 waiting.add(&lines.bytes);
             }
@@ -178,15 +178,15 @@ impl Core {
                 continue;
             };
             if lines.has_overflowed {
-                self.metrics.stats.closed_by_output += 1;
+                self.metrics.stats.closed_by_output_limit += 1;
                 session.close_state = CloseState::Immediate;
             } else if session.close_state == CloseState::Open
                 && !session.client_replies().is_muted()
             {
                 session.send_push(&lines.bytes);
             }
-            self.sessions.touch(conn);
-            self.check_client_growth(conn, lines.bytes.len());
+            self.sessions.mark_for_flush(conn);
+            self.enforce_client_memory_limit(conn, lines.bytes.len());
         }
     }
 }
@@ -202,7 +202,7 @@ fn write_line(
     let _ = write!(out, "+{}.{:06} [{} ", us / 1_000_000, us % 1_000_000, session.db.0);
     match &session.peer {
         _ if session.script.is_some() => out.extend_from_slice(b"lua"),
-        PeerAddr::Tcp { .. } | PeerAddr::Node { .. } => {
+        PeerAddr::Tcp { .. } | PeerAddr::Internal { .. } => {
             out.extend_from_slice(origin::remote_address(&session.peer).as_bytes());
         }
         PeerAddr::Unix { path } => {

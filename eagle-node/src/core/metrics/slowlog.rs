@@ -8,7 +8,7 @@
 use std::collections::VecDeque;
 
 use eagle_resp::Args;
-use eagle_shard::{command::args::is, spec::CommandSpec};
+use eagle_shard::{command::args::is_keyword, spec::CommandSpec};
 
 use crate::config::Config;
 
@@ -49,7 +49,11 @@ impl CommandLogKind {
     #[must_use]
     pub fn from_name(arg: &[u8]) -> Option<Self> {
         const NAMES: [&str; 3] = ["slow", "large-request", "large-reply"];
-        Self::ALL.into_iter().zip(NAMES).find(|(_, name)| is(arg, name)).map(|(kind, _)| kind)
+        Self::ALL
+            .into_iter()
+            .zip(NAMES)
+            .find(|(_, name)| is_keyword(arg, name))
+            .map(|(kind, _)| kind)
     }
 
     /// The amount from which a command is logged. `None` if the log is disabled.
@@ -160,8 +164,8 @@ pub fn request_bytes(args: Args<'_>, streamed_bytes: usize) -> usize {
 /// that Redis reveals the arguments of a malformed command.
 #[must_use]
 pub fn is_secret(spec: &CommandSpec, args: Args<'_>, index: usize) -> bool {
-    spec.secrets.is_secret(args, index, |directive| {
-        SECRET_DIRECTIVES.iter().any(|name| is(directive, name))
+    spec.secret_args.is_secret(args, index, |directive| {
+        SECRET_DIRECTIVES.iter().any(|name| is_keyword(directive, name))
     })
 }
 

@@ -69,15 +69,15 @@ pub struct CoreStats {
     /// Connections accepted.
     pub connections: u64,
     /// Connections refused: too many clients.
-    pub rejected: u64,
+    pub rejected_connections: u64,
     /// Connections closed because their unread replies exceeded a limit.
-    pub closed_by_output: u64,
+    pub closed_by_output_limit: u64,
     /// Clients disconnected because of `maxmemory-clients`.
     pub evicted_clients: u64,
     /// Connections closed because their unexecuted requests exceeded a limit.
-    pub closed_by_input: u64,
+    pub closed_by_input_limit: u64,
     /// Denied commands and logins, by [`acl::log::DenialReason`].
-    pub denied: [u64; acl::log::REASON_COUNT],
+    pub acl_denials: [u64; acl::log::REASON_COUNT],
     /// The number of socket reads.
     pub reads: u64,
     /// The number of socket writes.
@@ -91,9 +91,9 @@ pub struct CoreStats {
     /// Bytes sent.
     pub bytes_out: u64,
     /// Requests of other cores that were executed here.
-    pub served: u64,
+    pub peer_requests_served: u64,
     /// Scripts and transactions of this core's clients that locked all keys of several shards.
-    pub locked_all: u64,
+    pub all_shards_locks: u64,
     /// Turns that another core's thread ran, so that this one could stay asleep.
     pub lent_turns: u64,
     /// Indexed by [`CommandRow::index`].
@@ -115,19 +115,19 @@ impl Default for CoreStats {
     fn default() -> Self {
         Self {
             connections: 0,
-            rejected: 0,
-            closed_by_output: 0,
+            rejected_connections: 0,
+            closed_by_output_limit: 0,
             evicted_clients: 0,
-            closed_by_input: 0,
-            denied: [0; acl::log::REASON_COUNT],
+            closed_by_input_limit: 0,
+            acl_denials: [0; acl::log::REASON_COUNT],
             reads: 0,
             writes: 0,
             turns: 0,
             turns_ns: 0,
             bytes_in: 0,
             bytes_out: 0,
-            served: 0,
-            locked_all: 0,
+            peer_requests_served: 0,
+            all_shards_locks: 0,
             lent_turns: 0,
             commands: vec![CommandStats::default(); table::row_count()],
             latencies: vec![None; table::row_count()],
@@ -144,21 +144,21 @@ impl CoreStats {
     /// Adds another core's counters.
     fn add(&mut self, other: &Self) {
         self.connections += other.connections;
-        self.rejected += other.rejected;
-        for (sum, part) in self.denied.iter_mut().zip(&other.denied) {
+        self.rejected_connections += other.rejected_connections;
+        for (sum, part) in self.acl_denials.iter_mut().zip(&other.acl_denials) {
             *sum += part;
         }
-        self.closed_by_output += other.closed_by_output;
+        self.closed_by_output_limit += other.closed_by_output_limit;
         self.evicted_clients += other.evicted_clients;
-        self.closed_by_input += other.closed_by_input;
+        self.closed_by_input_limit += other.closed_by_input_limit;
         self.reads += other.reads;
         self.writes += other.writes;
         self.turns += other.turns;
         self.turns_ns += other.turns_ns;
         self.bytes_in += other.bytes_in;
         self.bytes_out += other.bytes_out;
-        self.served += other.served;
-        self.locked_all += other.locked_all;
+        self.peer_requests_served += other.peer_requests_served;
+        self.all_shards_locks += other.all_shards_locks;
         self.lent_turns += other.lent_turns;
         for (command, addend) in self.commands.iter_mut().zip(&other.commands) {
             command.add(*addend);
@@ -355,7 +355,7 @@ pub struct StatsSnapshot {
     /// among those that this core counts.
     pub subscription_counts: [u64; 4],
     /// The number of tracked keys, of (key, client) pairs, and of tracking clients.
-    pub tracked: [u64; 3],
+    pub tracking_counts: [u64; 3],
     /// Memory of their sessions and buffers, in bytes.
     pub clients_memory: u64,
     /// The largest recent input buffer of a connection, in bytes.
@@ -386,9 +386,9 @@ pub struct StatsSnapshot {
     /// The disk space allocated to that file, in bytes.
     pub pool_allocated_bytes: u64,
     /// A write or sync of its pool has failed.
-    pub has_failed: bool,
+    pub has_storage_failed: bool,
     /// Its pool could not grow at the last attempt.
-    pub lacks_space: bool,
+    pub lacks_storage_space: bool,
     /// The memory limit is exceeded, from its writers' point of view.
     pub lacks_memory: bool,
     /// The results of loading its pool.
@@ -398,9 +398,9 @@ pub struct StatsSnapshot {
     /// Commands in its slow log.
     pub slowlog_len: u64,
     /// The ID of the newest of them, and its duration in microseconds.
-    pub last_slow: Option<(u64, u64)>,
+    pub last_slowlog_entry: Option<(u64, u64)>,
     /// The hottest and largest keys, while the status page requests them. Not summed over cores.
-    pub keys: Option<Box<KeyStats>>,
+    pub key_stats: Option<Box<KeyStats>>,
     /// The latest sample of each kind of latency event, if any.
     pub latency_events:
         [Option<latency_events::LatencySample>; latency_events::LatencyEvent::ALL.len()],
@@ -412,12 +412,12 @@ pub struct StatsSnapshot {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ClusterAvailability {
     /// No key commands: the cluster is down.
-    Nothing,
+    Down,
     /// Reads of the node's own keys: the cluster is down, and `cluster-allow-reads-when-down` is
     /// set.
-    Reads,
+    ReadOnly,
     /// All key commands. This is also the value without a cluster.
-    Everything,
+    Up,
 }
 
 /// The results of loading a core's pool, or all pools of the node after [`RecoveryStats::add`].
@@ -482,7 +482,7 @@ impl StatsSnapshot {
             database.expiring_hashes += addend.expiring_hashes;
         }
         self.slowlog_len += other.slowlog_len;
-        self.last_slow = self.last_slow.max(other.last_slow);
+        self.last_slowlog_entry = self.last_slowlog_entry.max(other.last_slowlog_entry);
         for (spike, addend) in self.latency_events.iter_mut().zip(other.latency_events) {
             *spike = [*spike, addend].into_iter().flatten().max_by_key(|sample| sample.unix_s);
         }
@@ -496,7 +496,10 @@ impl StatsSnapshot {
             .iter_mut()
             .zip(other.subscription_counts)
             .for_each(|(own, other)| *own += other);
-        self.tracked.iter_mut().zip(other.tracked).for_each(|(own, other)| *own += other);
+        self.tracking_counts
+            .iter_mut()
+            .zip(other.tracking_counts)
+            .for_each(|(own, other)| *own += other);
         self.clients_memory += other.clients_memory;
         self.query_bytes_max = self.query_bytes_max.max(other.query_bytes_max);
         self.unsent_bytes_max = self.unsent_bytes_max.max(other.unsent_bytes_max);
@@ -509,8 +512,8 @@ impl StatsSnapshot {
         self.is_persistent |= other.is_persistent;
         self.availability = self.availability.min(other.availability);
         self.pool_allocated_bytes += other.pool_allocated_bytes;
-        self.has_failed |= other.has_failed;
-        self.lacks_space |= other.lacks_space;
+        self.has_storage_failed |= other.has_storage_failed;
+        self.lacks_storage_space |= other.lacks_storage_space;
         self.lacks_memory |= other.lacks_memory;
         self.recovery.add(other.recovery);
         self.scrub.passes = self.scrub.passes.min(other.scrub.passes);
@@ -590,7 +593,7 @@ fn add_shard(sum: &mut ShardStats, other: &ShardStats) {
     sum.expired += other.expired;
     sum.expired_fields += other.expired_fields;
     sum.evicted += other.evicted;
-    sum.moved += other.moved;
+    sum.moved_records += other.moved_records;
     sum.moved_bytes += other.moved_bytes;
     sum.patches += other.patches;
     sum.merged_patches += other.merged_patches;

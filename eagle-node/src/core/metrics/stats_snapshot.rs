@@ -30,10 +30,10 @@ impl Core {
             databases: database_stats_list(&self.shard, now),
             clients: self.open_connections() as u64,
             blocked_clients: self.blocked_clients(),
-            subscribers: self.ongoing.channels.clients,
-            watched_keys: self.ongoing.watched.key_count() as u64,
-            watching_clients: self.ongoing.watched.clients().collect(),
-            tracked: self.ongoing.tracked.counts(),
+            subscribers: self.ongoing.channels.subscriber_count,
+            watched_keys: self.ongoing.watched_keys.key_count() as u64,
+            watching_clients: self.ongoing.watched_keys.clients().collect(),
+            tracking_counts: self.ongoing.tracking.counts(),
             subscription_counts: self.ongoing.keyspace_events.counts(),
             clients_memory: self.clients_bytes(),
             query_bytes_max: largest.query,
@@ -49,18 +49,18 @@ impl Core {
             snapshot_pinned_bytes: self.shard().snapshot_pinned_bytes(),
             pool_bytes: self.shard().pool_file_bytes(),
             pool_allocated_bytes: self.shard().pool_file().map_or(0, PoolFile::allocated_bytes),
-            has_failed: self.has_failed(),
-            lacks_space: self.lacks_space(),
-            lacks_memory: self.shard().free_memory() < 0,
+            has_storage_failed: self.has_storage_failed(),
+            lacks_storage_space: self.lacks_storage_space(),
+            lacks_memory: self.shard().free_memory_bytes() < 0,
             recovery: recovery_stats(&self.shard),
             scrub: self.shard().scrub_stats(),
             slowlog_len: self.command_log(CommandLogKind::Slow).entries().count() as u64,
-            last_slow: self
+            last_slowlog_entry: self
                 .command_log(CommandLogKind::Slow)
                 .entries()
                 .next()
                 .map(|slow| (slow.id, slow.amount)),
-            keys: self.metrics.key_stats(now),
+            key_stats: self.metrics.key_stats(now),
             scripts: self.ongoing.scripts.stats(),
             latency_events: latency_events::LatencyEvent::ALL
                 .map(|event| self.metrics.latency_events.series_of(event)?.samples.back().copied()),
@@ -68,7 +68,7 @@ impl Core {
     }
 
     fn pool_mode(&self) -> &'static str {
-        match self.shard().domain() {
+        match self.shard().persistence_domain() {
             PersistenceDomain::Volatile => "none",
             domain if domain.is_dax() => "dax",
             _ => "file",
@@ -80,7 +80,7 @@ fn database_stats_list(shard: &Shard, now: TurnTime) -> Vec<DatabaseStats> {
     let expiring_hashes = shard.count_expiring_hashes();
     let database_stats = |db| {
         let keys = shard.visible_len(db) as u64;
-        let expires = keys.min(shard.expires(db) as u64);
+        let expires = keys.min(shard.expiring_key_count(db) as u64);
         let ttl_ms = shard.average_ttl_ms(db, now.unix).unwrap_or(0);
         DatabaseStats {
             keys,
@@ -93,7 +93,7 @@ fn database_stats_list(shard: &Shard, now: TurnTime) -> Vec<DatabaseStats> {
 }
 
 fn recovery_stats(shard: &Shard) -> RecoveryStats {
-    let report = shard.recovery();
+    let report = shard.recovery_report();
     RecoveryStats {
         records: report.records,
         bytes: report.bytes,

@@ -101,11 +101,11 @@ pub(crate) struct TimingSamples {
     /// A threshold is so low that every command ends a sample.
     is_fine: bool,
     /// The lower of the two time thresholds.
-    slow_ns: u64,
+    slow_from_ns: u64,
     /// The duration from which a sample is reported: that threshold, or 0 during hot key tracking.
-    report_ns: u64,
+    report_from_ns: u64,
     /// The size from which a sample is reported.
-    report_bytes: usize,
+    report_from_bytes: usize,
     /// Every command of the batch ends a sample.
     samples_each: bool,
     /// When the current sample started; 0 if none has in this turn.
@@ -119,9 +119,9 @@ impl TimingSamples {
             clock: stopwatch,
             is_on: false,
             is_fine: false,
-            slow_ns: 0,
-            report_ns: 0,
-            report_bytes: 0,
+            slow_from_ns: 0,
+            report_from_ns: 0,
+            report_from_bytes: 0,
             samples_each: false,
             since_ns: 0,
         };
@@ -136,26 +136,27 @@ impl TimingSamples {
             0 => u64::MAX,
             ms => ms.saturating_mul(1000),
         };
-        self.slow_ns = threshold(CommandLogKind::Slow).min(spike_us).saturating_mul(1000);
-        let was_timed = self.report_ns < u64::MAX;
-        self.report_ns = if tracks_hot_keys { 0 } else { self.slow_ns };
+        self.slow_from_ns = threshold(CommandLogKind::Slow).min(spike_us).saturating_mul(1000);
+        let was_timed = self.report_from_ns < u64::MAX;
+        self.report_from_ns = if tracks_hot_keys { 0 } else { self.slow_from_ns };
         let large =
             threshold(CommandLogKind::LargeRequest).min(threshold(CommandLogKind::LargeReply));
-        self.report_bytes = usize::try_from(large).unwrap_or(usize::MAX);
-        let is_timed = self.report_ns < u64::MAX;
+        self.report_from_bytes = usize::try_from(large).unwrap_or(usize::MAX);
+        let is_timed = self.report_from_ns < u64::MAX;
         if is_timed != was_timed {
             // A reading of the previous clock is meaningless now.
             self.since_ns = 0;
         }
         self.clock = if is_timed { self.stopwatch } else { Stopwatch::STOPPED };
-        self.is_on = is_timed || self.report_bytes < usize::MAX;
-        self.is_fine =
-            self.report_ns < FINE_THRESHOLD_NS || self.report_bytes <= LARGE_COMMAND_BYTES;
+        self.is_on = is_timed || self.report_from_bytes < usize::MAX;
+        self.is_fine = self.report_from_ns < FINE_THRESHOLD_NS
+            || self.report_from_bytes <= LARGE_COMMAND_BYTES;
     }
 
     /// Whether a command reaches a logging threshold.
     fn is_costly(&self, cost: CommandCost) -> bool {
-        cost.ns >= self.slow_ns || cost.request_bytes.max(cost.reply_bytes) >= self.report_bytes
+        cost.ns >= self.slow_from_ns
+            || cost.request_bytes.max(cost.reply_bytes) >= self.report_from_bytes
     }
 
     /// The current time.
@@ -211,7 +212,7 @@ impl TimingSamples {
         if self.since_ns > 0 {
             self.since_ns += elapsed_ns;
         }
-        (elapsed_ns >= self.report_ns || bytes >= self.report_bytes).then_some(elapsed_ns)
+        (elapsed_ns >= self.report_from_ns || bytes >= self.report_from_bytes).then_some(elapsed_ns)
     }
 
     /// Ends a sample that transferred at most `bytes`. Returns its nanoseconds if it reaches a time
@@ -225,7 +226,8 @@ impl TimingSamples {
         let elapsed_ns = now - self.since_ns;
         self.since_ns = now;
         // Test both without short-circuiting, so that the size check adds no branch.
-        ((elapsed_ns >= self.report_ns) | (bytes >= self.report_bytes)).then_some(elapsed_ns)
+        ((elapsed_ns >= self.report_from_ns) | (bytes >= self.report_from_bytes))
+            .then_some(elapsed_ns)
     }
 
     /// Whether a sample ends after this command, given the size of its reply.
@@ -273,7 +275,7 @@ fn is_quick(spec: &CommandSpec) -> bool {
 /// The cost of a slow or large command, or of one shard's part of it, reported to the client's core
 /// for its command logs.
 #[derive(Debug)]
-pub struct SlowPart {
+pub struct SlowlogPart {
     request_id: RequestId,
     conn: ConnId,
     spec: &'static CommandSpec,
@@ -284,19 +286,24 @@ pub struct SlowPart {
 
 impl CoreMetrics {
     /// Starts timing work that belongs to no command, if the latency monitor is on.
-    pub(crate) fn start_interval(&mut self, config: &Config) {
-        self.samples.suspend();
+    pub(crate) fn start_background_timing(&mut self, config: &Config) {
+        self.timing.suspend();
         if config.latency_threshold_ms > 0 {
-            self.samples.start_batch(1);
+            self.timing.start_batch(1);
         }
     }
 
-    /// Ends the timing from [`Self::start_interval`].
-    pub(crate) fn end_interval(&mut self, config: &Config, event: LatencyEvent, now: TurnTime) {
-        if let Some(ns) = self.samples.take_sample(0) {
+    /// Ends the timing from [`Self::start_background_timing`].
+    pub(crate) fn end_background_timing(
+        &mut self,
+        config: &Config,
+        event: LatencyEvent,
+        now: TurnTime,
+    ) {
+        if let Some(ns) = self.timing.take_sample(0) {
             self.record_latency_event(config, event, ns / 1000, now);
         }
-        self.samples.suspend();
+        self.timing.suspend();
     }
 }
 
@@ -312,7 +319,7 @@ impl Core {
         now: TurnTime,
     ) {
         let bytes_max = sample.bytes.len() + sample.streamed_bytes + sample.reply_bytes;
-        if let Some(ns) = self.metrics.samples.take_sample(bytes_max) {
+        if let Some(ns) = self.metrics.timing.take_sample(bytes_max) {
             self.record_sample(session, sample, end_reason, ns, now);
         }
     }
@@ -340,7 +347,7 @@ impl Core {
         };
         if let FoundCommand::Command(row) = sample.decoded[index].lookup {
             self.metrics.hot_keys.record_key_cost(row.spec, args(index), cost);
-            if self.metrics.samples.is_costly(cost) {
+            if self.metrics.timing.is_costly(cost) {
                 let logged_args =
                     slowlog::logged_args(row.spec, args(index), sample.streamed_bytes);
                 self.log_costly_command(row.spec, &logged_args, cost, Some(session), now);
@@ -365,7 +372,7 @@ impl Core {
         self.metrics.record_latency_event(&self.config, event, cost.ns / 1000, now);
         // The commands with which `MIGRATE` reads its keys do not come from a client.
         if spec.flags.contains(CommandFlags::SKIP_SLOWLOG)
-            || session.is_some_and(Session::has_locks)
+            || session.is_some_and(Session::acts_for_lock_holder)
         {
             return;
         }
@@ -386,7 +393,7 @@ impl Core {
                     .map(|session| logged_name(&session.identity.name))
                     .unwrap_or_default(),
             };
-            self.metrics.logs[kind as usize].push(entry, kind.len_max(&self.config));
+            self.metrics.command_logs[kind as usize].push(entry, kind.len_max(&self.config));
         }
     }
 
@@ -400,7 +407,7 @@ impl Core {
         args: Args<'_>,
         [message_bytes, reply_bytes]: [usize; 2],
     ) {
-        if let Some(ns) = self.metrics.samples.take_sample(message_bytes + reply_bytes) {
+        if let Some(ns) = self.metrics.timing.take_sample(message_bytes + reply_bytes) {
             self.report_costly_part(from, request, args, (ns, reply_bytes));
         }
     }
@@ -415,43 +422,43 @@ impl Core {
     ) {
         let is_command_part = matches!(
             request.kind,
-            RequestKind::RunPart
-                | RequestKind::RunLocked
-                | RequestKind::Read
-                | RequestKind::ReadAll
+            RequestKind::RunLockedPart
+                | RequestKind::RunLockedStep
+                | RequestKind::TryLockAndRun
+                | RequestKind::TryLockAllAndRun
                 | RequestKind::RunBlocking
                 | RequestKind::NodeCommand
         );
-        if !is_command_part && !request.kind.is_standalone() {
+        if !is_command_part && !request.kind.is_single_command() {
             return;
         }
         let cost = CommandCost { ns, request_bytes: slowlog::request_bytes(args, 0), reply_bytes };
         self.metrics.hot_keys.record_key_cost(request.meta.spec, args, cost);
-        if !self.metrics.samples.is_costly(cost) {
+        if !self.metrics.timing.is_costly(cost) {
             return;
         }
         let logged_args = match request.request_id {
             RequestId::Reply { .. } => slowlog::logged_args(request.meta.spec, args, 0),
             RequestId::FanOut { .. } => Vec::new(),
         };
-        let part = SlowPart {
+        let part = SlowlogPart {
             request_id: request.request_id,
             conn: request.conn,
             spec: request.meta.spec,
             cost,
             logged_args,
         };
-        self.peers.links[from.index()].outbox.add_slow_part(part);
+        self.peers.links[from.index()].outbox.add_slowlog_part(part);
     }
 
     /// Records a costly part that another core executed for one of this core's clients.
-    pub(crate) fn on_slow_part(&mut self, part: &SlowPart, now: TurnTime) {
+    pub(crate) fn on_slowlog_part(&mut self, part: &SlowlogPart, now: TurnTime) {
         match part.request_id {
             // It arrives before the response, so the fan-out still exists, unless a blocked client
             // has been served since.
             RequestId::FanOut { fan_out, .. } => {
                 if let Some(fan_out) = self.ongoing.fan_outs.get_mut(fan_out as usize) {
-                    fan_out.add_slow(Some(part.cost.ns));
+                    fan_out.add_slow_time(Some(part.cost.ns));
                 }
             }
             RequestId::Reply { .. } => {
@@ -492,10 +499,10 @@ impl Core {
         reply_bytes: usize,
         now: TurnTime,
     ) {
-        let (args, request_bytes_max) = (fan_out.args.as_args(), fan_out.args.memory());
+        let (args, request_bytes_max) = (fan_out.args.as_args(), fan_out.args.memory_bytes());
         let cost = CommandCost { ns: fan_out.slow_ns.unwrap_or(0), request_bytes: 0, reply_bytes };
-        let is_large = request_bytes_max.max(reply_bytes) >= self.metrics.samples.report_bytes;
-        if is_large || fan_out.slow_ns.is_some() && self.metrics.samples.is_costly(cost) {
+        let is_large = request_bytes_max.max(reply_bytes) >= self.metrics.timing.report_from_bytes;
+        if is_large || fan_out.slow_ns.is_some() && self.metrics.timing.is_costly(cost) {
             let cost = CommandCost { request_bytes: slowlog::request_bytes(args, 0), ..cost };
             let logged_args = slowlog::logged_args(fan_out.meta.spec, args, 0);
             self.log_costly_command_of(
@@ -510,8 +517,8 @@ impl Core {
 
     /// Adds the time that this core spent on its own part of a fan-out, or on building the reply.
     pub(crate) fn end_fan_out_sample(&mut self, fan_out: u32, spec: &CommandSpec, args: Args<'_>) {
-        let ns = self.metrics.samples.take_sample(0);
-        self.ongoing.fan_outs[fan_out as usize].add_slow(ns);
+        let ns = self.metrics.timing.take_sample(0);
+        self.ongoing.fan_outs[fan_out as usize].add_slow_time(ns);
         if let Some(ns) = ns {
             self.metrics.hot_keys.record_key_cost(
                 spec,

@@ -27,18 +27,18 @@ impl Core {
         if !has_others || session.is_internal() {
             return;
         }
-        let out = &mut self.ongoing.broadcast;
+        let out = &mut self.ongoing.cluster_broadcast;
         encode_into(out, [b"PUBLISH", channel, message]);
     }
 
     /// Flushes the messages that clients have published in this turn.
     pub(crate) fn flush_cluster_broadcast(&mut self, actions: &mut CoreActions) {
-        if self.ongoing.broadcast.is_empty() {
+        if self.ongoing.cluster_broadcast.is_empty() {
             return;
         }
-        let bytes = std::mem::take(&mut self.ongoing.broadcast);
+        let bytes = std::mem::take(&mut self.ongoing.cluster_broadcast);
         if self.shared.cluster.traffic.queue(bytes.len() as u64) {
-            actions.broadcast.push(bytes);
+            actions.cluster_broadcast.push(bytes);
         }
     }
 }

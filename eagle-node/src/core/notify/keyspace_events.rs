@@ -61,15 +61,15 @@ pub(crate) struct KeyspaceEvents {
     /// The cores with clients that track keys by prefix.
     pub(crate) bcast_cores: SubscriberCores,
     /// The events that this core sends to itself.
-    local: PeerEvents,
+    local_events: PeerEvents,
     pending: Vec<PendingEvent>,
     /// All events with lower sequence numbers had arrived before the last turn.
-    horizon: u64,
+    complete_below_sequence: u64,
     /// A reusable buffer for the shard's changes.
     changes: ChangeList,
     /// The channels, patterns and prefixes that this core counts, each with the number of cores
     /// that use it.
-    names: AHashMap<(u8, Box<[u8]>), u32>,
+    name_use_counts: AHashMap<(u8, Box<[u8]>), u32>,
     counts: [u64; NAME_KIND_COUNT],
 }
 
@@ -85,12 +85,12 @@ impl KeyspaceEvents {
     }
 
     fn count_name(&mut self, kind: u8, name: &[u8], is_added: bool) {
-        let cores = self.names.entry((kind, name.into())).or_default();
+        let cores = self.name_use_counts.entry((kind, name.into())).or_default();
         let before = *cores > 0;
         *cores = if is_added { *cores + 1 } else { cores.saturating_sub(1) };
         let after = *cores > 0;
         if !after {
-            self.names.remove(&(kind, name.into()));
+            self.name_use_counts.remove(&(kind, name.into()));
         }
         let count = &mut self.counts[usize::from(kind)];
         *count = *count + u64::from(after) - u64::from(before);
@@ -101,7 +101,7 @@ impl Core {
     /// The outgoing events for a core.
     pub(crate) fn events_for(&mut self, core: CoreId) -> &mut PeerEvents {
         if core == self.id {
-            &mut self.ongoing.keyspace_events.local
+            &mut self.ongoing.keyspace_events.local_events
         } else {
             self.peers.links[core.index()].outbox.events()
         }
@@ -111,26 +111,26 @@ impl Core {
     pub(crate) fn update_change_filter(&mut self) {
         let keyspace_events = &self.ongoing.keyspace_events;
         let mut wanted = keyspace_events.notify_flags.classes();
-        if !self.ongoing.watched.is_empty()
-            || !self.ongoing.tracked.is_empty()
+        if !self.ongoing.watched_keys.is_empty()
+            || !self.ongoing.tracking.is_empty()
             || !keyspace_events.bcast_cores.cores().is_empty()
-            || !self.ongoing.tracked.clients.is_empty()
+            || !self.ongoing.tracking.clients.is_empty()
         {
             wanted |= EventClass::CHANGE;
         }
-        if self.ongoing.stream.is_on() {
+        if self.ongoing.replication.is_on() {
             wanted |= EventClass::CHANGE | EventClass::INTERNAL | EventClass::FIELD;
         }
         if self.is_writable_replica() {
             wanted |= EventClass::CHANGE;
         }
-        if !self.ongoing.blocked.is_empty() {
+        if !self.ongoing.blocked_clients.is_empty() {
             wanted |= EventClass::CHANGE | EventClass::NEW | EventClass::STREAM;
         }
-        if self.ongoing.blocked.has_claimers() {
+        if self.ongoing.blocked_clients.has_claimers() {
             wanted |= EventClass::INTERNAL;
         }
-        self.shard.select_changes(wanted);
+        self.shard.set_recorded_events(wanted);
     }
 
     /// Refreshes the set of cores with clients that track keys by prefix.
@@ -149,11 +149,12 @@ impl Core {
         self.ongoing.keyspace_events.subscriber_cores.refresh(&self.shared.keyspace_subscribers);
         let published = self.ongoing.keyspace_events.notify_flags.classes();
         for change in changes.iter() {
-            if !self.ongoing.blocked.is_empty() && change.event.class != EventClass::SUBKEYS {
-                self.ongoing.blocked.signal_key_change(&self.shard, change);
+            if !self.ongoing.blocked_clients.is_empty() && change.event.class != EventClass::SUBKEYS
+            {
+                self.ongoing.blocked_clients.signal_key_change(&self.shard, change);
             }
             if change.event.class.contains(EventClass::CHANGE) {
-                self.ongoing.watched.touch_key(&self.shard, change);
+                self.ongoing.watched_keys.touch_key(&self.shard, change);
                 self.invalidate_key(change);
             }
             if published.intersects(change.event.class)
@@ -174,7 +175,7 @@ impl Core {
         for at in 0..count {
             let core = self.ongoing.keyspace_events.subscriber_cores.cores()[at];
             let event = match class {
-                EventClass::SUBKEYS => PeerEvent::Fields { sequence, event },
+                EventClass::SUBKEYS => PeerEvent::HashFields { sequence, event },
                 _ => PeerEvent::Keyspace { sequence, event },
             };
             self.events_for(core).add(event, change.db, change.key);
@@ -186,8 +187,8 @@ impl Core {
         for (event, db, key) in events.iter() {
             match event {
                 PeerEvent::Keyspace { sequence, event: name }
-                | PeerEvent::Fields { sequence, event: name } => {
-                    let is_field_event = matches!(event, PeerEvent::Fields { .. });
+                | PeerEvent::HashFields { sequence, event: name } => {
+                    let is_field_event = matches!(event, PeerEvent::HashFields { .. });
                     let waiting =
                         PendingEvent { sequence, event: name, db, key: key.into(), is_field_event };
                     self.ongoing.keyspace_events.pending.push(waiting);
@@ -196,8 +197,8 @@ impl Core {
                     self.ongoing.keyspace_events.count_name(kind, key, is_added);
                 }
                 PeerEvent::Invalidate(conn, writer) => self.deliver_invalidation(conn, writer, key),
-                PeerEvent::Changed(writer) => self.ongoing.tracked.record_change(key, writer),
-                PeerEvent::Redirected(to, tracker) => {
+                PeerEvent::BcastChange(writer) => self.ongoing.tracking.record_change(key, writer),
+                PeerEvent::RedirectedInvalidation(to, tracker) => {
                     self.deliver_redirected_invalidation(to, (from, tracker), key);
                 }
                 PeerEvent::RedirectBroken(tracker) => self.sessions.mark_redirect_broken(tracker),
@@ -205,12 +206,12 @@ impl Core {
         }
         if events.has_overflowed {
             self.close_keyspace_subscribers();
-            self.ongoing.tracked.is_flushed = true;
+            self.ongoing.tracking.invalidates_all = true;
         }
     }
 
     /// Distributes the changes that no command caused: expirations and evictions.
-    pub(crate) fn notify_removals(&mut self) {
+    pub(crate) fn notify_auto_removals(&mut self) {
         if self.shard.has_changes() {
             self.ongoing.keyspace_events.current_client = None;
             self.propagate(None, None);
@@ -220,8 +221,8 @@ impl Core {
 
     /// Publishes events and sends invalidations at the end of a turn.
     pub(crate) fn flush_notifications(&mut self) {
-        self.notify_removals();
-        if self.ongoing.tracked.has_lost_slots() {
+        self.notify_auto_removals();
+        if self.ongoing.tracking.has_lost_slots() {
             self.invalidate_lost_slots();
         }
         self.handle_local_events();
@@ -233,8 +234,8 @@ impl Core {
     }
 
     fn handle_local_events(&mut self) {
-        while !self.ongoing.keyspace_events.local.is_empty() {
-            let own = std::mem::take(&mut self.ongoing.keyspace_events.local);
+        while !self.ongoing.keyspace_events.local_events.is_empty() {
+            let own = std::mem::take(&mut self.ongoing.keyspace_events.local_events);
             self.handle_peer_events(self.id, &own);
         }
     }
@@ -243,7 +244,11 @@ impl Core {
     fn publish_events(&mut self) {
         let mut waiting = std::mem::take(&mut self.ongoing.keyspace_events.pending);
         waiting.sort_by_key(|event| event.sequence);
-        let horizon = if self.cores == 1 { u64::MAX } else { self.ongoing.keyspace_events.horizon };
+        let horizon = if self.cores == 1 {
+            u64::MAX
+        } else {
+            self.ongoing.keyspace_events.complete_below_sequence
+        };
         let due = waiting.partition_point(|event| event.sequence < horizon);
         let notify_flags = self.ongoing.keyspace_events.notify_flags;
         for PendingEvent { event, db, key, is_field_event, .. } in waiting.drain(..due) {
@@ -261,13 +266,13 @@ impl Core {
             }
         }
         self.ongoing.keyspace_events.pending = waiting;
-        self.ongoing.keyspace_events.horizon = self.shared.event_sequence();
+        self.ongoing.keyspace_events.complete_below_sequence = self.shared.event_sequence();
     }
 
     /// Publishes an event about fields of a hash, on up to four kinds of channels.
-    fn publish_fields(&mut self, event: &str, DbId(db): DbId, named: &[u8]) {
-        let Some(named) = ChangedFields::parse(named) else { return };
-        let (key, fields) = (named.key, named.fields);
+    fn publish_fields(&mut self, event: &str, DbId(db): DbId, changed_fields: &[u8]) {
+        let Some(changed_fields) = ChangedFields::parse(changed_fields) else { return };
+        let (key, fields) = (changed_fields.key, changed_fields.fields);
         let [by_key, by_event, by_field, by_both] =
             self.ongoing.keyspace_events.notify_flags.field_channels;
         if by_key {
@@ -285,7 +290,7 @@ impl Core {
         }
         // A newline separates key and field, so a key that contains one would be ambiguous.
         if by_field && !key.contains(&b'\n') {
-            for field in named.iter() {
+            for field in changed_fields.iter() {
                 let channel = format!("__subkeyspaceitem@{db}__:");
                 let channel = [channel.as_bytes(), key, b"\n", field].concat();
                 self.deliver_message(SubscriptionKind::Channel, &channel, event.as_bytes());
@@ -300,7 +305,7 @@ impl Core {
     /// Reports that this core's clients started or stopped using a name. The core that owns the
     /// name counts it, so that it is counted only once.
     pub(crate) fn report_name_use(&mut self, kind: u8, name: &[u8], is_added: bool) {
-        let owner = self.owner(&self.key(name));
+        let owner = self.owning_core(&self.hash_key(name));
         self.events_for(owner).add(PeerEvent::NameUse { kind, is_added }, DbId(0), name);
     }
 }
@@ -308,8 +313,8 @@ impl Core {
 /// Whether another node owns the changed key's slot, and therefore publishes its events. The
 /// key is being imported from there, or is deleted after migrating there.
 fn is_foreign_change(shard: &Shard, change: &KeyChange<'_>) -> bool {
-    let named = (change.event.class == EventClass::SUBKEYS)
+    let changed_fields = (change.event.class == EventClass::SUBKEYS)
         .then(|| ChangedFields::parse(change.key))
         .flatten();
-    shard.is_foreign_key(named.map_or(change.key, |named| named.key))
+    shard.is_foreign_key(changed_fields.map_or(change.key, |changed_fields| changed_fields.key))
 }

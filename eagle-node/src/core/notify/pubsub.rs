@@ -39,7 +39,7 @@ impl SubscriptionKind {
 type ChannelName = Arc<[u8]>;
 
 /// The overhead of a subscription in both tables, in bytes.
-const SUBSCRIPTION_BYTES: usize = 100;
+const SUBSCRIPTION_OVERHEAD_BYTES: usize = 100;
 
 /// The subscriptions of one client, by kind.
 #[derive(Debug, Default)]
@@ -63,7 +63,7 @@ impl ClientSubscriptions {
     }
 
     fn add(&mut self, kind: SubscriptionKind, name: ChannelName) {
-        self.bytes += name.len() + SUBSCRIPTION_BYTES;
+        self.bytes += name.len() + SUBSCRIPTION_OVERHEAD_BYTES;
         self.names[kind as usize].insert(name);
     }
 
@@ -71,7 +71,7 @@ impl ClientSubscriptions {
     fn remove(&mut self, kind: SubscriptionKind, name: &[u8]) -> bool {
         let existed = self.names[kind as usize].remove(name);
         if existed {
-            self.bytes -= name.len() + SUBSCRIPTION_BYTES;
+            self.bytes -= name.len() + SUBSCRIPTION_OVERHEAD_BYTES;
         }
         existed
     }
@@ -87,7 +87,7 @@ impl ClientSubscriptions {
 pub(crate) struct ChannelTable {
     tables: [AHashMap<ChannelName, SmallVec<[ConnId; 2]>>; 3],
     /// Clients with subscriptions.
-    pub(crate) clients: u64,
+    pub(crate) subscriber_count: u64,
     /// How many subscriptions may match keyspace events.
     keyspace_subscriptions: u64,
     /// The cores with subscribers.
@@ -179,8 +179,8 @@ impl Core {
     pub(crate) fn subscribe(&mut self, session: &mut Session, kind: SubscriptionKind, name: &[u8]) {
         let channels = &mut self.ongoing.channels;
         if session.subscriptions.is_none() {
-            channels.clients += 1;
-            if channels.clients == 1 {
+            channels.subscriber_count += 1;
+            if channels.subscriber_count == 1 {
                 self.shared.subscribers.update(self.id, |count| count + 1);
             }
         }
@@ -241,8 +241,8 @@ impl Core {
     }
 
     fn remove_subscriber(&mut self) {
-        self.ongoing.channels.clients -= 1;
-        if self.ongoing.channels.clients == 0 {
+        self.ongoing.channels.subscriber_count -= 1;
+        if self.ongoing.channels.subscriber_count == 0 {
             self.shared.subscribers.update(self.id, |count| count - 1);
         }
     }
@@ -264,8 +264,8 @@ impl Core {
         let clients: AHashSet<ConnId> =
             clients.flat_map(|(_, (_, clients))| clients.iter().copied()).collect();
         for conn in clients {
-            self.metrics.stats.closed_by_output += 1;
-            self.kill(conn, false);
+            self.metrics.stats.closed_by_output_limit += 1;
+            self.kill_client(conn, false);
         }
     }
 
@@ -273,7 +273,7 @@ impl Core {
     /// notifies the clients.
     pub(crate) fn unsubscribe_foreign_channels(&mut self) {
         let all = self.ongoing.channels.tables[SubscriptionKind::Shard as usize].iter();
-        let foreign = all.filter(|(name, _)| !self.has_slot(SlotId::of(name)));
+        let foreign = all.filter(|(name, _)| !self.is_slot_owner(SlotId::of(name)));
         let foreign: Vec<_> =
             foreign.map(|(name, clients)| (name.clone(), clients.clone())).collect();
         for (name, clients) in foreign {
@@ -288,7 +288,7 @@ impl Core {
                     reply.integer(session.subscription_count(SubscriptionKind::Shard) as i64);
                     session.send_push(&bytes);
                 });
-                self.sessions.touch(conn);
+                self.sessions.mark_for_flush(conn);
             }
         }
     }
@@ -349,8 +349,8 @@ impl Core {
                 });
             session.send_push(bytes);
             let unsent = session.unsent_bytes();
-            self.sessions.touch(*conn);
-            self.check_client_growth(*conn, unsent);
+            self.sessions.mark_for_flush(*conn);
+            self.enforce_client_memory_limit(*conn, unsent);
         }
         clients.len() as u64
     }

@@ -45,7 +45,7 @@ use crate::{
 const INVALIDATION_CHANNEL: &[u8] = b"__redis__:invalidate";
 
 /// The overhead per key in the tracking table, in bytes.
-const TRACKED_BYTES: usize = 80;
+const KEY_OVERHEAD_BYTES: usize = 80;
 
 /// The maximum keys that one command evicts from an overfull tracking table.
 const EVICTED_MAX: usize = 100;
@@ -72,7 +72,7 @@ pub(crate) enum TrackingMode {
 pub(crate) struct ClientTracking {
     pub(crate) mode: TrackingMode,
     /// It gets no invalidations for its own changes (`NOLOOP`).
-    pub(crate) skips_own: bool,
+    pub(crate) skips_own_changes: bool,
     /// The client that receives the invalidations instead (`REDIRECT`): its ID, core and
     /// connection.
     pub(crate) redirect: Option<(u64, ClientId)>,
@@ -99,7 +99,7 @@ pub(crate) struct TrackingTable {
     /// For `BCAST` clients: the keys changed in this turn, with the first client that changed each.
     changed: BTreeMap<Box<[u8]>, Option<ClientId>>,
     /// Everything that this core's clients cache is stale.
-    pub(crate) is_flushed: bool,
+    pub(crate) invalidates_all: bool,
     /// Slots that have moved to another node, and how many keys remain to be checked against them.
     lost_slots: Option<(SlotBits, usize)>,
 }
@@ -125,7 +125,8 @@ impl TrackingTable {
     pub(crate) fn mark_slots_lost(&mut self, slots: &SlotBits) {
         let before = self.lost_slots.take();
         let is_lost = |slot: &SlotId| {
-            slots.has(*slot) || before.as_ref().is_some_and(|(before, _)| before.has(*slot))
+            slots.contains(*slot)
+                || before.as_ref().is_some_and(|(before, _)| before.contains(*slot))
         };
         let all = (0..SLOT_COUNT as u16).filter_map(SlotId::new).filter(is_lost).collect();
         self.lost_slots = (!self.keys.is_empty()).then_some((all, self.keys.len()));
@@ -146,7 +147,7 @@ impl TrackingTable {
 impl Session {
     /// The ID of the client to which invalidations are redirected: 0 if there is none, and -1 if
     /// this client tracks no keys.
-    pub(crate) fn redirected_to(&self) -> i64 {
+    pub(crate) fn tracking_redirect_id(&self) -> i64 {
         self.tracking
             .as_ref()
             .map_or(-1, |tracking| tracking.redirect.map_or(0, |(id, _)| id as i64))
@@ -194,7 +195,7 @@ impl SessionTable {
             reply.bulk(b"tracking-redir-broken");
             reply.integer(id as i64);
             session.send_push(&bytes);
-            self.touch(conn);
+            self.mark_for_flush(conn);
         }
     }
 }
@@ -216,7 +217,7 @@ impl Core {
             prefixes.iter().map(|prefix| size_of_val(prefix) + prefix.len()).sum();
         tracking.prefixes = prefixes;
         session.tracking = Some(Box::new(tracking));
-        self.ongoing.tracked.clients.insert(session.conn);
+        self.ongoing.tracking.clients.insert(session.conn);
         self.update_change_filter();
     }
 
@@ -224,7 +225,7 @@ impl Core {
     #[inline]
     #[must_use]
     pub fn has_invalidation_receivers(&self) -> bool {
-        !self.ongoing.tracked.clients.is_empty()
+        !self.ongoing.tracking.clients.is_empty()
     }
 
     /// Queues the invalidations that would otherwise wait for the end of the turn.
@@ -235,7 +236,7 @@ impl Core {
     /// Disables tracking for a client.
     pub(crate) fn disable_tracking(&mut self, session: &mut Session) {
         let Some(tracking) = session.tracking.take() else { return };
-        self.ongoing.tracked.clients.remove(&session.conn);
+        self.ongoing.tracking.clients.remove(&session.conn);
         tracking
             .prefixes
             .iter()
@@ -260,14 +261,14 @@ impl Core {
         if !context.meta.spec.flags.contains(CommandFlags::READONLY) {
             return;
         }
-        let was_empty = self.ongoing.tracked.is_empty();
-        let tracked = &mut self.ongoing.tracked;
+        let was_empty = self.ongoing.tracking.is_empty();
+        let tracked = &mut self.ongoing.tracking;
         for index in context.meta.spec.key_indices(context.args) {
             let Some(key) = context.args.get(index) else { continue };
             let clients = match tracked.keys.get_mut(key) {
                 Some(clients) => clients,
                 None => {
-                    tracked.bytes += key.len() + TRACKED_BYTES;
+                    tracked.bytes += key.len() + KEY_OVERHEAD_BYTES;
                     tracked.keys.entry(key.into()).or_default()
                 }
             };
@@ -288,13 +289,13 @@ impl Core {
     pub(crate) fn trim_tracking_table(&mut self) {
         let keys_max = self.config.tracking_table_max_keys.div_ceil(u64::from(self.cores));
         for _ in 0..EVICTED_MAX {
-            let len = self.ongoing.tracked.keys.len();
-            let fits = self.ongoing.tracked.bytes <= self.table_bytes_max();
+            let len = self.ongoing.tracking.keys.len();
+            let fits = self.ongoing.tracking.bytes <= self.table_bytes_max();
             if fits && (keys_max == 0 || len as u64 <= keys_max) {
                 return;
             }
             let at = self.rng.usize(..len);
-            if let Some((key, clients)) = self.ongoing.tracked.keys.swap_remove_index(at) {
+            if let Some((key, clients)) = self.ongoing.tracking.keys.swap_remove_index(at) {
                 self.invalidate_for_clients(&key, &clients, None);
             }
         }
@@ -303,25 +304,26 @@ impl Core {
     /// Drops the tracked keys of lost slots, scanning from the end of the table. Their clients get
     /// invalidations.
     pub(crate) fn invalidate_lost_slots(&mut self) {
-        let Some((slots, end)) = self.ongoing.tracked.lost_slots.take() else { return };
-        let end = end.min(self.ongoing.tracked.keys.len());
+        let Some((slots, end)) = self.ongoing.tracking.lost_slots.take() else { return };
+        let end = end.min(self.ongoing.tracking.keys.len());
         let begin = end.saturating_sub(SLOT_CHECKS_MAX);
         for at in (begin..end).rev() {
-            let keys = &mut self.ongoing.tracked.keys;
-            let is_lost = keys.get_index(at).is_some_and(|(key, _)| slots.has(SlotId::of(key)));
+            let keys = &mut self.ongoing.tracking.keys;
+            let is_lost =
+                keys.get_index(at).is_some_and(|(key, _)| slots.contains(SlotId::of(key)));
             if is_lost && let Some((key, clients)) = keys.swap_remove_index(at) {
                 self.invalidate_for_clients(&key, &clients, None);
             }
         }
-        self.ongoing.tracked.lost_slots = (begin > 0).then_some((slots, begin));
+        self.ongoing.tracking.lost_slots = (begin > 0).then_some((slots, begin));
     }
 
     /// Sends invalidations for a changed key to the clients that cache it, on all cores.
     pub(crate) fn invalidate_key(&mut self, change: KeyChange<'_>) {
         if change.event == KeyEvent::FLUSHED {
-            self.ongoing.tracked.is_flushed = true;
-            (self.ongoing.tracked.items, self.ongoing.tracked.bytes) = (0, 0);
-            self.ongoing.tracked.keys.clear();
+            self.ongoing.tracking.invalidates_all = true;
+            (self.ongoing.tracking.items, self.ongoing.tracking.bytes) = (0, 0);
+            self.ongoing.tracking.keys.clear();
             return;
         }
         if change.event == KeyEvent::SWAPPED {
@@ -329,12 +331,12 @@ impl Core {
         }
         let is_removal = change.event.class.intersects(EventClass::EXPIRED | EventClass::EVICTED);
         let writer = if is_removal { None } else { self.ongoing.keyspace_events.current_client };
-        if let Some(clients) = self.ongoing.tracked.keys.swap_remove(change.key) {
+        if let Some(clients) = self.ongoing.tracking.keys.swap_remove(change.key) {
             self.invalidate_for_clients(change.key, &clients, writer);
         }
         for at in 0..self.ongoing.keyspace_events.bcast_cores.cores().len() {
             let core = self.ongoing.keyspace_events.bcast_cores.cores()[at];
-            self.events_for(core).add(PeerEvent::Changed(writer), change.db, change.key);
+            self.events_for(core).add(PeerEvent::BcastChange(writer), change.db, change.key);
         }
     }
 
@@ -344,8 +346,8 @@ impl Core {
         clients: &[ClientId],
         writer: Option<ClientId>,
     ) {
-        self.ongoing.tracked.items -= clients.len() as u64;
-        self.ongoing.tracked.bytes -= key.len() + TRACKED_BYTES + size_of_val(clients);
+        self.ongoing.tracking.items -= clients.len() as u64;
+        self.ongoing.tracking.bytes -= key.len() + KEY_OVERHEAD_BYTES + size_of_val(clients);
         for (core, conn) in clients {
             self.events_for(*core).add(PeerEvent::Invalidate(*conn, writer), DbId(0), key);
         }
@@ -362,7 +364,7 @@ impl Core {
         let skips = session
             .tracking
             .as_ref()
-            .is_none_or(|tracking| tracking.skips_own && writer == Some((self.id, conn)));
+            .is_none_or(|tracking| tracking.skips_own_changes && writer == Some((self.id, conn)));
         if !skips {
             let mut keys = Vec::new();
             let mut reply = Reply::new(&mut keys, Protocol::Resp2);
@@ -378,11 +380,15 @@ impl Core {
         match session.tracking.as_ref().map(|tracking| tracking.redirect) {
             None => {}
             Some(Some((_, (core, to)))) => {
-                self.events_for(core).add(PeerEvent::Redirected(to, conn), DbId(0), keys);
+                self.events_for(core).add(
+                    PeerEvent::RedirectedInvalidation(to, conn),
+                    DbId(0),
+                    keys,
+                );
             }
             Some(None) if session.client_protocol() == Protocol::Resp3 => {
                 session.send_push(&invalidation_message(Protocol::Resp3, keys));
-                self.sessions.touch(conn);
+                self.sessions.mark_for_flush(conn);
             }
             // A RESP2 client could not distinguish an invalidation from a reply.
             Some(None) => {}
@@ -403,19 +409,19 @@ impl Core {
         let protocol = session.client_protocol();
         if protocol == Protocol::Resp3 || session.is_subscriber() {
             session.send_push(&invalidation_message(protocol, keys));
-            self.sessions.touch(to);
+            self.sessions.mark_for_flush(to);
         }
     }
 
     /// At the end of a turn, invalidates all keys after a flush, and sends the changed keys to
     /// `BCAST` clients.
     pub(crate) fn flush_invalidations(&mut self) {
-        let changed = std::mem::take(&mut self.ongoing.tracked.changed);
-        let is_flushed = std::mem::take(&mut self.ongoing.tracked.is_flushed);
+        let changed = std::mem::take(&mut self.ongoing.tracking.changed);
+        let is_flushed = std::mem::take(&mut self.ongoing.tracking.invalidates_all);
         if changed.is_empty() && !is_flushed {
             return;
         }
-        let mut clients: Vec<ConnId> = self.ongoing.tracked.clients.iter().copied().collect();
+        let mut clients: Vec<ConnId> = self.ongoing.tracking.clients.iter().copied().collect();
         clients.sort_unstable_by_key(|conn| conn.index);
         for conn in clients {
             if is_flushed {
@@ -423,7 +429,7 @@ impl Core {
             }
             let Some(session) = self.sessions.get_mut(conn) else { continue };
             let Some(tracking) = &session.tracking else { continue };
-            let own = tracking.skips_own.then_some((self.id, conn));
+            let own = tracking.skips_own_changes.then_some((self.id, conn));
             let of_prefix = |prefix: &[u8]| {
                 let from_prefix = (Bound::Included(prefix), Bound::Unbounded);
                 let keys = changed

@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// The overhead per watched key in bytes, besides its name, which is stored three times.
-const WATCH_BYTES: usize = 160;
+const WATCH_OVERHEAD_BYTES: usize = 160;
 
 /// The keys that one client watches, on any core.
 #[derive(Debug, Default)]
@@ -39,7 +39,7 @@ impl WatchSet {
     /// Adds a key, unless the client watches it already.
     pub(crate) fn add(&mut self, db: DbId, key: &[u8]) {
         if self.keys.insert((db, key.into())) {
-            self.bytes += 3 * key.len() + WATCH_BYTES;
+            self.bytes += 3 * key.len() + WATCH_OVERHEAD_BYTES;
         }
     }
 
@@ -117,7 +117,7 @@ impl WatchedKeys {
     /// Marks the watches in these slots as dirty, because their new owner may change the keys.
     pub(crate) fn touch_slots(&mut self, slots: &SlotBits) {
         let watched = self.by_key.iter_mut();
-        let lost = watched.filter(|(key, _)| slots.has(SlotId::of(key)));
+        let lost = watched.filter(|(key, _)| slots.contains(SlotId::of(key)));
         lost.flat_map(|(_, watches)| watches).for_each(|watch| watch.is_dirty = true);
     }
 
@@ -172,10 +172,10 @@ impl Core {
         key: &[u8],
         now: TurnTime,
     ) {
-        if self.owner(&self.key(key)) != self.id {
+        if self.owning_core(&self.hash_key(key)) != self.id {
             return;
         }
-        let watches = self.ongoing.watched.by_key.get(key);
+        let watches = self.ongoing.watched_keys.by_key.get(key);
         if watches.is_some_and(|watches| {
             watches.iter().any(|watch| watch.client == client && watch.db == db)
         }) {
@@ -183,7 +183,7 @@ impl Core {
         }
         // An expired key counts as missing, even if it has not been removed yet.
         let existed = self.shard.is_visible(db, self.shard.key(key), now.unix);
-        let watched = &mut self.ongoing.watched;
+        let watched = &mut self.ongoing.watched_keys;
         watched.by_key.entry(key.into()).or_default().push(KeyWatch {
             client,
             db,
@@ -196,16 +196,16 @@ impl Core {
 
     /// Drops a client's watches on this shard.
     pub(crate) fn unwatch_local(&mut self, client: (CoreId, ConnId)) {
-        self.ongoing.watched.remove_client(client);
-        if self.ongoing.watched.is_empty() {
+        self.ongoing.watched_keys.remove_client(client);
+        if self.ongoing.watched_keys.is_empty() {
             self.update_change_filter();
         }
     }
 
     /// Drops a client's watches on all cores.
     pub(crate) fn unwatch_all(&mut self, session: &mut Session) {
-        if !session.watched.is_empty() {
-            session.watched.clear();
+        if !session.watched_keys.is_empty() {
+            session.watched_keys.clear();
             self.broadcast_unwatch(session.conn);
         }
     }
@@ -214,7 +214,7 @@ impl Core {
     pub(crate) fn broadcast_unwatch(&mut self, conn: ConnId) {
         let none = eagle_resp::OwnedArgs::default();
         let spec = crate::table::spec_by_name("unwatch");
-        let context = crate::core::transaction::fan_out::node_context(
+        let context = crate::core::transaction::fan_out::internal_request_context(
             spec,
             none.as_args(),
             DbId(0),

@@ -69,7 +69,7 @@ impl Core {
             let is_due = keys.first().is_some_and(|(time, ..)| *time <= now.unix.0);
             let Some(first) = is_due.then(|| keys.pop_first()).flatten() else { break };
             let (time, db, name) = &first;
-            let key = self.key(name);
+            let key = self.hash_key(name);
             if self.shard.expiry_of(*db, key) != Some(UnixMs(*time)) {
                 // The key was deleted, or its expiry has changed.
                 continue;
@@ -80,10 +80,11 @@ impl Core {
             }
             let args: OwnedArgs = [&b"DEL"[..], name].into_iter().collect();
             let meta = RequestMeta {
-                key: Some(key.hashed),
+                first_key: Some(key.hashed),
                 ..RequestMeta::plain(DEL, *db, Protocol::Resp2)
             };
-            let context = RequestContext { meta, args: args.as_args(), reply_max: usize::MAX, now };
+            let context =
+                RequestContext { meta, args: args.as_args(), reply_bytes_max: usize::MAX, now };
             let _ = self.execute(CommandCaller::NODE, &context, false, &mut Vec::new());
         }
         self.ongoing.replica_local_keys.0.extend(locked);

@@ -103,7 +103,7 @@ struct DeferredDeletion {
 }
 
 impl DeferredDeletion {
-    fn loss(&self) -> AutoRemoval<'_> {
+    fn as_removal(&self) -> AutoRemoval<'_> {
         AutoRemoval {
             db: self.db,
             key: &self.key,
@@ -118,12 +118,12 @@ pub(crate) struct ReplicationStream {
     /// Whether the core propagates its changes.
     is_on: bool,
     pending: StreamBatch,
-    deferred: Vec<DeferredDeletion>,
+    deferred_deletions: Vec<DeferredDeletion>,
     /// A reusable encoding buffer.
     commands: EffectBuffer,
     sync_requests: Vec<SyncRequest>,
     /// The transaction that the current internal writes belong to.
-    on_behalf_of: Option<ClientId>,
+    enclosing_transaction: Option<ClientId>,
 }
 
 impl ReplicationStream {
@@ -150,7 +150,7 @@ impl ReplicationStream {
 
     /// Propagates the commands in `commands`.
     fn push(&mut self, db: DbId, transaction: Option<ClientId>) {
-        if transaction.is_none() && !self.commands.newer_only.is_empty() {
+        if transaction.is_none() && !self.commands.for_newer_servers.is_empty() {
             self.push(db, Some(SINGLE_COMMAND));
             return self.add(StreamEvent::TransactionEnd(SINGLE_COMMAND));
         }
@@ -163,8 +163,8 @@ impl ReplicationStream {
             };
             self.add(event);
         }
-        if !self.commands.newer_only.is_empty() {
-            self.pending.bytes.append(&mut self.commands.newer_only);
+        if !self.commands.for_newer_servers.is_empty() {
+            self.pending.bytes.append(&mut self.commands.for_newer_servers);
             self.add(StreamEvent::Commands { db, count: 0, transaction });
         }
     }
@@ -201,12 +201,12 @@ impl Core {
     #[cold]
     pub(crate) fn propagate(
         &mut self,
-        done: Option<(&RequestContext<'_>, &[u8])>,
+        executed: Option<(&RequestContext<'_>, &[u8])>,
         transaction: Option<ClientId>,
     ) {
-        let has_cut = self.shard.changes().has_cut();
-        if self.ongoing.stream.is_on {
-            self.propagate_changes(done.filter(|_| !has_cut), transaction);
+        let has_cut = self.shard.changes().ends_at_snapshot_point();
+        if self.ongoing.replication.is_on {
+            self.propagate_changes(executed.filter(|_| !has_cut), transaction);
         }
         if has_cut {
             self.start_stream_at_cut();
@@ -215,53 +215,58 @@ impl Core {
 
     fn propagate_changes(
         &mut self,
-        done: Option<(&RequestContext<'_>, &[u8])>,
+        executed: Option<(&RequestContext<'_>, &[u8])>,
         transaction: Option<ClientId>,
     ) {
-        let mut stream = std::mem::take(&mut self.ongoing.stream);
-        let transaction = transaction.or(stream.on_behalf_of).filter(|_| done.is_some());
+        let mut stream = std::mem::take(&mut self.ongoing.replication);
+        let transaction =
+            transaction.or(stream.enclosing_transaction).filter(|_| executed.is_some());
         // A script without locks runs uninterrupted, so expirations during it also belong to its
         // transaction.
         let transaction_of_others = transaction.filter(|_| self.ongoing.locks.is_empty());
         let names_key = |key: &[u8]| {
-            done.is_some_and(|(context, _)| {
+            executed.is_some_and(|(context, _)| {
                 context.meta.spec.key_indices(context.args).any(|at| &context.args[at] == key)
             })
         };
-        for deferred in
-            stream.deferred.extract_if(.., |deferred| names_key(&deferred.key)).collect::<Vec<_>>()
+        for deferred in stream
+            .deferred_deletions
+            .extract_if(.., |deferred| names_key(&deferred.key))
+            .collect::<Vec<_>>()
         {
-            stream.commands.add_removal(&deferred.loss());
+            stream.commands.add_removal(&deferred.as_removal());
             stream.push(deferred.db, transaction);
         }
-        for loss in self.shard.changes().auto_removals() {
-            let is_named = names_key(loss.key);
-            if !is_named && self.ongoing.locks.is_locked(self.key(loss.key).hashed.hash.raw()) {
-                let fields = loss.fields.iter().map(|field| Box::from(*field)).collect();
-                stream.deferred.push(DeferredDeletion {
-                    db: loss.db,
-                    key: loss.key.into(),
+        for removal in self.shard.changes().expirations_and_evictions() {
+            let is_named = names_key(removal.key);
+            if !is_named
+                && self.ongoing.locks.is_locked(self.hash_key(removal.key).hashed.hash.raw())
+            {
+                let fields = removal.fields.iter().map(|field| Box::from(*field)).collect();
+                stream.deferred_deletions.push(DeferredDeletion {
+                    db: removal.db,
+                    key: removal.key.into(),
                     fields,
                 });
             } else {
-                stream.commands.add_removal(&loss);
-                stream.push(loss.db, if is_named { transaction } else { transaction_of_others });
+                stream.commands.add_removal(&removal);
+                stream.push(removal.db, if is_named { transaction } else { transaction_of_others });
             }
         }
-        if let Some((context, reply)) = done
+        if let Some((context, reply)) = executed
             && self.shard.changes().modified().next().is_some()
             && !(self.cores > 1 && matches!(context.meta.spec.route, CommandRoute::Broadcast(_)))
         {
-            let done = ExecutedCommand {
+            let executed = ExecutedCommand {
                 spec: context.meta.spec,
                 args: context.args,
                 db: context.meta.db,
                 reply,
             };
-            self.shard.write_effect(&done, &mut stream.commands);
+            self.shard.write_effect(&executed, &mut stream.commands);
             stream.push(context.meta.db, transaction);
         }
-        self.ongoing.stream = stream;
+        self.ongoing.replication = stream;
     }
 
     /// Handles a snapshot cut. If it is for a full sync, the core propagates its changes from now
@@ -269,8 +274,8 @@ impl Core {
     fn start_stream_at_cut(&mut self) {
         let number = self.shard.snapshot_in_progress().unwrap_or(0);
         if self.shared.replicas.is_full_sync_snapshot(number) {
-            self.ongoing.stream.is_on = true;
-            self.ongoing.stream.add(StreamEvent::SnapshotCut(number));
+            self.ongoing.replication.is_on = true;
+            self.ongoing.replication.add(StreamEvent::SnapshotCut(number));
             self.update_change_filter();
         }
     }
@@ -297,8 +302,8 @@ impl Core {
         let spec = context.meta.spec;
         // SORT and GEORADIUS reply with a list if they store nothing.
         let has_changed = matches!(reply.first(), Some(b':' | b'+'));
-        if self.ongoing.stream.is_on && is_propagated && has_changed && spec.writes() {
-            let stream = &mut self.ongoing.stream;
+        if self.ongoing.replication.is_on && is_propagated && has_changed && spec.writes() {
+            let stream = &mut self.ongoing.replication;
             stream.commands.add_verbatim(spec, context.args);
             stream.push(context.meta.db, Some((self.id, conn)));
         }
@@ -306,60 +311,64 @@ impl Core {
 
     /// Propagates a command that changes no keys. It may belong to the transaction of a connection.
     pub(crate) fn propagate_command(&mut self, transaction: Option<ConnId>, args: &[&[u8]]) {
-        if self.ongoing.stream.is_on {
-            self.ongoing.stream.commands.add(args);
-            self.ongoing.stream.push(DbId(0), transaction.map(|conn| (self.id, conn)));
+        if self.ongoing.replication.is_on {
+            self.ongoing.replication.commands.add(args);
+            self.ongoing.replication.push(DbId(0), transaction.map(|conn| (self.id, conn)));
         }
     }
 
     /// Propagates a change to the index definitions, which only servers with search support.
-    pub(crate) fn propagate_definition(&mut self, transaction: Option<ConnId>, args: &[&[u8]]) {
-        if self.ongoing.stream.is_on {
-            self.ongoing.stream.commands.add_newer_only(args);
-            self.ongoing.stream.push(DbId(0), transaction.map(|conn| (self.id, conn)));
+    pub(crate) fn propagate_index_definition(
+        &mut self,
+        transaction: Option<ConnId>,
+        args: &[&[u8]],
+    ) {
+        if self.ongoing.replication.is_on {
+            self.ongoing.replication.commands.add_for_newer_servers(args);
+            self.ongoing.replication.push(DbId(0), transaction.map(|conn| (self.id, conn)));
         }
     }
 
     /// Runs internal writes, and propagates them as part of a client's transaction.
-    pub(crate) fn propagate_within(
+    pub(crate) fn propagate_in_transaction(
         &mut self,
         transaction: Option<ClientId>,
         write: impl FnOnce(&mut Self),
     ) {
-        self.ongoing.stream.on_behalf_of = transaction;
+        self.ongoing.replication.enclosing_transaction = transaction;
         write(self);
-        self.ongoing.stream.on_behalf_of = None;
+        self.ongoing.replication.enclosing_transaction = None;
     }
 
     /// Propagates the end of this connection's transaction, just before its keys are unlocked.
     pub(crate) fn propagate_transaction_end(&mut self, conn: ConnId) {
-        if self.ongoing.stream.is_on {
-            self.ongoing.stream.add(StreamEvent::TransactionEnd((self.id, conn)));
+        if self.ongoing.replication.is_on {
+            self.ongoing.replication.add(StreamEvent::TransactionEnd((self.id, conn)));
         }
     }
 
     /// After an unlock, propagates the deletions that were deferred, if the keys are still missing.
     pub(crate) fn propagate_deferred_deletions(&mut self) {
-        if self.ongoing.stream.deferred.is_empty() {
+        if self.ongoing.replication.deferred_deletions.is_empty() {
             return;
         }
-        let mut stream = std::mem::take(&mut self.ongoing.stream);
-        for deferred in std::mem::take(&mut stream.deferred) {
-            let key = self.key(&deferred.key);
+        let mut stream = std::mem::take(&mut self.ongoing.replication);
+        for deferred in std::mem::take(&mut stream.deferred_deletions) {
+            let key = self.hash_key(&deferred.key);
             if self.ongoing.locks.is_locked(key.hashed.hash.raw()) {
-                stream.deferred.push(deferred);
+                stream.deferred_deletions.push(deferred);
             } else if !deferred.fields.is_empty() || !self.shard.contains_key(deferred.db, key) {
-                stream.commands.add_removal(&deferred.loss());
+                stream.commands.add_removal(&deferred.as_removal());
                 stream.push(deferred.db, None);
             }
         }
-        self.ongoing.stream = stream;
+        self.ongoing.replication = stream;
     }
 
     /// Flushes the stream at the end of a turn.
     pub(crate) fn flush_replication_stream(&mut self, actions: &mut CoreActions) {
-        actions.attach_replicas.append(&mut self.ongoing.stream.sync_requests);
-        let pending = &mut self.ongoing.stream.pending;
+        actions.attach_replicas.append(&mut self.ongoing.replication.sync_requests);
+        let pending = &mut self.ongoing.replication.pending;
         let has_events = !pending.events.is_empty();
         let batch_id = self.durability.gate.replicas.seal_batch(has_events);
         pending.batch_id = batch_id.map(|(number, generation)| StreamBatchId {
@@ -371,12 +380,12 @@ impl Core {
             return;
         }
         if self.shared.replicas.queue(pending.bytes.len() as u64) {
-            actions.stream.push(std::mem::take(pending));
+            actions.replication_batches.push(std::mem::take(pending));
         } else {
             // The thread learns about the dropped data before it sees the batch number.
             let batch = StreamBatch { batch_id: pending.batch_id, ..StreamBatch::default() };
             *pending = StreamBatch::default();
-            actions.stream.push(batch);
+            actions.replication_batches.push(batch);
             self.stop_stream();
         }
     }
@@ -384,13 +393,13 @@ impl Core {
     /// Whether this cluster node has become a replica. Writes that its clients started while it was
     /// the primary are not acknowledged, because the new primary may lack them.
     pub(crate) fn is_demoted(&self) -> bool {
-        self.slots.is_some() && !self.config.replica.primary.is_empty()
+        self.slot_view.is_some() && !self.config.replica.primary.is_empty()
     }
 
     /// Refreshes whether replies wait for replicas, and which batch those have acknowledged.
     #[inline]
     pub(crate) fn refresh_replica_gate(&mut self) {
-        if self.slots.is_some() {
+        if self.slot_view.is_some() {
             let waits =
                 self.config.replica.primary.is_empty() && self.config.cluster.waits_for_replicas;
             let generation = if waits { self.shared.replicas.generation() } else { 0 };
@@ -406,24 +415,24 @@ impl Core {
     /// which replicas can resume.
     pub(crate) fn refresh_replication_stream(&mut self) {
         let replicas = &self.shared.replicas;
-        if self.ongoing.stream.is_on && !replicas.is_on() {
+        if self.ongoing.replication.is_on && !replicas.is_streaming() {
             self.stop_stream();
-        } else if !self.ongoing.stream.is_on && replicas.streams_without_cut() {
-            self.ongoing.stream.is_on = true;
+        } else if !self.ongoing.replication.is_on && replicas.streams_without_cut() {
+            self.ongoing.replication.is_on = true;
             self.update_change_filter();
         }
     }
 
     fn stop_stream(&mut self) {
         let ReplicationStream { pending, sync_requests, .. } =
-            std::mem::take(&mut self.ongoing.stream);
-        self.ongoing.stream =
+            std::mem::take(&mut self.ongoing.replication);
+        self.ongoing.replication =
             ReplicationStream { pending, sync_requests, ..ReplicationStream::default() };
         self.update_change_filter();
     }
 
     /// Its replication stream, for the commands that replicas send.
     pub(crate) fn replication_stream(&mut self) -> &mut ReplicationStream {
-        &mut self.ongoing.stream
+        &mut self.ongoing.replication
     }
 }

@@ -19,10 +19,10 @@ use crate::core::durability::commit_gate::KeyFilter;
 pub struct ReplicaGate {
     /// The replication thread's generation in which replies started to wait; 0 if they do not wait.
     generation: u64,
-    sent: u64,
-    acked: u64,
+    sent_batch: u64,
+    acked_batch: u64,
     /// A batch must be flushed, even if nothing has changed.
-    is_due: bool,
+    is_batch_due: bool,
     next: KeyFilter,
     current: KeyFilter,
     current_until: u64,
@@ -31,7 +31,15 @@ pub struct ReplicaGate {
 impl Default for ReplicaGate {
     fn default() -> Self {
         let (next, current) = (KeyFilter::new(), KeyFilter::new());
-        Self { generation: 0, sent: 0, acked: 0, is_due: false, next, current, current_until: 0 }
+        Self {
+            generation: 0,
+            sent_batch: 0,
+            acked_batch: 0,
+            is_batch_due: false,
+            next,
+            current,
+            current_until: 0,
+        }
     }
 }
 
@@ -47,7 +55,7 @@ impl ReplicaGate {
     pub fn set_generation(&mut self, generation: u64) {
         if self.generation != generation {
             self.generation = generation;
-            self.is_due = generation > 0;
+            self.is_batch_due = generation > 0;
             self.next.clear();
             self.current.clear();
         }
@@ -56,19 +64,19 @@ impl ReplicaGate {
     /// The last batch that all in-sync replicas have acknowledged.
     #[inline]
     #[must_use]
-    pub fn acked(&self) -> u64 {
-        if self.is_on() { self.acked } else { u64::MAX }
+    pub fn acked_batch(&self) -> u64 {
+        if self.is_on() { self.acked_batch } else { u64::MAX }
     }
 
     /// Whether no reply waits for replicas.
     #[must_use]
     pub fn is_fully_acked(&self) -> bool {
-        !self.is_on() || !self.is_due && self.acked >= self.sent
+        !self.is_on() || !self.is_batch_due && self.acked_batch >= self.sent_batch
     }
 
     /// Records that all in-sync replicas have acknowledged the batches up to this number.
     pub fn set_acked(&mut self, acked: u64) {
-        self.acked = acked;
+        self.acked_batch = acked;
         if self.current.has_keys() && acked >= self.current_until {
             self.current.clear();
             self.current_until = self.latest_batch();
@@ -78,19 +86,19 @@ impl ReplicaGate {
 
     /// The batch that includes all changes so far.
     fn latest_batch(&self) -> u64 {
-        self.sent + u64::from(self.is_due)
+        self.sent_batch + u64::from(self.is_batch_due)
     }
 
     /// The batch that a reply must wait for if it exposes all changes so far; 0 for none.
     pub fn require_batch(&mut self) -> u64 {
-        self.is_due |= self.is_on();
+        self.is_batch_due |= self.is_on();
         if self.is_on() { self.latest_batch() } else { 0 }
     }
 
     /// Records a write to a key, or with `None` to any key.
     pub fn mark_dirty(&mut self, hash: Option<u64>) {
         if self.is_on() {
-            self.is_due = true;
+            self.is_batch_due = true;
             match hash {
                 Some(hash) => self.next.set(hash),
                 None => self.next.set_all(),
@@ -121,20 +129,20 @@ impl ReplicaGate {
     /// Ends the turn. Returns the number of the batch to flush, if there is one, and the gate's
     /// generation.
     pub fn seal_batch(&mut self, has_events: bool) -> Option<(u64, u64)> {
-        if !self.is_on() || !(self.is_due || has_events) {
+        if !self.is_on() || !(self.is_batch_due || has_events) {
             return None;
         }
-        (self.sent, self.is_due) = (self.sent + 1, false);
+        (self.sent_batch, self.is_batch_due) = (self.sent_batch + 1, false);
         if !self.current.has_keys() {
-            self.current_until = self.sent;
+            self.current_until = self.sent_batch;
             std::mem::swap(&mut self.current, &mut self.next);
         }
-        Some((self.sent, self.generation))
+        Some((self.sent_batch, self.generation))
     }
 
     /// Forces a batch in this turn, as a heartbeat for the replication thread.
     pub fn request_heartbeat(&mut self) {
-        self.is_due |= self.is_on();
+        self.is_batch_due |= self.is_on();
     }
 }
 
@@ -149,7 +157,10 @@ mod tests {
         let mut gate = ReplicaGate::default();
         let batch_of = |gate: &ReplicaGate, hash| gate.batch_for_read([hash].into_iter(), false);
         gate.mark_dirty(Some(1));
-        assert_eq!((gate.require_batch(), batch_of(&gate, 1), gate.acked()), (0, 0, u64::MAX));
+        assert_eq!(
+            (gate.require_batch(), batch_of(&gate, 1), gate.acked_batch()),
+            (0, 0, u64::MAX)
+        );
         gate.set_generation(1);
         gate.mark_dirty(Some(1));
         assert_eq!((gate.require_batch(), batch_of(&gate, 1), batch_of(&gate, 2)), (1, 1, 0));
@@ -162,7 +173,7 @@ mod tests {
         assert_eq!([1, 2].map(|hash| batch_of(&gate, hash)), [0, 2]);
         assert_eq!(gate.seal_batch(true), Some((2, 1)));
         gate.mark_dirty(None);
-        assert_eq!((batch_of(&gate, 7), gate.acked()), (3, 1));
+        assert_eq!((batch_of(&gate, 7), gate.acked_batch()), (3, 1));
         gate.seal_batch(true);
         gate.set_acked(3);
         gate.set_acked(3);

@@ -43,7 +43,7 @@ pub struct ReplicaHandshake {
     /// It is Redis 8 or later: only these send `capa rdb-channel-repl`.
     pub is_redis_8: bool,
     /// Set if it wants no keys (`rdb-filter-only`): whether it wants function libraries.
-    pub functions: Option<bool>,
+    pub functions_only_filter: Option<bool>,
     /// Its node ID in this cluster.
     pub node: Option<NodeId>,
     /// The epoch at which the primary that it replicates was elected.
@@ -55,7 +55,7 @@ pub struct ReplicaHandshake {
     /// It is attached to the replication stream.
     pub(crate) is_attached: bool,
     /// The session only describes the link to this server's own primary.
-    pub(crate) is_primary: bool,
+    pub(crate) is_primary_link: bool,
 }
 
 impl ReplicaHandshake {
@@ -64,7 +64,7 @@ impl ReplicaHandshake {
     #[must_use]
     pub fn may_lack_modules(&self) -> bool {
         let is_server = self.supports_psync2 && self.has_sent_port && !self.wants_snapshot_only;
-        let takes_all_keys = self.slots.is_empty() && self.functions.is_none();
+        let takes_all_keys = self.slots.is_empty() && self.functions_only_filter.is_none();
         is_server && takes_all_keys && !self.is_eagledb && self.node.is_none()
     }
 }
@@ -95,12 +95,12 @@ impl SyncRequest {
         let is_tool = !info.supports_psync2 && (info.port > 0 || self.psync_position.is_none());
         match info.version {
             _ if !info.slots.is_empty() => SyncFormats::SLOTS,
-            _ if info.functions == Some(true) => SyncFormats::FUNCTIONS,
-            _ if info.functions == Some(false) => SyncFormats::NOTHING,
+            _ if info.functions_only_filter == Some(true) => SyncFormats::FUNCTIONS,
+            _ if info.functions_only_filter == Some(false) => SyncFormats::NOTHING,
             Some(9..) => SyncFormats::VALKEY,
             _ if info.wants_snapshot_only => SyncFormats::REDIS,
             None if info.is_redis_8 || is_tool || assumes_field_expiry => SyncFormats::REDIS,
-            _ => SyncFormats::PLAIN,
+            _ => SyncFormats::NO_FIELD_EXPIRY,
         }
     }
 }
@@ -108,19 +108,19 @@ impl SyncRequest {
 impl Session {
     /// The peer's replica handshake, which is created if needed.
     pub(crate) fn handshake(&mut self) -> &mut ReplicaHandshake {
-        self.replica.get_or_insert_default()
+        self.replica_handshake.get_or_insert_default()
     }
 
     /// Whether the peer is an attached replica.
     #[must_use]
     pub fn is_replica(&self) -> bool {
-        self.replica.as_ref().is_some_and(|replica| replica.is_attached)
+        self.replica_handshake.as_ref().is_some_and(|replica| replica.is_attached)
     }
 
     /// Whether it describes the link to this server's primary.
     #[must_use]
-    pub fn is_primary(&self) -> bool {
-        self.replica.as_ref().is_some_and(|other| other.is_primary)
+    pub fn is_primary_link(&self) -> bool {
+        self.replica_handshake.as_ref().is_some_and(|other| other.is_primary_link)
     }
 
     /// Turns this into a replica session, which sends no more replies.
@@ -128,7 +128,7 @@ impl Session {
         &mut self,
         psync_position: Option<(String, i64)>,
     ) -> SyncRequest {
-        self.set_reply_mode(MuteMode::On);
+        self.set_reply_mode(MuteMode::All);
         let peer_ip = match &self.peer {
             PeerAddr::Tcp { remote, .. } => remote.ip().to_canonical().to_string(),
             _ => String::new(),
@@ -152,7 +152,7 @@ impl Core {
         if let Some(sync_request) =
             self.sessions.get_mut(conn).map(|session| session.attach_as_replica(psync_position))
         {
-            self.ongoing.stream.queue_sync_request(sync_request);
+            self.ongoing.replication.queue_sync_request(sync_request);
         }
     }
 
@@ -170,7 +170,7 @@ impl Core {
         session.activity.created_us = mono_us(connection.created_unix_ms);
         session.activity.active_us = mono_us(link.last_io_unix_ms.max(connection.created_unix_ms));
         session.user = Arc::new(AclUser::unrestricted(b"(superuser)", u64::MAX));
-        session.handshake().is_primary = true;
+        session.handshake().is_primary_link = true;
         Some(session)
     }
 }
@@ -189,16 +189,16 @@ mod tests {
         let valkey = |version| ReplicaHandshake { version: Some(version), ..redis.clone() };
         let (nothing, psync_position) = (ReplicaHandshake::default(), Some(("?".to_owned(), -1)));
         for (handshake, psync_position, expected) in [
-            (redis.clone(), &psync_position, SyncFormats::PLAIN),
+            (redis.clone(), &psync_position, SyncFormats::NO_FIELD_EXPIRY),
             (
                 ReplicaHandshake { is_redis_8: true, ..redis.clone() },
                 &psync_position,
                 SyncFormats::REDIS,
             ),
-            (valkey(8), &psync_position, SyncFormats::PLAIN),
+            (valkey(8), &psync_position, SyncFormats::NO_FIELD_EXPIRY),
             (valkey(9), &psync_position, SyncFormats::VALKEY),
             (valkey(10), &psync_position, SyncFormats::VALKEY),
-            (nothing.clone(), &psync_position, SyncFormats::PLAIN),
+            (nothing.clone(), &psync_position, SyncFormats::NO_FIELD_EXPIRY),
             (nothing.clone(), &None, SyncFormats::REDIS),
             (ReplicaHandshake { port: 1, ..nothing.clone() }, &psync_position, SyncFormats::REDIS),
             (
@@ -207,7 +207,11 @@ mod tests {
                 SyncFormats::REDIS,
             ),
             (ReplicaHandshake { slots, ..redis.clone() }, &psync_position, SyncFormats::SLOTS),
-            (ReplicaHandshake { functions: Some(true), ..nothing }, &None, SyncFormats::FUNCTIONS),
+            (
+                ReplicaHandshake { functions_only_filter: Some(true), ..nothing },
+                &None,
+                SyncFormats::FUNCTIONS,
+            ),
         ] {
             let conn = ConnId { index: 0, generation: 0 };
             let sync_request = SyncRequest {
@@ -218,8 +222,8 @@ mod tests {
                 psync_position: psync_position.clone(),
             };
             assert_eq!(sync_request.snapshot_format(false), expected, "{sync_request:?}");
-            let has_no_version =
-                expected == SyncFormats::PLAIN && sync_request.handshake.version.is_none();
+            let has_no_version = expected == SyncFormats::NO_FIELD_EXPIRY
+                && sync_request.handshake.version.is_none();
             let trusted = if has_no_version { SyncFormats::REDIS } else { expected };
             assert_eq!(sync_request.snapshot_format(true), trusted, "{sync_request:?}");
         }

@@ -23,15 +23,15 @@ pub(crate) enum PeerEvent {
     /// A keyspace event for subscribers, with a sequence number that is shared by all cores.
     Keyspace { sequence: u64, event: &'static str },
     /// The same for fields of a hash. The key is in the format that `ChangedFields` parses.
-    Fields { sequence: u64, event: &'static str },
+    HashFields { sequence: u64, event: &'static str },
     /// A client's cached copy of the key is stale. The last field is the client that changed the
     /// key.
     Invalidate(ConnId, Option<ClientId>),
     /// The key has changed: for clients that track keys by prefix (`BCAST`).
-    Changed(Option<ClientId>),
+    BcastChange(Option<ClientId>),
     /// An invalidation for the second client, redirected to the first. The key is an encoded array
     /// of keys.
-    Redirected(ConnId, ConnId),
+    RedirectedInvalidation(ConnId, ConnId),
     /// This client's redirect target has disconnected.
     RedirectBroken(ConnId),
     /// Clients started or stopped using a channel, pattern or prefix that the receiving core
@@ -91,9 +91,9 @@ mod tests {
         // Events that do not fit are dropped, and the core learns of it. Name events are never
         // dropped, or the counts would be wrong.
         let mut events = PeerEvents::default();
-        events.add(PeerEvent::Changed(None), DbId(0), &vec![b'x'; EVENTS_BYTES_MAX / 2]);
+        events.add(PeerEvent::BcastChange(None), DbId(0), &vec![b'x'; EVENTS_BYTES_MAX / 2]);
         assert!(!events.has_overflowed);
-        events.add(PeerEvent::Changed(None), DbId(0), &vec![b'x'; EVENTS_BYTES_MAX / 2]);
+        events.add(PeerEvent::BcastChange(None), DbId(0), &vec![b'x'; EVENTS_BYTES_MAX / 2]);
         events.add(PeerEvent::NameUse { kind: 0, is_added: true }, DbId(0), b"name");
         assert!(events.has_overflowed);
         assert_eq!(

@@ -53,8 +53,8 @@ impl Core {
         request_bytes: usize,
         durable_position: DurablePosition,
     ) {
-        if self.durability.gate.is_active()
-            && !self.durability.gate.reached().covers(durable_position)
+        if self.durability.gate.may_hold_replies()
+            && !self.durability.gate.watermarks().covers(durable_position)
         {
             self.peers.respond_when_durable(
                 to,
@@ -70,15 +70,14 @@ impl Core {
 
     /// Moves responses that are durable now into their outboxes.
     pub(crate) fn send_gated_responses(&mut self, now: TurnTime) {
-        let reached = self.durability.gate.reached();
-        for responses in 0..self.peers.gated_responses.len() {
-            while self.peers.gated_responses[responses]
+        let watermarks = self.durability.gate.watermarks();
+        for queue in 0..self.peers.gated_responses.len() {
+            while self.peers.gated_responses[queue]
                 .front()
-                .is_some_and(|gated| reached.covers(gated.durable_position))
+                .is_some_and(|gated| watermarks.covers(gated.durable_position))
             {
-                let gated = self.peers.gated_responses[responses]
-                    .pop_front()
-                    .expect("the front was checked");
+                let gated =
+                    self.peers.gated_responses[queue].pop_front().expect("the front was checked");
                 self.peers.release_gated(&gated);
                 let Some(request_bytes) = gated.request_bytes else {
                     self.send_unblocked(
@@ -112,15 +111,15 @@ impl Core {
     }
 
     fn send_due_reports(&mut self, now: TurnTime) {
-        let (reached, draining) = (self.durability.gate.reached(), self.draining);
+        let (watermarks, draining) = (self.durability.gate.watermarks(), self.draining);
         let is_due = |gated: &mut DelayedReport| {
-            let is_satisfied =
-                gated.due_us.start <= now.mono_us && reached.covers(gated.durable_position);
-            is_satisfied || gated.due_us.end <= now.mono_us || draining
+            let is_satisfied = gated.report_window_us.start <= now.mono_us
+                && watermarks.covers(gated.durable_position);
+            is_satisfied || gated.report_window_us.end <= now.mono_us || draining
         };
         let due: Vec<DelayedReport> = self.peers.delayed_reports.extract_if(.., is_due).collect();
         for gated in due {
-            let payload = ReportPayload::Synced(reached.covers(gated.durable_position));
+            let payload = ReportPayload::Synced(watermarks.covers(gated.durable_position));
             let report = Box::new(CoreReport { core: self.id, payload });
             self.peers.respond(
                 gated.to,
@@ -134,23 +133,26 @@ impl Core {
     /// A report on whether all of this core's writes so far are synced. It is sent once they are,
     /// or at the end of `window_us` (monotonic microseconds), but not before its start. A sync is
     /// started immediately.
-    pub fn report_synced(&mut self, due_us: Range<u64>) -> ReportPayload {
-        let durable_position = DurablePosition::new(self.shard.position(), DurabilityLevel::Synced);
-        if self.durability.gate.is_reported() {
-            self.durability.storage.wait_for(durable_position, self.durability.gate.reached());
+    pub fn report_synced_in_window(&mut self, window_us: Range<u64>) -> ReportPayload {
+        let durable_position =
+            DurablePosition::new(self.shard.log_position(), DurabilityLevel::Synced);
+        if self.durability.gate.has_async_commits() {
+            self.durability
+                .storage
+                .request_durability(durable_position, self.durability.gate.watermarks());
         }
-        ReportPayload::WhenSynced { durable_position, due_us }
+        ReportPayload::WhenSynced { durable_position, report_window_us: window_us }
     }
 
     /// Handles a failed commit. The replies and responses that wait for it must never be sent.
     pub(crate) fn on_commit_failed(&mut self) {
         self.durability.gate.fail();
-        self.drop_gated();
+        self.drop_undurable_replies();
     }
 
     /// Closes the connections with gated replies, whose positions will never be reached.
-    pub(crate) fn drop_gated(&mut self) {
-        let reached = self.durability.gate.reached();
+    pub(crate) fn drop_undurable_replies(&mut self) {
+        let watermarks = self.durability.gate.watermarks();
         let gated: Vec<ConnId> = self
             .sessions
             .all
@@ -159,12 +161,13 @@ impl Core {
             .filter(|session| {
                 // While a script runs, its client's earlier replies are stored there.
                 let outer = session.script.as_ref().map(|script| &script.client_replies);
-                session.replies.is_gated(reached) || outer.is_some_and(|all| all.is_gated(reached))
+                session.replies.awaits_durability(watermarks)
+                    || outer.is_some_and(|all| all.awaits_durability(watermarks))
             })
             .map(|session| session.conn)
             .collect();
         for conn in gated {
-            self.kill(conn, false);
+            self.kill_client(conn, false);
         }
         // A response that only waits for a healthy disk is still sent. Otherwise a transaction's
         // coordinator would take the failure for a disk error, and the shard would stop writing.

@@ -9,13 +9,15 @@ use super::{
     outbox::PeerOutbox,
 };
 use crate::{
-    core::{connection::command_memory::LARGE_BYTES, durability::commit_gate::DurablePosition},
+    core::{
+        connection::command_memory::LARGE_BUFFER_BYTES, durability::commit_gate::DurablePosition,
+    },
     origin::{ConnId, CoreId},
 };
 
 /// Ordinary commands send no more requests to a core once this many bytes are in flight. A single
 /// larger command is still sent.
-pub(crate) const REQUEST_BYTES_MAX: usize = 4 << 20;
+pub(crate) const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
 
 /// A core's side of its link to another core.
 #[derive(Debug)]
@@ -27,7 +29,7 @@ pub(crate) struct PeerLink {
     /// Bytes of their arguments.
     pub outstanding_bytes: usize,
     /// Connections that wait for credit: until fewer requests are in flight.
-    pub waiters: VecDeque<ConnId>,
+    pub credit_waiters: VecDeque<ConnId>,
 }
 
 impl PeerLink {
@@ -37,13 +39,13 @@ impl PeerLink {
             outbox: PeerOutbox::new(message_bytes_max),
             outstanding: 0,
             outstanding_bytes: 0,
-            waiters: VecDeque::new(),
+            credit_waiters: VecDeque::new(),
         }
     }
 
     /// Whether an ordinary command may send another request.
     pub(crate) fn has_credit(&self, credit: u32) -> bool {
-        self.outstanding < credit && self.outstanding_bytes < REQUEST_BYTES_MAX
+        self.outstanding < credit && self.outstanding_bytes < IN_FLIGHT_BYTES_MAX
     }
 
     /// Counts a request of this size that will get a response.
@@ -88,7 +90,7 @@ impl GatedResponse {
     /// Its size if it is large, or else 0.
     fn large_bytes(&self) -> usize {
         let bytes = self.bytes.len() + self.pieces.iter().map(Vec::len).sum::<usize>();
-        if bytes >= LARGE_BYTES { bytes } else { 0 }
+        if bytes >= LARGE_BUFFER_BYTES { bytes } else { 0 }
     }
 }
 
@@ -102,7 +104,7 @@ pub(crate) struct DelayedReport {
     pub request_bytes: usize,
     pub durable_position: DurablePosition,
     /// The earliest and latest time to send it, in monotonic microseconds.
-    pub due_us: Range<u64>,
+    pub report_window_us: Range<u64>,
 }
 
 /// The links of a core.
@@ -111,7 +113,7 @@ pub(crate) struct PeerLinks {
     /// One for each core of the node, including this one.
     pub links: Vec<PeerLink>,
     /// Requests that wait for the next turn.
-    pub unserved: VecDeque<UnservedMessage>,
+    pub unserved_messages: VecDeque<UnservedMessage>,
     /// The maximum requests of ordinary commands in flight to one other core.
     pub credit: u32,
     /// One queue per durability level for responses that only wait for storage, then the same for
@@ -138,7 +140,7 @@ impl PeerLinks {
     ) -> Self {
         Self {
             links: (0..cores).map(|_| PeerLink::new(message_bytes_max)).collect(),
-            unserved: VecDeque::new(),
+            unserved_messages: VecDeque::new(),
             credit: credit.max(1),
             gated_responses: Default::default(),
             gated_bytes: 0,
@@ -152,8 +154,8 @@ impl PeerLinks {
     pub(crate) fn push_gated(&mut self, gated: GatedResponse) {
         self.gated_bytes = self.gated_bytes.wrapping_add(gated.bytes.len());
         self.gated_memory.resize(self.gated_memory.bytes() + gated.large_bytes());
-        let DurablePosition { level, replicated, .. } = gated.durable_position;
-        self.gated_responses[level as usize + 2 * usize::from(replicated > 0)].push_back(gated);
+        let DurablePosition { level, replica_batch, .. } = gated.durable_position;
+        self.gated_responses[level as usize + 2 * usize::from(replica_batch > 0)].push_back(gated);
     }
 
     /// Releases the memory of a gated response that is sent or dropped.
@@ -168,7 +170,7 @@ impl PeerLinks {
 
     /// Whether nothing is in flight.
     pub(crate) fn is_idle(&self) -> bool {
-        self.unserved.is_empty()
+        self.unserved_messages.is_empty()
             && self.gated_responses.iter().all(VecDeque::is_empty)
             && self.delayed_reports.is_empty()
             && self.links.iter().all(|link| link.outbox.is_empty() && link.outstanding == 0)

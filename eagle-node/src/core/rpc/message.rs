@@ -22,7 +22,7 @@ use crate::{
     core::{
         call::CoreReport,
         dispatch::context::{RequestContext, RequestMeta},
-        metrics::{monitor::MonitorLines, timing::SlowPart},
+        metrics::{monitor::MonitorLines, timing::SlowlogPart},
         rpc::events::PeerEvents,
     },
     origin::ConnId,
@@ -53,13 +53,13 @@ pub enum RequestKind {
     /// Execute the command. Waits while other commands have locked its keys.
     Run,
     /// Like `Run`, for a command that may use any key of the shard.
-    RunAll,
+    RunOnAnyKey,
     /// Execute this shard's part of a multi-shard command, which has already locked its keys. The
     /// response is part of the reply.
-    RunPart,
-    /// Like [`Self::RunPart`], for one step of a command or transaction. The response may be data
-    /// for another shard instead of a reply.
-    RunLocked,
+    RunLockedPart,
+    /// Like [`Self::RunLockedPart`], for one step of a command or transaction. The response may be
+    /// data for another shard instead of a reply.
+    RunLockedStep,
     /// Lock the keys in the arguments, and respond once they are locked.
     Lock,
     /// Lock all keys of the shard, and respond once they are locked.
@@ -69,21 +69,21 @@ pub enum RequestKind {
     /// Like `LockAll`, but responds immediately.
     TryLockAll,
     /// Lock the command's keys and execute it, or respond with `WOULD_BLOCK`. The keys stay locked.
-    Read,
-    /// Like [`Self::Read`], for a command that reads the whole shard.
-    ReadAll,
+    TryLockAndRun,
+    /// Like [`Self::TryLockAndRun`], for a command that reads the whole shard.
+    TryLockAllAndRun,
     /// The connection runs a busy script that holds the keys in the arguments
     /// (`core::transaction::busy_script`). No response.
-    Busy,
-    /// Like [`Self::Busy`], for a script that has locked all keys of the shard. No response.
-    BusyAll,
+    ScriptBusy,
+    /// Like [`Self::ScriptBusy`], for a script that has locked all keys of the shard. No response.
+    ScriptBusyAll,
     /// Unlock the keys in the arguments. No response.
     Unlock,
     /// Unlock all keys of the shard. No response.
     UnlockAll,
     /// The connection's writes from now on belong to this transaction
     /// ([`crate::core::transaction::commit`]). No response.
-    Begin,
+    BeginTransaction,
     /// The connection's transaction has sent all its writes to the listed shards. Respond once this
     /// shard's part is durable, and thus prepared.
     Prepare,
@@ -95,7 +95,7 @@ pub enum RequestKind {
     /// The connection no longer watches any keys. No response.
     Unwatch,
     /// Check the memory budget, and evict if memory is short. No response.
-    Reclaim,
+    ReclaimMemory,
     /// Cache the script in the first argument. No response.
     CacheScript,
     /// Run this core's part of a command that no shard executes, such as `INFO`.
@@ -103,12 +103,13 @@ pub enum RequestKind {
     /// Like `Run`, but if there is no data, the client is blocked (`core::blocked::keys`) and the
     /// response is empty.
     RunBlocking,
-    /// Block the client on these keys, and send [`Self::Unblocked`] when one is ready. No response.
+    /// Block the client on these keys, and send [`Self::BlockingEnded`] when one is ready. No
+    /// response.
     BlockOnKeys,
     /// From the keys' core to the client's: the wait of a [`Self::RunBlocking`] or
     /// [`Self::BlockOnKeys`] has ended, because a key is ready or the wait was cancelled. No
     /// response.
-    Unblocked,
+    BlockingEnded,
 }
 
 /// The response to a non-blocking request that would have to wait. No RESP reply starts with this
@@ -124,27 +125,27 @@ pub(crate) const BUSY_PREFIX: u8 = b'!';
 impl RequestKind {
     /// Whether it locks keys.
     pub(crate) fn takes_locks(self) -> bool {
-        matches!(self, Self::Lock | Self::TryLock | Self::Read) || self.locks_all()
+        matches!(self, Self::Lock | Self::TryLock | Self::TryLockAndRun) || self.locks_all()
     }
 
     /// Whether it locks all keys of the shard.
     pub(crate) fn locks_all(self) -> bool {
-        matches!(self, Self::LockAll | Self::TryLockAll | Self::ReadAll)
+        matches!(self, Self::LockAll | Self::TryLockAll | Self::TryLockAllAndRun)
     }
 
     /// Whether it waits until no key of the shard is locked.
     pub(crate) fn needs_all_keys(self) -> bool {
-        self == Self::RunAll || self.locks_all()
+        self == Self::RunOnAnyKey || self.locks_all()
     }
 
     /// The kind for a command outside a transaction, which waits for its keys.
-    pub(crate) fn for_standalone(context: &RequestContext<'_>) -> Self {
-        if context.meta.spec.uses_any_key(context.args) { Self::RunAll } else { Self::Run }
+    pub(crate) fn for_single_command(context: &RequestContext<'_>) -> Self {
+        if context.meta.spec.uses_any_key(context.args) { Self::RunOnAnyKey } else { Self::Run }
     }
 
     /// Whether it is a command outside a transaction, which waits for its keys.
-    pub(crate) fn is_standalone(self) -> bool {
-        matches!(self, Self::Run | Self::RunAll)
+    pub(crate) fn is_single_command(self) -> bool {
+        matches!(self, Self::Run | Self::RunOnAnyKey)
     }
 
     /// Whether there will be a response.
@@ -152,18 +153,18 @@ impl RequestKind {
     pub fn has_response(self) -> bool {
         !matches!(
             self,
-            Self::Busy
-                | Self::BusyAll
+            Self::ScriptBusy
+                | Self::ScriptBusyAll
                 | Self::Unlock
                 | Self::UnlockAll
-                | Self::Begin
+                | Self::BeginTransaction
                 | Self::Abort
                 | Self::StopWaiting
-                | Self::Reclaim
+                | Self::ReclaimMemory
                 | Self::CacheScript
                 | Self::Unwatch
                 | Self::BlockOnKeys
-                | Self::Unblocked
+                | Self::BlockingEnded
         )
     }
 }
@@ -258,11 +259,11 @@ pub struct PeerMessage {
     /// When it was first posted, in monotonic microseconds; 0 if it has not been.
     pub posted_us: u64,
     /// Slow log timings of work done for the receiver's clients. Each arrives before its response.
-    pub slow_parts: Vec<SlowPart>,
+    pub slowlog_parts: Vec<SlowlogPart>,
     /// The durations of parts of the receiver's fan-outs: the fan-out, and nanoseconds.
     pub part_times: Vec<(u32, u64)>,
     /// Lines for the receiver's `MONITOR` clients.
-    pub lines: MonitorLines,
+    pub monitor_lines: MonitorLines,
     /// Events for the receiver and its clients.
     pub events: PeerEvents,
     /// The memory reservations for its large responses.
@@ -281,8 +282,8 @@ impl PeerMessage {
     pub fn is_empty(&self) -> bool {
         self.requests.is_empty()
             && self.responses.is_empty()
-            && self.slow_parts.is_empty()
-            && self.lines.is_empty()
+            && self.slowlog_parts.is_empty()
+            && self.monitor_lines.is_empty()
             && self.events.is_empty()
     }
 
@@ -341,9 +342,9 @@ impl PeerMessage {
         self.bytes.append(&mut later.bytes);
         self.responses.append(&mut later.responses);
         self.response_bytes.append(&mut later.response_bytes);
-        self.slow_parts.append(&mut later.slow_parts);
+        self.slowlog_parts.append(&mut later.slowlog_parts);
         self.part_times.append(&mut later.part_times);
-        self.lines.append(&mut later.lines);
+        self.monitor_lines.append(&mut later.monitor_lines);
         self.events.append(&mut later.events);
         self.reservations.append(&mut later.reservations);
     }
@@ -356,7 +357,7 @@ impl PeerMessage {
         self.responses.clear();
         self.reservations.clear();
         self.posted_us = 0;
-        self.slow_parts.clear();
+        self.slowlog_parts.clear();
         self.part_times.clear();
         for buffer in [&mut self.bytes, &mut self.response_bytes] {
             buffer.clear();

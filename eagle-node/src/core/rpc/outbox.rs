@@ -25,7 +25,7 @@ use super::message::{PeerMessage, PeerResponse, RequestId, RequestKind};
 use crate::{
     core::{
         dispatch::context::RequestContext,
-        metrics::{monitor::MonitorLines, timing::SlowPart},
+        metrics::{monitor::MonitorLines, timing::SlowlogPart},
         rpc::events::PeerEvents,
     },
     origin::ConnId,
@@ -35,7 +35,7 @@ use crate::{
 /// 32-bit offset.
 pub const MESSAGE_BYTES_MAX: usize = u32::MAX as usize;
 /// The maximum number of empty messages retained for reuse.
-const SPARE_MAX: usize = 4;
+const SPARE_MESSAGES_MAX: usize = 4;
 
 /// The messages for another core.
 #[derive(Debug)]
@@ -87,8 +87,8 @@ impl PeerOutbox {
     }
 
     /// Reports a slow request. Its response must be added afterwards.
-    pub(crate) fn add_slow_part(&mut self, part: SlowPart) {
-        self.growing.slow_parts.push(part);
+    pub(crate) fn add_slowlog_part(&mut self, part: SlowlogPart) {
+        self.growing.slowlog_parts.push(part);
     }
 
     /// Holds a reservation until the current message has been received.
@@ -102,8 +102,8 @@ impl PeerOutbox {
     }
 
     /// Lines for the `MONITOR` clients of that core.
-    pub(crate) fn lines(&mut self) -> &mut MonitorLines {
-        &mut self.growing.lines
+    pub(crate) fn monitor_lines(&mut self) -> &mut MonitorLines {
+        &mut self.growing.monitor_lines
     }
 
     /// Events for that core and its clients.
@@ -145,7 +145,7 @@ impl PeerOutbox {
     /// Retains a consumed message, to reuse its buffers.
     pub(crate) fn recycle(&mut self, mut message: Box<PeerMessage>) {
         message.clear();
-        if self.spare.len() < SPARE_MAX {
+        if self.spare.len() < SPARE_MESSAGES_MAX {
             self.spare.push(message);
         }
     }
@@ -162,7 +162,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        core::{rpc::message::RequestOutcome, transaction::fan_out::node_context},
+        core::{rpc::message::RequestOutcome, transaction::fan_out::internal_request_context},
         table,
     };
 
@@ -170,8 +170,12 @@ mod tests {
 
     fn add_request(outbox: &mut PeerOutbox, nth: u32, parts: &[&[u8]]) {
         let args: OwnedArgs = parts.iter().copied().collect();
-        let context =
-            node_context(table::spec_by_name("mset"), args.as_args(), DbId(0), Protocol::Resp2);
+        let context = internal_request_context(
+            table::spec_by_name("mset"),
+            args.as_args(),
+            DbId(0),
+            Protocol::Resp2,
+        );
         outbox.add_request(
             RequestId::FanOut { fan_out: nth, part: 0 },
             CONN,

@@ -18,7 +18,7 @@ use crate::{
         durability::commit_gate::DurablePosition,
         event::CoreActions,
         rpc::{
-            link::REQUEST_BYTES_MAX,
+            link::IN_FLIGHT_BYTES_MAX,
             message::{PeerMessage, PeerResponse, RequestId, RequestKind, RequestOutcome},
         },
     },
@@ -35,10 +35,10 @@ impl Core {
         }
         let link = &mut self.peers.links[to.index()];
         // Unlock requests have no response, so the size of the outbox bounds them.
-        let has_capacity = to == self.id || link.outbox.request_bytes() < REQUEST_BYTES_MAX;
+        let has_capacity = to == self.id || link.outbox.request_bytes() < IN_FLIGHT_BYTES_MAX;
         let is_allowed = has_capacity && link.has_credit(self.peers.credit);
         if !is_allowed {
-            link.waiters.push_back(session.conn);
+            link.credit_waiters.push_back(session.conn);
         }
         is_allowed
     }
@@ -52,10 +52,10 @@ impl Core {
         kind: RequestKind,
         context: &RequestContext<'_>,
     ) {
-        if matches!(kind, RequestKind::RunPart | RequestKind::RunLocked)
+        if matches!(kind, RequestKind::RunLockedPart | RequestKind::RunLockedStep)
             && context.meta.spec.writes()
         {
-            self.join_transaction(to, conn);
+            self.enlist_shard(to, conn);
         }
         let link = &mut self.peers.links[to.index()];
         if kind.has_response() {
@@ -76,8 +76,8 @@ impl Core {
         link.outstanding -= u32::from(!response.is_after_offload);
         link.outstanding_bytes -= response.request_bytes;
         if link.has_credit(self.peers.credit) {
-            while let Some(conn) = self.peers.links[from.index()].waiters.pop_front() {
-                self.sessions.resume_session(conn, StopReason::Credit);
+            while let Some(conn) = self.peers.links[from.index()].credit_waiters.pop_front() {
+                self.sessions.resume_session(conn, StopReason::AwaitsCredit);
             }
         }
         if matches!(response.outcome, RequestOutcome::Offloaded) {
@@ -107,7 +107,7 @@ impl Core {
         let is_unreplicated = matches!(outcome, RequestOutcome::Unreplicated { .. });
         let replicated =
             if is_unreplicated { self.durability.gate.replicas.require_batch() } else { 0 };
-        let gate = (replicated > 0).then(|| DurablePosition::replicated(replicated));
+        let gate = (replicated > 0).then(|| DurablePosition::replica_batch(replicated));
         let is_demoted = is_unreplicated && self.is_demoted();
         let Some(session) = find_session(&mut self.sessions.all, conn) else {
             return;
@@ -117,17 +117,17 @@ impl Core {
         let is_reply =
             outcome.reply_len().is_some() || matches!(outcome, RequestOutcome::Pieces(_));
         if is_in_transaction && !is_reply {
-            session.replies.fill(request, &[], None);
+            session.replies.fill_slot(request, &[], None);
         }
         match outcome {
             RequestOutcome::Reply { .. }
             | RequestOutcome::Unreplicated { .. }
             | RequestOutcome::Pieces(_) => {
-                let spare = &mut self.sessions.spare;
+                let spare = &mut self.sessions.spare_buffers;
                 session.replies.supply_buffer(|| spare.pop().unwrap_or_default());
                 match outcome {
                     RequestOutcome::Pieces(pieces) => session.replies.fill_pieces(request, pieces),
-                    _ => session.replies.fill(request, bytes, gate),
+                    _ => session.replies.fill_slot(request, bytes, gate),
                 }
                 if is_demoted && session.close_state != CloseState::Closed && !session.is_internal()
                 {
@@ -135,15 +135,15 @@ impl Core {
                 }
                 let unsent = session.unsent_bytes();
                 if session.replies.has_free_slots() {
-                    self.sessions.resume_session(conn, StopReason::Replies);
+                    self.sessions.resume_session(conn, StopReason::AwaitsReplies);
                 }
-                self.sessions.touch(conn);
-                self.check_client_growth(conn, unsent);
+                self.sessions.mark_for_flush(conn);
+                self.enforce_client_memory_limit(conn, unsent);
             }
-            RequestOutcome::Failed => self.kill(conn, false),
+            RequestOutcome::Failed => self.kill_client(conn, false),
             RequestOutcome::Truncated => {
                 self.sessions.output_limit.disconnect(session, &mut self.metrics.stats);
-                self.sessions.touch(conn);
+                self.sessions.mark_for_flush(conn);
             }
             RequestOutcome::Report(_) | RequestOutcome::Offloaded => {
                 unreachable!("a command has a reply")
@@ -157,7 +157,7 @@ impl Core {
     /// Posts one message to each core for which there is anything to send.
     pub(crate) fn flush_links(&mut self, now: TurnTime, actions: &mut CoreActions) {
         self.peers.large_bytes_in_turn = 0;
-        let first = actions.post.len();
+        let first = actions.messages.len();
         for index in 0..self.peers.links.len() {
             let link = &mut self.peers.links[index];
             if index == self.id.index() {
@@ -166,17 +166,17 @@ impl Core {
             let Some(mut message) = link.outbox.take() else { continue };
             // A message that a full ring rejected retains its original timestamp.
             message.posted_us = if message.posted_us > 0 { message.posted_us } else { now.mono_us };
-            actions.post.push((CoreId(index as u16), message));
+            actions.messages.push((CoreId(index as u16), message));
             if link.outstanding == 0 {
                 // The outbox was full of unlock requests. They have no response that would resume
                 // the connections waiting for credit.
-                for conn in std::mem::take(&mut link.waiters) {
-                    self.sessions.resume_session(conn, StopReason::Credit);
+                for conn in std::mem::take(&mut link.credit_waiters) {
+                    self.sessions.resume_session(conn, StopReason::AwaitsCredit);
                 }
             }
         }
         // Invalidations are posted before the response to the write that caused them.
-        actions.post[first..]
+        actions.messages[first..]
             .sort_by_key(|(_, message)| (message.events.is_empty(), !message.responses.is_empty()));
     }
 
@@ -216,7 +216,7 @@ mod tests {
         for is_locked in [true, false] {
             let shared = Arc::new(SharedState::new(Config::default(), 2, 0, 0));
             let small = CoreConfig::small(0, 2);
-            let config = CoreConfig { credit: CREDIT, message_bytes_max: 1 << 20, ..small };
+            let config = CoreConfig { peer_credit: CREDIT, message_bytes_max: 1 << 20, ..small };
             let mut core = Core::new(&config, shared).expect("memory for a shard");
             let (now, mut actions) =
                 (TurnTime { mono_us: 1, ..TurnTime::default() }, CoreActions::default());
@@ -247,7 +247,7 @@ mod tests {
                 session.activity.commands
             );
             assert!(
-                session.query_bytes() > PENDING_INPUT_MAX && actions.pause == [writer],
+                session.query_bytes() > PENDING_INPUT_MAX && actions.pause_reading == [writer],
                 "reading is paused"
             );
             let in_flight: u32 = core.peers.links.iter().map(|link| link.outstanding).sum();

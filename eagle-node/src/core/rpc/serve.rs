@@ -1,16 +1,17 @@
 //! How a core serves the requests of other cores ([`send`](super::send) is the other side).
 //!
 //! A core's requests to itself (its own parts of a fan-out) take the same path, but are served in
-//! the same turn. A response that must wait for a commit is held in [`gated`](super::gated).
+//! the same turn. A response that must wait for a commit is held in
+//! [`awaiting_durability`](super::awaiting_durability).
 
 use eagle_resp::{Args, Reply};
 
 use crate::{
     core::{
         Core,
-        blocked::pause::PauseRequest,
+        blocked::pause::ReportRequest,
         call::{self, NodeHandler, ReportPayload},
-        connection::{command_memory::LARGE_BYTES, fairness::QUOTA_REPLY_BYTES},
+        connection::{command_memory::LARGE_BUFFER_BYTES, fairness::QUOTA_REPLY_BYTES},
         dispatch::{
             context::RequestContext,
             execute::{CommandCaller, ExecOutcome, NoReply},
@@ -100,7 +101,7 @@ impl Core {
         mut message: Box<PeerMessage>,
         now: TurnTime,
     ) {
-        if self.slots.is_some() {
+        if self.slot_view.is_some() {
             self.update_cluster_view(now);
         }
         if message.posted_us > 0 {
@@ -109,14 +110,14 @@ impl Core {
                 .message_waits
                 .record_us(now.mono_us.saturating_sub(message.posted_us));
         }
-        for part in message.slow_parts.drain(..) {
-            self.on_slow_part(&part, now);
+        for part in message.slowlog_parts.drain(..) {
+            self.on_slowlog_part(&part, now);
         }
         for (fan_out, ns) in message.part_times.drain(..) {
             self.ongoing.fan_outs.add_part_time(fan_out, ns);
         }
-        if !message.lines.is_empty() {
-            let lines = std::mem::take(&mut message.lines);
+        if !message.monitor_lines.is_empty() {
+            let lines = std::mem::take(&mut message.monitor_lines);
             self.deliver_monitor_lines(&lines);
         }
         if !message.events.is_empty() {
@@ -131,13 +132,13 @@ impl Core {
             start += len;
             self.on_response(from, response, bytes, now);
         }
-        if start >= LARGE_BYTES && !message.requests.is_empty() {
+        if start >= LARGE_BUFFER_BYTES && !message.requests.is_empty() {
             // The message lives until its requests are served, which may take many turns.
             message.response_bytes = Vec::new();
         }
         let mut unserved = UnservedMessage { from, message, next: 0 };
         if from != self.id {
-            self.peers.unserved.push_back(unserved);
+            self.peers.unserved_messages.push_back(unserved);
             return self.serve_requests(now);
         }
         // This core's requests to itself are served within the turn.
@@ -150,18 +151,18 @@ impl Core {
     /// Serves requests in arrival order: one batch, and more until the turn has run too long. None
     /// are served while earlier responses use too much memory.
     pub(crate) fn serve_requests(&mut self, now: TurnTime) {
-        while !self.peers.unserved.is_empty()
+        while !self.peers.unserved_messages.is_empty()
             && !self.is_message_memory_full()
-            && let Some(mut unserved) = self.peers.unserved.pop_front()
+            && let Some(mut unserved) = self.peers.unserved_messages.pop_front()
         {
             self.serve_next_batch(&mut unserved, now);
             if unserved.is_served() {
                 self.peers.links[unserved.from.index()].outbox.recycle(unserved.message);
             } else {
-                self.peers.unserved.push_front(unserved);
+                self.peers.unserved_messages.push_front(unserved);
             }
-            if !self.peers.unserved.is_empty()
-                && (self.peers.is_response_quota_exhausted() || self.is_turn_long())
+            if !self.peers.unserved_messages.is_empty()
+                && (self.peers.is_response_quota_exhausted() || self.is_turn_over_budget())
             {
                 return;
             }
@@ -174,7 +175,9 @@ impl Core {
         let requests = &requests[..requests.len().min(crate::core::BATCH_MAX)];
         if requests.len() > 1 {
             self.prefetch(
-                requests.iter().filter_map(|request| Some((request.meta.db, request.meta.key?))),
+                requests
+                    .iter()
+                    .filter_map(|request| Some((request.meta.db, request.meta.first_key?))),
             );
         }
         if !requests.is_empty() {
@@ -190,8 +193,8 @@ impl Core {
         message: &PeerMessage,
         now: TurnTime,
     ) -> usize {
-        let (mut sampled, is_clustered) = (0, self.slots.is_some());
-        self.metrics.samples.start_batch(requests.len());
+        let (mut sampled, is_clustered) = (0, self.slot_view.is_some());
+        self.metrics.timing.start_batch(requests.len());
         for (index, request) in requests.iter().enumerate() {
             let args = message.args(request);
             let before = self.peers.response_bytes(from);
@@ -199,7 +202,7 @@ impl Core {
                 self.serve_request(from, request, args, now);
             }
             let bytes = self.peers.response_bytes_since(from, before);
-            if self.metrics.samples.should_end_peer_sample(request, args, bytes) {
+            if self.metrics.timing.should_end_peer_sample(request, args, bytes) {
                 self.end_peer_sample(from, request, args, [message.bytes.len(), bytes]);
                 sampled = index + 1;
             }
@@ -209,7 +212,7 @@ impl Core {
             }
         }
         let request_size = |request: &&PeerRequest| message.args(request).bytes_len();
-        if let Some(ns) = self.metrics.samples.take_sample_if(sampled < requests.len())
+        if let Some(ns) = self.metrics.timing.take_sample_if(sampled < requests.len())
             && let Some(request) = requests[sampled..].iter().max_by_key(request_size)
         {
             self.report_costly_part(from, request, message.args(request), (ns, 0));
@@ -225,21 +228,21 @@ impl Core {
         args: Args<'_>,
         now: TurnTime,
     ) {
-        let reply_max = self.response_bytes_max(request);
+        let reply_bytes_max = self.response_bytes_max(request);
         let context = RequestContext {
             meta: request.meta,
             args,
-            reply_max,
+            reply_bytes_max,
             now: request.meta.effective_time(now),
         };
         match request.kind {
-            RequestKind::Busy | RequestKind::BusyAll => {
+            RequestKind::ScriptBusy | RequestKind::ScriptBusyAll => {
                 self.on_busy_notice(from, request, &context);
             }
             RequestKind::Unlock | RequestKind::UnlockAll => {
                 self.serve_unlock(from, request, &context, now);
             }
-            RequestKind::Begin => {
+            RequestKind::BeginTransaction => {
                 self.ongoing.transactions.begin_participant(from, request.conn, args);
             }
             RequestKind::Prepare => self.respond_prepared(from, request, args),
@@ -247,17 +250,17 @@ impl Core {
             RequestKind::StopWaiting => self.handle_stop_waiting(from, request.conn, now),
             RequestKind::CacheScript => self.ongoing.scripts.insert(&args[0], false),
             // The budget is checked at the end of each turn anyway.
-            RequestKind::Reclaim => {}
+            RequestKind::ReclaimMemory => {}
             RequestKind::Unwatch => self.unwatch_local((from, request.conn)),
             RequestKind::BlockOnKeys => self.block_on_keys(from, request, &context),
-            RequestKind::Unblocked => self.on_unblocked(request.request_id, args, now),
+            RequestKind::BlockingEnded => self.on_blocking_ended(request.request_id, args, now),
             RequestKind::NodeCommand => self.serve_node_command(from, request, args, now),
             RequestKind::Lock
             | RequestKind::LockAll
             | RequestKind::Run
-            | RequestKind::RunAll
+            | RequestKind::RunOnAnyKey
             | RequestKind::RunBlocking => {
-                if self.must_wait(from, request, &context) {
+                if self.must_request_wait(from, request, &context) {
                     if self.is_blocked_by_busy_script(request.kind, &context) {
                         return self.respond_busy(from, request, args);
                     }
@@ -268,15 +271,15 @@ impl Core {
             }
             RequestKind::TryLock
             | RequestKind::TryLockAll
-            | RequestKind::Read
-            | RequestKind::ReadAll => {
-                if self.must_wait(from, request, &context) {
+            | RequestKind::TryLockAndRun
+            | RequestKind::TryLockAllAndRun => {
+                if self.must_request_wait(from, request, &context) {
                     self.peers.respond_would_block(from, request.request_id, args.bytes_len());
                 } else {
                     self.serve_now(from, request, &context);
                 }
             }
-            RequestKind::RunPart | RequestKind::RunLocked => {
+            RequestKind::RunLockedPart | RequestKind::RunLockedStep => {
                 self.serve_now(from, request, &context);
             }
         }
@@ -302,28 +305,28 @@ impl Core {
         context: &RequestContext<'_>,
         now: TurnTime,
     ) {
-        let (keys, is_everything) = (
+        let (keys, is_all_keys) = (
             self.request_key_hashes(request.kind, context),
             request.kind == RequestKind::UnlockAll,
         );
-        self.ongoing.busy.remove_client((from, request.conn));
-        self.commit_participant((from, request.conn), &keys, is_everything);
+        self.ongoing.busy_script_keys.remove_client((from, request.conn));
+        self.commit_participant((from, request.conn), &keys, is_all_keys);
         if request.meta.spec.writes() {
             // The end of the transaction is in the replication stream by now.
             let replica_gate = &mut self.durability.gate.replicas;
             keys.iter().for_each(|hash| replica_gate.mark_dirty(Some(*hash)));
-            if is_everything {
+            if is_all_keys {
                 replica_gate.mark_dirty(None);
             }
         }
         self.release_reservation(from, request);
-        if is_everything {
-            self.ongoing.locks.unlock_everything(request.meta.spec.writes());
+        if is_all_keys {
+            self.ongoing.locks.unlock_all_keys(request.meta.spec.writes());
         } else {
             self.ongoing.locks.unlock(&keys);
         }
         self.propagate_deferred_deletions();
-        self.serve_unlocked(now);
+        self.serve_unlocked_ready_keys(now);
         self.serve_lock_waiters(now);
     }
 
@@ -345,28 +348,28 @@ impl Core {
         };
         let (conn, db) = (request.conn, request.meta.db);
         let (request_id, request_bytes) = (request.request_id, args.bytes_len());
-        let timer = self.metrics.times.start_request_timer(request, args);
+        let timer = self.metrics.call_times.start_request_timer(request, args);
         let report = per_core(self, &call::CoreCall { args, now, from, conn, db });
         self.end_request_timer(from, request, args, timer);
         match report.payload {
             ReportPayload::WhenQuiescent => {
-                let request = PauseRequest { from, conn, request_id, request_bytes };
-                self.ongoing.pause.requests.push(request);
+                let request = ReportRequest { from, conn, request_id, request_bytes };
+                self.ongoing.pause.quiescence_waiters.push(request);
                 self.acknowledge_pause();
             }
             ReportPayload::WhenKilled { count, victims } => {
                 let killed = (count, victims, request.meta.in_transaction);
-                let request = PauseRequest { from, conn, request_id, request_bytes };
+                let request = ReportRequest { from, conn, request_id, request_bytes };
                 self.report_when_killed(request, killed, now);
             }
-            ReportPayload::WhenSynced { durable_position, due_us } => {
+            ReportPayload::WhenSynced { durable_position, report_window_us } => {
                 self.peers.delayed_reports.push(DelayedReport {
                     to: from,
                     conn,
                     request_id,
                     request_bytes,
                     durable_position,
-                    due_us,
+                    report_window_us,
                 });
             }
             _ => self.peers.respond(
@@ -385,13 +388,20 @@ impl Core {
         context: &RequestContext<'_>,
     ) -> KeyHashes {
         match kind {
-            RequestKind::Lock | RequestKind::TryLock | RequestKind::Busy | RequestKind::Unlock => {
-                return context.args.iter().map(|key| self.key(key).hashed.hash.raw()).collect();
+            RequestKind::Lock
+            | RequestKind::TryLock
+            | RequestKind::ScriptBusy
+            | RequestKind::Unlock => {
+                return context
+                    .args
+                    .iter()
+                    .map(|key| self.hash_key(key).hashed.hash.raw())
+                    .collect();
             }
             // Their arguments are keys for the slot check, not keys to lock individually.
             RequestKind::LockAll
             | RequestKind::TryLockAll
-            | RequestKind::BusyAll
+            | RequestKind::ScriptBusyAll
             | RequestKind::UnlockAll => {
                 return KeyHashes::new();
             }
@@ -410,9 +420,13 @@ impl Core {
         let writes = request.meta.spec.writes();
         let estimate = ((from, request.conn), request.meta.write_estimate);
         let error = if writes { self.reserve_for_transaction(Some(estimate)) } else { None };
-        let is_watch_dirty = !self.ongoing.watched.is_empty()
-            && self.ongoing.watched.has_dirty_watch(&self.shard, (from, request.conn), context.now);
-        let redirect = request.meta.key.and_then(|key| {
+        let is_watch_dirty = !self.ongoing.watched_keys.is_empty()
+            && self.ongoing.watched_keys.has_dirty_watch(
+                &self.shard,
+                (from, request.conn),
+                context.now,
+            );
+        let redirect = request.meta.first_key.and_then(|key| {
             self.redirect_for_slot(
                 request.meta.spec,
                 key.slot,
@@ -458,17 +472,19 @@ impl Core {
         ) {
             return self.respond_locked(from, request, context);
         }
-        let in_transaction = matches!(request.kind, RequestKind::RunPart | RequestKind::RunLocked);
+        let in_transaction =
+            matches!(request.kind, RequestKind::RunLockedPart | RequestKind::RunLockedStep);
         let caller = CommandCaller::new((from, request.conn), in_transaction);
         let mut bytes = std::mem::take(self.peers.links[from.index()].outbox.response_bytes());
         let start = bytes.len();
-        let is_refusable = request.kind.is_standalone() || request.kind == RequestKind::RunBlocking;
-        let timer = self.metrics.times.start_request_timer(request, context.args);
+        let is_refusable =
+            request.kind.is_single_command() || request.kind == RequestKind::RunBlocking;
+        let timer = self.metrics.call_times.start_request_timer(request, context.args);
         let executed = self.execute(caller, context, is_refusable, &mut bytes);
         if !matches!(executed, Err(NoReply::Stalled | NoReply::NeedsOffload)) {
             self.end_request_timer(from, request, context.args, timer);
         }
-        self.metrics.stats.served += 1;
+        self.metrics.stats.peer_requests_served += 1;
         let (request_id, request_bytes) = (request.request_id, context.args.bytes_len());
         if let Ok(ExecOutcome { block_ms: Some(wait_ms), .. }) = executed
             && request.kind == RequestKind::RunBlocking
@@ -500,15 +516,17 @@ impl Core {
         (mut bytes, start): (Vec<u8>, usize),
     ) {
         let (request_id, request_bytes) = (request.request_id, context.args.bytes_len());
-        let in_transaction = matches!(request.kind, RequestKind::RunPart | RequestKind::RunLocked);
+        let in_transaction =
+            matches!(request.kind, RequestKind::RunLockedPart | RequestKind::RunLockedStep);
         // Replicas only get a transaction when it has ended, and its reply then waits for them. If
         // this response waited instead, the keys would stay locked while a replica hangs.
-        let (writes, reached) = (context.meta.spec.writes(), self.durability.gate.reached());
+        let (writes, watermarks) = (context.meta.spec.writes(), self.durability.gate.watermarks());
         let is_reply = matches!(request_id, RequestId::Reply { .. });
         let (skips_replicas, mut is_unreplicated) = (in_transaction && (writes || is_reply), false);
         let waits_for = |position: DurablePosition| {
-            is_unreplicated = skips_replicas && !writes && position.replicated > reached.replicated;
-            if skips_replicas { DurablePosition { replicated: 0, ..position } } else { position }
+            is_unreplicated =
+                skips_replicas && !writes && position.replica_batch > watermarks.replica_batch;
+            if skips_replicas { DurablePosition { replica_batch: 0, ..position } } else { position }
         };
         match executed.map(|executed| executed.durable_position.map(waits_for)) {
             Err(NoReply::Truncated) => {
@@ -524,7 +542,7 @@ impl Core {
                 self.peers.respond(from, request_id, request_bytes, RequestOutcome::Offloaded);
                 self.offload_request(from, *request, context, context.args.into());
             }
-            Ok(Some(durable_position)) if !reached.covers(durable_position) => {
+            Ok(Some(durable_position)) if !watermarks.covers(durable_position) => {
                 let gated = (bytes.split_off(start), is_unreplicated);
                 *self.peers.links[from.index()].outbox.response_bytes() = bytes;
                 self.peers.respond_when_durable(
@@ -555,20 +573,20 @@ impl Core {
             let context = RequestContext {
                 meta: waiter.request.meta,
                 args: waiter.args.as_args(),
-                reply_max: self.response_bytes_max(&waiter.request),
+                reply_bytes_max: self.response_bytes_max(&waiter.request),
                 now,
             };
-            if self.slots.is_some()
+            if self.slot_view.is_some()
                 && self.redirect_peer_request(waiter.from, &waiter.request, context.args)
             {
                 continue;
             }
-            let part = waiter.request.meta.write_estimate;
-            if part.bytes > 0 && self.waits_for_admission(part, now) {
+            let write_size = waiter.request.meta.write_estimate;
+            if write_size.bytes > 0 && self.waits_for_admission(write_size, now) {
                 self.ongoing.locks.enqueue(waiter);
                 continue;
             }
-            self.metrics.samples.start_batch(1);
+            self.metrics.timing.start_batch(1);
             let before = self.peers.response_bytes(waiter.from);
             self.serve_now(waiter.from, &waiter.request, &context);
             let bytes =
@@ -596,10 +614,10 @@ impl Core {
     /// commands to their sessions, until nothing is left. A thread that has borrowed the core
     /// leaves that to the core's own thread.
     pub(crate) fn drain_local_messages(&mut self, now: TurnTime) {
-        while !self.is_lent {
+        while !self.is_on_borrower_thread {
             if let Some(own) = self.peers.links[self.id.index()].outbox.take() {
                 self.on_message(self.id, own, now);
-            } else if let Some(finished) = self.ongoing.finished.pop() {
+            } else if let Some(finished) = self.ongoing.finished_fan_outs.pop() {
                 self.deliver_fan_out_reply(&finished, now);
             } else {
                 return;

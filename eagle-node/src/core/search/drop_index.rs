@@ -23,7 +23,7 @@ use crate::{
         connection::{Session, StopReason, table::find_session},
         jobs::{BackgroundJob, JobTask},
         transaction::{
-            fan_out::{FanOut, FanOutKind, node_context},
+            fan_out::{FanOut, FanOutKind, internal_request_context},
             snapshot::NO_CLIENT,
         },
     },
@@ -58,7 +58,7 @@ impl Core {
         if !self.can_drop_index() {
             return;
         }
-        if let Some(name) = self.shard.idle_index(now.unix) {
+        if let Some(name) = self.shard.find_idle_index(now.unix) {
             self.start_index_drop(NO_CLIENT, &name, QUERY_LAST_USE);
         }
     }
@@ -73,7 +73,7 @@ impl Core {
     fn start_index_drop(&mut self, client: ConnId, name: &[u8], operation: &[u8]) {
         let args: OwnedArgs = [b"ft.dropindex", name, b"DD", operation].into_iter().collect();
         let spec = table::spec_by_name("ft.dropindex");
-        let meta = node_context(spec, args.as_args(), DbId(0), Protocol::Resp2).meta;
+        let meta = internal_request_context(spec, args.as_args(), DbId(0), Protocol::Resp2).meta;
         let fan_out = FanOut::new(NO_CLIENT, meta, args, FanOutKind::DropDocuments(client));
         let fan_out = self.ongoing.fan_outs.insert(fan_out) as u32;
         self.request_drop_slice(fan_out);
@@ -83,7 +83,7 @@ impl Core {
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
         fan_out.pending_responses = u32::from(self.cores);
         let (meta, args) = (fan_out.meta, fan_out.args.clone());
-        let context = node_context(meta.spec, args.as_args(), meta.db, meta.protocol);
+        let context = internal_request_context(meta.spec, args.as_args(), meta.db, meta.protocol);
         self.request_reports(index, NO_CLIENT, &context);
     }
 
@@ -110,7 +110,7 @@ impl Core {
     ) -> bool {
         let (keys, has_more) = self.shard.indexed_keys(name, count);
         let is_free = |key: &&[u8]| {
-            !skips_locked || !self.ongoing.locks.is_locked(self.key(key).hashed.hash.raw())
+            !skips_locked || !self.ongoing.locks.is_locked(self.hash_key(key).hashed.hash.raw())
         };
         let free: Vec<&[u8]> = keys.iter().map(|key| &**key).filter(is_free).collect();
         let has_progress = !free.is_empty() || keys.is_empty();
@@ -145,7 +145,7 @@ impl Core {
         self.ongoing.fan_outs.remove(index as usize);
         if let Some(session) = find_session(&mut self.sessions.all, client) {
             session.has_dropped_documents = true;
-            self.resume_session(client, StopReason::Credit);
+            self.resume_session(client, StopReason::AwaitsCredit);
         } else if client == NO_CLIENT && !is_usage_query && can_drop {
             self.drop_definition([&b"ft.dropindex"[..], &name, b"DD"].into_iter().collect());
         }
@@ -158,8 +158,8 @@ impl Core {
             String::from_utf8_lossy(args.as_args().get(1).unwrap_or_default())
         );
         let spec = table::spec_by_name("ft.dropindex");
-        let meta = node_context(spec, Args::EMPTY, DbId(0), Protocol::Resp2).meta;
-        let task = JobTask::ChangeDefinitions(args.clone());
+        let meta = internal_request_context(spec, Args::EMPTY, DbId(0), Protocol::Resp2).meta;
+        let task = JobTask::ChangeIndexDefinitions(args.clone());
         let fan_out_kind = FanOutKind::BackgroundJob(|_, _| {});
         let fan_out =
             self.ongoing.fan_outs.insert(FanOut::new(NO_CLIENT, meta, args, fan_out_kind)) as u32;

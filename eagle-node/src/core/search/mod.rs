@@ -40,8 +40,8 @@ use crate::{
         rpc::message::RequestKind,
         transaction::{
             fan_out::{
-                FanOut, FanOutFailure, FanOutKind, node_context, reply_bulk, reply_elements,
-                reply_integer,
+                FanOut, FanOutFailure, FanOutKind, internal_request_context, reply_bulk,
+                reply_elements, reply_integer,
             },
             snapshot::NO_CLIENT,
         },
@@ -177,7 +177,7 @@ impl Core {
         let requests: Vec<(ShardAddress, OwnedArgs)> = cores.iter().map(target).collect();
         let kind = FanOutKind::Search(Box::new(SearchFanOut::without_coordinator(false, now)));
         let meta = RequestMeta::plain(&SHARD_SEARCH, DbId(0), Protocol::Resp2);
-        let context = RequestContext { meta, args, reply_max: usize::MAX, now };
+        let context = RequestContext { meta, args, reply_bytes_max: usize::MAX, now };
         let fan_out = self.begin_fan_out(session, &context, kind, requests.len(), true);
         self.send_encoded_requests(fan_out, &requests, now);
         DispatchFlow::Stop
@@ -248,10 +248,11 @@ impl Core {
             self.ongoing.jobs.push(BackgroundJob { fan_out: index, task });
         }
         // A transaction that has locked all keys must not wait for them.
-        let kind = if is_nested { RequestKind::RunLocked } else { RequestKind::RunAll };
+        let kind = if is_nested { RequestKind::RunLockedStep } else { RequestKind::RunOnAnyKey };
         for (part, (to, args)) in requests.iter().enumerate().filter(|(_, (to, _))| to.is_local()) {
-            let meta = RequestMeta { spec: &SHARD_SEARCH, key: None, ..meta };
-            let context = RequestContext { meta, args: args.as_args(), reply_max: usize::MAX, now };
+            let meta = RequestMeta { spec: &SHARD_SEARCH, first_key: None, ..meta };
+            let context =
+                RequestContext { meta, args: args.as_args(), reply_bytes_max: usize::MAX, now };
             self.request_part(CoreId(to.core), index, part, conn, (kind, false), &context);
         }
     }
@@ -272,7 +273,7 @@ impl Core {
             Reply::new(&mut reply, Protocol::Resp2).error_line(&line);
             reply
         });
-        for (target, part) in search.targets.iter().zip(&mut fan_out.parts) {
+        for (target, part) in search.targets.iter().zip(&mut fan_out.responses) {
             if !target.is_local() {
                 *part = error.clone().or_else(|| responses.next()).unwrap_or_default();
             }
@@ -286,7 +287,7 @@ impl Core {
     /// Starts the next round or replies, once all shards have responded.
     pub(crate) fn advance_search(&mut self, index: u32, now: TurnTime) {
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
-        let parts = std::mem::take(&mut fan_out.parts);
+        let parts = std::mem::take(&mut fan_out.responses);
         let FanOutKind::Search(mut search) =
             std::mem::replace(&mut fan_out.kind, FanOutKind::Reports)
         else {
@@ -294,7 +295,7 @@ impl Core {
         };
         fan_out.release_responses();
         let is_truncated =
-            fan_out.failure.take_if(|failure| *failure == FanOutFailure::TooLong).is_some();
+            fan_out.failure.take_if(|failure| *failure == FanOutFailure::ReplyTooLong).is_some();
         let (conn, has_failed) = (fan_out.conn, fan_out.failure.is_some());
         let error = parts.iter().find(|part| part.first() == Some(&b'-')).cloned();
         let error = error.or_else(|| is_truncated.then(out_of_memory));
@@ -339,8 +340,8 @@ impl Core {
         else {
             unreachable!("only a coordinated search has several rounds")
         };
-        let all = (&self.shared.command_memory, self.clients_limit());
-        match memory.admit(all, (coordinator.memory(), coordinator.should_yield()), now) {
+        let all = (&self.shared.command_memory, self.client_memory_limit());
+        match memory.admit(all, (coordinator.memory_bytes(), coordinator.should_yield()), now) {
             SearchAdmission::Proceed { waited_ms } => {
                 coordinator.extend_timeout(waited_ms);
                 self.expect_responses(index, requests.len());
@@ -409,7 +410,7 @@ impl Core {
         if search.coordinator.is_some() {
             self.cancel_shard_searches(search, parts, now);
             if reply.len() > self.sessions.output_limit.bytes() {
-                fan_out.failure = fan_out.failure.or(Some(FanOutFailure::TooLong));
+                fan_out.failure = fan_out.failure.or(Some(FanOutFailure::ReplyTooLong));
             }
             self.count_refused_search(fan_out.meta.spec, &reply);
             self.log_costly_fan_out(&fan_out, reply.len(), now);
@@ -429,16 +430,16 @@ impl Core {
 
     /// Loads the currently published index definitions.
     pub(crate) fn refresh_index_definitions(&mut self, is_start: bool) {
-        let catalog = Arc::clone(&self.shared.definitions.load());
+        let catalog = Arc::clone(&self.shared.index_definitions.load());
         self.shard.set_catalog(&catalog, is_start);
     }
 
     /// Loads the index definitions that the cluster has agreed on, if they have changed.
-    pub(crate) fn adopt_cluster_definitions(&mut self, is_start: bool) {
+    pub(crate) fn adopt_cluster_index_definitions(&mut self, is_start: bool) {
         let Some((view, _)) = self.cluster() else { return };
         let agreed = view.topology.definitions().fingerprint();
-        if agreed.is_some_and(|agreed| agreed != self.shard.catalog().agreed()) {
-            self.shared.adopt_definitions();
+        if agreed.is_some_and(|agreed| agreed != self.shard.catalog().cluster_fingerprint()) {
+            self.shared.adopt_index_definitions();
             self.refresh_index_definitions(is_start);
         }
     }
@@ -454,7 +455,7 @@ impl Core {
                 DatabaseAccess::Named(_) | DatabaseAccess::Option(_) => false,
             }
             && !self.shard.catalog().is_empty()
-            && self.shared.definitions_file.is_some()
+            && self.shared.index_definitions_file.is_some()
             && self.cluster().is_none()
     }
 
@@ -463,17 +464,17 @@ impl Core {
     pub(crate) fn publish_flushed_definitions(&mut self) {
         let flushed = Arc::clone(self.shard.catalog());
         let mut is_first = false;
-        let published = self.shared.definitions.update(|current| {
+        let published = self.shared.index_definitions.update(|current| {
             is_first = current.version() < flushed.version();
             Ok::<_, std::convert::Infallible>(Arc::clone(if is_first { &flushed } else { current }))
         });
         published.unwrap_or_else(|never| match never {});
-        if !is_first || self.shared.definitions_file.is_none() {
+        if !is_first || self.shared.index_definitions_file.is_none() {
             return;
         }
         let spec = table::spec_by_name("ft.dropindex");
         let args = OwnedArgs::default();
-        let context = node_context(
+        let context = internal_request_context(
             spec,
             args.as_args(),
             eagle_shard::call::DbId(0),
@@ -482,7 +483,7 @@ impl Core {
         let kind = FanOutKind::BackgroundJob(|_, _| {});
         let fan_out = FanOut::new(NO_CLIENT, context.meta, OwnedArgs::default(), kind);
         let fan_out = self.ongoing.fan_outs.insert(fan_out) as u32;
-        self.ongoing.jobs.push(BackgroundJob { fan_out, task: JobTask::StoreDefinitions });
+        self.ongoing.jobs.push(BackgroundJob { fan_out, task: JobTask::StoreIndexDefinitions });
     }
 }
 

@@ -112,15 +112,15 @@ impl Core {
 
     /// The error for clients that a busy script blocks. It names `FUNCTION KILL` if only functions
     /// are busy, and otherwise `SCRIPT KILL`.
-    pub(crate) fn busy_line(&self) -> &'static str {
+    pub(crate) fn busy_script_message(&self) -> &'static str {
         let functions = self.shared.busy_functions.load(Ordering::Relaxed);
         let only_functions = functions > 0 && functions >= self.shared.count_busy_scripts();
         if only_functions { BUSY_FUNCTION } else { BUSY_SCRIPT }
     }
 
-    /// [`Self::busy_line`] as an error value.
-    pub(crate) fn busy_error(&self) -> Error {
-        Error::Line(self.busy_line())
+    /// [`Self::busy_script_message`] as an error value.
+    pub(crate) fn busy_script_error(&self) -> Error {
+        Error::Message(self.busy_script_message())
     }
 
     /// Whether a request that has to wait here would wait for a busy script.
@@ -131,7 +131,7 @@ impl Core {
     ) -> bool {
         // The shared counters reflect the end of a script immediately.
         self.has_busy_scripts()
-            && self.ongoing.busy.would_block(
+            && self.ongoing.busy_script_keys.would_block(
                 kind,
                 context.meta.spec.writes(),
                 &self.request_key_hashes(kind, context),
@@ -140,7 +140,7 @@ impl Core {
 
     /// Refuses a request that would wait for a busy script.
     pub(crate) fn respond_busy(&mut self, from: CoreId, request: &PeerRequest, args: Args<'_>) {
-        let line = self.busy_line();
+        let line = self.busy_script_message();
         if let Some(row) = table::find_named(request.meta.spec.name.as_bytes())
             && !request.kind.takes_locks()
         {
@@ -172,10 +172,10 @@ impl Core {
     ) {
         let keys = self.request_key_hashes(request.kind, context).into_iter().collect();
         let (client, writes) = ((from, request.conn), request.meta.spec.writes());
-        let keys = (request.kind == RequestKind::Busy).then_some(keys);
-        self.ongoing.busy.remove_client(client);
-        self.ongoing.busy.0.push(BusyLock { client, writes, keys });
-        for waiting in self.ongoing.locks.cancel_busy_waiters(&self.ongoing.busy) {
+        let keys = (request.kind == RequestKind::ScriptBusy).then_some(keys);
+        self.ongoing.busy_script_keys.remove_client(client);
+        self.ongoing.busy_script_keys.0.push(BusyLock { client, writes, keys });
+        for waiting in self.ongoing.locks.cancel_busy_waiters(&self.ongoing.busy_script_keys) {
             self.respond_busy(waiting.from, &waiting.request, waiting.args.as_args());
         }
         self.serve_lock_waiters(context.now);
@@ -192,12 +192,15 @@ impl Core {
                 continue;
             };
             let us = now.mono_us.saturating_sub(script.start_us);
-            if script.busy.is_some() || us < threshold_us {
+            if script.busy_guard.is_some() || us < threshold_us {
                 continue;
             }
             let is_function = matches!(script.job, ScriptJob::Function { .. });
-            script.busy =
-                Some(BusyScriptGuard::new(&self.shared, script.keys.is_none(), is_function));
+            script.busy_guard = Some(BusyScriptGuard::new(
+                &self.shared,
+                script.allowed_keys.is_none(),
+                is_function,
+            ));
             found.push(conn);
             let (command, name) = match &script.job {
                 ScriptJob::Script { name, .. } => ("SCRIPT KILL", name),
@@ -222,7 +225,7 @@ impl Core {
             else {
                 continue;
             };
-            if script.busy.is_none() {
+            if script.busy_guard.is_none() {
                 continue;
             }
             let is_function = matches!(script.job, ScriptJob::Function { .. });
@@ -250,13 +253,13 @@ impl Core {
             ScriptJob::Script { name, .. } => (name, false),
             ScriptJob::Function { name, .. } => (name, true),
         };
-        let ms = now.mono_us.saturating_sub(script.start_us) / 1000;
+        let elapsed_ms = now.mono_us.saturating_sub(script.start_us) / 1000;
         Some(RunningScript {
             name: name.clone(),
             is_function,
-            is_busy: script.busy.is_some(),
+            is_busy: script.busy_guard.is_some(),
             command: script.command.clone(),
-            ms,
+            elapsed_ms,
         })
     }
 }

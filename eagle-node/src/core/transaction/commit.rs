@@ -28,7 +28,7 @@ use eagle_pmem::{ShardSet, TransactionId, TransactionMark, TransactionStep};
 use eagle_resp::{Args, OwnedArgs, Protocol};
 use eagle_shard::{
     call::DbId,
-    command::{CUT, DEL},
+    command::{DEL, START_SNAPSHOT},
     error::{OUT_OF_MEMORY, POOL_FULL},
     memory::free_space::WriteSize,
     shard::Shard,
@@ -75,7 +75,7 @@ struct ParticipantState {
 /// The commit work that remains after an `EXEC` or a script has run.
 pub(crate) enum PrepareOutcome {
     /// Nothing was written.
-    Nothing,
+    NothingWritten,
     /// Only this core has written. The end of the reply waits for this position.
     WaitDurable(DurablePosition),
     /// Other shards have to prepare.
@@ -87,27 +87,27 @@ pub(crate) enum PrepareOutcome {
 pub(crate) struct TransactionTable {
     /// Those that this core coordinates, keyed by connection.
     coordinated: AHashMap<ConnId, CoordinatedTransaction>,
-    joined: AHashMap<(CoreId, ConnId), ParticipantState>,
+    participating: AHashMap<(CoreId, ConnId), ParticipantState>,
     last_number: u32,
     /// Whether an atomic group is open.
-    in_slice: bool,
+    in_atomic_group: bool,
 }
 
 impl TransactionTable {
     /// Whether no transaction is in progress.
     pub(crate) fn is_empty(&self) -> bool {
-        self.coordinated.is_empty() && self.joined.is_empty()
+        self.coordinated.is_empty() && self.participating.is_empty()
     }
 
     /// Whether this core's shard has written for a transaction that is not committed.
-    pub(crate) fn has_joined(&self) -> bool {
-        !self.joined.is_empty()
+    pub(crate) fn has_uncommitted_writes(&self) -> bool {
+        !self.participating.is_empty()
     }
 
     /// Whether an atomic group is open.
     #[inline]
-    pub(crate) fn in_slice(&self) -> bool {
-        self.in_slice
+    pub(crate) fn in_atomic_group(&self) -> bool {
+        self.in_atomic_group
     }
 
     /// The lowest epoch of the transactions that this core coordinates.
@@ -123,7 +123,7 @@ impl TransactionTable {
     /// Enlists this shard in another core's transaction.
     pub(crate) fn begin_participant(&mut self, from: CoreId, conn: ConnId, args: Args<'_>) {
         let id = id_from_bytes(&args[0]);
-        self.joined
+        self.participating
             .insert((from, conn), ParticipantState { id, prepared: None, is_multi_shard: false });
     }
 
@@ -136,13 +136,13 @@ impl TransactionTable {
 impl Core {
     /// Starts a connection's transaction, once its keys are locked and it may write.
     pub(crate) fn begin_transaction(&mut self, conn: ConnId) {
-        if self.shard.config().in_place {
+        if self.shard.config().is_memory_only {
             return;
         }
         let transactions = &mut self.ongoing.transactions;
         transactions.last_number = transactions.last_number.wrapping_add(1);
         let epoch = u32::try_from(self.shared.epochs.current()).unwrap_or(u32::MAX);
-        let id = TransactionId { epoch, home: self.id.0, number: transactions.last_number };
+        let id = TransactionId { epoch, coordinator: self.id.0, number: transactions.last_number };
         transactions
             .coordinated
             .insert(conn, CoordinatedTransaction { id, writers: ShardSet::default() });
@@ -151,13 +151,13 @@ impl Core {
     /// Called before a connection's write is sent to a shard. If the write belongs to a
     /// transaction, enlists the shard first.
     #[inline]
-    pub(crate) fn join_transaction(&mut self, to: CoreId, conn: ConnId) {
+    pub(crate) fn enlist_shard(&mut self, to: CoreId, conn: ConnId) {
         if !self.ongoing.transactions.coordinated.is_empty() {
-            self.join_coordinated(to, conn);
+            self.enlist_in_coordinated(to, conn);
         }
     }
 
-    fn join_coordinated(&mut self, to: CoreId, conn: ConnId) {
+    fn enlist_in_coordinated(&mut self, to: CoreId, conn: ConnId) {
         let Some(coordinated) = self
             .ongoing
             .transactions
@@ -172,7 +172,7 @@ impl Core {
         if to == self.id {
             self.ongoing
                 .transactions
-                .joined
+                .participating
                 .insert((to, conn), ParticipantState { id, prepared: None, is_multi_shard: false });
         } else {
             let args: OwnedArgs = [&id_to_bytes(id)[..]].into_iter().collect();
@@ -180,7 +180,7 @@ impl Core {
                 to,
                 RequestId::Reply { conn, request: 0 },
                 conn,
-                RequestKind::Begin,
+                RequestKind::BeginTransaction,
                 &control_context(args.as_args(), DurabilityLevel::Written),
             );
         }
@@ -190,13 +190,13 @@ impl Core {
     /// writes. The fan-out also awaits their responses.
     pub(crate) fn prepare_transaction(&mut self, index: u32) {
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
-        let (conn, level) = (fan_out.conn, fan_out.meta.level);
+        let (conn, level) = (fan_out.conn, fan_out.meta.durability);
         let Some(coordinated) = self.ongoing.transactions.coordinated.get(&conn) else { return };
         let writers: Vec<u16> = coordinated.writers.iter().collect();
         let shards: Vec<u8> = writers.iter().flat_map(|shard| shard.to_le_bytes()).collect();
         let args: OwnedArgs = [&shards[..]].into_iter().collect();
         fan_out.pending_responses += writers.len() as u32;
-        fan_out.parts = vec![Vec::new(); writers.len()];
+        fan_out.responses = vec![Vec::new(); writers.len()];
         for (part, shard) in (0..).zip(writers) {
             let request_id = RequestId::FanOut { fan_out: index, part };
             let context = control_context(args.as_args(), level);
@@ -209,14 +209,14 @@ impl Core {
     pub(crate) fn prepare_locally(&mut self, session: &Session) -> PrepareOutcome {
         let conn = session.conn;
         let Some(coordinated) = self.ongoing.transactions.coordinated.get(&conn) else {
-            return PrepareOutcome::Nothing;
+            return PrepareOutcome::NothingWritten;
         };
         let (id, writers) = (coordinated.id, coordinated.writers.clone());
         if writers.iter().any(|shard| shard != self.id.0) {
             return PrepareOutcome::NeedsOtherShards;
         }
         if writers.iter().next().is_none() {
-            return PrepareOutcome::Nothing;
+            return PrepareOutcome::NothingWritten;
         }
         let level = self.durability.durability_level(session.options.durability);
         PrepareOutcome::WaitDurable(self.write_prepare((self.id, conn), id, writers, level))
@@ -230,13 +230,13 @@ impl Core {
         &mut self,
         estimate: Option<(ClientId, WriteSize)>,
     ) -> Option<&'static str> {
-        let part = estimate.map_or_else(WriteSize::default, |(_, part)| part);
-        let reserved = self.shard.reserve_transaction(part);
+        let write_size = estimate.map_or_else(WriteSize::default, |(_, write_size)| write_size);
+        let reserved = self.shard.reserve_transaction(write_size);
         if let Some((client, _)) = estimate {
             self.ongoing.write_stall.reserve(client, reserved.unwrap_or_default());
         }
-        let full = if part.grows { POOL_FULL } else { NO_SPACE_FOR_MARKERS };
-        let lacks_memory = part.bytes > 0 && self.ongoing.write_stall.is_part_refused;
+        let full = if write_size.grows_data { POOL_FULL } else { NO_SPACE_FOR_MARKERS };
+        let lacks_memory = write_size.bytes > 0 && self.ongoing.write_stall.is_transaction_refused;
         let shortage = lacks_memory.then_some(OUT_OF_MEMORY).or(reserved.is_none().then_some(full));
         self.storage_error().or(shortage)
     }
@@ -244,9 +244,9 @@ impl Core {
     /// Releases the space that an exclusive lock had reserved.
     pub(crate) fn release_reservation(&mut self, from: CoreId, unlock: &PeerRequest) {
         if unlock.meta.spec.writes() {
-            self.shard.release_markers();
+            self.shard.release_marker_space();
             let unused = self.ongoing.write_stall.release_reserved((from, unlock.conn), usize::MAX);
-            self.shard.release_part(unused);
+            self.shard.release_reserved_bytes(unused);
         }
     }
 
@@ -255,8 +255,8 @@ impl Core {
         let client = (from, request.conn);
         let shards =
             args[0].as_chunks::<2>().0.iter().map(|bytes| u16::from_le_bytes(*bytes)).collect();
-        let id = self.ongoing.transactions.joined[&client].id;
-        let durable_position = self.write_prepare(client, id, shards, request.meta.level);
+        let id = self.ongoing.transactions.participating[&client].id;
+        let durable_position = self.write_prepare(client, id, shards, request.meta.durability);
         self.acknowledge_when_durable(from, request.request_id, args.bytes_len(), durable_position);
     }
 
@@ -268,18 +268,24 @@ impl Core {
         shards: ShardSet,
         level: DurabilityLevel,
     ) -> DurablePosition {
-        let part =
-            self.ongoing.transactions.joined.get_mut(&client).expect("a writer was enlisted");
-        part.is_multi_shard = shards.iter().any(|shard| shard != self.id.0);
-        if part.prepared.replace(level).is_none() {
+        let participant = self
+            .ongoing
+            .transactions
+            .participating
+            .get_mut(&client)
+            .expect("a writer was enlisted");
+        participant.is_multi_shard = shards.iter().any(|shard| shard != self.id.0);
+        if participant.prepared.replace(level).is_none() {
             write_marker(
                 &mut self.shard,
                 &TransactionMark { id, step: TransactionStep::Prepare(shards) },
             );
         }
-        let durable_position = DurablePosition::new(self.shard.position(), level);
-        if self.durability.gate.is_reported() {
-            self.durability.storage.wait_for(durable_position, self.durability.gate.reached());
+        let durable_position = DurablePosition::new(self.shard.log_position(), level);
+        if self.durability.gate.has_async_commits() {
+            self.durability
+                .storage
+                .request_durability(durable_position, self.durability.gate.watermarks());
         }
         durable_position
     }
@@ -290,34 +296,37 @@ impl Core {
         &mut self,
         (from, conn): (CoreId, ConnId),
         keys: &[u64],
-        is_everything: bool,
+        is_all_keys: bool,
     ) {
-        if self.ongoing.transactions.joined.is_empty() {
+        if self.ongoing.transactions.participating.is_empty() {
             return;
         }
-        let Some(part) = self.ongoing.transactions.joined.remove(&(from, conn)) else { return };
+        let Some(participant) = self.ongoing.transactions.participating.remove(&(from, conn))
+        else {
+            return;
+        };
         if self.durability.gate.has_failed() {
             // The transaction may be incomplete, so no reply may expose its writes any more.
-            if is_everything {
+            if is_all_keys {
                 self.durability.gate.mark_all_dirty();
             }
             return keys.iter().for_each(|hash| self.durability.gate.mark_dirty(*hash));
         }
-        match part.prepared {
-            Some(level) if part.is_multi_shard => {
+        match participant.prepared {
+            Some(level) if participant.is_multi_shard => {
                 self.durability.gate.record_unlock(
-                    self.shard.position(),
+                    self.shard.log_position(),
                     level,
                     keys,
-                    is_everything,
+                    is_all_keys,
                 );
-                self.shard.append_commit(part.id);
+                self.shard.append_transaction_commit(participant.id);
             }
             Some(_) => {}
             // Its client disconnected before the end. Its writes so far remain.
             None => {
                 let step = TransactionStep::Prepare([self.id.0].into_iter().collect());
-                write_marker(&mut self.shard, &TransactionMark { id: part.id, step });
+                write_marker(&mut self.shard, &TransactionMark { id: participant.id, step });
             }
         }
     }
@@ -350,18 +359,18 @@ impl Core {
     ) -> Option<TransactionId> {
         let client = client?;
         // A snapshot is taken between two groups of records, and writes nothing.
-        if self.ongoing.transactions.joined.is_empty()
-            || self.ongoing.transactions.in_slice
-            || spec.name == CUT.name
+        if self.ongoing.transactions.participating.is_empty()
+            || self.ongoing.transactions.in_atomic_group
+            || spec.name == START_SNAPSHOT.name
         {
             return None;
         }
         let id = self
             .ongoing
             .transactions
-            .joined
+            .participating
             .get(&client)
-            .filter(|part| part.prepared.is_none())?
+            .filter(|participant| participant.prepared.is_none())?
             .id;
         self.shard.begin_group();
         Some(id)
@@ -371,16 +380,16 @@ impl Core {
     #[inline]
     pub(crate) fn end_command(&mut self, transaction: Option<TransactionId>) {
         if let Some(id) = transaction {
-            self.shard.end_group(Some(&TransactionMark { id, step: TransactionStep::Write }));
+            self.shard.end_group(Some(&TransactionMark { id, step: TransactionStep::PieceEnd }));
         }
     }
 
     /// Opens an atomic group: everything that runs from now on is for one client, and its records
     /// form one group. Blocked clients see it atomically, even without persistence. Returns false
     /// if one is already open.
-    pub(crate) fn begin_slice(&mut self) -> bool {
-        let is_new = !std::mem::replace(&mut self.ongoing.transactions.in_slice, true);
-        if is_new && !self.shard.config().in_place {
+    pub(crate) fn begin_atomic_group(&mut self) -> bool {
+        let is_new = !std::mem::replace(&mut self.ongoing.transactions.in_atomic_group, true);
+        if is_new && !self.shard.config().is_memory_only {
             self.shard.begin_group();
         }
         is_new
@@ -388,12 +397,12 @@ impl Core {
 
     /// Ends an atomic group. If the client's command, `EXEC` or script continues, or other shards
     /// take part, the group becomes part of a transaction.
-    pub(crate) fn end_slice(&mut self, conn: ConnId, is_finished: bool, now: TurnTime) {
-        self.ongoing.transactions.in_slice = false;
-        if self.shard.config().in_place {
+    pub(crate) fn end_atomic_group(&mut self, conn: ConnId, is_finished: bool, now: TurnTime) {
+        self.ongoing.transactions.in_atomic_group = false;
+        if self.shard.config().is_memory_only {
             return self.serve_ready_keys(now);
         }
-        let has_written = self.shard.has_written_group();
+        let has_written = self.shard.group_has_records();
         let is_alone = self
             .ongoing
             .transactions
@@ -406,9 +415,9 @@ impl Core {
             if !self.ongoing.transactions.coordinated.contains_key(&conn) {
                 self.begin_transaction(conn);
             }
-            self.join_transaction(self.id, conn);
+            self.enlist_shard(self.id, conn);
             let id = self.ongoing.transactions.coordinated[&conn].id;
-            self.shard.end_group(Some(&TransactionMark { id, step: TransactionStep::Write }));
+            self.shard.end_group(Some(&TransactionMark { id, step: TransactionStep::PieceEnd }));
         }
         self.serve_ready_keys(now);
     }
@@ -419,22 +428,22 @@ impl Core {
         if self.ongoing.locks.is_empty() {
             self.shard.unprotect_keys();
         } else {
-            let (is_everything, keys) =
-                self.ongoing.locks.locked(self.ongoing.write_stall.lock_count());
-            self.shard.protect_keys(is_everything, keys);
+            let (is_all_keys, keys) =
+                self.ongoing.locks.locked(self.ongoing.write_stall.all_keys_lock_count());
+            self.shard.protect_keys(is_all_keys, keys);
         }
     }
 }
 
-fn control_context(args: Args<'_>, level: DurabilityLevel) -> RequestContext<'_> {
-    let meta = RequestMeta { level, ..RequestMeta::plain(DEL, DbId(0), Protocol::Resp2) };
-    RequestContext { meta, args, reply_max: usize::MAX, now: TurnTime::default() }
+fn control_context(args: Args<'_>, durability: DurabilityLevel) -> RequestContext<'_> {
+    let meta = RequestMeta { durability, ..RequestMeta::plain(DEL, DbId(0), Protocol::Resp2) };
+    RequestContext { meta, args, reply_bytes_max: usize::MAX, now: TurnTime::default() }
 }
 
 fn id_to_bytes(id: TransactionId) -> [u8; 10] {
     let mut bytes = [0; 10];
     bytes[..4].copy_from_slice(&id.epoch.to_le_bytes());
-    bytes[4..6].copy_from_slice(&id.home.to_le_bytes());
+    bytes[4..6].copy_from_slice(&id.coordinator.to_le_bytes());
     bytes[6..].copy_from_slice(&id.number.to_le_bytes());
     bytes
 }
@@ -443,7 +452,7 @@ fn id_from_bytes(bytes: &[u8]) -> TransactionId {
     let bytes: &[u8; 10] = bytes.try_into().expect("a transaction ID has ten bytes");
     TransactionId {
         epoch: u32::from_le_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]),
-        home: u16::from_le_bytes([bytes[4], bytes[5]]),
+        coordinator: u16::from_le_bytes([bytes[4], bytes[5]]),
         number: u32::from_le_bytes([bytes[6], bytes[7], bytes[8], bytes[9]]),
     }
 }

@@ -73,9 +73,9 @@ pub(super) enum TransactionStage {
 #[derive(Debug)]
 pub(super) enum TransactionWork {
     MultiStep(MultiStepCommand),
-    Parts(ShardedBatch),
+    ShardParts(ShardedBatch),
     /// The session holds the requests.
-    Requests,
+    SessionRequests,
 }
 
 impl TransactionState {
@@ -87,8 +87,8 @@ impl TransactionState {
 
     /// Whether the next step is another bounded slice of work on one shard, which only starts at
     /// the end of the event loop turn.
-    pub(crate) fn is_slicing(&self) -> bool {
-        matches!(&self.work, TransactionWork::MultiStep(function) if function.is_slicing())
+    pub(crate) fn is_between_slices(&self) -> bool {
+        matches!(&self.work, TransactionWork::MultiStep(function) if function.is_between_slices())
     }
 }
 
@@ -111,7 +111,7 @@ impl Core {
     /// Advances a transaction, once all the responses that it awaits have arrived.
     pub(super) fn advance_transaction(&mut self, index: u32, now: TurnTime) {
         let mut state = self.ongoing.fan_outs.take_transaction(index);
-        let responses = std::mem::take(&mut self.ongoing.fan_outs[index as usize].parts);
+        let responses = std::mem::take(&mut self.ongoing.fan_outs[index as usize].responses);
         match (state.stage, &state.work) {
             (TransactionStage::Locking, _) => {
                 if state.is_nested || self.acquire_locks(index, &mut state.locks, &responses, now) {
@@ -139,8 +139,10 @@ impl Core {
         }
         match state.work {
             TransactionWork::MultiStep(_) => self.begin_multi_step(index, state, now),
-            TransactionWork::Parts(_) => self.send_parts(index, state, now),
-            TransactionWork::Requests => self.begin_requests(index, state.locks, now),
+            TransactionWork::ShardParts(_) => self.send_parts(index, state, now),
+            TransactionWork::SessionRequests => {
+                self.begin_session_requests(index, state.locks, now)
+            }
         }
     }
 
@@ -175,8 +177,10 @@ impl Core {
             TransactionWork::MultiStep(function) => {
                 self.reply_to_multi_step(fan_out, function, now);
             }
-            TransactionWork::Parts(batch) => self.reply_to_parts(&fan_out, &batch, now),
-            TransactionWork::Requests => self.reply_to_requests(&fan_out, now),
+            TransactionWork::ShardParts(batch) => {
+                self.reply_to_sharded_batch(&fan_out, &batch, now)
+            }
+            TransactionWork::SessionRequests => self.finish_session_requests(&fan_out, now),
         }
     }
 
@@ -188,7 +192,7 @@ impl Core {
         let mut shards: Vec<(CoreId, OwnedArgs)> = Vec::new();
         let mut seen: AHashSet<&[u8]> = AHashSet::new();
         for key in keys.filter(|key| seen.insert(key)) {
-            let owner = self.owner(&self.key(key));
+            let owner = self.owning_core(&self.hash_key(key));
             let index = shards.iter().position(|(core, _)| *core == owner).unwrap_or_else(|| {
                 shards.push((owner, OwnedArgs::default()));
                 shards.len() - 1

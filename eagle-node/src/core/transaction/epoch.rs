@@ -46,7 +46,7 @@ pub(crate) struct EpochState {
 impl Core {
     /// Advances the current epoch as far as possible.
     pub(crate) fn advance_epoch(&mut self, now: TurnTime) {
-        if self.shard.config().in_place
+        if self.shard.config().is_memory_only
             || self.durability.is_recovering()
             || self.durability.gate.has_failed()
         {
@@ -70,11 +70,13 @@ impl Core {
             (epoch.number, epoch.stage) = (number, EpochStage::Seen);
         }
         if epoch.stage == EpochStage::Seen && self.shared.epochs.is_seen(number) {
-            let position = self.shard.position();
+            let position = self.shard.log_position();
             epoch.stage = EpochStage::Syncing(position);
-            if self.durability.gate.is_reported() {
+            if self.durability.gate.has_async_commits() {
                 let durable_position = DurablePosition::new(position, DurabilityLevel::Synced);
-                self.durability.storage.wait_for(durable_position, self.durability.gate.reached());
+                self.durability
+                    .storage
+                    .request_durability(durable_position, self.durability.gate.watermarks());
             }
         }
         if let EpochStage::Syncing(position) = epoch.stage
@@ -84,12 +86,12 @@ impl Core {
             epoch.stage = EpochStage::Synced;
         }
         if epoch.stage == EpochStage::Synced
-            && let Some(below) = self.shared.epochs.stable_below(number)
+            && let Some(stable_below_epoch) = self.shared.epochs.stable_below_epoch(number)
         {
             epoch.stage = EpochStage::Finished;
             self.durability.gate.end_epoch();
             if self.shard.has_unstable_transactions() {
-                self.shard.set_stable_epoch(below);
+                self.shard.set_all_shards_durable_epoch(stable_below_epoch);
             }
             self.shared.epochs.mark_ended(id, number);
         }
@@ -101,11 +103,11 @@ impl Core {
             return;
         }
         let is_awaited = self.draining
-            || self.durability.awaits_epoch()
+            || self.durability.awaits_epoch_end()
             || self.shard.needs_stable_transactions();
         if is_awaited {
             self.shared.epochs.request_urgent();
-        } else if self.durability.sync != SyncMode::No || self.shard.waits_for_transactions() {
+        } else if self.durability.sync_mode != SyncMode::No || self.shard.waits_for_transactions() {
             self.shared.epochs.request();
         }
     }
@@ -116,7 +118,7 @@ impl Core {
         let is_due = now.mono_us.saturating_sub(epoch.start_us) >= EPOCH_EVERY_US;
         if epochs.is_finished(number) && epochs.take_request(is_due) {
             epoch.start_us = now.mono_us;
-            epochs.raise(number + 1);
+            epochs.raise_epoch(number + 1);
         }
     }
 

@@ -10,7 +10,7 @@ use std::ops::{Deref, DerefMut};
 
 use eagle_resp::{
     Args, OwnedArgs, Protocol, Reply,
-    value::{array_header, skip},
+    value::{array_header, frame_len},
 };
 use eagle_shard::{
     call::DbId,
@@ -28,7 +28,7 @@ use crate::{
         connection::{CloseState, Session, StopReason, table::find_session},
         dispatch::context::{DispatchFlow, RequestContext, RequestMeta, copy_args},
         durability::commit_gate::DurablePosition,
-        jobs::LogJob,
+        jobs::JobLogger,
         offload::OffloadState,
         rpc::message::{RequestId, RequestKind, RequestOutcome},
         search::SearchFanOut,
@@ -53,7 +53,7 @@ pub(crate) enum FanOutKind {
     /// Each core reports, and the node command merges the reports.
     Reports,
     /// The process runs a background job. Then this function logs it, and all cores report.
-    BackgroundJob(LogJob),
+    BackgroundJob(JobLogger),
     /// The process sends keys to another server. Then their shards delete them.
     Migrate(MigratedKeys),
     /// The client may block until its keys have data ([`crate::core::blocked::serving`]).
@@ -98,14 +98,14 @@ impl DerefMut for FanOutTable {
 #[derive(Debug)]
 pub(crate) struct FanOut {
     pub conn: ConnId,
-    pub request: u32,
+    pub reply_slot: u32,
     pub meta: RequestMeta,
     pub args: OwnedArgs,
     pub kind: FanOutKind,
     /// The number of responses still pending.
     pub pending_responses: u32,
     /// Responses, by part.
-    pub parts: Vec<Vec<u8>>,
+    pub responses: Vec<Vec<u8>>,
     /// Bytes of all responses so far, and their reservation once they are large.
     pub received_bytes: usize,
     pub memory: Option<MemoryReservation>,
@@ -113,7 +113,7 @@ pub(crate) struct FanOut {
     /// Why the reply must never be sent.
     pub failure: Option<FanOutFailure>,
     /// The connection runs no further command until this one has finished.
-    pub barrier: bool,
+    pub is_barrier: bool,
     /// The value that a node command passes to its merge step.
     pub merge_arg: i64,
     /// A reply that replaces the merged one, if any.
@@ -125,7 +125,7 @@ pub(crate) struct FanOut {
     /// The command's duration so far, in nanoseconds. `None` if it is not a client command.
     pub call_ns: Option<u64>,
     /// The transaction that holds the locks for this fan-out, and waits for its responses.
-    pub locked_by: Option<u32>,
+    pub lock_holder: Option<u32>,
 }
 
 impl FanOut {
@@ -133,23 +133,23 @@ impl FanOut {
     pub(crate) fn new(conn: ConnId, meta: RequestMeta, args: OwnedArgs, kind: FanOutKind) -> Self {
         Self {
             conn,
-            request: 0,
+            reply_slot: 0,
             meta,
             args,
             kind,
             pending_responses: 0,
-            parts: Vec::new(),
+            responses: Vec::new(),
             received_bytes: 0,
             memory: None,
             reports: Vec::new(),
             failure: None,
-            barrier: false,
+            is_barrier: false,
             merge_arg: 0,
             reply_override: None,
             is_unblocked: false,
             slow_ns: None,
             call_ns: None,
-            locked_by: None,
+            lock_holder: None,
         }
     }
 
@@ -159,7 +159,7 @@ impl FanOut {
     }
 
     /// Adds the time of a part, if it was slow.
-    pub(crate) fn add_slow(&mut self, ns: Option<u64>) {
+    pub(crate) fn add_slow_time(&mut self, ns: Option<u64>) {
         if let Some(ns) = ns {
             *self.slow_ns.get_or_insert(0) += ns;
         }
@@ -172,33 +172,33 @@ pub(crate) enum FanOutFailure {
     /// A shard cannot make a write durable on which the reply depends.
     NotDurable,
     /// The reply exceeds the client's output limit.
-    TooLong,
+    ReplyTooLong,
 }
 
 /// A finished fan-out and its reply.
 #[derive(Debug)]
 pub(crate) struct FinishedFanOut {
     pub(crate) conn: ConnId,
-    request: u32,
+    reply_slot: u32,
     pub(crate) reply: Vec<u8>,
     failure: Option<FanOutFailure>,
-    barrier: bool,
+    is_barrier: bool,
     writes: bool,
     /// It lists or counts the keys of a slot. If there are none, a tool assigns the slot to another
     /// node.
-    lists_slot: bool,
+    lists_slot_keys: bool,
 }
 
 impl FinishedFanOut {
     fn new(fan_out: &FanOut, reply: Vec<u8>) -> Self {
-        let FanOut { conn, request, failure, barrier, .. } = *fan_out;
+        let FanOut { conn, reply_slot, failure, is_barrier, .. } = *fan_out;
         // A blocking command that got no data has written nothing.
         let is_empty_reply =
             [&b"*-1"[..], b"$-1", b"_", b"-"].iter().any(|nil| reply.starts_with(nil));
         let is_blocking = fan_out.meta.spec.flags.contains(CommandFlags::BLOCKING);
         let writes = fan_out.meta.spec.writes() && !(is_blocking && is_empty_reply);
-        let lists_slot = fan_out.meta.spec.name.ends_with("keysinslot");
-        Self { conn, request, reply, failure, barrier, writes, lists_slot }
+        let lists_slot_keys = fan_out.meta.spec.name.ends_with("keysinslot");
+        Self { conn, reply_slot, reply, failure, is_barrier, writes, lists_slot_keys }
     }
 }
 
@@ -210,23 +210,23 @@ impl Core {
         context: &RequestContext<'_>,
         kind: FanOutKind,
         parts: usize,
-        barrier: bool,
+        is_barrier: bool,
     ) -> u32 {
-        if barrier {
+        if is_barrier {
             session.stop_reason = StopReason::Barrier;
             session.accounting.barrier_bytes = barrier_bytes(context);
             // For blocking commands with keys, the shards decide whether the client blocks.
-            session.is_waiting = matches!(kind, FanOutKind::Reports)
+            session.is_command_blocked = matches!(kind, FanOutKind::Reports)
                 && context.meta.spec.flags.contains(CommandFlags::BLOCKING);
-            self.sessions.blocked += usize::from(session.is_waiting);
+            self.sessions.blocked_count += usize::from(session.is_command_blocked);
         }
         // Each further step hashes its own keys.
-        let meta = RequestMeta { key: None, ..context.meta };
+        let meta = RequestMeta { first_key: None, ..context.meta };
         let fan_out = FanOut {
-            request: session.replies.reserve_slot(),
+            reply_slot: session.replies.reserve_slot(),
             pending_responses: parts as u32,
-            parts: vec![Vec::new(); parts],
-            barrier,
+            responses: vec![Vec::new(); parts],
+            is_barrier,
             // A fan-out without arguments only locks the keys of a transaction.
             call_ns: (!context.args.is_empty()).then_some(0),
             ..FanOut::new(session.conn, meta, copy_args(context.args), kind)
@@ -235,7 +235,7 @@ impl Core {
             session.replies.mark_last_write();
         }
         let index = self.ongoing.fan_outs.insert(fan_out) as u32;
-        self.metrics.times.set_new_fan_out(index);
+        self.metrics.call_times.set_new_fan_out(index);
         index
     }
 
@@ -247,7 +247,7 @@ impl Core {
         args: Args<'_>,
         merge_arg: i64,
     ) -> DispatchFlow {
-        let mut context = node_context(row.spec, args, session.db, session.protocol);
+        let mut context = internal_request_context(row.spec, args, session.db, session.protocol);
         context.meta.in_transaction = session.keys_are_locked();
         let fan_out = self.begin_fan_out(
             session,
@@ -263,7 +263,7 @@ impl Core {
 
     /// Requests the reports of some cores, for a node command that changes no data. The connection
     /// continues meanwhile.
-    pub(crate) fn request_reports_from(
+    pub(crate) fn start_reports_from(
         &mut self,
         session: &mut Session,
         row: &'static CommandRow,
@@ -271,10 +271,10 @@ impl Core {
         cores: &[CoreId],
     ) -> DispatchFlow {
         if !cores.iter().all(|core| self.has_credit(*core, session)) {
-            session.stop_reason = StopReason::Credit;
+            session.stop_reason = StopReason::AwaitsCredit;
             return DispatchFlow::Wait;
         }
-        let context = node_context(row.spec, args, session.db, session.protocol);
+        let context = internal_request_context(row.spec, args, session.db, session.protocol);
         let fan_out =
             self.begin_fan_out(session, &context, FanOutKind::Reports, cores.len(), false);
         session.replies.mark_last_no_effect();
@@ -317,11 +317,11 @@ impl Core {
         context: &RequestContext<'_>,
     ) {
         let request_id = RequestId::FanOut { fan_out, part: part as u32 };
-        let is_part = kind.is_standalone() || kind == RequestKind::RunPart;
-        let kind = if is_part && is_nested { RequestKind::RunLocked } else { kind };
+        let is_part = kind.is_single_command() || kind == RequestKind::RunLockedPart;
+        let kind = if is_part && is_nested { RequestKind::RunLockedStep } else { kind };
         if to == self.id && is_part {
             if context.meta.spec.writes() {
-                self.join_transaction(to, conn);
+                self.enlist_shard(to, conn);
             }
             let mut own = crate::core::rpc::message::PeerMessage::default();
             own.add_request(request_id, conn, kind, context);
@@ -339,7 +339,7 @@ impl Core {
         let has_credit =
             cores.iter().all(|core| Some(*core) == own || self.has_credit(*core, session));
         if !has_credit {
-            session.stop_reason = StopReason::Credit;
+            session.stop_reason = StopReason::AwaitsCredit;
         }
         has_credit
     }
@@ -356,15 +356,15 @@ impl Core {
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
         match outcome {
             RequestOutcome::Reply { .. } | RequestOutcome::Unreplicated { .. } => {
-                fan_out.parts[part as usize] = bytes.to_vec();
+                fan_out.responses[part as usize] = bytes.to_vec();
             }
-            RequestOutcome::Pieces(pieces) => fan_out.parts[part as usize] = pieces.concat(),
+            RequestOutcome::Pieces(pieces) => fan_out.responses[part as usize] = pieces.concat(),
             RequestOutcome::Failed => fan_out.failure = Some(FanOutFailure::NotDurable),
-            RequestOutcome::Truncated => fan_out.failure = Some(FanOutFailure::TooLong),
+            RequestOutcome::Truncated => fan_out.failure = Some(FanOutFailure::ReplyTooLong),
             RequestOutcome::Report(report) => fan_out.reports.push(*report),
             RequestOutcome::Offloaded => unreachable!("its reply comes later"),
         }
-        self.count_part_memory(index, bytes.len());
+        self.count_shard_response_memory(index, bytes.len());
         self.count_response(index, now);
     }
 
@@ -372,7 +372,7 @@ impl Core {
     pub(crate) fn expect_responses(&mut self, index: u32, responses: usize) {
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
         fan_out.pending_responses = responses as u32;
-        fan_out.parts = vec![Vec::new(); responses];
+        fan_out.responses = vec![Vec::new(); responses];
     }
 
     fn count_response(&mut self, index: u32, now: TurnTime) {
@@ -390,23 +390,25 @@ impl Core {
             FanOutKind::Search(_) => core.advance_search(index, now),
             FanOutKind::DropDocuments(_) => core.advance_index_drop(index, now),
             FanOutKind::Offload(_) => core.advance_offload(index, now),
-            FanOutKind::AwaitSnapshot(saving) => core.finish_save(index, *saving),
+            FanOutKind::AwaitSnapshot(pending_snapshot) => {
+                core.finish_save(index, *pending_snapshot)
+            }
             other => unreachable!("it has a single step: {other:?}"),
         });
     }
 
     /// Starts the next step or builds the reply, once all responses have arrived.
     pub(crate) fn complete_fan_out(&mut self, index: u32, now: TurnTime) {
-        if let Some(locked_by) = self.ongoing.fan_outs[index as usize].locked_by {
+        if let Some(locked_by) = self.ongoing.fan_outs[index as usize].lock_holder {
             return self.count_response(locked_by, now);
         }
-        let is_slicing = match &self.ongoing.fan_outs[index as usize].kind {
-            FanOutKind::Coordinated(state) => Some(state.is_slicing()),
+        let is_between_slices = match &self.ongoing.fan_outs[index as usize].kind {
+            FanOutKind::Coordinated(state) => Some(state.is_between_slices()),
             FanOutKind::Search(search_plan) => Some(search_plan.is_long()),
             FanOutKind::DropDocuments(_) => Some(true),
             _ => None,
         };
-        match is_slicing {
+        match is_between_slices {
             Some(true) => return self.ongoing.parked.add_command(WakeOn::NextTurn, index),
             Some(false) => return self.advance_fan_out(index, now),
             None => {}
@@ -417,7 +419,7 @@ impl Core {
         let fan_out = &self.ongoing.fan_outs[index as usize];
         if matches!(fan_out.kind, FanOutKind::Blocking { .. })
             && fan_out.failure.is_none()
-            && fan_out.parts[0].is_empty()
+            && fan_out.responses[0].is_empty()
         {
             // The shard sends the reply once a key has data.
             return self.sessions.mark_blocked(fan_out.conn);
@@ -429,21 +431,29 @@ impl Core {
     fn merge_responses(&mut self, index: u32, now: TurnTime) {
         let mut fan_out = self.ongoing.fan_outs.remove(index as usize);
         let (mut reply, mut delay) = (Vec::new(), None);
-        self.metrics.samples.start_batch(1);
-        if fan_out.parts.iter().map(Vec::len).sum::<usize>() > self.sessions.output_limit.bytes() {
-            fan_out.failure = fan_out.failure.or(Some(FanOutFailure::TooLong));
+        self.metrics.timing.start_batch(1);
+        if fan_out.responses.iter().map(Vec::len).sum::<usize>()
+            > self.sessions.output_limit.bytes()
+        {
+            fan_out.failure = fan_out.failure.or(Some(FanOutFailure::ReplyTooLong));
         }
         match &fan_out.kind {
             _ if fan_out.failure.is_some() => {}
             FanOutKind::Merge { merge, key_parts } => {
-                merge_parts(*merge, key_parts, &fan_out.parts, fan_out.meta.protocol, &mut reply);
+                merge_parts(
+                    *merge,
+                    key_parts,
+                    &fan_out.responses,
+                    fan_out.meta.protocol,
+                    &mut reply,
+                );
             }
             FanOutKind::Scan { .. } => {
                 let (args, protocol) = (fan_out.args.as_args(), fan_out.meta.protocol);
-                merge_scan_parts(args, self.cores, &fan_out.parts, protocol, &mut reply);
+                merge_scan_parts(args, self.cores, &fan_out.responses, protocol, &mut reply);
             }
             FanOutKind::Reports => delay = self.merge_reports(&mut fan_out, now, &mut reply),
-            FanOutKind::Blocking { .. } => reply = std::mem::take(&mut fan_out.parts[0]),
+            FanOutKind::Blocking { .. } => reply = std::mem::take(&mut fan_out.responses[0]),
             FanOutKind::Migrate(migrated) => self.reply_to_migrate(&fan_out, migrated, &mut reply),
             FanOutKind::BackgroundJob(_) => {
                 unreachable!("a background job has no responses to merge")
@@ -459,9 +469,9 @@ impl Core {
         if let Some(reply_override) = fan_out.reply_override.take() {
             reply = reply_override;
         }
-        fan_out.add_slow(slept_us.map(|us| us * 1000));
+        fan_out.add_slow_time(slept_us.map(|us| us * 1000));
         fan_out.call_ns = fan_out.call_ns.map(|ns| ns + slept_us.unwrap_or(0) * 1000);
-        fan_out.add_slow(self.metrics.samples.take_sample(0));
+        fan_out.add_slow_time(self.metrics.timing.take_sample(0));
         self.log_costly_fan_out(&fan_out, reply.len(), now);
         self.end_fan_out_later(&fan_out, reply, delay);
     }
@@ -476,7 +486,10 @@ impl Core {
         match delay {
             Some(delay) if !delay.has_enough_acks() => {
                 self.metrics.record_fan_out_time(fan_out);
-                return self.ongoing.delayed.add(delay, FinishedFanOut::new(fan_out, reply));
+                return self
+                    .ongoing
+                    .delayed_replies
+                    .add(delay, FinishedFanOut::new(fan_out, reply));
             }
             Some(delay) => delay.complete_reply(&mut reply),
             None => {}
@@ -487,14 +500,14 @@ impl Core {
     /// Queues a fan-out's reply, to be passed to its session at the end of the turn.
     pub(crate) fn end_fan_out(&mut self, fan_out: &FanOut, reply: Vec<u8>) {
         self.metrics.record_fan_out_time(fan_out);
-        self.ongoing.finished.push(FinishedFanOut::new(fan_out, reply));
+        self.ongoing.finished_fan_outs.push(FinishedFanOut::new(fan_out, reply));
     }
 
     /// Passes a fan-out's reply to its session.
     pub(crate) fn deliver_fan_out_reply(&mut self, finished: &FinishedFanOut, now: TurnTime) {
         let replicated = match finished {
             FinishedFanOut { writes: true, .. } => self.durability.gate.replicas.require_batch(),
-            FinishedFanOut { lists_slot: true, .. } => self.batch_with_deletions(),
+            FinishedFanOut { lists_slot_keys: true, .. } => self.batch_with_deletions(),
             _ => 0,
         };
         let is_demoted = finished.writes && self.is_demoted();
@@ -506,29 +519,29 @@ impl Core {
         }
         let is_in_transaction = session.is_in_transaction();
         if finished.failure.is_none() || is_in_transaction {
-            let end = (replicated > 0).then(|| DurablePosition::replicated(replicated));
-            session.replies.fill(finished.request, &finished.reply, end);
+            let end = (replicated > 0).then(|| DurablePosition::replica_batch(replicated));
+            session.replies.fill_slot(finished.reply_slot, &finished.reply, end);
         }
         let can_resume = session.replies.has_free_slots();
         match finished.failure {
             None => {}
-            Some(FanOutFailure::NotDurable) => self.kill(finished.conn, false),
-            Some(FanOutFailure::TooLong) => {
+            Some(FanOutFailure::NotDurable) => self.kill_client(finished.conn, false),
+            Some(FanOutFailure::ReplyTooLong) => {
                 self.sessions.output_limit.disconnect(session, &mut self.metrics.stats);
             }
         }
         if finished.failure.is_none() || is_in_transaction {
-            if finished.barrier {
+            if finished.is_barrier {
                 self.sessions.resume_session(finished.conn, StopReason::Barrier);
             } else if can_resume {
-                self.sessions.resume_session(finished.conn, StopReason::Replies);
+                self.sessions.resume_session(finished.conn, StopReason::AwaitsReplies);
             }
         }
         if is_in_transaction {
             self.try_end_transaction(finished.conn, now);
         }
-        self.sessions.touch(finished.conn);
-        self.check_client_growth(finished.conn, finished.reply.len());
+        self.sessions.mark_for_flush(finished.conn);
+        self.enforce_client_memory_limit(finished.conn, finished.reply.len());
     }
 
     fn merge_reports(
@@ -560,7 +573,7 @@ impl Core {
             _ => unreachable!("{} gathers no reports", fan_out.meta.spec.name),
         };
         if reply.is_truncated() {
-            fan_out.failure = Some(FanOutFailure::TooLong);
+            fan_out.failure = Some(FanOutFailure::ReplyTooLong);
         }
         delay
     }
@@ -578,7 +591,7 @@ fn barrier_bytes(context: &RequestContext<'_>) -> usize {
 
 /// The request context of a node command. Its parts carry no timestamp, and wait for no durable
 /// position.
-pub(crate) fn node_context<'a>(
+pub(crate) fn internal_request_context<'a>(
     spec: &'static CommandSpec,
     args: Args<'a>,
     db: DbId,
@@ -587,7 +600,7 @@ pub(crate) fn node_context<'a>(
     RequestContext {
         meta: RequestMeta::plain(spec, db, protocol),
         args,
-        reply_max: usize::MAX,
+        reply_bytes_max: usize::MAX,
         now: TurnTime::default(),
     }
 }
@@ -609,8 +622,10 @@ fn merge_parts(
         ReplyMerge::Ok => reply.ok(),
         ReplyMerge::Sum => reply.integer(parts.iter().map(|part| reply_integer(part)).sum()),
         ReplyMerge::PerKey => {
-            let mut rest: Vec<&[u8]> =
-                parts.iter().map(|part| &part[reply_header(part).expect("an array").1..]).collect();
+            let mut rest: Vec<&[u8]> = parts
+                .iter()
+                .map(|part| &part[reply_array_header(part).expect("an array").1..])
+                .collect();
             reply.array(key_parts.len());
             for part in key_parts {
                 let part = &mut rest[usize::from(*part)];
@@ -621,7 +636,7 @@ fn merge_parts(
         }
         ReplyMerge::Concat => {
             let heads: Vec<(usize, usize)> =
-                parts.iter().map(|part| reply_header(part).expect("an array")).collect();
+                parts.iter().map(|part| reply_array_header(part).expect("an array")).collect();
             reply.array(heads.iter().map(|(count, _)| count).sum());
             for (part, (_, start)) in parts.iter().zip(heads) {
                 out.extend_from_slice(&part[start..]);
@@ -633,18 +648,18 @@ fn merge_parts(
 // Replies from our own shards are complete and well-formed. Anything else is a bug.
 
 /// The length of an array, and the offset of its first element. `None` for other replies.
-pub(crate) fn reply_header(reply: &[u8]) -> Option<(usize, usize)> {
+pub(crate) fn reply_array_header(reply: &[u8]) -> Option<(usize, usize)> {
     array_header(reply).expect("a shard's reply is well-formed")
 }
 
 /// The length in bytes of the first of several replies.
 pub(crate) fn element_len(replies: &[u8]) -> usize {
-    skip(replies).expect("a shard's reply is well-formed").expect("a shard's reply is whole")
+    frame_len(replies).expect("a shard's reply is well-formed").expect("a shard's reply is whole")
 }
 
 /// The encoded elements of an array.
 pub(crate) fn reply_elements(reply: &[u8]) -> impl Iterator<Item = &[u8]> {
-    let (count, start) = reply_header(reply).expect("an array");
+    let (count, start) = reply_array_header(reply).expect("an array");
     let mut rest = &reply[start..];
     (0..count).map(move |_| {
         let (first, others) = rest.split_at(element_len(rest));

@@ -33,7 +33,7 @@ const UNSAFE_NAMES: [&str; 5] = ["load", "loadstring", "setmetatable", "getmetat
 /// Names that Lua itself assigns.
 const IMPLICIT_NAMES: [&str; 3] = ["self", "arg", "_VERSION"];
 /// The placeholder for an argument that is not a literal.
-const UNKNOWN: &[u8] = b"1";
+const PLACEHOLDER_ARG: &[u8] = b"1";
 
 /// Whether a command only uses declared keys.
 pub(crate) fn uses_only_keys(
@@ -54,7 +54,7 @@ pub(crate) enum KeyScope {
     /// The keys that it declares.
     Declared,
     /// The keys whose hash tag maps to this slot. It locks all keys of their shard.
-    Tag(SlotId),
+    HashTag(SlotId),
     /// All keys of all shards.
     All,
 }
@@ -66,9 +66,9 @@ impl KeyScope {
         keys: impl Iterator<Item = &'k [u8]>,
         colocation: &KeyColocation,
     ) -> Self {
-        let mut tags = keys.map(|key| colocation.tag_of(key));
+        let mut tags = keys.map(|key| colocation.tag_slot_of(key));
         let first = tags.next().flatten().filter(|first| tags.all(|tag| tag == Some(*first)));
-        first.map_or(Self::All, Self::Tag)
+        first.map_or(Self::All, Self::HashTag)
     }
 }
 
@@ -78,7 +78,7 @@ pub(crate) enum AllowedKeys {
     /// Its first arguments, which are so few that a linear search is cheaper than a hash table.
     Few(usize),
     Many(AHashSet<Vec<u8>>),
-    Tag(SlotId),
+    HashTag(SlotId),
 }
 
 impl AllowedKeys {
@@ -88,7 +88,7 @@ impl AllowedKeys {
     pub(crate) fn new(scope: KeyScope, args: Args<'_>, count: usize) -> Option<Self> {
         Some(match scope {
             KeyScope::All => return None,
-            KeyScope::Tag(slot) => Self::Tag(slot),
+            KeyScope::HashTag(slot) => Self::HashTag(slot),
             KeyScope::Declared if count <= Self::FEW_MAX => Self::Few(count),
             KeyScope::Declared => Self::Many(args.iter().take(count).map(<[u8]>::to_vec).collect()),
         })
@@ -99,7 +99,7 @@ impl AllowedKeys {
         match self {
             Self::Few(count) => args.iter().take(*count).any(|declared| declared == key),
             Self::Many(keys) => keys.contains(key),
-            Self::Tag(slot) => colocation.tag_of(key) == Some(*slot),
+            Self::HashTag(slot) => colocation.tag_slot_of(key) == Some(*slot),
         }
     }
 }
@@ -332,7 +332,7 @@ impl<'o, 't> KeyAnalyzer<'o, 't> {
         };
         let copies = if is_list { LIST_COPIES } else { 1 };
         let args: OwnedArgs = (0..arguments.len() - 1 + copies)
-            .map(|at| literals[at.min(literals.len() - 1)].as_deref().unwrap_or(UNKNOWN))
+            .map(|at| literals[at.min(literals.len() - 1)].as_deref().unwrap_or(PLACEHOLDER_ARG))
             .collect();
         let args = args.as_args();
         let FoundCommand::Command(row) = table::find(args) else { return false };

@@ -39,7 +39,7 @@ use crate::{
         transaction::{
             commit::PrepareOutcome,
             coordinator::{TransactionState, TransactionWork},
-            fan_out::{FanOut, FanOutKind, node_context},
+            fan_out::{FanOut, FanOutKind, internal_request_context},
             key_analysis::KeyScope,
         },
     },
@@ -86,25 +86,25 @@ pub(crate) struct MultiState {
     /// Whether a request may touch any key.
     locks_all: bool,
     /// Unless it locks all keys, it locks the shard that owns this hash tag slot.
-    tag: Option<SlotId>,
+    hash_tag_slot: Option<SlotId>,
     /// One of its commands that writes.
     write_command: Option<&'static CommandSpec>,
     /// One of its commands that writes nothing, but is paused with the writes (`PUBLISH`).
     replicating_command: Option<&'static CommandSpec>,
     /// A request is certain to write, unlike a script that only may.
-    is_write: bool,
+    is_certain_write: bool,
     /// One of its commands that may need memory.
     allocating_command: Option<&'static CommandSpec>,
     /// Its locks while it runs.
     locks: Option<LockedKeys>,
     /// The reply slot and the start of the reply, which is withheld until all shards have prepared.
-    withheld: Option<(u32, Vec<u8>)>,
+    withheld_reply: Option<(u32, Vec<u8>)>,
     /// The client sent `ASKING` before it.
     is_asking: bool,
     /// The flags that at least one request lacks.
     missing_flags: CommandFlags,
     /// When it started running, if it has.
-    as_of: Option<UnixMs>,
+    transaction_time: Option<UnixMs>,
     /// Measures `EXEC`, starting when the keys are locked.
     timer: Option<CallTimer>,
     /// The server was a primary when it started running.
@@ -112,7 +112,7 @@ pub(crate) struct MultiState {
     /// At that time there were too few replicas for its scripts to write.
     lacks_replicas: bool,
     /// The next reply is suppressed (`CLIENT REPLY SKIP`).
-    skips_next: bool,
+    skips_next_reply: bool,
     /// Its `EXEC`, if `MONITOR` must show that at the end.
     exec_for_monitor: OwnedArgs,
     /// The `MONITOR` lines of this run, and of the previous run, which was restarted before it
@@ -128,8 +128,9 @@ impl MultiState {
         args: Args<'_>,
         scope: KeyScope,
     ) -> Box<Self> {
-        let tag = if let KeyScope::Tag(slot) = scope { Some(slot) } else { None };
-        let mut transaction = Box::new(Self { is_single_command: true, tag, ..Self::default() });
+        let hash_tag_slot = if let KeyScope::HashTag(slot) = scope { Some(slot) } else { None };
+        let mut transaction =
+            Box::new(Self { is_single_command: true, hash_tag_slot, ..Self::default() });
         transaction.push(spec, args);
         transaction.locks_all |= scope == KeyScope::All;
         transaction
@@ -156,7 +157,7 @@ impl MultiState {
         } else if may_write {
             self.write_estimates.extend((first..).zip(WriteSize::by_key(spec, args)));
         }
-        self.is_write |= spec.writes();
+        self.is_certain_write |= spec.writes();
         self.missing_flags |= !spec.flags;
         self.write_command =
             self.write_command.or(may_write.then_some(if is_script { DEL } else { spec }));
@@ -167,7 +168,8 @@ impl MultiState {
 
     /// The flags that all its requests share, plus `WRITE` if any of them writes.
     fn flags(&self) -> CommandFlags {
-        let writes = if self.is_write { CommandFlags::WRITE } else { CommandFlags::empty() };
+        let writes =
+            if self.is_certain_write { CommandFlags::WRITE } else { CommandFlags::empty() };
         (!self.missing_flags - CommandFlags::WRITE) | writes
     }
 
@@ -176,7 +178,7 @@ impl MultiState {
         if self.locks_all {
             KeyScope::All
         } else {
-            self.tag.map_or(KeyScope::Declared, KeyScope::Tag)
+            self.hash_tag_slot.map_or(KeyScope::Declared, KeyScope::HashTag)
         }
     }
 
@@ -191,7 +193,7 @@ impl MultiState {
     /// Its memory, in bytes.
     pub(crate) fn memory(&self) -> usize {
         let written = self.write_estimates.capacity() * size_of::<(usize, WriteSize)>();
-        size_of::<Self>() + self.requests.capacity() + self.keys.memory() + written
+        size_of::<Self>() + self.requests.capacity() + self.keys.memory_bytes() + written
     }
 }
 
@@ -251,12 +253,12 @@ impl Core {
         now: TurnTime,
     ) -> DispatchFlow {
         let Some(transaction) = &session.transaction else {
-            return self.fail_command(session, row, Error::Line("ERR EXEC without MULTI"));
+            return self.fail_command(session, row, Error::Message("ERR EXEC without MULTI"));
         };
         if session.replies.has_pending() {
             // A transaction ends when no reply is pending. A reply that is pending now may depend
             // on another transaction that needs this one's keys, which would deadlock.
-            session.stop_reason = StopReason::Replies;
+            session.stop_reason = StopReason::AwaitsReplies;
             return DispatchFlow::Wait;
         }
         if self.ongoing.pause.mode().is_some()
@@ -269,12 +271,12 @@ impl Core {
         if transaction.is_dirty {
             self.unwatch_all(session);
             let line = "EXECABORT Transaction discarded because of previous errors.";
-            return self.fail_command(session, row, Error::Line(line));
+            return self.fail_command(session, row, Error::Message(line));
         }
         let flags = transaction.flags();
         let is_client = !session.is_internal();
         let error_reply =
-            is_client.then(|| self.server_state_error_for(flags)).flatten().map(Error::Line);
+            is_client.then(|| self.server_state_error_for(flags)).flatten().map(Error::Message);
         let mut check_memory =
             || transaction.allocating_command.map_or(Ok(()), |spec| self.admit_command(spec));
         if let Some(error) = error_reply.or_else(|| check_memory().err()) {
@@ -338,8 +340,8 @@ impl Core {
         let Some(mut transaction) = session.transaction.take() else { return };
         let locks = transaction.locks.take();
         locks.iter().for_each(|locks| self.release_locks(locks, session.conn, now));
-        if let Some((request, reply)) = transaction.withheld.take() {
-            session.replies.fill(request, &reply, None);
+        if let Some((request, reply)) = transaction.withheld_reply.take() {
+            session.replies.fill_slot(request, &reply, None);
         }
         (transaction.consumed, transaction.decoder, transaction.locks_all) =
             (0, Decoder::new(), true);
@@ -356,8 +358,8 @@ impl Core {
     ) -> LockedKeys {
         let spec = transaction.write_command.unwrap_or(row.spec);
         match transaction.key_scope() {
-            KeyScope::All => LockedKeys::everything(spec, self.cores),
-            KeyScope::Tag(slot) => {
+            KeyScope::All => LockedKeys::all_keys(spec, self.cores),
+            KeyScope::HashTag(slot) => {
                 LockedKeys::whole_shards(spec, [self.colocation.shard_of_slot(slot)])
             }
             KeyScope::Declared => LockedKeys::new(spec, self.group_by_shard(keys)),
@@ -374,10 +376,14 @@ impl Core {
             return Vec::new();
         }
         let keys = transaction.keys.as_args();
-        let owner = |key| if self.cores == 1 { self.id } else { self.owner(&self.key(key)) };
-        let by_keys =
-            transaction.write_estimates.iter().map(|(key, part)| (owner(&keys[*key]), *part));
-        let by_scripts = Some(transaction.script_write_estimate).filter(|part| part.bytes > 0);
+        let owner =
+            |key| if self.cores == 1 { self.id } else { self.owning_core(&self.hash_key(key)) };
+        let by_keys = transaction
+            .write_estimates
+            .iter()
+            .map(|(key, write_size)| (owner(&keys[*key]), *write_size));
+        let by_scripts =
+            Some(transaction.script_write_estimate).filter(|write_size| write_size.bytes > 0);
         let shards = locks.shards.iter().map(|(core, _)| *core);
         sum_by_shard(by_keys.chain(shards.flat_map(|core| Some(core).zip(by_scripts))))
     }
@@ -390,11 +396,11 @@ impl Core {
         mut transaction: Box<MultiState>,
         now: TurnTime,
     ) -> DispatchFlow {
-        let watched = session.watched.names().filter(|_| !transaction.is_single_command);
+        let watched = session.watched_keys.names().filter(|_| !transaction.is_single_command);
         let keys = transaction.keys.as_args();
         let mut locks = self.transaction_locks(row, &transaction, keys.iter().chain(watched));
         locks.write_estimates = self.estimate_transaction_writes(&transaction, &locks);
-        self.metrics.stats.locked_all += u64::from(transaction.locks_all && self.cores > 1);
+        self.metrics.stats.all_shards_locks += u64::from(transaction.locks_all && self.cores > 1);
         self.check_slot_when_locked(&mut locks, keys, session.slot_check);
         if locks.shards.is_empty() {
             // It must still be started by a message, because the session is in use now.
@@ -403,13 +409,14 @@ impl Core {
         let state = TransactionState::new(
             locks,
             transaction.write_command.is_some(),
-            TransactionWork::Requests,
+            TransactionWork::SessionRequests,
         );
         transaction.stage = ExecStage::Locking;
         session.transaction = Some(transaction);
         // From now on its last command is `EXEC`, which waits for locks.
         session.activity.last_command = Some(row.spec);
-        let context = node_context(row.spec, Args::new(&[], &[]), session.db, session.protocol);
+        let context =
+            internal_request_context(row.spec, Args::new(&[], &[]), session.db, session.protocol);
         let fan_out =
             self.begin_fan_out(session, &context, FanOutKind::Coordinated(state), 0, true);
         self.advance_transaction(fan_out, now);
@@ -417,7 +424,12 @@ impl Core {
     }
 
     /// Passes the acquired locks to the session, and runs its requests.
-    pub(super) fn begin_requests(&mut self, index: u32, mut locks: LockedKeys, now: TurnTime) {
+    pub(super) fn begin_session_requests(
+        &mut self,
+        index: u32,
+        mut locks: LockedKeys,
+        now: TurnTime,
+    ) {
         let fan_out = self.ongoing.fan_outs.remove(index as usize);
         let (conn, is_open) = (fan_out.conn, self.sessions.is_open(fan_out.conn));
         let Some(mut session) = self.sessions.take(conn) else {
@@ -427,17 +439,18 @@ impl Core {
         let transaction = session.transaction.as_ref();
         let is_single_command =
             transaction.is_some_and(|transaction| transaction.is_single_command);
-        let is_refused = locks.is_redirect || locks.is_busy;
-        let is_plain = locks.is_redirect || is_single_command;
+        let is_refused = locks.is_redirect || locks.is_refused_as_busy;
+        let is_bare_error = locks.is_redirect || is_single_command;
         let error_reply = locks.error_reply.take();
-        let error_reply = error_reply
-            .filter(|_| is_refused || transaction.is_some_and(|transaction| transaction.is_write));
+        let error_reply = error_reply.filter(|_| {
+            is_refused || transaction.is_some_and(|transaction| transaction.is_certain_write)
+        });
         let is_aborted =
             locks.is_watch_dirty && !is_single_command || fan_out.failure.is_some() || !is_open;
         // `ASK` is only sent once the replicas know that the keys are gone.
         let replicated = if locks.is_redirect { self.batch_with_deletions() } else { 0 };
         let mut is_withheld = false;
-        let timer = (!is_single_command).then(|| self.metrics.times.start());
+        let timer = (!is_single_command).then(|| self.metrics.call_times.start());
         session.transaction.iter_mut().for_each(|transaction| transaction.timer = timer);
         match &mut session.transaction {
             Some(transaction) if !is_aborted && error_reply.is_none() => {
@@ -447,11 +460,12 @@ impl Core {
                 transaction.stage = ExecStage::Running;
                 transaction.started_on_primary = self.config.replica.primary.is_empty();
                 // A transaction that is certain to write was already admitted as a whole by `EXEC`.
-                transaction.lacks_replicas = !transaction.is_write && self.lacks_replicas();
+                transaction.lacks_replicas = !transaction.is_certain_write && self.lacks_replicas();
                 let is_local = locks.shards.iter().all(|(core, _)| *core == self.id);
                 is_withheld = !is_local && self.ongoing.transactions.has_transaction(conn);
                 if is_withheld {
-                    transaction.withheld = Some((fan_out.request, std::mem::take(&mut reply)));
+                    transaction.withheld_reply =
+                        Some((fan_out.reply_slot, std::mem::take(&mut reply)));
                 }
                 transaction.locks = Some(locks);
             }
@@ -459,7 +473,13 @@ impl Core {
                 match error_reply {
                     Some(line) => {
                         let stats = &mut self.metrics.stats;
-                        refuse_transaction(stats, fan_out.meta.spec, &line, is_plain, &mut reply);
+                        refuse_transaction(
+                            stats,
+                            fan_out.meta.spec,
+                            &line,
+                            is_bare_error,
+                            &mut reply,
+                        );
                     }
                     None => Reply::new(&mut reply, session.protocol).null_array(),
                 }
@@ -469,21 +489,21 @@ impl Core {
         }
         if !is_withheld {
             let durable_position =
-                (replicated > 0).then(|| DurablePosition::replicated(replicated));
-            session.replies.fill(fan_out.request, &reply, durable_position);
+                (replicated > 0).then(|| DurablePosition::replica_batch(replicated));
+            session.replies.fill_slot(fan_out.reply_slot, &reply, durable_position);
         }
         session.stop_reason = StopReason::None;
         if !is_single_command {
             self.unwatch_all(&mut session);
         }
-        if session.is_running_transaction() {
+        if session.is_executing_exec_queue() {
             self.run_transaction(&mut session, now);
         } else {
             self.sessions.continue_session(&mut session);
         }
         let unsent = session.unsent_bytes();
         self.sessions.put_back(session);
-        self.check_client_growth(conn, unsent);
+        self.enforce_client_memory_limit(conn, unsent);
     }
 
     /// Runs as many of a transaction's requests as possible now.
@@ -492,14 +512,14 @@ impl Core {
         let (mut requests, consumed) =
             (std::mem::take(&mut transaction.requests), transaction.consumed);
         std::mem::swap(&mut session.decoder, &mut transaction.decoder);
-        let opened_slice =
-            self.ongoing.transactions.has_transaction(session.conn) && self.begin_slice();
+        let opened_group =
+            self.ongoing.transactions.has_transaction(session.conn) && self.begin_atomic_group();
         let progress = self.run_requests(session, &mut requests, consumed, now);
-        if opened_slice {
+        if opened_group {
             let is_finished = progress.consumed == requests.len()
                 && session.script.is_none()
                 && session.replies.pending_count() == 0;
-            self.end_slice(session.conn, is_finished, now);
+            self.end_atomic_group(session.conn, is_finished, now);
         }
         let Some(transaction) = &mut session.transaction else {
             unreachable!("a transaction is only removed at its end")
@@ -523,18 +543,18 @@ impl Core {
         }
         let (locks, conn) = (transaction.locks.take().expect("it has run"), session.conn);
         let durable_position = match self.prepare_locally(session) {
-            PrepareOutcome::Nothing => None,
+            PrepareOutcome::NothingWritten => None,
             PrepareOutcome::WaitDurable(durable_position) => Some(durable_position),
             PrepareOutcome::NeedsOtherShards => {
                 session.transaction.iter_mut().for_each(|own| own.stage = ExecStage::Preparing);
                 let meta = RequestMeta::plain(DEL, session.db, session.protocol);
                 let meta = RequestMeta {
-                    level: self.durability.durability_level(session.options.durability),
+                    durability: self.durability.durability_level(session.options.durability),
                     ..meta
                 };
                 let fan_out = FanOut::new(conn, meta, OwnedArgs::default(), FanOutKind::Reports);
                 let index = self.ongoing.fan_outs.insert(fan_out) as u32;
-                let state = TransactionState::new(locks, true, TransactionWork::Requests);
+                let state = TransactionState::new(locks, true, TransactionWork::SessionRequests);
                 return self.commit_transaction(index, state, now);
             }
         };
@@ -543,9 +563,9 @@ impl Core {
     }
 
     /// Finishes a transaction once all shards have prepared its writes, or some have failed.
-    pub(super) fn reply_to_requests(&mut self, fan_out: &FanOut, now: TurnTime) {
+    pub(super) fn finish_session_requests(&mut self, fan_out: &FanOut, now: TurnTime) {
         if fan_out.failure.is_some() {
-            self.kill(fan_out.conn, false);
+            self.kill_client(fan_out.conn, false);
         }
         self.update_session(fan_out.conn, |core, session| {
             core.finish_transaction(session, None, now);
@@ -562,21 +582,22 @@ impl Core {
     ) {
         let Some(transaction) = &mut session.transaction else { return };
         let writes = transaction.write_command.is_some();
-        if let Some((request, reply)) = transaction.withheld.take() {
-            session.replies.fill(request, &reply, None);
-            self.sessions.touch(session.conn);
+        if let Some((request, reply)) = transaction.withheld_reply.take() {
+            session.replies.fill_slot(request, &reply, None);
+            self.sessions.mark_for_flush(session.conn);
         }
         let is_open = session.close_state != CloseState::Closed && !session.is_internal();
         if writes && is_open && self.is_demoted() {
             session.close_state = CloseState::Immediate;
-            self.sessions.touch(session.conn);
+            self.sessions.mark_for_flush(session.conn);
         }
         // Its end enters the replication stream in this turn.
-        let replicated = if writes { self.durability.gate.replicas.require_batch() } else { 0 };
-        let end = (replicated > 0).then(|| DurablePosition::replicated(replicated));
-        let durable_position = durable_position.filter(|_| self.durability.gate.is_reported());
+        let replica_batch = if writes { self.durability.gate.replicas.require_batch() } else { 0 };
+        let end = (replica_batch > 0).then(|| DurablePosition::replica_batch(replica_batch));
+        let durable_position =
+            durable_position.filter(|_| self.durability.gate.has_async_commits());
         let all =
-            durable_position.map(|position| DurablePosition { replicated, ..position }).or(end);
+            durable_position.map(|position| DurablePosition { replica_batch, ..position }).or(end);
         if let Some(durable_position) = all {
             session.replies.delay_until_durable(durable_position);
         }
@@ -614,7 +635,7 @@ impl Core {
     pub fn needs_connection(&self, conn: ConnId) -> bool {
         let session = self.sessions.all.get(conn.index as usize).and_then(Option::as_deref);
         session.is_some_and(|session| session.conn == conn && session.is_in_transaction())
-            || self.ongoing.kills.awaits(conn)
+            || self.ongoing.pending_kills.awaits(conn)
     }
 
     /// Unlocks the keys of a transaction that cannot continue because its client has disconnected.
@@ -626,18 +647,18 @@ impl Core {
 }
 
 /// Replies that a transaction does not run, because a shard cannot write, another node has its
-/// keys, or a busy script holds them. With `is_plain`, the reply is only that error, as in
+/// keys, or a busy script holds them. With `is_bare_error`, the reply is only that error, as in
 /// Redis.
 fn refuse_transaction(
     stats: &mut CoreStats,
     spec: &'static CommandSpec,
     line: &[u8],
-    is_plain: bool,
+    is_bare_error: bool,
     reply: &mut Vec<u8>,
 ) {
     let reason = String::from_utf8_lossy(line);
     let reason = reason.trim_start_matches('-').trim_end();
-    let line = if is_plain {
+    let line = if is_bare_error {
         reason.to_owned()
     } else {
         format!("EXECABORT Transaction discarded because of: {reason}")
@@ -654,7 +675,7 @@ fn remove_multi_state(metrics: &mut CoreMetrics, session: &mut Session, now: Tur
     if let Some(timer) = ended.as_ref().and_then(|transaction| transaction.timer) {
         metrics.record_elapsed(crate::table::row(crate::table::spec_by_name("exec")), Some(timer));
     }
-    if ended.as_ref().is_some_and(|transaction| transaction.skips_next) {
+    if ended.as_ref().is_some_and(|transaction| transaction.skips_next_reply) {
         session.replies.mute(MuteMode::Next);
     }
     let shown = ended.map(|transaction| transaction.exec_for_monitor).unwrap_or_default();

@@ -61,11 +61,11 @@ impl ShardedBatch {
     pub(crate) fn accepts(&self, spec: &CommandSpec) -> bool {
         let is_per_shard = |spec: &CommandSpec| matches!(spec.route, CommandRoute::Split(_));
         // They are refused together, and a delete must not be refused for lack of memory.
-        let class = |spec: &CommandSpec| spec.flags & CommandFlags::GROW;
+        let class = |spec: &CommandSpec| spec.flags & CommandFlags::WRITE_DENYOOM;
         is_per_shard(self.spec) && is_per_shard(spec) && class(spec) == class(self.spec)
     }
 
-    fn reads_everything(&self) -> bool {
+    fn reads_all_keys(&self) -> bool {
         self.spec.keys.is_empty()
     }
 }
@@ -74,14 +74,14 @@ impl FanOutTable {
     /// Makes a batch's transaction wait until all shards have responded to each command.
     fn await_commands(&mut self, index: u32, batch: &ShardedBatch) {
         self[index as usize].pending_responses = batch.commands.len() as u32;
-        batch.commands.iter().for_each(|own| self[*own as usize].locked_by = Some(index));
+        batch.commands.iter().for_each(|own| self[*own as usize].lock_holder = Some(index));
     }
 
     /// Estimates what the commands write on each shard.
     fn estimate_batch_writes(&self, batch: &ShardedBatch) -> Vec<(CoreId, WriteSize)> {
         sum_by_shard(batch.parts.iter().map(|part| {
             let fan_out = &self[part.fan_out as usize];
-            let part_args = fan_out.args.as_args().with(&part.arg_ranges);
+            let part_args = fan_out.args.as_args().with_ranges(&part.arg_ranges);
             (part.to, WriteSize::for_command(fan_out.meta.spec, part_args))
         }))
     }
@@ -89,7 +89,7 @@ impl FanOutTable {
 
 impl Core {
     /// Starts a command that sends each shard its keys and their arguments.
-    pub(crate) fn begin_per_shard(
+    pub(crate) fn begin_split_command(
         &mut self,
         session: &mut Session,
         context: RequestContext<'_>,
@@ -98,7 +98,7 @@ impl Core {
         let mut cores: Vec<CoreId> = Vec::new();
         let mut key_parts = Vec::new();
         for index in context.meta.spec.key_indices(context.args) {
-            let owner = self.owner(&self.key_at(context.args, index));
+            let owner = self.owning_core(&self.key_at(context.args, index));
             let part = cores.iter().position(|core| *core == owner).unwrap_or_else(|| {
                 cores.push(owner);
                 cores.len() - 1
@@ -128,7 +128,7 @@ impl Core {
         for part in &mut parts {
             part.arg_ranges.extend(shared.clone().map(|index| part_args.range(index)));
         }
-        self.join_per_shard(session, context, fan_out, parts)
+        self.join_sharded_batch(session, context, fan_out, parts)
     }
 
     /// Starts a command that reads every shard.
@@ -154,11 +154,11 @@ impl Core {
             (0..part_args.len()).map(|index| part_args.range(index)).collect();
         let part = |(number, to)| ShardPart { fan_out, number, to, arg_ranges: part_args.clone() };
         let parts = cores.into_iter().enumerate().map(part).collect();
-        self.join_per_shard(session, context, fan_out, parts)
+        self.join_sharded_batch(session, context, fan_out, parts)
     }
 
     /// Adds a command to the batch. In a transaction, which holds its locks, it starts immediately.
-    fn join_per_shard(
+    fn join_sharded_batch(
         &mut self,
         session: &Session,
         context: RequestContext<'_>,
@@ -167,12 +167,12 @@ impl Core {
     ) -> DispatchFlow {
         if session.keys_are_locked() {
             parts.iter().for_each(|part| {
-                let kind = (RequestKind::RunPart, true);
+                let kind = (RequestKind::RunLockedPart, true);
                 self.request_shard_part(part, session.conn, kind, context.now);
             });
             return DispatchFlow::Next;
         }
-        let (spec, per_shard) = (context.meta.spec, &mut self.ongoing.per_shard);
+        let (spec, per_shard) = (context.meta.spec, &mut self.ongoing.sharded_batch);
         let batch =
             per_shard.get_or_insert(ShardedBatch { spec, commands: Vec::new(), parts: Vec::new() });
         batch.commands.push(fan_out);
@@ -181,38 +181,38 @@ impl Core {
     }
 
     /// Starts the commands that were collected from a batch of requests.
-    pub(crate) fn send_per_shard(&mut self, session: &mut Session, now: TurnTime) {
-        let Some(batch) = self.ongoing.per_shard.take() else { return };
+    pub(crate) fn send_sharded_batch(&mut self, session: &mut Session, now: TurnTime) {
+        let Some(batch) = self.ongoing.sharded_batch.take() else { return };
         session.stop_reason = StopReason::Barrier;
         let (spec, conn) = (batch.spec, session.conn);
         let meta = self.ongoing.fan_outs[batch.commands[0] as usize].meta;
-        let common = FanOut::new(conn, meta, OwnedArgs::default(), FanOutKind::Reports);
-        let index = self.ongoing.fan_outs.insert(common) as u32;
+        let batch_fan_out = FanOut::new(conn, meta, OwnedArgs::default(), FanOutKind::Reports);
+        let index = self.ongoing.fan_outs.insert(batch_fan_out) as u32;
         if spec.writes() {
             let mut locks = self.locks_of_batch(&batch);
             locks.write_estimates = self.ongoing.fan_outs.estimate_batch_writes(&batch);
             self.ongoing.fan_outs.store_transaction(
                 index,
-                TransactionState::new(locks, true, TransactionWork::Parts(batch)),
+                TransactionState::new(locks, true, TransactionWork::ShardParts(batch)),
             );
             return self.advance_transaction(index, now);
         }
         // Reads try-lock as they execute. Their responses show which shards hold locks.
-        let (kind, locks) = match batch.reads_everything() {
-            true => (RequestKind::ReadAll, LockedKeys::whole_shards(spec, [])),
-            false => (RequestKind::Read, LockedKeys::new(spec, Vec::new())),
+        let (kind, locks) = match batch.reads_all_keys() {
+            true => (RequestKind::TryLockAllAndRun, LockedKeys::whole_shards(spec, [])),
+            false => (RequestKind::TryLockAndRun, LockedKeys::new(spec, Vec::new())),
         };
         self.ongoing.fan_outs.await_commands(index, &batch);
         batch.parts.iter().for_each(|part| self.request_shard_part(part, conn, (kind, false), now));
-        let mut state = TransactionState::new(locks, false, TransactionWork::Parts(batch));
+        let mut state = TransactionState::new(locks, false, TransactionWork::ShardParts(batch));
         state.stage = TransactionStage::Running;
         self.ongoing.fan_outs.store_transaction(index, state);
     }
 
     /// The locks for the keys of all commands.
     fn locks_of_batch(&self, batch: &ShardedBatch) -> LockedKeys {
-        if batch.reads_everything() {
-            return LockedKeys::everything(batch.spec, self.cores);
+        if batch.reads_all_keys() {
+            return LockedKeys::all_keys(batch.spec, self.cores);
         }
         let fan_outs =
             batch.commands.iter().map(|command| &self.ongoing.fan_outs[*command as usize]);
@@ -232,12 +232,13 @@ impl Core {
     ) {
         let fan_out = &mut self.ongoing.fan_outs[part.fan_out as usize];
         let (args, meta) = (std::mem::take(&mut fan_out.args), fan_out.meta);
-        let part_args = args.as_args().with(&part.arg_ranges);
-        let key = meta.spec.first_key(part_args).map(|index| self.key_at(part_args, index).hashed);
+        let part_args = args.as_args().with_ranges(&part.arg_ranges);
+        let first_key =
+            meta.spec.first_key(part_args).map(|index| self.key_at(part_args, index).hashed);
         let context = RequestContext {
-            meta: RequestMeta { key, ..meta },
+            meta: RequestMeta { first_key, ..meta },
             args: part_args,
-            reply_max: usize::MAX,
+            reply_bytes_max: usize::MAX,
             now,
         };
         self.request_part(part.to, part.fan_out, part.number, conn, kind, &context);
@@ -251,17 +252,17 @@ impl Core {
         mut state: Box<TransactionState>,
         now: TurnTime,
     ) {
-        let TransactionWork::Parts(batch) = &state.work else {
+        let TransactionWork::ShardParts(batch) = &state.work else {
             unreachable!("the work is a sharded batch")
         };
         let (locked, mut is_fully_locked) = (&mut state.locks.shards, true);
         for part in &batch.parts {
             let fan_out = &self.ongoing.fan_outs[part.fan_out as usize];
-            if fan_out.parts[part.number] == WOULD_BLOCK {
+            if fan_out.responses[part.number] == WOULD_BLOCK {
                 is_fully_locked = false;
                 continue;
             }
-            let part_args = fan_out.args.as_args().with(&part.arg_ranges);
+            let part_args = fan_out.args.as_args().with_ranges(&part.arg_ranges);
             let keys =
                 fan_out.meta.spec.key_indices(part_args).filter_map(|index| part_args.get(index));
             match locked.iter_mut().find(|(core, _)| *core == part.to) {
@@ -275,8 +276,8 @@ impl Core {
         self.release_locks(&state.locks, self.ongoing.fan_outs[index as usize].conn, now);
         for command in &batch.commands {
             let fan_out = &mut self.ongoing.fan_outs[*command as usize];
-            fan_out.locked_by = None;
-            let parts = fan_out.parts.len();
+            fan_out.lock_holder = None;
+            let parts = fan_out.responses.len();
             self.expect_responses(*command, parts);
         }
         (state.locks, state.stage) = (self.locks_of_batch(batch), TransactionStage::Locking);
@@ -292,32 +293,42 @@ impl Core {
         mut state: Box<TransactionState>,
         now: TurnTime,
     ) {
-        let TransactionWork::Parts(batch) = &mut state.work else { unreachable!("it has parts") };
+        let TransactionWork::ShardParts(batch) = &mut state.work else {
+            unreachable!("it has parts")
+        };
         if let Some(line) = state.locks.error_reply.take() {
             batch.commands.drain(..).for_each(|command| self.refuse_fan_out(command, &line));
             return self.commit_transaction(index, state, now);
         }
         // The logs and replicas get all parts of a write atomically, so the keys stay locked until
         // each part has run. Otherwise the unlock immediately follows the parts.
-        if batch.spec.writes() && (!self.shard.config().in_place || self.ongoing.stream.is_on()) {
+        if batch.spec.writes()
+            && (!self.shard.config().is_memory_only || self.ongoing.replication.is_on())
+        {
             self.ongoing.fan_outs.await_commands(index, batch);
         } else {
             batch.commands.clear();
         }
-        self.metrics.samples.start_batch(batch.parts.len());
-        let (conn, kind) = (self.ongoing.fan_outs[index as usize].conn, RequestKind::RunPart);
+        self.metrics.timing.start_batch(batch.parts.len());
+        let (conn, kind) = (self.ongoing.fan_outs[index as usize].conn, RequestKind::RunLockedPart);
         batch.parts.iter().for_each(|part| self.request_shard_part(part, conn, (kind, false), now));
         self.commit_transaction(index, state, now);
     }
 
     /// Replies to the commands that waited for the unlock.
-    pub(super) fn reply_to_parts(&mut self, common: &FanOut, batch: &ShardedBatch, now: TurnTime) {
+    pub(super) fn reply_to_sharded_batch(
+        &mut self,
+        batch_fan_out: &FanOut,
+        batch: &ShardedBatch,
+        now: TurnTime,
+    ) {
         for command in &batch.commands {
             let fan_out = &mut self.ongoing.fan_outs[*command as usize];
-            (fan_out.locked_by, fan_out.failure) = (None, fan_out.failure.or(common.failure));
+            (fan_out.lock_holder, fan_out.failure) =
+                (None, fan_out.failure.or(batch_fan_out.failure));
             self.complete_fan_out(*command, now);
         }
-        self.sessions.resume_session(common.conn, StopReason::Barrier);
+        self.sessions.resume_session(batch_fan_out.conn, StopReason::Barrier);
     }
 
     /// Fails a command with an error before any of its parts has started.

@@ -30,7 +30,8 @@ use crate::{
         Core,
         call::NodeHandler,
         connection::{
-            CloseState, Session, StopReason, command_memory::LARGE_BYTES, replies::ReplyQueue,
+            CloseState, Session, StopReason, command_memory::LARGE_BUFFER_BYTES,
+            replies::ReplyQueue,
         },
         dispatch::context::{DispatchFlow, copy_args},
         durability::commit_gate::DurablePosition,
@@ -38,7 +39,7 @@ use crate::{
         rpc::message::{RequestId, RequestKind},
         transaction::{
             busy_script::BusyScriptGuard,
-            fan_out::node_context,
+            fan_out::internal_request_context,
             key_analysis::{AllowedKeys, KeyScope},
             multi::MultiState,
             script_cache::{ScriptCache, ScriptSyntaxError},
@@ -106,15 +107,15 @@ pub(crate) struct ScriptRun {
     /// When it started, in monotonic microseconds.
     pub(crate) start_us: u64,
     /// When it started, by the wall clock.
-    pub(crate) as_of: UnixMs,
+    pub(crate) start_unix_ms: UnixMs,
     /// The server was a primary when it started.
     pub(crate) started_on_primary: bool,
     /// There were too few replicas for writes when it started.
     pub(super) lacks_replicas: bool,
     /// It has run for longer than `busy-reply-threshold`.
-    pub(crate) busy: Option<BusyScriptGuard>,
+    pub(crate) busy_guard: Option<BusyScriptGuard>,
     /// The keys that it may use, unless all are locked for it.
-    pub(crate) keys: Option<AllowedKeys>,
+    pub(crate) allowed_keys: Option<AllowedKeys>,
     /// It must restart with all keys locked.
     needs_restart: bool,
     /// Others may have seen its effects, so it cannot restart.
@@ -124,7 +125,7 @@ pub(crate) struct ScriptRun {
     row: &'static CommandRow,
     /// The client's reply queue, and the slot reserved for the script's reply.
     pub(crate) client_replies: ReplyQueue,
-    request: u32,
+    reply_slot: u32,
     /// The client's protocol and database. The script's commands may use others.
     protocol: Protocol,
     db: DbId,
@@ -133,7 +134,7 @@ pub(crate) struct ScriptRun {
     pub(crate) has_written: bool,
     /// The slot of its keys, if it may use no other.
     slot: Option<SlotId>,
-    crosses_slots: bool,
+    allows_cross_slot: bool,
     /// The durable position that the script's reply inherits from the replies to its calls.
     durable_position: Option<DurablePosition>,
     /// A call that could not start yet.
@@ -150,7 +151,7 @@ impl ScriptRun {
 
     /// Its memory in bytes: Lua values, its command, and its client's earlier replies.
     pub(crate) fn memory(&self) -> usize {
-        self.values_bytes() + self.command.memory() + self.client_replies.memory()
+        self.values_bytes() + self.command.memory_bytes() + self.client_replies.memory()
     }
 
     fn values_bytes(&self) -> usize {
@@ -180,7 +181,7 @@ impl Session {
     /// Sends a push message. A blocked client receives it immediately.
     pub(crate) fn send_push(&mut self, bytes: &[u8]) {
         if self.close_state != CloseState::Closed {
-            let is_waiting = self.is_waiting;
+            let is_waiting = self.is_command_blocked;
             self.client_replies().push_message(bytes, is_waiting);
         }
     }
@@ -191,7 +192,7 @@ impl Session {
     }
 
     /// Whether a script has a call that could not start yet.
-    pub(crate) fn has_pending_call(&self) -> bool {
+    pub(crate) fn has_pending_script_call(&self) -> bool {
         self.script.as_ref().is_some_and(|script| script.pending_call.is_some())
     }
 }
@@ -216,7 +217,7 @@ impl Core {
         self.ongoing.scripts.insert(source, false);
         let mut args = OwnedArgs::default();
         args.push(source);
-        let context = node_context(
+        let context = internal_request_context(
             table::spec_by_name("script|load"),
             args.as_args(),
             DbId(0),
@@ -246,13 +247,14 @@ impl Core {
     ) -> DispatchFlow {
         if session.has_other_pending_replies() {
             // The pending replies belong in the client's queue, which a script sets aside.
-            session.stop_reason = StopReason::Replies;
+            session.stop_reason = StopReason::AwaitsReplies;
             return DispatchFlow::Wait;
         }
         if self.waits_for_script_memory(session, now) {
             return DispatchFlow::Wait;
         }
-        let (job, declared, count) = match self.prepare_script(source, is_read_only, args) {
+        let (job, declared_flags, key_count) = match self.prepare_script(source, is_read_only, args)
+        {
             Ok(prepared) => prepared,
             Err(error) => {
                 // As in Redis, `MONITOR` still shows it.
@@ -262,27 +264,27 @@ impl Core {
                 return self.refuse_script(session, row, &error.to_string());
             }
         };
-        if let Some(line) = self.script_start_error(session, declared) {
-            return self.reject_command(session, row, Error::Line(line));
+        if let Some(line) = self.script_start_error(session, declared_flags) {
+            return self.reject_command(session, row, Error::Message(line));
         }
         if !session.keys_are_locked() {
-            let scope = self.script_key_scope(&job, args, count);
-            let writes = !is_read_only && !declared.is_some_and(ScriptFlags::never_writes);
-            if !self.can_run_without_locks(session, &args, count, scope)
+            let scope = self.script_key_scope(&job, args, key_count);
+            let writes = !is_read_only && !declared_flags.is_some_and(ScriptFlags::never_writes);
+            if !self.can_run_without_locks(session, &args, key_count, scope)
                 || writes && self.waits_for_admission(WriteSize::estimate(args), now)
             {
-                let writes = !declared.is_some_and(ScriptFlags::never_writes);
+                let writes = !declared_flags.is_some_and(ScriptFlags::never_writes);
                 return self.run_as_transaction(session, row, args, (scope, writes), now);
             }
             // No other command runs between the calls of a script that never waits, so it needs no
             // locks.
-            let opened_slice = !is_read_only && self.begin_slice();
+            let opened_group = !is_read_only && self.begin_atomic_group();
             let flow = self.begin_script(
                 session,
                 row,
-                (job, declared, is_read_only),
+                (job, declared_flags, is_read_only),
                 args,
-                (count, scope),
+                (key_count, scope),
                 now,
             );
             if session.script.is_some() {
@@ -291,22 +293,29 @@ impl Core {
             } else {
                 self.propagate_transaction_end(session.conn);
             }
-            if opened_slice {
-                self.end_slice(session.conn, session.script.is_none(), now);
+            if opened_group {
+                self.end_atomic_group(session.conn, session.script.is_none(), now);
             }
             return flow;
         }
         let scope = session.transaction.as_deref().map_or(KeyScope::All, MultiState::key_scope);
-        self.begin_script(session, row, (job, declared, is_read_only), args, (count, scope), now)
+        self.begin_script(
+            session,
+            row,
+            (job, declared_flags, is_read_only),
+            args,
+            (key_count, scope),
+            now,
+        )
     }
 
-    /// The keys that a script may use, given that it declares `count` keys.
-    fn script_key_scope(&self, job: &ScriptJob, args: Args<'_>, count: usize) -> KeyScope {
+    /// The keys that a script may use, given that it declares `key_count` keys.
+    fn script_key_scope(&self, job: &ScriptJob, args: Args<'_>, key_count: usize) -> KeyScope {
         if !self.config.script_undeclared_keys || self.ongoing.scripts.uses_only_declared_keys(job)
         {
             KeyScope::Declared
         } else if self.config.script_keys_share_tag && self.cores > 1 {
-            KeyScope::by_tag(args.from(3).iter().take(count), &self.colocation)
+            KeyScope::by_tag(args.from(3).iter().take(key_count), &self.colocation)
         } else {
             KeyScope::All
         }
@@ -324,18 +333,20 @@ impl Core {
         {
             return Err("ERR Function not found".into());
         }
-        let count = match integer(&args[2]) {
+        let key_count = match integer(&args[2]) {
             Err(_) if source == ScriptSource::Function => Err("ERR Bad number of keys provided"),
             Err(_) => Err("ERR value is not an integer or out of range"),
-            Ok(count) if count > args.len() as i64 - 3 => {
+            Ok(key_count) if key_count > args.len() as i64 - 3 => {
                 Err("ERR Number of keys can't be greater than number of args")
             }
             Ok(..0) => Err("ERR Number of keys can't be negative"),
-            Ok(count) => Ok(count as usize),
+            Ok(key_count) => Ok(key_count as usize),
         }?;
-        let (job, declared) = self.resolve_script(source, args)?;
-        declared.map_or(Ok(()), |declared| self.check_script_flags(declared, is_read_only))?;
-        Ok((job, declared, count))
+        let (job, declared_flags) = self.resolve_script(source, args)?;
+        declared_flags.map_or(Ok(()), |declared_flags| {
+            self.check_script_flags(declared_flags, is_read_only)
+        })?;
+        Ok((job, declared_flags, key_count))
     }
 
     /// Whether a script can run on this core alone, and no key is locked.
@@ -343,13 +354,13 @@ impl Core {
         &self,
         session: &Session,
         args: &Args<'_>,
-        count: usize,
+        key_count: usize,
         scope: KeyScope,
     ) -> bool {
         let is_local = match scope {
             _ if self.cores == 1 => true,
-            KeyScope::Declared => args.from(3).iter().take(count).all(|key| self.owns(key)),
-            KeyScope::Tag(slot) => self.colocation.shard_of_slot(slot) == self.id,
+            KeyScope::Declared => args.from(3).iter().take(key_count).all(|key| self.owns_key(key)),
+            KeyScope::HashTag(slot) => self.colocation.shard_of_slot(slot) == self.id,
             KeyScope::All => false,
         };
         is_local
@@ -358,14 +369,14 @@ impl Core {
             && !session.replies.has_pending()
     }
 
-    /// Starts a script that declares `count` keys.
+    /// Starts a script that declares `key_count` keys.
     fn begin_script(
         &mut self,
         session: &mut Session,
         row: &'static CommandRow,
-        (job, declared, is_read_only): (ScriptJob, Option<ScriptFlags>, bool),
+        (job, declared_flags, is_read_only): (ScriptJob, Option<ScriptFlags>, bool),
         args: Args<'_>,
-        (count, scope): (usize, KeyScope),
+        (key_count, scope): (usize, KeyScope),
         now: TurnTime,
     ) -> DispatchFlow {
         if self.metrics.monitor.has_monitors() {
@@ -374,11 +385,11 @@ impl Core {
         let script_args = args.from(3);
         let mut engine = self.ongoing.scripts.acquire_engine();
         let engine_bytes_before = engine.memory();
-        if let Err(error) = engine.begin(&job, script_args, count) {
+        if let Err(error) = engine.begin(&job, script_args, key_count) {
             self.ongoing.scripts.release_engine(engine);
             return self.refuse_script(session, row, &format!("ERR {error}"));
         }
-        let request = session.replies.reserve_slot();
+        let reply_slot = session.replies.reserve_slot();
         session.script = Some(Box::new(ScriptRun {
             engine,
             engine_bytes_before,
@@ -386,24 +397,24 @@ impl Core {
             job,
             command: copy_args(args),
             start_us: now.mono_us,
-            as_of: now.unix,
+            start_unix_ms: now.unix,
             started_on_primary: self.config.replica.primary.is_empty(),
             lacks_replicas: self.script_lacks_replicas(session),
-            busy: None,
-            keys: AllowedKeys::new(scope, script_args, count),
+            busy_guard: None,
+            allowed_keys: AllowedKeys::new(scope, script_args, key_count),
             needs_restart: false,
             has_visible_effects: false,
             stop_error: None,
             row,
             client_replies: std::mem::take(&mut session.replies),
-            request,
+            reply_slot,
             protocol: session.protocol,
             db: session.db,
-            is_read_only: is_read_only || declared.is_some_and(ScriptFlags::never_writes),
-            allows_oom: declared.is_some_and(ScriptFlags::allows_oom),
+            is_read_only: is_read_only || declared_flags.is_some_and(ScriptFlags::never_writes),
+            allows_oom: declared_flags.is_some_and(ScriptFlags::allows_oom),
             has_written: false,
-            slot: script_args.get(0).filter(|_| count > 0).map(SlotId::of),
-            crosses_slots: declared.is_none_or(ScriptFlags::allows_cross_slot),
+            slot: script_args.get(0).filter(|_| key_count > 0).map(SlotId::of),
+            allows_cross_slot: declared_flags.is_none_or(ScriptFlags::allows_cross_slot),
             durable_position: None,
             pending_call: None,
             timer: None,
@@ -424,7 +435,7 @@ impl Core {
             let (library, member) = libraries.find(&args[1]).ok_or("ERR Function not found")?;
             let job =
                 ScriptJob::Function { library: Arc::clone(library), name: member.name.clone() };
-            return Ok((job, Some(member.declared)));
+            return Ok((job, Some(member.declared_flags)));
         }
         let name = match source {
             ScriptSource::Sha1 => String::from_utf8_lossy(&args[1]).to_lowercase(),
@@ -434,14 +445,14 @@ impl Core {
             self.ongoing.scripts.check_syntax(&args[1]).map_err(ScriptStartError::Syntax)?;
             self.cache_script_on_all_cores(&args[1]);
         }
-        let (declared, source) = self.ongoing.scripts.use_script(&name).ok_or(NO_SCRIPT)?;
-        Ok((ScriptJob::Script { source, name }, declared))
+        let (declared_flags, source) = self.ongoing.scripts.use_script(&name).ok_or(NO_SCRIPT)?;
+        Ok((ScriptJob::Script { source, name }, declared_flags))
     }
 
     /// Whether a command's script declares flags, and by those may need memory.
     pub(crate) fn script_needs_memory(&mut self, source: ScriptSource, args: Args<'_>) -> bool {
         let resolved = self.resolve_script(source, args);
-        matches!(resolved, Ok((_, Some(declared))) if !declared.allows_oom())
+        matches!(resolved, Ok((_, Some(declared_flags))) if !declared_flags.allows_oom())
     }
 
     /// Whether a request runs a script that has declared `no-writes`. A function does not count,
@@ -450,31 +461,32 @@ impl Core {
         if spec.group != CommandGroup::Scripting {
             return false;
         }
-        let declared = match self.handler_of(table::row(spec)) {
+        let declared_flags = match self.handler_of(table::row(spec)) {
             Some(NodeHandler::Script { source: ScriptSource::Text, .. }) => {
                 parse_shebang_flags(&args[1]).ok()
             }
-            Some(NodeHandler::Script { source: ScriptSource::Sha1, .. }) => {
-                self.resolve_script(ScriptSource::Sha1, args).ok().map(|(_, declared)| declared)
-            }
+            Some(NodeHandler::Script { source: ScriptSource::Sha1, .. }) => self
+                .resolve_script(ScriptSource::Sha1, args)
+                .ok()
+                .map(|(_, declared_flags)| declared_flags),
             _ => None,
         };
-        declared.flatten().is_some_and(ScriptFlags::never_writes)
+        declared_flags.flatten().is_some_and(ScriptFlags::never_writes)
     }
 
     /// Checks whether a script with these flags may start.
     fn check_script_flags(
         &mut self,
-        declared: ScriptFlags,
+        declared_flags: ScriptFlags,
         is_read_only: bool,
     ) -> Result<(), &'static str> {
-        if declared.forbids_cluster() && self.config.cluster.is_enabled {
+        if declared_flags.forbids_cluster() && self.config.cluster.is_enabled {
             return Err("ERR Can not run script on cluster, 'no-cluster' flag is set.");
         }
-        if is_read_only && !declared.never_writes() {
+        if is_read_only && !declared_flags.never_writes() {
             return Err("ERR Can not execute a script with write flag using *_ro command.");
         }
-        if !declared.allows_oom() && self.admit_command(&ALLOCATING_SPEC).is_err() {
+        if !declared_flags.allows_oom() && self.admit_command(&ALLOCATING_SPEC).is_err() {
             return Err(
                 "OOM allow-oom flag is not set on the script, can not run it when used memory > \
                  'maxmemory'",
@@ -499,7 +511,7 @@ impl Core {
         if let Some(script) = &mut session.script {
             let bytes = script.values_bytes();
             let counter = &self.shared.command_memory.scripts;
-            script.values_memory = (bytes >= LARGE_BYTES).then(|| counter.reserve(bytes));
+            script.values_memory = (bytes >= LARGE_BUFFER_BYTES).then(|| counter.reserve(bytes));
         }
     }
 
@@ -509,9 +521,9 @@ impl Core {
         mut reply: Option<Vec<u8>>,
         now: TurnTime,
     ) {
-        assert!(!self.is_lent, "an interpreter stays on its thread");
+        assert!(!self.is_on_borrower_thread, "an interpreter stays on its thread");
         if let Some(script) = &session.script {
-            script.engine.begin_slice();
+            script.engine.begin_time_slice();
         }
         while let Some(script) = &mut session.script {
             let step = match script.stop_error {
@@ -573,15 +585,15 @@ impl Core {
 
     /// Resumes a script whose call may now start, or may have its reply.
     pub(crate) fn resume_script(&mut self, session: &mut Session, now: TurnTime) {
-        let opened_slice =
-            self.ongoing.transactions.has_transaction(session.conn) && self.begin_slice();
-        self.resume_script_in_slice(session, now);
-        if opened_slice {
-            self.end_slice(session.conn, false, now);
+        let opened_group =
+            self.ongoing.transactions.has_transaction(session.conn) && self.begin_atomic_group();
+        self.resume_script_in_group(session, now);
+        if opened_group {
+            self.end_atomic_group(session.conn, false, now);
         }
     }
 
-    fn resume_script_in_slice(&mut self, session: &mut Session, now: TurnTime) {
+    fn resume_script_in_group(&mut self, session: &mut Session, now: TurnTime) {
         let pending = session.script.as_mut().and_then(|script| script.pending_call.take());
         let reply = match pending {
             Some(args) => self.begin_call(session, self.resolve_request(args.as_args()), args, now),
@@ -605,11 +617,11 @@ impl Core {
                 if self.draining && !script.has_written {
                     script.stop_error = Some("ERR the server is shutting down");
                 }
-                let opened_slice =
-                    self.ongoing.transactions.has_transaction(conn) && self.begin_slice();
+                let opened_group =
+                    self.ongoing.transactions.has_transaction(conn) && self.begin_atomic_group();
                 self.run_script(&mut session, None, now);
-                if opened_slice {
-                    self.end_slice(conn, false, now);
+                if opened_group {
+                    self.end_atomic_group(conn, false, now);
                 }
                 if session.script.is_none() {
                     self.sessions.continue_session(&mut session);
@@ -628,7 +640,7 @@ impl Core {
         self.ongoing.scripts.release_engine(script.engine);
         (session.replies, session.protocol, session.db) =
             (script.client_replies, script.protocol, script.db);
-        session.replies.fill(script.request, &[], None);
+        session.replies.fill_slot(script.reply_slot, &[], None);
         self.restart_with_all_locks(session, script.row, now);
     }
 
@@ -638,8 +650,8 @@ impl Core {
         self.ongoing.scripts.release_engine(script.engine);
         (session.replies, session.protocol, session.db) =
             (script.client_replies, script.protocol, script.db);
-        session.replies.fill(script.request, reply, script.durable_position);
+        session.replies.fill_slot(script.reply_slot, reply, script.durable_position);
         self.metrics.record_elapsed(script.row, script.timer);
-        self.sessions.touch(session.conn);
+        self.sessions.mark_for_flush(session.conn);
     }
 }

@@ -25,19 +25,19 @@ use crate::{
 /// The maximum `EVAL` scripts that a core caches, as in Redis 7.4.
 const EVAL_SCRIPTS_MAX: usize = 500;
 /// The maximum idle interpreters that are kept for reuse.
-const IDLE_MAX: usize = 32;
+const IDLE_ENGINES_MAX: usize = 32;
 /// An idle interpreter below the first size is always kept. The second limits their total memory,
 /// unless there is only one.
-const IDLE_BYTES: std::ops::Range<usize> = 1 << 20..32 << 20;
+const IDLE_ENGINE_BYTES: std::ops::Range<usize> = 1 << 20..32 << 20;
 /// The overhead per cached script, in bytes.
-const SCRIPT_OVERHEAD: usize = 200;
+const SCRIPT_OVERHEAD_BYTES: usize = 200;
 
 #[derive(Debug)]
 struct CachedScript {
     source: Arc<[u8]>,
-    declared: Option<ScriptFlags>,
+    declared_flags: Option<ScriptFlags>,
     /// It only uses the keys that it declares.
-    is_key_safe: bool,
+    uses_only_declared_keys: bool,
     /// Its LRU sequence number, if it only came from `EVAL`.
     last_used: Option<u64>,
 }
@@ -61,7 +61,7 @@ pub(crate) struct ScriptCache {
     pub(crate) libraries: Arc<LibrarySet>,
     /// The libraries whose functions only use the keys that they declare.
     key_safe_libraries: AHashSet<String>,
-    idle: Vec<ScriptEngine>,
+    idle_engines: Vec<ScriptEngine>,
     /// How many interpreters are running a script.
     engines_in_use: usize,
     /// The clients whose scripts are running.
@@ -113,7 +113,7 @@ pub struct RunningScript {
     /// The client's command.
     pub command: OwnedArgs,
     /// How long it has run, in milliseconds.
-    pub ms: u64,
+    pub elapsed_ms: u64,
 }
 
 /// The script stats for `INFO`.
@@ -184,7 +184,7 @@ impl ScriptCache {
             evicted: 0,
             libraries: Arc::default(),
             key_safe_libraries: AHashSet::new(),
-            idle: Vec::new(),
+            idle_engines: Vec::new(),
             engines_in_use: 0,
             running: Vec::new(),
             yielded: Vec::new(),
@@ -203,7 +203,7 @@ impl ScriptCache {
 
     /// Whether there is capacity for `SCRIPT LOAD` to cache this script.
     pub(crate) fn can_load(&self, source: &[u8]) -> bool {
-        self.loaded_bytes + source.len() + SCRIPT_OVERHEAD <= self.bytes_max
+        self.loaded_bytes + source.len() + SCRIPT_OVERHEAD_BYTES <= self.bytes_max
             || self.cached.get(&sha1_hex(source)).is_some_and(|cached| cached.last_used.is_none())
     }
 
@@ -211,14 +211,18 @@ impl ScriptCache {
     pub(crate) fn insert(&mut self, source: &[u8], is_pinned: bool) {
         let name = sha1_hex(source);
         if !self.cached.contains_key(&name) {
-            let declared = parse_shebang_flags(source).unwrap_or_default();
-            let is_key_safe = key_analysis::uses_only_declared_keys(source, "KEYS");
-            let cached =
-                CachedScript { source: source.into(), declared, is_key_safe, last_used: None };
+            let declared_flags = parse_shebang_flags(source).unwrap_or_default();
+            let uses_only_declared_keys = key_analysis::uses_only_declared_keys(source, "KEYS");
+            let cached = CachedScript {
+                source: source.into(),
+                declared_flags,
+                uses_only_declared_keys,
+                last_used: None,
+            };
             self.cached.insert(name.clone(), cached);
             self.source_bytes += source.len();
             if is_pinned {
-                self.loaded_bytes += source.len() + SCRIPT_OVERHEAD;
+                self.loaded_bytes += source.len() + SCRIPT_OVERHEAD_BYTES;
             } else {
                 self.eval_lru.insert(self.uses, name.clone());
                 self.cached.get_mut(&name).expect("just inserted").last_used = Some(self.uses);
@@ -229,7 +233,7 @@ impl ScriptCache {
                 self.cached.get_mut(&name).and_then(|cached| cached.last_used.take())
         {
             self.eval_lru.remove(&last_used);
-            self.loaded_bytes += source.len() + SCRIPT_OVERHEAD;
+            self.loaded_bytes += source.len() + SCRIPT_OVERHEAD_BYTES;
         }
         while self.has_too_many_eval_scripts()
             && let Some((_, oldest)) = self.eval_lru.pop_first()
@@ -243,7 +247,7 @@ impl ScriptCache {
     /// Whether the oldest `EVAL` script must be evicted. The newest stays, because it is about to
     /// run.
     fn has_too_many_eval_scripts(&self) -> bool {
-        let bytes = self.source_bytes + self.cached.len() * SCRIPT_OVERHEAD;
+        let bytes = self.source_bytes + self.cached.len() * SCRIPT_OVERHEAD_BYTES;
         self.eval_lru.len() > if bytes > self.bytes_max { 1 } else { EVAL_SCRIPTS_MAX }
     }
 
@@ -256,7 +260,7 @@ impl ScriptCache {
             self.eval_lru.insert(self.uses, entry);
             self.uses += 1;
         }
-        Some((cached.declared, cached.source.clone()))
+        Some((cached.declared_flags, cached.source.clone()))
     }
 
     /// Removes all scripts. Running ones continue.
@@ -264,7 +268,7 @@ impl ScriptCache {
         self.cached.clear();
         self.eval_lru.clear();
         (self.source_bytes, self.loaded_bytes) = (0, 0);
-        self.idle.clear();
+        self.idle_engines.clear();
     }
 
     /// Installs the current libraries.
@@ -274,7 +278,7 @@ impl ScriptCache {
             .filter(|library| key_analysis::library_uses_only_declared_keys(&library.source));
         self.key_safe_libraries = is_key_safe.map(|library| library.name.clone()).collect();
         self.libraries = libraries;
-        self.idle.clear();
+        self.idle_engines.clear();
     }
 
     /// Compiles a script, and returns the compile error, if any.
@@ -289,18 +293,18 @@ impl ScriptCache {
     /// Takes an idle interpreter, or creates one.
     pub(crate) fn acquire_engine(&mut self) -> ScriptEngine {
         self.engines_in_use += 1;
-        self.idle.pop().unwrap_or_else(|| ScriptEngine::new(self.clock))
+        self.idle_engines.pop().unwrap_or_else(|| ScriptEngine::new(self.clock))
     }
 
     /// Keeps an interpreter for reuse after its script has finished, if the limits allow it.
     pub(crate) fn release_engine(&mut self, engine: ScriptEngine) {
         self.engines_in_use -= 1;
-        let fits = engine.memory() < IDLE_BYTES.start
-            || self.idle.is_empty()
-            || self.idle.iter().chain([&engine]).map(ScriptEngine::memory).sum::<usize>()
-                < IDLE_BYTES.end.min(self.bytes_max);
-        if self.idle.len() < IDLE_MAX && !engine.is_large() && fits {
-            self.idle.push(engine);
+        let fits = engine.memory() < IDLE_ENGINE_BYTES.start
+            || self.idle_engines.is_empty()
+            || self.idle_engines.iter().chain([&engine]).map(ScriptEngine::memory).sum::<usize>()
+                < IDLE_ENGINE_BYTES.end.min(self.bytes_max);
+        if self.idle_engines.len() < IDLE_ENGINES_MAX && !engine.is_too_large_to_reuse() && fits {
+            self.idle_engines.push(engine);
         }
     }
 
@@ -308,7 +312,7 @@ impl ScriptCache {
     pub(crate) fn uses_only_declared_keys(&self, job: &ScriptJob) -> bool {
         match job {
             ScriptJob::Script { name, .. } => {
-                self.cached.get(name).is_some_and(|cached| cached.is_key_safe)
+                self.cached.get(name).is_some_and(|cached| cached.uses_only_declared_keys)
             }
             ScriptJob::Function { library, .. } => self.key_safe_libraries.contains(&library.name),
         }
@@ -316,11 +320,11 @@ impl ScriptCache {
 
     /// Records that a script or function has used an undeclared key, contrary to the static
     /// analysis.
-    pub(crate) fn mark_key_unsafe(&mut self, job: &ScriptJob) {
+    pub(crate) fn mark_uses_undeclared_keys(&mut self, job: &ScriptJob) {
         match job {
             ScriptJob::Script { name, .. } => {
                 if let Some(cached) = self.cached.get_mut(name) {
-                    cached.is_key_safe = false;
+                    cached.uses_only_declared_keys = false;
                 }
             }
             ScriptJob::Function { library, .. } => {
@@ -331,8 +335,8 @@ impl ScriptCache {
 
     /// The current stats.
     pub(crate) fn stats(&self) -> ScriptStats {
-        let idle: usize = self.idle.iter().map(ScriptEngine::memory).sum();
-        let mean = idle / self.idle.len().max(1);
+        let idle: usize = self.idle_engines.iter().map(ScriptEngine::memory).sum();
+        let mean = idle / self.idle_engines.len().max(1);
         ScriptStats {
             scripts: self.cached.len() as u64,
             source_bytes: self.source_bytes as u64,

@@ -81,7 +81,7 @@ impl Core {
                 text.and_then(|text| parse_shebang_flags(text).ok().flatten())
             }
             ScriptSource::Function => {
-                scripts.libraries.find(&args[1]).map(|(_, function)| function.declared)
+                scripts.libraries.find(&args[1]).map(|(_, function)| function.declared_flags)
             }
         };
         let Some(declared) = declared else { return Ok(()) };

@@ -29,7 +29,7 @@ use crate::{
         locks::acquire::LockedKeys,
         transaction::{
             coordinator::multi_step::MultiStepCommand,
-            fan_out::{FanOut, FanOutKind, node_context},
+            fan_out::{FanOut, FanOutKind, internal_request_context},
         },
     },
     origin::{ConnId, TurnTime},
@@ -66,7 +66,7 @@ pub enum SnapshotPiece {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AfterSnapshot {
     /// None: the client only waits for the cut.
-    Nothing,
+    NoAction,
     /// Reply to the client.
     Reply,
     /// Shut the node down in this mode.
@@ -91,11 +91,11 @@ impl Core {
         now: TurnTime,
     ) -> DispatchFlow {
         if self.has_busy_scripts() {
-            return self.reject_command(session, row, self.busy_error());
+            return self.reject_command(session, row, self.busy_script_error());
         }
         let (snapshots, is_final) =
             (&self.shared.snapshots, matches!(after, AfterSnapshot::ShutDown(_)));
-        if is_final && self.shard.config().in_place {
+        if is_final && self.shard.config().is_memory_only {
             snapshots.pause_writes(self.pause_holder_id(session.conn));
         }
         let may_start = !is_final || snapshots.can_be_final(self.cores);
@@ -105,21 +105,23 @@ impl Core {
                 if !snapshots.is_writing_final() {
                     snapshots.in_progress().into_iter().for_each(|number| snapshots.abort(number));
                 }
-                session.stop_reason = StopReason::Snapshot;
+                session.stop_reason = StopReason::AwaitsSnapshot;
                 self.ongoing.parked.add_client(WakeOn::FinalSnapshot, session);
                 return DispatchFlow::Wait;
             }
             return self.fail_command(
                 session,
                 row,
-                Error::Line("ERR Background save already in progress"),
+                Error::Message("ERR Background save already in progress"),
             );
         };
         if is_final {
             snapshots.begin_final();
         }
-        let context =
-            RequestContext { now, ..node_context(row.spec, args, session.db, session.protocol) };
+        let context = RequestContext {
+            now,
+            ..internal_request_context(row.spec, args, session.db, session.protocol)
+        };
         let kind = self.snapshot_transaction(row.spec, PendingSnapshot { number, after });
         let fan_out = self.begin_fan_out(session, &context, kind, 0, true);
         self.advance_fan_out(fan_out, now);
@@ -136,7 +138,7 @@ impl Core {
         let (number, after) = if replicas.is_full_sync_requested() {
             let Some(number) = snapshots.begin_for_full_sync() else { return };
             replicas.begin_full_sync(number);
-            (number, AfterSnapshot::Nothing)
+            (number, AfterSnapshot::NoAction)
         } else {
             let started_ms = self.shared.started_unix_ms;
             let is_due = snapshots.can_be_final(self.cores)
@@ -154,7 +156,7 @@ impl Core {
             if is_final {
                 snapshots.begin_final();
             }
-            (number, if is_final { after } else { AfterSnapshot::Nothing })
+            (number, if is_final { after } else { AfterSnapshot::NoAction })
         };
         let meta = RequestMeta::plain(table::spec_by_name("bgsave"), DbId(0), Protocol::Resp2);
         let args = [&b"bgsave"[..]].into_iter().collect::<OwnedArgs>();
@@ -167,11 +169,11 @@ impl Core {
     fn snapshot_transaction(
         &self,
         spec: &'static CommandSpec,
-        saving: PendingSnapshot,
+        pending_snapshot: PendingSnapshot,
     ) -> FanOutKind {
-        let locks = LockedKeys::everything(spec, self.cores);
+        let locks = LockedKeys::all_keys(spec, self.cores);
         FanOutKind::Coordinated(
-            MultiStepCommand::for_snapshot(saving).into_transaction(spec, locks, false),
+            MultiStepCommand::for_snapshot(pending_snapshot).into_transaction(spec, locks, false),
         )
     }
 
@@ -180,15 +182,15 @@ impl Core {
     pub(crate) fn on_snapshot_cut(
         &mut self,
         fan_out: FanOut,
-        saving: PendingSnapshot,
+        pending_snapshot: PendingSnapshot,
         reply: &[u8],
     ) -> Option<FanOut> {
         if reply.starts_with(b"-BUSY") {
             self.shared.snapshots.cancel_before_cut();
         } else if fan_out.failure.is_some() || reply.first() == Some(&b'-') {
-            self.shared.snapshots.abort(saving.number);
-        } else if saving.after != AfterSnapshot::Nothing {
-            let fan_out = FanOut { kind: FanOutKind::AwaitSnapshot(saving), ..fan_out };
+            self.shared.snapshots.abort(pending_snapshot.number);
+        } else if pending_snapshot.after != AfterSnapshot::NoAction {
+            let fan_out = FanOut { kind: FanOutKind::AwaitSnapshot(pending_snapshot), ..fan_out };
             let index = self.ongoing.fan_outs.insert(fan_out) as u32;
             self.ongoing.parked.add_command(WakeOn::SnapshotEnds, index);
             return None;
@@ -199,12 +201,12 @@ impl Core {
     /// Passes this core's part of a snapshot to the writer, and replies to the clients of a
     /// finished snapshot.
     pub(crate) fn poll_snapshot(&mut self, now: TurnTime, actions: &mut CoreActions) {
-        self.wake(WakeOn::SnapshotEnds, now);
+        self.wake_parked(WakeOn::SnapshotEnds, now);
         if self.ongoing.parked.has(WakeOn::FinalSnapshot)
             && self.shared.snapshots.in_progress().is_none()
             && self.shared.snapshots.can_be_final(self.cores)
         {
-            self.wake(WakeOn::FinalSnapshot, now);
+            self.wake_parked(WakeOn::FinalSnapshot, now);
         }
         let Some(number) = self.shard.snapshot_in_progress() else {
             return;
@@ -244,7 +246,7 @@ impl Core {
         }
         let waits = |session: &Session| {
             self.pause_holder_id(session.conn) == holder
-                && (matches!(session.stop_reason, StopReason::Snapshot | StopReason::Barrier)
+                && (matches!(session.stop_reason, StopReason::AwaitsSnapshot | StopReason::Barrier)
                     || session.lists.is_backlogged)
         };
         if !self.sessions().any(waits) {
@@ -262,9 +264,9 @@ impl Core {
 
     /// Requests a background compaction of the shard's log, as far as that is worthwhile, and a
     /// checkpoint.
-    pub fn rewrite_pool(&mut self) {
+    pub fn request_log_rewrite(&mut self) {
         self.durability.checkpointer.request();
-        self.shard.purge();
+        self.shard.start_memory_purge();
     }
 
     /// Replies to a client if its snapshot has finished.
@@ -285,16 +287,16 @@ impl Core {
                 tracing::warn!("shutting down: the final snapshot is on disk");
                 if self.shared.snapshots.pause_holder().is_some() {
                     // Writes stay paused, whether or not the client waits for the shutdown.
-                    self.shared.snapshots.pause_writes(SnapshotState::NODE);
+                    self.shared.snapshots.pause_writes(SnapshotState::NODE_HOLDER);
                 }
-                self.kill(fan_out.conn, true);
-                self.shut_down(mode);
+                self.kill_client(fan_out.conn, true);
+                self.begin_shutdown(mode);
             }
             (true, _) => writer.ok(),
             (false, AfterSnapshot::ShutDown(_)) => {
                 tracing::warn!("Error trying to save the DB, can't exit.");
                 let holder = match fan_out.conn {
-                    NO_CLIENT => SnapshotState::NODE,
+                    NO_CLIENT => SnapshotState::NODE_HOLDER,
                     conn => self.pause_holder_id(conn),
                 };
                 self.shared.snapshots.resume_writes(holder);

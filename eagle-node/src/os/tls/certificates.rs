@@ -66,9 +66,9 @@ pub(crate) fn tls_port_config(config: &Config) -> Result<Option<Arc<ServerConfig
 }
 
 /// The directive that enables TLS between cluster nodes and for `MIGRATE`.
-pub(crate) const CLUSTER: &str = "tls-cluster";
+pub(crate) const TLS_CLUSTER_DIRECTIVE: &str = "tls-cluster";
 /// The directive that enables TLS to this node's primary.
-pub(crate) const REPLICATION: &str = "tls-replication";
+pub(crate) const TLS_REPLICATION_DIRECTIVE: &str = "tls-replication";
 
 /// The server and client configurations for connections between cluster nodes.
 ///
@@ -77,7 +77,7 @@ pub(crate) const REPLICATION: &str = "tls-replication";
 pub(crate) fn cluster_configs(
     tls: &TlsSettings,
 ) -> Result<(Arc<ServerConfig>, Arc<ClientConfig>), TlsError> {
-    Ok((server_config(tls, CLUSTER)?, client_config(tls, CLUSTER)?))
+    Ok((server_config(tls, TLS_CLUSTER_DIRECTIVE)?, client_config(tls, TLS_CLUSTER_DIRECTIVE)?))
 }
 
 /// Validates the client configuration, if TLS to other servers is enabled.
@@ -85,9 +85,10 @@ pub(crate) fn cluster_configs(
 /// # Errors
 /// As with [`tls_port_config`].
 pub(crate) fn validate_outgoing(config: &Config) -> Result<(), TlsError> {
-    for (is_wanted, enabled_by) in
-        [(config.cluster.uses_tls, CLUSTER), (config.replica.uses_tls, REPLICATION)]
-    {
+    for (is_wanted, enabled_by) in [
+        (config.cluster.uses_tls, TLS_CLUSTER_DIRECTIVE),
+        (config.replica.uses_tls, TLS_REPLICATION_DIRECTIVE),
+    ] {
         if is_wanted {
             client_config(&config.tls, enabled_by)?;
         }

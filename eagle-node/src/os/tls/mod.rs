@@ -35,9 +35,9 @@ pub(crate) struct TlsSession {
     /// Output taken from the core.
     plain: Vec<u8>,
     /// How much of it is encrypted.
-    encrypted: usize,
+    encrypted_bytes: usize,
     /// How much of it is in the current send.
-    in_flight: usize,
+    in_flight_bytes: usize,
 }
 
 impl TlsSession {
@@ -56,8 +56,8 @@ impl TlsSession {
             is_queued: false,
             has_eof: false,
             plain,
-            encrypted: 0,
-            in_flight: 0,
+            encrypted_bytes: 0,
+            in_flight_bytes: 0,
         })
     }
 
@@ -93,7 +93,7 @@ impl TlsSession {
     /// close_notify.
     ///
     /// # Errors
-    /// The input is not valid TLS. [`Self::fill`] then produces the alert.
+    /// The input is not valid TLS. [`Self::fill_send_buffer`] then produces the alert.
     pub(crate) fn decrypt(&mut self, mut bytes: &[u8], plain: &mut Vec<u8>) -> io::Result<bool> {
         let mut has_eof = false;
         while !bytes.is_empty() && !has_eof {
@@ -126,13 +126,13 @@ impl TlsSession {
     ///
     /// # Errors
     /// rustls has failed to encrypt.
-    pub(crate) fn fill(&mut self, send_buffer: &mut Vec<u8>) -> io::Result<()> {
-        if !self.connection.is_handshaking() && self.encrypted < self.plain.len() {
-            let slice = &self.plain[self.encrypted..];
+    pub(crate) fn fill_send_buffer(&mut self, send_buffer: &mut Vec<u8>) -> io::Result<()> {
+        if !self.connection.is_handshaking() && self.encrypted_bytes < self.plain.len() {
+            let slice = &self.plain[self.encrypted_bytes..];
             let slice = &slice[..slice.len().min(ENCRYPT_BYTES_MAX)];
             self.connection.writer().write_all(slice)?;
-            self.in_flight = slice.len();
-            self.encrypted += slice.len();
+            self.in_flight_bytes = slice.len();
+            self.encrypted_bytes += slice.len();
         }
         while self.connection.wants_write() {
             self.connection.write_tls(send_buffer)?;
@@ -143,11 +143,11 @@ impl TlsSession {
     /// Called when a send has completed. Returns how many bytes of the core's output it carried,
     /// and the buffer if they were the last.
     pub(crate) fn on_sent(&mut self) -> (usize, Option<Vec<u8>>) {
-        let sent = std::mem::take(&mut self.in_flight);
-        if sent == 0 || self.encrypted < self.plain.len() {
+        let sent = std::mem::take(&mut self.in_flight_bytes);
+        if sent == 0 || self.encrypted_bytes < self.plain.len() {
             return (sent, None);
         }
-        self.encrypted = 0;
+        self.encrypted_bytes = 0;
         (sent, Some(std::mem::take(&mut self.plain)))
     }
 

@@ -102,17 +102,17 @@ pub(super) struct CompatibilityCheck {
     user: Vec<u8>,
     probe: ProbeState,
     /// The offset up to which the stream is compatible.
-    checked: u64,
+    checked_offset: u64,
 }
 
 impl CompatibilityCheck {
     /// Returns `None` if the replica supports everything.
     pub(super) fn for_replica(
-        handshake: &SyncRequest,
+        sync_request: &SyncRequest,
         shared: &Arc<SharedState>,
         tls_connect: TlsConnectFn,
     ) -> Option<Self> {
-        let announced = &handshake.handshake;
+        let announced = &sync_request.handshake;
         announced.may_lack_modules().then(|| Self {
             shared: shared.clone(),
             tls_connect,
@@ -120,16 +120,16 @@ impl CompatibilityCheck {
             address: format!("{} {}", announced.peer_ip, announced.port),
             user: announced.user.clone(),
             probe: ProbeState::NotStarted,
-            checked: 0,
+            checked_offset: 0,
         })
     }
 
     /// Checks whether the replica has the features that some data needs.
-    pub(super) fn check_features(&mut self, mut needs: ReplicaFeatures) -> CompatibilityVerdict {
-        if !needs.modules.is_empty() && self.shared.config().1.replica.have_modules {
-            needs.modules = ModuleSet::empty();
+    pub(super) fn check_features(&mut self, mut required: ReplicaFeatures) -> CompatibilityVerdict {
+        if !required.modules.is_empty() && self.shared.config().1.replica.assumes_modules {
+            required.modules = ModuleSet::empty();
         }
-        if needs.modules.is_empty() && needs.databases <= DEFAULT_DATABASES {
+        if required.modules.is_empty() && required.databases <= DEFAULT_DATABASES {
             return CompatibilityVerdict::Compatible;
         }
         self.poll_probe();
@@ -137,14 +137,14 @@ impl CompatibilityCheck {
             ProbeState::NotStarted | ProbeState::Running(_) => {
                 return CompatibilityVerdict::Pending;
             }
-            ProbeState::Done(Ok(features)) if !features.modules.contains(needs.modules) => {
-                IncompatibleReplica::MissingModules(needs.modules - features.modules)
+            ProbeState::Done(Ok(features)) if !features.modules.contains(required.modules) => {
+                IncompatibleReplica::MissingModules(required.modules - features.modules)
             }
-            ProbeState::Done(Ok(features)) if features.databases < needs.databases => {
-                IncompatibleReplica::TooFewDatabases { needed: needs.databases }
+            ProbeState::Done(Ok(features)) if features.databases < required.databases => {
+                IncompatibleReplica::TooFewDatabases { needed: required.databases }
             }
-            ProbeState::Done(Err(error)) if !needs.modules.is_empty() => {
-                IncompatibleReplica::ProbeFailed { needed: needs.modules, error: error.clone() }
+            ProbeState::Done(Err(error)) if !required.modules.is_empty() => {
+                IncompatibleReplica::ProbeFailed { needed: required.modules, error: error.clone() }
             }
             ProbeState::Done(_) => return CompatibilityVerdict::Compatible,
         };
@@ -185,29 +185,29 @@ impl CompatibilityCheck {
         offset: u64,
         len: usize,
     ) -> Result<usize, IncompatibleReplica> {
-        self.checked = self.checked.max(offset);
-        while self.checked < offset + len as u64 {
-            let mut reader = StreamReader { stream, offset: self.checked };
+        self.checked_offset = self.checked_offset.max(offset);
+        while self.checked_offset < offset + len as u64 {
+            let mut reader = StreamReader { stream, offset: self.checked_offset };
             let verdict = match reader.read_transaction() {
-                Some(needs) => self.check_features(needs),
+                Some(required) => self.check_features(required),
                 None => CompatibilityVerdict::Incompatible(IncompatibleReplica::InvalidOffset),
             };
             match verdict {
-                CompatibilityVerdict::Compatible => self.checked = reader.offset,
-                CompatibilityVerdict::Incompatible(reason) if self.checked == offset => {
+                CompatibilityVerdict::Compatible => self.checked_offset = reader.offset,
+                CompatibilityVerdict::Incompatible(reason) if self.checked_offset == offset => {
                     return Err(reason);
                 }
                 CompatibilityVerdict::Pending | CompatibilityVerdict::Incompatible(_) => break,
             }
         }
-        Ok(usize::try_from(self.checked - offset).map_or(len, |checked| checked.min(len)))
+        Ok(usize::try_from(self.checked_offset - offset).map_or(len, |checked| checked.min(len)))
     }
 }
 
 fn describe(modules: ModuleSet) -> String {
     let names = [
         (ModuleSet::JSON, "JSON documents"),
-        (ModuleSet::BLOOM | ModuleSet::BLOOM_FORMAT, "Bloom filters of Redis"),
+        (ModuleSet::BLOOM | ModuleSet::REDIS_BLOOM_FORMAT, "Bloom filters of Redis"),
         (ModuleSet::SEARCH, "search"),
     ];
     let named = names.into_iter().filter(|(module, _)| modules.intersects(*module));
@@ -236,7 +236,7 @@ struct StreamReader<'s> {
 impl StreamReader<'_> {
     /// Reads a transaction or a single command, and returns the features that it needs.
     fn read_transaction(&mut self) -> Option<ReplicaFeatures> {
-        let (mut needs, mut is_in_multi) = (ReplicaFeatures::default(), false);
+        let (mut required, mut is_in_multi) = (ReplicaFeatures::default(), false);
         loop {
             let mut argv = self.read_command()?;
             argv[0].bytes.make_ascii_lowercase();
@@ -245,20 +245,22 @@ impl StreamReader<'_> {
                 b"exec" => is_in_multi = false,
                 b"select" => {
                     let db = number::parse_u64(argv[1].as_slice())?;
-                    needs.databases = needs.databases.max(db.saturating_add(1));
+                    required.databases = required.databases.max(db.saturating_add(1));
                 }
                 b"restore" | b"restore-asking" => {
-                    needs.modules.extend(module_type(argv[3].as_slice()).map(ModuleSet::from));
+                    required.modules.extend(module_type(argv[3].as_slice()).map(ModuleSet::from));
                 }
-                b"bf.loadchunk" => needs.modules |= ModuleSet::BLOOM | ModuleSet::BLOOM_FORMAT,
-                [b'b', b'f', b'.', ..] => needs.modules |= ModuleSet::BLOOM,
-                [b'j', b's', b'o', b'n', b'.', ..] => needs.modules |= ModuleSet::JSON,
+                b"bf.loadchunk" => {
+                    required.modules |= ModuleSet::BLOOM | ModuleSet::REDIS_BLOOM_FORMAT
+                }
+                [b'b', b'f', b'.', ..] => required.modules |= ModuleSet::BLOOM,
+                [b'j', b's', b'o', b'n', b'.', ..] => required.modules |= ModuleSet::JSON,
                 // On its own it changes no key, and the replica works without the index.
-                [b'f', b't', b'.', ..] if is_in_multi => needs.modules |= ModuleSet::SEARCH,
+                [b'f', b't', b'.', ..] if is_in_multi => required.modules |= ModuleSet::SEARCH,
                 _ => {}
             }
             if !is_in_multi {
-                return Some(needs);
+                return Some(required);
             }
         }
     }

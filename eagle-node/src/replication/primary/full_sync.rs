@@ -33,7 +33,7 @@ pub(super) struct FullSyncState {
     /// A snapshot was requested and has not finished.
     pub(super) is_in_progress: bool,
     /// The snapshot's number, once the first shard was cut.
-    pub(super) number: u64,
+    pub(super) snapshot_id: u64,
     /// The stream's offset at the cut. `None` if no replica can start there any more.
     pub(super) offset: Option<u64>,
     /// The formats being produced. Each one that was written is in `files`.
@@ -53,7 +53,7 @@ impl FullSyncState {
 
     /// Whether the snapshot has the slots that the replica wants.
     fn has_slots_for(&self, link: &ReplicaLink) -> bool {
-        link.is_replica() || link.handshake.handshake.slots == self.slots
+        link.is_replica() || link.sync_request.handshake.slots == self.slots
     }
 }
 
@@ -63,28 +63,28 @@ pub(super) struct FullSyncLimits {
     /// When the last snapshot was requested.
     requested_at: Instant,
     /// Until then no snapshot is taken for replicas that may not support expiring hash fields.
-    field_expiry_until: Instant,
+    field_expiry_pause_end: Instant,
     /// Until then none is taken for replicas that lack what the last one needed.
-    incompatible_until: Instant,
-    last_needs: ReplicaFeatures,
+    incompatible_pause_end: Instant,
+    last_required_features: ReplicaFeatures,
     /// Until then none is taken at all, because the last ones failed.
-    failed_until: Instant,
+    backoff_end: Instant,
     /// The back-off after the next failure.
     backoff: Duration,
     /// A replica is waiting for that back-off to end, or for its probe.
-    pub(super) has_deferred: bool,
+    pub(super) has_deferred_replica: bool,
 }
 
 impl FullSyncLimits {
     pub(super) fn new(now: Instant) -> Self {
         Self {
             requested_at: now,
-            field_expiry_until: now,
-            incompatible_until: now,
-            last_needs: ReplicaFeatures::default(),
-            failed_until: now,
+            field_expiry_pause_end: now,
+            incompatible_pause_end: now,
+            last_required_features: ReplicaFeatures::default(),
+            backoff_end: now,
             backoff: Duration::ZERO,
-            has_deferred: false,
+            has_deferred_replica: false,
         }
     }
 
@@ -96,17 +96,19 @@ impl FullSyncLimits {
     /// Whether a snapshot may be taken for this replica now. Rejects the replica if that would be
     /// useless.
     fn admit(&mut self, link: &mut ReplicaLink, now: Instant) -> bool {
-        let verdict = if link.rdb_format == SyncFormats::PLAIN && now < self.field_expiry_until {
+        let verdict = if link.rdb_format == SyncFormats::NO_FIELD_EXPIRY
+            && now < self.field_expiry_pause_end
+        {
             CompatibilityVerdict::Incompatible(IncompatibleReplica::FieldExpiry)
-        } else if now < self.incompatible_until {
-            link.check_features(self.last_needs)
+        } else if now < self.incompatible_pause_end {
+            link.check_features(self.last_required_features)
         } else {
             CompatibilityVerdict::Compatible
         };
         match verdict {
-            CompatibilityVerdict::Compatible if now >= self.failed_until => return true,
+            CompatibilityVerdict::Compatible if now >= self.backoff_end => return true,
             CompatibilityVerdict::Compatible | CompatibilityVerdict::Pending => {
-                self.has_deferred = true;
+                self.has_deferred_replica = true;
             }
             CompatibilityVerdict::Incompatible(reason) => link.reject(&reason.to_string()),
         }
@@ -115,15 +117,15 @@ impl FullSyncLimits {
 
     /// Whether this replica can load an RDB. Rejects the replica if it cannot.
     fn may_load(&mut self, link: &mut ReplicaLink, rdb: &SyncRdb, now: Instant) -> bool {
-        match link.check_features(rdb.needs) {
+        match link.check_features(rdb.required_features) {
             CompatibilityVerdict::Compatible => return true,
-            CompatibilityVerdict::Pending => self.has_deferred = true,
+            CompatibilityVerdict::Pending => self.has_deferred_replica = true,
             CompatibilityVerdict::Incompatible(reason) => {
                 // Others may read the RDB for a long time, which does not prolong the pause.
-                if now >= self.incompatible_until {
-                    self.incompatible_until = self.pause_end(now, INCOMPATIBLE_PAUSE_MAX);
+                if now >= self.incompatible_pause_end {
+                    self.incompatible_pause_end = self.pause_end(now, INCOMPATIBLE_PAUSE_MAX);
                 }
-                self.last_needs = rdb.needs;
+                self.last_required_features = rdb.required_features;
                 link.reject(&reason.to_string());
             }
         }
@@ -139,22 +141,23 @@ impl ReplicationSource {
             tracing::warn!(
                 "The snapshot for replicas failed. They are disconnected and may try again"
             );
-            self.limits.failed_until = self.now + self.limits.backoff;
+            self.limits.backoff_end = self.now + self.limits.backoff;
             self.limits.backoff = (2 * self.limits.backoff).clamp(BACKOFF_MIN, BACKOFF_MAX);
             self.full_sync.offset = None;
             return self.links.retain(|link| {
                 !matches!(
-                    link.phase,
+                    link.state,
                     ReplicaState::WaitSnapshotStart | ReplicaState::WaitSnapshotEnd
                 )
             });
         };
         self.limits.backoff = Duration::ZERO;
-        if self.full_sync.number == number && self.full_sync.offset.is_some() {
+        if self.full_sync.snapshot_id == number && self.full_sync.offset.is_some() {
             self.full_sync.is_written = true;
-            let files = files.into_iter().map(|WrittenRdb { formats, file, len, needs }| {
-                (formats, SyncRdb::new(file, len, needs))
-            });
+            let files =
+                files.into_iter().map(|WrittenRdb { formats, file, len, required_features }| {
+                    (formats, SyncRdb::new(file, len, required_features))
+                });
             self.full_sync.files = files.collect();
         }
         self.schedule_full_syncs();
@@ -168,18 +171,19 @@ impl ReplicationSource {
             self.full_sync.offset.filter(|offset| self.is_active && self.backlog.contains(*offset));
         let (mut wanted, mut slots) = (SyncFormats::empty(), SlotSet::default());
         let is_waiting = |link: &&mut ReplicaLink| {
-            matches!(link.phase, ReplicaState::WaitSnapshotStart | ReplicaState::WaitSnapshotEnd)
+            matches!(link.state, ReplicaState::WaitSnapshotStart | ReplicaState::WaitSnapshotEnd)
         };
         let (in_sync, limits) = (&self.group_state.in_sync, &mut self.limits);
-        limits.has_deferred = false;
+        limits.has_deferred_replica = false;
         for link in self.links.iter_mut().filter(is_waiting) {
-            if link.handshake.handshake.node.is_some_and(|node| !in_sync.may_full_sync(node)) {
+            if link.sync_request.handshake.node.is_some_and(|node| !in_sync.may_full_sync(node)) {
                 // It keeps its data until it has left the in-sync set.
                 continue;
             }
             let state = &self.full_sync;
             let is_usable = |at: &u64| {
-                link.rdb_format != SyncFormats::PLAIN || self.merge.is_safe_for_old_replica(*at)
+                link.rdb_format != SyncFormats::NO_FIELD_EXPIRY
+                    || self.merger.is_safe_for_legacy_replica(*at)
             };
             match (state.rdb_for(link), offset.filter(is_usable)) {
                 (Some(rdb), Some(offset)) => {
@@ -199,8 +203,8 @@ impl ReplicationSource {
                     link.start_snapshot(offset);
                 }
                 // A hash field expires, or did so recently.
-                _ if matches!(link.phase, ReplicaState::WaitSnapshotEnd) => {
-                    limits.field_expiry_until = limits.pause_end(now, FIELD_EXPIRY_PAUSE_MAX);
+                _ if matches!(link.state, ReplicaState::WaitSnapshotEnd) => {
+                    limits.field_expiry_pause_end = limits.pause_end(now, FIELD_EXPIRY_PAUSE_MAX);
                     link.reject(FIELD_EXPIRY_ERROR);
                 }
                 _ => {
@@ -209,17 +213,17 @@ impl ReplicationSource {
                     }
                     wanted |= link.rdb_format;
                     if !link.is_replica() {
-                        slots.clone_from(&link.handshake.handshake.slots);
+                        slots.clone_from(&link.sync_request.handshake.slots);
                     }
                 }
             }
         }
         if !wanted.is_empty() && !std::mem::replace(&mut self.full_sync.is_in_progress, true) {
             self.limits.requested_at = now;
-            let others = (!slots.is_empty())
+            let excluded_slots = (!slots.is_empty())
                 .then(|| Arc::new(slots.iter().collect::<SlotBits>().complement()));
-            self.wanted_slots = slots;
-            self.shared.replicas.set_sync_formats(wanted, others.as_ref());
+            self.next_snapshot_slots = slots;
+            self.shared.replicas.set_sync_formats(wanted, excluded_slots.as_ref());
             self.shared.replicas.request_full_sync();
         }
     }

@@ -22,12 +22,12 @@ use crate::{
 pub(super) struct GroupState {
     pub(super) in_sync: InSyncSet,
     /// The version of the cluster view that it has loaded.
-    version: u64,
+    view_version: u64,
     /// Batches whose replies the cores are holding, and the stream offset after each.
-    markers: VecDeque<(u64, StreamBatchId)>,
+    pending_batches: VecDeque<(u64, StreamBatchId)>,
     /// Counts the announcements that replies must wait for replicas. `gated_cores` have seen the
     /// last.
-    generation: u64,
+    gate_generation: u64,
     gated_cores: BTreeSet<CoreId>,
     started: Instant,
 }
@@ -36,9 +36,9 @@ impl GroupState {
     pub(super) fn new(started: Instant) -> Self {
         Self {
             in_sync: InSyncSet::default(),
-            version: u64::MAX,
-            markers: VecDeque::new(),
-            generation: 0,
+            view_version: u64::MAX,
+            pending_batches: VecDeque::new(),
+            gate_generation: 0,
             gated_cores: BTreeSet::new(),
             started,
         }
@@ -51,31 +51,31 @@ impl GroupState {
 
 /// The offset that a replica has acknowledged on this link.
 fn acked_offset(link: &ReplicaLink) -> Option<u64> {
-    link.acked[0].filter(|_| matches!(link.phase, ReplicaState::Online))
+    link.acked_offsets[0].filter(|_| matches!(link.state, ReplicaState::Online))
 }
 
 impl ReplicationSource {
     /// Records that a core holds a batch's replies until the replicas have reached the current end
     /// of the stream.
-    pub(super) fn add_marker(&mut self, marker: StreamBatchId) {
-        let (end, markers) = (self.backlog.end(), &mut self.group_state.markers);
-        let at_end = markers.iter_mut().rev().take_while(|(offset, _)| *offset == end);
-        match at_end.map(|(_, known)| known).find(|known| known.core == marker.core) {
-            Some(known) => *known = marker,
-            None => markers.push_back((end, marker)),
+    pub(super) fn add_pending_batch(&mut self, batch_id: StreamBatchId) {
+        let (end, pending_batches) = (self.backlog.end(), &mut self.group_state.pending_batches);
+        let at_end = pending_batches.iter_mut().rev().take_while(|(offset, _)| *offset == end);
+        match at_end.map(|(_, known)| known).find(|known| known.core == batch_id.core) {
+            Some(known) => *known = batch_id,
+            None => pending_batches.push_back((end, batch_id)),
         }
-        if marker.generation == self.group_state.generation {
-            self.group_state.gated_cores.insert(marker.core);
+        if batch_id.generation == self.group_state.gate_generation {
+            self.group_state.gated_cores.insert(batch_id.core);
         }
     }
 
     /// Loads the topology, if it has changed.
     pub(super) fn refresh_group(&mut self) {
         let version = self.shared.cluster.version();
-        if version == self.group_state.version {
+        if version == self.group_state.view_version {
             return;
         }
-        self.group_state.version = version;
+        self.group_state.view_version = version;
         let Some(view) = self.shared.cluster.view() else { return };
         let now_ms = self.group_state.elapsed_ms(self.now);
         let is_primary = self.shared.config().1.replica.primary.is_empty();
@@ -84,34 +84,35 @@ impl ReplicationSource {
         // A node with a new incarnation (data ID) has lost what it acknowledged on a link from
         // before its restart. After a power loss nothing else ends that link in time.
         self.links.retain(|link| {
-            let is_reincarnated = |node| group_state.in_sync.is_reincarnated(&view.topology, node);
+            let is_reincarnated =
+                |node| group_state.in_sync.has_new_incarnation(&view.topology, node);
             let has_nothing = matches!(
-                link.phase,
+                link.state,
                 ReplicaState::WaitSnapshotStart | ReplicaState::WaitSnapshotEnd
             );
-            has_nothing || !link.handshake.handshake.node.is_some_and(is_reincarnated)
+            has_nothing || !link.sync_request.handshake.node.is_some_and(is_reincarnated)
         });
         let before = group_state.in_sync.elected_epoch();
         group_state.in_sync.load_topology(&view.topology, view.me, initial_offset, now_ms);
-        group_state.in_sync.set_in_doubt(view.raft.pools != PoolState::Current);
+        group_state.in_sync.set_data_unverified(view.raft.pool_state != PoolState::Current);
         let epoch = group_state.in_sync.elected_epoch();
         if epoch != before {
             // The cores will send newer batch IDs.
-            group_state.markers.clear();
+            group_state.pending_batches.clear();
         }
         let announced = self.shared.replicas.generation();
         if epoch.is_some() && group_state.in_sync.has_replicas() {
             if announced == 0 || epoch != before {
-                group_state.generation += 1;
+                group_state.gate_generation += 1;
                 group_state.gated_cores.clear();
-                self.shared.replicas.set_generation(group_state.generation);
+                self.shared.replicas.set_generation(group_state.gate_generation);
             }
         } else if epoch.is_some() && announced > 0 {
             self.shared.replicas.set_generation(0);
         }
         // Closes links that started under another primary.
-        self.links.retain(|link| match link.handshake.handshake.node {
-            Some(_) => Some(link.handshake.handshake.primary_epoch) == epoch,
+        self.links.retain(|link| match link.sync_request.handshake.node {
+            Some(_) => Some(link.sync_request.handshake.primary_epoch) == epoch,
             None => true,
         });
         // Some replicas may get their full sync now.
@@ -124,7 +125,7 @@ impl ReplicationSource {
         let epoch = self.group_state.in_sync.elected_epoch();
         let is_new = epoch.is_some_and(|epoch| epoch != self.shared.cluster.confirmed_epoch());
         if !self.group_state.in_sync.has_replicas()
-            && self.group_state.markers.is_empty()
+            && self.group_state.pending_batches.is_empty()
             && !is_new
         {
             return;
@@ -147,22 +148,25 @@ impl ReplicationSource {
         let (_, config) = self.shared.config();
         let (group_state, mut is_confirmed) = (&mut self.group_state, false);
         let min_replicas = config.replica.min_replicas as usize;
-        group_state.in_sync.set_lease(config.failover_ms() / 2);
+        group_state.in_sync.extend_lease_ms(config.failover_timeout_ms() / 2);
         // A client that gets its reply without a replica must not see that replica as in sync in
         // INFO.
-        self.shared.replicas.set_in_sync(group_state.in_sync.count());
+        self.shared.replicas.set_in_sync(group_state.in_sync.in_sync_count());
         if let Some(committed) = group_state.in_sync.committed_offset(end, min_replicas) {
             if let Some(epoch) = epoch.filter(|_| is_new)
                 && group_state.in_sync.is_sole_primary(now_ms)
             {
-                self.shared.cluster.confirm(epoch);
+                self.shared.cluster.confirm_election(epoch);
                 is_confirmed = true;
             }
             let mut has_released = false;
-            while group_state.markers.front().is_some_and(|(offset, _)| *offset <= committed)
-                && let Some((_, marker)) = group_state.markers.pop_front()
+            while group_state
+                .pending_batches
+                .front()
+                .is_some_and(|(offset, _)| *offset <= committed)
+                && let Some((_, batch_id)) = group_state.pending_batches.pop_front()
             {
-                self.shared.replicas.set_acked_batch(marker.core, marker.number);
+                self.shared.replicas.set_acked_batch(batch_id.core, batch_id.number);
                 has_released = true;
             }
             if has_released || is_confirmed {
@@ -173,8 +177,8 @@ impl ReplicationSource {
             || !config.cluster.waits_for_replicas;
         let proposal = group_state.in_sync.next_proposal(end, is_gated, now_ms);
         let pending = self.shared.cluster.proposal();
-        if pending.as_ref().map(|pending| pending.request)
-            != proposal.map(|proposal| proposal.request)
+        if pending.as_ref().map(|pending| pending.request_id)
+            != proposal.map(|proposal| proposal.request_id)
         {
             self.shared.cluster.propose(proposal);
         }
@@ -189,6 +193,6 @@ impl ReplicationSource {
 impl ReplicaLink {
     /// Whether the replica is this cluster node.
     pub(super) fn is_node(&self, node: NodeId) -> bool {
-        self.handshake.handshake.node == Some(node)
+        self.sync_request.handshake.node == Some(node)
     }
 }

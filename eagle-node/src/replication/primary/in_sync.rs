@@ -23,11 +23,11 @@ use std::collections::BTreeMap;
 use crate::topology::{GroupId, NodeId, ReplicaGroup, Topology, TopologyEntry, TopologyProposal};
 
 /// Milliseconds without a link after which a replica is removed.
-const DISCONNECTED_MS: u64 = 200;
+const DISCONNECT_TIMEOUT_MS: u64 = 200;
 /// Milliseconds that replicas have to find a new primary.
 const RECONNECT_GRACE_MS: u64 = 800;
 /// Milliseconds of silence after which a connected replica is removed.
-const SILENT_MS: u64 = 2_000;
+const SILENCE_TIMEOUT_MS: u64 = 2_000;
 /// The maximum lag in bytes at which replies start to wait for a joining replica.
 const JOIN_LAG_BYTES: u64 = 256 << 10;
 /// Milliseconds in which it must catch up.
@@ -54,7 +54,7 @@ struct ReplicaProgress {
 #[derive(Clone, Debug)]
 struct InSyncProposal {
     node: NodeId,
-    is_in: bool,
+    is_in_sync: bool,
     proposal: TopologyProposal,
 }
 
@@ -62,7 +62,7 @@ struct InSyncProposal {
 #[derive(Clone, Copy, Debug)]
 struct LastElection {
     group: GroupId,
-    since: u64,
+    primary_epoch: u64,
     /// When this node learned of it.
     learned_ms: u64,
     /// The epoch of the last topology that this node has seen.
@@ -80,7 +80,7 @@ pub(super) struct InSyncSet {
     joining: Option<(NodeId, u64)>,
     proposed_change: Option<InSyncProposal>,
     /// Everything up to this offset may have been acknowledged.
-    exposed_offset: u64,
+    client_acked_offset: u64,
     /// This node's offset when it was elected. `None` if it is not yet acting as the primary.
     initial_offset: Option<u64>,
     /// When it learned that it was elected.
@@ -89,8 +89,8 @@ pub(super) struct InSyncSet {
     lease_ms: u64,
     /// When all earlier primaries except the last had been replaced, at the latest.
     replaced_ms: u64,
-    last: Option<LastElection>,
-    is_in_doubt: bool,
+    last_election: Option<LastElection>,
+    is_data_unverified: bool,
 }
 
 impl InSyncSet {
@@ -104,29 +104,38 @@ impl InSyncSet {
         now_ms: u64,
     ) {
         let group = topology.group_of(me).filter(|group| group.primary == me);
-        let since = |group: &ReplicaGroup| (group.id, group.since);
-        let is_new = self.group.as_ref().map(|(_, group)| since(group)) != group.map(since);
+        let election_of = |group: &ReplicaGroup| (group.id, group.primary_epoch);
+        let is_new =
+            self.group.as_ref().map(|(_, group)| election_of(group)) != group.map(election_of);
         if is_new {
             // Each election raises the epoch, so there is none between these two.
             let is_next =
-                |last: &LastElection| group.map(since) == Some((last.group, last.epoch + 1));
-            let replaced_ms = self.last.filter(is_next).map_or(now_ms, |last| last.learned_ms);
+                |last: &LastElection| group.map(election_of) == Some((last.group, last.epoch + 1));
+            let replaced_ms =
+                self.last_election.filter(is_next).map_or(now_ms, |last| last.learned_ms);
             *self = Self {
                 initial_offset,
                 elected_ms: now_ms,
                 replaced_ms,
-                last: self.last,
+                last_election: self.last_election,
                 ..Self::default()
             };
         }
-        self.last = topology.group_of(me).map(|own| {
-            let same = self.last.filter(|last| (last.group, last.since) == since(own));
+        self.last_election = topology.group_of(me).map(|own| {
+            let same = self
+                .last_election
+                .filter(|last| (last.group, last.primary_epoch) == election_of(own));
             let learned_ms = same.map_or(now_ms, |last| last.learned_ms);
-            LastElection { group: own.id, since: own.since, learned_ms, epoch: topology.epoch() }
+            LastElection {
+                group: own.id,
+                primary_epoch: own.primary_epoch,
+                learned_ms,
+                epoch: topology.epoch(),
+            }
         });
         self.group = group.map(|group| (me, group.clone()));
-        self.set_lease(group.map_or(0, |group| topology.longest_lease_ms(group)));
-        self.proposed_change.take_if(|pending| topology.has_decided(pending.proposal.request));
+        self.extend_lease_ms(group.map_or(0, |group| topology.longest_lease_ms(group)));
+        self.proposed_change.take_if(|pending| topology.has_decided(pending.proposal.request_id));
         let known = group.into_iter().flat_map(|group| group.replicas.keys().copied());
         let known: Vec<NodeId> = known.collect();
         self.replicas.retain(|node, _| known.contains(node));
@@ -166,22 +175,22 @@ impl InSyncSet {
 
     /// Sets how long an earlier primary may serve after its last lease request. The longest value
     /// applies until the next election.
-    pub(super) fn set_lease(&mut self, lease_ms: u64) {
+    pub(super) fn extend_lease_ms(&mut self, lease_ms: u64) {
         self.lease_ms = self.lease_ms.max(lease_ms);
     }
 
     /// While this node's own data is unchecked or stale, it removes no replica from the set and
     /// sends no full sync.
-    pub(super) fn set_in_doubt(&mut self, is_in_doubt: bool) {
-        self.is_in_doubt = is_in_doubt;
+    pub(super) fn set_data_unverified(&mut self, is_data_unverified: bool) {
+        self.is_data_unverified = is_data_unverified;
     }
 
     /// Whether this node may serve a replica that knows of the election at this epoch. A replica of
     /// an earlier node at this address must not lose its data to this one.
-    pub(super) fn accepts(&self, node: NodeId, since: u64) -> bool {
-        self.elected_epoch() == Some(since)
+    pub(super) fn accepts_replica(&self, node: NodeId, primary_epoch: u64) -> bool {
+        self.elected_epoch() == Some(primary_epoch)
             && self.replicas.contains_key(&node)
-            && !self.is_in_doubt
+            && !self.is_data_unverified
     }
 
     /// Records that a replica has connected.
@@ -197,7 +206,7 @@ impl InSyncSet {
     }
 
     fn previous_primary(&self) -> Option<NodeId> {
-        self.group.as_ref().and_then(|(_, group)| group.before)
+        self.group.as_ref().and_then(|(_, group)| group.previous_primary)
     }
 
     /// Whether a node may still consider itself the primary, and hold a lease.
@@ -212,14 +221,14 @@ impl InSyncSet {
 
     /// Whether a node's incarnation (its data ID) in this topology differs from the last one
     /// loaded.
-    pub(super) fn is_reincarnated(&self, topology: &Topology, node: NodeId) -> bool {
+    pub(super) fn has_new_incarnation(&self, topology: &Topology, node: NodeId) -> bool {
         let known = self.incarnations.get(&node).zip(topology.node(node));
         known.is_some_and(|(known, node)| *known != node.incarnation)
     }
 
     /// The epoch at which this node was elected. `None` if it is not a primary.
     pub(super) fn elected_epoch(&self) -> Option<u64> {
-        self.group.as_ref().map(|(_, group)| group.since)
+        self.group.as_ref().map(|(_, group)| group.primary_epoch)
     }
 
     /// The replicas of the group, in sync or not.
@@ -233,7 +242,7 @@ impl InSyncSet {
     }
 
     /// How many replicas are in sync.
-    pub(super) fn count(&self) -> usize {
+    pub(super) fn in_sync_count(&self) -> usize {
         self.members().count()
     }
 
@@ -243,31 +252,37 @@ impl InSyncSet {
     }
 
     /// The replicas for which replies wait.
-    fn awaited(&self) -> impl Iterator<Item = NodeId> {
-        let joins =
-            self.proposed_change.iter().filter(|pending| pending.is_in).map(|pending| pending.node);
+    fn awaited_replicas(&self) -> impl Iterator<Item = NodeId> {
+        let joins = self
+            .proposed_change
+            .iter()
+            .filter(|pending| pending.is_in_sync)
+            .map(|pending| pending.node);
         self.members().chain(joins).chain(self.joining.map(|(node, _)| node))
     }
 
     /// The offset up to which replies may be sent, for a stream that ends at `end`. `None` if none
     /// may be sent now, as with fewer than `min_replicas` replicas in sync.
     pub(super) fn committed_offset(&mut self, end: u64, min_replicas: usize) -> Option<u64> {
-        if self.group.is_none() || self.count() < min_replicas {
+        if self.group.is_none() || self.in_sync_count() < min_replicas {
             return None;
         }
         let offset = |node: NodeId| self.replicas.get(&node).and_then(|progress| progress.offset);
-        let all = self.awaited().try_fold(end, |all, node| Some(all.min(offset(node)?)))?;
+        let all =
+            self.awaited_replicas().try_fold(end, |all, node| Some(all.min(offset(node)?)))?;
         if all < self.initial_offset? {
             return None;
         }
-        self.exposed_offset = self.exposed_offset.max(all);
+        self.client_acked_offset = self.client_acked_offset.max(all);
         Some(all)
     }
 
     /// Whether a full sync may replace a replica's data.
     pub(super) fn may_full_sync(&self, node: NodeId) -> bool {
         let is_named = self.proposed_change.as_ref().is_some_and(|pending| pending.node == node);
-        self.initial_offset.is_some() && !is_named && !self.awaited().any(|other| other == node)
+        self.initial_offset.is_some()
+            && !is_named
+            && !self.awaited_replicas().any(|other| other == node)
     }
 
     /// The change to propose to the control plane, until it is decided. `is_gated` means that no
@@ -279,7 +294,10 @@ impl InSyncSet {
         is_gated: bool,
         now_ms: u64,
     ) -> Option<&TopologyProposal> {
-        if self.proposed_change.is_none() && self.initial_offset.is_some() && !self.is_in_doubt {
+        if self.proposed_change.is_none()
+            && self.initial_offset.is_some()
+            && !self.is_data_unverified
+        {
             self.proposed_change = self
                 .propose_removal(now_ms)
                 .or_else(|| self.propose_addition(end, is_gated, now_ms));
@@ -293,7 +311,11 @@ impl InSyncSet {
                 let silent_ms = now_ms.saturating_sub(progress.last_heard_ms);
                 progress.is_leaving
                     || silent_ms
-                        >= if progress.offset.is_none() { DISCONNECTED_MS } else { SILENT_MS }
+                        >= if progress.offset.is_none() {
+                            DISCONNECT_TIMEOUT_MS
+                        } else {
+                            SILENCE_TIMEOUT_MS
+                        }
             })
         };
         let node = self.members().filter(|node| !self.may_serve(*node, now_ms)).find(is_gone)?;
@@ -312,7 +334,7 @@ impl InSyncSet {
         if let Some((node, until_ms)) = self.joining {
             let progress = self.replicas.get_mut(&node)?;
             if progress.offset.is_some_and(|offset| {
-                offset >= self.exposed_offset.max(self.initial_offset.unwrap_or(u64::MAX))
+                offset >= self.client_acked_offset.max(self.initial_offset.unwrap_or(u64::MAX))
             }) {
                 self.joining = None;
                 return self.proposed_change(node, true);
@@ -327,25 +349,27 @@ impl InSyncSet {
             !in_sync.contains(node)
                 && !progress.is_leaving
                 && progress.may_join_at_ms <= now_ms
-                && now_ms.saturating_sub(progress.last_heard_ms) < SILENT_MS
+                && now_ms.saturating_sub(progress.last_heard_ms) < SILENCE_TIMEOUT_MS
                 && progress.offset.is_some_and(|offset| offset + JOIN_LAG_BYTES >= end)
         };
         let next = self.replicas.iter().find(is_near).filter(|_| is_gated);
         if let Some((node, _)) = next {
             // Until now replies were sent as soon as their writes were in the stream.
             self.joining = Some((*node, now_ms + JOIN_TIMEOUT_MS));
-            self.exposed_offset = self.exposed_offset.max(if in_sync.is_empty() { end } else { 0 });
+            self.client_acked_offset =
+                self.client_acked_offset.max(if in_sync.is_empty() { end } else { 0 });
         }
         None
     }
 
-    fn proposed_change(&self, node: NodeId, is_in: bool) -> Option<InSyncProposal> {
+    fn proposed_change(&self, node: NodeId, is_in_sync: bool) -> Option<InSyncProposal> {
         let (_, group) = self.group.as_ref()?;
-        let (member, since) = (*group.replicas.get(&node)?, group.since);
+        let (joined_version, primary_epoch) = (*group.replicas.get(&node)?, group.primary_epoch);
         let incarnation = *self.incarnations.get(&node)?;
-        let entry = TopologyEntry::InSync { node, member, incarnation, since, is_in };
-        let proposal = TopologyProposal { request: fastrand::u128(..), entry };
-        Some(InSyncProposal { node, is_in, proposal })
+        let entry =
+            TopologyEntry::InSync { node, joined_version, incarnation, primary_epoch, is_in_sync };
+        let proposal = TopologyProposal { request_id: fastrand::u128(..), entry };
+        Some(InSyncProposal { node, is_in_sync, proposal })
     }
 }
 
@@ -359,8 +383,8 @@ mod tests {
     }
 
     fn apply(topology: &mut Topology, entry: TopologyEntry) {
-        let request = u128::from(topology.version()) + 1;
-        topology.apply(&TopologyProposal { request, entry }).expect("it fits");
+        let request_id = u128::from(topology.version()) + 1;
+        topology.apply(&TopologyProposal { request_id, entry }).expect("it fits");
     }
 
     /// A group with the first node as the primary, and two replicas.
@@ -379,7 +403,7 @@ mod tests {
             );
         }
         for number in 2..=3 {
-            apply(&mut topology, TopologyEntry::Replicate { node: id(number), of: id(1) });
+            apply(&mut topology, TopologyEntry::Replicate { node: id(number), primary: id(1) });
         }
         topology
     }
@@ -394,23 +418,33 @@ mod tests {
         {
             let mut topology = group_of_three();
             for node in [2, 3].map(id) {
-                let member = topology.group_of(node).expect("a group").replicas[&node];
-                let entry =
-                    TopologyEntry::InSync { node, member, incarnation: 1, since: 0, is_in: true };
+                let joined_version = topology.group_of(node).expect("a group").replicas[&node];
+                let entry = TopologyEntry::InSync {
+                    node,
+                    joined_version,
+                    incarnation: 1,
+                    primary_epoch: 0,
+                    is_in_sync: true,
+                };
                 apply(&mut topology, entry);
             }
             let mut in_sync = InSyncSet::default();
             in_sync.load_topology(&topology, id(2), None, 0);
             for node in successors.iter().copied().map(id) {
-                let since = topology.group_of(node).expect("a group").since;
+                let primary_epoch = topology.group_of(node).expect("a group").primary_epoch;
                 apply(
                     &mut topology,
-                    TopologyEntry::Lead { node, since, is_forced: false, has_ended: false },
+                    TopologyEntry::ElectPrimary {
+                        node,
+                        primary_epoch,
+                        is_forced: false,
+                        have_leases_ended: false,
+                    },
                 );
             }
             in_sync.load_topology(&topology, id(2), Some(0), elected_ms);
-            in_sync.set_lease(LEASE_MS);
-            let now_ms = elected_ms + RECONNECT_GRACE_MS + DISCONNECTED_MS;
+            in_sync.extend_lease_ms(LEASE_MS);
+            let now_ms = elected_ms + RECONNECT_GRACE_MS + DISCONNECT_TIMEOUT_MS;
             in_sync.mark_connected(id(1));
             in_sync.record_ack(id(1), Some(0), now_ms);
             assert!(in_sync.is_sole_primary(now_ms));
@@ -428,10 +462,19 @@ mod tests {
         // the last node in sync.
         let mut topology = group_of_three();
         for node in [2, 3] {
-            let (incarnation, since, is_in) = (1, 0, true);
-            let member = topology.group_of(id(1)).expect("a group").replicas[&id(node)];
+            let (incarnation, primary_epoch, is_in_sync) = (1, 0, true);
+            let joined_version = topology.group_of(id(1)).expect("a group").replicas[&id(node)];
             let node = id(node);
-            apply(&mut topology, TopologyEntry::InSync { node, member, incarnation, since, is_in });
+            apply(
+                &mut topology,
+                TopologyEntry::InSync {
+                    node,
+                    joined_version,
+                    incarnation,
+                    primary_epoch,
+                    is_in_sync,
+                },
+            );
         }
         let mut in_sync = InSyncSet::default();
         in_sync.load_topology(&topology, id(1), None, 0);
@@ -500,7 +543,7 @@ mod tests {
                 let group = topology.group_of(id(1)).expect("a group");
                 joined = joined.max(group.in_sync.len());
                 let will_join = proposed.iter().filter_map(|proposal| match proposal.entry {
-                    TopologyEntry::InSync { node, is_in: true, .. } => Some(node),
+                    TopologyEntry::InSync { node, is_in_sync: true, .. } => Some(node),
                     _ => None,
                 });
                 for node in group.in_sync.iter().copied().chain(will_join) {
@@ -534,7 +577,7 @@ mod tests {
         let joins = in_sync.next_proposal(20, true, 2).cloned().expect("it has all");
         assert!(topology.apply(&joins).is_ok());
         in_sync.load_topology(&topology, id(1), Some(20), 3);
-        assert_eq!((in_sync.count(), in_sync.committed_offset(20, 1)), (1, Some(10)));
+        assert_eq!((in_sync.in_sync_count(), in_sync.committed_offset(20, 1)), (1, Some(10)));
         assert!(in_sync.next_proposal(20, true, 2000).is_none() && !in_sync.may_full_sync(id(2)));
         let leaves = in_sync.next_proposal(20, true, 2001).cloned().expect("it is silent");
         assert_eq!(in_sync.committed_offset(20, 0), None);
@@ -545,7 +588,7 @@ mod tests {
         let joins = in_sync.next_proposal(20, true, 2002).cloned().expect("it has all");
         assert!(topology.apply(&joins).is_ok());
         in_sync.load_topology(&topology, id(1), Some(20), 2003);
-        assert_eq!(in_sync.count(), 1);
+        assert_eq!(in_sync.in_sync_count(), 1);
         in_sync.set_leaving(id(3), true);
         let leaves = in_sync.next_proposal(20, true, 2003).cloned().expect("it is about to end");
         in_sync.record_ack(id(3), Some(20), 2003);

@@ -40,12 +40,12 @@ pub(super) struct SyncRdb {
     file: Arc<SyncRdbFile>,
     len: u64,
     /// The features that a replica needs to load it.
-    pub(super) needs: ReplicaFeatures,
+    pub(super) required_features: ReplicaFeatures,
 }
 
 impl SyncRdb {
-    pub(super) fn new(file: File, len: u64, needs: ReplicaFeatures) -> Self {
-        Self { file: Arc::new(SyncRdbFile { file: Some(file), len }), len, needs }
+    pub(super) fn new(file: File, len: u64, required_features: ReplicaFeatures) -> Self {
+        Self { file: Arc::new(SyncRdbFile { file: Some(file), len }), len, required_features }
     }
 
     fn file(&self) -> &File {
@@ -94,18 +94,18 @@ pub(super) const FIELD_EXPIRY_ERROR: &str = "There are hashes with fields that e
 #[derive(Debug)]
 pub(super) struct ReplicaLink {
     socket: OwnedFd,
-    pub(super) handshake: SyncRequest,
+    pub(super) sync_request: SyncRequest,
     /// The RDB format that it needs for a full sync.
     pub(super) rdb_format: SyncFormats,
-    pub(super) phase: ReplicaState,
+    pub(super) state: ReplicaState,
     /// The offset of the next byte to send.
     pub(super) offset: u64,
     /// Its reported applied offset, or at first its starting offset.
-    pub(super) applied: u64,
+    pub(super) applied_offset: u64,
     /// The offset at which its full sync or its stream started.
     start_offset: u64,
     /// The last offsets that it acknowledged: applied, and synced to disk.
-    pub(super) acked: [Option<u64>; 2],
+    pub(super) acked_offsets: [Option<u64>; 2],
     /// When it was last heard.
     pub(super) last_heard: Instant,
     /// When it last acknowledged something.
@@ -114,13 +114,13 @@ pub(super) struct ReplicaLink {
     /// When its socket last accepted data.
     pub(super) last_sent: Instant,
     /// Its socket is full.
-    pub(super) is_full: bool,
+    pub(super) is_socket_full: bool,
     /// Since when it has been above the soft limit.
     over_soft_limit_since: Option<Instant>,
     /// Bytes to send before anything else.
     preamble: Vec<u8>,
     /// The RDB for a slot migration, whose thread reads the file directly instead of receiving it.
-    unfetched: Option<SyncRdb>,
+    local_rdb: Option<SyncRdb>,
     /// `None` if it supports all data.
     pub(super) compatibility: Option<CompatibilityCheck>,
     /// The reason why it is rejected.
@@ -130,27 +130,27 @@ pub(super) struct ReplicaLink {
 impl ReplicaLink {
     pub(super) fn new(
         socket: OwnedFd,
-        handshake: SyncRequest,
+        sync_request: SyncRequest,
         rdb_format: SyncFormats,
         now: Instant,
     ) -> Self {
         Self {
             socket,
-            handshake,
+            sync_request,
             rdb_format,
-            phase: ReplicaState::WaitSnapshotStart,
+            state: ReplicaState::WaitSnapshotStart,
             offset: u64::MAX,
-            applied: 0,
+            applied_offset: 0,
             start_offset: 0,
-            acked: [None; 2],
+            acked_offsets: [None; 2],
             last_heard: now,
             acked_at: now,
             last_heard_ms: 0,
             last_sent: now,
-            is_full: false,
+            is_socket_full: false,
             over_soft_limit_since: None,
             preamble: Vec::new(),
-            unfetched: None,
+            local_rdb: None,
             compatibility: None,
             rejection: String::new(),
         }
@@ -158,33 +158,33 @@ impl ReplicaLink {
 
     /// Its address, with its announced listening port.
     pub(super) fn name(&self) -> String {
-        format!("{}:{}", self.handshake.ip, self.handshake.handshake.port)
+        format!("{}:{}", self.sync_request.ip, self.sync_request.handshake.port)
     }
 
     /// Whether it may reconnect for a partial resync.
     pub(super) fn can_resync(&self) -> bool {
-        let is_replica = self.is_replica() && !self.handshake.handshake.wants_snapshot_only;
-        self.handshake.psync_position.is_some() && is_replica
+        let is_replica = self.is_replica() && !self.sync_request.handshake.wants_snapshot_only;
+        self.sync_request.psync_position.is_some() && is_replica
     }
 
     /// Whether it is a real replica, not a slot migration.
     pub(super) fn is_replica(&self) -> bool {
-        self.handshake.handshake.slots.is_empty()
+        self.sync_request.handshake.slots.is_empty()
     }
 
     /// Records an acknowledgement. While the replica loads its RDB, it reports its earlier offset.
     pub(super) fn record_ack(&mut self, applied: u64, synced: Option<u64>, now: Instant) {
         if applied >= self.start_offset {
-            self.applied = self.applied.max(applied);
-            self.acked = [Some(applied), synced];
+            self.applied_offset = self.applied_offset.max(applied);
+            self.acked_offsets = [Some(applied), synced];
             self.acked_at = now;
         }
     }
 
     /// Whether it has acknowledged this offset as applied or, with `is_synced`, as synced to disk.
     pub(super) fn has_acked(&self, offset: u64, is_synced: bool) -> bool {
-        let acked = self.acked[usize::from(is_synced)];
-        matches!(self.phase, ReplicaState::Online) && acked.is_some_and(|acked| acked >= offset)
+        let acked = self.acked_offsets[usize::from(is_synced)];
+        matches!(self.state, ReplicaState::Online) && acked.is_some_and(|acked| acked >= offset)
     }
 
     /// Queues a line to be sent before anything else.
@@ -194,34 +194,34 @@ impl ReplicaLink {
 
     /// Records that its snapshot has started, at this stream offset.
     pub(super) fn start_snapshot(&mut self, offset: u64) {
-        (self.phase, self.offset, self.applied, self.start_offset) =
+        (self.state, self.offset, self.applied_offset, self.start_offset) =
             (ReplicaState::WaitSnapshotEnd, offset, offset, offset);
     }
 
     /// Starts sending its RDB. Only now is it certain that there is one for it.
     pub(super) fn start_rdb_transfer(&mut self, id: &str, rdb: SyncRdb, now: Instant) {
-        if self.handshake.psync_position.is_some() {
+        if self.sync_request.psync_position.is_some() {
             self.queue_line(&format!("+FULLRESYNC {id} {}\r\n", self.offset));
         }
         self.last_sent = now;
-        if self.handshake.handshake.reads_snapshot_file {
-            (self.phase, self.last_heard, self.unfetched) = (ReplicaState::Online, now, Some(rdb));
+        if self.sync_request.handshake.reads_snapshot_file {
+            (self.state, self.last_heard, self.local_rdb) = (ReplicaState::Online, now, Some(rdb));
             return;
         }
         self.queue_line(&format!("${}\r\n", rdb.len));
-        self.phase = ReplicaState::SendRdb(rdb, 0);
+        self.state = ReplicaState::SendRdb(rdb, 0);
     }
 
     /// Takes its RDB file, if that is fetched rather than sent.
     pub(super) fn take_rdb_file(&mut self) -> Option<File> {
-        self.unfetched.take()?.file().try_clone().ok()
+        self.local_rdb.take()?.file().try_clone().ok()
     }
 
     /// Sends an error in place of an RDB that it cannot load, so that it keeps its data.
     pub(super) fn reject(&mut self, reason: &str) {
         // After an error with this code, Redis waits for a second before it retries.
         self.queue_line(&format!("-NOMASTERLINK {}\r\n", reason.replace(['\r', '\n'], " ")));
-        (self.phase, self.rejection) = (ReplicaState::Rejected, reason.to_owned());
+        (self.state, self.rejection) = (ReplicaState::Rejected, reason.to_owned());
     }
 
     /// Checks whether it has the features that some data needs.
@@ -233,13 +233,13 @@ impl ReplicaLink {
 
     /// Continues the stream from an offset.
     pub(super) fn resume_at(&mut self, offset: u64) {
-        (self.phase, self.offset, self.applied, self.start_offset) =
+        (self.state, self.offset, self.applied_offset, self.start_offset) =
             (ReplicaState::Online, offset, offset, offset);
     }
 
     /// Sends a keepalive to a replica that waits for its snapshot.
     pub(super) fn send_keepalive(&mut self) {
-        if matches!(self.phase, ReplicaState::WaitSnapshotStart | ReplicaState::WaitSnapshotEnd)
+        if matches!(self.state, ReplicaState::WaitSnapshotStart | ReplicaState::WaitSnapshotEnd)
             && self.preamble.is_empty()
         {
             self.queue_line("\n");
@@ -257,9 +257,9 @@ impl ReplicaLink {
         now: Instant,
     ) -> io::Result<()> {
         let mut left = SEND_QUOTA_BYTES;
-        self.is_full = false;
+        self.is_socket_full = false;
         while left > 0 {
-            let sent = match &mut self.phase {
+            let sent = match &mut self.state {
                 _ if !self.preamble.is_empty() => {
                     let sent = send(&self.socket, &self.preamble)?;
                     self.preamble.drain(..sent);
@@ -269,7 +269,7 @@ impl ReplicaLink {
                 ReplicaState::Rejected => return Err(io::Error::other(self.rejection.clone())),
                 ReplicaState::SendRdb(rdb, at) if *at == rdb.len => {
                     self.last_heard = now;
-                    self.phase = ReplicaState::Online;
+                    self.state = ReplicaState::Online;
                     continue;
                 }
                 ReplicaState::SendRdb(rdb, at) => {
@@ -284,7 +284,7 @@ impl ReplicaLink {
                 }
                 ReplicaState::Online => {
                     let bytes = backlog.bytes_from(self.offset);
-                    if bytes.is_empty() || self.handshake.handshake.wants_snapshot_only {
+                    if bytes.is_empty() || self.sync_request.handshake.wants_snapshot_only {
                         self.offset = backlog.end();
                         return Ok(());
                     }
@@ -295,7 +295,7 @@ impl ReplicaLink {
                         Ok(0) => return Ok(()),
                         Ok(len) => send(&self.socket, &bytes[..len])?,
                         Err(reason) => {
-                            self.phase = ReplicaState::Rejected;
+                            self.state = ReplicaState::Rejected;
                             self.rejection = reason.to_string();
                             continue;
                         }
@@ -305,14 +305,14 @@ impl ReplicaLink {
                 }
             };
             if sent == 0 {
-                self.is_full = true;
+                self.is_socket_full = true;
                 return Ok(());
             }
             self.last_sent = now;
             left = left.saturating_sub(sent);
         }
         // More is pending, and the socket would accept it.
-        self.is_full = true;
+        self.is_socket_full = true;
         Ok(())
     }
 
@@ -331,7 +331,7 @@ impl ReplicaLink {
 
     /// Its state as `INFO` names it.
     pub(super) fn state_name(&self) -> &'static str {
-        match self.phase {
+        match self.state {
             ReplicaState::WaitSnapshotStart
             | ReplicaState::WaitSnapshotEnd
             | ReplicaState::Rejected => "wait_bgsave",

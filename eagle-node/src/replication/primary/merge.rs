@@ -18,12 +18,12 @@
 
 use std::collections::{HashMap, HashSet};
 
-use eagle_resp::{encode, value::skip};
-use eagle_shard::{call::DbId, command::args::is};
+use eagle_resp::{encode, value::frame_len};
+use eagle_shard::{call::DbId, command::args::is_keyword};
 
 use super::backlog::Backlog;
 use crate::{
-    client::request_parser::{SPLIT_BEGIN, SPLIT_END, split_args},
+    client::request_parser::{SPLIT_MULTI_BEGIN, SPLIT_MULTI_END, split_args},
     origin::{ConnId, CoreId},
 };
 
@@ -80,14 +80,14 @@ impl SplitTransaction {
     /// Whether a command with this argument may touch a key of the trailing commands.
     fn may_conflict(&self, arg: &[u8]) -> bool {
         self.standalone_keys.contains(arg)
-            || ["swapdb", "flushdb", "flushall"].iter().any(|all| is(arg, all))
+            || ["swapdb", "flushdb", "flushall"].iter().any(|all| is_keyword(arg, all))
     }
 }
 
 /// The arguments of each request in these bytes.
 fn parse_requests(mut bytes: &[u8]) -> impl Iterator<Item = Vec<&[u8]>> {
     std::iter::from_fn(move || {
-        let len = skip(bytes).ok().flatten().filter(|len| *len > 0)?;
+        let len = frame_len(bytes).ok().flatten().filter(|len| *len > 0)?;
         let (request, rest) = bytes.split_at(len);
         bytes = rest;
         Some(split_args(request))
@@ -99,14 +99,14 @@ fn parse_requests(mut bytes: &[u8]) -> impl Iterator<Item = Vec<&[u8]>> {
 pub struct StreamMerger {
     /// The database of the last `SELECT`. `None` if the next command needs a new one, because a
     /// replica may start here.
-    db: Option<DbId>,
-    selected: DbId,
+    announced_db: Option<DbId>,
+    selected_db: DbId,
     transactions: HashMap<TransactionOwner, Vec<DatabaseCommands>>,
     /// Bytes buffered for unfinished transactions.
     buffered_bytes: u64,
     /// The offset of the last *legacy* replica (one that may not know `HPEXPIREAT`), while it may
     /// resync from there.
-    old_replica_offset: Option<u64>,
+    legacy_replica_offset: Option<u64>,
     /// The end offset of the last transaction that contains an `HPEXPIREAT`.
     field_expiry_offset: u64,
 }
@@ -120,24 +120,24 @@ impl StreamMerger {
 
     /// The database that the stream has selected.
     #[must_use]
-    pub fn selected(&self) -> u64 {
-        self.selected.0.into()
+    pub fn selected_db(&self) -> u64 {
+        self.selected_db.0.into()
     }
 
     /// Forces a `SELECT` before the next command, because a replica may start here.
     pub fn reset_selected_db(&mut self) {
-        self.db = None;
+        self.announced_db = None;
     }
 
     /// A replica that may not know `HPEXPIREAT` is at this offset, or will be after its full sync.
     /// Transactions are split for it as long as the backlog has the offset.
-    pub fn record_old_replica(&mut self, offset: u64) {
-        self.old_replica_offset = Some(offset);
+    pub fn record_legacy_replica(&mut self, offset: u64) {
+        self.legacy_replica_offset = Some(offset);
     }
 
     /// Whether a legacy replica can read the stream from this offset without losing a transaction.
     #[must_use]
-    pub fn is_safe_for_old_replica(&self, offset: u64) -> bool {
+    pub fn is_safe_for_legacy_replica(&self, offset: u64) -> bool {
         offset >= self.field_expiry_offset
     }
 
@@ -171,9 +171,9 @@ impl StreamMerger {
         let mut parts = self.transactions.remove(&transaction).unwrap_or_default();
         self.buffered_bytes -= parts.iter().map(|part| part.bytes.len() as u64).sum::<u64>();
         let mut has_field_expiry = false;
-        if !self.old_replica_offset.is_some_and(|offset| backlog.contains(offset)) {
+        if !self.legacy_replica_offset.is_some_and(|offset| backlog.contains(offset)) {
             for part in parts.iter_mut().filter(|part| part.count == 0) {
-                if parse_requests(&part.bytes).all(|argv| is(argv[0], "HPEXPIREAT")) {
+                if parse_requests(&part.bytes).all(|argv| is_keyword(argv[0], "HPEXPIREAT")) {
                     part.count = parse_requests(&part.bytes).count() as u32;
                     has_field_expiry = true;
                 }
@@ -185,9 +185,9 @@ impl StreamMerger {
         } else {
             let mut split = SplitTransaction::default();
             parts.iter().for_each(|part| split.add(part.db, part.count, &part.bytes));
-            backlog.append(SPLIT_BEGIN);
+            backlog.append(SPLIT_MULTI_BEGIN);
             self.write_parts(&split.parts, backlog);
-            backlog.append(SPLIT_END);
+            backlog.append(SPLIT_MULTI_END);
         }
         if has_field_expiry {
             self.field_expiry_offset = backlog.end();
@@ -210,8 +210,8 @@ impl StreamMerger {
             backlog.append(&encode(&[b"MULTI"]));
         }
         for (db, bytes) in parts {
-            if self.db.replace(*db) != Some(*db) {
-                self.selected = *db;
+            if self.announced_db.replace(*db) != Some(*db) {
+                self.selected_db = *db;
                 backlog.append(&encode(&[b"SELECT", db.0.to_string().as_bytes()]));
             }
             backlog.append(bytes);
@@ -257,7 +257,7 @@ mod tests {
         let propagate_with = |has_old_replica: bool, commands: &[(u32, &str)]| {
             let (mut merger, mut backlog) = (StreamMerger::default(), Backlog::default());
             if has_old_replica {
-                merger.record_old_replica(0);
+                merger.record_legacy_replica(0);
             }
             for (count, line) in commands {
                 let argv: Vec<&str> = line.split(' ').collect();
@@ -271,7 +271,7 @@ mod tests {
                 );
             }
             merger.end_transaction(transaction, &mut backlog);
-            assert_eq!(merger.is_safe_for_old_replica(0), has_old_replica);
+            assert_eq!(merger.is_safe_for_legacy_replica(0), has_old_replica);
             let all = parse_requests(backlog.bytes_from(0)).filter(|argv| argv[0] != b"SELECT");
             let argv = all.map(|argv| argv.join(&b' '));
             let argv: Vec<String> =

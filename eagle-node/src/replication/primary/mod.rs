@@ -71,7 +71,7 @@ use crate::{
         SharedState,
         replication::{
             acks::AckCounter,
-            replicas::{QUEUED_MAX, ReplicaStatus, StreamStatus, SyncFormats},
+            replicas::{QUEUED_BYTES_MAX, ReplicaStatus, StreamStatus, SyncFormats},
         },
     },
     topology::SlotSet,
@@ -94,7 +94,7 @@ const PUBLISH_PREFIX: &[u8] = b"*3\r\n$7\r\npublish\r\n";
 #[derive(Debug)]
 pub enum ReplEvent {
     /// A batch of events from a core.
-    StreamPart(StreamBatch),
+    Batch(StreamBatch),
     /// Count the replicas that have all effects before this message.
     WaitRequest(Arc<AckCounter>),
     /// A replica connects on this socket.
@@ -117,7 +117,7 @@ pub struct WrittenRdb {
     /// Its length.
     pub len: u64,
     /// The features that a replica needs to load it.
-    pub needs: ReplicaFeatures,
+    pub required_features: ReplicaFeatures,
 }
 
 /// Sends messages to the replication thread.
@@ -151,14 +151,14 @@ pub struct ReplicationSource {
     now: Instant,
     shared: Arc<SharedState>,
     wake_cores: WakeCoresFn,
-    merge: StreamMerger,
+    merger: StreamMerger,
     backlog: Backlog,
     /// The offset after the last command in the stream.
-    last_command: u64,
+    last_command_offset: u64,
     /// The offset after the last write. Only PINGs and Pub/Sub messages follow it.
-    last_write: u64,
+    last_write_offset: u64,
     /// The database selected at the end of a relayed stream.
-    db: u64,
+    selected_db: u64,
     wait_requests: WaitRequests,
     /// The stream is active.
     is_active: bool,
@@ -182,7 +182,7 @@ pub struct ReplicationSource {
     /// The replicas of this node's group, in a cluster.
     group_state: GroupState,
     /// The slots of the next snapshot for a slot migration.
-    wanted_slots: SlotSet,
+    next_snapshot_slots: SlotSet,
 }
 
 impl std::fmt::Debug for ReplicationSource {
@@ -206,11 +206,11 @@ impl ReplicationSource {
             now,
             shared,
             wake_cores,
-            merge: StreamMerger::default(),
+            merger: StreamMerger::default(),
             backlog: Backlog::default(),
-            last_command: 0,
-            last_write: 0,
-            db: 0,
+            last_command_offset: 0,
+            last_write_offset: 0,
+            selected_db: 0,
             wait_requests: WaitRequests::default(),
             is_active: false,
             is_relayed: false,
@@ -226,7 +226,7 @@ impl ReplicationSource {
             may_resync: false,
             buffer: Vec::new(),
             group_state: GroupState::new(now),
-            wanted_slots: SlotSet::default(),
+            next_snapshot_slots: SlotSet::default(),
         };
         if let Some(saved) = saved {
             source.restore_backlog(saved);
@@ -237,7 +237,7 @@ impl ReplicationSource {
     /// Serves until the cores are gone.
     fn run(mut self, events: &Receiver<ReplEvent>) {
         loop {
-            let wait = if self.links.iter().any(|link| link.is_full) {
+            let wait = if self.links.iter().any(|link| link.is_socket_full) {
                 FULL_SOCKET_SLEEP
             } else {
                 CRON_INTERVAL
@@ -260,7 +260,7 @@ impl ReplicationSource {
     /// Releases replies whose writes the replicas have, and sends pending data.
     pub fn poll(&mut self, now: Instant) {
         self.now = now;
-        if self.shared.replicas.take_overflow() || self.merge.buffered_bytes() > QUEUED_MAX {
+        if self.shared.replicas.take_overflow() || self.merger.buffered_bytes() > QUEUED_BYTES_MAX {
             self.free_backlog("writes outpaced their propagation");
         }
         self.resolve_wait_requests();
@@ -283,8 +283,8 @@ impl ReplicationSource {
     pub fn handle_event(&mut self, event: ReplEvent, now: Instant) {
         self.now = now;
         match event {
-            ReplEvent::StreamPart(stream) => self.append_part(&stream),
-            ReplEvent::WaitRequest(acks) => self.wait_requests.add(acks, self.last_command),
+            ReplEvent::Batch(stream) => self.append_batch(&stream),
+            ReplEvent::WaitRequest(acks) => self.wait_requests.add(acks, self.last_command_offset),
             ReplEvent::ReplicaConnected(handshake, socket) => {
                 self.accept_replica(handshake, socket);
             }
@@ -296,24 +296,25 @@ impl ReplicationSource {
     }
 
     /// Adds a batch of a core's events to the stream.
-    fn append_part(&mut self, part: &StreamBatch) {
+    fn append_batch(&mut self, batch: &StreamBatch) {
         let (mut start, before) = (0, self.backlog.end());
-        let has_old_replica = self.links.iter().any(|link| link.rdb_format == SyncFormats::PLAIN);
-        for (event, end) in &part.events {
+        let has_legacy_replica =
+            self.links.iter().any(|link| link.rdb_format == SyncFormats::NO_FIELD_EXPIRY);
+        for (event, end) in &batch.events {
             // A cut starts the stream, and commands may follow it in the same batch.
             let propagates = self.is_active && !self.is_relayed;
-            let bytes = &part.bytes[start..*end];
+            let bytes = &batch.bytes[start..*end];
             start = *end;
             let offset = self.backlog.end();
             match event {
                 StreamEvent::Commands { db, count, transaction } if propagates => {
-                    self.merge.add_commands((*db, *count), *transaction, bytes, &mut self.backlog);
+                    self.merger.add_commands((*db, *count), *transaction, bytes, &mut self.backlog);
                 }
                 StreamEvent::TransactionEnd(transaction) if propagates => {
-                    if has_old_replica {
-                        self.merge.record_old_replica(offset);
+                    if has_legacy_replica {
+                        self.merger.record_legacy_replica(offset);
                     }
-                    self.merge.end_transaction(*transaction, &mut self.backlog);
+                    self.merger.end_transaction(*transaction, &mut self.backlog);
                 }
                 StreamEvent::Commands { .. } | StreamEvent::TransactionEnd(_) => continue,
                 StreamEvent::SnapshotCut(number) => self.on_snapshot_cut(*number),
@@ -334,39 +335,39 @@ impl ReplicationSource {
                 StreamEvent::ReplicaDisconnected(client) => self.remove_link(*client),
                 StreamEvent::ReplicaShuttingDown(client) => {
                     let link = self.link_of(*client);
-                    if let Some(node) = link.and_then(|link| link.handshake.handshake.node) {
+                    if let Some(node) = link.and_then(|link| link.sync_request.handshake.node) {
                         self.group_state.in_sync.set_leaving(node, true);
                     }
                 }
             }
             if propagates && self.backlog.end() > offset && !bytes.starts_with(PUBLISH_PREFIX) {
-                self.last_write = self.backlog.end();
+                self.last_write_offset = self.backlog.end();
             }
         }
         if !self.links.is_empty() {
             self.shared.replicas.set_has_unsent(true);
         }
         if self.backlog.end() > before {
-            self.last_command = self.backlog.end();
+            self.last_command_offset = self.backlog.end();
             self.publish_caught_up();
         }
-        self.publish_offset(part.bytes.len());
-        if let Some(marker) = part.batch_id {
-            self.add_marker(marker);
+        self.publish_offset(batch.bytes.len());
+        if let Some(batch_id) = batch.batch_id {
+            self.add_pending_batch(batch_id);
         }
     }
 
     fn remove_link(&mut self, client: u64) {
-        self.links.retain(|link| link.handshake.client != client);
+        self.links.retain(|link| link.sync_request.client != client);
     }
 
     fn link_of(&mut self, client: u64) -> Option<&mut ReplicaLink> {
-        self.links.iter_mut().find(|link| link.handshake.client == client)
+        self.links.iter_mut().find(|link| link.sync_request.client == client)
     }
 
     /// Publishes the stream's offset to the cores, after consuming this many bytes of effects.
     fn publish_offset(&self, bytes: usize) {
-        self.shared.replicas.unqueue(bytes as u64, self.backlog.end(), self.last_command);
+        self.shared.replicas.unqueue(bytes as u64, self.backlog.end(), self.last_command_offset);
     }
 
     /// Publishes how many replicas are caught up, for shutdown.
@@ -374,7 +375,7 @@ impl ReplicationSource {
         let (mut count, mut caught_up) = (0, 0);
         for link in self.links.iter().filter(|link| link.can_resync()) {
             count += 1;
-            caught_up += usize::from(link.has_acked(self.last_command, false));
+            caught_up += usize::from(link.has_acked(self.last_command_offset, false));
         }
         self.shared.replicas.set_acking_replicas(count, caught_up);
     }
@@ -406,60 +407,63 @@ impl ReplicationSource {
 
     /// Called when a shard was cut for a full sync. The first cut fixes the snapshot's offset in
     /// the stream, because no shard is written until the last one is cut.
-    fn on_snapshot_cut(&mut self, number: u64) {
-        if self.full_sync.number == number {
+    fn on_snapshot_cut(&mut self, snapshot_id: u64) {
+        if self.full_sync.snapshot_id == snapshot_id {
             return;
         }
         if !self.is_active || self.is_relayed {
             self.shared.replication_id.reset();
             self.links.retain(|link| {
                 matches!(
-                    link.phase,
+                    link.state,
                     ReplicaState::WaitSnapshotStart | ReplicaState::WaitSnapshotEnd
                 )
             });
-            (self.is_active, self.is_relayed, self.merge) = (true, false, StreamMerger::default());
+            (self.is_active, self.is_relayed, self.merger) = (true, false, StreamMerger::default());
             // A replica that has applied nothing reports 0, so no snapshot may be at that offset.
             self.backlog = Backlog::starting_at(self.backlog.end().max(1));
-            self.last_write = self.backlog.end();
+            self.last_write_offset = self.backlog.end();
         }
-        self.merge.reset_selected_db();
+        self.merger.reset_selected_db();
         self.full_sync = FullSyncState {
             is_in_progress: true,
-            number,
+            snapshot_id,
             offset: Some(self.backlog.end()),
             formats: self.shared.replicas.sync_formats(),
-            slots: self.wanted_slots.clone(),
+            slots: self.next_snapshot_slots.clone(),
             ..FullSyncState::default()
         };
         self.schedule_full_syncs();
     }
 
     /// Accepts a replica.
-    fn accept_replica(&mut self, handshake: SyncRequest, socket: OwnedFd) {
+    fn accept_replica(&mut self, sync_request: SyncRequest, socket: OwnedFd) {
         let (shared, repl_id) = (self.shared.clone(), self.shared.replication_id.get());
         let stats = &shared.replicas;
-        let knows_field_expiry = shared.config().1.replica.know_field_expiry;
-        let rdb_format = handshake.snapshot_format(knows_field_expiry);
-        if let Some(node) = handshake.handshake.node {
+        let knows_field_expiry = shared.config().1.replica.assumes_field_expiry;
+        let rdb_format = sync_request.snapshot_format(knows_field_expiry);
+        if let Some(node) = sync_request.handshake.node {
             // Acknowledgements on its old link no longer count.
             self.refresh_group();
             self.links.retain(|link| !link.is_node(node));
             self.group_state.in_sync.set_leaving(node, false);
-            if !self.group_state.in_sync.accepts(node, handshake.handshake.primary_epoch) {
+            if !self.group_state.in_sync.accepts_replica(node, sync_request.handshake.primary_epoch)
+            {
                 return;
             }
         }
-        let mut link = ReplicaLink::new(socket, handshake, rdb_format, self.now);
+        let mut link = ReplicaLink::new(socket, sync_request, rdb_format, self.now);
         link.compatibility = self.tls_connect.and_then(|tls_connect| {
-            CompatibilityCheck::for_replica(&link.handshake, &shared, tls_connect)
+            CompatibilityCheck::for_replica(&link.sync_request, &shared, tls_connect)
         });
-        let known = link.handshake.psync_position.as_ref().filter(|(_, first)| *first > 0);
-        let offset = known.map(|(id, first)| (id, first.unsigned_abs() - 1));
+        let requested_position =
+            link.sync_request.psync_position.as_ref().filter(|(_, first)| *first > 0);
+        let offset = requested_position.map(|(id, first)| (id, first.unsigned_abs() - 1));
         let offset =
             offset.filter(|(id, offset)| repl_id.covers(id, *offset)).map(|(_, offset)| offset);
         let offset = offset.filter(|at| {
-            rdb_format != SyncFormats::PLAIN || self.merge.is_safe_for_old_replica(*at)
+            rdb_format != SyncFormats::NO_FIELD_EXPIRY
+                || self.merger.is_safe_for_legacy_replica(*at)
         });
         let name = link.name();
         // A rejected replica retries every second.
@@ -467,7 +471,7 @@ impl ReplicationSource {
         let was_rejected =
             logged_at.is_some_and(|logged_at| self.now - *logged_at < REJECTION_LOG_INTERVAL);
         let is_quiet = was_rejected || !link.is_replica();
-        stats.is_refusing.store(was_rejected, Ordering::Relaxed);
+        stats.has_logged_refusal.store(was_rejected, Ordering::Relaxed);
         if !is_quiet {
             tracing::info!("Replica {name} asks for synchronization");
         }
@@ -478,11 +482,13 @@ impl ReplicationSource {
         {
             tracing::info!("Partial resynchronization request from {name} accepted");
             stats.partial_resyncs.fetch_add(1, Ordering::Relaxed);
-            let name = if link.handshake.handshake.supports_psync2 { &*repl_id.id } else { "" };
+            let name = if link.sync_request.handshake.supports_psync2 { &*repl_id.id } else { "" };
             link.queue_line(&format!("{}\r\n", format!("+CONTINUE {name}").trim_end()));
             link.resume_at(offset);
         } else {
-            stats.refused_resyncs.fetch_add(u64::from(known.is_some()), Ordering::Relaxed);
+            stats
+                .refused_resyncs
+                .fetch_add(u64::from(requested_position.is_some()), Ordering::Relaxed);
             if !is_quiet {
                 tracing::info!("Full resync requested by replica {name}");
             }
@@ -499,16 +505,19 @@ impl ReplicationSource {
         self.links.retain_mut(|link| match link.send(stream, buffer, now) {
             Ok(()) => true,
             Err(error) => {
-                if !matches!(link.phase, ReplicaState::Rejected)
+                if !matches!(link.state, ReplicaState::Rejected)
                     || should_log_rejection(rejections, link.name(), now)
                 {
-                    tracing::warn!("Connection with replica {} lost: {error}", link.handshake.ip);
+                    tracing::warn!(
+                        "Connection with replica {} lost: {error}",
+                        link.sync_request.ip
+                    );
                 }
                 false
             }
         });
         let is_drained = |link: &ReplicaLink| {
-            !matches!(link.phase, ReplicaState::Online) || link.offset == self.backlog.end()
+            !matches!(link.state, ReplicaState::Online) || link.offset == self.backlog.end()
         };
         self.shared.replicas.set_has_unsent(!self.links.iter().all(is_drained));
     }
@@ -534,29 +543,29 @@ impl ReplicationSource {
         // A replica may have left.
         self.wait_requests.needs_recount = true;
         self.close_slow_replicas(&config);
-        if self.limits.has_deferred {
+        if self.limits.has_deferred_replica {
             self.schedule_full_syncs();
         }
-        if self.links.iter().any(|link| link.rdb_format == SyncFormats::PLAIN) {
-            self.merge.record_old_replica(self.backlog.end());
+        if self.links.iter().any(|link| link.rdb_format == SyncFormats::NO_FIELD_EXPIRY) {
+            self.merger.record_legacy_replica(self.backlog.end());
         }
         if !self.links.iter().any(|link| {
-            matches!(link.phase, ReplicaState::WaitSnapshotEnd | ReplicaState::SendRdb(..))
+            matches!(link.state, ReplicaState::WaitSnapshotEnd | ReplicaState::SendRdb(..))
         }) {
             // No replica needs the file any more.
             (self.full_sync.offset, self.full_sync.files) = (None, Vec::new());
         }
         let offsets = self.links.iter().map(|link| link.offset).chain(self.full_sync.offset);
         let needed = offsets.chain(self.first_unacknowledged(&config)).min().unwrap_or(u64::MAX);
-        self.backlog.trim(self.backlog_bytes(&config), needed);
+        self.backlog.trim(self.backlog_limit_bytes(&config), needed);
         if !self.links.is_empty() {
             self.last_replica_seen = now;
         }
         let ttl_s = config.replica.backlog_ttl_s;
-        let is_late =
+        let is_backlog_expired =
             !self.may_resync || ttl_s > 0 && (now - self.last_replica_seen).as_secs() >= ttl_s;
         let is_needed = self.is_relayed || !self.links.is_empty() || self.full_sync.is_in_progress;
-        if self.is_active && !is_needed && is_late {
+        if self.is_active && !is_needed && is_backlog_expired {
             self.free_backlog("no replica comes back");
         }
         self.publish_info();
@@ -564,7 +573,7 @@ impl ReplicationSource {
 
     /// Closes replicas that do not read or have timed out.
     fn close_slow_replicas(&mut self, config: &Config) {
-        let backlog = self.backlog_bytes(config);
+        let backlog = self.backlog_limit_bytes(config);
         let at_least = |bytes: u64| if bytes == 0 { 0 } else { bytes.max(backlog) };
         let limit = &config.client_output_buffer_limit.replica;
         // The limits are at least the backlog's size, which is retained anyway.
@@ -577,14 +586,14 @@ impl ReplicationSource {
         let timeout = Duration::from_secs(u64::from(config.replica.timeout_s));
         self.links.retain_mut(|link| {
             let unsent = end.saturating_sub(link.offset);
-            let is_silent = match link.phase {
+            let is_silent = match link.state {
                 ReplicaState::WaitSnapshotStart
                 | ReplicaState::WaitSnapshotEnd
                 | ReplicaState::Rejected => false,
                 ReplicaState::SendRdb(..) => now - link.last_sent.max(link.last_heard) > timeout,
                 // A client that sent SYNC never acknowledges.
                 ReplicaState::Online => {
-                    link.handshake.psync_position.is_some() && now - link.last_heard > timeout
+                    link.sync_request.psync_position.is_some() && now - link.last_heard > timeout
                 }
             };
             let reason = match (link.exceeds_limit(unsent, limit, now), is_silent) {
@@ -594,8 +603,8 @@ impl ReplicationSource {
             };
             tracing::warn!(
                 "Closed replica {}:{}: {reason}",
-                link.handshake.ip,
-                link.handshake.handshake.port
+                link.sync_request.ip,
+                link.sync_request.handshake.port
             );
             false
         });
@@ -603,49 +612,49 @@ impl ReplicationSource {
 
     /// Ends the stream. Replicas that reconnect need a full sync.
     fn free_backlog(&mut self, reason: &str) {
-        if !self.shared.replicas.is_refusing.load(Ordering::Relaxed) {
+        if !self.shared.replicas.has_logged_refusal.load(Ordering::Relaxed) {
             tracing::info!("The replication backlog is freed: {reason}");
         }
-        self.links.retain(|link| matches!(link.phase, ReplicaState::WaitSnapshotStart));
+        self.links.retain(|link| matches!(link.state, ReplicaState::WaitSnapshotStart));
         if self.links.is_empty() && !self.full_sync.is_in_progress {
             self.shared.replicas.set_streaming(false);
         }
         self.shared.replicas.set_streams_without_cut(false);
         self.shared.replication_id.reset();
-        (self.is_active, self.is_relayed, self.merge, self.backlog) =
+        (self.is_active, self.is_relayed, self.merger, self.backlog) =
             (false, false, StreamMerger::default(), Backlog::starting_at(self.backlog.end()));
         (self.full_sync.offset, self.full_sync.files, self.may_resync) = (None, Vec::new(), false);
     }
 
     fn publish_info(&self) {
         let backlog_len = self.backlog.end() - self.backlog.start();
-        let is_own = self.is_active && !self.is_relayed;
+        let carries_own_changes = self.is_active && !self.is_relayed;
         let stream = StreamStatus {
             offset: self.backlog.end(),
             backlog_bytes: backlog_len,
             is_on: self.is_active,
-            is_own,
+            carries_own_changes,
         };
         let replica = |link: &ReplicaLink| ReplicaStatus {
-            client: link.handshake.client,
-            ip: link.handshake.ip.clone(),
-            port: link.handshake.handshake.port,
+            client: link.sync_request.client,
+            ip: link.sync_request.ip.clone(),
+            port: link.sync_request.handshake.port,
             state: link.state_name(),
-            offset: link.applied,
-            acked_offset: link.acked[0],
-            synced_offset: link.acked[1],
+            offset: link.applied_offset,
+            acked_offset: link.acked_offsets[0],
+            synced_offset: link.acked_offsets[1],
             last_ack_ms: link.last_heard_ms,
         };
         let lag_max = u64::from(self.shared.config().1.replica.lag_max_s);
         let is_good = |link: &&ReplicaLink| {
-            matches!(link.phase, ReplicaState::Online)
+            matches!(link.state, ReplicaState::Online)
                 && link.is_replica()
                 && (lag_max == 0 || (self.now - link.last_heard).as_secs() <= lag_max)
         };
-        let in_sync = self.group_state.in_sync.count();
+        let in_sync = self.group_state.in_sync.in_sync_count();
         let is_member = self.group_state.in_sync.has_replicas();
         let good = self.links.iter().filter(is_good).count();
-        self.shared.replicas.set_good(if is_member { in_sync } else { good });
+        self.shared.replicas.set_good_count(if is_member { in_sync } else { good });
         self.shared.replicas.set_in_sync(in_sync);
         let replicas = self.links.iter().filter(|link| link.is_replica()).map(replica);
         self.shared.replicas.publish(stream, replicas.collect());

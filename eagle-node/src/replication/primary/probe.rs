@@ -25,7 +25,7 @@ bitflags::bitflags! {
         /// Bloom filter commands.
         const BLOOM = 1 << 1;
         /// Bloom filters serialized as Redis' module does. Valkey's module has another format.
-        const BLOOM_FORMAT = 1 << 2;
+        const REDIS_BLOOM_FORMAT = 1 << 2;
         /// Search commands.
         const SEARCH = 1 << 3;
     }
@@ -35,7 +35,7 @@ impl From<ModuleType> for ModuleSet {
     fn from(module_type: ModuleType) -> Self {
         match module_type {
             ModuleType::Json => Self::JSON,
-            ModuleType::Bloom => Self::BLOOM | Self::BLOOM_FORMAT,
+            ModuleType::Bloom => Self::BLOOM | Self::REDIS_BLOOM_FORMAT,
         }
     }
 }
@@ -124,7 +124,7 @@ fn modules_in(info: &InfoReply) -> ModuleSet {
     let modules = names.map(|name| match name {
         "ReJSON" | "json" => ModuleSet::JSON,
         "bf" if is_valkey => ModuleSet::BLOOM,
-        "bf" => ModuleSet::BLOOM | ModuleSet::BLOOM_FORMAT,
+        "bf" => ModuleSet::BLOOM | ModuleSet::REDIS_BLOOM_FORMAT,
         "search" => ModuleSet::SEARCH,
         _ => ModuleSet::empty(),
     });

@@ -56,12 +56,12 @@ impl ReplicationSource {
     /// The addresses of the replicas that have acknowledged all writes, and could be promoted.
     fn synced_replicas(&self) -> Vec<(String, u16)> {
         let is_complete =
-            self.merge.buffered_bytes() == 0 && !self.shared.replicas.has_overflowed();
+            self.merger.buffered_bytes() == 0 && !self.shared.replicas.has_overflowed();
         let is_synced = |link: &&ReplicaLink| {
-            is_complete && link.can_resync() && link.has_acked(self.last_command, false)
+            is_complete && link.can_resync() && link.has_acked(self.last_command_offset, false)
         };
         let address =
-            |link: &ReplicaLink| (link.handshake.ip.clone(), link.handshake.handshake.port);
+            |link: &ReplicaLink| (link.sync_request.ip.clone(), link.sync_request.handshake.port);
         self.links.iter().filter(is_synced).map(address).filter(|(_, port)| *port > 0).collect()
     }
 
@@ -72,45 +72,46 @@ impl ReplicationSource {
             return;
         }
         let repl_id = self.shared.replication_id.get();
-        if !self.is_active || !self.backlog.contains(chunk.at) {
+        if !self.is_active || !self.backlog.contains(chunk.start_offset) {
             self.links.retain(|link| {
                 matches!(
-                    link.phase,
+                    link.state,
                     ReplicaState::WaitSnapshotStart | ReplicaState::WaitSnapshotEnd
                 )
             });
             (self.is_active, self.is_relayed) = (true, true);
-            self.backlog = Backlog::starting_at(chunk.at);
+            self.backlog = Backlog::starting_at(chunk.start_offset);
             self.shared
                 .replication_id
                 .set(&ReplicationId { id: chunk.position.id.clone(), previous: None });
         } else if repl_id.id != chunk.position.id {
             // The primary has changed. Replicas learn the new replication ID when they reconnect.
-            self.disconnect(|_| true);
-            let previous = Some((repl_id.id, chunk.at));
+            self.disconnect_replicas(|_| true);
+            let previous = Some((repl_id.id, chunk.start_offset));
             self.shared
                 .replication_id
                 .set(&ReplicationId { id: chunk.position.id.clone(), previous });
         }
-        if chunk.at < self.backlog.end() {
-            self.disconnect(|link| link.offset > chunk.at);
-            self.backlog.truncate(chunk.at);
+        if chunk.start_offset < self.backlog.end() {
+            self.disconnect_replicas(|link| link.offset > chunk.start_offset);
+            self.backlog.truncate(chunk.start_offset);
         }
         self.backlog.append(&chunk.bytes);
-        self.last_command = chunk.position.last_write;
-        (self.last_write, self.db) = (chunk.position.last_write, chunk.position.db);
+        self.last_command_offset = chunk.position.last_write;
+        (self.last_write_offset, self.selected_db) = (chunk.position.last_write, chunk.position.db);
     }
 
-    fn disconnect(&mut self, predicate: impl Fn(&ReplicaLink) -> bool) {
+    fn disconnect_replicas(&mut self, predicate: impl Fn(&ReplicaLink) -> bool) {
         let is_waiting = |link: &ReplicaLink| {
-            matches!(link.phase, ReplicaState::WaitSnapshotStart | ReplicaState::WaitSnapshotEnd)
+            matches!(link.state, ReplicaState::WaitSnapshotStart | ReplicaState::WaitSnapshotEnd)
         };
         self.links.retain(|link| is_waiting(link) || !predicate(link));
     }
 
     /// Makes this node a replica. Returns the position of its data.
     fn become_replica(&mut self) -> Option<ReplPosition> {
-        let is_complete = self.merge.buffered_bytes() == 0 && !self.shared.replicas.take_overflow();
+        let is_complete =
+            self.merger.buffered_bytes() == 0 && !self.shared.replicas.take_overflow();
         if !self.is_active {
             return None;
         }
@@ -118,23 +119,23 @@ impl ReplicationSource {
             self.free_backlog("this server has become a replica in the middle of a write");
             return None;
         }
-        let position = self.position();
+        let position = self.repl_position();
         if !self.is_relayed {
-            self.db = position.db;
+            self.selected_db = position.db;
             self.is_relayed = true;
             self.shared.replicas.set_streams_without_cut(false);
             self.shared.replicas.set_streaming(false);
         }
-        self.disconnect(|_| true);
+        self.disconnect_replicas(|_| true);
         (self.full_sync.offset, self.full_sync.files) = (None, Vec::new());
         Some(position)
     }
 
     /// The data's replication ID and offset, according to the stream.
-    pub(super) fn position(&self) -> ReplPosition {
+    pub(super) fn repl_position(&self) -> ReplPosition {
         let id = self.shared.replication_id.get().id;
-        let db = if self.is_relayed { self.db } else { self.merge.selected() };
-        ReplPosition { id, last_write: self.last_write, end: self.backlog.end(), db }
+        let db = if self.is_relayed { self.selected_db } else { self.merger.selected_db() };
+        ReplPosition { id, last_write: self.last_write_offset, end: self.backlog.end(), db }
     }
 
     /// Makes this node a primary: its cores propagate their writes.
@@ -143,10 +144,10 @@ impl ReplicationSource {
             return;
         }
         self.shared.replication_id.shift(self.backlog.end());
-        self.disconnect(|_| true);
-        (self.is_relayed, self.merge, self.last_command) =
+        self.disconnect_replicas(|_| true);
+        (self.is_relayed, self.merger, self.last_command_offset) =
             (false, StreamMerger::default(), self.backlog.end());
-        self.last_write = self.last_command;
+        self.last_write_offset = self.last_command_offset;
         (self.may_resync, self.last_replica_seen) = (true, self.now);
         self.shared.replicas.set_streams_without_cut(true);
     }

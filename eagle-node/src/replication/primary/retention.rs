@@ -9,41 +9,45 @@ use super::{ReplicaState, ReplicationSource};
 use crate::config::Config;
 
 /// The default `repl-backlog-size`. Any other size is used unchanged.
-const DEFAULT_BYTES: u64 = 1 << 20;
+const DEFAULT_BACKLOG_BYTES: u64 = 1 << 20;
 /// The size to which the backlog grows.
-const EXTENDED_BYTES: u64 = 256 << 20;
+const EXTENDED_BACKLOG_BYTES: u64 = 256 << 20;
 /// It takes at most this fraction of `maxmemory`, and of the memory that the process may use.
-const MEMORY_FRACTION: u64 = 10;
+const MEMORY_DIVISOR: u64 = 10;
 
 impl ReplicationSource {
     /// The current backlog size limit.
-    pub(super) fn backlog_bytes(&self, config: &Config) -> u64 {
+    pub(super) fn backlog_limit_bytes(&self, config: &Config) -> u64 {
         let is_member_absent = self.shared.cluster.view().is_some_and(|view| {
             let group = view.topology.group_of(view.me);
             group.is_some_and(|group| group.members().any(|node| !group.in_sync.contains(&node)))
         });
-        if is_member_absent { self.extended_bytes(config) } else { config.replica.backlog_bytes }
+        if is_member_absent {
+            self.extended_limit_bytes(config)
+        } else {
+            config.replica.backlog_bytes
+        }
     }
 
     /// The first offset that a replica of the group has not acknowledged. What was sent after that
     /// is lost if the replica closes its link.
     pub(super) fn first_unacknowledged(&self, config: &Config) -> Option<u64> {
         let members = self.links.iter().filter(|link| {
-            link.handshake.handshake.node.is_some() && matches!(link.phase, ReplicaState::Online)
+            link.sync_request.handshake.node.is_some() && matches!(link.state, ReplicaState::Online)
         });
-        let first = members.filter_map(|link| link.acked[0]).min()?;
-        Some(first.max(self.backlog.end().saturating_sub(self.extended_bytes(config))))
+        let first = members.filter_map(|link| link.acked_offsets[0]).min()?;
+        Some(first.max(self.backlog.end().saturating_sub(self.extended_limit_bytes(config))))
     }
 
-    fn extended_bytes(&self, config: &Config) -> u64 {
-        if config.replica.backlog_bytes != DEFAULT_BYTES {
+    fn extended_limit_bytes(&self, config: &Config) -> u64 {
+        if config.replica.backlog_bytes != DEFAULT_BACKLOG_BYTES {
             return config.replica.backlog_bytes;
         }
         let limits = [config.maxmemory, self.shared.host.usable_bytes];
         let limits = limits.into_iter().filter(|bytes| *bytes > 0);
         limits
-            .map(|bytes| bytes / MEMORY_FRACTION)
-            .fold(EXTENDED_BYTES, u64::min)
-            .max(DEFAULT_BYTES)
+            .map(|bytes| bytes / MEMORY_DIVISOR)
+            .fold(EXTENDED_BACKLOG_BYTES, u64::min)
+            .max(DEFAULT_BACKLOG_BYTES)
     }
 }

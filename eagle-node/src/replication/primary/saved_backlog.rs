@@ -23,7 +23,7 @@ pub struct SavedBacklog {
     /// The position of the data.
     pub position: ReplPosition,
     /// The previous replication ID, and the offset at which it ended.
-    pub previous: Option<(Arc<str>, u64)>,
+    pub previous_id: Option<(Arc<str>, u64)>,
     /// The offset of the first byte.
     pub start: u64,
     /// The last bytes of the stream.
@@ -35,7 +35,7 @@ impl SavedBacklog {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let ReplPosition { id, last_write, db, .. } = &self.position;
-        let (previous, end) = self.previous.clone().unwrap_or_else(|| ("-".into(), 0));
+        let (previous, end) = self.previous_id.clone().unwrap_or_else(|| ("-".into(), 0));
         let header = format!("{MAGIC} {id} {last_write} {db} {} {previous} {end}\n", self.start);
         [header.as_bytes(), &self.bytes].concat()
     }
@@ -46,42 +46,45 @@ impl SavedBacklog {
         let end = text.iter().position(|byte| *byte == b'\n')?;
         let (header, bytes) = (std::str::from_utf8(&text[..end]).ok()?, text[end + 1..].to_vec());
         let fields: Vec<&str> = header.strip_prefix(MAGIC)?.split(' ').skip(1).collect();
-        let [id, last_write, db, start, previous, previous_end] = fields[..] else { return None };
+        let [id, last_write, db, start, previous_id, previous_end] = fields[..] else {
+            return None;
+        };
         let (last_write, db, previous_end) =
             (last_write.parse().ok()?, db.parse().ok()?, previous_end.parse().ok()?);
         let start: u64 = start.parse().ok()?;
         let end = start + bytes.len() as u64;
-        let previous = (previous != "-").then(|| (previous.into(), previous_end));
+        let previous_id = (previous_id != "-").then(|| (previous_id.into(), previous_end));
         let position = ReplPosition { id: id.into(), last_write, end, db };
-        (last_write <= end).then_some(Self { position, previous, start, bytes })
+        (last_write <= end).then_some(Self { position, previous_id, start, bytes })
     }
 }
 
 impl ReplicationSource {
     /// The state to save, if the stream matches the data.
     pub(super) fn save_backlog(&mut self) -> Option<SavedBacklog> {
-        let is_complete = self.merge.buffered_bytes() == 0 && !self.shared.replicas.take_overflow();
+        let is_complete =
+            self.merger.buffered_bytes() == 0 && !self.shared.replicas.take_overflow();
         if !self.is_active || !is_complete {
             return None;
         }
-        let ReplicationId { previous, .. } = self.shared.replication_id.get();
+        let ReplicationId { previous: previous_id, .. } = self.shared.replication_id.get();
         let start = self.backlog.start().max(self.backlog.end().saturating_sub(SAVED_BYTES_MAX));
         let mut bytes = Vec::new();
         while let chunk @ [_, ..] = self.backlog.bytes_from(start + bytes.len() as u64) {
             bytes.extend_from_slice(chunk);
         }
-        Some(SavedBacklog { position: self.position(), previous, start, bytes })
+        Some(SavedBacklog { position: self.repl_position(), previous_id, start, bytes })
     }
 
     /// Resumes from the state saved by the last process. If this node is a primary, its replicas
     /// resync with the old replication ID.
     pub(super) fn restore_backlog(&mut self, saved: SavedBacklog) {
-        let SavedBacklog { position, previous, start, bytes } = saved;
-        self.shared.replication_id.set(&ReplicationId { id: position.id, previous });
+        let SavedBacklog { position, previous_id, start, bytes } = saved;
+        self.shared.replication_id.set(&ReplicationId { id: position.id, previous: previous_id });
         self.backlog = Backlog::starting_at(start);
         self.backlog.append(&bytes);
         (self.is_active, self.is_relayed) = (true, true);
-        (self.last_command, self.last_write, self.db) =
+        (self.last_command_offset, self.last_write_offset, self.selected_db) =
             (position.last_write, position.last_write, position.db);
         if self.shared.config().1.replica.primary.is_empty() {
             self.become_primary();
@@ -99,10 +102,10 @@ mod tests {
     fn a_saved_backlog_survives_a_round_trip() {
         // With and without a previous replication ID. Invalid input is rejected.
         let position = ReplPosition { id: "a1".into(), last_write: 12, end: 13, db: 3 };
-        for previous in [None, Some(("b2".into(), 7))] {
+        for previous_id in [None, Some(("b2".into(), 7))] {
             let saved = SavedBacklog {
                 position: position.clone(),
-                previous,
+                previous_id,
                 start: 10,
                 bytes: b"a\nb".to_vec(),
             };

@@ -28,7 +28,7 @@ impl WaitRequests {
     pub(super) fn recount(&mut self, links: &[ReplicaLink]) -> bool {
         let mut have_enough = false;
         self.pending.retain(|(acks, offset)| {
-            let has = |link: &&ReplicaLink| link.has_acked(*offset, acks.in_aof());
+            let has = |link: &&ReplicaLink| link.has_acked(*offset, acks.requires_sync());
             acks.set_count(links.iter().filter(has).count());
             have_enough |= acks.is_satisfied();
             // The core drops its reference when the client stops waiting.

@@ -8,7 +8,7 @@
 //!
 //! A transaction is sent to the cores only when it is complete, so the data never reflects a
 //! partial one and always has a single offset in the stream. A transaction that the primary has
-//! split for older replicas ([`SPLIT_BEGIN`]) is reassembled.
+//! split for older replicas ([`SPLIT_MULTI_BEGIN`]) is reassembled.
 
 use std::{collections::VecDeque, ops::Range, sync::Arc};
 
@@ -21,14 +21,14 @@ use super::{
 use crate::client::{
     LoopbackListeners,
     pipeline::{CommandPipeline, PipelineError},
-    request_parser::{InvalidRequest, RequestParser, SPLIT_BEGIN, split_args},
+    request_parser::{InvalidRequest, RequestParser, SPLIT_MULTI_BEGIN, split_args},
 };
 
 /// The lag in bytes above which several transactions are applied as one. Locking each one's keys on
 /// all cores takes longer than a busy primary takes to produce them.
 const BATCHING_LAG_BYTES: u64 = 64 << 10;
-/// Bytes of commands between two entries of `markers`.
-const MARKER_BYTES: u64 = 8 << 10;
+/// Bytes of commands between two entries of `pending_offsets`.
+const OFFSET_INTERVAL_BYTES: u64 = 8 << 10;
 
 /// A partially received transaction.
 #[derive(Debug, Default)]
@@ -49,9 +49,9 @@ pub(super) struct PrimaryStream {
     /// Applies the commands, and remembers the selected database.
     pipeline: CommandPipeline,
     /// Request numbers in the pipeline, each with the stream offset after that request.
-    markers: VecDeque<(u64, u64)>,
+    pending_offsets: VecDeque<(u64, u64)>,
     /// The applied offset.
-    applied: u64,
+    applied_offset: u64,
     transaction: Option<PartialTransaction>,
     /// The pipeline was sent a `MULTI` and not yet its `EXEC`. Never true between calls.
     is_batch_open: bool,
@@ -82,8 +82,8 @@ impl PrimaryStream {
         Ok(Self {
             position,
             pipeline,
-            markers: VecDeque::new(),
-            applied: at,
+            pending_offsets: VecDeque::new(),
+            applied_offset: at,
             transaction: None,
             is_batch_open: false,
             fsync_tracker: synced
@@ -97,13 +97,13 @@ impl PrimaryStream {
     }
 
     /// The received offset.
-    pub(super) fn received(&self) -> u64 {
+    pub(super) fn received_offset(&self) -> u64 {
         let partial = self.transaction.as_ref().map_or(0, |transaction| transaction.bytes.len());
         self.position.end + partial as u64
     }
 
     /// The replication ID.
-    pub(super) fn id(&self) -> Arc<str> {
+    pub(super) fn replication_id(&self) -> Arc<str> {
         self.position.id.clone()
     }
 
@@ -121,8 +121,8 @@ impl PrimaryStream {
             self.position.id = id.into();
         }
         (self.position.end, self.transaction) = (at, None);
-        self.markers.iter_mut().for_each(|(_, offset)| *offset = at.min(*offset));
-        self.applied = self.applied.min(at);
+        self.pending_offsets.iter_mut().for_each(|(_, offset)| *offset = at.min(*offset));
+        self.applied_offset = self.applied_offset.min(at);
         if let Some(fsync_tracker) = &mut self.fsync_tracker {
             fsync_tracker.rewind(at);
         }
@@ -131,15 +131,15 @@ impl PrimaryStream {
     }
 
     /// The offset up to which everything has been applied.
-    pub(super) fn applied(&mut self) -> u64 {
+    pub(super) fn applied_offset(&mut self) -> u64 {
         let completed = self.pipeline.poll_completed().unwrap_or(0);
         while let Some((_, offset)) =
-            self.markers.front().filter(|(number, _)| *number <= completed)
+            self.pending_offsets.front().filter(|(number, _)| *number <= completed)
         {
-            self.applied = *offset;
-            self.markers.pop_front();
+            self.applied_offset = *offset;
+            self.pending_offsets.pop_front();
         }
-        self.applied
+        self.applied_offset
     }
 
     /// Waits until everything has been applied.
@@ -154,7 +154,7 @@ impl PrimaryStream {
         bytes: &[u8],
         requests: &mut RequestParser,
     ) -> Result<bool, ApplyError> {
-        let (mut is_ack_requested, mut applied) = (false, self.applied());
+        let (mut is_ack_requested, mut applied) = (false, self.applied_offset());
         requests.extend(bytes);
         let protocol_error = loop {
             let request = match requests.next() {
@@ -165,13 +165,13 @@ impl PrimaryStream {
                 self.apply_request(request, applied).map_err(ApplyError::Rejected)?;
             if self.transaction.is_none()
                 && self
-                    .markers
+                    .pending_offsets
                     .back()
-                    .is_none_or(|(_, offset)| self.position.end > offset + MARKER_BYTES)
+                    .is_none_or(|(_, offset)| self.position.end > offset + OFFSET_INTERVAL_BYTES)
             {
                 self.end_batch().map_err(ApplyError::Rejected)?;
-                self.markers.push_back((self.pipeline.sent(), self.position.end));
-                applied = self.applied();
+                self.pending_offsets.push_back((self.pipeline.sent(), self.position.end));
+                applied = self.applied_offset();
             }
         };
         self.end_batch().map_err(ApplyError::Rejected)?;
@@ -182,7 +182,7 @@ impl PrimaryStream {
             self.pipeline.flush()
         };
         sent.map_err(ApplyError::Rejected)?;
-        self.markers.push_back((self.pipeline.sent(), self.position.end));
+        self.pending_offsets.push_back((self.pipeline.sent(), self.position.end));
         self.pipeline.poll_completed().map_err(ApplyError::Rejected)?;
         protocol_error.map_or(Ok(is_ack_requested), |reason| Err(ApplyError::Protocol(reason)))
     }
@@ -192,9 +192,9 @@ impl PrimaryStream {
         let argv = split_args(request);
         let name = argv.first().copied().unwrap_or_default();
         let is = |other: &[u8]| name.eq_ignore_ascii_case(other);
-        let is_message = is(b"PUBLISH") || is(b"SPUBLISH");
+        let is_publish = is(b"PUBLISH") || is(b"SPUBLISH");
         let is_control = argv.is_empty() || is(b"PING") || is(b"REPLCONF");
-        if self.transaction.is_none() && (is(b"MULTI") || request == SPLIT_BEGIN) {
+        if self.transaction.is_none() && (is(b"MULTI") || request == SPLIT_MULTI_BEGIN) {
             let (bytes, is_split) = (request.to_vec(), is_control);
             let (commands, is_in_multi) = (Vec::new(), !is_split);
             self.transaction = Some(PartialTransaction { bytes, commands, is_split, is_in_multi });
@@ -218,7 +218,7 @@ impl PrimaryStream {
         self.position.end += request.len() as u64;
         if !is_control {
             let selects = self.track_select(request);
-            if !selects && !is_message {
+            if !selects && !is_publish {
                 self.position.last_write = self.position.end;
             }
             self.pipeline.replay(request)?;
@@ -271,7 +271,8 @@ impl PrimaryStream {
     /// Relays the received commands.
     fn relay_received(&mut self) {
         let bytes = std::mem::take(&mut self.to_relay);
-        let chunk = StreamChunk { at: self.relay_offset, bytes, position: self.position.clone() };
+        let chunk =
+            StreamChunk { start_offset: self.relay_offset, bytes, position: self.position.clone() };
         self.relay_offset = self.position.end;
         (self.relay)(RelayMessage::Chunk(chunk));
     }
@@ -310,7 +311,7 @@ mod tests {
             let bytes: Vec<u8> = lines.iter().flat_map(argv).collect();
             assert!(!stream.apply_bytes(&bytes, &mut requests).expect("commands"));
             let Ok(RelayMessage::Chunk(chunk)) = receiver.recv() else { panic!("it is relayed") };
-            assert_eq!(chunk.at + chunk.bytes.len() as u64, chunk.position.end);
+            assert_eq!(chunk.start_offset + chunk.bytes.len() as u64, chunk.position.end);
             (chunk.position.last_write - 100, chunk.position.end - 100, chunk.position.db)
         };
         let first = apply(&mut stream, &["SELECT 3", "SET a 1"]);
@@ -318,13 +319,13 @@ mod tests {
         let second = apply(&mut stream, &["PING", "PUBLISH a b", "MULTI", "SET b 1", "SELECT 4"]);
         assert_eq!((second.0, second.2), (50, 3));
         assert_eq!(stream.pipeline.sent(), 3, "two commands, and the message");
-        assert!(stream.received() > 100 + second.1);
+        assert!(stream.received_offset() > 100 + second.1);
         let offsets = [None, Some(0), Some(160), Some(900)].map(|at| stream.resume_offset(at));
         assert_eq!(offsets, [100 + second.1, 150, 160, 100 + second.1]);
         let third = apply(&mut stream, &["EXEC"]);
         assert!(third.0 == third.1 && third.0 > second.1 && third.2 == 4, "{third:?}");
         assert_eq!(stream.pipeline.sent(), 7);
         stream.resume_at(150, Some("two"));
-        assert_eq!((&*stream.id(), stream.received()), ("two", 150));
+        assert_eq!((&*stream.replication_id(), stream.received_offset()), ("two", 150));
     }
 }

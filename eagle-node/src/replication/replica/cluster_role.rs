@@ -18,22 +18,22 @@ pub struct GroupRole {
     /// Its group.
     pub group: GroupId,
     /// The primary's host and port, separated by a space. Empty if the node is the primary.
-    pub of: String,
+    pub replica_of: String,
 }
 
 impl GroupRole {
     /// The role given by a topology. `None` if the node is not a member or does not know its
     /// primary's address.
-    fn of(view: &ClusterView, config: &Config) -> Option<Self> {
+    fn replica_of(view: &ClusterView, config: &Config) -> Option<Self> {
         let group = view.topology.group_of(view.me)?;
         if group.primary == view.me {
-            return Some(Self { group: group.id, of: String::new() });
+            return Some(Self { group: group.id, replica_of: String::new() });
         }
         let addresses = &view.topology.node(group.primary)?.addresses;
         let uses_tls = config.replica.uses_tls || addresses.port == 0;
         let port = if uses_tls { addresses.tls_port } else { addresses.port };
         let is_known = !addresses.host.is_empty() && port > 0;
-        is_known.then(|| Self { group: group.id, of: format!("{} {port}", addresses.host) })
+        is_known.then(|| Self { group: group.id, replica_of: format!("{} {port}", addresses.host) })
     }
 }
 
@@ -41,7 +41,7 @@ impl GroupRole {
 #[derive(Debug, Default)]
 pub struct RoleTracker {
     /// The last role.
-    last: Option<GroupRole>,
+    last_role: Option<GroupRole>,
     /// The caller has been notified of it.
     is_notified: bool,
     /// The group and election epoch that the node found at startup. Replicas may be further ahead
@@ -61,18 +61,20 @@ impl RoleTracker {
     /// one, that data must still be deleted.
     pub fn at_start(shared: &SharedState, synced_group: Option<GroupId>, has_left: bool) -> Self {
         let Some(view) = shared.cluster.view() else { return Self::default() };
-        let mut last = GroupRole::of(&view, &shared.config().1);
+        let mut last_role = GroupRole::replica_of(&view, &shared.config().1);
         let group = view.topology.group_of(view.me);
-        let mut is_alone = group.is_none_or(|of| of.replicas.is_empty() && of.since == 0);
+        let mut is_alone = group.is_none_or(|of| of.replicas.is_empty() && of.primary_epoch == 0);
         if let (Some(group), Some(synced_group)) = (group, synced_group)
             && synced_group != group.id
             && (has_left || group.primary != view.me)
         {
-            (last, is_alone) =
-                (Some(GroupRole { group: synced_group, of: UNKNOWN_PRIMARY.to_owned() }), false);
+            (last_role, is_alone) = (
+                Some(GroupRole { group: synced_group, replica_of: UNKNOWN_PRIMARY.to_owned() }),
+                false,
+            );
         }
         if !is_alone {
-            let of = last.as_ref().map(|role| &*role.of).filter(|of| !of.is_empty());
+            let of = last_role.as_ref().map(|role| &*role.replica_of).filter(|of| !of.is_empty());
             let change = |config: &Config| {
                 let mut config = config.clone();
                 of.unwrap_or(UNKNOWN_PRIMARY).clone_into(&mut config.replica.primary);
@@ -80,7 +82,7 @@ impl RoleTracker {
             };
             let Ok(()) = shared.change_config(change);
         }
-        Self { last, is_notified: is_alone, ..Self::default() }
+        Self { last_role, is_notified: is_alone, ..Self::default() }
     }
 
     /// Whether the node is waiting to be re-elected.
@@ -96,28 +98,28 @@ impl RoleTracker {
         view: &ClusterView,
         config: &Config,
     ) -> Option<(GroupRole, bool)> {
-        let role = GroupRole::of(view, config).filter(|_| view.raft.leader.is_some())?;
+        let role = GroupRole::replica_of(view, config).filter(|_| view.raft.leader.is_some())?;
         let group = view.topology.group_of(view.me);
-        let current = group.map(|group| (group.id, group.since));
+        let current = group.map(|group| (group.id, group.primary_epoch));
         if !self.is_notified && self.initial_election.is_none() {
             self.initial_election = current;
         }
-        self.awaits_election = role.of.is_empty()
+        self.awaits_election = role.replica_of.is_empty()
             && self.initial_election.is_some()
             && self.initial_election == current
             && group.is_some_and(|group| !group.replicas.is_empty());
-        if self.awaits_election || self.is_notified && self.last.as_ref() == Some(&role) {
+        if self.awaits_election || self.is_notified && self.last_role.as_ref() == Some(&role) {
             return None;
         }
         // A primary only leaves its group when it has no keys.
-        let has_foreign_data = self.last.as_ref().is_some_and(|last| {
-            last.group != role.group && !(last.of.is_empty() && role.of.is_empty())
+        let has_foreign_data = self.last_role.as_ref().is_some_and(|last| {
+            last.group != role.group && !(last.replica_of.is_empty() && role.replica_of.is_empty())
         });
-        match &*role.of {
+        match &*role.replica_of {
             "" => tracing::info!("This node is the primary of its group"),
-            of => tracing::info!("This node is a replica of {of}"),
+            address => tracing::info!("This node is a replica of {address}"),
         }
-        (self.last, self.is_notified) = (Some(role.clone()), true);
+        (self.last_role, self.is_notified) = (Some(role.clone()), true);
         Some((role, has_foreign_data))
     }
 }

@@ -171,7 +171,7 @@ impl RoleSwitcher {
 
     fn pause_writes(&self, is_paused: bool) {
         self.pause.set_paused(is_paused);
-        self.listeners.wake();
+        self.listeners.wake_all_cores();
     }
 }
 
@@ -205,7 +205,7 @@ impl PromotionState {
 }
 
 /// Completes the failover: the target is the primary. Fails if a client has aborted it first.
-pub(crate) fn complete(status: &FailoverStatus) -> Result<(), LinkError> {
+pub(crate) fn complete_failover(status: &FailoverStatus) -> Result<(), LinkError> {
     if !status.transition(InProgress, Idle) {
         return Err(ConnectionError::Stopped.into());
     }
@@ -214,7 +214,7 @@ pub(crate) fn complete(status: &FailoverStatus) -> Result<(), LinkError> {
 }
 
 /// The target was not promoted, so this server can be the primary again.
-pub(crate) fn fail(status: &FailoverStatus, reason: &str) {
+pub(crate) fn fail_failover(status: &FailoverStatus, reason: &str) {
     if status.transition(InProgress, Aborting) {
         tracing::warn!("FAILOVER aborted, because the target was not promoted: {reason}");
     }

@@ -22,7 +22,7 @@ const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct FsyncTracker {
     pipeline: CommandPipeline,
     /// Everything before this offset is synced.
-    synced: u64,
+    synced_offset: u64,
     /// The number of the outstanding `WAITAOF` request, and the offset that it covers.
     pending: Option<(u64, u64)>,
     requested_at: Instant,
@@ -31,20 +31,29 @@ pub(super) struct FsyncTracker {
 }
 
 impl FsyncTracker {
-    /// Everything before `synced` is already synced.
-    pub(super) fn open(listeners: &LoopbackListeners, synced: u64) -> Result<Self, PipelineError> {
+    /// Everything before `synced_offset` is already synced.
+    pub(super) fn open(
+        listeners: &LoopbackListeners,
+        synced_offset: u64,
+    ) -> Result<Self, PipelineError> {
         let pipeline = CommandPipeline::open(listeners, 0, false)?;
-        Ok(Self { pipeline, synced, pending: None, requested_at: Instant::now(), is_wanted: false })
+        Ok(Self {
+            pipeline,
+            synced_offset,
+            pending: None,
+            requested_at: Instant::now(),
+            is_wanted: false,
+        })
     }
 
     /// The offset before which everything is synced.
-    pub(super) fn synced(&self) -> u64 {
-        self.synced
+    pub(super) fn synced_offset(&self) -> u64 {
+        self.synced_offset
     }
 
     /// Rewinds to an earlier offset, at which the stream continues.
     pub(super) fn rewind(&mut self, offset: u64) {
-        self.synced = self.synced.min(offset);
+        self.synced_offset = self.synced_offset.min(offset);
         self.pending = self.pending.map(|(number, pending)| (number, pending.min(offset)));
     }
 
@@ -56,20 +65,20 @@ impl FsyncTracker {
         is_requested: bool,
         sync: SyncMode,
     ) -> Result<bool, PipelineError> {
-        let before = self.synced;
+        let before = self.synced_offset;
         let completed = self.pipeline.poll_completed()?;
         if let Some((_, offset)) = self.pending.take_if(|(number, _)| *number <= completed) {
-            self.synced = offset;
+            self.synced_offset = offset;
         }
         self.is_wanted |= is_requested || sync != SyncMode::No;
         let is_due = sync == SyncMode::Always || self.requested_at.elapsed() >= SYNC_INTERVAL;
-        if self.is_wanted && is_due && self.pending.is_none() && applied > self.synced {
+        if self.is_wanted && is_due && self.pending.is_none() && applied > self.synced_offset {
             self.pipeline.send(&encode(&[b"WAITAOF", b"1", b"0", b"0"]))?;
             self.pipeline.flush()?;
             (self.pending, self.requested_at) =
                 (Some((self.pipeline.sent(), applied)), Instant::now());
             self.is_wanted = false;
         }
-        Ok(self.synced > before)
+        Ok(self.synced_offset > before)
     }
 }

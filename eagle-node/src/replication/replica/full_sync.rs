@@ -15,7 +15,7 @@ use crate::{
     import::{
         FULL_SYNC_MARKER,
         error::ImportError,
-        files::{remove_marker, unix_ms, write_marker},
+        files::{remove_import_marker, unix_ms, write_import_marker},
         rdb::{self, LoadOptions},
         rdb_reader::{self, FileRange, RdbItemSink},
     },
@@ -42,7 +42,7 @@ pub(super) fn full_sync(
     let dir = Path::new(&config.dir);
     let text = format!("{FULL_SYNC_MARKER}{}", link.primary);
     if has_persistence {
-        write_marker(dir, &text)?;
+        write_import_marker(dir, &text)?;
     }
     shared.loading.begin_import(bytes, unix_ms());
     let loaded = load(link, &file, &text, has_persistence);
@@ -53,13 +53,13 @@ pub(super) fn full_sync(
             link.primary
         );
         let removed = ShardedLoader::open(&link.listeners, false).and_then(|mut loader| {
-            loader.clear()?;
+            loader.delete_all_data()?;
             if has_persistence { loader.wait_until_durable() } else { loader.wait_for_replies() }
         });
         removed?;
     }
     if has_persistence {
-        remove_marker(dir)?;
+        remove_import_marker(dir)?;
     }
     shared.loading.end_import(*loaded.as_ref().unwrap_or(&0), unix_ms());
     let keys = loaded?;
@@ -81,17 +81,17 @@ fn load(
     loader.ping_all_cores()?;
     link.shared.primary_link.set_local_writes(false);
     link.shared.primary_link.mark_no_data();
-    loader.clear()?;
+    loader.delete_all_data()?;
     let options = LoadOptions {
         skips_unknown: config.import.skips_unknown,
-        is_trusted: !config.rdbchecksum,
+        ignores_checksums: !config.rdbchecksum,
         // The primary decides when keys expire.
         expires_before: 0,
         loading: &link.shared.loading,
         base_offset: 0,
     };
     let loaded = rdb::load(file, Path::new(name), &mut loader, options)?;
-    if !loaded.unknown.is_empty() {
+    if !loaded.unknown_types.is_empty() {
         tracing::warn!("Left out (skip-unknown): {}", loaded.unknown_list());
     }
     if has_persistence {
@@ -150,10 +150,10 @@ fn verify_rdb(
     file: &File,
     cores: usize,
     verifier: RdbVerifier,
-    is_trusted: bool,
+    ignores_checksums: bool,
 ) -> Result<(), LinkError> {
     let mut verifiers = vec![verifier; rdb_reader::reader_count(cores)];
-    rdb_reader::read(file, is_trusted, &mut verifiers, &|_| ()).map(drop)
+    rdb_reader::read(file, ignores_checksums, &mut verifiers, &|_| ()).map(drop)
 }
 
 #[derive(Clone, Copy, Debug)]

@@ -49,15 +49,15 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A cluster replica's initial delay before reconnecting: its new primary needs a moment to learn
 /// of its promotion. The delay then doubles, up to [`STOP_POLL_INTERVAL`].
-const MEMBER_RETRY_MIN: Duration = Duration::from_millis(5);
+const CLUSTER_RETRY_MIN: Duration = Duration::from_millis(5);
 
 /// The first and the longest back-off.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(300);
 /// The longest back-off in a cluster, whose failover depends on the replica.
-const MEMBER_BACKOFF_MAX: Duration = Duration::from_secs(30);
+const CLUSTER_BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// How long a link must work before the back-off is reset.
-const STABLE_AFTER: Duration = Duration::from_secs(300);
+const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(300);
 
 /// A spool (the stream buffered on disk during a full sync) up to this size is applied without
 /// starting another one.
@@ -137,7 +137,7 @@ impl PrimaryLink {
     }
 
     pub(super) fn run(&mut self) {
-        let (mut last_logged, mut retry_delay) = (String::new(), MEMBER_RETRY_MIN);
+        let (mut last_logged, mut retry_delay) = (String::new(), CLUSTER_RETRY_MIN);
         while self.shared.loading.is_loading() && !self.is_stopped() {
             thread::sleep(STOP_POLL_INTERVAL);
         }
@@ -152,14 +152,14 @@ impl PrimaryLink {
             self.set_socket(None);
             self.shared.primary_link.set_connection(None);
             if self.promotion == PromotionState::Pending {
-                failover::fail(&self.shared.primary_link.failover, &reason);
+                failover::fail_failover(&self.shared.primary_link.failover, &reason);
                 break;
             }
             if self.is_stopped() {
                 break;
             }
             retry_delay = if self.shared.primary_link.is_up() {
-                MEMBER_RETRY_MIN
+                CLUSTER_RETRY_MIN
             } else {
                 (2 * retry_delay).min(STOP_POLL_INTERVAL)
             };
@@ -207,7 +207,7 @@ impl PrimaryLink {
         state.back_off_until(unix_ms() + 1000 * seconds);
         self.sleep(pause);
         state.back_off_until(0);
-        let max = if self.is_cluster_member() { MEMBER_BACKOFF_MAX } else { BACKOFF_MAX };
+        let max = if self.is_cluster_member() { CLUSTER_BACKOFF_MAX } else { BACKOFF_MAX };
         self.backoff = (2 * pause).min(max);
     }
 
@@ -307,7 +307,7 @@ impl PrimaryLink {
         }
         let started = Instant::now();
         let ended = self.apply_stream(&connection, &mut requests);
-        if started.elapsed() >= STABLE_AFTER {
+        if started.elapsed() >= BACKOFF_RESET_AFTER {
             self.backoff = BACKOFF_MIN;
         }
         ended
@@ -322,7 +322,7 @@ impl PrimaryLink {
         let before = self.promotion;
         if let Some(stream) = &self.stream {
             let info = connection.request_info("replication")?;
-            id = stream.id();
+            id = stream.replication_id();
             // The target's history will branch at its current offset. It may lack the last PINGs.
             let target_offset = (before != PromotionState::NotNeeded)
                 .then(|| info.number("slave_repl_offset").unwrap_or(0));
@@ -338,13 +338,13 @@ impl PrimaryLink {
         self.promotion = PromotionState::Uncertain;
         let reply =
             connection.call_for_line(&[b"PSYNC", id.as_bytes(), next.as_bytes(), b"FAILOVER"])?;
-        let known = before.after_reply(&reply, &id);
-        if known != PromotionState::NotNeeded {
-            self.promotion = known;
+        let promotion = before.after_reply(&reply, &id);
+        if promotion != PromotionState::NotNeeded {
+            self.promotion = promotion;
             return Err(LinkError::FailoverRejected { reply });
         }
-        failover::complete(&self.shared.primary_link.failover)?;
-        self.promotion = known;
+        failover::complete_failover(&self.shared.primary_link.failover)?;
+        self.promotion = promotion;
         Ok((reply, at))
     }
 
@@ -359,7 +359,7 @@ impl PrimaryLink {
         let (id, fd) = (self.shared.next_client_id(), connection.stream.as_raw_fd());
         let peer = connection.peer.clone();
         state.set_connection(Some(&PrimaryConnection { id, peer, fd, created_unix_ms }));
-        state.set_primary_id(self.stream.as_ref().map(PrimaryStream::id).as_ref());
+        state.set_primary_id(self.stream.as_ref().map(PrimaryStream::replication_id).as_ref());
         state.mark_up(was_full_sync);
     }
 
@@ -430,7 +430,7 @@ impl PrimaryLink {
                 {
                     // The last command may have failed after it was sent to the cores.
                     if self.applied_offset()
-                        < self.stream.as_ref().map_or(0, PrimaryStream::received)
+                        < self.stream.as_ref().map_or(0, PrimaryStream::received_offset)
                     {
                         self.apply_bytes(&[], requests)?;
                     }
@@ -445,11 +445,11 @@ impl PrimaryLink {
                 && std::mem::replace(&mut acknowledged, applied) != applied;
             let is_due =
                 is_ack_requested || has_advanced || last_ack.elapsed() >= HEARTBEAT_INTERVAL;
-            if self.poll_log_sync(applied, is_ack_requested)? || is_due {
+            if self.poll_fsync(applied, is_ack_requested)? || is_due {
                 last_ack = Instant::now();
                 self.acknowledge(connection, applied)?;
             }
-            let received = self.stream.as_ref().map_or(0, PrimaryStream::received);
+            let received = self.stream.as_ref().map_or(0, PrimaryStream::received_offset);
             let last_received_ms =
                 unix_ms().saturating_sub(last_received.elapsed().as_millis() as u64);
             self.shared.primary_link.record_progress(received, applied, last_received_ms);
@@ -471,20 +471,21 @@ impl PrimaryLink {
     }
 
     /// Syncs the log as often as configured. Returns true if the synced offset has advanced.
-    fn poll_log_sync(&mut self, applied: u64, is_ack_requested: bool) -> Result<bool, LinkError> {
-        let Some(log) = self.stream.as_mut().and_then(|stream| stream.fsync_tracker.as_mut())
+    fn poll_fsync(&mut self, applied: u64, is_ack_requested: bool) -> Result<bool, LinkError> {
+        let Some(tracker) = self.stream.as_mut().and_then(|stream| stream.fsync_tracker.as_mut())
         else {
             return Ok(false);
         };
-        log.poll(applied, is_ack_requested, self.shared.config().1.sync())
+        tracker
+            .poll(applied, is_ack_requested, self.shared.config().1.sync())
             .map_err(|error| self.mark_diverged(error))
     }
 
     /// Sends the applied and the synced offset to the primary.
     fn acknowledge(&self, connection: &ServerConnection, applied: u64) -> Result<(), LinkError> {
         let applied = applied.to_string();
-        let log = self.stream.as_ref().and_then(|stream| stream.fsync_tracker.as_ref());
-        let synced = log.map(|log| log.synced().to_string());
+        let tracker = self.stream.as_ref().and_then(|stream| stream.fsync_tracker.as_ref());
+        let synced = tracker.map(|tracker| tracker.synced_offset().to_string());
         let mut argv = vec![&b"REPLCONF"[..], b"ACK", applied.as_bytes()];
         if let Some(synced) = &synced {
             argv.extend([b"FACK", synced.as_bytes()]);
@@ -494,7 +495,7 @@ impl PrimaryLink {
 
     /// The offset up to which everything has been applied.
     fn applied_offset(&mut self) -> u64 {
-        self.stream.as_mut().map_or(0, PrimaryStream::applied)
+        self.stream.as_mut().map_or(0, PrimaryStream::applied_offset)
     }
 
     /// Authenticates and announces this replica's capabilities.
@@ -532,7 +533,7 @@ impl PrimaryLink {
         if let Some(view) = self.shared.cluster.view()
             && let Some(group) = view.topology.group_of(view.me)
         {
-            let member = format!("{} {}", view.me, group.since);
+            let member = format!("{} {}", view.me, group.primary_epoch);
             connection.call_for_line(&[b"REPLCONF", b"eagle-node", member.as_bytes()])?;
         }
         Ok(())

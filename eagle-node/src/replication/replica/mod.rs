@@ -144,14 +144,14 @@ impl ReplicaController {
             let requests = self.requests.lock().unwrap_or_else(PoisonError::into_inner);
             let _ = requests.send(RoleRequest::SetGroup { synced_group, has_foreign_data });
         };
-        let synced_group = (!role.of.is_empty()).then_some(role.group);
+        let synced_group = (!role.replica_of.is_empty()).then_some(role.group);
         if has_foreign_data {
             self.shared.primary_link.mark_no_data();
         }
         if has_foreign_data || synced_group.is_some() {
             set_group(synced_group, has_foreign_data);
         }
-        drop(self.send_replicaof(&role.of));
+        drop(self.send_replicaof(&role.replica_of));
         if synced_group.is_none() {
             // Clients of a promoted node do not wait for this.
             set_group(None, false);

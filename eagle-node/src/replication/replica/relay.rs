@@ -28,7 +28,7 @@ pub struct ReplPosition {
 #[derive(Clone, Debug)]
 pub struct StreamChunk {
     /// The offset at which it starts.
-    pub at: u64,
+    pub start_offset: u64,
     /// The raw stream.
     pub bytes: Vec<u8>,
     /// The position after it.

@@ -42,7 +42,7 @@ use crate::{
     config::{Config, PoolMode},
     import::{
         FULL_SYNC_MARKER,
-        files::{remove_marker, write_marker},
+        files::{remove_import_marker, write_import_marker},
     },
     shared::SharedState,
     topology::GroupId,
@@ -111,7 +111,7 @@ impl RoleSwitcher {
         }
         if primary.is_empty() {
             // Clients may wait for this.
-            self.listeners.wake();
+            self.listeners.wake_all_cores();
             tracing::warn!("This server follows no other one now, and accepts writes");
             return Ok(());
         }
@@ -182,13 +182,13 @@ impl RoleSwitcher {
         let (has_persistence, dir) = (config.pool != PoolMode::None, Path::new(&config.dir));
         // After a crash the next start deletes the rest.
         let marked = if has_persistence {
-            write_marker(dir, &format!("{FULL_SYNC_MARKER}another group"))
+            write_import_marker(dir, &format!("{FULL_SYNC_MARKER}another group"))
         } else {
             Ok(())
         };
         let cleared = marked.and_then(|()| {
             let mut loader = ShardedLoader::open(&self.listeners, false)?;
-            loader.clear()?;
+            loader.delete_all_data()?;
             if has_persistence {
                 loader.wait_until_durable()?;
             }
@@ -198,7 +198,7 @@ impl RoleSwitcher {
         // writes too.
         while has_persistence
             && !self.listeners.is_closed()
-            && let Err(reason) = remove_marker(dir)
+            && let Err(reason) = remove_import_marker(dir)
         {
             tracing::error!("{reason}");
             thread::sleep(STOP_POLL_INTERVAL);

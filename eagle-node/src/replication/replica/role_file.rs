@@ -123,7 +123,7 @@ fn write(config: &Config) -> io::Result<()> {
 /// flag or an environment variable overrides the file.
 pub(crate) fn record_rewritten_role(shared: &SharedState, replicaof: &str) {
     let current = shared.config().1;
-    if current.replica.overrides_file || current.replica.configured_primary == replicaof {
+    if current.replica.is_set_outside_file || current.replica.configured_primary == replicaof {
         return;
     }
     let change = |config: &Config| {

@@ -57,8 +57,8 @@ impl CoreLoop {
     /// Updates the listeners to match the node's current set.
     pub(super) fn refresh_listeners(&mut self) {
         let current = (*self.handles.listeners.load()).clone();
-        self.acceptor = current.acceptor();
-        let mut wanted = current.of_core(self.core.id().0);
+        self.tls_config = current.tls_config();
+        let mut wanted = current.sockets_of_core(self.core.id().0);
         let mut gone = Vec::new();
         for (number, state) in &mut self.listeners {
             if let Some(at) = wanted.iter().position(|listener| *listener == state.listener) {
@@ -92,7 +92,7 @@ impl CoreLoop {
             let fd = socket.as_raw_fd();
             let conn = self.connections.insert(socket, None);
             self.core.step(
-                CoreEvent::Accepted { conn, peer: PeerAddr::Node { holds_locks }, fd },
+                CoreEvent::Accepted { conn, peer: PeerAddr::Internal { holds_locks }, fd },
                 now,
                 &mut self.actions,
             );
@@ -112,7 +112,7 @@ impl CoreLoop {
         if is_tls {
             self.handshake_deadlines.push_back((conn, now.mono_us + HANDSHAKE_TIMEOUT_US));
         } else {
-            self.connections.lend_socket(conn);
+            self.connections.allow_direct_io(conn);
         }
         self.core.step(CoreEvent::Accepted { conn, peer, fd }, now, &mut self.actions);
         self.arm_receive(conn);

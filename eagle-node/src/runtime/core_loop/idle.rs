@@ -13,7 +13,7 @@
 
 use std::{thread, time::Duration};
 
-use super::{CoreLoop, RING_FULL_SLEEP, TICK_US};
+use super::{CoreLoop, PEER_QUEUE_FULL_SLEEP, TICK_US};
 use crate::{
     core::connection::cron::LINGER_US,
     origin::TurnTime,
@@ -26,7 +26,7 @@ const SPIN_COMMIT_US: u64 = 250;
 /// less than a scheduler time slice, and more than a client needs to send its next request.
 const SLOW_YIELD_US: u64 = 500;
 /// How long a core does not spin after it has met a busy process, in microseconds.
-const SHARED_CPU_US: u64 = 5_000_000;
+const SPIN_PAUSE_US: u64 = 5_000_000;
 
 /// Decides whether a core should spin.
 #[derive(Debug, Default)]
@@ -36,7 +36,7 @@ pub(super) struct SpinPolicy {
     /// It arrived so soon after the previous work that spinning is worthwhile.
     is_worthwhile: bool,
     /// Until when the CPU counts as shared.
-    shared_until_us: u64,
+    paused_until_us: u64,
 }
 
 impl SpinPolicy {
@@ -50,13 +50,13 @@ impl SpinPolicy {
     fn should_spin(&self, now_us: u64, spin_us: u64) -> bool {
         self.is_worthwhile
             && now_us.saturating_sub(self.last_work_us) < spin_us
-            && now_us >= self.shared_until_us
+            && now_us >= self.paused_until_us
     }
 
     /// Records how long a yield took.
     fn record_yield(&mut self, now_us: u64, took_us: u64) {
         if took_us >= SLOW_YIELD_US {
-            self.shared_until_us = now_us + SHARED_CPU_US;
+            self.paused_until_us = now_us + SPIN_PAUSE_US;
         }
     }
 }
@@ -65,24 +65,24 @@ impl CoreLoop {
     /// Submits the turn's operations, and waits if there is nothing left to do.
     pub(super) fn wait_for_work(&mut self, now: TurnTime, worked: bool) {
         let work_left = self.core.has_work()
-            || self.has_borrowed
+            || self.has_borrowed_core
             || self.core.is_loading()
             || self.connections.has_closed()
             || !self.handshakes.is_empty()
             || self.ring.has_completions()
-            || !self.starved.is_empty();
-        if work_left && self.is_ring_full && !worked {
-            self.sleep(RING_FULL_SLEEP);
+            || !self.awaiting_buffer.is_empty();
+        if work_left && self.is_peer_queue_full && !worked {
+            self.sleep(PEER_QUEUE_FULL_SLEEP);
         } else if work_left {
             self.ring.submit();
         } else if self.core.has_lingering_replies() {
             self.sleep(Duration::from_micros(LINGER_US));
-        } else if self.spinning.should_spin(now.mono_us, self.spin_us()) {
+        } else if self.spin_policy.should_spin(now.mono_us, self.spin_us()) {
             self.spin();
         } else {
             let until_us = self
                 .core
-                .due_us()
+                .next_deadline_us()
                 .map_or(self.next_tick_us, |due_us| due_us.min(self.next_tick_us));
             // Some virtual machines' monotonic clocks step back.
             let sleep_us = until_us.saturating_sub(now.mono_us).min(TICK_US);
@@ -112,7 +112,7 @@ impl CoreLoop {
             thread::yield_now();
         });
         let ended_us = clock.mono_us();
-        self.spinning.record_yield(ended_us, ended_us.saturating_sub(started_us));
+        self.spin_policy.record_yield(ended_us, ended_us.saturating_sub(started_us));
     }
 
     /// Submits, and waits in the ring for a completion, a wake-up from another core, or the
@@ -128,7 +128,7 @@ impl CoreLoop {
         if self.handles.cores > 1 && self.core.may_be_lent() {
             let loan =
                 CoreLoan { core: &mut self.core, mesh: &mut self.mesh, actions: &mut self.actions };
-            self.lending.lend(loan, &self.handles.shared.heartbeat, || wait(&mut self.ring));
+            self.lender.lend(loan, &self.handles.shared.heartbeat, || wait(&mut self.ring));
         } else {
             wait(&mut self.ring);
         }
@@ -171,6 +171,6 @@ mod tests {
         assert!(soon(&mut policy, 1_000_000));
         policy.record_yield(1_004_000, 3_000);
         assert!(!soon(&mut policy, 1_010_000) && !soon(&mut policy, 4_000_000));
-        assert!(soon(&mut policy, 1_004_000 + SHARED_CPU_US));
+        assert!(soon(&mut policy, 1_004_000 + SPIN_PAUSE_US));
     }
 }

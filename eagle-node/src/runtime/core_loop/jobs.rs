@@ -24,10 +24,14 @@ impl CoreLoop {
     pub(super) fn take_job_results(&mut self, now: TurnTime) -> bool {
         let before = self.pending_jobs;
         while self.pending_jobs > 0
-            && let Ok((fan_out, result)) = self.job_results.1.try_recv()
+            && let Ok((command_id, result)) = self.job_results.1.try_recv()
         {
             self.pending_jobs -= 1;
-            self.core.step(CoreEvent::JobDone { fan_out, result }, now, &mut self.actions);
+            self.core.step(
+                CoreEvent::JobDone { fan_out: command_id, result },
+                now,
+                &mut self.actions,
+            );
         }
         self.pending_jobs < before
     }

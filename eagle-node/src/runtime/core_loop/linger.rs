@@ -51,7 +51,7 @@ impl CoreLoop {
         {
             self.connections.close(conn);
         } else if result == Err(libc::ENOBUFS) {
-            return self.starved.push_back(conn);
+            return self.awaiting_buffer.push_back(conn);
         }
         if !more {
             self.arm_receive(conn);

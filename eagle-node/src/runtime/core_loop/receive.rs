@@ -28,17 +28,17 @@ impl CoreLoop {
     ) {
         let (conn, connection) = self.connections.by_tag(tag);
         if !more {
-            connection.receiving = ReceiveState::Off;
+            connection.receive_state = ReceiveState::Off;
         }
         if let Some(buffer) = connection.receive_buffer.take() {
             return self.on_direct_receive(conn, buffer, result, now);
         }
         assert!(input.is_some() || result.unwrap_or(0) == 0, "input comes in a buffer");
-        if connection.linger_bytes.is_some() {
+        if connection.linger_bytes_left.is_some() {
             return self.discard_input(conn, result, input, more);
         }
         let is_open = !connection.closing;
-        connection.is_throttled &= !matches!(result, Ok(bytes) if bytes < ring::BUFFER_SIZE);
+        connection.is_throttled &= !matches!(result, Ok(bytes) if bytes < ring::INPUT_BUFFER_BYTES);
         match result {
             Ok(0) if is_open && connection.tls.as_mut().is_some_and(|tls| tls.defer_eof()) => {
                 connection.has_eof = true;
@@ -49,10 +49,10 @@ impl CoreLoop {
             }
             Ok(_) => {
                 if let Some(input) = input.as_ref().filter(|_| is_open) {
-                    let bytes = self.ring.bytes(input);
+                    let bytes = self.ring.input_bytes(input);
                     match &mut connection.tls {
                         None => {
-                            let is_full = bytes.len() == ring::BUFFER_SIZE;
+                            let is_full = bytes.len() == ring::INPUT_BUFFER_BYTES;
                             let event = CoreEvent::Received { conn, bytes };
                             self.core.step(event, now, &mut self.actions);
                             if is_full && more && self.core.wants_in_place_receive(conn) {
@@ -74,7 +74,7 @@ impl CoreLoop {
                     }
                 }
             }
-            Err(libc::ENOBUFS) if is_open => return self.starved.push_back(conn),
+            Err(libc::ENOBUFS) if is_open => return self.awaiting_buffer.push_back(conn),
             // Paused, or spurious. It is rearmed below unless it is still paused.
             Err(libc::ENOBUFS | libc::ECANCELED | libc::EINTR | libc::EAGAIN) => {}
             Err(_) => self.connections.close(conn),
@@ -99,7 +99,7 @@ impl CoreLoop {
         let Some(connection) = self.connections.get(conn) else {
             return;
         };
-        if connection.linger_bytes.is_some() {
+        if connection.linger_bytes_left.is_some() {
             return self.discard_input(conn, result, None, false);
         }
         if connection.closing {
@@ -111,7 +111,7 @@ impl CoreLoop {
         let bytes = result.unwrap_or(0);
         // SAFETY: the kernel has written this many bytes after the existing ones.
         unsafe { buffer.set_len(buffer.len() + bytes) };
-        self.core.step(CoreEvent::Filled { conn, buffer, bytes }, now, &mut self.actions);
+        self.core.step(CoreEvent::BufferFilled { conn, buffer, bytes }, now, &mut self.actions);
         match result {
             Ok(0) => self.core.step(CoreEvent::EndOfStream { conn }, now, &mut self.actions),
             Ok(_) | Err(libc::ECANCELED | libc::EINTR | libc::EAGAIN) => {}
@@ -121,7 +121,7 @@ impl CoreLoop {
         self.connections.release_if_finished(conn);
     }
 
-    pub(super) fn pause(&mut self, conn: ConnId) {
+    pub(super) fn pause_input(&mut self, conn: ConnId) {
         if let Some(connection) = self.connections.get(conn) {
             connection.paused = true;
         }
@@ -134,13 +134,13 @@ impl CoreLoop {
             return;
         };
         connection.is_throttled = true;
-        if connection.receiving == ReceiveState::On && connection.receive_buffer.is_none() {
-            connection.receiving = ReceiveState::Stopping;
+        if connection.receive_state == ReceiveState::On && connection.receive_buffer.is_none() {
+            connection.receive_state = ReceiveState::Stopping;
             self.ring.stop_receiving(conn);
         }
     }
 
-    pub(super) fn resume(&mut self, conn: ConnId) {
+    pub(super) fn resume_input(&mut self, conn: ConnId) {
         if let Some(connection) = self.connections.get(conn) {
             connection.paused = false;
         }
@@ -152,9 +152,9 @@ impl CoreLoop {
         if let Some(connection) = self.connections.get(conn)
             && connection.wants_input()
         {
-            connection.receiving = ReceiveState::On;
-            let is_plain = connection.tls.is_none() && connection.linger_bytes.is_none();
-            if is_plain && let Some((mut buffer, bytes)) = self.core.lend_input(conn) {
+            connection.receive_state = ReceiveState::On;
+            let is_plain = connection.tls.is_none() && connection.linger_bytes_left.is_none();
+            if is_plain && let Some((mut buffer, bytes)) = self.core.lend_receive_buffer(conn) {
                 // SAFETY: the connection keeps the buffer untouched until the completion, and stays
                 // in its place until then.
                 unsafe {
@@ -171,9 +171,9 @@ impl CoreLoop {
 
     /// Rearms connections that found no buffer, in order and no more than there are buffers. If
     /// thousands retried at once, most would keep finding none.
-    pub(super) fn rearm_starved(&mut self) {
-        for _ in 0..self.starved.len().min(ring::BUFFERS.into()) {
-            if let Some(conn) = self.starved.pop_front() {
+    pub(super) fn rearm_awaiting_buffer(&mut self) {
+        for _ in 0..self.awaiting_buffer.len().min(ring::INPUT_BUFFER_COUNT.into()) {
+            if let Some(conn) = self.awaiting_buffer.pop_front() {
                 self.arm_receive(conn);
             }
         }

@@ -36,9 +36,9 @@ impl CoreLoop {
                 self.pending_replicas.push(replica);
                 continue;
             }
-            if connection.tls.is_some() && connection.receiving != ReceiveState::Off {
+            if connection.tls.is_some() && connection.receive_state != ReceiveState::Off {
                 // The kernel is still reading ciphertext.
-                self.pause(replica.conn);
+                self.pause_input(replica.conn);
                 self.pending_replicas.push(replica);
                 continue;
             }
@@ -48,7 +48,7 @@ impl CoreLoop {
             };
             self.arm_receive(replica.conn);
             // From now on the replication thread writes to it.
-            self.connections.revoke_socket(replica.conn);
+            self.connections.revoke_direct_io(replica.conn);
             match socket {
                 Ok(socket) => {
                     // The thread only exits with the process.

@@ -69,8 +69,8 @@ impl CoreLoop {
             return Err(ConnectionRejected);
         }
         // `None` if the port was closed while the connection arrived.
-        let acceptor = self.acceptor.clone().ok_or(ConnectionRejected)?;
-        match TlsSession::new(acceptor) {
+        let tls_config = self.tls_config.clone().ok_or(ConnectionRejected)?;
+        match TlsSession::new(tls_config) {
             Ok(tls) => Ok(Some(Box::new(tls))),
             Err(error) => {
                 tracing::warn!(%error, "TLS handshake with a client failed");
@@ -144,7 +144,7 @@ impl CoreLoop {
             }
         }
         // TLS may have its own records to send.
-        self.tls_ready.push(conn);
+        self.tls_ready_to_send.push(conn);
     }
 
     /// Fills a connection's send buffer with the core's released output and any TLS records.
@@ -157,7 +157,7 @@ impl CoreLoop {
         if tls.accepts_output() {
             self.core.take_output(conn, tls.output());
         }
-        let filled = tls.fill(&mut connection.send_buffer);
+        let filled = tls.fill_send_buffer(&mut connection.send_buffer);
         let is_filled = !connection.send_buffer.is_empty();
         if let Err(error) = filled {
             tracing::warn!(%error, "TLS with a client failed");

@@ -34,7 +34,7 @@ pub(super) struct DirectIoWriter {
     pub(super) is_unsupported: bool,
     file: File,
     /// One page per piece.
-    tails: AnonMapping,
+    last_page_copies: AnonMapping,
     vectors: Box<[[libc::iovec; 2]; PIECES_MAX]>,
 }
 
@@ -42,12 +42,12 @@ impl DirectIoWriter {
     /// Reopens the file. Returns `None` if its file system does not support page-sized direct I/O.
     pub(super) fn new(file: &OwnedFd) -> Option<Self> {
         let file = reopen_direct(file, File::options().write(true))?;
-        let tails = AnonMapping::new(PIECES_MAX * ALIGN).ok()?;
+        let last_page_copies = AnonMapping::new(PIECES_MAX * ALIGN).ok()?;
         let none = libc::iovec { iov_base: std::ptr::null_mut(), iov_len: 0 };
         Some(Self {
             is_unsupported: false,
             file,
-            tails,
+            last_page_copies,
             vectors: Box::new([[none; 2]; PIECES_MAX]),
         })
     }
@@ -73,10 +73,11 @@ impl DirectIoWriter {
             nth < PIECES_MAX && len > 0 && len.is_multiple_of(ALIGN),
             "few pieces of whole pages"
         );
-        // SAFETY: the page is within `tails`, as `nth` is below PIECES_MAX. The kernel is not
-        // reading it, because that piece is not in flight.
-        let tail =
-            unsafe { slice::from_raw_parts_mut(self.tails.start.as_ptr().add(nth * ALIGN), ALIGN) };
+        // SAFETY: the page is within `last_page_copies`, as `nth` is below PIECES_MAX. The kernel
+        // is not reading it, because that piece is not in flight.
+        let tail = unsafe {
+            slice::from_raw_parts_mut(self.last_page_copies.start.as_ptr().add(nth * ALIGN), ALIGN)
+        };
         // SAFETY: this is the last page of the piece, which nothing changes while this function
         // runs.
         tail.copy_from_slice(unsafe { slice::from_raw_parts(bytes.add(len - ALIGN), ALIGN) });

@@ -20,7 +20,7 @@ use std::{
 };
 
 use super::{
-    READ,
+    READ_TAG,
     direct::{ALIGN, reopen_direct},
 };
 use crate::runtime::ring::{AnonMapping, Ring};
@@ -36,7 +36,7 @@ pub(super) struct ScrubReader {
     start: u64,
     memory: (*const u8, usize),
     /// Bytes in the buffer.
-    done: usize,
+    bytes_read: usize,
     step: Option<ScrubStep>,
     outcome: Option<Result<(), i32>>,
 }
@@ -56,7 +56,16 @@ impl ScrubReader {
         let is_direct = direct.is_some();
         let file = direct.or_else(|| open_cached(file));
         let memory = (std::ptr::null(), 0);
-        Self { file, is_direct, buffer: None, start: 0, memory, done: 0, step: None, outcome: None }
+        Self {
+            file,
+            is_direct,
+            buffer: None,
+            start: 0,
+            memory,
+            bytes_read: 0,
+            step: None,
+            outcome: None,
+        }
     }
 
     /// Starts reading as many whole pages from `start` as `memory` has. No other read may be in
@@ -69,7 +78,7 @@ impl ScrubReader {
             self.is_idle() && memory.len().is_multiple_of(ALIGN),
             "whole pages, one read at a time"
         );
-        (self.start, self.memory, self.done) = (start, (memory.as_ptr(), memory.len()), 0);
+        (self.start, self.memory, self.bytes_read) = (start, (memory.as_ptr(), memory.len()), 0);
         if self.buffer.as_ref().is_none_or(|buffer| buffer.len < memory.len()) {
             self.buffer = AnonMapping::new(memory.len()).ok();
         }
@@ -92,12 +101,12 @@ impl ScrubReader {
             (ScrubStep::Read, Ok(0..ALIGN)) => return self.outcome = Some(Err(libc::EIO)),
             (ScrubStep::Read, Ok(read)) => {
                 // A direct read must start at a page boundary, also after a short read.
-                self.done += read / ALIGN * ALIGN;
-                if self.done < self.memory.1 { ScrubStep::Read } else { ScrubStep::Populate }
+                self.bytes_read += read / ALIGN * ALIGN;
+                if self.bytes_read < self.memory.1 { ScrubStep::Read } else { ScrubStep::Populate }
             }
             // Out of memory: nothing is read, which is not corruption.
             (ScrubStep::Read, Err(libc::ENOMEM | libc::ECANCELED)) => {
-                self.done = 0;
+                self.bytes_read = 0;
                 return self.outcome = Some(Ok(()));
             }
             (ScrubStep::Read, Err(code)) => return self.outcome = Some(Err(code)),
@@ -120,10 +129,10 @@ impl ScrubReader {
     /// Takes the result of the read.
     pub(super) fn take_result(&mut self) -> Option<Result<&[u8], i32>> {
         let outcome = self.outcome.take()?;
-        // SAFETY: `done` bytes of the buffer were read. The kernel is not using it, as nothing is
-        // in flight, and will not until `self` is borrowed again.
+        // SAFETY: `bytes_read` bytes of the buffer were read. The kernel is not using it, as
+        // nothing is in flight, and will not until `self` is borrowed again.
         let bytes = |buffer: &AnonMapping| unsafe {
-            slice::from_raw_parts(buffer.start.as_ptr(), self.done)
+            slice::from_raw_parts(buffer.start.as_ptr(), self.bytes_read)
         };
         Some(outcome.map(|()| self.buffer.as_ref().map_or(&[][..], bytes)))
     }
@@ -137,27 +146,27 @@ impl ScrubReader {
         let (Some(file), Some(buffer)) = (&self.file, &self.buffer) else {
             // No descriptor or no memory: nothing is read, as above.
             self.step = Some(ScrubStep::Populate);
-            return ring.nop(READ);
+            return ring.nop(READ_TAG);
         };
-        let (at, left) = (self.start + self.done as u64, self.memory.1 - self.done);
+        let (at, left) = (self.start + self.bytes_read as u64, self.memory.1 - self.bytes_read);
         self.step = Some(step);
         match step {
             ScrubStep::DropCache => {
-                ring.drop_cache(READ, file.as_raw_fd(), &(at..at + left as u64));
+                ring.drop_cache(READ_TAG, file.as_raw_fd(), &(at..at + left as u64));
             }
             // SAFETY: this is the rest of the buffer, which this struct owns and keeps until the
             // completion.
             ScrubStep::Read => unsafe {
                 ring.read(
-                    READ,
+                    READ_TAG,
                     file.as_raw_fd(),
                     at,
-                    (buffer.start.as_ptr().add(self.done), left as u32),
+                    (buffer.start.as_ptr().add(self.bytes_read), left as u32),
                 );
             },
             // SAFETY: it stays mapped until the end, as the caller of `start_read` guarantees.
             ScrubStep::Populate => unsafe {
-                ring.populate(READ, (self.memory.0, self.memory.1 as u32));
+                ring.populate(READ_TAG, (self.memory.0, self.memory.1 as u32));
             },
         }
     }

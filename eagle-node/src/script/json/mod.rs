@@ -28,13 +28,13 @@ pub(super) struct CjsonSettings {
     /// An array is sparse if its length exceeds its value count times this. 0 disables the check.
     sparse_ratio: i32,
     /// An array up to this length is never sparse.
-    sparse_safe: i32,
+    sparse_safe_len: i32,
     write_depth_max: i32,
     read_depth_max: i32,
-    digits: i32,
+    number_precision: i32,
     keeps_buffer: bool,
-    writes_invalid: InvalidNumbers,
-    reads_invalid: bool,
+    encodes_invalid_numbers: InvalidNumbers,
+    decodes_invalid_numbers: bool,
 }
 
 /// How to encode numbers that JSON cannot represent.
@@ -50,13 +50,13 @@ impl Default for CjsonSettings {
         Self {
             converts_sparse: false,
             sparse_ratio: 2,
-            sparse_safe: 10,
+            sparse_safe_len: 10,
             write_depth_max: 1000,
             read_depth_max: 1000,
-            digits: 14,
+            number_precision: 14,
             keeps_buffer: true,
-            writes_invalid: InvalidNumbers::Refused,
-            reads_invalid: true,
+            encodes_invalid_numbers: InvalidNumbers::Refused,
+            decodes_invalid_numbers: true,
         }
     }
 }
@@ -69,7 +69,7 @@ const SETTING_FUNCTIONS: [(&str, usize, SettingFn); 7] = [
         let all = [
             update_flag(&mut settings.converts_sparse, args)?,
             update_integer(&mut settings.sparse_ratio, args, 2, (0, i32::MAX))?,
-            update_integer(&mut settings.sparse_safe, args, 3, (0, i32::MAX))?,
+            update_integer(&mut settings.sparse_safe_len, args, 3, (0, i32::MAX))?,
         ];
         Ok(all.into_iter().collect())
     }),
@@ -80,28 +80,28 @@ const SETTING_FUNCTIONS: [(&str, usize, SettingFn); 7] = [
         single_result(update_integer(&mut settings.read_depth_max, args, 1, (1, i32::MAX)))
     }),
     ("encode_number_precision", 1, |settings, args| {
-        single_result(update_integer(&mut settings.digits, args, 1, (1, 14)))
+        single_result(update_integer(&mut settings.number_precision, args, 1, (1, 14)))
     }),
     ("encode_keep_buffer", 1, |settings, args| {
         single_result(update_flag(&mut settings.keeps_buffer, args))
     }),
     ("encode_invalid_numbers", 1, |settings, args| {
         let is_null = matches!(args.value(1), Value::String(text) if &*text.as_bytes() == b"null");
-        let mut is_written = settings.writes_invalid == InvalidNumbers::Written;
+        let mut is_written = settings.encodes_invalid_numbers == InvalidNumbers::Written;
         if is_null {
-            settings.writes_invalid = InvalidNumbers::Null;
+            settings.encodes_invalid_numbers = InvalidNumbers::Null;
         } else if !args.is_none(1) {
             update_flag(&mut is_written, args)?;
-            settings.writes_invalid =
+            settings.encodes_invalid_numbers =
                 if is_written { InvalidNumbers::Written } else { InvalidNumbers::Refused };
         }
-        single_result(match settings.writes_invalid {
+        single_result(match settings.encodes_invalid_numbers {
             InvalidNumbers::Null => args.create_string("null"),
             other => Ok(Value::Boolean(other == InvalidNumbers::Written)),
         })
     }),
     ("decode_invalid_numbers", 1, |settings, args| {
-        single_result(update_flag(&mut settings.reads_invalid, args))
+        single_result(update_flag(&mut settings.decodes_invalid_numbers, args))
     }),
 ];
 

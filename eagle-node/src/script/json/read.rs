@@ -86,10 +86,10 @@ impl CjsonReader<'_> {
                 let (is_plain, is_invalid) =
                     (matches!(first, b'-' | b'0'..=b'9'), is_invalid_number(rest));
                 match number(rest) {
-                    _ if !(is_plain || is_invalid && self.settings.reads_invalid) => {
+                    _ if !(is_plain || is_invalid && self.settings.decodes_invalid_numbers) => {
                         (CjsonToken::Invalid("invalid token"), 0)
                     }
-                    Some((number, len)) if !is_invalid || self.settings.reads_invalid => {
+                    Some((number, len)) if !is_invalid || self.settings.decodes_invalid_numbers => {
                         (CjsonToken::Number(number), len)
                     }
                     _ => (CjsonToken::Invalid("invalid number"), 0),

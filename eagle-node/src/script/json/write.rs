@@ -38,16 +38,18 @@ pub(super) fn write(
         value if *value == Value::NULL => out.put(b"null"),
         Value::Boolean(is_true) => out.put(if *is_true { b"true" } else { b"false" }),
         // Such an integer is printed in full, without an exponent.
-        Value::Integer(integer) if integer.unsigned_abs() < 10_u64.pow(settings.digits as u32) => {
+        Value::Integer(integer)
+            if integer.unsigned_abs() < 10_u64.pow(settings.number_precision as u32) =>
+        {
             out.put(itoa::Buffer::new().format(*integer).as_bytes())
         }
         Value::Integer(integer) => {
-            out.put(number_text(*integer as f64, settings.digits).as_bytes())
+            out.put(number_text(*integer as f64, settings.number_precision).as_bytes())
         }
         Value::Number(number) if number.is_finite() => {
-            out.put(number_text(*number, settings.digits).as_bytes())
+            out.put(number_text(*number, settings.number_precision).as_bytes())
         }
-        Value::Number(number) => match settings.writes_invalid {
+        Value::Number(number) => match settings.encodes_invalid_numbers {
             InvalidNumbers::Refused => Err(serialise_error(value, "must not be NaN or Inf")),
             InvalidNumbers::Null => out.put(b"null"),
             InvalidNumbers::Written if number.is_nan() => out.put(b"nan"),
@@ -104,7 +106,7 @@ fn array_len(table: &Table, settings: &CjsonSettings) -> Result<Option<usize>> {
     let number = |setting: i32| usize::try_from(setting).unwrap_or(0);
     let is_sparse = settings.sparse_ratio > 0
         && len > count.saturating_mul(number(settings.sparse_ratio))
-        && len > number(settings.sparse_safe);
+        && len > number(settings.sparse_safe_len);
     if is_sparse && !settings.converts_sparse {
         return Err(Error::runtime("Cannot serialise table: excessively sparse array"));
     }

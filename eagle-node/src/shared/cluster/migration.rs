@@ -142,25 +142,30 @@ pub struct MigrationStatus {
 /// The migration state of a node. See the [module](self).
 #[derive(Debug)]
 pub struct SlotMigrations {
-    frozen: RcuCell<Option<Arc<SlotBits>>>,
+    frozen_slots: RcuCell<Option<Arc<SlotBits>>>,
     incoming: RcuCell<Arc<[Arc<IncomingMigration>]>>,
-    log: RcuCell<Arc<Vec<MigrationStatus>>>,
+    statuses: RcuCell<Arc<Vec<MigrationStatus>>>,
     /// Slots that migrate key by key.
-    pub keys: KeyMigrations,
+    pub key_migrations: KeyMigrations,
 }
 
 impl Default for SlotMigrations {
     fn default() -> Self {
-        let (frozen, log) = (RcuCell::new(None), RcuCell::new(Arc::default()));
-        Self { frozen, incoming: RcuCell::new(Arc::from([])), log, keys: KeyMigrations::default() }
+        let (frozen_slots, statuses) = (RcuCell::new(None), RcuCell::new(Arc::default()));
+        Self {
+            frozen_slots,
+            incoming: RcuCell::new(Arc::from([])),
+            statuses,
+            key_migrations: KeyMigrations::default(),
+        }
     }
 }
 
 impl SlotMigrations {
     /// The frozen slots, whose clients wait.
     #[must_use]
-    pub fn frozen(&self) -> Option<Arc<SlotBits>> {
-        self.frozen.load().clone()
+    pub fn frozen_slots(&self) -> Option<Arc<SlotBits>> {
+        self.frozen_slots.load().clone()
     }
 
     /// The incoming migrations.
@@ -170,7 +175,7 @@ impl SlotMigrations {
     }
 
     pub(crate) fn set_frozen(&self, frozen: Option<&Arc<SlotBits>>) {
-        let _: Result<(), Infallible> = self.frozen.update(|_| Ok(frozen.cloned()));
+        let _: Result<(), Infallible> = self.frozen_slots.update(|_| Ok(frozen.cloned()));
     }
 
     pub(crate) fn update_incoming(
@@ -183,8 +188,8 @@ impl SlotMigrations {
 
     /// The migrations of this node's group, newest first.
     #[must_use]
-    pub fn log(&self) -> Arc<Vec<MigrationStatus>> {
-        self.log.load().clone()
+    pub fn statuses(&self) -> Arc<Vec<MigrationStatus>> {
+        self.statuses.load().clone()
     }
 
     /// Updates the status of a migration.
@@ -194,7 +199,7 @@ impl SlotMigrations {
             log.iter_mut().filter(|status| status.id == id).for_each(&change);
             Ok(Arc::new(log))
         };
-        let _: Result<(), Infallible> = self.log.update(changed);
+        let _: Result<(), Infallible> = self.statuses.update(changed);
     }
 
     /// Brings the log up to date with the topology.
@@ -210,10 +215,10 @@ impl SlotMigrations {
                             .any(|migration| migration.id == status_entry.id)
                 })
         };
-        if is_outdated(&self.log()) {
+        if is_outdated(&self.statuses()) {
             let changed =
                 |log: &Arc<Vec<MigrationStatus>>| Ok(Arc::new(updated_log(log, view, unix_ms)));
-            let _: Result<(), Infallible> = self.log.update(changed);
+            let _: Result<(), Infallible> = self.statuses.update(changed);
         }
     }
 }
@@ -240,7 +245,7 @@ fn updated_log(log: &[MigrationStatus], view: &ClusterView, unix_ms: u64) -> Vec
             (unix_ms, unix_ms, 0);
     }
     for new in topology.migrations() {
-        let endpoints = topology.primary_of(new.from).zip(topology.primary_of(new.into));
+        let endpoints = topology.primary_of(new.source).zip(topology.primary_of(new.target));
         let Some((source, target)) = endpoints else { continue };
         if log.iter().any(|status_entry| status_entry.id == new.id) {
             continue;

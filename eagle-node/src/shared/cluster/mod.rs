@@ -78,11 +78,11 @@ pub struct RaftStatus {
     pub applied: u64,
     /// When the node sent its last lease request that the leader granted, confirming it as its
     /// group's primary. In monotonic microseconds; 0 if never.
-    pub lease_us: u64,
+    pub lease_requested_us: u64,
     /// The duration of that lease. `None`: half of its own `cluster-node-timeout`.
-    pub lease_ms: Option<u64>,
+    pub lease_duration_ms: Option<u64>,
     /// Whether the node's pools (the shards' log files) allow it to assume its role.
-    pub pools: PoolState,
+    pub pool_state: PoolState,
 }
 
 /// Whether a node's pools are up to date.
@@ -159,7 +159,7 @@ impl ClusterState {
 
     /// Confirms that all in-sync replicas have reached the offset that this node had when it was
     /// elected at this epoch.
-    pub fn confirm(&self, epoch: u64) {
+    pub fn confirm_election(&self, epoch: u64) {
         if self.confirmed_epoch.swap(epoch, Ordering::AcqRel) != epoch {
             // Make the cores refresh.
             self.version.fetch_add(1, Ordering::AcqRel);

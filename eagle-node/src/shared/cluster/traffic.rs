@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The maximum bytes queued for the cluster thread, or for a node that does not read. Redis
 /// disconnects a pub/sub client at half of that.
-pub const QUEUED_MAX: u64 = 64 << 20;
+pub const QUEUED_BYTES_MAX: u64 = 64 << 20;
 
 /// The kind of a message between nodes. The discriminants are part of the wire format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,7 +93,7 @@ pub struct BusTraffic {
 /// size.
 #[must_use]
 pub fn can_enqueue(bytes: u64, before: u64) -> bool {
-    before == 0 || before + bytes <= QUEUED_MAX
+    before == 0 || before + bytes <= QUEUED_BYTES_MAX
 }
 
 impl BusTraffic {
@@ -122,10 +122,10 @@ mod tests {
     fn a_queue_takes_one_long_message_or_many_short_ones() {
         // A rejected message leaves no bytes in the queue, and is counted.
         let traffic = BusTraffic::default();
-        assert!(traffic.queue(QUEUED_MAX * 2));
+        assert!(traffic.queue(QUEUED_BYTES_MAX * 2));
         assert!(!traffic.queue(1));
-        traffic.unqueue(QUEUED_MAX * 2);
-        assert!(traffic.queue(QUEUED_MAX - 1) && traffic.queue(1) && !traffic.queue(1));
+        traffic.unqueue(QUEUED_BYTES_MAX * 2);
+        assert!(traffic.queue(QUEUED_BYTES_MAX - 1) && traffic.queue(1) && !traffic.queue(1));
         assert_eq!(traffic.dropped.load(Ordering::Relaxed), 2);
     }
 }

@@ -16,23 +16,23 @@ use std::sync::{
 #[derive(Debug)]
 pub struct AckCounter {
     /// The required number of replicas.
-    wanted: usize,
+    required_replicas: usize,
     /// Only replicas that have synced the writes to their logs count (`WAITAOF`).
-    in_aof: bool,
+    requires_sync: bool,
     count: AtomicUsize,
 }
 
 impl AckCounter {
     /// A counter without any acknowledgements yet.
     #[must_use]
-    pub fn new(wanted: usize, in_aof: bool) -> Arc<Self> {
-        Arc::new(Self { wanted, in_aof, count: AtomicUsize::new(0) })
+    pub fn new(required_replicas: usize, requires_sync: bool) -> Arc<Self> {
+        Arc::new(Self { required_replicas, requires_sync, count: AtomicUsize::new(0) })
     }
 
     /// Whether only replicas that have synced the writes to their logs count.
     #[must_use]
-    pub fn in_aof(&self) -> bool {
-        self.in_aof
+    pub fn requires_sync(&self) -> bool {
+        self.requires_sync
     }
 
     /// The number of replicas at the thread's last count.
@@ -44,7 +44,7 @@ impl AckCounter {
     /// Whether enough replicas have acknowledged.
     #[must_use]
     pub fn is_satisfied(&self) -> bool {
-        self.count() >= self.wanted
+        self.count() >= self.required_replicas
     }
 
     /// Updates the number of replicas.

@@ -23,9 +23,9 @@ pub struct PrimaryLinkState {
     /// The primary's snapshot is being transferred or loaded.
     is_syncing: AtomicBool,
     /// The replication offset that has been applied here.
-    offset: AtomicU64,
+    applied_offset: AtomicU64,
     /// The replication offset that has been received.
-    received: AtomicU64,
+    received_offset: AtomicU64,
     /// When the primary was last heard from, in Unix milliseconds.
     last_io_unix_ms: AtomicU64,
     /// When the link went down, in Unix milliseconds.
@@ -71,8 +71,8 @@ impl Default for PrimaryLinkState {
             has_local_writes: AtomicBool::default(),
             has_data: AtomicBool::default(),
             is_syncing: AtomicBool::default(),
-            offset: AtomicU64::default(),
-            received: AtomicU64::default(),
+            applied_offset: AtomicU64::default(),
+            received_offset: AtomicU64::default(),
             last_io_unix_ms: AtomicU64::default(),
             down_unix_ms: AtomicU64::default(),
             sync_bytes: AtomicU64::default(),
@@ -97,9 +97,9 @@ pub struct LinkStatus {
     /// A snapshot is being transferred or loaded.
     pub is_syncing: bool,
     /// The applied replication offset.
-    pub offset: u64,
+    pub applied_offset: u64,
     /// The received replication offset.
-    pub received: u64,
+    pub received_offset: u64,
     /// When the primary was last heard from, in Unix milliseconds.
     pub last_io_unix_ms: u64,
     /// When the link went down, in Unix milliseconds.
@@ -223,8 +223,8 @@ impl PrimaryLinkState {
         LinkStatus {
             is_up: self.is_up(),
             is_syncing: self.is_syncing.load(Ordering::Relaxed),
-            offset: number(&self.offset),
-            received: number(&self.received),
+            applied_offset: number(&self.applied_offset),
+            received_offset: number(&self.received_offset),
             last_io_unix_ms: number(&self.last_io_unix_ms),
             down_unix_ms: number(&self.down_unix_ms),
             sync_bytes: number(&self.sync_bytes),
@@ -268,9 +268,9 @@ impl PrimaryLinkState {
     }
 
     /// Records contact with the primary, and the received and applied offsets.
-    pub(crate) fn record_progress(&self, received: u64, offset: u64, unix_ms: u64) {
-        self.received.store(received, Ordering::Relaxed);
-        self.offset.store(offset, Ordering::Relaxed);
+    pub(crate) fn record_progress(&self, received_offset: u64, applied_offset: u64, unix_ms: u64) {
+        self.received_offset.store(received_offset, Ordering::Relaxed);
+        self.applied_offset.store(applied_offset, Ordering::Relaxed);
         self.last_io_unix_ms.store(unix_ms, Ordering::Relaxed);
     }
 }

@@ -20,7 +20,7 @@ bitflags::bitflags! {
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub struct SyncFormats: u8 {
         /// All keys, for a server that may not support field expiry.
-        const PLAIN = 1;
+        const NO_FIELD_EXPIRY = 1;
         /// All keys, for Redis 7.4 and later.
         const REDIS = 1 << 1;
         /// All keys, for Valkey 9 and later, and for EagleDB.
@@ -36,12 +36,12 @@ bitflags::bitflags! {
 
 impl SyncFormats {
     /// The kinds with all keys. They are identical as long as no field has an expiry.
-    pub const WITH_KEYS: Self = Self::PLAIN.union(Self::REDIS).union(Self::VALKEY);
+    pub const WITH_KEYS: Self = Self::NO_FIELD_EXPIRY.union(Self::REDIS).union(Self::VALKEY);
 }
 
 /// The maximum stream bytes queued for the replication thread. Beyond that, replicas need a full
 /// sync.
-pub const QUEUED_MAX: u64 = 256 << 20;
+pub const QUEUED_BYTES_MAX: u64 = 256 << 20;
 
 /// A replica of this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -75,13 +75,13 @@ pub struct StreamStatus {
     /// Whether there is a stream.
     pub is_on: bool,
     /// Whether it carries this node's own changes, rather than the stream of its primary.
-    pub is_own: bool,
+    pub carries_own_changes: bool,
 }
 
 /// The replica state that all threads share.
 #[derive(Debug)]
 pub struct ReplicaRegistry {
-    is_on: AtomicBool,
+    is_streaming: AtomicBool,
     /// Cores propagate their changes without waiting for a snapshot's *cut* (its point in time).
     streams_without_cut: AtomicBool,
     is_full_sync_requested: AtomicBool,
@@ -94,23 +94,23 @@ pub struct ReplicaRegistry {
     queued: AtomicU64,
     offset: AtomicU64,
     /// The offset after the last command of the stream. Only acknowledgement requests follow it.
-    written: AtomicU64,
+    last_command_offset: AtomicU64,
     /// How often waiting clients have got enough acknowledgements.
     satisfied_waits: AtomicU64,
     has_overflowed: AtomicBool,
     /// A full sync was refused recently and this was logged, so further ones are not.
-    pub is_refusing: AtomicBool,
+    pub has_logged_refusal: AtomicBool,
     good_count: AtomicUsize,
     has_unsent: AtomicBool,
     /// The replicas that send acknowledgements, and how many of them have all commands of the
     /// stream.
     acking_replicas: AtomicUsize,
-    caught_up: AtomicUsize,
+    caught_up_count: AtomicUsize,
     /// The generation in which cores started to hold replies back for replicas; 0 if they do not.
     generation: AtomicU64,
     /// For each core, the last replication batch that all in-sync replicas have.
     acked_batch: Box<[AtomicU64]>,
-    in_sync: AtomicUsize,
+    in_sync_count: AtomicUsize,
     list: RcuCell<Arc<(StreamStatus, Vec<ReplicaStatus>)>>,
     /// The number of full syncs, of accepted partial resyncs, and of refused ones.
     pub full_syncs: AtomicU64,
@@ -123,7 +123,7 @@ pub struct ReplicaRegistry {
 impl Default for ReplicaRegistry {
     fn default() -> Self {
         Self {
-            is_on: AtomicBool::default(),
+            is_streaming: AtomicBool::default(),
             streams_without_cut: AtomicBool::default(),
             is_full_sync_requested: AtomicBool::default(),
             sync_formats: AtomicU8::default(),
@@ -131,17 +131,17 @@ impl Default for ReplicaRegistry {
             sync_snapshot: AtomicU64::default(),
             queued: AtomicU64::default(),
             offset: AtomicU64::default(),
-            written: AtomicU64::default(),
+            last_command_offset: AtomicU64::default(),
             satisfied_waits: AtomicU64::default(),
             has_overflowed: AtomicBool::default(),
-            is_refusing: AtomicBool::default(),
+            has_logged_refusal: AtomicBool::default(),
             good_count: AtomicUsize::default(),
             has_unsent: AtomicBool::default(),
             acking_replicas: AtomicUsize::default(),
-            caught_up: AtomicUsize::default(),
+            caught_up_count: AtomicUsize::default(),
             generation: AtomicU64::default(),
             acked_batch: Box::default(),
-            in_sync: AtomicUsize::default(),
+            in_sync_count: AtomicUsize::default(),
             list: RcuCell::new(Arc::default()),
             full_syncs: AtomicU64::default(),
             partial_resyncs: AtomicU64::default(),
@@ -192,24 +192,24 @@ impl ReplicaRegistry {
 
     /// How many replicas are in sync, if the node is the primary of a group.
     #[must_use]
-    pub fn in_sync(&self) -> usize {
-        self.in_sync.load(Ordering::Relaxed)
+    pub fn in_sync_count(&self) -> usize {
+        self.in_sync_count.load(Ordering::Relaxed)
     }
 
     /// Sets the number of in-sync replicas.
     pub fn set_in_sync(&self, count: usize) {
-        self.in_sync.store(count, Ordering::Relaxed);
+        self.in_sync_count.store(count, Ordering::Relaxed);
     }
 
     /// Whether cores propagate their changes, once they have made the cut for a full sync.
     #[must_use]
-    pub fn is_on(&self) -> bool {
-        self.is_on.load(Ordering::Acquire)
+    pub fn is_streaming(&self) -> bool {
+        self.is_streaming.load(Ordering::Acquire)
     }
 
     /// Turns the propagation of changes on or off.
     pub fn set_streaming(&self, on: bool) {
-        self.is_on.store(on, Ordering::Release);
+        self.is_streaming.store(on, Ordering::Release);
     }
 
     /// Whether cores propagate their changes without waiting for a snapshot cut.
@@ -274,7 +274,7 @@ impl ReplicaRegistry {
     /// Accounts for stream bytes sent to the replication thread. Returns false if there are too
     /// many, in which case they must not be sent.
     pub fn queue(&self, bytes: u64) -> bool {
-        let fits = self.queued.fetch_add(bytes, Ordering::AcqRel) + bytes <= QUEUED_MAX;
+        let fits = self.queued.fetch_add(bytes, Ordering::AcqRel) + bytes <= QUEUED_BYTES_MAX;
         if !fits {
             self.queued.fetch_sub(bytes, Ordering::AcqRel);
             self.has_overflowed.store(true, Ordering::Release);
@@ -286,7 +286,7 @@ impl ReplicaRegistry {
     /// command at `written`.
     pub fn unqueue(&self, bytes: u64, offset: u64, written: u64) {
         self.offset.store(offset, Ordering::Release);
-        self.written.store(written, Ordering::Release);
+        self.last_command_offset.store(written, Ordering::Release);
         self.queued.fetch_sub(bytes, Ordering::AcqRel);
     }
 
@@ -301,13 +301,13 @@ impl ReplicaRegistry {
     /// How many replicas have acknowledged all commands of the stream. None has while bytes are
     /// queued.
     #[must_use]
-    pub fn acked_count(&self, in_aof: bool) -> usize {
+    pub fn acked_count(&self, requires_sync: bool) -> usize {
         if self.queued.load(Ordering::Acquire) > 0 {
             return 0;
         }
-        let written = self.written.load(Ordering::Acquire);
+        let written = self.last_command_offset.load(Ordering::Acquire);
         let acked_at = |replica: &&ReplicaStatus| {
-            if in_aof { replica.synced_offset } else { replica.acked_offset }
+            if requires_sync { replica.synced_offset } else { replica.acked_offset }
         };
         let online = |replica: &&ReplicaStatus| replica.state == "online";
         let all = self.status();
@@ -331,7 +331,7 @@ impl ReplicaRegistry {
 
     /// Records a change that the stream cannot express, so that replicas need a full sync.
     pub fn force_full_sync(&self) {
-        if self.is_on() {
+        if self.is_streaming() {
             self.has_overflowed.store(true, Ordering::Release);
         }
     }
@@ -367,19 +367,19 @@ impl ReplicaRegistry {
 
     /// How many of them have acknowledged all commands of the stream.
     #[must_use]
-    pub fn caught_up(&self) -> usize {
-        self.caught_up.load(Ordering::Acquire)
+    pub fn caught_up_count(&self) -> usize {
+        self.caught_up_count.load(Ordering::Acquire)
     }
 
     /// Whether all of them have acknowledged everything that was written so far.
     #[must_use]
     pub fn are_all_caught_up(&self) -> bool {
-        self.queued.load(Ordering::Acquire) == 0 && self.caught_up() >= self.acking_replicas()
+        self.queued.load(Ordering::Acquire) == 0 && self.caught_up_count() >= self.acking_replicas()
     }
 
     /// Sets how many replicas send acknowledgements, and how many of them have caught up.
-    pub fn set_acking_replicas(&self, count: usize, caught_up: usize) {
-        self.caught_up.store(caught_up, Ordering::Release);
+    pub fn set_acking_replicas(&self, count: usize, caught_up_count: usize) {
+        self.caught_up_count.store(caught_up_count, Ordering::Release);
         self.acking_replicas.store(count, Ordering::Release);
     }
 
@@ -390,7 +390,7 @@ impl ReplicaRegistry {
     }
 
     /// Sets the number of good replicas.
-    pub fn set_good(&self, count: usize) {
+    pub fn set_good_count(&self, count: usize) {
         self.good_count.store(count, Ordering::Relaxed);
     }
 

@@ -3,7 +3,7 @@
 
 use super::{
     DoctorFinding,
-    preflight::{KERNEL_MIN, version},
+    preflight::{KERNEL_MIN, parse_kernel_version},
 };
 
 /// Reads a file of `/proc` or `/sys`.
@@ -19,7 +19,7 @@ fn line(read: ReadFileFn<'_>, path: &str) -> String {
 pub(super) fn kernel(read: ReadFileFn<'_>) -> DoctorFinding {
     let release = line(read, "/proc/sys/kernel/osrelease");
     let (major, minor) = KERNEL_MIN;
-    if version(&release) >= KERNEL_MIN {
+    if parse_kernel_version(&release) >= KERNEL_MIN {
         DoctorFinding::good("kernel", format!("Linux {release}"))
     } else {
         let found = format!("Linux {release}: its io_uring lacks functions that the server needs");

@@ -70,29 +70,29 @@ fn tls(config: &Config) -> DoctorFinding {
 
 fn addresses(config: &Config) -> Vec<DoctorFinding> {
     const CHECK: &str = "addresses";
-    let wanted = ListenConfig::from(config);
+    let listen_config = ListenConfig::from(config);
     // Tries free ports, because the node itself may be using the configured ones.
     let free = |port: Option<u16>| port.map(|_| 0);
     let probe_config = ListenConfig {
-        port: free(wanted.port),
-        tls_port: free(wanted.tls_port),
+        port: free(listen_config.port),
+        tls_port: free(listen_config.tls_port),
         unix: "",
-        ..wanted.clone()
+        ..listen_config.clone()
     };
     if let Err(error) = ListenerSet::new(&probe_config, None, 1) {
         return vec![DoctorFinding::from_start_error(CHECK, &error)];
     }
-    let admin = ListenConfig { bind: &config.admin_bind, ..wanted.clone() };
+    let admin = ListenConfig { bind: &config.admin_bind, ..listen_config.clone() };
     let ports = [
-        (&wanted, wanted.port),
-        (&wanted, wanted.tls_port),
+        (&listen_config, listen_config.port),
+        (&listen_config, listen_config.tls_port),
         // The server picks another port unless this one was set explicitly.
         (&admin, chosen_admin_port(config)),
     ];
-    let tried = ports
-        .into_iter()
-        .try_for_each(|(wanted, port)| listener::check_bindable(&wanted.addresses(port)?));
-    let of_ports = match tried {
+    let tried = ports.into_iter().try_for_each(|(listen_config, port)| {
+        listener::check_bindable(&listen_config.addresses(port)?)
+    });
+    let ports_finding = match tried {
         Ok(()) => DoctorFinding::good(CHECK, "of this machine, and free"),
         Err(StartError::PortTaken(address)) => DoctorFinding::advice(
             CHECK,
@@ -102,7 +102,7 @@ fn addresses(config: &Config) -> Vec<DoctorFinding> {
         ),
         Err(error) => DoctorFinding::from_start_error(CHECK, &error),
     };
-    [Some(of_ports), unix(wanted.unix)].into_iter().flatten().collect()
+    [Some(ports_finding), unix(listen_config.unix)].into_iter().flatten().collect()
 }
 
 /// The admin port, if there is one. 0 if any free port will do.

@@ -24,7 +24,7 @@ const CHECK: &str = "folder";
 const FREE_BYTES_MIN: u64 = 1 << 30;
 
 /// File systems that are not durable or are slow to sync, by their magic number (`statfs(2)`).
-const UNSUITABLE: [(i64, &str); 5] = [
+const UNSUITABLE_FILE_SYSTEMS: [(i64, &str); 5] = [
     (0x0102_1994, "tmpfs: it is gone with the machine's power"),
     (0x8584_58f6, "ramfs: it is gone with the machine's power"),
     (0x794c_7630, "an overlay, as of a container's own layer: it is gone with the container"),
@@ -50,7 +50,7 @@ pub(super) fn check_directories(
         pool_dirs::configured(config).into_iter().map(|directory| directory.dir).collect();
     let mut findings: Vec<DoctorFinding> =
         dirs.iter().map(|directory| check_directory(config.pool, directory)).collect();
-    if let Some(cpus) = cpus.filter(|cpus| cpus.nodes_used() > 1) {
+    if let Some(cpus) = cpus.filter(|cpus| cpus.numa_node_count() > 1) {
         findings.extend(check_numa_distance(&dirs, cpus, shards));
     }
     findings
@@ -86,7 +86,9 @@ fn check_directory(mode: PoolMode, directory: &Path) -> DoctorFinding {
     if let Some(finding) = check_dax(mode, directory, &device, free) {
         return finding;
     }
-    if let Some((_, reason)) = UNSUITABLE.iter().find(|(number, _)| *number == file_system) {
+    if let Some((_, reason)) =
+        UNSUITABLE_FILE_SYSTEMS.iter().find(|(number, _)| *number == file_system)
+    {
         return DoctorFinding::advice(
             CHECK,
             format!("'{shown}': {reason}"),
@@ -147,8 +149,8 @@ fn check_numa_distance(
     cpus: &CpuPlacement,
     shards: u16,
 ) -> Option<DoctorFinding> {
-    let nodes: Vec<Option<usize>> = dirs.iter().map(|dir| BlockDevice::of(dir).node).collect();
-    let far = (0..shards).filter(|core| !nodes.contains(&cpus.node_of_core(*core))).count();
+    let nodes: Vec<Option<usize>> = dirs.iter().map(|dir| BlockDevice::of(dir).numa_node).collect();
+    let far = (0..shards).filter(|core| !nodes.contains(&cpus.numa_node_of_core(*core))).count();
     let known = nodes.iter().any(Option::is_some);
     (known && far > 0).then(|| {
         let found =
@@ -193,7 +195,7 @@ mod tests {
             "{missing:?}"
         );
         let shm = Path::new("/dev/shm");
-        if file_system(shm).is_ok_and(|(number, _)| number == UNSUITABLE[0].0) {
+        if file_system(shm).is_ok_and(|(number, _)| number == UNSUITABLE_FILE_SYSTEMS[0].0) {
             let found = check_directory(PoolMode::File, shm);
             assert!(
                 found.verdict == FindingSeverity::Advice && found.found.contains("tmpfs"),

@@ -21,22 +21,27 @@ fn two_groups() -> Topology {
     topology
 }
 
-fn begin(from: u8, into: u8) -> TopologyEntry {
-    let (from, into) = (group(from), group(into));
-    let new = SlotMigration { id: MOVE, slots: slots([SLOT]), from, into, attempt: None };
-    TopologyEntry::MoveBegin { moves: vec![new] }
+fn begin(source: u8, target: u8) -> TopologyEntry {
+    let (source, target) = (group(source), group(target));
+    let new = SlotMigration { id: MOVE, slots: slots([SLOT]), source, target, attempt: None };
+    TopologyEntry::MigrationStart { migrations: vec![new] }
 }
 
-fn attempt(by: u8, number: u64) -> TopologyEntry {
-    TopologyEntry::MoveAttempt { id: MOVE, number, by: id(by) }
+fn attempt(by: u8, attempt: u64) -> TopologyEntry {
+    TopologyEntry::MigrationNewAttempt { id: MOVE, attempt, source_primary: id(by) }
 }
 
-const END: TopologyEntry = TopologyEntry::MoveEnd { id: MOVE, number: 2 };
+const END: TopologyEntry = TopologyEntry::MigrationCommit { id: MOVE, attempt: 2 };
 
 /// Re-elects the same primary at a new epoch.
 fn elects(topology: &Topology, number: u8) -> TopologyEntry {
-    let since = topology.group_of(id(number)).map_or(0, |group| group.since);
-    TopologyEntry::Lead { node: id(number), since, is_forced: false, has_ended: true }
+    let primary_epoch = topology.group_of(id(number)).map_or(0, |group| group.primary_epoch);
+    TopologyEntry::ElectPrimary {
+        node: id(number),
+        primary_epoch,
+        is_forced: false,
+        have_leases_ended: true,
+    }
 }
 
 #[test]
@@ -55,7 +60,7 @@ fn only_the_current_attempt_can_be_committed() {
         elects(&before, 2),
         loses(1),
         loses(2),
-        TopologyEntry::MoveStop { id: MOVE },
+        TopologyEntry::MigrationCancel { id: MOVE },
     ];
     for void in voids {
         let mut topology = before.clone();
@@ -74,7 +79,7 @@ fn a_slot_comes_back_only_to_a_node_without_its_old_keys() {
     let mut topology = two_groups();
     apply(&mut topology, [begin(1, 2), attempt(1, 2)]);
     let slot = crate::topology::SlotNumber(SlotId::new(SLOT).expect("a slot"));
-    let busy = Err(TopologyError::Busy(SLOT));
+    let busy = Err(TopologyError::SlotBusy(SLOT));
     let assign = |from, into| TopologyEntry::SlotAssign {
         slots: slots([SLOT]),
         from: Some(id(from)),
@@ -82,7 +87,7 @@ fn a_slot_comes_back_only_to_a_node_without_its_old_keys() {
     };
     let manual = [
         TopologyEntry::SlotMigrating { slot, from: id(1), to: id(2) },
-        TopologyEntry::SlotImporting { slot, into: id(2), from: id(1) },
+        TopologyEntry::SlotImporting { slot, importer: id(2), from: id(1) },
         assign(1, 2),
         begin(1, 2),
     ];
@@ -90,14 +95,19 @@ fn a_slot_comes_back_only_to_a_node_without_its_old_keys() {
     assert_eq!(apply(&mut topology, [END]), [Ok(())]);
     let text = serde_json::to_string(&topology).expect("JSON");
     assert_eq!(serde_json::from_str::<Topology>(&text).expect("a topology"), topology);
-    let back = TopologyEntry::SlotImporting { slot, into: id(1), from: id(2) };
+    let back = TopologyEntry::SlotImporting { slot, importer: id(1), from: id(2) };
     assert_eq!(apply(&mut topology, [back.clone(), assign(2, 1)]), [busy.clone(), busy]);
-    let (left, mark) = topology.leftovers_of(id(1)).expect("keys are left");
-    assert_eq!((left, topology.leftovers_of(id(2))), (&slots([SLOT]), None));
-    let clean = |mark| TopologyEntry::MoveClean { group: group(1), mark, slots: slots([SLOT]) };
-    let results = apply(&mut topology, [clean(mark - 1), clean(mark), back]);
+    let (left, leftovers_version) = topology.leftover_slots_of(id(1)).expect("keys are left");
+    assert_eq!((left, topology.leftover_slots_of(id(2))), (&slots([SLOT]), None));
+    let clean = |leftovers_version| TopologyEntry::LeftoversDeleted {
+        group: group(1),
+        leftovers_version,
+        slots: slots([SLOT]),
+    };
+    let results =
+        apply(&mut topology, [clean(leftovers_version - 1), clean(leftovers_version), back]);
     assert_eq!(results, [Err(TopologyError::Outdated), Ok(()), Ok(())]);
-    assert_eq!(topology.leftovers_of(id(1)), None);
+    assert_eq!(topology.leftover_slots_of(id(1)), None);
 }
 
 /// A model of a group's primary, which behaves like the threads of `cluster::migration`.
@@ -168,9 +178,9 @@ struct MigrationModel {
 
 impl MigrationModel {
     fn apply(&mut self, entry: TopologyEntry) {
-        let request = u128::from(self.topology.version()) << 64 | u128::from(fastrand::u64(..));
-        let is_end = matches!(entry, TopologyEntry::MoveEnd { .. });
-        let result = self.topology.apply(&TopologyProposal { request, entry });
+        let request_id = u128::from(self.topology.version()) << 64 | u128::from(fastrand::u64(..));
+        let is_end = matches!(entry, TopologyEntry::MigrationCommit { .. });
+        let result = self.topology.apply(&TopologyProposal { request_id, entry });
         self.commits += u32::from(is_end && result.is_ok());
     }
 
@@ -227,10 +237,10 @@ impl MigrationModel {
                 && side.current_attempt() == peer.current_attempt() =>
             {
                 // The target deletes its old keys, and receives a snapshot.
-                let (number, log) = (side.current_attempt(), side.log.clone());
-                (side.attempt, side.is_source, side.transferred) = (number, true, log.len());
+                let (attempt, log) = (side.current_attempt(), side.log.clone());
+                (side.attempt, side.is_source, side.transferred) = (attempt, true, log.len());
                 let target = &mut self.sides[1 - at];
-                (target.attempt, target.is_source) = (number, false);
+                (target.attempt, target.is_source) = (attempt, false);
                 (target.log, target.replicated) = (log, 0);
             }
             7 if is_source && side.transferred < side.log.len() => {
@@ -247,18 +257,24 @@ impl MigrationModel {
                 && side.transferred == side.log.len() =>
             {
                 side.proposed = side.attempt;
-                let number = side.attempt.unwrap_or_default();
-                self.proposed.push(TopologyEntry::MoveEnd { id: MOVE, number });
+                let attempt = side.attempt.unwrap_or_default();
+                self.proposed.push(TopologyEntry::MigrationCommit { id: MOVE, attempt });
             }
             // Either side deletes its leftovers, unless an attempt may still give it the slot.
             11 if !side.owns() && side.current_attempt().is_none() => {
-                if let Some((left, mark)) = side.known_topology.leftovers_of(id(me)) {
+                if let Some((left, leftovers_version)) =
+                    side.known_topology.leftover_slots_of(id(me))
+                {
                     let slots = left.clone();
                     (side.log, side.replicated, side.attempt) = (Vec::new(), 0, None);
-                    self.proposed.push(TopologyEntry::MoveClean { group: group(me), mark, slots });
+                    self.proposed.push(TopologyEntry::LeftoversDeleted {
+                        group: group(me),
+                        leftovers_version,
+                        slots,
+                    });
                 }
             }
-            12 if disturbs => self.proposed.push(TopologyEntry::MoveStop { id: MOVE }),
+            12 if disturbs => self.proposed.push(TopologyEntry::MigrationCancel { id: MOVE }),
             _ if !self.proposed.is_empty() => {
                 // Proposals arrive in any order, and some are lost.
                 let entry = self.proposed.swap_remove(rng.usize(..self.proposed.len()));

@@ -6,7 +6,8 @@
 //! numbers are written.
 
 use super::{
-    DamagedGap, HeaderlessExtent, Log, RecordSlot, RecoveryReport, RecoveryScan, SEQUENCES_SKIPPED,
+    DamagedGap, HeaderlessExtent, Log, RecordLocation, RecoveryReport, RecoveryScan,
+    SEQUENCES_SKIPPED,
 };
 use crate::extent::{ExtentId, ExtentState};
 use crate::layout::{ExtentKind, RECORD_ALIGN, SEAL_BYTES, meta, record_header};
@@ -30,12 +31,12 @@ impl Log {
         let skipped = (self.extents.len() as u64).max(SEQUENCES_SKIPPED);
         // Also skips the first sequences of an untouched pool, of which only a few records may be
         // visible.
-        let times = if scan.is_untouched { 1 } else { 2 };
+        let times = if scan.is_all_zeros { 1 } else { 2 };
         self.extents.skip_sequences(self.extents.next_sequence() + times * skipped);
         // On persistent memory, each extent is invalidated before the next. Going newest first
         // ensures that a crash in between never leaves an extent without the predecessor at which
         // the log ended.
-        for id in std::mem::take(&mut scan.dropped).into_iter().rev() {
+        for id in std::mem::take(&mut scan.dropped_extents).into_iter().rev() {
             self.discard_extent(id, ExtentKind::Dropped);
         }
         for id in std::mem::take(&mut scan.already_freed) {
@@ -44,28 +45,28 @@ impl Log {
         for gap in std::mem::take(&mut scan.gaps) {
             self.fill_gap(&gap);
         }
-        for range in std::mem::take(&mut scan.void) {
-            self.void_records(range);
+        for range in std::mem::take(&mut scan.discarded_ranges) {
+            self.discard_records(range);
         }
-        scan.report.extents_unsealed = scan.unsealed.len() as u64;
-        let sync = self.sync.as_mut().expect("a log that is recovered has a medium");
-        sync.seals_due.clone_from(&scan.unsealed);
-        sync.cut_due = scan.cut;
-        sync.headers_due =
-            scan.headerless.iter().map(HeaderlessExtent::id).chain(scan.bodies).collect();
-        sync.mark_due = !scan.is_untouched && !self.domain.is_dax();
+        scan.report.extents_unsealed = scan.unsealed_extents.len() as u64;
+        let sync = self.durability.as_mut().expect("a log that is recovered has a medium");
+        sync.extents_to_seal.clone_from(&scan.unsealed_extents);
+        sync.extent_to_truncate = scan.truncated_extent;
+        sync.headers_to_invalidate =
+            scan.headerless.iter().map(HeaderlessExtent::id).chain(scan.freed_run_bodies).collect();
+        sync.needs_sequence_mark = !scan.is_all_zeros && !self.domain.is_dax();
         self.position.advance(RECORD_ALIGN as u64);
         let ids: Vec<ExtentId> = self.extents.iter().map(|(id, _)| id).collect();
-        let payload = self.extents.payload();
+        let payload = self.extents.payload_bytes();
         for id in ids {
             let extent = self.extents.get_mut(id);
             debug_assert_eq!(extent.state, ExtentState::Sealed);
-            extent.is_underfilled = extent.run == 1 && extent.used * 2 < payload;
-            if extent.live == 0 && !scan.unsealed.contains(&id) {
+            extent.is_underfilled = extent.run_len == 1 && extent.used_bytes * 2 < payload;
+            if extent.live_bytes == 0 && !scan.unsealed_extents.contains(&id) {
                 self.free_extent(id);
             }
         }
-        (scan.report, scan.id_max)
+        (scan.report, scan.collection_id_max)
     }
 
     /// Drops an extent for good. Its invalidated header records the given kind.
@@ -78,16 +79,16 @@ impl Log {
 
     /// Replaces damaged records with a filler record, so that the following ones can be reached.
     fn fill_gap(&mut self, gap: &DamagedGap) {
-        let short = gap.len as usize - record_header::BYTES;
-        let long = short.saturating_sub(record_header::LONG_BYTES);
-        if short <= usize::from(u16::MAX) {
-            self.write_filler(gap, short);
-        } else if long > usize::from(u16::MAX) {
-            self.write_filler(gap, long);
+        let short_value_len = gap.len as usize - record_header::BYTES;
+        let long_value_len = short_value_len.saturating_sub(record_header::LONG_LENGTHS_BYTES);
+        if short_value_len <= usize::from(u16::MAX) {
+            self.write_filler(gap, short_value_len);
+        } else if long_value_len > usize::from(u16::MAX) {
+            self.write_filler(gap, long_value_len);
         } else {
             // The gap is too long for short lengths, and too short for long ones.
             let len = SEAL_BYTES as u64;
-            self.fill_gap(&DamagedGap { len, missing: 0, ..*gap });
+            self.fill_gap(&DamagedGap { len, missing_records: 0, ..*gap });
             self.fill_gap(&DamagedGap { byte: gap.byte + len, len: gap.len - len, ..*gap });
         }
     }
@@ -95,27 +96,27 @@ impl Log {
     fn write_filler(&mut self, gap: &DamagedGap, value_len: usize) {
         let parts =
             RecordParts { tag: meta::FILLER, ..RecordParts::new(RecordKind::Meta, &[], &[]) };
-        let shape = RecordLayout::of(&parts, value_len, None);
-        assert_eq!(shape.len as u64, gap.len, "records and gaps are multiples of 8 bytes");
-        let slot = RecordSlot {
-            offset: PoolOffset::from_byte(gap.byte),
+        let layout = RecordLayout::of(&parts, value_len, None);
+        assert_eq!(layout.len as u64, gap.len, "records and gaps are multiples of 8 bytes");
+        let location = RecordLocation {
+            offset: PoolOffset::from_byte_offset(gap.byte),
             seed: self.extents.get(gap.id).seed,
         };
-        let count = u32::try_from(gap.missing).unwrap_or(u32::MAX);
-        let value = shape.write(&parts, self.mapping.bytes_mut(slot.range(shape.len)));
+        let count = u32::try_from(gap.missing_records).unwrap_or(u32::MAX);
+        let value = layout.write(&parts, self.mapping.bytes_mut(location.range(layout.len)));
         value.fill(0);
         value[..4].copy_from_slice(&count.to_le_bytes());
-        self.write_checksum(slot, shape.len);
-        self.mark_written(slot.range(shape.len));
+        self.write_checksum(location, layout.len);
+        self.mark_dirty(location.range(layout.len));
     }
 
     /// Discards the records of an incomplete transaction. Its Prepare record stays, so that the
     /// next recovery reaches the same result if this one is interrupted.
-    fn void_records(&mut self, range: Range<u64>) {
+    fn discard_records(&mut self, range: Range<u64>) {
         let mut at = range.start;
         while at < range.end {
-            let len = self.read(PoolOffset::from_byte(at)).bytes_on_medium() as u64;
-            self.convert_to_meta(PoolOffset::from_byte(at), meta::VOID);
+            let len = self.read(PoolOffset::from_byte_offset(at)).stored_bytes() as u64;
+            self.convert_to_meta(PoolOffset::from_byte_offset(at), meta::DISCARDED);
             at += len;
         }
     }
@@ -124,27 +125,29 @@ impl Log {
     fn convert_to_meta(&mut self, offset: PoolOffset, tag: u8) {
         let mut bytes = self.read(offset).as_bytes().to_vec();
         (bytes[record_header::KIND], bytes[record_header::TAG]) = (RecordKind::Meta as u8, tag);
-        let seed = self.slot_of(offset).seed.at(offset);
+        let seed = self.location_of(offset).seed.for_record_at(offset);
         let checksum = self.hasher.checksum(&bytes[record_header::KIND..], seed);
         bytes[record_header::CRC..record_header::KIND].copy_from_slice(&checksum.to_le_bytes());
-        let word = offset.byte()..offset.byte() + RECORD_ALIGN as u64;
+        let word = offset.byte_offset()..offset.byte_offset() + RECORD_ALIGN as u64;
         self.mapping.bytes_mut(word.clone()).copy_from_slice(&bytes[..RECORD_ALIGN]);
-        self.mark_written(word);
+        self.mark_dirty(word);
     }
 
     /// Whether everything that recovery had to write is durable, so that serving may start.
     pub fn is_recovered(&self) -> bool {
-        self.sync.as_ref().is_none_or(|sync| sync.is_recovered)
+        self.durability.as_ref().is_none_or(|sync| sync.is_recovered)
     }
 
     /// Called after a sync during recovery: performs the writes that are now safe.
     pub(in crate::log) fn advance_recovery(&mut self) {
-        let Some(sync) = self.sync.as_mut().filter(|sync| !sync.is_recovered) else {
+        let Some(sync) = self.durability.as_mut().filter(|sync| !sync.is_recovered) else {
             return;
         };
-        let (seals, headers) =
-            (std::mem::take(&mut sync.seals_due), std::mem::take(&mut sync.headers_due));
-        let is_mark_due = std::mem::take(&mut sync.mark_due);
+        let (seals, headers) = (
+            std::mem::take(&mut sync.extents_to_seal),
+            std::mem::take(&mut sync.headers_to_invalidate),
+        );
+        let is_mark_due = std::mem::take(&mut sync.needs_sequence_mark);
         sync.is_recovered = seals.is_empty() && headers.is_empty() && !is_mark_due;
         if sync.is_recovered {
             return;
@@ -156,16 +159,16 @@ impl Log {
         if is_mark_due {
             self.write_sequence_mark();
         }
-        let cut = self.sync.as_mut().and_then(|sync| sync.cut_due.take());
+        let cut = self.durability.as_mut().and_then(|sync| sync.extent_to_truncate.take());
         for id in seals {
             let end = self.extents.records_end(id);
             if cut == Some(id) {
                 // Not a seal: a torn one would make the durable data after it look damaged.
-                self.convert_to_meta(PoolOffset::from_byte(end), meta::CUT);
+                self.convert_to_meta(PoolOffset::from_byte_offset(end), meta::TRUNCATED);
             } else {
                 self.write_seal_at(id, end);
             }
-            if self.extents.get(id).live == 0 {
+            if self.extents.get(id).live_bytes == 0 {
                 self.free_extent(id);
             }
         }

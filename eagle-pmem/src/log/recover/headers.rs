@@ -20,7 +20,7 @@
 //! [`crate::sync`]; on persistent memory, every header is). So the header position of a durable
 //! extent never shows the body of a torn run.
 
-use super::{DamageKind, DamagedRange, RecoveryScan, parse_marker};
+use super::{DamageKind, DamagedRange, RecoveryScan, parse_sync_marker};
 use crate::checksum::ExtentSeed;
 use crate::extent::{ExtentId, ExtentState};
 use crate::layout::{EXTENT_MAGIC, ExtentHeader, ExtentKind, RECORD_ALIGN, extent_header};
@@ -32,15 +32,15 @@ use std::ops::Range;
 
 /// How far a sequence may exceed the highest one in any header and still be plausible, for extents
 /// that were opened since.
-const AHEAD_MAX: u64 = 1 << 20;
+const SEQUENCE_LEAD_MAX: u64 = 1 << 20;
 
 /// The limit on the bytes checksummed to identify an extent, as a multiple of its size. It bounds
 /// the cost of bytes that were crafted to look like record headers.
-const CHECKED_EXTENTS: u64 = 64;
+const CHECKSUM_BUDGET_EXTENTS: u64 = 64;
 
 /// An extent whose records start with this many zeros was never used. This spares recovery from
 /// reading all of a pool's unused space. It exceeds what is written, and so can be lost, at once.
-const UNUSED_BYTES: u64 = 64 << 10;
+const UNUSED_ZERO_PREFIX_BYTES: u64 = 64 << 10;
 
 /// The headers of all extents of a pool.
 #[derive(Debug)]
@@ -53,12 +53,12 @@ pub(super) struct ExtentHeaders {
     headerless: Vec<HeaderlessExtent>,
     /// Free extents that were bodies of runs and have no header of their own. Only the run's header
     /// shows that they were used.
-    pub(super) bodies: Vec<ExtentId>,
+    pub(super) freed_run_bodies: Vec<ExtentId>,
     /// Which extents are covered by a valid header.
     covered: Vec<bool>,
     /// For each extent, the highest sequence of any valid or invalidated header that covers it; 0
     /// for none.
-    latest: Vec<u64>,
+    latest_sequence: Vec<u64>,
     /// Which extents have an invalidated header that does not parse. It may be the next header,
     /// only partly stored on persistent memory.
     torn_invalid: Vec<bool>,
@@ -94,7 +94,7 @@ impl ExtentHeaders {
     /// The highest known sequence.
     pub(super) fn sequence_max(&self) -> u64 {
         let implied = self.headerless.iter().filter_map(|headerless| headerless.sequence);
-        self.latest.iter().copied().chain(implied).max().unwrap_or(0)
+        self.latest_sequence.iter().copied().chain(implied).max().unwrap_or(0)
     }
 
     /// The number of extents that were used and are now free.
@@ -118,7 +118,7 @@ impl ExtentHeaders {
         let index = index as usize;
         sequence == 0
             || self
-                .latest
+                .latest_sequence
                 .get(index)
                 .is_some_and(|latest| *latest >= sequence || self.torn_invalid[index])
     }
@@ -136,7 +136,7 @@ impl Log {
             let id = ExtentId::from_index(index);
             let bytes = self.header_bytes(id);
             let fits = |header: &ExtentHeader| {
-                u64::from(index) + u64::from(header.run) <= u64::from(count)
+                u64::from(index) + u64::from(header.run_len) <= u64::from(count)
             };
             match (ExtentHeader::parse(bytes), ExtentHeader::parse_invalidated(bytes)) {
                 (Ok(header), _) if header.pool_id != pool_id => {}
@@ -158,26 +158,26 @@ impl Log {
         let mut former_sequence = vec![0; count as usize];
         invalidated.iter().for_each(|(id, header)| former_sequence[id.index()] = header.sequence);
         valid.retain_mut(|(id, header)| {
-            let run = id.index()..id.index() + header.run as usize;
+            let run = id.index()..id.index() + header.run_len as usize;
             let free = run
                 .clone()
                 .take_while(|index| !covered[*index] && former_sequence[*index] < header.sequence)
                 .count();
             covered[run.start..run.start + free].fill(true);
-            header.run = free as u32;
+            header.run_len = free as u32;
             free > 0
         });
-        let mut latest = vec![0; count as usize];
+        let mut latest_sequence = vec![0; count as usize];
         for (id, header) in valid.iter().chain(&invalidated) {
-            let end = (id.index() + header.run as usize).min(latest.len());
-            latest[id.index()..end]
-                .iter_mut()
-                .for_each(|latest: &mut u64| *latest = header.sequence.max(*latest));
+            let end = (id.index() + header.run_len as usize).min(latest_sequence.len());
+            latest_sequence[id.index()..end].iter_mut().for_each(|latest_sequence: &mut u64| {
+                *latest_sequence = header.sequence.max(*latest_sequence)
+            });
         }
-        let bodies = invalidated
-            .iter()
-            .flat_map(|(id, header)| id.raw() + 1..id.raw().saturating_add(header.run).min(count));
-        let bodies = bodies
+        let freed_run_bodies = invalidated.iter().flat_map(|(id, header)| {
+            id.raw() + 1..id.raw().saturating_add(header.run_len).min(count)
+        });
+        let freed_run_bodies = freed_run_bodies
             .map(ExtentId::from_index)
             .filter(|id| !covered[id.index()] && former_sequence[id.index()] == 0)
             .collect();
@@ -196,25 +196,33 @@ impl Log {
         });
         truncated.retain(|headerless| !covered[headerless.id.index()]);
         let headerless = headerless.chain(truncated).collect();
-        ExtentHeaders { valid, invalidated, headerless, bodies, covered, latest, torn_invalid }
+        ExtentHeaders {
+            valid,
+            invalidated,
+            headerless,
+            freed_run_bodies,
+            covered,
+            latest_sequence,
+            torn_invalid,
+        }
     }
 
     pub(in crate::log) fn header_bytes(&self, id: ExtentId) -> &[u8; extent_header::BYTES] {
-        let start = self.extents.start(id);
+        let start = self.extents.start_offset(id);
         let bytes = self.mapping.bytes(start..start + extent_header::BYTES as u64);
         bytes.try_into().expect("a header's bytes")
     }
 
     /// Infers an extent's sequence from two consecutive records that agree on it.
     fn sequence_by_records(&self, id: ExtentId, highest: u64) -> Option<u64> {
-        let end = self.extents.start(id) + self.extents.bytes();
+        let end = self.extents.start_offset(id) + self.extents.extent_bytes();
         let mut at = self.extents.records_start(id);
         // Records fill an extent from its start, so if that is empty, it never had any.
-        let beginning = self.mapping.bytes(at..end.min(at + UNUSED_BYTES));
+        let beginning = self.mapping.bytes(at..end.min(at + UNUSED_ZERO_PREFIX_BYTES));
         if beginning.iter().all(|byte| *byte == 0) {
             return None;
         }
-        let mut budget = CHECKED_EXTENTS * self.extents.bytes();
+        let mut budget = CHECKSUM_BUDGET_EXTENTS * self.extents.extent_bytes();
         while at < end {
             let first = self.implied_sequence(at, highest, &mut budget);
             if let Some((sequence, next)) = first
@@ -231,13 +239,13 @@ impl Log {
 
     /// The sequence under which the bytes at `at` would be a valid record, and that record's end.
     fn implied_sequence(&self, at: u64, highest: u64, budget: &mut u64) -> Option<(u64, u64)> {
-        let end = self.medium_bytes();
+        let end = self.backing_bytes();
         let record = Record::parse_unverified(self.mapping.bytes(at.min(end)..end)).ok()?;
-        let len = record.bytes_on_medium() as u64;
+        let len = record.stored_bytes() as u64;
         *budget = budget.checked_sub(len)?;
-        let (seed, offset) = (record.implied_seed(&self.hasher), PoolOffset::from_byte(at));
+        let (seed, offset) = (record.implied_seed(&self.hasher), PoolOffset::from_byte_offset(at));
         let sequence = ExtentSeed::sequence_of(self.extents.pool_id(), seed, offset, highest);
-        (1..=highest + AHEAD_MAX).contains(&sequence).then_some((sequence, at + len))
+        (1..=highest + SEQUENCE_LEAD_MAX).contains(&sequence).then_some((sequence, at + len))
     }
 
     /// Reports the headerless extents that are damaged: those that were durable according to the
@@ -246,22 +254,23 @@ impl Log {
     pub(super) fn check_headerless(
         &self,
         headers: &ExtentHeaders,
-        marker: Option<SyncPoint>,
+        sync_marker: Option<SyncPoint>,
         scan: &mut RecoveryScan,
     ) {
         let newest = headers.valid.first().map(|(_, header)| header);
-        let is_durable = |sequence: u64, marker: Option<SyncPoint>| {
+        let is_durable = |sequence: u64, sync_marker: Option<SyncPoint>| {
             newest.is_some_and(|newest| {
-                sequence < newest.durable_before && sequence != newest.durable_except
-            }) || marker.is_some_and(|synced| synced.bytes_of(sequence) != Some(0))
+                sequence < newest.durable_before_sequence
+                    && sequence != newest.durable_except_sequence
+            }) || sync_marker.is_some_and(|synced| synced.durable_bytes_of(sequence) != Some(0))
         };
         let mut lost = Vec::new();
         for headerless in &headers.headerless {
-            let latest = headers.latest[headerless.id.index()];
+            let latest = headers.latest_sequence[headerless.id.index()];
             let has_trace = headerless.trace == HeaderTrace::Damaged;
             let is_durable_by_any = |sequence| {
-                is_durable(sequence, marker)
-                    || is_durable(sequence, self.marker_of_headerless(headerless.id, sequence))
+                is_durable(sequence, sync_marker)
+                    || is_durable(sequence, self.sync_marker_of_headerless(headerless.id, sequence))
             };
             let is_damaged = match headerless.sequence {
                 Some(sequence) if headerless.trace == HeaderTrace::TruncatedRun => {
@@ -282,9 +291,9 @@ impl Log {
         for (header, is_valid) in
             links.chain(invalidated).filter(|(header, _)| header.kind != ExtentKind::Compacted)
         {
-            let (sequence, index) = header.previous;
-            let is_damaged = is_durable(sequence, marker);
-            if headers.continues_from(header.previous) || is_valid && !is_damaged {
+            let (sequence, index) = header.previous_appended;
+            let is_damaged = is_durable(sequence, sync_marker);
+            if headers.continues_from(header.previous_appended) || is_valid && !is_damaged {
                 continue;
             }
             let id = ExtentId::from_index(index);
@@ -312,10 +321,10 @@ impl Log {
     fn report_lost_headers(&self, mut lost: Vec<ExtentId>, scan: &mut RecoveryScan) {
         lost.sort_unstable();
         lost.dedup();
-        let (kind, len) = (DamageKind::Header, self.extents.bytes());
+        let (kind, len) = (DamageKind::Header, self.extents.extent_bytes());
         let damage = lost.into_iter().map(|id| DamagedRange {
             extent: id.raw(),
-            byte: self.extents.start(id),
+            byte: self.extents.start_offset(id),
             len,
             kind,
         });
@@ -323,30 +332,35 @@ impl Log {
     }
 
     /// The last sync marker of an extent without a header.
-    fn marker_of_headerless(&self, id: ExtentId, sequence: u64) -> Option<SyncPoint> {
-        let range = self.extents.records_start(id)..self.extents.start(id) + self.extents.bytes();
-        self.last_marker(range, ExtentSeed::new(self.extents.pool_id(), sequence))
+    fn sync_marker_of_headerless(&self, id: ExtentId, sequence: u64) -> Option<SyncPoint> {
+        let range = self.extents.records_start(id)
+            ..self.extents.start_offset(id) + self.extents.extent_bytes();
+        self.last_sync_marker(range, ExtentSeed::new(self.extents.pool_id(), sequence))
     }
 
     /// The last sync marker in this byte range of an extent, even after invalid records.
-    pub(super) fn last_marker(&self, range: Range<u64>, seed: ExtentSeed) -> Option<SyncPoint> {
-        let (mut at, mut marker) = (range.start, None);
-        let mut budget = CHECKED_EXTENTS * self.extents.bytes();
+    pub(super) fn last_sync_marker(
+        &self,
+        range: Range<u64>,
+        seed: ExtentSeed,
+    ) -> Option<SyncPoint> {
+        let (mut at, mut sync_marker) = (range.start, None);
+        let mut budget = CHECKSUM_BUDGET_EXTENTS * self.extents.extent_bytes();
         while at < range.end {
             let record = Record::parse_unverified(self.mapping.bytes(at..range.end)).ok();
-            let len = record.map_or(0, |record| record.bytes_on_medium() as u64);
+            let len = record.map_or(0, |record| record.stored_bytes() as u64);
             let Some(rest) = budget.checked_sub(len) else { break };
             budget = rest;
-            let offset = PoolOffset::from_byte(at);
+            let offset = PoolOffset::from_byte_offset(at);
             match record.filter(|record| record.verify(&self.hasher, seed, offset).is_ok()) {
                 Some(record) => {
-                    marker = parse_marker(record).or(marker);
+                    sync_marker = parse_sync_marker(record).or(sync_marker);
                     at += len;
                 }
                 None => at += RECORD_ALIGN as u64,
             }
         }
-        marker
+        sync_marker
     }
 
     /// Gives a headerless extent an invalid header that marks it as used, so that its leftovers are
@@ -389,7 +403,7 @@ mod tests {
         let config = LogConfig { extent_bytes: EXTENT, pool_id: 5, ..LogConfig::new(5, 4 << 20) };
         let (mut log, mut scan) = Log::from_image(file, config, None).unwrap();
         while let Some(WalkedRecord { offset, version, .. }) = log.scan_next(&mut scan) {
-            log.recovered_live(offset, version);
+            log.mark_recovered_live(offset, version);
         }
         let (report, _) = log.end_scan(scan);
         (log, report)
@@ -435,7 +449,7 @@ mod tests {
         log.begin_group(100_000);
         let records = [80_000, 1000, 1000, 1000, 1000].map(|len| append(log, len)).to_vec();
         log.end_group();
-        assert_eq!(log.extent(log.extent_of(records[0])).run(), 2);
+        assert_eq!(log.extent(log.extent_of(records[0])).run_len(), 2);
         records
     }
 
@@ -450,12 +464,12 @@ mod tests {
         append(&mut log, 60_000);
         write(&mut log, &mut file);
         sync(&mut log);
-        run.iter().for_each(|offset| log.kill(*offset));
+        run.iter().for_each(|offset| log.mark_dead(*offset));
         let durable = loop {
             let earlier = file.clone();
             write(&mut log, &mut file);
             while log.release_memory() {}
-            if file[log.extents.start(head) as usize] == 0 {
+            if file[log.extents.start_offset(head) as usize] == 0 {
                 break earlier;
             }
             sync(&mut log);
@@ -479,7 +493,7 @@ mod tests {
         let body = ExtentId::from_index(log.extent_of(run[0]).raw() + 1);
         append(&mut log, 60_000);
         let latest = log.last_appended.0;
-        run.iter().for_each(|offset| log.kill(*offset));
+        run.iter().for_each(|offset| log.mark_dead(*offset));
         for _ in 0..8 {
             write(&mut log, &mut file);
             while log.release_memory() {}
@@ -500,14 +514,14 @@ mod tests {
         write(&mut log, &mut file);
         sync(&mut log);
         append(&mut log, 60_000);
-        let second = log.extents.start(ExtentId::from_index(log.last_appended.1));
+        let second = log.extents.start_offset(ExtentId::from_index(log.last_appended.1));
         append(&mut log, 60_000);
         write(&mut log, &mut file);
         file[second as usize + 600] ^= 1;
         let torn = file.clone();
         let (mut log, report) = open(&file);
         assert_eq!(
-            (report.damage.as_slice(), report.kinds[RecordKind::String as usize]),
+            (report.damage.as_slice(), report.record_kinds[RecordKind::String as usize]),
             ([].as_slice(), 1)
         );
         write(&mut log, &mut file);
@@ -516,7 +530,7 @@ mod tests {
         again[page.clone()].copy_from_slice(&file[page]);
         let (_, report) = open(&again);
         assert_eq!(
-            (report.damage.as_slice(), report.kinds[RecordKind::String as usize]),
+            (report.damage.as_slice(), report.record_kinds[RecordKind::String as usize]),
             ([].as_slice(), 1)
         );
     }
@@ -532,17 +546,19 @@ mod tests {
         let start = log.position();
         let run = append_run(&mut log);
         append(&mut log, 1000);
-        let body = log.extents.start(log.extent_of(run[0])) + EXTENT as u64;
+        let body = log.extents.start_offset(log.extent_of(run[0])) + EXTENT as u64;
         let is_of_body = |log: &mut Log| {
             let commit = log.commit();
             (commit.position, commit.ranges.iter().any(|range| range.contains(&body)))
         };
         let (position, has_body) = is_of_body(&mut log);
-        assert!(!has_body && position > start && position < log.position() && !log.needs_sync());
+        assert!(
+            !has_body && position > start && position < log.position() && !log.is_blocked_on_sync()
+        );
         log.finish_write(position);
-        assert!(log.needs_sync() && log.committable() == position);
+        assert!(log.is_blocked_on_sync() && log.committable_position() == position);
         sync(&mut log);
-        assert!(!log.needs_sync());
+        assert!(!log.is_blocked_on_sync());
         let (position, has_body) = is_of_body(&mut log);
         assert!(has_body && position == log.position());
     }
@@ -556,9 +572,9 @@ mod tests {
         sync(&mut log);
         let first = log.last_appended.1;
         append(&mut log, 100_000);
-        let second = log.extents.start(ExtentId::from_index(log.last_appended.1));
+        let second = log.extents.start_offset(ExtentId::from_index(log.last_appended.1));
         write(&mut log, &mut file);
-        assert_ne!(second, log.extents.start(ExtentId::from_index(first)));
+        assert_ne!(second, log.extents.start_offset(ExtentId::from_index(first)));
         let (_, report) = open(&file[..second as usize + 512]);
         assert_eq!((report.damage.as_slice(), report.records), ([].as_slice(), 7));
     }

@@ -14,29 +14,28 @@ use std::collections::HashMap;
 
 impl Log {
     /// Marks a recovered record with this version as live, as far as the scan has got.
-    pub fn recovered_live(&mut self, offset: PoolOffset, version: u64) {
+    pub fn mark_recovered_live(&mut self, offset: PoolOffset, version: u64) {
         let record = self.read(offset);
-        let (len, is_tombstone) =
-            (record.bytes_on_medium(), record.kind() == RecordKind::Tombstone);
+        let (len, is_tombstone) = (record.stored_bytes(), record.kind() == RecordKind::Tombstone);
         let id = self.extent_of(offset);
-        self.extents.get_mut(id).live += len as u64;
+        self.extents.get_mut(id).live_bytes += len as u64;
         self.bytes_live += len as u64;
         if is_tombstone {
-            self.count_tombstone(&self.slot_of(offset), len, Some(version));
+            self.count_tombstone(&self.location_of(offset), len, Some(version));
         }
     }
 
     /// Marks a recovered record as dead. It must not have been marked live.
-    pub fn recovered_dead(&mut self, offset: PoolOffset) {
-        self.record_recovered_death(offset);
+    pub fn mark_recovered_dead(&mut self, offset: PoolOffset) {
+        self.account_recovered_death(offset);
     }
 
     /// Marks a record as dead that was marked live before.
-    pub fn recovered_superseded(&mut self, offset: PoolOffset) {
-        let len = self.read(offset).bytes_on_medium() as u64;
-        self.record_recovered_death(offset);
+    pub fn mark_recovered_superseded(&mut self, offset: PoolOffset) {
+        let len = self.read(offset).stored_bytes() as u64;
+        self.account_recovered_death(offset);
         let id = self.extent_of(offset);
-        self.extents.get_mut(id).live -= len;
+        self.extents.get_mut(id).live_bytes -= len;
         self.bytes_live -= len;
     }
 
@@ -55,7 +54,7 @@ impl Log {
         if version < extent.version_base {
             return false;
         }
-        version >= extent.version_base + extent.records
+        version >= extent.version_base + extent.record_count
             || version > self.implicit_version(scan, id, offset)
     }
 
@@ -69,7 +68,7 @@ impl Log {
     /// The version of a record without an explicit one: its extent's base plus its ordinal.
     fn implicit_version(&self, scan: &mut RecoveryScan, id: ExtentId, offset: PoolOffset) -> u64 {
         let ordinals = scan.ordinals.entry(id).or_insert_with(|| {
-            let used = self.extents.get(id).used;
+            let used = self.extents.get(id).used_bytes;
             let mut reader = ExtentReader::new(self, id, Some(used), Some(used));
             let mut ordinals = HashMap::new();
             loop {

@@ -13,7 +13,7 @@
 
 use super::headers::ExtentHeaders;
 use super::reader::{ExtentEnd, ExtentReader, ReadStep};
-use super::{Log, PlannedRead, RecoveryScan, parse_marker};
+use super::{Log, PlannedRead, RecoveryScan, parse_sync_marker};
 use crate::extent::ExtentId;
 use crate::layout::{ExtentHeader, ExtentKind};
 use crate::log::DamageKind;
@@ -29,13 +29,13 @@ use std::ops::Range;
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct RecoveryVerdict {
     /// The log ends before this mark.
-    pub end: Option<usize>,
+    pub truncate_before_mark: Option<usize>,
     /// The atomic groups that end with these marks are discarded.
-    pub void: Vec<usize>,
+    pub discarded_marks: Vec<usize>,
 }
 
-/// A position in the log: the extent's index in [`TailSurvey::order`], and the byte offset among
-/// its records.
+/// A position in the log: the extent's index in [`TailSurvey::ordered_extents`], and the byte
+/// offset among its records.
 type TailPosition = (usize, u64);
 
 /// The result of surveying the unsynced tail.
@@ -43,9 +43,9 @@ type TailPosition = (usize, u64);
 pub(super) struct TailSurvey {
     headers: ExtentHeaders,
     /// Appended extents in version order, then those of compaction.
-    order: Vec<(ExtentId, ExtentHeader)>,
+    ordered_extents: Vec<(ExtentId, ExtentHeader)>,
     surveys: HashMap<ExtentId, ExtentSurvey>,
-    marker: Option<SyncPoint>,
+    sync_marker: Option<SyncPoint>,
     /// Where the log ends according to this shard alone; `None` if it was closed.
     end: Option<LogEnd>,
     /// The transaction marks before that end.
@@ -58,7 +58,7 @@ struct FoundMark {
     mark: TransactionMark,
     at: TailPosition,
     /// The start of its group.
-    group: TailPosition,
+    group_start: TailPosition,
 }
 
 /// The result of surveying one extent.
@@ -68,7 +68,7 @@ struct ExtentSurvey {
     bytes: u64,
     is_sealed: bool,
     /// The last sync marker.
-    marker: Option<SyncPoint>,
+    sync_marker: Option<SyncPoint>,
     /// The start of the group that is still open at its end.
     open_group: Option<TailPosition>,
 }
@@ -77,18 +77,18 @@ struct ExtentSurvey {
 #[derive(Clone, Copy, Debug)]
 struct LogEnd {
     /// The truncation point in the last extent, if the log ends before that extent's records do.
-    cut: Option<TailPosition>,
+    truncate_at: Option<TailPosition>,
     /// Appended extents from this index on are dropped.
     dropped_from: usize,
     /// It ends before a transaction that clients may have seen, so the following data may have been
     /// durable.
-    is_decided: bool,
+    is_set_by_verdict: bool,
 }
 
 impl LogEnd {
     /// Whether a position is before this end.
     fn is_after(&self, position: TailPosition) -> bool {
-        position.0 < self.dropped_from && self.cut.is_none_or(|cut| position < cut)
+        position.0 < self.dropped_from && self.truncate_at.is_none_or(|cut| position < cut)
     }
 }
 
@@ -97,7 +97,8 @@ impl TailSurvey {
     fn is_fully_durable(&self, header: &ExtentHeader) -> bool {
         let newest = self.headers.valid.first().map(|(_, newest)| newest);
         newest.is_some_and(|newest| {
-            header.sequence < newest.durable_before && header.sequence != newest.durable_except
+            header.sequence < newest.durable_before_sequence
+                && header.sequence != newest.durable_except_sequence
         })
     }
 
@@ -106,14 +107,14 @@ impl TailSurvey {
         if self.is_fully_durable(header) {
             return None;
         }
-        self.marker.map_or(Some(0), |synced| synced.bytes_of(header.sequence))
+        self.sync_marker.map_or(Some(0), |synced| synced.durable_bytes_of(header.sequence))
     }
 
     /// Whether nothing was durable from a position up to the extent at index `to`.
     fn was_unsynced(&self, (from, bytes): TailPosition, to: usize) -> bool {
         let is_unsynced = |at: usize| {
             let limit = if at == from { bytes } else { 0 };
-            self.durable_bytes(&self.order[at].1).is_some_and(|durable| durable <= limit)
+            self.durable_bytes(&self.ordered_extents[at].1).is_some_and(|durable| durable <= limit)
         };
         (from..=to).all(is_unsynced)
     }
@@ -121,7 +122,7 @@ impl TailSurvey {
 
 impl RecoveryScan {
     /// The marks of transactions that may not be durable on all shards, in log order.
-    pub fn marks(&self) -> Vec<TransactionMark> {
+    pub fn transaction_marks(&self) -> Vec<TransactionMark> {
         self.tail_survey
             .iter()
             .flat_map(|tail| &tail.marks)
@@ -134,13 +135,14 @@ impl RecoveryScan {
         self.tail_survey.is_none()
     }
 
-    pub(super) fn has_marks(&self) -> bool {
+    pub(super) fn has_transaction_marks(&self) -> bool {
         self.tail_survey.as_ref().is_some_and(|tail| !tail.marks.is_empty())
     }
 
     /// Whether a record belongs to an incomplete transaction.
-    pub(super) fn is_void(&self, offset: PoolOffset) -> bool {
-        !self.void.is_empty() && self.void.iter().any(|range| range.contains(&offset.byte()))
+    pub(super) fn is_discarded(&self, offset: PoolOffset) -> bool {
+        !self.discarded_ranges.is_empty()
+            && self.discarded_ranges.iter().any(|range| range.contains(&offset.byte_offset()))
     }
 }
 
@@ -151,18 +153,19 @@ impl Log {
         headers: ExtentHeaders,
         scan: &mut RecoveryScan,
     ) -> TailSurvey {
-        let mut order = headers.valid.clone();
-        order.sort_unstable_by_key(|(_, header)| {
+        let mut ordered_extents = headers.valid.clone();
+        ordered_extents.sort_unstable_by_key(|(_, header)| {
             (is_compacted(header), header.version_base, header.sequence)
         });
         let (surveys, marks) = (HashMap::new(), Vec::new());
-        let mut tail = TailSurvey { headers, order, surveys, marker: None, end: None, marks };
+        let mut tail =
+            TailSurvey { headers, ordered_extents, surveys, sync_marker: None, end: None, marks };
         let mut group = None;
-        for at in 0..tail.order.len() {
-            let (id, header) = tail.order[at];
+        for at in 0..tail.ordered_extents.len() {
+            let (id, header) = tail.ordered_extents[at];
             if tail.is_fully_durable(&header)
                 || scan.is_fully_checkpointed(id)
-                || scan.was_free(id, &header)
+                || scan.was_free_at_checkpoint(id, &header)
             {
                 group = None;
                 continue;
@@ -171,16 +174,16 @@ impl Log {
                 group = None;
             }
             let survey = self.survey_extent((at, id), &mut group, &mut tail.marks, scan);
-            tail.marker = survey.marker.or(tail.marker);
+            tail.sync_marker = survey.sync_marker.or(tail.sync_marker);
             tail.surveys.insert(id, survey);
         }
         let end = self.find_end(&tail, scan);
-        let stable_epoch = self.durable_stable_epoch();
+        let stable_epoch = self.recorded_stable_epoch();
         let is_before_end = |found: &FoundMark| end.is_none_or(|end| end.is_after(found.at));
         tail.marks
             .retain(|found| u64::from(found.mark.id.epoch) >= stable_epoch && is_before_end(found));
         tail.end = end;
-        self.check_headerless(&tail.headers, tail.marker, scan);
+        self.check_headerless(&tail.headers, tail.sync_marker, scan);
         tail
     }
 
@@ -193,24 +196,29 @@ impl Log {
         marks: &mut Vec<FoundMark>,
         scan: &mut RecoveryScan,
     ) -> ExtentSurvey {
-        let known = scan.known.get(&id).map_or((0, 0), |known| (known.used, known.records));
-        let mut reader = ExtentReader::new(self, id, Some(0), None).skip_known(known.0, known.1);
-        let mut survey = ExtentSurvey { bytes: known.0, ..ExtentSurvey::default() };
+        let checkpointed = scan
+            .checkpointed
+            .get(&id)
+            .map_or((0, 0), |checkpointed| (checkpointed.used_bytes, checkpointed.record_count));
+        let mut reader = ExtentReader::new(self, id, Some(0), None)
+            .skip_checkpointed(checkpointed.0, checkpointed.1);
+        let mut survey = ExtentSurvey { bytes: checkpointed.0, ..ExtentSurvey::default() };
         loop {
             match reader.read_next(self) {
                 ReadStep::Record { offset, version } => {
                     let record = self.read(offset);
                     scan.version_max = scan.version_max.max(version);
-                    scan.id_max = scan.id_max.max(record.id().map_or(0, |id| id.raw()));
+                    scan.collection_id_max =
+                        scan.collection_id_max.max(record.id().map_or(0, |id| id.raw()));
                     let group_start = *group.get_or_insert((at, survey.bytes));
                     if let Some(mark) = TransactionMark::from_record(record) {
-                        marks.push(FoundMark { mark, at: (at, survey.bytes), group: group_start });
+                        marks.push(FoundMark { mark, at: (at, survey.bytes), group_start });
                     }
-                    survey.bytes += record.bytes_on_medium() as u64;
-                    if !record.more_follows() {
+                    survey.bytes += record.stored_bytes() as u64;
+                    if !record.has_more_in_group() {
                         *group = None;
                     }
-                    survey.marker = parse_marker(record).or(survey.marker);
+                    survey.sync_marker = parse_sync_marker(record).or(survey.sync_marker);
                 }
                 ReadStep::Gap { .. } => unreachable!("nothing is durable for a survey"),
                 ReadStep::ExtentEnd(end) => {
@@ -218,10 +226,11 @@ impl Log {
                     survey.open_group = *group;
                     if !survey.is_sealed {
                         // A sync marker after invalid records shows that they were durable.
-                        let rest = self.extents.records_start(id) + reader.used()
-                            ..self.extents.records_stop(id);
-                        survey.marker =
-                            self.last_marker(rest, self.extents.get(id).seed).or(survey.marker);
+                        let rest = self.extents.records_start(id) + reader.used_bytes()
+                            ..self.extents.records_limit(id);
+                        survey.sync_marker = self
+                            .last_sync_marker(rest, self.extents.get(id).seed)
+                            .or(survey.sync_marker);
                     }
                     return survey;
                 }
@@ -230,8 +239,8 @@ impl Log {
     }
 
     fn find_end(&self, tail: &TailSurvey, scan: &RecoveryScan) -> Option<LogEnd> {
-        let end = |cut: Option<TailPosition>, dropped_from| {
-            Some(LogEnd { cut, dropped_from, is_decided: false })
+        let end = |truncate_at: Option<TailPosition>, dropped_from| {
+            Some(LogEnd { truncate_at, dropped_from, is_set_by_verdict: false })
         };
         // An incomplete group moves the end back to its start, unless that was durable.
         let start_of = |group: Option<TailPosition>, to: usize| {
@@ -239,10 +248,11 @@ impl Log {
         };
         let (mut group, mut last) = (None, 0);
         for (at, (id, header)) in
-            tail.order.iter().enumerate().filter(|(_, (_, header))| !is_compacted(header))
+            tail.ordered_extents.iter().enumerate().filter(|(_, (_, header))| !is_compacted(header))
         {
-            let is_known = scan.known.get(id).is_some_and(|known| known.is_sealed);
-            if is_known || scan.was_free(*id, header) {
+            let is_checkpointed =
+                scan.checkpointed.get(id).is_some_and(|checkpointed| checkpointed.is_sealed);
+            if is_checkpointed || scan.was_free_at_checkpoint(*id, header) {
                 continue;
             }
             let Some(survey) = tail.surveys.get(id) else {
@@ -250,10 +260,12 @@ impl Log {
                 continue;
             };
             let is_durable =
-                |sequence: u64| tail.marker.is_some_and(|synced| synced.covers(sequence));
-            if !is_durable(header.previous.0) && !tail.headers.continues_from(header.previous) {
-                let cut = start_of(group, last);
-                return end(cut, cut.map_or(at, |(at, _)| at + 1));
+                |sequence: u64| tail.sync_marker.is_some_and(|synced| synced.covers(sequence));
+            if !is_durable(header.previous_appended.0)
+                && !tail.headers.continues_from(header.previous_appended)
+            {
+                let truncate_at = start_of(group, last);
+                return end(truncate_at, truncate_at.map_or(at, |(at, _)| at + 1));
             }
             (group, last) = (survey.open_group, at);
             // The extent is fully durable, so invalid data in it is damage and does not end the
@@ -265,11 +277,11 @@ impl Log {
                 .open_group
                 .filter(|(group_start, _)| *group_start == at)
                 .map_or(survey.bytes, |(_, bytes)| bytes);
-            let cut = start_of(group, at).unwrap_or((at, local_end));
-            return end(Some(cut), cut.0 + 1);
+            let truncate_at = start_of(group, at).unwrap_or((at, local_end));
+            return end(Some(truncate_at), truncate_at.0 + 1);
         }
-        let cut = start_of(group, last)?;
-        end(Some(cut), cut.0 + 1)
+        let truncate_at = start_of(group, last)?;
+        end(Some(truncate_at), truncate_at.0 + 1)
     }
 
     /// Decides which part of each extent to read, and in which order.
@@ -280,54 +292,70 @@ impl Log {
         scan: &mut RecoveryScan,
     ) {
         let mut end = tail.end;
-        if let Some(cut) = verdict.end.map(|mark| tail.marks[mark].at) {
-            end = Some(LogEnd { cut: Some(cut), dropped_from: cut.0 + 1, is_decided: true });
-            scan.cut = Some(tail.order[cut.0].0);
+        if let Some(cut) = verdict.truncate_before_mark.map(|mark| tail.marks[mark].at) {
+            end = Some(LogEnd {
+                truncate_at: Some(cut),
+                dropped_from: cut.0 + 1,
+                is_set_by_verdict: true,
+            });
+            scan.truncated_extent = Some(tail.ordered_extents[cut.0].0);
         }
-        for mark in &verdict.void {
-            let FoundMark { at, group, .. } = &tail.marks[*mark];
-            scan.void.extend(self.bytes_between(tail, *group, *at));
+        for mark in &verdict.discarded_marks {
+            let FoundMark { at, group_start, .. } = &tail.marks[*mark];
+            scan.discarded_ranges.extend(self.bytes_between(tail, *group_start, *at));
         }
-        for (at, (id, header)) in tail.order.iter().enumerate() {
-            let known = scan.known.get(id);
-            if known.is_some_and(|known| known.is_sealed) {
+        for (at, (id, header)) in tail.ordered_extents.iter().enumerate() {
+            let checkpointed = scan.checkpointed.get(id);
+            if checkpointed.is_some_and(|checkpointed| checkpointed.is_sealed) {
                 continue;
             }
-            if scan.was_free(*id, header) {
+            if scan.was_free_at_checkpoint(*id, header) {
                 scan.already_freed.push(*id);
                 continue;
             }
-            let known = known.map_or((0, 0), |known| (known.used, known.records));
+            let checkpointed = checkpointed.map_or((0, 0), |checkpointed| {
+                (checkpointed.used_bytes, checkpointed.record_count)
+            });
             let Some(survey) = tail.surveys.get(id) else {
-                scan.planned.push(PlannedRead { id: *id, durable: None, until: None, known });
+                scan.planned.push(PlannedRead {
+                    id: *id,
+                    durable_bytes: None,
+                    read_limit: None,
+                    checkpointed,
+                });
                 continue;
             };
             let end = end.filter(|_| !is_compacted(header));
-            let is_decided = end.is_some_and(|end| end.is_decided);
-            let durable = if is_decided { Some(0) } else { tail.durable_bytes(header) };
+            let is_decided = end.is_some_and(|end| end.is_set_by_verdict);
+            let durable_bytes = if is_decided { Some(0) } else { tail.durable_bytes(header) };
             if end.is_some_and(|end| at >= end.dropped_from) {
-                scan.drop_extent(self, *id, survey.bytes, durable);
+                scan.drop_extent(self, *id, survey.bytes, durable_bytes);
                 continue;
             }
-            let cut = end.and_then(|end| end.cut).filter(|(extent, _)| *extent == at);
+            let cut = end.and_then(|end| end.truncate_at).filter(|(extent, _)| *extent == at);
             if cut.is_none() && (survey.is_sealed || tail.durable_bytes(header).is_none()) {
-                scan.planned.push(PlannedRead { id: *id, durable: None, until: None, known });
+                scan.planned.push(PlannedRead {
+                    id: *id,
+                    durable_bytes: None,
+                    read_limit: None,
+                    checkpointed,
+                });
                 continue;
             }
             let valid_bytes = cut.map_or(survey.bytes, |(_, bytes)| bytes);
             scan.report.torn_bytes += survey.bytes.saturating_sub(valid_bytes);
-            let is_damaged = durable.is_none_or(|bytes| bytes > valid_bytes);
+            let is_damaged = durable_bytes.is_none_or(|bytes| bytes > valid_bytes);
             if valid_bytes == 0 && !is_damaged {
-                scan.dropped.push(*id);
+                scan.dropped_extents.push(*id);
             } else {
-                let until = if is_damaged { durable } else { Some(valid_bytes) };
-                scan.planned.push(PlannedRead { id: *id, durable, until, known });
-                scan.unsealed.push(*id);
+                let read_limit = if is_damaged { durable_bytes } else { Some(valid_bytes) };
+                scan.planned.push(PlannedRead { id: *id, durable_bytes, read_limit, checkpointed });
+                scan.unsealed_extents.push(*id);
             }
         }
         if let Some(first) = tail.marks.first() {
             let epoch = tail.marks.iter().map(|found| found.mark.id.epoch).max();
-            let (_, header) = &tail.order[first.group.0];
+            let (_, header) = &tail.ordered_extents[first.group_start.0];
             self.add_recovered_unstable(header.sequence, epoch.unwrap_or_default());
         }
     }
@@ -340,7 +368,7 @@ impl Log {
         to: TailPosition,
     ) -> Vec<Range<u64>> {
         let bytes_of = |at: usize| {
-            let (id, _) = tail.order[at];
+            let (id, _) = tail.ordered_extents[at];
             let start = self.extents.records_start(id);
             let first = if at == from.0 { from.1 } else { 0 };
             let end = if at == to.0 {
@@ -361,7 +389,7 @@ fn is_compacted(header: &ExtentHeader) -> bool {
 impl RecoveryScan {
     /// Drops an extent that is after the end of the log.
     fn drop_extent(&mut self, log: &Log, id: ExtentId, bytes: u64, durable: Option<u64>) {
-        self.dropped.push(id);
+        self.dropped_extents.push(id);
         self.report.torn_bytes += bytes;
         if durable != Some(0) {
             self.report.damage.push(DamagedRange {

@@ -17,7 +17,7 @@ pub(super) enum ReadStep {
     /// A valid record.
     Record { offset: PoolOffset, version: u64 },
     /// Invalid bytes where records are expected, followed by valid records.
-    Gap { byte: u64, len: u64, missing: u64 },
+    Gap { byte: u64, len: u64, missing_records: u64 },
     /// The end of the extent.
     ExtentEnd(ExtentEnd),
 }
@@ -42,30 +42,47 @@ pub(super) struct ExtentReader {
     start: u64,
     next: u64,
     /// The last possible offset of its seal.
-    stop: u64,
+    seal_offset_max: u64,
     /// All records up to here must be valid.
-    durable: u64,
+    durable_end: u64,
     /// The read limit; `None` to read up to the seal.
-    until: Option<u64>,
-    base: u64,
+    read_limit: Option<u64>,
+    version_base: u64,
     ordinal: u64,
-    used: u64,
+    used_bytes: u64,
 }
 
 impl ExtentReader {
-    /// Creates a reader at the start of an extent. `durable` bytes of records must be valid, and
-    /// `until` bytes are read. `None` means all up to the seal.
-    pub(super) fn new(log: &Log, id: ExtentId, durable: Option<u64>, until: Option<u64>) -> Self {
-        let (start, stop) = (log.extents.records_start(id), log.extents.records_stop(id));
-        let durable = durable.map_or(stop, |bytes| stop.min(start + bytes));
-        let until = until.map(|bytes| stop.min(start + bytes));
-        let base = log.extents.get(id).version_base;
-        Self { id, start, next: start, stop, durable, until, base, ordinal: 0, used: 0 }
+    /// Creates a reader at the start of an extent. `durable_end` bytes of records must be valid,
+    /// and `read_limit` bytes are read. `None` means all up to the seal.
+    pub(super) fn new(
+        log: &Log,
+        id: ExtentId,
+        durable_end: Option<u64>,
+        read_limit: Option<u64>,
+    ) -> Self {
+        let (start, seal_offset_max) =
+            (log.extents.records_start(id), log.extents.records_limit(id));
+        let durable_end =
+            durable_end.map_or(seal_offset_max, |bytes| seal_offset_max.min(start + bytes));
+        let read_limit = read_limit.map(|bytes| seal_offset_max.min(start + bytes));
+        let version_base = log.extents.get(id).version_base;
+        Self {
+            id,
+            start,
+            next: start,
+            seal_offset_max,
+            durable_end,
+            read_limit,
+            version_base,
+            ordinal: 0,
+            used_bytes: 0,
+        }
     }
 
     /// Skips records that a checkpoint covers, given their size and count.
-    pub(super) fn skip_known(self, used: u64, records: u64) -> Self {
-        Self { next: self.start + used, used, ordinal: records, ..self }
+    pub(super) fn skip_checkpointed(self, used_bytes: u64, records: u64) -> Self {
+        Self { next: self.start + used_bytes, used_bytes, ordinal: records, ..self }
     }
 
     pub(super) const fn id(&self) -> ExtentId {
@@ -73,8 +90,8 @@ impl ExtentReader {
     }
 
     /// The size of the records up to the end of the last valid one.
-    pub(super) const fn used(&self) -> u64 {
-        self.used
+    pub(super) const fn used_bytes(&self) -> u64 {
+        self.used_bytes
     }
 
     /// The number of records so far, including missing ones.
@@ -83,46 +100,46 @@ impl ExtentReader {
     }
 
     pub(super) fn read_next(&mut self, log: &Log) -> ReadStep {
-        if self.until.is_some_and(|until| self.next >= until) {
+        if self.read_limit.is_some_and(|read_limit| self.next >= read_limit) {
             return ReadStep::ExtentEnd(ExtentEnd::Complete);
         }
         match self.record_at(log, self.next) {
             Some(record) if is_seal(record) => ReadStep::ExtentEnd(ExtentEnd::Sealed),
             Some(record) => {
-                let offset = PoolOffset::from_byte(self.next);
-                let version = record.version().unwrap_or(self.base + self.ordinal);
-                self.next += record.bytes_on_medium() as u64;
-                self.used = self.next - self.start;
-                self.ordinal += record.ordinals();
+                let offset = PoolOffset::from_byte_offset(self.next);
+                let version = record.version().unwrap_or(self.version_base + self.ordinal);
+                self.next += record.stored_bytes() as u64;
+                self.used_bytes = self.next - self.start;
+                self.ordinal += record.ordinal_count();
                 ReadStep::Record { offset, version }
             }
-            None if self.next >= self.durable => ReadStep::ExtentEnd(self.end_of_durable()),
+            None if self.next >= self.durable_end => ReadStep::ExtentEnd(self.end_of_durable()),
             None => self.skip_damage(log),
         }
     }
 
     fn end_of_durable(&self) -> ExtentEnd {
-        let is_to_be_sealed = self.until.is_none() && self.durable == self.stop;
+        let is_to_be_sealed = self.read_limit.is_none() && self.durable_end == self.seal_offset_max;
         if is_to_be_sealed { ExtentEnd::Unsealed { byte: self.next } } else { ExtentEnd::Complete }
     }
 
     /// Skips invalid bytes.
     fn skip_damage(&mut self, log: &Log) -> ReadStep {
         let byte = self.next;
-        let limit = self.durable + SEAL_BYTES as u64;
+        let limit = self.durable_end + SEAL_BYTES as u64;
         // No record is shorter than a seal, so a gap cannot be either.
-        let next = (byte + SEAL_BYTES as u64..limit)
-            .step_by(RECORD_ALIGN)
-            .find(|at| *at < self.stop + SEAL_BYTES as u64 && self.record_at(log, *at).is_some());
+        let next = (byte + SEAL_BYTES as u64..limit).step_by(RECORD_ALIGN).find(|at| {
+            *at < self.seal_offset_max + SEAL_BYTES as u64 && self.record_at(log, *at).is_some()
+        });
         let Some(next) = next else {
-            self.next = self.durable;
-            return ReadStep::ExtentEnd(ExtentEnd::Damaged { byte, len: self.durable - byte });
+            self.next = self.durable_end;
+            return ReadStep::ExtentEnd(ExtentEnd::Damaged { byte, len: self.durable_end - byte });
         };
         // The filler that replaces the damaged records is a record too.
-        (self.next, self.used) = (next, next - self.start);
-        let missing = self.count_missing(log, next - byte);
-        self.ordinal += missing;
-        ReadStep::Gap { byte, len: next - byte, missing }
+        (self.next, self.used_bytes) = (next, next - self.start);
+        let missing_records = self.count_missing(log, next - byte);
+        self.ordinal += missing_records;
+        ReadStep::Gap { byte, len: next - byte, missing_records }
     }
 
     /// The number of records in the gap before the current position. The seal determines it, if
@@ -131,31 +148,31 @@ impl ExtentReader {
     fn count_missing(&self, log: &Log, gap: u64) -> u64 {
         let mut ahead = 0;
         let mut at = self.next;
-        while at < self.stop + SEAL_BYTES as u64 {
+        while at < self.seal_offset_max + SEAL_BYTES as u64 {
             match self.record_at(log, at) {
-                Some(cut) if cut.is_meta() && cut.tag() == meta::CUT => break,
+                Some(cut) if cut.is_meta() && cut.tag() == meta::TRUNCATED => break,
                 Some(seal) if is_seal(seal) => {
                     let count = seal.value().try_into().map_or(0, u32::from_le_bytes);
                     return u64::from(count).saturating_sub(self.ordinal + ahead);
                 }
                 Some(record) => {
-                    ahead += record.ordinals();
-                    at += record.bytes_on_medium() as u64;
+                    ahead += record.ordinal_count();
+                    at += record.stored_bytes() as u64;
                 }
                 None => at += RECORD_ALIGN as u64,
             }
         }
         let versions_left = log
-            .version_base_after(self.base)
-            .map_or(u64::MAX, |next| next.saturating_sub(self.base + self.ordinal + ahead));
+            .version_base_after(self.version_base)
+            .map_or(u64::MAX, |next| next.saturating_sub(self.version_base + self.ordinal + ahead));
         (gap / SEAL_BYTES as u64).min(versions_left).max(1)
     }
 
     fn record_at<'l>(&self, log: &'l Log, byte: u64) -> Option<Record<'l>> {
-        let end = self.stop + SEAL_BYTES as u64;
+        let end = self.seal_offset_max + SEAL_BYTES as u64;
         let record = Record::parse_unverified(log.mapping.bytes(byte..end.max(byte))).ok()?;
         let seed = log.extents.get(self.id).seed;
-        record.verify(&log.hasher, seed, PoolOffset::from_byte(byte)).ok()?;
+        record.verify(&log.hasher, seed, PoolOffset::from_byte_offset(byte)).ok()?;
         Some(record)
     }
 }
@@ -171,5 +188,5 @@ impl Log {
 
 /// Whether this record ends the extent: a seal, or a truncation by an earlier recovery.
 fn is_seal(record: Record<'_>) -> bool {
-    record.kind() == RecordKind::Meta && matches!(record.tag(), meta::SEAL | meta::CUT)
+    record.kind() == RecordKind::Meta && matches!(record.tag(), meta::SEAL | meta::TRUNCATED)
 }

@@ -75,7 +75,7 @@ pub struct RecoveryReport {
     /// The ranges that were durable but are invalid.
     pub damage: Vec<DamagedRange>,
     /// Valid records, indexed by kind.
-    pub kinds: [u64; RECORD_KINDS],
+    pub record_kinds: [u64; RECORD_KINDS],
     /// Extents with records, indexed by kind.
     pub extent_kinds: [u64; EXTENT_KINDS],
     /// Extents with records but no seal; usually the one that was being filled.
@@ -83,7 +83,7 @@ pub struct RecoveryReport {
     /// Extents that were used and are free.
     pub extents_freed: u64,
     /// All extents of the pool.
-    pub extents_all: u64,
+    pub extents_total: u64,
     /// The file to which the damaged ranges were copied before anything was changed, and their
     /// size.
     pub quarantine: Option<(PathBuf, u64)>,

@@ -28,7 +28,7 @@ fn load(log: &mut Log, mut scan: RecoveryScan) -> Vec<u8> {
     while let Some(found) = log.scan_next(&mut scan) {
         let (offset, version) = (found.offset, found.version);
         values.push(found.record.value()[0]);
-        log.recovered_live(offset, version);
+        log.mark_recovered_live(offset, version);
     }
     assert_eq!(log.end_scan(scan).0.damage, []);
     values
@@ -87,10 +87,10 @@ fn a_group_across_extents_is_recovered_atomically() {
     file.resize(file.len().next_multiple_of(EXTENT) + EXTENT, 0);
     for (nth, lost) in group.iter().enumerate() {
         let mut torn = file.clone();
-        let extent = log.extents.start(log.extent_of(*lost)) as usize;
+        let extent = log.extents.start_offset(log.extent_of(*lost)) as usize;
         for later in &group[nth..] {
-            torn[later.byte() as usize..][..15_000].fill(0);
-            let start = log.extents.start(log.extent_of(*later)) as usize;
+            torn[later.byte_offset() as usize..][..15_000].fill(0);
+            let start = log.extents.start_offset(log.extent_of(*later)) as usize;
             if start != extent {
                 torn[start..start + EXTENT].fill(0);
             }
@@ -104,13 +104,13 @@ fn a_group_across_extents_is_recovered_atomically() {
 }
 
 fn transaction(number: u32) -> TransactionId {
-    TransactionId { epoch: 1, home: 0, number }
+    TransactionId { epoch: 1, coordinator: 0, number }
 }
 
 fn write_piece(log: &mut Log, values: std::ops::Range<u8>, number: u32, step: TransactionStep) {
     log.begin_unbounded_group();
     values.for_each(|value| _ = append(log, value));
-    log.end_group_with(&TransactionMark { id: transaction(number), step });
+    log.end_transaction_group(&TransactionMark { id: transaction(number), step });
 }
 
 #[test]
@@ -121,15 +121,21 @@ fn voided_transaction_pieces_stay_discarded() {
     let mut file = empty_pool();
     let (mut log, _) = open(&mut file);
     append(&mut log, 1);
-    write_piece(&mut log, 10..18, 7, TransactionStep::Write);
+    write_piece(&mut log, 10..18, 7, TransactionStep::PieceEnd);
     append(&mut log, 2);
     write_piece(&mut log, 20..22, 8, TransactionStep::Prepare(ShardSet::from_iter([0, 1])));
     write_piece(&mut log, 18..20, 7, TransactionStep::Prepare(ShardSet::from_iter([0, 1])));
     append(&mut log, 3);
     settle(&mut log, &mut file);
     let (mut log, mut scan) = start_recovery(&file);
-    assert_eq!(scan.marks().iter().map(|mark| mark.id.number).collect::<Vec<_>>(), [7, 8, 7]);
-    log.apply_verdict(&mut scan, &RecoveryVerdict { end: None, void: vec![0, 2] });
+    assert_eq!(
+        scan.transaction_marks().iter().map(|mark| mark.id.number).collect::<Vec<_>>(),
+        [7, 8, 7]
+    );
+    log.apply_verdict(
+        &mut scan,
+        &RecoveryVerdict { truncate_before_mark: None, discarded_marks: vec![0, 2] },
+    );
     assert_eq!(load(&mut log, scan), [1, 2, 20, 21, 3]);
     settle(&mut log, &mut file);
     let (mut log, mut scan) = start_recovery(&file);
@@ -151,20 +157,23 @@ fn a_log_ends_before_an_aborted_transaction() {
             &[&vec![99; 8 * usize::from(before)]],
         ));
         write_piece(&mut log, 30..31, 7, TransactionStep::Prepare(ShardSet::from_iter([0, 1])));
-        log.append_commit(transaction(7));
+        log.append_transaction_commit(transaction(7));
         (40..50).for_each(|value| _ = append(&mut log, value));
         settle(&mut log, &mut file);
         (50..60).for_each(|value| _ = append(&mut log, value));
         settle(&mut log, &mut file);
         let (mut log, mut scan) = start_recovery(&file);
-        log.apply_verdict(&mut scan, &RecoveryVerdict { end: Some(1), void: vec![0] });
+        log.apply_verdict(
+            &mut scan,
+            &RecoveryVerdict { truncate_before_mark: Some(1), discarded_marks: vec![0] },
+        );
         let expected: Vec<u8> = (0..before).chain([99]).collect();
         assert_eq!(load(&mut log, scan), expected);
         settle(&mut log, &mut file);
         append(&mut log, 70);
         settle(&mut log, &mut file);
         let (mut log, mut scan) = start_recovery(&file);
-        assert!(scan.marks().iter().all(|mark| mark.step != TransactionStep::Commit));
+        assert!(scan.transaction_marks().iter().all(|mark| mark.step != TransactionStep::Commit));
         log.apply_verdict(&mut scan, &RecoveryVerdict::default());
         assert_eq!(load(&mut log, scan), [&expected[..], &[70]].concat());
     }
@@ -180,25 +189,28 @@ fn superseded_records_stay_until_their_transaction_is_stable() {
     settle(&mut log, &mut file);
     log.begin_unbounded_group();
     append(&mut log, 50);
-    old.iter().for_each(|offset| log.kill(*offset));
-    log.end_group_with(&TransactionMark {
+    old.iter().for_each(|offset| log.mark_dead(*offset));
+    log.end_transaction_group(&TransactionMark {
         id: transaction(1),
         step: TransactionStep::Prepare(ShardSet::from_iter([0, 1])),
     });
     settle(&mut log, &mut file);
     settle(&mut log, &mut file);
     let (_, mut scan) = start_recovery(&file);
-    assert_eq!(scan.marks().len(), 1);
-    assert!(!log.is_stable(log.position()) && !log.wants_sync());
+    assert_eq!(scan.transaction_marks().len(), 1);
+    assert!(!log.is_safe_from_rollback(log.position()) && !log.wants_background_sync());
     let (mut crashed, _) = start_recovery(&file);
-    crashed.apply_verdict(&mut scan, &RecoveryVerdict { end: None, void: vec![0] });
+    crashed.apply_verdict(
+        &mut scan,
+        &RecoveryVerdict { truncate_before_mark: None, discarded_marks: vec![0] },
+    );
     assert_eq!(load(&mut crashed, scan), (0..20).collect::<Vec<_>>());
-    log.set_stable_epoch(2);
+    log.set_all_shards_durable_epoch(2);
     settle(&mut log, &mut file);
     settle(&mut log, &mut file);
-    assert!(log.is_stable(log.position()) && log.durable_stable_epoch() == 2);
+    assert!(log.is_safe_from_rollback(log.position()) && log.recorded_stable_epoch() == 2);
     let (mut log, scan) = start_recovery(&file);
-    assert_eq!(scan.marks(), [], "a stable transaction needs no decision");
+    assert_eq!(scan.transaction_marks(), [], "a stable transaction needs no decision");
     assert_eq!(load(&mut log, scan), [50]);
 }
 
@@ -213,7 +225,7 @@ fn compaction_skips_unstable_transactions() {
     settle(&mut log, &mut file);
     let extents: Vec<_> = all[..20].iter().map(|offset| log.extent_of(*offset)).collect();
     assert!(extents.iter().all(|extent| !log.is_compactable(*extent)));
-    log.set_stable_epoch(2);
+    log.set_all_shards_durable_epoch(2);
     settle(&mut log, &mut file);
     assert!(extents.iter().all(|extent| log.is_compactable(*extent)));
 }

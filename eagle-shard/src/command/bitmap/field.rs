@@ -6,13 +6,13 @@
 
 use std::collections::BTreeMap;
 
-use super::{BAD_OFFSET, BITMAP, bits};
+use super::{BAD_OFFSET, BITMAP_DEFAULTS, bits};
 use crate::{
     call::Call,
     command::{
         access,
-        args::{self, OptionParser, is},
-        discard_reply, first_key,
+        args::{self, OptionParser, is_keyword},
+        discard_reply, first_key_at,
     },
     error::Error,
     keyspace::change::KeyEvent,
@@ -21,7 +21,7 @@ use crate::{
     value::StringRef,
 };
 
-pub(in crate::command) const ROWS: &[CommandSpec] = &[
+pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "bitfield",
         variable_flags: Some(access::bitfield_key_flags),
@@ -29,44 +29,44 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
                  {overflow-block: WRAP | SAT | FAIL}] {write-operation: SET {set-block: encoding \
                  offset value:integer} | INCRBY {incrby-block: encoding offset increment}}}]...",
         arity: -2,
-        flags: CommandFlags::GROW,
-        keys: &[KeySpec::one(1, KeyFlags::CHANGE_SHOWN.union(KeyFlags::VARIABLE))
+        flags: CommandFlags::WRITE_DENYOOM,
+        keys: &[KeySpec::one(1, KeyFlags::RW_ACCESS_UPDATE.union(KeyFlags::VARIABLE))
             .with_notes("This command allows both access and modification of the key")],
         since: "3.2.0",
         complexity: "O(1) for each subcommand specified",
         time_class: TimeClass::NearlyConstant,
         summary: "Performs arbitrary bitfield integer operations on strings.",
         run: CommandRunner::Shard(bitfield),
-        ..BITMAP
+        ..BITMAP_DEFAULTS
     },
     CommandSpec {
         name: "bitfield_ro",
         syntax: "key [GET {get-block: encoding offset}]...",
         arity: -2,
         flags: CommandFlags::READ_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         since: "6.0.0",
         complexity: "O(1) for each subcommand specified",
         time_class: TimeClass::NearlyConstant,
         summary: "Performs arbitrary read-only bitfield integer operations on strings.",
         run: CommandRunner::Shard(bitfield_ro),
-        ..BITMAP
+        ..BITMAP_DEFAULTS
     },
 ];
 
-const BAD_TYPE: Error = Error::Line(
+const BAD_TYPE: Error = Error::Message(
     "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 \
      is.",
 );
-const BAD_OVERFLOW: Error = Error::Line("ERR Invalid OVERFLOW type specified");
-const ONLY_GET: Error = Error::Line("ERR BITFIELD_RO only supports the GET subcommand");
+const BAD_OVERFLOW: Error = Error::Message("ERR Invalid OVERFLOW type specified");
+const ONLY_GET: Error = Error::Message("ERR BITFIELD_RO only supports the GET subcommand");
 
 fn bitfield(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let operations = parse(OptionParser::new(call.args, 2), shard.config().string_len_max)?;
     if operations.iter().all(|operation| operation.change.is_none()) {
         return run_read_only(shard, call, &operations);
     }
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let old = shard.find(call.db, key, call.now);
     let string = old.map_or(Ok(StringRef::Whole(b"")), |found| shard.string(found))?;
     let mut overlay = StringOverlay { string, changed: BTreeMap::new() };
@@ -110,7 +110,7 @@ fn run_read_only(
     call: &mut Call<'_>,
     operations: &[FieldOperation],
 ) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let found = shard.find_for_read(call.db, key, call.now);
     let string = found.map_or(Ok(StringRef::Whole(b"")), |found| shard.string(found))?;
     let overlay = StringOverlay { string, changed: BTreeMap::new() };
@@ -163,9 +163,9 @@ fn parse(
     while let Some(option) = options.next() {
         let rest = options.count();
         let needed = match option {
-            _ if is(option, "GET") => 2,
-            _ if is(option, "SET") || is(option, "INCRBY") => 3,
-            _ if is(option, "OVERFLOW") && rest >= 1 => {
+            _ if is_keyword(option, "GET") => 2,
+            _ if is_keyword(option, "SET") || is_keyword(option, "INCRBY") => 3,
+            _ if is_keyword(option, "OVERFLOW") && rest >= 1 => {
                 overflow = OverflowPolicy::parse(options.value()?)?;
                 continue;
             }
@@ -179,7 +179,7 @@ fn parse(
             2 => None,
             _ => {
                 let number = args::integer(options.value()?)?;
-                Some(if is(option, "SET") {
+                Some(if is_keyword(option, "SET") {
                     FieldWrite::Set(number)
                 } else {
                     FieldWrite::Add(number)
@@ -194,7 +194,7 @@ fn parse(
 impl OverflowPolicy {
     fn parse(option: &[u8]) -> Result<Self, Error> {
         let keywords = [("WRAP", Self::Wrap), ("SAT", Self::Saturate), ("FAIL", Self::Fail)];
-        let found = keywords.into_iter().find(|(known, _)| is(option, known));
+        let found = keywords.into_iter().find(|(known, _)| is_keyword(option, known));
         found.map(|(_, overflow)| overflow).ok_or(BAD_OVERFLOW)
     }
 }

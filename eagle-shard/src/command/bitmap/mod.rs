@@ -9,8 +9,8 @@
 use std::ops::Range;
 
 use super::{
-    args::{self, is},
-    first_key,
+    args::{self, is_keyword},
+    first_key_at,
 };
 use crate::{
     call::Call,
@@ -29,47 +29,47 @@ pub(super) mod field;
 pub(super) mod operation;
 
 /// Spec defaults for bitmap commands.
-const BITMAP: CommandSpec = CommandSpec {
+const BITMAP_DEFAULTS: CommandSpec = CommandSpec {
     categories: AclCategories::BITMAP,
     route: CommandRoute::Keys(MultiKeyPlan::Single),
     group: CommandGroup::Bitmap,
     ..CommandSpec::BLANK
 };
 
-pub(super) const ROWS: &[CommandSpec] = &[
+pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "setbit",
         syntax: "key offset value:integer",
         arity: 4,
-        flags: CommandFlags::GROW,
-        keys: &[KeySpec::one(1, KeyFlags::CHANGE_SHOWN)],
+        flags: CommandFlags::WRITE_DENYOOM,
+        keys: &[KeySpec::one(1, KeyFlags::RW_ACCESS_UPDATE)],
         since: "2.2.0",
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Sets or clears the bit at offset of the string value. Creates the key if it \
                   doesn't exist.",
         run: CommandRunner::Shard(setbit),
-        ..BITMAP
+        ..BITMAP_DEFAULTS
     },
     CommandSpec {
         name: "getbit",
         syntax: "key offset",
         arity: 3,
         flags: CommandFlags::READ_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         since: "2.2.0",
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Returns a bit value by offset.",
         run: CommandRunner::Shard(getbit),
-        ..BITMAP
+        ..BITMAP_DEFAULTS
     },
     CommandSpec {
         name: "bitcount",
         syntax: "key [range: start [end-unit-block: end [unit@7.0.0: BYTE | BIT]]]",
         arity: -2,
         flags: CommandFlags::READONLY,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         since: "2.6.0",
         complexity: "O(N)",
         summary: "Counts the number of set bits (population counting) in a string.",
@@ -82,26 +82,26 @@ pub(super) const ROWS: &[CommandSpec] = &[
             ),
         ],
         run: CommandRunner::Shard(bitcount),
-        ..BITMAP
+        ..BITMAP_DEFAULTS
     },
     CommandSpec {
         name: "bitpos",
         syntax: "key bit:integer [range: start [end-unit-block: end [unit@7.0.0: BYTE | BIT]]]",
         arity: -3,
         flags: CommandFlags::READONLY,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         since: "2.8.7",
         complexity: "O(N)",
         summary: "Finds the first set (1) or clear (0) bit in a string.",
         history: &[("7.0.0", "Added the `BYTE|BIT` option.")],
         run: CommandRunner::Shard(bitpos),
-        ..BITMAP
+        ..BITMAP_DEFAULTS
     },
 ];
 
-const BAD_OFFSET: Error = Error::Line("ERR bit offset is not an integer or out of range");
-const BAD_BIT: Error = Error::Line("ERR bit is not an integer or out of range");
-const NEITHER_BIT: Error = Error::Line("ERR The bit argument must be 1 or 0.");
+const BAD_OFFSET: Error = Error::Message("ERR bit offset is not an integer or out of range");
+const BAD_BIT: Error = Error::Message("ERR bit is not an integer or out of range");
+const NEITHER_BIT: Error = Error::Message("ERR The bit argument must be 1 or 0.");
 
 /// Parses a bit offset, which must be within the maximum string length.
 fn parse_bit_offset(arg: &[u8], shard: &Shard) -> Result<usize, Error> {
@@ -111,7 +111,7 @@ fn parse_bit_offset(arg: &[u8], shard: &Shard) -> Result<usize, Error> {
 }
 
 fn setbit(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let at = parse_bit_offset(call.arg(2)?, shard)?;
     let bit = match args::integer(call.arg(3)?) {
         Ok(bit @ 0..=1) => bit as u8,
@@ -126,7 +126,7 @@ fn setbit(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
             let is_within = index < string.len();
             (
                 bits::byte_at(string, index),
-                is_within && shard.encoding(found) == StringEncoding::Raw,
+                is_within && shard.string_encoding(found) == StringEncoding::Raw,
                 is_within,
             )
         }
@@ -144,7 +144,7 @@ fn setbit(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn getbit(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let at = parse_bit_offset(call.arg(2)?, shard)?;
     let byte = match shard.find_for_read(call.db, key, call.now) {
         Some(found) => bits::byte_at(shard.string(found)?, at / 8),
@@ -155,7 +155,7 @@ fn getbit(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn bitcount(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let limits = match call.args.len() {
         2 => None,
         3..=5 => {
@@ -180,7 +180,7 @@ fn bitcount(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn bitpos(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let wanted = match args::integer(call.arg(2)?)? {
         bit @ 0..=1 => bit == 1,
         _ => return Err(NEITHER_BIT),
@@ -222,8 +222,8 @@ enum RangeUnit {
 impl RangeUnit {
     fn parse(arg: Option<&[u8]>) -> Result<Self, Error> {
         match arg {
-            Some(arg) if is(arg, "BIT") => Ok(Self::Bits),
-            Some(arg) if !is(arg, "BYTE") => Err(Error::Syntax),
+            Some(arg) if is_keyword(arg, "BIT") => Ok(Self::Bits),
+            Some(arg) if !is_keyword(arg, "BYTE") => Err(Error::Syntax),
             _ => Ok(Self::Bytes),
         }
     }

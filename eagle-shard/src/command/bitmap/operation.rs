@@ -2,10 +2,10 @@
 //!
 //! Missing strings, and those shorter than the longest, are padded with zeros.
 
-use super::BITMAP;
+use super::BITMAP_DEFAULTS;
 use crate::{
     call::{Call, KeyRef},
-    command::{args::is, first_key, internal::sources},
+    command::{args::is_keyword, first_key_at, internal::sources},
     error::Error,
     keyspace::change::KeyEvent,
     shard::Shard,
@@ -16,24 +16,24 @@ use crate::{
     value::{StringEncoding, StringRef},
 };
 
-pub(in crate::command) const ROWS: &[CommandSpec] = &[CommandSpec {
+pub(in crate::command) const COMMANDS: &[CommandSpec] = &[CommandSpec {
     name: "bitop",
-    effect: ReplEffect::VerbatimUnless(&["DIFF", "DIFF1", "ANDOR", "ONE"]),
+    repl_effect: ReplEffect::VerbatimUnless(&["DIFF", "DIFF1", "ANDOR", "ONE"]),
     syntax: "{operation: AND | OR | XOR | NOT | DIFF@8.2.0 | DIFF1@8.2.0 | ANDOR@8.2.0 | \
              ONE@8.2.0} destkey key...",
     arity: -4,
-    flags: CommandFlags::GROW,
-    keys: &[KeySpec::one(2, KeyFlags::REPLACE), KeySpec::rest(3, 1, KeyFlags::SHOW)],
+    flags: CommandFlags::WRITE_DENYOOM,
+    keys: &[KeySpec::one(2, KeyFlags::OW_UPDATE), KeySpec::rest(3, 1, KeyFlags::RO_ACCESS)],
     route: CommandRoute::Keys(MultiKeyPlan::Fetch),
     since: "2.6.0",
     complexity: "O(N)",
     summary: "Performs bitwise operations on multiple strings, and stores the result.",
     history: &[("8.2.0", "Added the `DIFF`, `DIFF1`, `ANDOR`, and `ONE` operations.")],
     run: CommandRunner::Shard(bitop),
-    ..BITMAP
+    ..BITMAP_DEFAULTS
 }];
 
-const ONE_SOURCE: Error = Error::Line("ERR BITOP NOT must be called with a single source key.");
+const ONE_SOURCE: Error = Error::Message("ERR BITOP NOT must be called with a single source key.");
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum BitOperation {
@@ -64,16 +64,16 @@ impl BitOperation {
             ("ANDOR", BitOperation::AndOr),
             ("ONE", BitOperation::One),
         ];
-        match NAMES.into_iter().find(|(known, _)| is(name, known)) {
+        match NAMES.into_iter().find(|(known, _)| is_keyword(name, known)) {
             Some((_, Self::Not)) if sources != 1 => Err(ONE_SOURCE),
             Some((_, Self::Diff)) if sources < 2 => {
-                Err(Error::Line("ERR BITOP DIFF must be called with at least two source keys."))
+                Err(Error::Message("ERR BITOP DIFF must be called with at least two source keys."))
             }
             Some((_, Self::Diff1)) if sources < 2 => {
-                Err(Error::Line("ERR BITOP DIFF1 must be called with at least two source keys."))
+                Err(Error::Message("ERR BITOP DIFF1 must be called with at least two source keys."))
             }
             Some((_, Self::AndOr)) if sources < 2 => {
-                Err(Error::Line("ERR BITOP ANDOR must be called with at least two source keys."))
+                Err(Error::Message("ERR BITOP ANDOR must be called with at least two source keys."))
             }
             Some((_, operation)) => Ok(operation),
             None => Err(Error::Syntax),
@@ -139,7 +139,7 @@ impl BitOperation {
 
 fn bitop(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let operation = BitOperation::parse(call.arg(1)?, call.args.len() - 3)?;
-    let destination = first_key(shard, call, 2)?;
+    let destination = first_key_at(shard, call, 2)?;
     let result = {
         let sources = sources::strings(shard, call, 3..call.args.len()).into_iter();
         let sources = sources.map(|source| Ok(source?.unwrap_or(StringRef::Whole(b""))));

@@ -5,7 +5,7 @@ use eagle_resp::{OwnedArgs, Protocol, Reply};
 use super::*;
 use crate::{
     call::Call,
-    command::rows,
+    command::all_commands,
     keyspace::change::{ChangeList, EventClass},
     shard::ShardConfig,
 };
@@ -15,17 +15,18 @@ const NOW: UnixMs = UnixMs(1_700_000_000_000);
 /// Executes a command, and returns the commands that are propagated for it.
 fn propagated(shard: &mut Shard, line: &str) -> String {
     let args: OwnedArgs = line.split(' ').map(str::as_bytes).collect();
-    let spec = rows().find(|row| is(&args.as_args()[0], row.name)).expect("a command");
+    let spec =
+        all_commands().find(|row| is_keyword(&args.as_args()[0], row.name)).expect("a command");
     let (mut reply, mut out, mut changes) =
         (Vec::new(), EffectBuffer::default(), ChangeList::default());
     let (args, db) = (args.as_args(), DbId(0));
     let writer = Reply::new(&mut reply, Protocol::Resp2);
-    shard.execute(&mut Call { spec, args, db, now: NOW, first: None, reply: writer });
+    shard.execute(&mut Call { spec, args, db, now: NOW, first_key_hash: None, reply: writer });
     if shard.has_changes() {
         shard.write_effect(&ExecutedCommand { spec, args, db, reply: &reply }, &mut out);
         shard.take_changes(&mut changes);
     }
-    out.bytes.append(&mut out.newer_only);
+    out.bytes.append(&mut out.for_newer_servers);
     let text = String::from_utf8_lossy(&out.bytes).into_owned();
     let tokens =
         text.split("\r\n").filter(|word| !word.starts_with(['*', '$']) && !word.is_empty());
@@ -36,7 +37,7 @@ fn propagated(shard: &mut Shard, line: &str) -> String {
 fn nondeterministic_commands_are_propagated_as_results() {
     // Times are absolute, and random choices are explicit. No-ops are not propagated.
     let mut shard = Shard::new(ShardConfig::default()).expect("memory for a shard");
-    shard.select_changes(EventClass::all());
+    shard.set_recorded_events(EventClass::all());
     for (line, expected) in [
         ("SET a 1 EX 10", "SET a 1 PXAT 1700000010000"),
         ("APPEND a 2", "append a 2"),

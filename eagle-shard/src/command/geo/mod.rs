@@ -9,15 +9,15 @@
 use eagle_resp::number::parse_f64;
 
 use super::{
-    args::is,
-    entries, first_key,
+    args::is_keyword,
+    entries, first_key_at,
     sorted_set::{self, ZaddOptions},
 };
 use crate::{
     call::Call,
     error::Error,
     geo::{
-        geohash::{self, GeoCell, GeoPoint, STEPS, WORLD},
+        geohash::{self, GeoCell, GeoPoint, MERCATOR_RANGES, STEPS},
         shape,
     },
     shard::Shard,
@@ -31,21 +31,21 @@ use crate::{
 pub mod search;
 
 /// Spec defaults for geo commands.
-const GEO: CommandSpec = CommandSpec {
+const GEO_DEFAULTS: CommandSpec = CommandSpec {
     categories: AclCategories::GEO,
     route: CommandRoute::Keys(MultiKeyPlan::Single),
     group: CommandGroup::Geo,
     ..CommandSpec::BLANK
 };
 
-pub(super) const ROWS: &[CommandSpec] = &[
+pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "geoadd",
         syntax: "key [condition@6.2.0: NX | XX] [CH:change@6.2.0] {data: longitude:double \
                  latitude:double member}...",
         arity: -5,
-        flags: CommandFlags::GROW,
-        keys: &[KeySpec::one(1, KeyFlags::CHANGE)],
+        flags: CommandFlags::WRITE_DENYOOM,
+        keys: &[KeySpec::one(1, KeyFlags::RW_UPDATE)],
         since: "3.2.0",
         complexity: "O(log(N)) for each item added, where N is the number of elements in the \
                      sorted set.",
@@ -53,46 +53,46 @@ pub(super) const ROWS: &[CommandSpec] = &[
                   exist.",
         history: &[("6.2.0", "Added the `CH`, `NX` and `XX` options.")],
         run: CommandRunner::Shard(geoadd),
-        ..GEO
+        ..GEO_DEFAULTS
     },
     CommandSpec {
         name: "geodist",
         syntax: "key member1 member2 [unit: M | KM | FT | MI]",
         arity: -4,
         flags: CommandFlags::READONLY,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         since: "3.2.0",
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Returns the distance between two members of a geospatial index.",
         run: CommandRunner::Shard(geodist),
-        ..GEO
+        ..GEO_DEFAULTS
     },
     CommandSpec {
         name: "geohash",
         syntax: "key [member]...",
         arity: -2,
         flags: CommandFlags::READONLY,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         since: "3.2.0",
         complexity: "O(1) for each member requested.",
         time_class: TimeClass::NearlyConstant,
         summary: "Returns members from a geospatial index as geohash strings.",
         run: CommandRunner::Shard(geohash),
-        ..GEO
+        ..GEO_DEFAULTS
     },
     CommandSpec {
         name: "geopos",
         syntax: "key [member]...",
         arity: -2,
         flags: CommandFlags::READONLY,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         since: "3.2.0",
         complexity: "O(1) for each member requested.",
         time_class: TimeClass::NearlyConstant,
         summary: "Returns the longitude and latitude of members from a geospatial index.",
         run: CommandRunner::Shard(geopos),
-        ..GEO
+        ..GEO_DEFAULTS
     },
 ];
 
@@ -100,7 +100,8 @@ pub(super) const ROWS: &[CommandSpec] = &[
 fn parse_point(call: &Call<'_>, at: usize) -> Result<GeoPoint, Error> {
     let degrees = |at| sorted_set::score(call.arg(at)?);
     let point = [degrees(at)?, degrees(at + 1)?];
-    let is_on_map = point.iter().zip(&WORLD).all(|(at, side)| (side.start..=side.end).contains(at));
+    let is_on_map =
+        point.iter().zip(&MERCATOR_RANGES).all(|(at, side)| (side.start..=side.end).contains(at));
     if is_on_map { Ok(point) } else { Err(Error::InvalidCoordinates(point.map(f64::to_bits))) }
 }
 
@@ -108,13 +109,14 @@ fn parse_point(call: &Call<'_>, at: usize) -> Result<GeoPoint, Error> {
 fn unit_m(call: &Call<'_>, at: usize) -> Result<f64, Error> {
     const UNITS: [(&str, f64); 4] = [("m", 1.0), ("km", 1000.0), ("ft", 0.3048), ("mi", 1609.34)];
     let unit = call.arg(at)?;
-    let known = UNITS.into_iter().find(|(name, _)| is(unit, name)).map(|(_, meters)| meters);
-    known.ok_or(Error::Line("ERR unsupported unit provided. please use M, KM, FT, MI"))
+    let known =
+        UNITS.into_iter().find(|(name, _)| is_keyword(unit, name)).map(|(_, meters)| meters);
+    known.ok_or(Error::Message("ERR unsupported unit provided. please use M, KM, FT, MI"))
 }
 
 /// Parses a radius, width or height.
 fn parse_length(call: &Call<'_>, at: usize, error: &'static str) -> Result<f64, Error> {
-    parse_f64(call.arg(at)?).filter(|value| !value.is_nan()).ok_or(Error::Line(error))
+    parse_f64(call.arg(at)?).filter(|value| !value.is_nan()).ok_or(Error::Message(error))
 }
 
 /// Formats a distance for a reply, with four decimals.
@@ -127,9 +129,9 @@ fn geoadd(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let (mut rules, mut first) = (ZaddOptions::default(), 2);
     while let Some(option) = call.args.get(first) {
         let flag = match option {
-            option if is(option, "NX") => &mut rules.only_new,
-            option if is(option, "XX") => &mut rules.only_old,
-            option if is(option, "CH") => &mut rules.counts_changes,
+            option if is_keyword(option, "NX") => &mut rules.only_new,
+            option if is_keyword(option, "XX") => &mut rules.only_old,
+            option if is_keyword(option, "CH") => &mut rules.counts_changes,
             _ => break,
         };
         *flag = true;
@@ -154,7 +156,7 @@ fn member_points(
     call: &Call<'_>,
     first: usize,
 ) -> Result<Vec<Option<GeoPoint>>, Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let set = entries::open_for_read(shard, call, key, &value::SORTED_SET)?;
     let score = |member| set.and_then(|set| set.get(member)).map(decode_score);
     Ok(call

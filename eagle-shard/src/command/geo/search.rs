@@ -2,11 +2,11 @@
 
 use std::ops::ControlFlow;
 
-use super::{GEO, format_distance, parse_length, parse_point, unit_m};
+use super::{GEO_DEFAULTS, format_distance, parse_length, parse_point, unit_m};
 use crate::{
     call::Call,
     command::{
-        args::{integer, is},
+        args::{integer, is_keyword},
         sorted_set::{
             range::store_members,
             source::{self, ZsetSource},
@@ -33,19 +33,19 @@ const SHAPE_COMPLEXITY: &str = "O(N+log(M)) where N is the number of elements in
                         box area around the shape provided as the filter and M is the number of \
                         items inside the shape";
 
-pub(in crate::command) const ROWS: &[CommandSpec] = &[
+pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "georadius",
-        effect: ReplEffect::VerbatimUnless(&["ANY"]),
+        repl_effect: ReplEffect::VerbatimUnless(&["ANY"]),
         syntax: "key longitude:double latitude:double radius:double {unit: M | KM | FT | MI} \
                  [WITHCOORD] [WITHDIST] [WITHHASH] [count-block: COUNT count [ANY@6.2.0]] [order: \
                  ASC | DESC] [store: STORE storekey:key | STOREDIST storedistkey:key]",
         arity: -6,
-        flags: CommandFlags::GROW.union(CommandFlags::MOVABLEKEYS),
+        flags: CommandFlags::WRITE_DENYOOM.union(CommandFlags::MOVABLEKEYS),
         keys: &[
-            KeySpec::one(1, KeyFlags::SHOW),
-            KeySpec::after_option("STORE", 6, KeyFlags::REPLACE),
-            KeySpec::after_option("STOREDIST", 6, KeyFlags::REPLACE),
+            KeySpec::one(1, KeyFlags::RO_ACCESS),
+            KeySpec::after_option("STORE", 6, KeyFlags::OW_UPDATE),
+            KeySpec::after_option("STOREDIST", 6, KeyFlags::OW_UPDATE),
         ],
         route: CommandRoute::Keys(MultiKeyPlan::Fetch),
         since: "3.2.0",
@@ -61,7 +61,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
             replaced_by: "`GEOSEARCH` and `GEOSEARCHSTORE` with the `BYRADIUS` argument",
         }),
         run: CommandRunner::Shard(georadius),
-        ..GEO
+        ..GEO_DEFAULTS
     },
     CommandSpec {
         name: "georadius_ro",
@@ -70,7 +70,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
                  ASC | DESC]",
         arity: -6,
         flags: CommandFlags::READONLY,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         since: "3.2.10",
         complexity: RADIUS_COMPLEXITY,
         summary: "Returns members from a geospatial index that are within a distance from a \
@@ -84,20 +84,20 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
             replaced_by: "`GEOSEARCH` with the `BYRADIUS` argument",
         }),
         run: CommandRunner::Shard(georadius),
-        ..GEO
+        ..GEO_DEFAULTS
     },
     CommandSpec {
         name: "georadiusbymember",
-        effect: ReplEffect::VerbatimUnless(&["ANY"]),
+        repl_effect: ReplEffect::VerbatimUnless(&["ANY"]),
         syntax: "key member radius:double {unit: M | KM | FT | MI} [WITHCOORD] [WITHDIST] \
                  [WITHHASH] [count-block: COUNT count [ANY]] [order: ASC | DESC] [store: STORE \
                  storekey:key | STOREDIST storedistkey:key]",
         arity: -5,
-        flags: CommandFlags::GROW.union(CommandFlags::MOVABLEKEYS),
+        flags: CommandFlags::WRITE_DENYOOM.union(CommandFlags::MOVABLEKEYS),
         keys: &[
-            KeySpec::one(1, KeyFlags::SHOW),
-            KeySpec::after_option("STORE", 5, KeyFlags::REPLACE),
-            KeySpec::after_option("STOREDIST", 5, KeyFlags::REPLACE),
+            KeySpec::one(1, KeyFlags::RO_ACCESS),
+            KeySpec::after_option("STORE", 5, KeyFlags::OW_UPDATE),
+            KeySpec::after_option("STOREDIST", 5, KeyFlags::OW_UPDATE),
         ],
         route: CommandRoute::Keys(MultiKeyPlan::Fetch),
         since: "3.2.0",
@@ -114,7 +114,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
                           arguments",
         }),
         run: CommandRunner::Shard(georadiusbymember),
-        ..GEO
+        ..GEO_DEFAULTS
     },
     CommandSpec {
         name: "georadiusbymember_ro",
@@ -122,7 +122,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
                  [WITHHASH] [count-block: COUNT count [ANY]] [order: ASC | DESC]",
         arity: -5,
         flags: CommandFlags::READONLY,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         since: "3.2.10",
         complexity: RADIUS_COMPLEXITY,
         summary: "Returns members from a geospatial index that are within a distance from a \
@@ -136,7 +136,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
             replaced_by: "`GEOSEARCH` with the `BYRADIUS` and `FROMMEMBER` arguments",
         }),
         run: CommandRunner::Shard(georadiusbymember),
-        ..GEO
+        ..GEO_DEFAULTS
     },
     CommandSpec {
         name: "geosearch",
@@ -149,17 +149,17 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
                  [WITHCOORD] [WITHDIST] [WITHHASH]",
         arity: -7,
         flags: CommandFlags::READONLY,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         since: "6.2.0",
         complexity: SHAPE_COMPLEXITY,
         summary: "Queries a geospatial index for members inside an area of a box or a circle.",
         history: &[("7.0.0", "Added support for uppercase unit names.")],
         run: CommandRunner::Shard(geosearch),
-        ..GEO
+        ..GEO_DEFAULTS
     },
     CommandSpec {
         name: "geosearchstore",
-        effect: ReplEffect::VerbatimUnless(&["ANY"]),
+        repl_effect: ReplEffect::VerbatimUnless(&["ANY"]),
         syntax: "destination source {search-type: {radius-or-box: {from: FROMMEMBER member | \
                  FROMLONLAT {fromlonlat: longitude:double latitude:double}} {by: {circle: BYRADIUS \
                  radius:double {unit: M | KM | FT | MI}} | {box: BYBOX width:double height:double \
@@ -168,8 +168,8 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
                  latitude:double}...}} [order: ASC | DESC] [count-block: COUNT count [ANY]] \
                  [STOREDIST]",
         arity: -8,
-        flags: CommandFlags::GROW,
-        keys: &[KeySpec::one(1, KeyFlags::REPLACE), KeySpec::one(2, KeyFlags::SHOW)],
+        flags: CommandFlags::WRITE_DENYOOM,
+        keys: &[KeySpec::one(1, KeyFlags::OW_UPDATE), KeySpec::one(2, KeyFlags::RO_ACCESS)],
         route: CommandRoute::Keys(MultiKeyPlan::Fetch),
         since: "6.2.0",
         complexity: SHAPE_COMPLEXITY,
@@ -177,7 +177,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
                   optionally stores the result.",
         history: &[("7.0.0", "Added support for uppercase unit names.")],
         run: CommandRunner::Shard(geosearchstore),
-        ..GEO
+        ..GEO_DEFAULTS
     },
 ];
 
@@ -277,33 +277,36 @@ impl GeoQuery {
         // An option may be repeated, but not combined with an alternative to it.
         let accepts = |given: Option<&str>, option: &str, wanted: usize| {
             has_options
-                && is(keyword, option)
+                && is_keyword(keyword, option)
                 && values >= wanted
                 && given.is_none_or(|given| given == option)
         };
         match keyword {
-            keyword if is(keyword, "WITHDIST") => self.with_distance = true,
-            keyword if is(keyword, "WITHHASH") => self.with_score = true,
-            keyword if is(keyword, "WITHCOORD") => self.with_coord = true,
-            keyword if is(keyword, "ANY") => self.any = true,
-            keyword if is(keyword, "ASC") => self.order = Some(DistanceOrder::NearestFirst),
-            keyword if is(keyword, "DESC") => self.order = Some(DistanceOrder::FarthestFirst),
-            keyword if is(keyword, "COUNT") && values > 0 => {
+            keyword if is_keyword(keyword, "WITHDIST") => self.with_distance = true,
+            keyword if is_keyword(keyword, "WITHHASH") => self.with_score = true,
+            keyword if is_keyword(keyword, "WITHCOORD") => self.with_coord = true,
+            keyword if is_keyword(keyword, "ANY") => self.any = true,
+            keyword if is_keyword(keyword, "ASC") => self.order = Some(DistanceOrder::NearestFirst),
+            keyword if is_keyword(keyword, "DESC") => {
+                self.order = Some(DistanceOrder::FarthestFirst)
+            }
+            keyword if is_keyword(keyword, "COUNT") && values > 0 => {
                 let count =
                     usize::try_from(integer(call.arg(at + 1)?)?).ok().filter(|count| *count > 0);
-                self.count = Some(count.ok_or(Error::Line("ERR COUNT must be > 0"))?);
+                self.count = Some(count.ok_or(Error::Message("ERR COUNT must be > 0"))?);
                 return Ok(1);
             }
-            keyword if command == GeoCommand::SearchStore && is(keyword, "STOREDIST") => {
+            keyword if command == GeoCommand::SearchStore && is_keyword(keyword, "STOREDIST") => {
                 self.stores_distance = true;
             }
             keyword
                 if !has_options
                     && call.spec.writes()
                     && values > 0
-                    && (is(keyword, "STORE") || is(keyword, "STOREDIST")) =>
+                    && (is_keyword(keyword, "STORE") || is_keyword(keyword, "STOREDIST")) =>
             {
-                (self.destination, self.stores_distance) = (Some(at + 1), is(keyword, "STOREDIST"));
+                (self.destination, self.stores_distance) =
+                    (Some(at + 1), is_keyword(keyword, "STOREDIST"));
                 return Ok(1);
             }
             _ if accepts(self.from, "FROMMEMBER", 1) => {
@@ -340,10 +343,10 @@ impl GeoQuery {
     fn parse_polygon(&mut self, call: &Call<'_>, at: usize) -> Result<usize, Error> {
         const TOO_FEW: &str = "ERR GEOSEARCH BYPOLYGON must have at least 3 vertices";
         let count =
-            integer(call.arg(at)?).map_err(|_| Error::Line("ERR invalid number of vertices"))?;
+            integer(call.arg(at)?).map_err(|_| Error::Message("ERR invalid number of vertices"))?;
         let available = (call.args.len() - at - 1) / 2;
         let count = usize::try_from(count).ok().filter(|count| (3..=available).contains(count));
-        let count = count.ok_or(Error::Line(TOO_FEW))?;
+        let count = count.ok_or(Error::Message(TOO_FEW))?;
         let vertices = (0..count).map(|nth| parse_point(call, at + 1 + 2 * nth));
         self.shape = SearchArea::polygon(vertices.collect::<Result<_, _>>()?);
         Ok(1 + 2 * count)
@@ -353,7 +356,7 @@ impl GeoQuery {
         let width = parse_length(call, at, "ERR need numeric width")?;
         let height = parse_length(call, at + 1, "ERR need numeric height")?;
         if width < 0.0 || height < 0.0 {
-            return Err(Error::Line("ERR height or width cannot be negative"));
+            return Err(Error::Message("ERR height or width cannot be negative"));
         }
         (self.shape.size, self.shape.unit_m) =
             (ShapeSize::Box(width, height), unit_m(call, at + 2)?);
@@ -363,7 +366,7 @@ impl GeoQuery {
     fn parse_radius(&mut self, call: &Call<'_>, at: usize) -> Result<(), Error> {
         let radius = parse_length(call, at, "ERR need numeric radius")?;
         if radius < 0.0 {
-            return Err(Error::Line("ERR radius cannot be negative"));
+            return Err(Error::Message("ERR radius cannot be negative"));
         }
         (self.shape.size, self.shape.unit_m) = (ShapeSize::Circle(radius), unit_m(call, at + 1)?);
         Ok(())
@@ -403,7 +406,7 @@ impl GeoQuery {
             if first == set.len() || hits.len() >= limit {
                 continue;
             }
-            set.walk(first, false, |member, score| {
+            set.for_each_from_rank(first, false, |member, score| {
                 if score >= scores.end || hits.len() >= limit {
                     return ControlFlow::Break(());
                 }
@@ -465,7 +468,7 @@ fn member_point(
     let member = call.arg(at)?;
     let Some(set) = set else { return Ok(GeoPoint::default()) };
     let score =
-        set.score(member).ok_or(Error::Line("ERR could not decode requested zset member"))?;
+        set.score(member).ok_or(Error::Message("ERR could not decode requested zset member"))?;
     Ok(GeoCell::from_score(score).center())
 }
 

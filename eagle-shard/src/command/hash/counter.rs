@@ -5,7 +5,7 @@
 
 use eagle_resp::number::{self, LongDouble};
 
-use super::{super::args, HASH, first_key};
+use super::{super::args, HASH_DEFAULTS, first_key_at};
 use crate::{
     call::{Call, KeyRef},
     error::Error,
@@ -15,58 +15,58 @@ use crate::{
     value,
 };
 
-const NOT_INTEGER: Error = Error::Line("ERR hash value is not an integer");
-const NOT_FLOAT: Error = Error::Line("ERR hash value is not a float");
-const NAN_OR_INFINITY: Error = Error::Line("ERR value is NaN or Infinity");
+const NOT_INTEGER: Error = Error::Message("ERR hash value is not an integer");
+const NOT_FLOAT: Error = Error::Message("ERR hash value is not a float");
+const NAN_OR_INFINITY: Error = Error::Message("ERR value is NaN or Infinity");
 
-pub(in crate::command) const ROWS: &[CommandSpec] = &[
+pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "hincrby",
         syntax: "key field increment",
         arity: 4,
-        flags: CommandFlags::GROW_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::CHANGE_SHOWN)],
+        flags: CommandFlags::WRITE_DENYOOM_FAST,
+        keys: &[KeySpec::one(1, KeyFlags::RW_ACCESS_UPDATE)],
         since: "2.0.0",
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Increments the integer value of a field in a hash by a number. Uses 0 as initial \
                   value if the field doesn't exist.",
         run: CommandRunner::Shard(hincrby),
-        ..HASH
+        ..HASH_DEFAULTS
     },
     CommandSpec {
         name: "hincrbyfloat",
-        effect: ReplEffect::Fields { step: 1 },
+        repl_effect: ReplEffect::HashFields { step: 1 },
         syntax: "key field increment:double",
         arity: 4,
-        flags: CommandFlags::GROW_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::CHANGE_SHOWN)],
+        flags: CommandFlags::WRITE_DENYOOM_FAST,
+        keys: &[KeySpec::one(1, KeyFlags::RW_ACCESS_UPDATE)],
         since: "2.6.0",
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Increments the floating point value of a field by a number. Uses 0 as initial \
                   value if the field doesn't exist.",
         run: CommandRunner::Shard(hincrbyfloat),
-        ..HASH
+        ..HASH_DEFAULTS
     },
 ];
 
 fn hincrby(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let (key, field) = (first_key(shard, call, 1)?, call.arg(2)?);
+    let (key, field) = (first_key_at(shard, call, 1)?, call.arg(2)?);
     let by = args::integer(call.arg(3)?)?;
     let (old, value) = find_field(shard, call, key, field)?;
     let value = value.map_or(Ok(0), |text| number::parse_i64(text).ok_or(NOT_INTEGER))?;
     let sum = value.checked_add(by).ok_or(Error::Overflow)?;
     let mut digits = itoa::Buffer::new();
     let digits = digits.format(sum).as_bytes();
-    shard.change_field(call.db, key, old, field, digits)?;
+    shard.set_field_keep_ttl(call.db, key, old, field, digits)?;
     shard.notify_fields(call.db, key, KeyEvent::HINCRBY, std::iter::once(field));
     call.reply.integer(sum);
     Ok(())
 }
 
 fn hincrbyfloat(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let (key, field) = (first_key(shard, call, 1)?, call.arg(2)?);
+    let (key, field) = (first_key_at(shard, call, 1)?, call.arg(2)?);
     let by = LongDouble::parse(call.arg(3)?).ok_or(Error::NotFloat)?;
     if !by.is_finite() {
         return Err(NAN_OR_INFINITY);
@@ -80,7 +80,7 @@ fn hincrbyfloat(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     };
     let mut digits = Vec::new();
     sum.write(&mut digits);
-    shard.change_field(call.db, key, old, field, &digits)?;
+    shard.set_field_keep_ttl(call.db, key, old, field, &digits)?;
     shard.notify_fields(call.db, key, KeyEvent::HINCRBYFLOAT, std::iter::once(field));
     call.reply.bulk(&digits);
     Ok(())

@@ -5,14 +5,14 @@
 use std::collections::HashSet;
 
 use super::{
-    HASH, existing_fields, find_for_write,
+    HASH_DEFAULTS, existing_fields, find_for_write,
     options::{FieldCommand, FieldOptions, FieldTtl, parse_time},
 };
 use crate::{
     call::{Call, KeyRef, UnixMs},
     command::{
-        args::{ExpiryFormat, integer, is},
-        first_key,
+        args::{ExpiryFormat, integer, is_keyword},
+        first_key_at,
     },
     error::Error,
     keyspace::{FoundKey, change::KeyEvent},
@@ -23,146 +23,146 @@ use crate::{
 
 const FIELDS_COMPLEXITY: &str = "O(N) where N is the number of specified fields";
 const NO_FIELDS: Error =
-    Error::Line("ERR Mandatory argument FIELDS is missing or not at the right position");
+    Error::Message("ERR Mandatory argument FIELDS is missing or not at the right position");
 const WRONG_COUNT: Error =
-    Error::Line("ERR The `numfields` parameter must match the number of arguments");
-const NOT_POSITIVE: Error = Error::Line("ERR Number of fields must be a positive integer");
+    Error::Message("ERR The `numfields` parameter must match the number of arguments");
+const NOT_POSITIVE: Error = Error::Message("ERR Number of fields must be a positive integer");
 
-const TTL_WRITE: CommandSpec = CommandSpec {
+const TTL_WRITE_DEFAULTS: CommandSpec = CommandSpec {
     arity: -6,
     flags: CommandFlags::WRITE_FAST,
-    keys: &[KeySpec::one(1, KeyFlags::CHANGE)],
+    keys: &[KeySpec::one(1, KeyFlags::RW_UPDATE)],
     since: "7.4.0",
     complexity: FIELDS_COMPLEXITY,
-    ..HASH
+    ..HASH_DEFAULTS
 };
 
-const TTL_READ: CommandSpec = CommandSpec {
+const TTL_READ_DEFAULTS: CommandSpec = CommandSpec {
     syntax: "key FIELDS {fields: numfields:integer field...}",
     arity: -5,
     flags: CommandFlags::READ_FAST,
-    keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+    keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
     since: "7.4.0",
     complexity: FIELDS_COMPLEXITY,
-    ..HASH
+    ..HASH_DEFAULTS
 };
 
-pub(in crate::command) const ROWS: &[CommandSpec] = &[
+pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "hexpire",
-        effect: ReplEffect::Fields { step: 1 },
+        repl_effect: ReplEffect::HashFields { step: 1 },
         syntax: "key seconds [condition: NX | XX | GT | LT] FIELDS {fields: numfields:integer \
                  field...}",
         summary: "Set expiry for hash field using relative time to expire (seconds)",
         run: CommandRunner::Shard(hexpire),
-        ..TTL_WRITE
+        ..TTL_WRITE_DEFAULTS
     },
     CommandSpec {
         name: "hexpireat",
-        effect: ReplEffect::Fields { step: 1 },
+        repl_effect: ReplEffect::HashFields { step: 1 },
         syntax: "key unix-time-seconds [condition: NX | XX | GT | LT] FIELDS {fields: \
                  numfields:integer field...}",
         summary: "Set expiry for hash field using an absolute Unix timestamp (seconds)",
         run: CommandRunner::Shard(hexpireat),
-        ..TTL_WRITE
+        ..TTL_WRITE_DEFAULTS
     },
     CommandSpec {
         name: "hexpiretime",
         summary: "Returns the expiration time of a hash field as a Unix timestamp, in seconds.",
         run: CommandRunner::Shard(hexpiretime),
-        ..TTL_READ
+        ..TTL_READ_DEFAULTS
     },
     CommandSpec {
         name: "hgetdel",
-        effect: ReplEffect::Fields { step: 1 },
+        repl_effect: ReplEffect::HashFields { step: 1 },
         syntax: "key FIELDS {fields: numfields:integer field...}",
         arity: -5,
-        keys: &[KeySpec::one(1, KeyFlags::TAKE)],
+        keys: &[KeySpec::one(1, KeyFlags::RW_ACCESS_DELETE)],
         since: "8.0.0",
         summary: "Returns the value of a field and deletes it from the hash.",
         run: CommandRunner::Shard(hgetdel),
-        ..TTL_WRITE
+        ..TTL_WRITE_DEFAULTS
     },
     CommandSpec {
         name: "hgetex",
-        effect: ReplEffect::Fields { step: 1 },
+        repl_effect: ReplEffect::HashFields { step: 1 },
         syntax: "key [expiration: EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT \
                  unix-time-milliseconds | PERSIST] FIELDS {fields: numfields:integer field...}",
         arity: -5,
-        keys: &[KeySpec::one(1, KeyFlags::CHANGE_SHOWN)
+        keys: &[KeySpec::one(1, KeyFlags::RW_ACCESS_UPDATE)
             .with_notes("RW and UPDATE because it changes the TTL")],
         since: "8.0.0",
         summary: "Get the value of one or more fields of a given hash key, and optionally set \
                   their expiration.",
         run: CommandRunner::Shard(hgetex),
-        ..TTL_WRITE
+        ..TTL_WRITE_DEFAULTS
     },
     CommandSpec {
         name: "hpersist",
-        effect: ReplEffect::Fields { step: 1 },
+        repl_effect: ReplEffect::HashFields { step: 1 },
         syntax: "key FIELDS {fields: numfields:integer field...}",
         arity: -5,
         summary: "Removes the expiration time for each specified field",
         run: CommandRunner::Shard(hpersist),
-        ..TTL_WRITE
+        ..TTL_WRITE_DEFAULTS
     },
     CommandSpec {
         name: "hpexpire",
-        effect: ReplEffect::Fields { step: 1 },
+        repl_effect: ReplEffect::HashFields { step: 1 },
         syntax: "key milliseconds [condition: NX | XX | GT | LT] FIELDS {fields: numfields:integer \
                  field...}",
         summary: "Set expiry for hash field using relative time to expire (milliseconds)",
         run: CommandRunner::Shard(hpexpire),
-        ..TTL_WRITE
+        ..TTL_WRITE_DEFAULTS
     },
     CommandSpec {
         name: "hpexpireat",
-        effect: ReplEffect::Fields { step: 1 },
+        repl_effect: ReplEffect::HashFields { step: 1 },
         syntax: "key unix-time-milliseconds [condition: NX | XX | GT | LT] FIELDS {fields: \
                  numfields:integer field...}",
         summary: "Set expiry for hash field using an absolute Unix timestamp (milliseconds)",
         run: CommandRunner::Shard(hpexpireat),
-        ..TTL_WRITE
+        ..TTL_WRITE_DEFAULTS
     },
     CommandSpec {
         name: "hpexpiretime",
         summary: "Returns the expiration time of a hash field as a Unix timestamp, in msec.",
         run: CommandRunner::Shard(hpexpiretime),
-        ..TTL_READ
+        ..TTL_READ_DEFAULTS
     },
     CommandSpec {
         name: "hpttl",
         tips: &["nondeterministic_output"],
         summary: "Returns the TTL in milliseconds of a hash field.",
         run: CommandRunner::Shard(hpttl),
-        ..TTL_READ
+        ..TTL_READ_DEFAULTS
     },
     CommandSpec {
         name: "hsetex",
-        effect: ReplEffect::Fields { step: 2 },
+        repl_effect: ReplEffect::HashFields { step: 2 },
         syntax: "key [condition: FNX | FXX] [expiration: EX seconds | PX milliseconds | EXAT \
                  unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL] FIELDS {fields: \
                  numfields:integer {data: field value}...}",
-        flags: CommandFlags::GROW_FAST,
+        flags: CommandFlags::WRITE_DENYOOM_FAST,
         since: "8.0.0",
         complexity: "O(N) where N is the number of fields being set.",
         summary: "Set the value of one or more fields of a given hash key, and optionally set \
                   their expiration.",
         run: CommandRunner::Shard(hsetex),
-        ..TTL_WRITE
+        ..TTL_WRITE_DEFAULTS
     },
     CommandSpec {
         name: "httl",
         tips: &["nondeterministic_output"],
         summary: "Returns the TTL in seconds of a hash field.",
         run: CommandRunner::Shard(httl),
-        ..TTL_READ
+        ..TTL_READ_DEFAULTS
     },
 ];
 
 /// Parses the fields of a command without options: `key FIELDS count field...`.
 fn fields<'a>(call: &Call<'a>) -> Result<Vec<&'a [u8]>, Error> {
-    if !is(call.arg(2)?, "FIELDS") {
+    if !is_keyword(call.arg(2)?, "FIELDS") {
         return Err(NO_FIELDS);
     }
     let count = integer(call.arg(3)?).ok().and_then(|count| usize::try_from(count).ok());
@@ -176,7 +176,7 @@ fn find_hash<'a>(
     shard: &mut Shard,
     call: &Call<'a>,
 ) -> Result<(KeyRef<'a>, Option<FoundKey>), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let found = find_for_write(shard, call, key);
     found.map(|found| shard.entries(&value::HASH, found).map(drop)).transpose()?;
     Ok((key, found))
@@ -194,7 +194,7 @@ fn set_field_expiries(
     if fields.is_empty() {
         return Ok(());
     }
-    if time.is_some_and(|time| time <= shard.field_clock()) {
+    if time.is_some_and(|time| time <= shard.field_expiry_time()) {
         let existing = existing_fields(shard, Some(found), fields.iter().copied());
         shard.remove_entries(&value::HASH, call.db, key, found, fields.iter().copied())?;
         shard.notify_fields_removed(call.db, key, KeyEvent::HDEL, existing.into_iter());
@@ -204,7 +204,7 @@ fn set_field_expiries(
     let values: Vec<(&[u8], Vec<u8>)> =
         fields.iter().filter_map(|field| Some((*field, entries.get(field)?.to_vec()))).collect();
     let changed: Vec<_> = values.iter().map(|(field, value)| (*field, &value[..], time)).collect();
-    shard.put_timed(call.db, key, Some(found), &changed)?;
+    shard.put_fields_with_expiry(call.db, key, Some(found), &changed)?;
     let event = if time.is_some() { KeyEvent::HEXPIRE } else { KeyEvent::HPERSIST };
     shard.notify_fields(call.db, key, event, fields.iter().copied());
     Ok(())
@@ -218,7 +218,7 @@ fn hexpire_generic(
     let (key, found) = find_hash(shard, call)?;
     let time = parse_time(call, format, call.arg(2)?)?;
     let Some(options) = FieldOptions::parse(call, FieldCommand::Expire)? else { return Ok(()) };
-    let (conditions, deletes) = (options.conditions(), time <= shard.field_clock());
+    let (conditions, deletes) = (options.conditions(), time <= shard.field_expiry_time());
     let (mut replies, mut changed) = (Vec::with_capacity(options.field_args.len()), Vec::new());
     let mut seen = HashSet::new();
     for field in options.field_args {
@@ -376,7 +376,7 @@ fn hgetex(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let Some(options) = FieldOptions::parse(call, FieldCommand::Get)? else { return Ok(()) };
     let (fields, ttl) = (options.field_args, options.ttl);
     let mut values = values(shard, found, &fields);
-    if matches!(ttl, FieldTtl::ExpireAt(time) if time <= shard.field_clock()) {
+    if matches!(ttl, FieldTtl::ExpireAt(time) if time <= shard.field_expiry_time()) {
         null_repeated(&fields, &mut values);
     }
     let existing = fields.iter().zip(&values).filter(|(_, value)| value.is_some());
@@ -385,7 +385,7 @@ fn hgetex(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         (Some(found), FieldTtl::ExpireAt(time)) => {
             set_field_expiries(shard, call, key, found, &existing, Some(time))?;
         }
-        (Some(found), FieldTtl::Persist) if Shard::is_timed(found) => {
+        (Some(found), FieldTtl::Persist) if Shard::is_expiring_hash(found) => {
             let is_timed = |field: &&[u8]| shard.field_expiry(found, field).flatten().is_some();
             let timed: Vec<&[u8]> = existing.into_iter().filter(is_timed).collect();
             set_field_expiries(shard, call, key, found, &timed, None)?;
@@ -417,7 +417,7 @@ fn hsetex(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         field_args.chunks(2).map(|pair| (pair[0], pair[1], time(pair[0]))).collect();
     let names = field_args.iter().step_by(2).copied();
     match ttl {
-        FieldTtl::ExpireAt(time) if time <= shard.field_clock() => {
+        FieldTtl::ExpireAt(time) if time <= shard.field_expiry_time() => {
             if let Some(found) = found {
                 let fields = changed.iter().map(|(field, ..)| *field);
                 shard.remove_entries(&value::HASH, call.db, key, found, fields)?;
@@ -431,7 +431,7 @@ fn hsetex(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
             shard.notify_fields(call.db, key, KeyEvent::HSET, names);
         }
         _ => {
-            shard.put_timed(call.db, key, found, &changed)?;
+            shard.put_fields_with_expiry(call.db, key, found, &changed)?;
             shard.notify_fields(call.db, key, KeyEvent::HSET, names.clone());
             if matches!(ttl, FieldTtl::ExpireAt(_)) {
                 shard.notify_fields(call.db, key, KeyEvent::HEXPIRE, names);

@@ -6,7 +6,7 @@
 
 use eagle_resp::Args;
 
-use super::{entries, first_key};
+use super::{entries, first_key_at};
 use crate::{
     call::{Call, KeyRef},
     error::Error,
@@ -26,20 +26,20 @@ mod options;
 pub mod scan;
 
 /// Spec defaults for hash commands.
-const HASH: CommandSpec = CommandSpec {
+const HASH_DEFAULTS: CommandSpec = CommandSpec {
     categories: AclCategories::HASH,
     route: CommandRoute::Keys(MultiKeyPlan::Single),
     group: CommandGroup::Hash,
     ..CommandSpec::BLANK
 };
 
-pub(super) const ROWS: &[CommandSpec] = &[
+pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "hset",
         syntax: "key {data: field value}...",
         arity: -4,
-        flags: CommandFlags::GROW_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::CHANGE)],
+        flags: CommandFlags::WRITE_DENYOOM_FAST,
+        keys: &[KeySpec::one(1, KeyFlags::RW_UPDATE)],
         since: "2.0.0",
         complexity: "O(1) for each field/value pair added, so O(N) to add N field/value pairs when \
                      the command is called with multiple field/value pairs.",
@@ -47,14 +47,14 @@ pub(super) const ROWS: &[CommandSpec] = &[
         summary: "Creates or modifies the value of a field in a hash.",
         history: &[("4.0.0", "Accepts multiple `field` and `value` arguments.")],
         run: CommandRunner::Shard(hset),
-        ..HASH
+        ..HASH_DEFAULTS
     },
     CommandSpec {
         name: "hmset",
         syntax: "key {data: field value}...",
         arity: -4,
-        flags: CommandFlags::GROW_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::CHANGE)],
+        flags: CommandFlags::WRITE_DENYOOM_FAST,
+        keys: &[KeySpec::one(1, KeyFlags::RW_UPDATE)],
         since: "2.0.0",
         complexity: "O(N) where N is the number of fields being set.",
         summary: "Sets the values of multiple fields.",
@@ -63,20 +63,20 @@ pub(super) const ROWS: &[CommandSpec] = &[
             replaced_by: "`HSET` with multiple field-value pairs",
         }),
         run: CommandRunner::Shard(hmset),
-        ..HASH
+        ..HASH_DEFAULTS
     },
     CommandSpec {
         name: "hsetnx",
         syntax: "key field value",
         arity: 4,
-        flags: CommandFlags::GROW_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::EXTEND)],
+        flags: CommandFlags::WRITE_DENYOOM_FAST,
+        keys: &[KeySpec::one(1, KeyFlags::RW_INSERT)],
         since: "2.0.0",
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Sets the value of a field in a hash only when the field doesn't exist.",
         run: CommandRunner::Shard(hsetnx),
-        ..HASH
+        ..HASH_DEFAULTS
     },
     CommandSpec {
         name: "hdel",
@@ -90,32 +90,32 @@ pub(super) const ROWS: &[CommandSpec] = &[
                   fields remain.",
         history: &[("2.4.0", "Accepts multiple `field` arguments.")],
         run: CommandRunner::Shard(hdel),
-        ..HASH
+        ..HASH_DEFAULTS
     },
     CommandSpec {
         name: "hget",
         syntax: "key field",
         arity: 3,
         flags: CommandFlags::READ_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         since: "2.0.0",
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Returns the value of a field in a hash.",
         run: CommandRunner::Shard(hget),
-        ..HASH
+        ..HASH_DEFAULTS
     },
     CommandSpec {
         name: "hmget",
         syntax: "key field...",
         arity: -3,
         flags: CommandFlags::READ_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         since: "2.0.0",
         complexity: "O(N) where N is the number of fields being requested.",
         summary: "Returns the values of all fields in a hash.",
         run: CommandRunner::Shard(hmget),
-        ..HASH
+        ..HASH_DEFAULTS
     },
     CommandSpec {
         name: "hgetall",
@@ -123,13 +123,13 @@ pub(super) const ROWS: &[CommandSpec] = &[
         syntax: "key",
         arity: 2,
         flags: CommandFlags::READONLY,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         tips: &["nondeterministic_output_order"],
         since: "2.0.0",
         complexity: "O(N) where N is the size of the hash.",
         summary: "Returns all fields and values in a hash.",
         run: CommandRunner::Shard(hgetall),
-        ..HASH
+        ..HASH_DEFAULTS
     },
     CommandSpec {
         name: "hkeys",
@@ -137,13 +137,13 @@ pub(super) const ROWS: &[CommandSpec] = &[
         syntax: "key",
         arity: 2,
         flags: CommandFlags::READONLY,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         tips: &["nondeterministic_output_order"],
         since: "2.0.0",
         complexity: "O(N) where N is the size of the hash.",
         summary: "Returns all fields in a hash.",
         run: CommandRunner::Shard(hkeys),
-        ..HASH
+        ..HASH_DEFAULTS
     },
     CommandSpec {
         name: "hvals",
@@ -151,13 +151,13 @@ pub(super) const ROWS: &[CommandSpec] = &[
         syntax: "key",
         arity: 2,
         flags: CommandFlags::READONLY,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         tips: &["nondeterministic_output_order"],
         since: "2.0.0",
         complexity: "O(N) where N is the size of the hash.",
         summary: "Returns all values in a hash.",
         run: CommandRunner::Shard(hvals),
-        ..HASH
+        ..HASH_DEFAULTS
     },
     CommandSpec {
         name: "hlen",
@@ -170,7 +170,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         time_class: TimeClass::Constant,
         summary: "Returns the number of fields in a hash.",
         run: CommandRunner::Shard(hlen),
-        ..HASH
+        ..HASH_DEFAULTS
     },
     CommandSpec {
         name: "hexists",
@@ -183,7 +183,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         time_class: TimeClass::Constant,
         summary: "Determines whether a field exists in a hash.",
         run: CommandRunner::Shard(hexists),
-        ..HASH
+        ..HASH_DEFAULTS
     },
     CommandSpec {
         name: "hstrlen",
@@ -196,7 +196,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         time_class: TimeClass::Constant,
         summary: "Returns the length of the value of a field.",
         run: CommandRunner::Shard(hstrlen),
-        ..HASH
+        ..HASH_DEFAULTS
     },
 ];
 
@@ -217,7 +217,7 @@ fn set_fields(shard: &mut Shard, call: &Call<'_>) -> Result<usize, Error> {
     if !call.args.len().is_multiple_of(2) {
         return Err(Error::Arity(call.spec.name));
     }
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let old = find_for_write(shard, call, key);
     let added = shard.put_entries(&value::HASH, call.db, key, old, pairs(call.args))?;
     shard.notify_fields(call.db, key, KeyEvent::HSET, pairs(call.args).map(|(field, _)| field));
@@ -230,7 +230,7 @@ fn pairs(args: Args<'_>) -> impl Iterator<Item = EntryRef<'_>> + Clone {
 }
 
 fn hsetnx(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let old = find_for_write(shard, call, key);
     let absent = match old {
         Some(found) => shard.entries(&value::HASH, found)?.get(call.arg(2)?).is_none(),
@@ -245,7 +245,7 @@ fn hsetnx(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn hdel(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let found = find_for_write(shard, call, key);
     let existing = existing_fields(shard, found, fields(call.args));
     let removed = match found {
@@ -289,7 +289,7 @@ fn fields(args: Args<'_>) -> impl Iterator<Item = &[u8]> + Clone {
 /// Looks up a key for a write, after deleting those of the named fields that have expired.
 fn find_for_write(shard: &mut Shard, call: &Call<'_>, key: KeyRef<'_>) -> Option<FoundKey> {
     match shard.find(call.db, key, call.now) {
-        Some(found) if Shard::is_timed(found) => {
+        Some(found) if Shard::is_expiring_hash(found) => {
             shard.remove_expired_fields(call.db, key, found, fields(call.args))
         }
         found => found,
@@ -315,12 +315,12 @@ fn hget(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 
 /// The value of the field in argument 2.
 fn value<'s>(shard: &'s mut Shard, call: &Call<'_>) -> Result<Option<&'s [u8]>, Error> {
-    let (key, field) = (first_key(shard, call, 1)?, call.arg(2)?);
+    let (key, field) = (first_key_at(shard, call, 1)?, call.arg(2)?);
     Ok(open_hash(shard, call, key)?.and_then(|hash| hash.get(field)))
 }
 
 fn hmget(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let hash = open_hash(shard, call, key)?;
     call.reply.array(call.args.len() - 2);
     let reply = &mut call.reply;
@@ -330,7 +330,7 @@ fn hmget(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
                 Some(value) => reply.bulk(value),
                 None => reply.null(),
             }
-            reply.flow()
+            reply.break_if_truncated()
         }),
         None => fields(call.args).for_each(|_| reply.null()),
     }
@@ -338,7 +338,7 @@ fn hmget(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn hgetall(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let hash = open_hash(shard, call, key)?;
     let reply = &mut call.reply;
     reply.map(len(hash));
@@ -346,7 +346,7 @@ fn hgetall(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         hash.try_for_each(|(field, value)| {
             reply.bulk(field);
             reply.bulk(value);
-            reply.flow()
+            reply.break_if_truncated()
         });
     }
     Ok(())
@@ -366,20 +366,20 @@ fn reply_fields_or_values(
     call: &mut Call<'_>,
     select: impl Fn(EntryRef<'_>) -> &[u8],
 ) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let hash = open_hash(shard, call, key)?;
     call.reply.array(len(hash));
     if let Some(hash) = hash {
         hash.try_for_each(|pair| {
             call.reply.bulk(select(pair));
-            call.reply.flow()
+            call.reply.break_if_truncated()
         });
     }
     Ok(())
 }
 
 fn hlen(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let hash = open_hash(shard, call, key)?;
     call.reply.integer(len(hash) as i64);
     Ok(())

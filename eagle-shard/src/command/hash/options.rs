@@ -4,14 +4,14 @@
 use crate::{
     call::{Call, UnixMs},
     command::{
-        args::{ExpiryFormat, integer, is, unix_ms},
+        args::{ExpiryFormat, integer, is_keyword, unix_ms},
         expiry::ExpireConditions,
     },
     error::Error,
 };
 
 /// The latest time at which a field may expire.
-const TIME_MAX: u64 = (1 << 46) - 2;
+const FIELD_EXPIRY_MS_MAX: u64 = (1 << 46) - 2;
 
 const EXPIRY_FORMATS: [(&str, ExpiryFormat); 4] = [
     ("EX", ExpiryFormat::EX),
@@ -21,20 +21,21 @@ const EXPIRY_FORMATS: [(&str, ExpiryFormat); 4] = [
 ];
 
 const FIELD_COUNT_NOT_POSITIVE: Error =
-    Error::Line("ERR Parameter `numFields` should be greater than 0");
-const INVALID_FIELD_COUNT: Error = Error::Line("ERR invalid number of fields");
-const TOO_FEW_FIELDS: Error = Error::Line("ERR wrong number of arguments");
+    Error::Message("ERR Parameter `numFields` should be greater than 0");
+const INVALID_FIELD_COUNT: Error = Error::Message("ERR invalid number of fields");
+const TOO_FEW_FIELDS: Error = Error::Message("ERR wrong number of arguments");
 const NO_FIELD: Error =
-    Error::Line("ERR FIELDS requires at least numfields and one field argument");
-const FIELDS_MISSING: Error = Error::Line("ERR missing FIELDS argument");
-const FIELDS_TWICE: Error = Error::Line("ERR FIELDS keyword specified multiple times");
-const TIME_MISSING: Error = Error::Line("ERR missing expire time");
-const CONDITION_TWICE: Error = Error::Line("ERR Multiple condition flags specified");
-const EXISTENCE_TWICE: Error = Error::Line("ERR Only one of FXX or FNX arguments can be specified");
+    Error::Message("ERR FIELDS requires at least numfields and one field argument");
+const FIELDS_MISSING: Error = Error::Message("ERR missing FIELDS argument");
+const FIELDS_TWICE: Error = Error::Message("ERR FIELDS keyword specified multiple times");
+const TIME_MISSING: Error = Error::Message("ERR missing expire time");
+const CONDITION_TWICE: Error = Error::Message("ERR Multiple condition flags specified");
+const EXISTENCE_TWICE: Error =
+    Error::Message("ERR Only one of FXX or FNX arguments can be specified");
 const GET_TTL_TWICE: Error =
-    Error::Line("ERR Only one of EX, PX, EXAT, PXAT or PERSIST arguments can be specified");
+    Error::Message("ERR Only one of EX, PX, EXAT, PXAT or PERSIST arguments can be specified");
 const SET_TTL_TWICE: Error =
-    Error::Line("ERR Only one of EX, PX, EXAT, PXAT or KEEPTTL arguments can be specified");
+    Error::Message("ERR Only one of EX, PX, EXAT, PXAT or KEEPTTL arguments can be specified");
 
 /// The command whose options are parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,10 +77,10 @@ impl<'a> FieldOptions<'a> {
         let mut at = if command == FieldCommand::Expire { 3 } else { 2 };
         while let Some(option) = call.args.get(at) {
             let consumed = match command {
-                _ if is(option, "FIELDS") => options.parse_fields(call, at, command)?,
+                _ if is_keyword(option, "FIELDS") => options.parse_fields(call, at, command)?,
                 FieldCommand::Expire => options.parse_condition(option)?,
-                FieldCommand::Set if is(option, "FNX") || is(option, "FXX") => {
-                    if options.must_exist.replace(is(option, "FXX")).is_some() {
+                FieldCommand::Set if is_keyword(option, "FNX") || is_keyword(option, "FXX") => {
+                    if options.must_exist.replace(is_keyword(option, "FXX")).is_some() {
                         return Err(EXISTENCE_TWICE);
                     }
                     1
@@ -129,7 +130,7 @@ impl<'a> FieldOptions<'a> {
 
     /// Parses a condition. Returns the number of arguments consumed, or 0 if it is not a condition.
     fn parse_condition(&mut self, option: &'a [u8]) -> Result<usize, Error> {
-        if !["NX", "XX", "GT", "LT"].iter().any(|name| is(option, name)) {
+        if !["NX", "XX", "GT", "LT"].iter().any(|name| is_keyword(option, name)) {
             return Ok(0);
         }
         match self.condition.replace(option) {
@@ -151,8 +152,8 @@ impl<'a> FieldOptions<'a> {
             _ => ("PERSIST", FieldTtl::Persist, GET_TTL_TWICE),
         };
         let option = call.arg(at)?;
-        let format = EXPIRY_FORMATS.into_iter().find(|(name, _)| is(option, name));
-        if format.is_none() && !is(option, bare_name) {
+        let format = EXPIRY_FORMATS.into_iter().find(|(name, _)| is_keyword(option, name));
+        if format.is_none() && !is_keyword(option, bare_name) {
             return Ok(0);
         }
         if self.ttl != FieldTtl::Unspecified {
@@ -176,8 +177,9 @@ pub(super) fn parse_time(
 ) -> Result<UnixMs, Error> {
     let amount = integer(text)?;
     if amount < 0 {
-        return Err(Error::Line("ERR invalid expire time, must be >= 0"));
+        return Err(Error::Message("ERR invalid expire time, must be >= 0"));
     }
-    let time = format.to_unix_ms(amount, call.now).filter(|time| *time as u64 <= TIME_MAX);
+    let time =
+        format.to_unix_ms(amount, call.now).filter(|time| *time as u64 <= FIELD_EXPIRY_MS_MAX);
     time.map(unix_ms).ok_or(Error::InvalidExpire(call.spec.name))
 }

@@ -1,6 +1,6 @@
 //! `HSCAN` and `HRANDFIELD`. The shared implementation is in `entries`.
 
-use super::{super::entries, HASH};
+use super::{super::entries, HASH_DEFAULTS};
 use crate::{
     call::Call,
     error::Error,
@@ -12,27 +12,27 @@ use crate::{
     value,
 };
 
-pub(in crate::command) const ROWS: &[CommandSpec] = &[
+pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "hrandfield",
         syntax: "key [options: count [WITHVALUES]]",
         arity: -2,
         flags: CommandFlags::READONLY,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         tips: &["nondeterministic_output"],
         since: "6.2.0",
         complexity: "O(N) where N is the number of fields returned",
         summary: "Returns one or more random fields from a hash.",
         route: CommandRoute::Keys(MultiKeyPlan::RandomFields),
         run: CommandRunner::Shard(hrandfield),
-        ..HASH
+        ..HASH_DEFAULTS
     },
     CommandSpec {
         name: "hscan",
         syntax: "key cursor [MATCH pattern] [COUNT count] [NOVALUES@7.4.0]",
         arity: -3,
         flags: CommandFlags::READONLY,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         tips: &["nondeterministic_output"],
         since: "2.8.0",
         complexity: "O(1) for every call. O(N) for a complete iteration, including enough command \
@@ -41,7 +41,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         time_class: TimeClass::NearlyConstant,
         summary: "Iterates over fields and values of a hash.",
         run: CommandRunner::Shard(hscan),
-        ..HASH
+        ..HASH_DEFAULTS
     },
 ];
 

@@ -3,14 +3,14 @@
 use std::fmt::Write as _;
 
 use super::{
-    CORRUPTED, HYPERLOGLOG,
+    CORRUPTED, HYPERLOGLOG_DEFAULTS,
     estimate::{HllRegisters, REGISTERS, RegisterUpdate, VALUE_MAX},
     sketch::{self, HllSketch},
     sketch_bytes, sparse,
 };
 use crate::{
     call::Call,
-    command::{args::is, first_key, request_check::quoted},
+    command::{args::is_keyword, first_key_at, request_check::quoted},
     error::Error,
     keyspace::change::KeyEvent,
     shard::Shard,
@@ -18,20 +18,20 @@ use crate::{
     value::StringEncoding,
 };
 
-pub(in crate::command) const ROWS: &[CommandSpec] = &[
+pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "pfdebug",
-        effect: ReplEffect::Keys,
+        repl_effect: ReplEffect::ChangedKeys,
         syntax: "subcommand key",
         arity: 3,
-        flags: CommandFlags::GROW.union(CommandFlags::ADMIN),
+        flags: CommandFlags::WRITE_DENYOOM.union(CommandFlags::ADMIN),
         keys: &[KeySpec::one(2, KeyFlags::RW.union(KeyFlags::ACCESS))],
         since: "2.8.9",
         complexity: "N/A",
         summary: "Internal commands for debugging HyperLogLog values.",
         is_internal: true,
         run: CommandRunner::Shard(pfdebug),
-        ..HYPERLOGLOG
+        ..HYPERLOGLOG_DEFAULTS
     },
     CommandSpec {
         name: "pfselftest",
@@ -43,24 +43,24 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         summary: "An internal command for testing HyperLogLog values.",
         is_internal: true,
         run: CommandRunner::Shard(pfselftest),
-        ..HYPERLOGLOG
+        ..HYPERLOGLOG_DEFAULTS
     },
 ];
 
-const NO_KEY: Error = Error::Line("ERR The specified key does not exist");
-const NOT_SPARSE: Error = Error::Line("ERR HLL encoding is not sparse");
+const NO_KEY: Error = Error::Message("ERR The specified key does not exist");
+const NOT_SPARSE: Error = Error::Message("ERR HLL encoding is not sparse");
 
 fn pfdebug(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let subcommand = call.arg(1)?;
-    let key = first_key(shard, call, 2)?;
+    let key = first_key_at(shard, call, 2)?;
     let found = shard.find(call.db, key, call.now).ok_or(NO_KEY)?;
     let bytes = sketch_bytes(shard.string(found)?)?;
     let is_dense = sketch::is_dense(bytes);
-    if is(subcommand, "ENCODING") {
+    if is_keyword(subcommand, "ENCODING") {
         call.reply.simple(if is_dense { "dense" } else { "sparse" });
-    } else if is(subcommand, "DECODE") {
+    } else if is_keyword(subcommand, "DECODE") {
         call.reply.bulk(format_runs(bytes)?.as_bytes());
-    } else if is(subcommand, "GETREG") || is(subcommand, "TODENSE") {
+    } else if is_keyword(subcommand, "GETREG") || is_keyword(subcommand, "TODENSE") {
         let mut dense = HllSketch::new(bytes);
         dense.make_dense().ok_or(CORRUPTED)?;
         if !is_dense {
@@ -75,7 +75,7 @@ fn pfdebug(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
             )?;
             shard.notify(call.db, key, KeyEvent::INTERNAL);
         }
-        if is(subcommand, "TODENSE") {
+        if is_keyword(subcommand, "TODENSE") {
             call.reply.integer(i64::from(!is_dense));
         } else {
             call.reply.array(REGISTERS);

@@ -4,7 +4,7 @@
 //! servers. `PFCOUNT` caches the estimate in the value, as Redis does. It is still a read command:
 //! it skips the caching when writes are not allowed.
 
-use super::{first_key, internal::sources};
+use super::{first_key_at, internal::sources};
 use crate::{
     call::Call,
     error::Error,
@@ -26,26 +26,26 @@ use estimate::{HllRegisters, RegisterUpdate};
 use sketch::HllSketch;
 
 /// Spec defaults for HyperLogLog commands.
-const HYPERLOGLOG: CommandSpec = CommandSpec {
+const HYPERLOGLOG_DEFAULTS: CommandSpec = CommandSpec {
     categories: AclCategories::HYPERLOGLOG,
     route: CommandRoute::Keys(MultiKeyPlan::Single),
     group: CommandGroup::HyperLogLog,
     ..CommandSpec::BLANK
 };
 
-pub(super) const ROWS: &[CommandSpec] = &[
+pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "pfadd",
         syntax: "key [element...]",
         arity: -2,
-        flags: CommandFlags::GROW_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::EXTEND)],
+        flags: CommandFlags::WRITE_DENYOOM_FAST,
+        keys: &[KeySpec::one(1, KeyFlags::RW_INSERT)],
         since: "2.8.9",
         complexity: "O(1) to add every element.",
         time_class: TimeClass::NearlyConstant,
         summary: "Adds elements to a HyperLogLog key. Creates the key if it doesn't exist.",
         run: CommandRunner::Shard(pfadd),
-        ..HYPERLOGLOG
+        ..HYPERLOGLOG_DEFAULTS
     },
     CommandSpec {
         name: "pfcount",
@@ -65,28 +65,28 @@ pub(super) const ROWS: &[CommandSpec] = &[
         summary: "Returns the approximated cardinality of the set(s) observed by the HyperLogLog \
                   key(s).",
         run: CommandRunner::Shard(pfcount),
-        ..HYPERLOGLOG
+        ..HYPERLOGLOG_DEFAULTS
     },
     CommandSpec {
         name: "pfmerge",
         syntax: "destkey [sourcekey...]",
         arity: -2,
-        flags: CommandFlags::GROW,
+        flags: CommandFlags::WRITE_DENYOOM,
         keys: &[
             KeySpec::one(1, KeyFlags::RW.union(KeyFlags::ACCESS).union(KeyFlags::INSERT)),
-            KeySpec::rest(2, 1, KeyFlags::SHOW),
+            KeySpec::rest(2, 1, KeyFlags::RO_ACCESS),
         ],
         route: CommandRoute::Keys(MultiKeyPlan::Fetch),
         since: "2.8.9",
         complexity: "O(N) to merge N HyperLogLogs, but with high constant times.",
         summary: "Merges one or more HyperLogLog values into a single key.",
         run: CommandRunner::Shard(pfmerge),
-        ..HYPERLOGLOG
+        ..HYPERLOGLOG_DEFAULTS
     },
 ];
 
-const NOT_HLL: Error = Error::Line("WRONGTYPE Key is not a valid HyperLogLog string value.");
-const CORRUPTED: Error = Error::Line("INVALIDOBJ Corrupted HLL object detected");
+const NOT_HLL: Error = Error::Message("WRONGTYPE Key is not a valid HyperLogLog string value.");
+const CORRUPTED: Error = Error::Message("INVALIDOBJ Corrupted HLL object detected");
 
 /// The bytes of a string that has a valid HyperLogLog header.
 ///
@@ -100,14 +100,14 @@ fn sketch_bytes(string: StringRef<'_>) -> Result<&[u8], Error> {
 }
 
 fn pfadd(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let elements = call.args.iter().skip(2).map(RegisterUpdate::for_element);
-    let sparse_max = shard.config().sparse_bytes_max;
+    let sparse_max = shard.config().hll_sparse_bytes_max;
     let old = shard.find(call.db, key, call.now);
     let (mut sketch, expires_at) = match old {
         Some(found) => {
             let bytes = sketch_bytes(shard.string(found)?)?;
-            let is_raw = shard.encoding(found) == StringEncoding::Raw;
+            let is_raw = shard.string_encoding(found) == StringEncoding::Raw;
             if is_raw
                 && sketch::is_dense(bytes)
                 && elements.clone().all(|update| sketch::is_at_least(bytes, update))
@@ -127,7 +127,7 @@ fn pfadd(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     if changes {
         sketch.invalidate_cache();
     }
-    if changes || old.is_some_and(|found| shard.encoding(found) != StringEncoding::Raw) {
+    if changes || old.is_some_and(|found| shard.string_encoding(found) != StringEncoding::Raw) {
         shard.put_string(call.db, key, old, sketch.bytes(), expires_at, StringEncoding::Raw)?;
     }
     if changes {
@@ -143,7 +143,7 @@ fn pfcount(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         call.reply.integer(merged.registers.count() as i64);
         return Ok(());
     }
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let Some(found) = shard.find_for_read(call.db, key, call.now) else {
         call.reply.integer(0);
         return Ok(());
@@ -154,12 +154,12 @@ fn pfcount(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         Some(count) => count,
         None => sketch::count(bytes).ok_or(CORRUPTED)?,
     };
-    let is_raw = shard.encoding(found) == StringEncoding::Raw;
+    let is_raw = shard.string_encoding(found) == StringEncoding::Raw;
     if (cached.is_none() || !is_raw) && shard.exec_options.removes_expired {
         let (at, estimate) = sketch::encode_cached_count(count);
         // If there is no space to cache the estimate, it is recomputed next time.
         if shard.set_range(call.db, key, Some(found), at, &estimate).is_ok() {
-            shard.notify(call.db, key, KeyEvent::TOUCHED);
+            shard.notify(call.db, key, KeyEvent::MODIFIED);
         }
     }
     call.reply.integer(count as i64);
@@ -168,7 +168,7 @@ fn pfcount(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 
 fn pfmerge(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let merged = MergedSketch::from_strings(sources::strings(shard, call, 1..call.args.len()))?;
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let old = shard.find(call.db, key, call.now);
     let (mut sketch, expires_at) = match old {
         Some(found) => (HllSketch::new(sketch_bytes(shard.string(found)?)?), shard.expiry(found)),
@@ -178,7 +178,7 @@ fn pfmerge(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         sketch.make_dense().ok_or(CORRUPTED)?;
     }
     for update in merged.registers.nonzero() {
-        sketch.raise(update, shard.config().sparse_bytes_max).ok_or(CORRUPTED)?;
+        sketch.raise(update, shard.config().hll_sparse_bytes_max).ok_or(CORRUPTED)?;
     }
     sketch.invalidate_cache();
     shard.put_string(call.db, key, old, sketch.bytes(), expires_at, StringEncoding::Raw)?;

@@ -15,7 +15,7 @@ use super::{
 };
 
 const MAGIC: &[u8; 4] = b"HYLL";
-const FORM: usize = 4;
+const ENCODING_AT: usize = 4;
 const ESTIMATE: usize = 8;
 pub(super) const HEADER_BYTES: usize = 16;
 const REGISTER_BITS: usize = 6;
@@ -30,11 +30,12 @@ const STALE: u8 = 0x80;
 pub(super) fn is_sketch(bytes: &[u8]) -> bool {
     bytes.len() >= HEADER_BYTES
         && bytes.starts_with(MAGIC)
-        && (bytes[FORM] == SPARSE || bytes[FORM] == DENSE && bytes.len() == DENSE_BYTES)
+        && (bytes[ENCODING_AT] == SPARSE
+            || bytes[ENCODING_AT] == DENSE && bytes.len() == DENSE_BYTES)
 }
 
 pub(super) fn is_dense(bytes: &[u8]) -> bool {
-    bytes[FORM] == DENSE
+    bytes[ENCODING_AT] == DENSE
 }
 
 /// The cached estimate, unless it is stale.
@@ -98,7 +99,7 @@ impl HllSketch {
     pub(super) fn empty() -> Self {
         let mut bytes = vec![0; HEADER_BYTES];
         bytes[..MAGIC.len()].copy_from_slice(MAGIC);
-        bytes[FORM] = SPARSE;
+        bytes[ENCODING_AT] = SPARSE;
         bytes.extend(sparse::EMPTY);
         Self(bytes)
     }
@@ -141,7 +142,7 @@ impl HllSketch {
         }
         let mut dense = Self(vec![0; DENSE_BYTES]);
         dense.0[..HEADER_BYTES].copy_from_slice(&self.0[..HEADER_BYTES]);
-        dense.0[FORM] = DENSE;
+        dense.0[ENCODING_AT] = DENSE;
         for_each(&self.0, |first, len, value| {
             if value > 0 {
                 (first..first + len)

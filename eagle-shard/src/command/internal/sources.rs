@@ -18,7 +18,7 @@ use std::ops::{ControlFlow, Range};
 
 use crate::{
     call::{Call, FetchedValues},
-    command::{GENERIC, args, first_key, rows, set, sorted_set},
+    command::{GENERIC_DEFAULTS, all_commands, args, first_key_at, set, sorted_set},
     error::Error,
     keyspace::FoundKey,
     shard::Shard,
@@ -27,34 +27,34 @@ use crate::{
 };
 
 /// `#fetch key`
-pub static FETCH: CommandSpec = CommandSpec {
+pub static FETCH_VALUE: CommandSpec = CommandSpec {
     name: "#fetch",
     syntax: "key",
     arity: 2,
     flags: CommandFlags::READONLY,
-    keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+    keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
     run: CommandRunner::Shard(fetch),
-    ..GENERIC
+    ..GENERIC_DEFAULTS
 };
 
 /// `#combine keys key... count argument... [index value]...`
-pub static COMBINE: CommandSpec = CommandSpec {
+pub static WRITE_WITH_FETCHED: CommandSpec = CommandSpec {
     name: "#combine",
-    effect: ReplEffect::Nested,
+    repl_effect: ReplEffect::Nested,
     syntax: "keys:integer key... count:integer argument... [data: index value]...",
     arity: -5,
-    flags: CommandFlags::GROW,
-    keys: &[KeySpec::counted(2, 1, KeyFlags::CHANGE_SHOWN)],
+    flags: CommandFlags::WRITE_DENYOOM,
+    keys: &[KeySpec::counted(2, 1, KeyFlags::RW_ACCESS_UPDATE)],
     run: CommandRunner::Shard(combine),
-    ..GENERIC
+    ..GENERIC_DEFAULTS
 };
 
 /// `#compute keys key... count argument... [index value]...`
-pub static COMPUTE: CommandSpec = CommandSpec {
+pub static READ_WITH_FETCHED: CommandSpec = CommandSpec {
     name: "#compute",
     flags: CommandFlags::READONLY,
-    keys: &[KeySpec::counted(2, 1, KeyFlags::SHOW)],
-    ..COMBINE
+    keys: &[KeySpec::counted(2, 1, KeyFlags::RO_ACCESS)],
+    ..WRITE_WITH_FETCHED
 };
 
 /// The type tag of a string.
@@ -63,7 +63,7 @@ const STRING_TAG: u8 = b's';
 pub(crate) const LIST_TAG: u8 = b'l';
 
 fn fetch(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let Some(found) = shard.find_for_read(call.db, key, call.now) else {
         call.reply.null();
         return Ok(());
@@ -75,7 +75,7 @@ fn fetch(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     if let Ok(list) = shard.entries(&value::LIST, found) {
         let mut bytes = vec![LIST_TAG];
         bytes.extend_from_slice(&(list.len() as u64).to_le_bytes());
-        list.items(0, false, |item| {
+        list.for_each_list_item(0, false, |item| {
             write_item(&mut bytes, item);
             ControlFlow::Continue(())
         });
@@ -98,19 +98,20 @@ fn combine(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let end = at + 1 + parse_usize(call.arg(at)?)?;
     let (command, fetched) = (call.args.first(end).from(at + 1), call.args.from(end));
     let name = command.get(0).ok_or(Error::Syntax)?;
-    let spec = rows().find(|row| args::is(name, row.name)).ok_or(Error::Syntax)?;
+    let spec =
+        all_commands().find(|spec| args::is_keyword(name, spec.name)).ok_or(Error::Syntax)?;
     let CommandRunner::Shard(run) = spec.run else { return Err(Error::Syntax) };
     for at in (0..fetched.len()).step_by(2) {
         let (name, value) = (&fetched[at], fetched[at + 1].to_vec());
         if name.starts_with(b"=") {
-            shard.fetched.derived.insert(name.to_vec(), value);
+            shard.fetched_values.derived.insert(name.to_vec(), value);
         } else {
-            shard.fetched.named.push((parse_usize(name)?, value));
+            shard.fetched_values.by_arg_index.push((parse_usize(name)?, value));
         }
     }
     (call.spec, call.args) = (spec, command);
     let result = run(shard, call);
-    shard.fetched = FetchedValues::default();
+    shard.fetched_values = FetchedValues::default();
     result
 }
 
@@ -122,7 +123,7 @@ pub(crate) fn find_all(
 ) -> Vec<Option<FoundKey>> {
     // The first pass counts hits and removes expired keys. After it, no entry moves.
     for (index, bytes) in keys.clone().zip(call.args.from(keys.start)) {
-        if shard.fetched.get(index).is_none() {
+        if shard.fetched_values.get(index).is_none() {
             shard.find_for_read(call.db, shard.key(bytes), call.now);
         }
     }
@@ -143,7 +144,7 @@ pub(crate) fn strings<'s>(
 ) -> Vec<Result<Option<StringRef<'s>>, Error>> {
     let found = find_all(shard, call, keys.clone());
     let shard = &*shard;
-    let to_value = |(index, found)| match (shard.fetched.get(index), found) {
+    let to_value = |(index, found)| match (shard.fetched_values.get(index), found) {
         (Some([]), _) => Ok(None),
         (Some([STRING_TAG, string @ ..]), _) => Ok(Some(StringRef::Whole(string))),
         (Some(_), _) => Err(Error::WrongType),

@@ -16,7 +16,7 @@
 use crate::{
     CopyProgress, ExportCursor, ExportedValue,
     call::Call,
-    command::{GENERIC, args, first_key},
+    command::{GENERIC_DEFAULTS, args, first_key_at},
     error::Error,
     keyspace::change::{EventClass, KeyEvent},
     shard::Shard,
@@ -29,66 +29,66 @@ pub static EXPORT: CommandSpec = CommandSpec {
     syntax: "key cursor",
     arity: 3,
     flags: CommandFlags::READONLY,
-    keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+    keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
     run: CommandRunner::Shard(export),
-    ..GENERIC
+    ..GENERIC_DEFAULTS
 };
 
 /// `#import key replace value copy`
 pub static IMPORT: CommandSpec = CommandSpec {
     name: "#import",
-    effect: ReplEffect::Nothing,
+    repl_effect: ReplEffect::Nothing,
     syntax: "key replace value copy",
     arity: 5,
-    flags: CommandFlags::GROW,
-    keys: &[KeySpec::one(1, KeyFlags::REPLACE)],
+    flags: CommandFlags::WRITE_DENYOOM,
+    keys: &[KeySpec::one(1, KeyFlags::OW_UPDATE)],
     run: CommandRunner::Shard(import),
-    ..GENERIC
+    ..GENERIC_DEFAULTS
 };
 
 /// `#moved key new`
-pub static MOVED: CommandSpec = CommandSpec {
+pub static DELETE_RENAMED: CommandSpec = CommandSpec {
     name: "#moved",
-    effect: ReplEffect::Nothing,
+    repl_effect: ReplEffect::Nothing,
     syntax: "key new",
     arity: 3,
     flags: CommandFlags::WRITE,
-    keys: &[KeySpec::one(1, KeyFlags::REMOVE)],
+    keys: &[KeySpec::one(1, KeyFlags::RM_DELETE)],
     run: CommandRunner::Shard(moved),
-    ..GENERIC
+    ..GENERIC_DEFAULTS
 };
 
 /// `#copy key new db replace cursor`
 pub static COPY: CommandSpec = CommandSpec {
     name: "#copy",
-    effect: ReplEffect::Nothing,
+    repl_effect: ReplEffect::Nothing,
     syntax: "key new db replace cursor",
     arity: 6,
-    flags: CommandFlags::GROW,
-    keys: &[KeySpec::one(1, KeyFlags::SHOW), KeySpec::one(2, KeyFlags::REPLACE)],
+    flags: CommandFlags::WRITE_DENYOOM,
+    keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS), KeySpec::one(2, KeyFlags::OW_UPDATE)],
     run: CommandRunner::Shard(copy),
-    ..GENERIC
+    ..GENERIC_DEFAULTS
 };
 
 /// `#abandon key`
-pub static ABANDON: CommandSpec = CommandSpec {
+pub static ABORT_IMPORT: CommandSpec = CommandSpec {
     name: "#abandon",
     syntax: "key",
     arity: 2,
     flags: CommandFlags::WRITE,
-    keys: &[KeySpec::one(1, KeyFlags::REMOVE)],
+    keys: &[KeySpec::one(1, KeyFlags::RM_DELETE)],
     run: CommandRunner::Shard(abandon),
-    ..GENERIC
+    ..GENERIC_DEFAULTS
 };
 
 /// `#cut number`
-pub static CUT: CommandSpec = CommandSpec {
+pub static START_SNAPSHOT: CommandSpec = CommandSpec {
     name: "#cut",
     syntax: "number",
     arity: 2,
     flags: CommandFlags::READONLY,
     run: CommandRunner::Shard(cut),
-    ..GENERIC
+    ..GENERIC_DEFAULTS
 };
 
 fn cut(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
@@ -99,7 +99,7 @@ fn cut(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn export(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let cursor = cursor(call.arg(2)?)?;
     // `COPY` reads its source, so the first slice counts as a hit or a miss.
     let is_read = cursor == ExportCursor::START && call.args.get(3) == Some(b"1");
@@ -112,18 +112,18 @@ fn export(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn import(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let replace = call.arg(2)? == b"1";
     let exported = ExportedValue::from_bytes(call.arg(3)?.to_vec())
         .expect("another shard of this node exported it");
     let old = shard.find_visible(call.db, key, call.now);
     let is_imported = shard.import(call.db, key, &exported, replace, call.now)?;
     if is_imported && ExportedValue::next_slice(exported.as_bytes()).is_none() {
-        // For `RENAME`, the source shard emits the event ([`MOVED`]).
+        // For `RENAME`, the source shard emits the event ([`DELETE_RENAMED`]).
         shard.notify(
             call.db,
             key,
-            if call.arg(4)? == b"1" { KeyEvent::COPY_TO } else { KeyEvent::TOUCHED },
+            if call.arg(4)? == b"1" { KeyEvent::COPY_TO } else { KeyEvent::MODIFIED },
         );
         shard.notify_overwrite(call.db, key, old);
     }
@@ -132,7 +132,7 @@ fn import(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn moved(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let (key, new) = (first_key(shard, call, 1)?, shard.key(call.arg(2)?));
+    let (key, new) = (first_key_at(shard, call, 1)?, shard.key(call.arg(2)?));
     let found = shard.find(call.db, key, call.now);
     if let Some(found) = found {
         shard.remove(call.db, key, found);
@@ -145,7 +145,7 @@ fn moved(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn copy(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let (key, new) = (first_key(shard, call, 1)?, shard.key(call.arg(2)?));
+    let (key, new) = (first_key_at(shard, call, 1)?, shard.key(call.arg(2)?));
     let db = args::database(call.arg(3)?, shard.config().databases)?;
     let (replace, cursor) = (call.arg(4)? == b"1", cursor(call.arg(5)?)?);
     let old = shard.find_visible(db, new, call.now);
@@ -170,7 +170,7 @@ fn cursor(text: &[u8]) -> Result<ExportCursor, Error> {
 }
 
 fn abandon(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     shard.abort_import(call.db, key);
     call.reply.ok();
     Ok(())

@@ -4,11 +4,11 @@ use eagle_resp::number::parse_i64;
 
 use super::{
     MatchResult, NO_PATH, NOT_ARRAY, PATH_COMPLEXITY, VALUE_COMPLEXITY, find_matches,
-    modify_matches, open_for_read, parse_value, path_at, put::WRITE, reply_results,
+    modify_matches, open_for_read, parse_value, path_at, put::JSON_WRITE_DEFAULTS, reply_results,
 };
 use crate::{
     call::Call,
-    command::first_key,
+    command::first_key_at,
     error::Error,
     keyspace::change::KeyEvent,
     shard::Shard,
@@ -19,7 +19,7 @@ use crate::{
     },
 };
 
-pub(in crate::command) const ROWS: &[CommandSpec] = &[
+pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "json.arrappend",
         syntax: "key path value...",
@@ -28,19 +28,19 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         time_class: TimeClass::NearlyConstant,
         summary: "Append one or more json values into the array at path after the last element in it.",
         run: CommandRunner::Shard(arrappend),
-        ..WRITE
+        ..JSON_WRITE_DEFAULTS
     },
     CommandSpec {
         name: "json.arrindex",
         syntax: "key path value [range: start [stop:integer]]",
         arity: -4,
         flags: CommandFlags::READONLY,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         complexity: VALUE_COMPLEXITY,
         summary: "Returns the index of the first occurrence of a JSON scalar value in the array at \
                   path",
         run: CommandRunner::Shard(arrindex),
-        ..WRITE
+        ..JSON_WRITE_DEFAULTS
     },
     CommandSpec {
         name: "json.arrinsert",
@@ -49,17 +49,17 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         complexity: VALUE_COMPLEXITY,
         summary: "Inserts the JSON scalar(s) value at the specified index in the array at path",
         run: CommandRunner::Shard(arrinsert),
-        ..WRITE
+        ..JSON_WRITE_DEFAULTS
     },
     CommandSpec {
         name: "json.arrpop",
         syntax: "key [place: path [index:integer]]",
         flags: CommandFlags::WRITE,
-        keys: &[KeySpec::one(1, KeyFlags::TAKE)],
+        keys: &[KeySpec::one(1, KeyFlags::RW_ACCESS_DELETE)],
         complexity: VALUE_COMPLEXITY,
         summary: "Removes and returns the element at the specified index in the array at path",
         run: CommandRunner::Shard(arrpop),
-        ..WRITE
+        ..JSON_WRITE_DEFAULTS
     },
     CommandSpec {
         name: "json.arrtrim",
@@ -70,11 +70,11 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         summary: "Trims the array at path to contain only the specified inclusive range of indices \
                   from start to stop",
         run: CommandRunner::Shard(arrtrim),
-        ..WRITE
+        ..JSON_WRITE_DEFAULTS
     },
 ];
 
-const BAD_INTEGER: Error = Error::Line("ERR Couldn't parse as integer");
+const BAD_INTEGER: Error = Error::Message("ERR Couldn't parse as integer");
 
 fn integer(text: &[u8]) -> Result<i64, Error> {
     parse_i64(text).ok_or(BAD_INTEGER)
@@ -87,7 +87,10 @@ fn values(shard: &mut Shard, call: &Call<'_>, from: usize) -> Result<Vec<JsonDoc
 
 /// The token index of the element at `index`, or of the array's end.
 fn element_token(array: JsonRef<'_>, index: usize) -> usize {
-    array.children().nth(index).map_or(array.range().end - 1, |(_, element)| element.at())
+    array
+        .children()
+        .nth(index)
+        .map_or(array.token_range().end - 1, |(_, element)| element.first_token())
 }
 
 fn arrappend(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
@@ -96,7 +99,7 @@ fn arrappend(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         if !node.is_array() {
             return Ok(None);
         }
-        let end = node.range().end - 1;
+        let end = node.token_range().end - 1;
         let edit = edits.replace(end..end);
         for value in &values {
             edit.put_value(value.root());
@@ -116,7 +119,7 @@ fn arrinsert(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         let len = node.len() as i64;
         let index = if index < 0 { len.saturating_add(index) } else { index };
         if !(0..=len).contains(&index) {
-            return Err(Error::Line("ERR index out of bounds"));
+            return Err(Error::Message("ERR index out of bounds"));
         }
         let at = element_token(node, index as usize);
         let edit = edits.replace(at..at);
@@ -141,7 +144,7 @@ fn arrpop(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         let element = usize::try_from(index).ok().and_then(|index| node.children().nth(index));
         Ok(Some(match element {
             Some((_, element)) => {
-                edits.replace(element.range());
+                edits.replace(element.token_range());
                 MatchResult::Text(write(element, &JsonLayout::default()))
             }
             None => MatchResult::Null,
@@ -160,7 +163,7 @@ fn arrtrim(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         let len = node.len() as i64;
         let resolve = |index: i64| if index < 0 { len.saturating_add(index) } else { index };
         let (start, stop) = (resolve(start).max(0), resolve(stop).min(len - 1));
-        let tokens = node.range();
+        let tokens = node.token_range();
         if start > stop {
             edits.replace(tokens.start + 1..tokens.end - 1);
             return Ok(Some(MatchResult::Integer(0)));
@@ -180,7 +183,7 @@ fn arrindex(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let (path, wanted) = (path_at(call, 2)?, parse_value(shard, call.arg(3)?)?);
     let bound = |at| call.args.get(at).map_or(Ok(0), integer);
     let (start, stop) = (bound(4)?, bound(5)?);
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let document = open_for_read(shard, call, key, path.static_prefix())?.ok_or(NO_PATH)?;
     let search = |node: JsonRef<'_>| {
         let len = node.len() as i64;
@@ -197,7 +200,7 @@ fn arrindex(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         .map(|node| node.is_array().then(|| MatchResult::Integer(search(*node))))
         .collect();
     if path.is_legacy {
-        let wrong_type = Error::Line("WRONGTYPE wrong type of path value - expected array");
+        let wrong_type = Error::Message("WRONGTYPE wrong type of path value - expected array");
         return reply_results(
             call,
             &path,

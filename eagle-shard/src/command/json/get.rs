@@ -3,12 +3,12 @@
 use eagle_resp::{Protocol, Reply};
 
 use super::{
-    JSON, NO_KEY, NO_PATH, NOT_ARRAY, NOT_OBJECT, PATH_COMPLEXITY, VALUE_COMPLEXITY, find_matches,
-    open_for_read, parse_path, path_at,
+    JSON_DEFAULTS, NO_KEY, NO_PATH, NOT_ARRAY, NOT_OBJECT, PATH_COMPLEXITY, VALUE_COMPLEXITY,
+    find_matches, open_for_read, parse_path, path_at,
 };
 use crate::{
     call::Call,
-    command::{args::is, first_key, for_each_key},
+    command::{args::is_keyword, first_key_at, for_each_key},
     error::Error,
     shard::Shard,
     spec::{
@@ -23,17 +23,17 @@ use crate::{
 };
 
 /// Spec defaults for commands that read one key.
-const READ: CommandSpec = CommandSpec {
+const READ_DEFAULTS: CommandSpec = CommandSpec {
     arity: -2,
     flags: CommandFlags::READONLY,
-    keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+    keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
     syntax: "key [path]",
     complexity: PATH_COMPLEXITY,
     time_class: TimeClass::NearlyConstant,
-    ..JSON
+    ..JSON_DEFAULTS
 };
 
-pub(in crate::command) const ROWS: &[CommandSpec] = &[
+pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "json.get",
         syntax: "key [INDENT indent] [NEWLINE newline] [SPACE space] [path...]",
@@ -43,13 +43,13 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         time_class: TimeClass::Variable,
         summary: "Gets the value at one or more paths in JSON serialized form",
         run: CommandRunner::Shard(get),
-        ..READ
+        ..READ_DEFAULTS
     },
     CommandSpec {
         name: "json.mget",
         syntax: "key... path",
         arity: -3,
-        keys: &[KeySpec { last: -2, ..KeySpec::one(1, KeyFlags::SHOW) }],
+        keys: &[KeySpec { last: -2, ..KeySpec::one(1, KeyFlags::RO_ACCESS) }],
         tips: &["request_policy:multi_shard"],
         route: CommandRoute::Split(ReplyMerge::PerKey),
         complexity: "O(M*N) when path is evaluated to a single value where M is the number of keys \
@@ -59,31 +59,31 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         time_class: TimeClass::Variable,
         summary: "Returns the values at a path from one or more keys",
         run: CommandRunner::Shard(mget),
-        ..READ
+        ..READ_DEFAULTS
     },
     CommandSpec {
         name: "json.type",
         summary: "Returns the type of the JSON value at path",
         run: CommandRunner::Shard(type_name),
-        ..READ
+        ..READ_DEFAULTS
     },
     CommandSpec {
         name: "json.strlen",
         summary: "Returns the length of the JSON String at path in key",
         run: CommandRunner::Shard(strlen),
-        ..READ
+        ..READ_DEFAULTS
     },
     CommandSpec {
         name: "json.arrlen",
         summary: "Returns the length of the array at path",
         run: CommandRunner::Shard(arrlen),
-        ..READ
+        ..READ_DEFAULTS
     },
     CommandSpec {
         name: "json.objlen",
         summary: "Returns the number of keys of the object at path",
         run: CommandRunner::Shard(objlen),
-        ..READ
+        ..READ_DEFAULTS
     },
     CommandSpec {
         name: "json.objkeys",
@@ -91,7 +91,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         time_class: TimeClass::Variable,
         summary: "Returns the JSON keys of the object at path",
         run: CommandRunner::Shard(objkeys),
-        ..READ
+        ..READ_DEFAULTS
     },
     CommandSpec {
         name: "json.resp",
@@ -99,7 +99,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         time_class: TimeClass::Variable,
         summary: "Returns the JSON value at path in Redis Serialization Protocol (RESP)",
         run: CommandRunner::Shard(resp),
-        ..READ
+        ..READ_DEFAULTS
     },
     CommandSpec {
         name: "json.debug",
@@ -114,10 +114,10 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
             CommandSpec {
                 name: "json.debug|memory",
                 arity: -3,
-                keys: &[KeySpec::one(2, KeyFlags::SHOW)],
+                keys: &[KeySpec::one(2, KeyFlags::RO_ACCESS)],
                 summary: "Reports the size in bytes of a key",
                 run: CommandRunner::Shard(memory),
-                ..READ
+                ..READ_DEFAULTS
             },
             CommandSpec {
                 name: "json.debug|help",
@@ -127,11 +127,11 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
                 time_class: TimeClass::Constant,
                 summary: "Returns helpful text about the different subcommands.",
                 run: CommandRunner::Shard(help),
-                ..JSON
+                ..JSON_DEFAULTS
             },
         ],
         run: CommandRunner::Container,
-        ..READ
+        ..READ_DEFAULTS
     },
 ];
 
@@ -155,7 +155,7 @@ impl JsonReplyFormat {
             b"STRING" => Ok(Self::Text),
             b"EXPAND1" => Ok(Self::ExpandScalars),
             b"EXPAND" => Ok(Self::ExpandAll),
-            _ => Err(Error::Line("ERR wrong reply format")),
+            _ => Err(Error::Message("ERR wrong reply format")),
         }
     }
 }
@@ -174,18 +174,20 @@ impl<'a> JsonGetOptions<'a> {
         let mut args = call.args.iter().skip(2);
         while let Some(arg) = args.next() {
             let option = match arg {
-                _ if is(arg, "FORMAT") => {
+                _ if is_keyword(arg, "FORMAT") => {
                     if paths.is_empty() && call.reply.protocol == Protocol::Resp2 {
-                        return Err(Error::Line("ERR FORMAT argument is not supported on RESP2"));
+                        return Err(Error::Message(
+                            "ERR FORMAT argument is not supported on RESP2",
+                        ));
                     }
                     format = JsonReplyFormat::parse(args.next().ok_or(Error::Arity("json.get"))?)?;
                     continue;
                 }
-                _ if is(arg, "INDENT") => &mut layout.indent,
-                _ if is(arg, "NEWLINE") => &mut layout.newline,
-                _ if is(arg, "SPACE") => &mut layout.space,
+                _ if is_keyword(arg, "INDENT") => &mut layout.indent,
+                _ if is_keyword(arg, "NEWLINE") => &mut layout.newline,
+                _ if is_keyword(arg, "SPACE") => &mut layout.space,
                 // A legacy option of RedisJSON 1.
-                _ if is(arg, "NOESCAPE") => continue,
+                _ if is_keyword(arg, "NOESCAPE") => continue,
                 path => {
                     paths.push((path, parse_path(path)?));
                     continue;
@@ -232,7 +234,7 @@ impl<'a> JsonGetOptions<'a> {
             }
         }
         writer.write_token(JsonToken::End);
-        writer.finish().map_err(|excess| Error::Line(excess.message()))
+        writer.finish().map_err(|excess| Error::Message(excess.message()))
     }
 }
 
@@ -256,12 +258,12 @@ fn serialize_path(
     } else {
         write_all(&mut writer, &nodes);
     }
-    writer.finish().map_err(|excess| Error::Line(excess.message()))
+    writer.finish().map_err(|excess| Error::Message(excess.message()))
 }
 
 fn get(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let options = JsonGetOptions::parse(call)?;
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let prefix = if let [(_, path)] = &options.paths[..] { path.static_prefix() } else { &[] };
     match open_for_read(shard, call, key, prefix)? {
         Some(document)
@@ -317,24 +319,25 @@ fn mget(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     shard.exec_options.may_offload = false;
     let reply = &mut call.reply;
     reply.array(last - 1);
-    let result = for_each_key(shard, db, call.args.first(last), call.first, 1, |shard, _, key| {
-        let found = shard.find_for_read(db, key, now);
-        let document =
-            found.and_then(|found| shard.document_at(found, path.static_prefix(), true).ok());
-        match document.map(|document| {
-            serialize_path(&document, &path, &JsonLayout::default(), reply.remaining())
-        }) {
-            Some(Ok(json)) => reply.bulk(&json),
-            _ => reply.null(),
-        }
-        if reply.is_truncated() { Err(Error::OutOfRange) } else { Ok(()) }
-    });
+    let result =
+        for_each_key(shard, db, call.args.first(last), call.first_key_hash, 1, |shard, _, key| {
+            let found = shard.find_for_read(db, key, now);
+            let document =
+                found.and_then(|found| shard.document_at(found, path.static_prefix(), true).ok());
+            match document.map(|document| {
+                serialize_path(&document, &path, &JsonLayout::default(), reply.remaining())
+            }) {
+                Some(Ok(json)) => reply.bulk(&json),
+                _ => reply.null(),
+            }
+            if reply.is_truncated() { Err(Error::OutOfRange) } else { Ok(()) }
+        });
     if reply.is_truncated() { Ok(()) } else { result }
 }
 
 fn type_name(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let path = path_at(call, 2)?;
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let document = open_for_read(shard, call, key, path.static_prefix())?;
     let nodes = document.as_ref().map(|document| find_matches(&path, document)).transpose()?;
     if call.reply.protocol == Protocol::Resp3 {
@@ -372,7 +375,7 @@ fn reply_lengths(
     command: &LengthCommand,
 ) -> Result<(), Error> {
     let path = path_at(call, 2)?;
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let Some(document) = open_for_read(shard, call, key, path.static_prefix())? else {
         if !path.is_legacy {
             return Err(command.no_key);
@@ -406,7 +409,7 @@ fn strlen(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         length_of: |node| node.as_str().map(<[u8]>::len),
         no_key: NO_KEY,
         no_path: Some(NO_PATH),
-        wrong_type: Error::Line("WRONGTYPE wrong type of path value - expected string"),
+        wrong_type: Error::Message("WRONGTYPE wrong type of path value - expected string"),
     };
     reply_lengths(shard, call, &command)
 }
@@ -426,14 +429,14 @@ fn objlen(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         length_of: |node| node.is_object().then(|| node.len()),
         no_key: NOT_OBJECT,
         no_path: None,
-        wrong_type: Error::Line("WRONGTYPE wrong type of path value - expected object"),
+        wrong_type: Error::Message("WRONGTYPE wrong type of path value - expected object"),
     };
     reply_lengths(shard, call, &command)
 }
 
 fn objkeys(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let path = path_at(call, 2)?;
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let document = match open_for_read(shard, call, key, path.static_prefix())? {
         Some(document) => document,
         None if !path.is_legacy => return Err(NO_KEY),
@@ -464,7 +467,7 @@ fn objkeys(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 
 fn resp(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let path = path_at(call, 2)?;
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let Some(document) = open_for_read(shard, call, key, path.static_prefix())? else {
         call.reply.null();
         return Ok(());
@@ -510,7 +513,7 @@ fn write_resp(node: JsonRef<'_>, reply: &mut Reply<'_>) {
 /// Reports the bytes of the tokens and their lengths. The key may use more (`MEMORY USAGE`).
 fn memory(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let path = path_at(call, 3)?;
-    let key = first_key(shard, call, 2)?;
+    let key = first_key_at(shard, call, 2)?;
     let Some(document) = open_for_read(shard, call, key, path.static_prefix())? else {
         if path.is_legacy {
             call.reply.integer(0);
@@ -520,7 +523,7 @@ fn memory(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         return Ok(());
     };
     let nodes = find_matches(&path, &document)?;
-    let bytes = |node: &JsonRef<'_>| (node.range().len() + node.bytes_len()) as i64;
+    let bytes = |node: &JsonRef<'_>| (node.token_range().len() + node.bytes_len()) as i64;
     if path.is_legacy {
         call.reply.integer(bytes(nodes.first().ok_or(NO_PATH)?));
         return Ok(());

@@ -11,7 +11,7 @@
 
 use std::sync::Arc;
 
-use super::first_key;
+use super::first_key_at;
 use crate::{
     call::{Call, KeyRef},
     error::Error,
@@ -35,7 +35,7 @@ pub mod put;
 pub mod scalar;
 
 /// Spec defaults for JSON commands.
-const JSON: CommandSpec = CommandSpec {
+const JSON_DEFAULTS: CommandSpec = CommandSpec {
     categories: AclCategories::JSON,
     route: CommandRoute::Keys(MultiKeyPlan::Single),
     group: CommandGroup::Json,
@@ -52,12 +52,12 @@ const VALUE_COMPLEXITY: &str = "O(N) when path is evaluated to a single value wh
                         of the key";
 
 const NO_KEY: Error =
-    Error::Line("ERR could not perform this operation on a key that doesn't exist");
-const NO_PATH: Error = Error::Line("ERR Path does not exist");
-const NOT_ARRAY: Error = Error::Line("ERR Path does not exist or not an array");
-const NOT_OBJECT: Error = Error::Line("ERR Path does not exist or not an object");
-const WRONG_TYPE: Error = Error::Line("Existing key has wrong Redis type");
-const TOO_MANY_MATCHES: Error = Error::Line("ERR the path leads over more than 8388608 values");
+    Error::Message("ERR could not perform this operation on a key that doesn't exist");
+const NO_PATH: Error = Error::Message("ERR Path does not exist");
+const NOT_ARRAY: Error = Error::Message("ERR Path does not exist or not an array");
+const NOT_OBJECT: Error = Error::Message("ERR Path does not exist or not an object");
+const WRONG_TYPE: Error = Error::Message("Existing key has wrong Redis type");
+const TOO_MANY_MATCHES: Error = Error::Message("ERR the path leads over more than 8388608 values");
 
 /// The default path.
 const ROOT_PATH: &[u8] = b".";
@@ -82,9 +82,9 @@ fn parse_value_with(
     text: &[u8],
     reads_key: bool,
 ) -> Result<JsonDocument, Error> {
-    shard.offload_text(text, reads_key)?;
-    shard.count_document_work(text.len());
-    read::read(text).map_err(Error::Json)
+    shard.offload_if_long_text(text, reads_key)?;
+    shard.count_document_bytes(text.len());
+    read::parse(text).map_err(Error::Json)
 }
 
 /// The values that a path matches.
@@ -98,7 +98,7 @@ fn find_matches<'d>(
 /// Fails if the key exists and is not a JSON document.
 fn check_type(found: Option<FoundKey>) -> Result<(), Error> {
     match found {
-        Some(found) if found.form() != DOCUMENT.form => Err(WRONG_TYPE),
+        Some(found) if found.value_type() != DOCUMENT.value_type => Err(WRONG_TYPE),
         _ => Ok(()),
     }
 }
@@ -168,7 +168,7 @@ fn modify_matches(
     event: KeyEvent,
     mut modify: impl FnMut(JsonRef<'_>, &mut JsonEdits) -> Result<Option<MatchResult>, Error>,
 ) -> Result<Vec<Option<MatchResult>>, Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let found = shard.find(call.db, key, call.now);
     let (found, document) = open_for_write(shard, found, path)?.ok_or(NO_KEY)?;
     let mut edits = JsonEdits::default();

@@ -3,12 +3,12 @@
 use std::collections::HashMap;
 
 use super::{
-    JSON, NO_KEY, TOO_MANY_MATCHES, VALUE_COMPLEXITY, check_type, find_matches, open_for_write,
-    parse_path, parse_value, parse_value_with, path_at,
+    JSON_DEFAULTS, NO_KEY, TOO_MANY_MATCHES, VALUE_COMPLEXITY, check_type, find_matches,
+    open_for_write, parse_path, parse_value, parse_value_with, path_at,
 };
 use crate::{
     call::{Call, KeyRef},
-    command::{args::is, first_key},
+    command::{args::is_keyword, first_key_at},
     error::Error,
     keyspace::{FoundKey, change::KeyEvent},
     shard::Shard,
@@ -20,16 +20,16 @@ use crate::{
 };
 
 /// Spec defaults for commands that modify one key.
-pub(super) const WRITE: CommandSpec = CommandSpec {
+pub(super) const JSON_WRITE_DEFAULTS: CommandSpec = CommandSpec {
     arity: -2,
-    flags: CommandFlags::GROW,
-    keys: &[KeySpec::one(1, KeyFlags::CHANGE)],
+    flags: CommandFlags::WRITE_DENYOOM,
+    keys: &[KeySpec::one(1, KeyFlags::RW_UPDATE)],
     syntax: "key [path]",
     complexity: VALUE_COMPLEXITY,
-    ..JSON
+    ..JSON_DEFAULTS
 };
 
-pub(in crate::command) const ROWS: &[CommandSpec] = &[
+pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "json.set",
         syntax: "key path value [condition: NX | XX]",
@@ -40,13 +40,13 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
                      the size of the new value * the number of original values in the key",
         summary: "Sets or updates the JSON value at a path",
         run: CommandRunner::Shard(set),
-        ..WRITE
+        ..JSON_WRITE_DEFAULTS
     },
     CommandSpec {
         name: "json.mset",
         syntax: "{triplet: key path value}...",
         arity: -4,
-        keys: &[KeySpec::rest(1, 3, KeyFlags::CHANGE)],
+        keys: &[KeySpec::rest(1, 3, KeyFlags::RW_UPDATE)],
         route: CommandRoute::Keys(MultiKeyPlan::TwoPhase),
         complexity: "O(K*(M+N)) where k is the number of keys in the command, when path is \
                      evaluated to a single value where M is the size of the original value (if it \
@@ -55,7 +55,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
                      of the new value * the number of original values in the key",
         summary: "Sets or updates the JSON value of one or more keys",
         run: CommandRunner::Shard(mset),
-        ..WRITE
+        ..JSON_WRITE_DEFAULTS
     },
     CommandSpec {
         name: "json.merge",
@@ -68,49 +68,49 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         summary: "Merges a given JSON value into matching paths. Consequently, JSON values at \
                   matching paths are updated, deleted, or expanded with new children",
         run: CommandRunner::Shard(merge),
-        ..WRITE
+        ..JSON_WRITE_DEFAULTS
     },
     CommandSpec {
         name: "json.del",
         flags: CommandFlags::WRITE,
-        keys: &[KeySpec::one(1, KeyFlags::REMOVE)],
+        keys: &[KeySpec::one(1, KeyFlags::RM_DELETE)],
         summary: "Deletes a value",
         run: CommandRunner::Shard(del),
-        ..WRITE
+        ..JSON_WRITE_DEFAULTS
     },
     CommandSpec {
         name: "json.forget",
         flags: CommandFlags::WRITE,
-        keys: &[KeySpec::one(1, KeyFlags::REMOVE)],
+        keys: &[KeySpec::one(1, KeyFlags::RM_DELETE)],
         summary: "Deletes a value",
         run: CommandRunner::Shard(del),
-        ..WRITE
+        ..JSON_WRITE_DEFAULTS
     },
     CommandSpec {
         name: "json.clear",
         flags: CommandFlags::WRITE,
         summary: "Clears all values from an array or an object and sets numeric values at `0`",
         run: CommandRunner::Shard(clear),
-        ..WRITE
+        ..JSON_WRITE_DEFAULTS
     },
 ];
 
 /// Checks whether this shard's part of a multi-shard `JSON.MSET` would succeed. Changes nothing.
-pub static CHECK: CommandSpec = CommandSpec {
+pub static CHECK_MSET: CommandSpec = CommandSpec {
     name: "#json.check",
     arity: -4,
     flags: CommandFlags::READONLY,
-    keys: &[KeySpec::rest(1, 3, KeyFlags::SHOW)],
-    effect: ReplEffect::Nothing,
+    keys: &[KeySpec::rest(1, 3, KeyFlags::RO_ACCESS)],
+    repl_effect: ReplEffect::Nothing,
     run: CommandRunner::Shard(check),
-    ..JSON
+    ..JSON_DEFAULTS
 };
 
 /// The maximum number of tokens rewritten when merging into nested matches: some tens of
 /// milliseconds.
 const MERGE_TOKENS_MAX: usize = 1 << 22;
 
-const AT_ROOT: Error = Error::Line("ERR new objects must be created at the root");
+const AT_ROOT: Error = Error::Message("ERR new objects must be created at the root");
 
 /// The `NX` or `XX` condition of `JSON.SET`.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -151,12 +151,12 @@ fn plan_set(
     let (found, mut edits) = (find_matches(path, document)?, JsonEdits::default());
     if condition != JsonSetCondition::IfAbsent {
         for node in &found {
-            edits.replace(node.range()).put_value(value.root());
+            edits.replace(node.token_range()).put_value(value.root());
         }
     }
     if found.is_empty()
         && condition != JsonSetCondition::IfPresent
-        && let Some((parent, key)) = path.parent(document.root()).map_err(Error::Line)?
+        && let Some((parent, key)) = path.parent(document.root()).map_err(Error::Message)?
         && parent.is_object()
     {
         add_member(parent, key, &mut edits).put_value(value.root());
@@ -166,7 +166,7 @@ fn plan_set(
 
 /// Adds a member name to an object. The caller appends the value.
 fn add_member<'e>(object: JsonRef<'_>, key: &[u8], edits: &'e mut JsonEdits) -> &'e mut JsonEdits {
-    let end = object.range().end - 1;
+    let end = object.token_range().end - 1;
     edits.replace(end..end).put(JsonToken::Key(key))
 }
 
@@ -220,14 +220,14 @@ fn set(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     for option in call.args.iter().skip(4) {
         condition = match option {
             _ if condition != JsonSetCondition::Always => return Err(Error::Syntax),
-            _ if is(option, "NX") => JsonSetCondition::IfAbsent,
-            _ if is(option, "XX") => JsonSetCondition::IfPresent,
+            _ if is_keyword(option, "NX") => JsonSetCondition::IfAbsent,
+            _ if is_keyword(option, "XX") => JsonSetCondition::IfPresent,
             _ => return Err(Error::Syntax),
         };
     }
     let path = path_at(call, 2)?;
     let value = parse_value_with(shard, call.arg(3)?, !path.is_root())?;
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     if set_value(shard, call, key, (&path, &value, condition), KeyEvent::JSON_SET)? {
         call.reply.ok();
     } else {
@@ -266,7 +266,11 @@ fn parse_triplets<'a>(
             Ok(JsonSetPlan::Whole) => Some(value.clone()),
             Ok(JsonSetPlan::Edits(edits)) => {
                 let before = before.as_ref().expect("only a document has edits");
-                Some(edits.into_applied(before).map_err(|excess| Error::Line(excess.message()))?)
+                Some(
+                    edits
+                        .into_applied(before)
+                        .map_err(|excess| Error::Message(excess.message()))?,
+                )
             }
             // An earlier triplet may have removed the path.
             Ok(JsonSetPlan::Nothing) | Err(_) => before,
@@ -296,7 +300,7 @@ fn mset(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         let condition = (path, value, JsonSetCondition::Always);
         result = match set_value(shard, call, *key, condition, KeyEvent::JSON_MSET) {
             // No limit is exceeded, but an earlier triplet may have removed the path.
-            Ok(_) | Err(Error::Line(_)) => Ok(()),
+            Ok(_) | Err(Error::Message(_)) => Ok(()),
             Err(error) => Err(error),
         };
         if result.is_err() {
@@ -311,7 +315,7 @@ fn mset(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 
 fn merge(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let (path, patch) = (path_at(call, 2)?, parse_value(shard, call.arg(3)?)?);
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let found = shard.find(call.db, key, call.now);
     let Some((found, document)) = open_for_write(shard, found, &path)? else {
         if !path.is_root() {
@@ -345,7 +349,7 @@ fn merge(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 /// replaces the target.
 fn merge_into(target: JsonRef<'_>, patch: JsonRef<'_>, edits: &mut JsonEdits) {
     if !(target.is_object() && patch.is_object()) {
-        edits.replace(target.range());
+        edits.replace(target.token_range());
         return put_merged(patch, edits);
     }
     let members = target.members(patch.len());
@@ -353,7 +357,7 @@ fn merge_into(target: JsonRef<'_>, patch: JsonRef<'_>, edits: &mut JsonEdits) {
         let key = key.expect("a member has a key");
         match members.get(key) {
             Some(old) if value.token() == JsonToken::Null => {
-                edits.replace(old.at() - 1..old.range().end);
+                edits.replace(old.first_token() - 1..old.token_range().end);
             }
             Some(old) => merge_into(old, value, edits),
             None if value.token() == JsonToken::Null => {}
@@ -372,19 +376,20 @@ fn merge_into_all(
     patch: JsonRef<'_>,
     edits: &mut JsonEdits,
 ) -> Result<(), Error> {
-    nodes.sort_by_key(|node| node.at());
-    nodes.dedup_by_key(|node| node.at());
+    nodes.sort_by_key(|node| node.first_token());
+    nodes.dedup_by_key(|node| node.first_token());
     let (mut nodes, mut left) = (nodes.into_iter().peekable(), MERGE_TOKENS_MAX);
     while let Some(outer) = nodes.next() {
         let mut paths = Vec::new();
-        while let Some(inner) = nodes.next_if(|inner| inner.at() < outer.range().end) {
+        while let Some(inner) = nodes.next_if(|inner| inner.first_token() < outer.token_range().end)
+        {
             paths.push(path_between(outer, inner));
         }
         if paths.is_empty() {
             merge_into(outer, patch, edits);
             continue;
         }
-        let too_large = |excess: DocumentError| Error::Line(excess.message());
+        let too_large = |excess: DocumentError| Error::Message(excess.message());
         let mut merged = JsonDocument::default();
         merged.push_value(outer).map_err(too_large)?;
         paths.insert(0, Vec::new());
@@ -395,7 +400,7 @@ fn merge_into_all(
             merge_into(node, patch, &mut edits);
             merged = edits.into_applied(&merged).map_err(too_large)?;
         }
-        edits.replace(outer.range()).put_value(merged.root());
+        edits.replace(outer.token_range()).put_value(merged.root());
     }
     Ok(())
 }
@@ -409,10 +414,10 @@ enum ChildPosition {
 /// The path from a value to one of its descendants.
 fn path_between(from: JsonRef<'_>, to: JsonRef<'_>) -> Vec<ChildPosition> {
     let (mut steps, mut at) = (Vec::new(), from);
-    while at.at() != to.at() {
+    while at.first_token() != to.first_token() {
         let mut children = at.children().enumerate();
         let (index, (key, child)) = children
-            .find(|(_, (_, child))| child.range().contains(&to.at()))
+            .find(|(_, (_, child))| child.token_range().contains(&to.first_token()))
             .expect("a child contains the descendant");
         steps.push(
             key.map_or(ChildPosition::Element(index), |key| ChildPosition::Member(key.to_vec())),
@@ -449,7 +454,7 @@ fn put_merged(patch: JsonRef<'_>, edits: &mut JsonEdits) {
 
 /// The token range of a value, including its member name.
 fn range_with_key(document: &JsonDocument, node: JsonRef<'_>) -> std::ops::Range<usize> {
-    let range = node.range();
+    let range = node.token_range();
     let has_key =
         range.start > 0 && matches!(document.value_at(range.start - 1).token(), JsonToken::Key(_));
     range.start - usize::from(has_key)..range.end
@@ -457,7 +462,7 @@ fn range_with_key(document: &JsonDocument, node: JsonRef<'_>) -> std::ops::Range
 
 fn del(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let path = path_at(call, 2)?;
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let found = shard.find(call.db, key, call.now);
     if path.is_root()
         && let Some(found) = found
@@ -473,8 +478,9 @@ fn del(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         return Ok(());
     };
     let mut edits = JsonEdits::default();
-    let removed =
-        outermost(find_matches(&path, &document)?.into_iter().filter(|node| node.at() > 0));
+    let removed = outermost(
+        find_matches(&path, &document)?.into_iter().filter(|node| node.first_token() > 0),
+    );
     for node in &removed {
         edits.replace(range_with_key(&document, *node));
     }
@@ -490,11 +496,11 @@ fn del(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 /// counted.
 fn outermost<'d>(nodes: impl Iterator<Item = JsonRef<'d>>) -> Vec<JsonRef<'d>> {
     let mut nodes: Vec<JsonRef<'d>> = nodes.collect();
-    nodes.sort_by_key(|node| node.at());
+    nodes.sort_by_key(|node| node.first_token());
     let mut prev_end = 0;
     nodes.retain(|node| {
-        let is_outside = node.at() >= prev_end;
-        prev_end = if is_outside { node.range().end } else { prev_end };
+        let is_outside = node.first_token() >= prev_end;
+        prev_end = if is_outside { node.token_range().end } else { prev_end };
         is_outside
     });
     nodes
@@ -502,7 +508,7 @@ fn outermost<'d>(nodes: impl Iterator<Item = JsonRef<'d>>) -> Vec<JsonRef<'d>> {
 
 fn clear(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let path = path_at(call, 2)?;
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let found = shard.find(call.db, key, call.now);
     let (found, document) = open_for_write(shard, found, &path)?.ok_or(NO_KEY)?;
     let is_clearable = |node: &JsonRef<'_>| match node.token() {
@@ -512,7 +518,7 @@ fn clear(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let cleared = outermost(find_matches(&path, &document)?.into_iter().filter(is_clearable));
     let mut edits = JsonEdits::default();
     for node in &cleared {
-        let tokens = node.range();
+        let tokens = node.token_range();
         if tokens.len() > 1 {
             edits.replace(tokens.start + 1..tokens.end - 1);
         } else {

@@ -3,7 +3,8 @@
 use eagle_resp::Protocol;
 
 use super::{
-    MatchResult, PATH_COMPLEXITY, modify_matches, parse_value, path_at, put::WRITE, reply_results,
+    MatchResult, PATH_COMPLEXITY, modify_matches, parse_value, path_at, put::JSON_WRITE_DEFAULTS,
+    reply_results,
 };
 use crate::{
     call::Call,
@@ -15,33 +16,33 @@ use crate::{
 };
 
 /// Spec defaults for arithmetic commands.
-const NUMBER: CommandSpec = CommandSpec {
+const NUMBER_DEFAULTS: CommandSpec = CommandSpec {
     syntax: "key path value:double",
     arity: 4,
-    keys: &[KeySpec::one(1, KeyFlags::CHANGE_SHOWN)],
+    keys: &[KeySpec::one(1, KeyFlags::RW_ACCESS_UPDATE)],
     complexity: PATH_COMPLEXITY,
     time_class: TimeClass::NearlyConstant,
-    ..WRITE
+    ..JSON_WRITE_DEFAULTS
 };
 
-pub(in crate::command) const ROWS: &[CommandSpec] = &[
+pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "json.numincrby",
         summary: "Increments the numeric value at path by a value",
         run: CommandRunner::Shard(numincrby),
-        ..NUMBER
+        ..NUMBER_DEFAULTS
     },
     CommandSpec {
         name: "json.nummultby",
         summary: "Multiplies the numeric value at path by a value",
         run: CommandRunner::Shard(nummultby),
-        ..NUMBER
+        ..NUMBER_DEFAULTS
     },
     CommandSpec {
         name: "json.numpowby",
         summary: "Raises the numeric value at path to the power of a value",
         run: CommandRunner::Shard(numpowby),
-        ..NUMBER
+        ..NUMBER_DEFAULTS
     },
     CommandSpec {
         name: "json.strappend",
@@ -51,7 +52,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         time_class: TimeClass::NearlyConstant,
         summary: "Appends a string to a JSON string value at path",
         run: CommandRunner::Shard(strappend),
-        ..WRITE
+        ..JSON_WRITE_DEFAULTS
     },
     CommandSpec {
         name: "json.toggle",
@@ -61,11 +62,11 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         time_class: TimeClass::NearlyConstant,
         summary: "Toggles a boolean value",
         run: CommandRunner::Shard(toggle),
-        ..WRITE
+        ..JSON_WRITE_DEFAULTS
     },
 ];
 
-const OVERFLOW: Error = Error::Line("ERR numeric overflow");
+const OVERFLOW: Error = Error::Message("ERR numeric overflow");
 
 /// An arithmetic operation, with an integer and a float implementation.
 struct ArithmeticOp {
@@ -96,7 +97,7 @@ fn calculate(shard: &mut Shard, call: &mut Call<'_>, op: &ArithmeticOp) -> Resul
     let path = path_at(call, 2)?;
     let operand = parse_value(shard, call.arg(3)?)?;
     let operand = operand.root().token();
-    let float = operand.number().ok_or(Error::Line("ERR bad input number"))?;
+    let float = operand.number().ok_or(Error::Message("ERR bad input number"))?;
     let outcome = modify_matches(shard, call, &path, op.event, |node, edits| {
         let token = node.token();
         let Some(number) = token.number() else { return Ok(None) };
@@ -108,12 +109,12 @@ fn calculate(shard: &mut Shard, call: &mut Call<'_>, op: &ArithmeticOp) -> Resul
             _ => {
                 let result = (op.floats)(number, float);
                 if !result.is_finite() {
-                    return Err(Error::Line("ERR result is not a number"));
+                    return Err(Error::Message("ERR result is not a number"));
                 }
                 (MatchResult::Float(result), JsonToken::Float(result))
             }
         };
-        edits.replace(node.range()).put(new);
+        edits.replace(node.token_range()).put(new);
         Ok(Some(outcome))
     })?;
     if call.reply.protocol == Protocol::Resp3 {
@@ -126,7 +127,7 @@ fn calculate(shard: &mut Shard, call: &mut Call<'_>, op: &ArithmeticOp) -> Resul
     let text =
         |outcome: &Option<MatchResult>| outcome.as_ref().unwrap_or(&MatchResult::Null).to_json();
     if path.is_legacy {
-        let no_match = Error::Line("ERR Path does not exist or does not contains a number");
+        let no_match = Error::Message("ERR Path does not exist or does not contains a number");
         let last = outcome.iter().rfind(|outcome| outcome.is_some()).ok_or(no_match)?;
         call.reply.bulk(&text(last));
         return Ok(());
@@ -140,26 +141,26 @@ fn strappend(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let is_root = call.args.len() == 3;
     let path = if is_root { super::parse_path(super::ROOT_PATH)? } else { path_at(call, 2)? };
     let tail = parse_value(shard, call.arg(if is_root { 2 } else { 3 })?)?;
-    let wrong_type = Error::Line("WRONGTYPE wrong type of path value - expected string");
+    let wrong_type = Error::Message("WRONGTYPE wrong type of path value - expected string");
     let tail = tail.root().as_str().ok_or(wrong_type)?;
     let outcome = modify_matches(shard, call, &path, KeyEvent::JSON_STRAPPEND, |node, edits| {
         let Some(text) = node.as_str() else { return Ok(None) };
         let whole = [text, tail].concat();
-        edits.replace(node.range()).put(JsonToken::String(&whole));
+        edits.replace(node.token_range()).put(JsonToken::String(&whole));
         Ok(Some(MatchResult::Integer(whole.len() as i64)))
     })?;
-    reply_results(call, &path, &outcome, Error::Line("ERR Path does not exist or not a string"))
+    reply_results(call, &path, &outcome, Error::Message("ERR Path does not exist or not a string"))
 }
 
 fn toggle(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let path = path_at(call, 2)?;
     let outcome = modify_matches(shard, call, &path, KeyEvent::JSON_TOGGLE, |node, edits| {
         let JsonToken::Bool(before) = node.token() else { return Ok(None) };
-        edits.replace(node.range()).put(JsonToken::Bool(!before));
+        edits.replace(node.token_range()).put(JsonToken::Bool(!before));
         Ok(Some(match path.is_legacy {
             true => MatchResult::Text((!before).to_string().into_bytes()),
             false => MatchResult::Integer(i64::from(!before)),
         }))
     })?;
-    reply_results(call, &path, &outcome, Error::Line("ERR Path does not exist or not a bool"))
+    reply_results(call, &path, &outcome, Error::Message("ERR Path does not exist or not a bool"))
 }

@@ -10,10 +10,10 @@
 
 use eagle_resp::{Args, Reply, parse_i64};
 
-use super::{LIST, ListEnd, find_list};
+use super::{LIST_DEFAULTS, ListEnd, list_for_write};
 use crate::{
     call::{Call, DbId, KeyRef, UnixMs},
-    command::args::is,
+    command::args::is_keyword,
     error::Error,
     keyspace::FoundKey,
     shard::Shard,
@@ -24,7 +24,7 @@ use crate::{
     value,
 };
 
-pub(in crate::command) const ROWS: &[CommandSpec] = &[
+pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "lmove",
         syntax: "source destination {wherefrom: LEFT | RIGHT} {whereto: LEFT | RIGHT}",
@@ -34,11 +34,11 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         time_class: TimeClass::Constant,
         summary: "Returns an element after popping it from one list and pushing it to another. \
                   Deletes the list if the last element was moved.",
-        ..LIST_MOVE
+        ..LIST_MOVE_DEFAULTS
     },
     CommandSpec {
         name: "lmovem",
-        effect: ReplEffect::ItemsMoved,
+        repl_effect: ReplEffect::ItemsMoved,
         syntax: "source destination {wherefrom: LEFT | RIGHT} {whereto: LEFT | RIGHT} [how-many: \
                  {selector: COUNT count | EXACTLY exactly:integer} {ordering: OBO | BULK}]",
         arity: -5,
@@ -46,7 +46,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         complexity: "O(N) where N is the number of elements moved.",
         summary: "Moves up to (or exactly) a number of elements from one list to another and \
                   returns them. Deletes the source list if it becomes empty.",
-        ..LIST_MOVE
+        ..LIST_MOVE_DEFAULTS
     },
     CommandSpec {
         name: "rpoplpush",
@@ -61,20 +61,20 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
             since: "6.2.0",
             replaced_by: "`LMOVE` with the `RIGHT` and `LEFT` arguments",
         }),
-        ..LIST_MOVE
+        ..LIST_MOVE_DEFAULTS
     },
 ];
 
 /// Spec defaults for these commands.
-const LIST_MOVE: CommandSpec = CommandSpec {
-    flags: CommandFlags::GROW,
-    keys: &[KeySpec::one(1, KeyFlags::TAKE), KeySpec::one(2, KeyFlags::EXTEND)],
+const LIST_MOVE_DEFAULTS: CommandSpec = CommandSpec {
+    flags: CommandFlags::WRITE_DENYOOM,
+    keys: &[KeySpec::one(1, KeyFlags::RW_ACCESS_DELETE), KeySpec::one(2, KeyFlags::RW_INSERT)],
     route: CommandRoute::Keys(MultiKeyPlan::MoveItem),
     run: CommandRunner::Shard(|shard, call| move_between_lists(shard, call).map(drop)),
-    ..LIST
+    ..LIST_DEFAULTS
 };
 
-const NO_COUNT: Error = Error::Line("ERR count should be greater than 0");
+const NO_COUNT: Error = Error::Message("ERR count should be greater than 0");
 
 /// The parsed arguments of `LMOVE` or one of its variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -108,8 +108,8 @@ impl ListMove {
             let [selector, count, order] = [0, 1, 2].map(|at| options.get(at).unwrap_or_default());
             let one_of = |arg: &[u8], yes: &str, no: &str| match arg {
                 _ if options.len() != 3 => Err(Error::Syntax),
-                arg if is(arg, yes) => Ok(true),
-                arg if is(arg, no) => Ok(false),
+                arg if is_keyword(arg, yes) => Ok(true),
+                arg if is_keyword(arg, no) => Ok(false),
                 _ => Err(Error::Syntax),
             };
             list_move.is_exact = one_of(selector, "EXACTLY", "COUNT")?;
@@ -210,14 +210,14 @@ pub(in crate::command) fn move_between_lists(
 ) -> Result<bool, Error> {
     let list_move = ListMove::parse(call.spec, call.args)?;
     let (source, destination) = (shard.key(call.arg(1)?), shard.key(call.arg(2)?));
-    let list = find_list(shard, call, source)?.filter(|(_, len)| list_move.can_move(*len));
+    let list = list_for_write(shard, call, source)?.filter(|(_, len)| list_move.can_move(*len));
     let Some((found, len)) = list else {
         list_move.write_reply(&[], &mut call.reply);
         return Ok(false);
     };
     let range = list_move.from.range(len, list_move.count.min(len));
     let mut items = Vec::with_capacity(range.len());
-    shard.entries(&value::LIST, found)?.items(range.start, false, |item| {
+    shard.entries(&value::LIST, found)?.for_each_list_item(range.start, false, |item| {
         items.push(item.to_vec());
         if items.len() == range.len() {
             std::ops::ControlFlow::Break(())
@@ -249,15 +249,16 @@ fn move_items(
     items: &[&[u8]],
 ) -> Result<(), Error> {
     // Push first, so that nothing has changed if memory runs out.
-    let (old, to_len) =
-        find_list(shard, call, destination)?.map_or((None, 0), |(found, len)| (Some(found), len));
+    let (old, to_len) = list_for_write(shard, call, destination)?
+        .map_or((None, 0), |(found, len)| (Some(found), len));
     let bytes = shard.push_pop_bytes_max(source, Some(found), items)
         + shard.push_pop_bytes_max(destination, old, items);
     shard.reserve_space(bytes)?;
     shard.atomically(bytes, |shard| {
-        let old = if to_len > 0 { Some(shard.find_again(call.db, destination)) } else { None };
+        let old =
+            if to_len > 0 { Some(shard.find_after_reserve(call.db, destination)) } else { None };
         shard.splice_list(call.db, destination, old, list_move.to.range(to_len, 0), items)?;
-        let found = shard.find_again(call.db, source);
+        let found = shard.find_after_reserve(call.db, source);
         // Within one list, the new items may precede the old ones.
         let is_before = source.bytes == destination.bytes && list_move.to == ListEnd::Left;
         let moved = if is_before { items.len() } else { 0 };
@@ -275,8 +276,8 @@ mod tests {
     fn parse(line: &str) -> Result<ListMove, Error> {
         let args: OwnedArgs = line.split(' ').map(str::as_bytes).collect();
         let name = line.split(' ').next().unwrap();
-        let row = crate::command::rows().find(|row| row.name == name).unwrap();
-        ListMove::parse(row, args.as_args())
+        let spec = crate::command::all_commands().find(|spec| spec.name == name).unwrap();
+        ListMove::parse(spec, args.as_args())
     }
 
     #[test]

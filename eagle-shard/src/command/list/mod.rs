@@ -8,8 +8,8 @@
 use std::ops::{ControlFlow, Range};
 
 use super::{
-    args::{self, is},
-    entries, first_key,
+    args::{self, is_keyword},
+    entries, first_key_at,
 };
 use crate::{
     call::{Call, KeyRef},
@@ -28,33 +28,33 @@ pub mod pop;
 pub mod search;
 
 /// Spec defaults for list commands.
-const LIST: CommandSpec = CommandSpec {
+const LIST_DEFAULTS: CommandSpec = CommandSpec {
     categories: AclCategories::LIST,
     route: CommandRoute::Keys(MultiKeyPlan::Single),
     group: CommandGroup::List,
     ..CommandSpec::BLANK
 };
 
-pub(super) const ROWS: &[CommandSpec] = &[
+pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "lindex",
         syntax: "key index:integer",
         arity: 3,
         flags: CommandFlags::READONLY,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         since: "1.0.0",
         complexity: "O(N) where N is the number of elements to traverse to get to the element at \
                      index. This makes asking for the first or the last element of the list O(1).",
         summary: "Returns an element from a list by its index.",
         run: CommandRunner::Shard(lindex),
-        ..LIST
+        ..LIST_DEFAULTS
     },
     CommandSpec {
         name: "linsert",
         syntax: "key {where: BEFORE | AFTER} pivot element",
         arity: 5,
-        flags: CommandFlags::GROW,
-        keys: &[KeySpec::one(1, KeyFlags::EXTEND)],
+        flags: CommandFlags::WRITE_DENYOOM,
+        keys: &[KeySpec::one(1, KeyFlags::RW_INSERT)],
         since: "2.2.0",
         complexity: "O(N) where N is the number of elements to traverse before seeing the value \
                      pivot. This means that inserting somewhere on the left end on the list (head) \
@@ -62,7 +62,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
                      O(N).",
         summary: "Inserts an element before or after another element in a list.",
         run: CommandRunner::Shard(linsert),
-        ..LIST
+        ..LIST_DEFAULTS
     },
     CommandSpec {
         name: "llen",
@@ -75,14 +75,14 @@ pub(super) const ROWS: &[CommandSpec] = &[
         time_class: TimeClass::Constant,
         summary: "Returns the length of a list.",
         run: CommandRunner::Shard(llen),
-        ..LIST
+        ..LIST_DEFAULTS
     },
     CommandSpec {
         name: "lpush",
         syntax: "key element...",
         arity: -3,
-        flags: CommandFlags::GROW_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::EXTEND)],
+        flags: CommandFlags::WRITE_DENYOOM_FAST,
+        keys: &[KeySpec::one(1, KeyFlags::RW_INSERT)],
         since: "1.0.0",
         complexity: "O(1) for each element added, so O(N) to add N elements when the command is \
                      called with multiple arguments.",
@@ -90,14 +90,14 @@ pub(super) const ROWS: &[CommandSpec] = &[
         summary: "Prepends one or more elements to a list. Creates the key if it doesn't exist.",
         history: &[("2.4.0", "Accepts multiple `element` arguments.")],
         run: CommandRunner::Shard(lpush),
-        ..LIST
+        ..LIST_DEFAULTS
     },
     CommandSpec {
         name: "lpushx",
         syntax: "key element...",
         arity: -3,
-        flags: CommandFlags::GROW_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::EXTEND)],
+        flags: CommandFlags::WRITE_DENYOOM_FAST,
+        keys: &[KeySpec::one(1, KeyFlags::RW_INSERT)],
         since: "2.2.0",
         complexity: "O(1) for each element added, so O(N) to add N elements when the command is \
                      called with multiple arguments.",
@@ -105,34 +105,34 @@ pub(super) const ROWS: &[CommandSpec] = &[
         summary: "Prepends one or more elements to a list only when the list exists.",
         history: &[("4.0.0", "Accepts multiple `element` arguments.")],
         run: CommandRunner::Shard(lpushx),
-        ..LIST
+        ..LIST_DEFAULTS
     },
     CommandSpec {
         name: "lrange",
         syntax: "key start stop:integer",
         arity: 4,
         flags: CommandFlags::READONLY,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         since: "1.0.0",
         complexity: "O(S+N) where S is the distance of start offset from HEAD for small lists, \
                      from nearest end (HEAD or TAIL) for large lists; and N is the number of \
                      elements in the specified range.",
         summary: "Returns a range of elements from a list.",
         run: CommandRunner::Shard(lrange),
-        ..LIST
+        ..LIST_DEFAULTS
     },
     CommandSpec {
         name: "lset",
         syntax: "key index:integer element",
         arity: 4,
-        flags: CommandFlags::GROW,
-        keys: &[KeySpec::one(1, KeyFlags::CHANGE)],
+        flags: CommandFlags::WRITE_DENYOOM,
+        keys: &[KeySpec::one(1, KeyFlags::RW_UPDATE)],
         since: "1.0.0",
         complexity: "O(N) where N is the length of the list. Setting either the first or the last \
                      element of the list is O(1).",
         summary: "Sets the value of an element in a list by its index.",
         run: CommandRunner::Shard(lset),
-        ..LIST
+        ..LIST_DEFAULTS
     },
     CommandSpec {
         name: "ltrim",
@@ -145,14 +145,14 @@ pub(super) const ROWS: &[CommandSpec] = &[
         summary: "Removes elements from both ends a list. Deletes the list if all elements were \
                   trimmed.",
         run: CommandRunner::Shard(ltrim),
-        ..LIST
+        ..LIST_DEFAULTS
     },
     CommandSpec {
         name: "rpush",
         syntax: "key element...",
         arity: -3,
-        flags: CommandFlags::GROW_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::EXTEND)],
+        flags: CommandFlags::WRITE_DENYOOM_FAST,
+        keys: &[KeySpec::one(1, KeyFlags::RW_INSERT)],
         since: "1.0.0",
         complexity: "O(1) for each element added, so O(N) to add N elements when the command is \
                      called with multiple arguments.",
@@ -160,14 +160,14 @@ pub(super) const ROWS: &[CommandSpec] = &[
         summary: "Appends one or more elements to a list. Creates the key if it doesn't exist.",
         history: &[("2.4.0", "Accepts multiple `element` arguments.")],
         run: CommandRunner::Shard(rpush),
-        ..LIST
+        ..LIST_DEFAULTS
     },
     CommandSpec {
         name: "rpushx",
         syntax: "key element...",
         arity: -3,
-        flags: CommandFlags::GROW_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::EXTEND)],
+        flags: CommandFlags::WRITE_DENYOOM_FAST,
+        keys: &[KeySpec::one(1, KeyFlags::RW_INSERT)],
         since: "2.2.0",
         complexity: "O(1) for each element added, so O(N) to add N elements when the command is \
                      called with multiple arguments.",
@@ -175,11 +175,11 @@ pub(super) const ROWS: &[CommandSpec] = &[
         summary: "Appends an element to a list only when the list exists.",
         history: &[("4.0.0", "Accepts multiple `element` arguments.")],
         run: CommandRunner::Shard(rpushx),
-        ..LIST
+        ..LIST_DEFAULTS
     },
 ];
 
-const INDEX_RANGE: Error = Error::Line("ERR index out of range");
+const INDEX_RANGE: Error = Error::Message("ERR index out of range");
 
 /// An end of a list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -191,8 +191,8 @@ enum ListEnd {
 impl ListEnd {
     fn parse(arg: &[u8]) -> Result<Self, Error> {
         match arg {
-            arg if is(arg, "LEFT") => Ok(Self::Left),
-            arg if is(arg, "RIGHT") => Ok(Self::Right),
+            arg if is_keyword(arg, "LEFT") => Ok(Self::Left),
+            arg if is_keyword(arg, "RIGHT") => Ok(Self::Right),
             _ => Err(Error::Syntax),
         }
     }
@@ -217,7 +217,7 @@ impl ListEnd {
 }
 
 /// Opens a list for reading, if the key exists.
-fn open_list<'s>(
+fn list_for_read<'s>(
     shard: &'s mut Shard,
     call: &Call<'_>,
     key: KeyRef<'_>,
@@ -226,7 +226,7 @@ fn open_list<'s>(
 }
 
 /// Looks up a list for a write, and returns it with its length.
-fn find_list(
+fn list_for_write(
     shard: &mut Shard,
     call: &Call<'_>,
     key: KeyRef<'_>,
@@ -275,8 +275,8 @@ fn push(
     end: ListEnd,
     only_if_exists: bool,
 ) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
-    let list = find_list(shard, call, key)?;
+    let key = first_key_at(shard, call, 1)?;
+    let list = list_for_write(shard, call, key)?;
     if list.is_none() && only_if_exists {
         call.reply.integer(0);
         return Ok(());
@@ -295,8 +295,8 @@ fn push(
 }
 
 fn llen(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
-    let len = open_list(shard, call, key)?.map_or(0, |list| list.len());
+    let key = first_key_at(shard, call, 1)?;
+    let len = list_for_read(shard, call, key)?.map_or(0, |list| list.len());
     call.reply.integer(len as i64);
     Ok(())
 }
@@ -304,8 +304,8 @@ fn llen(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 fn lrange(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let (start, stop) = (call.arg(2)?, call.arg(3)?);
     parse_range(start, stop, 0)?;
-    let key = first_key(shard, call, 1)?;
-    let Some(list) = open_list(shard, call, key)? else {
+    let key = first_key_at(shard, call, 1)?;
+    let Some(list) = list_for_read(shard, call, key)? else {
         call.reply.array(0);
         return Ok(());
     };
@@ -313,24 +313,24 @@ fn lrange(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let (reply, mut left) = (&mut call.reply, range.len());
     reply.array(range.len());
     if left > 0 {
-        list.items(range.start, false, |item| {
+        list.for_each_list_item(range.start, false, |item| {
             reply.bulk(item);
             left -= 1;
-            if left == 0 { ControlFlow::Break(()) } else { reply.flow() }
+            if left == 0 { ControlFlow::Break(()) } else { reply.break_if_truncated() }
         });
     }
     Ok(())
 }
 
 fn lindex(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let text = call.arg(2)?;
-    let Some(list) = open_list(shard, call, key)? else {
+    let Some(list) = list_for_read(shard, call, key)? else {
         call.reply.null();
         return Ok(());
     };
     match index(text, list.len())? {
-        Some(index) => list.items(index, false, |item| {
+        Some(index) => list.for_each_list_item(index, false, |item| {
             call.reply.bulk(item);
             ControlFlow::Break(())
         }),
@@ -340,8 +340,8 @@ fn lindex(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn lset(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
-    let (found, len) = find_list(shard, call, key)?.ok_or(Error::NoSuchKey)?;
+    let key = first_key_at(shard, call, 1)?;
+    let (found, len) = list_for_write(shard, call, key)?.ok_or(Error::NoSuchKey)?;
     let at = index(call.arg(2)?, len)?.ok_or(INDEX_RANGE)?;
     shard.splice_list(call.db, key, Some(found), at..at + 1, &[call.arg(3)?])?;
     shard.notify(call.db, key, KeyEvent::LSET);
@@ -351,12 +351,12 @@ fn lset(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 
 fn linsert(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let offset = match call.arg(2)? {
-        arg if is(arg, "BEFORE") => 0,
-        arg if is(arg, "AFTER") => 1,
+        arg if is_keyword(arg, "BEFORE") => 0,
+        arg if is_keyword(arg, "AFTER") => 1,
         _ => return Err(Error::Syntax),
     };
-    let key = first_key(shard, call, 1)?;
-    let Some((found, _)) = find_list(shard, call, key)? else {
+    let key = first_key_at(shard, call, 1)?;
+    let Some((found, _)) = list_for_write(shard, call, key)? else {
         call.reply.integer(0);
         return Ok(());
     };
@@ -378,8 +378,8 @@ fn linsert(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 fn ltrim(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let (start, stop) = (call.arg(2)?, call.arg(3)?);
     parse_range(start, stop, 0)?;
-    let key = first_key(shard, call, 1)?;
-    if let Some((found, len)) = find_list(shard, call, key)? {
+    let key = first_key_at(shard, call, 1)?;
+    if let Some((found, len)) = list_for_write(shard, call, key)? {
         let kept = parse_range(start, stop, len)?;
         if kept.is_empty() {
             shard.remove(call.db, key, found);

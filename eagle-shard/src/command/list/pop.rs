@@ -4,13 +4,13 @@ use std::ops::ControlFlow;
 
 use eagle_resp::parse_i64;
 
-use super::{LIST, ListEnd, find_list};
+use super::{LIST_DEFAULTS, ListEnd, list_for_write};
 use crate::{
     call::{Call, KeyRef},
     command::{
-        args::{OptionParser, is},
+        args::{OptionParser, is_keyword},
         blocking::timeout,
-        first_key,
+        first_key_at,
     },
     error::Error,
     shard::Shard,
@@ -20,13 +20,13 @@ use crate::{
     value,
 };
 
-pub(in crate::command) const ROWS: &[CommandSpec] = &[
+pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "lmpop",
         syntax: "numkeys key... {where: LEFT | RIGHT} [COUNT count]",
         arity: -4,
         flags: CommandFlags::MOVABLEKEYS.union(CommandFlags::WRITE),
-        keys: &[KeySpec::counted(2, 1, KeyFlags::TAKE)],
+        keys: &[KeySpec::counted(2, 1, KeyFlags::RW_ACCESS_DELETE)],
         since: "7.0.0",
         complexity: "O(N+M) where N is the number of provided keys and M is the number of elements \
                      returned.",
@@ -34,41 +34,41 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
                   the last element was popped.",
         route: CommandRoute::Keys(MultiKeyPlan::PopFirst),
         run: CommandRunner::Shard(lmpop),
-        ..LIST
+        ..LIST_DEFAULTS
     },
     CommandSpec {
         name: "lpop",
         syntax: "key [count@6.2.0]",
         arity: -2,
         flags: CommandFlags::WRITE_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::TAKE)],
+        keys: &[KeySpec::one(1, KeyFlags::RW_ACCESS_DELETE)],
         since: "1.0.0",
         complexity: "O(N) where N is the number of elements returned",
         summary: "Returns the first elements in a list after removing it. Deletes the list if the \
                   last element was popped.",
         history: &[("6.2.0", "Added the `count` argument.")],
         run: CommandRunner::Shard(lpop),
-        ..LIST
+        ..LIST_DEFAULTS
     },
     CommandSpec {
         name: "rpop",
         syntax: "key [count@6.2.0]",
         arity: -2,
         flags: CommandFlags::WRITE_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::TAKE)],
+        keys: &[KeySpec::one(1, KeyFlags::RW_ACCESS_DELETE)],
         since: "1.0.0",
         complexity: "O(N) where N is the number of elements returned",
         summary: "Returns and removes the last elements of a list. Deletes the list if the last \
                   element was popped.",
         history: &[("6.2.0", "Added the `count` argument.")],
         run: CommandRunner::Shard(rpop),
-        ..LIST
+        ..LIST_DEFAULTS
     },
 ];
 
-const NEGATIVE: Error = Error::Line("ERR value is out of range, must be positive");
-const NO_KEYS: Error = Error::Line("ERR numkeys should be greater than 0");
-const NO_COUNT: Error = Error::Line("ERR count should be greater than 0");
+const NEGATIVE: Error = Error::Message("ERR value is out of range, must be positive");
+const NO_KEYS: Error = Error::Message("ERR numkeys should be greater than 0");
+const NO_COUNT: Error = Error::Message("ERR count should be greater than 0");
 
 /// Pops up to `count` items from an end, outermost first. `None` if the list does not exist.
 fn pop_items(
@@ -78,7 +78,7 @@ fn pop_items(
     end: ListEnd,
     count: usize,
 ) -> Result<Option<Vec<Vec<u8>>>, Error> {
-    let Some((found, len)) = find_list(shard, call, key)? else {
+    let Some((found, len)) = list_for_write(shard, call, key)? else {
         return Ok(None);
     };
     let count = count.min(len);
@@ -87,7 +87,7 @@ fn pop_items(
         return Ok(Some(popped));
     }
     let is_reverse = end == ListEnd::Right;
-    shard.entries(&value::LIST, found)?.items(
+    shard.entries(&value::LIST, found)?.for_each_list_item(
         if is_reverse { len - 1 } else { 0 },
         is_reverse,
         |item| {
@@ -118,7 +118,7 @@ fn pop(shard: &mut Shard, call: &mut Call<'_>, end: ListEnd) -> Result<(), Error
         }
         None => None,
     };
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let popped = pop_items(shard, call, key, end, count.unwrap_or(1))?;
     let reply = &mut call.reply;
     match (popped, count) {
@@ -176,7 +176,7 @@ pub(in crate::command) fn pop_many(
     let mut count = None;
     let mut options = OptionParser::new(call.args, where_at + 1);
     while let Some(option) = options.next() {
-        if count.is_some() || !is(option, "COUNT") {
+        if count.is_some() || !is_keyword(option, "COUNT") {
             return Err(Error::Syntax);
         }
         count = Some(number(options.value()?).ok_or(NO_COUNT)?);

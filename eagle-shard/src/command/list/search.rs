@@ -2,12 +2,12 @@
 
 use std::ops::{ControlFlow, Range};
 
-use super::{LIST, find_list, open_list};
+use super::{LIST_DEFAULTS, list_for_read, list_for_write};
 use crate::{
     call::Call,
     command::{
-        args::{self, OptionParser, is},
-        first_key,
+        args::{self, OptionParser, is_keyword},
+        first_key_at,
     },
     error::Error,
     keyspace::change::KeyEvent,
@@ -16,20 +16,20 @@ use crate::{
     value::{self, CollectionView},
 };
 
-pub(in crate::command) const ROWS: &[CommandSpec] = &[
+pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "lpos",
         syntax: "key element [RANK rank:integer] [COUNT num-matches:integer] [MAXLEN len:integer]",
         arity: -3,
         flags: CommandFlags::READONLY,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         since: "6.0.6",
         complexity: "O(N) where N is the number of elements in the list, for the average case. \
                      When searching for elements near the head or the tail of the list, or when \
                      the MAXLEN option is provided, the command may run in constant time.",
         summary: "Returns the index of matching elements in a list.",
         run: CommandRunner::Shard(lpos),
-        ..LIST
+        ..LIST_DEFAULTS
     },
     CommandSpec {
         name: "lrem",
@@ -42,19 +42,19 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
                      removed.",
         summary: "Removes elements from a list. Deletes the list if the last element was removed.",
         run: CommandRunner::Shard(lrem),
-        ..LIST
+        ..LIST_DEFAULTS
     },
 ];
 
-const RANK_ZERO: Error = Error::Line(
+const RANK_ZERO: Error = Error::Message(
     "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second ... or use \
      negative to start from the end of the list",
 );
-const RANK_RANGE: Error = Error::Line(
+const RANK_RANGE: Error = Error::Message(
     "ERR value is out of range, value must between -9223372036854775807 and 9223372036854775807",
 );
-const NEGATIVE_COUNT: Error = Error::Line("ERR COUNT can't be negative");
-const NEGATIVE_LEN: Error = Error::Line("ERR MAXLEN can't be negative");
+const NEGATIVE_COUNT: Error = Error::Message("ERR COUNT can't be negative");
+const NEGATIVE_LEN: Error = Error::Message("ERR MAXLEN can't be negative");
 
 /// The index of the first item equal to `wanted`.
 pub(super) fn find_item(list: CollectionView<'_>, wanted: &[u8]) -> Option<usize> {
@@ -76,7 +76,7 @@ fn for_each_match(
 ) {
     let len = list.len();
     let mut visited = 0;
-    list.items(if is_reverse { len - 1 } else { 0 }, is_reverse, |item| {
+    list.for_each_list_item(if is_reverse { len - 1 } else { 0 }, is_reverse, |item| {
         let index = if is_reverse { len - 1 - visited } else { visited };
         visited += 1;
         if item == wanted {
@@ -95,7 +95,7 @@ fn lpos(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     while let Some(option) = options.next() {
         let value = options.value()?;
         match option {
-            option if is(option, "RANK") => {
+            option if is_keyword(option, "RANK") => {
                 rank = args::integer(value)?;
                 if rank == i64::MIN {
                     return Err(RANK_RANGE);
@@ -104,13 +104,13 @@ fn lpos(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
                     return Err(RANK_ZERO);
                 }
             }
-            option if is(option, "COUNT") => count = Some(number(value, NEGATIVE_COUNT)?),
-            option if is(option, "MAXLEN") => limit = number(value, NEGATIVE_LEN)?,
+            option if is_keyword(option, "COUNT") => count = Some(number(value, NEGATIVE_COUNT)?),
+            option if is_keyword(option, "MAXLEN") => limit = number(value, NEGATIVE_LEN)?,
             _ => return Err(Error::Syntax),
         }
     }
-    let key = first_key(shard, call, 1)?;
-    let (wanted, list) = (call.arg(2)?, open_list(shard, call, key)?);
+    let key = first_key_at(shard, call, 1)?;
+    let (wanted, list) = (call.arg(2)?, list_for_read(shard, call, key)?);
     let (mut matches, mut skipped) = (Vec::new(), rank.unsigned_abs() - 1);
     if let Some(list) = list {
         for_each_match(
@@ -142,7 +142,7 @@ fn lpos(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn lrem(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    const OUT_OF_RANGE: Error = Error::Line(
+    const OUT_OF_RANGE: Error = Error::Message(
         "ERR value is out of range, value must between -9223372036854775807 and \
          9223372036854775807",
     );
@@ -150,8 +150,8 @@ fn lrem(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     if count == i64::MIN {
         return Err(OUT_OF_RANGE);
     }
-    let key = first_key(shard, call, 1)?;
-    let Some((found, _)) = find_list(shard, call, key)? else {
+    let key = first_key_at(shard, call, 1)?;
+    let Some((found, _)) = list_for_write(shard, call, key)? else {
         call.reply.integer(0);
         return Ok(());
     };

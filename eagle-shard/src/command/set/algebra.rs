@@ -12,7 +12,7 @@
 use std::ops::{ControlFlow, Range};
 
 use super::{
-    SET,
+    SET_DEFAULTS,
     distinct::MemberSet,
     entry,
     source::{SetLookup, SetSource, open_sets},
@@ -20,7 +20,7 @@ use super::{
 use crate::{
     call::Call,
     command::{
-        args::{OptionParser, is},
+        args::{OptionParser, is_keyword},
         hyperloglog::CardinalityEstimator,
     },
     error::Error,
@@ -33,48 +33,48 @@ use crate::{
 };
 
 /// Spec defaults for commands that read several sets.
-const READ: CommandSpec = CommandSpec {
+const READ_DEFAULTS: CommandSpec = CommandSpec {
     syntax: "key...",
     arity: -2,
     flags: CommandFlags::READONLY,
-    keys: &[KeySpec::rest(1, 1, KeyFlags::SHOW)],
+    keys: &[KeySpec::rest(1, 1, KeyFlags::RO_ACCESS)],
     tips: &["nondeterministic_output_order"],
     since: "1.0.0",
     route: CommandRoute::Keys(MultiKeyPlan::Fetch),
-    ..SET
+    ..SET_DEFAULTS
 };
 
 /// Spec defaults for commands that store a set.
-const STORE: CommandSpec = CommandSpec {
+const STORE_DEFAULTS: CommandSpec = CommandSpec {
     syntax: "destination key...",
     arity: -3,
-    flags: CommandFlags::GROW,
-    keys: &[KeySpec::one(1, KeyFlags::REPLACE), KeySpec::rest(2, 1, KeyFlags::SHOW)],
+    flags: CommandFlags::WRITE_DENYOOM,
+    keys: &[KeySpec::one(1, KeyFlags::OW_UPDATE), KeySpec::rest(2, 1, KeyFlags::RO_ACCESS)],
     tips: &[],
-    ..READ
+    ..READ_DEFAULTS
 };
 
 /// Spec defaults for commands that count members.
-const COUNT: CommandSpec = CommandSpec {
+const COUNT_DEFAULTS: CommandSpec = CommandSpec {
     syntax: "numkeys key... [LIMIT limit]",
     arity: -3,
     flags: CommandFlags::READONLY.union(CommandFlags::MOVABLEKEYS),
-    keys: &[KeySpec::counted(2, 1, KeyFlags::SHOW)],
+    keys: &[KeySpec::counted(2, 1, KeyFlags::RO_ACCESS)],
     tips: &[],
-    ..READ
+    ..READ_DEFAULTS
 };
 
 const INTER_COMPLEXITY: &str =
     "O(N*M) worst case where N is the cardinality of the smallest set and M is the number of sets.";
 const LINEAR_COMPLEXITY: &str = "O(N) where N is the total number of elements in all given sets.";
 
-pub(in crate::command) const ROWS: &[CommandSpec] = &[
+pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "sinter",
         complexity: INTER_COMPLEXITY,
         summary: "Returns the intersect of multiple sets.",
         run: CommandRunner::Shard(|shard, call| reply_members(shard, call, SetOperation::Inter)),
-        ..READ
+        ..READ_DEFAULTS
     },
     CommandSpec {
         name: "sintercard",
@@ -82,7 +82,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         complexity: INTER_COMPLEXITY,
         summary: "Returns the number of members of the intersect of multiple sets.",
         run: CommandRunner::Shard(|shard, call| count(shard, call, SetOperation::Inter)),
-        ..COUNT
+        ..COUNT_DEFAULTS
     },
     CommandSpec {
         name: "sunioncard",
@@ -91,7 +91,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         complexity: LINEAR_COMPLEXITY,
         summary: "Returns the number of members of the union of multiple sets.",
         run: CommandRunner::Shard(|shard, call| count(shard, call, SetOperation::Union)),
-        ..COUNT
+        ..COUNT_DEFAULTS
     },
     CommandSpec {
         name: "sdiffcard",
@@ -99,48 +99,49 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         complexity: LINEAR_COMPLEXITY,
         summary: "Returns the number of members of the difference of multiple sets.",
         run: CommandRunner::Shard(|shard, call| count(shard, call, SetOperation::Diff)),
-        ..COUNT
+        ..COUNT_DEFAULTS
     },
     CommandSpec {
         name: "sinterstore",
         complexity: INTER_COMPLEXITY,
         summary: "Stores the intersect of multiple sets in a key.",
         run: CommandRunner::Shard(|shard, call| store_result(shard, call, SetOperation::Inter)),
-        ..STORE
+        ..STORE_DEFAULTS
     },
     CommandSpec {
         name: "sunion",
         complexity: LINEAR_COMPLEXITY,
         summary: "Returns the union of multiple sets.",
         run: CommandRunner::Shard(|shard, call| reply_members(shard, call, SetOperation::Union)),
-        ..READ
+        ..READ_DEFAULTS
     },
     CommandSpec {
         name: "sunionstore",
         complexity: LINEAR_COMPLEXITY,
         summary: "Stores the union of multiple sets in a key.",
         run: CommandRunner::Shard(|shard, call| store_result(shard, call, SetOperation::Union)),
-        ..STORE
+        ..STORE_DEFAULTS
     },
     CommandSpec {
         name: "sdiff",
         complexity: LINEAR_COMPLEXITY,
         summary: "Returns the difference of multiple sets.",
         run: CommandRunner::Shard(|shard, call| reply_members(shard, call, SetOperation::Diff)),
-        ..READ
+        ..READ_DEFAULTS
     },
     CommandSpec {
         name: "sdiffstore",
         complexity: LINEAR_COMPLEXITY,
         summary: "Stores the difference of multiple sets in a key.",
         run: CommandRunner::Shard(|shard, call| store_result(shard, call, SetOperation::Diff)),
-        ..STORE
+        ..STORE_DEFAULTS
     },
 ];
 
-const NO_KEYS: Error = Error::Line("ERR numkeys should be greater than 0");
-const TOO_FEW_KEYS: Error = Error::Line("ERR Number of keys can't be greater than number of args");
-const NEGATIVE_LIMIT: Error = Error::Line("ERR LIMIT can't be negative");
+const NO_KEYS: Error = Error::Message("ERR numkeys should be greater than 0");
+const TOO_FEW_KEYS: Error =
+    Error::Message("ERR Number of keys can't be greater than number of args");
+const NEGATIVE_LIMIT: Error = Error::Message("ERR LIMIT can't be negative");
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SetOperation {
@@ -160,7 +161,7 @@ fn reply_members(
     // The sender of the reply detects that it was truncated.
     let _ = result.iter().try_for_each(|member| {
         reply.bulk(member);
-        reply.flow()
+        reply.break_if_truncated()
     });
     Ok(())
 }
@@ -202,9 +203,9 @@ fn count(shard: &mut Shard, call: &mut Call<'_>, operation: SetOperation) -> Res
     let mut options = OptionParser::new(call.args, 2 + keys);
     let (mut members_max, mut is_approx) = (usize::MAX, false);
     while let Some(option) = options.next() {
-        if operation == SetOperation::Union && is(option, "APPROX") {
+        if operation == SetOperation::Union && is_keyword(option, "APPROX") {
             is_approx = true;
-        } else if is(option, "LIMIT") {
+        } else if is_keyword(option, "LIMIT") {
             let limit = number(options.value()?).ok_or(NEGATIVE_LIMIT)?;
             members_max = if limit == 0 { usize::MAX } else { limit };
         } else {

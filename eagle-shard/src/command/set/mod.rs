@@ -9,7 +9,7 @@ use std::ops::ControlFlow;
 
 use eagle_resp::Args;
 
-use super::{entries, first_key};
+use super::{entries, first_key_at};
 use crate::{
     call::{Call, KeyRef},
     error::Error,
@@ -29,20 +29,20 @@ pub mod smove;
 pub(super) mod source;
 
 /// Spec defaults for set commands.
-const SET: CommandSpec = CommandSpec {
+const SET_DEFAULTS: CommandSpec = CommandSpec {
     categories: AclCategories::SET,
     route: CommandRoute::Keys(MultiKeyPlan::Single),
     group: CommandGroup::Set,
     ..CommandSpec::BLANK
 };
 
-pub(super) const ROWS: &[CommandSpec] = &[
+pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "sadd",
         syntax: "key member...",
         arity: -3,
-        flags: CommandFlags::GROW_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::EXTEND)],
+        flags: CommandFlags::WRITE_DENYOOM_FAST,
+        keys: &[KeySpec::one(1, KeyFlags::RW_INSERT)],
         since: "1.0.0",
         complexity: "O(1) for each element added, so O(N) to add N elements when the command is \
                      called with multiple arguments.",
@@ -50,7 +50,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         summary: "Adds one or more members to a set. Creates the key if it doesn't exist.",
         history: &[("2.4.0", "Accepts multiple `member` arguments.")],
         run: CommandRunner::Shard(sadd),
-        ..SET
+        ..SET_DEFAULTS
     },
     CommandSpec {
         name: "srem",
@@ -64,7 +64,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
                   removed.",
         history: &[("2.4.0", "Accepts multiple `member` arguments.")],
         run: CommandRunner::Shard(srem),
-        ..SET
+        ..SET_DEFAULTS
     },
     CommandSpec {
         name: "sismember",
@@ -77,19 +77,19 @@ pub(super) const ROWS: &[CommandSpec] = &[
         time_class: TimeClass::Constant,
         summary: "Determines whether a member belongs to a set.",
         run: CommandRunner::Shard(sismember),
-        ..SET
+        ..SET_DEFAULTS
     },
     CommandSpec {
         name: "smismember",
         syntax: "key member...",
         arity: -3,
         flags: CommandFlags::READ_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         since: "6.2.0",
         complexity: "O(N) where N is the number of elements being checked for membership",
         summary: "Determines whether multiple members belong to a set.",
         run: CommandRunner::Shard(smismember),
-        ..SET
+        ..SET_DEFAULTS
     },
     CommandSpec {
         name: "scard",
@@ -102,20 +102,20 @@ pub(super) const ROWS: &[CommandSpec] = &[
         time_class: TimeClass::Constant,
         summary: "Returns the number of members in a set.",
         run: CommandRunner::Shard(scard),
-        ..SET
+        ..SET_DEFAULTS
     },
     CommandSpec {
         name: "smembers",
         syntax: "key",
         arity: 2,
         flags: CommandFlags::READONLY,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         tips: &["nondeterministic_output_order"],
         since: "1.0.0",
         complexity: "O(N) where N is the set cardinality.",
         summary: "Returns all members of a set.",
         run: CommandRunner::Shard(smembers),
-        ..SET
+        ..SET_DEFAULTS
     },
 ];
 
@@ -139,7 +139,7 @@ fn open_set<'s>(
 }
 
 fn sadd(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let old = shard.find(call.db, key, call.now);
     let added = shard.put_entries(&value::SET, call.db, key, old, members(call.args).map(entry))?;
     if added > 0 {
@@ -150,7 +150,7 @@ fn sadd(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn srem(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let removed = match shard.find(call.db, key, call.now) {
         Some(found) => {
             shard.remove_entries(&value::SET, call.db, key, found, members(call.args))?
@@ -165,7 +165,7 @@ fn srem(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn sismember(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let is_member = match open_set(shard, call, key)? {
         Some(set) => set.contains(call.arg(2)?),
         None => false,
@@ -175,14 +175,14 @@ fn sismember(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn smismember(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let set = open_set(shard, call, key)?;
     let reply = &mut call.reply;
     reply.array(call.args.len() - 2);
     match set {
         Some(set) => set.get_each(members(call.args), |value| {
             reply.integer(i64::from(value.is_some()));
-            reply.flow()
+            reply.break_if_truncated()
         }),
         None => members(call.args).for_each(|_| reply.integer(0)),
     }
@@ -190,21 +190,21 @@ fn smismember(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn scard(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let len = open_set(shard, call, key)?.map_or(0, |set| set.len());
     call.reply.integer(len as i64);
     Ok(())
 }
 
 fn smembers(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let set = open_set(shard, call, key)?;
     let reply = &mut call.reply;
     reply.set(set.map_or(0, |set| set.len()));
     if let Some(set) = set {
         set.try_for_each(|(member, _)| -> ControlFlow<()> {
             reply.bulk(member);
-            reply.flow()
+            reply.break_if_truncated()
         });
     }
     Ok(())

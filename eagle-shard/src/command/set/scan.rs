@@ -1,6 +1,6 @@
 //! `SSCAN`, `SRANDMEMBER` and `SPOP`: scanning and random sampling of a set.
 
-use super::{SET, distinct::MemberSet, first_key};
+use super::{SET_DEFAULTS, distinct::MemberSet, first_key_at};
 use crate::{
     call::Call,
     command::entries,
@@ -14,14 +14,14 @@ use crate::{
     value,
 };
 
-pub(in crate::command) const ROWS: &[CommandSpec] = &[
+pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "spop",
-        effect: ReplEffect::MembersRemoved,
+        repl_effect: ReplEffect::MembersRemoved,
         syntax: "key [count@3.2.0]",
         arity: -2,
         flags: CommandFlags::WRITE_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::TAKE)],
+        keys: &[KeySpec::one(1, KeyFlags::RW_ACCESS_DELETE)],
         tips: &["nondeterministic_output"],
         since: "1.0.0",
         complexity: "Without the count argument O(1), otherwise O(N) where N is the value of the \
@@ -30,14 +30,14 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
                   set if the last member was popped.",
         history: &[("3.2.0", "Added the `count` argument.")],
         run: CommandRunner::Shard(spop),
-        ..SET
+        ..SET_DEFAULTS
     },
     CommandSpec {
         name: "srandmember",
         syntax: "key [count@2.6.0]",
         arity: -2,
         flags: CommandFlags::READONLY,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         tips: &["nondeterministic_output"],
         since: "1.0.0",
         complexity: "Without the count argument O(1), otherwise O(N) where N is the absolute value \
@@ -46,14 +46,14 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         history: &[("2.6.0", "Added the optional `count` argument.")],
         route: CommandRoute::Keys(MultiKeyPlan::RandomFields),
         run: CommandRunner::Shard(srandmember),
-        ..SET
+        ..SET_DEFAULTS
     },
     CommandSpec {
         name: "sscan",
         syntax: "key cursor [MATCH pattern] [COUNT count]",
         arity: -3,
         flags: CommandFlags::READONLY,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         tips: &["nondeterministic_output"],
         since: "2.8.0",
         complexity: "O(1) for every call. O(N) for a complete iteration, including enough command \
@@ -62,11 +62,11 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         time_class: TimeClass::NearlyConstant,
         summary: "Iterates over members of a set.",
         run: CommandRunner::Shard(sscan),
-        ..SET
+        ..SET_DEFAULTS
     },
 ];
 
-const NOT_POSITIVE: Error = Error::Line("ERR value is out of range, must be positive");
+const NOT_POSITIVE: Error = Error::Message("ERR value is out of range, must be positive");
 
 fn sscan(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     entries::scan(shard, call, &value::SET)
@@ -86,7 +86,7 @@ fn spop(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         }
         None => None,
     };
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let Some(found) = shard.find(call.db, key, call.now) else {
         match count {
             Some(_) => call.reply.set(0),
@@ -109,7 +109,7 @@ fn spop(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     } else if popped.len() > 0 {
         // The space reserved before the command only covers members named in its arguments.
         shard.reserve_tombstones(value::tombstones_bytes_max(popped.iter()))?;
-        let found = shard.find_again(call.db, key);
+        let found = shard.find_after_reserve(call.db, key);
         shard.remove_entries(&value::SET, call.db, key, found, popped.iter())?;
     }
     if popped.len() > 0 {

@@ -1,6 +1,6 @@
 //! `SMOVE`: moves a member from one set to another.
 
-use super::{SET, entry};
+use super::{SET_DEFAULTS, entry};
 use crate::{
     call::Call,
     error::Error,
@@ -13,19 +13,19 @@ use crate::{
     value,
 };
 
-pub(in crate::command) const ROWS: &[CommandSpec] = &[CommandSpec {
+pub(in crate::command) const COMMANDS: &[CommandSpec] = &[CommandSpec {
     name: "smove",
     syntax: "source destination member",
     arity: 4,
     flags: CommandFlags::WRITE_FAST,
-    keys: &[KeySpec::one(1, KeyFlags::TAKE), KeySpec::one(2, KeyFlags::EXTEND)],
+    keys: &[KeySpec::one(1, KeyFlags::RW_ACCESS_DELETE), KeySpec::one(2, KeyFlags::RW_INSERT)],
     since: "1.0.0",
     complexity: "O(1)",
     time_class: TimeClass::Constant,
     summary: "Moves a member from one set to another.",
     route: CommandRoute::Keys(MultiKeyPlan::MoveMember),
     run: CommandRunner::Shard(smove),
-    ..SET
+    ..SET_DEFAULTS
 }];
 
 fn smove(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
@@ -45,9 +45,9 @@ fn smove(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         let (db, member) = (call.db, std::iter::once(member));
         let begin = shard.changes_len();
         shard.atomically(bytes, |shard| -> Result<(), Error> {
-            let destination = destination.map(|_| shard.find_again(db, to));
+            let destination = destination.map(|_| shard.find_after_reserve(db, to));
             shard.put_entries(&value::SET, db, to, destination, member.clone().map(entry))?;
-            let source = shard.find_again(db, from);
+            let source = shard.find_after_reserve(db, from);
             shard.remove_entries(&value::SET, db, from, source, member)?;
             Ok(())
         })?;

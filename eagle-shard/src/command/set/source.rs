@@ -60,7 +60,7 @@ impl<'s> SetLookup<'s> {
     /// Prepares `set` for this number of lookups.
     pub(super) fn new(set: &SetSource<'s>, lookups: usize, seed: u64) -> Self {
         if let SetSource::Local(set) = set
-            && (set.is_large() || lookups < TABLE_LOOKUPS_MIN)
+            && (set.is_multi_record() || lookups < TABLE_LOOKUPS_MIN)
         {
             return Self::Local(*set);
         }
@@ -91,7 +91,7 @@ pub(super) fn open_sets<'s>(
 ) -> Result<Vec<Option<SetSource<'s>>>, Error> {
     let found = sources::find_all(shard, call, keys.clone());
     let shard = &*shard;
-    let to_source = |(index, found)| match (shard.fetched.get(index), found) {
+    let to_source = |(index, found)| match (shard.fetched_values.get(index), found) {
         (Some([]), _) => Ok(None),
         (Some([TYPE_TAG, members @ ..]), _) => {
             let (len, members) = members.split_first_chunk().ok_or(Error::Syntax)?;

@@ -9,13 +9,13 @@ use ahash::RandomState;
 use eagle_resp::{Protocol, number::parse_f64};
 
 use super::{
-    SORTED_SET,
+    SORTED_SET_DEFAULTS,
     range::{store_members, write_member},
     source::{ScoreLookup, ZsetSource, open_sorted_sets},
 };
 use crate::{
     call::Call,
-    command::args::{self, OptionParser, is},
+    command::args::{self, OptionParser, is_keyword},
     error::Error,
     keyspace::change::KeyEvent,
     shard::Shard,
@@ -25,37 +25,37 @@ use crate::{
 };
 
 /// Spec defaults for commands that read several sorted sets.
-const MULTI_KEY: CommandSpec =
-    CommandSpec { route: CommandRoute::Keys(MultiKeyPlan::Fetch), ..SORTED_SET };
+const MULTI_KEY_DEFAULTS: CommandSpec =
+    CommandSpec { route: CommandRoute::Keys(MultiKeyPlan::Fetch), ..SORTED_SET_DEFAULTS };
 
-pub(in crate::command) const ROWS: &[CommandSpec] = &[
+pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "zdiff",
         syntax: "numkeys key... [WITHSCORES]",
         arity: -3,
         flags: CommandFlags::MOVABLEKEYS.union(CommandFlags::READONLY),
-        keys: &[KeySpec::counted(2, 1, KeyFlags::SHOW)],
+        keys: &[KeySpec::counted(2, 1, KeyFlags::RO_ACCESS)],
         since: "6.2.0",
         complexity: "O(L + (N-K)log(N)) worst case where L is the total number of elements in all \
                      the sets, N is the size of the first set, and K is the size of the result \
                      set.",
         summary: "Returns the difference between multiple sorted sets.",
         run: CommandRunner::Shard(zdiff),
-        ..MULTI_KEY
+        ..MULTI_KEY_DEFAULTS
     },
     CommandSpec {
         name: "zdiffstore",
         syntax: "destination numkeys key...",
         arity: -4,
-        flags: CommandFlags::GROW.union(CommandFlags::MOVABLEKEYS),
-        keys: &[KeySpec::one(1, KeyFlags::REPLACE), KeySpec::counted(3, 1, KeyFlags::SHOW)],
+        flags: CommandFlags::WRITE_DENYOOM.union(CommandFlags::MOVABLEKEYS),
+        keys: &[KeySpec::one(1, KeyFlags::OW_UPDATE), KeySpec::counted(3, 1, KeyFlags::RO_ACCESS)],
         since: "6.2.0",
         complexity: "O(L + (N-K)log(N)) worst case where L is the total number of elements in all \
                      the sets, N is the size of the first set, and K is the size of the result \
                      set.",
         summary: "Stores the difference of multiple sorted sets in a key.",
         run: CommandRunner::Shard(zdiffstore),
-        ..MULTI_KEY
+        ..MULTI_KEY_DEFAULTS
     },
     CommandSpec {
         name: "zinter",
@@ -63,7 +63,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
                  MAX | COUNT@8.8.0}] [WITHSCORES]",
         arity: -3,
         flags: CommandFlags::MOVABLEKEYS.union(CommandFlags::READONLY),
-        keys: &[KeySpec::counted(2, 1, KeyFlags::SHOW)],
+        keys: &[KeySpec::counted(2, 1, KeyFlags::RO_ACCESS)],
         since: "6.2.0",
         complexity: "O(N*K)+O(M*log(M)) worst case with N being the smallest input sorted set, K \
                      being the number of input sorted sets and M being the number of elements in \
@@ -71,28 +71,28 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         summary: "Returns the intersect of multiple sorted sets.",
         history: &[("8.8.0", "Added `COUNT` aggregate option.")],
         run: CommandRunner::Shard(zinter),
-        ..MULTI_KEY
+        ..MULTI_KEY_DEFAULTS
     },
     CommandSpec {
         name: "zintercard",
         syntax: "numkeys key... [LIMIT limit]",
         arity: -3,
         flags: CommandFlags::MOVABLEKEYS.union(CommandFlags::READONLY),
-        keys: &[KeySpec::counted(2, 1, KeyFlags::SHOW)],
+        keys: &[KeySpec::counted(2, 1, KeyFlags::RO_ACCESS)],
         since: "7.0.0",
         complexity: "O(N*K) worst case with N being the smallest input sorted set, K being the \
                      number of input sorted sets.",
         summary: "Returns the number of members of the intersect of multiple sorted sets.",
         run: CommandRunner::Shard(zintercard),
-        ..MULTI_KEY
+        ..MULTI_KEY_DEFAULTS
     },
     CommandSpec {
         name: "zinterstore",
         syntax: "destination numkeys key... [WEIGHTS weight:integer...] [AGGREGATE {aggregate: SUM \
                  | MIN | MAX | COUNT@8.8.0}]",
         arity: -4,
-        flags: CommandFlags::GROW.union(CommandFlags::MOVABLEKEYS),
-        keys: &[KeySpec::one(1, KeyFlags::REPLACE), KeySpec::counted(3, 1, KeyFlags::SHOW)],
+        flags: CommandFlags::WRITE_DENYOOM.union(CommandFlags::MOVABLEKEYS),
+        keys: &[KeySpec::one(1, KeyFlags::OW_UPDATE), KeySpec::counted(3, 1, KeyFlags::RO_ACCESS)],
         since: "2.0.0",
         complexity: "O(N*K)+O(M*log(M)) worst case with N being the smallest input sorted set, K \
                      being the number of input sorted sets and M being the number of elements in \
@@ -100,7 +100,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         summary: "Stores the intersect of multiple sorted sets in a key.",
         history: &[("8.8.0", "Added `COUNT` aggregate option.")],
         run: CommandRunner::Shard(zinterstore),
-        ..MULTI_KEY
+        ..MULTI_KEY_DEFAULTS
     },
     CommandSpec {
         name: "zunion",
@@ -108,34 +108,34 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
                  MAX | COUNT@8.8.0}] [WITHSCORES]",
         arity: -3,
         flags: CommandFlags::MOVABLEKEYS.union(CommandFlags::READONLY),
-        keys: &[KeySpec::counted(2, 1, KeyFlags::SHOW)],
+        keys: &[KeySpec::counted(2, 1, KeyFlags::RO_ACCESS)],
         since: "6.2.0",
         complexity: "O(N)+O(M*log(M)) with N being the sum of the sizes of the input sorted sets, \
                      and M being the number of elements in the resulting sorted set.",
         summary: "Returns the union of multiple sorted sets.",
         history: &[("8.8.0", "Added `COUNT` aggregate option.")],
         run: CommandRunner::Shard(zunion),
-        ..MULTI_KEY
+        ..MULTI_KEY_DEFAULTS
     },
     CommandSpec {
         name: "zunionstore",
         syntax: "destination numkeys key... [WEIGHTS weight:integer...] [AGGREGATE {aggregate: SUM \
                  | MIN | MAX | COUNT@8.8.0}]",
         arity: -4,
-        flags: CommandFlags::GROW.union(CommandFlags::MOVABLEKEYS),
-        keys: &[KeySpec::one(1, KeyFlags::REPLACE), KeySpec::counted(3, 1, KeyFlags::SHOW)],
+        flags: CommandFlags::WRITE_DENYOOM.union(CommandFlags::MOVABLEKEYS),
+        keys: &[KeySpec::one(1, KeyFlags::OW_UPDATE), KeySpec::counted(3, 1, KeyFlags::RO_ACCESS)],
         since: "2.0.0",
         complexity: "O(N)+O(M log(M)) with N being the sum of the sizes of the input sorted sets, \
                      and M being the number of elements in the resulting sorted set.",
         summary: "Stores the union of multiple sorted sets in a key.",
         history: &[("8.8.0", "Added `COUNT` aggregate option.")],
         run: CommandRunner::Shard(zunionstore),
-        ..MULTI_KEY
+        ..MULTI_KEY_DEFAULTS
     },
 ];
 
-const NOT_WEIGHT: Error = Error::Line("ERR weight value is not a float");
-const NEGATIVE_LIMIT: Error = Error::Line("ERR LIMIT can't be negative");
+const NOT_WEIGHT: Error = Error::Message("ERR weight value is not a float");
+const NEGATIVE_LIMIT: Error = Error::Message("ERR LIMIT can't be negative");
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SortedSetOperation {
@@ -195,7 +195,7 @@ impl ZsetOpOptions {
         let is_weighted = operation != SortedSetOperation::Diff && output != OutputMode::Count;
         while let Some(option) = options.next() {
             match option {
-                option if is_weighted && is(option, "WEIGHTS") => {
+                option if is_weighted && is_keyword(option, "WEIGHTS") => {
                     let texts =
                         (0..keys).map(|_| options.value()).collect::<Result<Vec<_>, _>>()?;
                     let weight = |text: &&[u8]| {
@@ -203,19 +203,19 @@ impl ZsetOpOptions {
                     };
                     parsed.weights = texts.iter().map(weight).collect::<Result<_, _>>()?;
                 }
-                option if is_weighted && is(option, "AGGREGATE") => {
+                option if is_weighted && is_keyword(option, "AGGREGATE") => {
                     parsed.aggregate = match options.value()? {
-                        option if is(option, "SUM") => ScoreAggregate::Sum,
-                        option if is(option, "MIN") => ScoreAggregate::Min,
-                        option if is(option, "MAX") => ScoreAggregate::Max,
-                        option if is(option, "COUNT") => ScoreAggregate::Count,
+                        option if is_keyword(option, "SUM") => ScoreAggregate::Sum,
+                        option if is_keyword(option, "MIN") => ScoreAggregate::Min,
+                        option if is_keyword(option, "MAX") => ScoreAggregate::Max,
+                        option if is_keyword(option, "COUNT") => ScoreAggregate::Count,
                         _ => return Err(Error::Syntax),
                     };
                 }
-                option if output == OutputMode::Reply && is(option, "WITHSCORES") => {
+                option if output == OutputMode::Reply && is_keyword(option, "WITHSCORES") => {
                     parsed.with_scores = true;
                 }
-                option if output == OutputMode::Count && is(option, "LIMIT") => {
+                option if output == OutputMode::Count && is_keyword(option, "LIMIT") => {
                     let limit = eagle_resp::parse_i64(options.value()?);
                     let limit = limit.and_then(|limit| usize::try_from(limit).ok());
                     parsed.limit = limit.ok_or(NEGATIVE_LIMIT)?;
@@ -281,7 +281,7 @@ fn run_operation(
             // The sender of the reply detects that it was truncated.
             let _ = members.iter().try_for_each(|(member, score)| {
                 write_member(member, *score, parsed.with_scores, reply);
-                reply.flow()
+                reply.break_if_truncated()
             });
         }
     }

@@ -12,7 +12,7 @@ use std::collections::HashMap;
 use ahash::RandomState;
 use eagle_resp::{Args, number::parse_f64};
 
-use super::{args::is, entries, first_key};
+use super::{args::is_keyword, entries, first_key_at};
 use crate::{
     call::{Call, KeyRef},
     error::Error,
@@ -32,21 +32,21 @@ pub mod scan;
 pub(super) mod source;
 
 /// Spec defaults for sorted set commands.
-const SORTED_SET: CommandSpec = CommandSpec {
+const SORTED_SET_DEFAULTS: CommandSpec = CommandSpec {
     categories: AclCategories::SORTEDSET,
     route: CommandRoute::Keys(MultiKeyPlan::Single),
     group: CommandGroup::SortedSet,
     ..CommandSpec::BLANK
 };
 
-pub(super) const ROWS: &[CommandSpec] = &[
+pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "zadd",
         syntax: "key [condition@3.0.2: NX | XX] [comparison@6.2.0: GT | LT] [CH:change@3.0.2] \
                  [INCR:increment@3.0.2] {data: score:double member}...",
         arity: -4,
-        flags: CommandFlags::GROW_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::CHANGE)],
+        flags: CommandFlags::WRITE_DENYOOM_FAST,
+        keys: &[KeySpec::one(1, KeyFlags::RW_UPDATE)],
         since: "1.2.0",
         complexity: "O(log(N)) for each item added, where N is the number of elements in the \
                      sorted set.",
@@ -58,7 +58,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
             ("6.2.0", "Added the `GT` and `LT` options."),
         ],
         run: CommandRunner::Shard(zadd),
-        ..SORTED_SET
+        ..SORTED_SET_DEFAULTS
     },
     CommandSpec {
         name: "zcard",
@@ -71,44 +71,44 @@ pub(super) const ROWS: &[CommandSpec] = &[
         time_class: TimeClass::Constant,
         summary: "Returns the number of members in a sorted set.",
         run: CommandRunner::Shard(zcard),
-        ..SORTED_SET
+        ..SORTED_SET_DEFAULTS
     },
     CommandSpec {
         name: "zincrby",
         syntax: "key increment member",
         arity: 4,
-        flags: CommandFlags::GROW_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::CHANGE_SHOWN)],
+        flags: CommandFlags::WRITE_DENYOOM_FAST,
+        keys: &[KeySpec::one(1, KeyFlags::RW_ACCESS_UPDATE)],
         since: "1.2.0",
         complexity: "O(log(N)) where N is the number of elements in the sorted set.",
         summary: "Increments the score of a member in a sorted set.",
         run: CommandRunner::Shard(zincrby),
-        ..SORTED_SET
+        ..SORTED_SET_DEFAULTS
     },
     CommandSpec {
         name: "zmscore",
         syntax: "key member...",
         arity: -3,
         flags: CommandFlags::READ_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         since: "6.2.0",
         complexity: "O(N) where N is the number of members being requested.",
         summary: "Returns the score of one or more members in a sorted set.",
         run: CommandRunner::Shard(zmscore),
-        ..SORTED_SET
+        ..SORTED_SET_DEFAULTS
     },
     CommandSpec {
         name: "zrank",
         syntax: "key member [WITHSCORE]",
         arity: -3,
         flags: CommandFlags::READ_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         since: "2.0.0",
         complexity: "O(log(N))",
         summary: "Returns the index of a member in a sorted set ordered by ascending scores.",
         history: &[("7.2.0", "Added the optional `WITHSCORE` argument.")],
         run: CommandRunner::Shard(zrank),
-        ..SORTED_SET
+        ..SORTED_SET_DEFAULTS
     },
     CommandSpec {
         name: "zrem",
@@ -123,37 +123,37 @@ pub(super) const ROWS: &[CommandSpec] = &[
                   members were removed.",
         history: &[("2.4.0", "Accepts multiple elements.")],
         run: CommandRunner::Shard(zrem),
-        ..SORTED_SET
+        ..SORTED_SET_DEFAULTS
     },
     CommandSpec {
         name: "zrevrank",
         syntax: "key member [WITHSCORE]",
         arity: -3,
         flags: CommandFlags::READ_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         since: "2.0.0",
         complexity: "O(log(N))",
         summary: "Returns the index of a member in a sorted set ordered by descending scores.",
         history: &[("7.2.0", "Added the optional `WITHSCORE` argument.")],
         run: CommandRunner::Shard(zrevrank),
-        ..SORTED_SET
+        ..SORTED_SET_DEFAULTS
     },
     CommandSpec {
         name: "zscore",
         syntax: "key member",
         arity: 3,
         flags: CommandFlags::READ_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         since: "1.2.0",
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Returns the score of a member in a sorted set.",
         run: CommandRunner::Shard(zscore),
-        ..SORTED_SET
+        ..SORTED_SET_DEFAULTS
     },
 ];
 
-const NOT_A_NUMBER: Error = Error::Line("ERR resulting score is not a number (NaN)");
+const NOT_A_NUMBER: Error = Error::Message("ERR resulting score is not a number (NaN)");
 /// The number of pairs in a command from which a hash table is used to find repeated members.
 const TABLE_PAIRS_MIN: usize = 16;
 
@@ -209,12 +209,12 @@ impl ZaddOptions {
         let mut at = 2;
         while let Some(option) = args.get(at) {
             let flag = match option {
-                option if is(option, "NX") => &mut options.only_new,
-                option if is(option, "XX") => &mut options.only_old,
-                option if is(option, "GT") => &mut options.greater,
-                option if is(option, "LT") => &mut options.less,
-                option if is(option, "CH") => &mut options.counts_changes,
-                option if is(option, "INCR") => &mut options.increments,
+                option if is_keyword(option, "NX") => &mut options.only_new,
+                option if is_keyword(option, "XX") => &mut options.only_old,
+                option if is_keyword(option, "GT") => &mut options.greater,
+                option if is_keyword(option, "LT") => &mut options.less,
+                option if is_keyword(option, "CH") => &mut options.counts_changes,
+                option if is_keyword(option, "INCR") => &mut options.increments,
                 _ => break,
             };
             *flag = true;
@@ -225,18 +225,20 @@ impl ZaddOptions {
             return Err(Error::Syntax);
         }
         if options.only_new && options.only_old {
-            return Err(Error::Line("ERR XX and NX options at the same time are not compatible"));
+            return Err(Error::Message(
+                "ERR XX and NX options at the same time are not compatible",
+            ));
         }
         let bounds = usize::from(options.greater)
             + usize::from(options.less)
             + usize::from(options.only_new);
         if bounds > 1 {
-            return Err(Error::Line(
+            return Err(Error::Message(
                 "ERR GT, LT, and/or NX options at the same time are not compatible",
             ));
         }
         if options.increments && rest > 2 {
-            return Err(Error::Line("ERR INCR option supports a single increment-element pair"));
+            return Err(Error::Message("ERR INCR option supports a single increment-element pair"));
         }
         Ok((options, at))
     }
@@ -287,7 +289,7 @@ pub(super) fn add_members(
     options: ZaddOptions,
     members: &[(&[u8], f64)],
 ) -> Result<ZaddResult, Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let old = shard.find(call.db, key, call.now);
     let set = old.map(|found| shard.entries(&value::SORTED_SET, found)).transpose()?;
     let (mut added, mut scored) = (ZaddResult::default(), ScoredMembers::default());
@@ -344,7 +346,7 @@ fn zincrby(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn zrem(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let removed = match shard.find(call.db, key, call.now) {
         Some(found) => shard.remove_entries(
             &value::SORTED_SET,
@@ -363,14 +365,14 @@ fn zrem(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn zcard(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let len = open_sorted_set(shard, call, key)?.map_or(0, |set| set.len());
     call.reply.integer(len as i64);
     Ok(())
 }
 
 fn zscore(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let member = call.arg(2)?;
     match open_sorted_set(shard, call, key)?.and_then(|set| set.get(member)) {
         Some(score) => call.reply.double(decode_score(score)),
@@ -380,7 +382,7 @@ fn zscore(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn zmscore(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let set = open_sorted_set(shard, call, key)?;
     let reply = &mut call.reply;
     reply.array(call.args.len() - 2);
@@ -405,10 +407,10 @@ fn rank(shard: &mut Shard, call: &mut Call<'_>, is_reversed: bool) -> Result<(),
     let with_score = match call.args.get(3) {
         None => false,
         Some(_) if call.args.len() > 4 => return Err(Error::Arity(call.spec.name)),
-        Some(option) if is(option, "WITHSCORE") => true,
+        Some(option) if is_keyword(option, "WITHSCORE") => true,
         Some(_) => return Err(Error::Syntax),
     };
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let member = call.arg(2)?;
     let set = open_sorted_set(shard, call, key)?;
     let ranked = set.and_then(|set| {

@@ -6,13 +6,13 @@ use std::ops::ControlFlow;
 
 use eagle_resp::{Protocol, number::parse_i64};
 
-use super::SORTED_SET;
+use super::SORTED_SET_DEFAULTS;
 use crate::{
     call::{Call, KeyRef},
     command::{
-        args::{OptionParser, is},
+        args::{OptionParser, is_keyword},
         blocking::timeout,
-        first_key,
+        first_key_at,
     },
     error::Error,
     keyspace::change::KeyEvent,
@@ -23,13 +23,13 @@ use crate::{
     value::{self, decode_score},
 };
 
-pub(in crate::command) const ROWS: &[CommandSpec] = &[
+pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "zmpop",
         syntax: "numkeys key... {where: MIN | MAX} [COUNT count]",
         arity: -4,
         flags: CommandFlags::MOVABLEKEYS.union(CommandFlags::WRITE),
-        keys: &[KeySpec::counted(2, 1, KeyFlags::TAKE)],
+        keys: &[KeySpec::counted(2, 1, KeyFlags::RW_ACCESS_DELETE)],
         since: "7.0.0",
         complexity: "O(K) + O(M*log(N)) where K is the number of provided keys, N being the number \
                      of elements in the sorted set, and M being the number of elements popped.",
@@ -37,41 +37,41 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
                   after removing them. Deletes the sorted set if the last member was popped.",
         route: CommandRoute::Keys(MultiKeyPlan::PopFirst),
         run: CommandRunner::Shard(zmpop),
-        ..SORTED_SET
+        ..SORTED_SET_DEFAULTS
     },
     CommandSpec {
         name: "zpopmax",
         syntax: "key [count]",
         arity: -2,
         flags: CommandFlags::WRITE_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::TAKE)],
+        keys: &[KeySpec::one(1, KeyFlags::RW_ACCESS_DELETE)],
         since: "5.0.0",
         complexity: "O(log(N)*M) with N being the number of elements in the sorted set, and M \
                      being the number of elements popped.",
         summary: "Returns the highest-scoring members from a sorted set after removing them. \
                   Deletes the sorted set if the last member was popped.",
         run: CommandRunner::Shard(zpopmax),
-        ..SORTED_SET
+        ..SORTED_SET_DEFAULTS
     },
     CommandSpec {
         name: "zpopmin",
         syntax: "key [count]",
         arity: -2,
         flags: CommandFlags::WRITE_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::TAKE)],
+        keys: &[KeySpec::one(1, KeyFlags::RW_ACCESS_DELETE)],
         since: "5.0.0",
         complexity: "O(log(N)*M) with N being the number of elements in the sorted set, and M \
                      being the number of elements popped.",
         summary: "Returns the lowest-scoring members from a sorted set after removing them. \
                   Deletes the sorted set if the last member was popped.",
         run: CommandRunner::Shard(zpopmin),
-        ..SORTED_SET
+        ..SORTED_SET_DEFAULTS
     },
 ];
 
-const NO_KEYS: Error = Error::Line("ERR numkeys should be greater than 0");
-const NO_COUNT: Error = Error::Line("ERR count should be greater than 0");
-const NEGATIVE: Error = Error::Line("ERR value is out of range, must be positive");
+const NO_KEYS: Error = Error::Message("ERR numkeys should be greater than 0");
+const NO_COUNT: Error = Error::Message("ERR count should be greater than 0");
+const NEGATIVE: Error = Error::Message("ERR value is out of range, must be positive");
 
 /// Members with their scores.
 type PoppedMembers = Vec<(Vec<u8>, f64)>;
@@ -87,11 +87,11 @@ pub(super) fn remove_by_rank(
     is_reverse: bool,
     event: KeyEvent,
 ) -> Result<PoppedMembers, Error> {
-    let found = shard.find_again(call.db, key);
+    let found = shard.find_after_reserve(call.db, key);
     let set = shard.entries(&value::SORTED_SET, found)?;
     let mut removed = Vec::with_capacity(count.min(set.len()));
     if count > 0 {
-        set.walk(rank, is_reverse, |(member, score)| {
+        set.for_each_from_rank(rank, is_reverse, |(member, score)| {
             removed.push((member.to_vec(), decode_score(score)));
             if removed.len() == count { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         });
@@ -102,7 +102,7 @@ pub(super) fn remove_by_rank(
         let members = removed.iter().map(|(member, _)| &**member);
         // The space reserved before the command only covers members named in its arguments.
         shard.reserve_tombstones(value::tombstones_bytes_max(members.clone()))?;
-        let found = shard.find_again(call.db, key);
+        let found = shard.find_after_reserve(call.db, key);
         shard.remove_entries(&value::SORTED_SET, call.db, key, found, members)?;
     }
     if !removed.is_empty() {
@@ -146,7 +146,7 @@ fn pop_one_key(shard: &mut Shard, call: &mut Call<'_>, is_max: bool) -> Result<(
         }
         None => None,
     };
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let popped = pop(shard, call, key, count.unwrap_or(1), is_max)?.unwrap_or_default();
     let reply = &mut call.reply;
     // With a count, RESP3 nests each pair. Without one, the single pair is the reply.
@@ -203,14 +203,14 @@ pub(in crate::command) fn pop_many(
     let where_at =
         keys.checked_add(count_at + 1).filter(|at| *at < call.args.len()).ok_or(Error::Syntax)?;
     let is_max = match &call.args[where_at] {
-        option if is(option, "MIN") => false,
-        option if is(option, "MAX") => true,
+        option if is_keyword(option, "MIN") => false,
+        option if is_keyword(option, "MAX") => true,
         _ => return Err(Error::Syntax),
     };
     let mut count = None;
     let mut options = OptionParser::new(call.args, where_at + 1);
     while let Some(option) = options.next() {
-        if count.is_some() || !is(option, "COUNT") {
+        if count.is_some() || !is_keyword(option, "COUNT") {
             return Err(Error::Syntax);
         }
         count = Some(number(options.value()?).ok_or(NO_COUNT)?);

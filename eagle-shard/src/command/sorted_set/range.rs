@@ -11,14 +11,14 @@ use std::ops::{ControlFlow, Range};
 use eagle_resp::{Protocol, Reply, number::parse_f64};
 
 use super::{
-    SORTED_SET, ScoredMembers, open_sorted_set,
+    SORTED_SET_DEFAULTS, ScoredMembers, open_sorted_set,
     source::{self, ZsetSource},
 };
 use crate::{
     call::Call,
     command::{
-        args::{self, OptionParser, is},
-        first_key,
+        args::{self, OptionParser, is_keyword},
+        first_key_at,
     },
     error::Error,
     keyspace::change::KeyEvent,
@@ -30,30 +30,30 @@ use crate::{
     value::{self, RankBound},
 };
 
-pub(in crate::command) const ROWS: &[CommandSpec] = &[
+pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "zcount",
         syntax: "key min:double max:double",
         arity: 4,
         flags: CommandFlags::READ_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         since: "2.0.0",
         complexity: "O(log(N)) with N being the number of elements in the sorted set.",
         summary: "Returns the count of members in a sorted set that have scores within a range.",
         run: CommandRunner::Shard(zcount),
-        ..SORTED_SET
+        ..SORTED_SET_DEFAULTS
     },
     CommandSpec {
         name: "zlexcount",
         syntax: "key min max",
         arity: 4,
         flags: CommandFlags::READ_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         since: "2.8.9",
         complexity: "O(log(N)) with N being the number of elements in the sorted set.",
         summary: "Returns the number of members in a sorted set within a lexicographical range.",
         run: CommandRunner::Shard(zlexcount),
-        ..SORTED_SET
+        ..SORTED_SET_DEFAULTS
     },
     CommandSpec {
         name: "zrange",
@@ -61,21 +61,21 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
                  {limit: offset count}] [WITHSCORES]",
         arity: -4,
         flags: CommandFlags::READONLY,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         since: "1.2.0",
         complexity: "O(log(N)+M) with N being the number of elements in the sorted set and M the \
                      number of elements returned.",
         summary: "Returns members in a sorted set within a range of indexes.",
         history: &[("6.2.0", "Added the `REV`, `BYSCORE`, `BYLEX` and `LIMIT` options.")],
         run: CommandRunner::Shard(zrange),
-        ..SORTED_SET
+        ..SORTED_SET_DEFAULTS
     },
     CommandSpec {
         name: "zrangebylex",
         syntax: "key min max [LIMIT {limit: offset count}]",
         arity: -4,
         flags: CommandFlags::READONLY,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         since: "2.8.9",
         complexity: "O(log(N)+M) with N being the number of elements in the sorted set and M the \
                      number of elements being returned. If M is constant (e.g. always asking for \
@@ -86,14 +86,14 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
             replaced_by: "`ZRANGE` with the `BYLEX` argument",
         }),
         run: CommandRunner::Shard(zrangebylex),
-        ..SORTED_SET
+        ..SORTED_SET_DEFAULTS
     },
     CommandSpec {
         name: "zrangebyscore",
         syntax: "key min:double max:double [WITHSCORES@2.0.0] [LIMIT {limit: offset count}]",
         arity: -4,
         flags: CommandFlags::READONLY,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         since: "1.0.5",
         complexity: "O(log(N)+M) with N being the number of elements in the sorted set and M the \
                      number of elements being returned. If M is constant (e.g. always asking for \
@@ -105,22 +105,22 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
             replaced_by: "`ZRANGE` with the `BYSCORE` argument",
         }),
         run: CommandRunner::Shard(zrangebyscore),
-        ..SORTED_SET
+        ..SORTED_SET_DEFAULTS
     },
     CommandSpec {
         name: "zrangestore",
         syntax: "dst:key src:key min max [sortby: BYSCORE | BYLEX] [REV] [LIMIT {limit: offset \
                  count}]",
         arity: -5,
-        flags: CommandFlags::GROW,
-        keys: &[KeySpec::one(1, KeyFlags::REPLACE), KeySpec::one(2, KeyFlags::SHOW)],
+        flags: CommandFlags::WRITE_DENYOOM,
+        keys: &[KeySpec::one(1, KeyFlags::OW_UPDATE), KeySpec::one(2, KeyFlags::RO_ACCESS)],
         since: "6.2.0",
         complexity: "O(log(N)+M) with N being the number of elements in the sorted set and M the \
                      number of elements stored into the destination key.",
         summary: "Stores a range of members from sorted set in a key.",
         route: CommandRoute::Keys(MultiKeyPlan::Fetch),
         run: CommandRunner::Shard(zrangestore),
-        ..SORTED_SET
+        ..SORTED_SET_DEFAULTS
     },
     CommandSpec {
         name: "zremrangebylex",
@@ -134,7 +134,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         summary: "Removes members in a sorted set within a lexicographical range. Deletes the \
                   sorted set if all members were removed.",
         run: CommandRunner::Shard(zremrangebylex),
-        ..SORTED_SET
+        ..SORTED_SET_DEFAULTS
     },
     CommandSpec {
         name: "zremrangebyrank",
@@ -148,7 +148,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         summary: "Removes members in a sorted set within a range of indexes. Deletes the sorted \
                   set if all members were removed.",
         run: CommandRunner::Shard(zremrangebyrank),
-        ..SORTED_SET
+        ..SORTED_SET_DEFAULTS
     },
     CommandSpec {
         name: "zremrangebyscore",
@@ -162,14 +162,14 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         summary: "Removes members in a sorted set within a range of scores. Deletes the sorted set \
                   if all members were removed.",
         run: CommandRunner::Shard(zremrangebyscore),
-        ..SORTED_SET
+        ..SORTED_SET_DEFAULTS
     },
     CommandSpec {
         name: "zrevrange",
         syntax: "key start stop:integer [WITHSCORES]",
         arity: -4,
         flags: CommandFlags::READONLY,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         since: "1.2.0",
         complexity: "O(log(N)+M) with N being the number of elements in the sorted set and M the \
                      number of elements returned.",
@@ -179,14 +179,14 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
             replaced_by: "`ZRANGE` with the `REV` argument",
         }),
         run: CommandRunner::Shard(zrevrange),
-        ..SORTED_SET
+        ..SORTED_SET_DEFAULTS
     },
     CommandSpec {
         name: "zrevrangebylex",
         syntax: "key max min [LIMIT {limit: offset count}]",
         arity: -4,
         flags: CommandFlags::READONLY,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         since: "2.8.9",
         complexity: "O(log(N)+M) with N being the number of elements in the sorted set and M the \
                      number of elements being returned. If M is constant (e.g. always asking for \
@@ -197,14 +197,14 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
             replaced_by: "`ZRANGE` with the `REV` and `BYLEX` arguments",
         }),
         run: CommandRunner::Shard(zrevrangebylex),
-        ..SORTED_SET
+        ..SORTED_SET_DEFAULTS
     },
     CommandSpec {
         name: "zrevrangebyscore",
         syntax: "key max:double min:double [WITHSCORES] [LIMIT {limit: offset count}]",
         arity: -4,
         flags: CommandFlags::READONLY,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         since: "2.2.0",
         complexity: "O(log(N)+M) with N being the number of elements in the sorted set and M the \
                      number of elements being returned. If M is constant (e.g. always asking for \
@@ -216,17 +216,17 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
             replaced_by: "`ZRANGE` with the `REV` and `BYSCORE` arguments",
         }),
         run: CommandRunner::Shard(zrevrangebyscore),
-        ..SORTED_SET
+        ..SORTED_SET_DEFAULTS
     },
 ];
 
-const NOT_FLOAT: Error = Error::Line("ERR min or max is not a float");
-const NOT_STRING: Error = Error::Line("ERR min or max not valid string range item");
-const LIMIT_WITH_RANKS: Error = Error::Line(
+const NOT_FLOAT: Error = Error::Message("ERR min or max is not a float");
+const NOT_STRING: Error = Error::Message("ERR min or max not valid string range item");
+const LIMIT_WITH_RANKS: Error = Error::Message(
     "ERR syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX",
 );
 const SCORES_WITH_LEX: Error =
-    Error::Line("ERR syntax error, WITHSCORES not supported in combination with BYLEX");
+    Error::Message("ERR syntax error, WITHSCORES not supported in combination with BYLEX");
 
 /// The kind of a range's bounds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -355,14 +355,14 @@ impl<'a> RangeQuery<'a> {
         let mut options = OptionParser::new(call.args, first + 2);
         while let Some(option) = options.next() {
             match option {
-                option if !is_store && is(option, "WITHSCORES") => with_scores = true,
-                option if is(option, "LIMIT") => {
+                option if !is_store && is_keyword(option, "WITHSCORES") => with_scores = true,
+                option if is_keyword(option, "LIMIT") => {
                     let (offset, count) = (options.value()?, options.value()?);
                     limit = Some((args::integer(offset)?, args::integer(count)?));
                 }
-                option if is_generic && is(option, "REV") => is_reversed = true,
-                option if is_generic && is(option, "BYLEX") => by = RangeKind::Lex,
-                option if is_generic && is(option, "BYSCORE") => by = RangeKind::Score,
+                option if is_generic && is_keyword(option, "REV") => is_reversed = true,
+                option if is_generic && is_keyword(option, "BYLEX") => by = RangeKind::Lex,
+                option if is_generic && is_keyword(option, "BYSCORE") => by = RangeKind::Score,
                 _ => return Err(Error::Syntax),
             }
         }
@@ -413,7 +413,7 @@ fn reply_range(
     is_generic: bool,
 ) -> Result<(), Error> {
     let query = RangeQuery::parse(call, 2, by, is_reversed, is_generic)?;
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let Some(set) = open_sorted_set(shard, call, key)?.map(ZsetSource::Local) else {
         call.reply.array(0);
         return Ok(());
@@ -424,10 +424,10 @@ fn reply_range(
     reply.array(if is_flat { 2 * count } else { count });
     let mut left = count;
     if count > 0 {
-        set.walk(first, query.is_reversed, |member, score| {
+        set.for_each_from_rank(first, query.is_reversed, |member, score| {
             write_member(member, score, query.with_scores, reply);
             left -= 1;
-            if left == 0 { ControlFlow::Break(()) } else { reply.flow() }
+            if left == 0 { ControlFlow::Break(()) } else { reply.break_if_truncated() }
         });
     }
     Ok(())
@@ -463,7 +463,7 @@ fn zrangestore(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     if let Some(set) = source::open_sorted_sets(shard, call, 2..3, false)?.pop().flatten() {
         let (first, count) = query.resolve(&set);
         if count > 0 {
-            set.walk(first, query.is_reversed, |member, score| {
+            set.for_each_from_rank(first, query.is_reversed, |member, score| {
                 members.push((member.to_vec(), score));
                 if members.len() == count {
                     ControlFlow::Break(())
@@ -514,7 +514,7 @@ fn zlexcount(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 
 fn count(shard: &mut Shard, call: &mut Call<'_>, by: RangeKind) -> Result<(), Error> {
     let range = RangeSpec::parse(by, call.arg(2)?, call.arg(3)?)?;
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let set = open_sorted_set(shard, call, key)?.map(ZsetSource::Local);
     call.reply.integer(set.map_or(0, |set| range.ranks(&set, false).len()) as i64);
     Ok(())
@@ -534,7 +534,7 @@ fn zremrangebylex(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 
 fn remove_range(shard: &mut Shard, call: &mut Call<'_>, by: RangeKind) -> Result<(), Error> {
     let range = RangeSpec::parse(by, call.arg(2)?, call.arg(3)?)?;
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let Some(found) = shard.find(call.db, key, call.now) else {
         call.reply.integer(0);
         return Ok(());

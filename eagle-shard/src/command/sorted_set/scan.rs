@@ -1,6 +1,6 @@
 //! `ZSCAN` and `ZRANDMEMBER`. The shared implementation is in `entries`.
 
-use super::SORTED_SET;
+use super::SORTED_SET_DEFAULTS;
 use crate::{
     call::Call,
     command::entries,
@@ -13,27 +13,27 @@ use crate::{
     value,
 };
 
-pub(in crate::command) const ROWS: &[CommandSpec] = &[
+pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "zrandmember",
         syntax: "key [options: count [WITHSCORES]]",
         arity: -2,
         flags: CommandFlags::READONLY,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         tips: &["nondeterministic_output"],
         since: "6.2.0",
         complexity: "O(N) where N is the number of members returned",
         summary: "Returns one or more random members from a sorted set.",
         route: CommandRoute::Keys(MultiKeyPlan::RandomFields),
         run: CommandRunner::Shard(zrandmember),
-        ..SORTED_SET
+        ..SORTED_SET_DEFAULTS
     },
     CommandSpec {
         name: "zscan",
         syntax: "key cursor [MATCH pattern] [COUNT count]",
         arity: -3,
         flags: CommandFlags::READONLY,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         tips: &["nondeterministic_output"],
         since: "2.8.0",
         complexity: "O(1) for every call. O(N) for a complete iteration, including enough command \
@@ -43,7 +43,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         summary: "Iterates over members and scores of a sorted set.",
         history: &[("8.0.0", "Added noscores option.")],
         run: CommandRunner::Shard(zscan),
-        ..SORTED_SET
+        ..SORTED_SET_DEFAULTS
     },
 ];
 

@@ -81,7 +81,7 @@ impl<'s> ZsetSource<'s> {
     }
 
     /// Visits members in order from this rank on, until `emit` breaks.
-    pub(in crate::command) fn walk(
+    pub(in crate::command) fn for_each_from_rank(
         &self,
         rank: usize,
         is_reverse: bool,
@@ -89,7 +89,9 @@ impl<'s> ZsetSource<'s> {
     ) {
         match self {
             Self::Local(set) | Self::Set(set) => {
-                set.walk(rank, is_reverse, |(member, score)| emit(member, decode_score(score)));
+                set.for_each_from_rank(rank, is_reverse, |(member, score)| {
+                    emit(member, decode_score(score))
+                });
             }
             // The caller knows whether it stopped early.
             Self::Fetched(members) if is_reverse => {
@@ -129,8 +131,8 @@ impl<'s> ZsetSource<'s> {
     /// Prepares the set for lookups.
     pub(super) fn score_lookup(&self, seed: u64) -> ScoreLookup<'s> {
         match self {
-            Self::Local(set) if set.is_large() => return ScoreLookup::Local(*set),
-            Self::Set(set) if set.is_large() => return ScoreLookup::PlainSet(*set),
+            Self::Local(set) if set.is_multi_record() => return ScoreLookup::Local(*set),
+            Self::Set(set) if set.is_multi_record() => return ScoreLookup::PlainSet(*set),
             _ => {}
         }
         let mut table = HashMap::with_capacity_and_hasher(
@@ -157,7 +159,7 @@ pub(in crate::command) fn open_sorted_sets<'s>(
 ) -> Result<Vec<Option<ZsetSource<'s>>>, Error> {
     let found = sources::find_all(shard, call, keys.clone());
     let shard = &*shard;
-    let to_source = |(index, found)| match (shard.fetched.get(index), found) {
+    let to_source = |(index, found)| match (shard.fetched_values.get(index), found) {
         (Some([]), _) | (None, None) => Ok(None),
         (Some([TYPE_TAG, members @ ..]), _) => {
             let mut items = PackedItems::from(members, 8);
@@ -184,7 +186,7 @@ pub(in crate::command) fn open_sorted_sets<'s>(
 pub(in crate::command) fn write_fetched(set: CollectionView<'_>, reply: &mut Reply<'_>) {
     let mut bytes = vec![TYPE_TAG];
     bytes.extend_from_slice(&(set.len() as u64).to_le_bytes());
-    set.walk(0, false, |(member, score)| {
+    set.for_each_from_rank(0, false, |(member, score)| {
         write_item(&mut bytes, member);
         write_item(&mut bytes, score);
         ControlFlow::Continue(())

@@ -4,12 +4,12 @@ use std::ops::ControlFlow;
 
 use eagle_resp::{Reply, number};
 
-use super::{STREAM, ids, range, reply_no_group};
+use super::{STREAM_DEFAULTS, ids, range, reply_no_group};
 use crate::{
     call::{Call, KeyRef},
     command::{
-        args::{OptionParser, is},
-        discard_reply, first_key,
+        args::{OptionParser, is_keyword},
+        discard_reply, first_key_at,
     },
     error::Error,
     keyspace::{FoundKey, change::KeyEvent},
@@ -20,15 +20,15 @@ use crate::{
     },
 };
 
-pub(in crate::command) const ROWS: &[CommandSpec] = &[
+pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "xclaim",
-        effect: ReplEffect::Claimed { first: Some(5) },
+        repl_effect: ReplEffect::StreamClaim { first: Some(5) },
         syntax: "key group consumer min-idle-time id... [IDLE ms:integer] [TIME \
                  unix-time-milliseconds] [RETRYCOUNT count] [FORCE] [JUSTID] [LASTID lastid]",
         arity: -6,
         flags: CommandFlags::WRITE_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::CHANGE)],
+        keys: &[KeySpec::one(1, KeyFlags::RW_UPDATE)],
         tips: &["nondeterministic_output"],
         since: "5.0.0",
         complexity: "O(log N) with N being the number of messages in the PEL of the consumer \
@@ -36,11 +36,11 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         summary: "Changes, or acquires, ownership of a message in a consumer group, as if the \
                   message was delivered a consumer group member.",
         run: CommandRunner::Shard(xclaim),
-        ..STREAM
+        ..STREAM_DEFAULTS
     },
     CommandSpec {
         name: "xautoclaim",
-        effect: ReplEffect::Claimed { first: None },
+        repl_effect: ReplEffect::StreamClaim { first: None },
         syntax: "key group consumer min-idle-time start:string [COUNT count] [JUSTID]",
         arity: -6,
         flags: CommandFlags::WRITE_FAST,
@@ -57,16 +57,16 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
              from the PEL",
         )],
         run: CommandRunner::Shard(xautoclaim),
-        ..STREAM
+        ..STREAM_DEFAULTS
     },
 ];
 
-const BAD_IDLE: Error = Error::Line("ERR Invalid min-idle-time argument for XCLAIM");
-const BAD_AUTO_IDLE: Error = Error::Line("ERR Invalid min-idle-time argument for XAUTOCLAIM");
-const BAD_IDLE_OPTION: Error = Error::Line("ERR Invalid IDLE option argument for XCLAIM");
-const BAD_TIME_OPTION: Error = Error::Line("ERR Invalid TIME option argument for XCLAIM");
-const BAD_RETRY_OPTION: Error = Error::Line("ERR Invalid RETRYCOUNT option argument for XCLAIM");
-const BAD_COUNT: Error = Error::Line("ERR COUNT must be > 0");
+const BAD_IDLE: Error = Error::Message("ERR Invalid min-idle-time argument for XCLAIM");
+const BAD_AUTO_IDLE: Error = Error::Message("ERR Invalid min-idle-time argument for XAUTOCLAIM");
+const BAD_IDLE_OPTION: Error = Error::Message("ERR Invalid IDLE option argument for XCLAIM");
+const BAD_TIME_OPTION: Error = Error::Message("ERR Invalid TIME option argument for XCLAIM");
+const BAD_RETRY_OPTION: Error = Error::Message("ERR Invalid RETRYCOUNT option argument for XCLAIM");
+const BAD_COUNT: Error = Error::Message("ERR COUNT must be > 0");
 
 /// The number of entries that `XAUTOCLAIM` scans per entry that it may claim.
 const ATTEMPTS_FACTOR: usize = 10;
@@ -81,7 +81,7 @@ fn find_group<'a>(
     shard: &mut Shard,
     call: &mut Call<'a>,
 ) -> Result<Option<(KeyRef<'a>, FoundKey, ConsumerGroup)>, Error> {
-    let (key, name) = (first_key(shard, call, 1)?, call.arg(2)?);
+    let (key, name) = (first_key_at(shard, call, 1)?, call.arg(2)?);
     let found = shard.find_for_read(call.db, key, call.now);
     let group = shard.stream(found)?.group(name);
     if group.is_none() {
@@ -146,7 +146,7 @@ pub(super) fn write_claimed(
 ) {
     if let Some(fields) = stream.entry(id) {
         let idle_ms = now_ms.saturating_sub(before.delivered_ms) as i64;
-        write_with_stats(id, &fields, (idle_ms, before.deliveries as i64), reply);
+        write_with_stats(id, &fields, (idle_ms, before.delivery_count as i64), reply);
     }
 }
 
@@ -205,32 +205,32 @@ impl ClaimOptions {
         while let Some(option) = call.args.get(at) {
             let integer = |text, error| number::parse_i64(text).ok_or(error);
             at += match call.args.get(at + 1) {
-                _ if is(option, "FORCE") => {
+                _ if is_keyword(option, "FORCE") => {
                     options.is_forced = true;
                     1
                 }
-                _ if is(option, "JUSTID") => {
+                _ if is_keyword(option, "JUSTID") => {
                     options.just_ids = true;
                     1
                 }
-                _ if is(option, "KEEPDELETED") && options.is_forced && options.just_ids => {
+                _ if is_keyword(option, "KEEPDELETED") && options.is_forced && options.just_ids => {
                     options.keeps_deleted = true;
                     1
                 }
-                Some(text) if is(option, "IDLE") => {
+                Some(text) if is_keyword(option, "IDLE") => {
                     options.delivered_ms =
                         Some((call.now.0 as i64).wrapping_sub(integer(text, BAD_IDLE_OPTION)?));
                     2
                 }
-                Some(text) if is(option, "TIME") => {
+                Some(text) if is_keyword(option, "TIME") => {
                     options.delivered_ms = Some(integer(text, BAD_TIME_OPTION)?);
                     2
                 }
-                Some(text) if is(option, "RETRYCOUNT") => {
+                Some(text) if is_keyword(option, "RETRYCOUNT") => {
                     options.deliveries = u64::try_from(integer(text, BAD_RETRY_OPTION)?).ok();
                     2
                 }
-                Some(text) if is(option, "LASTID") => {
+                Some(text) if is_keyword(option, "LASTID") => {
                     options.last = ids::parse(text, 0)?;
                     2
                 }
@@ -261,8 +261,8 @@ fn xclaim(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         .and_then(|ms| u64::try_from(ms).ok())
         .map_or(now_ms, |ms| ms.min(latest_ms));
     let mut stream = shard.stream(Some(found))?;
-    if options.last > group.last {
-        group.last = options.last;
+    if options.last > group.last_delivered {
+        group.last_delivered = options.last;
         stream.set_group(call.arg(2)?, group);
     }
     let is_new = stream.consumer(group, call.arg(3)?).is_none();
@@ -277,15 +277,23 @@ fn xclaim(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         let pending = match before {
             Some(pending) if !is_idle(pending, idle_ms_min, now_ms) => continue,
             Some(pending) => pending,
-            None if options.is_forced => PendingEntry { deliveries: 1, ..PendingEntry::default() },
+            None if options.is_forced => {
+                PendingEntry { delivery_count: 1, ..PendingEntry::default() }
+            }
             None => continue,
         };
-        let deliveries =
-            options.deliveries.unwrap_or(pending.deliveries_with(u64::from(!options.just_ids)));
+        let delivery_count = options
+            .deliveries
+            .unwrap_or(pending.delivery_count_after(u64::from(!options.just_ids)));
         stream.set_pending(
             group,
             id,
-            PendingEntry { consumer: consumer.number, delivered_ms, deliveries, release: 0 },
+            PendingEntry {
+                consumer: consumer.number,
+                delivered_ms,
+                delivery_count,
+                release_order: 0,
+            },
         );
         consumer.active_ms = Some(now_ms);
         claimed.push(id);
@@ -310,9 +318,9 @@ fn parse_autoclaim_options(call: &Call<'_>) -> Result<(usize, bool), Error> {
     let (mut count, mut just_ids) = (DEFAULT_COUNT, false);
     let mut options = OptionParser::new(call.args, 6);
     while let Some(option) = options.next() {
-        if is(option, "JUSTID") {
+        if is_keyword(option, "JUSTID") {
             just_ids = true;
-        } else if is(option, "COUNT") {
+        } else if is_keyword(option, "COUNT") {
             let given =
                 number::parse_i64(options.value()?).filter(|count| (1..=COUNT_MAX).contains(count));
             count = given.ok_or(BAD_COUNT)? as usize;
@@ -350,12 +358,12 @@ fn xautoclaim(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     });
     deleted.iter().for_each(|id| stream.remove_pending(group, *id));
     for (id, pending) in &claimed {
-        let deliveries = pending.deliveries_with(u64::from(!just_ids));
+        let delivery_count = pending.delivery_count_after(u64::from(!just_ids));
         let (number, delivered_ms) = (consumer.number, now_ms);
         stream.set_pending(
             group,
             *id,
-            PendingEntry { consumer: number, delivered_ms, deliveries, release: 0 },
+            PendingEntry { consumer: number, delivered_ms, delivery_count, release_order: 0 },
         );
         consumer.active_ms = Some(now_ms);
     }

@@ -3,10 +3,10 @@
 
 use eagle_resp::{Args, parse_i64};
 
-use super::{STREAM, apply_changes, ids, trim::RefPolicy};
+use super::{STREAM_DEFAULTS, apply_changes, ids, trim::RefPolicy};
 use crate::{
     call::Call,
-    command::{args::is, first_key},
+    command::{args::is_keyword, first_key_at},
     error::Error,
     keyspace::change::KeyEvent,
     shard::Shard,
@@ -14,7 +14,7 @@ use crate::{
     value::stream::{StreamId, StreamView},
 };
 
-pub(in crate::command) const ROWS: &[CommandSpec] = &[
+pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "xdel",
         syntax: "key id...",
@@ -27,11 +27,11 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         time_class: TimeClass::NearlyConstant,
         summary: "Returns the number of messages after removing them from a stream.",
         run: CommandRunner::Shard(xdel),
-        ..STREAM
+        ..STREAM_DEFAULTS
     },
     CommandSpec {
         name: "xdelex",
-        effect: ReplEffect::Deleted { options: 2 },
+        repl_effect: ReplEffect::StreamDelete { options: 2 },
         syntax: "key [condition: KEEPREF | DELREF | ACKED] IDS {ids: numids:integer id...}",
         arity: -5,
         flags: CommandFlags::WRITE_FAST,
@@ -42,28 +42,28 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         time_class: TimeClass::NearlyConstant,
         summary: "Deletes one or multiple entries from the stream.",
         run: CommandRunner::Shard(xdelex),
-        ..STREAM
+        ..STREAM_DEFAULTS
     },
     CommandSpec {
         name: "xackdel",
-        effect: ReplEffect::Deleted { options: 3 },
+        repl_effect: ReplEffect::StreamDelete { options: 3 },
         syntax: "key group [condition: KEEPREF | DELREF | ACKED] IDS {ids: numids:integer id...}",
         arity: -6,
         flags: CommandFlags::WRITE_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::CHANGE.union(KeyFlags::DELETE))],
+        keys: &[KeySpec::one(1, KeyFlags::RW_UPDATE.union(KeyFlags::DELETE))],
         since: "8.2.0",
         complexity: "O(1) for each entry ID processed.",
         time_class: TimeClass::NearlyConstant,
         summary: "Acknowledges and conditionally deletes one or multiple entries for a stream \
                   consumer group.",
         run: CommandRunner::Shard(xackdel),
-        ..STREAM
+        ..STREAM_DEFAULTS
     },
 ];
 
-const BAD_COUNT: Error = Error::Line("ERR Number of IDs must be a positive integer");
+const BAD_COUNT: Error = Error::Message("ERR Number of IDs must be a positive integer");
 const TOO_FEW_IDS: Error =
-    Error::Line("ERR The `numids` parameter must match the number of arguments");
+    Error::Message("ERR The `numids` parameter must match the number of arguments");
 
 /// The entry does not exist, or is not pending.
 const ABSENT: i64 = -1;
@@ -80,7 +80,7 @@ pub(super) fn parse(args: Args<'_>, first: usize) -> Result<(RefPolicy, Vec<Stre
                 policy = Some(found);
                 1
             }
-            (None, Some(count)) if ids.is_none() && is(option, "IDS") => {
+            (None, Some(count)) if ids.is_none() && is_keyword(option, "IDS") => {
                 let count = parse_i64(count).and_then(|count| usize::try_from(count).ok());
                 let count = count.filter(|count| *count > 0).ok_or(BAD_COUNT)?;
                 if count > args.len() - at - 2 {
@@ -98,7 +98,7 @@ pub(super) fn parse(args: Args<'_>, first: usize) -> Result<(RefPolicy, Vec<Stre
 }
 
 fn xdel(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let old = shard.find(call.db, key, call.now);
     let mut stream = shard.stream(old)?;
     if old.is_none() {
@@ -137,7 +137,7 @@ fn delete_entry(
         // This also applies if the entry was deleted earlier.
         groups.iter().for_each(|(_, group)| stream.remove_pending(*group, id));
     }
-    if policy == RefPolicy::Acked && stream.is_needed(id, groups) {
+    if policy == RefPolicy::Acked && stream.is_needed_by_group(id, groups) {
         return STILL_REFERENCED;
     }
     if stream.remove(id) { DELETED } else { ABSENT }
@@ -154,7 +154,7 @@ fn xackdel(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 /// Deletes entries. With a group, acknowledges them first, and skips those that are not pending in
 /// it.
 fn delete_all(shard: &mut Shard, call: &mut Call<'_>, group: Option<&[u8]>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     // As `XACK` does, `XACKDEL` counts a hit or a miss.
     let find = if group.is_some() { Shard::find_for_read } else { Shard::find };
     let old = find(shard, call.db, key, call.now);

@@ -17,12 +17,12 @@ pub(in crate::command) fn propagate(
     executed: &ExecutedCommand<'_>,
     out: &mut EffectBuffer,
 ) {
-    let rewritten = match executed.spec.effect {
+    let rewritten = match executed.spec.repl_effect {
         ReplEffect::StreamAdd => propagate_added(shard, executed, out),
         ReplEffect::StreamTrim => propagate_trimmed(shard, executed, out),
-        ReplEffect::Deleted { options } => propagate_deleted(shard, executed, options, out),
-        ReplEffect::GroupRead => propagate_read(shard, executed, out),
-        ReplEffect::Claimed { first } => propagate_claimed(shard, executed, first, out),
+        ReplEffect::StreamDelete { options } => propagate_deleted(shard, executed, options, out),
+        ReplEffect::StreamGroupRead => propagate_read(shard, executed, out),
+        ReplEffect::StreamClaim { first } => propagate_claimed(shard, executed, first, out),
         _ => None,
     };
     if rewritten.is_none() {
@@ -54,15 +54,15 @@ fn propagate_added(
     let (args, key) = (executed.args, &executed.args[1]);
     let options = trim::TrimOptions::parse_executed(args, true).ok()?;
     let (stream, (_, fields)) = (stream(shard, executed, key)?, options.id?);
-    let (id, mut text) = (stream.metadata().last, IdText::default());
+    let (id, mut text) = (stream.metadata().last_id, IdText::default());
     let argv = [&b"XADD"[..], key, id.write(&mut text)].into_iter().chain(args.iter().skip(fields));
     out.add(&argv.collect::<Vec<_>>());
     if options.trim.is_some() {
         propagate_trimmed(shard, executed, out)?;
     }
     if let Some((producer, _)) = options.idmp {
-        let name = super::producers::name(options.idmp, args.from(fields));
-        out.add_newer_only(&[b"XIDMPRECORD", key, producer, &name, id.write(&mut text)]);
+        let name = super::producers::idempotent_id(options.idmp, args.from(fields));
+        out.add_for_newer_servers(&[b"XIDMPRECORD", key, producer, &name, id.write(&mut text)]);
     }
     Some(())
 }
@@ -75,8 +75,8 @@ fn propagate_trimmed(
 ) -> Option<()> {
     let key = &executed.args[1];
     let stream = stream(shard, executed, key)?;
-    let removed = &shard.removed_entries[..];
-    match removed.last().filter(|last| !stream.is_empty() && **last > stream.first()) {
+    let removed = &shard.removed_stream_ids[..];
+    match removed.last().filter(|last| !stream.is_empty() && **last > stream.first_id()) {
         None => {
             propagate_length(&stream, key, out);
             propagate_unreferenced(&stream, key, removed, out);
@@ -85,8 +85,14 @@ fn propagate_trimmed(
         // deleted ID. So it only has an effect on servers that do not know `ACKED`.
         Some(last) => {
             let mut text = IdText::default();
-            out.add_newer_only(&[b"XTRIM", key, b"MINID", last.next()?.write(&mut text), b"ACKED"]);
-            with_ids(&[b"XDEL", key], removed, |argv| out.add_newer_only(argv));
+            out.add_for_newer_servers(&[
+                b"XTRIM",
+                key,
+                b"MINID",
+                last.next()?.write(&mut text),
+                b"ACKED",
+            ]);
+            with_ids(&[b"XDEL", key], removed, |argv| out.add_for_newer_servers(argv));
         }
     }
     Some(())
@@ -213,7 +219,7 @@ fn propagate_group(stream: &StreamView<'_>, key: &[u8], name: &[u8], out: &mut E
         b"SETID",
         key,
         name,
-        group.last.write(&mut text),
+        group.last_delivered.write(&mut text),
         b"ENTRIESREAD",
         read.as_bytes(),
     ]);
@@ -243,7 +249,7 @@ fn propagate_claimed(
     // Only `KEEPDELETED` leaves such entries pending. The commands above have removed them.
     let group = stream.group(group)?;
     if claimed.iter().any(|id| !stream.contains(*id) && stream.pending(group, *id).is_some()) {
-        out.add_newer_only(&executed.args.iter().collect::<Vec<_>>());
+        out.add_for_newer_servers(&executed.args.iter().collect::<Vec<_>>());
     }
     Some(())
 }
@@ -276,8 +282,8 @@ fn propagate_pending(
         let argv = [&b"XACK"[..], key, name].into_iter().chain(removed.iter().map(Vec::as_slice));
         out.add(&argv.collect::<Vec<_>>());
     }
-    for (PendingEntry { delivered_ms, deliveries, .. }, ids) in &batches {
-        let (time, count) = (delivered_ms.to_string(), deliveries.to_string());
+    for (PendingEntry { delivered_ms, delivery_count, .. }, ids) in &batches {
+        let (time, count) = (delivered_ms.to_string(), delivery_count.to_string());
         let head = [&b"XCLAIM"[..], key, name, consumer, b"0"]
             .into_iter()
             .chain(ids.iter().map(Vec::as_slice));

@@ -1,11 +1,11 @@
 //! `XGROUP`: creates, repositions and destroys consumer groups, and manages their consumers.
 
-use super::{STREAM, ids, reply_no_group, reply_subcommand_error, write_help};
+use super::{STREAM_DEFAULTS, ids, reply_no_group, reply_subcommand_error, write_help};
 use crate::{
     call::{Call, KeyRef},
     command::{
-        args::{self, OptionParser, is},
-        first_key,
+        args::{self, OptionParser, is_keyword},
+        first_key_at,
     },
     error::Error,
     keyspace::{FoundKey, change::KeyEvent},
@@ -17,7 +17,7 @@ use crate::{
     value::stream::{ConsumerGroup, StreamId},
 };
 
-pub(in crate::command) const ROWS: &[CommandSpec] = &[CommandSpec {
+pub(in crate::command) const COMMANDS: &[CommandSpec] = &[CommandSpec {
     name: "xgroup",
     arity: -2,
     flags: CommandFlags::empty(),
@@ -32,28 +32,28 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[CommandSpec {
             syntax: "key group {id-selector: id | $:new-id} [MKSTREAM] [ENTRIESREAD \
                      entriesread:integer]",
             arity: -5,
-            flags: CommandFlags::GROW,
-            keys: &[KeySpec::one(2, KeyFlags::EXTEND)],
+            flags: CommandFlags::WRITE_DENYOOM,
+            keys: &[KeySpec::one(2, KeyFlags::RW_INSERT)],
             since: "5.0.0",
             complexity: "O(1)",
             time_class: TimeClass::Constant,
             summary: "Creates a consumer group.",
             history: &[("7.0.0", "Added the `entries_read` named argument.")],
             run: CommandRunner::Shard(create),
-            ..STREAM
+            ..STREAM_DEFAULTS
         },
         CommandSpec {
             name: "xgroup|createconsumer",
             syntax: "key group consumer",
             arity: 5,
-            flags: CommandFlags::GROW,
-            keys: &[KeySpec::one(2, KeyFlags::EXTEND)],
+            flags: CommandFlags::WRITE_DENYOOM,
+            keys: &[KeySpec::one(2, KeyFlags::RW_INSERT)],
             since: "6.2.0",
             complexity: "O(1)",
             time_class: TimeClass::Constant,
             summary: "Creates a consumer in a consumer group.",
             run: CommandRunner::Shard(create_consumer),
-            ..STREAM
+            ..STREAM_DEFAULTS
         },
         CommandSpec {
             name: "xgroup|delconsumer",
@@ -66,7 +66,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[CommandSpec {
             time_class: TimeClass::Constant,
             summary: "Deletes a consumer from a consumer group.",
             run: CommandRunner::Shard(delete_consumer),
-            ..STREAM
+            ..STREAM_DEFAULTS
         },
         CommandSpec {
             name: "xgroup|destroy",
@@ -79,7 +79,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[CommandSpec {
                          (PEL).",
             summary: "Destroys a consumer group.",
             run: CommandRunner::Shard(destroy),
-            ..STREAM
+            ..STREAM_DEFAULTS
         },
         CommandSpec {
             name: "xgroup|help",
@@ -91,25 +91,25 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[CommandSpec {
             time_class: TimeClass::Constant,
             summary: "Returns helpful text about the different subcommands.",
             run: CommandRunner::Shard(help),
-            ..STREAM
+            ..STREAM_DEFAULTS
         },
         CommandSpec {
             name: "xgroup|setid",
             syntax: "key group {id-selector: id | $:new-id} [ENTRIESREAD entriesread:integer]",
             arity: -5,
             flags: CommandFlags::WRITE,
-            keys: &[KeySpec::one(2, KeyFlags::CHANGE)],
+            keys: &[KeySpec::one(2, KeyFlags::RW_UPDATE)],
             since: "5.0.0",
             complexity: "O(1)",
             time_class: TimeClass::Constant,
             summary: "Sets the last-delivered ID of a consumer group.",
             history: &[("7.0.0", "Added the optional `entries_read` argument.")],
             run: CommandRunner::Shard(set_id),
-            ..STREAM
+            ..STREAM_DEFAULTS
         },
     ],
     run: CommandRunner::Container,
-    ..STREAM
+    ..STREAM_DEFAULTS
 }];
 
 const HELP: [&str; 17] = [
@@ -132,12 +132,12 @@ const HELP: [&str; 17] = [
     "    Prints this help.",
 ];
 
-const NO_KEY: Error = Error::Line(
+const NO_KEY: Error = Error::Message(
     "ERR The XGROUP subcommand requires the key to exist. Note that for CREATE you may want to use \
      the MKSTREAM option to create an empty stream automatically.",
 );
-const BAD_READ: Error = Error::Line("ERR value for ENTRIESREAD must be positive or -1");
-const BUSY: Error = Error::Line("BUSYGROUP Consumer Group name already exists");
+const BAD_READ: Error = Error::Message("ERR value for ENTRIESREAD must be positive or -1");
+const BUSY: Error = Error::Message("BUSYGROUP Consumer Group name already exists");
 
 fn help(_: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     write_help(&mut call.reply, &HELP);
@@ -167,9 +167,9 @@ impl GroupOptions {
         };
         let mut options = OptionParser::new(call.args, 5);
         while let Some(option) = options.next() {
-            if creates && is(option, "MKSTREAM") {
+            if creates && is_keyword(option, "MKSTREAM") {
                 parsed.makes_stream = true;
-            } else if is(option, "ENTRIESREAD")
+            } else if is_keyword(option, "ENTRIESREAD")
                 && let Some(text) = options.next()
             {
                 parsed.read = match args::integer(text)? {
@@ -198,7 +198,7 @@ fn create(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         reply_subcommand_error(call, "XGROUP");
         return Ok(());
     };
-    let (key, name) = (first_key(shard, call, 2)?, call.arg(3)?);
+    let (key, name) = (first_key_at(shard, call, 2)?, call.arg(3)?);
     let old = shard.find(call.db, key, call.now);
     let mut stream = shard.stream(old)?;
     if old.is_none() && !options.makes_stream {
@@ -208,11 +208,11 @@ fn create(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         reply_subcommand_error(call, "XGROUP");
         return Ok(());
     }
-    let last = parse_start_id(call.arg(4)?, stream.metadata().last, ids::parse)?;
+    let last = parse_start_id(call.arg(4)?, stream.metadata().last_id, ids::parse)?;
     if stream.group(name).is_some() {
         return Err(BUSY);
     }
-    stream.add_group(name, last, options.entries_read(stream.metadata().added));
+    stream.add_group(name, last, options.entries_read(stream.metadata().entries_added));
     let changes = stream.into_changes();
     shard.change_stream(call.db, key, old, &changes)?;
     let event =
@@ -228,7 +228,7 @@ fn find_group<'a>(
     shard: &mut Shard,
     call: &mut Call<'a>,
 ) -> Result<Option<(KeyRef<'a>, FoundKey, ConsumerGroup)>, Error> {
-    let (key, name) = (first_key(shard, call, 2)?, call.arg(3)?);
+    let (key, name) = (first_key_at(shard, call, 2)?, call.arg(3)?);
     let old = shard.find(call.db, key, call.now);
     let group = shard.stream(old)?.group(name);
     let found = old.ok_or(NO_KEY)?;
@@ -252,9 +252,9 @@ fn set_id(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         return Ok(());
     }
     let mut stream = shard.stream(Some(found))?;
-    let last = parse_start_id(call.arg(4)?, stream.metadata().last, ids::parse_any)?;
-    let read = options.entries_read(stream.metadata().added);
-    stream.set_group(call.arg(3)?, ConsumerGroup { last, read, ..group });
+    let last_delivered = parse_start_id(call.arg(4)?, stream.metadata().last_id, ids::parse_any)?;
+    let read = options.entries_read(stream.metadata().entries_added);
+    stream.set_group(call.arg(3)?, ConsumerGroup { last_delivered, read, ..group });
     let changes = stream.into_changes();
     shard.change_stream(call.db, key, Some(found), &changes)?;
     shard.notify(call.db, key, KeyEvent::XGROUP_SETID);
@@ -263,7 +263,7 @@ fn set_id(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn destroy(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let (key, name) = (first_key(shard, call, 2)?, call.arg(3)?);
+    let (key, name) = (first_key_at(shard, call, 2)?, call.arg(3)?);
     let old = shard.find(call.db, key, call.now);
     let group = shard.stream(old)?.group(name);
     let found = old.ok_or(NO_KEY)?;

@@ -8,9 +8,9 @@ use crate::{
 };
 
 pub(super) const INVALID: Error =
-    Error::Line("ERR Invalid stream ID specified as stream command argument");
-const INVALID_START: Error = Error::Line("ERR invalid start ID for the interval");
-const INVALID_END: Error = Error::Line("ERR invalid end ID for the interval");
+    Error::Message("ERR Invalid stream ID specified as stream command argument");
+const INVALID_START: Error = Error::Message("ERR invalid start ID for the interval");
+const INVALID_END: Error = Error::Message("ERR invalid end ID for the interval");
 
 /// The maximum length of an ID in bytes.
 const TEXT_MAX: usize = 127;

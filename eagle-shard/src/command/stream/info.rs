@@ -8,15 +8,15 @@ use std::ops::ControlFlow;
 use eagle_resp::Reply;
 
 use super::{
-    STREAM, ids, open_stream,
-    pending::{for_each_owned, names},
+    STREAM_DEFAULTS, ids, open_stream,
+    pending::{consumer_names, for_each_pending_of_consumer},
     range,
     read::GroupProgress,
     reply_no_group, reply_subcommand_error, write_help,
 };
 use crate::{
     call::Call,
-    command::{args::is, first_key},
+    command::{args::is_keyword, first_key_at},
     error::Error,
     shard::Shard,
     spec::{
@@ -26,7 +26,7 @@ use crate::{
     value::stream::{ConsumerGroup, StreamConsumer, StreamId, StreamView},
 };
 
-pub(in crate::command) const ROWS: &[CommandSpec] = &[CommandSpec {
+pub(in crate::command) const COMMANDS: &[CommandSpec] = &[CommandSpec {
     name: "xinfo",
     arity: -2,
     flags: CommandFlags::empty(),
@@ -41,7 +41,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[CommandSpec {
             syntax: "key group",
             arity: 4,
             flags: CommandFlags::READONLY,
-            keys: &[KeySpec::one(2, KeyFlags::SHOW)],
+            keys: &[KeySpec::one(2, KeyFlags::RO_ACCESS)],
             tips: &["nondeterministic_output"],
             since: "5.0.0",
             complexity: "O(1)",
@@ -49,21 +49,21 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[CommandSpec {
             summary: "Returns a list of the consumers in a consumer group.",
             history: &[("7.2.0", "Added the `inactive` field, and changed the meaning of `idle`.")],
             run: CommandRunner::Shard(consumers),
-            ..STREAM
+            ..STREAM_DEFAULTS
         },
         CommandSpec {
             name: "xinfo|groups",
             syntax: "key",
             arity: 3,
             flags: CommandFlags::READONLY,
-            keys: &[KeySpec::one(2, KeyFlags::SHOW)],
+            keys: &[KeySpec::one(2, KeyFlags::RO_ACCESS)],
             since: "5.0.0",
             complexity: "O(1)",
             time_class: TimeClass::Constant,
             summary: "Returns a list of the consumer groups of a stream.",
             history: &[("7.0.0", "Added the `entries-read` and `lag` fields")],
             run: CommandRunner::Shard(groups),
-            ..STREAM
+            ..STREAM_DEFAULTS
         },
         CommandSpec {
             name: "xinfo|help",
@@ -75,14 +75,14 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[CommandSpec {
             time_class: TimeClass::Constant,
             summary: "Returns helpful text about the different subcommands.",
             run: CommandRunner::Shard(help),
-            ..STREAM
+            ..STREAM_DEFAULTS
         },
         CommandSpec {
             name: "xinfo|stream",
             syntax: "key [full-block: FULL [COUNT count]]",
             arity: -3,
             flags: CommandFlags::READONLY,
-            keys: &[KeySpec::one(2, KeyFlags::SHOW)],
+            keys: &[KeySpec::one(2, KeyFlags::RO_ACCESS)],
             since: "5.0.0",
             complexity: "O(1)",
             time_class: TimeClass::Constant,
@@ -98,11 +98,11 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[CommandSpec {
                 ("8.6.0", "Added fields of idempotent IDs."),
             ],
             run: CommandRunner::Shard(stream),
-            ..STREAM
+            ..STREAM_DEFAULTS
         },
     ],
     run: CommandRunner::Container,
-    ..STREAM
+    ..STREAM_DEFAULTS
 }];
 
 const HELP: [&str; 9] = [
@@ -144,7 +144,7 @@ fn write_optional_field(name: &str, value: Option<i64>, reply: &mut Reply<'_>) {
 }
 
 fn groups(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 2)?;
+    let key = first_key_at(shard, call, 2)?;
     let stream = open_stream(shard, call, key)?.ok_or(Error::NoSuchKey)?;
     let (progress, reply) = (GroupProgress::new(&stream), &mut call.reply);
     reply.array(stream.group_count());
@@ -160,13 +160,13 @@ fn groups(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn write_progress(progress: &GroupProgress, group: ConsumerGroup, reply: &mut Reply<'_>) {
-    id("last-delivered-id", group.last, reply);
+    id("last-delivered-id", group.last_delivered, reply);
     write_optional_field("entries-read", group.read.map(|read| read as i64), reply);
     write_optional_field("lag", progress.lag(group), reply);
 }
 
 fn consumers(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let (key, group_name) = (first_key(shard, call, 2)?, call.arg(3)?);
+    let (key, group_name) = (first_key_at(shard, call, 2)?, call.arg(3)?);
     let stream = open_stream(shard, call, key)?.ok_or(Error::NoSuchKey)?;
     let Some(group) = stream.group(group_name) else {
         reply_no_group(
@@ -182,7 +182,11 @@ fn consumers(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         reply.map(4);
         reply.bulk(b"name");
         reply.bulk(name);
-        write_integer_field("pending", stream.owned_count(group, consumer) as i64, reply);
+        write_integer_field(
+            "pending",
+            stream.consumer_pending_count(group, consumer) as i64,
+            reply,
+        );
         write_integer_field("idle", since(consumer.seen_ms).max(0), reply);
         write_integer_field("inactive", consumer.active_ms.map_or(-1, since), reply);
     });
@@ -190,10 +194,10 @@ fn consumers(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn stream(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 2)?;
-    let node = shard.config().packed.stream.entries_max.max(1);
+    let key = first_key_at(shard, call, 2)?;
+    let node = shard.config().packed_limits.stream.entries_max.max(1);
     let stream = open_stream(shard, call, key)?.ok_or(Error::NoSuchKey)?;
-    let has = |at: usize, name: &str| call.args.get(at).is_some_and(|arg| is(arg, name));
+    let has = |at: usize, name: &str| call.args.get(at).is_some_and(|arg| is_keyword(arg, name));
     let full_count = match call.args.len() {
         3 => None,
         4 if has(3, "FULL") => Some(DEFAULT_FULL_COUNT),
@@ -212,10 +216,10 @@ fn stream(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     write_integer_field("length", len as i64, reply);
     write_integer_field("radix-tree-keys", nodes, reply);
     write_integer_field("radix-tree-nodes", nodes + 1, reply);
-    id("last-generated-id", meta.last, reply);
+    id("last-generated-id", meta.last_id, reply);
     id("max-deleted-entry-id", meta.max_deleted, reply);
-    write_integer_field("entries-added", meta.added as i64, reply);
-    id("recorded-first-entry-id", stream.first(), reply);
+    write_integer_field("entries-added", meta.entries_added as i64, reply);
+    id("recorded-first-entry-id", stream.first_id(), reply);
     let producers = meta.producers;
     write_integer_field("idmp-duration", producers.duration_s() as i64, reply);
     write_integer_field("idmp-maxsize", producers.ids_max() as i64, reply);
@@ -250,7 +254,7 @@ fn write_groups(stream: &StreamView<'_>, count: usize, reply: &mut Reply<'_>) {
     reply.bulk(b"groups");
     reply.array(stream.group_count());
     stream.for_each_group(|name, group| {
-        let (names, released) = (names(stream, group), stream.released_count(group));
+        let (names, released) = (consumer_names(stream, group), stream.released_count(group));
         reply.map(8);
         reply.bulk(b"name");
         reply.bulk(name);
@@ -258,17 +262,17 @@ fn write_groups(stream: &StreamView<'_>, count: usize, reply: &mut Reply<'_>) {
         write_integer_field("pel-count", stream.pending_count(group) as i64, reply);
         write_integer_field("nacked-count", released as i64, reply);
         reply.bulk(b"pending");
-        let (header, mut written) = (reply.deferred(), 0);
+        let (header, mut written) = (reply.defer_header(), 0);
         stream.for_each_pending(group, StreamId::ZERO, |id, pending| {
             reply.array(4);
             ids::write(id, reply);
             reply.bulk(names.get(&pending.consumer).map(Vec::as_slice).unwrap_or_default());
             reply.integer(pending.delivered_ms as i64);
-            reply.integer(pending.deliveries as i64);
+            reply.integer(pending.delivery_count as i64);
             written += 1;
-            if written == count { ControlFlow::Break(()) } else { reply.flow() }
+            if written == count { ControlFlow::Break(()) } else { reply.break_if_truncated() }
         });
-        reply.array_at(header, written);
+        reply.set_deferred_array(header, written);
         reply.bulk(b"consumers");
         reply.array(stream.consumer_count(group));
         stream.for_each_consumer(group, |name, consumer| {
@@ -289,16 +293,16 @@ fn write_consumer(
     reply.bulk(name);
     write_integer_field("seen-time", consumer.seen_ms as i64, reply);
     write_integer_field("active-time", consumer.active_ms.map_or(-1, |ms| ms as i64), reply);
-    write_integer_field("pel-count", stream.owned_count(group, consumer) as i64, reply);
+    write_integer_field("pel-count", stream.consumer_pending_count(group, consumer) as i64, reply);
     reply.bulk(b"pending");
-    let (header, mut written) = (reply.deferred(), 0);
-    for_each_owned(stream, group, consumer, StreamId::ZERO, |id, pending| {
+    let (header, mut written) = (reply.defer_header(), 0);
+    for_each_pending_of_consumer(stream, group, consumer, StreamId::ZERO, |id, pending| {
         reply.array(3);
         ids::write(id, reply);
         reply.integer(pending.delivered_ms as i64);
-        reply.integer(pending.deliveries as i64);
+        reply.integer(pending.delivery_count as i64);
         written += 1;
-        if written == count { ControlFlow::Break(()) } else { reply.flow() }
+        if written == count { ControlFlow::Break(()) } else { reply.break_if_truncated() }
     });
-    reply.array_at(header, written);
+    reply.set_deferred_array(header, written);
 }

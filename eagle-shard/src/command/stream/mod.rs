@@ -15,8 +15,8 @@
 use eagle_resp::Reply;
 
 use super::{
-    args::{self, OptionParser, is},
-    first_key,
+    args::{self, OptionParser, is_keyword},
+    first_key_at,
 };
 use crate::{
     call::{Call, KeyRef},
@@ -47,25 +47,25 @@ pub mod wait;
 use trim::{NewId, RefPolicy};
 
 /// Spec defaults for stream commands.
-const STREAM: CommandSpec = CommandSpec {
+const STREAM_DEFAULTS: CommandSpec = CommandSpec {
     categories: AclCategories::STREAM,
     route: CommandRoute::Keys(MultiKeyPlan::Single),
     group: CommandGroup::Stream,
     ..CommandSpec::BLANK
 };
 
-pub(super) const ROWS: &[CommandSpec] = &[
+pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "xadd",
-        effect: ReplEffect::StreamAdd,
+        repl_effect: ReplEffect::StreamAdd,
         syntax: "key [NOMKSTREAM@6.2.0] [condition@8.2.0: KEEPREF | DELREF | ACKED] \
                  [idmp@8.6.0: IDMPAUTO producer-id | IDMP {idmp-ids: producer-id idempotent-id}] \
                  [trim: {strategy: MAXLEN | MINID@6.2.0} [operator: =:equal | ~:approximately] \
                  threshold [LIMIT@6.2.0 count]] {id-selector: *:auto-id | id} {data: field \
                  value}...",
         arity: -5,
-        flags: CommandFlags::GROW_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::CHANGE)
+        flags: CommandFlags::WRITE_DENYOOM_FAST,
+        keys: &[KeySpec::one(1, KeyFlags::RW_UPDATE)
             .with_notes("UPDATE instead of INSERT because of the optional trimming feature")],
         tips: &["nondeterministic_output"],
         since: "5.0.0",
@@ -83,7 +83,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
             ("8.6.0", "Added the `IDMP` and `IDMPAUTO` options."),
         ],
         run: CommandRunner::Shard(xadd),
-        ..STREAM
+        ..STREAM_DEFAULTS
     },
     CommandSpec {
         name: "xlen",
@@ -96,11 +96,11 @@ pub(super) const ROWS: &[CommandSpec] = &[
         time_class: TimeClass::Constant,
         summary: "Return the number of messages in a stream.",
         run: CommandRunner::Shard(xlen),
-        ..STREAM
+        ..STREAM_DEFAULTS
     },
     CommandSpec {
         name: "xtrim",
-        effect: ReplEffect::StreamTrim,
+        repl_effect: ReplEffect::StreamTrim,
         syntax: "key {trim: {strategy: MAXLEN | MINID@6.2.0} [operator: =:equal | ~:approximately] \
                  threshold [LIMIT@6.2.0 count] [condition@8.2.0: KEEPREF | DELREF | ACKED]}",
         arity: -4,
@@ -117,39 +117,41 @@ pub(super) const ROWS: &[CommandSpec] = &[
             ("8.2.0", "Added the `KEEPREF`, `DELREF` and `ACKED` options."),
         ],
         run: CommandRunner::Shard(xtrim),
-        ..STREAM
+        ..STREAM_DEFAULTS
     },
     CommandSpec {
         name: "xsetid",
         syntax: "key last-id [ENTRIESADDED@7.0.0 entries-added:integer] [MAXDELETEDID@7.0.0 \
                  max-deleted-id]",
         arity: -3,
-        flags: CommandFlags::GROW_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::CHANGE)],
+        flags: CommandFlags::WRITE_DENYOOM_FAST,
+        keys: &[KeySpec::one(1, KeyFlags::RW_UPDATE)],
         since: "5.0.0",
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "An internal command for replicating stream values.",
         history: &[("7.0.0", "Added the `entries_added` and `max_deleted_entry_id` arguments.")],
         run: CommandRunner::Shard(xsetid),
-        ..STREAM
+        ..STREAM_DEFAULTS
     },
 ];
 
-const ZERO_ID: Error = Error::Line("ERR The ID specified in XADD must be greater than 0-0");
+const ZERO_ID: Error = Error::Message("ERR The ID specified in XADD must be greater than 0-0");
 const NO_MORE_IDS: Error =
-    Error::Line("ERR The stream has exhausted the last possible ID, unable to add more items");
-const OLD_ID: Error =
-    Error::Line("ERR The ID specified in XADD is equal or smaller than the target stream top item");
-const TOO_LARGE: Error = Error::Line("ERR Elements are too large to be stored");
-const NEGATIVE_ADDED: Error = Error::Line("ERR entries_added must be positive");
-const BELOW_GIVEN: Error =
-    Error::Line("ERR The ID specified in XSETID is smaller than the provided max_deleted_entry_id");
+    Error::Message("ERR The stream has exhausted the last possible ID, unable to add more items");
+const OLD_ID: Error = Error::Message(
+    "ERR The ID specified in XADD is equal or smaller than the target stream top item",
+);
+const TOO_LARGE: Error = Error::Message("ERR Elements are too large to be stored");
+const NEGATIVE_ADDED: Error = Error::Message("ERR entries_added must be positive");
+const BELOW_GIVEN: Error = Error::Message(
+    "ERR The ID specified in XSETID is smaller than the provided max_deleted_entry_id",
+);
 const BELOW_DELETED: Error =
-    Error::Line("ERR The ID specified in XSETID is smaller than current max_deleted_entry_id");
+    Error::Message("ERR The ID specified in XSETID is smaller than current max_deleted_entry_id");
 const BELOW_LAST: Error =
-    Error::Line("ERR The ID specified in XSETID is smaller than the target stream top item");
-const BELOW_LENGTH: Error = Error::Line(
+    Error::Message("ERR The ID specified in XSETID is smaller than the target stream top item");
+const BELOW_LENGTH: Error = Error::Message(
     "ERR The entries_added specified in XSETID is smaller than the target stream length",
 );
 
@@ -215,21 +217,21 @@ fn xadd(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     if id == NewId::Explicit(StreamId::ZERO) {
         return Err(ZERO_ID);
     }
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let old = shard.find(call.db, key, call.now);
-    let limits = shard.config().packed.stream;
+    let limits = shard.config().packed_limits.stream;
     let mut stream = shard.stream(old)?;
     if old.is_none() && options.no_mkstream {
         call.reply.null();
         return Ok(());
     }
-    let name = producers::name(options.idmp, fields);
+    let name = producers::idempotent_id(options.idmp, fields);
     let sent = options.idmp.map(|(producer, _)| IdempotencyKey { producer, id: &name });
     let mut meta = stream.metadata();
     let duplicate = match sent {
         // The primary has decided. Redis propagates a duplicate with `*`, and others with an ID.
         Some(sent) if shard.exec_options.is_replicated => (id == NewId::Auto && old.is_some())
-            .then(|| stream.find_duplicate(sent, 0).unwrap_or(meta.last)),
+            .then(|| stream.find_duplicate(sent, 0).unwrap_or(meta.last_id)),
         sent => sent.and_then(|sent| stream.find_duplicate(sent, call.now.0)),
     };
     if let Some(id) = duplicate {
@@ -241,11 +243,11 @@ fn xadd(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         ids::write(id, &mut call.reply);
         return Ok(());
     }
-    let id = new_id(id, meta.last, call.now.0)?;
+    let id = new_id(id, meta.last_id, call.now.0)?;
     if fields.bytes_len() + 5 * fields.len() > FIELDS_BYTES_MAX {
         return Err(TOO_LARGE);
     }
-    (meta.last, meta.added) = (id, meta.added + 1);
+    (meta.last_id, meta.entries_added) = (id, meta.entries_added + 1);
     meta.producers.added += u64::from(sent.is_some());
     stream.set_metadata(meta);
     let trimmed =
@@ -261,7 +263,7 @@ fn xadd(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     }
     let changes = stream.into_changes();
     shard.change_stream(call.db, key, old, &changes)?;
-    shard.removed_entries = removed;
+    shard.removed_stream_ids = removed;
     shard.notify(call.db, key, KeyEvent::XADD);
     if trimmed > 0 {
         shard.notify(call.db, key, KeyEvent::XTRIM);
@@ -286,7 +288,7 @@ fn new_id(requested: NewId, last: StreamId, now_ms: u64) -> Result<StreamId, Err
 }
 
 fn xlen(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let len = open_stream(shard, call, key)?.map_or(0, |stream| stream.len());
     call.reply.integer(len as i64);
     Ok(())
@@ -297,9 +299,9 @@ fn xtrim(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         true => trim::TrimOptions::parse_executed(call.args, false)?,
         false => trim::TrimOptions::parse(call.args, false)?,
     };
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let old = shard.find(call.db, key, call.now);
-    let limits = shard.config().packed.stream;
+    let limits = shard.config().packed_limits.stream;
     let mut stream = shard.stream(old)?;
     let (mut trimmed, mut removed) = (0, Vec::new());
     if let Some(trim) = trim {
@@ -311,7 +313,7 @@ fn xtrim(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     }
     let changes = stream.into_changes();
     apply_changes(shard, call, key, old, &changes)?;
-    shard.removed_entries = removed;
+    shard.removed_stream_ids = removed;
     if trimmed > 0 {
         shard.notify(call.db, key, KeyEvent::XTRIM);
     }
@@ -324,10 +326,10 @@ fn xsetid(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let (mut added, mut max_deleted) = (None, StreamId::ZERO);
     let mut options = OptionParser::new(call.args, 3);
     while let Some(option) = options.next() {
-        if is(option, "ENTRIESADDED") {
+        if is_keyword(option, "ENTRIESADDED") {
             added =
                 Some(u64::try_from(args::integer(options.value()?)?).map_err(|_| NEGATIVE_ADDED)?);
-        } else if is(option, "MAXDELETEDID") {
+        } else if is_keyword(option, "MAXDELETEDID") {
             max_deleted = ids::parse(options.value()?, 0)?;
             if last < max_deleted {
                 return Err(BELOW_GIVEN);
@@ -336,21 +338,21 @@ fn xsetid(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
             return Err(Error::Syntax);
         }
     }
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let old = shard.find(call.db, key, call.now).ok_or(Error::NoSuchKey)?;
     let mut stream = shard.stream(Some(old))?;
     let (mut meta, len) = (stream.metadata(), stream.len());
     if last < meta.max_deleted {
         return Err(BELOW_DELETED);
     }
-    if len > 0 && last < stream.last() {
+    if len > 0 && last < stream.last_id() {
         return Err(BELOW_LAST);
     }
     if len > 0 && added.is_some_and(|added| added < len as u64) {
         return Err(BELOW_LENGTH);
     }
-    meta.last = last;
-    meta.added = added.unwrap_or(meta.added);
+    meta.last_id = last;
+    meta.entries_added = added.unwrap_or(meta.entries_added);
     if max_deleted != StreamId::ZERO {
         meta.max_deleted = max_deleted;
     }

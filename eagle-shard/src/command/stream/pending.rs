@@ -4,12 +4,12 @@ use std::{collections::HashMap, ops::ControlFlow};
 
 use eagle_resp::Reply;
 
-use super::{STREAM, apply_changes, ids, open_stream, range, reply_no_group};
+use super::{STREAM_DEFAULTS, apply_changes, ids, open_stream, range, reply_no_group};
 use crate::{
     call::Call,
     command::{
-        args::{self, is},
-        first_key,
+        args::{self, is_keyword},
+        first_key_at,
     },
     error::Error,
     keyspace::change::KeyEvent,
@@ -18,20 +18,20 @@ use crate::{
     value::stream::{ConsumerGroup, PendingEntry, StreamConsumer, StreamId, StreamView},
 };
 
-pub(in crate::command) const ROWS: &[CommandSpec] = &[
+pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "xack",
         syntax: "key group id...",
         arity: -4,
         flags: CommandFlags::WRITE_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::CHANGE)],
+        keys: &[KeySpec::one(1, KeyFlags::RW_UPDATE)],
         since: "5.0.0",
         complexity: "O(1) for each message ID processed.",
         time_class: TimeClass::NearlyConstant,
         summary: "Returns the number of messages that were successfully acknowledged by the \
                   consumer group member of a stream.",
         run: CommandRunner::Shard(xack),
-        ..STREAM
+        ..STREAM_DEFAULTS
     },
     CommandSpec {
         name: "xpending",
@@ -39,7 +39,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
                  count [consumer]]",
         arity: -3,
         flags: CommandFlags::READONLY,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         tips: &["nondeterministic_output"],
         since: "5.0.0",
         complexity: "O(N) with N being the number of elements returned, so asking for a small \
@@ -51,12 +51,12 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
                   entries list.",
         history: &[("6.2.0", "Added the `IDLE` option and exclusive range intervals.")],
         run: CommandRunner::Shard(xpending),
-        ..STREAM
+        ..STREAM_DEFAULTS
     },
 ];
 
 fn xack(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let found = shard.find_for_read(call.db, key, call.now);
     let mut stream = shard.stream(found)?;
     let Some(group) = stream.group(call.arg(2)?) else {
@@ -97,7 +97,7 @@ impl<'a> PendingFilter<'a> {
             6..=9 => {}
             _ => return Err(Error::Syntax),
         }
-        if is(call.arg(3)?, "IDLE") {
+        if is_keyword(call.arg(3)?, "IDLE") {
             idle_ms_min = args::integer(call.arg(4)?)?;
             at = 5;
         }
@@ -109,7 +109,7 @@ impl<'a> PendingFilter<'a> {
 
 fn xpending(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let filter = PendingFilter::parse(call)?;
-    let (key, name) = (first_key(shard, call, 1)?, call.arg(2)?);
+    let (key, name) = (first_key_at(shard, call, 1)?, call.arg(2)?);
     let stream = open_stream(shard, call, key)?;
     let Some((stream, group)) =
         stream.and_then(|stream| stream.group(name).map(|group| (stream, group)))
@@ -139,7 +139,8 @@ fn write_summary(stream: &StreamView<'_>, group: ConsumerGroup, reply: &mut Repl
     };
     ids::write(first, reply);
     ids::write(last, reply);
-    let (header, mut written, counts) = (reply.deferred(), 0, stream.owned_counts(group));
+    let (header, mut written, counts) =
+        (reply.defer_header(), 0, stream.pending_counts_by_consumer(group));
     stream.try_for_each_consumer(group, |name, consumer| {
         if let Ok(at) = counts.binary_search_by_key(&consumer.number, |(number, _)| *number) {
             reply.array(2);
@@ -149,19 +150,26 @@ fn write_summary(stream: &StreamView<'_>, group: ConsumerGroup, reply: &mut Repl
         }
         if written == counts.len() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     });
-    reply.array_at(header, written);
+    reply.set_deferred_array(header, written);
 }
 
 /// The names of a group's consumers that have pending entries, by consumer number.
-pub(super) fn names(stream: &StreamView<'_>, group: ConsumerGroup) -> HashMap<u64, Vec<u8>> {
-    let (mut names, owners) = (HashMap::new(), stream.owned_counts(group));
+pub(super) fn consumer_names(
+    stream: &StreamView<'_>,
+    group: ConsumerGroup,
+) -> HashMap<u64, Vec<u8>> {
+    let (mut consumer_names, owners) = (HashMap::new(), stream.pending_counts_by_consumer(group));
     stream.try_for_each_consumer(group, |name, consumer| {
         if owners.binary_search_by_key(&consumer.number, |(number, _)| *number).is_ok() {
-            names.insert(consumer.number, name.to_vec());
+            consumer_names.insert(consumer.number, name.to_vec());
         }
-        if names.len() == owners.len() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        if consumer_names.len() == owners.len() {
+            ControlFlow::Break(())
+        } else {
+            ControlFlow::Continue(())
+        }
     });
-    names
+    consumer_names
 }
 
 fn write_filtered(
@@ -175,8 +183,9 @@ fn write_filtered(
     if filter.count == 0 || owner == Some(None) {
         return reply.array(0);
     }
-    let (header, mut written) = (reply.deferred(), 0);
-    let names = if owner.is_none() { names(stream, group) } else { HashMap::new() };
+    let (header, mut written) = (reply.defer_header(), 0);
+    let consumer_names =
+        if owner.is_none() { consumer_names(stream, group) } else { HashMap::new() };
     let mut write_entry = |id: StreamId, pending: PendingEntry| {
         let idle_ms = now_ms as i64 - pending.delivered_ms as i64;
         if id > filter.to {
@@ -188,29 +197,34 @@ fn write_filtered(
         reply.array(4);
         ids::write(id, reply);
         reply.bulk(
-            filter.consumer.or(names.get(&pending.consumer).map(Vec::as_slice)).unwrap_or_default(),
+            filter
+                .consumer
+                .or(consumer_names.get(&pending.consumer).map(Vec::as_slice))
+                .unwrap_or_default(),
         );
         reply.integer(if pending.is_released() { -1 } else { idle_ms.max(0) });
-        reply.integer(pending.deliveries as i64);
+        reply.integer(pending.delivery_count as i64);
         written += 1;
-        if written == filter.count { ControlFlow::Break(()) } else { reply.flow() }
+        if written == filter.count { ControlFlow::Break(()) } else { reply.break_if_truncated() }
     };
     match owner.flatten() {
-        Some(consumer) => for_each_owned(stream, group, consumer, filter.from, write_entry),
+        Some(consumer) => {
+            for_each_pending_of_consumer(stream, group, consumer, filter.from, write_entry)
+        }
         None => stream.for_each_pending(group, filter.from, &mut write_entry),
     }
-    reply.array_at(header, written);
+    reply.set_deferred_array(header, written);
 }
 
 /// Visits the pending entries of a consumer from an ID on, until `emit` breaks.
-pub(super) fn for_each_owned(
+pub(super) fn for_each_pending_of_consumer(
     stream: &StreamView<'_>,
     group: ConsumerGroup,
     consumer: StreamConsumer,
     from: StreamId,
     mut emit: impl FnMut(StreamId, PendingEntry) -> ControlFlow<()>,
 ) {
-    stream.for_each_owned(group, consumer, from, |id| match stream.pending(group, id) {
+    stream.for_each_consumer_pending(group, consumer, from, |id| match stream.pending(group, id) {
         Some(pending) => emit(id, pending),
         None => ControlFlow::Continue(()),
     });

@@ -9,12 +9,12 @@
 
 use eagle_resp::Args;
 
-use super::{STREAM, apply_changes, ids};
+use super::{STREAM_DEFAULTS, apply_changes, ids};
 use crate::{
     call::Call,
     command::{
-        args::{OptionParser, integer, is},
-        first_key,
+        args::{OptionParser, integer, is_keyword},
+        first_key_at,
     },
     error::Error,
     keyspace::change::KeyEvent,
@@ -23,50 +23,50 @@ use crate::{
     value::stream::{IdempotencyKey, producers::derive_idempotency_id},
 };
 
-pub(in crate::command) const ROWS: &[CommandSpec] = &[
+pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "xcfgset",
-        effect: ReplEffect::VerbatimSeparate,
+        repl_effect: ReplEffect::VerbatimSeparate,
         syntax: "key [IDMP-DURATION duration:integer] [IDMP-MAXSIZE maxsize:integer]",
         arity: -2,
         flags: CommandFlags::WRITE_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::CHANGE)],
+        keys: &[KeySpec::one(1, KeyFlags::RW_UPDATE)],
         since: "8.6.0",
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Sets the IDMP configuration parameters for a stream.",
         run: CommandRunner::Shard(xcfgset),
-        ..STREAM
+        ..STREAM_DEFAULTS
     },
     CommandSpec {
         name: "xidmprecord",
-        effect: ReplEffect::VerbatimSeparate,
+        repl_effect: ReplEffect::VerbatimSeparate,
         syntax: "key producer-id idempotent-id id",
         arity: 5,
-        flags: CommandFlags::GROW_FAST,
-        keys: &[KeySpec::one(1, KeyFlags::CHANGE)],
+        flags: CommandFlags::WRITE_DENYOOM_FAST,
+        keys: &[KeySpec::one(1, KeyFlags::RW_UPDATE)],
         since: "8.6.0",
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "An internal command for replicating the idempotent IDs of a stream.",
         is_internal: true,
         run: CommandRunner::Shard(xidmprecord),
-        ..STREAM
+        ..STREAM_DEFAULTS
     },
 ];
 
-const NO_PARAMETER: Error = Error::Line("ERR At least one parameter must be specified");
-const BAD_DURATION: Error = Error::Line("ERR IDMP-DURATION must be between 1 and 86400 seconds");
-const BAD_SIZE: Error = Error::Line("ERR IDMP-MAXSIZE must be between 1 and 10000 entries");
+const NO_PARAMETER: Error = Error::Message("ERR At least one parameter must be specified");
+const BAD_DURATION: Error = Error::Message("ERR IDMP-DURATION must be between 1 and 86400 seconds");
+const BAD_SIZE: Error = Error::Message("ERR IDMP-MAXSIZE must be between 1 and 10000 entries");
 const OTHER_ENTRY: Error =
-    Error::Line("ERR IID already exists for this producer with a different stream ID");
+    Error::Message("ERR IID already exists for this producer with a different stream ID");
 
 /// The idempotent ID of an entry: the one that the producer gave, or else one derived from the
 /// fields.
-pub(super) fn name(idmp: Option<(&[u8], Option<&[u8]>)>, fields: Args<'_>) -> Vec<u8> {
+pub(super) fn idempotent_id(idmp: Option<(&[u8], Option<&[u8]>)>, fields: Args<'_>) -> Vec<u8> {
     match idmp {
         None => Vec::new(),
-        Some((_, Some(name))) => name.to_vec(),
+        Some((_, Some(idempotent_id))) => idempotent_id.to_vec(),
         Some((_, None)) => derive_idempotency_id(
             (0..fields.len()).step_by(2).map(|at| (&fields[at], &fields[at + 1])),
         )
@@ -79,15 +79,15 @@ fn xcfgset(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         let number = integer(text)?;
         if (1..=max).contains(&number) { Ok(number.unsigned_abs()) } else { Err(error) }
     };
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let old = shard.find(call.db, key, call.now).ok_or(Error::NoSuchKey)?;
     let mut stream = shard.stream(Some(old))?;
     let (mut duration_s, mut names_max) = (None, None);
     let mut options = OptionParser::new(call.args, 2);
     while let Some(option) = options.next() {
-        if is(option, "IDMP-DURATION") {
+        if is_keyword(option, "IDMP-DURATION") {
             duration_s = Some(number(options.value()?, 86_400, BAD_DURATION)?);
-        } else if is(option, "IDMP-MAXSIZE") {
+        } else if is_keyword(option, "IDMP-MAXSIZE") {
             names_max = Some(number(options.value()?, 10_000, BAD_SIZE)?);
         } else {
             return Err(Error::Syntax);
@@ -117,19 +117,19 @@ fn xidmprecord(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let idmp = IdempotencyKey { producer: call.arg(2)?, id: call.arg(3)? };
     let id = ids::parse(call.arg(4)?, 0)?;
     if idmp.producer.is_empty() {
-        return Err(Error::Line("ERR producer ID must be non-empty"));
+        return Err(Error::Message("ERR producer ID must be non-empty"));
     }
     if idmp.id.is_empty() {
-        return Err(Error::Line("ERR idempotent ID must be non-empty"));
+        return Err(Error::Message("ERR idempotent ID must be non-empty"));
     }
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     let old = shard.find(call.db, key, call.now).ok_or(Error::NoSuchKey)?;
     // The source of a replayed command also remembers IDs of trimmed entries, and expires IDs by
     // its own clock.
     let is_checked = !shard.exec_options.is_replicated;
     let mut stream = shard.stream(Some(old))?;
-    if id > stream.metadata().last || is_checked && !stream.contains(id) {
-        return Err(Error::Line("ERR No such message in stream"));
+    if id > stream.metadata().last_id || is_checked && !stream.contains(id) {
+        return Err(Error::Message("ERR No such message in stream"));
     }
     // An ID counts as long as it is stored, however old its entry is.
     match stream.find_duplicate(idmp, 0).filter(|_| is_checked) {

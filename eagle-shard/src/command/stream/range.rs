@@ -4,12 +4,12 @@ use std::ops::ControlFlow;
 
 use eagle_resp::Reply;
 
-use super::{STREAM, ids, open_stream};
+use super::{STREAM_DEFAULTS, ids, open_stream};
 use crate::{
     call::Call,
     command::{
-        args::{self, OptionParser, is},
-        first_key,
+        args::{self, OptionParser, is_keyword},
+        first_key_at,
     },
     error::Error,
     shard::Shard,
@@ -17,13 +17,13 @@ use crate::{
     value::stream::{EntryFields, StreamId, StreamView},
 };
 
-pub(in crate::command) const ROWS: &[CommandSpec] = &[
+pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "xrange",
         syntax: "key start:string end:string [COUNT count]",
         arity: -4,
         flags: CommandFlags::READONLY,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         since: "5.0.0",
         complexity: "O(N) with N being the number of elements being returned. If N is constant \
                      (e.g. always asking for the first 10 elements with COUNT), you can consider \
@@ -31,14 +31,14 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         summary: "Returns the messages from a stream within a range of IDs.",
         history: &[("6.2.0", "Added exclusive ranges.")],
         run: CommandRunner::Shard(xrange),
-        ..STREAM
+        ..STREAM_DEFAULTS
     },
     CommandSpec {
         name: "xrevrange",
         syntax: "key end:string start:string [COUNT count]",
         arity: -4,
         flags: CommandFlags::READONLY,
-        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         since: "5.0.0",
         complexity: "O(N) with N being the number of elements returned. If N is constant (e.g. \
                      always asking for the first 10 elements with COUNT), you can consider it \
@@ -46,7 +46,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         summary: "Returns the messages from a stream within a range of IDs in reverse order.",
         history: &[("6.2.0", "Added exclusive ranges.")],
         run: CommandRunner::Shard(xrevrange),
-        ..STREAM
+        ..STREAM_DEFAULTS
     },
 ];
 
@@ -88,7 +88,7 @@ impl ReplyBudget {
         write(reply);
         self.entries -= 1;
         self.bytes = self.bytes.saturating_sub(reply.out.len().saturating_sub(begin));
-        if self.is_spent() { ControlFlow::Break(()) } else { reply.flow() }
+        if self.is_spent() { ControlFlow::Break(()) } else { reply.break_if_truncated() }
     }
 }
 
@@ -112,13 +112,13 @@ pub(super) fn write_within(
     (count, budget): (usize, &mut ReplyBudget),
     reply: &mut Reply<'_>,
 ) {
-    let (header, mut written) = (reply.deferred(), 0);
+    let (header, mut written) = (reply.defer_header(), 0);
     stream.range(from, to, is_reverse, |id, fields| {
         let flow = budget.write(reply, |reply| write_entry(id, &fields, reply));
         written += 1;
         if written == count { ControlFlow::Break(()) } else { flow }
     });
-    reply.array_at(header, written);
+    reply.set_deferred_array(header, written);
 }
 
 fn xrange(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
@@ -139,12 +139,12 @@ fn reply_range(
     let mut limit = None;
     let mut options = OptionParser::new(call.args, 4);
     while let Some(option) = options.next() {
-        if !is(option, "COUNT") {
+        if !is_keyword(option, "COUNT") {
             return Err(Error::Syntax);
         }
         limit = Some(count(options.value()?)?);
     }
-    let key = first_key(shard, call, 1)?;
+    let key = first_key_at(shard, call, 1)?;
     match (open_stream(shard, call, key)?, limit) {
         (None, _) => call.reply.array(0),
         (Some(_), Some(0)) => call.reply.null_array(),

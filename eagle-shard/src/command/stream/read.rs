@@ -5,13 +5,13 @@ use std::ops::{ControlFlow, Range};
 use eagle_resp::{Args, OwnedArgs, Protocol, Reply, RespValue, number, reply::DeferredHeader};
 
 use super::{
-    STREAM, claim, ids,
+    STREAM_DEFAULTS, claim, ids,
     range::{self, ReplyBudget},
     reply_no_group,
 };
 use crate::{
     call::{Call, KeyRef},
-    command::{args::is, discard_reply},
+    command::{args::is_keyword, discard_reply},
     error::Error,
     keyspace::change::KeyEvent,
     shard::Shard,
@@ -25,7 +25,7 @@ use crate::{
     },
 };
 
-pub(in crate::command) const ROWS: &[CommandSpec] = &[
+pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "xread",
         syntax: "[COUNT count] [MAXCOUNT@8.10.0 maxcount:integer] [MAXSIZE@8.10.0 maxsize:integer] \
@@ -34,7 +34,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         flags: CommandFlags::BLOCKING
             .union(CommandFlags::READONLY)
             .union(CommandFlags::MOVABLEKEYS),
-        keys: &[KeySpec::streams(1, KeyFlags::SHOW)],
+        keys: &[KeySpec::streams(1, KeyFlags::RO_ACCESS)],
         since: "5.0.0",
         summary: "Returns messages from multiple streams with IDs greater than the ones requested. \
                   Blocks until a message is available otherwise.",
@@ -44,17 +44,17 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         ],
         route: CommandRoute::Keys(MultiKeyPlan::Streams),
         run: CommandRunner::Shard(xread),
-        ..STREAM
+        ..STREAM_DEFAULTS
     },
     CommandSpec {
         name: "xreadgroup",
-        effect: ReplEffect::GroupRead,
+        repl_effect: ReplEffect::StreamGroupRead,
         syntax: "GROUP {group-block: group consumer} [COUNT count] [MAXCOUNT@8.10.0 \
                  maxcount:integer] [MAXSIZE@8.10.0 maxsize:integer] [BLOCK milliseconds] \
                  [CLAIM@8.4.0 min-idle-time:integer] [NOACK] STREAMS {streams: key... id...}",
         arity: -7,
         flags: CommandFlags::BLOCKING.union(CommandFlags::WRITE).union(CommandFlags::MOVABLEKEYS),
-        keys: &[KeySpec::streams(4, KeyFlags::SHOW)],
+        keys: &[KeySpec::streams(4, KeyFlags::RO_ACCESS)],
         since: "5.0.0",
         complexity: "For each stream mentioned: O(M) with M being the number of elements returned. \
                      If M is constant (e.g. always asking for the first 10 elements with COUNT), \
@@ -69,49 +69,53 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         ],
         route: CommandRoute::Keys(MultiKeyPlan::Streams),
         run: CommandRunner::Shard(xreadgroup),
-        ..STREAM
+        ..STREAM_DEFAULTS
     },
 ];
 
 /// Validates an `XREADGROUP` without running it. If the streams are on several shards, all are
 /// checked before any changes.
-pub static CHECK: CommandSpec = CommandSpec {
+pub static CHECK_XREADGROUP: CommandSpec = CommandSpec {
     name: "#xreadgroup",
     syntax: "GROUP {group-block: group consumer} [COUNT count] [BLOCK milliseconds] [NOACK] \
              STREAMS {streams: key... id...}",
     arity: -7,
     flags: CommandFlags::READONLY,
-    keys: &[KeySpec::streams(4, KeyFlags::SHOW)],
+    keys: &[KeySpec::streams(4, KeyFlags::RO_ACCESS)],
     run: CommandRunner::Shard(check),
-    ..STREAM
+    ..STREAM_DEFAULTS
 };
 
-const BAD_TIMEOUT: Error = Error::Line("ERR timeout is not an integer or out of range");
-const NEGATIVE_TIMEOUT: Error = Error::Line("ERR timeout is negative");
-const NO_GROUP_OPTION: Error =
-    Error::Line("ERR The GROUP option is only supported by XREADGROUP. You called XREAD instead.");
-const NO_NOACK_OPTION: Error =
-    Error::Line("ERR The NOACK option is only supported by XREADGROUP. You called XREAD instead.");
-const NO_CLAIM_OPTION: Error =
-    Error::Line("ERR The CLAIM option is only supported by XREADGROUP. You called XREAD instead.");
-const IDLE_NO_INTEGER: Error = Error::Line("ERR min-idle-time is not an integer or out of range");
-const BAD_IDLE: Error = Error::Line("ERR min-idle-time must be a positive integer");
-const BAD_LIMIT: Error = Error::Line("ERR MAXCOUNT and MAXSIZE must be positive integers");
-const MISSING_GROUP: Error = Error::Line("ERR Missing GROUP option for XREADGROUP");
-const UNBALANCED: Error = Error::Line(
+const BAD_TIMEOUT: Error = Error::Message("ERR timeout is not an integer or out of range");
+const NEGATIVE_TIMEOUT: Error = Error::Message("ERR timeout is negative");
+const NO_GROUP_OPTION: Error = Error::Message(
+    "ERR The GROUP option is only supported by XREADGROUP. You called XREAD instead.",
+);
+const NO_NOACK_OPTION: Error = Error::Message(
+    "ERR The NOACK option is only supported by XREADGROUP. You called XREAD instead.",
+);
+const NO_CLAIM_OPTION: Error = Error::Message(
+    "ERR The CLAIM option is only supported by XREADGROUP. You called XREAD instead.",
+);
+const IDLE_NO_INTEGER: Error =
+    Error::Message("ERR min-idle-time is not an integer or out of range");
+const BAD_IDLE: Error = Error::Message("ERR min-idle-time must be a positive integer");
+const BAD_LIMIT: Error = Error::Message("ERR MAXCOUNT and MAXSIZE must be positive integers");
+const MISSING_GROUP: Error = Error::Message("ERR Missing GROUP option for XREADGROUP");
+const UNBALANCED: Error = Error::Message(
     "ERR Unbalanced 'xread' list of streams: for each stream key an ID, '+', or '$' must be \
      specified.",
 );
-const UNBALANCED_GROUP: Error = Error::Line(
+const UNBALANCED_GROUP: Error = Error::Message(
     "ERR Unbalanced 'xreadgroup' list of streams: for each stream key an ID or '>' must be \
      specified.",
 );
-const DOLLAR_WITH_GROUP: Error = Error::Line(
+const DOLLAR_WITH_GROUP: Error = Error::Message(
     "ERR The $ ID is meaningless in the context of XREADGROUP: you want to read the history of \
      this consumer by specifying a proper ID, or use the > ID to get new messages. The $ ID would \
      just return an empty result set.",
 );
-const NEW_ID_WITHOUT_GROUP: Error = Error::Line(
+const NEW_ID_WITHOUT_GROUP: Error = Error::Message(
     "ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> \
      option.",
 );
@@ -126,7 +130,7 @@ pub(super) struct XreadRequest<'a> {
     /// `BLOCK`: the argument index of the timeout, and its value in milliseconds.
     pub(super) block: Option<(usize, u64)>,
     /// The names of group and consumer.
-    pub(super) reader: Option<(&'a [u8], &'a [u8])>,
+    pub(super) group_and_consumer: Option<(&'a [u8], &'a [u8])>,
     /// `NOACK`: entries are acknowledged on delivery.
     no_ack: bool,
     /// `CLAIM`: pending entries that have been idle for this many milliseconds are delivered first.
@@ -145,7 +149,7 @@ impl<'a> XreadRequest<'a> {
 
     fn parse(args: Args<'a>, has_group: bool) -> Result<Self, Error> {
         let mut at = 1;
-        let (mut count, mut block, mut reader, mut no_ack) = (0, None, None, false);
+        let (mut count, mut block, mut group_and_consumer, mut no_ack) = (0, None, None, false);
         let (mut claim_idle_ms, mut budget) = (None, ReplyBudget::UNLIMITED);
         let positive = |text: &[u8]| {
             let number = number::parse_i64(text).and_then(|number| usize::try_from(number).ok());
@@ -153,56 +157,58 @@ impl<'a> XreadRequest<'a> {
         };
         while let Some(option) = args.get(at) {
             at += match (args.get(at + 1), args.get(at + 2)) {
-                (Some(ms), _) if is(option, "BLOCK") => {
+                (Some(ms), _) if is_keyword(option, "BLOCK") => {
                     let ms = number::parse_i64(ms).ok_or(BAD_TIMEOUT)?;
                     block = Some((at + 1, u64::try_from(ms).map_err(|_| NEGATIVE_TIMEOUT)?));
                     2
                 }
-                (Some(text), _) if is(option, "COUNT") => {
+                (Some(text), _) if is_keyword(option, "COUNT") => {
                     count = range::count(text)?;
                     2
                 }
-                (Some(text), _) if is(option, "MAXCOUNT") => {
+                (Some(text), _) if is_keyword(option, "MAXCOUNT") => {
                     budget.entries = positive(text)?;
                     2
                 }
-                (Some(text), _) if is(option, "MAXSIZE") => {
+                (Some(text), _) if is_keyword(option, "MAXSIZE") => {
                     budget.bytes = positive(text)?;
                     2
                 }
-                (Some(_), _) if is(option, "CLAIM") && !has_group => return Err(NO_CLAIM_OPTION),
-                (Some(ms), _) if is(option, "CLAIM") => {
+                (Some(_), _) if is_keyword(option, "CLAIM") && !has_group => {
+                    return Err(NO_CLAIM_OPTION);
+                }
+                (Some(ms), _) if is_keyword(option, "CLAIM") => {
                     let ms = number::parse_i64(ms).ok_or(IDLE_NO_INTEGER)?;
                     claim_idle_ms = Some((ms >= 0).then_some(ms).ok_or(BAD_IDLE)?);
                     2
                 }
-                (Some(_), _) if is(option, "STREAMS") => {
+                (Some(_), _) if is_keyword(option, "STREAMS") => {
                     let remaining = args.len() - at - 1;
                     if remaining % 2 == 1 {
                         return Err(if has_group { UNBALANCED_GROUP } else { UNBALANCED });
                     }
-                    if has_group && reader.is_none() {
+                    if has_group && group_and_consumer.is_none() {
                         return Err(MISSING_GROUP);
                     }
                     return Ok(Self {
                         count,
                         block,
-                        reader,
+                        group_and_consumer,
                         no_ack,
                         claim_idle_ms,
                         budget,
                         keys: at + 1..at + 1 + remaining / 2,
                     });
                 }
-                (Some(_), Some(_)) if is(option, "GROUP") && !has_group => {
+                (Some(_), Some(_)) if is_keyword(option, "GROUP") && !has_group => {
                     return Err(NO_GROUP_OPTION);
                 }
-                (Some(group), Some(consumer)) if is(option, "GROUP") => {
-                    reader = Some((group, consumer));
+                (Some(group), Some(consumer)) if is_keyword(option, "GROUP") => {
+                    group_and_consumer = Some((group, consumer));
                     3
                 }
-                _ if is(option, "NOACK") && !has_group => return Err(NO_NOACK_OPTION),
-                _ if is(option, "NOACK") => {
+                _ if is_keyword(option, "NOACK") && !has_group => return Err(NO_NOACK_OPTION),
+                _ if is_keyword(option, "NOACK") => {
                     no_ack = true;
                     1
                 }
@@ -214,7 +220,7 @@ impl<'a> XreadRequest<'a> {
 
     /// The keyspace event for reading a stream, which may create a consumer.
     fn event(&self, stream: &StreamView<'_>) -> KeyEvent {
-        let consumer = self.reader.map(|(group, name)| {
+        let consumer = self.group_and_consumer.map(|(group, name)| {
             stream.group(group).and_then(|group| stream.consumer(group, name))
         });
         if consumer == Some(None) { KeyEvent::XGROUP_CREATECONSUMER } else { KeyEvent::INTERNAL }
@@ -230,7 +236,7 @@ impl<'a> XreadRequest<'a> {
         for at in self.keys.clone() {
             let (key, text) = (shard.key(call.arg(at)?), call.arg(at + self.keys.len())?);
             let stream = super::open_stream(shard, call, key)?;
-            if let Some((group, _)) = self.reader
+            if let Some((group, _)) = self.group_and_consumer
                 && stream.as_ref().is_none_or(|stream| stream.group(group).is_none())
             {
                 let end = b"' in XREADGROUP with GROUP option";
@@ -240,14 +246,14 @@ impl<'a> XreadRequest<'a> {
                 );
                 return Ok(None);
             }
-            let after = match (text, self.reader) {
+            let after = match (text, self.group_and_consumer) {
                 (b"$", Some(_)) => return Err(DOLLAR_WITH_GROUP),
                 (b"$", None) => {
-                    Some(stream.map_or(StreamId::ZERO, |stream| stream.metadata().last))
+                    Some(stream.map_or(StreamId::ZERO, |stream| stream.metadata().last_id))
                 }
                 // The last entry or, if there is none, the next one.
                 (b"+", None) => Some(stream.map_or(StreamId::ZERO, |stream| {
-                    stream.last().previous().unwrap_or(stream.metadata().last)
+                    stream.last_id().previous().unwrap_or(stream.metadata().last_id)
                 })),
                 (b">", Some(_)) => None,
                 (b">", None) => return Err(NEW_ID_WITHOUT_GROUP),
@@ -264,18 +270,22 @@ impl<'a> XreadRequest<'a> {
 /// # Panics
 /// If the command has no keys.
 #[must_use]
-pub fn part(args: Args<'_>, index: usize) -> OwnedArgs {
+pub fn single_stream_command(args: Args<'_>, index: usize) -> OwnedArgs {
     let keys = stream_keys(args).expect("the command has keys");
     args.first(keys.start).iter().chain([&args[index], &args[index + keys.len()]]).collect()
 }
 
-/// Like [`part`], with `MAXCOUNT` and `MAXSIZE` reduced by the replies for the earlier streams.
-/// `None` if they are used up.
+/// Like [`single_stream_command`], with `MAXCOUNT` and `MAXSIZE` reduced by the replies for the
+/// earlier streams. `None` if they are used up.
 ///
 /// # Panics
 /// If the command is invalid.
 #[must_use]
-pub fn part_within_limits(args: Args<'_>, index: usize, before: &[Vec<u8>]) -> Option<OwnedArgs> {
+pub fn single_stream_command_within_limits(
+    args: Args<'_>,
+    index: usize,
+    before: &[Vec<u8>],
+) -> Option<OwnedArgs> {
     let request = XreadRequest::parse_either(args).expect("it was checked");
     let entries = |stream: &[u8]| match RespValue::parse(stream) {
         Ok(Some((RespValue::Array(entries), _))) => entries.len(),
@@ -293,11 +303,15 @@ pub fn part_within_limits(args: Args<'_>, index: usize, before: &[Vec<u8>]) -> O
         bytes: request.budget.bytes.saturating_sub(spent.1),
     };
     let (entries, bytes) = (left.entries.to_string(), left.bytes.to_string());
-    let part = part(args, index);
+    let part = single_stream_command(args, index);
     let part_args = part.as_args();
     let value = |at: usize| match at.checked_sub(1).map(|before| &part_args[before]) {
-        Some(option) if at < request.keys.start && is(option, "MAXCOUNT") => entries.as_bytes(),
-        Some(option) if at < request.keys.start && is(option, "MAXSIZE") => bytes.as_bytes(),
+        Some(option) if at < request.keys.start && is_keyword(option, "MAXCOUNT") => {
+            entries.as_bytes()
+        }
+        Some(option) if at < request.keys.start && is_keyword(option, "MAXSIZE") => {
+            bytes.as_bytes()
+        }
         _ => &part_args[at],
     };
     (!left.is_spent()).then(|| (0..part_args.len()).map(value).collect())
@@ -310,25 +324,27 @@ pub fn is_limited(args: Args<'_>) -> bool {
 }
 
 /// The streams in the replies to the single-stream commands. Each reply has one stream, or is null.
-fn streams_in(parts: &[Vec<u8>]) -> impl Iterator<Item = &[u8]> + Clone {
-    parts.iter().filter_map(|part| part.strip_prefix(b"*1\r\n").or(part.strip_prefix(b"%1\r\n")))
+fn streams_in(replies: &[Vec<u8>]) -> impl Iterator<Item = &[u8]> + Clone {
+    replies.iter().filter_map(|shard_reply| {
+        shard_reply.strip_prefix(b"*1\r\n").or(shard_reply.strip_prefix(b"%1\r\n"))
+    })
 }
 
 /// Whether any reply to a single-stream command has a stream.
 #[must_use]
-pub fn has_any_stream(parts: &[Vec<u8>]) -> bool {
-    streams_in(parts).next().is_some()
+pub fn has_any_stream(replies: &[Vec<u8>]) -> bool {
+    streams_in(replies).next().is_some()
 }
 
 /// Merges the replies to all single-stream commands into one.
-pub fn merge_replies(parts: &[Vec<u8>], reply: &mut Reply<'_>) {
-    let streams = streams_in(parts);
+pub fn merge_replies(replies: &[Vec<u8>], reply: &mut Reply<'_>) {
+    let streams = streams_in(replies);
     match (streams.clone().count(), reply.protocol) {
         (0, _) => reply.null_array(),
         (count, Protocol::Resp2) => reply.array(count),
         (count, Protocol::Resp3) => reply.map(count),
     }
-    streams.for_each(|part| reply.out.extend_from_slice(part));
+    streams.for_each(|stream_reply| reply.out.extend_from_slice(stream_reply));
 }
 
 fn check(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
@@ -341,8 +357,8 @@ fn check(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 /// Fills in the number of streams at the start of the reply.
 fn write_count(header: DeferredHeader, written: usize, reply: &mut Reply<'_>) {
     match reply.protocol {
-        Protocol::Resp2 => reply.array_at(header, written),
-        Protocol::Resp3 => reply.map_at(header, written),
+        Protocol::Resp2 => reply.set_deferred_array(header, written),
+        Protocol::Resp3 => reply.set_deferred_map(header, written),
     }
 }
 
@@ -357,14 +373,14 @@ fn write_name(key: &[u8], reply: &mut Reply<'_>) {
 fn xread(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let request = XreadRequest::parse(call.args, false)?;
     let Some(streams) = request.streams(shard, call)? else { return Ok(()) };
-    let (header, mut written, mut budget) = (call.reply.deferred(), 0, request.budget);
+    let (header, mut written, mut budget) = (call.reply.defer_header(), 0, request.budget);
     for (key, after) in streams {
         if budget.is_spent() {
             break;
         }
         let Some(stream) = super::open_stream(shard, call, key)? else { continue };
         if let Some(from) = after.and_then(StreamId::next)
-            && stream.last() >= from
+            && stream.last_id() >= from
         {
             write_name(key.bytes, &mut call.reply);
             let (range, limits) = ((from, StreamId::MAX), (request.count, &mut budget));
@@ -386,7 +402,7 @@ fn xreadgroup(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let request = XreadRequest::parse(call.args, true)?;
     let Some(streams) = request.streams(shard, call)? else { return Ok(()) };
     let reply_start = call.reply.out.len();
-    let (header, mut written) = (call.reply.deferred(), 0);
+    let (header, mut written) = (call.reply.defer_header(), 0);
     let (mut changed, mut budget): (Vec<ChangedStream<'_>>, _) = (Vec::new(), request.budget);
     for (key, after) in streams {
         if budget.is_spent() {
@@ -425,7 +441,7 @@ fn apply_all_changes(
     changed: &mut Vec<ChangedStream<'_>>,
 ) -> Result<(), Error> {
     let change = |shard: &mut Shard, (key, changes, event): ChangedStream<'_>| {
-        let found = shard.find_again(call.db, key);
+        let found = shard.find_after_reserve(call.db, key);
         shard.change_stream(call.db, key, Some(found), &changes)?;
         shard.notify(call.db, key, event);
         Ok(())
@@ -434,7 +450,7 @@ fn apply_all_changes(
         return changed.drain(..).try_for_each(|one| change(shard, one));
     }
     let bytes = |(key, changes, _): &ChangedStream<'_>| {
-        shard.stream_change_bytes_max(*key, shard.find_again(call.db, *key), changes)
+        shard.stream_change_bytes_max(*key, shard.find_after_reserve(call.db, *key), changes)
     };
     let bytes = changed.iter().map(bytes).sum();
     shard.reserve_space(bytes)?;
@@ -450,7 +466,7 @@ fn deliver(
     (key, after): (&[u8], Option<StreamId>),
     budget: &mut ReplyBudget,
 ) -> bool {
-    let (group_name, name) = request.reader.expect("it has a group");
+    let (group_name, name) = request.group_and_consumer.expect("it has a group");
     let Some(mut group) = stream.group(group_name) else { return false };
     let now_ms = call.now.0;
     let mut consumer = match stream.consumer(group, name) {
@@ -462,10 +478,10 @@ fn deliver(
         Some(ms) => claim::idle_entries(stream, group, ms, now_ms, request.count),
         None => Vec::new(),
     };
-    let is_served = after.is_some() || stream.last() > group.last || !idle.is_empty();
+    let is_served = after.is_some() || stream.last_id() > group.last_delivered || !idle.is_empty();
     if is_served {
         write_name(key, reply);
-        let (header, mut ids) = (reply.deferred(), Vec::new());
+        let (header, mut ids) = (reply.defer_header(), Vec::new());
         let pending = PendingEntry {
             consumer: consumer.number,
             delivered_ms: now_ms,
@@ -484,8 +500,8 @@ fn deliver(
             let _ = idle.into_iter().try_for_each(|(id, before)| {
                 let flow = budget
                     .write(reply, |reply| claim::write_claimed(stream, id, before, now_ms, reply));
-                let deliveries = before.deliveries_with(1);
-                stream.set_pending(group, id, PendingEntry { deliveries, ..pending });
+                let delivery_count = before.delivery_count_after(1);
+                stream.set_pending(group, id, PendingEntry { delivery_count, ..pending });
                 ids.push(id);
                 flow
             });
@@ -499,11 +515,11 @@ fn deliver(
             }
             if !request.no_ack && ids.len() > claimed {
                 consumer.active_ms = Some(now_ms);
-                let pending = PendingEntry { deliveries: 1, ..pending };
+                let pending = PendingEntry { delivery_count: 1, ..pending };
                 ids[claimed..].iter().for_each(|id| stream.set_pending(group, *id, pending));
             }
         }
-        reply.array_at(header, ids.len());
+        reply.set_deferred_array(header, ids.len());
     }
     stream.set_consumer(group, name, consumer);
     is_served
@@ -519,17 +535,18 @@ fn deliver_new(
     reply: &mut Reply<'_>,
 ) {
     let progress = GroupProgress::new(stream);
-    let Some(from) = group.last.next() else { return };
+    let Some(from) = group.last_delivered.next() else { return };
     stream.range(from, StreamId::MAX, false, |id, fields| {
         group.read = match group.read {
             Some(read)
-                if group.last >= progress.first && !progress.has_deleted_from(group.last) =>
+                if group.last_delivered >= progress.first
+                    && !progress.has_deleted_from(group.last_delivered) =>
             {
                 Some(read + 1)
             }
             _ => progress.read_up_to(id),
         };
-        group.last = id;
+        group.last_delivered = id;
         ids.push(id);
         let flow = budget.write(reply, |reply| match request.claim_idle_ms {
             Some(_) => claim::write_new(id, &fields, reply),
@@ -550,7 +567,7 @@ fn redeliver_pending(
 ) -> Vec<StreamId> {
     let mut ids = Vec::new();
     if let Some(from) = after.next() {
-        stream.for_each_owned(group, consumer, from, |id| {
+        stream.for_each_consumer_pending(group, consumer, from, |id| {
             ids.push(id);
             if ids.len() == count { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         });
@@ -561,8 +578,8 @@ fn redeliver_pending(
         let flow = match (stream.entry(*id), stream.pending(group, *id)) {
             (Some(fields), Some(pending)) => {
                 let flow = budget.write(reply, |reply| range::write_entry(*id, &fields, reply));
-                let deliveries = pending.deliveries_with(1);
-                let pending = PendingEntry { delivered_ms: now_ms, deliveries, ..pending };
+                let delivery_count = pending.delivery_count_after(1);
+                let pending = PendingEntry { delivered_ms: now_ms, delivery_count, ..pending };
                 drop(fields);
                 stream.set_pending(group, *id, pending);
                 flow
@@ -590,7 +607,7 @@ pub(super) struct GroupProgress {
 
 impl GroupProgress {
     pub(super) fn new(stream: &StreamView<'_>) -> Self {
-        Self { meta: stream.metadata(), len: stream.len() as u64, first: stream.first() }
+        Self { meta: stream.metadata(), len: stream.len() as u64, first: stream.first_id() }
     }
 
     /// Whether an entry from this ID on may have been deleted.
@@ -601,33 +618,33 @@ impl GroupProgress {
 
     /// The number of entries ever added up to this ID. `None` if it is unknown.
     fn read_up_to(&self, id: StreamId) -> Option<u64> {
-        let StreamMeta { last, added, max_deleted, .. } = self.meta;
-        if added == 0 {
+        let StreamMeta { last_id, entries_added, max_deleted, .. } = self.meta;
+        if entries_added == 0 {
             return Some(0);
         }
-        if id == last || self.len == 0 && id < last {
-            return Some(added);
+        if id == last_id || self.len == 0 && id < last_id {
+            return Some(entries_added);
         }
         let is_whole = max_deleted < self.first && (id == StreamId::ZERO || id >= max_deleted);
         match id.cmp(&self.first) {
-            _ if id > last || !is_whole => None,
-            std::cmp::Ordering::Less => Some(added - self.len),
-            std::cmp::Ordering::Equal => Some(added - self.len + 1),
+            _ if id > last_id || !is_whole => None,
+            std::cmp::Ordering::Less => Some(entries_added - self.len),
+            std::cmp::Ordering::Equal => Some(entries_added - self.len + 1),
             std::cmp::Ordering::Greater => None,
         }
     }
 
     /// The number of entries not yet delivered to a group. `None` if it is unknown.
     pub(super) fn lag(&self, group: ConsumerGroup) -> Option<i64> {
-        let added = self.meta.added;
+        let added = self.meta.entries_added;
         let read = match group.read {
             _ if added == 0 || self.len == 0 => Some(added),
             // Trimmed entries do not count.
-            _ if group.last.max(self.meta.max_deleted) < self.first => {
+            _ if group.last_delivered.max(self.meta.max_deleted) < self.first => {
                 return Some(self.len as i64);
             }
-            Some(read) if !self.has_deleted_from(group.last) => Some(read),
-            _ => self.read_up_to(group.last),
+            Some(read) if !self.has_deleted_from(group.last_delivered) => Some(read),
+            _ => self.read_up_to(group.last_delivered),
         };
         read.map(|read| added.saturating_sub(read) as i64)
     }

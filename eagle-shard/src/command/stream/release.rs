@@ -7,12 +7,12 @@
 
 use eagle_resp::{Args, parse_i64};
 
-use super::{STREAM, apply_changes, ids, reply_no_group};
+use super::{STREAM_DEFAULTS, apply_changes, ids, reply_no_group};
 use crate::{
     call::Call,
     command::{
-        args::{integer, is},
-        first_key,
+        args::{integer, is_keyword},
+        first_key_at,
     },
     error::Error,
     keyspace::change::KeyEvent,
@@ -21,28 +21,28 @@ use crate::{
     value::stream::{PendingEntry, StreamId},
 };
 
-pub(in crate::command) const ROWS: &[CommandSpec] = &[CommandSpec {
+pub(in crate::command) const COMMANDS: &[CommandSpec] = &[CommandSpec {
     name: "xnack",
-    effect: ReplEffect::VerbatimSeparate,
+    repl_effect: ReplEffect::VerbatimSeparate,
     syntax: "key group {mode: SILENT | FAIL | FATAL} IDS {ids: numids:integer id...} [RETRYCOUNT \
              count] [FORCE]",
     arity: -7,
     flags: CommandFlags::WRITE_FAST,
-    keys: &[KeySpec::one(1, KeyFlags::CHANGE)],
+    keys: &[KeySpec::one(1, KeyFlags::RW_UPDATE)],
     since: "8.8.0",
     complexity: "O(1) for each message ID processed.",
     time_class: TimeClass::NearlyConstant,
     summary: "Releases pending messages back to the group's PEL without acknowledging them, making \
               them available for re-delivery.",
     run: CommandRunner::Shard(xnack),
-    ..STREAM
+    ..STREAM_DEFAULTS
 }];
 
-const BAD_MODE: Error = Error::Line("ERR mode must be SILENT, FAIL, or FATAL");
-const NO_IDS: Error = Error::Line("ERR syntax error, expected IDS keyword");
-const BAD_COUNT: Error = Error::Line("ERR numids must be a positive integer");
-const TOO_FEW_IDS: Error = Error::Line("ERR number of IDs doesn't match numids");
-const BAD_RETRIES: Error = Error::Line("ERR Invalid RETRYCOUNT value, must be >= 0");
+const BAD_MODE: Error = Error::Message("ERR mode must be SILENT, FAIL, or FATAL");
+const NO_IDS: Error = Error::Message("ERR syntax error, expected IDS keyword");
+const BAD_COUNT: Error = Error::Message("ERR numids must be a positive integer");
+const TOO_FEW_IDS: Error = Error::Message("ERR number of IDs doesn't match numids");
+const BAD_RETRIES: Error = Error::Message("ERR Invalid RETRYCOUNT value, must be >= 0");
 
 /// The mode of `XNACK`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,23 +68,23 @@ impl NackRequest {
     /// Parses the arguments. The inner error is the index of an unknown option.
     fn parse(args: Args<'_>) -> Result<Result<Self, usize>, Error> {
         let mode = match &args[3] {
-            option if is(option, "SILENT") => NackMode::Silent,
-            option if is(option, "FAIL") => NackMode::Fail,
-            option if is(option, "FATAL") => NackMode::Fatal,
+            option if is_keyword(option, "SILENT") => NackMode::Silent,
+            option if is_keyword(option, "FAIL") => NackMode::Fail,
+            option if is_keyword(option, "FATAL") => NackMode::Fatal,
             _ => return Err(BAD_MODE),
         };
         let (mut at, mut ids, mut deliveries, mut is_forced) = (4, None, None, false);
         while let Some(option) = args.get(at) {
             at += match args.get(at + 1) {
-                _ if is(option, "FORCE") => {
+                _ if is_keyword(option, "FORCE") => {
                     is_forced = true;
                     1
                 }
-                Some(text) if is(option, "RETRYCOUNT") => {
+                Some(text) if is_keyword(option, "RETRYCOUNT") => {
                     deliveries = Some(u64::try_from(integer(text)?).map_err(|_| BAD_RETRIES)?);
                     2
                 }
-                Some(count) if ids.is_none() && is(option, "IDS") => {
+                Some(count) if ids.is_none() && is_keyword(option, "IDS") => {
                     let count = parse_i64(count).and_then(|count| usize::try_from(count).ok());
                     let count = count.filter(|count| *count > 0).ok_or(BAD_COUNT)?;
                     if count > args.len() - at - 2 {
@@ -112,7 +112,7 @@ impl NackRequest {
 }
 
 fn xnack(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let (key, name) = (first_key(shard, call, 1)?, call.arg(2)?);
+    let (key, name) = (first_key_at(shard, call, 1)?, call.arg(2)?);
     let old = shard.find(call.db, key, call.now);
     let mut stream = shard.stream(old)?;
     let Some(mut group) = stream.group(name) else {
@@ -138,8 +138,8 @@ fn xnack(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         let pending = PendingEntry {
             consumer: PendingEntry::NO_CONSUMER,
             delivered_ms: 0,
-            deliveries: request.deliveries(before.map(|before| before.deliveries)),
-            release: group.releases,
+            delivery_count: request.deliveries(before.map(|before| before.delivery_count)),
+            release_order: group.releases,
         };
         stream.set_pending(group, *id, pending);
     }

@@ -11,7 +11,7 @@ use smallvec::SmallVec;
 
 use super::ids;
 use crate::{
-    command::args::{self, is},
+    command::args::{self, is_keyword},
     error::Error,
     value::{
         PackedLimits,
@@ -20,30 +20,33 @@ use crate::{
     },
 };
 
-const TWO_STRATEGIES: Error =
-    Error::Line("ERR syntax error, MAXLEN and MINID options at the same time are not compatible");
-const NEGATIVE_LENGTH: Error = Error::Line("ERR The MAXLEN argument must be >= 0.");
-const NEGATIVE_LIMIT: Error = Error::Line("ERR The LIMIT argument must be >= 0.");
+const TWO_STRATEGIES: Error = Error::Message(
+    "ERR syntax error, MAXLEN and MINID options at the same time are not compatible",
+);
+const NEGATIVE_LENGTH: Error = Error::Message("ERR The MAXLEN argument must be >= 0.");
+const NEGATIVE_LIMIT: Error = Error::Message("ERR The LIMIT argument must be >= 0.");
 const LIMIT_WITHOUT_STRATEGY: Error =
-    Error::Line("ERR syntax error, LIMIT cannot be used without specifying a trimming strategy");
+    Error::Message("ERR syntax error, LIMIT cannot be used without specifying a trimming strategy");
 const MISSING_STRATEGY: Error =
-    Error::Line("ERR syntax error, XTRIM must be called with a trimming strategy");
+    Error::Message("ERR syntax error, XTRIM must be called with a trimming strategy");
 const EXACT_LIMIT: Error =
-    Error::Line("ERR syntax error, LIMIT cannot be used without the special ~ option");
+    Error::Message("ERR syntax error, LIMIT cannot be used without the special ~ option");
 
-const IDMP_TWICE: Error = Error::Line("ERR syntax error, IDMP/IDMPAUTO specified multiple times");
+const IDMP_TWICE: Error =
+    Error::Message("ERR syntax error, IDMP/IDMPAUTO specified multiple times");
 const IDMP_WITH_ID: Error =
-    Error::Line("ERR syntax error, IDMP/IDMPAUTO can be used only with auto-generated IDs");
-const NO_PRODUCER: Error = Error::Line("ERR syntax error, IDMP requires a non-empty producer ID");
+    Error::Message("ERR syntax error, IDMP/IDMPAUTO can be used only with auto-generated IDs");
+const NO_PRODUCER: Error =
+    Error::Message("ERR syntax error, IDMP requires a non-empty producer ID");
 const NO_AUTO_PRODUCER: Error =
-    Error::Line("ERR syntax error, IDMPAUTO requires a non-empty producer ID");
-const NO_NAME: Error = Error::Line("ERR syntax error, IDMP requires a non-empty idempotent ID");
+    Error::Message("ERR syntax error, IDMPAUTO requires a non-empty producer ID");
+const NO_NAME: Error = Error::Message("ERR syntax error, IDMP requires a non-empty idempotent ID");
 
-/// Without `LIMIT`, `~` trims at most `TRIMMED_NODES` nodes, capped at `TRIMMED_MAX` entries, or
-/// `TRIMMED_DEFAULT` entries if nodes have no entry limit.
-const TRIMMED_NODES: usize = 100;
-const TRIMMED_DEFAULT: usize = 10_000;
-const TRIMMED_MAX: usize = 1_000_000;
+/// Without `LIMIT`, `~` trims at most `TRIM_LIMIT_NODES` nodes, capped at `TRIM_LIMIT_MAX` entries,
+/// or `TRIM_LIMIT_DEFAULT` entries if nodes have no entry limit.
+const TRIM_LIMIT_NODES: usize = 100;
+const TRIM_LIMIT_DEFAULT: usize = 10_000;
+const TRIM_LIMIT_MAX: usize = 1_000_000;
 
 /// `XADD` checks for a whole node of small entries only at multiples of this many trimmable
 /// entries, because the check reads them.
@@ -88,7 +91,7 @@ pub(super) enum RefPolicy {
 impl RefPolicy {
     pub(super) fn parse(option: &[u8]) -> Option<Self> {
         let names = [("KEEPREF", Self::KeepRef), ("DELREF", Self::DelRef), ("ACKED", Self::Acked)];
-        names.into_iter().find(|(known, _)| is(option, known)).map(|(_, policy)| policy)
+        names.into_iter().find(|(known, _)| is_keyword(option, known)).map(|(_, policy)| policy)
     }
 }
 
@@ -119,9 +122,9 @@ impl<'a> TrimOptions<'a> {
     /// Parses `IDMP` or `IDMPAUTO`. Returns the number of arguments consumed, or `None` for another
     /// option.
     fn parse_idmp(&mut self, args: Args<'a>, at: usize) -> Result<Option<usize>, Error> {
-        let is_named = is(&args[at], "IDMP");
+        let is_named = is_keyword(&args[at], "IDMP");
         let consumed = if is_named { 3 } else { 2 };
-        if !is_named && !is(&args[at], "IDMPAUTO") || at + consumed > args.len() {
+        if !is_named && !is_keyword(&args[at], "IDMPAUTO") || at + consumed > args.len() {
             return Ok(None);
         }
         let name = if is_named { args.get(at + 2) } else { None };
@@ -158,7 +161,7 @@ impl<'a> TrimOptions<'a> {
                     options.id = Some((NewId::Auto, at + 1));
                     break;
                 }
-                Some(value) if is(option, "MAXLEN") || is(option, "MINID") => {
+                Some(value) if is_keyword(option, "MAXLEN") || is_keyword(option, "MINID") => {
                     if options.trim.is_some() {
                         return Err(TWO_STRATEGIES);
                     }
@@ -166,7 +169,7 @@ impl<'a> TrimOptions<'a> {
                         .filter(|value| matches!(*value, b"~" | b"=") && at + 2 < args.len());
                     let consumed = if operator.is_some() { 3 } else { 2 };
                     let threshold = &args[at + consumed - 1];
-                    let strategy = if is(option, "MINID") {
+                    let strategy = if is_keyword(option, "MINID") {
                         TrimStrategy::MinId(ids::parse(threshold, 0)?)
                     } else {
                         TrimStrategy::MaxLen(
@@ -178,12 +181,12 @@ impl<'a> TrimOptions<'a> {
                         Some(TrimSpec { strategy, is_approx: operator == Some(b"~"), limit: None });
                     consumed
                 }
-                Some(value) if is(option, "LIMIT") => {
+                Some(value) if is_keyword(option, "LIMIT") => {
                     limit =
                         Some(usize::try_from(args::integer(value)?).map_err(|_| NEGATIVE_LIMIT)?);
                     2
                 }
-                _ if is_xadd && is(option, "NOMKSTREAM") => {
+                _ if is_xadd && is_keyword(option, "NOMKSTREAM") => {
                     options.no_mkstream = true;
                     1
                 }
@@ -253,7 +256,7 @@ impl TrimSpec {
             if removed.len() == count || id >= end {
                 return ControlFlow::Break(());
             }
-            if policy == RefPolicy::DelRef || !stream.is_needed(id, &groups) {
+            if policy == RefPolicy::DelRef || !stream.is_needed_by_group(id, &groups) {
                 removed.push(id);
             }
             ControlFlow::Continue(())
@@ -293,8 +296,8 @@ impl TrimSpec {
             return 0;
         }
         let default_limit = match limits.entries_max {
-            0 => TRIMMED_DEFAULT,
-            entries => entries.saturating_mul(TRIMMED_NODES).min(TRIMMED_MAX),
+            0 => TRIM_LIMIT_DEFAULT,
+            entries => entries.saturating_mul(TRIM_LIMIT_NODES).min(TRIM_LIMIT_MAX),
         };
         let entries_limit = match self.limit.unwrap_or(default_limit) {
             0 => count,
@@ -352,7 +355,7 @@ impl RedisNode {
     }
 
     fn push(&mut self, id: StreamId, fields: &[&[u8]]) {
-        const HEADER: usize = 7;
+        const HEADER_BYTES: usize = 7;
         const SMALL_NUMBER: usize = listpack_number_bytes(0);
         let bytes_from = |first: usize| -> usize {
             fields.iter().skip(first).step_by(2).map(|item| listpack_entry_bytes(item)).sum()
@@ -364,7 +367,7 @@ impl RedisNode {
                 self.names.extend_from_slice(name);
             }
             // The entry count, the deleted count, the fields, and a terminator.
-            self.bytes = HEADER + 4 * SMALL_NUMBER + bytes_from(0);
+            self.bytes = HEADER_BYTES + 4 * SMALL_NUMBER + bytes_from(0);
         } else if !self.has_names(fields) {
             self.bytes += SMALL_NUMBER + bytes_from(0);
         }

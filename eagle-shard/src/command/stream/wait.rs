@@ -6,7 +6,7 @@
 
 use eagle_resp::{Args, OwnedArgs};
 
-use super::{STREAM, claim, read::XreadRequest};
+use super::{STREAM_DEFAULTS, claim, read::XreadRequest};
 use crate::{
     call::{Call, DbId, KeyRef, UnixMs},
     error::Error,
@@ -23,9 +23,9 @@ pub static CHECK_READY: CommandSpec = CommandSpec {
              STREAMS {streams: key... id...}",
     arity: -4,
     flags: CommandFlags::READONLY,
-    keys: &[KeySpec::streams(1, KeyFlags::SHOW)],
+    keys: &[KeySpec::streams(1, KeyFlags::RO_ACCESS)],
     run: CommandRunner::Shard(check_ready),
-    ..STREAM
+    ..STREAM_DEFAULTS
 };
 
 /// Replies with the ID that `$` stands for.
@@ -36,7 +36,7 @@ pub static LAST_ID: CommandSpec = CommandSpec {
     flags: CommandFlags::READONLY,
     keys: &[KeySpec::one(1, KeyFlags::RO)],
     run: CommandRunner::Shard(reply_last_id),
-    ..STREAM
+    ..STREAM_DEFAULTS
 };
 
 /// The `BLOCK` timeout of an `XREAD` or `XREADGROUP` in milliseconds, where 0 means forever. `None`
@@ -51,7 +51,7 @@ pub fn block_ms(args: Args<'_>) -> Option<u64> {
 /// # Panics
 /// If the command does not block.
 #[must_use]
-pub fn part(args: Args<'_>, indices: &[usize], left_ms: u64) -> OwnedArgs {
+pub fn command_for_keys(args: Args<'_>, indices: &[usize], left_ms: u64) -> OwnedArgs {
     let request = XreadRequest::parse_either(args).expect("the command was parsed before");
     let (time, left) = (request.block.expect("the command has BLOCK").0, left_ms.to_string());
     let options = args.first(request.keys.start);
@@ -94,7 +94,7 @@ pub fn last_id(shard: &mut Shard, db: DbId, key: KeyRef<'_>, now: UnixMs) -> Vec
     let found = shard.find(db, key, now);
     let stream = found.and_then(|found| shard.stream(Some(found)).ok());
     stream
-        .map_or(StreamId::ZERO, |stream| stream.metadata().last)
+        .map_or(StreamId::ZERO, |stream| stream.metadata().last_id)
         .write(&mut IdText::default())
         .to_vec()
 }
@@ -112,10 +112,10 @@ fn check_ready(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     for (key, after) in streams {
         let Some(found) = shard.find(call.db, key, call.now) else { continue };
         let stream = shard.stream(Some(found))?;
-        let group = request.reader.and_then(|(group, _)| stream.group(group));
+        let group = request.group_and_consumer.and_then(|(group, _)| stream.group(group));
         let in_ms = match (after, group) {
-            (Some(after), None) => (stream.last() > after).then_some(0),
-            (None, Some(group)) if stream.last() > group.last => Some(0),
+            (Some(after), None) => (stream.last_id() > after).then_some(0),
+            (None, Some(group)) if stream.last_id() > group.last_delivered => Some(0),
             (None, Some(group)) => request
                 .claim_idle_ms
                 .and_then(|idle_ms| claim::idle_in_ms(&stream, group, idle_ms, call.now.0)),

@@ -30,7 +30,7 @@ fn put(shard: &mut Shard, db: DbId, name: &str, expiry: Option<UnixMs>) {
 }
 
 fn has(shard: &Shard, db: DbId, name: &str) -> bool {
-    shard.peek(db, shard.key(name.as_bytes())).is_some()
+    shard.find_even_if_expired(db, shard.key(name.as_bytes())).is_some()
 }
 
 const fn policy(volatile: bool, order: EvictionOrder) -> EvictPolicy {
@@ -49,13 +49,13 @@ fn volatile_policies_evict_only_keys_with_an_expiry() {
             put(&mut shard, DbId((number % 3) as u16), &number.to_string(), expiry);
         }
         for left in (0..20).rev() {
-            assert!(shard.has_evictable() && shard.evict_one(), "{order:?}");
+            assert!(shard.can_evict_now() && shard.evict_one(), "{order:?}");
             assert_eq!(
-                shard.databases.iter().map(|database| database.expires).sum::<usize>(),
+                shard.databases.iter().map(|database| database.expiring_keys).sum::<usize>(),
                 left
             );
         }
-        assert!(!shard.has_evictable() && !shard.evict_one());
+        assert!(!shard.can_evict_now() && !shard.evict_one());
         assert_eq!((shard.usage().keys, shard.stats.evicted), (19_980, 20));
         shard.check().expect("the log's accounts");
     }
@@ -65,10 +65,10 @@ fn volatile_policies_evict_only_keys_with_an_expiry() {
 fn allkeys_policies_can_evict_every_key() {
     // All keys are evicted, with and without tombstones. Without a policy none is.
     assert!(!shard(None).evict_one());
-    for in_place in [true, false] {
+    for is_memory_only in [true, false] {
         for order in [EvictionOrder::Lru, EvictionOrder::Lfu, EvictionOrder::Random] {
-            let mut shard =
-                Shard::new(ShardConfig { in_place, ..ShardConfig::default() }).expect("a shard");
+            let mut shard = Shard::new(ShardConfig { is_memory_only, ..ShardConfig::default() })
+                .expect("a shard");
             shard.set_eviction(EvictionConfig {
                 policy: Some(policy(false, order)),
                 ..EvictionConfig::default()
@@ -83,7 +83,7 @@ fn allkeys_policies_can_evict_every_key() {
             assert!(!shard.evict_one());
             shard.flush_tombstones();
             let shared = shard.tombstones().map(|offset| shard.log.read(offset).value().len());
-            assert_eq!(shared.sum::<usize>(), if in_place { 0 } else { 12 * 3_000 });
+            assert_eq!(shared.sum::<usize>(), if is_memory_only { 0 } else { 12 * 3_000 });
             shard.check().expect("the log's accounts");
         }
     }
@@ -92,8 +92,9 @@ fn allkeys_policies_can_evict_every_key() {
 #[test]
 fn random_policy_ignores_key_age() {
     // The random policy evicts old and new keys equally often, also during compaction walks.
-    for in_place in [true, false] {
-        let config = ShardConfig { extent_size: 64 << 10, in_place, ..ShardConfig::default() };
+    for is_memory_only in [true, false] {
+        let config =
+            ShardConfig { extent_size: 64 << 10, is_memory_only, ..ShardConfig::default() };
         let mut shard = Shard::new(config).expect("a shard");
         let policy = Some(policy(false, EvictionOrder::Random));
         shard.set_eviction(EvictionConfig { policy, ..EvictionConfig::default() });
@@ -103,7 +104,9 @@ fn random_policy_ignores_key_age() {
         }
         shard.commit();
         while shard.len(DB) > 12_000 {
-            if !shard.evicts_on_walks() || shard.reclaim(64, ReclaimUrgency::Evicting).is_none() {
+            if !shard.evicts_during_compaction()
+                || shard.reclaim(64, ReclaimUrgency::Evicting).is_none()
+            {
                 assert!(shard.evict_one());
             }
         }
@@ -111,7 +114,10 @@ fn random_policy_ignores_key_age() {
             numbers.filter(|number| has(&shard, DB, &number.to_string())).count()
         };
         let halves = [left(0..10_000), left(10_000..20_000)];
-        assert!(halves.iter().all(|half| (5_000..7_000).contains(half)), "{in_place}: {halves:?}");
+        assert!(
+            halves.iter().all(|half| (5_000..7_000).contains(half)),
+            "{is_memory_only}: {halves:?}"
+        );
     }
 }
 
@@ -127,9 +133,9 @@ fn a_clock_that_is_set_back_makes_nothing_idle() {
         let now = UnixMs(steady - ahead_ms);
         shard.set_monotonic_time(now, UnixMs(steady));
         shard.run_background(now, crate::WorkBudget { records: 100, is_idle: true });
-        let found = shard.peek(DB, shard.key(b"key")).expect("it is there");
+        let found = shard.find_even_if_expired(DB, shard.key(b"key")).expect("it is there");
         assert_eq!(shard.idle_ms(found), Some(5_000), "{ahead_ms} ms behind");
-        let found = shard.touch(DB, found);
+        let found = shard.record_access(DB, found);
         assert_eq!(shard.idle_ms(found), Some(0));
     }
 }
@@ -178,7 +184,8 @@ fn switching_between_lru_and_lfu_resets_all_stamps() {
     // LRU.
     let mut shard = shard(None);
     (0..1_000).for_each(|number| put(&mut shard, DB, &number.to_string(), None));
-    let found = |shard: &Shard| shard.peek(DB, shard.key(b"77")).expect("it is there");
+    let found =
+        |shard: &Shard| shard.find_even_if_expired(DB, shard.key(b"77")).expect("it is there");
     shard.set_time(UnixMs(START.0 + 100_000));
     assert_eq!(
         (shard.idle_ms(found(&shard)), shard.frequency(found(&shard))),
@@ -191,7 +198,7 @@ fn switching_between_lru_and_lfu_resets_all_stamps() {
     shard.set_eviction(lfu);
     assert_eq!((shard.idle_ms(found(&shard)), shard.frequency(found(&shard))), (None, Some(5)));
     let again = found(&shard);
-    assert_eq!(shard.touch(DB, again).word.access_stamp() & 0xff, 6);
+    assert_eq!(shard.record_access(DB, again).entry.access_stamp() & 0xff, 6);
     shard.set_eviction(EvictionConfig { log_factor: 3, ..lfu });
     assert_eq!(shard.frequency(found(&shard)), Some(6), "another factor keeps the counts");
     shard.set_eviction(EvictionConfig::default());
@@ -272,11 +279,11 @@ impl RedisModel {
                 let index = self.rng.usize(..self.keys.len());
                 let (key, idleness) = (self.keys[index].0, self.idleness(index, now));
                 if self.pool.iter().any(|known| known.0 == key)
-                    || self.pool.len() == POOL_KEYS && idleness <= self.pool[0].1
+                    || self.pool.len() == CANDIDATES_MAX && idleness <= self.pool[0].1
                 {
                     continue;
                 }
-                if self.pool.len() == POOL_KEYS {
+                if self.pool.len() == CANDIDATES_MAX {
                     self.pool.remove(0);
                 }
                 let at = self.pool.partition_point(|known| known.1 < idleness);

@@ -25,8 +25,9 @@ struct LimitedShard {
 }
 
 impl LimitedShard {
-    fn new(in_place: bool, policy: Option<EvictPolicy>) -> Self {
-        let config = ShardConfig { extent_size: 64 << 10, in_place, ..ShardConfig::default() };
+    fn new(is_memory_only: bool, policy: Option<EvictPolicy>) -> Self {
+        let config =
+            ShardConfig { extent_size: 64 << 10, is_memory_only, ..ShardConfig::default() };
         let mut shard = Shard::new(config).expect("a shard");
         shard.set_eviction(EvictionConfig { policy, ..EvictionConfig::default() });
         Self { shard, limit: LIMIT, now: UnixMs(1_700_000_000_000), peak: 0 }
@@ -38,14 +39,14 @@ impl LimitedShard {
             self.shard.run_background(self.now, WorkBudget { records: 64, is_idle: false });
         }
         self.shard.commit();
-        let taken = self.shard.memory();
+        let taken = self.shard.memory_bytes();
         self.peak = self.peak.max(taken);
         let free_bytes = self.limit as i64 - taken as i64;
         self.shard.set_memory_budget(Some(MemoryBudget {
             limit: self.limit,
             free_bytes,
             others_can_free: false,
-            others: EvictAbility::Nothing,
+            others_can_evict: EvictAbility::Nothing,
             is_sweeping: false,
             shard_allowance: None,
         }));
@@ -162,7 +163,7 @@ fn noeviction_rejects_writes_but_reuses_dead_space() {
             }
         }
         assert!(
-            fixture.shard.memory() > LIMIT - 1_000 && fixture.peak < LIMIT + 1_000,
+            fixture.shard.memory_bytes() > LIMIT - 1_000 && fixture.peak < LIMIT + 1_000,
             "{} of {LIMIT}",
             fixture.peak
         );
@@ -226,9 +227,9 @@ fn a_lower_limit_is_reached_in_slices() {
         let now = fixture.shard.stats.evicted;
         assert!(now - evicted <= 64 / EVICTION_WORK as u64 + 1);
         (slices, evicted) = (slices + 1, now);
-        assert!(slices < 5_000, "{} left of {}", fixture.shard.free_memory(), fixture.limit);
+        assert!(slices < 5_000, "{} left of {}", fixture.shard.free_memory_bytes(), fixture.limit);
     }
-    assert!(slices > 100 && fixture.shard.memory() < 1 << 20);
+    assert!(slices > 100 && fixture.shard.memory_bytes() < 1 << 20);
 }
 
 #[test]
@@ -250,10 +251,10 @@ fn large_value_evicts_until_it_fits() {
             )
             .expect("room");
         fixture.turn(true);
-        assert!(fixture.shard.memory() < LIMIT + LIMIT / 4);
+        assert!(fixture.shard.memory_bytes() < LIMIT + LIMIT / 4);
     }
     (0..200).for_each(|_| fixture.turn(true));
-    assert!(fixture.shard.memory() < LIMIT);
+    assert!(fixture.shard.memory_bytes() < LIMIT);
     fixture.shard.check().expect("the log's accounts");
 }
 
@@ -298,13 +299,13 @@ fn removed_keys_free_their_memory() {
         }
         let (least, peak) =
             (held.iter().min().expect("rounds"), held.iter().max().expect("rounds"));
-        eprintln!("{name}: {held:?} keys, {} bytes in the end", fixture.shard.memory());
+        eprintln!("{name}: {held:?} keys, {} bytes in the end", fixture.shard.memory_bytes());
         assert!(least * 10 >= peak * 9, "{name}: {held:?}");
         if name == "evict" {
             // A record of 128 bytes, about 18 in the index, 12 in a shared tombstone, and a tenth
             // for everything else.
             assert!(*least as u64 * 175 > LIMIT, "{name}: {held:?}");
-            fixture.shard.clear(DB).expect("space for a marker");
+            fixture.shard.flush_db(DB).expect("space for a marker");
         }
         for _ in 0..100 {
             fixture.now.0 += 300;
@@ -312,9 +313,9 @@ fn removed_keys_free_their_memory() {
             fixture.turn(false);
         }
         assert!(
-            fixture.shard.memory() < 150_000,
+            fixture.shard.memory_bytes() < 150_000,
             "{name}: {} bytes are left",
-            fixture.shard.memory()
+            fixture.shard.memory_bytes()
         );
         fixture.shard.check().expect("the log's accounts");
     }

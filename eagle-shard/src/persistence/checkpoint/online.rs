@@ -16,12 +16,12 @@
 //!
 //! So the file is byte for byte what a clean shutdown at the cut would have left (except for block
 //! order and access stamps), and is opened by the same rules. It may replace the previous
-//! checkpoint only when the log is synced up to the cut ([`Shard::checkpoint_cut`]); otherwise the
-//! index could point at records lost in a power failure.
+//! checkpoint only when the log is synced up to the cut ([`Shard::checkpoint_position`]); otherwise
+//! the index could point at records lost in a power failure.
 
 use eagle_pmem::{CheckpointBlocks, CollectionId, LogPosition};
 
-use super::{DEAD, LOG, ORPHAN, SHARD, words_to_bytes};
+use super::{BLOCK_DEAD_RECORDS, BLOCK_LOG, BLOCK_SHARD, HAS_ORPHAN_CHUNKS, u64s_to_bytes};
 use crate::{
     dash::DetachedTable, persistence::compact::ReclaimUrgency, shard::Shard, value::tree::RankTree,
 };
@@ -29,7 +29,7 @@ use crate::{
 /// Budget cost, in records, of writing a segment: a copy and checksum of 16 KiB, about 4 us.
 const RECORDS_PER_SEGMENT: usize = 16;
 /// Background work pauses while more than this many bytes wait to be taken.
-const WAITING_BYTES_MAX: usize = 1 << 20;
+const BUFFERED_BYTES_MAX: usize = 1 << 20;
 
 /// Identifies the data that belongs to the checkpoint in progress.
 #[derive(Clone, Copy, Debug)]
@@ -37,12 +37,12 @@ pub(crate) struct CheckpointCut {
     /// The number of the checkpoint, above 0.
     pub(crate) number: u32,
     /// The highest id allocated at the cut.
-    pub(crate) ids: u64,
+    pub(crate) collection_id_max: u64,
 }
 
 /// A checkpoint, or the index of a snapshot, that is being written.
 pub(crate) struct CheckpointJob {
-    cut: LogPosition,
+    cut_position: LogPosition,
     pub(crate) blocks: CheckpointBlocks,
     /// Collections that are still to be written.
     collections: Vec<CollectionId>,
@@ -52,7 +52,7 @@ pub(crate) struct CheckpointJob {
 
 /// The snapshot or checkpoint that is incomplete. There is at most one, because a segment belongs
 /// to one image at a time.
-pub(crate) fn active_job<'t>(
+pub(crate) fn active_checkpoint_job<'t>(
     snapshot: &'t mut Option<Box<CheckpointJob>>,
     checkpoint: &'t mut Option<Box<CheckpointJob>>,
 ) -> Option<&'t mut CheckpointJob> {
@@ -61,12 +61,12 @@ pub(crate) fn active_job<'t>(
 
 impl CheckpointJob {
     /// Moves the pending checkpoint blocks of a table that has been freed into this job.
-    pub(crate) fn collect_table(&mut self, remains: &mut DetachedTable) {
-        remains.write_image_slice(1, &mut self.blocks);
+    pub(crate) fn take_blocks_of_table(&mut self, freed_table: &mut DetachedTable) {
+        freed_table.write_image_slice(1, &mut self.blocks);
     }
 
     /// The same for an ordered index.
-    pub(crate) fn collect_tree(&mut self, tree: &mut RankTree) {
+    pub(crate) fn take_blocks_of_tree(&mut self, tree: &mut RankTree) {
         tree.write_image_slice(1, &mut self.blocks);
     }
 }
@@ -86,8 +86,8 @@ impl Shard {
     /// The log position of the current checkpoint's cut, if there is one. The checkpoint may be
     /// used once the log is synced up to there.
     #[must_use]
-    pub fn checkpoint_cut(&self) -> Option<LogPosition> {
-        self.checkpoint_job.as_ref().map(|job| job.cut)
+    pub fn checkpoint_position(&self) -> Option<LogPosition> {
+        self.checkpoint_job.as_ref().map(|job| job.cut_position)
     }
 
     /// Bytes of the current checkpoint that wait to be taken.
@@ -122,29 +122,29 @@ impl Shard {
 
     /// Ends the images of an aborted checkpoint or snapshot.
     pub(crate) fn abort_images(&mut self) {
-        self.databases.iter_mut().for_each(|database| database.dash.end_image());
-        self.patches.end_image();
+        self.databases.iter_mut().for_each(|database| database.key_index.abort_image());
+        self.patches.abort_image();
         self.collections.abort_image();
-        self.lazy_free.end_image();
-        self.large.end_image(&mut CheckpointBlocks::default());
+        self.lazy_free.abort_image();
+        self.large_strings.end_image(&mut CheckpointBlocks::default());
     }
 
     /// Whether the next slice of background work has something to do for a checkpoint.
     pub(crate) fn checkpoint_has_more(&self) -> bool {
         // The work that a requested checkpoint waits for either uses up a slice's budget or is
         // blocked.
-        let mut started = [&self.snapshot, &self.checkpoint_job].into_iter().flatten();
-        started.any(|job| !job.is_complete && job.blocks.len() < WAITING_BYTES_MAX)
+        let mut started = [&self.snapshot_job, &self.checkpoint_job].into_iter().flatten();
+        started.any(|job| !job.is_complete && job.blocks.len() < BUFFERED_BYTES_MAX)
     }
 
     /// Does a slice of the current checkpoint, or of the work that a requested one waits for.
     /// Returns the budget used.
     pub(crate) fn continue_checkpoint(&mut self, records: usize) -> usize {
         let mut done = 0;
-        let is_free =
-            self.checkpoint_job.is_none() && active_job(&mut self.snapshot, &mut None).is_none();
-        if is_free && self.checkpoint_requested && self.can_cut_soon() {
-            while done < records && self.compactor.is_walking() {
+        let is_idle = self.checkpoint_job.is_none()
+            && active_checkpoint_job(&mut self.snapshot_job, &mut None).is_none();
+        if is_idle && self.checkpoint_requested && self.can_start_checkpoint_soon() {
+            while done < records && self.compactor.is_compacting() {
                 if self.reclaim(records - done, ReclaimUrgency::Background).is_none() {
                     break;
                 }
@@ -162,10 +162,10 @@ impl Shard {
     }
 
     /// Whether a checkpoint has to wait only for background work.
-    fn can_cut_soon(&self) -> bool {
-        !self.config.in_place
+    fn can_start_checkpoint_soon(&self) -> bool {
+        !self.config.is_memory_only
             && self.replay.is_none()
-            && self.imports.is_empty()
+            && self.pending_imports.is_empty()
             && self.log.is_recovered()
     }
 
@@ -173,37 +173,47 @@ impl Shard {
     fn start_checkpoint(&mut self) {
         self.checkpoint_requested = false;
         let mut blocks = CheckpointBlocks::with_header(self.config.pool_id);
-        blocks.add_block(LOG, &[&self.log.log_state().to_bytes()]);
+        blocks.add_block(BLOCK_LOG, &[&self.log.log_state().to_bytes()]);
         let mut job = self.start_images(blocks);
-        if self.large.has_incoming() {
-            job.blocks.add_block(DEAD, &[&words_to_bytes(&[ORPHAN])]);
+        if self.large_strings.has_partly_received() {
+            job.blocks.add_block(BLOCK_DEAD_RECORDS, &[&u64s_to_bytes(&[HAS_ORPHAN_CHUNKS])]);
         }
         self.checkpoint_job = Some(Box::new(job));
     }
 
     /// Starts an image of all tables in their current state, appended to `blocks`.
     pub(crate) fn start_images(&mut self, mut blocks: CheckpointBlocks) -> CheckpointJob {
-        self.checkpoints += 1;
-        let cut = CheckpointCut { number: self.checkpoints, ids: self.ids_used };
-        blocks.add_block(SHARD, &[&self.shard_block()]);
-        for (owner, database) in (0_u64..).zip(self.databases.iter_mut()) {
-            database.dash.start_image(cut.number, owner);
+        self.checkpoint_number += 1;
+        let cut = CheckpointCut {
+            number: self.checkpoint_number,
+            collection_id_max: self.collection_id_max,
+        };
+        blocks.add_block(BLOCK_SHARD, &[&self.shard_block()]);
+        for (table_id, database) in (0_u64..).zip(self.databases.iter_mut()) {
+            database.key_index.start_image(cut.number, table_id);
         }
         self.patches.start_image(cut);
         let (collections, strings) =
-            (self.collections.start_image(cut), self.large.start_image(cut));
-        CheckpointJob { cut: self.log.position(), blocks, collections, strings, is_complete: false }
+            (self.collections.start_image(cut), self.large_strings.start_image(cut));
+        CheckpointJob {
+            cut_position: self.log.position(),
+            blocks,
+            collections,
+            strings,
+            is_complete: false,
+        }
     }
 
     /// Writes up to `segments` segments of the next table, or a string. Returns the number of
     /// segments, or 1 for a string.
     fn write_next_image(&mut self, segments: usize) -> usize {
-        let Some(job) = active_job(&mut self.snapshot, &mut self.checkpoint_job) else {
+        let Some(job) = active_checkpoint_job(&mut self.snapshot_job, &mut self.checkpoint_job)
+        else {
             return 0;
         };
         let mut databases = self.databases.iter_mut();
-        if let Some(database) = databases.find(|database| database.dash.is_writing_image()) {
-            database.dash.write_image_slice(segments, &mut job.blocks)
+        if let Some(database) = databases.find(|database| database.key_index.is_writing_image()) {
+            database.key_index.write_image_slice(segments, &mut job.blocks)
         } else if self.patches.is_writing_image() {
             self.patches.write_image_slice(segments, &mut job.blocks)
         } else if let Some(id) = job.collections.last() {
@@ -213,13 +223,13 @@ impl Shard {
             }
             done
         } else if let Some(id) = job.strings.pop() {
-            self.large.write_image(id, &mut job.blocks);
+            self.large_strings.write_image(id, &mut job.blocks);
             1
         } else if self.lazy_free.is_writing_image() {
             self.lazy_free.write_image_slice(segments, &mut job.blocks)
         } else {
             self.collections.end_image();
-            self.large.end_image(&mut job.blocks);
+            self.large_strings.end_image(&mut job.blocks);
             job.blocks.add_end_block();
             job.is_complete = true;
             0

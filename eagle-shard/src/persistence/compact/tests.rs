@@ -11,8 +11,8 @@ use crate::{
 const DB: DbId = DbId(0);
 const IDLE: WorkBudget = WorkBudget { records: 512, is_idle: true };
 
-fn shard(in_place: bool) -> Shard {
-    Shard::new(ShardConfig { extent_size: 256 << 10, in_place, ..ShardConfig::default() })
+fn shard(is_memory_only: bool) -> Shard {
+    Shard::new(ShardConfig { extent_size: 256 << 10, is_memory_only, ..ShardConfig::default() })
         .expect("a shard")
 }
 
@@ -46,12 +46,17 @@ fn run_until_idle(shard: &mut Shard, now: UnixMs) {
 fn idle_shard_keeps_little_dead_space_and_no_free_extents() {
     // The eager bound applies immediately. After a time without appends the quiet bound applies,
     // which is lower in memory, and the memory of free extents is released too.
-    for (in_place, percent) in [(true, QUIET_PERCENT), (false, QUIET_PERCENT_ON_DISK)] {
+    for (in_place, percent) in
+        [(true, DEAD_PERCENT_MAX_QUIET), (false, DEAD_PERCENT_MAX_QUIET_ON_DISK)]
+    {
         let now = UnixMs(1_700_000_000_000);
         let mut shard = shard_with_dead_records(in_place, now);
         run_until_idle(&mut shard, now);
         let usage = shard.usage();
-        assert!(usage.log_dead_bytes * 100 <= usage.log_bytes * EAGER_PERCENT, "{usage:?}");
+        assert!(
+            usage.log_dead_bytes * 100 <= usage.log_bytes * DEAD_PERCENT_MAX_EAGER,
+            "{usage:?}"
+        );
         assert!(
             usage.log_dead_bytes * 100 > usage.log_bytes * percent,
             "copying waits for quiet: {usage:?}"
@@ -97,7 +102,10 @@ fn a_slice_over_long_records_copies_no_more_than_one_over_short_ones() {
         moved = shard.stats.moved_bytes;
     }
     assert!(moved > 1 << 20, "records were moved: {moved}");
-    assert!(max_moved <= (BATCH as u64 + 2) * (32 << 10), "{max_moved} bytes in one slice");
+    assert!(
+        max_moved <= (RECORDS_PER_PREFETCH_BATCH as u64 + 2) * (32 << 10),
+        "{max_moved} bytes in one slice"
+    );
 }
 
 #[test]
@@ -110,9 +118,9 @@ fn compaction_debt_is_spread_over_many_slices() {
         max_moved = max_moved.max(shard.stats.moved_bytes - moved);
         moved = shard.stats.moved_bytes;
     }
-    let step = STEP_RECORDS as u64 * 200;
+    let step = RECORDS_PER_RECLAIM_CALL as u64 * 200;
     assert!(
-        (PACE_MOVED_BYTES_MAX..PACE_MOVED_BYTES_MAX + step).contains(&max_moved),
+        (MOVED_BYTES_PER_SLICE_MAX..MOVED_BYTES_PER_SLICE_MAX + step).contains(&max_moved),
         "{max_moved} bytes in one slice"
     );
 }
@@ -131,8 +139,9 @@ fn collection_can_be_evicted_between_its_elements() {
         shard.put_entries(&HASH, DB, key, None, fields.into_iter()).expect("room");
     }
     shard.commit();
-    while shard.len(DB) > 1_000 && shard.reclaim(STEP_RECORDS, ReclaimUrgency::Evicting).is_some() {
-    }
+    while shard.len(DB) > 1_000
+        && shard.reclaim(RECORDS_PER_RECLAIM_CALL, ReclaimUrgency::Evicting).is_some()
+    {}
     assert!(shard.len(DB) < 1_900, "{} are left", shard.len(DB));
     shard.check().expect("the log's accounts");
 }

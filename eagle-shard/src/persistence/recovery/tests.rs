@@ -5,7 +5,7 @@ use super::*;
 const SHARDS: u16 = 3;
 
 fn transaction(number: u32) -> TransactionId {
-    TransactionId { epoch: 1, home: 0, number }
+    TransactionId { epoch: 1, coordinator: 0, number }
 }
 
 fn marker(number: u32, step: TransactionStep) -> TransactionMark {
@@ -26,8 +26,8 @@ fn apply(
     verdicts: &[RecoveryVerdict],
 ) -> Vec<Vec<(TransactionMark, bool)>> {
     let left = |(marks, verdict): (&Vec<TransactionMark>, &RecoveryVerdict)| {
-        let end = verdict.end.unwrap_or(marks.len());
-        let is_applied = |at: usize| !verdict.void.contains(&at);
+        let end = verdict.truncate_before_mark.unwrap_or(marks.len());
+        let is_applied = |at: usize| !verdict.discarded_marks.contains(&at);
         marks[..end]
             .iter()
             .cloned()
@@ -41,11 +41,15 @@ fn apply(
 #[test]
 fn transaction_applies_if_all_parts_are_present() {
     // Transaction 1 has both parts; transaction 2 has lost one, and transaction 3 its last piece.
-    let first = vec![prepare(1, &[0, 1]), prepare(2, &[0, 1]), marker(3, TransactionStep::Write)];
+    let first =
+        vec![prepare(1, &[0, 1]), prepare(2, &[0, 1]), marker(3, TransactionStep::PieceEnd)];
     let logs = [first, vec![prepare(1, &[0, 1])]];
     assert_eq!(
         decide_transactions(0, &logs),
-        [RecoveryVerdict { end: None, void: vec![1, 2] }, RecoveryVerdict::default()]
+        [
+            RecoveryVerdict { truncate_before_mark: None, discarded_marks: vec![1, 2] },
+            RecoveryVerdict::default()
+        ]
     );
     assert_eq!(
         decide_transactions(2, &logs),
@@ -62,8 +66,14 @@ fn log_is_truncated_before_an_incomplete_visible_transaction() {
     let zero = vec![prepare(1, &[0, 1]), commit(1), prepare(2, &[0, 2]), commit(2)];
     let two = vec![prepare(2, &[0, 2]), commit(2), prepare(4, &[2]), commit(4)];
     let verdicts = decide_transactions(0, &[zero, vec![], two]);
-    assert_eq!(verdicts[0], RecoveryVerdict { end: Some(1), void: vec![0] });
-    assert_eq!(verdicts[2], RecoveryVerdict { end: Some(1), void: vec![0] });
+    assert_eq!(
+        verdicts[0],
+        RecoveryVerdict { truncate_before_mark: Some(1), discarded_marks: vec![0] }
+    );
+    assert_eq!(
+        verdicts[2],
+        RecoveryVerdict { truncate_before_mark: Some(1), discarded_marks: vec![0] }
+    );
 }
 
 /// Random logs as shards may write them: transactions in any order, each committed only after all
@@ -83,7 +93,7 @@ fn logs(rng: &mut fastrand::Rng) -> Vec<Vec<TransactionMark>> {
             match *done / shards.len() {
                 0 => {
                     if rng.u8(..4) == 0 {
-                        log.push(marker(*number, TransactionStep::Write));
+                        log.push(marker(*number, TransactionStep::PieceEnd));
                     }
                     log.push(prepare(*number, shards));
                 }
@@ -139,12 +149,12 @@ fn random_crashes_leave_whole_transactions() {
             left.iter().map(|log| log.iter().map(|(marker, _)| marker.clone()).collect()).collect();
         let again = decide_transactions(0, &rest);
         assert!(
-            again.iter().all(|verdict| verdict.end.is_none()),
+            again.iter().all(|verdict| verdict.truncate_before_mark.is_none()),
             "seed {seed}: an end moved again"
         );
         assert_eq!(apply(&rest, &again), left, "seed {seed}");
-        cuts += verdicts.iter().filter(|verdict| verdict.end.is_some()).count();
-        voids += verdicts.iter().map(|verdict| verdict.void.len()).sum::<usize>();
+        cuts += verdicts.iter().filter(|verdict| verdict.truncate_before_mark.is_some()).count();
+        voids += verdicts.iter().map(|verdict| verdict.discarded_marks.len()).sum::<usize>();
     }
     assert!(cuts > 500 && voids > 5000, "{cuts} logs were cut, {voids} pieces made void");
 }

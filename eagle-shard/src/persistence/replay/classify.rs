@@ -4,14 +4,14 @@
 //! and records are later served without checks. So everything that commands rely on is validated
 //! here: types, ids, packed encodings and lengths.
 
-use eagle_pmem::{CollectionId, Record, RecordKind, WalkedRecord, layout::NUMBER_MAX};
+use eagle_pmem::{CollectionId, Record, RecordKind, WalkedRecord, layout::SEQUENCE_OR_VERSION_MAX};
 
 use super::{RecordOwner, ReplayError, ReplayedRecord};
 use crate::{
     dash::HashedKey,
     persistence::tombstones::{self, SHARED_TAG},
     value::{
-        StringEncoding, ValueForm, is_collection_head,
+        StringEncoding, ValueType, is_collection_head,
         large::{self, ChunkId},
         order::ElementOrder,
         packed::PackedView,
@@ -29,16 +29,16 @@ pub(super) fn classify(
     databases: u16,
 ) -> Result<ReplayedRecord, ReplayError> {
     let &WalkedRecord { offset, version, record } = found;
-    let invalid = |reason| ReplayError::Record { byte: offset.byte(), reason };
-    if version > NUMBER_MAX {
+    let invalid = |reason| ReplayError::Record { byte: offset.byte_offset(), reason };
+    if version > SEQUENCE_OR_VERSION_MAX {
         return Err(invalid("an impossible version"));
     }
     if record.id().is_some_and(|id| id.raw() > ID_MAX) {
         return Err(invalid("an impossible id of a collection"));
     }
-    let space = record.db();
-    if space >= databases {
-        return Err(ReplayError::Database { number: space, databases });
+    let stored_db = record.db();
+    if stored_db >= databases {
+        return Err(ReplayError::Database { number: stored_db, databases });
     }
     let is_tombstone = record.kind() == RecordKind::Tombstone;
     if is_tombstone && record.tag() == SHARED_TAG {
@@ -49,7 +49,7 @@ pub(super) fn classify(
                 owner: RecordOwner::SharedTombstone,
                 hashed: None,
                 hint: None,
-                form: None,
+                value_type: None,
                 is_head: false,
                 expiry: None,
             })
@@ -58,8 +58,8 @@ pub(super) fn classify(
         };
     }
     let kind = if is_tombstone {
-        let killed = RecordKind::from_byte(record.tag()).filter(|kind| has_tombstones(*kind));
-        killed.ok_or(invalid("a tombstone for a kind that has none"))?
+        let deleted_kind = RecordKind::from_byte(record.tag()).filter(|kind| has_tombstones(*kind));
+        deleted_kind.ok_or(invalid("a tombstone for a kind that has none"))?
     } else {
         if let Some(reason) = find_defect(record) {
             return Err(invalid(reason));
@@ -67,10 +67,10 @@ pub(super) fn classify(
         record.kind()
     };
     let (owner, hashed) = owner_of(record, kind, seed).map_err(invalid)?;
-    let form = if is_tombstone {
+    let value_type = if is_tombstone {
         None
     } else {
-        Some(ValueForm::from_record(record).ok_or(invalid("an unknown form"))?)
+        Some(ValueType::from_record(record).ok_or(invalid("an unknown form"))?)
     };
     let is_head = kind == RecordKind::Head;
     Ok(ReplayedRecord {
@@ -79,7 +79,7 @@ pub(super) fn classify(
         owner,
         hashed,
         hint: None,
-        form,
+        value_type,
         is_head,
         expiry: record.expiry(),
     })
@@ -92,11 +92,12 @@ fn owner_of(
     kind: RecordKind,
     seed: u64,
 ) -> Result<(RecordOwner, Option<HashedKey>), &'static str> {
-    let space = record.db();
+    let stored_db = record.db();
     Ok(match kind {
-        RecordKind::String | RecordKind::Packed | RecordKind::Head => {
-            (RecordOwner::Database(usize::from(space)), Some(HashedKey::of_key(seed, record.key())))
-        }
+        RecordKind::String | RecordKind::Packed | RecordKind::Head => (
+            RecordOwner::Database(usize::from(stored_db)),
+            Some(HashedKey::of_key(seed, record.key())),
+        ),
         RecordKind::Element => (RecordOwner::Collection(record.id().ok_or("no collection")?), None),
         RecordKind::Chunk => (
             RecordOwner::LargeString(
@@ -105,7 +106,7 @@ fn owner_of(
             None,
         ),
         RecordKind::Patch => (RecordOwner::Patches(record.id().ok_or("no base")?), None),
-        RecordKind::Flush => (RecordOwner::Flush(space), None),
+        RecordKind::Flush => (RecordOwner::Flush(stored_db), None),
         RecordKind::Swap => (RecordOwner::Swap, None),
         _ => return Err("a kind that shards do not write"),
     })
@@ -122,11 +123,11 @@ fn find_defect(record: Record<'_>) -> Option<&'static str> {
         RecordKind::String if StringEncoding::from_byte(record.tag()).is_none() => {
             "a string in an unknown encoding"
         }
-        RecordKind::Packed if ValueForm::from_record(record).is_none() => "an unknown form",
+        RecordKind::Packed if ValueType::from_record(record).is_none() => "an unknown form",
         RecordKind::Packed
             if !PackedView::is_valid(
                 record.value(),
-                ValueForm::from_record(record)?.items_per_entry(),
+                ValueType::from_record(record)?.items_per_entry(),
             ) =>
         {
             "a packed collection that is not one"
@@ -156,9 +157,9 @@ fn find_defect(record: Record<'_>) -> Option<&'static str> {
 
 /// Whether a swap record assigns every stored database number exactly once.
 fn is_permutation(value: &[u8]) -> bool {
-    let (spaces, rest) = value.as_chunks::<2>();
-    let mut spaces: Vec<usize> =
-        spaces.iter().map(|bytes| usize::from(u16::from_le_bytes(*bytes))).collect();
-    spaces.sort_unstable();
-    rest.is_empty() && spaces.iter().enumerate().all(|(at, space)| at == *space)
+    let (stored_dbs, rest) = value.as_chunks::<2>();
+    let mut stored_dbs: Vec<usize> =
+        stored_dbs.iter().map(|bytes| usize::from(u16::from_le_bytes(*bytes))).collect();
+    stored_dbs.sort_unstable();
+    rest.is_empty() && stored_dbs.iter().enumerate().all(|(at, stored_db)| at == *stored_db)
 }

@@ -14,15 +14,15 @@ use eagle_pmem::{CollectionId, PoolOffset, RecordKind};
 
 use super::{LogReplay, ReplayError, remove_if};
 use crate::{
-    dash::{HashedKey, IndexWord},
+    dash::{HashedKey, IndexEntry},
     keyspace::{flush::LazyFreeItem, offset_of},
     shard::Shard,
-    value::{ValueForm, is_collection_head},
+    value::{ValueType, is_collection_head},
 };
 
 /// The head records of collections or large strings, or patch bases, by id: the database and index
 /// entry of each.
-type HeadRecords = HashMap<CollectionId, (usize, IndexWord)>;
+type HeadRecords = HashMap<CollectionId, (usize, IndexEntry)>;
 
 impl Shard {
     /// Drops records without a head, and heads with missing parts. The latter is an error unless
@@ -30,23 +30,25 @@ impl Shard {
     pub(super) fn drop_orphans(&mut self, replay: &mut LogReplay) -> Result<(), ReplayError> {
         let (mut collections, mut strings, mut bases) =
             (HeadRecords::new(), HeadRecords::new(), HeadRecords::new());
-        let mut lost = Vec::new();
+        let mut incomplete = Vec::new();
         for (db, database) in self.databases.iter().enumerate() {
-            for (_, word) in
-                database.dash.iter().filter(|(_, word)| word.tag() != ValueForm::String.tag())
+            for (_, entry) in database
+                .key_index
+                .iter()
+                .filter(|(_, entry)| entry.tag() != ValueType::String.tag())
             {
-                let head = self.log.read(offset_of(word));
+                let head = self.log.read(offset_of(entry));
                 let Some(id) = head.id() else { continue };
                 let heads = match head.kind() {
                     RecordKind::Packed => &mut bases,
                     _ if is_collection_head(head) => &mut collections,
                     _ => &mut strings,
                 };
-                if let Some((db, older)) = heads.insert(id, (db, word)) {
+                if let Some((db, older)) = heads.insert(id, (db, entry)) {
                     let mut version =
-                        |word| self.log.recovered_version(&mut replay.scan, offset_of(word));
-                    let is_newer = version(word) > version(older);
-                    lost.extend(if is_newer {
+                        |entry| self.log.recovered_version(&mut replay.scan, offset_of(entry));
+                    let is_newer = version(entry) > version(older);
+                    incomplete.extend(if is_newer {
                         Some((db, older))
                     } else {
                         heads.insert(id, (db, older))
@@ -55,57 +57,59 @@ impl Shard {
             }
         }
         let tables = &self.collections;
-        take_lost(&mut collections, &mut lost, |id, _| {
+        take_incomplete(&mut collections, &mut incomplete, |id, _| {
             tables.find(id).is_some_and(|elements| elements.len() > 0)
         });
-        let (large, patches, log) = (&mut self.large, &mut self.patches, &self.log);
-        take_lost(&mut strings, &mut lost, |_, word| large.replay_head(log.read(offset_of(word))));
-        take_lost(&mut bases, &mut lost, |_, word| {
+        let (large, patches, log) = (&mut self.large_strings, &mut self.patches, &self.log);
+        take_incomplete(&mut strings, &mut incomplete, |_, entry| {
+            large.replay_head(log.read(offset_of(entry)))
+        });
+        take_incomplete(&mut bases, &mut incomplete, |_, entry| {
             patches.matches_base(
                 log,
-                log.read(offset_of(word)),
-                ValueForm::from_entry(log, word).items_per_entry(),
+                log.read(offset_of(entry)),
+                ValueType::from_entry(log, entry).items_per_entry(),
             )
         });
         let patches = patches.retain(log, |id| bases.contains_key(&id));
-        if let Some((_, word)) = lost.first()
+        if let Some((_, entry)) = incomplete.first()
             && !replay.accept_damage
         {
             return Err(ReplayError::Record {
-                byte: word.offset() * 8,
+                byte: entry.offset() * 8,
                 reason: "not the parts that it was written with",
             });
         }
-        for (db, word) in lost {
-            let hashed = HashedKey::of_key(self.config.seed, self.log.read(offset_of(word)).key());
-            remove_if(&mut self.databases[db].dash, hashed, |other| {
-                other.offset() == word.offset()
+        for (db, entry) in incomplete {
+            let hashed = HashedKey::of_key(self.config.seed, self.log.read(offset_of(entry)).key());
+            remove_if(&mut self.databases[db].key_index, hashed, |other| {
+                other.offset() == entry.offset()
             });
-            self.databases[db].expires -= usize::from(word.has_expiry());
-            self.lost_heads.push(offset_of(word));
+            self.databases[db].expiring_keys -= usize::from(entry.has_expiry());
+            self.incomplete_key_records.push(offset_of(entry));
             self.keys_lost += 1;
         }
         if !patches.is_empty() {
-            self.lazy_free.push(LazyFreeItem::Chunks(patches));
+            self.lazy_free.push(LazyFreeItem::RecordOffsets(patches));
         }
         for dead in self.collections.retain(|id| collections.contains_key(&id)) {
             self.lazy_free.push(dead);
         }
-        for chunks in self.large.retain(|id| strings.contains_key(&id)) {
-            self.lazy_free.push(LazyFreeItem::Chunks(chunks));
+        for chunks in self.large_strings.retain(|id| strings.contains_key(&id)) {
+            self.lazy_free.push(LazyFreeItem::RecordOffsets(chunks));
         }
         Ok(())
     }
 
     /// Writes the tombstones of keys that were dropped as incomplete, now that the log accepts
     /// appends.
-    pub(crate) fn delete_lost_heads(&mut self) {
-        for head in std::mem::take(&mut self.lost_heads) {
-            match self.log.reserve_privileged(self.log.delete_bytes(head)) {
+    pub(crate) fn delete_incomplete_keys(&mut self) {
+        for head in std::mem::take(&mut self.incomplete_key_records) {
+            match self.log.reserve_with_headroom(self.log.delete_bytes(head)) {
                 Ok(()) => self.log.delete(head),
                 // Without space for a tombstone, an older value may come back at the next recovery,
                 // as it can after any corruption.
-                Err(_) => self.log.kill(head),
+                Err(_) => self.log.mark_dead(head),
             }
         }
     }
@@ -117,21 +121,21 @@ impl Shard {
     }
 
     /// Their head records, while these still count as live.
-    pub(crate) fn lost_heads(&self) -> impl Iterator<Item = PoolOffset> {
-        self.lost_heads.iter().copied()
+    pub(crate) fn incomplete_key_records(&self) -> impl Iterator<Item = PoolOffset> {
+        self.incomplete_key_records.iter().copied()
     }
 }
 
 /// Moves incomplete heads to `incomplete`.
-fn take_lost(
+fn take_incomplete(
     heads: &mut HeadRecords,
-    lost: &mut Vec<(usize, IndexWord)>,
-    mut is_complete: impl FnMut(CollectionId, IndexWord) -> bool,
+    incomplete: &mut Vec<(usize, IndexEntry)>,
+    mut is_complete: impl FnMut(CollectionId, IndexEntry) -> bool,
 ) {
-    heads.retain(|id, (db, word)| {
-        let complete = is_complete(*id, *word);
+    heads.retain(|id, (db, entry)| {
+        let complete = is_complete(*id, *entry);
         if !complete {
-            lost.push((*db, *word));
+            incomplete.push((*db, *entry));
         }
         complete
     });

@@ -6,7 +6,7 @@ use super::*;
 use crate::{
     WorkBudget,
     call::Call,
-    command::{self, CUT},
+    command::{self, START_SNAPSHOT},
     keyspace::digest::DataDigest,
     rdb::{RdbFormat, format::RdbHeader},
     spec::{CommandRunner, CommandSpec},
@@ -53,9 +53,9 @@ struct RandomWorkload {
 }
 
 impl RandomWorkload {
-    fn new(in_place: bool, seed: u64) -> Self {
+    fn new(is_memory_only: bool, seed: u64) -> Self {
         let config = ShardConfig {
-            in_place,
+            is_memory_only,
             seed,
             databases: DATABASES,
             extent_size: 256 << 10,
@@ -69,12 +69,19 @@ impl RandomWorkload {
     fn execute(&mut self, spec: &'static CommandSpec, db: DbId, args: &OwnedArgs) {
         let (mut out, now) = (Vec::new(), self.now);
         let reply = Reply::new(&mut out, Protocol::Resp2);
-        self.shard.execute(&mut Call { spec, db, args: args.as_args(), now, reply, first: None });
+        self.shard.execute(&mut Call {
+            spec,
+            db,
+            args: args.as_args(),
+            now,
+            reply,
+            first_key_hash: None,
+        });
     }
 
     /// Sets a key and does a slice of background work. Returns whether the write succeeded.
     fn set(&mut self, key: u32) -> bool {
-        let spec = command::rows().find(|spec| spec.name == "set").expect("a command");
+        let spec = command::all_commands().find(|spec| spec.name == "set").expect("a command");
         let (key, mut out) = (format!("key:{key}"), Vec::new());
         let args: OwnedArgs = [b"set", key.as_bytes(), &[7; 200]].into_iter().collect();
         let (args, reply) = (args.as_args(), Reply::new(&mut out, Protocol::Resp2));
@@ -84,7 +91,7 @@ impl RandomWorkload {
             args,
             now: self.now,
             reply,
-            first: None,
+            first_key_hash: None,
         });
         self.shard.commit();
         self.shard.run_background(self.now, WorkBudget { records: 100, is_idle: true });
@@ -107,7 +114,7 @@ impl RandomWorkload {
         });
         let parts: Vec<Vec<u8>> = parts.collect();
         let args: OwnedArgs = parts.iter().map(Vec::as_slice).collect();
-        let spec = command::rows()
+        let spec = command::all_commands()
             .find(|spec| parts[0].eq_ignore_ascii_case(spec.name.as_bytes()))
             .expect("a command");
         assert!(matches!(spec.run, CommandRunner::Shard(_)));
@@ -133,7 +140,7 @@ fn compare(in_place: bool, seed: u64) {
         (0..4000).for_each(|_| workload.step());
         workload.shard.request_checkpoint();
         let (digests, now) = (workload.digests(), workload.now);
-        workload.execute(&CUT, DbId(0), &[&b"#cut"[..], b"7"].into_iter().collect());
+        workload.execute(&START_SNAPSHOT, DbId(0), &[&b"#cut"[..], b"7"].into_iter().collect());
         let cut = *workload.shard.take_snapshot_cut().expect("it was cut");
         assert_eq!((cut.number, workload.shard.snapshot_in_progress()), (7, Some(7)));
         let mut index = Vec::new();
@@ -147,8 +154,8 @@ fn compare(in_place: bool, seed: u64) {
             }
         }
         (0..2000).for_each(|_| workload.step());
-        let index =
-            MappedCheckpoint::from_bytes(&index, cut.cut.pool_id).expect("the index is whole");
+        let index = MappedCheckpoint::from_bytes(&index, cut.log_position.pool_id)
+            .expect("the index is whole");
         let header = RdbHeader {
             format: RdbFormat::Plain,
             redis_version: "7.2.4",
@@ -157,12 +164,12 @@ fn compare(in_place: bool, seed: u64) {
             memory_bytes: cut.memory_bytes,
             functions: &[],
             definitions: &[],
-            sizes: &cut.sizes.clone(),
+            sizes: &cut.db_sizes.clone(),
             compresses: true,
             has_checksum: true,
         };
         let mut frozen = FrozenShard::open(cut, &index).expect("the index is the one of the cut");
-        frozen.0.collections.build_orders(&frozen.0.log);
+        frozen.0.collections.build_ordered_indexes(&frozen.0.log);
         let frozen_digests: Vec<DataDigest> =
             (0..DATABASES).map(|db| frozen.0.digest(DbId(db), now)).collect();
         assert_eq!(frozen_digests, digests, "round {round}, in place: {in_place}, seed {seed}");
@@ -201,7 +208,7 @@ fn aborted_snapshot_leaks_nothing() {
     workload.shard.abort_snapshot();
     assert_eq!(workload.shard.snapshot_in_progress(), None);
     (0..3000).for_each(|_| workload.step());
-    assert!(workload.shard.checkpoint_cut().is_some(), "the checkpoint was taken then");
+    assert!(workload.shard.checkpoint_position().is_some(), "the checkpoint was taken then");
     workload.shard.commit();
     assert_eq!(workload.shard.snapshot_pinned_bytes(), 0);
     workload.shard.check().expect("the log's accounts");

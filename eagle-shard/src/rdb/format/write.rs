@@ -20,7 +20,7 @@ const BUFFER_BYTES: usize = 256 << 10;
 const UNCOMPRESSED_BYTES_MAX: usize = 20;
 const SAVED_BYTES_MIN: usize = 4;
 /// Longer strings cannot have RDB's integer encoding.
-const INTEGER_BYTES: usize = 11;
+const INTEGER_TEXT_BYTES_MAX: usize = 11;
 
 /// A sink for serialized values.
 pub trait RdbSink {
@@ -335,7 +335,7 @@ impl<W: Write> RdbSink for RdbWriter<W> {
 
 /// The RDB encoding of an integer of up to 32 bits, and its length.
 fn pack_integer(text: &[u8]) -> Option<([u8; 5], usize)> {
-    if text.len() > INTEGER_BYTES {
+    if text.len() > INTEGER_TEXT_BYTES_MAX {
         return None;
     }
     let number = i32::try_from(eagle_resp::number::parse_i64(text)?).ok()?;

@@ -14,10 +14,10 @@ use super::{
 use crate::value::stream::{IdText, StreamId};
 
 /// Approximate limits on the arguments and bytes of one command.
-const COMMAND_ARGS: usize = 512;
-const COMMAND_BYTES: usize = 64 << 10;
+const COMMAND_ARGS_MAX: usize = 512;
+const COMMAND_BYTES_MAX: usize = 64 << 10;
 /// Bytes of a string per command, so that a core handles it in under a millisecond.
-pub const PIECE_BYTES: usize = 1 << 20;
+pub const STRING_PIECE_BYTES: usize = 1 << 20;
 
 /// Receives each command as its arguments, name first. An error aborts the read.
 pub(in crate::rdb) type CommandSink<'a, E> = &'a mut dyn FnMut(&[&[u8]]) -> Result<(), E>;
@@ -36,7 +36,7 @@ impl<E> ElementBatcher<'_, '_, E> {
     fn push<const N: usize>(&mut self, items: [Vec<u8>; N]) -> Result<(), E> {
         self.bytes += items.iter().map(Vec::len).sum::<usize>();
         self.items.extend(items);
-        if self.items.len() >= COMMAND_ARGS || self.bytes >= COMMAND_BYTES {
+        if self.items.len() >= COMMAND_ARGS_MAX || self.bytes >= COMMAND_BYTES_MAX {
             self.send()
         } else {
             Ok(())
@@ -93,20 +93,21 @@ impl<R: Read> RdbParser<R> {
     /// # Panics
     /// If the last item was not a key with a large value.
     pub fn emit_commands<E: From<RdbError>>(&mut self, emit: CommandSink<'_, E>) -> Result<(), E> {
-        let (key, kind) = self.large.take().expect("a large value comes next");
+        let (key, kind) = self.pending_large_value.take().expect("a large value comes next");
         let source = &mut self.source;
         let name = match kind {
             kind::STRING => return emit_string(source, &key, emit),
             kind if kind::is_stream(kind) => {
                 let producers = std::mem::take(&mut self.producers);
-                self.recounted += u64::from(emit_stream(source, (&key, kind), &producers, emit)?);
+                self.miscounted_streams +=
+                    u64::from(emit_stream(source, (&key, kind), &producers, emit)?);
                 return Ok(());
             }
             kind::HASH_EXPIRING_VALKEY if self.dialect == RdbDialect::Valkey => {
-                return emit_timed_hash(source, &key, kind, true, emit);
+                return emit_expiring_hash(source, &key, kind, true, emit);
             }
             kind::HASH_METADATA_PRE_GA..=kind::HASH_LISTPACK_EX => {
-                return emit_timed_hash(source, &key, kind, false, emit);
+                return emit_expiring_hash(source, &key, kind, false, emit);
             }
             kind::LIST | kind::LIST_ZIPLIST | kind::LIST_QUICKLIST | kind::LIST_QUICKLIST_2 => {
                 "RPUSH"
@@ -168,7 +169,9 @@ fn emit_string<E: From<RdbError>>(
     emit: CommandSink<'_, E>,
 ) -> Result<(), E> {
     let mut name = &b"SET"[..];
-    source.pieces(PIECE_BYTES, |piece| emit(&[std::mem::replace(&mut name, b"APPEND"), key, piece]))
+    source.pieces(STRING_PIECE_BYTES, |piece| {
+        emit(&[std::mem::replace(&mut name, b"APPEND"), key, piece])
+    })
 }
 
 /// Reads a score in the old encoding: a text, or one byte for infinity or NaN. `None` for NaN.
@@ -182,7 +185,7 @@ fn text_score<R: Read>(source: &mut RdbSource<R>) -> Result<Option<Vec<u8>>, Rdb
 }
 
 /// Emits a hash with expiring fields.
-fn emit_timed_hash<E: From<RdbError>>(
+fn emit_expiring_hash<E: From<RdbError>>(
     source: &mut RdbSource<impl Read>,
     key: &[u8],
     kind: u8,
@@ -278,7 +281,7 @@ mod tests {
     #[test]
     fn a_long_string_comes_in_pieces() {
         // The pieces are short, and add up to the whole string.
-        let value: Vec<u8> = (0..5 * PIECE_BYTES / 2).map(|at| (at / 1000) as u8).collect();
+        let value: Vec<u8> = (0..5 * STRING_PIECE_BYTES / 2).map(|at| (at / 1000) as u8).collect();
         let mut bytes = b"REDIS0011\xfe\x00\x00\x01s\x80".to_vec();
         bytes.extend_from_slice(&(value.len() as u32).to_be_bytes());
         bytes.extend_from_slice(&value);
@@ -287,7 +290,7 @@ mod tests {
         assert!(matches!(snapshot.next(), Ok(RdbItem::Key(_))));
         let (mut names, mut whole) = (Vec::new(), Vec::new());
         let emit: CommandSink<'_, RdbError> = &mut |args| {
-            assert!(args[1] == b"s" && args[2].len() <= PIECE_BYTES);
+            assert!(args[1] == b"s" && args[2].len() <= STRING_PIECE_BYTES);
             names.push(String::from_utf8_lossy(args[0]).into_owned());
             whole.extend_from_slice(args[2]);
             Ok(())

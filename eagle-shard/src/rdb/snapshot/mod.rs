@@ -22,7 +22,7 @@ pub(super) use large::CommandSink;
 
 use std::{fmt, io::Read};
 
-pub use self::large::PIECE_BYTES;
+pub use self::large::STRING_PIECE_BYTES;
 use self::source::RdbSource;
 use super::{
     RdbDialect, finish_payload,
@@ -150,13 +150,13 @@ pub struct RdbParser<R> {
     version: u32,
     dialect: RdbDialect,
     /// The large value that is read next: its key and type.
-    large: Option<(Vec<u8>, u8)>,
+    pending_large_value: Option<(Vec<u8>, u8)>,
     /// The state of the next stream's idempotent producers.
     producers: Vec<u8>,
     /// The number of streams whose declared length was wrong.
-    recounted: u64,
+    miscounted_streams: u64,
     /// Whether checksum mismatches are ignored.
-    is_trusted: bool,
+    ignores_checksums: bool,
 }
 
 impl<R: Read> RdbParser<R> {
@@ -189,17 +189,17 @@ impl<R: Read> RdbParser<R> {
             source,
             version,
             dialect,
-            large: None,
+            pending_large_value: None,
             producers: Vec::new(),
-            recounted: 0,
-            is_trusted: false,
+            miscounted_streams: 0,
+            ignores_checksums: false,
         })
     }
 
     /// Sets whether checksum mismatches are ignored (`rdbchecksum no`).
     #[must_use]
-    pub fn trusted(self, is_trusted: bool) -> Self {
-        Self { is_trusted, ..self }
+    pub fn with_ignored_checksums(self, ignores_checksums: bool) -> Self {
+        Self { ignores_checksums, ..self }
     }
 
     /// The version of its format.
@@ -216,8 +216,8 @@ impl<R: Read> RdbParser<R> {
 
     /// The number of streams with a wrong declared length since the last call. They are loaded with
     /// the correct one.
-    pub fn take_recounted(&mut self) -> u64 {
-        std::mem::take(&mut self.recounted)
+    pub fn take_miscounted_streams(&mut self) -> u64 {
+        std::mem::take(&mut self.miscounted_streams)
     }
 
     /// Reads the next item. Must not be called after the end.
@@ -229,7 +229,7 @@ impl<R: Read> RdbParser<R> {
     /// If a large value was not read.
     #[expect(clippy::should_implement_trait, reason = "the end is an item, and errors are final")]
     pub fn next(&mut self) -> Result<RdbItem, RdbError> {
-        assert!(self.large.is_none(), "a large value is read first");
+        assert!(self.pending_large_value.is_none(), "a large value is read first");
         self.producers.clear();
         let source = &mut self.source;
         let (mut expiry, mut access) = (None, None);
@@ -246,8 +246,9 @@ impl<R: Read> RdbParser<R> {
                         continue;
                     }
                     if name == AUX_BLOCK {
-                        check_block(&text, block)
-                            .or_else(|error| ignore_if_trusted(error, self.is_trusted))?;
+                        check_block(&text, block).or_else(|error| {
+                            ignore_checksum_error(error, self.ignores_checksums)
+                        })?;
                         source.begin_block();
                     }
                     return Ok(RdbItem::Aux { name, text });
@@ -293,7 +294,10 @@ impl<R: Read> RdbParser<R> {
         let sum = self.source.checksum();
         let written = if self.version < 5 { 0 } else { u64::from_le_bytes(self.source.chunk()?) };
         if written != 0 && written != sum {
-            ignore_if_trusted(self.source.error(RdbErrorKind::Checksum), self.is_trusted)?;
+            ignore_checksum_error(
+                self.source.error(RdbErrorKind::Checksum),
+                self.ignores_checksums,
+            )?;
         }
         Ok(RdbItem::End { has_checksum: written != 0 })
     }
@@ -348,7 +352,7 @@ impl<R: Read> RdbParser<R> {
             Some(len) => {
                 if kind::is_stream(kind) {
                     let is_miscounted = stream::is_miscounted(&ahead[..len]).unwrap_or(false);
-                    self.recounted += u64::from(is_miscounted);
+                    self.miscounted_streams += u64::from(is_miscounted);
                 }
                 let mut payload = Vec::with_capacity(len + 11);
                 payload.push(kind);
@@ -358,7 +362,7 @@ impl<R: Read> RdbParser<R> {
                 KeyContent::Payload(finish_payload(payload))
             }
             None => {
-                self.large = Some((name.to_vec(), kind));
+                self.pending_large_value = Some((name.to_vec(), kind));
                 KeyContent::Large
             }
         })
@@ -400,10 +404,10 @@ fn check_block(record: &[u8], (offset, sum): (u64, u64)) -> Result<(), RdbError>
 }
 
 /// Drops a checksum error if checksums are ignored.
-fn ignore_if_trusted(error: RdbError, is_trusted: bool) -> Result<(), RdbError> {
+fn ignore_checksum_error(error: RdbError, ignores_checksums: bool) -> Result<(), RdbError> {
     let is_checksum_error =
         matches!(error.reason, RdbErrorKind::Checksum | RdbErrorKind::BlockChecksum(_));
-    if is_checksum_error && is_trusted { Ok(()) } else { Err(error) }
+    if is_checksum_error && ignores_checksums { Ok(()) } else { Err(error) }
 }
 
 /// The name of a module type: nine characters of six bits, followed by ten bits of version.

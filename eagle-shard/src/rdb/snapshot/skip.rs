@@ -10,7 +10,7 @@ use super::{
         read::{RdbLength, RdbReader},
     },
     RdbError, RdbErrorKind, SMALL_VALUE_BYTES,
-    large::PIECE_BYTES,
+    large::STRING_PIECE_BYTES,
     source::RdbSource,
 };
 
@@ -44,7 +44,7 @@ pub(super) fn value_len(bytes: &[u8], kind: u8) -> Option<usize> {
     let reader = &mut reader;
     match kind {
         // A string that is small in the file may be large when it is decompressed.
-        kind::STRING => reader.skip_string().filter(|len| *len <= PIECE_BYTES).map(drop)?,
+        kind::STRING => reader.skip_string().filter(|len| *len <= STRING_PIECE_BYTES).map(drop)?,
         kind::HASH_ZIPMAP
         | kind::LIST_ZIPLIST
         | kind::SET_INTSET

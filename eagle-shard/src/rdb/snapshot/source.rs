@@ -32,9 +32,9 @@ pub(super) struct RdbSource<R> {
     window: Vec<u8>,
     at: usize,
     /// Bytes of the window that are in the checksum.
-    summed: usize,
+    checksummed_len: usize,
     /// The file offset of the window.
-    begin: u64,
+    window_offset: u64,
     sum: Digest,
     /// The offset of the current block, and the checksum of its bytes.
     block: (u64, Digest),
@@ -52,8 +52,8 @@ impl<R: Read> RdbSource<R> {
             input,
             window: Vec::new(),
             at: 0,
-            summed: 0,
-            begin: 0,
+            checksummed_len: 0,
+            window_offset: 0,
             sum: sum(),
             block: (0, sum()),
             is_part: false,
@@ -66,7 +66,7 @@ impl<R: Read> RdbSource<R> {
     pub(super) fn reset(&mut self, input: R, begin: u64, is_part: bool) {
         self.window.clear();
         (self.is_part, self.is_eof) = (is_part, false);
-        (self.input, self.at, self.summed, self.begin) = (input, 0, 0, begin);
+        (self.input, self.at, self.checksummed_len, self.window_offset) = (input, 0, 0, begin);
         (self.sum, self.block) = (Digest::new(CHECKSUM), (begin, Digest::new(CHECKSUM)));
     }
 
@@ -85,7 +85,7 @@ impl<R: Read> RdbSource<R> {
 
     /// The file offset of the next byte.
     pub(super) fn offset(&self) -> u64 {
-        self.begin + self.at as u64
+        self.window_offset + self.at as u64
     }
 
     pub(super) fn error(&self, reason: RdbErrorKind) -> RdbError {
@@ -117,10 +117,10 @@ impl<R: Read> RdbSource<R> {
     }
 
     fn update_checksums(&mut self) {
-        let taken = &self.window[self.summed..self.at];
+        let taken = &self.window[self.checksummed_len..self.at];
         self.sum.update(taken);
         self.block.1.update(taken);
-        self.summed = self.at;
+        self.checksummed_len = self.at;
     }
 
     /// Returns at least `wanted` bytes without consuming them, unless the file ends first.
@@ -128,8 +128,8 @@ impl<R: Read> RdbSource<R> {
         if self.window.len() - self.at < wanted && !self.is_eof {
             self.update_checksums();
             self.window.drain(..self.at);
-            self.begin += self.at as u64;
-            (self.at, self.summed) = (0, 0);
+            self.window_offset += self.at as u64;
+            (self.at, self.checksummed_len) = (0, 0);
             if wanted <= LOOKAHEAD_BYTES && self.window.capacity() > RETAINED_BYTES {
                 self.window.shrink_to(RETAINED_BYTES);
             }

@@ -17,18 +17,18 @@ use crate::{
 /// The maximum number of cursors per shard. Each search checks all of them for idleness.
 const CURSORS_MAX: usize = 4096;
 /// The overhead of an encoded row in bytes: its pointer and the allocator's header.
-const ROW_OVERHEAD: usize = 32;
+const ROW_OVERHEAD_BYTES: usize = 32;
 
 /// An open cursor of `FT.AGGREGATE ... WITHCURSOR`.
 #[derive(Debug)]
 pub(crate) struct AggregateCursor {
     pub(crate) id: u64,
     /// The ID of the index. Permissions are checked by index, so a client must name this one.
-    pub(crate) index: u64,
+    pub(crate) index_id: u64,
     /// Encoded by [`ResultRow::write`], which takes less memory than a [`ResultRow`].
     rows: VecDeque<Box<[u8]>>,
     /// The default number of rows per read.
-    count: usize,
+    default_count: usize,
     idle_ms: u64,
     last_used: UnixMs,
     memory: MemoryReservation,
@@ -38,7 +38,7 @@ impl AggregateCursor {
     /// Takes the next rows. Writes whether there are more, and then the rows as a list.
     pub(crate) fn read_rows(&mut self, count: Option<usize>, now: UnixMs, wire: &mut WireWriter) {
         self.last_used = now;
-        let count = count.unwrap_or(self.count).min(self.rows.len());
+        let count = count.unwrap_or(self.default_count).min(self.rows.len());
         wire.byte(u8::from(count < self.rows.len())).number(count as u64);
         let start = wire.0.len();
         self.rows.drain(..count).for_each(|row| wire.0.extend_from_slice(&row));
@@ -63,9 +63,9 @@ impl Shard {
     /// There are too many cursors, or they take too much memory.
     pub(crate) fn open_cursor(
         &mut self,
-        index: u64,
+        index_id: u64,
         rows: Vec<ResultRow>,
-        (count, idle_ms): (usize, u64),
+        (default_count, idle_ms): (usize, u64),
         client: &MemoryCounter,
     ) -> Result<u64, ExecutionError> {
         self.drop_abandoned_searches();
@@ -81,16 +81,16 @@ impl Shard {
         };
         let mut rows: VecDeque<Box<[u8]>> = rows.into_iter().map(encode).collect();
         rows.shrink_to_fit();
-        let bytes = rows.iter().map(|row| row.len() + ROW_OVERHEAD).sum();
+        let bytes = rows.iter().map(|row| row.len() + ROW_OVERHEAD_BYTES).sum();
         let memory = search.memory.cursors.try_reserve(bytes, search.memory.limit / 2);
         let memory = memory.ok_or(ExecutionError::CursorsOutOfMemory)?.owned_by(client);
         search.last_id += 1;
         let (id, idle_ms) = (search.last_id, idle_ms.min(search.catalog.cursor_idle_ms_max()));
         search.cursors.push(AggregateCursor {
             id,
-            index,
+            index_id,
             rows,
-            count,
+            default_count,
             idle_ms,
             last_used: self.now,
             memory,

@@ -1,7 +1,7 @@
 //! Converts between Unix timestamps and UTC dates, for the time functions of expressions.
 
 /// Seconds per day.
-const DAY: i64 = 86_400;
+const SECONDS_PER_DAY: i64 = 86_400;
 
 const MONTHS: [&str; 12] = [
     "January",
@@ -29,7 +29,7 @@ pub(super) struct UtcDate {
     /// One-based.
     pub(super) day: i64,
     /// Seconds since midnight.
-    pub(super) second: i64,
+    pub(super) second_of_day: i64,
 }
 
 /// Days from the Unix epoch to a date.
@@ -45,7 +45,7 @@ fn days_from_epoch(year: i64, month: i64, day: i64) -> i64 {
 
 impl UtcDate {
     pub(super) fn from_unix(seconds: i64) -> Self {
-        let shifted = seconds.div_euclid(DAY) + 719_468;
+        let shifted = seconds.div_euclid(SECONDS_PER_DAY) + 719_468;
         let (era, day_of_era) = (shifted.div_euclid(146_097), shifted.rem_euclid(146_097));
         let leaps = day_of_era / 1460 - day_of_era / 36_524 + day_of_era / 146_096;
         let year_of_era = (day_of_era - leaps) / 365;
@@ -54,11 +54,11 @@ impl UtcDate {
         let day = day_of_year - (153 * month + 2) / 5 + 1;
         let month = if month < 10 { month + 3 } else { month - 9 };
         let year = year_of_era + era * 400 + i64::from(month <= 2);
-        Self { year, month, day, second: seconds.rem_euclid(DAY) }
+        Self { year, month, day, second_of_day: seconds.rem_euclid(SECONDS_PER_DAY) }
     }
 
-    pub(super) fn seconds(self) -> i64 {
-        days_from_epoch(self.year, self.month, self.day) * DAY + self.second
+    pub(super) fn unix_seconds(self) -> i64 {
+        days_from_epoch(self.year, self.month, self.day) * SECONDS_PER_DAY + self.second_of_day
     }
 
     /// Zero-based, starting on Sunday.
@@ -73,7 +73,8 @@ impl UtcDate {
 
     /// Formats the date like `strftime`.
     pub(super) fn format(self, format: &str) -> String {
-        let (hour, minute, second) = (self.second / 3600, self.second / 60 % 60, self.second % 60);
+        let (hour, minute, second) =
+            (self.second_of_day / 3600, self.second_of_day / 60 % 60, self.second_of_day % 60);
         let (month, weekday) = (MONTHS[self.month as usize - 1], WEEKDAYS[self.weekday() as usize]);
         let (mut text, mut letters) = (String::new(), format.chars());
         while let Some(letter) = letters.next() {
@@ -96,7 +97,7 @@ impl UtcDate {
                 Some('F') => self.format("%Y-%m-%d"),
                 Some('T') => self.format("%H:%M:%S"),
                 Some('D') => self.format("%m/%d/%y"),
-                Some('s') => self.seconds().to_string(),
+                Some('s') => self.unix_seconds().to_string(),
                 Some('a') => weekday[..3].to_owned(),
                 Some('A') => weekday.to_owned(),
                 Some('b' | 'h') => month[..3].to_owned(),
@@ -113,7 +114,7 @@ impl UtcDate {
 
     /// Parses a date like `strptime`.
     pub(super) fn parse(text: &str, format: &str) -> Option<Self> {
-        let mut date = Self { year: 1970, month: 1, day: 1, second: 0 };
+        let mut date = Self { year: 1970, month: 1, day: 1, second_of_day: 0 };
         date.parse_prefix(text, format).map(|_| date)
     }
 
@@ -159,9 +160,9 @@ impl UtcDate {
             'Y' => (&mut self.year, 0..=9999, 1),
             'm' => (&mut self.month, 1..=12, 1),
             'd' | 'e' => (&mut self.day, 1..=31, 1),
-            'H' => (&mut self.second, 0..=23, 3600),
-            'M' => (&mut self.second, 0..=59, 60),
-            'S' => (&mut self.second, 0..=60, 1),
+            'H' => (&mut self.second_of_day, 0..=23, 3600),
+            'M' => (&mut self.second_of_day, 0..=59, 60),
+            'S' => (&mut self.second_of_day, 0..=60, 1),
             _ => return None,
         };
         if !range.contains(&number) {
@@ -187,7 +188,7 @@ mod tests {
         ] {
             let date = UtcDate::from_unix(seconds);
             assert_eq!(date.format("%FT%TZ %a %j"), text);
-            assert_eq!(date.seconds(), seconds);
+            assert_eq!(date.unix_seconds(), seconds);
             assert_eq!(UtcDate::parse(&text[..20], "%Y-%m-%dT%H:%M:%SZ"), Some(date));
         }
         assert_eq!(UtcDate::parse("2000-13-01", "%F"), None);

@@ -13,7 +13,7 @@ use crate::search::error::ExpressionError;
 const DEPTH_MAX: usize = 64;
 /// The maximum total bytes of the expressions of a request. Their trees take up to 30 times as
 /// much.
-pub(crate) const TEXT_BYTES_MAX: usize = 4 << 20;
+pub(crate) const EXPRESSION_BYTES_MAX: usize = 4 << 20;
 
 /// A parsed expression.
 #[derive(Clone, Debug)]
@@ -78,8 +78,8 @@ const OPERATORS: [(&str, BinaryOp, u8); 14] = [
 impl RowExpression {
     /// Parses an expression of a request.
     pub(crate) fn parse(text: &[u8]) -> Result<Self, ExpressionError> {
-        if text.len() > TEXT_BYTES_MAX {
-            return Err(ExpressionError::TooLong { max: TEXT_BYTES_MAX });
+        if text.len() > EXPRESSION_BYTES_MAX {
+            return Err(ExpressionError::TooLong { max: EXPRESSION_BYTES_MAX });
         }
         Self::parse_stored(text)
     }
@@ -120,7 +120,8 @@ impl ExprNode {
                 let mut bytes_left = function.argument_bytes_max;
                 for argument in arguments {
                     let value = argument.evaluate(property)?;
-                    bytes_left = bytes_left.checked_sub(value.bytes()).ok_or(ValueTooLarge)?;
+                    bytes_left =
+                        bytes_left.checked_sub(value.memory_bytes()).ok_or(ValueTooLarge)?;
                     values.push(value);
                 }
                 (function.run)(&values)
@@ -164,8 +165,8 @@ fn apply_operator(operator: BinaryOp, one: &RowValue, other: &RowValue) -> RowVa
         let is_null = *one == RowValue::Null || *other == RowValue::Null;
         (!is_null).then(|| one.compare(other))
     };
-    let numbers = |of: fn(f64, f64) -> f64| match (one.number(), other.number()) {
-        (Some(one), Some(other)) => RowValue::Number(of(one, other)),
+    let numbers = |operation: fn(f64, f64) -> f64| match (one.number(), other.number()) {
+        (Some(one), Some(other)) => RowValue::Number(operation(one, other)),
         _ => RowValue::Null,
     };
     match operator {

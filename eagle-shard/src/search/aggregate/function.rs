@@ -20,7 +20,7 @@ pub(super) struct ExprFunction {
 /// arguments, so without a limit each `APPLY` could double the length of a text.
 pub(super) const FORMAT_BYTES_MAX: usize = 16 << 20;
 
-const fn row(
+const fn builtin(
     name: &'static str,
     arity: [usize; 2],
     run: fn(&[RowValue]) -> RowValue,
@@ -29,44 +29,52 @@ const fn row(
 }
 
 static FUNCTIONS: [ExprFunction; 36] = [
-    row("abs", [1, 1], |args| number(args, f64::abs)),
-    row("ceil", [1, 1], |args| number(args, f64::ceil)),
-    row("floor", [1, 1], |args| number(args, f64::floor)),
-    row("log", [1, 1], |args| number(args, f64::ln)),
-    row("log2", [1, 1], |args| number(args, f64::log2)),
-    row("exp", [1, 1], |args| number(args, f64::exp)),
-    row("sqrt", [1, 1], |args| number(args, f64::sqrt)),
-    row("lower", [1, 1], |args| text(args, str::to_lowercase)),
-    row("upper", [1, 1], |args| text(args, str::to_uppercase)),
-    row("strlen", [1, 1], |args| RowValue::Number(args[0].text().len() as f64)),
-    row("startswith", [2, 2], |args| bool_value(args[0].text().starts_with(&args[1].text()))),
-    row("contains", [2, 2], contains),
-    row("substr", [3, 3], substr),
-    row("split", [1, 3], split),
-    ExprFunction { argument_bytes_max: FORMAT_BYTES_MAX, ..row("format", [1, 64], format) },
-    row("exists", [1, 1], |args| bool_value(args[0] != RowValue::Null)),
-    row("case", [3, 3], |args| if args[0].is_true() { args[1].clone() } else { args[2].clone() }),
-    row("to_number", [1, 1], |args| number(args, |number| number)),
-    row("to_str", [1, 1], |args| RowValue::Text(args[0].text().into_owned())),
-    row("matched_terms", [0, 1], |_| RowValue::List(Vec::new())),
-    row("geodistance", [2, 4], geodistance),
-    row("timefmt", [1, 2], timefmt),
-    row("parsetime", [2, 2], parsetime),
-    row("minute", [1, 1], |args| time(args, |date| date.seconds() / 60 * 60)),
-    row("hour", [1, 1], |args| time(args, |date| date.seconds() / 3600 * 3600)),
-    row("day", [1, 1], |args| time(args, |date| UtcDate { second: 0, ..date }.seconds())),
-    row("month", [1, 1], |args| time(args, |date| UtcDate { second: 0, day: 1, ..date }.seconds())),
-    row("dayofweek", [1, 1], |args| time(args, UtcDate::weekday)),
-    row("dayofmonth", [1, 1], |args| time(args, |date| date.day)),
-    row("dayofyear", [1, 1], |args| time(args, UtcDate::day_of_year)),
-    row("monthofyear", [1, 1], |args| time(args, |date| date.month - 1)),
-    row("year", [1, 1], |args| time(args, |date| date.year)),
-    row("strftime", [1, 2], timefmt),
-    row("strptime", [2, 2], parsetime),
-    row("min", [2, 2], |args| {
+    builtin("abs", [1, 1], |args| number(args, f64::abs)),
+    builtin("ceil", [1, 1], |args| number(args, f64::ceil)),
+    builtin("floor", [1, 1], |args| number(args, f64::floor)),
+    builtin("log", [1, 1], |args| number(args, f64::ln)),
+    builtin("log2", [1, 1], |args| number(args, f64::log2)),
+    builtin("exp", [1, 1], |args| number(args, f64::exp)),
+    builtin("sqrt", [1, 1], |args| number(args, f64::sqrt)),
+    builtin("lower", [1, 1], |args| text(args, str::to_lowercase)),
+    builtin("upper", [1, 1], |args| text(args, str::to_uppercase)),
+    builtin("strlen", [1, 1], |args| RowValue::Number(args[0].text().len() as f64)),
+    builtin("startswith", [2, 2], |args| bool_value(args[0].text().starts_with(&args[1].text()))),
+    builtin("contains", [2, 2], contains),
+    builtin("substr", [3, 3], substr),
+    builtin("split", [1, 3], split),
+    ExprFunction { argument_bytes_max: FORMAT_BYTES_MAX, ..builtin("format", [1, 64], format) },
+    builtin("exists", [1, 1], |args| bool_value(args[0] != RowValue::Null)),
+    builtin(
+        "case",
+        [3, 3],
+        |args| if args[0].is_true() { args[1].clone() } else { args[2].clone() },
+    ),
+    builtin("to_number", [1, 1], |args| number(args, |number| number)),
+    builtin("to_str", [1, 1], |args| RowValue::Text(args[0].text().into_owned())),
+    builtin("matched_terms", [0, 1], |_| RowValue::List(Vec::new())),
+    builtin("geodistance", [2, 4], geodistance),
+    builtin("timefmt", [1, 2], timefmt),
+    builtin("parsetime", [2, 2], parsetime),
+    builtin("minute", [1, 1], |args| time(args, |date| date.unix_seconds() / 60 * 60)),
+    builtin("hour", [1, 1], |args| time(args, |date| date.unix_seconds() / 3600 * 3600)),
+    builtin("day", [1, 1], |args| {
+        time(args, |date| UtcDate { second_of_day: 0, ..date }.unix_seconds())
+    }),
+    builtin("month", [1, 1], |args| {
+        time(args, |date| UtcDate { second_of_day: 0, day: 1, ..date }.unix_seconds())
+    }),
+    builtin("dayofweek", [1, 1], |args| time(args, UtcDate::weekday)),
+    builtin("dayofmonth", [1, 1], |args| time(args, |date| date.day)),
+    builtin("dayofyear", [1, 1], |args| time(args, UtcDate::day_of_year)),
+    builtin("monthofyear", [1, 1], |args| time(args, |date| date.month - 1)),
+    builtin("year", [1, 1], |args| time(args, |date| date.year)),
+    builtin("strftime", [1, 2], timefmt),
+    builtin("strptime", [2, 2], parsetime),
+    builtin("min", [2, 2], |args| {
         if args[0].compare(&args[1]).is_le() { &args[0] } else { &args[1] }.clone()
     }),
-    row("max", [2, 2], |args| {
+    builtin("max", [2, 2], |args| {
         if args[0].compare(&args[1]).is_ge() { &args[0] } else { &args[1] }.clone()
     }),
 ];
@@ -81,21 +89,21 @@ impl ExprFunction {
     }
 }
 
-fn number(arguments: &[RowValue], of: impl Fn(f64) -> f64) -> RowValue {
-    arguments[0].number().map_or(RowValue::Null, |number| RowValue::Number(of(number)))
+fn number(arguments: &[RowValue], operation: impl Fn(f64) -> f64) -> RowValue {
+    arguments[0].number().map_or(RowValue::Null, |number| RowValue::Number(operation(number)))
 }
 
-fn text(arguments: &[RowValue], of: impl Fn(&str) -> String) -> RowValue {
+fn text(arguments: &[RowValue], operation: impl Fn(&str) -> String) -> RowValue {
     if arguments[0] == RowValue::Null {
         return RowValue::Null;
     }
-    RowValue::Text(of(&String::from_utf8_lossy(&arguments[0].text())).into_bytes())
+    RowValue::Text(operation(&String::from_utf8_lossy(&arguments[0].text())).into_bytes())
 }
 
-fn time(arguments: &[RowValue], of: impl Fn(UtcDate) -> i64) -> RowValue {
+fn time(arguments: &[RowValue], operation: impl Fn(UtcDate) -> i64) -> RowValue {
     match arguments[0].number() {
         Some(seconds) if seconds.abs() < 1e12 => {
-            RowValue::Number(of(UtcDate::from_unix(seconds as i64)) as f64)
+            RowValue::Number(operation(UtcDate::from_unix(seconds as i64)) as f64)
         }
         _ => RowValue::Null,
     }
@@ -112,8 +120,11 @@ fn contains(arguments: &[RowValue]) -> RowValue {
 }
 
 fn substr(arguments: &[RowValue]) -> RowValue {
-    let (text, whole) = (arguments[0].text(), |at: usize| arguments[at].number().map(|n| n as i64));
-    let (Some(offset), Some(count)) = (whole(1), whole(2)) else { return RowValue::Null };
+    let (text, integer_arg) =
+        (arguments[0].text(), |at: usize| arguments[at].number().map(|n| n as i64));
+    let (Some(offset), Some(count)) = (integer_arg(1), integer_arg(2)) else {
+        return RowValue::Null;
+    };
     let len = text.len() as i64;
     let start = if offset < 0 { len + offset } else { offset }.clamp(0, len);
     let end = if count < 0 { len + count + 1 } else { start.saturating_add(count) };
@@ -181,7 +192,7 @@ fn parsetime(arguments: &[RowValue]) -> RowValue {
     let [text, format] =
         [0, 1].map(|at| String::from_utf8_lossy(&arguments[at].text()).into_owned());
     let date = UtcDate::parse(&text, &format);
-    date.map_or(RowValue::Null, |date| RowValue::Number(date.seconds() as f64))
+    date.map_or(RowValue::Null, |date| RowValue::Number(date.unix_seconds() as f64))
 }
 
 #[cfg(test)]

@@ -9,13 +9,13 @@ use std::{cell::Cell, cmp::Ordering};
 use ahash::AHashMap;
 
 use super::{
-    expression::{RowExpression, TEXT_BYTES_MAX},
+    expression::{EXPRESSION_BYTES_MAX, RowExpression},
     function::FORMAT_BYTES_MAX,
     reducer::{GroupReducer, ReducerState},
     row_value::RowValue,
 };
 use crate::{
-    call::is,
+    call::is_keyword,
     search::{
         error::{ExecutionError, ExpressionError, SearchError, StageError},
         exec::encoding::{WireReader, WireWriter},
@@ -35,7 +35,7 @@ const GROUPINGS_MAX: usize = 64;
 /// The size of rows from which `SORTBY` prunes to its maximum, however few they are.
 const SORT_PRUNE_BYTES: usize = 1 << 20;
 /// The approximate allocator overhead per allocation, in bytes.
-pub(crate) const ALLOCATION_BYTES: usize = 24;
+pub(crate) const ALLOCATION_OVERHEAD: usize = 24;
 
 /// A row of named values.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -67,14 +67,20 @@ impl ResultRow {
         wire.list(|wire| Some((wire.text()?.to_vec(), wire.value()?))).map(Self)
     }
 
-    pub(crate) fn bytes(&self) -> usize {
-        self.0.iter().map(|(name, value)| size_of::<Vec<u8>>() + name.len() + value.bytes()).sum()
+    pub(crate) fn content_bytes(&self) -> usize {
+        self.0
+            .iter()
+            .map(|(name, value)| size_of::<Vec<u8>>() + name.len() + value.memory_bytes())
+            .sum()
     }
 
     /// The approximate memory of the row.
-    pub(crate) fn memory(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         let unused = (self.0.capacity() - self.0.len()) * size_of::<(Vec<u8>, RowValue)>();
-        size_of::<Self>() + self.bytes() + unused + (1 + 2 * self.0.len()) * ALLOCATION_BYTES
+        size_of::<Self>()
+            + self.content_bytes()
+            + unused
+            + (1 + 2 * self.0.len()) * ALLOCATION_OVERHEAD
     }
 
     /// Evaluates an expression. The properties that it reads may total `bytes_max` bytes, since
@@ -90,7 +96,7 @@ impl ResultRow {
                 return RowValue::Null;
             }
             let value = self.get(property);
-            bytes.set(bytes.get() + value.bytes());
+            bytes.set(bytes.get() + value.memory_bytes());
             value
         });
         let value = value.map_err(|_| ExecutionError::FormatTooLarge { max: FORMAT_BYTES_MAX })?;
@@ -115,27 +121,29 @@ impl PipelineStage {
         keyword: &[u8],
         arguments: &mut ArgReader<'_>,
     ) -> Result<Option<Self>, SearchError> {
-        Ok(Some(if is(keyword, "APPLY") {
+        Ok(Some(if is_keyword(keyword, "APPLY") {
             let expression = RowExpression::parse(arguments.value("APPLY")?)?;
             if !arguments.accept("AS") {
                 return Err(StageError::MissingApplyName.into());
             }
             Self::Apply(expression, property_name(arguments.value("AS")?))
-        } else if is(keyword, "FILTER") {
+        } else if is_keyword(keyword, "FILTER") {
             Self::Filter(RowExpression::parse(arguments.value("FILTER")?)?)
-        } else if is(keyword, "GROUPBY") {
+        } else if is_keyword(keyword, "GROUPBY") {
             let names = arguments.list("GROUPBY")?;
             let mut reducers = Vec::new();
             while arguments.accept("REDUCE") {
                 reducers.push(GroupReducer::parse(arguments)?);
             }
             Self::Group(names.into_iter().map(property_name).collect(), reducers)
-        } else if is(keyword, "SORTBY") {
+        } else if is_keyword(keyword, "SORTBY") {
             let mut keys: Vec<(Vec<u8>, bool)> = Vec::new();
             for keyword in arguments.list("SORTBY")? {
                 match keys.last_mut() {
-                    Some((_, is_descending)) if is(keyword, "ASC") || is(keyword, "DESC") => {
-                        *is_descending = is(keyword, "DESC");
+                    Some((_, is_descending))
+                        if is_keyword(keyword, "ASC") || is_keyword(keyword, "DESC") =>
+                    {
+                        *is_descending = is_keyword(keyword, "DESC");
                     }
                     _ if keyword.starts_with(b"@") => keys.push((property_name(keyword), false)),
                     _ => {
@@ -145,7 +153,7 @@ impl PipelineStage {
             }
             let max = if arguments.accept("MAX") { Some(arguments.number("MAX")?) } else { None };
             Self::Sort(keys, max.filter(|max| *max > 0))
-        } else if is(keyword, "LIMIT") {
+        } else if is_keyword(keyword, "LIMIT") {
             let [offset, count] = parse_limit(arguments)?;
             Self::Limit(offset, count)
         } else {
@@ -168,9 +176,9 @@ impl PipelineStage {
             Self::Apply(expression, _) | Self::Filter(expression) => expression.text_len,
             _ => 0,
         };
-        let is_too_long = stages.iter().map(text_len).sum::<usize>() > TEXT_BYTES_MAX;
+        let is_too_long = stages.iter().map(text_len).sum::<usize>() > EXPRESSION_BYTES_MAX;
         if is_too_long {
-            return Err(ExpressionError::TooLong { max: TEXT_BYTES_MAX }.into());
+            return Err(ExpressionError::TooLong { max: EXPRESSION_BYTES_MAX }.into());
         }
         Ok(())
     }
@@ -224,7 +232,7 @@ pub(crate) struct AggregatePipeline {
 struct StageState {
     stage: PipelineStage,
     /// The number of input rows so far.
-    seen: usize,
+    rows_seen: usize,
     /// It keeps only the rows that the following `LIMIT` needs.
     is_top_k: bool,
     rows: Vec<ResultRow>,
@@ -244,26 +252,26 @@ impl StageState {
                 let group =
                     ResultRow(by.iter().map(|name| (name.clone(), row.get(name))).collect());
                 // The group table has a second copy of the values.
-                let (known, new_bytes) = (groups.len(), 2 * group.memory());
+                let (groups_before, new_bytes) = (groups.len(), 2 * group.memory_bytes());
                 let states = group_states(group, groups, group_indices, reducers);
                 for (reducer, state) in reducers.iter().zip(states) {
                     *bytes -= state.bytes;
                     reducer.add(state, &row);
                     *bytes += state.bytes;
                 }
-                if groups.len() > known {
+                if groups.len() > groups_before {
                     let names: usize = reducers.iter().map(|reducer| reducer.name.len()).sum();
                     *bytes += new_bytes + names + reducers.len() * size_of::<ReducerState>();
                 }
             }
             PipelineStage::Sort(keys, max) => {
-                *bytes += row.memory();
+                *bytes += row.memory_bytes();
                 rows.push(row);
                 let max = max.unwrap_or(usize::MAX);
                 if (rows.len() > 1000 || *bytes > SORT_PRUNE_BYTES) && rows.len() / 2 >= max {
-                    rows.select_nth_unstable_by(max, |one, other| order(keys, one, other));
+                    rows.select_nth_unstable_by(max, |one, other| compare_rows(keys, one, other));
                     rows.truncate(max);
-                    *bytes = rows.iter().map(ResultRow::memory).sum();
+                    *bytes = rows.iter().map(ResultRow::memory_bytes).sum();
                 }
             }
             _ => unreachable!("other stages keep nothing"),
@@ -274,7 +282,7 @@ impl StageState {
 impl AggregatePipeline {
     /// A pipeline that may take `bytes_max` bytes of memory.
     pub(crate) fn new(stages: &[PipelineStage], bytes_max: usize) -> Self {
-        let run = |(at, stage): (usize, &PipelineStage)| {
+        let new_state = |(at, stage): (usize, &PipelineStage)| {
             let is_top_k = matches!(
                 (stage, stages.get(at + 1)),
                 (PipelineStage::Sort(_, None), Some(PipelineStage::Limit(..)))
@@ -291,7 +299,7 @@ impl AggregatePipeline {
             let (groups, group_indices) = (Vec::new(), AHashMap::new());
             StageState {
                 stage,
-                seen: 0,
+                rows_seen: 0,
                 is_top_k,
                 rows: Vec::new(),
                 groups,
@@ -299,7 +307,7 @@ impl AggregatePipeline {
                 bytes: 0,
             }
         };
-        let stages = stages.iter().enumerate().map(run).collect();
+        let stages = stages.iter().enumerate().map(new_state).collect();
         Self { stages, rows: Vec::new(), total: 0, error: None, bytes: 0, bytes_max }
     }
 
@@ -309,31 +317,32 @@ impl AggregatePipeline {
     }
 
     /// The approximate memory of the buffered rows and groups.
-    pub(crate) fn memory(&self) -> usize {
-        self.bytes + self.stages.iter().map(|run| run.bytes).sum::<usize>()
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.bytes + self.stages.iter().map(|state| state.bytes).sum::<usize>()
     }
 
     fn push_to(&mut self, first: usize, row: ResultRow) {
         if self.error.is_none() {
             let error = self.run_stages(first, row).err();
-            self.error =
-                error.or((self.memory() > self.bytes_max).then_some(ExecutionError::OutOfMemory));
+            self.error = error
+                .or((self.memory_bytes() > self.bytes_max).then_some(ExecutionError::OutOfMemory));
         }
     }
 
     /// Runs a row through the stages from `first` on. Fails if it grows too large.
     fn run_stages(&mut self, first: usize, mut row: ResultRow) -> Result<(), ExecutionError> {
-        let is_limited =
-            self.stages[first..].iter().any(|run| matches!(run.stage, PipelineStage::Limit(..)));
+        let is_limited = self.stages[first..]
+            .iter()
+            .any(|state| matches!(state.stage, PipelineStage::Limit(..)));
         // The value of an expression and its operands are in memory together.
         let row_bytes_max = self.bytes_max / 4;
-        for run in &mut self.stages[first..] {
-            run.seen += 1;
-            match &run.stage {
+        for state in &mut self.stages[first..] {
+            state.rows_seen += 1;
+            match &state.stage {
                 PipelineStage::Apply(expression, name) => {
                     let value = row.evaluate(expression, row_bytes_max)?;
                     row.set(name, value);
-                    if row.bytes() > row_bytes_max {
+                    if row.content_bytes() > row_bytes_max {
                         return Err(ExecutionError::OutOfMemory);
                     }
                 }
@@ -343,19 +352,19 @@ impl AggregatePipeline {
                     }
                 }
                 PipelineStage::Group(..) | PipelineStage::Sort(..) => {
-                    run.buffer_row(row);
+                    state.buffer_row(row);
                     return Ok(());
                 }
                 PipelineStage::Limit(offset, count) => {
                     self.total += 1;
-                    if run.seen <= *offset || run.seen > *offset + *count {
+                    if state.rows_seen <= *offset || state.rows_seen > *offset + *count {
                         return Ok(());
                     }
                 }
             }
         }
         self.total += u64::from(!is_limited);
-        self.bytes += row.memory();
+        self.bytes += row.memory_bytes();
         self.rows.push(row);
         Ok(())
     }
@@ -363,8 +372,8 @@ impl AggregatePipeline {
     /// Ends the input, and flushes groups and sorted rows to the later stages.
     pub(crate) fn finish(&mut self) {
         for at in 0..self.stages.len() {
-            let run = &mut self.stages[at];
-            let rows = match &run.stage {
+            let state = &mut self.stages[at];
+            let rows = match &state.stage {
                 PipelineStage::Group(_, reducers) => {
                     let end = |(mut row, states): (ResultRow, Vec<ReducerState>)| {
                         for (reducer, state) in reducers.iter().zip(states) {
@@ -372,20 +381,20 @@ impl AggregatePipeline {
                         }
                         row
                     };
-                    std::mem::take(&mut run.groups).into_iter().map(end).collect()
+                    std::mem::take(&mut state.groups).into_iter().map(end).collect()
                 }
                 PipelineStage::Sort(keys, max) => {
-                    let mut rows = std::mem::take(&mut run.rows);
-                    rows.sort_by(|one, other| order(keys, one, other));
+                    let mut rows = std::mem::take(&mut state.rows);
+                    rows.sort_by(|one, other| compare_rows(keys, one, other));
                     rows.truncate(max.unwrap_or(usize::MAX));
-                    if run.is_top_k {
-                        self.total += (run.seen - rows.len()) as u64;
+                    if state.is_top_k {
+                        self.total += (state.rows_seen - rows.len()) as u64;
                     }
                     rows
                 }
                 _ => continue,
             };
-            (run.bytes, run.group_indices) = (0, AHashMap::new());
+            (state.bytes, state.group_indices) = (0, AHashMap::new());
             rows.into_iter().for_each(|row| self.push_to(at + 1, row));
         }
     }
@@ -407,9 +416,9 @@ fn group_states<'g>(
     &mut groups[index].1
 }
 
-fn order(keys: &[(Vec<u8>, bool)], one: &ResultRow, other: &ResultRow) -> Ordering {
+fn compare_rows(keys: &[(Vec<u8>, bool)], one: &ResultRow, other: &ResultRow) -> Ordering {
     let compare = |(name, is_descending): &(Vec<u8>, bool)| {
-        one.get(name).compare_by(&other.get(name), *is_descending)
+        one.get(name).sort_order_directed(&other.get(name), *is_descending)
     };
     keys.iter().map(compare).find(|order| order.is_ne()).unwrap_or(Ordering::Equal)
 }

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use super::{
-    pipeline::{ALLOCATION_BYTES, ResultRow},
+    pipeline::{ALLOCATION_OVERHEAD, ResultRow},
     row_value::RowValue,
 };
 use crate::{
-    call::is,
+    call::is_keyword,
     search::{
         error::{SearchError, StageError},
         query::{arguments::ArgReader, request::property_name},
@@ -32,7 +32,7 @@ enum ReducerKind {
     Min,
     Max,
     Average,
-    Deviation,
+    StdDev,
     Quantile(f64),
     List,
     /// The value of the row with the least, or greatest, value of another property.
@@ -50,7 +50,7 @@ pub(super) struct ReducerState {
     extreme: Option<f64>,
     values: Vec<RowValue>,
     distinct: BTreeSet<Vec<u8>>,
-    by: RowValue,
+    first_sort_key: RowValue,
     /// The approximate memory of the values that it keeps.
     pub(super) bytes: usize,
 }
@@ -72,25 +72,25 @@ impl GroupReducer {
             ("MIN", ReducerKind::Min, 1),
             ("MAX", ReducerKind::Max, 1),
             ("AVG", ReducerKind::Average, 1),
-            ("STDDEV", ReducerKind::Deviation, 1),
+            ("STDDEV", ReducerKind::StdDev, 1),
             ("TOLIST", ReducerKind::List, 1),
         ];
         let kind = if let Some((_, kind, count)) =
-            plain.into_iter().find(|(name, ..)| is(function, name))
+            plain.into_iter().find(|(name, ..)| is_keyword(function, name))
         {
             if args.len() != count {
                 return Err(bad_args().into());
             }
             kind
-        } else if is(function, "QUANTILE") {
+        } else if is_keyword(function, "QUANTILE") {
             ReducerKind::Quantile(number(1)?.clamp(0.0, 1.0))
-        } else if is(function, "RANDOM_SAMPLE") {
+        } else if is_keyword(function, "RANDOM_SAMPLE") {
             ReducerKind::Sample(number(1)?.clamp(1.0, 1000.0) as usize)
-        } else if is(function, "FIRST_VALUE") {
+        } else if is_keyword(function, "FIRST_VALUE") {
             let by = match &args[..] {
                 [_] => None,
-                [_, arg, name, ..] if is(arg, "BY") => {
-                    let is_descending = args.get(3).is_some_and(|arg| is(arg, "DESC"));
+                [_, arg, name, ..] if is_keyword(arg, "BY") => {
+                    let is_descending = args.get(3).is_some_and(|arg| is_keyword(arg, "DESC"));
                     Some((property_name(name), is_descending))
                 }
                 _ => return Err(bad_args().into()),
@@ -125,7 +125,7 @@ impl GroupReducer {
             extreme: None,
             values: Vec::new(),
             distinct: BTreeSet::new(),
-            by: RowValue::Null,
+            first_sort_key: RowValue::Null,
             bytes: 0,
         }
     }
@@ -133,25 +133,25 @@ impl GroupReducer {
     /// Adds a row of the group.
     pub(super) fn add(&self, state: &mut ReducerState, row: &ResultRow) {
         let value = row.get(&self.property);
-        let bytes = value.bytes();
+        let bytes = value.memory_bytes();
         match &self.kind {
             ReducerKind::Count => state.count += 1,
             ReducerKind::CountDistinct | ReducerKind::List => {
                 if value != RowValue::Null && state.distinct.insert(value.text().into_owned()) {
                     state.values.push(value);
-                    state.bytes += 2 * (bytes + ALLOCATION_BYTES);
+                    state.bytes += 2 * (bytes + ALLOCATION_OVERHEAD);
                 }
             }
             ReducerKind::First(by) => {
                 let by = by.as_ref().map(|(name, is_descending)| (row.get(name), *is_descending));
                 let is_first = state.count == 0
                     || by.as_ref().is_some_and(|(key, is_descending)| {
-                        key.compare_by(&state.by, *is_descending).is_lt()
+                        key.sort_order_directed(&state.first_sort_key, *is_descending).is_lt()
                     });
                 if is_first {
                     state.values = vec![value];
-                    state.by = by.map_or(RowValue::Null, |(key, _)| key);
-                    state.bytes = bytes + state.by.bytes();
+                    state.first_sort_key = by.map_or(RowValue::Null, |(key, _)| key);
+                    state.bytes = bytes + state.first_sort_key.memory_bytes();
                 }
                 state.count += 1;
             }
@@ -163,7 +163,7 @@ impl GroupReducer {
                     state.values.push(value);
                     state.bytes += bytes;
                 } else if slot < *size {
-                    state.bytes = state.bytes + bytes - state.values[slot].bytes();
+                    state.bytes = state.bytes + bytes - state.values[slot].memory_bytes();
                     state.values[slot] = value;
                 }
             }
@@ -199,13 +199,13 @@ impl GroupReducer {
             }
             ReducerKind::Average if state.count == 0 => RowValue::Null,
             ReducerKind::Average => RowValue::Number(state.sum / count),
-            ReducerKind::Deviation if state.count < 2 => RowValue::Number(0.0),
-            ReducerKind::Deviation => {
+            ReducerKind::StdDev if state.count < 2 => RowValue::Number(0.0),
+            ReducerKind::StdDev => {
                 RowValue::Number((state.squared_deviations / (count - 1.0)).sqrt())
             }
-            ReducerKind::Quantile(part) => {
+            ReducerKind::Quantile(quantile) => {
                 state.values.sort_by(RowValue::compare);
-                let at = (part * state.values.len() as f64).ceil() as usize;
+                let at = (quantile * state.values.len() as f64).ceil() as usize;
                 state.values.get(at.saturating_sub(1)).cloned().unwrap_or_default()
             }
             ReducerKind::List | ReducerKind::Sample(_) => RowValue::List(state.values),

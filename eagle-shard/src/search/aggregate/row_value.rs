@@ -82,7 +82,7 @@ impl RowValue {
     }
 
     /// The sort order, ascending or descending. Null comes last in both.
-    pub(crate) fn compare_by(&self, other: &Self, is_descending: bool) -> Ordering {
+    pub(crate) fn sort_order_directed(&self, other: &Self, is_descending: bool) -> Ordering {
         let is_missing = *self == Self::Null || *other == Self::Null;
         let order = self.sort_order(other);
         if is_descending && !is_missing { order.reverse() } else { order }
@@ -100,12 +100,12 @@ impl RowValue {
     }
 
     /// The approximate size in bytes.
-    pub(crate) fn bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         size_of::<Self>()
             + match self {
                 Self::Null | Self::Number(_) => 0,
                 Self::Text(text) => text.len(),
-                Self::List(items) => items.iter().map(Self::bytes).sum(),
+                Self::List(items) => items.iter().map(Self::memory_bytes).sum(),
             }
     }
 }
@@ -168,9 +168,9 @@ mod tests {
         let (ten, nine) = (RowValue::Text(b"10".to_vec()), RowValue::Number(9.0));
         assert_eq!(ten.compare(&nine), Ordering::Greater);
         for is_descending in [false, true] {
-            assert_eq!(RowValue::Null.compare_by(&nine, is_descending), Ordering::Greater);
-            assert_eq!(nine.compare_by(&RowValue::Null, is_descending), Ordering::Less);
+            assert_eq!(RowValue::Null.sort_order_directed(&nine, is_descending), Ordering::Greater);
+            assert_eq!(nine.sort_order_directed(&RowValue::Null, is_descending), Ordering::Less);
         }
-        assert_eq!(ten.compare_by(&nine, true), Ordering::Less);
+        assert_eq!(ten.sort_order_directed(&nine, true), Ordering::Less);
     }
 }

@@ -23,18 +23,18 @@ use super::{
     encoding::WireReader,
     hybrid::HybridSearch,
     participants::{ReceivedResponse, SearchTargets, ShardAddress},
-    replies::{ReplyHead, write_cursor, write_profile, write_rows, write_search_results},
+    replies::{ReplyMeta, write_cursor, write_profile, write_rows, write_search_results},
     shard_request::ShardRequest,
     shard_response::{IndexStats, ShardResponse},
     shard_search::{FoundDocument, ResultSlice},
     spellcheck::SpellCheck,
 };
 use crate::{
-    call::{Call, UnixMs, is},
+    call::{Call, UnixMs, is_keyword},
     error::Error,
     memory::reservation::MemoryCounter,
     search::{
-        aggregate::pipeline::{ALLOCATION_BYTES, AggregatePipeline, ResultRow},
+        aggregate::pipeline::{ALLOCATION_OVERHEAD, AggregatePipeline, ResultRow},
         error::{ArgumentError, CatalogError, ExecutionError, OptionError, SearchError},
         query::{
             matcher::{ScorerKind, TermStats},
@@ -78,12 +78,12 @@ pub struct SearchCoordinator {
     /// The search timed out before it was complete.
     timed_out: bool,
     /// The final requests were sent.
-    is_ending: bool,
+    has_sent_last_round: bool,
     rounds: usize,
     /// The hybrid search that the current search is part of.
     hybrid: Option<Box<HybridSearch>>,
     /// The memory of the tags so far, or of the finished queries of a hybrid search.
-    kept_bytes: usize,
+    retained_bytes: usize,
     /// The counter of the client's memory.
     client_memory: MemoryCounter,
 }
@@ -108,16 +108,16 @@ struct SearchState {
     statistics: Option<TermStats>,
     /// The shard tasks that wait for the global statistics.
     awaiting_stats: Vec<(ShardAddress, u64)>,
-    found: Vec<FoundDocument>,
-    /// Memory of `found`.
-    found_bytes: usize,
+    results: Vec<FoundDocument>,
+    /// Memory of `results`.
+    results_bytes: usize,
     /// The number of matches, by shard.
     totals: Vec<(ShardAddress, u64)>,
     pipeline: AggregatePipeline,
 }
 
 fn tag_memory(tag: &impl AsRef<[u8]>) -> usize {
-    size_of::<Vec<u8>>() + ALLOCATION_BYTES + tag.as_ref().len()
+    size_of::<Vec<u8>>() + ALLOCATION_OVERHEAD + tag.as_ref().len()
 }
 
 impl SearchCoordinator {
@@ -138,10 +138,10 @@ impl SearchCoordinator {
             started: now,
             timeout_start: now,
             timed_out: false,
-            is_ending: false,
+            has_sent_last_round: false,
             rounds: 0,
             hybrid: None,
-            kept_bytes: 0,
+            retained_bytes: 0,
             client_memory: MemoryCounter::default(),
         };
         let step = match coordinator.first_requests(shard, kind, args) {
@@ -160,22 +160,22 @@ impl SearchCoordinator {
     ) -> Result<Vec<(ShardAddress, ShardRequest)>, SearchError> {
         let arg = |at: usize| args.get(at).ok_or(ArgumentError::Syntax);
         match kind {
-            SearchKind::Documents => self.search(shard, b"ft.search", args.from(1), false),
-            SearchKind::Rows => self.search(shard, b"ft.aggregate", args.from(1), false),
+            SearchKind::Documents => self.start_search(shard, b"ft.search", args.from(1), false),
+            SearchKind::Rows => self.start_search(shard, b"ft.aggregate", args.from(1), false),
             SearchKind::Hybrid => {
                 self.hybrid = Some(Box::new(HybridSearch::parse(args, shard.catalog())?));
-                self.next_part(shard).unwrap_or_else(|| Ok(Vec::new()))
+                self.next_hybrid_query(shard).unwrap_or_else(|| Ok(Vec::new()))
             }
             SearchKind::Profile => {
-                let is_aggregation = is(arg(2)?, "AGGREGATE");
+                let is_aggregation = is_keyword(arg(2)?, "AGGREGATE");
                 let name = if is_aggregation { &b"ft.aggregate"[..] } else { b"ft.search" };
-                let first = if is(arg(3)?, "LIMITED") { 5 } else { 4 };
-                if !is(arg(first - 1)?, "QUERY") {
+                let first = if is_keyword(arg(3)?, "LIMITED") { 5 } else { 4 };
+                if !is_keyword(arg(first - 1)?, "QUERY") {
                     return Err(OptionError::MissingProfileQuery.into());
                 }
                 let parts: OwnedArgs =
                     std::iter::once(arg(1)?).chain(args.iter().skip(first)).collect();
-                self.search(shard, name, parts.as_args(), true)
+                self.start_search(shard, name, parts.as_args(), true)
             }
             SearchKind::Info => {
                 self.state = CommandState::Info(arg(1)?.to_vec(), IndexStats::default());
@@ -199,7 +199,7 @@ impl SearchCoordinator {
                 let cores = u64::from(self.targets.cores);
                 let to = ShardAddress::local((id % cores) as u16);
                 let (index, cursor) = (arg(2)?.to_vec(), id / cores);
-                let has_count = args.get(4).is_some_and(|arg| is(arg, "COUNT"));
+                let has_count = args.get(4).is_some_and(|arg| is_keyword(arg, "COUNT"));
                 let count = if has_count { parse_u64(arg(5)?) } else { None };
                 if kind == SearchKind::NextRows {
                     self.state = CommandState::CursorRead(id);
@@ -213,15 +213,15 @@ impl SearchCoordinator {
     }
 
     /// Starts the next query (text or vector) of a hybrid search.
-    fn next_part(
+    fn next_hybrid_query(
         &mut self,
         shard: &Shard,
     ) -> Option<Result<Vec<(ShardAddress, ShardRequest)>, SearchError>> {
         let query_args = self.hybrid.as_mut()?.queries.pop()?;
-        Some(self.search(shard, b"ft.search", query_args.as_args(), false))
+        Some(self.start_search(shard, b"ft.search", query_args.as_args(), false))
     }
 
-    fn search(
+    fn start_search(
         &mut self,
         shard: &Shard,
         name: &[u8],
@@ -242,15 +242,15 @@ impl SearchCoordinator {
             is_profiled,
             statistics: needs_stats.then(TermStats::default),
             awaiting_stats: Vec::new(),
-            found: Vec::new(),
-            found_bytes: 0,
+            results: Vec::new(),
+            results_bytes: 0,
             totals: Vec::new(),
         };
         let args = Arc::new(args);
         let request =
             if needs_stats { ShardRequest::CountTerms(args) } else { ShardRequest::Search(args) };
         self.state = CommandState::Search(Box::new(search));
-        self.is_ending = false;
+        self.has_sent_last_round = false;
         Ok(self.broadcast(&request))
     }
 
@@ -278,21 +278,24 @@ impl SearchCoordinator {
 
     /// The approximate memory of the results so far, in bytes.
     #[must_use]
-    pub fn memory(&self) -> usize {
-        self.kept_bytes
+    pub fn memory_bytes(&self) -> usize {
+        self.retained_bytes
             + match &self.state {
-                CommandState::Search(search) => search.found_bytes + search.pipeline.memory(),
+                CommandState::Search(search) => {
+                    search.results_bytes + search.pipeline.memory_bytes()
+                }
                 _ => 0,
             }
     }
 
     /// The error, if the pipeline has failed or the results exceed the memory limit.
-    fn failure(&self, shard: &Shard) -> Option<ExecutionError> {
+    fn check_failure(&self, shard: &Shard) -> Option<ExecutionError> {
         match &self.state {
             CommandState::Search(search) if search.pipeline.error.is_some() => {
                 search.pipeline.error
             }
-            _ => (self.memory() > shard.search.memory.limit).then_some(ExecutionError::OutOfMemory),
+            _ => (self.memory_bytes() > shard.search.memory.limit)
+                .then_some(ExecutionError::OutOfMemory),
         }
     }
 
@@ -315,10 +318,13 @@ impl SearchCoordinator {
         let requests =
             self.requests.iter().filter_map(|(to, request)| Some((*to, request.continued_task()?)));
         let mut tasks: Vec<_> = responded.chain(requests).chain(search.awaiting_stats).collect();
-        tasks.retain(|(address, task)| address.is_local() && *task > 0);
-        tasks.sort_unstable_by_key(|(address, task)| (address.core, *task));
+        tasks.retain(|(address, task_id)| address.is_local() && *task_id > 0);
+        tasks.sort_unstable_by_key(|(address, task_id)| (address.core, *task_id));
         tasks.dedup();
-        tasks.into_iter().map(|(address, task)| (address, ShardRequest::Cancel(task))).collect()
+        tasks
+            .into_iter()
+            .map(|(address, task_id)| (address, ShardRequest::Cancel(task_id)))
+            .collect()
     }
 
     /// Records the microseconds that the search has taken so far, which `FT.HYBRID` reports.
@@ -356,15 +362,15 @@ impl SearchCoordinator {
                 }
                 ShardResponse::Data(mut wire) => match &mut self.state {
                     CommandState::Search(search) => {
-                        if let Some(task) = search.merge_response(from, &mut wire) {
-                            next.push((from, ShardRequest::NextSlice(task)));
+                        if let Some(task_id) = search.merge_response(from, &mut wire) {
+                            next.push((from, ShardRequest::NextSlice(task_id)));
                         }
                     }
                     CommandState::Info(_, stats) => stats.add(&mut wire),
                     CommandState::Tags([index, field], tags) => {
                         let rest = wire.text().unwrap_or_default();
                         let list = wire.list(|wire| wire.text().map(<[u8]>::to_vec));
-                        self.kept_bytes += list.iter().flatten().map(tag_memory).sum::<usize>();
+                        self.retained_bytes += list.iter().flatten().map(tag_memory).sum::<usize>();
                         tags.extend(list.unwrap_or_default());
                         if !rest.is_empty() {
                             let (index, field) = (index.clone(), field.clone());
@@ -381,14 +387,14 @@ impl SearchCoordinator {
                         let has_more = wire.byte() == Some(1);
                         let rows = wire.list(ResultRow::read).unwrap_or_default();
                         let cursor = if has_more { *cursor } else { 0 };
-                        let head = ReplyHead { total: rows.len() as u64, ..ReplyHead::default() };
-                        return self.reply(|reply| write_cursor(&rows, head, cursor, reply));
+                        let meta = ReplyMeta { total: rows.len() as u64, ..ReplyMeta::default() };
+                        return self.reply(|reply| write_cursor(&rows, meta, cursor, reply));
                     }
                     CommandState::CursorDelete => return self.reply(|reply| reply.ok()),
                 },
             }
         }
-        if let Some(error) = self.failure(shard) {
+        if let Some(error) = self.check_failure(shard) {
             return self.reply_error(error);
         }
         if let Some(step) = self.check_timeout(&mut next, is_building, now) {
@@ -418,18 +424,18 @@ impl SearchCoordinator {
             self.timeout_start = now;
         }
         let is_expired = timeout_ms > 0 && now.0.saturating_sub(self.timeout_start.0) > timeout_ms;
-        if next.is_empty() || self.is_ending || !is_expired {
+        if next.is_empty() || self.has_sent_last_round || !is_expired {
             return None;
         }
         if fails_on_timeout || is_building {
             return Some(self.reply_error(ExecutionError::TimedOut));
         }
-        (self.timed_out, self.is_ending) = (true, true);
+        (self.timed_out, self.has_sent_last_round) = (true, true);
         search.statistics = None;
         let running =
             next.iter().filter_map(|(to, request)| Some((*to, request.continued_task()?)));
         let tasks = running.chain(search.awaiting_stats.drain(..));
-        *next = tasks.map(|(to, task)| (to, ShardRequest::FinishEarly(task))).collect();
+        *next = tasks.map(|(to, task_id)| (to, ShardRequest::FinishEarly(task_id))).collect();
         None
     }
 
@@ -438,10 +444,10 @@ impl SearchCoordinator {
         if let (Some(hybrid), CommandState::Search(search)) = (&mut self.hybrid, &mut self.state) {
             search.drop_duplicates();
             search.keep_top();
-            self.kept_bytes += std::mem::take(&mut search.found_bytes);
-            hybrid.found.push(std::mem::take(&mut search.found));
+            self.retained_bytes += std::mem::take(&mut search.results_bytes);
+            hybrid.results.push(std::mem::take(&mut search.results));
             hybrid.timed_out.push(std::mem::take(&mut self.timed_out));
-            match self.next_part(shard) {
+            match self.next_hybrid_query(shard) {
                 Some(Ok(requests)) => return self.send_round(requests),
                 Some(Err(error)) => return self.reply_error(error),
                 None => {}
@@ -498,12 +504,12 @@ impl SearchCoordinator {
 impl SearchState {
     /// Merges a shard's response. Returns the ID of its task if that has more.
     fn merge_response(&mut self, from: ShardAddress, wire: &mut WireReader<'_>) -> Option<u64> {
-        let ResultSlice { task, total, found, term_stats } =
+        let ResultSlice { continuation_id: task_id, total, results, term_stats } =
             ResultSlice::read(wire.0).unwrap_or_default();
         if let Some(statistics) = &mut self.statistics {
-            let Some(term_stats) = term_stats else { return Some(task) };
+            let Some(term_stats) = term_stats else { return Some(task_id) };
             statistics.add(term_stats);
-            self.awaiting_stats.push((from, task));
+            self.awaiting_stats.push((from, task_id));
             return None;
         }
         match self.totals.iter_mut().find(|(shard, _)| *shard == from) {
@@ -511,39 +517,40 @@ impl SearchState {
             None => self.totals.push((from, total)),
         }
         if self.request.is_streaming() {
-            found.into_iter().for_each(|document| self.pipeline.push(document.fields));
+            results.into_iter().for_each(|document| self.pipeline.push(document.fields));
         } else {
-            self.found_bytes += found.iter().map(FoundDocument::memory).sum::<usize>();
-            self.found.extend(found);
+            self.results_bytes += results.iter().map(FoundDocument::memory_bytes).sum::<usize>();
+            self.results.extend(results);
             let wanted = self.request.result_limit();
-            let is_large = self.found.len() > 1000 || self.found_bytes > PRUNE_BYTES;
-            if is_large && self.found.len() / 2 > wanted {
+            let is_large = self.results.len() > 1000 || self.results_bytes > PRUNE_BYTES;
+            if is_large && self.results.len() / 2 > wanted {
                 self.keep_top();
             }
         }
-        (task > 0).then_some(task)
+        (task_id > 0).then_some(task_id)
     }
 
     /// Ends the collection of term statistics, if there is one. Returns the requests that resume
     /// the tasks with their sum.
     fn resume_requests(&mut self) -> Option<Vec<(ShardAddress, ShardRequest)>> {
         let stats = Arc::new(self.statistics.take()?);
-        let resume = |task| ShardRequest::Resume { task, stats: Some(Arc::clone(&stats)) };
-        Some(self.awaiting_stats.drain(..).map(|(to, task)| (to, resume(task))).collect())
+        let resume =
+            |task_id| ShardRequest::Resume { task: task_id, stats: Some(Arc::clone(&stats)) };
+        Some(self.awaiting_stats.drain(..).map(|(to, task_id)| (to, resume(task_id))).collect())
     }
 
     /// While a slot migrates to another node, its documents may be found on both.
     fn drop_duplicates(&mut self) {
         let mut seen = AHashSet::new();
-        self.found.retain(|document| seen.insert(document.key.clone()));
+        self.results.retain(|document| seen.insert(document.key.clone()));
     }
 
     /// Keeps the best results of all shards.
     fn keep_top(&mut self) {
         let order = self.request.order_on_shards();
-        self.found.sort_by(|one, other| one.compare(other, order));
-        let dropped = self.found.drain(self.request.result_limit().min(self.found.len())..);
-        self.found_bytes -= dropped.map(|document| document.memory()).sum::<usize>();
+        self.results.sort_by(|one, other| one.compare(other, order));
+        let dropped = self.results.drain(self.request.result_limit().min(self.results.len())..);
+        self.results_bytes -= dropped.map(|document| document.memory_bytes()).sum::<usize>();
     }
 
     /// Writes the reply, or returns the error that replaces it.
@@ -561,49 +568,51 @@ impl SearchState {
         }
         let mut total = self.totals.iter().map(|(_, total)| total).sum();
         if self.request.query.knn.is_some() {
-            total = self.found.len() as u64;
+            total = self.results.len() as u64;
         }
         if self.request.scorer == ScorerKind::Bm25Norm {
-            let best = self.found.iter().map(|found| found.rank.score).fold(0.0, f64::max);
-            self.found.iter_mut().for_each(|found| found.rank.score /= best.max(f64::MIN_POSITIVE));
+            let best = self.results.iter().map(|found| found.rank.score).fold(0.0, f64::max);
+            self.results
+                .iter_mut()
+                .for_each(|found| found.rank.score /= best.max(f64::MIN_POSITIVE));
         }
-        let mut head = ReplyHead { total, timed_out, is_profiled: self.is_profiled };
+        let mut meta = ReplyMeta { total, timed_out, is_profiled: self.is_profiled };
         match &self.request.output {
-            RequestOutput::Documents(listing) => {
+            RequestOutput::Documents(options) => {
                 let order = self.request.order();
-                self.found.sort_by(|one, other| one.compare(other, order));
-                let start = listing.offset.min(self.found.len());
-                let end = (start + listing.count).min(self.found.len());
-                let found = &self.found[start..end];
-                write_search_results(found, head, &self.request, listing, reply);
+                self.results.sort_by(|one, other| one.compare(other, order));
+                let start = options.offset.min(self.results.len());
+                let end = (start + options.count).min(self.results.len());
+                let found = &self.results[start..end];
+                write_search_results(found, meta, &self.request, options, reply);
             }
             RequestOutput::Rows(aggregation) => {
-                let found = std::mem::take(&mut self.found).into_iter();
+                let found = std::mem::take(&mut self.results).into_iter();
                 found.for_each(|document| self.pipeline.push(document.fields));
                 self.pipeline.finish();
                 if let Some(error) = self.pipeline.error {
                     return Err(error);
                 }
                 let mut rows = std::mem::take(&mut self.pipeline.rows);
-                head.total = self.pipeline.total;
+                meta.total = self.pipeline.total;
                 match aggregation.cursor {
-                    None => write_rows(&rows, head, reply),
+                    None => write_rows(&rows, meta, reply),
                     Some((count, idle_ms)) => {
                         // With a cursor, a RESP3 reply has no room for the profile.
-                        head.is_profiled &= !is_map;
+                        meta.is_profiled &= !is_map;
                         let rest = rows.split_off(count.min(rows.len()));
                         let cursor =
                             if rest.is_empty() { 0 } else { open_cursor(rest, (count, idle_ms))? };
-                        write_cursor(&rows, head, cursor, reply);
+                        write_cursor(&rows, meta, cursor, reply);
                     }
                 }
             }
         }
-        if head.is_profiled {
+        if meta.is_profiled {
             if is_map {
                 reply.bulk(b"profile");
             }
-            write_profile(&self.request, ReplyHead { total, ..head }, took_ms, reply);
+            write_profile(&self.request, ReplyMeta { total, ..meta }, took_ms, reply);
         }
         Ok(())
     }

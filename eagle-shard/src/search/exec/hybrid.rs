@@ -13,7 +13,7 @@ use eagle_resp::{Args, OwnedArgs, Reply};
 
 use super::{replies::TIMEOUT_WARNING, shard_search::FoundDocument};
 use crate::{
-    call::is,
+    call::is_keyword,
     search::{
         aggregate::{
             pipeline::{AggregatePipeline, PipelineStage, ResultRow},
@@ -30,7 +30,7 @@ use crate::{
 };
 
 /// The name of the vector parameter and of its distance in the generated queries.
-const VECTOR: &str = "__vector";
+const VECTOR_PARAM: &str = "__vector";
 /// The default number of results per query that are fused.
 const DEFAULT_WINDOW: usize = 20;
 /// The default number of nearest neighbors.
@@ -57,7 +57,7 @@ pub(super) struct HybridSearch {
     /// The remaining queries, as arguments of `FT.SEARCH`. The last one is next.
     pub(super) queries: Vec<OwnedArgs>,
     /// The results of the text query, then of the vector query.
-    pub(super) found: Vec<Vec<FoundDocument>>,
+    pub(super) results: Vec<Vec<FoundDocument>>,
     /// Whether each query timed out.
     pub(super) timed_out: Vec<bool>,
     /// How long the search has taken so far, in microseconds.
@@ -65,7 +65,7 @@ pub(super) struct HybridSearch {
     fusion: FusionMethod,
     metric: DistanceMetric,
     /// The property names of the text score, the vector score and the fused score.
-    names: [Option<Vec<u8>>; 3],
+    score_names: [Option<Vec<u8>>; 3],
     /// Whether rows include the key, and the fused score.
     includes: [bool; 2],
     stages: Vec<PipelineStage>,
@@ -73,14 +73,14 @@ pub(super) struct HybridSearch {
 
 /// The `VSIM` clause.
 #[derive(Default)]
-struct VectorPart<'a> {
+struct VectorClause<'a> {
     field: &'a [u8],
     vector: &'a [u8],
     nearest: Option<&'a [u8]>,
     ef_runtime: Option<&'a [u8]>,
     radius: Option<&'a [u8]>,
     filter: Option<&'a [u8]>,
-    name: Option<Vec<u8>>,
+    score_name: Option<Vec<u8>>,
 }
 
 /// The options after both queries.
@@ -88,8 +88,8 @@ struct HybridOptions<'a> {
     fusion: FusionMethod,
     window: usize,
     /// The property name of the fused score.
-    name: Option<Vec<u8>>,
-    rows: AggregateOptions,
+    score_name: Option<Vec<u8>>,
+    aggregate: AggregateOptions,
     parameters: Vec<&'a [u8]>,
     timeout: Option<&'a [u8]>,
 }
@@ -120,7 +120,7 @@ fn number<T: std::str::FromStr>(name: &[u8], value: &[u8]) -> Result<T, Argument
         .ok_or_else(|| ArgumentError::InvalidValue { option: name.to_vec(), value: value.to_vec() })
 }
 
-impl<'a> VectorPart<'a> {
+impl<'a> VectorClause<'a> {
     fn parse(arguments: &mut ArgReader<'a>) -> Result<Self, SearchError> {
         expect(arguments, "VSIM")?;
         let field = arguments.value("VSIM")?;
@@ -132,14 +132,14 @@ impl<'a> VectorPart<'a> {
         loop {
             if arguments.accept("KNN") || arguments.accept("RANGE") {
                 for [name, value] in pairs(arguments, "VSIM")? {
-                    if is(name, "K") {
+                    if is_keyword(name, "K") {
                         part.nearest = Some(value);
-                    } else if is(name, "EF_RUNTIME") {
+                    } else if is_keyword(name, "EF_RUNTIME") {
                         part.ef_runtime = Some(value);
-                    } else if is(name, "RADIUS") {
+                    } else if is_keyword(name, "RADIUS") {
                         part.radius = Some(value);
-                    } else if is(name, "YIELD_SCORE_AS") {
-                        part.name = Some(value.to_vec());
+                    } else if is_keyword(name, "YIELD_SCORE_AS") {
+                        part.score_name = Some(value.to_vec());
                     }
                 }
             } else if arguments.accept("FILTER") {
@@ -149,7 +149,7 @@ impl<'a> VectorPart<'a> {
             } else if arguments.accept("POLICY") || arguments.accept("BATCH_SIZE") {
                 arguments.value("POLICY")?;
             } else if arguments.accept("YIELD_SCORE_AS") {
-                part.name = Some(arguments.value("YIELD_SCORE_AS")?.to_vec());
+                part.score_name = Some(arguments.value("YIELD_SCORE_AS")?.to_vec());
             } else {
                 return Ok(part);
             }
@@ -161,7 +161,7 @@ impl<'a> VectorPart<'a> {
         let filter = self.filter.unwrap_or(b"*");
         // The name may contain special characters of the query language.
         let field: Vec<u8> = self.field.iter().flat_map(|byte| [b'\\', *byte]).collect();
-        let (field, vector) = (&field[..], VECTOR.as_bytes());
+        let (field, vector) = (&field[..], VECTOR_PARAM.as_bytes());
         if let Some(radius) = self.radius {
             let filter = self.filter.map(|filter| [b" (", filter, b")"].concat());
             let name = [b"=>{$yield_distance_as: ", vector, b"}"].concat();
@@ -185,32 +185,34 @@ impl HybridSearch {
         let definition =
             definition.ok_or_else(|| CatalogError::NoSuchIndex { name: index.to_vec() })?;
         expect(&mut arguments, "SEARCH")?;
-        let (query, mut scorer, mut names) = (arguments.value("SEARCH")?, None, [None, None, None]);
+        let (query, mut scorer, mut score_names) =
+            (arguments.value("SEARCH")?, None, [None, None, None]);
         loop {
             if arguments.accept("SCORER") {
                 scorer = Some(arguments.value("SCORER")?);
             } else if arguments.accept("YIELD_SCORE_AS") {
-                names[0] = Some(arguments.value("YIELD_SCORE_AS")?.to_vec());
+                score_names[0] = Some(arguments.value("YIELD_SCORE_AS")?.to_vec());
             } else {
                 break;
             }
         }
-        let mut part = VectorPart::parse(&mut arguments)?;
-        names[1] = part.name.take();
-        let metric = definition.attribute(part.field).map(|at| &definition.attributes[at].kind);
+        let mut part = VectorClause::parse(&mut arguments)?;
+        score_names[1] = part.score_name.take();
+        let metric =
+            definition.attribute_index(part.field).map(|at| &definition.attributes[at].kind);
         let Some(FieldType::Vector(params)) = metric else {
             return Err(QueryError::NotAVectorField { field: part.field.to_vec() }.into());
         };
         let mut options = HybridOptions::parse(&mut arguments)?;
-        names[2] = options.name.take();
+        score_names[2] = options.score_name.take();
         let includes = |name: &[u8]| {
-            let loaded = &options.rows.loaded;
-            loaded.is_empty() && !options.rows.loads_all
+            let loaded = &options.aggregate.load_fields;
+            loaded.is_empty() && !options.aggregate.loads_all
                 || loaded.iter().any(|[_, known]| known == name)
         };
         let includes = [includes(b"__key"), includes(b"__score")];
-        options.rows.load_referenced_fields();
-        let mut stages = std::mem::take(&mut options.rows.stages);
+        options.aggregate.load_referenced_fields();
+        let mut stages = std::mem::take(&mut options.aggregate.stages);
         let is_limit = |stage: &PipelineStage| {
             matches!(stage, PipelineStage::Limit(..) | PipelineStage::Group(..))
         };
@@ -222,17 +224,17 @@ impl HybridSearch {
         more.extend(scorer.into_iter().flatten());
         let text_query = options.search_args(&[index, query], &more, part.vector);
         let sorted: &[&[u8]] =
-            if part.radius.is_some() { &[b"SORTBY", VECTOR.as_bytes()] } else { &[] };
+            if part.radius.is_some() { &[b"SORTBY", VECTOR_PARAM.as_bytes()] } else { &[] };
         let nearest = part.query();
         let vectors = options.search_args(&[index, &nearest], sorted, part.vector);
         Ok(Self {
             queries: vec![vectors, text_query],
-            found: Vec::new(),
+            results: Vec::new(),
             timed_out: Vec::new(),
             took_us: 0,
             fusion: options.fusion,
             metric: params.metric,
-            names,
+            score_names,
             includes,
             stages,
         })
@@ -248,19 +250,19 @@ impl HybridSearch {
     }
 
     /// The fused rows of both lists, best first.
-    fn rows(&mut self) -> Vec<ResultRow> {
+    fn fused_rows(&mut self) -> Vec<ResultRow> {
         let mut all: BTreeMap<Vec<u8>, (f64, ResultRow)> = BTreeMap::new();
-        for (query_index, list) in std::mem::take(&mut self.found).into_iter().enumerate() {
+        for (query_index, list) in std::mem::take(&mut self.results).into_iter().enumerate() {
             for (rank, mut found) in (1..).zip(list) {
                 let score = self.score(query_index, &found);
-                let part = match self.fusion {
+                let contribution = match self.fusion {
                     FusionMethod::Rrf(constant) => 1.0 / (constant + f64::from(rank)),
                     FusionMethod::Linear(weights) => weights[query_index] * score,
                 };
                 let fields = std::mem::take(&mut found.fields);
                 let (sum, row) = all.entry(found.key).or_insert((0.0, fields));
-                *sum += part;
-                if let Some(name) = &self.names[query_index] {
+                *sum += contribution;
+                if let Some(name) = &self.score_names[query_index] {
                     row.set(name, RowValue::Number(score));
                 }
             }
@@ -268,11 +270,11 @@ impl HybridSearch {
         let mut all: Vec<(Vec<u8>, (f64, ResultRow))> = all.into_iter().collect();
         all.sort_by(|(_, (one, _)), (_, (other, _))| other.total_cmp(one));
         let row = |(key, (score, mut row)): (Vec<u8>, (f64, ResultRow))| {
-            row.0.retain(|(name, _)| name != VECTOR.as_bytes());
+            row.0.retain(|(name, _)| name != VECTOR_PARAM.as_bytes());
             if self.includes[0] {
                 row.set(b"__key", RowValue::Text(key));
             }
-            match &self.names[2] {
+            match &self.score_names[2] {
                 Some(name) => row.set(name, RowValue::Number(score)),
                 None if self.includes[1] => row.set(b"__score", RowValue::Number(score)),
                 None => {}
@@ -284,7 +286,7 @@ impl HybridSearch {
 
     /// Writes the reply. Its rows may take `bytes_max` bytes of memory.
     pub(super) fn write(mut self, bytes_max: usize, reply: &mut Reply<'_>) {
-        let rows = self.rows();
+        let rows = self.fused_rows();
         let mut pipeline = AggregatePipeline::new(&self.stages, bytes_max);
         let total = rows.len();
         rows.into_iter().for_each(|row| pipeline.push(row));
@@ -316,7 +318,7 @@ impl HybridSearch {
 
 /// The distance of a vector result, from a KNN or a range query.
 fn distance(found: &FoundDocument) -> f64 {
-    found.rank.sort.number().unwrap_or(found.rank.distance)
+    found.rank.sort_key.number().unwrap_or(found.rank.distance)
 }
 
 impl<'a> HybridOptions<'a> {
@@ -324,29 +326,32 @@ impl<'a> HybridOptions<'a> {
         let mut options = Self {
             fusion: FusionMethod::Rrf(RRF_CONSTANT),
             window: DEFAULT_WINDOW,
-            name: None,
-            rows: AggregateOptions::default(),
+            score_name: None,
+            aggregate: AggregateOptions::default(),
             parameters: Vec::new(),
             timeout: None,
         };
         while let Some(keyword) = arguments.next() {
-            if is(keyword, "COMBINE") {
+            if is_keyword(keyword, "COMBINE") {
                 options.parse_combine(arguments)?;
-            } else if is(keyword, "LOAD") {
+            } else if is_keyword(keyword, "LOAD") {
                 if arguments.accept("*") {
-                    options.rows.loads_all = true;
+                    options.aggregate.loads_all = true;
                 } else {
-                    options.rows.loaded.extend(parse_field_aliases(&arguments.list("LOAD")?));
+                    options
+                        .aggregate
+                        .load_fields
+                        .extend(parse_field_aliases(&arguments.list("LOAD")?));
                 }
-            } else if is(keyword, "PARAMS") {
+            } else if is_keyword(keyword, "PARAMS") {
                 options.parameters.extend(arguments.list("PARAMS")?);
-            } else if is(keyword, "TIMEOUT") {
+            } else if is_keyword(keyword, "TIMEOUT") {
                 options.timeout = Some(arguments.value("TIMEOUT")?);
-            } else if is(keyword, "FORMAT") || is(keyword, "DIALECT") {
+            } else if is_keyword(keyword, "FORMAT") || is_keyword(keyword, "DIALECT") {
                 arguments.value("FORMAT")?;
             } else if let Some(stage) = PipelineStage::parse(keyword, arguments)? {
-                stage.append_to(&mut options.rows.stages)?;
-            } else if !is(keyword, "NOSORT") {
+                stage.append_to(&mut options.aggregate.stages)?;
+            } else if !is_keyword(keyword, "NOSORT") {
                 return Err(ArgumentError::Unknown { argument: keyword.to_vec() }.into());
             }
         }
@@ -356,23 +361,23 @@ impl<'a> HybridOptions<'a> {
     /// Parses the `COMBINE` clause.
     fn parse_combine(&mut self, arguments: &mut ArgReader<'a>) -> Result<(), SearchError> {
         let method = arguments.value("COMBINE")?;
-        let is_linear = is(method, "LINEAR");
-        if !is_linear && !is(method, "RRF") {
+        let is_linear = is_keyword(method, "LINEAR");
+        if !is_linear && !is_keyword(method, "RRF") {
             return Err(OptionError::UnknownFusionMethod { name: method.to_vec() }.into());
         }
         let (mut constant, mut weights) = (RRF_CONSTANT, [0.3, 0.7]);
         let has_options = arguments.peek().is_some_and(|next| next.iter().all(u8::is_ascii_digit));
         for [name, value] in if has_options { pairs(arguments, "COMBINE")? } else { Vec::new() } {
-            if is(name, "WINDOW") {
+            if is_keyword(name, "WINDOW") {
                 self.window = number::<usize>(name, value)?.clamp(1, WINDOW_MAX);
-            } else if is(name, "CONSTANT") {
+            } else if is_keyword(name, "CONSTANT") {
                 constant = number(name, value)?;
-            } else if is(name, "ALPHA") {
+            } else if is_keyword(name, "ALPHA") {
                 weights[0] = number(name, value)?;
-            } else if is(name, "BETA") {
+            } else if is_keyword(name, "BETA") {
                 weights[1] = number(name, value)?;
-            } else if is(name, "YIELD_SCORE_AS") {
-                self.name = Some(value.to_vec());
+            } else if is_keyword(name, "YIELD_SCORE_AS") {
+                self.score_name = Some(value.to_vec());
             } else {
                 return Err(ArgumentError::Unknown { argument: name.to_vec() }.into());
             }
@@ -388,26 +393,26 @@ impl<'a> HybridOptions<'a> {
         let named = |name: &[u8]| pairs.iter().find(|[known, _]| *known == name);
         let vector = vector.strip_prefix(b"$").and_then(named).map_or(vector, |pair| pair[1]);
         let (count, window) = ((self.parameters.len() + 2).to_string(), self.window.to_string());
-        let returned = returned(&self.rows);
+        let return_args = return_clause(&self.aggregate);
         let mut parts = [first, more].concat();
         parts.extend([&b"LIMIT"[..], b"0", window.as_bytes(), b"PARAMS", count.as_bytes()]);
         parts.extend(&self.parameters);
-        parts.extend([VECTOR.as_bytes(), vector]);
+        parts.extend([VECTOR_PARAM.as_bytes(), vector]);
         parts.extend(self.timeout.iter().flat_map(|timeout| [&b"TIMEOUT"[..], timeout]));
-        parts.extend(returned.iter().map(Vec::as_slice));
+        parts.extend(return_args.iter().map(Vec::as_slice));
         parts.into_iter().collect()
     }
 }
 
 /// Builds the `RETURN` clause for the fields that rows need.
-fn returned(rows: &AggregateOptions) -> Vec<Vec<u8>> {
+fn return_clause(rows: &AggregateOptions) -> Vec<Vec<u8>> {
     if rows.loads_all {
         return Vec::new();
     }
     let fields = rows
-        .loaded
+        .load_fields
         .iter()
         .flat_map(|[field, name]| [property_name(field), b"AS".to_vec(), name.clone()]);
-    let count = (3 * rows.loaded.len()).to_string().into_bytes();
+    let count = (3 * rows.load_fields.len()).to_string().into_bytes();
     [b"RETURN".to_vec(), count].into_iter().chain(fields).collect()
 }

@@ -8,25 +8,25 @@ use crate::search::schema::{FieldSchema, FieldType, IndexDefinition};
 
 const MEGABYTE: f64 = 1_048_576.0;
 
-fn text(name: &str, value: &[u8], reply: &mut Reply<'_>) {
+fn write_text(name: &str, value: &[u8], reply: &mut Reply<'_>) {
     reply.bulk(name.as_bytes());
     reply.bulk(value);
 }
 
-fn number(name: &str, value: f64, reply: &mut Reply<'_>) {
+fn write_number(name: &str, value: f64, reply: &mut Reply<'_>) {
     reply.bulk(name.as_bytes());
     reply.double(value);
 }
 
-fn integer(name: &str, value: u64, reply: &mut Reply<'_>) {
+fn write_integer(name: &str, value: u64, reply: &mut Reply<'_>) {
     reply.bulk(name.as_bytes());
     reply.integer(value as i64);
 }
 
 /// Writes the definition and statistics of an index.
 pub(super) fn write_info(definition: &IndexDefinition, stats: &IndexStats, reply: &mut Reply<'_>) {
-    let (header, mut pairs) = (reply.deferred(), 4);
-    text("index_name", &definition.name, reply);
+    let (header, mut pairs) = (reply.defer_header(), 4);
+    write_text("index_name", &definition.name, reply);
     reply.bulk(b"index_options");
     let is_shown = |option: &&&str| **option != "SKIPINITIALSCAN";
     reply.array(definition.options.iter().filter(is_shown).count());
@@ -35,7 +35,7 @@ pub(super) fn write_info(definition: &IndexDefinition, stats: &IndexStats, reply
     write_definition(definition, reply);
     reply.bulk(b"attributes");
     reply.array(definition.attributes.len());
-    definition.attributes.iter().for_each(|known| attribute(known, reply));
+    definition.attributes.iter().for_each(|field| attribute(field, reply));
     let average = |sum: f64, count: u64| if count > 0 { sum / count as f64 } else { 0.0 };
     let IndexStats { documents, terms, records, bytes, failures, vector_bytes, .. } = *stats;
     let texts = bytes.saturating_sub(vector_bytes);
@@ -46,12 +46,12 @@ pub(super) fn write_info(definition: &IndexDefinition, stats: &IndexStats, reply
         ("num_records", records),
         ("total_inverted_index_blocks", terms),
         ("hash_indexing_failures", failures),
-        ("indexing", u64::from(stats.building > 0)),
+        ("indexing", u64::from(stats.shards_building > 0)),
         ("number_of_uses", 0),
         ("cleaning", 0),
-        ("vectors_to_link", stats.unlinked),
+        ("vectors_to_link", stats.pending_vectors),
     ] {
-        integer(name, value, reply);
+        write_integer(name, value, reply);
         pairs += 1;
     }
     let [done, keys] = stats.progress;
@@ -70,7 +70,7 @@ pub(super) fn write_info(definition: &IndexDefinition, stats: &IndexStats, reply
         ("total_indexing_time", 0.0),
         ("percent_indexed", if keys == 0 { 1.0 } else { done as f64 / keys as f64 }),
     ] {
-        number(name, value, reply);
+        write_number(name, value, reply);
         pairs += 1;
     }
     if let Some(stop_words) = &definition.stop_words {
@@ -81,10 +81,10 @@ pub(super) fn write_info(definition: &IndexDefinition, stats: &IndexStats, reply
     }
     reply.bulk(b"Index Errors");
     reply.map(3);
-    integer("indexing failures", failures, reply);
-    text("last indexing error", b"N/A", reply);
-    text("last indexing error key", b"N/A", reply);
-    reply.map_at(header, pairs + 1);
+    write_integer("indexing failures", failures, reply);
+    write_text("last indexing error", b"N/A", reply);
+    write_text("last indexing error key", b"N/A", reply);
+    reply.set_deferred_map(header, pairs + 1);
 }
 
 fn write_definition(definition: &IndexDefinition, reply: &mut Reply<'_>) {
@@ -95,7 +95,7 @@ fn write_definition(definition: &IndexDefinition, reply: &mut Reply<'_>) {
     ];
     let named = fields.iter().filter(|(_, field)| field.is_some()).count();
     reply.map(5 + named + usize::from(definition.filter.is_some()));
-    text("key_type", if definition.is_json { b"JSON" } else { b"HASH" }, reply);
+    write_text("key_type", if definition.is_json { b"JSON" } else { b"HASH" }, reply);
     reply.bulk(b"prefixes");
     reply.array(definition.prefixes.len().max(1));
     definition.prefixes.iter().for_each(|prefix| reply.bulk(prefix));
@@ -103,31 +103,31 @@ fn write_definition(definition: &IndexDefinition, reply: &mut Reply<'_>) {
         reply.bulk(b"");
     }
     if let Some((filter, _)) = &definition.filter {
-        text("filter", filter, reply);
+        write_text("filter", filter, reply);
     }
-    text("default_language", definition.language.name().as_bytes(), reply);
+    write_text("default_language", definition.language.name().as_bytes(), reply);
     for (name, field) in fields {
         if let Some(field) = field {
-            text(name, field, reply);
+            write_text(name, field, reply);
         }
     }
-    number("default_score", definition.score, reply);
-    text("indexes_all", b"false", reply);
+    write_number("default_score", definition.default_score, reply);
+    write_text("indexes_all", b"false", reply);
 }
 
 /// In RESP2 the flags follow the pairs. In RESP3 they are a named entry.
 fn attribute(attribute: &FieldSchema, reply: &mut Reply<'_>) {
-    let (header, mut pairs) = (reply.deferred(), 3);
-    text("identifier", &attribute.path, reply);
-    text("attribute", &attribute.name, reply);
-    text("type", attribute.kind.name().as_bytes(), reply);
+    let (header, mut pairs) = (reply.defer_header(), 3);
+    write_text("identifier", &attribute.path, reply);
+    write_text("attribute", &attribute.name, reply);
+    write_text("type", attribute.kind.name().as_bytes(), reply);
     let mut flags = Vec::new();
     match &attribute.kind {
         FieldType::Text { weight, stems, phonetic } => {
-            number("WEIGHT", *weight, reply);
+            write_number("WEIGHT", *weight, reply);
             pairs += 1;
             if let Some(phonetic) = phonetic {
-                text("PHONETIC", phonetic, reply);
+                write_text("PHONETIC", phonetic, reply);
                 pairs += 1;
             }
             if !stems {
@@ -135,7 +135,7 @@ fn attribute(attribute: &FieldSchema, reply: &mut Reply<'_>) {
             }
         }
         FieldType::Tag { separator, is_case_sensitive } => {
-            text(
+            write_text(
                 "SEPARATOR",
                 if *separator == 0 { b"" } else { std::slice::from_ref(separator) },
                 reply,
@@ -146,31 +146,31 @@ fn attribute(attribute: &FieldSchema, reply: &mut Reply<'_>) {
             }
         }
         FieldType::Vector(params) => {
-            text("algorithm", params.algorithm.as_bytes(), reply);
-            text("data_type", params.kind.name().as_bytes(), reply);
-            integer("dim", params.dimensions as u64, reply);
-            text("distance_metric", params.metric.name().as_bytes(), reply);
+            write_text("algorithm", params.algorithm.as_bytes(), reply);
+            write_text("data_type", params.element_type.name().as_bytes(), reply);
+            write_integer("dim", params.dimensions as u64, reply);
+            write_text("distance_metric", params.metric.name().as_bytes(), reply);
             pairs += 4;
             if params.algorithm == "HNSW" {
                 for (name, value) in
                     ["M", "ef_construction", "ef_runtime"].into_iter().zip(params.hnsw)
                 {
-                    integer(name, value, reply);
+                    write_integer(name, value, reply);
                     pairs += 1;
                 }
             }
         }
         FieldType::GeoShape { is_flat } => {
-            text("coord_system", if *is_flat { b"FLAT" } else { b"SPHERICAL" }, reply);
+            write_text("coord_system", if *is_flat { b"FLAT" } else { b"SPHERICAL" }, reply);
             pairs += 1;
         }
         FieldType::Numeric | FieldType::Geo => {}
     }
     for (has, flag) in [
         (attribute.is_sortable, "SORTABLE"),
-        (attribute.is_unfolded, "UNF"),
+        (attribute.is_unnormalized, "UNF"),
         (!attribute.is_indexed, "NOINDEX"),
-        (attribute.has_suffixes, "WITHSUFFIXTRIE"),
+        (attribute.has_suffix_trie, "WITHSUFFIXTRIE"),
         (attribute.indexes_empty, "INDEXEMPTY"),
         (attribute.indexes_missing, "INDEXMISSING"),
     ] {
@@ -180,9 +180,9 @@ fn attribute(attribute: &FieldSchema, reply: &mut Reply<'_>) {
         reply.bulk(b"flags");
         reply.array(flags.len());
         flags.iter().for_each(|flag| reply.simple(flag));
-        reply.map_at(header, pairs + 1);
+        reply.set_deferred_map(header, pairs + 1);
     } else {
         flags.iter().for_each(|flag| reply.simple(flag));
-        reply.array_at(header, 2 * pairs + flags.len());
+        reply.set_deferred_array(header, 2 * pairs + flags.len());
     }
 }

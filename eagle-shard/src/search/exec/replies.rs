@@ -32,7 +32,7 @@ fn write_warnings(timed_out: bool, reply: &mut Reply<'_>) {
 
 /// The metadata of a reply.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct ReplyHead {
+pub(super) struct ReplyMeta {
     /// The number of matching documents, as far as it is known.
     pub(super) total: u64,
     /// The search timed out.
@@ -42,7 +42,7 @@ pub(super) struct ReplyHead {
 }
 
 /// Writes the RESP3 fields that precede the results.
-fn write_head(ReplyHead { total, timed_out, is_profiled }: ReplyHead, reply: &mut Reply<'_>) {
+fn write_head(ReplyMeta { total, timed_out, is_profiled }: ReplyMeta, reply: &mut Reply<'_>) {
     reply.map(5 + usize::from(is_profiled));
     reply.bulk(b"attributes");
     reply.array(0);
@@ -68,32 +68,33 @@ fn write_score(found: &FoundDocument, explains: bool, reply: &mut Reply<'_>) {
 
 /// Numbers are prefixed with `#`, and texts with `$`.
 fn write_sort_key(found: &FoundDocument, reply: &mut Reply<'_>) {
-    let prefix: &[u8] = match found.rank.sort {
+    let prefix: &[u8] = match found.rank.sort_key {
         RowValue::Null => return reply.null(),
         RowValue::Number(_) => b"#",
         _ => b"$",
     };
-    reply.bulk(&[prefix, &found.rank.sort.text()].concat());
+    reply.bulk(&[prefix, &found.rank.sort_key.text()].concat());
 }
 
 /// Writes the reply of `FT.SEARCH`.
 pub(super) fn write_search_results(
     found: &[FoundDocument],
-    head: ReplyHead,
+    meta: ReplyMeta,
     request: &SearchRequest,
     options: &ResultOptions,
     reply: &mut Reply<'_>,
 ) {
-    let ResultOptions { has_content, with_payloads, with_sort_keys, explains, .. } = *options;
+    let ResultOptions { has_content, with_payloads, with_sort_keys, explains_scores, .. } =
+        *options;
     let parts = [request.with_scores, with_payloads, with_sort_keys, has_content];
     let parts = parts.into_iter().filter(|has| *has).count();
     let is_map = reply.protocol == Protocol::Resp3;
     if is_map {
-        write_head(head, reply);
+        write_head(meta, reply);
         reply.array(found.len());
     } else {
         reply.array(1 + found.len() * (1 + parts));
-        reply.integer(head.total as i64);
+        reply.integer(meta.total as i64);
     }
     let name = |name: &str, reply: &mut Reply<'_>| {
         if is_map {
@@ -108,7 +109,7 @@ pub(super) fn write_search_results(
         reply.bulk(&document.key);
         if request.with_scores {
             name("score", reply);
-            write_score(document, explains, reply);
+            write_score(document, explains_scores, reply);
         }
         if with_payloads {
             name("payload", reply);
@@ -130,9 +131,9 @@ pub(super) fn write_search_results(
 }
 
 /// Writes the reply of `FT.AGGREGATE`.
-pub(super) fn write_rows(rows: &[ResultRow], head: ReplyHead, reply: &mut Reply<'_>) {
+pub(super) fn write_rows(rows: &[ResultRow], meta: ReplyMeta, reply: &mut Reply<'_>) {
     if reply.protocol == Protocol::Resp3 {
-        write_head(head, reply);
+        write_head(meta, reply);
         reply.array(rows.len());
         for fields in rows {
             reply.map(2);
@@ -144,19 +145,19 @@ pub(super) fn write_rows(rows: &[ResultRow], head: ReplyHead, reply: &mut Reply<
         return;
     }
     reply.array(1 + rows.len());
-    reply.integer(head.total as i64);
+    reply.integer(meta.total as i64);
     rows.iter().for_each(|fields| write_row(fields, reply));
 }
 
 /// Writes rows together with the cursor for further ones, which is 0 if there are none.
 pub(super) fn write_cursor(
     rows: &[ResultRow],
-    head: ReplyHead,
+    meta: ReplyMeta,
     cursor: u64,
     reply: &mut Reply<'_>,
 ) {
     reply.array(2);
-    write_rows(rows, head, reply);
+    write_rows(rows, meta, reply);
     reply.integer(cursor as i64);
 }
 
@@ -213,7 +214,7 @@ fn write_iterator_profile(
 /// Writes the profile of `FT.PROFILE`, as pairs or as a map.
 pub(super) fn write_profile(
     request: &SearchRequest,
-    head: ReplyHead,
+    meta: ReplyMeta,
     took_ms: u64,
     reply: &mut Reply<'_>,
 ) {
@@ -236,20 +237,20 @@ pub(super) fn write_profile(
         reply.double(ms as f64);
     }
     begin("Warning", reply);
-    reply.bulk(if head.timed_out { TIMEOUT_WARNING } else { b"None" });
+    reply.bulk(if meta.timed_out { TIMEOUT_WARNING } else { b"None" });
     begin("Iterators profile", reply);
     if is_map {
         reply.array(1);
     }
     let query = &request.query;
     match (&query.knn, &query.clause.kind) {
-        (None, _) => write_clause_profile(&query.clause, head.total, took_ms, reply),
+        (None, _) => write_clause_profile(&query.clause, meta.total, took_ms, reply),
         (Some(_), ClauseKind::All) => {
-            write_iterator_profile("VECTOR", &[], head.total, took_ms, reply);
+            write_iterator_profile("VECTOR", &[], meta.total, took_ms, reply);
         }
         (Some(_), _) => {
             let filter = std::slice::from_ref(&query.clause);
-            write_iterator_profile("VECTOR", filter, head.total, took_ms, reply);
+            write_iterator_profile("VECTOR", filter, meta.total, took_ms, reply);
         }
     }
     begin("Result processors profile", reply);

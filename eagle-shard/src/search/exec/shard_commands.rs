@@ -31,7 +31,7 @@ pub(crate) fn aliases(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Erro
     shard.index_dirty_keys();
     let catalog = shard.catalog();
     let Some(definition) = catalog.find(call.arg(1)?) else {
-        return Err(Error::Line(UNKNOWN_INDEX));
+        return Err(Error::Message(UNKNOWN_INDEX));
     };
     let aliases = catalog.aliases().filter(|(_, name)| *name == definition.name);
     let aliases: Vec<&[u8]> = aliases.map(|(alias, _)| alias).collect();
@@ -84,7 +84,7 @@ pub(crate) fn dictdump(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Err
 pub(crate) fn synonyms(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     shard.index_dirty_keys();
     let Some(definition) = shard.catalog().find(call.arg(1)?) else {
-        return Err(Error::Line(UNKNOWN_INDEX));
+        return Err(Error::Message(UNKNOWN_INDEX));
     };
     let synonyms = &definition.synonyms;
     match call.reply.protocol {

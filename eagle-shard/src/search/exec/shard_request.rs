@@ -218,7 +218,7 @@ mod tests {
         // They are the only binary argument.
         let doc_freqs = [(b"sea".to_vec(), 2)].into();
         let sent =
-            TermStats { documents: 9, total_tokens: 40, doc_freqs, has_too_many_terms: false };
+            TermStats { documents: 9, total_tokens: 40, doc_freqs, skips_term_weights: false };
         let request = ShardRequest::Resume { task: 3, stats: Some(Arc::new(sent.clone())) };
         assert!(joined(&request).starts_with("#search weigh 3 "));
         let decoded = ShardRequest::decode(request.encode().as_args());

@@ -27,13 +27,13 @@ use crate::{
 
 /// The budget of one step of building an index for a search, in units of the time to process one
 /// log record.
-const BUILD_SLICE_RECORDS: usize = 400;
+const BUILD_STEP_BUDGET: usize = 400;
 /// The number of expired documents that are reindexed in one slice.
-const EXPIRED_RECORDS: usize = 200;
+const EXPIRED_DOCS_PER_STEP: usize = 200;
 /// The maximum number of tags per response.
-const TAGS_MAX: usize = 4096;
+const TAGS_PER_RESPONSE: usize = 4096;
 /// The approximate number of term pairs that are compared per response.
-const PAIRS_MAX: usize = 4096;
+const TERM_PAIRS_PER_RESPONSE: usize = 4096;
 
 /// A decoded response of a shard.
 #[derive(Debug)]
@@ -67,9 +67,9 @@ pub(super) struct IndexStats {
     pub(super) failures: u64,
     pub(super) vector_bytes: u64,
     /// Vectors that are not in a graph yet.
-    pub(super) unlinked: u64,
+    pub(super) pending_vectors: u64,
     /// The number of shards that are still building the index.
-    pub(super) building: u64,
+    pub(super) shards_building: u64,
     /// The number of keys scanned, and of all keys.
     pub(super) progress: [u64; 2],
 }
@@ -85,8 +85,8 @@ impl IndexStats {
             &mut self.bytes,
             &mut self.failures,
             &mut self.vector_bytes,
-            &mut self.unlinked,
-            &mut self.building,
+            &mut self.pending_vectors,
+            &mut self.shards_building,
             done,
             keys,
         ]
@@ -102,7 +102,7 @@ impl IndexStats {
 
 impl TermStats {
     pub(super) fn write(&self, wire: &mut WireWriter) {
-        wire.byte(u8::from(self.has_too_many_terms));
+        wire.byte(u8::from(self.skips_term_weights));
         wire.number(self.documents).number(self.total_tokens).number(self.doc_freqs.len() as u64);
         for (term, count) in &self.doc_freqs {
             wire.text(term).number(*count);
@@ -110,14 +110,14 @@ impl TermStats {
     }
 
     pub(super) fn read(wire: &mut WireReader<'_>) -> Option<Self> {
-        let has_too_many_terms = wire.byte()? == 1;
+        let skips_term_weights = wire.byte()? == 1;
         let (documents, total_tokens) = (wire.number()?, wire.number()?);
         let terms = wire.list(|wire| Some((wire.text()?.to_vec(), wire.number()?)))?;
         Some(Self {
             documents,
             total_tokens,
             doc_freqs: terms.into_iter().collect(),
-            has_too_many_terms,
+            skips_term_weights,
         })
     }
 
@@ -128,8 +128,8 @@ impl TermStats {
         for (term, count) in other.doc_freqs {
             *self.doc_freqs.entry(term).or_insert(0) += count;
         }
-        self.has_too_many_terms |=
-            other.has_too_many_terms || self.doc_freqs.len() as u64 > WEIGHTED_TERMS_MAX;
+        self.skips_term_weights |=
+            other.skips_term_weights || self.doc_freqs.len() as u64 > WEIGHTED_TERMS_MAX;
     }
 
     pub(super) fn to_bytes(&self) -> Vec<u8> {
@@ -145,11 +145,11 @@ impl Shard {
         self.index_dirty_keys();
         self.drop_abandoned_searches();
         let is_cancel = matches!(request, ShardRequest::Cancel(_));
-        if !is_cancel && self.reindex_expired(EXPIRED_RECORDS) {
+        if !is_cancel && self.reindex_expired(EXPIRED_DOCS_PER_STEP) {
             return vec![b'.'];
         }
         if request.needs_built_indexes() && self.is_building_indexes() {
-            self.build_indexes(BUILD_SLICE_RECORDS);
+            self.build_indexes(BUILD_STEP_BUDGET);
             return vec![b'.'];
         }
         let response = match request {
@@ -236,14 +236,16 @@ impl Shard {
         is_last: bool,
     ) -> Result<WireWriter, SearchError> {
         task.last_used = self.now;
-        let definition = task.request.definition.id;
+        let index_id = task.request.definition.id;
         let mut search = std::mem::take(&mut self.search);
-        let response = search.find(definition).map(|local| match is_last {
+        let response = search.find(index_id).map(|local| match is_last {
             true => task.finish_early(self, &local.index),
             false => task.run_slice(self, &local.index),
         });
         let fits = response.as_ref().is_none_or(|response| task.update_memory(response));
-        if fits && response.as_ref().is_some_and(|response: &ResultSlice| response.task > 0) {
+        if fits
+            && response.as_ref().is_some_and(|response: &ResultSlice| response.continuation_id > 0)
+        {
             search.tasks.push(task);
         }
         self.search = search;
@@ -258,12 +260,12 @@ impl Shard {
 
     fn index_stats(&mut self, name: &[u8]) -> Result<WireWriter, SearchError> {
         let keys = self.len(crate::call::DbId(0)) as u64;
-        let LocalIndex { index, build, scanned, .. } = self.local_index(name)?;
-        let tags = (0..index.fields.len()).filter_map(|at| index.tags(at));
+        let LocalIndex { index, build, scanned_keys, .. } = self.local_index(name)?;
+        let tags = (0..index.fields.len()).filter_map(|at| index.tag_index(at));
         // All vectors of a field have the same size.
         let vectors = index.fields.iter().filter_map(|field| {
-            let first = field.vector(field.present.min()?)?;
-            Some(first.bytes() as u64 * field.present.len())
+            let first = field.vector(field.docs_with_field.min()?)?;
+            Some(first.bytes() as u64 * field.docs_with_field.len())
         });
         let mut stats = IndexStats {
             documents: index.len(),
@@ -271,11 +273,15 @@ impl Shard {
             terms: index.terms.len() as u64,
             records: index.total_tokens + tags.map(|tags| tags.len() as u64).sum::<u64>(),
             bytes: index.bytes() as u64,
-            failures: index.failures,
-            vector_bytes: vectors.sum::<u64>() + index.link_bytes() as u64,
-            unlinked: index.unlinked_count(),
-            building: u64::from(build.is_some()),
-            progress: if build.is_some() { [(*scanned).min(keys), keys] } else { [keys, keys] },
+            failures: index.indexing_failures,
+            vector_bytes: vectors.sum::<u64>() + index.graph_bytes() as u64,
+            pending_vectors: index.pending_vector_count(),
+            shards_building: u64::from(build.is_some()),
+            progress: if build.is_some() {
+                [(*scanned_keys).min(keys), keys]
+            } else {
+                [keys, keys]
+            },
         };
         let mut wire = WireWriter::with_tag(b'=');
         for counter in stats.counters() {
@@ -292,13 +298,14 @@ impl Shard {
         from: &[u8],
     ) -> Result<WireWriter, SearchError> {
         let LocalIndex { index, .. } = self.local_index(name)?;
-        let attribute = index.definition.attribute(field).ok_or(ExecutionError::UnknownField)?;
-        let tags = index.tags(attribute).ok_or(ExecutionError::NotATagField)?;
-        let batch: Vec<(&[u8], u32)> = tags.terms_from(from).take(TAGS_MAX + 1).collect();
-        let next = batch.get(TAGS_MAX).map_or(&b""[..], |(tag, _)| tag);
+        let attribute =
+            index.definition.attribute_index(field).ok_or(ExecutionError::UnknownField)?;
+        let tags = index.tag_index(attribute).ok_or(ExecutionError::NotATagField)?;
+        let batch: Vec<(&[u8], u32)> = tags.terms_from(from).take(TAGS_PER_RESPONSE + 1).collect();
+        let next = batch.get(TAGS_PER_RESPONSE).map_or(&b""[..], |(tag, _)| tag);
         let mut wire = WireWriter::with_tag(b'=');
-        wire.text(next).number(batch.len().min(TAGS_MAX) as u64);
-        for (tag, _) in batch.iter().take(TAGS_MAX) {
+        wire.text(next).number(batch.len().min(TAGS_PER_RESPONSE) as u64);
+        for (tag, _) in batch.iter().take(TAGS_PER_RESPONSE) {
             wire.text(tag);
         }
         Ok(wire)
@@ -314,7 +321,7 @@ impl Shard {
         terms: Args<'_>,
     ) -> Result<WireWriter, SearchError> {
         let LocalIndex { index, .. } = self.local_index(name)?;
-        let count = PAIRS_MAX.div_ceil(terms.len().max(1));
+        let count = TERM_PAIRS_PER_RESPONSE.div_ceil(terms.len().max(1));
         let batch: Vec<(&[u8], u32)> =
             index.terms.terms_from(from.max(FIRST_PLAIN_TERM)).take(count + 1).collect();
         let next = batch.get(count).map_or(&b""[..], |(text, _)| text);
@@ -329,8 +336,8 @@ impl Shard {
             };
             let similar: Vec<_> = batch.iter().take(count).filter(is_similar).collect();
             wire.number(similar.len() as u64);
-            for (text, number) in similar {
-                wire.text(text).number(index.terms.postings(*number).len());
+            for (text, term_id) in similar {
+                wire.text(text).number(index.terms.postings(*term_id).len());
             }
         }
         Ok(wire)
@@ -339,7 +346,7 @@ impl Shard {
     /// The position of a cursor of this index in the list.
     fn cursor_position(&self, name: &[u8], id: u64) -> Option<usize> {
         let index = self.search.catalog.find(name)?.id;
-        self.search.cursors.iter().position(|cursor| (cursor.index, cursor.id) == (index, id))
+        self.search.cursors.iter().position(|cursor| (cursor.index_id, cursor.id) == (index, id))
     }
 
     /// The next rows of a cursor, and whether there are more.

@@ -40,13 +40,13 @@ use crate::{
 
 /// The budget of a slice in work units (comparisons of numbers): under a millisecond. Tests need
 /// many slices.
-const SLICE_WORK: usize = if cfg!(test) { 20_000 } else { 400_000 };
+const WORK_PER_SLICE: usize = if cfg!(test) { 20_000 } else { 400_000 };
 /// The cost of looking up a document by its key and reading it.
-const READ_WORK: usize = 2000;
+const DOC_READ_WORK: usize = 2000;
 /// The number of candidates per batch.
-const BATCH: usize = 64;
+const CANDIDATES_PER_BATCH: usize = 64;
 /// The approximate maximum size of a shard's response, in bytes.
-const RESPONSE_BYTES: usize = 1 << 20;
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 /// A search on one shard.
 #[derive(Debug)]
@@ -71,13 +71,13 @@ struct MatchState {
     matcher: QueryMatcher,
     candidates: RoaringBitmap,
     /// The first candidate that was not tested. `None` if all were.
-    next: Option<u32>,
+    next_candidate: Option<u32>,
     /// The HNSW search that narrows the candidates before they are tested.
     graph_search: Option<HnswSearch>,
     total: u64,
     hits: Vec<SearchHit>,
     /// The count and total bytes of the text sort keys so far.
-    sort_keys: (usize, usize),
+    sort_key_totals: (usize, usize),
     /// The hits are pruned and sorted, with the best last.
     is_sorted: bool,
 }
@@ -94,10 +94,10 @@ struct SearchHit {
 pub(crate) struct HitRank {
     pub(crate) score: f64,
     pub(crate) distance: f64,
-    pub(crate) sort: RowValue,
+    pub(crate) sort_key: RowValue,
     /// When the document was first indexed, in Unix milliseconds. Ties are broken by this, oldest
     /// first, and then by key.
-    pub(crate) indexed_at: u64,
+    pub(crate) indexed_at_ms: u64,
 }
 
 /// The sort order of results.
@@ -121,10 +121,10 @@ pub(crate) struct FoundDocument {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ResultSlice {
     /// The ID with which the coordinator requests the task's next slice, or 0 if it is finished.
-    pub(crate) task: u64,
+    pub(crate) continuation_id: u64,
     /// The number of matching documents, as far as it is known.
     pub(crate) total: u64,
-    pub(crate) found: Vec<FoundDocument>,
+    pub(crate) results: Vec<FoundDocument>,
     /// The term statistics of this shard, if they were requested.
     pub(crate) term_stats: Option<TermStats>,
 }
@@ -133,22 +133,23 @@ impl MatchState {
     /// Restricts the candidates to these documents.
     fn restrict_to(&mut self, documents: RoaringBitmap) {
         self.candidates &= documents;
-        self.next = self.candidates.min();
+        self.next_candidate = self.candidates.min();
     }
 }
 
 impl SearchHit {
     fn compare(&self, other: &Self, order: RankOrder, index: &DocumentIndex) -> Ordering {
-        let key = |hit: &Self| index.document(hit.document).map(|known| &known.key);
+        let key = |hit: &Self| index.document(hit.document).map(|entry| &entry.key);
         self.rank.compare(&other.rank, order).then_with(|| key(self).cmp(&key(other)))
     }
 }
 
 impl FoundDocument {
     /// The approximate memory of the result.
-    pub(crate) fn memory(&self) -> usize {
-        let extra = self.key.len() + self.rank.sort.bytes() + self.payload.bytes();
-        size_of::<Self>() + extra + self.fields.memory()
+    pub(crate) fn memory_bytes(&self) -> usize {
+        let extra =
+            self.key.len() + self.rank.sort_key.memory_bytes() + self.payload.memory_bytes();
+        size_of::<Self>() + extra + self.fields.memory_bytes()
     }
 
     pub(crate) fn compare(&self, other: &Self, order: RankOrder) -> Ordering {
@@ -161,9 +162,11 @@ impl HitRank {
         let first = match order {
             RankOrder::Distance => self.distance.total_cmp(&other.distance),
             RankOrder::Score => other.score.total_cmp(&self.score),
-            RankOrder::Field { is_descending } => self.sort.compare_by(&other.sort, is_descending),
+            RankOrder::Field { is_descending } => {
+                self.sort_key.sort_order_directed(&other.sort_key, is_descending)
+            }
         };
-        first.then_with(|| self.indexed_at.cmp(&other.indexed_at))
+        first.then_with(|| self.indexed_at_ms.cmp(&other.indexed_at_ms))
     }
 }
 
@@ -175,7 +178,7 @@ impl SearchRequest {
 
     /// The order in which the client gets the results.
     pub(crate) fn order(&self) -> RankOrder {
-        match (&self.sort, &self.query.knn) {
+        match (&self.sort_by, &self.query.knn) {
             (Some((_, is_descending)), _) => RankOrder::Field { is_descending: *is_descending },
             (None, Some(_)) => RankOrder::Distance,
             (None, None) => RankOrder::Score,
@@ -191,10 +194,10 @@ impl SearchRequest {
 impl ResultSlice {
     pub(crate) fn write(&self) -> Vec<u8> {
         let mut wire = WireWriter::default();
-        wire.number(self.task).number(self.total).number(self.found.len() as u64);
-        for FoundDocument { key, rank, payload, fields } in &self.found {
-            wire.text(key).double(rank.score).double(rank.distance).value(&rank.sort);
-            wire.number(rank.indexed_at).value(payload);
+        wire.number(self.continuation_id).number(self.total).number(self.results.len() as u64);
+        for FoundDocument { key, rank, payload, fields } in &self.results {
+            wire.text(key).double(rank.score).double(rank.distance).value(&rank.sort_key);
+            wire.number(rank.indexed_at_ms).value(payload);
             fields.write(&mut wire);
         }
         wire.byte(u8::from(self.term_stats.is_some()));
@@ -206,11 +209,11 @@ impl ResultSlice {
 
     pub(crate) fn read(bytes: &[u8]) -> Option<Self> {
         let mut wire = WireReader(bytes);
-        let (task, total) = (wire.number()?, wire.number()?);
-        let found = wire.list(|wire| {
+        let (continuation_id, total) = (wire.number()?, wire.number()?);
+        let results = wire.list(|wire| {
             let key = wire.text()?.to_vec();
-            let (score, distance, sort) = (wire.double()?, wire.double()?, wire.value()?);
-            let rank = HitRank { score, distance, sort, indexed_at: wire.number()? };
+            let (score, distance, sort_key) = (wire.double()?, wire.double()?, wire.value()?);
+            let rank = HitRank { score, distance, sort_key, indexed_at_ms: wire.number()? };
             Some(FoundDocument {
                 key,
                 rank,
@@ -219,7 +222,7 @@ impl ResultSlice {
             })
         })?;
         let term_stats = if wire.byte()? == 1 { Some(TermStats::read(&mut wire)?) } else { None };
-        Some(Self { task, total, found, term_stats })
+        Some(Self { continuation_id, total, results, term_stats })
     }
 }
 
@@ -257,19 +260,20 @@ impl SearchTask {
     /// results are within the limit.
     pub(crate) fn update_memory(&mut self, slice: &ResultSlice) -> bool {
         let bytes = self.state.as_ref().map_or(0, |state| {
-            let MatchState { hits, candidates, sort_keys: (count, bytes), .. } = state;
-            let sort_keys = hits.len() * (bytes / (*count).max(1));
-            hits.capacity() * size_of::<SearchHit>() + sort_keys + candidates.serialized_size()
+            let MatchState { hits, candidates, sort_key_totals: (count, bytes), .. } = state;
+            let sort_key_bytes = hits.len() * (bytes / (*count).max(1));
+            hits.capacity() * size_of::<SearchHit>() + sort_key_bytes + candidates.serialized_size()
         });
         self.memory.resize(bytes);
-        bytes + slice.found.iter().map(FoundDocument::memory).sum::<usize>() <= self.memory_limit
+        bytes + slice.results.iter().map(FoundDocument::memory_bytes).sum::<usize>()
+            <= self.memory_limit
     }
 
     /// Runs one slice.
     pub(crate) fn run_slice(&mut self, shard: &Shard, index: &DocumentIndex) -> ResultSlice {
         let has_changed = self.expansion.catch_up(index);
-        let work = self.expansion.advance(index, SLICE_WORK);
-        let in_progress = ResultSlice { task: self.id, ..ResultSlice::default() };
+        let work = self.expansion.advance(index, WORK_PER_SLICE);
+        let in_progress = ResultSlice { continuation_id: self.id, ..ResultSlice::default() };
         if !self.expansion.is_complete() {
             return in_progress;
         }
@@ -286,7 +290,7 @@ impl SearchTask {
         }
         self.match_candidates(shard, index, &mut state, work);
         let slice = self.build_slice(shard, index, &mut state);
-        if slice.task > 0 {
+        if slice.continuation_id > 0 {
             self.state = Some(state);
         }
         slice
@@ -314,8 +318,8 @@ impl SearchTask {
             state.restrict_to(found);
             self.match_candidates(shard, index, &mut state, 0);
         }
-        state.next = None;
-        ResultSlice { task: 0, ..self.build_slice(shard, index, &mut state) }
+        state.next_candidate = None;
+        ResultSlice { continuation_id: 0, ..self.build_slice(shard, index, &mut state) }
     }
 
     /// Tests candidates until the slice's budget is used up.
@@ -327,24 +331,24 @@ impl SearchTask {
         mut work: usize,
     ) {
         work += self.advance_graph_search(shard, index, state);
-        while work < SLICE_WORK
+        while work < WORK_PER_SLICE
             && state.graph_search.is_none()
-            && let Some(next) = state.next
+            && let Some(next) = state.next_candidate
         {
-            if self.request.is_streaming() && state.hits.len() * READ_WORK > SLICE_WORK {
+            if self.request.is_streaming() && state.hits.len() * DOC_READ_WORK > WORK_PER_SLICE {
                 break;
             }
             let mut rest = state.candidates.iter();
             rest.advance_to(next);
-            let batch: Vec<u32> = rest.by_ref().take(BATCH).collect();
-            state.next = rest.next();
+            let batch: Vec<u32> = rest.by_ref().take(CANDIDATES_PER_BATCH).collect();
+            state.next_candidate = rest.next();
             let mut batch = batch.into_iter();
-            while work < SLICE_WORK
+            while work < WORK_PER_SLICE
                 && let Some(document) = batch.next()
             {
                 work += self.collect_candidate(document, shard, index, state);
             }
-            state.next = batch.next().or(state.next);
+            state.next_candidate = batch.next().or(state.next_candidate);
         }
     }
 
@@ -356,7 +360,7 @@ impl SearchTask {
         state: &mut MatchState,
     ) -> ResultSlice {
         let order = self.request.order_on_shards();
-        let is_matched = state.next.is_none() && state.graph_search.is_none();
+        let is_matched = state.next_candidate.is_none() && state.graph_search.is_none();
         if is_matched && !self.request.is_streaming() && !state.is_sorted {
             // The best goes last, so it is popped first.
             prune(&mut state.hits, self.request.result_limit(), order, index);
@@ -370,49 +374,49 @@ impl SearchTask {
             self.read_fields(shard, index, state, &mut slice);
         }
         if !(is_matched && state.hits.is_empty()) {
-            slice.task = self.id;
+            slice.continuation_id = self.id;
         }
         slice
     }
 
     fn build_matcher(&self, index: &DocumentIndex) -> QueryMatcher {
-        let own = || TermStats {
+        let local_stats = || TermStats {
             documents: index.len(),
             total_tokens: index.total_tokens,
             ..TermStats::default()
         };
-        let mut stats = self.stats.clone().unwrap_or_else(own);
-        stats.has_too_many_terms |= self.expansion.has_more_terms_than(WEIGHTED_TERMS_MAX);
-        let make =
+        let mut stats = self.stats.clone().unwrap_or_else(local_stats);
+        stats.skips_term_weights |= self.expansion.has_more_terms_than(WEIGHTED_TERMS_MAX);
+        let compile =
             |stats: &TermStats| QueryMatcher::new(&self.request, index, stats, &self.expansion);
-        let matcher = make(&stats);
-        if stats.has_too_many_terms || !matcher.has_too_many_terms() {
+        let matcher = compile(&stats);
+        if stats.skips_term_weights || !matcher.has_too_many_terms() {
             return matcher;
         }
-        make(&TermStats { has_too_many_terms: true, ..stats })
+        compile(&TermStats { skips_term_weights: true, ..stats })
     }
 
     fn start_matching(&self, index: &DocumentIndex) -> MatchState {
         let matcher = self.build_matcher(index);
         let mut candidates = matcher.candidates(index).unwrap_or_else(|| index.live_docs.clone());
-        if let Some(keys) = &self.request.keys {
+        if let Some(keys) = &self.request.in_keys {
             let named = keys.iter().filter_map(|key| index.doc_id(key));
             candidates &= named.collect::<RoaringBitmap>();
         }
         if let Some(knn) = &self.request.query.knn {
-            candidates &= &index.fields[knn.attribute].present;
+            candidates &= &index.fields[knn.attribute].docs_with_field;
         }
         let graph_search = self.graph_target().and_then(|(attribute, target)| {
             index.fields[attribute].vectors()?.start_search(&target, &candidates)
         });
         MatchState {
             matcher,
-            next: candidates.min(),
+            next_candidate: candidates.min(),
             candidates,
             graph_search,
             total: 0,
             hits: Vec::new(),
-            sort_keys: (0, 0),
+            sort_key_totals: (0, 0),
             is_sorted: false,
         }
     }
@@ -445,11 +449,11 @@ impl SearchTask {
                 return (0, false);
             }
             let is_wanted =
-                matcher.matches(index, document) && !shard.is_foreign_doc(index, document);
+                matcher.matches(index, document) && !shard.is_in_foreign_slot(index, document);
             (matcher.cost(index, document), is_wanted)
         };
         let (work, outcome) =
-            vectors.continue_search(&mut graph_search, &target, accepts, SLICE_WORK);
+            vectors.continue_search(&mut graph_search, &target, accepts, WORK_PER_SLICE);
         match outcome {
             HnswOutcome::InProgress => state.graph_search = Some(graph_search),
             HnswOutcome::UseBruteForce => {}
@@ -466,15 +470,15 @@ impl SearchTask {
         index: &DocumentIndex,
         state: &mut MatchState,
     ) -> usize {
-        let MatchState { matcher, total, hits, sort_keys, .. } = state;
+        let MatchState { matcher, total, hits, sort_key_totals, .. } = state;
         let cost = matcher.cost(index, document);
         let mut work = 20 + cost;
-        let Some(known) = index.document(document) else { return work };
-        if !matcher.matches(index, document) || shard.is_foreign_doc(index, document) {
+        let Some(entry) = index.document(document) else { return work };
+        if !matcher.matches(index, document) || shard.is_in_foreign_slot(index, document) {
             return work;
         }
         *total += 1;
-        let mut rank = HitRank { indexed_at: known.indexed_at.0, ..HitRank::default() };
+        let mut rank = HitRank { indexed_at_ms: entry.indexed_at.0, ..HitRank::default() };
         let is_by_score = self.request.order() == RankOrder::Score && !self.request.is_streaming();
         if self.request.with_scores || is_by_score {
             rank.score = matcher.score(index, document);
@@ -486,10 +490,11 @@ impl SearchTask {
             rank.distance = distance;
             work += knn.vector.bytes() / 16;
         }
-        if let Some((name, _)) = &self.request.sort {
-            (rank.sort, work) = self.sort_key(name, document, (shard, index), matcher, &rank, work);
-            if let RowValue::Text(text) = &rank.sort {
-                *sort_keys = (sort_keys.0 + 1, sort_keys.1 + text.len());
+        if let Some((name, _)) = &self.request.sort_by {
+            (rank.sort_key, work) =
+                self.sort_key(name, document, (shard, index), matcher, &rank, work);
+            if let RowValue::Text(text) = &rank.sort_key {
+                *sort_key_totals = (sort_key_totals.0 + 1, sort_key_totals.1 + text.len());
                 // So a slice copies about as many bytes as a response holds.
                 work += text.len() / 4;
             }
@@ -516,19 +521,23 @@ impl SearchTask {
         work: usize,
     ) -> (RowValue, usize) {
         let knn = self.request.query.knn.as_ref();
-        if knn.is_some_and(|knn| knn.name == name) {
+        if knn.is_some_and(|knn| knn.distance_name == name) {
             return (RowValue::Number(rank.distance), work);
         }
         if let Some(distance) = matcher.distance(index, name, document) {
             return (RowValue::Number(distance), work);
         }
-        let attribute = index.definition.attribute(name);
+        let attribute = index.definition.attribute_index(name);
         if let Some(sorted) = attribute.and_then(|at| index.sort_value(at, document)) {
             return (sorted, work);
         }
-        let source = index.document(document).and_then(|known| shard.document_source(&known.key));
-        let field = source.as_ref().and_then(|source| source.field(index.definition.path(name)));
-        (field.map_or(RowValue::Null, |value| RowValue::Text(value.into_owned())), work + READ_WORK)
+        let source = index.document(document).and_then(|entry| shard.document_source(&entry.key));
+        let field =
+            source.as_ref().and_then(|source| source.field(index.definition.field_path(name)));
+        (
+            field.map_or(RowValue::Null, |value| RowValue::Text(value.into_owned())),
+            work + DOC_READ_WORK,
+        )
     }
 
     /// Loads the fields of hits until the slice's budget is used up.
@@ -546,14 +555,14 @@ impl SearchTask {
             _ => None,
         };
         let (mut work, mut bytes) = (0, 0);
-        while work < SLICE_WORK
-            && bytes < RESPONSE_BYTES
+        while work < WORK_PER_SLICE
+            && bytes < RESPONSE_BYTES_MAX
             && let Some(SearchHit { document, rank }) = state.hits.pop()
         {
-            work += READ_WORK;
-            let known = index.document(document);
+            work += DOC_READ_WORK;
+            let entry = index.document(document);
             // The doc ID may have been reused meanwhile, for a document that was indexed later.
-            let Some(known) = known.filter(|known| known.indexed_at.0 == rank.indexed_at) else {
+            let Some(entry) = entry.filter(|entry| entry.indexed_at.0 == rank.indexed_at_ms) else {
                 continue;
             };
             work += state.matcher.cost(index, document);
@@ -562,12 +571,12 @@ impl SearchTask {
             }
             let distances = self.distances(&state.matcher, index, document, &rank);
             let Some((payload, fields)) =
-                self.load_fields(shard, &known.key, distances, &rank, highlight_terms.as_ref())
+                self.load_fields(shard, &entry.key, distances, &rank, highlight_terms.as_ref())
             else {
                 continue;
             };
-            bytes += fields.bytes() + payload.bytes() + rank.sort.bytes();
-            slice.found.push(FoundDocument { key: known.key.to_vec(), rank, payload, fields });
+            bytes += fields.content_bytes() + payload.memory_bytes() + rank.sort_key.memory_bytes();
+            slice.results.push(FoundDocument { key: entry.key.to_vec(), rank, payload, fields });
         }
     }
 
@@ -582,7 +591,7 @@ impl SearchTask {
         let query = &self.request.query;
         let mut distances = ResultRow::default();
         for name in query.distance_names() {
-            let is_nearest = query.knn.as_ref().is_some_and(|knn| knn.name == name);
+            let is_nearest = query.knn.as_ref().is_some_and(|knn| knn.distance_name == name);
             let distance = match is_nearest {
                 true => Some(rank.distance),
                 false => matcher.distance(index, &name, document),
@@ -623,8 +632,8 @@ impl SearchTask {
                 }
             }
             RequestOutput::Rows(rows) => {
-                let named = |known: &&[Vec<u8>; 2]| known[0] == b"__key";
-                for [_, name] in rows.loaded.iter().filter(named) {
+                let named = |field: &&[Vec<u8>; 2]| field[0] == b"__key";
+                for [_, name] in rows.load_fields.iter().filter(named) {
                     fields.set(name, RowValue::Text(key.to_vec()));
                 }
                 if self.request.with_scores {
@@ -645,7 +654,7 @@ impl SearchTask {
         if !options.has_content {
             return ResultRow::default();
         }
-        let Some(returned) = &options.returned else {
+        let Some(returned) = &options.return_fields else {
             let mut row = distances;
             document.for_each_field(|field, value| {
                 row.0.push((field.to_vec(), RowValue::Text(value.to_vec())));
@@ -654,7 +663,7 @@ impl SearchTask {
         };
         let value = |field: &[u8]| match distances.get(field) {
             RowValue::Null => {
-                let value = document.field(self.request.definition.path(field));
+                let value = document.field(self.request.definition.field_path(field));
                 value.map(|value| RowValue::Text(value.into_owned()))
             }
             distance => Some(distance),
@@ -665,7 +674,7 @@ impl SearchTask {
         let mut bytes = 0;
         let fits = |(_, value): &(Vec<u8>, RowValue)| {
             let fitted = bytes <= self.memory_limit;
-            bytes += value.bytes();
+            bytes += value.memory_bytes();
             fitted
         };
         ResultRow(fields.take_while(fits).collect())
@@ -680,8 +689,9 @@ impl SearchTask {
     ) -> ResultRow {
         let definition = &self.request.definition;
         let typed = |field: &[u8], value: &[u8]| {
-            let attribute = definition.attributes.iter().find(|known| known.path == field);
-            let is_number = attribute.is_some_and(|known| matches!(known.kind, FieldType::Numeric));
+            let attribute = definition.attributes.iter().find(|existing| existing.path == field);
+            let is_number =
+                attribute.is_some_and(|existing| matches!(existing.kind, FieldType::Numeric));
             let number = eagle_resp::parse_f64(value).filter(|_| is_number);
             number.map_or_else(|| RowValue::Text(value.to_vec()), RowValue::Number)
         };
@@ -690,19 +700,19 @@ impl SearchTask {
             document.for_each_field(|field, value| row.set(field, typed(field, value)));
         }
         let mut bytes = 0;
-        for [field, name] in &rows.loaded {
-            let path = definition.path(field);
+        for [field, name] in &rows.load_fields {
+            let path = definition.field_path(field);
             let value = match row.get(field) {
                 RowValue::Null => document.field(path).map(|value| typed(path, &value)),
-                known => Some(known),
+                existing => Some(existing),
             };
             if let Some(value) = value {
-                bytes += value.bytes();
+                bytes += value.memory_bytes();
                 row.set(name, value);
             }
             if bytes > self.memory_limit {
                 // The task fails, unless the values have replaced each other.
-                bytes = row.bytes();
+                bytes = row.content_bytes();
                 if bytes > self.memory_limit {
                     break;
                 }
@@ -714,9 +724,9 @@ impl SearchTask {
 
 impl Shard {
     /// Whether another shard owns the slot of a document, and so returns it.
-    fn is_foreign_doc(&self, index: &DocumentIndex, document: u32) -> bool {
+    fn is_in_foreign_slot(&self, index: &DocumentIndex, document: u32) -> bool {
         self.foreign_slots.is_some()
-            && index.document(document).is_some_and(|known| self.is_foreign_key(&known.key))
+            && index.document(document).is_some_and(|entry| self.is_foreign_key(&entry.key))
     }
 }
 

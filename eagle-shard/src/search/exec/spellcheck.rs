@@ -7,7 +7,7 @@ use eagle_resp::{Args, Protocol, Reply};
 
 use super::{encoding::WireReader, shard_request::ShardRequest};
 use crate::{
-    call::is,
+    call::is_keyword,
     search::{
         error::{ArgumentError, CatalogError, OptionError, SearchError},
         query::arguments::ArgReader,
@@ -60,12 +60,12 @@ impl SpellCheck {
             documents: 0,
         };
         while let Some(term) = arguments.next() {
-            if is(term, "DISTANCE") {
+            if is_keyword(term, "DISTANCE") {
                 spellcheck.distance = arguments.number("DISTANCE")?;
                 if !(1..=DISTANCE_MAX).contains(&spellcheck.distance) {
                     return Err(OptionError::InvalidEditDistance.into());
                 }
-            } else if is(term, "TERMS") {
+            } else if is_keyword(term, "TERMS") {
                 let includes = arguments.accept("INCLUDE");
                 if !includes && !arguments.accept("EXCLUDE") {
                     return Err(OptionError::MissingIncludeOrExclude.into());
@@ -73,7 +73,7 @@ impl SpellCheck {
                 let name = arguments.value("TERMS")?.to_vec();
                 if includes { &mut spellcheck.included } else { &mut spellcheck.excluded }
                     .push(name);
-            } else if is(term, "DIALECT") {
+            } else if is_keyword(term, "DIALECT") {
                 arguments.value("DIALECT")?;
             } else {
                 return Err(ArgumentError::Unknown { argument: term.to_vec() }.into());

@@ -31,7 +31,7 @@ pub(crate) enum DocumentSource<'a> {
     Hash(CollectionView<'a>),
     Json(JsonDocument),
     /// A large JSON document, of which only the requested parts are read.
-    Long(&'a Shard, FoundKey),
+    LargeJson(&'a Shard, FoundKey),
 }
 
 fn text_of(node: JsonRef<'_>) -> Vec<u8> {
@@ -51,7 +51,7 @@ impl DocumentSource<'_> {
         match self {
             Self::Hash(_) => None,
             Self::Json(document) => Some(Cow::Borrowed(document)),
-            Self::Long(shard, found) => {
+            Self::LargeJson(shard, found) => {
                 let node =
                     shard.document_subtree(*found, path.static_prefix(), (usize::MAX, usize::MAX));
                 node.ok()?.map(Cow::Owned)
@@ -80,7 +80,7 @@ impl DocumentSource<'_> {
     pub(crate) fn for_each_field(&self, mut visit: impl FnMut(&[u8], &[u8])) {
         match self {
             Self::Hash(fields) => fields.for_each(|(field, value)| visit(field, value)),
-            Self::Json(_) | Self::Long(..) => {
+            Self::Json(_) | Self::LargeJson(..) => {
                 if let Some(document) =
                     JsonPath::parse(ROOT).ok().and_then(|root| self.document(&root))
                 {
@@ -116,9 +116,9 @@ impl DocumentSource<'_> {
             return None;
         }
         let separator = match attribute.map(|attribute| &attribute.kind) {
-            Some(FieldType::Vector(form)) => {
+            Some(FieldType::Vector(params)) => {
                 let numbers = nodes.iter().filter_map(|node| node.token().number());
-                return Some(Cow::Owned(form.kind.encode(numbers)));
+                return Some(Cow::Owned(params.element_type.encode(numbers)));
             }
             Some(FieldType::Tag { separator, .. }) => *separator,
             Some(FieldType::Text { .. }) => b'\n',
@@ -133,14 +133,14 @@ impl DocumentSource<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{search::vector::distance::VectorType, value::document::read::read};
+    use crate::{search::vector::distance::VectorType, value::document::read::parse};
 
     #[test]
     fn values_of_a_document_are_read_as_fields() {
         // Arrays and multi-value paths index all values. Null counts as missing.
         let text =
             br#"{"a":"x, y","b":["p","q"],"c":1.50,"d":true,"e":null,"f":[{"g":1},{"g":2}]}"#;
-        let source = DocumentSource::Json(read(text).expect("a document"));
+        let source = DocumentSource::Json(parse(text).expect("a document"));
         for (path, returned, indexed_value) in [
             ("$.a", Some("x, y"), Some("x, y")),
             ("$.b", Some("[\"p\",\"q\"]"), Some("p,q")),

@@ -31,7 +31,7 @@ pub(crate) const NUMBER_SEPARATOR: u8 = 0;
 #[derive(Debug)]
 pub(crate) struct FieldIndex {
     /// The documents that have the field.
-    pub(crate) present: RoaringBitmap,
+    pub(crate) docs_with_field: RoaringBitmap,
     hashes: Vec<u64>,
     sort_value: Vec<Option<Box<[u8]>>>,
     pub(crate) values: FieldValues,
@@ -55,7 +55,7 @@ pub(crate) struct IndexedText {
     terms: Box<[(u32, u32)]>,
     positions: Box<[u32]>,
     /// The number of tokens in the text, not counting stems.
-    pub(crate) len: u32,
+    pub(crate) token_count: u32,
 }
 
 /// Numeric values, both sorted and by doc ID.
@@ -90,7 +90,7 @@ fn set<T>(list: &mut Vec<T>, at: u32, value: T, filler: impl FnMut() -> T) {
 }
 
 /// Drops the last `count` elements of a list. Returns whether any remain.
-fn free_some<T>(list: &mut Vec<T>, count: usize) -> bool {
+fn free_batch<T>(list: &mut Vec<T>, count: usize) -> bool {
     list.truncate(list.len().saturating_sub(count));
     !list.is_empty()
 }
@@ -103,7 +103,7 @@ fn ordered_bits(number: f64) -> u64 {
 
 impl NumericIndex {
     fn set(&mut self, doc_id: u32, numbers: &[f64]) {
-        for old in self.all(doc_id).collect::<Vec<_>>() {
+        for old in self.values_of(doc_id).collect::<Vec<_>>() {
             self.ordered.remove(&(ordered_bits(old), doc_id));
         }
         self.ordered.extend(numbers.iter().map(|number| (ordered_bits(*number), doc_id)));
@@ -119,17 +119,17 @@ impl NumericIndex {
     }
 
     /// All values of a document.
-    pub(crate) fn all(&self, doc_id: u32) -> impl Iterator<Item = f64> {
+    pub(crate) fn values_of(&self, doc_id: u32) -> impl Iterator<Item = f64> {
         let more = self.rest.get(&doc_id).into_iter().flat_map(|more| more.iter().copied());
-        self.get(doc_id).into_iter().chain(more)
+        self.first_value(doc_id).into_iter().chain(more)
     }
 
-    fn free_some(&mut self, count: usize) -> bool {
+    fn free_batch(&mut self, count: usize) -> bool {
         (0..count).for_each(|_| {
             self.ordered.pop_first();
             self.rest.pop_first();
         });
-        free_some(&mut self.first, count) || !self.ordered.is_empty() || !self.rest.is_empty()
+        free_batch(&mut self.first, count) || !self.ordered.is_empty() || !self.rest.is_empty()
     }
 
     fn bytes(&self, doc_id: u32) -> usize {
@@ -137,7 +137,7 @@ impl NumericIndex {
     }
 
     /// The first value of a document.
-    pub(crate) fn get(&self, doc_id: u32) -> Option<f64> {
+    pub(crate) fn first_value(&self, doc_id: u32) -> Option<f64> {
         self.first.get(doc_id as usize).copied().filter(|number| !number.is_nan())
     }
 
@@ -162,7 +162,7 @@ impl NumericIndex {
 
 impl IndexedText {
     /// Builds it from pairs of term ID and position, in any order.
-    pub(crate) fn new(mut found: Vec<(u32, u32)>, len: u32) -> Self {
+    pub(crate) fn new(mut found: Vec<(u32, u32)>, token_count: u32) -> Self {
         found.sort_unstable();
         let mut terms: Vec<(u32, u32)> = Vec::new();
         for (at, (term, _)) in (1..).zip(&found) {
@@ -172,7 +172,7 @@ impl IndexedText {
             }
         }
         let positions = found.into_iter().map(|(_, position)| position).collect();
-        Self { terms: terms.into(), positions, len }
+        Self { terms: terms.into(), positions, token_count }
     }
 
     /// The positions of a term.
@@ -221,7 +221,7 @@ impl ParsedField {
             }
             FieldType::Geo => parse_geo_point(value).map(Self::Point),
             FieldType::GeoShape { is_flat } => GeoShape::parse(value, *is_flat).map(Self::Shape),
-            FieldType::Vector(form) => form.decode(value).map(Self::Vector),
+            FieldType::Vector(params) => params.decode(value).map(Self::Vector),
         }
     }
 }
@@ -234,9 +234,16 @@ impl FieldIndex {
             FieldType::Numeric => FieldValues::Numeric(NumericIndex::default()),
             FieldType::Geo => FieldValues::Geo(NumericIndex::default(), Vec::new()),
             FieldType::GeoShape { .. } => FieldValues::Shape(Vec::new()),
-            FieldType::Vector(ref form) => FieldValues::Vector(Box::new(VectorIndex::new(form))),
+            FieldType::Vector(ref params) => {
+                FieldValues::Vector(Box::new(VectorIndex::new(params)))
+            }
         };
-        Self { present: RoaringBitmap::new(), hashes: Vec::new(), sort_value: Vec::new(), values }
+        Self {
+            docs_with_field: RoaringBitmap::new(),
+            hashes: Vec::new(),
+            sort_value: Vec::new(),
+            values,
+        }
     }
 
     /// The hash of a document's value, or 0 if it lacks the field.
@@ -254,12 +261,12 @@ impl FieldIndex {
     ) {
         set(&mut self.hashes, doc_id, hash, || 0);
         match value {
-            Some(_) => self.present.insert(doc_id),
-            None => self.present.remove(doc_id),
+            Some(_) => self.docs_with_field.insert(doc_id),
+            None => self.docs_with_field.remove(doc_id),
         };
         let is_number = matches!(attribute.kind, FieldType::Numeric | FieldType::Vector(_));
         if attribute.is_sortable && !is_number {
-            let fold = |value: &[u8]| match attribute.is_unfolded {
+            let fold = |value: &[u8]| match attribute.is_unnormalized {
                 true => Box::from(value),
                 false => fold_case(value).into_boxed_slice(),
             };
@@ -340,7 +347,7 @@ impl FieldIndex {
     pub(crate) fn point(&self, doc_id: u32) -> Option<[f64; 2]> {
         match &self.values {
             FieldValues::Geo(latitudes, longitudes) => {
-                Some([*longitudes.get(doc_id as usize)?, latitudes.get(doc_id)?])
+                Some([*longitudes.get(doc_id as usize)?, latitudes.first_value(doc_id)?])
             }
             _ => None,
         }
@@ -373,24 +380,26 @@ impl FieldIndex {
     }
 
     /// Frees the memory of up to `count` documents. Returns whether more remains.
-    pub(crate) fn free_some(&mut self, count: usize) -> bool {
+    pub(crate) fn free_batch(&mut self, count: usize) -> bool {
         let has_more = match &mut self.values {
-            FieldValues::Text(texts) => free_some(texts, count),
-            FieldValues::Tag(inverted, tags) => inverted.free_some(count) | free_some(tags, count),
-            FieldValues::Numeric(numbers) | FieldValues::Geo(numbers, _) => {
-                numbers.free_some(count)
+            FieldValues::Text(texts) => free_batch(texts, count),
+            FieldValues::Tag(inverted, tags) => {
+                inverted.free_batch(count) | free_batch(tags, count)
             }
-            FieldValues::Shape(shapes) => free_some(shapes, count),
-            FieldValues::Vector(vectors) => vectors.free_some(count),
+            FieldValues::Numeric(numbers) | FieldValues::Geo(numbers, _) => {
+                numbers.free_batch(count)
+            }
+            FieldValues::Shape(shapes) => free_batch(shapes, count),
+            FieldValues::Vector(vectors) => vectors.free_batch(count),
         };
-        free_some(&mut self.sort_value, count) | has_more
+        free_batch(&mut self.sort_value, count) | has_more
     }
 
     /// The sort key of a document. `None` if it must be read from the document.
     pub(crate) fn sort_value(&self, attribute: &FieldSchema, doc_id: u32) -> Option<RowValue> {
         match &self.values {
             FieldValues::Numeric(numbers) => {
-                Some(numbers.get(doc_id).map_or(RowValue::Null, RowValue::Number))
+                Some(numbers.first_value(doc_id).map_or(RowValue::Null, RowValue::Number))
             }
             _ if attribute.is_sortable => {
                 let text = self.sort_value.get(doc_id as usize).and_then(Option::as_ref);

@@ -167,8 +167,8 @@ impl GeoShape {
             }
             // A ray to the right may cross this edge.
             if (from[1] > coord[1]) != (to[1] > coord[1]) {
-                let part = (coord[1] - from[1]) / (to[1] - from[1]);
-                is_inside ^= coord[0] < from[0] + part * (to[0] - from[0]);
+                let fraction = (coord[1] - from[1]) / (to[1] - from[1]);
+                is_inside ^= coord[0] < from[0] + fraction * (to[0] - from[0]);
             }
         }
         if is_inside { PointLocation::Inside } else { PointLocation::Outside }
@@ -191,12 +191,12 @@ impl GeoShape {
 
     /// Whether no part of a line segment is outside.
     fn covers(&self, line: [PlanePoint; 2]) -> bool {
-        let mut cuts: Vec<f64> = self.edges().flat_map(|edge| cuts(line, edge)).collect();
-        cuts.extend([0.0, 1.0]);
-        cuts.sort_by(f64::total_cmp);
+        let mut crossings: Vec<f64> = self.edges().flat_map(|edge| crossings(line, edge)).collect();
+        crossings.extend([0.0, 1.0]);
+        crossings.sort_by(f64::total_cmp);
         let [from, to] = line;
-        let coord = |part: f64| [0, 1].map(|at| from[at] + part * (to[at] - from[at]));
-        cuts.windows(2).filter(|ends| ends[1] - ends[0] > PRECISION).all(|ends| {
+        let coord = |fraction: f64| [0, 1].map(|at| from[at] + fraction * (to[at] - from[at]));
+        crossings.windows(2).filter(|ends| ends[1] - ends[0] > PRECISION).all(|ends| {
             self.locate(coord(f64::midpoint(ends[0], ends[1]))) != PointLocation::Outside
         })
     }
@@ -207,7 +207,8 @@ impl GeoShape {
             (Some(point), None) => other.locate(point) != PointLocation::Outside,
             (None, Some(point)) => self.locate(point) != PointLocation::Outside,
             (None, None) => {
-                let crosses = |edge| other.edges().any(|others| !cuts(edge, others).is_empty());
+                let crosses =
+                    |edge| other.edges().any(|others| !crossings(edge, others).is_empty());
                 self.locate(other.rings[0][0]) != PointLocation::Outside
                     || other.locate(self.rings[0][0]) != PointLocation::Outside
                     || self.edges().any(crosses)
@@ -239,7 +240,7 @@ fn is_on_segment(coord: PlanePoint, line: [PlanePoint; 2]) -> bool {
 
 /// Where an edge meets a segment, as fractions of the segment. If they overlap, both ends of the
 /// overlap.
-fn cuts(line: [PlanePoint; 2], edge: [PlanePoint; 2]) -> Vec<f64> {
+fn crossings(line: [PlanePoint; 2], edge: [PlanePoint; 2]) -> Vec<f64> {
     let [[from, to], [begin, end]] = [line, edge];
     let is_apart = |at: usize| {
         from[at].max(to[at]) < begin[at].min(end[at])
@@ -252,14 +253,15 @@ fn cuts(line: [PlanePoint; 2], edge: [PlanePoint; 2]) -> Vec<f64> {
     let (third, fourth) = (signed_area(edge, from), signed_area(edge, to));
     if first == second || third == fourth {
         // They are parallel, and meet only if they overlap.
-        let part = |coord: PlanePoint| {
+        let fraction = |coord: PlanePoint| {
             let at = usize::from((to[0] - from[0]).abs() < (to[1] - from[1]).abs());
             (coord[at] - from[at]) / (to[at] - from[at])
         };
-        let ends = [begin, end].into_iter().filter(|coord| is_on_segment(*coord, line)).map(part);
+        let ends =
+            [begin, end].into_iter().filter(|coord| is_on_segment(*coord, line)).map(fraction);
         let own =
             [(from, 0.0), (to, 1.0)].into_iter().filter(|(coord, _)| is_on_segment(*coord, edge));
-        return ends.chain(own.map(|(_, part)| part)).collect();
+        return ends.chain(own.map(|(_, fraction)| fraction)).collect();
     }
     let crosses = first * second <= 0.0 && third * fourth <= 0.0;
     if crosses { vec![third / (third - fourth)] } else { Vec::new() }
@@ -286,9 +288,9 @@ fn interior_point(ring: &ShapeRing) -> PlanePoint {
 
 /// Converts coordinates to a point on the unit sphere.
 fn to_unit_sphere([longitude, latitude]: PlanePoint) -> [f64; 3] {
-    let ((east, forth), (up, out)) =
+    let ((sin_lon, cos_lon), (sin_lat, cos_lat)) =
         (longitude.to_radians().sin_cos(), latitude.to_radians().sin_cos());
-    [out * forth, out * east, up]
+    [cos_lat * cos_lon, cos_lat * sin_lon, sin_lat]
 }
 
 /// Projects both shapes onto a plane tangent to the sphere between them. `None` if a vertex is

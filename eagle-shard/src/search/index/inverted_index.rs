@@ -15,7 +15,7 @@ use roaring::RoaringBitmap;
 
 /// The approximate overhead of a term: a map entry, and a bitmap with its first document. Measured
 /// from the resident memory of an index of rare terms.
-const TERM_BYTES: usize = 210;
+const TERM_OVERHEAD_BYTES: usize = 210;
 /// The approximate memory of one posting.
 const POSTING_BYTES: usize = 3;
 
@@ -24,7 +24,7 @@ const POSTING_BYTES: usize = 3;
 pub(crate) struct InvertedIndex {
     ids: BTreeMap<Arc<[u8]>, u32>,
     terms: Vec<TermEntry>,
-    free: Vec<u32>,
+    free_ids: Vec<u32>,
     /// Changes made while searches were running, each with the ID of the newest search at the time.
     changes: VecDeque<(u64, TermChange)>,
     /// The number of changes that were dropped because no search needs them any more.
@@ -37,9 +37,9 @@ pub(crate) struct InvertedIndex {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ActiveSearches {
     /// `None` if no search is running.
-    pub(crate) oldest: Option<u64>,
+    pub(crate) oldest_id: Option<u64>,
     /// The last ID that was assigned.
-    pub(crate) last: u64,
+    pub(crate) last_id: u64,
 }
 
 /// The addition or removal of a term.
@@ -70,11 +70,11 @@ impl InvertedIndex {
 
     fn add_term(&mut self, text: &[u8], doc_id: u32) -> u32 {
         let text: Arc<[u8]> = text.into();
-        self.bytes += TERM_BYTES + text.len() + POSTING_BYTES;
+        self.bytes += TERM_OVERHEAD_BYTES + text.len() + POSTING_BYTES;
         // Most terms stay in one document. A clone has no spare capacity, which saves 100 bytes.
         let postings = RoaringBitmap::from([doc_id]).clone();
         let term = TermEntry { text: Arc::clone(&text), postings };
-        let term_id = match self.free.pop() {
+        let term_id = match self.free_ids.pop() {
             Some(term_id) => {
                 self.terms[term_id as usize] = term;
                 term_id
@@ -85,8 +85,8 @@ impl InvertedIndex {
             }
         };
         self.ids.insert(text, term_id);
-        if self.searches.oldest.is_some() {
-            self.changes.push_back((self.searches.last, TermChange::Added(term_id)));
+        if self.searches.oldest_id.is_some() {
+            self.changes.push_back((self.searches.last_id, TermChange::Added(term_id)));
         }
         term_id
     }
@@ -94,14 +94,14 @@ impl InvertedIndex {
     /// Updates the set of running searches. Call it before documents change.
     pub(crate) fn set_active_searches(&mut self, searches: ActiveSearches) {
         self.searches = searches;
-        let is_past = |search_id: u64| searches.oldest.is_none_or(|oldest| search_id < oldest);
+        let is_past = |search_id: u64| searches.oldest_id.is_none_or(|oldest| search_id < oldest);
         while let Some((search_id, change)) = self.changes.front().copied()
             && is_past(search_id)
         {
             self.changes.pop_front();
             self.dropped_changes += 1;
             if let TermChange::Removed(term_id) = change {
-                self.free.push(term_id);
+                self.free_ids.push(term_id);
             }
         }
     }
@@ -128,18 +128,18 @@ impl InvertedIndex {
         }
         self.bytes -= POSTING_BYTES;
         if term.postings.is_empty() {
-            self.bytes -= TERM_BYTES + term.text.len();
+            self.bytes -= TERM_OVERHEAD_BYTES + term.text.len();
             self.ids.remove(&term.text);
-            if self.searches.oldest.is_some() {
-                self.changes.push_back((self.searches.last, TermChange::Removed(term_id)));
+            if self.searches.oldest_id.is_some() {
+                self.changes.push_back((self.searches.last_id, TermChange::Removed(term_id)));
             } else {
-                self.free.push(term_id);
+                self.free_ids.push(term_id);
             }
         }
     }
 
     /// Frees up to `count` terms. Returns whether more remain.
-    pub(crate) fn free_some(&mut self, count: usize) -> bool {
+    pub(crate) fn free_batch(&mut self, count: usize) -> bool {
         for _ in 0..count {
             self.ids.pop_first();
         }
@@ -203,13 +203,13 @@ mod tests {
         // While a search runs, IDs of removed terms are not reused, and it can list the new terms.
         let mut index = InvertedIndex::default();
         let a = index.add(b"a", 1);
-        index.set_active_searches(ActiveSearches { oldest: Some(5), last: 5 });
+        index.set_active_searches(ActiveSearches { oldest_id: Some(5), last_id: 5 });
         let start_count = index.change_count();
         index.remove(a, 1);
         let b = index.add(b"b", 1);
         assert_ne!(a, b);
         assert_eq!(index.added_since(start_count).collect::<Vec<_>>(), [(&b"b"[..], b)]);
-        index.set_active_searches(ActiveSearches { oldest: Some(6), last: 7 });
+        index.set_active_searches(ActiveSearches { oldest_id: Some(6), last_id: 7 });
         assert_eq!(index.add(b"c", 1), a);
         assert_eq!(index.added_since(start_count + 2).collect::<Vec<_>>(), [(&b"c"[..], a)]);
         index.set_active_searches(ActiveSearches::default());

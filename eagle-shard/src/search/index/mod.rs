@@ -40,14 +40,14 @@ use super::{
 use crate::call::UnixMs;
 
 /// The approximate overhead of a document, besides its key and fields.
-const DOCUMENT_BYTES: usize = 100;
+const DOCUMENT_OVERHEAD_BYTES: usize = 100;
 
 /// One search index on one shard.
 #[derive(Debug)]
 pub(crate) struct DocumentIndex {
     pub(super) definition: Arc<IndexDefinition>,
     documents: Vec<Option<Box<IndexedDocument>>>,
-    free: Vec<u32>,
+    free_doc_ids: Vec<u32>,
     doc_ids: HashTable<u32>,
     pub(super) live_docs: RoaringBitmap,
     /// The inverted index that all text fields share.
@@ -58,7 +58,7 @@ pub(crate) struct DocumentIndex {
     /// The total number of tokens in all documents.
     pub(super) total_tokens: u64,
     /// The number of documents that were skipped because a field had an invalid value.
-    pub(super) failures: u64,
+    pub(super) indexing_failures: u64,
     bytes: usize,
 }
 
@@ -84,7 +84,7 @@ pub(super) struct IndexedDocument {
     expires_at: Option<UnixMs>,
     pub(super) score: f64,
     /// The number of tokens.
-    pub(super) len: u32,
+    pub(super) token_count: u32,
     /// The frequency of its most frequent term.
     pub(super) max_term_freq: u32,
     bytes: usize,
@@ -96,12 +96,12 @@ pub(super) type FieldGetter<'v> = dyn Fn(&[u8], Option<&FieldSchema>) -> Option<
 impl ChangedDocs {
     fn set_active_searches(&mut self, searches: ActiveSearches) {
         self.searches = searches;
-        match searches.oldest {
+        match searches.oldest_id {
             None if self.recent.is_empty() && self.older.is_empty() => {}
-            None => *self = Self { searches, since_search: searches.last, ..Self::default() },
+            None => *self = Self { searches, since_search: searches.last_id, ..Self::default() },
             Some(oldest) if oldest > self.since_search => {
                 self.older = std::mem::take(&mut self.recent);
-                self.since_search = searches.last;
+                self.since_search = searches.last_id;
             }
             Some(_) => {}
         }
@@ -114,14 +114,14 @@ impl DocumentIndex {
             fields: definition.attributes.iter().map(FieldIndex::new).collect(),
             definition,
             documents: Vec::new(),
-            free: Vec::new(),
+            free_doc_ids: Vec::new(),
             doc_ids: HashTable::new(),
             live_docs: RoaringBitmap::new(),
             terms: InvertedIndex::default(),
             expiries: BTreeSet::new(),
             changes: ChangedDocs::default(),
             total_tokens: 0,
-            failures: 0,
+            indexing_failures: 0,
             bytes: 0,
         }
     }
@@ -153,7 +153,7 @@ impl DocumentIndex {
     }
 
     /// Indexes the current state of a document. It is removed if a field has an invalid value.
-    pub(super) fn put<'v>(
+    pub(super) fn index_document<'v>(
         &mut self,
         key: &[u8],
         now: UnixMs,
@@ -164,14 +164,14 @@ impl DocumentIndex {
         if !passes_filter(&definition, key, fields) {
             return self.remove(key);
         }
-        let known = self.doc_id(key);
+        let existing_id = self.doc_id(key);
         let language = language_of(&definition, fields);
         let mut changes = Vec::new();
         for (at, attribute) in definition.attributes.iter().enumerate() {
             let value = fields(&attribute.path, Some(attribute));
             let hash = |value| field_hash(&definition, attribute, language, value);
             let hash = value.as_deref().map_or(0, hash);
-            if known.map_or(0, |doc_id| self.fields[at].hash(doc_id)) == hash {
+            if existing_id.map_or(0, |doc_id| self.fields[at].hash(doc_id)) == hash {
                 continue;
             }
             let parsed = match &value {
@@ -179,15 +179,15 @@ impl DocumentIndex {
                 Some(value) => match ParsedField::parse(attribute, value) {
                     Some(parsed) => Some(parsed),
                     None => {
-                        self.failures += 1;
+                        self.indexing_failures += 1;
                         return self.remove(key);
                     }
                 },
             };
             changes.push((at, hash, value, parsed));
         }
-        let doc_id = known.unwrap_or_else(|| self.add(key, now));
-        if self.changes.searches.oldest.is_some() {
+        let doc_id = existing_id.unwrap_or_else(|| self.add(key, now));
+        if self.changes.searches.oldest_id.is_some() {
             self.changes.recent.insert(doc_id);
         }
         for (at, hash, value, parsed) in changes {
@@ -210,11 +210,11 @@ impl DocumentIndex {
             indexed_at: now,
             expires_at: None,
             score: 1.0,
-            len: 0,
+            token_count: 0,
             max_term_freq: 0,
             bytes: 0,
         });
-        let doc_id = self.free.pop().unwrap_or_else(|| {
+        let doc_id = self.free_doc_ids.pop().unwrap_or_else(|| {
             self.documents.push(None);
             (self.documents.len() - 1) as u32
         });
@@ -264,9 +264,9 @@ impl DocumentIndex {
                 add(&prefixed_term(STEM_PREFIX, stem.as_bytes()));
             }
             if phonetic.is_some()
-                && let Some(sound) = phonetic_code(word)
+                && let Some(code) = phonetic_code(word)
             {
-                add(&prefixed_term(PHONETIC_PREFIX, sound.as_bytes()));
+                add(&prefixed_term(PHONETIC_PREFIX, code.as_bytes()));
             }
             for group in definition.synonym_groups(word) {
                 add(&prefixed_term(SYNONYM_PREFIX, group));
@@ -293,13 +293,13 @@ impl DocumentIndex {
         let texts = self.fields.iter().filter_map(|field| field.text(doc_id));
         let (len, max_term_freq) =
             texts.fold((0, 0), |(len, max_term_freq), text: &IndexedText| {
-                (len + text.len, max_term_freq.max(text.max_term_freq()))
+                (len + text.token_count, max_term_freq.max(text.max_term_freq()))
             });
         let field_bytes: usize = self.fields.iter().map(|field| field.bytes_of(doc_id)).sum();
         let Some(document) = self.documents[doc_id as usize].as_mut() else { return };
-        let bytes = DOCUMENT_BYTES + document.key.len() + field_bytes;
+        let bytes = DOCUMENT_OVERHEAD_BYTES + document.key.len() + field_bytes;
         self.bytes = self.bytes + bytes - document.bytes;
-        self.total_tokens = self.total_tokens + u64::from(len) - u64::from(document.len);
+        self.total_tokens = self.total_tokens + u64::from(len) - u64::from(document.token_count);
         if document.expires_at != expires_at {
             if let Some(old) = document.expires_at {
                 self.expiries.remove(&(old, doc_id));
@@ -307,7 +307,7 @@ impl DocumentIndex {
             self.expiries.extend(expires_at.map(|expires_at| (expires_at, doc_id)));
         }
         (document.expires_at, document.score, document.bytes) = (expires_at, score, bytes);
-        (document.len, document.max_term_freq) = (len, max_term_freq);
+        (document.token_count, document.max_term_freq) = (len, max_term_freq);
     }
 
     pub(super) fn remove(&mut self, key: &[u8]) {
@@ -329,9 +329,9 @@ impl DocumentIndex {
             self.expiries.remove(&(expires_at, doc_id));
         }
         self.bytes -= document.bytes;
-        self.total_tokens -= u64::from(document.len);
+        self.total_tokens -= u64::from(document.token_count);
         self.live_docs.remove(doc_id);
-        self.free.push(doc_id);
+        self.free_doc_ids.push(doc_id);
     }
 
     /// Takes the keys of up to `count` documents that have expired or have an expired field.
@@ -356,7 +356,7 @@ impl DocumentIndex {
     }
 
     /// The inverted index of a tag field.
-    pub(super) fn tags(&self, at: usize) -> Option<&InvertedIndex> {
+    pub(super) fn tag_index(&self, at: usize) -> Option<&InvertedIndex> {
         match &self.fields[at].values {
             FieldValues::Tag(dictionary, _) => Some(dictionary),
             _ => None,
@@ -381,20 +381,20 @@ impl DocumentIndex {
 
     /// The number of term and tag changes made while searches were running.
     pub(super) fn term_change_count(&self) -> u64 {
-        let tags = (0..self.fields.len()).filter_map(|at| self.tags(at));
+        let tags = (0..self.fields.len()).filter_map(|at| self.tag_index(at));
         self.terms.change_count() + tags.map(InvertedIndex::change_count).sum::<u64>()
     }
 
     /// Frees up to `count` documents of a dropped index. Returns whether more remains.
-    pub(super) fn free_some(&mut self, count: usize) -> bool {
+    pub(super) fn free_batch(&mut self, count: usize) -> bool {
         self.documents.truncate(self.documents.len().saturating_sub(count));
         (0..count).for_each(|_| {
             self.expiries.pop_first();
         });
         let has_fields =
-            self.fields.iter_mut().fold(false, |has, field| field.free_some(count) | has);
+            self.fields.iter_mut().fold(false, |has, field| field.free_batch(count) | has);
         // A document usually has a few terms of its own.
-        let has_terms = self.terms.free_some(4 * count);
+        let has_terms = self.terms.free_batch(4 * count);
         !self.documents.is_empty() || !self.expiries.is_empty() || has_fields || has_terms
     }
 
@@ -415,7 +415,7 @@ impl DocumentIndex {
 
     /// Inserts pending vectors into their HNSW graphs. Returns the work done, in work units
     /// (comparisons of numbers).
-    pub(super) fn link_vectors(&mut self, work: usize) -> usize {
+    pub(super) fn insert_pending_vectors(&mut self, work: usize) -> usize {
         let mut done = 0;
         for field in &mut self.fields {
             if let FieldValues::Vector(vectors) = &mut field.values
@@ -428,21 +428,21 @@ impl DocumentIndex {
     }
 
     /// The number of vectors that are not in a graph yet.
-    pub(super) fn unlinked_count(&self) -> u64 {
+    pub(super) fn pending_vector_count(&self) -> u64 {
         let vectors = self.fields.iter().filter_map(FieldIndex::vectors);
         vectors.filter(|vectors| vectors.has_work()).map(|vectors| vectors.pending().len()).sum()
     }
 
     /// The approximate memory of the HNSW graphs.
-    pub(super) fn link_bytes(&self) -> usize {
+    pub(super) fn graph_bytes(&self) -> usize {
         self.fields.iter().filter_map(FieldIndex::vectors).map(VectorIndex::bytes).sum()
     }
 
     /// The approximate memory of the index.
     pub(super) fn bytes(&self) -> usize {
-        let tags = (0..self.fields.len()).filter_map(|at| self.tags(at));
+        let tags = (0..self.fields.len()).filter_map(|at| self.tag_index(at));
         let tags = tags.map(InvertedIndex::bytes).sum::<usize>();
-        self.bytes + self.terms.bytes() + tags + self.link_bytes()
+        self.bytes + self.terms.bytes() + tags + self.graph_bytes()
     }
 }
 
@@ -467,7 +467,7 @@ fn passes_filter(definition: &IndexDefinition, key: &[u8], fields: &FieldGetter<
     let property = |name: &[u8]| match name {
         b"__key" => RowValue::Text(key.to_vec()),
         name => {
-            let value = fields(definition.path(name), None);
+            let value = fields(definition.field_path(name), None);
             value.map_or(RowValue::Null, |text| RowValue::Text(text.into_owned()))
         }
     };
@@ -481,5 +481,5 @@ fn language_of(definition: &IndexDefinition, fields: &FieldGetter<'_>) -> TextLa
 
 fn score_of(definition: &IndexDefinition, fields: &FieldGetter<'_>) -> f64 {
     let field_value = definition.score_field.as_ref().and_then(|field| fields(field, None));
-    field_value.and_then(|text| eagle_resp::parse_f64(&text)).unwrap_or(definition.score)
+    field_value.and_then(|text| eagle_resp::parse_f64(&text)).unwrap_or(definition.default_score)
 }

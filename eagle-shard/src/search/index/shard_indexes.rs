@@ -31,13 +31,13 @@ use crate::{
 const INDEXED_DB: DbId = DbId(0);
 
 /// The maximum budget of one step of HNSW graph insertion, in records: 20 to 50 us.
-const LINK_RECORDS: usize = 100;
+const GRAPH_STEP_RECORDS: usize = 100;
 /// The number of documents that can be freed in the time of one record.
 const DOCUMENTS_PER_RECORD: usize = 4;
 /// How long a search task waits for its coordinator, in milliseconds.
 const TASK_IDLE_MS_MAX: u64 = 30_000;
 /// The work units (comparisons of numbers) that take as long as one record.
-const RECORD_WORK: usize = 256;
+const WORK_PER_RECORD: usize = 256;
 
 /// The keys that must be reindexed.
 #[derive(Debug, Default)]
@@ -85,14 +85,14 @@ pub(crate) struct LocalIndex {
     /// The scan cursor of a build in progress.
     pub(crate) build: Option<DashCursor>,
     /// The number of keys scanned since the build started.
-    pub(crate) scanned: u64,
+    pub(crate) scanned_keys: u64,
     /// When it was last searched or got a document.
     pub(crate) last_used: UnixMs,
 }
 
 impl LocalIndex {
     fn new(definition: Arc<IndexDefinition>, now: UnixMs) -> Self {
-        Self { index: DocumentIndex::new(definition), build: None, scanned: 0, last_used: now }
+        Self { index: DocumentIndex::new(definition), build: None, scanned_keys: 0, last_used: now }
     }
 
     /// Whether it is temporary, and has been unused for too long.
@@ -104,7 +104,7 @@ impl LocalIndex {
 
     /// Starts indexing the existing keys.
     fn build(&mut self) {
-        (self.build, self.scanned) = (Some(DashCursor::START), 0);
+        (self.build, self.scanned_keys) = (Some(DashCursor::START), 0);
     }
 }
 
@@ -122,7 +122,7 @@ pub(crate) struct LocalIndexes {
     pub(crate) last_id: u64,
     was_flushed: bool,
     /// Definitions survive a flush, because other nodes have keys too.
-    keeps_definitions: bool,
+    keeps_definitions_on_flush: bool,
     /// Temporary indexes do not become idle: see [`Shard::suspend_idle_timers`].
     are_idle_timers_suspended: bool,
 }
@@ -135,7 +135,10 @@ impl LocalIndexes {
 
     /// The running searches.
     fn active_searches(&self) -> ActiveSearches {
-        ActiveSearches { oldest: self.tasks.iter().map(|task| task.id).min(), last: self.last_id }
+        ActiveSearches {
+            oldest_id: self.tasks.iter().map(|task| task.id).min(),
+            last_id: self.last_id,
+        }
     }
 
     /// Replaces every index with an empty one, after a flush or a swap.
@@ -152,11 +155,11 @@ impl LocalIndexes {
     }
 
     /// The index with this definition ID.
-    pub(crate) fn find(&mut self, definition: u64) -> Option<&mut LocalIndex> {
-        self.indexes.iter_mut().find(|local| local.index.definition.id == definition)
+    pub(crate) fn find(&mut self, index_id: u64) -> Option<&mut LocalIndex> {
+        self.indexes.iter_mut().find(|local| local.index.definition.id == index_id)
     }
 
-    fn apply_catalog(&mut self, catalog: &Arc<IndexCatalog>, is_start: bool, now: UnixMs) {
+    fn apply_catalog(&mut self, catalog: &Arc<IndexCatalog>, is_startup: bool, now: UnixMs) {
         let mut old = std::mem::take(&mut self.indexes);
         for definition in catalog.definitions() {
             let is_match = |local: &LocalIndex| local.index.definition.id == definition.id;
@@ -174,15 +177,16 @@ impl LocalIndexes {
                 }
                 None => {
                     let mut local = LocalIndex::new(Arc::clone(definition), now);
-                    if !definition.has_option("SKIPINITIALSCAN") || is_start {
+                    if !definition.has_option("SKIPINITIALSCAN") || is_startup {
                         local.build();
                     }
                     self.indexes.push(local);
                 }
             }
         }
-        self.cursors
-            .retain(|cursor| old.iter().all(|dropped| dropped.index.definition.id != cursor.index));
+        self.cursors.retain(|cursor| {
+            old.iter().all(|dropped| dropped.index.definition.id != cursor.index_id)
+        });
         self.dropped.extend(old.into_iter().map(|local| local.index));
         self.catalog = Arc::clone(catalog);
     }
@@ -190,7 +194,7 @@ impl LocalIndexes {
     /// Reindexes a key.
     fn reindex_key(&mut self, shard: &Shard, key: &[u8]) {
         let source = shard.document_source(key);
-        let due = source.as_ref().and_then(|_| shard.document_expiry(key));
+        let expires_at = source.as_ref().and_then(|_| shard.document_expiry(key));
         let active_searches = self.active_searches();
         for LocalIndex { index, last_used, .. } in &mut self.indexes {
             if !index.definition.covers_key(key) {
@@ -200,9 +204,10 @@ impl LocalIndexes {
             index.set_active_searches(active_searches);
             match &source {
                 Some(source) if source.is_json() == index.definition.is_json => {
-                    let fields =
-                        |path: &[u8], by: Option<&FieldSchema>| source.indexed_value(path, by);
-                    index.put(key, shard.now, due, &fields);
+                    let fields = |path: &[u8], attribute: Option<&FieldSchema>| {
+                        source.indexed_value(path, attribute)
+                    };
+                    index.index_document(key, shard.now, expires_at, &fields);
                 }
                 _ => index.remove(key),
             }
@@ -216,7 +221,9 @@ impl Shard {
         let found = self.find_visible(INDEXED_DB, self.key(key), self.now)?;
         match self.visible_hash(found) {
             Ok(fields) => Some(DocumentSource::Hash(fields)).filter(|_| fields.len() > 0),
-            Err(_) if self.has_long_document(found) => Some(DocumentSource::Long(self, found)),
+            Err(_) if self.has_expensive_document(found) => {
+                Some(DocumentSource::LargeJson(self, found))
+            }
             Err(_) => self.document(found).ok().map(DocumentSource::Json),
         }
     }
@@ -224,15 +231,15 @@ impl Shard {
     /// When a document or one of its fields next expires.
     fn document_expiry(&self, key: &[u8]) -> Option<UnixMs> {
         let found = self.find_visible(INDEXED_DB, self.key(key), self.now)?;
-        let mut due = self.expiry(found);
-        if Self::is_timed(found)
+        let mut expires_at = self.expiry(found);
+        if Self::is_expiring_hash(found)
             && let Ok(fields) = self.visible_hash(found)
         {
-            fields.for_each_timed(|_, time| {
-                due = due.into_iter().chain(time).min();
+            fields.for_each_with_expiry(|_, time| {
+                expires_at = expires_at.into_iter().chain(time).min();
             });
         }
-        due
+        expires_at
     }
 
     /// The current index definitions.
@@ -242,16 +249,16 @@ impl Shard {
     }
 
     /// Makes definitions survive a flush from now on, as in a cluster.
-    pub fn keep_definitions(&mut self) {
-        self.search.keeps_definitions = true;
+    pub fn keep_definitions_on_flush(&mut self) {
+        self.search.keeps_definitions_on_flush = true;
     }
 
     /// Switches to new definitions. When a node starts, all keys are indexed, even with
     /// `SKIPINITIALSCAN`.
-    pub fn set_catalog(&mut self, catalog: &Arc<IndexCatalog>, is_start: bool) {
+    pub fn set_catalog(&mut self, catalog: &Arc<IndexCatalog>, is_startup: bool) {
         self.index_dirty_keys();
-        self.search.apply_catalog(catalog, is_start, self.now);
-        let dirty = &mut self.changes.touched;
+        self.search.apply_catalog(catalog, is_startup, self.now);
+        let dirty = &mut self.changes.dirty_keys;
         dirty.prefixes.clear();
         for definition in catalog.definitions() {
             if definition.prefixes.is_empty() {
@@ -265,7 +272,7 @@ impl Shard {
     /// Indexes all changed keys at the end of an event loop iteration. Returns whether a flush has
     /// dropped the indexes since the last call.
     #[inline]
-    pub fn end_indexing(&mut self) -> bool {
+    pub fn index_at_turn_end(&mut self) -> bool {
         self.index_dirty_keys();
         std::mem::take(&mut self.search.was_flushed)
     }
@@ -273,7 +280,7 @@ impl Shard {
     /// Indexes all changed keys.
     #[inline]
     pub(crate) fn index_dirty_keys(&mut self) {
-        if !self.changes.touched.is_empty() {
+        if !self.changes.dirty_keys.is_empty() {
             self.drain_dirty_keys();
         }
     }
@@ -281,12 +288,12 @@ impl Shard {
     #[cold]
     fn drain_dirty_keys(&mut self) {
         let mut search = std::mem::take(&mut self.search);
-        let dirty = &mut self.changes.touched;
+        let dirty = &mut self.changes.dirty_keys;
         let keys = std::mem::take(&mut dirty.keys);
         if std::mem::take(&mut dirty.is_swapped) {
             search.reset_indexes(true, self.now);
         }
-        if search.keeps_definitions && std::mem::take(&mut dirty.is_flushed) {
+        if search.keeps_definitions_on_flush && std::mem::take(&mut dirty.is_flushed) {
             search.reset_indexes(false, self.now);
         }
         if std::mem::take(&mut dirty.is_flushed) {
@@ -305,13 +312,14 @@ impl Shard {
     pub(crate) fn reindex_expired(&mut self, count: usize) -> bool {
         let now = self.now;
         let mut search = std::mem::take(&mut self.search);
-        let mut due = Vec::new();
+        let mut expired_keys = Vec::new();
         for local in &mut search.indexes {
-            due.extend(local.index.take_expired(now, count.saturating_sub(due.len())));
+            expired_keys
+                .extend(local.index.take_expired(now, count.saturating_sub(expired_keys.len())));
         }
-        due.iter().for_each(|key| search.reindex_key(self, key));
+        expired_keys.iter().for_each(|key| search.reindex_key(self, key));
         self.search = search;
-        due.len() >= count
+        expired_keys.len() >= count
     }
 
     /// Drops the search tasks and cursors that their clients have abandoned.
@@ -330,8 +338,8 @@ impl Shard {
     pub(crate) fn free_dropped_indexes(&mut self, records: usize) -> usize {
         self.drop_abandoned_searches();
         let Some(last) = self.search.dropped.last_mut() else { return 0 };
-        let records = records.min(LINK_RECORDS);
-        if !last.free_some(records * DOCUMENTS_PER_RECORD) {
+        let records = records.min(GRAPH_STEP_RECORDS);
+        if !last.free_batch(records * DOCUMENTS_PER_RECORD) {
             self.search.dropped.pop();
         }
         records
@@ -354,12 +362,12 @@ impl Shard {
                 search.indexes[at].last_used = self.now;
             }
             while done < records
-                && let LocalIndex { index, build: Some(cursor), scanned, .. } =
+                && let LocalIndex { index, build: Some(cursor), scanned_keys, .. } =
                     &mut search.indexes[at]
             {
                 let definition = &index.definition;
                 let next = self.scan(INDEXED_DB, *cursor, self.now, |key, kind| {
-                    *scanned += 1;
+                    *scanned_keys += 1;
                     done += 1;
                     let wanted = if definition.is_json { DOCUMENT.name } else { HASH.name };
                     if kind == wanted && definition.covers_key(key) {
@@ -383,25 +391,25 @@ impl Shard {
 
     /// Inserts vectors into their graphs within a budget of about `records` records. Returns the
     /// budget used.
-    pub(crate) fn link_vectors(&mut self, records: usize) -> usize {
-        let (wanted, mut done) = (records.min(LINK_RECORDS) * RECORD_WORK, 0);
+    pub(crate) fn insert_pending_vectors(&mut self, records: usize) -> usize {
+        let (wanted, mut done) = (records.min(GRAPH_STEP_RECORDS) * WORK_PER_RECORD, 0);
         for LocalIndex { index, .. } in &mut self.search.indexes {
             if done < wanted && index.has_graph_work() {
-                done += index.link_vectors(wanted - done);
+                done += index.insert_pending_vectors(wanted - done);
             }
         }
-        done / RECORD_WORK
+        done / WORK_PER_RECORD
     }
 
-    /// Restarts the idle time of temporary indexes at the next [`Shard::idle_index`]. A replica
-    /// does not see the searches on its primary.
+    /// Restarts the idle time of temporary indexes at the next [`Shard::find_idle_index`]. A
+    /// replica does not see the searches on its primary.
     pub fn suspend_idle_timers(&mut self) {
         self.search.are_idle_timers_suspended = true;
     }
 
     /// A temporary index whose idle time has run out on this shard.
     #[must_use]
-    pub fn idle_index(&mut self, now: UnixMs) -> Option<Vec<u8>> {
+    pub fn find_idle_index(&mut self, now: UnixMs) -> Option<Vec<u8>> {
         if std::mem::take(&mut self.search.are_idle_timers_suspended) {
             self.search.indexes.iter_mut().for_each(|local| local.last_used = now);
         }
@@ -433,13 +441,13 @@ impl Shard {
         if self.build_indexes(count.saturating_mul(2)) > 0 || self.reindex_expired(count) {
             return (Vec::new(), true);
         }
-        let Some(number) = self.search.catalog.find(name).map(|definition| definition.id) else {
+        let Some(id) = self.search.catalog.find(name).map(|definition| definition.id) else {
             return (Vec::new(), false);
         };
-        let Some(LocalIndex { index, .. }) = self.search.find(number) else {
+        let Some(LocalIndex { index, .. }) = self.search.find(id) else {
             return (Vec::new(), false);
         };
-        let live = index.live_docs.iter().filter_map(|number| index.document(number));
+        let live = index.live_docs.iter().filter_map(|id| index.document(id));
         let keys: Vec<Box<[u8]>> = live.take(count).map(|document| document.key.clone()).collect();
         let has_more = index.len() > keys.len() as u64;
         (keys, has_more)

@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 use eagle_resp::{Args, parse_f64};
 
-use crate::{call::is, search::error::ArgumentError};
+use crate::{call::is_keyword, search::error::ArgumentError};
 
 /// The arguments that remain to be parsed.
 #[derive(Clone, Copy, Debug)]
@@ -28,7 +28,7 @@ impl<'a> ArgReader<'a> {
 
     /// Consumes the next argument if it is this keyword.
     pub(crate) fn accept(&mut self, keyword: &str) -> bool {
-        let is_next = self.peek().is_some_and(|next| is(next, keyword));
+        let is_next = self.peek().is_some_and(|next| is_keyword(next, keyword));
         self.at += usize::from(is_next);
         is_next
     }

@@ -32,7 +32,7 @@ pub(crate) struct KnnClause {
     pub(crate) attribute: usize,
     pub(crate) vector: FloatVector,
     /// The name of the distance in the results.
-    pub(crate) name: Vec<u8>,
+    pub(crate) distance_name: Vec<u8>,
     /// `EF_RUNTIME` of the HNSW search. `None` means the index's default.
     pub(crate) ef_runtime: Option<usize>,
     /// Compare all vectors, even if the index has a graph.
@@ -41,11 +41,11 @@ pub(crate) struct KnnClause {
 
 impl KnnClause {
     /// Sets an option, such as `EF_RUNTIME`, or an attribute.
-    pub(crate) fn apply(&mut self, option: &[u8], value: &[u8]) -> Result<(), QueryError> {
+    pub(crate) fn set_option(&mut self, option: &[u8], value: &[u8]) -> Result<(), QueryError> {
         let invalid =
             || QueryError::InvalidKnnOption { option: option.to_vec(), value: value.to_vec() };
         match option.to_ascii_lowercase().as_slice() {
-            b"as" | b"yield_distance_as" => self.name = value.to_vec(),
+            b"as" | b"yield_distance_as" => self.distance_name = value.to_vec(),
             b"ef_runtime" => {
                 let ef_runtime = std::str::from_utf8(value).ok().and_then(|text| text.parse().ok());
                 self.ef_runtime =
@@ -98,12 +98,12 @@ pub(crate) enum ClauseKind {
     Nothing,
     Term {
         pattern: TermPattern,
-        within: FieldScope,
+        scope: FieldScope,
     },
     /// Consecutive terms.
     Phrase {
         terms: Vec<String>,
-        within: FieldScope,
+        scope: FieldScope,
     },
     Tags {
         attribute: usize,
@@ -151,7 +151,7 @@ impl From<ClauseKind> for QueryClause {
 
 impl QueryClause {
     /// The intersection of the clauses.
-    pub(crate) fn all(mut clauses: Vec<Self>) -> Self {
+    pub(crate) fn all_of(mut clauses: Vec<Self>) -> Self {
         match clauses.len() {
             0 => ClauseKind::Nothing.into(),
             1 => clauses.remove(0),
@@ -160,7 +160,7 @@ impl QueryClause {
     }
 
     /// The union of the clauses.
-    pub(crate) fn any(mut clauses: Vec<Self>) -> Self {
+    pub(crate) fn any_of(mut clauses: Vec<Self>) -> Self {
         match clauses.len() {
             1 => clauses.remove(0),
             _ => ClauseKind::Or(clauses).into(),
@@ -168,7 +168,7 @@ impl QueryClause {
     }
 
     /// Sets an attribute of a clause, such as `$weight`.
-    pub(crate) fn apply(&mut self, name: &str, value: &[u8]) -> Result<(), QueryError> {
+    pub(crate) fn set_attribute(&mut self, name: &str, value: &[u8]) -> Result<(), QueryError> {
         let invalid =
             || QueryError::InvalidAttributeValue { name: name.to_owned(), value: value.to_vec() };
         let number = || eagle_resp::parse_f64(value);
@@ -223,7 +223,8 @@ impl QueryClause {
 impl SearchQuery {
     /// The names under which the query yields distances.
     pub(crate) fn distance_names(&self) -> Vec<Vec<u8>> {
-        let mut names: Vec<Vec<u8>> = self.knn.iter().map(|knn| knn.name.clone()).collect();
+        let mut names: Vec<Vec<u8>> =
+            self.knn.iter().map(|knn| knn.distance_name.clone()).collect();
         self.clause.visit_all(&mut |clause| {
             if let ClauseKind::VectorRange { name: Some(name), .. } = &clause.kind {
                 names.push(name.clone());
@@ -292,7 +293,7 @@ fn name_of(definition: &IndexDefinition, attribute: usize) -> String {
 fn explain(clause: &QueryClause, definition: &IndexDefinition, depth: usize, text: &mut String) {
     let indent = "  ".repeat(depth);
     let name = |attribute: usize| name_of(definition, attribute);
-    let within = |within: &FieldScope| match within.as_deref() {
+    let format_scope = |format_scope: &FieldScope| match format_scope.as_deref() {
         Some([]) => "@NULL:".to_owned(),
         Some(names) => {
             format!("@{}:", names.iter().map(|at| name(*at)).collect::<Vec<_>>().join("|"))
@@ -311,10 +312,10 @@ fn explain(clause: &QueryClause, definition: &IndexDefinition, depth: usize, tex
         ClauseKind::Optional(clause) => return group("OPTIONAL", std::slice::from_ref(clause)),
         ClauseKind::All => "<WILDCARD>".to_owned(),
         ClauseKind::Nothing => "<empty>".to_owned(),
-        ClauseKind::Term { pattern: TermPattern::Term(term), within: names }
+        ClauseKind::Term { pattern: TermPattern::Term(term), scope: names }
             if definition.has_stems(names.as_deref()) =>
         {
-            let scope = within(names);
+            let scope = format_scope(names);
             let stem = definition.language.stem(term).unwrap_or_else(|| term.clone());
             let lines = format!(
                 "{indent}{scope}UNION {{\n{indent}  {scope}{term}\n{indent}  \
@@ -326,11 +327,11 @@ fn explain(clause: &QueryClause, definition: &IndexDefinition, depth: usize, tex
             }
             "}".to_owned()
         }
-        ClauseKind::Term { pattern, within: names } => {
-            format!("{}{}", within(names), format_pattern(pattern))
+        ClauseKind::Term { pattern, scope: names } => {
+            format!("{}{}", format_scope(names), format_pattern(pattern))
         }
-        ClauseKind::Phrase { terms, within: names } => {
-            format!("{}EXACT {{ {} }}", within(names), terms.join(" "))
+        ClauseKind::Phrase { terms, scope: names } => {
+            format!("{}EXACT {{ {} }}", format_scope(names), terms.join(" "))
         }
         ClauseKind::Tags { attribute, patterns } => {
             let tags: Vec<String> = patterns.iter().map(format_pattern).collect();

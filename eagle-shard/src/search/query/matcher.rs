@@ -43,7 +43,7 @@ const RANGE_CANDIDATES_MAX: usize = 20_000;
 pub(crate) const WEIGHTED_TERMS_MAX: u64 = 1000;
 /// Up to this many terms, each is looked up in the document. With more, the document's terms are
 /// looked up in the list.
-const FEW_TERMS: usize = 16;
+const DIRECT_LOOKUP_TERMS: usize = 16;
 
 /// The scoring function.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -103,7 +103,7 @@ pub struct TermStats {
     pub(crate) doc_freqs: BTreeMap<Vec<u8>, u64>,
     /// The query expands to too many terms to weight each one, so all terms of a pattern get the
     /// same IDF.
-    pub(crate) has_too_many_terms: bool,
+    pub(crate) skips_term_weights: bool,
 }
 
 /// A disjunction of terms.
@@ -125,8 +125,8 @@ impl TermSet {
     }
 
     /// The terms that occur in a text.
-    fn in_text<'a>(&'a self, text: &'a IndexedText) -> SmallVec<[(u32, f64); FEW_TERMS]> {
-        if self.terms.len() <= FEW_TERMS.max(text.terms().len()) {
+    fn in_text<'a>(&'a self, text: &'a IndexedText) -> SmallVec<[(u32, f64); DIRECT_LOOKUP_TERMS]> {
+        if self.terms.len() <= DIRECT_LOOKUP_TERMS.max(text.terms().len()) {
             let has = |(term, _): &&(u32, f64)| !text.positions(*term).is_empty();
             return self.terms.iter().filter(has).copied().collect();
         }
@@ -138,7 +138,7 @@ impl TermSet {
     }
 
     fn is_in(&self, index: &DocumentIndex, doc_id: u32) -> bool {
-        if self.terms.len() <= FEW_TERMS {
+        if self.terms.len() <= DIRECT_LOOKUP_TERMS {
             return self.terms.iter().any(|(term, _)| index.terms.postings(*term).contains(doc_id));
         }
         let mut texts = index.fields.iter().filter_map(|field| field.text(doc_id));
@@ -146,7 +146,11 @@ impl TermSet {
     }
 
     /// The terms that occur in any text of a document.
-    fn in_document(&self, index: &DocumentIndex, doc_id: u32) -> SmallVec<[(u32, f64); FEW_TERMS]> {
+    fn in_document(
+        &self,
+        index: &DocumentIndex,
+        doc_id: u32,
+    ) -> SmallVec<[(u32, f64); DIRECT_LOOKUP_TERMS]> {
         let texts = index.fields.iter().filter_map(|field| field.text(doc_id));
         let mut found: SmallVec<_> = texts.flat_map(|text| self.in_text(text)).collect();
         found.sort_unstable_by_key(|(term, _)| *term);
@@ -214,15 +218,15 @@ impl QueryCompiler<'_> {
             {
                 MatchKind::Nothing
             }
-            ClauseKind::Term { pattern, within } => {
-                MatchKind::Terms(self.expand_pattern(pattern, within), within.clone())
+            ClauseKind::Term { pattern, scope } => {
+                MatchKind::Terms(self.expand_pattern(pattern, scope), scope.clone())
             }
-            ClauseKind::Phrase { terms, within } => {
+            ClauseKind::Phrase { terms, scope } => {
                 let exact = |term: &String| {
-                    self.expand_pattern(&TermPattern::Exact(term.clone().into_bytes()), within)
+                    self.expand_pattern(&TermPattern::Exact(term.clone().into_bytes()), scope)
                 };
                 let near = TermProximity { slop: Some(0), in_order: true };
-                MatchKind::Proximity(terms.iter().map(exact).collect(), within.clone(), near)
+                MatchKind::Proximity(terms.iter().map(exact).collect(), scope.clone(), near)
             }
             ClauseKind::Tags { attribute, patterns } => {
                 MatchKind::Tags(*attribute, self.tags(*attribute, patterns))
@@ -261,21 +265,21 @@ impl QueryCompiler<'_> {
         proximity: TermProximity,
     ) -> Option<MatchNode> {
         let term = |clause: &QueryClause| match &clause.kind {
-            ClauseKind::Term { pattern, within } => {
-                Some((self.expand_pattern(pattern, within), within.clone()))
+            ClauseKind::Term { pattern, scope } => {
+                Some((self.expand_pattern(pattern, scope), scope.clone()))
             }
             _ => None,
         };
         let terms: Option<Vec<_>> = clauses.iter().map(term).collect();
-        let (terms, within): (Vec<_>, Vec<FieldScope>) = terms?.into_iter().unzip();
-        let within = within.into_iter().next()?;
-        Some(MatchNode { kind: MatchKind::Proximity(terms, within, proximity), weight: 0.0 })
+        let (terms, scope): (Vec<_>, Vec<FieldScope>) = terms?.into_iter().unzip();
+        let scope = scope.into_iter().next()?;
+        Some(MatchNode { kind: MatchKind::Proximity(terms, scope, proximity), weight: 0.0 })
     }
 
     /// The tags that match any of the patterns.
     fn tags(&self, attribute: usize, patterns: &[TermPattern]) -> ExpandedTerms {
         let mut found = ExpandedTerms::default();
-        let Some(tags) = self.index.tags(attribute) else { return found };
+        let Some(tags) = self.index.tag_index(attribute) else { return found };
         for pattern in patterns {
             if let TermPattern::Exact(text) = pattern {
                 if let Some(term_id) = tags.term_id(text) {
@@ -295,14 +299,14 @@ impl QueryCompiler<'_> {
     }
 
     /// The terms that match a pattern within some attributes.
-    fn expand_pattern(&self, pattern: &TermPattern, within: &FieldScope) -> TermSet {
+    fn expand_pattern(&self, pattern: &TermPattern, scope: &FieldScope) -> TermSet {
         let terms = &self.index.terms;
         let ids = match pattern {
-            TermPattern::Term(term) => self.variants(term, within),
+            TermPattern::Term(term) => self.variants(term, scope),
             TermPattern::Exact(text) => terms.term_id(text).into_iter().collect(),
             pattern => {
                 let ExpandedTerms { ids, documents, .. } = self.expansion.terms(None, pattern);
-                let idf = |term_id| match self.stats.has_too_many_terms {
+                let idf = |term_id| match self.stats.skips_term_weights {
                     true => (term_id, self.scorer.idf(2.0, 1.0)),
                     false => self.with_idf(term_id),
                 };
@@ -326,9 +330,9 @@ impl QueryCompiler<'_> {
     }
 
     /// The IDs of a term and of its stem, phonetic and synonym variants in the index.
-    fn variants(&self, term: &str, within: &FieldScope) -> Vec<u32> {
+    fn variants(&self, term: &str, scope: &FieldScope) -> Vec<u32> {
         let mut variants = vec![term.as_bytes().to_vec()];
-        if self.definition.has_stems(within.as_deref()) {
+        if self.definition.has_stems(scope.as_deref()) {
             let stem = self.definition.language.stem(term);
             let stem = stem.as_deref().unwrap_or(term).as_bytes();
             variants.extend([prefixed_term(STEM_PREFIX, stem), stem.to_vec()]);
@@ -338,11 +342,12 @@ impl QueryCompiler<'_> {
         );
         if self.definition.has_phonetics() {
             variants.extend(
-                phonetic_code(term).map(|sound| prefixed_term(PHONETIC_PREFIX, sound.as_bytes())),
+                phonetic_code(term).map(|code| prefixed_term(PHONETIC_PREFIX, code.as_bytes())),
             );
         }
         let terms = &self.index.terms;
-        let mut found: Vec<u32> = variants.iter().filter_map(|form| terms.term_id(form)).collect();
+        let mut found: Vec<u32> =
+            variants.iter().filter_map(|variant| terms.term_id(variant)).collect();
         found.sort_unstable();
         found.dedup();
         found
@@ -365,8 +370,8 @@ impl QueryMatcher {
     /// Whether the query has too many terms to weight each one.
     pub(crate) fn has_too_many_terms(&self) -> bool {
         let mut terms = RoaringBitmap::new();
-        self.root.for_each_term_set(&mut |any| {
-            for (term, _) in &any.terms {
+        self.root.for_each_term_set(&mut |term_set| {
+            for (term, _) in &term_set.terms {
                 if terms.len() > WEIGHTED_TERMS_MAX {
                     break;
                 }
@@ -379,12 +384,12 @@ impl QueryMatcher {
     /// This shard's document frequencies of the scored terms. Omits those of patterns if there are
     /// too many.
     pub(crate) fn term_stats(&self, index: &DocumentIndex) -> TermStats {
-        let (mut terms, has_too_many_terms) = (BTreeMap::new(), self.has_too_many_terms());
-        self.root.for_each_term_set(&mut |any| {
-            if any.documents.is_some() && has_too_many_terms {
+        let (mut terms, skips_term_weights) = (BTreeMap::new(), self.has_too_many_terms());
+        self.root.for_each_term_set(&mut |term_set| {
+            if term_set.documents.is_some() && skips_term_weights {
                 return;
             }
-            for (term, _) in &any.terms {
+            for (term, _) in &term_set.terms {
                 terms.insert(index.terms.text(*term).to_vec(), index.terms.postings(*term).len());
             }
         });
@@ -392,7 +397,7 @@ impl QueryMatcher {
             documents: index.len(),
             total_tokens: index.total_tokens,
             doc_freqs: terms,
-            has_too_many_terms,
+            skips_term_weights,
         }
     }
 
@@ -420,7 +425,7 @@ impl QueryMatcher {
         if self.scorer == ScorerKind::DocScore {
             return document.score;
         }
-        let len = f64::from(document.len);
+        let len = f64::from(document.token_count);
         let relative_len = if self.avg_doc_len > 0.0 { len / self.avg_doc_len } else { 1.0 };
         let found = DocScorer { matcher: self, index, doc_id, relative_len };
         let score = document.score * found.score(&self.root);
@@ -461,16 +466,16 @@ impl DocScorer<'_> {
 
     /// The score of the terms that the document contains. The parts are sorted, so the sum does not
     /// depend on a shard's term IDs.
-    fn terms_score(&self, any: &TermSet) -> f64 {
-        let found = any.in_document(self.index, self.doc_id);
-        let mut parts: SmallVec<[f64; FEW_TERMS]> =
+    fn terms_score(&self, term_set: &TermSet) -> f64 {
+        let found = term_set.in_document(self.index, self.doc_id);
+        let mut parts: SmallVec<[f64; DIRECT_LOOKUP_TERMS]> =
             found.into_iter().map(|term| self.term_score(term)).collect();
         parts.sort_unstable_by(f64::total_cmp);
         parts.iter().sum()
     }
 
     fn score(&self, node: &MatchNode) -> f64 {
-        let is_plain = !matches!(
+        let counts_filters = !matches!(
             self.matcher.scorer,
             ScorerKind::Bm25Std | ScorerKind::Bm25Tanh | ScorerKind::Bm25Norm | ScorerKind::Bm25
         );
@@ -492,7 +497,7 @@ impl DocScorer<'_> {
             MatchKind::Optional(node) if node.matches(self.index, self.doc_id) => self.score(node),
             MatchKind::Not(_) | MatchKind::Nothing | MatchKind::Optional(_) => 0.0,
             // Numeric and tag clauses only add to the score with non-BM25 scorers.
-            _ => f64::from(u8::from(is_plain)),
+            _ => f64::from(u8::from(counts_filters)),
         };
         node.weight * score
     }
@@ -514,7 +519,7 @@ impl MatchNode {
     fn cost(&self, index: &DocumentIndex, doc_id: u32) -> usize {
         match &self.kind {
             // Beyond this many, the document's own terms are looked up.
-            MatchKind::Terms(terms, _) => 4 + terms.terms.len().min(20 * FEW_TERMS),
+            MatchKind::Terms(terms, _) => 4 + terms.terms.len().min(20 * DIRECT_LOOKUP_TERMS),
             MatchKind::Proximity(parts, ..) => 16 * parts.len(),
             MatchKind::VectorRange(_, _, vector, _) => 40 + vector.bytes() / 16,
             MatchKind::Shape(at, _, shape) => {
@@ -527,7 +532,7 @@ impl MatchNode {
                 nodes.iter().map(|node| node.cost(index, doc_id)).sum()
             }
             MatchKind::Not(node) | MatchKind::Optional(node) => node.cost(index, doc_id),
-            MatchKind::Tags(_, tags) => 2 + tags.ids.len().min(FEW_TERMS),
+            MatchKind::Tags(_, tags) => 2 + tags.ids.len().min(DIRECT_LOOKUP_TERMS),
             _ => 2,
         }
     }
@@ -559,9 +564,9 @@ impl MatchNode {
                 }
                 _ => None,
             },
-            MatchKind::Missing(at) => Some(&index.live_docs - &index.fields[*at].present),
+            MatchKind::Missing(at) => Some(&index.live_docs - &index.fields[*at].docs_with_field),
             MatchKind::VectorRange(at, ..) | MatchKind::Shape(at, ..) => {
-                Some(index.fields[*at].present.clone())
+                Some(index.fields[*at].docs_with_field.clone())
             }
             MatchKind::And(nodes) => {
                 let found = nodes.iter().filter_map(|node| node.candidates(index));
@@ -579,17 +584,17 @@ impl MatchNode {
             MatchKind::All | MatchKind::Optional(_) => true,
             MatchKind::Nothing => false,
             MatchKind::Terms(terms, None) => terms.is_in(index, doc_id),
-            MatchKind::Terms(terms, Some(within)) => {
-                let mut texts = within.iter().filter_map(|at| index.fields[*at].text(doc_id));
+            MatchKind::Terms(terms, Some(scope)) => {
+                let mut texts = scope.iter().filter_map(|at| index.fields[*at].text(doc_id));
                 texts.any(|text| !terms.in_text(text).is_empty())
             }
-            MatchKind::Proximity(parts, within, proximity) => {
+            MatchKind::Proximity(parts, scope, proximity) => {
                 let is_within_slop =
                     |texts: &[&IndexedText]| is_within_slop(texts, parts, *proximity);
-                match within {
-                    Some(within) => {
+                match scope {
+                    Some(scope) => {
                         let mut texts =
-                            within.iter().filter_map(|at| index.fields[*at].text(doc_id));
+                            scope.iter().filter_map(|at| index.fields[*at].text(doc_id));
                         texts.any(|text| is_within_slop(&[text]))
                     }
                     None => {
@@ -606,7 +611,7 @@ impl MatchNode {
                 let FieldValues::Numeric(numbers) = &index.fields[*at].values else {
                     return false;
                 };
-                numbers.all(doc_id).any(|known| {
+                numbers.values_of(doc_id).any(|known| {
                     (known > *low || known == *low && !exclusive[0])
                         && (known < *high || known == *high && !exclusive[1])
                 })
@@ -619,7 +624,7 @@ impl MatchNode {
                 let own = index.fields[*at].shape(doc_id);
                 own.is_some_and(|own| relation.holds(own, shape))
             }
-            MatchKind::Missing(at) => !index.fields[*at].present.contains(doc_id),
+            MatchKind::Missing(at) => !index.fields[*at].docs_with_field.contains(doc_id),
             MatchKind::VectorRange(at, radius, vector, _) => {
                 distance(index, *at, vector, doc_id).is_some_and(|distance| distance <= *radius)
             }
@@ -650,8 +655,8 @@ pub(crate) fn distance(
     vector: &FloatVector,
     doc_id: u32,
 ) -> Option<f64> {
-    let FieldType::Vector(form) = &index.definition.attributes[at].kind else { return None };
-    Some(form.distance(vector, index.fields[at].vector(doc_id)?))
+    let FieldType::Vector(params) = &index.definition.attributes[at].kind else { return None };
+    Some(params.distance(vector, index.fields[at].vector(doc_id)?))
 }
 
 /// Whether the texts contain one term of each part, close enough together. The texts are treated as
@@ -663,7 +668,7 @@ fn is_within_slop(texts: &[&IndexedText], parts: &[TermSet], proximity: TermProx
             for (term, _) in part.in_text(text) {
                 positions.extend(text.positions(term).iter().map(|position| begin + position));
             }
-            begin += text.len;
+            begin += text.token_count;
         }
         positions.sort_unstable();
         positions.dedup();
@@ -687,13 +692,13 @@ fn is_within_slop(texts: &[&IndexedText], parts: &[TermSet], proximity: TermProx
     // Slide a window over all lists: advance its first position until it is small enough.
     let mut at = vec![0; positions.len()];
     loop {
-        let now = positions.iter().zip(&at).map(|(positions, at)| positions[*at]);
+        let current = positions.iter().zip(&at).map(|(positions, at)| positions[*at]);
         let (first, last) =
-            (now.clone().min().unwrap_or_default(), now.clone().max().unwrap_or_default());
+            (current.clone().min().unwrap_or_default(), current.clone().max().unwrap_or_default());
         if last - first < window {
             return true;
         }
-        let next = now.clone().position(|position| position == first).unwrap_or_default();
+        let next = current.clone().position(|position| position == first).unwrap_or_default();
         at[next] += 1;
         if at[next] == positions[next].len() {
             return false;
@@ -711,8 +716,8 @@ mod tests {
         // without slop.
         let text = IndexedText::new(vec![(0, 1), (1, 2), (2, 3), (0, 4)], 4);
         let near = |terms: &[u32], slop: Option<u32>, in_order: bool| {
-            let any = |term: &u32| TermSet { terms: vec![(*term, 1.0)], documents: None };
-            let parts: Vec<TermSet> = terms.iter().map(any).collect();
+            let term_set = |term: &u32| TermSet { terms: vec![(*term, 1.0)], documents: None };
+            let parts: Vec<TermSet> = terms.iter().map(term_set).collect();
             is_within_slop(&[&text], &parts, TermProximity { slop, in_order })
         };
         assert!(near(&[0, 1], Some(0), true) && near(&[1, 0], Some(1), true));

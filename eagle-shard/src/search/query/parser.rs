@@ -45,14 +45,14 @@ pub(super) struct ParseContext<'a> {
     pub(super) is_verbatim: bool,
     /// `NOSTOPWORDS`: stop words are kept.
     pub(super) keeps_stop_words: bool,
-    pub(super) within: FieldScope,
+    pub(super) scope: FieldScope,
 }
 
 struct QueryParser<'a> {
     text: &'a [u8],
     at: usize,
     depth: usize,
-    within: FieldScope,
+    scope: FieldScope,
     ctx: &'a ParseContext<'a>,
     parameters: AHashMap<&'a [u8], &'a [u8]>,
     /// The running totals for [`TERMS_MAX`] and [`BYTES_MAX`].
@@ -66,7 +66,7 @@ pub(super) fn parse(text: &[u8], ctx: &ParseContext<'_>) -> Result<SearchQuery, 
         text,
         at: 0,
         depth: 0,
-        within: ctx.within.clone(),
+        scope: ctx.scope.clone(),
         ctx,
         // If a name is repeated, the first value wins.
         parameters: ctx.parameters.iter().rev().copied().collect(),
@@ -156,7 +156,7 @@ impl<'a> QueryParser<'a> {
             clauses.push(clause);
         }
         self.depth -= 1;
-        Ok(QueryClause::any(clauses))
+        Ok(QueryClause::any_of(clauses))
     }
 
     fn intersection(&mut self) -> Result<QueryClause, QueryError> {
@@ -165,8 +165,8 @@ impl<'a> QueryParser<'a> {
             self.skip_space();
             let is_end = self.text[self.at..].starts_with(b"=>");
             match self.peek() {
-                None | Some(b')' | b'|' | b'}' | b']') => return Ok(QueryClause::all(clauses)),
-                _ if is_end => return Ok(QueryClause::all(clauses)),
+                None | Some(b')' | b'|' | b'}' | b']') => return Ok(QueryClause::all_of(clauses)),
+                _ if is_end => return Ok(QueryClause::all_of(clauses)),
                 _ => clauses.extend(self.clause()?),
             }
         }
@@ -196,7 +196,7 @@ impl<'a> QueryParser<'a> {
         if self.accept("=>") {
             if self.accept("{") {
                 self.attributes(|name, value| match &mut clause {
-                    Some(clause) => clause.apply(name, value),
+                    Some(clause) => clause.set_attribute(name, value),
                     None => Ok(()),
                 })?;
             } else {
@@ -301,7 +301,7 @@ impl<'a> QueryParser<'a> {
                 let words = tokenize(&text).into_iter().map(String::into_bytes);
                 self.count_terms(words.len())?;
                 let words = words.filter_map(|word| self.term_clause(pattern(word)));
-                Ok(Some(QueryClause::all(words.collect())))
+                Ok(Some(QueryClause::all_of(words.collect())))
             }
             Some(b'w') if self.text.get(self.at + 1) == Some(&b'\'') => {
                 let pattern = fold_case(&self.glob()?);
@@ -340,7 +340,7 @@ impl<'a> QueryParser<'a> {
         while !self.accept("'") {
             clauses.extend(self.atom()?);
         }
-        Ok(Some(clauses).filter(|clauses| !clauses.is_empty()).map(QueryClause::all))
+        Ok(Some(clauses).filter(|clauses| !clauses.is_empty()).map(QueryClause::all_of))
     }
 
     /// The clause for a term. `None` for a stop word.
@@ -357,7 +357,7 @@ impl<'a> QueryParser<'a> {
             }
             pattern => pattern,
         };
-        Some(ClauseKind::Term { pattern, within: self.within.clone() }.into())
+        Some(ClauseKind::Term { pattern, scope: self.scope.clone() }.into())
     }
 
     fn phrase(&mut self) -> Result<Option<QueryClause>, QueryError> {
@@ -372,21 +372,21 @@ impl<'a> QueryParser<'a> {
             0 => None,
             1 => {
                 let pattern = TermPattern::Exact(terms.remove(0).into_bytes());
-                Some(ClauseKind::Term { pattern, within: self.within.clone() }.into())
+                Some(ClauseKind::Term { pattern, scope: self.scope.clone() }.into())
             }
-            _ => Some(ClauseKind::Phrase { terms, within: self.within.clone() }.into()),
+            _ => Some(ClauseKind::Phrase { terms, scope: self.scope.clone() }.into()),
         })
     }
 
     /// The clause that matches empty texts.
     fn empty_clause(&self) -> Result<QueryClause, QueryError> {
         let attributes = &self.ctx.definition.attributes;
-        let names = self.within.as_deref().unwrap_or_default();
+        let names = self.scope.as_deref().unwrap_or_default();
         if names.iter().any(|at| !attributes[*at].indexes_empty) {
             return Err(self.syntax_error(Some(SyntaxHint::IndexEmpty)));
         }
         let pattern = TermPattern::Exact(Vec::new());
-        Ok(ClauseKind::Term { pattern, within: self.within.clone() }.into())
+        Ok(ClauseKind::Term { pattern, scope: self.scope.clone() }.into())
     }
 
     /// Parses the text between two quotes, keeping its backslashes.
@@ -440,7 +440,7 @@ impl<'a> QueryParser<'a> {
             return Err(self.error());
         }
         let pattern = TermPattern::Fuzzy(String::from_utf8_lossy(&word).into_owned(), distance);
-        Ok(ClauseKind::Term { pattern, within: self.within.clone() }.into())
+        Ok(ClauseKind::Term { pattern, scope: self.scope.clone() }.into())
     }
 
     /// `*`, `*suffix` or `*infix*`.
@@ -457,14 +457,14 @@ impl<'a> QueryParser<'a> {
         let is_infix = self.peek() == Some(b'*');
         self.at += usize::from(is_infix);
         let pattern = if is_infix { TermPattern::Infix(word) } else { TermPattern::Suffix(word) };
-        Ok(ClauseKind::Term { pattern, within: self.within.clone() }.into())
+        Ok(ClauseKind::Term { pattern, scope: self.scope.clone() }.into())
     }
 
     /// The attribute whose name comes next.
     fn attribute(&mut self) -> Result<usize, QueryError> {
         let at = self.at;
         let name = self.name()?;
-        let found = self.ctx.definition.attribute(&name);
+        let found = self.ctx.definition.attribute_index(&name);
         found.ok_or(QueryError::UnknownField { offset: at, field: name })
     }
 
@@ -480,7 +480,7 @@ impl<'a> QueryParser<'a> {
         let pattern = TermPattern::Exact(Vec::new());
         if !is_missing && known.indexes_empty {
             return Ok(match is_text(known) {
-                true => ClauseKind::Term { pattern, within: Some([attribute].into()) },
+                true => ClauseKind::Term { pattern, scope: Some([attribute].into()) },
                 false => ClauseKind::Tags { attribute, patterns: vec![pattern] },
             }
             .into());
@@ -495,7 +495,7 @@ impl<'a> QueryParser<'a> {
         self.at += 1;
         let begin = self.at;
         let first = self.attribute()?;
-        for (sign, open, is_low) in
+        for (sign, exclusive, is_low) in
             [(">=", false, true), ("<=", false, false), (">", true, true), ("<", true, false)]
         {
             if self.accept(sign) {
@@ -504,7 +504,7 @@ impl<'a> QueryParser<'a> {
                     true => [number, f64::INFINITY],
                     false => [f64::NEG_INFINITY, number],
                 };
-                return self.range(first, ends, [open && is_low, open && !is_low]);
+                return self.range(first, ends, [exclusive && is_low, exclusive && !is_low]);
             }
         }
         for (sign, is_not) in [("==", false), ("!=", true)] {
@@ -535,9 +535,9 @@ impl<'a> QueryParser<'a> {
                     self.at = begin;
                     return Err(self.syntax_error(Some(SyntaxHint::TextField)));
                 }
-                let outer = self.within.replace(names.into());
+                let outer = self.scope.replace(names.into());
                 let clause = self.clause();
-                self.within = outer;
+                self.scope = outer;
                 Ok(clause?.unwrap_or_else(|| ClauseKind::Nothing.into()))
             }
         }
@@ -547,19 +547,17 @@ impl<'a> QueryParser<'a> {
         &self,
         attribute: usize,
         bounds: [f64; 2],
-        open: [bool; 2],
+        exclusive: [bool; 2],
     ) -> Result<QueryClause, QueryError> {
         match self.ctx.definition.attributes[attribute].kind {
-            FieldType::Numeric => {
-                Ok(ClauseKind::Range { attribute, bounds, exclusive: open }.into())
-            }
+            FieldType::Numeric => Ok(ClauseKind::Range { attribute, bounds, exclusive }.into()),
             _ => Err(self.syntax_error(Some(SyntaxHint::NumericField))),
         }
     }
 
     /// Parses a bound, and whether it is exclusive: `5`, `(5`, `-inf`, `$number`.
     fn number(&mut self, ends: &[u8]) -> Result<(f64, bool), QueryError> {
-        let is_open = self.accept("(");
+        let is_exclusive = self.accept("(");
         let is_minus = self.text[self.at..].starts_with(b"-$");
         self.at += usize::from(is_minus);
         let begin = self.at;
@@ -568,7 +566,7 @@ impl<'a> QueryParser<'a> {
             self.at = begin;
             return Err(self.syntax_error(Some(SyntaxHint::Number)));
         };
-        Ok((if is_minus { -number } else { number }, is_open))
+        Ok((if is_minus { -number } else { number }, is_exclusive))
     }
 
     /// `[1 (5]`, `[13.4 52.5 5 km]` or `[VECTOR_RANGE 0.2 $vector]`.
@@ -638,7 +636,7 @@ impl<'a> QueryParser<'a> {
         };
         params.decode(bytes).ok_or_else(|| QueryError::WrongVectorSize {
             actual: bytes.len(),
-            expected: params.dimensions * params.kind.bytes(),
+            expected: params.dimensions * params.element_type.bytes(),
         })
     }
 
@@ -725,19 +723,25 @@ impl<'a> QueryParser<'a> {
         self.skip_space();
         let vector = self.vector(attribute)?;
         let field = &self.ctx.definition.attributes[attribute].name;
-        let name = [b"__", &field[..], b"_score"].concat();
+        let distance_name = [b"__", &field[..], b"_score"].concat();
         let count = count as usize;
-        let mut nearest =
-            KnnClause { count, attribute, vector, name, ef_runtime: None, is_exact: false };
+        let mut knn_clause = KnnClause {
+            count,
+            attribute,
+            vector,
+            distance_name,
+            ef_runtime: None,
+            is_exact: false,
+        };
         while !self.accept("]") {
             let option = self.value(b"]")?;
-            nearest.apply(&option, &self.value(b"]")?)?;
+            knn_clause.set_option(&option, &self.value(b"]")?)?;
         }
         if self.accept("=>") {
             self.expect("{")?;
-            self.attributes(|attribute, value| nearest.apply(attribute.as_bytes(), value))?;
+            self.attributes(|attribute, value| knn_clause.set_option(attribute.as_bytes(), value))?;
         }
-        Ok(nearest)
+        Ok(knn_clause)
     }
 }
 

@@ -13,7 +13,7 @@ use super::{
     parser::{ParseContext, apply_proximity, parse, to_meters},
 };
 use crate::{
-    call::is,
+    call::is_keyword,
     search::{
         aggregate::pipeline::PipelineStage,
         error::{ArgumentError, CatalogError, OptionError, SearchError},
@@ -41,9 +41,9 @@ pub(crate) struct SearchRequest {
     /// The search fails on timeout.
     pub(crate) fails_on_timeout: bool,
     /// `INKEYS`: only these keys can match.
-    pub(crate) keys: Option<Vec<Vec<u8>>>,
+    pub(crate) in_keys: Option<Vec<Vec<u8>>>,
     /// The field that results are sorted by, and whether the order is descending.
-    pub(crate) sort: Option<(Vec<u8>, bool)>,
+    pub(crate) sort_by: Option<(Vec<u8>, bool)>,
     pub(crate) output: RequestOutput,
 }
 
@@ -62,9 +62,9 @@ pub(crate) struct ResultOptions {
     pub(crate) has_content: bool,
     pub(crate) with_payloads: bool,
     pub(crate) with_sort_keys: bool,
-    pub(crate) explains: bool,
+    pub(crate) explains_scores: bool,
     /// The fields to return, each with its name in the results. `None` means all.
-    pub(crate) returned: Option<Vec<[Vec<u8>; 2]>>,
+    pub(crate) return_fields: Option<Vec<[Vec<u8>; 2]>>,
     pub(crate) snippets: SnippetOptions,
 }
 
@@ -73,7 +73,7 @@ pub(crate) struct ResultOptions {
 pub(crate) struct AggregateOptions {
     pub(crate) loads_all: bool,
     /// The fields to load (`LOAD`), each with its property name.
-    pub(crate) loaded: Vec<[Vec<u8>; 2]>,
+    pub(crate) load_fields: Vec<[Vec<u8>; 2]>,
     pub(crate) stages: Vec<PipelineStage>,
     /// `WITHCURSOR`: the rows per read, and the idle timeout in milliseconds.
     pub(crate) cursor: Option<(usize, u64)>,
@@ -98,50 +98,53 @@ impl<'a> CommonOptions<'a> {
     /// Parses one option with its values. Returns whether it was a common option.
     fn parse_option(
         &mut self,
-        word: &[u8],
+        option_name: &[u8],
         arguments: &mut ArgReader<'a>,
         definition: &IndexDefinition,
     ) -> Result<bool, SearchError> {
-        if is(word, "PARAMS") {
+        if is_keyword(option_name, "PARAMS") {
             let values = arguments.list("PARAMS")?;
             let (pairs, []) = values.as_chunks::<2>() else {
                 return Err(OptionError::UnpairedParameters.into());
             };
             self.parameters.extend(pairs.iter().map(|[name, value]| (*name, *value)));
-        } else if is(word, "VERBATIM") {
+        } else if is_keyword(option_name, "VERBATIM") {
             self.is_verbatim = true;
-        } else if is(word, "NOSTOPWORDS") {
+        } else if is_keyword(option_name, "NOSTOPWORDS") {
             self.keeps_stop_words = true;
-        } else if is(word, "INFIELDS") {
+        } else if is_keyword(option_name, "INFIELDS") {
             self.fields = Some(arguments.list("INFIELDS")?);
-        } else if is(word, "FILTER") {
+        } else if is_keyword(option_name, "FILTER") {
             self.filters.push(numeric_filter(arguments, definition)?);
-        } else if is(word, "GEOFILTER") {
+        } else if is_keyword(option_name, "GEOFILTER") {
             self.filters.push(geo_filter(arguments, definition)?);
-        } else if is(word, "SLOP") {
+        } else if is_keyword(option_name, "SLOP") {
             let slop: i64 = arguments.number("SLOP")?;
             self.proximity.slop = u32::try_from(slop).ok();
-        } else if is(word, "INORDER") {
+        } else if is_keyword(option_name, "INORDER") {
             self.proximity.in_order = true;
-        } else if is(word, "SCORER") {
+        } else if is_keyword(option_name, "SCORER") {
             let name = arguments.value("SCORER")?;
             let scorer = ScorerKind::from_name(name)
                 .ok_or_else(|| OptionError::UnknownScorer { name: name.to_vec() })?;
             self.scorer = Some(scorer);
-        } else if is(word, "WITHSCORES") || is(word, "ADDSCORES") {
+        } else if is_keyword(option_name, "WITHSCORES") || is_keyword(option_name, "ADDSCORES") {
             self.with_scores = true;
-        } else if is(word, "TIMEOUT") {
+        } else if is_keyword(option_name, "TIMEOUT") {
             self.timeout_ms = Some(arguments.number("TIMEOUT")?);
-        } else if is(word, "LANGUAGE") {
+        } else if is_keyword(option_name, "LANGUAGE") {
             let name = arguments.value("LANGUAGE")?;
             self.language =
                 Some(TextLanguage::from_name(name).ok_or(OptionError::UnknownLanguage)?);
-        } else if is(word, "DIALECT") {
+        } else if is_keyword(option_name, "DIALECT") {
             let dialect: u32 = arguments.number("DIALECT")?;
             if !(1..=4).contains(&dialect) {
                 return Err(OptionError::InvalidDialect.into());
             }
-        } else if ["EXPANDER", "PAYLOAD", "FORMAT"].iter().any(|option| is(word, option)) {
+        } else if ["EXPANDER", "PAYLOAD", "FORMAT"]
+            .iter()
+            .any(|option| is_keyword(option_name, option))
+        {
             arguments.value("an option")?;
         } else {
             return Ok(false);
@@ -159,7 +162,7 @@ impl<'a> CommonOptions<'a> {
             let is_match = |name: &&[u8]| attribute.name == **name;
             is_text(attribute) && self.fields.iter().flatten().any(is_match)
         };
-        let within = self
+        let scope = self
             .fields
             .as_ref()
             .map(|_| (0..definition.attributes.len()).filter(is_named).collect::<Vec<_>>().into());
@@ -168,14 +171,14 @@ impl<'a> CommonOptions<'a> {
             parameters: &self.parameters,
             is_verbatim: self.is_verbatim,
             keeps_stop_words: self.keeps_stop_words,
-            within,
+            scope,
         };
         let mut parsed = parse(text, &context)?;
         apply_proximity(&mut parsed, self.proximity);
         if !self.filters.is_empty() {
             let mut clauses = self.filters.clone();
             clauses.insert(0, parsed.clause);
-            parsed.clause = QueryClause::all(clauses);
+            parsed.clause = QueryClause::all_of(clauses);
         }
         Ok(parsed)
     }
@@ -196,7 +199,7 @@ fn numeric_filter(
         bounds[side] = number.ok_or(OptionError::InvalidFilterRange)?;
     }
     let attribute = definition
-        .attribute(name)
+        .attribute_index(name)
         .filter(|at| matches!(definition.attributes[*at].kind, FieldType::Numeric));
     let attribute = attribute.ok_or_else(|| OptionError::UnknownFilterField {
         option: "FILTER",
@@ -216,7 +219,7 @@ fn geo_filter(
     let unit = arguments.value("GEOFILTER")?;
     let radius_m = to_meters(radius, unit).ok_or(OptionError::InvalidGeoUnit)?;
     let attribute = definition
-        .attribute(name)
+        .attribute_index(name)
         .filter(|at| matches!(definition.attributes[*at].kind, FieldType::Geo));
     let attribute = attribute.ok_or_else(|| OptionError::UnknownFilterField {
         option: "GEOFILTER",
@@ -244,7 +247,7 @@ pub(crate) fn parse_field_aliases(values: &[&[u8]]) -> Vec<[Vec<u8>; 2]> {
     let (mut fields, mut values) = (Vec::<[Vec<u8>; 2]>::new(), values.iter());
     while let Some(arg) = values.next() {
         match (fields.last_mut(), values.as_slice().first()) {
-            (Some(last), Some(name)) if is(arg, "AS") => {
+            (Some(last), Some(name)) if is_keyword(arg, "AS") => {
                 last[1] = name.to_vec();
                 values.next();
             }
@@ -268,14 +271,19 @@ impl SearchRequest {
             definition.ok_or_else(|| CatalogError::NoSuchIndex { name: name.to_vec() })?;
         let query_text = arguments.value("the query")?;
         let mut common = CommonOptions::default();
-        let (keys, sort, output) = if is_aggregation {
+        let (in_keys, sort_by, output) = if is_aggregation {
             let rows = aggregation(&mut arguments, &mut common, definition)?;
             (None, None, RequestOutput::Rows(rows))
         } else {
-            let (mut keys, mut sort) = (None, None);
-            let result_options =
-                result_options(&mut arguments, &mut common, definition, &mut keys, &mut sort)?;
-            (keys, sort, RequestOutput::Documents(result_options))
+            let (mut in_keys, mut sort_by) = (None, None);
+            let result_options = result_options(
+                &mut arguments,
+                &mut common,
+                definition,
+                &mut in_keys,
+                &mut sort_by,
+            )?;
+            (in_keys, sort_by, RequestOutput::Documents(result_options))
         };
         let mut definition = Arc::clone(definition);
         if let Some(language) = common.language {
@@ -295,8 +303,8 @@ impl SearchRequest {
             timeout_ms: common.timeout_ms.unwrap_or(timeout_ms),
             has_timeout: common.timeout_ms.is_some(),
             fails_on_timeout: catalog.fails_on_timeout(),
-            keys,
-            sort,
+            in_keys,
+            sort_by,
             output,
         })
     }
@@ -314,7 +322,7 @@ impl SearchRequest {
 
     /// Whether scores are needed and depend on term statistics.
     pub(crate) fn needs_statistics(&self) -> bool {
-        let is_sorted = self.sort.is_some()
+        let is_sorted = self.sort_by.is_some()
             || self.query.knn.is_some()
             || matches!(self.output, RequestOutput::Rows(_));
         (self.with_scores || !is_sorted) && self.query.has_terms()
@@ -334,42 +342,42 @@ fn result_options<'a>(
         has_content: true,
         with_payloads: false,
         with_sort_keys: false,
-        explains: false,
-        returned: None,
+        explains_scores: false,
+        return_fields: None,
         snippets: SnippetOptions::default(),
     };
     while let Some(option) = arguments.next() {
-        if is(option, "LIMIT") {
+        if is_keyword(option, "LIMIT") {
             [result_options.offset, result_options.count] = parse_limit(arguments)?;
-        } else if is(option, "NOCONTENT") {
+        } else if is_keyword(option, "NOCONTENT") {
             result_options.has_content = false;
-        } else if is(option, "RETURN") {
+        } else if is_keyword(option, "RETURN") {
             let mut fields = parse_field_aliases(&arguments.list("RETURN")?);
             // Each name may appear only once, or redis-py mixes up the values.
             let mut names = BTreeSet::new();
             fields.retain(|[_, name]| names.insert(name.clone()));
             result_options.has_content &= !fields.is_empty();
-            result_options.returned = Some(fields);
-        } else if is(option, "SORTBY") {
+            result_options.return_fields = Some(fields);
+        } else if is_keyword(option, "SORTBY") {
             let name = property_name(arguments.value("SORTBY")?);
             let is_descending = arguments.accept("DESC");
             arguments.accept("ASC");
             *sort = Some((name, is_descending));
             let _counts = arguments.accept("WITHCOUNT") || arguments.accept("WITHOUTCOUNT");
-        } else if is(option, "INKEYS") {
+        } else if is_keyword(option, "INKEYS") {
             let named = arguments.list("INKEYS")?;
             *keys = Some(named.into_iter().map(<[u8]>::to_vec).collect());
-        } else if is(option, "WITHPAYLOADS") {
+        } else if is_keyword(option, "WITHPAYLOADS") {
             result_options.with_payloads = true;
-        } else if is(option, "WITHSORTKEYS") {
+        } else if is_keyword(option, "WITHSORTKEYS") {
             result_options.with_sort_keys = true;
-        } else if is(option, "EXPLAINSCORE") {
-            result_options.explains = true;
-        } else if is(option, "SUMMARIZE") || is(option, "HIGHLIGHT") {
+        } else if is_keyword(option, "EXPLAINSCORE") {
+            result_options.explains_scores = true;
+        } else if is_keyword(option, "SUMMARIZE") || is_keyword(option, "HIGHLIGHT") {
             if definition.has_option("NOOFFSETS") || definition.has_option("NOHL") {
                 return Err(OptionError::SnippetsWithoutOffsets.into());
             }
-            if is(option, "SUMMARIZE") {
+            if is_keyword(option, "SUMMARIZE") {
                 result_options.snippets.summary = Some(SummarizeOptions::parse(arguments)?);
             } else {
                 result_options.snippets.highlight = Some(HighlightOptions::parse(arguments)?);
@@ -378,7 +386,7 @@ fn result_options<'a>(
             return Err(ArgumentError::Unknown { argument: option.to_vec() }.into());
         }
     }
-    if result_options.explains && !common.with_scores {
+    if result_options.explains_scores && !common.with_scores {
         return Err(OptionError::ExplainWithoutScores.into());
     }
     Ok(result_options)
@@ -391,13 +399,13 @@ fn aggregation<'a>(
 ) -> Result<AggregateOptions, SearchError> {
     let mut aggregation = AggregateOptions::default();
     while let Some(option) = arguments.next() {
-        if is(option, "LOAD") {
+        if is_keyword(option, "LOAD") {
             if arguments.accept("*") {
                 aggregation.loads_all = true;
             } else {
-                aggregation.loaded.extend(parse_field_aliases(&arguments.list("LOAD")?));
+                aggregation.load_fields.extend(parse_field_aliases(&arguments.list("LOAD")?));
             }
-        } else if is(option, "WITHCURSOR") {
+        } else if is_keyword(option, "WITHCURSOR") {
             let (mut count, mut idle_ms) = (1000, 300_000);
             loop {
                 if arguments.accept("COUNT") {
@@ -423,11 +431,11 @@ impl AggregateOptions {
     /// Also loads the fields that stages read and no earlier stage produces.
     pub(crate) fn load_referenced_fields(&mut self) {
         let mut known: BTreeSet<Vec<u8>> =
-            self.loaded.iter().map(|[_, name]| name.clone()).collect();
+            self.load_fields.iter().map(|[_, name]| name.clone()).collect();
         for stage in &self.stages {
             for name in stage.input_properties() {
                 if known.insert(name.to_vec()) {
-                    self.loaded.push([name.to_vec(), name.to_vec()]);
+                    self.load_fields.push([name.to_vec(), name.to_vec()]);
                 }
             }
             known.extend(stage.output_properties());

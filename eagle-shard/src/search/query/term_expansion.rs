@@ -88,7 +88,7 @@ impl TermPattern {
 
 /// The inverted index of the text fields, or of a tag attribute.
 fn inverted_index(index: &DocumentIndex, source: TermSource) -> Option<&InvertedIndex> {
-    source.map_or(Some(&index.terms), |attribute| index.tags(attribute))
+    source.map_or(Some(&index.terms), |attribute| index.tag_index(attribute))
 }
 
 impl ExpandedTerms {

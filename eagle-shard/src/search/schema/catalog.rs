@@ -13,10 +13,10 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{IndexDefinition, dry_run::dry_run_definition};
 use crate::{
-    call::is,
+    call::is_keyword,
     glob::{self, MatchCase},
     search::{
-        aggregate::expression::TEXT_BYTES_MAX,
+        aggregate::expression::EXPRESSION_BYTES_MAX,
         error::{ArgumentError, CatalogError, SchemaError, SearchError},
         exec::encoding::{WireReader, WireWriter},
         query::arguments::ArgReader,
@@ -33,12 +33,12 @@ const SETTINGS: [(&str, u64); 7] = [
     ("MAXAGGREGATERESULTS", u64::MAX),
     ("MAXSEARCHRESULTS", 1_000_000),
     ("MINPREFIX", 1),
-    (POLICY, 0),
+    (ON_TIMEOUT_SETTING, 0),
     ("TIMEOUT", 500),
 ];
 /// The setting for what a search does on timeout. Its value is an index into the list of policies.
-const POLICY: &str = "ON_TIMEOUT";
-const POLICIES: [&str; 2] = ["return", "fail"];
+const ON_TIMEOUT_SETTING: &str = "ON_TIMEOUT";
+const ON_TIMEOUT_POLICIES: [&str; 2] = ["return", "fail"];
 
 /// All definitions of a node.
 #[derive(Clone, Debug, Default)]
@@ -46,7 +46,7 @@ pub struct IndexCatalog {
     /// Increases with each change.
     version: u64,
     /// The fingerprint of the definitions that the nodes of a cluster have agreed on, or 0.
-    agreed: u64,
+    cluster_fingerprint: u64,
     definitions: BTreeMap<Vec<u8>, Arc<IndexDefinition>>,
     aliases: BTreeMap<Vec<u8>, Vec<u8>>,
     dictionaries: BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>>,
@@ -62,29 +62,33 @@ impl IndexCatalog {
 
     /// The fingerprint of the definitions that the nodes of a cluster have agreed on, or 0.
     #[must_use]
-    pub fn agreed(&self) -> u64 {
-        self.agreed
+    pub fn cluster_fingerprint(&self) -> u64 {
+        self.cluster_fingerprint
     }
 
     /// Builds the catalog from the commands that the cluster has agreed on. Indexes that are
     /// unchanged, or only gain attributes, keep their IDs and need not be rebuilt.
     #[must_use]
-    pub fn adopt(&self, commands: &[OwnedArgs], agreed: u64) -> Self {
+    pub fn with_cluster_definitions(
+        &self,
+        commands: &[OwnedArgs],
+        cluster_fingerprint: u64,
+    ) -> Self {
         let Ok(mut next) = Self::from_commands(commands) else {
             // A newer release has defined something that this one does not know.
-            return Self { agreed, version: self.version + 1, ..self.clone() };
+            return Self { cluster_fingerprint, version: self.version + 1, ..self.clone() };
         };
-        (next.agreed, next.version) = (agreed, self.version + 1);
+        (next.cluster_fingerprint, next.version) = (cluster_fingerprint, self.version + 1);
         for definition in next.definitions.values_mut() {
             let known = self.definitions.get(&definition.name);
-            let number = match known.filter(|known| definition.extends(known)) {
+            let id = match known.filter(|known| definition.extends(known)) {
                 Some(known) => known.id,
                 None => {
                     next.version += 1;
                     next.version
                 }
             };
-            Arc::make_mut(definition).id = number;
+            Arc::make_mut(definition).id = id;
         }
         next
     }
@@ -170,7 +174,7 @@ impl IndexCatalog {
 
     /// Whether a search that times out fails, instead of returning partial results.
     pub(crate) fn fails_on_timeout(&self) -> bool {
-        self.setting(POLICY) == 1
+        self.setting(ON_TIMEOUT_SETTING) == 1
     }
 
     /// Applies a command, whose name is in lower case, to a copy of the catalog. Returns the copy
@@ -184,8 +188,8 @@ impl IndexCatalog {
 
     fn apply_to_copy(&self, args: Args<'_>) -> Result<(Self, i64), SearchError> {
         let defines = matches!(args.get(0), Some(b"ft.create" | b"ft._createifnx" | b"ft.alter"));
-        if defines && args.iter().any(|word| word.len() > TEXT_BYTES_MAX) {
-            return Err(SchemaError::ArgumentTooLong { max: TEXT_BYTES_MAX }.into());
+        if defines && args.iter().any(|word| word.len() > EXPRESSION_BYTES_MAX) {
+            return Err(SchemaError::ArgumentTooLong { max: EXPRESSION_BYTES_MAX }.into());
         }
         let mut next = self.clone();
         let number = next.apply(args)?;
@@ -303,11 +307,11 @@ impl IndexCatalog {
     fn set_config(&mut self, arguments: &mut ArgReader<'_>) -> Result<i64, SearchError> {
         arguments.next();
         let name = arguments.value("an option")?;
-        let known = SETTINGS.into_iter().find(|(known, _)| is(name, known));
+        let known = SETTINGS.into_iter().find(|(known, _)| is_keyword(name, known));
         let (name, _) = known.ok_or(CatalogError::UnknownSetting)?;
-        let value: u64 = if name == POLICY {
+        let value: u64 = if name == ON_TIMEOUT_SETTING {
             let policy = arguments.value(name)?;
-            let known = POLICIES.iter().position(|known| is(policy, known));
+            let known = ON_TIMEOUT_POLICIES.iter().position(|known| is_keyword(policy, known));
             known.ok_or(CatalogError::InvalidTimeoutPolicy)? as u64
         } else {
             arguments.number(name)?
@@ -397,7 +401,7 @@ impl IndexCatalog {
 
 /// Formats the value of a setting as clients write it.
 fn format_setting(name: &str, value: u64) -> String {
-    let policy = POLICIES.get(value as usize).filter(|_| name == POLICY);
+    let policy = ON_TIMEOUT_POLICIES.get(value as usize).filter(|_| name == ON_TIMEOUT_SETTING);
     policy.map_or_else(|| value.to_string(), |policy| (*policy).to_owned())
 }
 
@@ -450,11 +454,14 @@ mod tests {
             own = after(&own, line).expect(line).0;
         }
         let number = |catalog: &IndexCatalog, name: &[u8]| catalog.find(name).expect("there").id;
-        let (mut agreed, _) = after(&own, "ft.alter b SCHEMA ADD n NUMERIC").unwrap();
-        agreed = after(&agreed, lines[2]).unwrap().0;
-        agreed = after(&agreed, "ft.create a SCHEMA t TAG").unwrap().0;
-        let adopted = own.adopt(&agreed.commands(), 7);
-        assert_eq!((adopted.agreed(), number(&adopted, b"b")), (7, number(&own, b"b")));
+        let (mut cluster_fingerprint, _) = after(&own, "ft.alter b SCHEMA ADD n NUMERIC").unwrap();
+        cluster_fingerprint = after(&cluster_fingerprint, lines[2]).unwrap().0;
+        cluster_fingerprint = after(&cluster_fingerprint, "ft.create a SCHEMA t TAG").unwrap().0;
+        let adopted = own.with_cluster_definitions(&cluster_fingerprint.commands(), 7);
+        assert_eq!(
+            (adopted.cluster_fingerprint(), number(&adopted, b"b")),
+            (7, number(&own, b"b"))
+        );
         assert!(number(&adopted, b"a") > own.version());
         assert_eq!(adopted.find(b"b").expect("there").attributes.len(), 2);
     }

@@ -30,8 +30,10 @@ pub(super) fn dry_run_definition(definition: &IndexDefinition) -> Result<(), Sea
     let unfiltered = stored.unfiltered();
     for definition in [stored, unfiltered] {
         let mut index = DocumentIndex::new(Arc::new(definition));
-        index.put(KEY, UnixMs(0), None, &|_, attribute| sample(attribute).map(Cow::Borrowed));
-        index.put(KEY, UnixMs(0), None, &|_, _| None);
+        index.index_document(KEY, UnixMs(0), None, &|_, attribute| {
+            sample(attribute).map(Cow::Borrowed)
+        });
+        index.index_document(KEY, UnixMs(0), None, &|_, _| None);
         index.remove(KEY);
     }
     Ok(())

@@ -4,7 +4,7 @@
 use eagle_resp::Args;
 
 use super::{IndexDefinition, catalog::IndexCatalog};
-use crate::{call::is, spec::IndexAccess};
+use crate::{call::is_keyword, spec::IndexAccess};
 
 /// The keys that a request accesses through indexes. All are in database 0.
 #[derive(Debug, Default)]
@@ -33,7 +33,7 @@ impl IndexCatalog {
             IndexAccess::None => &[],
             IndexAccess::Named(positions) => positions,
             IndexAccess::Dropped => {
-                key_access.deletes = args.get(2).is_some_and(|arg| is(arg, "DD"));
+                key_access.deletes = args.get(2).is_some_and(|arg| is_keyword(arg, "DD"));
                 &[1][..]
             }
             IndexAccess::Created => {

@@ -23,12 +23,12 @@ use super::{
     text::tokenizer::{STOP_WORDS, TextLanguage},
     vector::distance::{DistanceMetric, VectorParams, VectorType},
 };
-use crate::{call::is, value::document::path::JsonPath};
+use crate::{call::is_keyword, value::document::path::JsonPath};
 
 /// The maximum number of attributes of an index.
 const ATTRIBUTES_MAX: usize = 1024;
 /// The maximum number of text attributes without `MAXTEXTFIELDS`.
-const TEXTS_MAX: usize = 32;
+const TEXT_FIELDS_MAX: usize = 32;
 /// The maximum dimension of a vector.
 const DIMENSIONS_MAX: usize = 32_768;
 /// The options of attributes, and the keywords that may follow the name of an attribute.
@@ -69,7 +69,7 @@ pub(crate) struct IndexDefinition {
     pub(super) filter: Option<(Vec<u8>, RowExpression)>,
     pub(super) language: TextLanguage,
     pub(super) language_field: Option<Vec<u8>>,
-    pub(super) score: f64,
+    pub(super) default_score: f64,
     pub(super) score_field: Option<Vec<u8>>,
     pub(super) payload_field: Option<Vec<u8>>,
     /// `None` means the default list.
@@ -104,12 +104,12 @@ pub(crate) struct FieldSchema {
     pub(super) kind: FieldType,
     pub(super) is_sortable: bool,
     /// `UNF`: sorted without conversion to lower case.
-    pub(super) is_unfolded: bool,
+    pub(super) is_unnormalized: bool,
     /// It is searchable, because it has no `NOINDEX`.
     pub(super) is_indexed: bool,
     pub(super) indexes_missing: bool,
     pub(super) indexes_empty: bool,
-    pub(super) has_suffixes: bool,
+    pub(super) has_suffix_trie: bool,
 }
 
 /// The type of a field.
@@ -159,7 +159,7 @@ impl IndexDefinition {
             filter: None,
             language: TextLanguage::default(),
             language_field: None,
-            score: 1.0,
+            default_score: 1.0,
             score_field: None,
             payload_field: None,
             stop_words: None,
@@ -170,7 +170,7 @@ impl IndexDefinition {
             synonyms_version: 0,
         };
         while let Some(word) = arguments.next() {
-            if is(word, "SCHEMA") {
+            if is_keyword(word, "SCHEMA") {
                 if arguments.is_empty() {
                     return Err(SchemaError::MissingFields.into());
                 }
@@ -186,7 +186,8 @@ impl IndexDefinition {
     /// even if that made it unparsable. Such arguments are split again.
     pub(super) fn parse_stored(args: Args<'_>, id: u64) -> Result<Self, SearchError> {
         Self::parse(args, id).or_else(|error| {
-            let is_among = |at: usize, known: &[&str]| known.iter().any(|word| is(&args[at], word));
+            let is_among =
+                |at: usize, known: &[&str]| known.iter().any(|word| is_keyword(&args[at], word));
             let is_name = |at: &usize| is_among(*at, &OPTIONS) && is_among(at + 1, &AFTER_NAME);
             let starts: Vec<usize> = (1..args.len().saturating_sub(1)).filter(is_name).collect();
             let mut splits = starts.chunks(1).take(SPLITS_TRIED_MAX).chain([&starts[..]]);
@@ -247,40 +248,40 @@ impl IndexDefinition {
     ) -> Result<(), SearchError> {
         const PLAIN: [&str; 6] =
             ["NOOFFSETS", "NOHL", "NOFIELDS", "NOFREQS", "MAXTEXTFIELDS", "SKIPINITIALSCAN"];
-        if let Some(option) = PLAIN.into_iter().find(|option| is(word, option)) {
+        if let Some(option) = PLAIN.into_iter().find(|option| is_keyword(word, option)) {
             self.options.push(option);
-        } else if is(word, "ON") {
+        } else if is_keyword(word, "ON") {
             let kind = arguments.value("ON")?;
-            self.is_json = is(kind, "JSON");
-            if !self.is_json && !is(kind, "HASH") {
+            self.is_json = is_keyword(kind, "JSON");
+            if !self.is_json && !is_keyword(kind, "HASH") {
                 return Err(SchemaError::InvalidKeyType { name: kind.to_vec() }.into());
             }
-        } else if is(word, "PREFIX") {
+        } else if is_keyword(word, "PREFIX") {
             self.prefixes = arguments.list("PREFIX")?.into_iter().map(<[u8]>::to_vec).collect();
-        } else if is(word, "FILTER") {
+        } else if is_keyword(word, "FILTER") {
             let text = arguments.value("FILTER")?;
             self.filter = Some((text.to_vec(), RowExpression::parse_stored(text)?));
-        } else if is(word, "LANGUAGE") {
+        } else if is_keyword(word, "LANGUAGE") {
             let name = arguments.value("LANGUAGE")?;
             self.language = TextLanguage::from_name(name).ok_or(SchemaError::InvalidLanguage)?;
-        } else if is(word, "LANGUAGE_FIELD") {
+        } else if is_keyword(word, "LANGUAGE_FIELD") {
             self.language_field = Some(arguments.value("LANGUAGE_FIELD")?.to_vec());
-        } else if is(word, "SCORE") {
-            self.score = arguments.double("SCORE")?;
-            if !(0.0..=1.0).contains(&self.score) {
+        } else if is_keyword(word, "SCORE") {
+            self.default_score = arguments.double("SCORE")?;
+            if !(0.0..=1.0).contains(&self.default_score) {
                 return Err(SchemaError::InvalidScore.into());
             }
-        } else if is(word, "SCORE_FIELD") {
+        } else if is_keyword(word, "SCORE_FIELD") {
             self.score_field = Some(arguments.value("SCORE_FIELD")?.to_vec());
-        } else if is(word, "PAYLOAD_FIELD") {
+        } else if is_keyword(word, "PAYLOAD_FIELD") {
             self.payload_field = Some(arguments.value("PAYLOAD_FIELD")?.to_vec());
-        } else if is(word, "STOPWORDS") {
+        } else if is_keyword(word, "STOPWORDS") {
             let words = arguments.list("STOPWORDS")?;
             let lower = |word: &[u8]| String::from_utf8_lossy(word).to_lowercase();
             self.stop_words = Some(words.into_iter().map(lower).collect());
-        } else if is(word, "INDEXALL") {
+        } else if is_keyword(word, "INDEXALL") {
             arguments.value("INDEXALL")?;
-        } else if is(word, "TEMPORARY") {
+        } else if is_keyword(word, "TEMPORARY") {
             self.idle_seconds_max = Some(arguments.number("TEMPORARY")?);
         } else {
             return Err(ArgumentError::Unknown { argument: word.to_vec() }.into());
@@ -299,7 +300,7 @@ impl IndexDefinition {
             // Tags of a JSON document are the elements of an array.
             let separator = if self.is_json { 0 } else { b',' };
             let attribute = FieldSchema::parse(path, name, separator, arguments)?;
-            if self.attribute(name).is_some() {
+            if self.attribute_index(name).is_some() {
                 return Err(SchemaError::DuplicateField { field: name.to_vec() }.into());
             }
             self.attributes.push(attribute);
@@ -307,10 +308,10 @@ impl IndexDefinition {
         let is_text = |attribute: &&FieldSchema| matches!(attribute.kind, FieldType::Text { .. });
         let texts = self.attributes.iter().filter(is_text).count();
         if self.attributes.len() > ATTRIBUTES_MAX
-            || texts > TEXTS_MAX && !self.options.contains(&"MAXTEXTFIELDS")
+            || texts > TEXT_FIELDS_MAX && !self.options.contains(&"MAXTEXTFIELDS")
         {
             return Err(SchemaError::TooManyFields {
-                texts_max: TEXTS_MAX,
+                texts_max: TEXT_FIELDS_MAX,
                 fields_max: ATTRIBUTES_MAX,
             }
             .into());
@@ -320,19 +321,19 @@ impl IndexDefinition {
 
     /// Whether it equals another definition, or only adds attributes to it.
     pub(super) fn extends(&self, other: &Self) -> bool {
-        let (words, known) = (self.args.as_args(), other.args.as_args());
+        let (args, known) = (self.args.as_args(), other.args.as_args());
         // The first argument is the command name.
-        known.len() <= words.len() && (1..known.len()).all(|at| known[at] == words[at])
+        known.len() <= args.len() && (1..known.len()).all(|at| known[at] == args[at])
     }
 
     /// The index of the attribute with this name.
-    pub(super) fn attribute(&self, name: &[u8]) -> Option<usize> {
+    pub(super) fn attribute_index(&self, name: &[u8]) -> Option<usize> {
         self.attributes.iter().position(|attribute| attribute.name == name)
     }
 
     /// The field that a name refers to: the path of an attribute, or else the name itself.
-    pub(super) fn path<'d>(&'d self, name: &'d [u8]) -> &'d [u8] {
-        self.attribute(name).map_or(name, |number| &self.attributes[number].path)
+    pub(super) fn field_path<'d>(&'d self, name: &'d [u8]) -> &'d [u8] {
+        self.attribute_index(name).map_or(name, |number| &self.attributes[number].path)
     }
 
     /// Whether this key matches the prefixes of the index.
@@ -370,10 +371,10 @@ impl IndexDefinition {
     }
 
     /// Whether any of these attributes uses stemming. `None` means all attributes.
-    pub(super) fn has_stems(&self, within: Option<&[usize]>) -> bool {
+    pub(super) fn has_stems(&self, scope: Option<&[usize]>) -> bool {
         let has =
             |at: &usize| matches!(self.attributes[*at].kind, FieldType::Text { stems: true, .. });
-        within.is_none_or(|within| within.iter().any(has))
+        scope.is_none_or(|scope| scope.iter().any(has))
     }
 
     /// Whether any text attribute uses phonetic matching.
@@ -400,17 +401,17 @@ impl FieldSchema {
         arguments: &mut ArgReader<'_>,
     ) -> Result<Self, SearchError> {
         let kind = arguments.value("a field")?;
-        let kind = if is(kind, "TEXT") {
+        let kind = if is_keyword(kind, "TEXT") {
             FieldType::Text { weight: 1.0, stems: true, phonetic: None }
-        } else if is(kind, "TAG") {
+        } else if is_keyword(kind, "TAG") {
             FieldType::Tag { separator, is_case_sensitive: false }
-        } else if is(kind, "NUMERIC") {
+        } else if is_keyword(kind, "NUMERIC") {
             FieldType::Numeric
-        } else if is(kind, "GEO") {
+        } else if is_keyword(kind, "GEO") {
             FieldType::Geo
-        } else if is(kind, "VECTOR") {
+        } else if is_keyword(kind, "VECTOR") {
             FieldType::Vector(parse_vector_params(arguments)?)
-        } else if is(kind, "GEOSHAPE") {
+        } else if is_keyword(kind, "GEOSHAPE") {
             let is_flat = arguments.accept("FLAT");
             let _is_spherical = !is_flat && arguments.accept("SPHERICAL");
             FieldType::GeoShape { is_flat }
@@ -422,11 +423,11 @@ impl FieldSchema {
             name: name.to_vec(),
             kind,
             is_sortable: false,
-            is_unfolded: false,
+            is_unnormalized: false,
             is_indexed: true,
             indexes_missing: false,
             indexes_empty: false,
-            has_suffixes: false,
+            has_suffix_trie: false,
         };
         while attribute.parse_option(arguments)? {}
         if attribute.is_sortable && matches!(attribute.kind, FieldType::Vector(_)) {
@@ -469,10 +470,10 @@ impl FieldSchema {
         }
         let options = [
             ("SORTABLE", &mut self.is_sortable),
-            ("UNF", &mut self.is_unfolded),
+            ("UNF", &mut self.is_unnormalized),
             ("INDEXMISSING", &mut self.indexes_missing),
             ("INDEXEMPTY", &mut self.indexes_empty),
-            ("WITHSUFFIXTRIE", &mut self.has_suffixes),
+            ("WITHSUFFIXTRIE", &mut self.has_suffix_trie),
         ];
         for (word, flag) in options {
             if arguments.accept(word) {
@@ -490,7 +491,7 @@ impl FieldSchema {
 fn parse_vector_params(arguments: &mut ArgReader<'_>) -> Result<VectorParams, SearchError> {
     const ALGORITHMS: [&str; 3] = ["FLAT", "HNSW", "SVS-VAMANA"];
     let word = arguments.value("VECTOR")?;
-    let algorithm = ALGORITHMS.into_iter().find(|algorithm| is(word, algorithm));
+    let algorithm = ALGORITHMS.into_iter().find(|algorithm| is_keyword(word, algorithm));
     let algorithm = algorithm.ok_or(VectorParamsError::UnknownAlgorithm)?;
     let (mut kind, mut dimensions, mut metric, mut hnsw) = (None, None, None, [16, 200, 10]);
     let words = arguments.list("VECTOR")?;
@@ -498,30 +499,30 @@ fn parse_vector_params(arguments: &mut ArgReader<'_>) -> Result<VectorParams, Se
         return Err(VectorParamsError::UnpairedValues.into());
     };
     for [name, value] in pairs {
-        let whole = || std::str::from_utf8(value).ok().and_then(|text| text.parse::<u64>().ok());
+        let integer = || std::str::from_utf8(value).ok().and_then(|text| text.parse::<u64>().ok());
         let invalid =
             || VectorParamsError::InvalidValue { name: name.to_vec(), value: value.to_vec() };
-        if is(name, "TYPE") {
+        if is_keyword(name, "TYPE") {
             kind = Some(VectorType::from_name(value).ok_or_else(invalid)?);
-        } else if is(name, "DIM") {
-            let number = whole().map(|number| number as usize);
+        } else if is_keyword(name, "DIM") {
+            let number = integer().map(|number| number as usize);
             let number = number.filter(|number| (1..=DIMENSIONS_MAX).contains(number));
             dimensions = Some(number.ok_or_else(invalid)?);
-        } else if is(name, "DISTANCE_METRIC") {
+        } else if is_keyword(name, "DISTANCE_METRIC") {
             metric = Some(DistanceMetric::from_name(value).ok_or_else(invalid)?);
-        } else if is(name, "M") {
-            hnsw[0] = whole().ok_or_else(invalid)?;
-        } else if is(name, "EF_CONSTRUCTION") {
-            hnsw[1] = whole().ok_or_else(invalid)?;
-        } else if is(name, "EF_RUNTIME") {
-            hnsw[2] = whole().ok_or_else(invalid)?;
+        } else if is_keyword(name, "M") {
+            hnsw[0] = integer().ok_or_else(invalid)?;
+        } else if is_keyword(name, "EF_CONSTRUCTION") {
+            hnsw[1] = integer().ok_or_else(invalid)?;
+        } else if is_keyword(name, "EF_RUNTIME") {
+            hnsw[2] = integer().ok_or_else(invalid)?;
         }
         // Other options are tuning hints that do not apply here.
     }
     let missing = |name| VectorParamsError::Missing { algorithm, name };
     Ok(VectorParams {
         algorithm,
-        kind: kind.ok_or_else(|| missing("TYPE"))?,
+        element_type: kind.ok_or_else(|| missing("TYPE"))?,
         dimensions: dimensions.ok_or_else(|| missing("DIM"))?,
         metric: metric.ok_or_else(|| missing("DISTANCE_METRIC"))?,
         hnsw,
@@ -548,7 +549,7 @@ mod tests {
         .unwrap();
         let text = FieldType::Text { weight: 5.0, stems: false, phonetic: None };
         assert_eq!(definition.attributes[0].kind, text);
-        assert_eq!(definition.path(b"title"), b"t");
+        assert_eq!(definition.field_path(b"title"), b"t");
         assert!(definition.covers_key(b"b:1") && !definition.covers_key(b"c:1"));
         assert!(definition.attributes[1].indexes_missing && definition.attributes[1].is_sortable);
         let FieldType::Vector(params) = &definition.attributes[2].kind else { panic!() };

@@ -10,7 +10,7 @@ use super::tokenizer::{TextLanguage, for_each_token, is_separator};
 use crate::search::{error::ArgumentError, query::arguments::ArgReader};
 
 /// The maximum distance in tokens between two query terms of a fragment.
-const GAP_MAX: usize = 8;
+const GAP_TOKENS_MAX: usize = 8;
 /// The approximate bytes per token.
 const TOKEN_BYTES: usize = 6;
 
@@ -87,18 +87,18 @@ impl SummarizeOptions {
 #[derive(Debug)]
 pub(crate) struct HighlightTerms {
     language: TextLanguage,
-    forms: BTreeSet<String>,
+    terms: BTreeSet<String>,
 }
 
 impl HighlightTerms {
     pub(crate) fn new(tokens: Vec<String>, language: TextLanguage) -> Self {
         let stems = tokens.iter().filter_map(|token| language.stem(token)).collect::<Vec<_>>();
-        Self { language, forms: tokens.into_iter().chain(stems).collect() }
+        Self { language, terms: tokens.into_iter().chain(stems).collect() }
     }
 
     /// The query term that a token matches: the token itself or its stem.
     fn matching_term(&self, token: &str) -> Option<&str> {
-        let known = |form: &str| self.forms.get(form).map(String::as_str);
+        let known = |term: &str| self.terms.get(term).map(String::as_str);
         known(token).or_else(|| known(&self.language.indexed_stem(token)?))
     }
 }
@@ -123,8 +123,8 @@ impl SnippetOptions {
         for_each_token(text, |token, range| tokens.push((range, terms.matching_term(token))));
         let render_range = |range: Range<usize>| {
             let (mut rendered, mut at) = (Vec::new(), range.start);
-            let within = |(token, form): &&TokenMatch<'_>| {
-                form.is_some() && token.start >= range.start && token.end <= range.end
+            let within = |(token, term): &&TokenMatch<'_>| {
+                term.is_some() && token.start >= range.start && token.end <= range.end
             };
             for (token, _) in tokens.iter().filter(within) {
                 let Some(highlight) = highlight else { break };
@@ -157,38 +157,39 @@ type TokenMatch<'s> = (Range<usize>, Option<&'s str>);
 #[derive(Debug)]
 struct TextFragment<'s> {
     range: Range<usize>,
-    forms: BTreeSet<&'s str>,
+    terms: BTreeSet<&'s str>,
     /// The index of its last token.
-    last: usize,
+    last_token: usize,
     /// The number of its tokens that are not query terms.
-    others: usize,
+    other_tokens: usize,
 }
 
 impl SummarizeOptions {
     /// The fragments with the most distinct query terms, in text order and with context.
     fn best_fragments(&self, text: &[u8], tokens: &[TokenMatch<'_>]) -> Vec<Range<usize>> {
         let mut fragments: Vec<TextFragment<'_>> = Vec::new();
-        for (at, (range, form)) in tokens.iter().enumerate() {
-            let Some(form) = *form else { continue };
-            match fragments.last_mut().filter(|fragment| at - fragment.last <= GAP_MAX) {
+        for (at, (range, term)) in tokens.iter().enumerate() {
+            let Some(term) = *term else { continue };
+            match fragments.last_mut().filter(|fragment| at - fragment.last_token <= GAP_TOKENS_MAX)
+            {
                 Some(fragment) => {
-                    fragment.forms.insert(form);
+                    fragment.terms.insert(term);
                     fragment.range.end = range.end;
-                    fragment.others += at - fragment.last - 1;
-                    fragment.last = at;
+                    fragment.other_tokens += at - fragment.last_token - 1;
+                    fragment.last_token = at;
                 }
                 None => {
-                    let forms = BTreeSet::from([form]);
+                    let terms = BTreeSet::from([term]);
                     fragments.push(TextFragment {
                         range: range.clone(),
-                        forms,
-                        last: at,
-                        others: 0,
+                        terms,
+                        last_token: at,
+                        other_tokens: 0,
                     });
                 }
             }
         }
-        fragments.sort_by_key(|fragment| std::cmp::Reverse(fragment.forms.len()));
+        fragments.sort_by_key(|fragment| std::cmp::Reverse(fragment.terms.len()));
         fragments.truncate(self.fragments);
         fragments.sort_by_key(|fragment| fragment.range.start);
         let ends = |at: usize| {
@@ -207,8 +208,8 @@ impl SummarizeOptions {
         bounds: Range<usize>,
     ) -> Range<usize> {
         let Range { start, end } = fragment.range;
-        let bytes = self.context_tokens.saturating_sub(fragment.others) / 2 * TOKEN_BYTES;
-        if self.context_tokens <= fragment.others {
+        let bytes = self.context_tokens.saturating_sub(fragment.other_tokens) / 2 * TOKEN_BYTES;
+        if self.context_tokens <= fragment.other_tokens {
             return start..end;
         }
         let is_separator = |at: usize| is_separator(char::from(text[at])) && text[at].is_ascii();

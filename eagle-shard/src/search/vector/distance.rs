@@ -91,7 +91,7 @@ impl VectorType {
 pub(crate) struct VectorParams {
     /// `FLAT` or `HNSW`.
     pub(crate) algorithm: &'static str,
-    pub(crate) kind: VectorType,
+    pub(crate) element_type: VectorType,
     pub(crate) dimensions: usize,
     pub(crate) metric: DistanceMetric,
     /// The HNSW parameters: `M`, `EF_CONSTRUCTION`, `EF_RUNTIME`.
@@ -229,11 +229,11 @@ impl VectorParams {
 
     /// Decodes the value of a field. `None` if it has the wrong dimension.
     pub(crate) fn decode(&self, bytes: &[u8]) -> Option<FloatVector> {
-        if bytes.len() != self.dimensions * self.kind.bytes() {
+        if bytes.len() != self.dimensions * self.element_type.bytes() {
             return None;
         }
         let shorts = || bytes.as_chunks().0.iter().map(|bits| u16::from_le_bytes(*bits));
-        let components: Vec<f32> = match self.kind {
+        let components: Vec<f32> = match self.element_type {
             VectorType::Float64 => {
                 let components = bytes.as_chunks().0.iter().map(|bits| f64::from_le_bytes(*bits));
                 let mut components: Vec<f64> = components.collect();
@@ -280,8 +280,8 @@ impl VectorParams {
 mod tests {
     use super::*;
 
-    fn form(kind: VectorType, dimensions: usize, metric: DistanceMetric) -> VectorParams {
-        VectorParams { algorithm: "FLAT", kind, dimensions, metric, hnsw: [0; 3] }
+    fn form(element_type: VectorType, dimensions: usize, metric: DistanceMetric) -> VectorParams {
+        VectorParams { algorithm: "FLAT", element_type, dimensions, metric, hnsw: [0; 3] }
     }
 
     #[test]

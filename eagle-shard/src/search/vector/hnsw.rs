@@ -208,9 +208,9 @@ impl NeighborSelection {
 pub(super) struct NodeInsertion {
     pub(super) node: u32,
     /// The highest layer of the node.
-    top: usize,
+    top_layer: usize,
     /// The entry point for the next layer.
-    from: NodeDistance,
+    entry_point: NodeDistance,
     stage: LinkStage,
 }
 
@@ -223,16 +223,16 @@ enum LinkStage {
 }
 
 impl NodeInsertion {
-    /// Starts at the graph's entry point, `from`, in the highest layer.
+    /// Starts at the graph's entry point, `entry_point`, in the highest layer.
     pub(super) fn new(
         node: u32,
-        top: usize,
-        from: NodeDistance,
+        top_layer: usize,
+        entry_point: NodeDistance,
         highest: usize,
         ef_construction: usize,
     ) -> Self {
         let stage = LinkStage::Search(LayerSearch::new(highest, 1));
-        let mut insertion = Self { node, top, from, stage };
+        let mut insertion = Self { node, top_layer, entry_point, stage };
         insertion.search_layer(highest, ef_construction);
         insertion
     }
@@ -241,9 +241,9 @@ impl NodeInsertion {
     /// node.
     fn search_layer(&mut self, layer: usize, ef_construction: usize) {
         let mut search =
-            LayerSearch::new(layer, if layer > self.top { 1 } else { ef_construction });
+            LayerSearch::new(layer, if layer > self.top_layer { 1 } else { ef_construction });
         search.seen.insert(self.node);
-        search.add_entry_point(self.from, true);
+        search.add_entry_point(self.entry_point, true);
         self.stage = LinkStage::Search(search);
     }
 
@@ -252,16 +252,16 @@ impl NodeInsertion {
         let node = self.node;
         match &mut self.stage {
             LinkStage::Search(search) => {
-                let is_above = search.layer > self.top;
-                let known = &*vectors;
-                let accepts = |other: u32| is_above || known.is_live(other);
+                let is_above = search.layer > self.top_layer;
+                let graph = &*vectors;
+                let accepts = |other: u32| is_above || graph.is_live(other);
                 if let Some(compared) =
-                    search.step(known, |other| known.node_distance(node, other), accepts)
+                    search.step(graph, |other| graph.node_distance(node, other), accepts)
                 {
                     return Some(compared);
                 }
                 let (layer, mut found) = (search.layer, search.take_results());
-                self.from = found.first().copied().unwrap_or(self.from);
+                self.entry_point = found.first().copied().unwrap_or(self.entry_point);
                 if is_above {
                     self.search_layer(layer - 1, vectors.ef_construction());
                 } else {
@@ -332,7 +332,7 @@ pub(super) struct GraphRepair {
 /// Repairs the links of a node. Returns the number of distances computed.
 pub(super) fn repair_links(vectors: &mut VectorIndex, node: u32) -> usize {
     let mut compared = 0;
-    for layer in 0..vectors.layers(node) {
+    for layer in 0..vectors.layer_count(node) {
         let links = vectors.links(node, layer);
         if links.iter().all(|link| vectors.is_live(*link)) {
             continue;

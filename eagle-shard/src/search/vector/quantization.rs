@@ -17,15 +17,15 @@ use fearless_simd::{Level, dispatch};
 use super::distance::{DistanceMetric, FloatVector};
 
 /// Codes per block. A list that grows by blocks is never copied.
-const BLOCK: usize = 1024;
+const CODES_PER_BLOCK: usize = 1024;
 /// The code of the largest component of a vector.
-const LARGEST: f32 = 127.0;
+const CODE_MAX: f32 = 127.0;
 
 /// A quantized vector.
 #[derive(Clone, Debug, Default)]
 pub(super) struct QuantizedVector {
     numbers: Vec<i8>,
-    size: CodeScale,
+    metadata: CodeScale,
 }
 
 /// The scale and norm that accompany the bytes of a code.
@@ -53,7 +53,7 @@ type CodeView<'c> = (&'c [i8], CodeScale);
 
 impl QuantizedVector {
     fn view(&self) -> CodeView<'_> {
-        (&self.numbers, self.size)
+        (&self.numbers, self.metadata)
     }
 }
 
@@ -93,12 +93,12 @@ impl QuantizedVectors {
         let scale = if squared_norm.is_nan() {
             f32::NAN
         } else if largest > 0.0 && largest.is_finite() {
-            largest / LARGEST
+            largest / CODE_MAX
         } else {
             1.0
         };
         let numbers = numbers.iter().map(|number| (number / scale).round() as i8).collect();
-        QuantizedVector { numbers, size: CodeScale { scale, squared_norm } }
+        QuantizedVector { numbers, metadata: CodeScale { scale, squared_norm } }
     }
 
     /// The approximate memory of one code.
@@ -108,21 +108,21 @@ impl QuantizedVectors {
 
     /// Stores the code of a node.
     pub(super) fn set(&mut self, node: u32, code: &QuantizedVector) {
-        let (block, at) = (node as usize / BLOCK, node as usize % BLOCK);
+        let (block, at) = (node as usize / CODES_PER_BLOCK, node as usize % CODES_PER_BLOCK);
         while self.blocks.len() <= block {
-            let numbers = vec![0; BLOCK * self.dimensions];
-            self.blocks.push((numbers, vec![CodeScale::default(); BLOCK]));
+            let numbers = vec![0; CODES_PER_BLOCK * self.dimensions];
+            self.blocks.push((numbers, vec![CodeScale::default(); CODES_PER_BLOCK]));
         }
-        let (numbers, sizes) = &mut self.blocks[block];
+        let (numbers, metadata) = &mut self.blocks[block];
         let range = at * self.dimensions..(at + 1) * self.dimensions;
         numbers[range].copy_from_slice(&code.numbers);
-        sizes[at] = code.size;
+        metadata[at] = code.metadata;
     }
 
     fn view(&self, node: u32) -> CodeView<'_> {
-        let (numbers, sizes) = &self.blocks[node as usize / BLOCK];
-        let at = node as usize % BLOCK;
-        (&numbers[at * self.dimensions..(at + 1) * self.dimensions], sizes[at])
+        let (numbers, metadata) = &self.blocks[node as usize / CODES_PER_BLOCK];
+        let at = node as usize % CODES_PER_BLOCK;
+        (&numbers[at * self.dimensions..(at + 1) * self.dimensions], metadata[at])
     }
 
     /// Prefetches a code that will be compared soon.
@@ -140,10 +140,14 @@ impl QuantizedVectors {
         self.distance(code.view(), self.view(node))
     }
 
-    fn distance(&self, (one, size): CodeView<'_>, (other, other_size): CodeView<'_>) -> f32 {
+    fn distance(
+        &self,
+        (one, metadata): CodeView<'_>,
+        (other, other_metadata): CodeView<'_>,
+    ) -> f32 {
         let dot = dispatch!(Level::new(), _simd => dot_product(one, other));
-        let product = dot as f32 * size.scale * other_size.scale;
-        let squared = size.squared_norm + other_size.squared_norm - 2.0 * product;
+        let product = dot as f32 * metadata.scale * other_metadata.scale;
+        let squared = metadata.squared_norm + other_metadata.squared_norm - 2.0 * product;
         let distance = match self.metric {
             DistanceMetric::L2 => squared,
             // The vectors are normalized.
@@ -161,7 +165,7 @@ mod tests {
     /// Stores codes across a block boundary, and compares all pairs with the exact distances.
     fn check(metric: DistanceMetric, vectors: &[Vec<f32>]) {
         let (first, mut codes) =
-            (BLOCK as u32 - 2, QuantizedVectors::new(vectors[0].len(), metric));
+            (CODES_PER_BLOCK as u32 - 2, QuantizedVectors::new(vectors[0].len(), metric));
         // The first node previously held another vector.
         let replaced = codes.quantize_new(&FloatVector::Single(vectors[1].clone().into()));
         codes.set(first, &replaced);

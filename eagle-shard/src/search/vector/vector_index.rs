@@ -19,9 +19,9 @@ use super::{
 };
 
 /// The number of vectors from which a graph is built. With fewer, brute force is faster.
-const GRAPH_MIN: u64 = 1000;
+const GRAPH_VECTORS_MIN: u64 = 1000;
 /// Nodes per block. A list that grows by blocks is never copied.
-const BLOCK: usize = 1024;
+const NODES_PER_BLOCK: usize = 1024;
 /// The dimension from which the graph uses quantized vectors. Below it, they save little.
 const QUANTIZE_DIMENSIONS_MIN: usize = 64;
 /// The doc ID of a deleted node.
@@ -52,7 +52,7 @@ struct VectorNode {
 pub(crate) struct VectorIndex {
     params: VectorParams,
     nodes: Vec<Vec<VectorNode>>,
-    codes: Option<QuantizedVectors>,
+    quantized: Option<QuantizedVectors>,
     free: Vec<u32>,
     /// The node of each document.
     doc_nodes: Vec<u32>,
@@ -106,7 +106,7 @@ impl<'v> HnswTarget<'v> {
 #[derive(Debug)]
 pub(crate) struct HnswSearch {
     layer_search: LayerSearch,
-    code: QuantizedVector,
+    quantized_target: QuantizedVector,
     /// The `ef` of the lowest layer.
     ef: usize,
     generation: u64,
@@ -135,7 +135,8 @@ impl VectorIndex {
         Self {
             params: params.clone(),
             nodes: Vec::new(),
-            codes: is_quantized.then(|| QuantizedVectors::new(params.dimensions, params.metric)),
+            quantized: is_quantized
+                .then(|| QuantizedVectors::new(params.dimensions, params.metric)),
             free: Vec::new(),
             doc_nodes: Vec::new(),
             pending: RoaringBitmap::new(),
@@ -151,11 +152,11 @@ impl VectorIndex {
     }
 
     fn node(&self, node: u32) -> &VectorNode {
-        &self.nodes[node as usize / BLOCK][node as usize % BLOCK]
+        &self.nodes[node as usize / NODES_PER_BLOCK][node as usize % NODES_PER_BLOCK]
     }
 
     fn node_mut(&mut self, node: u32) -> &mut VectorNode {
-        &mut self.nodes[node as usize / BLOCK][node as usize % BLOCK]
+        &mut self.nodes[node as usize / NODES_PER_BLOCK][node as usize % NODES_PER_BLOCK]
     }
 
     fn node_of(&self, doc_id: u32) -> Option<u32> {
@@ -174,7 +175,7 @@ impl VectorIndex {
             self.delete_node(old);
         }
         let Some(vector) = vector else { return };
-        let code = self.codes.as_mut().map(|codes| codes.quantize_new(&vector));
+        let code = self.quantized.as_mut().map(|codes| codes.quantize_new(&vector));
         let node = VectorNode { vector, doc_id, layers: Vec::new() };
         let at = match self.free.pop() {
             Some(at) => {
@@ -182,19 +183,19 @@ impl VectorIndex {
                 at
             }
             None => {
-                if self.nodes.last().is_none_or(|block| block.len() == BLOCK) {
-                    self.nodes.push(Vec::with_capacity(BLOCK));
+                if self.nodes.last().is_none_or(|block| block.len() == NODES_PER_BLOCK) {
+                    self.nodes.push(Vec::with_capacity(NODES_PER_BLOCK));
                 }
                 let (blocks, last) = (self.nodes.len(), self.nodes.last_mut().expect("a block"));
                 last.push(node);
-                ((blocks - 1) * BLOCK + last.len() - 1) as u32
+                ((blocks - 1) * NODES_PER_BLOCK + last.len() - 1) as u32
             }
         };
         if doc_id as usize >= self.doc_nodes.len() {
             self.doc_nodes.resize(doc_id as usize + 1, DELETED);
         }
         self.doc_nodes[doc_id as usize] = at;
-        if let (Some(codes), Some(code)) = (&mut self.codes, code) {
+        if let (Some(codes), Some(code)) = (&mut self.quantized, code) {
             codes.set(at, &code);
             self.bytes += codes.bytes_per_code();
         }
@@ -205,16 +206,16 @@ impl VectorIndex {
 
     /// Deletes a node. It is freed at once, unless links may lead to it.
     fn delete_node(&mut self, node: u32) {
-        let is_quantized = self.codes.is_some();
-        let known = self.node_mut(node);
-        known.doc_id = DELETED;
-        let is_linked = !known.layers.is_empty();
+        let is_quantized = self.quantized.is_some();
+        let entry = self.node_mut(node);
+        entry.doc_id = DELETED;
+        let is_linked = !entry.layers.is_empty();
         if is_quantized || !is_linked {
             // A deleted node that searches still traverse only needs its quantized vector.
-            known.vector = FloatVector::default();
+            entry.vector = FloatVector::default();
         }
         if is_linked {
-            self.bytes += known.vector.bytes();
+            self.bytes += entry.vector.bytes();
             self.deleted.push(node);
         } else {
             self.free(node);
@@ -223,7 +224,7 @@ impl VectorIndex {
 
     /// Makes a node available for reuse.
     fn free(&mut self, node: u32) {
-        self.bytes -= self.codes.as_ref().map_or(0, QuantizedVectors::bytes_per_code);
+        self.bytes -= self.quantized.as_ref().map_or(0, QuantizedVectors::bytes_per_code);
         self.free.push(node);
     }
 
@@ -238,14 +239,14 @@ impl VectorIndex {
     }
 
     pub(crate) fn node_distance(&self, one: u32, other: u32) -> f32 {
-        match &self.codes {
+        match &self.quantized {
             Some(codes) => codes.node_distance(one, other),
             None => self.params.distance(&self.node(one).vector, &self.node(other).vector) as f32,
         }
     }
 
     fn distance_to(&self, target: &HnswTarget<'_>, code: &QuantizedVector, node: u32) -> f32 {
-        match &self.codes {
+        match &self.quantized {
             Some(codes) => codes.distance_to(code, node),
             None => self.params.distance(target.vector, &self.node(node).vector) as f32,
         }
@@ -253,7 +254,7 @@ impl VectorIndex {
 
     /// Prefetches a node that will be compared soon.
     pub(crate) fn prefetch(&self, node: u32) {
-        if let Some(codes) = &self.codes {
+        if let Some(codes) = &self.quantized {
             codes.prefetch(node);
         }
     }
@@ -262,7 +263,7 @@ impl VectorIndex {
         self.node(node).doc_id != DELETED
     }
 
-    pub(crate) fn layers(&self, node: u32) -> usize {
+    pub(crate) fn layer_count(&self, node: u32) -> usize {
         self.node(node).layers.len()
     }
 
@@ -271,8 +272,8 @@ impl VectorIndex {
     }
 
     pub(crate) fn set_links(&mut self, node: u32, layer: usize, links: Vec<u32>) {
-        if let Some(known) = self.node_mut(node).layers.get_mut(layer) {
-            *known = links;
+        if let Some(entry) = self.node_mut(node).layers.get_mut(layer) {
+            *entry = links;
         }
     }
 
@@ -310,12 +311,13 @@ impl VectorIndex {
 
     /// The cost of a distance computation, in work units.
     fn distance_work(&self) -> usize {
-        let bytes = if self.codes.is_some() { 2 } else { self.params.kind.bytes().max(4) };
+        let bytes =
+            if self.quantized.is_some() { 2 } else { self.params.element_type.bytes().max(4) };
         DISTANCE_WORK + self.params.dimensions * bytes / 16
     }
 
     /// Frees up to `count` vectors. Returns whether more remain.
-    pub(crate) fn free_some(&mut self, count: usize) -> bool {
+    pub(crate) fn free_batch(&mut self, count: usize) -> bool {
         if let Some(last) = self.nodes.last_mut() {
             last.truncate(last.len().saturating_sub(count));
             self.nodes.pop_if(|last| last.is_empty());
@@ -328,13 +330,13 @@ impl VectorIndex {
         self.insertion.is_some()
             || self.repair.is_some()
             || !self.pending.is_empty()
-                && (self.entry_point.is_some() || self.pending.len() > GRAPH_MIN)
+                && (self.entry_point.is_some() || self.pending.len() > GRAPH_VECTORS_MIN)
             || self.needs_repair()
     }
 
     fn needs_repair(&self) -> bool {
-        let nodes = self.nodes.len().saturating_sub(1) * BLOCK;
-        self.deleted.len() > GRAPH_MIN as usize / REPAIR_DIVISOR + nodes / REPAIR_DIVISOR
+        let nodes = self.nodes.len().saturating_sub(1) * NODES_PER_BLOCK;
+        self.deleted.len() > GRAPH_VECTORS_MIN as usize / REPAIR_DIVISOR + nodes / REPAIR_DIVISOR
     }
 
     /// Inserts vectors and repairs the graph for about `work` work units. Returns the work done.
@@ -385,7 +387,7 @@ impl VectorIndex {
         match self.entry_point {
             Some(entry) => {
                 let from = NodeDistance { distance: self.node_distance(node, entry), node: entry };
-                let highest = self.layers(entry).max(1) - 1;
+                let highest = self.layer_count(entry).max(1) - 1;
                 let insertion =
                     NodeInsertion::new(node, layers - 1, from, highest, self.ef_construction());
                 self.insertion = Some(insertion);
@@ -398,7 +400,9 @@ impl VectorIndex {
         self.pending.remove(self.node(node).doc_id);
         // If it has no links, no live node was reachable from the old entry point.
         let is_alone = self.links(node, 0).is_empty();
-        if is_alone || self.entry_point.is_none_or(|entry| self.layers(entry) < self.layers(node)) {
+        if is_alone
+            || self.entry_point.is_none_or(|entry| self.layer_count(entry) < self.layer_count(node))
+        {
             self.entry_point = Some(node);
         }
     }
@@ -417,17 +421,23 @@ impl VectorIndex {
         self.repair_quota = self.repair_quota.saturating_sub(1);
         let Some(mut repair) = self.repair.take() else { return 0 };
         let node = repair.next;
-        let nodes = self.nodes.last().map_or(0, |last| (self.nodes.len() - 1) * BLOCK + last.len());
+        let nodes = self
+            .nodes
+            .last()
+            .map_or(0, |last| (self.nodes.len() - 1) * NODES_PER_BLOCK + last.len());
         if node as usize >= nodes {
             self.finish_repair(repair);
             return 0;
         }
         repair.next += 1;
         let compared = repair_links(self, node);
-        if self.is_live(node) && self.layers(node) > 0 {
+        if self.is_live(node) && self.layer_count(node) > 0 {
             if self.links(node, 0).is_empty() {
                 repair.isolated.push(node);
-            } else if repair.highest.is_none_or(|best| self.layers(best) < self.layers(node)) {
+            } else if repair
+                .highest
+                .is_none_or(|best| self.layer_count(best) < self.layer_count(node))
+            {
                 repair.highest = Some(node);
             }
         }
@@ -448,38 +458,38 @@ impl VectorIndex {
             }
         }
         for node in repair.to_free {
-            let layers = self.layers(node);
+            let layers = self.layer_count(node);
             self.bytes -= self.link_bytes(layers) + self.node(node).vector.bytes();
-            let known = self.node_mut(node);
-            (known.vector, known.layers) = (FloatVector::default(), Vec::new());
+            let entry = self.node_mut(node);
+            (entry.vector, entry.layers) = (FloatVector::default(), Vec::new());
             self.free(node);
         }
         self.generation += 1;
     }
 
-    /// Starts an HNSW search among the `wanted` documents. `None` if brute force is faster.
+    /// Starts an HNSW search among the `candidates` documents. `None` if brute force is faster.
     pub(crate) fn start_search(
         &self,
         target: &HnswTarget<'_>,
-        wanted: &RoaringBitmap,
+        candidates: &RoaringBitmap,
     ) -> Option<HnswSearch> {
         let entry = self.entry_point?;
         let ef_runtime = target.ef.unwrap_or(self.params.hnsw[2] as usize);
         // Quantization may misorder the last of the nearest, so a few more are compared exactly.
-        let more = if self.codes.is_some() { 2 + target.count / 4 } else { 0 };
+        let more = if self.quantized.is_some() { 2 + target.count / 4 } else { 0 };
         let ef = ef_runtime.max(target.count) + more;
-        let pending = wanted & &self.pending;
-        let linked = (wanted.len() - pending.len()) as usize;
-        let all = (self.nodes.len() * BLOCK).max(1);
+        let pending = candidates & &self.pending;
+        let linked = (candidates.len() - pending.len()) as usize;
+        let all = (self.nodes.len() * NODES_PER_BLOCK).max(1);
         // A search visits several nodes per result, and more if the filter is selective.
         let expected = ef.saturating_mul(self.links_max(1)).saturating_mul(all / linked.max(1));
-        if linked <= expected.max(GRAPH_MIN as usize) {
+        if linked <= expected.max(GRAPH_VECTORS_MIN as usize) {
             return None;
         }
         let mut search = HnswSearch {
             layer_search: LayerSearch::new(0, 1),
-            code: self
-                .codes
+            quantized_target: self
+                .quantized
                 .as_ref()
                 .map_or_else(QuantizedVector::default, |codes| codes.quantize(target.vector)),
             ef,
@@ -493,10 +503,10 @@ impl VectorIndex {
     }
 
     fn restart_at_entry(&self, search: &mut HnswSearch, target: &HnswTarget<'_>, entry: u32) {
-        let layer = self.layers(entry).max(1) - 1;
+        let layer = self.layer_count(entry).max(1) - 1;
         // The search of the lowest layer starts where that of the layer above has ended.
         search.layer_search = LayerSearch::new(layer.max(1), 1);
-        let distance = self.distance_to(target, &search.code, entry);
+        let distance = self.distance_to(target, &search.quantized_target, entry);
         search.layer_search.add_entry_point(NodeDistance { distance, node: entry }, true);
         search.generation = self.generation;
     }
@@ -537,7 +547,7 @@ impl VectorIndex {
             let layer = search.layer_search.layer;
             let compared = search.layer_search.step(
                 self,
-                |node| self.distance_to(target, &search.code, node),
+                |node| self.distance_to(target, &search.quantized_target, node),
                 |node| layer > 0 || is_wanted(node),
             );
             done += filter_work.take();
@@ -553,9 +563,9 @@ impl VectorIndex {
                 // With too few results, the other candidates are unreachable.
                 let kept =
                     search.layer_search.result_nodes().filter(|node| self.is_live(*node)).count();
-                let is_whole = kept >= search.ef.min(search.compared_max);
+                let has_enough = kept >= search.ef.min(search.compared_max);
                 let outcome =
-                    if is_whole { HnswOutcome::Complete } else { HnswOutcome::UseBruteForce };
+                    if has_enough { HnswOutcome::Complete } else { HnswOutcome::UseBruteForce };
                 return (done, outcome);
             }
             let found = search.layer_search.take_results();
@@ -579,27 +589,27 @@ mod tests {
     fn run_graph_search(
         vectors: &VectorIndex,
         target: &HnswTarget<'_>,
-        wanted: &RoaringBitmap,
+        candidates: &RoaringBitmap,
     ) -> (RoaringBitmap, bool) {
-        let mut search = vectors.start_search(target, wanted);
+        let mut search = vectors.start_search(target, candidates);
         while let Some(mut current) = search.take() {
             // Uses small slices, as when other clients are active.
             match vectors
-                .continue_search(&mut current, target, |at| (1, wanted.contains(at)), 500)
+                .continue_search(&mut current, target, |at| (1, candidates.contains(at)), 500)
                 .1
             {
                 HnswOutcome::InProgress => search = Some(current),
-                HnswOutcome::Complete => return (vectors.results(current) & wanted, true),
+                HnswOutcome::Complete => return (vectors.results(current) & candidates, true),
                 HnswOutcome::UseBruteForce => {}
             }
         }
-        (wanted.clone(), false)
+        (candidates.clone(), false)
     }
 
     /// The recall of the ten nearest, and the number of searches that used the graph.
     fn recall(
         vectors: &VectorIndex,
-        wanted: &RoaringBitmap,
+        candidates: &RoaringBitmap,
         targets: &[FloatVector],
     ) -> (f64, usize) {
         let (mut found, mut graph_searches) = (0, 0);
@@ -613,9 +623,9 @@ mod tests {
                 documents.truncate(10);
                 documents
             };
-            let exact = nearest(wanted.iter().collect());
+            let exact = nearest(candidates.iter().collect());
             let hnsw_target = HnswTarget::nearest(target, 10, Some(40));
-            let (candidates, used_graph) = run_graph_search(vectors, &hnsw_target, wanted);
+            let (candidates, used_graph) = run_graph_search(vectors, &hnsw_target, candidates);
             graph_searches += usize::from(used_graph);
             let seen = nearest(candidates.iter().collect());
             found += exact.iter().filter(|doc_id| seen.contains(doc_id)).count();
@@ -628,7 +638,7 @@ mod tests {
         // Vectors are added, changed and deleted. Only linked ones are searched through the graph.
         let params = VectorParams {
             algorithm: "HNSW",
-            kind: VectorType::Float32,
+            element_type: VectorType::Float32,
             dimensions: 6,
             metric: DistanceMetric::L2,
             hnsw: [8, 40, 10],

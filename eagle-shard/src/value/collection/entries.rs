@@ -8,7 +8,7 @@ use std::{borrow::Cow, cmp::Ordering, collections::HashSet, ops::ControlFlow};
 
 use eagle_pmem::{Log, Record};
 
-use super::timed::{EXPIRY_LEN, expiry_key, parse_expiry};
+use super::timed::{EXPIRY_PREFIX_BYTES, expiry_key, parse_expiry};
 use crate::{
     call::UnixMs,
     dash::DashCursor,
@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// How many random picks may hit expired elements before falling back to a scan.
-const PICKS_MAX: usize = 64;
+const RANDOM_PICKS_MAX: usize = 64;
 
 /// An item and its value.
 pub type EntryRef<'a> = (&'a [u8], &'a [u8]);
@@ -32,7 +32,7 @@ pub type EntryRef<'a> = (&'a [u8], &'a [u8]);
 /// A read-only view of a stored collection.
 #[derive(Clone, Copy)]
 pub struct CollectionView<'a> {
-    step: usize,
+    items_per_entry: usize,
     repr: CollectionRepr<'a>,
     /// For a hash with expiring fields: the time at which it is viewed. Expired fields and the
     /// expiry prefixes are hidden.
@@ -51,14 +51,18 @@ pub(super) enum CollectionRepr<'a> {
 
 impl<'a> CollectionView<'a> {
     #[inline]
-    pub(crate) const fn packed(shape: &CollectionType, packed: PackedView<'a>) -> Self {
-        Self { step: shape.items_per_entry, repr: CollectionRepr::Packed(packed), visible_at: None }
+    pub(crate) const fn packed(type_info: &CollectionType, packed: PackedView<'a>) -> Self {
+        Self {
+            items_per_entry: type_info.items_per_entry,
+            repr: CollectionRepr::Packed(packed),
+            visible_at: None,
+        }
     }
 
     #[inline]
-    pub(crate) const fn patched(shape: &CollectionType, patched: PatchedView<'a>) -> Self {
+    pub(crate) const fn patched(type_info: &CollectionType, patched: PatchedView<'a>) -> Self {
         Self {
-            step: shape.items_per_entry,
+            items_per_entry: type_info.items_per_entry,
             repr: CollectionRepr::Patched(patched),
             visible_at: None,
         }
@@ -66,12 +70,12 @@ impl<'a> CollectionView<'a> {
 
     #[inline]
     pub(crate) const fn large(
-        shape: &CollectionType,
+        type_info: &CollectionType,
         elements: &'a ElementTable,
         log: &'a Log,
     ) -> Self {
         Self {
-            step: shape.items_per_entry,
+            items_per_entry: type_info.items_per_entry,
             repr: CollectionRepr::Large(elements, log),
             visible_at: None,
         }
@@ -84,9 +88,11 @@ impl<'a> CollectionView<'a> {
 
     /// A value without its expiry prefix; `None` if the field has expired.
     #[inline]
-    fn visible_value<'v>(&self, value: &'v [u8], has_time: bool) -> Option<&'v [u8]> {
+    fn visible_value<'v>(&self, value: &'v [u8], has_expiry_prefix: bool) -> Option<&'v [u8]> {
         match self.visible_at {
-            Some(now) if has_time => (expiry_key(value) > now.0).then(|| &value[EXPIRY_LEN..]),
+            Some(now) if has_expiry_prefix => {
+                (expiry_key(value) > now.0).then(|| &value[EXPIRY_PREFIX_BYTES..])
+            }
             _ => Some(value),
         }
     }
@@ -97,7 +103,7 @@ impl<'a> CollectionView<'a> {
         match self.repr {
             CollectionRepr::Large(elements, _) => {
                 let after = TreeProbe { key: now.0 + 1, compare: &|_| Ordering::Greater };
-                elements.ordered().map_or(0, |tree| tree.rank(after))
+                elements.try_ordered_index().map_or(0, |tree| tree.rank(after))
             }
             _ => self.packed_entries().take_while(|(_, value)| expiry_key(value) <= now.0).count(),
         }
@@ -112,15 +118,19 @@ impl<'a> CollectionView<'a> {
     /// The entries of a packed collection that are not integers, in their order.
     pub(super) fn packed_entries(&self) -> Box<dyn Iterator<Item = EntryRef<'a>> + 'a> {
         match self.repr {
-            CollectionRepr::Packed(packed) => Box::new(entries(packed.items(), self.step)),
-            CollectionRepr::Patched(patched) => Box::new(entries(patched.items(), self.step)),
+            CollectionRepr::Packed(packed) => {
+                Box::new(entries(packed.items(), self.items_per_entry))
+            }
+            CollectionRepr::Patched(patched) => {
+                Box::new(entries(patched.items(), self.items_per_entry))
+            }
             CollectionRepr::Large(..) => Box::new(std::iter::empty()),
         }
     }
 
     /// Whether it has one record per entry.
     #[must_use]
-    pub const fn is_large(&self) -> bool {
+    pub const fn is_multi_record(&self) -> bool {
         matches!(self.repr, CollectionRepr::Large(..))
     }
 
@@ -130,10 +140,10 @@ impl<'a> CollectionView<'a> {
     }
 
     /// Visits the visible fields of a hash, with their expiry times.
-    pub(crate) fn for_each_timed(&self, mut emit: impl FnMut(EntryRef<'_>, Option<UnixMs>)) {
-        let mut emit = |(field, value): EntryRef<'_>, has_time| {
-            if let Some(visible) = self.visible_value(value, has_time) {
-                emit((field, visible), if has_time { parse_expiry(value) } else { None });
+    pub(crate) fn for_each_with_expiry(&self, mut emit: impl FnMut(EntryRef<'_>, Option<UnixMs>)) {
+        let mut emit = |(field, value): EntryRef<'_>, has_expiry_prefix| {
+            if let Some(visible) = self.visible_value(value, has_expiry_prefix) {
+                emit((field, visible), if has_expiry_prefix { parse_expiry(value) } else { None });
             }
         };
         match self.repr {
@@ -166,7 +176,7 @@ impl<'a> CollectionView<'a> {
         // The caller knows whether it broke off.
         let _ = match self.repr {
             CollectionRepr::Large(elements, log) => {
-                elements.ordered().map_or(ControlFlow::Continue(()), |tree| {
+                elements.try_ordered_index().map_or(ControlFlow::Continue(()), |tree| {
                     let mut records = tree.iter_from(0).map(|ranked| log.read(ranked.offset()));
                     records.try_for_each(|record| emit((record.key(), record.value())))
                 })
@@ -182,8 +192,8 @@ impl<'a> CollectionView<'a> {
     #[expect(clippy::len_without_is_empty, reason = "an empty collection is none")]
     pub fn len(&self) -> usize {
         let all = match self.repr {
-            CollectionRepr::Packed(packed) => packed.len() / self.step,
-            CollectionRepr::Patched(patched) => patched.len() / self.step,
+            CollectionRepr::Packed(packed) => packed.len() / self.items_per_entry,
+            CollectionRepr::Patched(patched) => patched.len() / self.items_per_entry,
             CollectionRepr::Large(elements, _) => elements.len(),
         };
         all - self.expired_count()
@@ -193,20 +203,20 @@ impl<'a> CollectionView<'a> {
     #[inline]
     #[must_use]
     pub fn get(&self, item: &[u8]) -> Option<&'a [u8]> {
-        let (value, has_time) = self.find(item)?;
-        self.visible_value(value, has_time)
+        let (value, has_expiry_prefix) = self.find(item)?;
+        self.visible_value(value, has_expiry_prefix)
     }
 
     /// The fields of an entry of a stream, by its key.
-    pub(crate) fn entry(&self, key: &[u8]) -> Option<Cow<'a, [u8]>> {
+    pub(crate) fn stream_entry(&self, key: &[u8]) -> Option<Cow<'a, [u8]>> {
         match self.repr {
-            CollectionRepr::Large(elements, log) => elements.entry(log, key),
+            CollectionRepr::Large(elements, log) => elements.stream_entry(log, key),
             _ => self.get(key).map(Cow::Borrowed),
         }
     }
 
     /// Whether a stream has an entry with this key.
-    pub(crate) fn has_entry(&self, key: &[u8]) -> bool {
+    pub(crate) fn has_stream_entry(&self, key: &[u8]) -> bool {
         match self.repr {
             CollectionRepr::Large(elements, log) => elements.find_entry(log, key).1.is_some(),
             _ => self.contains(key),
@@ -215,9 +225,13 @@ impl<'a> CollectionView<'a> {
 
     /// When a field expires. `None` without such a field, `Some(None)` if it never does.
     pub(crate) fn field_expiry(&self, field: &[u8]) -> Option<Option<UnixMs>> {
-        let (value, has_time) = self.find(field)?;
-        self.visible_value(value, has_time)?;
-        Some(if has_time && self.visible_at.is_some() { parse_expiry(value) } else { None })
+        let (value, has_expiry_prefix) = self.find(field)?;
+        self.visible_value(value, has_expiry_prefix)?;
+        Some(if has_expiry_prefix && self.visible_at.is_some() {
+            parse_expiry(value)
+        } else {
+            None
+        })
     }
 
     /// The stored value of an item, and whether it may have an expiry prefix.
@@ -225,12 +239,16 @@ impl<'a> CollectionView<'a> {
     fn find(&self, item: &[u8]) -> Option<(&'a [u8], bool)> {
         let value = match self.repr {
             CollectionRepr::Packed(packed) => {
-                let span = packed.find(item, self.step)?;
-                Some(if self.step > 1 { packed.item(packed.next_span(span)) } else { &[] })
+                let span = packed.find(item, self.items_per_entry)?;
+                Some(if self.items_per_entry > 1 {
+                    packed.item(packed.next_span(span))
+                } else {
+                    &[]
+                })
             }
             CollectionRepr::Patched(patched) => {
-                let (_, after) = patched.find(item, self.step)?;
-                if self.step > 1 { after } else { Some(&[][..]) }
+                let (_, after) = patched.find(item, self.items_per_entry)?;
+                if self.items_per_entry > 1 { after } else { Some(&[][..]) }
             }
             CollectionRepr::Large(elements, log) => {
                 let record = elements.get(log, item)?;
@@ -289,11 +307,12 @@ impl<'a> CollectionView<'a> {
 
     /// Like [`Self::for_each`], until `emit` breaks.
     pub fn try_for_each(&self, mut emit: impl FnMut(EntryRef<'_>) -> ControlFlow<()>) {
-        let mut emit =
-            |(item, value): EntryRef<'_>, has_time| match self.visible_value(value, has_time) {
-                Some(value) => emit((item, value)),
-                None => ControlFlow::Continue(()),
-            };
+        let mut emit = |(item, value): EntryRef<'_>, has_expiry_prefix| match self
+            .visible_value(value, has_expiry_prefix)
+        {
+            Some(value) => emit((item, value)),
+            None => ControlFlow::Continue(()),
+        };
         // The caller knows whether it broke off.
         if let Some(integers) = self.integers() {
             let mut digits = itoa::Buffer::new();
@@ -303,14 +322,12 @@ impl<'a> CollectionView<'a> {
             return;
         }
         let _ = match self.repr {
-            CollectionRepr::Packed(packed) => {
-                entries(packed.items(), self.step).try_for_each(|entry| emit(entry, true))
-            }
-            CollectionRepr::Patched(patched) => {
-                entries(patched.items(), self.step).try_for_each(|entry| emit(entry, true))
-            }
+            CollectionRepr::Packed(packed) => entries(packed.items(), self.items_per_entry)
+                .try_for_each(|entry| emit(entry, true)),
+            CollectionRepr::Patched(patched) => entries(patched.items(), self.items_per_entry)
+                .try_for_each(|entry| emit(entry, true)),
             CollectionRepr::Large(elements, log) if elements.order() == ElementOrder::Position => {
-                elements.walk(log, 0, false, |entry| emit(entry, false))
+                elements.for_each_from_rank(log, 0, false, |entry| emit(entry, false))
             }
             CollectionRepr::Large(elements, log) => elements.records(log).try_for_each(|record| {
                 emit((record.key(), record.value()), record.tag() == ElementOrder::Expiry.tag())
@@ -373,7 +390,7 @@ impl<'a> CollectionView<'a> {
             Some((record.key(), value))
         };
         // Most fields may have expired and not been removed by background work yet.
-        let picked = (0..PICKS_MAX).find_map(|_| visible(elements.random(log, rng)));
+        let picked = (0..RANDOM_PICKS_MAX).find_map(|_| visible(elements.random(log, rng)));
         picked
             .or_else(|| elements.records(log).find_map(visible))
             .expect("a collection has entries")
@@ -387,7 +404,7 @@ impl<'a> CollectionView<'a> {
         mut emit: impl FnMut(EntryRef<'_>) -> ControlFlow<()>,
     ) {
         let len = self.len();
-        if self.is_large() && count < len / 3 {
+        if self.is_multi_record() && count < len / 3 {
             let mut seen = HashSet::with_capacity(count);
             while seen.len() < count {
                 let entry = self.random_entry(rng);
@@ -413,10 +430,10 @@ impl<'a> CollectionView<'a> {
 /// Groups packed items into entries.
 fn entries<'a>(
     mut items: impl Iterator<Item = &'a [u8]>,
-    step: usize,
+    items_per_entry: usize,
 ) -> impl Iterator<Item = EntryRef<'a>> {
     std::iter::from_fn(move || {
         let item = items.next()?;
-        Some((item, if step > 1 { items.next()? } else { &[] }))
+        Some((item, if items_per_entry > 1 { items.next()? } else { &[] }))
     })
 }

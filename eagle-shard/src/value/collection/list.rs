@@ -19,8 +19,9 @@ use crate::{
     keyspace::FoundKey,
     shard::Shard,
     value::{
-        LIST, collection_of,
+        LIST,
         elements::{element_bytes_max, sequence::REMOVAL_BYTES_MAX},
+        large_collection_id,
         order::ElementOrder,
         packed::{self, PackedEditor},
     },
@@ -29,7 +30,7 @@ use crate::{
 mod large;
 
 /// Maximum size of a packed list in bytes.
-const PACKED_MAX: usize = 16 << 10;
+const PACKED_BYTES_MAX: usize = 16 << 10;
 
 /// A range of items and its replacement.
 pub(in crate::value) struct ListSplice<'i> {
@@ -63,8 +64,8 @@ impl Shard {
                 self.remove(db, key, found);
                 return Ok(0);
             }
-            if let Some(id) = collection_of(self.record(found)) {
-                self.touch(db, found);
+            if let Some(id) = large_collection_id(self.record(found)) {
+                self.record_access(db, found);
                 return self.splice_elements(id, &splice).map(|()| len);
             }
             if self.patch_list(db, key, found, &splice)? {
@@ -101,10 +102,10 @@ impl Shard {
         self.load_packed(&mut editor, base);
         let expiry = base.and_then(|found| self.expiry(found));
         let done = if pack(&mut editor, splice) {
-            self.put_packed(db, key, old, LIST.form, &mut editor, expiry)
+            self.put_packed(db, key, old, LIST.value_type, &mut editor, expiry)
         } else {
             self.load_packed(&mut editor, base);
-            self.make_list_large(&LIST, (db, key), old, expiry, editor.packed(), splice)
+            self.convert_list_to_large(&LIST, (db, key), old, expiry, editor.packed(), splice)
         };
         self.packed_editor = editor;
         done
@@ -127,8 +128,8 @@ impl Shard {
             self.remove(db, key, found);
             return Ok(());
         }
-        if let Some(id) = collection_of(self.record(found)) {
-            self.touch(db, found);
+        if let Some(id) = large_collection_id(self.record(found)) {
+            self.record_access(db, found);
             return self.remove_list_items(id, ranges);
         }
         let [first, .., last] = ranges else {
@@ -138,7 +139,7 @@ impl Shard {
         };
         // The items between them are rewritten.
         let (all, mut kept, mut index) = (first.start..last.end, Vec::new(), first.start);
-        list.items(index, false, |item| {
+        list.for_each_list_item(index, false, |item| {
             if !ranges.iter().any(|range| range.contains(&index)) {
                 kept.push(item.to_vec());
             }
@@ -159,7 +160,7 @@ impl Shard {
         let longest = items.iter().max_by_key(|item| item.len()).copied().unwrap_or_default();
         let each = |item: &&[u8]| 2 * element_bytes_max(item, &[]) + REMOVAL_BYTES_MAX;
         let list = old.and_then(|found| self.entries(&LIST, found).ok());
-        let packed = list.map_or(0, |list| list.packed_bytes_max(items));
+        let packed = list.map_or(0, |list| list.repack_bytes_max(items));
         self.change_bytes_max(&LIST, key, old, longest)
             + packed
             + items.iter().map(each).sum::<usize>()
@@ -178,7 +179,7 @@ impl Shard {
             let len = builder.patched(base).len() + splice.items.len() - splice.range.len();
             let bytes: usize = splice.items.iter().map(|item| item.len() + 5).sum();
             if len > packed::ITEMS_MAX
-                || base.bytes_len() + builder.bytes_len() + bytes > PACKED_MAX
+                || base.bytes_len() + builder.bytes_len() + bytes > PACKED_BYTES_MAX
             {
                 return false;
             }
@@ -188,7 +189,7 @@ impl Shard {
         let done = match is_patch {
             // It takes less space in the end.
             true if splice.items.is_empty() => {
-                self.put_patch(db, key, found, &mut builder, Self::reserve_privileged)
+                self.put_patch(db, key, found, &mut builder, Self::reserve_with_headroom)
             }
             true => self.put_patch(db, key, found, &mut builder, Self::reserve_space),
             false => Ok(false),
@@ -203,7 +204,7 @@ impl Shard {
 fn pack(editor: &mut PackedEditor, splice: &ListSplice<'_>) -> bool {
     let len = editor.packed().len() + splice.items.len() - splice.range.len();
     let bytes: usize = splice.items.iter().map(|item| item.len() + 5).sum();
-    if len > packed::ITEMS_MAX || editor.packed().bytes_len() + bytes > PACKED_MAX {
+    if len > packed::ITEMS_MAX || editor.packed().bytes_len() + bytes > PACKED_BYTES_MAX {
         return false;
     }
     let mut items = editor.packed().items();
@@ -214,21 +215,23 @@ fn pack(editor: &mut PackedEditor, splice: &ListSplice<'_>) -> bool {
 
 impl CollectionView<'_> {
     /// Visits the items of a list from `index`, forwards or backwards, until `emit` breaks.
-    pub fn items(
+    pub fn for_each_list_item(
         &self,
         index: usize,
         is_reverse: bool,
         mut emit: impl FnMut(&[u8]) -> ControlFlow<()>,
     ) {
-        let is_large = self.is_large();
-        self.walk(index, is_reverse, |(item, value)| emit(if is_large { value } else { item }));
+        let is_large = self.is_multi_record();
+        self.for_each_from_rank(index, is_reverse, |(item, value)| {
+            emit(if is_large { value } else { item })
+        });
     }
 
     /// Bytes of existing items that a push onto a large list may rewrite.
-    fn packed_bytes_max(&self, items: &[&[u8]]) -> usize {
+    fn repack_bytes_max(&self, items: &[&[u8]]) -> usize {
         match self.repr() {
             CollectionRepr::Large(elements, log) if elements.order() == ElementOrder::Position => {
-                elements.packed_bytes_max(log, items)
+                elements.repack_bytes_max(log, items)
             }
             _ => 0,
         }
@@ -236,9 +239,9 @@ impl CollectionView<'_> {
 
     /// The size that the list would have as a Redis listpack, in bytes.
     pub(crate) fn listpack_bytes(&self) -> usize {
-        const HEADER: usize = 7;
-        let mut bytes = HEADER;
-        self.items(0, false, |item| {
+        const HEADER_BYTES: usize = 7;
+        let mut bytes = HEADER_BYTES;
+        self.for_each_list_item(0, false, |item| {
             bytes += listpack_entry_bytes(item);
             ControlFlow::Continue(())
         });
@@ -288,10 +291,14 @@ mod tests {
         let list = shard.entries(&LIST, found).expect("a list");
         let (mut up, mut down) = (Vec::new(), Vec::new());
         for (is_reverse, to) in [(false, &mut up), (true, &mut down)] {
-            list.items(if is_reverse { list.len() - 1 } else { 0 }, is_reverse, |item| {
-                to.push(item.to_vec());
-                ControlFlow::Continue(())
-            });
+            list.for_each_list_item(
+                if is_reverse { list.len() - 1 } else { 0 },
+                is_reverse,
+                |item| {
+                    to.push(item.to_vec());
+                    ControlFlow::Continue(())
+                },
+            );
         }
         down.reverse();
         assert!(up == down && up.len() == list.len());
@@ -303,10 +310,11 @@ mod tests {
         // Random splices compared with a vector: packed and large, on both kinds of log, with
         // compaction, reloads, and many inserts at one index, so that position gaps are used up.
         let mut rng = fastrand::Rng::with_seed(11);
-        for (in_place, items_max) in
+        for (is_memory_only, items_max) in
             [(false, 40), (true, 40), (false, 400), (true, 4000), (false, 4000)]
         {
-            let config = ShardConfig { extent_size: 256 << 10, in_place, ..ShardConfig::default() };
+            let config =
+                ShardConfig { extent_size: 256 << 10, is_memory_only, ..ShardConfig::default() };
             let mut shard = Shard::new(config).expect("a shard");
             let now = UnixMs(1_700_000_000_000);
             shard.now = now;
@@ -355,8 +363,10 @@ mod tests {
     #[test]
     fn a_list_that_grew_item_by_item_has_few_records() {
         // At either end, with pops in between, and after a reload.
-        for (in_place, is_left) in [(true, false), (true, true), (false, false), (false, true)] {
-            let config = ShardConfig { in_place, ..ShardConfig::default() };
+        for (is_memory_only, is_left) in
+            [(true, false), (true, true), (false, false), (false, true)]
+        {
+            let config = ShardConfig { is_memory_only, ..ShardConfig::default() };
             let mut shard = Shard::new(config).expect("a shard");
             let (key, now, mut model) = (shard.key(b"list"), UnixMs(1), Vec::<Vec<u8>>::new());
             for step in 0..3000 {
@@ -367,8 +377,8 @@ mod tests {
                 shard.splice_list(DB, key, old, range.clone(), items).expect("room");
                 model.splice(range, items.iter().map(|item| item.to_vec()));
                 let found = shard.find(DB, key, now).expect("a list");
-                if let Some(id) = collection_of(shard.record(found)) {
-                    let records = shard.collections.get(id).tree().iter_from(0).count();
+                if let Some(id) = large_collection_id(shard.record(found)) {
+                    let records = shard.collections.get(id).ordered_index().iter_from(0).count();
                     assert!(records <= model.len() / 48 + 17, "{records} for {}", model.len());
                 }
             }

@@ -9,7 +9,7 @@ use smallvec::SmallVec;
 
 use super::{
     entries::{CollectionRepr, CollectionView, EntryRef},
-    timed::EXPIRY_LEN,
+    timed::EXPIRY_PREFIX_BYTES,
 };
 use crate::value::{
     PackedLimits,
@@ -30,7 +30,7 @@ impl PackedLimits {
     ) -> bool {
         // The values of the other orders are short.
         let value_len = if order == ElementOrder::Expiry {
-            entry.1.len().saturating_sub(EXPIRY_LEN)
+            entry.1.len().saturating_sub(EXPIRY_PREFIX_BYTES)
         } else {
             0
         };
@@ -175,7 +175,7 @@ impl<'a> CollectionView<'a> {
         if let RankBound::Position(key) = bound {
             return elements.find_entry(log, key).0;
         }
-        let tree = elements.tree();
+        let tree = elements.ordered_index();
         let (key, is_before): (u64, &dyn Fn(PoolOffset) -> bool) = match bound {
             RankBound::Score(score) => (score_key(score), &|_| false),
             RankBound::AfterScore(score) => (score_key(score), &|_| true),
@@ -200,7 +200,10 @@ impl<'a> CollectionView<'a> {
         if let CollectionRepr::Large(elements, log) = self.repr() {
             let key = elements.order().rank_key(item, value);
             let compare = |at: PoolOffset| log.read(at).key().cmp(item);
-            return Some((elements.tree().rank(TreeProbe { key, compare: &compare }), value));
+            return Some((
+                elements.ordered_index().rank(TreeProbe { key, compare: &compare }),
+                value,
+            ));
         }
         let mut rank = 0;
         self.try_for_each(|entry| {
@@ -214,7 +217,7 @@ impl<'a> CollectionView<'a> {
     }
 
     /// Visits entries in order from this rank, forwards or backwards, until `emit` breaks.
-    pub fn walk(
+    pub fn for_each_from_rank(
         &self,
         rank: usize,
         is_reverse: bool,
@@ -226,10 +229,10 @@ impl<'a> CollectionView<'a> {
         // The caller knows whether it broke off.
         let _ = match self.repr() {
             CollectionRepr::Large(elements, log) if elements.order() == ElementOrder::Position => {
-                elements.walk(log, rank, is_reverse, emit)
+                elements.for_each_from_rank(log, rank, is_reverse, emit)
             }
             CollectionRepr::Large(elements, log) => {
-                let tree = elements.tree();
+                let tree = elements.ordered_index();
                 let mut emit = |at| {
                     let record = log.read(at);
                     emit((record.key(), record.value()))

@@ -98,12 +98,12 @@ fn seed() -> u64 {
     seed
 }
 
-fn shard(in_place: bool, capacity_max: u64) -> Shard {
+fn shard(is_memory_only: bool, capacity_max: u64) -> Shard {
     let config = ShardConfig {
         extent_size: 256 << 10,
         capacity_max,
-        in_place,
-        packed: EncodingLimits {
+        is_memory_only,
+        packed_limits: EncodingLimits {
             hash: LIMITS,
             set: LIMITS,
             sorted_set: LIMITS,
@@ -186,7 +186,8 @@ impl CollectionModelTest {
         // Some are too long for a packed hash.
         if number % 50 == 49 && self.rng.u32(0..self.long_every) == 0 {
             format!("{number:0>40}")
-        } else if self.shape.items_per_entry == 1 || self.shape.order == ElementOrder::Score {
+        } else if self.shape.items_per_entry == 1 || self.shape.element_order == ElementOrder::Score
+        {
             format!("member:{number:0>21}")
         } else {
             format!("f{number}")
@@ -195,7 +196,7 @@ impl CollectionModelTest {
     }
 
     fn random_value(&mut self) -> Vec<u8> {
-        if self.shape.order == ElementOrder::Score {
+        if self.shape.element_order == ElementOrder::Score {
             let score =
                 f64::from(self.rng.i32(-300..300)) / if self.rng.u8(..8) == 0 { 7.0 } else { 1.0 };
             return ScoreBytes::encode(score).as_slice().to_vec();
@@ -266,7 +267,7 @@ impl CollectionModelTest {
         let random = hash.random(&mut self.rng, |(field, value)| (field.to_vec(), value.to_vec()));
         assert!(actual.contains(&random));
         let mut fields = expected.fields.clone();
-        if self.shape.order != ElementOrder::None {
+        if self.shape.element_order != ElementOrder::None {
             self.compare_order(hash, &fields);
         }
         if expected.encoding == self.shape.encodings[2] {
@@ -289,7 +290,7 @@ impl CollectionModelTest {
         let at = rng.usize(..fields.len());
         for is_reverse in [false, true] {
             let mut walked = Vec::new();
-            set.walk(at, is_reverse, |(item, value)| {
+            set.for_each_from_rank(at, is_reverse, |(item, value)| {
                 walked.push((item.to_vec(), value.to_vec()));
                 ControlFlow::Continue(())
             });
@@ -324,7 +325,7 @@ impl CollectionModelTest {
         let given = pairs.iter().map(|(field, value)| (field.as_slice(), value.as_slice()));
         let done = self.shard.put_entries(self.shape, DB, key, old, given);
         let mut model = self.expected(name).unwrap_or_default();
-        let limits = *(self.shape.limits)(&self.shard.config.packed);
+        let limits = *(self.shape.packed_limits)(&self.shard.config.packed_limits);
         let members: Vec<_> = pairs.iter().map(|pair| pair.0.clone()).collect();
         let added = if is_set {
             model.add_members(&members, limits)
@@ -341,7 +342,7 @@ impl CollectionModelTest {
         if let Ok(new) = done {
             assert_eq!(new, added);
         }
-        if self.shape.order == ElementOrder::Score {
+        if self.shape.element_order == ElementOrder::Score {
             model.fields.sort_by(|a, b| {
                 decode_score(&a.1).total_cmp(&decode_score(&b.1)).then_with(|| a.0.cmp(&b.0))
             });
@@ -454,7 +455,7 @@ impl CollectionModelTest {
     }
 
     fn flush(&mut self) {
-        let done = self.shard.clear_all();
+        let done = self.shard.flush_all();
         self.apply_if_ok(&done, BTreeMap::clear);
     }
 
@@ -498,12 +499,12 @@ fn a_patched_collection_is_a_map() {
         (&SORTED_SET, 1 << 30, 190),
         (&SORTED_SET, 768 << 10, 190),
     ] {
-        let (extent_size, in_place) = (64 << 10, false);
+        let (extent_size, is_memory_only) = (64 << 10, false);
         let config = ShardConfig {
             extent_size,
             capacity_max,
-            in_place,
-            packed: EncodingLimits {
+            is_memory_only,
+            packed_limits: EncodingLimits {
                 hash: WIDE,
                 set: WIDE,
                 sorted_set: WIDE,
@@ -525,7 +526,7 @@ fn a_patched_collection_is_a_map() {
             stats.patches, stats.merged_patches, test.rejected
         );
         assert!(stats.patches > 300 && stats.merged_patches > 30, "{stats:?}");
-        moved += stats.moved;
+        moved += stats.moved_records;
     }
     assert!(moved > 1_000, "{moved} records were moved");
 }
@@ -730,9 +731,9 @@ fn a_large_hash_is_copied_in_slices() {
             shard.run_background(now, WorkBudget { records: 500, is_idle: true });
             match (scenario, slices) {
                 (1, 30) => shard.reload(),
-                (2, 30) => shard.clear(DB).expect("room"),
+                (2, 30) => shard.flush_db(DB).expect("room"),
                 (3, 30) => {
-                    shard.clear(DB).expect("room");
+                    shard.flush_db(DB).expect("room");
                     fill(&mut shard, DB, b"another");
                 }
                 _ => {}
@@ -748,7 +749,7 @@ fn a_large_hash_is_copied_in_slices() {
             assert!(fields.iter().all(|field| hash.get(field) == Some(b"a value that is longer")));
         } else {
             assert_eq!((copied, slices), (CopyProgress::Nothing, 30));
-            assert!(shard.find(to.0, to.1, now).is_none() && shard.imports.is_empty());
+            assert!(shard.find(to.0, to.1, now).is_none() && shard.pending_imports.is_empty());
         }
         shard.check().expect("the log's accounts");
     }
@@ -768,7 +769,7 @@ fn copy_that_runs_out_of_memory_leaves_nothing() {
     }
     let found = shard.find(DB, from.1, now).expect("it was set");
     assert_eq!(shard.copy_key(from, found, to), Err(Error::OutOfMemory));
-    assert!(shard.find(DB, to.1, now).is_none() && shard.imports.is_empty());
+    assert!(shard.find(DB, to.1, now).is_none() && shard.pending_imports.is_empty());
     let found = shard.find(DB, from.1, now).expect("it stays");
     assert_eq!(shard.entries(&HASH, found).expect("a hash").len(), 28_000);
     shard.check().expect("the log's accounts");

@@ -11,7 +11,7 @@
 //! hashes when they get an expiry, and finds the others, for example after a restart, in its pass
 //! over all keys.
 //!
-//! For a command that a replica applies, no field has expired ([`Shard::field_clock`]).
+//! For a command that a replica applies, no field has expired ([`Shard::field_expiry_time`]).
 
 use std::{collections::BTreeSet, ops::ControlFlow};
 
@@ -24,16 +24,16 @@ use crate::{
     call::{DbId, KeyRef, UnixMs},
     error::Error,
     keyspace::{FoundKey, NewValue, change::KeyEvent},
-    rdb::TimedField,
+    rdb::ExpiringField,
     shard::Shard,
-    value::{HASH, TIMED_HASH, collection_of},
+    value::{EXPIRING_HASH, HASH, large_collection_id},
 };
 
 /// Length of the expiry prefix of a value.
-pub(in crate::value) const EXPIRY_LEN: usize = 8;
+pub(in crate::value) const EXPIRY_PREFIX_BYTES: usize = 8;
 
 /// Maximum number of scheduled hashes.
-const DUE_MAX: usize = 1_000_000;
+const SCHEDULED_HASHES_MAX: usize = 1_000_000;
 
 /// Delay before background work retries fields that it could not remove, in milliseconds.
 const RETRY_MS: u64 = 1000;
@@ -49,13 +49,14 @@ pub(crate) struct FieldExpirySchedule {
 impl FieldExpirySchedule {
     /// Schedules a hash for `time`, unless it is scheduled earlier.
     fn schedule(&mut self, time: UnixMs, db: DbId, key: &[u8]) {
-        let (key, is_full) = (Box::<[u8]>::from(key), self.times.len() >= DUE_MAX);
-        let known = self.times.get(&(db, key.clone())).copied();
-        if known.is_some_and(|known| known <= time) || (known.is_none() && is_full) {
+        let (key, is_full) = (Box::<[u8]>::from(key), self.times.len() >= SCHEDULED_HASHES_MAX);
+        let scheduled = self.times.get(&(db, key.clone())).copied();
+        if scheduled.is_some_and(|scheduled| scheduled <= time) || (scheduled.is_none() && is_full)
+        {
             return;
         }
-        if let Some(known) = known {
-            self.due.remove(&(known, db, key.clone()));
+        if let Some(scheduled) = scheduled {
+            self.due.remove(&(scheduled, db, key.clone()));
         }
         self.times.insert((db, key.clone()), time);
         self.due.insert((time, db, key));
@@ -98,21 +99,21 @@ fn pairs(fields: &[(Vec<u8>, Vec<u8>)]) -> impl Iterator<Item = EntryRef<'_>> + 
 impl Shard {
     /// Whether a key holds a hash whose fields may expire.
     #[inline]
-    pub fn is_timed(found: FoundKey) -> bool {
-        found.form() == TIMED_HASH.form
+    pub fn is_expiring_hash(found: FoundKey) -> bool {
+        found.value_type() == EXPIRING_HASH.value_type
     }
 
     /// The time against which the current command checks field expiry. A replica may apply a
     /// command long after its primary did, so it keeps each field until the primary deletes it.
     #[inline]
-    pub(crate) fn field_clock(&self) -> UnixMs {
+    pub(crate) fn field_expiry_time(&self) -> UnixMs {
         if self.exec_options.is_replicated { UnixMs(0) } else { self.now }
     }
 
     /// A hash as clients see it now, whatever command ran last.
     pub(crate) fn visible_hash(&self, found: FoundKey) -> Result<CollectionView<'_>, Error> {
         let hash = self.entries(&HASH, found)?;
-        Ok(if Self::is_timed(found) { hash.visible_at(self.now) } else { hash })
+        Ok(if Self::is_expiring_hash(found) { hash.visible_at(self.now) } else { hash })
     }
 
     /// Prepares such a hash for a command that names `fields`: removes those that have expired, so
@@ -125,11 +126,11 @@ impl Shard {
         fields: impl Iterator<Item = &'f [u8]>,
     ) -> Option<FoundKey> {
         let Ok(hash) = self.entries(&HASH, found) else { return Some(found) };
-        let is_gone = hash.len() == 0;
-        if !self.exec_options.removes_expired || (!is_gone && hash.expired_count() == 0) {
-            return (!is_gone).then_some(found);
+        let has_all_expired = hash.len() == 0;
+        if !self.exec_options.removes_expired || (!has_all_expired && hash.expired_count() == 0) {
+            return (!has_all_expired).then_some(found);
         }
-        if is_gone {
+        if has_all_expired {
             self.stats.expired_fields += hash.expired_count() as u64;
             self.remove(db, key, found);
             self.notify_removal(db, key, KeyEvent::HEXPIRED);
@@ -137,7 +138,7 @@ impl Shard {
         }
         let has_expired = |field: &&[u8]| {
             let time = self
-                .entries(&TIMED_HASH, found)
+                .entries(&EXPIRING_HASH, found)
                 .ok()
                 .and_then(|hash| hash.visible_at(UnixMs(0)).field_expiry(field));
             time.flatten().is_some_and(|time| time <= self.now)
@@ -147,7 +148,7 @@ impl Shard {
             return Some(found);
         }
         // Without space for tombstones they stay, and are overwritten.
-        if self.remove_entries(&TIMED_HASH, db, key, found, expired.iter().copied()).is_ok() {
+        if self.remove_entries(&EXPIRING_HASH, db, key, found, expired.iter().copied()).is_ok() {
             self.notify_fields_expired(db, key, expired.into_iter());
         }
         self.find(db, key, self.now)
@@ -161,7 +162,7 @@ impl Shard {
         found: FoundKey,
         limit: usize,
     ) -> usize {
-        let Ok(hash) = self.entries(&TIMED_HASH, found) else { return 0 };
+        let Ok(hash) = self.entries(&EXPIRING_HASH, found) else { return 0 };
         let mut expired = Vec::new();
         hash.for_each_by_expiry(|(field, value)| {
             if expiry_key(value) > self.now.0 || expired.len() == limit {
@@ -174,11 +175,12 @@ impl Shard {
         let tombstones =
             tombstones_bytes_max(fields.clone()) + record_bytes_max(key.bytes.len(), 0);
         if expired.is_empty()
-            || (!self.config.in_place && self.log.reserve_privileged(tombstones).is_err())
+            || (!self.config.is_memory_only && self.log.reserve_with_headroom(tombstones).is_err())
         {
             return 0;
         }
-        let removed = self.remove_entries(&TIMED_HASH, db, key, found, fields.clone()).unwrap_or(0);
+        let removed =
+            self.remove_entries(&EXPIRING_HASH, db, key, found, fields.clone()).unwrap_or(0);
         if removed > 0 {
             self.notify_fields_expired(db, key, fields);
         }
@@ -188,7 +190,7 @@ impl Shard {
     /// The earliest field expiry of a hash, which may be in the past.
     fn earliest_field_expiry(&self, found: FoundKey) -> Option<UnixMs> {
         let mut next = None;
-        self.entries(&TIMED_HASH, found).ok()?.for_each_by_expiry(|(_, value)| {
+        self.entries(&EXPIRING_HASH, found).ok()?.for_each_by_expiry(|(_, value)| {
             next = parse_expiry(value);
             ControlFlow::Break(())
         });
@@ -205,7 +207,7 @@ impl Shard {
     ///
     /// # Errors
     /// Another type, or out of memory. Nothing was changed.
-    pub fn put_timed(
+    pub fn put_fields_with_expiry(
         &mut self,
         db: DbId,
         key: KeyRef<'_>,
@@ -215,8 +217,8 @@ impl Shard {
         let changed = fields
             .iter()
             .map(|(field, value, time)| (field.to_vec(), with_expiry_prefix(value, *time)));
-        let plain = old.filter(|found| !Self::is_timed(*found));
-        let id = plain.and_then(|found| collection_of(self.record(found)));
+        let plain = old.filter(|found| !Self::is_expiring_hash(*found));
+        let id = plain.and_then(|found| large_collection_id(self.record(found)));
         let added = if let (Some(found), None) = (plain, id) {
             // A packed hash is rewritten with expiry prefixes.
             let mut all: Vec<(Vec<u8>, Vec<u8>)> = Vec::new();
@@ -226,15 +228,15 @@ impl Shard {
             });
             let (before, expiry) = (all.len(), self.expiry(found));
             all.extend(changed);
-            self.rewrite_with_entries(&TIMED_HASH, (db, key), old, (None, expiry), pairs(&all))?
+            self.rewrite_with_entries(&EXPIRING_HASH, (db, key), old, (None, expiry), pairs(&all))?
                 .saturating_sub(before)
         } else {
             let changed: Vec<_> = changed.collect();
             let old = match plain {
-                Some(found) => Some(self.convert_to_timed(db, key, found)?),
+                Some(found) => Some(self.convert_to_expiring_hash(db, key, found)?),
                 None => old,
             };
-            self.put_entries(&TIMED_HASH, db, key, old, pairs(&changed))?
+            self.put_entries(&EXPIRING_HASH, db, key, old, pairs(&changed))?
         };
         self.schedule_field_expiry(db, key, fields.iter().filter_map(|(.., time)| *time));
         Ok(added)
@@ -244,18 +246,18 @@ impl Shard {
     ///
     /// # Errors
     /// Out of memory. Nothing was changed.
-    pub fn replace_timed(
+    pub fn replace_expiring_hash(
         &mut self,
         db: DbId,
         key: KeyRef<'_>,
         old: Option<FoundKey>,
-        fields: &[TimedField],
+        fields: &[ExpiringField],
     ) -> Result<(), Error> {
         let all: Vec<_> = fields
             .iter()
             .map(|(field, value, time)| (field.clone(), with_expiry_prefix(value, *time)))
             .collect();
-        self.rewrite_with_entries(&TIMED_HASH, (db, key), old, (None, None), pairs(&all))?;
+        self.rewrite_with_entries(&EXPIRING_HASH, (db, key), old, (None, None), pairs(&all))?;
         self.schedule_field_expiry(db, key, fields.iter().filter_map(|(.., time)| *time));
         Ok(())
     }
@@ -268,46 +270,47 @@ impl Shard {
         times: impl Iterator<Item = UnixMs>,
     ) {
         if let Some(first) = times.min() {
-            self.field_times.schedule(first, db, key.bytes);
+            self.field_expiries.schedule(first, db, key.bytes);
         }
     }
 
     /// Lets the fields of a large hash expire, by writing a new head record. Its elements are
     /// unchanged.
-    fn convert_to_timed(
+    fn convert_to_expiring_hash(
         &mut self,
         db: DbId,
         key: KeyRef<'_>,
         found: FoundKey,
     ) -> Result<FoundKey, Error> {
         self.entries(&HASH, found)?;
-        let moved = self.reserve_space(record_bytes_max(key.bytes.len(), 0))?;
-        let found = if moved { self.find_again(db, key) } else { found };
-        let (form, expiry, id) = (TIMED_HASH.form, self.expiry(found), self.record(found).id());
+        let may_have_moved = self.reserve_space(record_bytes_max(key.bytes.len(), 0))?;
+        let found = if may_have_moved { self.find_after_reserve(db, key) } else { found };
+        let (value_type, expiry, id) =
+            (EXPIRING_HASH.value_type, self.expiry(found), self.record(found).id());
         let head = NewValue {
-            form,
+            value_type,
             kind: RecordKind::Head,
-            tag: form.collection_tag(),
+            tag: value_type.collection_tag(),
             expiry,
             id,
             value: &[],
         };
         let offset = self.log.append(&self.record_parts(db, key, head));
-        self.log.kill(found.offset());
+        self.log.mark_dead(found.offset());
         self.update_entry(
             db,
             found,
-            found.word.with_tag(form.tag()).with_offset(offset.raw()),
+            found.entry.with_tag(value_type.tag()).with_offset(offset.raw()),
             expiry,
         );
-        Ok(self.find_again(db, key))
+        Ok(self.find_after_reserve(db, key))
     }
 
     /// Changes the value of a field and keeps its expiry.
     ///
     /// # Errors
     /// Another type, or out of memory. Nothing was changed.
-    pub fn change_field(
+    pub fn set_field_keep_ttl(
         &mut self,
         db: DbId,
         key: KeyRef<'_>,
@@ -315,10 +318,10 @@ impl Shard {
         field: &[u8],
         value: &[u8],
     ) -> Result<(), Error> {
-        match old.filter(|found| Self::is_timed(*found)) {
+        match old.filter(|found| Self::is_expiring_hash(*found)) {
             Some(found) => {
                 let time = self.field_expiry(found, field).flatten();
-                self.put_timed(db, key, old, &[(field, value, time)]).map(drop)
+                self.put_fields_with_expiry(db, key, old, &[(field, value, time)]).map(drop)
             }
             None => {
                 self.put_entries(&HASH, db, key, old, std::iter::once((field, value))).map(drop)
@@ -327,7 +330,7 @@ impl Shard {
     }
 
     /// Schedules those of these hashes that are not scheduled yet for `now`.
-    pub(crate) fn schedule_timed_hashes(
+    pub(crate) fn schedule_expiring_hashes(
         &mut self,
         db: DbId,
         hashes: impl Iterator<Item = PoolOffset>,
@@ -335,36 +338,38 @@ impl Shard {
     ) {
         for offset in hashes {
             let key = self.log.read(offset).key();
-            if !self.field_times.is_scheduled(db, key) {
-                self.field_times.schedule(now, db, key);
+            if !self.field_expiries.is_scheduled(db, key) {
+                self.field_expiries.schedule(now, db, key);
             }
         }
     }
 
-    /// Removes expired fields from due hashes, with a budget of about `units` fields or hashes.
+    /// Removes expired fields from due hashes, with a budget of about `budget` fields or hashes.
     /// Returns the budget used.
-    pub(crate) fn expire_fields(&mut self, now: UnixMs, units: usize) -> usize {
+    pub(crate) fn expire_fields(&mut self, now: UnixMs, budget: usize) -> usize {
         let mut done = 0;
-        while done < units
-            && let Some((db, bytes)) = self.field_times.pop_due(now)
+        while done < budget
+            && let Some((db, bytes)) = self.field_expiries.pop_due(now)
         {
             if self.is_protected(&bytes) {
-                self.field_times.schedule(UnixMs(now.0 + RETRY_MS), db, &bytes);
+                self.field_expiries.schedule(UnixMs(now.0 + RETRY_MS), db, &bytes);
                 done += 1;
                 continue;
             }
             let key = self.key(&bytes);
-            let Some(found) = self.find(db, key, now).filter(|found| Self::is_timed(*found)) else {
+            let Some(found) =
+                self.find(db, key, now).filter(|found| Self::is_expiring_hash(*found))
+            else {
                 done += 1;
                 continue;
             };
-            let removed = self.remove_due_fields(db, key, found, units - done);
+            let removed = self.remove_due_fields(db, key, found, budget - done);
             done += removed + 1;
             if let Some(next) =
                 self.find(db, key, now).and_then(|found| self.earliest_field_expiry(found))
             {
                 let is_blocked = removed == 0 && next <= now;
-                self.field_times.schedule(
+                self.field_expiries.schedule(
                     if is_blocked { UnixMs(now.0 + RETRY_MS) } else { next },
                     db,
                     &bytes,

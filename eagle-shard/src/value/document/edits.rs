@@ -49,8 +49,8 @@ impl JsonEdits {
     /// # Panics
     /// As [`JsonEdits::put`].
     pub fn put_value(&mut self, value: JsonRef<'_>) -> &mut Self {
-        if self.check_limits(value.range().len()) {
-            for token in value.document.raw_tokens(value.range()) {
+        if self.check_limits(value.token_range().len()) {
+            for token in value.document.raw_tokens(value.token_range()) {
                 self.bytes.extend_from_slice(token);
                 self.end_put();
             }
@@ -109,15 +109,15 @@ impl JsonEdits {
     pub(super) fn iter(
         &self,
     ) -> impl DoubleEndedIterator<Item = (Range<usize>, Vec<&[u8]>)> + Clone {
-        self.list.iter().map(|(removed, put)| {
-            (removed.clone(), put.clone().map(|token| self.token(token)).collect())
+        self.list.iter().map(|(removed, inserted)| {
+            (removed.clone(), inserted.clone().map(|token| self.token(token)).collect())
         })
     }
 
     /// Converts token indices in a partial document to indices in the whole.
-    pub(super) fn renumber(&mut self, numbers: &[u32]) {
+    pub(super) fn renumber(&mut self, indices_in_whole: &[u32]) {
         for (removed, _) in &mut self.list {
-            let start = numbers[removed.start] as usize;
+            let start = indices_in_whole[removed.start] as usize;
             *removed = start..start + removed.len();
         }
     }
@@ -147,9 +147,9 @@ impl JsonEdits {
             return Err(error);
         }
         let (mut changed, mut next) = (JsonDocument::default(), 0);
-        for (removed, put) in self.iter() {
+        for (removed, inserted) in self.iter() {
             let kept = document.raw_tokens(next..removed.start);
-            kept.chain(put).try_for_each(|token| changed.push_raw(token))?;
+            kept.chain(inserted).try_for_each(|token| changed.push_raw(token))?;
             next = removed.end;
         }
         document.raw_tokens(next..document.len()).try_for_each(|token| changed.push_raw(token))?;

@@ -21,14 +21,14 @@ use regex::bytes::{Regex, RegexBuilder};
 use super::{
     JsonDocument, JsonRef, JsonToken,
     path::{PathError, PathEvaluator, PathParser, PathStep, SKIPPED_PER_STEP},
-    read::read,
+    read::parse,
 };
 use function::FilterFunction;
 
 /// The cost of compiling a regex, in evaluation steps.
-const PATTERN_STEPS: u64 = 1000;
+const REGEX_COMPILE_STEPS: u64 = 1000;
 /// Maximum size of a compiled regex.
-const PATTERN_BYTES: usize = 1 << 20;
+const REGEX_BYTES_MAX: usize = 1 << 20;
 /// Maximum length of a regex's text. Its syntax tree is built before its size is known.
 const PATTERN_TEXT_MAX: usize = 128 << 10;
 /// Maximum nesting depth of a regex. The compiler recurses, with several kilobytes of stack per
@@ -129,19 +129,19 @@ pub(super) enum FilterValue<'d> {
 impl<'d> FilterValue<'d> {
     /// Reduces it to a single value in its simplest form.
     pub(super) fn single(self) -> Self {
-        let part = match self {
-            Self::JsonList(parts) if parts.len() == 1 => parts[0],
+        let json = match self {
+            Self::JsonList(matched) if matched.len() == 1 => matched[0],
             Self::JsonList(_) => return Self::Nothing,
-            Self::Json(part) => part,
+            Self::Json(json) => json,
             other => return other,
         };
-        match part.token() {
+        match json.token() {
             JsonToken::Bool(flag) => Self::Bool(flag),
             JsonToken::Integer(number) => Self::Integer(number),
             JsonToken::Unsigned(number) => Self::Float(number as f64),
             JsonToken::Float(number) => Self::Float(number),
             JsonToken::String(text) => Self::Text(text.to_vec()),
-            _ => Self::Json(part),
+            _ => Self::Json(json),
         }
     }
 
@@ -175,7 +175,7 @@ impl<'d> FilterValue<'d> {
     /// The array, if it is a single one.
     pub(super) fn array(&self) -> Option<JsonRef<'d>> {
         match self {
-            Self::Json(part) if part.is_array() => Some(*part),
+            Self::Json(json) if json.is_array() => Some(*json),
             _ => None,
         }
     }
@@ -298,7 +298,7 @@ impl FilterExpr {
             return Ok(Self::Call(function, arguments));
         }
         let end = literal_len(rest);
-        match read(&rest[..end]) {
+        match parse(&rest[..end]) {
             Ok(literal) => {
                 parser.at += end;
                 Ok(Self::Literal(literal))
@@ -312,8 +312,8 @@ impl FilterExpr {
         match self.evaluate(eval, value) {
             FilterValue::Nothing => false,
             FilterValue::Bool(flag) => flag,
-            FilterValue::JsonList(parts) => !parts.is_empty(),
-            FilterValue::Json(part) => part.token() != JsonToken::Bool(false),
+            FilterValue::JsonList(matched) => !matched.is_empty(),
+            FilterValue::Json(json) => json.token() != JsonToken::Bool(false),
             _ => true,
         }
     }
@@ -513,7 +513,7 @@ pub(super) fn matches(
         return compiled.is_match(text);
     }
     if eval.pattern.as_ref().is_none_or(|(known, _)| known != pattern) {
-        eval.spend(PATTERN_STEPS);
+        eval.spend(REGEX_COMPILE_STEPS);
         let compiled = std::str::from_utf8(pattern).ok().and_then(compile);
         eval.pattern = Some((pattern.clone(), compiled));
     }
@@ -526,5 +526,9 @@ fn compile(pattern: &str) -> Option<Regex> {
     if pattern.len() > PATTERN_TEXT_MAX {
         return None;
     }
-    RegexBuilder::new(pattern).size_limit(PATTERN_BYTES).nest_limit(PATTERN_DEPTH_MAX).build().ok()
+    RegexBuilder::new(pattern)
+        .size_limit(REGEX_BYTES_MAX)
+        .nest_limit(PATTERN_DEPTH_MAX)
+        .build()
+        .ok()
 }

@@ -134,7 +134,7 @@ impl JsonDocument {
     #[must_use]
     pub fn value_at(&self, token: usize) -> JsonRef<'_> {
         debug_assert!(token < self.len(), "a value has a token");
-        JsonRef { document: self, at: token }
+        JsonRef { document: self, first_token: token }
     }
 
     /// The root value.
@@ -198,7 +198,7 @@ impl JsonDocument {
     /// # Errors
     /// As [`JsonDocument::push`].
     pub fn push_value(&mut self, value: JsonRef<'_>) -> Result<(), DocumentError> {
-        value.document.raw_tokens(value.range()).try_for_each(|token| self.push_raw(token))
+        value.document.raw_tokens(value.token_range()).try_for_each(|token| self.push_raw(token))
     }
 
     /// Validates and indexes the token at the byte range `range`, as the last one.
@@ -259,40 +259,40 @@ impl JsonDocument {
 #[derive(Clone, Copy, Debug)]
 pub struct JsonRef<'d> {
     document: &'d JsonDocument,
-    at: usize,
+    first_token: usize,
 }
 
 impl<'d> JsonRef<'d> {
     /// The index of its first token.
     #[must_use]
-    pub const fn at(self) -> usize {
-        self.at
+    pub const fn first_token(self) -> usize {
+        self.first_token
     }
 
     /// Its tokens.
     #[inline]
     #[must_use]
-    pub fn range(self) -> Range<usize> {
-        self.at..self.document.spans[self.at].end as usize
+    pub fn token_range(self) -> Range<usize> {
+        self.first_token..self.document.spans[self.first_token].end as usize
     }
 
     /// Its first token, which is the whole value unless it is a container.
     #[inline]
     #[must_use]
     pub fn token(self) -> JsonToken<'d> {
-        JsonToken::read(self.document.token_bytes(self.at))
+        JsonToken::read(self.document.token_bytes(self.first_token))
     }
 
     /// Whether it is an array.
     #[must_use]
     pub fn is_array(self) -> bool {
-        self.document.kind(self.at) == token::ARRAY
+        self.document.kind(self.first_token) == token::ARRAY
     }
 
     /// Whether it is an object.
     #[must_use]
     pub fn is_object(self) -> bool {
-        self.document.kind(self.at) == token::OBJECT
+        self.document.kind(self.first_token) == token::OBJECT
     }
 
     /// Its contents, if it is a string.
@@ -307,7 +307,7 @@ impl<'d> JsonRef<'d> {
     /// The values in a container, each with its key if it has one. Empty for a scalar.
     #[must_use]
     pub fn children(self) -> ChildIter<'d> {
-        let range = self.range();
+        let range = self.token_range();
         let end = if range.len() > 1 { range.end - 1 } else { range.end };
         ChildIter { document: self.document, next: range.start + 1, end }
     }
@@ -321,7 +321,7 @@ impl<'d> JsonRef<'d> {
     /// Whether it has no children.
     #[must_use]
     pub fn is_empty(self) -> bool {
-        self.range().len() <= 2
+        self.token_range().len() <= 2
     }
 
     /// The member of an object with this key.
@@ -341,7 +341,7 @@ impl<'d> JsonRef<'d> {
     /// The size of its tokens in bytes.
     #[must_use]
     pub fn bytes_len(self) -> usize {
-        let range = self.range();
+        let range = self.token_range();
         let begin = |token: usize| {
             self.document
                 .spans
@@ -419,7 +419,7 @@ impl<'d> Iterator for ChildIter<'d> {
             _ => None,
         };
         let value = self.document.value_at(self.next);
-        self.next = value.range().end;
+        self.next = value.token_range().end;
         Some((key, value))
     }
 }

@@ -257,7 +257,8 @@ impl<'d> PathEvaluator<'d> {
                 let len = if indices.iter().any(|index| *index < 0) { from.len() } else { 0 };
                 for index in indices {
                     let index = if *index < 0 { len as i64 + index } else { *index };
-                    let walked = u64::try_from(index).unwrap_or(0).min(from.range().len() as u64);
+                    let walked =
+                        u64::try_from(index).unwrap_or(0).min(from.token_range().len() as u64);
                     if !self.spend(walked / SKIPPED_PER_STEP) {
                         return;
                     }
@@ -308,17 +309,17 @@ impl PathParser<'_> {
     }
 
     /// Skips spaces, and then these bytes if they are next.
-    pub(super) fn skip(&mut self, word: &[u8]) -> bool {
+    pub(super) fn skip(&mut self, text_to_match: &[u8]) -> bool {
         while self.text.get(self.at) == Some(&b' ') {
             self.at += 1;
         }
-        let is_next = self.text[self.at.min(self.text.len())..].starts_with(word);
-        self.at += if is_next { word.len() } else { 0 };
+        let is_next = self.text[self.at.min(self.text.len())..].starts_with(text_to_match);
+        self.at += if is_next { text_to_match.len() } else { 0 };
         is_next
     }
 
-    fn expect(&mut self, word: &'static str) -> Result<(), PathError> {
-        if self.skip(word.as_bytes()) { Ok(()) } else { self.fail(word) }
+    fn expect(&mut self, text_to_match: &'static str) -> Result<(), PathError> {
+        if self.skip(text_to_match.as_bytes()) { Ok(()) } else { self.fail(text_to_match) }
     }
 
     /// Parses as many steps as there are. The first needs no dot.

@@ -37,7 +37,7 @@ impl fmt::Display for JsonError {
 ///
 /// # Errors
 /// The text is not valid JSON, or exceeds a limit.
-pub fn read(text: &[u8]) -> Result<JsonDocument, JsonError> {
+pub fn parse(text: &[u8]) -> Result<JsonDocument, JsonError> {
     if std::str::from_utf8(text).is_err() {
         return Err(JsonError { message: "Couldn't parse as UTF-8 string", line: 0, column: 0 });
     }
@@ -287,17 +287,17 @@ impl JsonParser<'_> {
     fn string(&mut self, is_key: bool) -> Result<(), JsonError> {
         self.at += 1;
         let begin = self.at;
-        let mut plain = begin;
+        let mut unescaped_start = begin;
         self.scratch.clear();
         loop {
             match self.text.get(self.at) {
                 None => return self.fail("EOF while parsing a string"),
                 Some(b'"') => break,
                 Some(b'\\') => {
-                    self.scratch.extend_from_slice(&self.text[plain..self.at]);
+                    self.scratch.extend_from_slice(&self.text[unescaped_start..self.at]);
                     self.at += 1;
                     self.escape()?;
-                    plain = self.at;
+                    unescaped_start = self.at;
                 }
                 Some(..0x20) => {
                     return self.fail_next(
@@ -307,11 +307,11 @@ impl JsonParser<'_> {
                 Some(_) => self.at += 1,
             }
         }
-        let rest = &self.text[plain..self.at];
+        let rest = &self.text[unescaped_start..self.at];
         self.at += 1;
         let scratch = std::mem::take(&mut self.scratch);
         let whole;
-        let text = if plain == begin {
+        let text = if unescaped_start == begin {
             rest
         } else {
             whole = [&scratch[..], rest].concat();
@@ -407,7 +407,7 @@ mod tests {
 
     /// A document's text in compact form, or the error.
     fn reformat(text: &str) -> String {
-        match read(text.as_bytes()) {
+        match parse(text.as_bytes()) {
             Ok(document) => {
                 assert!(document.is_complete());
                 String::from_utf8(write(document.root(), &JsonLayout::default())).expect("UTF-8")
@@ -463,6 +463,6 @@ mod tests {
         }
         assert!(reformat(&"[".repeat(200)).starts_with("recursion limit exceeded"));
         assert_eq!(reformat(&format!("{}{}", "[".repeat(128), "]".repeat(128))).len(), 256);
-        assert_eq!(read(b"\"\xff\"").unwrap_err().to_string(), "Couldn't parse as UTF-8 string");
+        assert_eq!(parse(b"\"\xff\"").unwrap_err().to_string(), "Couldn't parse as UTF-8 string");
     }
 }

@@ -25,7 +25,7 @@ use crate::{
     value::{
         DOCUMENT,
         collection::list::ListSplice,
-        collection_of,
+        large_collection_id,
         node::SequenceEnd,
         packed::{self, PackedView},
     },
@@ -36,21 +36,21 @@ const PATCH_EDITS_MAX: usize = 64;
 
 /// Maximum number of tokens of a large document that a change rewrites. Above that the whole is
 /// rewritten in pieces, which needs no contiguous space.
-const REWRITTEN_MAX: usize = 4096;
+const SPLICE_TOKENS_MAX: usize = 4096;
 /// Maximum bytes of new tokens spliced into a large document at once. They need contiguous space,
 /// at most half an extent. A single long string needs that anyway.
-const REWRITTEN_BYTES: usize = 256 << 10;
-const REWRITTEN_STRING: usize = 1 << 20;
+const SPLICE_BYTES_MAX: usize = 256 << 10;
+const SPLICE_STRING_BYTES_MAX: usize = 1 << 20;
 /// Tokens and bytes of a large document that are written at once. It needs no more contiguous space
 /// than that, unless a string is longer.
 const PIECE_TOKENS: usize = 2048;
 const PIECE_BYTES: usize = 32 << 10;
 
 /// Maximum number of tokens scanned for one value before the command is offloaded.
-const SCANNED_MAX: usize = 64 << 10;
+const SCANNED_TOKENS_MAX: usize = 64 << 10;
 /// Tokens and bytes above which a document is expensive: processing it takes about a millisecond.
-const LONG_TOKENS: usize = 16 << 10;
-pub(crate) const LONG_BYTES: usize = 256 << 10;
+const OFFLOAD_TOKENS: usize = 16 << 10;
+pub(crate) const OFFLOAD_BYTES: usize = 256 << 10;
 
 impl Shard {
     /// The document under a key.
@@ -58,20 +58,20 @@ impl Shard {
     /// # Errors
     /// The key holds another type, or the document is corrupt.
     pub(crate) fn document(&self, found: FoundKey) -> Result<JsonDocument, Error> {
-        if let Some(copy) = self.offload_context.as_ref().and_then(|state| state.take_copy()) {
+        if let Some(copy) = self.offload_context.as_ref().and_then(|context| context.take_copy()) {
             return Ok(copy);
         }
         let (mut document, mut done) = (JsonDocument::default(), Ok(()));
-        self.entries(&DOCUMENT, found)?.items(0, false, |token| {
+        self.entries(&DOCUMENT, found)?.for_each_list_item(0, false, |token| {
             done = document.push_raw(token);
             if done.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         });
         match done {
             Ok(()) if document.is_complete() => {
-                self.count_document_work(document.bytes_len());
+                self.count_document_bytes(document.bytes_len());
                 Ok(document)
             }
-            _ => Err(Error::Line(DocumentError::Malformed.message())),
+            _ => Err(Error::Message(DocumentError::Malformed.message())),
         }
     }
 
@@ -86,23 +86,23 @@ impl Shard {
         prefix: &[PathStep],
         is_read_only: bool,
     ) -> Result<JsonDocument, Error> {
-        if let Some(copy) = self.offload_context.as_ref().and_then(|state| state.take_copy()) {
+        if let Some(copy) = self.offload_context.as_ref().and_then(|context| context.take_copy()) {
             return Ok(copy);
         }
-        let is_large = collection_of(self.record(found)).is_some();
-        if prefix.is_empty() || !is_large && !is_read_only {
-            self.offload_document(found)?;
+        let is_multi_record = large_collection_id(self.record(found)).is_some();
+        if prefix.is_empty() || !is_multi_record && !is_read_only {
+            self.offload_if_expensive(found)?;
             return self.document(found);
         }
         let limit = match self.exec_options.may_offload {
-            true => (SCANNED_MAX, LONG_BYTES),
+            true => (SCANNED_TOKENS_MAX, OFFLOAD_BYTES),
             false => (usize::MAX, usize::MAX),
         };
         match self.document_subtree(found, prefix, limit)? {
-            Some(part) => Ok(part),
+            Some(subtree) => Ok(subtree),
             None => {
                 let prefix = prefix.iter().map(PathStep::clone_prefix_step).collect();
-                self.offload = Some(OffloadNeeds::Subtree(prefix));
+                self.offload_request = Some(OffloadNeeds::Subtree(prefix));
                 Err(Error::Offload)
             }
         }
@@ -121,24 +121,27 @@ impl Shard {
     ) -> Result<Option<JsonDocument>, Error> {
         let mut reader = SubtreeReader::default();
         let has_more = reader.read_slice(prefix, &self.entries(&DOCUMENT, found)?, limit);
-        self.count_document_work(reader.work());
+        self.count_document_bytes(reader.work());
         if has_more {
             return Ok(None);
         }
-        reader.finish(prefix).map(Some).map_err(|_| Error::Line(DocumentError::Malformed.message()))
+        reader
+            .finish(prefix)
+            .map(Some)
+            .map_err(|_| Error::Message(DocumentError::Malformed.message()))
     }
 
     /// Whether a key has a document that is expensive to process.
-    pub(crate) fn has_long_document(&self, found: FoundKey) -> bool {
-        let Some(id) = collection_of(self.record(found)) else { return false };
-        if found.form() != DOCUMENT.form {
+    pub(crate) fn has_expensive_document(&self, found: FoundKey) -> bool {
+        let Some(id) = large_collection_id(self.record(found)) else { return false };
+        if found.value_type() != DOCUMENT.value_type {
             return false;
         }
         let (elements, mut bytes) = (self.collections.get(id), 0);
-        elements.len() > LONG_TOKENS
+        elements.len() > OFFLOAD_TOKENS
             || elements.records(&self.log).any(|record| {
                 bytes += record.value().len();
-                bytes > LONG_BYTES
+                bytes > OFFLOAD_BYTES
             })
     }
 
@@ -154,26 +157,26 @@ impl Shard {
         document: &JsonDocument,
         expiry: Option<UnixMs>,
     ) -> Result<(), Error> {
-        if let Some(state) = &mut self.offload_context {
-            state.written =
+        if let Some(context) = &mut self.offload_context {
+            context.buffered_write =
                 OffloadedWrite::Document { document: document.clone(), expiry, next: 0 };
             return Ok(());
         }
-        self.count_document_work(document.bytes_len());
-        if !is_packed(document) {
+        self.count_document_bytes(document.bytes_len());
+        if !fits_one_record(document) {
             self.check_space(document)?;
-            let id = self.new_collection(DOCUMENT.order);
+            let id = self.new_collection(DOCUMENT.element_order);
             if let Err(error) = self.write_pieces(id, key, document) {
                 self.drop_elements(id);
                 return Err(error);
             }
-            let old = old.map(|_| self.find_again(db, key));
-            self.put_collection_head(db, key, old, DOCUMENT.form, id, expiry);
+            let old = old.map(|_| self.find_after_reserve(db, key));
+            self.put_collection_head(db, key, old, DOCUMENT.value_type, id, expiry);
             return Ok(());
         }
         let mut editor = std::mem::take(&mut self.packed_editor);
         editor.begin_items(document.raw_tokens(0..document.len()));
-        let done = self.put_packed(db, key, old, DOCUMENT.form, &mut editor, expiry);
+        let done = self.put_packed(db, key, old, DOCUMENT.value_type, &mut editor, expiry);
         self.packed_editor = editor;
         done
     }
@@ -216,7 +219,7 @@ impl Shard {
                 break;
             }
         }
-        self.pack_loose(id, SequenceEnd::Last, &items)?;
+        self.append_items_as_nodes(id, SequenceEnd::Last, &items)?;
         Ok(next + items.len())
     }
 
@@ -232,39 +235,41 @@ impl Shard {
         mut edits: JsonEdits,
     ) -> Result<(), Error> {
         edits.normalize();
-        let changed = edits.apply(document).map_err(|error| Error::Line(error.message()))?;
-        let Some((mut removed, put)) = edits.region(document.len(), changed.len()) else {
+        let changed = edits.apply(document).map_err(|error| Error::Message(error.message()))?;
+        let Some((mut removed, inserted)) = edits.region(document.len(), changed.len()) else {
             return Ok(());
         };
-        let put_bytes: usize = changed.raw_tokens(put.clone()).map(<[u8]>::len).sum();
+        let inserted_bytes: usize = changed.raw_tokens(inserted.clone()).map(<[u8]>::len).sum();
         // Two tokens may be a key and its long string.
-        let limit = if put.len() <= 2 { REWRITTEN_STRING } else { self.rewritten_bytes() };
-        let is_small = removed.len().max(put.len()) <= REWRITTEN_MAX && put_bytes <= limit;
+        let limit =
+            if inserted.len() <= 2 { SPLICE_STRING_BYTES_MAX } else { self.splice_bytes_max() };
+        let is_small =
+            removed.len().max(inserted.len()) <= SPLICE_TOKENS_MAX && inserted_bytes <= limit;
         let expiry = self.expiry(found);
-        if let Some(numbers) = document.indices_in_whole() {
+        if let Some(indices_in_whole) = document.indices_in_whole() {
             if !is_small {
-                return self.edit_whole((db, key), found, numbers, edits);
+                return self.edit_whole((db, key), found, indices_in_whole, edits);
             }
-            let start = numbers[removed.start] as usize;
+            let start = indices_in_whole[removed.start] as usize;
             removed = start..start + removed.len();
         }
-        if let Some(state) = &mut self.offload_context {
-            state.written = if is_small && state.is_large {
-                let tokens = changed.raw_tokens(put).map(<[u8]>::to_vec).collect();
+        if let Some(context) = &mut self.offload_context {
+            context.buffered_write = if is_small && context.is_multi_record {
+                let tokens = changed.raw_tokens(inserted).map(<[u8]>::to_vec).collect();
                 OffloadedWrite::Tokens { range: removed, tokens }
             } else {
                 OffloadedWrite::Document { document: changed, expiry, next: 0 }
             };
             return Ok(());
         }
-        let is_written = match collection_of(self.record(found)) {
+        let is_written = match large_collection_id(self.record(found)) {
             Some(_) if is_small => {
-                let items: Vec<&[u8]> = changed.raw_tokens(put).collect();
+                let items: Vec<&[u8]> = changed.raw_tokens(inserted).collect();
                 self.splice_document(db, found, removed, &items)?;
                 true
             }
             Some(_) => false,
-            None => is_packed(&changed) && self.patch_document((db, key), found, &edits)?,
+            None => fits_one_record(&changed) && self.patch_document((db, key), found, &edits)?,
         };
         if !is_written {
             self.put_document(db, key, Some(found), &changed, expiry)?;
@@ -273,9 +278,9 @@ impl Shard {
     }
 
     /// Maximum bytes of new tokens spliced at once into a large document of this shard.
-    pub(crate) fn rewritten_bytes(&self) -> usize {
-        let own = REWRITTEN_BYTES.min(self.config.extent_size / 2);
-        self.offload_context.as_ref().map_or(own, |state| state.rewritten_bytes)
+    pub(crate) fn splice_bytes_max(&self) -> usize {
+        let own = SPLICE_BYTES_MAX.min(self.config.extent_size / 2);
+        self.offload_context.as_ref().map_or(own, |context| context.splice_bytes_max)
     }
 
     /// Applies edits of a partial document that require rewriting the whole.
@@ -283,15 +288,15 @@ impl Shard {
         &mut self,
         at: (DbId, KeyRef<'_>),
         found: FoundKey,
-        numbers: &[u32],
+        indices_in_whole: &[u32],
         mut edits: JsonEdits,
     ) -> Result<(), Error> {
-        if let Some(state) = &mut self.offload_context {
-            state.written = OffloadedWrite::NeedsAll;
+        if let Some(context) = &mut self.offload_context {
+            context.buffered_write = OffloadedWrite::NeedsWholeDocument;
             return Ok(());
         }
-        self.offload_document(found)?;
-        edits.renumber(numbers);
+        self.offload_if_expensive(found)?;
+        edits.renumber(indices_in_whole);
         let document = self.document(found)?;
         self.edit_document(at, found, &document, edits)
     }
@@ -307,18 +312,18 @@ impl Shard {
         range: Range<usize>,
         items: &[&[u8]],
     ) -> Result<(), Error> {
-        let id = collection_of(self.record(found)).expect("it has elements");
+        let id = large_collection_id(self.record(found)).expect("it has elements");
         let elements = self.collections.get(id);
         if elements.len() + items.len() - range.len() > TOKENS_MAX {
-            return Err(Error::Line(DocumentError::TooManyTokens.message()));
+            return Err(Error::Message(DocumentError::TooManyTokens.message()));
         }
-        let put: usize = items.iter().map(|item| item.len()).sum();
+        let inserted_bytes: usize = items.iter().map(|item| item.len()).sum();
         if self.log.usage().bytes_live > BYTES_MAX as u64 / 2
-            && elements.memory_usage(&self.log) + put > BYTES_MAX
+            && elements.memory_usage(&self.log) + inserted_bytes > BYTES_MAX
         {
-            return Err(Error::Line(DocumentError::TooLarge.message()));
+            return Err(Error::Message(DocumentError::TooLarge.message()));
         }
-        self.touch(db, found);
+        self.record_access(db, found);
         self.splice_elements(id, &ListSplice { range, items })
     }
 
@@ -335,15 +340,15 @@ impl Shard {
         }
         // An edit that only shrinks may use the headroom that is kept for deletes.
         let reserve: fn(&mut Self, usize) -> Result<bool, Error> =
-            if edits.only_removes() { Self::reserve_privileged } else { Self::reserve_space };
+            if edits.only_removes() { Self::reserve_with_headroom } else { Self::reserve_space };
         let mut builder = std::mem::take(&mut self.patch_builder);
         let is_patch = self.load_patch(found, &mut builder).is_some_and(|base: PackedView<'_>| {
-            let put: usize = edits.iter().map(|(_, put)| put.len()).sum();
+            let inserted: usize = edits.iter().map(|(_, inserted)| inserted.len()).sum();
             // Last edit first, so that earlier indices stay valid.
             let mut edits = edits.iter().rev();
-            builder.patched(base).len() + put <= packed::ITEMS_MAX
-                && edits.all(|(removed, put)| {
-                    builder.splice(base, removed.start, removed.len(), &put);
+            builder.patched(base).len() + inserted <= packed::ITEMS_MAX
+                && edits.all(|(removed, inserted)| {
+                    builder.splice(base, removed.start, removed.len(), &inserted);
                     !builder.is_too_large(base)
                 })
         });
@@ -358,7 +363,7 @@ impl Shard {
 }
 
 /// Whether a document fits in one record.
-pub(crate) fn is_packed(document: &JsonDocument) -> bool {
+pub(crate) fn fits_one_record(document: &JsonDocument) -> bool {
     // Each token has a length prefix of one byte, or five from 255 bytes on. `bytes / 50` covers
     // those four extra bytes.
     let (len, bytes) = (document.len(), document.bytes_len());

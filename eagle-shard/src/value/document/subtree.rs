@@ -57,7 +57,7 @@ pub(crate) struct SubtreeReader {
     /// The tokens taken: their bytes, end offsets and indices in the whole.
     bytes: Vec<u8>,
     ends: Vec<u32>,
-    numbers: Vec<u32>,
+    indices_in_whole: Vec<u32>,
 }
 
 impl SubtreeReader {
@@ -71,7 +71,7 @@ impl SubtreeReader {
     ) -> bool {
         let last = self.scanned.saturating_add(tokens);
         let full = self.bytes.len().saturating_add(bytes);
-        document.items(self.scanned, false, |token| {
+        document.for_each_list_item(self.scanned, false, |token| {
             let action = self.suspended.take().unwrap_or_else(|| self.choose_action(prefix, token));
             match action {
                 TokenAction::Skip => {}
@@ -109,7 +109,7 @@ impl SubtreeReader {
     fn end_token(&mut self, bytes: &[u8]) {
         self.bytes.extend_from_slice(bytes);
         self.ends.push(self.bytes.len() as u32);
-        self.numbers.push(self.scanned as u32);
+        self.indices_in_whole.push(self.scanned as u32);
     }
 
     #[inline]
@@ -202,7 +202,7 @@ impl SubtreeReader {
         for _ in 0..self.open {
             self.end_token(&[token::END]);
         }
-        let numbers = if prefix.is_empty() { Vec::new() } else { self.numbers };
-        JsonDocument::from_tokens(self.bytes, &self.ends, numbers)
+        let indices_in_whole = if prefix.is_empty() { Vec::new() } else { self.indices_in_whole };
+        JsonDocument::from_tokens(self.bytes, &self.ends, indices_in_whole)
     }
 }

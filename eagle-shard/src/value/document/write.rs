@@ -67,7 +67,7 @@ impl<'a> JsonWriter<'a> {
 
     /// Adds a value.
     pub fn write_value(&mut self, value: JsonRef<'_>) {
-        for token in value.range() {
+        for token in value.token_range() {
             if self.out.len() > self.bytes_max {
                 return;
             }
@@ -138,13 +138,13 @@ impl<'a> JsonWriter<'a> {
 
     fn string(&mut self, text: &[u8]) {
         self.out.push(b'"');
-        let mut plain = 0;
+        let mut unescaped_start = 0;
         for (at, byte) in text.iter().enumerate() {
             if !matches!(byte, ..0x20 | b'"' | b'\\') {
                 continue;
             }
-            self.out.extend_from_slice(&text[plain..at]);
-            plain = at + 1;
+            self.out.extend_from_slice(&text[unescaped_start..at]);
+            unescaped_start = at + 1;
             match byte {
                 b'"' | b'\\' => self.out.extend_from_slice(&[b'\\', *byte]),
                 8 => self.out.extend_from_slice(b"\\b"),
@@ -155,7 +155,7 @@ impl<'a> JsonWriter<'a> {
                 _ => self.out.extend_from_slice(format!("\\u{byte:04x}").as_bytes()),
             }
         }
-        self.out.extend_from_slice(&text[plain..]);
+        self.out.extend_from_slice(&text[unescaped_start..]);
         self.out.push(b'"');
     }
 }
@@ -168,14 +168,14 @@ pub fn format_float(number: f64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::read::read, *};
+    use super::{super::read::parse, *};
 
     #[test]
     fn layout_inserts_whitespace_between_tokens() {
         // As in RedisJSON's own test: INDENT, NEWLINE and SPACE, and nothing inside empty
         // containers.
         let layout = JsonLayout { indent: b"\t", newline: b"\n", space: b" " };
-        let document = read(br#"{"obj":{"f":"v"},"arr":[0,1],"none":[]}"#).expect("a text");
+        let document = parse(br#"{"obj":{"f":"v"},"arr":[0,1],"none":[]}"#).expect("a text");
         let text = String::from_utf8(write(document.root(), &layout)).expect("UTF-8");
         assert_eq!(
             text,

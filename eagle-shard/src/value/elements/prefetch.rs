@@ -10,7 +10,7 @@
 use eagle_pmem::Log;
 use smallvec::SmallVec;
 
-use super::{ElementTable, PREFETCH_DISTANCE, ValueForm, offset_of};
+use super::{ElementTable, PREFETCH_DISTANCE, ValueType, offset_of};
 use crate::{
     call::DbId,
     dash::{Dash, HashedKey, LookupHint},
@@ -24,23 +24,23 @@ impl ElementTable {
             return;
         };
         let next = [first, second].into_iter().chain(fields.take(PREFETCH_DISTANCE - 2));
-        let located: SmallVec<[_; PREFETCH_DISTANCE]> =
+        let hints: SmallVec<[_; PREFETCH_DISTANCE]> =
             next.map(|field| self.locate_field(field)).collect();
-        prefetch_located(log, &located);
+        prefetch_hinted(log, &hints);
     }
 
     fn locate_field(&self, field: &[u8]) -> (&Dash, LookupHint) {
-        (&self.dash, self.dash.locate(self.hashed(field)))
+        (&self.field_index, self.field_index.locate(self.hash_field(field)))
     }
 }
 
 /// The second and third stages: prefetches the entries, then the records.
-fn prefetch_located(log: &Log, located: &[(&Dash, LookupHint)]) {
-    for (dash, at) in located {
-        dash.prefetch_words(*at);
+fn prefetch_hinted(log: &Log, hints: &[(&Dash, LookupHint)]) {
+    for (table, at) in hints {
+        table.prefetch_entries(*at);
     }
-    for word in located.iter().filter_map(|(dash, at)| dash.candidate(*at)) {
-        log.prefetch(offset_of(word));
+    for entry in hints.iter().filter_map(|(table, at)| table.likely_match(*at)) {
+        log.prefetch(offset_of(entry));
     }
 }
 
@@ -54,25 +54,27 @@ impl Shard {
     ) {
         // Most batches use a single collection.
         let mut last: Option<(HashedKey, Option<&ElementTable>)> = None;
-        let mut located: SmallVec<[_; 2 * PREFETCH_DISTANCE]> = SmallVec::new();
+        let mut hints: SmallVec<[_; 2 * PREFETCH_DISTANCE]> = SmallVec::new();
         for (key, element) in named {
             let elements = match last {
                 Some((known, elements)) if known == key => elements,
                 _ => self.likely_elements(db, key),
             };
             last = Some((key, elements));
-            located.extend(elements.map(|elements| elements.locate_field(element)));
+            hints.extend(elements.map(|elements| elements.locate_field(element)));
         }
-        prefetch_located(&self.log, &located);
+        prefetch_hinted(&self.log, &hints);
     }
 
     /// The elements of the most likely match for a key, if that is a large collection.
     fn likely_elements(&self, db: DbId, key: HashedKey) -> Option<&ElementTable> {
-        let dash = &self.databases[usize::from(db.0)].dash;
-        let word = dash.candidate(dash.locate(key))?;
-        match ValueForm::from_number(word.tag()) {
-            ValueForm::Collection(_) => self.collections.find(self.log.read(offset_of(word)).id()?),
-            ValueForm::String | ValueForm::LargeString => None,
+        let table = &self.databases[usize::from(db.0)].key_index;
+        let entry = table.likely_match(table.locate(key))?;
+        match ValueType::from_number(entry.tag()) {
+            ValueType::Collection(_) => {
+                self.collections.find(self.log.read(offset_of(entry)).id()?)
+            }
+            ValueType::String | ValueType::LargeString => None,
         }
     }
 }

@@ -25,7 +25,9 @@ use crate::{
     keyspace::offset_of,
     value::{
         collection::EntryRef,
-        node::{self, ElementKey, LIMIT, MARKER, NODE, NodeView, SequenceEnd},
+        node::{
+            self, DELETION_BITMAP_TAG, ElementKey, NODE_TAG, NodeView, SequenceEnd, WATERMARK_TAG,
+        },
         order::ElementOrder,
         tree::{TreeEntry, TreeProbe},
     },
@@ -40,11 +42,11 @@ pub(crate) const REMOVAL_BYTES_MAX: usize = 2 * record_bytes_max(24, 0);
 const SHORT_LIST_ITEMS: usize = 4096;
 /// The number of loose items at which a short list packs them. Each is then written 1.5 more times
 /// on average.
-const EARLY_ITEMS: usize = 16;
+const EARLY_PACK_ITEMS: usize = 16;
 /// The longest item that is packed early. Longer ones cost more to rewrite, and gain less.
-const EARLY_ITEM_BYTES_MAX: usize = 48;
+const EARLY_PACK_ITEM_BYTES_MAX: usize = 48;
 /// Maximum size of a node that loose items may join.
-const JOINED_BYTES_MAX: usize = 2560;
+const JOINABLE_NODE_BYTES_MAX: usize = 2560;
 
 /// A planned removal of items from one element.
 #[derive(Clone, Debug)]
@@ -55,7 +57,7 @@ pub(crate) struct PlannedRemoval {
     deleted: Option<u64>,
     /// The number of items removed.
     count: usize,
-    has_marker: bool,
+    has_deletion_bitmap: bool,
 }
 
 /// An entry of a stream: its key and its fields.
@@ -64,22 +66,22 @@ type OwnedEntry = (ElementKey, Vec<u8>);
 impl ElementTable {
     /// The number of items in a positioned record.
     #[inline]
-    pub(super) fn weight(&self, log: &Log, record: Record<'_>) -> usize {
+    pub(super) fn item_count(&self, log: &Log, record: Record<'_>) -> usize {
         match record.tag() {
             // During replay, a deletion bitmap may be seen before its node.
-            NODE => NodeView::stored_count(record)
-                .saturating_sub(self.deleted(log, record).count_ones() as usize)
+            NODE_TAG => NodeView::stored_count(record)
+                .saturating_sub(self.deleted_bits(log, record).count_ones() as usize)
                 .max(1),
             _ => 1,
         }
     }
 
     /// The bitmap of a node's deleted items.
-    fn deleted(&self, log: &Log, node: Record<'_>) -> u64 {
-        let marker = self.get(log, &node::marker_key(node.key()));
-        let bits = marker
-            .filter(|marker| marker.kind() == RecordKind::Element)
-            .and_then(|marker| marker.value().first_chunk().copied());
+    fn deleted_bits(&self, log: &Log, node: Record<'_>) -> u64 {
+        let bitmap_record = self.get(log, &node::deletion_bitmap_key(node.key()));
+        let bits = bitmap_record
+            .filter(|bitmap_record| bitmap_record.kind() == RecordKind::Element)
+            .and_then(|bitmap_record| bitmap_record.value().first_chunk().copied());
         bits.map_or(0, u64::from_le_bytes)
     }
 
@@ -87,41 +89,41 @@ impl ElementTable {
     #[inline]
     fn node<'l>(&self, log: &'l Log, entry: TreeEntry) -> Option<NodeView<'l>> {
         let record = log.read(entry.offset());
-        (record.tag() == NODE).then(|| {
+        (record.tag() == NODE_TAG).then(|| {
             let is_intact = NodeView::stored_count(record) == entry.weight();
-            NodeView::new(record, if is_intact { 0 } else { self.deleted(log, record) })
+            NodeView::new(record, if is_intact { 0 } else { self.deleted_bits(log, record) })
         })
     }
 
     /// If a record is a deletion bitmap, updates its node's item count in the ordered index.
-    pub(super) fn update_node_weight(&mut self, log: &Log, marker: PoolOffset) {
+    pub(super) fn update_node_item_count(&mut self, log: &Log, bitmap_record: PoolOffset) {
         if self.order == ElementOrder::Position
-            && let Some(field) = node::node_key(log.read(marker).key())
-            && let Some(offset) = self.ranked_record(log, self.hashed(field), field)
+            && let Some(field) = node::node_key(log.read(bitmap_record).key())
+            && let Some(offset) = self.ranked_record(log, self.hash_field(field), field)
         {
-            let weight = self.weight(log, log.read(offset));
-            self.set_weight(log, field, weight);
+            let weight = self.item_count(log, log.read(offset));
+            self.set_item_count(log, field, weight);
         }
     }
 
-    fn set_weight(&mut self, log: &Log, field: &[u8], weight: usize) {
+    fn set_item_count(&mut self, log: &Log, field: &[u8], weight: usize) {
         let probe = TreeProbe {
             key: ElementOrder::Position.rank_key(field, &[]),
             compare: &compare(log, field),
         };
-        self.tree.as_mut().expect("it has an order").set_weight(probe, weight);
+        self.ordered_index.as_mut().expect("it has an order").set_weight(probe, weight);
     }
 
     /// Stores an element, deletion bitmap or watermark that is imported from another shard.
     pub(crate) fn put_imported(&mut self, log: &mut Log, field: &[u8], stored: (u8, &[u8])) {
-        self.put_stored(log, field, stored);
-        if let Some(marker) = self.find(log, self.hashed(field), field) {
-            self.update_node_weight(log, offset_of(self.dash.word(marker)));
+        self.put_tagged(log, field, stored);
+        if let Some(bitmap_record) = self.find(log, self.hash_field(field), field) {
+            self.update_node_item_count(log, offset_of(self.field_index.entry(bitmap_record)));
         }
     }
 
     /// Visits the items from a rank, forwards or backwards, until `emit` breaks.
-    pub(crate) fn walk(
+    pub(crate) fn for_each_from_rank(
         &self,
         log: &Log,
         rank: usize,
@@ -133,7 +135,7 @@ impl ElementTable {
             (record.key(), record.value())
         };
         if is_reverse {
-            let (mut within, mut entries) = self.tree().rev_iter_from_item(rank);
+            let (mut within, mut entries) = self.ordered_index().rev_iter_from_item(rank);
             return entries.try_for_each(|entry| match self.node(log, entry) {
                 Some(node) => {
                     node.visit_backward(std::mem::replace(&mut within, usize::MAX), &mut emit)
@@ -144,7 +146,7 @@ impl ElementTable {
                 }
             });
         }
-        let (mut within, mut entries) = self.tree().iter_from_item(rank);
+        let (mut within, mut entries) = self.ordered_index().iter_from_item(rank);
         entries.try_for_each(|entry| match self.node(log, entry) {
             Some(node) => node.visit_forward(std::mem::take(&mut within), &mut emit),
             None => emit(single(entry)),
@@ -159,7 +161,7 @@ impl ElementTable {
     ) -> SmallVec<[PlannedRemoval; 2]> {
         let mut plan: SmallVec<[PlannedRemoval; 2]> = SmallVec::new();
         for range in ranges {
-            let (within, entries) = self.tree().iter_from_item(range.start);
+            let (within, entries) = self.ordered_index().iter_from_item(range.start);
             let (mut first, mut left) = (within, range.len());
             for entry in entries {
                 let count = (entry.weight() - first).min(left);
@@ -186,7 +188,7 @@ impl ElementTable {
             field: ElementKey::from_slice(record.key()),
             deleted: None,
             count: range.len(),
-            has_marker: false,
+            has_deletion_bitmap: false,
         };
         let before = if plan.last().is_some_and(|last| last.field == removal.field) {
             plan.pop()
@@ -194,11 +196,11 @@ impl ElementTable {
             None
         };
         if let Some(node) = self.node(log, entry) {
-            removal.has_marker = node.deleted > 0;
+            removal.has_deletion_bitmap = node.deleted_bits > 0;
             removal.count += before.as_ref().map_or(0, |before| before.count);
             if removal.count < entry.weight() {
                 removal.deleted = Some(
-                    before.and_then(|before| before.deleted).unwrap_or(node.deleted)
+                    before.and_then(|before| before.deleted).unwrap_or(node.deleted_bits)
                         | node.bits(&range),
                 );
             }
@@ -214,10 +216,15 @@ impl ElementTable {
     ) -> SmallVec<[PlannedRemoval; 2]> {
         let mut plan = SmallVec::new();
         for key in keys {
-            if !node::is_entry(key) {
+            if !node::is_stream_entry_key(key) {
                 // It has its own record, if it exists, so its rank need not be looked up.
                 let field = ElementKey::from_slice(key);
-                plan.push(PlannedRemoval { field, deleted: None, count: 1, has_marker: false });
+                plan.push(PlannedRemoval {
+                    field,
+                    deleted: None,
+                    count: 1,
+                    has_deletion_bitmap: false,
+                });
             } else if let Some((entry, number)) = self.find_entry(log, key).1 {
                 self.plan_element(log, entry, number..number + 1, &mut plan);
             }
@@ -232,24 +239,25 @@ impl ElementTable {
             key: ElementOrder::Position.rank_key(key, &[]),
             compare: &compare(log, key),
         };
-        let rank = self.tree().rank(probe);
+        let rank = self.ordered_index().rank(probe);
         let single = self
-            .tree()
+            .ordered_index()
             .iter_from(rank)
             .next()
             .filter(|entry| log.read(entry.offset()).key() == key);
         if let Some(entry) = single {
             return match self.node(log, entry) {
                 None => (rank, Some((entry, 0))),
-                Some(node) if node.deleted & 1 == 0 => (rank, Some((entry, 0))),
+                Some(node) if node.deleted_bits & 1 == 0 => (rank, Some((entry, 0))),
                 Some(_) => (rank, None),
             };
         }
         // It may be in the previous node.
-        let Some(before) = rank.checked_sub(1).filter(|_| node::is_entry(key)) else {
+        let Some(before) = rank.checked_sub(1).filter(|_| node::is_stream_entry_key(key)) else {
             return (rank, None);
         };
-        let entry = self.tree().rev_iter_from(before).next().expect("an item stands before");
+        let entry =
+            self.ordered_index().rev_iter_from(before).next().expect("an item stands before");
         let Some(node) = self.node(log, entry) else { return (rank, None) };
         let (within, exists) = node.rank(key);
         (rank - node.len() + within, exists.then_some((entry, within)))
@@ -257,15 +265,16 @@ impl ElementTable {
 
     /// Whether a new stream entry with this key sorts after all others, and so may be loose.
     pub(crate) fn is_after_all(&self, log: &Log, key: &[u8]) -> bool {
-        let tree = self.tree();
+        let tree = self.ordered_index();
         let Some(last) = tree.len().checked_sub(1).and_then(|last| tree.rev_iter_from(last).next())
         else {
             return true;
         };
         let last = log.read(last.offset());
-        let is_loose = last.tag() == SequenceEnd::Last.tag();
+        let is_loose = last.tag() == SequenceEnd::Last.loose_tag();
         last.key() < key
-            && (is_loose || self.limit(log, SequenceEnd::Last).is_none_or(|limit| limit < key))
+            && (is_loose
+                || self.watermark(log, SequenceEnd::Last).is_none_or(|watermark| watermark < key))
     }
 
     /// The key and entries of the node that would hold a stream entry with this key.
@@ -278,11 +287,11 @@ impl ElementTable {
             key: ElementOrder::Position.rank_key(key, &[]),
             compare: &compare(log, key),
         };
-        let exact = self.get(log, key).filter(|record| record.tag() == NODE);
-        let rank = self.tree().rank(probe);
+        let exact = self.get(log, key).filter(|record| record.tag() == NODE_TAG);
+        let rank = self.ordered_index().rank(probe);
         let entry = match exact {
-            Some(_) => self.tree().iter_from(rank).next(),
-            None => self.tree().rev_iter_from(rank.checked_sub(1)?).next(),
+            Some(_) => self.ordered_index().iter_from(rank).next(),
+            None => self.ordered_index().rev_iter_from(rank.checked_sub(1)?).next(),
         }?;
         let node = self.node(log, entry)?;
         let mut entries = Vec::with_capacity(node.len());
@@ -295,15 +304,15 @@ impl ElementTable {
     }
 
     /// The fields of a stream entry, encoded as in a standalone record.
-    pub(crate) fn entry<'l>(&self, log: &'l Log, key: &[u8]) -> Option<Cow<'l, [u8]>> {
+    pub(crate) fn stream_entry<'l>(&self, log: &'l Log, key: &[u8]) -> Option<Cow<'l, [u8]>> {
         let record = self.get(log, key);
-        if let Some(record) = record.filter(|record| record.tag() != NODE) {
+        if let Some(record) = record.filter(|record| record.tag() != NODE_TAG) {
             return Some(Cow::Borrowed(record.value()));
         }
         let (rank, found) = self.find_entry(log, key);
         found?;
         let mut fields = Vec::new();
-        let _ = self.walk(log, rank, false, |(_, value)| {
+        let _ = self.for_each_from_rank(log, rank, false, |(_, value)| {
             fields.extend_from_slice(value);
             ControlFlow::Break(())
         });
@@ -314,22 +323,26 @@ impl ElementTable {
     pub(crate) fn apply_removal(
         &mut self,
         log: &mut Log,
-        PlannedRemoval { field, deleted, count, has_marker }: PlannedRemoval,
+        PlannedRemoval { field, deleted, count, has_deletion_bitmap }: PlannedRemoval,
     ) {
         match deleted {
             None => {
                 self.remove(log, &field);
-                if has_marker {
-                    self.remove(log, &node::marker_key(&field));
+                if has_deletion_bitmap {
+                    self.remove(log, &node::deletion_bitmap_key(&field));
                 }
             }
             Some(deleted) => {
-                self.put_stored(log, &node::marker_key(&field), (MARKER, &deleted.to_le_bytes()));
+                self.put_tagged(
+                    log,
+                    &node::deletion_bitmap_key(&field),
+                    (DELETION_BITMAP_TAG, &deleted.to_le_bytes()),
+                );
                 let probe = TreeProbe {
                     key: ElementOrder::Position.rank_key(&field, &[]),
                     compare: &compare(log, &field),
                 };
-                self.tree.as_mut().expect("it has an order").reduce_weight(probe, count);
+                self.ordered_index.as_mut().expect("it has an order").reduce_weight(probe, count);
             }
         }
     }
@@ -337,7 +350,7 @@ impl ElementTable {
     /// Removes the elements of these ranks, none of which is a node or loose. Space for their
     /// tombstones must be reserved.
     pub(crate) fn remove_ranks(&mut self, log: &mut Log, ranks: Range<usize>) {
-        let tree = self.tree.as_mut().expect("it has an order");
+        let tree = self.ordered_index.as_mut().expect("it has an order");
         let offsets: Vec<PoolOffset> =
             tree.iter_from(ranks.start).take(ranks.len()).map(TreeEntry::offset).collect();
         tree.remove_ranks(ranks);
@@ -345,14 +358,14 @@ impl ElementTable {
         for batch in offsets.chunks(PREFETCH_DISTANCE) {
             batch.iter().for_each(|offset| log.prefetch(*offset));
             let hashes: SmallVec<[_; PREFETCH_DISTANCE]> =
-                batch.iter().map(|offset| self.hashed(log.read(*offset).key())).collect();
+                batch.iter().map(|offset| self.hash_field(log.read(*offset).key())).collect();
             let located: SmallVec<[_; PREFETCH_DISTANCE]> =
-                hashes.iter().map(|hashed| self.dash.locate(*hashed)).collect();
-            located.iter().for_each(|at| self.dash.prefetch_words(*at));
+                hashes.iter().map(|hashed| self.field_index.locate(*hashed)).collect();
+            located.iter().for_each(|at| self.field_index.prefetch_entries(*at));
             for (offset, hashed) in batch.iter().zip(hashes) {
                 // A removal may have changed the table's shape.
-                let position = self.find_offset(self.dash.locate(hashed), *offset);
-                self.dash.remove(position.expect("it is in the table"), hashed);
+                let position = self.find_offset(self.field_index.locate(hashed), *offset);
+                self.field_index.remove(position.expect("it is in the table"), hashed);
                 log.delete(*offset);
             }
         }
@@ -361,13 +374,13 @@ impl ElementTable {
     /// The number of loose records at an end.
     #[inline]
     pub(crate) fn loose_count(&self, end: SequenceEnd) -> usize {
-        self.loose[end as usize] as usize
+        self.loose_counts[end as usize] as usize
     }
 
     #[inline]
     pub(super) fn adjust_loose_count(&mut self, tag: u8, change: i32) {
         if let Some(end) = SequenceEnd::from_loose_tag(tag) {
-            let count = &mut self.loose[end as usize];
+            let count = &mut self.loose_counts[end as usize];
             // The counts are corrected after replay.
             *count = count.saturating_add_signed(change);
         }
@@ -376,7 +389,7 @@ impl ElementTable {
     /// Counts the loose records after a replay.
     pub(super) fn count_loose(&mut self, log: &Log) {
         if self.order == ElementOrder::Position {
-            self.loose = [SequenceEnd::First, SequenceEnd::Last]
+            self.loose_counts = [SequenceEnd::First, SequenceEnd::Last]
                 .map(|end| self.loose_records(log, end).count() as u32);
         }
     }
@@ -387,7 +400,7 @@ impl ElementTable {
         log: &'s Log,
         end: SequenceEnd,
     ) -> impl Iterator<Item = Record<'s>> {
-        let (tree, is_first) = (self.tree(), end == SequenceEnd::First);
+        let (tree, is_first) = (self.ordered_index(), end == SequenceEnd::First);
         let up = is_first.then(|| tree.iter_from(0)).into_iter().flatten();
         let down = (!is_first && tree.len() > 0)
             .then(|| tree.rev_iter_from(tree.len() - 1))
@@ -395,7 +408,7 @@ impl ElementTable {
             .flatten();
         up.chain(down)
             .map(|entry| log.read(entry.offset()))
-            .take_while(move |record| record.tag() == end.tag())
+            .take_while(move |record| record.tag() == end.loose_tag())
     }
 
     /// Whether a list is so short that its loose items would take much of its memory. It then packs
@@ -407,11 +420,13 @@ impl ElementTable {
     /// Whether the loose items at an end of a list become a node when these items are pushed there.
     pub(crate) fn should_pack(&self, end: SequenceEnd, items: &[&[u8]]) -> bool {
         let count = self.loose_count(end) + items.len();
-        let is_early = count >= EARLY_ITEMS
+        let is_early = count >= EARLY_PACK_ITEMS
             && self.is_short_list()
-            && items.iter().all(|item| item.len() <= EARLY_ITEM_BYTES_MAX);
+            && items.iter().all(|item| item.len() <= EARLY_PACK_ITEM_BYTES_MAX);
         // Long items would otherwise be copied with the others.
-        is_early || count >= node::ITEMS_MAX || items.iter().any(|item| node::is_long(item))
+        is_early
+            || count >= node::ITEMS_MAX
+            || items.iter().any(|item| node::is_too_long_for_node(item))
     }
 
     /// The node next to the loose items at an end of a short list, if it can take `more` items.
@@ -421,7 +436,7 @@ impl ElementTable {
         end: SequenceEnd,
         more: usize,
     ) -> Option<TreeEntry> {
-        let (loose, tree) = (self.loose_count(end), self.tree());
+        let (loose, tree) = (self.loose_count(end), self.ordered_index());
         let inner = match end {
             SequenceEnd::First => tree.iter_from(loose).next(),
             SequenceEnd::Last => tree.rev_iter_from(tree.len().checked_sub(loose + 1)?).next(),
@@ -430,18 +445,18 @@ impl ElementTable {
             .filter(|inner| self.is_short_list() && inner.weight() + more <= node::ITEMS_MAX)
             .filter(|inner| {
                 let record = log.read(inner.offset());
-                record.tag() == NODE && record.value().len() <= JOINED_BYTES_MAX
+                record.tag() == NODE_TAG && record.value().len() <= JOINABLE_NODE_BYTES_MAX
             })
     }
 
     /// Bytes of existing items that a push may rewrite when loose ones become a node.
-    pub(crate) fn packed_bytes_max(&self, log: &Log, items: &[&[u8]]) -> usize {
+    pub(crate) fn repack_bytes_max(&self, log: &Log, items: &[&[u8]]) -> usize {
         let ends = [SequenceEnd::First, SequenceEnd::Last]
             .into_iter()
             .filter(|end| self.should_pack(*end, items));
         let packed = |end| {
             let loose = self.loose_records(log, end);
-            let joined = if self.is_short_list() { 2 * JOINED_BYTES_MAX } else { 0 };
+            let joined = if self.is_short_list() { 2 * JOINABLE_NODE_BYTES_MAX } else { 0 };
             loose.map(|record| element_bytes_max(record.key(), record.value())).sum::<usize>()
                 + joined
         };
@@ -453,13 +468,15 @@ impl ElementTable {
         [SequenceEnd::First, SequenceEnd::Last].into_iter().all(|end| {
             let all = self
                 .records(log)
-                .filter(|record| self.order == ElementOrder::Position && record.tag() == end.tag())
+                .filter(|record| {
+                    self.order == ElementOrder::Position && record.tag() == end.loose_tag()
+                })
                 .count();
-            let limit = self.limit(log, end);
+            let watermark = self.watermark(log, end);
             let are_live = self.order != ElementOrder::Position
-                || self
-                    .loose_records(log, end)
-                    .all(|record| limit.is_none_or(|limit| !is_dead(end, record.key(), limit)));
+                || self.loose_records(log, end).all(|record| {
+                    watermark.is_none_or(|watermark| !is_dead(end, record.key(), watermark))
+                });
             all == self.loose_count(end)
                 && (all == 0 || all == self.loose_records(log, end).count())
                 && are_live
@@ -467,52 +484,55 @@ impl ElementTable {
     }
 
     /// The watermark at an end: the position up to which loose records there are dead.
-    pub(crate) fn limit<'l>(&self, log: &'l Log, end: SequenceEnd) -> Option<&'l [u8]> {
-        let limit = self.get(log, &[end.tag()])?;
-        (limit.kind() == RecordKind::Element && limit.tag() == LIMIT).then(|| limit.value())
+    pub(crate) fn watermark<'l>(&self, log: &'l Log, end: SequenceEnd) -> Option<&'l [u8]> {
+        let watermark = self.get(log, &[end.loose_tag()])?;
+        (watermark.kind() == RecordKind::Element && watermark.tag() == WATERMARK_TAG)
+            .then(|| watermark.value())
     }
 
-    /// Drops loose records that were packed into a node. `limit` is the position of the last of
+    /// Drops loose records that were packed into a node. `watermark` is the position of the last of
     /// them. Space for the watermark record must be reserved.
     pub(crate) fn drop_loose<'f>(
         &mut self,
         log: &mut Log,
         end: SequenceEnd,
         fields: impl Iterator<Item = &'f [u8]>,
-        limit: &[u8],
+        watermark: &[u8],
     ) {
         for field in fields {
             let dead = self.detach(log, field);
-            dead.into_iter().for_each(|offset| log.kill(offset));
+            dead.into_iter().for_each(|offset| log.mark_dead(offset));
         }
-        self.put_stored(log, &[end.tag()], (LIMIT, limit));
+        self.put_tagged(log, &[end.loose_tag()], (WATERMARK_TAG, watermark));
     }
 
     /// The same after a replay, for all replayed records.
-    pub(super) fn drop_dead_loose(&mut self, log: &mut Log) {
-        self.has_new_limit = false;
-        let limits = [SequenceEnd::First, SequenceEnd::Last]
-            .map(|end| self.limit(log, end).map(<[u8]>::to_vec));
+    pub(super) fn drop_packed_loose_records(&mut self, log: &mut Log) {
+        self.has_new_watermark = false;
+        let watermarks = [SequenceEnd::First, SequenceEnd::Last]
+            .map(|end| self.watermark(log, end).map(<[u8]>::to_vec));
         let is_dead = |record: Record<'_>| {
             let end = SequenceEnd::from_loose_tag(record.tag());
             end.is_some_and(|end| {
-                limits[end as usize].as_ref().is_some_and(|limit| is_dead(end, record.key(), limit))
+                watermarks[end as usize]
+                    .as_ref()
+                    .is_some_and(|watermark| is_dead(end, record.key(), watermark))
             })
         };
-        let all = self.dash.iter().map(|(_, word)| offset_of(word));
+        let all = self.field_index.iter().map(|(_, index_entry)| offset_of(index_entry));
         let dead: Vec<PoolOffset> = all.filter(|offset| is_dead(log.read(*offset))).collect();
         for offset in dead {
             let field = log.read(offset).key().to_vec();
             self.detach(log, &field);
-            log.recovered_superseded(offset);
+            log.mark_recovered_superseded(offset);
         }
     }
 }
 
 /// Whether a loose record at this position is dead.
-fn is_dead(end: SequenceEnd, position: &[u8], limit: &[u8]) -> bool {
+fn is_dead(end: SequenceEnd, position: &[u8], watermark: &[u8]) -> bool {
     match end {
-        SequenceEnd::First => position >= limit,
-        SequenceEnd::Last => position <= limit,
+        SequenceEnd::First => position >= watermark,
+        SequenceEnd::Last => position <= watermark,
     }
 }

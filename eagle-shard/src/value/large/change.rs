@@ -7,8 +7,8 @@ use eagle_pmem::{
 use smallvec::SmallVec;
 
 use super::{
-    CHUNK_BYTES, CHUNK_KEY_BYTES, ChunkId, HEAD_BYTES, HOLE, PATCH_TAG, hash_chunk, id_of,
-    large_bytes_max,
+    CHUNK_BYTES, CHUNK_KEY_BYTES, ChunkId, HEAD_VALUE_BYTES, HOLE, PATCH_TAG, hash_chunk, id_of,
+    large_string_bytes_max,
     patch::{ChunkPatch, apply},
 };
 use crate::{
@@ -16,11 +16,11 @@ use crate::{
     error::Error,
     keyspace::{FoundKey, NewValue, flush::LazyFreeItem},
     shard::Shard,
-    value::{StringEncoding, ValueForm, string::splice_value},
+    value::{StringEncoding, ValueType, string::splice_value},
 };
 
 /// A removed string with more chunks and patches than this is freed in the background.
-const SYNC_FREE_MAX: usize = 16;
+const INLINE_FREE_RECORDS_MAX: usize = 16;
 
 /// The writes to one chunk.
 struct ChunkWrite<'a> {
@@ -44,11 +44,11 @@ impl Shard {
     #[inline]
     #[must_use]
     pub fn has_large_strings(&self) -> bool {
-        !self.large.is_empty()
+        !self.large_strings.is_empty()
     }
 
     /// Stores a string that is too long for one record under a key.
-    pub(crate) fn put_large(
+    pub(crate) fn put_large_string(
         &mut self,
         db: DbId,
         key: KeyRef<'_>,
@@ -57,16 +57,16 @@ impl Shard {
         expiry: Option<UnixMs>,
     ) -> Result<(), Error> {
         let count = value.len().div_ceil(CHUNK_BYTES);
-        let bytes = large_bytes_max(key.bytes.len(), count);
-        let moved = self.reserve_and_start_group(bytes)?;
-        let old = if moved { old.map(|_| self.find_again(db, key)) } else { old };
-        self.put_large_in_group(db, key, old, value, expiry);
+        let bytes = large_string_bytes_max(key.bytes.len(), count);
+        let may_have_moved = self.reserve_and_start_group(bytes)?;
+        let old = if may_have_moved { old.map(|_| self.find_after_reserve(db, key)) } else { old };
+        self.put_large_string_in_group(db, key, old, value, expiry);
         self.log.end_group();
         Ok(())
     }
 
     /// The same within a group whose space is reserved.
-    pub(in crate::value) fn put_large_in_group(
+    pub(in crate::value) fn put_large_string_in_group(
         &mut self,
         db: DbId,
         key: KeyRef<'_>,
@@ -74,11 +74,11 @@ impl Shard {
         value: &[u8],
         expiry: Option<UnixMs>,
     ) {
-        let id = self.add_large(value.len().div_ceil(CHUNK_BYTES));
+        let id = self.add_large_string(value.len().div_ceil(CHUNK_BYTES));
         for (index, chunk) in value.chunks(CHUNK_BYTES).enumerate() {
             self.append_chunk(id, index, chunk);
         }
-        self.put_head(db, key, old, id, value.len(), expiry);
+        self.put_string_head(db, key, old, id, value.len(), expiry);
     }
 
     /// Writes a chunk that does not exist yet.
@@ -92,14 +92,15 @@ impl Shard {
         }
         let key = (index as u32).to_le_bytes();
         let parts = RecordParts { id: Some(id), ..RecordParts::new(RecordKind::Chunk, &key, &[]) };
-        let offset =
-            self.log.append_long(&parts, chunk.len(), |buffer| buffer.copy_from_slice(chunk));
+        let offset = self
+            .log
+            .append_with_deferred_crc(&parts, chunk.len(), |buffer| buffer.copy_from_slice(chunk));
         self.set_chunk(id, index, offset);
     }
 
     /// Writes ranges of the string under a key, which then has the length `len`. A missing or
     /// single-record string is converted to chunks.
-    pub(crate) fn splice_large(
+    pub(crate) fn splice_large_string(
         &mut self,
         db: DbId,
         key: KeyRef<'_>,
@@ -107,36 +108,36 @@ impl Shard {
         len: usize,
         ranges: &[(usize, &[u8])],
     ) -> Result<(), Error> {
-        let id = old.filter(|found| found.form() == ValueForm::LargeString);
+        let id = old.filter(|found| found.value_type() == ValueType::LargeString);
         let id = id.map(|found| id_of(self.record(found)));
-        let is_small = id.is_none() && old.is_some();
+        let is_single_record = id.is_none() && old.is_some();
         let mut changes = split_by_chunk(ranges);
-        if is_small && changes[0].index > 0 {
+        if is_single_record && changes[0].index > 0 {
             changes.insert(0, ChunkWrite { index: 0, ranges: SmallVec::new(), patch: None });
         }
         for change in &mut changes {
             // The string's single record becomes its first chunk.
-            let is_converted = is_small && change.index == 0;
+            let is_converted = is_single_record && change.index == 0;
             change.patch = if is_converted { None } else { self.build_patch(id, change) };
         }
         let bytes_max = changes.iter().map(ChunkWrite::bytes_max).sum::<usize>()
-            + record_bytes_max(key.bytes.len(), HEAD_BYTES);
-        let moved = self.reserve_and_start_group(bytes_max)?;
-        let old = if moved { old.map(|_| self.find_again(db, key)) } else { old };
+            + record_bytes_max(key.bytes.len(), HEAD_VALUE_BYTES);
+        let may_have_moved = self.reserve_and_start_group(bytes_max)?;
+        let old = if may_have_moved { old.map(|_| self.find_after_reserve(db, key)) } else { old };
         let expiry = old.and_then(|found| self.expiry(found));
-        let id = id.unwrap_or_else(|| self.add_large(0));
-        self.large.extend(id, len.div_ceil(CHUNK_BYTES));
-        let small = old.filter(|_| is_small).map(FoundKey::offset);
+        let id = id.unwrap_or_else(|| self.add_large_string(0));
+        self.large_strings.extend(id, len.div_ceil(CHUNK_BYTES));
+        let single_record = old.filter(|_| is_single_record).map(FoundKey::offset);
         for change in &changes {
             match &change.patch {
                 Some(patch) => self.append_patch(id, change.index, patch),
                 None => {
-                    let source = small.filter(|_| change.index == 0);
+                    let source = single_record.filter(|_| change.index == 0);
                     self.write_chunk(id, change.index, source, &change.ranges);
                 }
             }
         }
-        self.put_head(db, key, old, id, len, expiry);
+        self.put_string_head(db, key, old, id, len, expiry);
         self.log.end_group();
         Ok(())
     }
@@ -144,10 +145,10 @@ impl Shard {
     /// The patch that applies a change to a chunk of an existing or new string. `None` if the chunk
     /// must be written whole.
     fn build_patch(&self, id: Option<CollectionId>, change: &ChunkWrite<'_>) -> Option<Vec<u8>> {
-        if self.config.in_place {
+        if self.config.is_memory_only {
             return None;
         }
-        let value = |chunk_id| Some(self.log.read(self.large.offset(chunk_id)?).value());
+        let value = |chunk_id| Some(self.log.read(self.large_strings.offset(chunk_id)?).value());
         let chunk = id.and_then(|id| value(ChunkId::chunk(id, change.index)));
         let patch = id.and_then(|id| value(ChunkId::patch(id, change.index)));
         patch
@@ -165,8 +166,9 @@ impl Shard {
             ..RecordParts::new(RecordKind::Chunk, &number, value)
         };
         let offset = self.log.append(&parts);
-        if let Some(before) = self.large.set(chunk_id, offset, hash_chunk(chunk_id, patch)) {
-            self.log.kill(before);
+        if let Some(before) = self.large_strings.set(chunk_id, offset, hash_chunk(chunk_id, patch))
+        {
+            self.log.mark_dead(before);
         }
         self.stats.patches += 1;
     }
@@ -180,7 +182,7 @@ impl Shard {
         source: Option<PoolOffset>,
         ranges: &[(usize, &[u8])],
     ) {
-        let current = self.large.offset(ChunkId::chunk(id, index));
+        let current = self.large_strings.offset(ChunkId::chunk(id, index));
         let end = ranges.last().map_or(0, |(at, bytes)| at + bytes.len());
         let ranges = || ranges.iter().copied();
         if let Some(offset) = current
@@ -189,7 +191,7 @@ impl Shard {
         {
             return;
         }
-        let patch = self.large.take_patch(id, index);
+        let patch = self.large_strings.take_patch(id, index);
         let merged = patch.map(|patch| self.log.read(patch).value().to_vec());
         let merged = merged.as_deref().map_or(ChunkPatch::NONE, ChunkPatch::new);
         let number = (index as u32).to_le_bytes();
@@ -211,7 +213,7 @@ impl Shard {
         };
         self.set_chunk(id, index, offset);
         self.stats.merged_patches += u64::from(patch.is_some());
-        current.into_iter().chain(patch).for_each(|dead| self.log.kill(dead));
+        current.into_iter().chain(patch).for_each(|dead| self.log.mark_dead(dead));
     }
 
     /// Records a chunk that was written.
@@ -222,21 +224,21 @@ impl Shard {
         offset: PoolOffset,
     ) {
         let chunk_id = ChunkId::chunk(id, index);
-        let is_replayed = self.log.is_replayed();
+        let is_recoverable = self.log.is_recoverable();
         let hash =
-            if is_replayed { hash_chunk(chunk_id, self.log.read(offset).value()) } else { 0 };
-        self.large.set(chunk_id, offset, hash);
+            if is_recoverable { hash_chunk(chunk_id, self.log.read(offset).value()) } else { 0 };
+        self.large_strings.set(chunk_id, offset, hash);
     }
 
     /// Adds a string of `count` chunks, all holes.
-    pub(in crate::value) fn add_large(&mut self, count: usize) -> CollectionId {
-        let id = self.new_id();
-        self.large.add(id, count);
+    pub(in crate::value) fn add_large_string(&mut self, count: usize) -> CollectionId {
+        let id = self.new_collection_id();
+        self.large_strings.add(id, count);
         id
     }
 
     /// Writes the head record of a string whose chunks are written.
-    pub(in crate::value) fn put_head(
+    pub(in crate::value) fn put_string_head(
         &mut self,
         db: DbId,
         key: KeyRef<'_>,
@@ -245,11 +247,11 @@ impl Shard {
         len: usize,
         expiry: Option<UnixMs>,
     ) {
-        let checksum = self.large.checksum(id);
+        let checksum = self.large_strings.checksum(id);
         let value: &[&[u8]] = &[&(len as u64).to_le_bytes(), &checksum.to_le_bytes()];
-        let form = ValueForm::LargeString;
+        let value_type = ValueType::LargeString;
         let new = NewValue {
-            form,
+            value_type,
             kind: RecordKind::Head,
             tag: StringEncoding::Raw as u8,
             expiry,
@@ -257,57 +259,62 @@ impl Shard {
             value,
         };
         let parts = self.record_parts(db, key, new);
-        let is_same = |found: &FoundKey| found.form() == form && id_of(self.record(*found)) == id;
+        let is_same =
+            |found: &FoundKey| found.value_type() == value_type && id_of(self.record(*found)) == id;
         if let Some(found) = old.filter(is_same) {
             if !self.log.overwrite(found.offset(), &parts) {
                 let offset = self.log.append(&parts);
-                self.log.kill(found.offset());
+                self.log.mark_dead(found.offset());
                 self.replace_offset(db, found, offset);
             }
             return;
         }
         let offset = self.log.append(&parts);
-        self.link_record(db, key, old, offset, form, expiry);
+        self.link_record(db, key, old, offset, value_type, expiry);
     }
 
     /// Copies the chunks and patches of the string with this head under a new id. Their space must
     /// be reserved.
     pub(crate) fn copy_chunks(&mut self, head: PoolOffset) -> CollectionId {
         let source = id_of(self.log.read(head));
-        let count = self.large.chunks_of(source).len();
-        let id = self.add_large(count);
+        let count = self.large_strings.chunks_of(source).len();
+        let id = self.add_large_string(count);
         for index in 0..count {
             for chunk_id in [ChunkId::chunk(source, index), ChunkId::patch(source, index)] {
-                let Some(offset) = self.large.offset(chunk_id) else { continue };
+                let Some(offset) = self.large_strings.offset(chunk_id) else { continue };
                 let copy = self
                     .log
                     .append_copy(offset, &RecordEdit { id: Some(id), ..RecordEdit::default() });
-                self.large.set(ChunkId { id, ..chunk_id }, copy, self.large.chunk_hash(chunk_id));
+                self.large_strings.set(
+                    ChunkId { id, ..chunk_id },
+                    copy,
+                    self.large_strings.chunk_hash(chunk_id),
+                );
             }
         }
         id
     }
 
     /// The log space needed to copy the string with this head.
-    pub(crate) fn copy_bytes(&self, head: PoolOffset, key_len: usize) -> usize {
-        let records = self.large.records_of(id_of(self.log.read(head)));
+    pub(crate) fn large_string_copy_bytes(&self, head: PoolOffset, key_len: usize) -> usize {
+        let records = self.large_strings.records_of(id_of(self.log.read(head)));
         let values = records.map(|offset| self.log.read(offset).value().len());
         values.map(|len| record_bytes_max(CHUNK_KEY_BYTES, len)).sum::<usize>()
-            + record_bytes_max(key_len, HEAD_BYTES)
+            + record_bytes_max(key_len, HEAD_VALUE_BYTES)
     }
 
     /// Marks the records of a removed string as dead: immediately if they are few, otherwise in the
     /// background.
     #[cold]
-    pub(crate) fn drop_large(&mut self, head: PoolOffset) {
+    pub(crate) fn drop_large_string(&mut self, head: PoolOffset) {
         self.drop_chunks(id_of(self.log.read(head)));
     }
 
     /// The same for the string with this id.
     pub(in crate::value) fn drop_chunks(&mut self, id: CollectionId) {
-        let records = self.large.remove(id);
-        if records.len() > SYNC_FREE_MAX {
-            self.lazy_free.push(LazyFreeItem::Chunks(records));
+        let records = self.large_strings.remove(id);
+        if records.len() > INLINE_FREE_RECORDS_MAX {
+            self.lazy_free.push(LazyFreeItem::RecordOffsets(records));
             return;
         }
         for raw in records.into_iter().filter(|raw| *raw != HOLE) {

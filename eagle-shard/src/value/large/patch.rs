@@ -27,12 +27,12 @@ use eagle_pmem::layout::record_bytes_max;
 
 use super::{super::packed::read_u16, CHUNK_BYTES, CHUNK_KEY_BYTES};
 
-const RANGES: usize = 4;
-const TABLE: usize = 6;
+const RANGE_COUNT_AT: usize = 4;
+const RANGE_TABLE_AT: usize = 6;
 const RANGE_BYTES: usize = 4;
 
 /// A chunk up to this size is written whole, since a patch would cost as much.
-const WHOLE_BYTES_MAX: usize = 1 << 10;
+const UNPATCHED_CHUNK_BYTES_MAX: usize = 1 << 10;
 
 /// A patch may take at most its chunk's size divided by this.
 const PATCH_SIZE_DIVISOR: usize = 4;
@@ -43,7 +43,7 @@ pub(super) struct ChunkPatch<'a>(&'a [u8]);
 
 impl ChunkPatch<'static> {
     /// The empty patch of an unchanged chunk.
-    pub(super) const NONE: Self = Self(&[0; TABLE]);
+    pub(super) const NONE: Self = Self(&[0; RANGE_TABLE_AT]);
 }
 
 impl<'a> ChunkPatch<'a> {
@@ -56,14 +56,15 @@ impl<'a> ChunkPatch<'a> {
     /// The number of ranges.
     #[inline]
     fn len(self) -> usize {
-        read_u16(self.0, RANGES)
+        read_u16(self.0, RANGE_COUNT_AT)
     }
 
     /// A range's offset in the chunk, and its bytes.
     #[inline]
     pub(super) fn range(self, nth: usize) -> Option<(usize, &'a [u8])> {
         (nth < self.len()).then(|| {
-            let (entry, bytes) = (TABLE + nth * RANGE_BYTES, TABLE + self.len() * RANGE_BYTES);
+            let (entry, bytes) =
+                (RANGE_TABLE_AT + nth * RANGE_BYTES, RANGE_TABLE_AT + self.len() * RANGE_BYTES);
             let start = if nth == 0 { 0 } else { read_u16(self.0, entry - 2) };
             (read_u16(self.0, entry), &self.0[bytes + start..bytes + read_u16(self.0, entry + 2)])
         })
@@ -96,7 +97,7 @@ impl<'a> ChunkPatch<'a> {
     }
 
     /// Total record bytes of the patches since the chunk was written.
-    fn written(self) -> usize {
+    fn total_patch_bytes(self) -> usize {
         u32::from_le_bytes(*self.0.first_chunk().expect("a patch has a head")) as usize
     }
 
@@ -105,18 +106,18 @@ impl<'a> ChunkPatch<'a> {
         let len = chunk.len().max(self.end()).max(changes.last().copied().map_or(0, end_of));
         let bytes_max = len / PATCH_SIZE_DIVISOR;
         let changed: usize = changes.iter().map(|(_, bytes)| bytes.len()).sum();
-        if len <= WHOLE_BYTES_MAX || changed > bytes_max {
+        if len <= UNPATCHED_CHUNK_BYTES_MAX || changed > bytes_max {
             return None;
         }
         let mut patch = self.0.to_vec();
         for (at, bytes) in changes {
             patch = ChunkPatch(&patch).splice(chunk, *at, bytes);
         }
-        let written = self.written() + record_bytes_max(CHUNK_KEY_BYTES, patch.len());
+        let written = self.total_patch_bytes() + record_bytes_max(CHUNK_KEY_BYTES, patch.len());
         if patch.len() > bytes_max || written > record_bytes_max(CHUNK_KEY_BYTES, len) {
             return None;
         }
-        patch[..RANGES].copy_from_slice(&(written as u32).to_le_bytes());
+        patch[..RANGE_COUNT_AT].copy_from_slice(&(written as u32).to_le_bytes());
         Some(patch)
     }
 
@@ -142,7 +143,7 @@ impl<'a> ChunkPatch<'a> {
             .chain([(from, &range[..])])
             .chain(after.filter_map(|nth| self.range(nth)));
         let mut patch = Vec::with_capacity(self.0.len() + RANGE_BYTES + range.len());
-        patch.extend_from_slice(&self.0[..RANGES]);
+        patch.extend_from_slice(&self.0[..RANGE_COUNT_AT]);
         patch.extend_from_slice(&(count as u16).to_le_bytes());
         let mut end = 0;
         for (at, bytes) in ranges.clone() {
@@ -172,8 +173,9 @@ fn end_of((at, bytes): (usize, &[u8])) -> usize {
 
 /// Whether a record's value is a valid patch, for any chunk.
 pub(super) fn is_valid(value: &[u8]) -> bool {
-    let Some(rest) = value.get(TABLE..) else { return false };
-    let Some((table, bytes)) = rest.split_at_checked(read_u16(value, RANGES) * RANGE_BYTES) else {
+    let Some(rest) = value.get(RANGE_TABLE_AT..) else { return false };
+    let Some((table, bytes)) = rest.split_at_checked(read_u16(value, RANGE_COUNT_AT) * RANGE_BYTES)
+    else {
         return false;
     };
     let (mut free, mut start) = (0, 0);
@@ -254,10 +256,15 @@ mod tests {
         // Truncated, with unsorted ranges, with ranges past the end of a chunk, or with no ranges.
         let far = [(3, &b"ab"[..]), (100, b"c"), (65_533, b"def")];
         let patch = ChunkPatch::NONE.with_changes(&[1; CHUNK_BYTES], &far).unwrap();
-        assert!(is_valid(&patch) && patch.len() == TABLE + 3 * RANGE_BYTES + 6);
+        assert!(is_valid(&patch) && patch.len() == RANGE_TABLE_AT + 3 * RANGE_BYTES + 6);
         assert!((0..patch.len()).all(|len| !is_valid(&patch[..len])));
-        assert!(!is_valid(&[0; TABLE]) && !is_valid(&[&patch[..], b"+"].concat()));
-        for (at, byte) in [(TABLE, 200), (TABLE + 2, 0), (TABLE + 6, 2), (TABLE + 8, 254)] {
+        assert!(!is_valid(&[0; RANGE_TABLE_AT]) && !is_valid(&[&patch[..], b"+"].concat()));
+        for (at, byte) in [
+            (RANGE_TABLE_AT, 200),
+            (RANGE_TABLE_AT + 2, 0),
+            (RANGE_TABLE_AT + 6, 2),
+            (RANGE_TABLE_AT + 8, 254),
+        ] {
             let mut other = patch.clone();
             other[at] = byte;
             assert!(!is_valid(&other), "byte {at}");

@@ -19,7 +19,7 @@ const NOW: UnixMs = UnixMs(1_700_000_000_000);
 const NAMES: [&[u8]; 3] = [b"one", b"two", b"three"];
 
 fn shard(config: &ShardConfig) -> Shard {
-    let mut shard = Shard::new(ShardConfig { in_place: false, ..config.clone() }).unwrap();
+    let mut shard = Shard::new(ShardConfig { is_memory_only: false, ..config.clone() }).unwrap();
     shard.now = NOW;
     shard
 }
@@ -33,14 +33,14 @@ fn setting_bits_of_a_long_bitmap_writes_little() {
     let key = shard.key(b"users");
     shard.put_string(DB, key, None, &model, None, StringEncoding::Auto).unwrap();
     for (bits, bytes_max) in [(400, 70_000), (40_000, 40_000 * 900)] {
-        let before = shard.position().raw();
+        let before = shard.log_position().raw();
         for _ in 0..bits {
             let bit = rng.usize(0..model.len() * 8);
             model[bit / 8] ^= 0x80 >> (bit % 8);
             let old = shard.find(DB, key, NOW);
             shard.set_range(DB, key, old, bit / 8, &[model[bit / 8]]).unwrap();
         }
-        let written = shard.position().raw() - before;
+        let written = shard.log_position().raw() - before;
         eprintln!("{bits} bits: {written} bytes, {:?}", shard.stats);
         assert!(written < bytes_max, "{written} bytes");
     }
@@ -116,7 +116,7 @@ fn strings_with_small_changes_match_a_vector() {
             60..70 if len < 300_000 => {
                 let tail = vec![rng.u8(..); rng.usize(1..100)];
                 models[one].extend_from_slice(&tail);
-                shard.append(DB, key, old, &tail).unwrap();
+                shard.append_string(DB, key, old, &tail).unwrap();
             }
             70..73 if one != other && old.is_some() => {
                 shard.copy_key((DB, key), old.unwrap(), (DB, other_key)).unwrap();
@@ -155,5 +155,8 @@ fn strings_with_small_changes_match_a_vector() {
     }
     shard.check().unwrap();
     let stats = shard.stats;
-    assert!(stats.patches > 3000 && stats.merged_patches > 30 && stats.moved > 500, "{stats:?}");
+    assert!(
+        stats.patches > 3000 && stats.merged_patches > 30 && stats.moved_records > 500,
+        "{stats:?}"
+    );
 }

@@ -36,7 +36,7 @@ impl PoolFixture {
         let pool = vec![0; 8192];
         let shard = Shard::with_image(&config, &pool, None, false).expect("a small shard");
         let mut fixture = Self { config, shard, pool, checkpoint: None };
-        fixture.shard.load(NOW, 1).expect("nothing is there");
+        fixture.shard.continue_loading(NOW, 1).expect("nothing is there");
         fixture.commit();
         fixture
     }
@@ -54,7 +54,7 @@ impl PoolFixture {
             self.shard.on_written(position);
             let marker = self.shard.begin_sync();
             self.shard.end_sync(marker);
-            if position == self.shard.position() {
+            if position == self.shard.log_position() {
                 return;
             }
         }
@@ -95,11 +95,15 @@ impl PoolFixture {
         let checkpoint = self.checkpoint.take();
         self.shard = Shard::with_image(&self.config, &self.pool, checkpoint.as_ref(), false)
             .expect("a small shard");
-        while self.shard.loading().is_some_and(|loading| loading.bytes_done < loading.bytes_total) {
-            self.shard.load(NOW, 100).expect("a sound pool");
+        while self
+            .shard
+            .load_progress()
+            .is_some_and(|loading| loading.bytes_done < loading.bytes_total)
+        {
+            self.shard.continue_loading(NOW, 100).expect("a sound pool");
         }
-        self.shard.load(NOW, 1).expect("a sound pool");
-        assert_eq!(self.shard.restored_checkpoint(), checkpoint.is_some());
+        self.shard.continue_loading(NOW, 1).expect("a sound pool");
+        assert_eq!(self.shard.was_restored_from_checkpoint(), checkpoint.is_some());
         self.commit();
         self.shard.check().expect("the log's accounts");
     }
@@ -142,10 +146,14 @@ fn list_of_nodes_matches_a_vector_across_restarts() {
             if step % 61 == 0 {
                 let mut actual = Vec::new();
                 if let Some(found) = fixture.shard.find(DB, fixture.shard.key(b"list"), NOW) {
-                    fixture.shard.entries(&LIST, found).expect("a list").items(0, false, |item| {
-                        actual.push(item.to_vec());
-                        ControlFlow::Continue(())
-                    });
+                    fixture.shard.entries(&LIST, found).expect("a list").for_each_list_item(
+                        0,
+                        false,
+                        |item| {
+                            actual.push(item.to_vec());
+                            ControlFlow::Continue(())
+                        },
+                    );
                 }
                 assert!(actual == model, "way {scenario}, step {step}");
             }

@@ -9,7 +9,8 @@ use std::ops::Range;
 
 use super::{
     super::packed::{ITEMS_MAX, PackedView, write_item},
-    ITEMS_AT, PATCH_SIZE_DIVISOR, PatchedView, SPLICE_BYTES, SPLICES, SPLICES_AT, splices,
+    HEADER_BYTES, ITEMS_AT, PATCH_SIZE_DIVISOR, PatchedView, SPLICE_HEADER_BYTES, SPLICES_AT,
+    splices,
 };
 
 /// A patch under construction.
@@ -28,7 +29,7 @@ impl PatchBuilder {
             Some(patch) => self.bytes.extend_from_slice(patch),
             None => {
                 let len = u16::try_from(base.len()).expect("items are counted in 2 bytes");
-                self.bytes.resize(SPLICES, 0);
+                self.bytes.resize(HEADER_BYTES, 0);
                 self.bytes[ITEMS_AT..SPLICES_AT].copy_from_slice(&len.to_le_bytes());
             }
         }
@@ -65,8 +66,8 @@ impl PatchBuilder {
             (PatchRewriter::new(&mut self.bytes, at..at + removed, items), 0);
         for (splice, put) in splices(&self.before) {
             rewriter.keep(kept..splice.at);
-            put.take(splice.put).for_each(|item| rewriter.put(item));
-            kept = splice.at + splice.taken;
+            put.take(splice.inserted).for_each(|item| rewriter.put(item));
+            kept = splice.at + splice.removed;
         }
         rewriter.keep(kept..base.len());
         rewriter.end(base.len());
@@ -74,11 +75,11 @@ impl PatchBuilder {
     }
 
     /// Total record bytes of the patches since the base was written, as stored in the header.
-    pub(super) fn written(&self) -> usize {
+    pub(super) fn total_patch_bytes(&self) -> usize {
         u32::from_le_bytes(*self.bytes.first_chunk().expect("a patch has a head")) as usize
     }
 
-    pub(super) fn set_written(&mut self, bytes: usize) {
+    pub(super) fn set_total_patch_bytes(&mut self, bytes: usize) {
         let bytes = u32::try_from(bytes).expect("patches come to no more than a base");
         self.bytes[..ITEMS_AT].copy_from_slice(&bytes.to_le_bytes());
     }
@@ -104,7 +105,7 @@ struct PatchRewriter<'a> {
 impl<'a> PatchRewriter<'a> {
     fn new(out: &'a mut Vec<u8>, range: Range<usize>, put: &'a [&'a [u8]]) -> Self {
         out.clear();
-        out.resize(SPLICES, 0);
+        out.resize(HEADER_BYTES, 0);
         Self {
             out,
             range,
@@ -157,7 +158,7 @@ impl<'a> PatchRewriter<'a> {
     fn write_put(&mut self, item: &[u8]) {
         let open = self.open.get_or_insert_with(|| {
             let at = self.out.len();
-            self.out.resize(at + SPLICE_BYTES, 0);
+            self.out.resize(at + SPLICE_HEADER_BYTES, 0);
             (at, 0)
         });
         open.1 += 1;
@@ -169,7 +170,7 @@ impl<'a> PatchRewriter<'a> {
     fn end_splice(&mut self, base: usize) {
         if base > self.base_done && self.open.is_none() {
             self.open = Some((self.out.len(), 0));
-            self.out.resize(self.out.len() + SPLICE_BYTES, 0);
+            self.out.resize(self.out.len() + SPLICE_HEADER_BYTES, 0);
         }
         if let Some((at, put)) = self.open.take() {
             write_u16(self.out, at, self.base_done);

@@ -9,9 +9,9 @@ use eagle_pmem::{CheckpointBlocks, CollectionId, Log, PoolOffset, Record, Record
 
 use super::{super::packed::PackedView, PatchedView};
 use crate::{
-    dash::{Dash, EntryPos, HashedKey, IndexWord, KeyHash, LookupHint},
+    dash::{Dash, EntryPos, HashedKey, IndexEntry, KeyHash, LookupHint},
     keyspace::offset_of,
-    persistence::checkpoint::{CheckpointCut, PATCHES},
+    persistence::checkpoint::{CheckpointCut, PATCH_TABLE_ID},
 };
 
 /// The newest patch of each base, by the base's id.
@@ -44,12 +44,12 @@ impl PatchTable {
 
     /// The offset of the patch for an id.
     pub(crate) fn offset(&self, log: &Log, id: CollectionId) -> Option<PoolOffset> {
-        self.find(log, id).map(|pos| offset_of(self.table.word(pos)))
+        self.find(log, id).map(|pos| offset_of(self.table.entry(pos)))
     }
 
     #[inline]
     fn find(&self, log: &Log, id: CollectionId) -> Option<EntryPos> {
-        self.table.find(hashed(self.seed, id), |word| log.read(offset_of(word)).id() == Some(id))
+        self.table.find(hashed(self.seed, id), |entry| log.read(offset_of(entry)).id() == Some(id))
     }
 
     /// Sets the newest patch for an id. Returns the offset of the previous one.
@@ -61,13 +61,13 @@ impl PatchTable {
     ) -> Option<PoolOffset> {
         let Some(pos) = self.find(log, id) else {
             let seed = self.seed;
-            let rehash = |word| hashed(seed, id_of(log.read(offset_of(word)))).hash;
-            self.table.insert(hashed(seed, id), IndexWord::new(offset.raw(), 0), rehash);
+            let rehash = |entry| hashed(seed, id_of(log.read(offset_of(entry)))).hash;
+            self.table.insert(hashed(seed, id), IndexEntry::new(offset.raw(), 0), rehash);
             return None;
         };
-        let word = self.table.word(pos);
-        self.table.set(pos, word.with_offset(offset.raw()));
-        Some(offset_of(word))
+        let entry = self.table.entry(pos);
+        self.table.set(pos, entry.with_offset(offset.raw()));
+        Some(offset_of(entry))
     }
 
     /// Removes the patch for an id. The caller must mark the returned record as dead.
@@ -86,7 +86,7 @@ impl PatchTable {
 
     /// The offsets of all patches.
     pub(crate) fn offsets(&self) -> impl Iterator<Item = PoolOffset> {
-        self.table.iter().map(|(_, word)| offset_of(word))
+        self.table.iter().map(|(_, entry)| offset_of(entry))
     }
 
     /// The table, for a checkpoint.
@@ -96,7 +96,7 @@ impl PatchTable {
 
     /// As [`Dash::start_image`].
     pub(crate) fn start_image(&mut self, cut: CheckpointCut) {
-        self.table.start_image(cut.number, PATCHES);
+        self.table.start_image(cut.number, PATCH_TABLE_ID);
     }
 
     /// As [`Dash::write_image_slice`].
@@ -113,9 +113,9 @@ impl PatchTable {
         self.table.is_writing_image()
     }
 
-    /// As [`Dash::end_image`].
-    pub(crate) fn end_image(&mut self) {
-        self.table.end_image();
+    /// As [`Dash::abort_image`].
+    pub(crate) fn abort_image(&mut self) {
+        self.table.abort_image();
     }
 
     /// Restores the table from a checkpoint.
@@ -125,8 +125,8 @@ impl PatchTable {
 
     /// Rebuilds the table from the records that it points at.
     pub(crate) fn reload(&mut self, log: &Log) {
-        for (_, word) in self.table.clear().iter() {
-            let before = self.set(log, id_of(log.read(offset_of(word))), offset_of(word));
+        for (_, entry) in self.table.clear().iter() {
+            let before = self.set(log, id_of(log.read(offset_of(entry))), offset_of(entry));
             assert_eq!(before, None, "a base has one patch");
         }
     }
@@ -137,26 +137,26 @@ impl PatchTable {
     }
 
     /// Prefetches the index entries for a hint.
-    pub(crate) fn prefetch_words(&self, at: LookupHint) {
-        self.table.prefetch_words(at);
+    pub(crate) fn prefetch_entries(&self, at: LookupHint) {
+        self.table.prefetch_entries(at);
     }
 
     /// The entry that points at `offset`.
     pub(crate) fn find_offset(&self, at: LookupHint, offset: PoolOffset) -> Option<EntryPos> {
-        self.table.find_at(at, |word| word.offset() == offset.raw())
+        self.table.find_at(at, |entry| entry.offset() == offset.raw())
     }
 
     /// Updates a patch whose record was relocated.
     pub(crate) fn on_moved(&mut self, pos: EntryPos, offset: PoolOffset) {
-        let word = self.table.word(pos);
-        self.table.set(pos, word.with_offset(offset.raw()));
+        let entry = self.table.entry(pos);
+        self.table.set(pos, entry.with_offset(offset.raw()));
     }
 
     /// Whether a base's patch, if any, matches it.
-    pub(crate) fn matches_base(&self, log: &Log, base: Record<'_>, step: usize) -> bool {
+    pub(crate) fn matches_base(&self, log: &Log, base: Record<'_>, items_per_entry: usize) -> bool {
         let patch = self.get(log, base);
         patch.is_none_or(|patch| {
-            PatchedView::new(PackedView::new(base.value()), patch.value()).fits(step)
+            PatchedView::new(PackedView::new(base.value()), patch.value()).fits(items_per_entry)
         })
     }
 }

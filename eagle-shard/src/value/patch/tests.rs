@@ -117,11 +117,11 @@ fn corrupt_patches_are_rejected() {
     let patch = builder.bytes.clone();
     assert!(is_valid(&patch) && builder.patched(base).fits(2) && !builder.patched(base).fits(3));
     assert!((0..patch.len()).all(|len| !is_valid(&patch[..len])));
-    let second = SPLICES + SPLICE_BYTES + 8;
+    let second = HEADER_BYTES + SPLICE_HEADER_BYTES + 8;
     for (at, byte) in [
         (SPLICES_AT, 2),
         (SPLICES_AT, 4),
-        (SPLICES + 4, 2),
+        (HEADER_BYTES + 4, 2),
         (second, 1),
         (second, 2),
         (second + 2, 0),
@@ -136,8 +136,12 @@ fn corrupt_patches_are_rejected() {
 }
 
 fn shard() -> Shard {
-    Shard::new(ShardConfig { extent_size: 1 << 20, in_place: false, ..ShardConfig::default() })
-        .expect("a shard")
+    Shard::new(ShardConfig {
+        extent_size: 1 << 20,
+        is_memory_only: false,
+        ..ShardConfig::default()
+    })
+    .expect("a shard")
 }
 
 /// A hash of fields of 4 bytes, each with a value of 16.
@@ -228,7 +232,7 @@ fn patch_is_merged_or_dropped_with_its_hash() {
                     )
                     .expect("room");
             }
-            "flush" => shard.clear(DB).expect("room"),
+            "flush" => shard.flush_db(DB).expect("room"),
             "fold" => (0..200).for_each(|number| set(&mut shard, "new", 100 + number, b"more")),
             _ => {
                 fill(&mut shard, "other", 3);

@@ -13,8 +13,9 @@ use crate::{
     keyspace::FoundKey,
     shard::Shard,
     value::{
-        STREAM, collection_of,
+        STREAM,
         elements::{ElementTable, element_bytes_max, sequence::REMOVAL_BYTES_MAX},
+        large_collection_id,
         node::{self, ElementKey, NodeWriter, SequenceEnd},
         packed::{self, PackedEditor, PackedItems, PackedView},
         patch::PatchBuilder,
@@ -22,13 +23,13 @@ use crate::{
 };
 
 /// Maximum size of a packed stream in bytes.
-const PACKED_MAX: usize = 16 << 10;
+const PACKED_BYTES_MAX: usize = 16 << 10;
 
 /// Maximum number of changes written as a patch, since each one copies the patch.
 const PATCH_CHANGES_MAX: usize = 8;
 
 /// Maximum size of a pending entry's tombstone.
-const PENDING_BYTES_MAX: usize = record_bytes_max(64, 0);
+const PENDING_TOMBSTONE_BYTES_MAX: usize = record_bytes_max(64, 0);
 
 impl Shard {
     /// The stream under a key, or a new empty one.
@@ -37,9 +38,9 @@ impl Shard {
     /// The key holds another type.
     pub fn stream(&self, found: Option<FoundKey>) -> Result<StreamView<'_>, Error> {
         let entries = found.map(|found| self.entries(&STREAM, found)).transpose()?;
-        let id = found.and_then(|found| collection_of(self.record(found)));
+        let id = found.and_then(|found| large_collection_id(self.record(found)));
         Ok(StreamView {
-            deliveries: id.map(|id| (id, &self.deliveries)),
+            delivery_index: id.map(|id| (id, &self.delivery_index)),
             ..StreamView::new(entries)
         })
     }
@@ -57,8 +58,8 @@ impl Shard {
     ) -> Result<(), Error> {
         self.stream(old)?;
         if let Some(found) = old {
-            if let Some(id) = collection_of(self.record(found)) {
-                self.touch(db, found);
+            if let Some(id) = large_collection_id(self.record(found)) {
+                self.record_access(db, found);
                 return self.change_elements(id, changes);
             }
             if changes.len() <= PATCH_CHANGES_MAX && self.patch_stream(db, key, found, changes)? {
@@ -68,12 +69,12 @@ impl Shard {
         let mut editor = std::mem::take(&mut self.packed_editor);
         self.load_packed(&mut editor, old);
         let expiry = old.and_then(|found| self.expiry(found));
-        let bytes_max = self.packed_stream_max();
+        let bytes_max = self.packed_stream_bytes_max();
         let done = if pack(&mut editor, changes, bytes_max) {
-            self.put_packed(db, key, old, STREAM.form, &mut editor, expiry)
+            self.put_packed(db, key, old, STREAM.value_type, &mut editor, expiry)
         } else {
             self.load_packed(&mut editor, old);
-            self.make_stream_large(db, key, old, editor.packed(), changes)
+            self.convert_stream_to_large(db, key, old, editor.packed(), changes)
         };
         self.packed_editor = editor;
         done
@@ -91,13 +92,13 @@ impl Shard {
         (name, consumer): (&[u8], StreamConsumer),
     ) -> Result<usize, Error> {
         let mut stream = self.stream(Some(found))?;
-        let count = stream.owned_count(group, consumer);
-        if let Some(id) = collection_of(self.record(found)) {
+        let count = stream.consumer_pending_count(group, consumer);
+        if let Some(id) = large_collection_id(self.record(found)) {
             let (ranks, own) = (
                 stream.consumer_pending_ranks(group, consumer),
                 item::consumer_key(group.number, name),
             );
-            self.touch(db, found);
+            self.record_access(db, found);
             return self.remove_stream_items(id, &ranks, &[own]).map(|()| count);
         }
         stream.remove_consumer(group, name, consumer);
@@ -116,15 +117,17 @@ impl Shard {
         (name, group): (&[u8], ConsumerGroup),
     ) -> Result<(), Error> {
         let mut stream = self.stream(Some(found))?;
-        if let Some(id) = collection_of(self.record(found)) {
-            let prefixes =
-                [item::pending_prefix(group.number), item::all_owned_prefix(group.number)];
+        if let Some(id) = large_collection_id(self.record(found)) {
+            let prefixes = [
+                item::pending_prefix(group.number),
+                item::all_consumers_pending_prefix(group.number),
+            ];
             let ranks = prefixes.map(|prefix| stream.ranks(&prefix));
             let mut named = vec![item::group_key(name)];
             stream.for_each_consumer(group, |name, _| {
                 named.push(item::consumer_key(group.number, name));
             });
-            self.touch(db, found);
+            self.record_access(db, found);
             return self.remove_stream_items(id, &ranks, &named);
         }
         stream.remove_group(name, group);
@@ -140,9 +143,9 @@ impl Shard {
         ranks: &[Range<usize>],
         named: &[ItemKey],
     ) -> Result<(), Error> {
-        let bytes = ranks.iter().map(Range::len).sum::<usize>() * PENDING_BYTES_MAX
+        let bytes = ranks.iter().map(Range::len).sum::<usize>() * PENDING_TOMBSTONE_BYTES_MAX
             + named.iter().map(|key| element_bytes_max(key, &[])).sum::<usize>();
-        self.reserve_privileged(bytes)?;
+        self.reserve_with_headroom(bytes)?;
         self.log.begin_group(bytes);
         let log = &mut self.log;
         self.collections.change(id, |elements| {
@@ -166,7 +169,7 @@ impl Shard {
         let mut bytes = 2 * record_bytes_max(key.bytes.len(), 0) + changes_bytes(changes);
         // The items that a group command writes are never packed into nodes.
         if let Ok(entries) = self.entries(&STREAM, found)
-            && !entries.is_large()
+            && !entries.is_multi_record()
         {
             entries.for_each(|(key, value)| bytes += element_bytes_max(key, value));
         }
@@ -174,10 +177,10 @@ impl Shard {
     }
 
     /// Bytes up to which a stream is packed.
-    fn packed_stream_max(&self) -> usize {
-        match self.config.packed.stream.item_bytes_max {
-            0 => PACKED_MAX,
-            bytes => bytes.min(PACKED_MAX),
+    fn packed_stream_bytes_max(&self) -> usize {
+        match self.config.packed_limits.stream.item_bytes_max {
+            0 => PACKED_BYTES_MAX,
+            bytes => bytes.min(PACKED_BYTES_MAX),
         }
     }
 
@@ -191,7 +194,7 @@ impl Shard {
         changes: &StreamChanges,
     ) -> Result<bool, Error> {
         let mut builder = std::mem::take(&mut self.patch_builder);
-        let bytes_max = self.packed_stream_max();
+        let bytes_max = self.packed_stream_bytes_max();
         let growth = self.load_patch(found, &mut builder).and_then(|base| {
             let before = builder.patched(base).len();
             let is_patch = base.bytes_len() + builder.bytes_len() + changes_bytes(changes)
@@ -203,7 +206,9 @@ impl Shard {
             None => Ok(false),
             Some(true) => self.put_patch(db, key, found, &mut builder, Self::reserve_space),
             // It takes no more space in the end.
-            Some(false) => self.put_patch(db, key, found, &mut builder, Self::reserve_privileged),
+            Some(false) => {
+                self.put_patch(db, key, found, &mut builder, Self::reserve_with_headroom)
+            }
         };
         self.patch_builder = builder;
         done
@@ -211,7 +216,7 @@ impl Shard {
 
     /// Converts a packed stream to elements with the changes applied, and writes a head record that
     /// replaces `old`.
-    fn make_stream_large(
+    fn convert_stream_to_large(
         &mut self,
         db: DbId,
         key: KeyRef<'_>,
@@ -221,32 +226,32 @@ impl Shard {
     ) -> Result<(), Error> {
         let items = pairs(before.items()).filter(|(key, _)| !changes.contains_key(*key));
         let bytes = items.clone().map(|(key, value)| element_bytes_max(key, value)).sum::<usize>();
-        let moved = self
+        let may_have_moved = self
             .reserve_space(bytes + changes_bytes(changes) + record_bytes_max(key.bytes.len(), 0))?;
-        let old = if moved { old.map(|_| self.find_again(db, key)) } else { old };
+        let old = if may_have_moved { old.map(|_| self.find_after_reserve(db, key)) } else { old };
         let expiry = old.and_then(|found| self.expiry(found));
-        let id = self.new_collection(STREAM.order);
+        let id = self.new_collection(STREAM.element_order);
         let log = &mut self.log;
         let changed = changes.iter().filter_map(|(key, value)| Some((&key[..], value.as_deref()?)));
         let mut all: Vec<_> = items.chain(changed).collect();
         all.sort_unstable_by_key(|(key, _)| *key);
-        let first = all.partition_point(|(key, _)| !node::is_entry(key));
+        let first = all.partition_point(|(key, _)| !node::is_stream_entry_key(key));
         self.collections.change(id, |elements| {
             let (metadata_items, entries) = all.split_at(first);
             for (key, value) in metadata_items {
                 elements.put(log, key, value);
             }
             for (key, value) in entries {
-                elements.put_stored(log, key, (SequenceEnd::Last.tag(), value));
+                elements.put_tagged(log, key, (SequenceEnd::Last.loose_tag(), value));
             }
         });
-        self.put_collection_head(db, key, old, STREAM.form, id, expiry);
-        self.pack_entries(id);
+        self.put_collection_head(db, key, old, STREAM.value_type, id, expiry);
+        self.pack_loose_entries(id);
         Ok(())
     }
 
     fn change_elements(&mut self, id: CollectionId, changes: &StreamChanges) -> Result<(), Error> {
-        self.deliveries.get_mut().update(id, changes);
+        self.delivery_index.get_mut().update(id, changes);
         self.prepare_inserts(id, changes)?;
         let elements = self.collections.get(id);
         let bytes = changes_bytes(changes);
@@ -255,33 +260,38 @@ impl Shard {
             self.reserve_space(bytes)?;
         } else {
             // It takes no more space in the end.
-            self.reserve_privileged(bytes)?;
+            self.reserve_with_headroom(bytes)?;
         }
         self.log.begin_group(bytes);
         let log = &mut self.log;
         self.collections.change(id, |elements| change(elements, log, changes));
         self.log.end_group();
         if self.collections.get(id).loose_count(SequenceEnd::Last) >= node::ITEMS_MAX {
-            self.pack_entries(id);
+            self.pack_loose_entries(id);
         }
         Ok(())
     }
 
     /// Packs the loose entries of a large stream into nodes, if there is space.
-    fn pack_entries(&mut self, id: CollectionId) {
+    fn pack_loose_entries(&mut self, id: CollectionId) {
         let elements = self.collections.get(id);
         let count = elements.loose_count(SequenceEnd::Last);
         let (mut nodes, mut keys) = (NodeWriter::new(count), Vec::with_capacity(count));
-        let _ = elements.walk(&self.log, elements.len() - count, false, |(key, fields)| {
-            nodes.push_entry(key, fields);
-            keys.push(ElementKey::from_slice(key));
-            ControlFlow::Continue(())
-        });
+        let _ = elements.for_each_from_rank(
+            &self.log,
+            elements.len() - count,
+            false,
+            |(key, fields)| {
+                nodes.push_entry(key, fields);
+                keys.push(ElementKey::from_slice(key));
+                ControlFlow::Continue(())
+            },
+        );
         let Some(last) = keys.last() else { return };
         let nodes = nodes.finish();
         let bytes = nodes.bytes_max() + element_bytes_max(&[0], last);
         // Without space they stay loose. Nothing may move within an open group.
-        if self.is_atomic || self.reserve_space(bytes).is_err() {
+        if self.is_in_atomic_group || self.reserve_space(bytes).is_err() {
             return;
         }
         self.log.begin_group(bytes);
@@ -289,7 +299,7 @@ impl Shard {
         self.collections.change(id, |elements| {
             elements.drop_loose(log, SequenceEnd::Last, keys.iter().map(|key| &key[..]), last);
             for (key, record) in nodes.keys().zip(nodes.records()) {
-                elements.put_stored(log, &key, record);
+                elements.put_tagged(log, &key, record);
             }
         });
         self.log.end_group();
@@ -298,11 +308,11 @@ impl Shard {
     /// Ensures that no entry is inserted into a node or among loose entries. That concerns long
     /// entries, which stay standalone, and IDs below the last, which clients cannot add.
     fn prepare_inserts(&mut self, id: CollectionId, changes: &StreamChanges) -> Result<(), Error> {
-        for (key, value) in changes.iter().filter(|(key, _)| node::is_entry(key)) {
+        for (key, value) in changes.iter().filter(|(key, _)| node::is_stream_entry_key(key)) {
             let Some(value) = value else { continue };
             let is_last = self.collections.get(id).is_after_all(&self.log, key);
-            if !is_last || node::is_long(value) {
-                self.pack_entries(id);
+            if !is_last || node::is_too_long_for_node(value) {
+                self.pack_loose_entries(id);
             }
             if is_last {
                 return Ok(());
@@ -318,7 +328,7 @@ impl Shard {
             let log = &mut self.log;
             self.collections.change(id, |elements| {
                 elements.remove(log, &node);
-                elements.remove(log, &node::marker_key(&node));
+                elements.remove(log, &node::deletion_bitmap_key(&node));
                 for (key, fields) in &entries {
                     elements.put(log, key, fields);
                 }
@@ -336,15 +346,15 @@ fn change(elements: &mut ElementTable, log: &mut Log, changes: &StreamChanges) {
     for (key, value) in changes {
         let Some(value) = value else { continue };
         let is_loose = match elements.get(log, key) {
-            Some(before) => before.tag() == SequenceEnd::Last.tag(),
-            None if !node::is_entry(key) => false,
+            Some(before) => before.tag() == SequenceEnd::Last.loose_tag(),
+            None if !node::is_stream_entry_key(key) => false,
             None => {
                 let has_loose = elements.loose_count(SequenceEnd::Last) > 0;
-                (has_loose || !node::is_long(value)) && elements.is_after_all(log, key)
+                (has_loose || !node::is_too_long_for_node(value)) && elements.is_after_all(log, key)
             }
         };
-        let tag = if is_loose { SequenceEnd::Last.tag() } else { STREAM.order.tag() };
-        elements.put_stored(log, key, (tag, value));
+        let tag = if is_loose { SequenceEnd::Last.loose_tag() } else { STREAM.element_order.tag() };
+        elements.put_tagged(log, key, (tag, value));
     }
 }
 
@@ -366,7 +376,7 @@ fn pairs<'a>(mut items: PackedItems<'a>) -> impl Iterator<Item = (&'a [u8], &'a 
 fn pack(editor: &mut PackedEditor, changes: &StreamChanges, bytes_max: usize) -> bool {
     // Some changes replace items, so the sum may be larger than the stream.
     if editor.packed().len() + 2 * changes.len() > packed::ITEMS_MAX
-        || editor.packed().bytes_len() + changes_bytes(changes) > 2 * PACKED_MAX
+        || editor.packed().bytes_len() + changes_bytes(changes) > 2 * PACKED_BYTES_MAX
     {
         return false;
     }

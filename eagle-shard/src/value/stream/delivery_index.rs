@@ -36,7 +36,7 @@ struct DeliveryOrder {
 
 impl DeliveryOrder {
     fn new(id: StreamId, pending: PendingEntry) -> Self {
-        Self { delivered_ms: pending.delivered_ms, release: pending.release, id }
+        Self { delivered_ms: pending.delivered_ms, release: pending.release_order, id }
     }
 }
 
@@ -130,7 +130,7 @@ impl DeliveryIndex {
                 if let Some(window) = self.0.get_mut(&(stream, group)) {
                     window.insert(DeliveryOrder::new(id, PendingEntry::read(value)));
                 }
-            } else if node::is_entry(key) {
+            } else if node::is_stream_entry_key(key) {
                 // After `XSETID`, the ID of a deleted entry that is still pending can be used
                 // again.
                 let id = StreamId::from_bytes(key);
@@ -166,7 +166,7 @@ impl StreamView<'_> {
         let pending_count = self.pending_count(group);
         let is_cached = pending_count > WINDOW_LEN_MIN;
         let mut index =
-            self.deliveries.filter(|_| is_cached).map(|(id, all)| (id, all.borrow_mut()));
+            self.delivery_index.filter(|_| is_cached).map(|(id, all)| (id, all.borrow_mut()));
         if let Some((id, index)) = &mut index
             && let Some(window) = index.0.get_mut(&(*id, group.number))
             && let Some(found) = window.oldest(self, group, until_ms, count)

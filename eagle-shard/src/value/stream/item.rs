@@ -28,7 +28,7 @@ pub type ItemKey = SmallVec<[u8; 56]>;
 const GROUP: u8 = 1;
 const CONSUMER: u8 = 2;
 const PENDING: u8 = 3;
-const OWNED: u8 = 4;
+const PENDING_BY_CONSUMER: u8 = 4;
 const PRODUCER: u8 = 5;
 const SENT: u8 = 6;
 const SENT_BY_ID: u8 = 7;
@@ -37,13 +37,13 @@ const SENT_BY_ID: u8 = 7;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StreamMeta {
     /// The highest ID ever used.
-    pub last: StreamId,
+    pub last_id: StreamId,
     /// The number of entries ever added.
-    pub added: u64,
+    pub entries_added: u64,
     /// The highest ID that `XDEL` deleted.
     pub max_deleted: StreamId,
     /// The number of groups ever created.
-    pub groups: u64,
+    pub groups_created: u64,
     /// Settings and counters for idempotent producers.
     pub producers: ProducerStats,
 }
@@ -54,11 +54,11 @@ pub struct ConsumerGroup {
     /// Its number.
     pub number: u64,
     /// The last ID that was delivered.
-    pub last: StreamId,
+    pub last_delivered: StreamId,
     /// The number of entries read up to that ID. `None` if unknown.
     pub read: Option<u64>,
     /// The number of consumers ever created.
-    pub consumers: u64,
+    pub consumers_created: u64,
     /// The number of times that entries were released by `XNACK`.
     pub releases: u64,
 }
@@ -82,9 +82,9 @@ pub struct PendingEntry {
     /// When it was last delivered, in Unix milliseconds.
     pub delivered_ms: u64,
     /// How often it was delivered.
-    pub deliveries: u64,
+    pub delivery_count: u64,
     /// For a released entry, its position in the order of releases.
-    pub release: u64,
+    pub release_order: u64,
 }
 
 impl PendingEntry {
@@ -101,8 +101,8 @@ impl PendingEntry {
 
     /// The delivery count after `more` further deliveries.
     #[must_use]
-    pub const fn deliveries_with(&self, more: u64) -> u64 {
-        let deliveries = self.deliveries.saturating_add(more);
+    pub const fn delivery_count_after(&self, more: u64) -> u64 {
+        let deliveries = self.delivery_count.saturating_add(more);
         if deliveries > Self::DELIVERIES_MAX { Self::DELIVERIES_MAX } else { deliveries }
     }
 }
@@ -150,8 +150,8 @@ pub(super) fn parse_pending_key(key: &[u8]) -> Option<(u64, StreamId)> {
 }
 
 /// The key of a pending entry by its consumer.
-pub(super) fn owned_key(group: u64, consumer: u64, id: StreamId) -> ItemKey {
-    key(OWNED, &[group, consumer], &id.to_bytes())
+pub(super) fn consumer_pending_key(group: u64, consumer: u64, id: StreamId) -> ItemKey {
+    key(PENDING_BY_CONSUMER, &[group, consumer], &id.to_bytes())
 }
 
 /// The key prefix of all pending entries of a group.
@@ -160,13 +160,13 @@ pub(super) fn pending_prefix(group: u64) -> ItemKey {
 }
 
 /// The key prefix of all pending entries of a consumer.
-pub(super) fn owned_prefix(group: u64, consumer: u64) -> ItemKey {
-    key(OWNED, &[group, consumer], &[])
+pub(super) fn consumer_pending_prefix(group: u64, consumer: u64) -> ItemKey {
+    key(PENDING_BY_CONSUMER, &[group, consumer], &[])
 }
 
 /// The key prefix of the pending entries of all consumers of a group.
-pub(super) fn all_owned_prefix(group: u64) -> ItemKey {
-    key(OWNED, &[group], &[])
+pub(super) fn all_consumers_pending_prefix(group: u64) -> ItemKey {
+    key(PENDING_BY_CONSUMER, &[group], &[])
 }
 
 /// The key of a producer. With an empty digest, the prefix of all producers.
@@ -217,10 +217,10 @@ impl StreamMeta {
     pub(super) fn read(bytes: &[u8]) -> Self {
         let mut numbers = NumberReader(bytes);
         Self {
-            last: numbers.id(),
-            added: numbers.next(),
+            last_id: numbers.id(),
+            entries_added: numbers.next(),
             max_deleted: numbers.id(),
-            groups: numbers.next(),
+            groups_created: numbers.next(),
             producers: ProducerStats {
                 duration_s: numbers.next(),
                 ids_max: numbers.next(),
@@ -231,8 +231,9 @@ impl StreamMeta {
     }
 
     pub(super) fn value(&self) -> Vec<u8> {
-        let (last, deleted) = (self.last, self.max_deleted);
-        let fields = [last.ms, last.seq, self.added, deleted.ms, deleted.seq, self.groups];
+        let (last, deleted) = (self.last_id, self.max_deleted);
+        let fields =
+            [last.ms, last.seq, self.entries_added, deleted.ms, deleted.seq, self.groups_created];
         let ProducerStats { duration_s, ids_max, added, duplicates } = self.producers;
         match [duration_s, ids_max, added, duplicates] {
             [0, 0, 0, 0] => value(&fields),
@@ -244,19 +245,19 @@ impl StreamMeta {
 impl ConsumerGroup {
     pub(super) fn read(bytes: &[u8]) -> Self {
         let mut numbers = NumberReader(bytes);
-        let (number, last, read) = (numbers.next(), numbers.id(), numbers.next());
+        let (number, last_delivered, read) = (numbers.next(), numbers.id(), numbers.next());
         Self {
             number,
-            last,
+            last_delivered,
             read: Some(read).filter(|read| *read != NONE),
-            consumers: numbers.next(),
+            consumers_created: numbers.next(),
             releases: numbers.next(),
         }
     }
 
     pub(super) fn value(&self) -> Vec<u8> {
-        let (last, read) = (self.last, self.read.unwrap_or(NONE));
-        let fields = [self.number, last.ms, last.seq, read, self.consumers, self.releases];
+        let (last, read) = (self.last_delivered, self.read.unwrap_or(NONE));
+        let fields = [self.number, last.ms, last.seq, read, self.consumers_created, self.releases];
         value(if self.releases == 0 { &fields[..5] } else { &fields })
     }
 }
@@ -279,13 +280,13 @@ impl PendingEntry {
         Self {
             consumer: numbers.next(),
             delivered_ms: numbers.next(),
-            deliveries: numbers.next(),
-            release: numbers.next(),
+            delivery_count: numbers.next(),
+            release_order: numbers.next(),
         }
     }
 
     pub(super) fn value(&self) -> Vec<u8> {
-        let fields = [self.consumer, self.delivered_ms, self.deliveries, self.release];
-        value(if self.release == 0 { &fields[..3] } else { &fields })
+        let fields = [self.consumer, self.delivered_ms, self.delivery_count, self.release_order];
+        value(if self.release_order == 0 { &fields[..3] } else { &fields })
     }
 }

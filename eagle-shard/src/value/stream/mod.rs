@@ -53,7 +53,7 @@ pub struct StreamView<'a> {
     entries: Option<CollectionView<'a>>,
     changes: StreamChanges,
     /// For a large stream: its ID, and the shard's index of delivery times.
-    deliveries: Option<(CollectionId, &'a RefCell<DeliveryIndex>)>,
+    delivery_index: Option<(CollectionId, &'a RefCell<DeliveryIndex>)>,
 }
 
 /// The alternating fields and values of an entry.
@@ -70,7 +70,7 @@ impl EntryFields<'_> {
 impl<'a> StreamView<'a> {
     /// A view of a stored stream, or of a new one for `None`.
     pub(crate) fn new(entries: Option<CollectionView<'a>>) -> Self {
-        Self { entries, changes: StreamChanges::new(), deliveries: None }
+        Self { entries, changes: StreamChanges::new(), delivery_index: None }
     }
 
     /// The command's changes.
@@ -109,14 +109,14 @@ impl<'a> StreamView<'a> {
     }
 
     /// Visits the items from a key on, while their keys start with `prefix`.
-    fn walk(
+    fn for_each_item(
         &self,
         from: &[u8],
         prefix: &[u8],
         mut emit: impl FnMut(&[u8], &[u8]) -> ControlFlow<()>,
     ) {
         if let Some(entries) = &self.entries {
-            entries.walk(self.count_before(from), false, |(key, value)| {
+            entries.for_each_from_rank(self.count_before(from), false, |(key, value)| {
                 match key.strip_prefix(prefix) {
                     Some(rest) => emit(rest, value),
                     None => ControlFlow::Break(()),
@@ -131,9 +131,11 @@ impl<'a> StreamView<'a> {
         match self.get(&item::metadata_key()) {
             Some(value) => StreamMeta::read(value),
             // It was lost to corruption, but IDs must still increase.
-            None => {
-                StreamMeta { last: self.last(), added: self.len() as u64, ..StreamMeta::default() }
-            }
+            None => StreamMeta {
+                last_id: self.last_id(),
+                entries_added: self.len() as u64,
+                ..StreamMeta::default()
+            },
         }
     }
 
@@ -170,13 +172,13 @@ impl<'a> StreamView<'a> {
 
     /// The ID of the first entry, `0-0` if there is none.
     #[must_use]
-    pub fn first(&self) -> StreamId {
+    pub fn first_id(&self) -> StreamId {
         self.edge(false)
     }
 
     /// The ID of the last entry, `0-0` if there is none.
     #[must_use]
-    pub fn last(&self) -> StreamId {
+    pub fn last_id(&self) -> StreamId {
         self.edge(true)
     }
 
@@ -205,7 +207,7 @@ impl<'a> StreamView<'a> {
             Some(self.rank(Some(*range.start())))
         };
         let Some(begin) = begin.filter(|_| !range.is_empty()) else { return };
-        entries.walk(begin, is_reverse, |(key, value)| {
+        entries.for_each_from_rank(begin, is_reverse, |(key, value)| {
             let id = StreamId::from_bytes(key);
             if range.contains(&id) {
                 emit(id, EntryFields(Cow::Borrowed(value)))
@@ -222,7 +224,7 @@ impl<'a> StreamView<'a> {
         match self.changes.get(&key[..]) {
             _ if id == StreamId::ZERO => None,
             Some(change) => change.as_deref().map(|fields| EntryFields(Cow::Borrowed(fields))),
-            None => self.entries.as_ref()?.entry(&key).map(EntryFields),
+            None => self.entries.as_ref()?.stream_entry(&key).map(EntryFields),
         }
     }
 
@@ -233,7 +235,7 @@ impl<'a> StreamView<'a> {
         match self.changes.get(&key[..]) {
             _ if id == StreamId::ZERO => false,
             Some(change) => change.is_some(),
-            None => self.entries.as_ref().is_some_and(|entries| entries.has_entry(&key)),
+            None => self.entries.as_ref().is_some_and(|entries| entries.has_stream_entry(&key)),
         }
     }
 
@@ -280,7 +282,7 @@ impl StreamView<'_> {
     /// Visits the groups in name order.
     pub fn for_each_group(&self, mut emit: impl FnMut(&[u8], ConsumerGroup)) {
         let prefix = item::group_key(&[]);
-        self.walk(&prefix, &prefix, |name, value| {
+        self.for_each_item(&prefix, &prefix, |name, value| {
             emit(name, ConsumerGroup::read(value));
             ControlFlow::Continue(())
         });
@@ -296,14 +298,16 @@ impl StreamView<'_> {
 
     /// Whether one of these groups has not read an entry yet, or has it pending.
     #[must_use]
-    pub fn is_needed(&self, id: StreamId, groups: &[(Vec<u8>, ConsumerGroup)]) -> bool {
-        groups.iter().any(|(_, group)| id > group.last || self.pending(*group, id).is_some())
+    pub fn is_needed_by_group(&self, id: StreamId, groups: &[(Vec<u8>, ConsumerGroup)]) -> bool {
+        groups
+            .iter()
+            .any(|(_, group)| id > group.last_delivered || self.pending(*group, id).is_some())
     }
 
     /// How many pending entries of a group were released by `XNACK`.
     #[must_use]
     pub fn released_count(&self, group: ConsumerGroup) -> usize {
-        self.count(&item::owned_prefix(group.number, PendingEntry::NO_CONSUMER))
+        self.count(&item::consumer_pending_prefix(group.number, PendingEntry::NO_CONSUMER))
     }
 
     /// The group of this name.
@@ -318,12 +322,17 @@ impl StreamView<'_> {
     }
 
     /// Adds a group.
-    pub fn add_group(&mut self, name: &[u8], last: StreamId, read: Option<u64>) {
+    pub fn add_group(&mut self, name: &[u8], last_delivered: StreamId, read: Option<u64>) {
         let meta = self.metadata();
-        self.set_metadata(StreamMeta { groups: meta.groups + 1, ..meta });
+        self.set_metadata(StreamMeta { groups_created: meta.groups_created + 1, ..meta });
         self.set_group(
             name,
-            ConsumerGroup { number: meta.groups, last, read, ..ConsumerGroup::default() },
+            ConsumerGroup {
+                number: meta.groups_created,
+                last_delivered,
+                read,
+                ..ConsumerGroup::default()
+            },
         );
     }
 
@@ -333,9 +342,9 @@ impl StreamView<'_> {
         for prefix in [
             item::consumer_key(group.number, &[]),
             item::pending_prefix(group.number),
-            item::all_owned_prefix(group.number),
+            item::all_consumers_pending_prefix(group.number),
         ] {
-            self.walk(&prefix, &[], |key, _| {
+            self.for_each_item(&prefix, &[], |key, _| {
                 if !key.starts_with(&prefix) {
                     return ControlFlow::Break(());
                 }
@@ -371,25 +380,29 @@ impl StreamView<'_> {
         mut emit: impl FnMut(&[u8], StreamConsumer) -> ControlFlow<()>,
     ) {
         let prefix = item::consumer_key(group.number, &[]);
-        self.walk(&prefix, &prefix, |name, value| emit(name, StreamConsumer::read(value)));
+        self.for_each_item(&prefix, &prefix, |name, value| emit(name, StreamConsumer::read(value)));
     }
 
     /// The numbers of the consumers that have pending entries, ascending, each with its count.
     /// Idle consumers cost nothing.
     #[must_use]
-    pub fn owned_counts(&self, group: ConsumerGroup) -> Vec<(u64, usize)> {
-        let (all, mut counts) = (item::all_owned_prefix(group.number), Vec::new());
+    pub fn pending_counts_by_consumer(&self, group: ConsumerGroup) -> Vec<(u64, usize)> {
+        let (all, mut counts) = (item::all_consumers_pending_prefix(group.number), Vec::new());
         let mut next = 0;
         loop {
             let mut owner = None;
-            self.walk(&item::owned_prefix(group.number, next), &all, |rest, _| {
-                owner = rest.first_chunk().copied().map(u64::from_be_bytes);
-                ControlFlow::Break(())
-            });
+            self.for_each_item(
+                &item::consumer_pending_prefix(group.number, next),
+                &all,
+                |rest, _| {
+                    owner = rest.first_chunk().copied().map(u64::from_be_bytes);
+                    ControlFlow::Break(())
+                },
+            );
             let Some(owner) = owner.filter(|owner| *owner != PendingEntry::NO_CONSUMER) else {
                 return counts;
             };
-            counts.push((owner, self.count(&item::owned_prefix(group.number, owner))));
+            counts.push((owner, self.count(&item::consumer_pending_prefix(group.number, owner))));
             next = owner + 1;
         }
     }
@@ -412,8 +425,9 @@ impl StreamView<'_> {
         name: &[u8],
         now_ms: u64,
     ) -> StreamConsumer {
-        let consumer = StreamConsumer { number: group.consumers, seen_ms: now_ms, active_ms: None };
-        group.consumers += 1;
+        let consumer =
+            StreamConsumer { number: group.consumers_created, seen_ms: now_ms, active_ms: None };
+        group.consumers_created += 1;
         self.set_group(group_name, *group);
         self.set_consumer(*group, name, consumer);
         consumer
@@ -427,12 +441,13 @@ impl StreamView<'_> {
         consumer: StreamConsumer,
     ) -> usize {
         let mut ids = Vec::new();
-        self.for_each_owned(group, consumer, StreamId::ZERO, |id| {
+        self.for_each_consumer_pending(group, consumer, StreamId::ZERO, |id| {
             ids.push(id);
             ControlFlow::Continue(())
         });
         for id in &ids {
-            self.changes.insert(item::owned_key(group.number, consumer.number, *id), None);
+            self.changes
+                .insert(item::consumer_pending_key(group.number, consumer.number, *id), None);
             self.changes.insert(item::pending_key(group.number, *id), None);
         }
         self.changes.insert(item::consumer_key(group.number, name), None);
@@ -448,16 +463,18 @@ impl StreamView<'_> {
         /// A search for the consumer's next entry costs about as much as scanning this many others.
         const SKIPPED_MAX: usize = 32;
         let Some(entries) = &self.entries else { return Vec::new() };
-        let owned = self.ranks(&item::owned_prefix(group.number, consumer.number));
+        let owned = self.ranks(&item::consumer_pending_prefix(group.number, consumer.number));
         let all = self.ranks(&item::pending_prefix(group.number));
         if owned.len() == all.len() {
             return vec![all, owned];
         }
         let (mut ranks, mut next) = (Vec::<Range<usize>>::new(), Some(StreamId::ZERO));
-        while let Some(own) = next.take().and_then(|from| self.first_owned(group, consumer, from)) {
+        while let Some(own) =
+            next.take().and_then(|from| self.first_consumer_pending(group, consumer, from))
+        {
             let (mut rank, mut passed) =
                 (self.count_before(&item::pending_key(group.number, own)), 0);
-            entries.walk(rank, false, |(key, value)| {
+            entries.for_each_from_rank(rank, false, |(key, value)| {
                 if rank == all.end {
                     return ControlFlow::Break(());
                 }
@@ -481,14 +498,14 @@ impl StreamView<'_> {
     }
 
     /// A consumer's first pending ID at or after `from`.
-    fn first_owned(
+    fn first_consumer_pending(
         &self,
         group: ConsumerGroup,
         consumer: StreamConsumer,
         from: StreamId,
     ) -> Option<StreamId> {
         let mut first = None;
-        self.for_each_owned(group, consumer, from, |id| {
+        self.for_each_consumer_pending(group, consumer, from, |id| {
             first = Some(id);
             ControlFlow::Break(())
         });
@@ -503,8 +520,8 @@ impl StreamView<'_> {
 
     /// How many pending entries a consumer has.
     #[must_use]
-    pub fn owned_count(&self, group: ConsumerGroup, consumer: StreamConsumer) -> usize {
-        self.count(&item::owned_prefix(group.number, consumer.number))
+    pub fn consumer_pending_count(&self, group: ConsumerGroup, consumer: StreamConsumer) -> usize {
+        self.count(&item::consumer_pending_prefix(group.number, consumer.number))
     }
 
     /// Visits the pending entries of a group from an ID on, until `emit` breaks.
@@ -514,7 +531,7 @@ impl StreamView<'_> {
         from: StreamId,
         mut emit: impl FnMut(StreamId, PendingEntry) -> ControlFlow<()>,
     ) {
-        self.walk(
+        self.for_each_item(
             &item::pending_key(group.number, from),
             &item::pending_prefix(group.number),
             |id, value| emit(StreamId::from_bytes(id), PendingEntry::read(value)),
@@ -526,7 +543,7 @@ impl StreamView<'_> {
     pub fn last_pending(&self, group: ConsumerGroup) -> Option<StreamId> {
         let (mut last, prefix) = (None, item::pending_prefix(group.number));
         let upper = self.count_before(&prefix) + self.count(&prefix);
-        self.entries.as_ref()?.walk(upper.checked_sub(1)?, true, |(key, _)| {
+        self.entries.as_ref()?.for_each_from_rank(upper.checked_sub(1)?, true, |(key, _)| {
             last = key.strip_prefix(&prefix[..]).map(StreamId::from_bytes);
             ControlFlow::Break(())
         });
@@ -534,17 +551,19 @@ impl StreamView<'_> {
     }
 
     /// Visits a consumer's pending IDs from `from` on, until `emit` breaks.
-    pub fn for_each_owned(
+    pub fn for_each_consumer_pending(
         &self,
         group: ConsumerGroup,
         consumer: StreamConsumer,
         from: StreamId,
         mut emit: impl FnMut(StreamId) -> ControlFlow<()>,
     ) {
-        let begin = item::owned_key(group.number, consumer.number, from);
-        self.walk(&begin, &item::owned_prefix(group.number, consumer.number), |id, _| {
-            emit(StreamId::from_bytes(id))
-        });
+        let begin = item::consumer_pending_key(group.number, consumer.number, from);
+        self.for_each_item(
+            &begin,
+            &item::consumer_pending_prefix(group.number, consumer.number),
+            |id, _| emit(StreamId::from_bytes(id)),
+        );
     }
 
     /// The pending entry of this ID.
@@ -558,10 +577,12 @@ impl StreamView<'_> {
         let before = self.pending(group, id).map(|before| before.consumer);
         if before != Some(pending.consumer) {
             if let Some(consumer) = before {
-                self.changes.insert(item::owned_key(group.number, consumer, id), None);
+                self.changes.insert(item::consumer_pending_key(group.number, consumer, id), None);
             }
-            self.changes
-                .insert(item::owned_key(group.number, pending.consumer, id), Some(Vec::new()));
+            self.changes.insert(
+                item::consumer_pending_key(group.number, pending.consumer, id),
+                Some(Vec::new()),
+            );
         }
         self.changes.insert(item::pending_key(group.number, id), Some(pending.value()));
     }
@@ -569,7 +590,8 @@ impl StreamView<'_> {
     /// Removes a pending entry, if it exists.
     pub fn remove_pending(&mut self, group: ConsumerGroup, id: StreamId) {
         if let Some(pending) = self.pending(group, id) {
-            self.changes.insert(item::owned_key(group.number, pending.consumer, id), None);
+            self.changes
+                .insert(item::consumer_pending_key(group.number, pending.consumer, id), None);
             self.changes.insert(item::pending_key(group.number, id), None);
         }
     }

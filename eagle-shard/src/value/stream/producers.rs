@@ -102,29 +102,42 @@ impl StreamView<'_> {
 
     /// The ID of the entry that a producer has sent with this idempotency ID.
     #[must_use]
-    pub fn find_duplicate(&self, sent: IdempotencyKey<'_>, now_ms: u64) -> Option<StreamId> {
-        let key = item::sent_key(&digest_of(sent.producer), &digest_of(sent.id));
+    pub fn find_duplicate(
+        &self,
+        idempotency_key: IdempotencyKey<'_>,
+        now_ms: u64,
+    ) -> Option<StreamId> {
+        let key =
+            item::sent_key(&digest_of(idempotency_key.producer), &digest_of(idempotency_key.id));
         let (id, name) = self.get(&key)?.split_first_chunk::<16>()?;
         let id = StreamId::from_bytes(id);
-        let is_match = name == sent.id && id.ms >= self.metadata().producers.oldest_ms(now_ms);
+        let is_match =
+            name == idempotency_key.id && id.ms >= self.metadata().producers.oldest_ms(now_ms);
         is_match.then_some(id)
     }
 
     /// Tracks an entry that a producer has sent, and prunes old ones.
-    pub fn track_idempotent(&mut self, sent: IdempotencyKey<'_>, id: StreamId, now_ms: u64) {
-        let (producer, name) = (digest_of(sent.producer), digest_of(sent.id));
-        let facts = self.metadata().producers;
-        let keep_max = usize::try_from(facts.ids_max()).unwrap_or(usize::MAX) - 1;
-        self.prune_producer(&producer, facts.oldest_ms(now_ms), keep_max, usize::MAX);
+    pub fn track_idempotent(
+        &mut self,
+        idempotency_key: IdempotencyKey<'_>,
+        id: StreamId,
+        now_ms: u64,
+    ) {
+        let (producer, name) = (digest_of(idempotency_key.producer), digest_of(idempotency_key.id));
+        let stats = self.metadata().producers;
+        let keep_max = usize::try_from(stats.ids_max()).unwrap_or(usize::MAX) - 1;
+        self.prune_producer(&producer, stats.oldest_ms(now_ms), keep_max, usize::MAX);
         if let Some(other) = self.next_producer(&producer) {
-            let left = self.prune_producer(&other, facts.oldest_ms(now_ms), usize::MAX, PRUNED_MAX);
+            let left = self.prune_producer(&other, stats.oldest_ms(now_ms), usize::MAX, PRUNED_MAX);
             if left == 0 {
                 self.changes.insert(item::producer_key(&other), None);
             }
         }
-        self.changes.insert(item::producer_key(&producer), Some(sent.producer.to_vec()));
-        self.changes
-            .insert(item::sent_key(&producer, &name), Some([&id.to_bytes(), sent.id].concat()));
+        self.changes.insert(item::producer_key(&producer), Some(idempotency_key.producer.to_vec()));
+        self.changes.insert(
+            item::sent_key(&producer, &name),
+            Some([&id.to_bytes(), idempotency_key.id].concat()),
+        );
         self.changes.insert(item::sent_by_id_key(&producer, id), Some(name.to_vec()));
     }
 
@@ -132,7 +145,7 @@ impl StreamView<'_> {
     pub fn clear_producers(&mut self) {
         let (mut keys, first) = (Vec::new(), item::producer_key(&[]));
         // Everything from the first producer up to the entries is producer state.
-        self.walk(&first, &[], |key, _| {
+        self.for_each_item(&first, &[], |key, _| {
             if !item::is_producer_key(key) {
                 return ControlFlow::Break(());
             }
@@ -146,16 +159,16 @@ impl StreamView<'_> {
     pub fn for_each_idempotent(&self, mut emit: impl FnMut(IdempotencyKey<'_>, StreamId)) {
         let prefix = item::sent_by_id_key(&[], StreamId::ZERO);
         let prefix = &prefix[..prefix.len() - 16];
-        self.walk(prefix, prefix, |key, name| {
+        self.for_each_item(prefix, prefix, |key, name| {
             let Some((producer, id)) = key.split_first_chunk::<16>() else {
                 return ControlFlow::Continue(());
             };
             if let (Some(producer_name), Some(value)) =
                 (self.get(&item::producer_key(producer)), self.get(&item::sent_key(producer, name)))
             {
-                let sent =
+                let idempotency_key =
                     IdempotencyKey { producer: producer_name, id: value.get(16..).unwrap_or(&[]) };
-                emit(sent, StreamId::from_bytes(id));
+                emit(idempotency_key, StreamId::from_bytes(id));
             }
             ControlFlow::Continue(())
         });
@@ -173,7 +186,7 @@ impl StreamView<'_> {
         let prefix = item::sent_by_id_key(producer, StreamId::ZERO);
         let prefix = &prefix[..prefix.len() - 16];
         let (mut left, mut removed) = (self.count(prefix), Vec::new());
-        self.walk(prefix, prefix, |id, name| {
+        self.for_each_item(prefix, prefix, |id, name| {
             let id = StreamId::from_bytes(id);
             if removed.len() == limit || id.ms >= oldest_ms && left <= keep_max {
                 return ControlFlow::Break(());
@@ -192,7 +205,7 @@ impl StreamView<'_> {
         let prefix = item::producer_key(&[]);
         let mut found = None;
         for from in [item::producer_key(producer), prefix.clone()] {
-            self.walk(&from, &prefix, |other, _| {
+            self.for_each_item(&from, &prefix, |other, _| {
                 found = other.first_chunk().copied().filter(|other| other != producer);
                 if found.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             });

@@ -14,8 +14,8 @@ use crate::{
 const DB: DbId = DbId(0);
 const NOW: UnixMs = UnixMs(1_700_000_000_000);
 
-fn shard(in_place: bool) -> Shard {
-    let config = ShardConfig { extent_size: 256 << 10, in_place, ..ShardConfig::default() };
+fn shard(is_memory_only: bool) -> Shard {
+    let config = ShardConfig { extent_size: 256 << 10, is_memory_only, ..ShardConfig::default() };
     let mut shard = Shard::new(config).expect("a shard");
     shard.now = NOW;
     shard
@@ -26,10 +26,14 @@ fn read_items(shard: &Shard, found: FoundKey) -> Vec<(Vec<u8>, Vec<u8>)> {
     let entries = shard.entries(&STREAM, found).expect("a stream");
     let (mut up, mut down) = (Vec::new(), Vec::new());
     for (is_reverse, to) in [(false, &mut up), (true, &mut down)] {
-        entries.walk(if is_reverse { entries.len() - 1 } else { 0 }, is_reverse, |(key, value)| {
-            to.push((key.to_vec(), value.to_vec()));
-            ControlFlow::Continue(())
-        });
+        entries.for_each_from_rank(
+            if is_reverse { entries.len() - 1 } else { 0 },
+            is_reverse,
+            |(key, value)| {
+                to.push((key.to_vec(), value.to_vec()));
+                ControlFlow::Continue(())
+            },
+        );
     }
     down.reverse();
     assert!(up == down && up.len() == entries.len());
@@ -109,8 +113,8 @@ fn groups_track_their_pending_entries() {
                         let pending = PendingEntry {
                             consumer: consumer.number,
                             delivered_ms: ms,
-                            deliveries: 1,
-                            release: 0,
+                            delivery_count: 1,
+                            release_order: 0,
                         };
                         stream.set_pending(group, id(ms), pending);
                     }
@@ -137,7 +141,7 @@ fn groups_track_their_pending_entries() {
             (Some(id(pending)), 3, 0)
         );
         let two = stream.consumer(group, b"two").expect("a consumer");
-        assert_eq!(stream.owned_count(group, two), all / 2);
+        assert_eq!(stream.consumer_pending_count(group, two), all / 2);
         assert_eq!(stream.remove_consumer(group, b"two", two), all / 2);
         stream.remove_group(b"", stream.group(b"").expect("a group"));
         let changes = stream.into_changes();

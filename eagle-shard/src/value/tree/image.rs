@@ -18,8 +18,8 @@ use std::collections::{HashMap, HashSet};
 
 use eagle_pmem::{CheckpointBlocks, CollectionId};
 
-use super::{LeafArena, NONE, RankTree, TreeEntry, TreeLeaf, weight_of};
-use crate::{persistence::checkpoint::ORDER, value::order::ElementOrder};
+use super::{LeafArena, NO_LEAF, RankTree, TreeEntry, TreeLeaf, weight_of};
+use crate::{persistence::checkpoint::BLOCK_ORDERED_LEAF, value::order::ElementOrder};
 
 /// Leaves that take as long to write as one table segment.
 const LEAVES_PER_SEGMENT: usize = 16;
@@ -43,10 +43,11 @@ pub(super) struct TreeImageWriter {
 impl TreeImageWriter {
     /// Writes a leaf, unless it was already written.
     fn write_leaf(&mut self, number: usize, leaf: &mut TreeLeaf) {
-        if leaf.imaged_for != self.number {
-            leaf.imaged_for = self.number;
+        if leaf.last_checkpoint != self.number {
+            leaf.last_checkpoint = self.number;
             if !leaf.entries.is_empty() {
-                self.blocks.add_block(ORDER, &[&leaf.to_bytes(number, self.id, self.order)]);
+                self.blocks
+                    .add_block(BLOCK_ORDERED_LEAF, &[&leaf.to_bytes(number, self.id, self.order)]);
             }
         }
     }
@@ -61,7 +62,7 @@ impl TreeLeaf {
         bytes.extend_from_slice(&self.next.to_le_bytes());
         for entry in &self.entries {
             bytes.extend_from_slice(&entry.key.to_le_bytes());
-            bytes.extend_from_slice(&entry.word.to_le_bytes());
+            bytes.extend_from_slice(&entry.offset_and_weight.to_le_bytes());
         }
         bytes
     }
@@ -70,7 +71,7 @@ impl TreeLeaf {
 impl LeafArena {
     /// Must be called before a leaf is changed or removed.
     #[inline]
-    pub(super) fn before_change(&mut self, leaf: usize) {
+    pub(super) fn save_image_before_change(&mut self, leaf: usize) {
         if let Some(image_writer) = &mut self.image_writer {
             image_writer.write_leaf(leaf, &mut self.all[leaf]);
         }
@@ -123,7 +124,7 @@ impl RankTree {
     }
 
     /// Aborts the image in progress.
-    pub(crate) fn end_image(&mut self) {
+    pub(crate) fn abort_image(&mut self) {
         self.leaves.image_writer = None;
     }
 
@@ -162,13 +163,14 @@ impl<'a> TreeImageLoader<'a> {
     /// Adds a leaf image to those of its collection. `None` if it is invalid.
     pub(crate) fn add(all: &mut HashMap<u64, Self>, image: &'a [u8]) -> Option<()> {
         let (header, entries) = image.split_first_chunk::<HEADER_BYTES>()?;
-        let word = |at: usize| u64::from_le_bytes(header[at..at + 8].try_into().expect("8 bytes"));
+        let u64_at =
+            |at: usize| u64::from_le_bytes(header[at..at + 8].try_into().expect("8 bytes"));
         let order =
-            ElementOrder::from_tag(word(8) as u8).filter(|order| *order != ElementOrder::None)?;
-        let len = usize::try_from(word(8) >> 8).ok()?;
-        let (leaf, successor) = (word(16) as u32, (word(16) >> 32) as u32);
+            ElementOrder::from_tag(u64_at(8) as u8).filter(|order| *order != ElementOrder::None)?;
+        let len = usize::try_from(u64_at(8) >> 8).ok()?;
+        let (leaf, successor) = (u64_at(16) as u32, (u64_at(16) >> 32) as u32);
         let images =
-            all.entry(word(0)).or_insert_with(|| Self { order, len, leaves: HashMap::new() });
+            all.entry(u64_at(0)).or_insert_with(|| Self { order, len, leaves: HashMap::new() });
         let is_consistent = (images.order, images.len) == (order, len);
         let is_valid =
             entries.len().is_multiple_of(ENTRY_BYTES) && !entries.is_empty() && is_consistent;
@@ -186,13 +188,13 @@ impl<'a> TreeImageLoader<'a> {
         for _ in 0..self.leaves.len() {
             let (successor, leaf) = self.leaves.get(&next)?;
             for entry in leaf.as_chunks::<ENTRY_BYTES>().0 {
-                let [key, word] = [0, 8]
+                let [key, offset_and_weight] = [0, 8]
                     .map(|at| u64::from_le_bytes(entry[at..at + 8].try_into().expect("8 bytes")));
-                entries.push(TreeEntry { key, word });
+                entries.push(TreeEntry { key, offset_and_weight });
             }
             next = *successor;
         }
-        let is_complete = next == NONE && weight_of(&entries) == self.len;
+        let is_complete = next == NO_LEAF && weight_of(&entries) == self.len;
         (is_complete && entries.is_sorted_by_key(|entry| entry.key)).then_some(entries)
     }
 }
@@ -212,7 +214,7 @@ mod tests {
             eagle_pmem::MappedCheckpoint::from_bytes(&file.take(), 1).expect("it is whole");
         let mut images = HashMap::new();
         for (kind, payload) in checkpoint.blocks() {
-            assert_eq!(kind, ORDER);
+            assert_eq!(kind, BLOCK_ORDERED_LEAF);
             TreeImageLoader::add(&mut images, payload)?;
         }
         images.remove(&7)?.into_entries()

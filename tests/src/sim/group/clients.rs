@@ -229,7 +229,7 @@ impl GroupClients {
 
     fn verify_writer(&self, member: &mut GroupMember, owner: usize) -> Result<(), String> {
         let (sim, writer) = (&mut member.sim, &self.clients[owner]);
-        let conn = sim.connect_as(0, PeerAddr::Node { holds_locks: false });
+        let conn = sim.connect_as(0, PeerAddr::Internal { holds_locks: false });
         let accounts = sim.request(conn, &["MGET", &key(owner, "from"), &key(owner, "to")]);
         if parse_result(&accounts)
             .is_none_or(|moved| moved < writer.highest_seen[DataKind::Accounts as usize])

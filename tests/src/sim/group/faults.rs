@@ -176,10 +176,10 @@ impl GroupObservation {
         let (agreed, primary) = (group.committed_group(), &group.members[group.primary()]);
         Self {
             is_proposing: proposals.any(|proposal| {
-                matches!(proposal.entry, TopologyEntry::InSync { is_in: true, .. })
+                matches!(proposal.entry, TopologyEntry::InSync { is_in_sync: true, .. })
             }),
             in_sync: agreed.map_or(0, |agreed| agreed.in_sync.len()),
-            since: agreed.map_or(0, |agreed| agreed.since),
+            since: agreed.map_or(0, |agreed| agreed.primary_epoch),
             serving_epoch: primary.primary_epoch().filter(|_| primary.is_serving()),
             is_loading: members().any(|member| member.replica_link.is_loading()),
             starts: group.members.iter().map(|member| member.starts).sum(),
@@ -262,7 +262,7 @@ impl SimGroup {
 
     fn leader(&self) -> Option<usize> {
         let leads = |node: usize| {
-            let member = self.world.control_plane(node)?.member();
+            let member = self.world.control_plane(node)?.raft_member();
             member.is_leader().then(|| (member.term(), node))
         };
         (0..self.nodes).filter_map(leads).max().map(|(_, node)| node)
@@ -359,9 +359,13 @@ impl SimGroup {
         let topology = self.world.topology(at).filter(|_| !self.world.is_paused(at));
         let group = topology.and_then(|topology| topology.group_of(node));
         let Some(group) = group.filter(|group| group.primary != node) else { return Ok(()) };
-        let entry =
-            TopologyEntry::Lead { node, since: group.since, is_forced: false, has_ended: false };
-        self.world.propose(at, 1, ClusterChange::Change(entry))
+        let entry = TopologyEntry::ElectPrimary {
+            node,
+            primary_epoch: group.primary_epoch,
+            is_forced: false,
+            have_leases_ended: false,
+        };
+        self.world.propose(at, 1, ClusterChange::Propose(entry))
     }
 
     fn degrade_network(

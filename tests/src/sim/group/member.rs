@@ -96,7 +96,7 @@ fn snapshot_file(bytes: &[u8]) -> WrittenRdb {
         formats: SyncFormats::WITH_KEYS,
         file,
         len: bytes.len() as u64,
-        needs: ReplicaFeatures::default(),
+        required_features: ReplicaFeatures::default(),
     }
 }
 
@@ -217,7 +217,7 @@ impl GroupMember {
         let generation = Some(self.generation);
         control_plane.report_pools(PoolReport { generation, ..PoolReport::default() });
         control_plane.report_own_status(self.node_status(control_plane), timeout);
-        self.lease.record_request_time(control_plane.member().now() + 1, 1000 * ms);
+        self.lease.record_request_time(control_plane.raft_member().now_tick() + 1, 1000 * ms);
         if let Some(proposal) = self.shared().cluster.proposal() {
             control_plane.propose_once(&proposal);
         }
@@ -230,7 +230,7 @@ impl GroupMember {
     /// Applies the control plane's decisions. Returns the status to send to other nodes.
     pub(super) fn apply_view(&mut self, control_plane: &mut ControlPlane) -> Option<NodeStatus> {
         let mut view = control_plane.view();
-        view.raft.lease_us = self.lease.renew(control_plane.last_lease_tick());
+        view.raft.lease_requested_us = self.lease.renew(control_plane.last_lease_tick());
         let shared = Arc::clone(self.shared());
         if shared.cluster.view().is_none_or(|known| *known != view) {
             shared.cluster.publish(view.clone());
@@ -265,7 +265,7 @@ impl GroupMember {
         }
         let replicas = self.replicas.as_mut().expect("the node is up");
         for part in self.sim.propagated.drain(..) {
-            replicas.handle_event(ReplEvent::StreamPart(part), now);
+            replicas.handle_event(ReplEvent::Batch(part), now);
         }
         for number in self.sim.process.failed_full_syncs.drain(..) {
             replicas.handle_event(ReplEvent::SnapshotWritten(number, None), now);
@@ -284,7 +284,7 @@ impl GroupMember {
     pub(super) fn primary_epoch(&self) -> Option<u64> {
         let (view, _) = self.sim.cores[0].cluster().filter(|_| self.is_up())?;
         let group = view.topology.group_of(view.me)?;
-        (group.primary == view.me).then_some(group.since)
+        (group.primary == view.me).then_some(group.primary_epoch)
     }
 
     /// Whether the node serves keys.

@@ -143,7 +143,7 @@ impl SimGroup {
         self.run_for(clients, TICK_MS)?;
         let primary = self.world.id(0);
         let slots: SlotSet = (0..SLOT_COUNT as u16).filter_map(SlotId::new).collect();
-        let change = ClusterChange::Change;
+        let change = ClusterChange::Propose;
         self.world.propose(
             0,
             1,
@@ -161,7 +161,7 @@ impl SimGroup {
             self.world.propose(
                 0,
                 1,
-                change(TopologyEntry::Replicate { node: self.world.id(node), of: primary }),
+                change(TopologyEntry::Replicate { node: self.world.id(node), primary }),
             )?;
         }
         self.require(clients, "nodes vote", |group, _| {
@@ -283,7 +283,7 @@ impl SimGroup {
                 self.newest = Arc::clone(control_plane.topology());
             }
         }
-        self.uncommitted.retain(|proposal| !self.newest.has_decided(proposal.request));
+        self.uncommitted.retain(|proposal| !self.newest.has_decided(proposal.request_id));
         (0..self.members.len()).try_for_each(|node| self.apply_control_plane(node))
     }
 
@@ -311,7 +311,9 @@ impl SimGroup {
         let present = self.members.iter().filter_map(|member| member.shared().cluster.proposal());
         let leaving =
             present.chain(self.uncommitted.iter().cloned()).map(|proposal| match proposal.entry {
-                TopologyEntry::InSync { node, since, is_in: false, .. } if since == group.since => {
+                TopologyEntry::InSync { node, primary_epoch, is_in_sync: false, .. }
+                    if primary_epoch == group.primary_epoch =>
+                {
                     Some(node)
                 }
                 _ => None,
@@ -398,7 +400,7 @@ impl SimGroup {
     fn close_links(&mut self, node: usize, links: Vec<SimPrimaryConn>) {
         for link in links {
             let events = vec![(StreamEvent::ReplicaDisconnected(link.client), 0)];
-            let event = ReplEvent::StreamPart(StreamBatch { events, ..StreamBatch::default() });
+            let event = ReplEvent::Batch(StreamBatch { events, ..StreamBatch::default() });
             self.send_upstream(node, link.to, event, Some(link));
         }
     }

@@ -29,7 +29,7 @@ use eagle_node::{
     },
     shared::{SharedState, replication::replication_id::ReplicationId},
 };
-use eagle_resp::{RespValue, value::skip};
+use eagle_resp::{RespValue, value::frame_len};
 
 use super::member::set_primary;
 use crate::{
@@ -49,7 +49,7 @@ struct CoreBroadcast {
 impl CoreBroadcast {
     fn start(sim: &mut SimNode, requests: &[&[u8]]) -> Self {
         let conns = (0..sim.cores.len()).map(|core| {
-            let at = sim.connect_as(core, PeerAddr::Node { holds_locks: false });
+            let at = sim.connect_as(core, PeerAddr::Internal { holds_locks: false });
             requests.iter().for_each(|word| sim.send(at, &encode(&[word])));
             at
         });
@@ -60,7 +60,7 @@ impl CoreBroadcast {
         let is_done = self.conns.iter().all(|at| {
             let mut bytes = &sim.connection(*at).received[..];
             let mut replies = 0;
-            while let Ok(Some(len @ 1..)) = skip(bytes) {
+            while let Ok(Some(len @ 1..)) = frame_len(bytes) {
                 (bytes, replies) = (&bytes[len..], replies + 1);
             }
             replies == self.replies
@@ -227,7 +227,9 @@ impl SimReplicaLink {
             matches!(self.state, RoleState::Idle | RoleState::Connecting(_) | RoleState::Connected);
         if is_free && let Some(role) = self.pending_roles.pop_front() {
             let is_replica = !matches!(self.state, RoleState::Idle);
-            if shared.config().1.replica.primary == role.of && is_replica != role.of.is_empty() {
+            if shared.config().1.replica.primary == role.replica_of
+                && is_replica != role.replica_of.is_empty()
+            {
                 return Ok(());
             }
             // Apply everything received, except an incomplete transaction.
@@ -235,12 +237,12 @@ impl SimReplicaLink {
             self.transaction.clear();
             self.closed.extend(self.link.take());
             self.position = None;
-            self.primary.clone_from(&role.of);
+            self.primary.clone_from(&role.replica_of);
             self.state = RoleState::Draining(role);
         }
         self.state = match std::mem::take(&mut self.state) {
             RoleState::Draining(role) if self.replied < self.requests => RoleState::Draining(role),
-            RoleState::Draining(role) if role.of.is_empty() => {
+            RoleState::Draining(role) if role.replica_of.is_empty() => {
                 if !shared.config().1.replica.primary.is_empty() {
                     let (sender, receiver) = mpsc::channel();
                     relay(replicas, RelayMessage::BecomePrimary(sender), now);
@@ -252,7 +254,7 @@ impl SimReplicaLink {
                 RoleState::Promoting(CoreBroadcast::start(sim, &[b"PING"]))
             }
             RoleState::Draining(role) => {
-                set_primary(&shared, &role.of);
+                set_primary(&shared, &role.replica_of);
                 RoleState::Demoting(CoreBroadcast::start(sim, &[b"PING"]))
             }
             RoleState::Promoting(broadcast) if broadcast.is_done(sim) => {
@@ -292,7 +294,7 @@ impl SimReplicaLink {
         let (socket, other) = UnixStream::pair().expect("a pair of sockets");
         socket.set_nonblocking(true).expect("a socket");
         let view = shared.cluster.view().expect("a node of a cluster");
-        let since = view.topology.group_of(view.me).map_or(0, |group| group.since);
+        let since = view.topology.group_of(view.me).map_or(0, |group| group.primary_epoch);
         let mut handshake = ReplicaHandshake::default();
         (handshake.port, handshake.supports_psync2, handshake.version) = (6379, true, Some(9));
         (handshake.node, handshake.primary_epoch) = (Some(view.me), since);
@@ -349,10 +351,7 @@ impl SimReplicaLink {
         }
         (link.acked, link.acked_at) = (Some(applied), Some(now));
         let ack = StreamEvent::ReplicaAck { client: link.client, applied, synced: None };
-        Ok(vec![ReplEvent::StreamPart(StreamBatch {
-            events: vec![(ack, 0)],
-            ..StreamBatch::default()
-        })])
+        Ok(vec![ReplEvent::Batch(StreamBatch { events: vec![(ack, 0)], ..StreamBatch::default() })])
     }
 
     /// Processes all complete input.
@@ -432,7 +431,11 @@ impl SimReplicaLink {
     ) {
         self.applied = self.applied.min(position.end);
         self.offsets.iter_mut().for_each(|(_, at)| *at = position.end.min(*at));
-        let chunk = StreamChunk { at: position.end, bytes: Vec::new(), position: position.clone() };
+        let chunk = StreamChunk {
+            start_offset: position.end,
+            bytes: Vec::new(),
+            position: position.clone(),
+        };
         relay(replicas, RelayMessage::Chunk(chunk), now);
         self.position = Some(position);
     }
@@ -449,7 +452,7 @@ impl SimReplicaLink {
             return Ok(());
         };
         let (start, mut commands) = (position.end, Vec::new());
-        while let Ok(Some(len @ 1..)) = skip(&link.received) {
+        while let Ok(Some(len @ 1..)) = frame_len(&link.received) {
             let request: Vec<u8> = link.received.drain(..len).collect();
             let Ok(Some((RespValue::Array(args), _))) = RespValue::parse(&request) else {
                 return Err(format!("malformed stream: {:?}", request.escape_ascii().to_string()));
@@ -472,7 +475,7 @@ impl SimReplicaLink {
                 position.last_write =
                     if is(b"SELECT") { position.last_write } else { position.end };
                 let mut rest = &unit[..];
-                while let Ok(Some(len @ 1..)) = skip(rest) {
+                while let Ok(Some(len @ 1..)) = frame_len(rest) {
                     (self.requests, rest) = (self.requests + 1, &rest[len..]);
                 }
                 sim.send(at, &unit);
@@ -481,7 +484,8 @@ impl SimReplicaLink {
         }
         if !commands.is_empty() {
             self.offsets.push_back((self.requests, position.end));
-            let chunk = StreamChunk { at: start, bytes: commands, position: position.clone() };
+            let chunk =
+                StreamChunk { start_offset: start, bytes: commands, position: position.clone() };
             relay(replicas, RelayMessage::Chunk(chunk), now);
         }
         Ok(())
@@ -490,7 +494,7 @@ impl SimReplicaLink {
     fn pipeline(&mut self, sim: &mut SimNode) -> (usize, ConnId) {
         *self
             .pipeline
-            .get_or_insert_with(|| sim.connect_as(0, PeerAddr::Node { holds_locks: false }))
+            .get_or_insert_with(|| sim.connect_as(0, PeerAddr::Internal { holds_locks: false }))
     }
 
     /// Reads the cores' replies and advances the applied offset.

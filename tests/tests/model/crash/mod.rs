@@ -161,7 +161,7 @@ fn execute_as(
     let mut out = Vec::new();
     let reply = Reply::new(&mut out, Protocol::Resp2);
     let (args, db, now) = (args.as_args(), *db, *now);
-    shard.execute_with(&mut Call { spec, args, db, now, first: None, reply }, options);
+    shard.execute_with(&mut Call { spec, args, db, now, first_key_hash: None, reply }, options);
     out
 }
 
@@ -176,7 +176,7 @@ impl<K: CrashStorage> CrashFixture<K> {
             shard,
             storage,
             model,
-            lookup: SpecLookup::new(command::rows()),
+            lookup: SpecLookup::new(command::all_commands()),
             history: Vec::new(),
             written: 0,
             synced: 0,
@@ -224,7 +224,7 @@ impl<K: CrashStorage> CrashFixture<K> {
 
     /// Performs one commit and possibly a sync. Returns false if a crash interrupted either.
     fn commit(&mut self, must_sync: bool, may_crash: bool) -> bool {
-        let (commands, position) = (self.history.len(), self.shard.position());
+        let (commands, position) = (self.history.len(), self.shard.log_position());
         let outcome = self.storage.commit(&mut self.shard, must_sync, may_crash, &mut self.rng);
         if outcome != CommitOutcome::Interrupted {
             self.written = commands;
@@ -257,7 +257,7 @@ impl<K: CrashStorage> CrashFixture<K> {
     /// Advances the incremental checkpoint, sometimes all at once, and lets it replace the previous
     /// one when that is safe. Returns false to request a crash right after the replacement.
     fn advance_checkpoint(&mut self) -> bool {
-        let Some(cut) = self.shard.checkpoint_cut() else {
+        let Some(cut) = self.shard.checkpoint_position() else {
             if self.rng.u8(0..12) == 0 {
                 self.shard.request_checkpoint();
             }
@@ -287,12 +287,14 @@ impl<K: CrashStorage> CrashFixture<K> {
     /// Finishes recovery, including its writes. Returns false if a crash interrupted it.
     fn finish_recovery(&mut self, may_crash: bool) -> bool {
         loop {
-            self.shard.load(self.now, self.rng.usize(1..2000)).expect("nothing is damaged");
+            self.shard
+                .continue_loading(self.now, self.rng.usize(1..2000))
+                .expect("nothing is damaged");
             let is_read = self
                 .shard
-                .loading()
+                .load_progress()
                 .is_none_or(|loading| loading.bytes_done == loading.bytes_total);
-            if self.shard.loading().is_none() {
+            if self.shard.load_progress().is_none() {
                 return true;
             }
             if is_read && !self.commit(true, may_crash) {
@@ -391,17 +393,17 @@ impl<K: CrashStorage> CrashFixture<K> {
             }
             while self
                 .shard
-                .loading()
+                .load_progress()
                 .is_some_and(|loading| loading.bytes_done < loading.bytes_total)
             {
                 self.shard
-                    .load(self.now, self.rng.usize(1..500))
+                    .continue_loading(self.now, self.rng.usize(1..500))
                     .map_err(|error| error.to_string())?;
                 // Usage is also read between slices, and must be consistent then.
                 let usage = self.shard.usage();
                 assert!(usage.log_dead_bytes <= usage.log_bytes, "{usage:?}");
             }
-            self.shard.load(self.now, 1).map_err(|error| error.to_string())?;
+            self.shard.continue_loading(self.now, 1).map_err(|error| error.to_string())?;
             let Some((count, model)) = self.find_matching_prefix(durable) else {
                 return Err(format!(
                     "after {} crashes, the last {}: of {most} commands {durable} were promised, and \

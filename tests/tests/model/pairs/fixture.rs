@@ -326,7 +326,7 @@ impl<'w> PairFixture<'w> {
         while let Some(count) = due(pending).filter(|count| *count <= rest.len()) {
             let (own, others) = rest.split_at(count);
             for _ in 0..count {
-                let whole = eagle_resp::value::skip(&connection.received[done..]);
+                let whole = eagle_resp::value::frame_len(&connection.received[done..]);
                 done += whole.expect("well-formed").expect("parsed before");
             }
             let (sent, operation) = pending.pop_front().expect("just seen");
@@ -652,7 +652,8 @@ impl<'w> PairFixture<'w> {
 
 /// The digests of all keys of a node.
 fn all_keys(node: &mut SimNode) -> Vec<KeyDigest> {
-    let (now, lookup, mut all) = (node.now().unix, SpecLookup::new(command::rows()), Vec::new());
+    let (now, lookup, mut all) =
+        (node.now().unix, SpecLookup::new(command::all_commands()), Vec::new());
     for core in &mut node.cores {
         let shard = core.shard_mut();
         for db in (0..shard.databases_used()).map(DbId) {

@@ -269,7 +269,7 @@ impl OpGenerator {
 
 /// The commands that shards execute and that read or write keys.
 fn rows() -> impl Iterator<Item = &'static CommandSpec> {
-    command::rows()
+    command::all_commands()
         .flat_map(|row| {
             if row.subcommands.is_empty() { std::slice::from_ref(row) } else { row.subcommands }
         })

@@ -77,7 +77,7 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
         name: "what a shard writes for another core has no mark",
         file: "eagle-node/src/core/transaction/commit.rs",
         original: "if let Some(id) = transaction {
-            self.shard.end_group(Some(&TransactionMark { id, step: TransactionStep::Write }));
+            self.shard.end_group(Some(&TransactionMark { id, step: TransactionStep::PieceEnd }));
         }",
         mutated: "if transaction.is_some() { self.shard.end_group(None); }",
         found_by: CRASHES,
@@ -86,21 +86,21 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
         name: "the slices of a script are not one transaction",
         file: "eagle-node/src/core/transaction/commit.rs",
         original: "let id = self.ongoing.transactions.coordinated[&conn].id;
-            self.shard.end_group(Some(&TransactionMark { id, step: TransactionStep::Write }));",
+            self.shard.end_group(Some(&TransactionMark { id, step: TransactionStep::PieceEnd }));",
         mutated: "self.shard.end_group(None);",
         found_by: CRASHES,
     },
     SourceMutation {
         name: "no Commit is written when keys are unlocked",
         file: "eagle-node/src/core/transaction/commit.rs",
-        original: "self.shard.append_commit(part.id);",
+        original: "self.shard.append_transaction_commit(participant.id);",
         mutated: "",
         found_by: CRASHES,
     },
     SourceMutation {
         name: "GET does not wait for a key that a transaction has locked",
         file: "eagle-node/src/core/locks/table.rs",
-        original: "self.locked.get(&key).is_some_and(|readers| writes || *readers == WRITER)",
+        original: "self.locked.get(&key).is_some_and(|readers| writes || *readers == EXCLUSIVE)",
         mutated: "self.locked.contains_key(&key) && (writes || kind.takes_locks())",
         found_by: LINEARIZABILITY,
     },
@@ -108,7 +108,7 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
         name: "MSET locks its keys as if it only read them",
         file: "eagle-node/src/core/transaction/per_shard.rs",
         original: "LockedKeys::new(batch.spec, self.group_by_shard(keys))",
-        mutated: "LockedKeys::new(table::named(\"mget\"), self.group_by_shard(keys))",
+        mutated: "LockedKeys::new(table::by_arg_index(\"mget\"), self.group_by_shard(keys))",
         found_by: ATOMICITY,
     },
     SourceMutation {
@@ -151,7 +151,7 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "transactions after a start have the names of transactions before it",
         file: "eagle-node/src/core/durability/recovery.rs",
-        original: "context.epochs.raise(epochs.max().unwrap_or_default().max(stable_epoch) + 1);",
+        original: "context.epochs.raise_epoch(epochs.max().unwrap_or_default().max(stable_epoch) + 1);",
         mutated: "",
         found_by: CRASHES,
     },
@@ -189,7 +189,7 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
         name: "freed space is used again before transactions are stable",
         file: "eagle-pmem/src/sync/freed.rs",
         original: "first
-            .is_some_and(|extent| self.stable_to.is_some_and(|position| position < extent.freed_at))",
+            .is_some_and(|extent| self.transactions_stable_to.is_some_and(|position| position < extent.freed_at))",
         mutated: "{ let _ = first; false }",
         found_by: CRASHES,
     },

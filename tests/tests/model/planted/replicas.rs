@@ -26,7 +26,7 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "replies do not wait for replicas",
         file: "eagle-node/src/core/replication/replica_gate.rs",
-        original: "if self.is_on() { self.acked } else { u64::MAX }",
+        original: "if self.is_on() { self.acked_batch } else { u64::MAX }",
         mutated: "u64::MAX",
         found_by: FAULTS,
     },
@@ -44,30 +44,30 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "replies wait for a new replica only when the primary has learned that it is in sync",
         file: "eagle-node/src/replication/primary/in_sync.rs",
-        original: "pending.is_in",
+        original: "pending.is_in_sync",
         mutated: "false",
         found_by: FAULTS,
     },
     SourceMutation {
         name: "replies do not wait for a replica that the primary has asked to take out",
         file: "eagle-node/src/replication/primary/in_sync.rs",
-        original: "self.awaited().try_fold(end, |all, node| Some(all.min(offset(node)?)))",
-        mutated: "self.awaited()
-                   .filter(|node| !self.proposed_change.iter().any(|pending| !pending.is_in && pending.node == *node))
+        original: "self.awaited_replicas().try_fold(end, |all, node| Some(all.min(offset(node)?)))",
+        mutated: "self.awaited_replicas()
+                   .filter(|node| !self.proposed_change.iter().any(|pending| !pending.is_in_sync && pending.node == *node))
                    .try_fold(end, |all, node| Some(all.min(offset(node)?)))",
         found_by: FAULTS,
     },
     SourceMutation {
         name: "a replica joins before it has all that was acknowledged",
         file: "eagle-node/src/replication/primary/in_sync.rs",
-        original: "offset >= self.exposed_offset.max(self.initial_offset.unwrap_or(u64::MAX))",
+        original: "offset >= self.client_acked_offset.max(self.initial_offset.unwrap_or(u64::MAX))",
         mutated: "offset >= self.initial_offset.unwrap_or(u64::MAX)",
         found_by: FAULTS,
     },
     SourceMutation {
         name: "a replica in sync removes its data for a copy",
         file: "eagle-node/src/replication/primary/in_sync.rs",
-        original: "!is_named && !self.awaited().any(|other| other == node)",
+        original: "!is_named && !self.awaited_replicas().any(|other| other == node)",
         mutated: "true",
         found_by: FAULTS,
     },
@@ -81,22 +81,22 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "a replica joins by a request of an earlier primary",
         file: "eagle-node/src/topology/replicas.rs",
-        original: "group.since == since",
+        original: "group.primary_epoch == primary_epoch",
         mutated: "true",
         found_by: FAULTS,
     },
     SourceMutation {
         name: "an election takes the old primary out of sync",
         file: "eagle-node/src/topology/replicas.rs",
-        original: "group.replicas.insert(old, member);",
-        mutated: "group.replicas.insert(old, member);
+        original: "group.replicas.insert(old, joined_version);",
+        mutated: "group.replicas.insert(old, joined_version);
                group.in_sync.remove(&old);",
         found_by: FAULTS,
     },
     SourceMutation {
         name: "a new primary serves before all in sync have what it had",
         file: "eagle-node/src/core/cluster/redirect.rs",
-        original: "group.since == confirmed",
+        original: "group.primary_epoch == confirmed_epoch",
         mutated: "true",
         found_by: FAULTS,
     },
@@ -124,14 +124,14 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "a node that has lost its data joins by its old link",
         file: "eagle-node/src/replication/primary/group.rs",
-        original: "group_state.in_sync.is_reincarnated(&view.topology, node)",
-        mutated: "group_state.in_sync.is_reincarnated(&view.topology, node) && false",
+        original: "group_state.in_sync.has_new_incarnation(&view.topology, node)",
+        mutated: "group_state.in_sync.has_new_incarnation(&view.topology, node) && false",
         found_by: FAULTS,
     },
     SourceMutation {
         name: "a node that has lost its data leads before its group knows of the loss",
         file: "eagle-node/src/cluster/control_plane.rs",
-        original: "pools == PoolState::Current",
+        original: "pool_state == PoolState::Current",
         mutated: "true",
         found_by: NEW_DATA,
     },
@@ -152,8 +152,8 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "a primary chooses the length of its lease",
         file: "eagle-node/src/core/cluster/redirect.rs",
-        original: "granted_ms.unwrap_or(config.failover_ms() / 2)",
-        mutated: "granted_ms.unwrap_or_default().max(config.failover_ms() / 2)",
+        original: "granted_ms.unwrap_or(config.failover_timeout_ms() / 2)",
+        mutated: "granted_ms.unwrap_or_default().max(config.failover_timeout_ms() / 2)",
         found_by: FAULTS,
     },
     SourceMutation {
@@ -173,24 +173,24 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "the lease never ends",
         file: "eagle-node/src/core/cluster/redirect.rs",
-        original: "requested_us + half_us",
+        original: "requested_us + lease_duration_us",
         mutated: "u64::MAX - 1",
         found_by: FAULTS,
     },
     SourceMutation {
         name: "the lease begins with the answer",
         file: "eagle-node/src/cluster/failover/lease.rs",
-        original: "request_time.map_or(self.last_us, |(_, us)| *us)",
-        mutated: "request_time.filter(|(_, us)| *us > self.last_us)
+        original: "request_time.map_or(self.lease_start_us, |(_, us)| *us)",
+        mutated: "request_time.filter(|(_, us)| *us > self.lease_start_us)
                    .and(self.request_times.back())
-                   .map_or(self.last_us, |(_, us)| *us)",
+                   .map_or(self.lease_start_us, |(_, us)| *us)",
         found_by: FAULTS,
     },
     SourceMutation {
         name: "an election does not wait for the lease",
         file: "eagle-node/src/cluster/failover/election.rs",
-        original: "self.now >= ends",
-        mutated: "self.now >= last_heard + 5",
+        original: "self.now_tick >= ends",
+        mutated: "self.now_tick >= last_heard + 5",
         found_by: FAULTS,
     },
     SourceMutation {

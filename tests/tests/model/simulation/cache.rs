@@ -192,7 +192,7 @@ fn step(sim: &mut SimNode, bound: CacheLimit, case: &str) {
         );
     }
     let shards = sim.cores.iter().map(eagle_node::core::Core::shard);
-    let taken: u64 = shards.map(|shard| shard.memory() - shard.memory_awaiting_sync()).sum();
+    let taken: u64 = shards.map(|shard| shard.memory_bytes() - shard.memory_awaiting_sync()).sum();
     assert!(bound == CacheLimit::Pool || taken < LIMIT * 3 / 2, "{case}: {taken} bytes are taken");
 }
 

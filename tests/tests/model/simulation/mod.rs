@@ -77,7 +77,7 @@ fn each_connection_sees_its_own_commands_in_order() {
 /// Counts the complete replies in `bytes`.
 fn count_replies(mut bytes: &[u8]) -> usize {
     let mut count = 0;
-    while let Some(len) = eagle_resp::value::skip(bytes).expect("well-formed") {
+    while let Some(len) = eagle_resp::value::frame_len(bytes).expect("well-formed") {
         bytes = &bytes[len..];
         count += 1;
     }
@@ -153,7 +153,7 @@ fn a_pause_stops_all_writes_and_loses_none() {
                 sim.step();
             }
             let writes = |sim: &SimNode| {
-                sim.cores.iter().map(|core| core.shard().position()).collect::<Vec<_>>()
+                sim.cores.iter().map(|core| core.shard().log_position()).collect::<Vec<_>>()
             };
             let sizes = |sim: &SimNode| {
                 sim.cores.iter().map(|core| core.shard().usage().keys).collect::<Vec<_>>()
@@ -348,7 +348,7 @@ fn a_reply_does_not_wait_for_later_commands() {
 fn key_of(sim: &SimNode, core: usize, len: usize) -> String {
     let keys = (0..).map(|nth: u32| format!("{nth}{}", "k".repeat(len)));
     keys.into_iter()
-        .find(|key| sim.cores[core].owns(key.as_bytes()))
+        .find(|key| sim.cores[core].owns_key(key.as_bytes()))
         .expect("there are infinitely many")
 }
 

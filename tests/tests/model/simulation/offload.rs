@@ -66,7 +66,7 @@ fn command(rng: &mut Rng, dumped: &[u8]) -> Vec<Vec<u8>> {
 
 /// The document bytes that each core has processed.
 fn work(sim: &SimNode) -> Vec<u64> {
-    sim.cores.iter().map(|core| core.shard().document_work()).collect()
+    sim.cores.iter().map(|core| core.shard().document_bytes_processed()).collect()
 }
 
 #[test]

@@ -11,7 +11,7 @@ use std::{
     thread,
 };
 
-use eagle_resp::{RespValue, value::skip};
+use eagle_resp::{RespValue, value::frame_len};
 use eagle_tests::{oracles, process::ServerProcess, raw_client::RawClient};
 use tempfile::TempDir;
 
@@ -169,7 +169,7 @@ fn relay_handshake(listener: &TcpListener, server: &ServerProcess) -> (TcpStream
     let (mut client, mut conn) = (listener.accept().expect("a client").0, connect(server));
     loop {
         let mut request = Vec::new();
-        while skip(&request).expect("a request").is_none() {
+        while frame_len(&request).expect("a request").is_none() {
             let mut byte = [0];
             client.read_exact(&mut byte).expect("a request");
             request.extend(byte);

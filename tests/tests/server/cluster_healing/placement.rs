@@ -113,15 +113,15 @@ fn a_new_replica_avoids_the_zone_and_the_host_of_its_primary() {
         TopologyEntry::NodeJoin { node, group: GroupId::new([number; 20]), slots }
     });
     let mut topology = Topology::default();
-    for (request, entry) in
-        (0..).zip(joins.chain([TopologyEntry::Replicate { node: id(4), of: id(1) }]))
+    for (request_id, entry) in
+        (0..).zip(joins.chain([TopologyEntry::Replicate { node: id(4), primary: id(1) }]))
     {
-        topology.apply(&TopologyProposal { request, entry }).expect("it fits");
+        topology.apply(&TopologyProposal { request_id, entry }).expect("it fits");
     }
     for (node, of) in [(5, 3), (6, 2), (7, 3)] {
-        let expected = TopologyEntry::Replicate { node: id(node), of: id(of) };
+        let expected = TopologyEntry::Replicate { node: id(node), primary: id(of) };
         assert_eq!(topology.plan_for_new_node(id(node)), Some(expected));
     }
-    let yields = [5, 6, 7].map(|node| topology.has_better_replica(id(node), id(2)));
+    let yields = [5, 6, 7].map(|node| topology.has_better_replica_candidate(id(node), id(2)));
     assert_eq!(yields, [true, false, true]);
 }

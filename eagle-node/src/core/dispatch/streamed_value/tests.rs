@@ -126,11 +126,11 @@ impl StreamingFixture {
 
     /// Delivers some pending bytes to the core, as the runtime does.
     fn receive(&mut self) {
-        if let Some((mut buffer, len)) = self.core.lend_input(CLIENT) {
+        if let Some((mut buffer, len)) = self.core.lend_receive_buffer(CLIENT) {
             assert!(buffer.capacity() - buffer.len() >= len, "the buffer has the capacity");
             let bytes = self.socket.0.lock().unwrap().take(len);
             buffer.extend_from_slice(&bytes);
-            self.step(CoreEvent::Filled { conn: CLIENT, buffer, bytes: bytes.len() });
+            self.step(CoreEvent::BufferFilled { conn: CLIENT, buffer, bytes: bytes.len() });
         } else {
             let mut bytes = self.socket.0.lock().unwrap().take(16 << 10);
             if !bytes.is_empty() {

@@ -23,7 +23,7 @@ use eagle_shard::{
 };
 
 use super::{
-    driver::{CommandEnd, StepContext, StepRequest},
+    driver::{StepContext, StepRequest, StepsOutcome},
     multi_step::MultiStepCommand,
 };
 use crate::{
@@ -34,7 +34,7 @@ use crate::{
         locks::acquire::LockedKeys,
         rpc::message::RequestKind,
         transaction::fan_out::{
-            FanOutKind, bulk_number, element_len, reply_bulk, reply_header, reply_integer,
+            FanOutKind, bulk_number, element_len, reply_array_header, reply_bulk, reply_integer,
         },
     },
     origin::{CoreId, TurnTime},
@@ -52,11 +52,11 @@ struct ScanPart<'p> {
 impl<'p> ScanPart<'p> {
     /// Parses `*2 :examined *2 $cursor *keys`.
     fn parse(reply: &'p [u8]) -> Self {
-        let inner = &reply[reply_header(reply).expect("an array").1..];
+        let inner = &reply[reply_array_header(reply).expect("an array").1..];
         let (examined, scan) = inner.split_at(element_len(inner));
-        let scan = &scan[reply_header(scan).expect("an array").1..];
+        let scan = &scan[reply_array_header(scan).expect("an array").1..];
         let (cursor, keys) = scan.split_at(element_len(scan));
-        let (count, start) = reply_header(keys).expect("an array");
+        let (count, start) = reply_array_header(keys).expect("an array");
         let examined = reply_integer(examined).unsigned_abs() as usize;
         Self { examined, cursor: bulk_number(cursor), count, keys: &keys[start..] }
     }
@@ -72,7 +72,7 @@ fn split_cursor(args: Args<'_>, cores: u16) -> Option<(CoreId, u64)> {
 fn shard_scan_args(to: CoreId, args: Args<'_>, cores: u16) -> OwnedArgs {
     let position = split_cursor(args, cores).filter(|(shard, _)| *shard == to);
     let cursor = position.map_or(0, |(_, cursor)| cursor).to_string();
-    let head = [data::SCAN.name.as_bytes(), cursor.as_bytes()];
+    let head = [data::SHARD_SCAN.name.as_bytes(), cursor.as_bytes()];
     head.into_iter().chain(args.iter().skip(2)).collect()
 }
 
@@ -108,29 +108,31 @@ pub(crate) fn merge_scan_parts(
 }
 
 /// Runs a command on all shards.
-pub(super) async fn run(command: &StepContext) -> CommandEnd {
+pub(super) async fn run(command: &StepContext) -> StepsOutcome {
     let (command_spec, args) = (command.meta.spec, command.args());
-    let number = command.snapshot.to_string();
+    let number = command.snapshot_number.to_string();
     let request = |to: CoreId| {
         let (spec, args) = match command_spec.route {
-            CommandRoute::Cursor => (&data::SCAN, shard_scan_args(to, args, command.cores)),
-            CommandRoute::Random => {
-                (&data::RANDOM, [data::RANDOM.name.as_bytes()].into_iter().collect())
-            }
+            CommandRoute::Cursor => (&data::SHARD_SCAN, shard_scan_args(to, args, command.cores)),
+            CommandRoute::Random => (
+                &data::SHARD_RANDOMKEY,
+                [data::SHARD_RANDOMKEY.name.as_bytes()].into_iter().collect(),
+            ),
             // The only command without a shard handler that locks everything is a snapshot.
-            _ if matches!(command_spec.run, CommandRunner::Node) => {
-                (&data::CUT, [data::CUT.name.as_bytes(), number.as_bytes()].into_iter().collect())
-            }
+            _ if matches!(command_spec.run, CommandRunner::Node) => (
+                &data::START_SNAPSHOT,
+                [data::START_SNAPSHOT.name.as_bytes(), number.as_bytes()].into_iter().collect(),
+            ),
             _ => (command_spec, args.into()),
         };
         StepRequest { to, spec, db: command.meta.db, args }
     };
     let requests = command.shards.iter().map(|(core, _)| request(*core)).collect();
     let mut parts = command.request_all(requests).await;
-    if parts.iter().map(Vec::len).sum::<usize>() > command.reply_max {
-        return CommandEnd::Truncated;
+    if parts.iter().map(Vec::len).sum::<usize>() > command.reply_bytes_max {
+        return StepsOutcome::Truncated;
     }
-    CommandEnd::Reply(match command_spec.route {
+    StepsOutcome::Reply(match command_spec.route {
         CommandRoute::Cursor => {
             let mut reply = Vec::new();
             merge_scan_parts(args, command.cores, &parts, command.meta.protocol, &mut reply);
@@ -144,7 +146,7 @@ pub(super) async fn run(command: &StepContext) -> CommandEnd {
 /// Picks one of the shards' random keys, weighted by the size of each shard.
 fn pick_random_key(parts: &[Vec<u8>], random: u64) -> &[u8] {
     let candidates = parts.iter().map(|part| {
-        let inner = &part[reply_header(part).expect("an array").1..];
+        let inner = &part[reply_array_header(part).expect("an array").1..];
         let (size, key) = inner.split_at(element_len(inner));
         // A shard whose keys have all expired returns none.
         let size = if reply_bulk(key).is_some() { reply_integer(size).max(1) } else { 0 };
@@ -179,10 +181,10 @@ impl Core {
         let is_nested = session.keys_are_locked();
         let fan_out_kind = FanOutKind::Scan { is_nested };
         let fan_out = self.begin_fan_out(session, &context, fan_out_kind, 1, true);
-        let meta = RequestMeta { spec: &data::SCAN, ..context.meta };
+        let meta = RequestMeta { spec: &data::SHARD_SCAN, ..context.meta };
         let args = shard_scan_args(shard, context.args, self.cores);
         let context = RequestContext { meta, args: args.as_args(), ..context };
-        let kind = (RequestKind::RunAll, is_nested);
+        let kind = (RequestKind::RunOnAnyKey, is_nested);
         self.request_part(shard, fan_out, 0, session.conn, kind, &context);
         DispatchFlow::Stop
     }
@@ -192,11 +194,11 @@ impl Core {
         let fan_out = &self.ongoing.fan_outs[index as usize];
         if !matches!(fan_out.kind, FanOutKind::Scan { .. })
             || fan_out.failure.is_some()
-            || fan_out.parts[0].first() == Some(&b'-')
+            || fan_out.responses[0].first() == Some(&b'-')
         {
             return false;
         }
-        let (args, part) = (fan_out.args.as_args(), ScanPart::parse(&fan_out.parts[0]));
+        let (args, part) = (fan_out.args.as_args(), ScanPart::parse(&fan_out.responses[0]));
         let position = split_cursor(args, self.cores);
         let is_last = position.is_none_or(|(shard, _)| shard.0 + 1 == self.cores);
         !is_last && part.cursor == 0 && parse_count(args).is_ok_and(|wanted| part.examined < wanted)
@@ -205,12 +207,12 @@ impl Core {
     /// Restarts a `SCAN` on its first shard and all later ones.
     pub(crate) fn scan_remaining_shards(&mut self, index: u32, now: TurnTime) {
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
-        fan_out.parts.clear();
+        fan_out.responses.clear();
         let FanOutKind::Scan { is_nested } = fan_out.kind else {
             unreachable!("only a scan continues on further shards")
         };
         let position = split_cursor(fan_out.args.as_args(), self.cores);
-        let mut locks = LockedKeys::everything(fan_out.meta.spec, self.cores);
+        let mut locks = LockedKeys::all_keys(fan_out.meta.spec, self.cores);
         locks.shards.retain(|(core, _)| position.is_none_or(|(first, _)| *core >= first));
         let state =
             MultiStepCommand::default().into_transaction(fan_out.meta.spec, locks, is_nested);

@@ -73,15 +73,15 @@ impl Core {
     ) {
         let multi_step = state.work.multi_step();
         (state.stage, multi_step.was_blocked) = (TransactionStage::Blocked, true);
-        let (steps, deadline_us) =
-            (multi_step.steps, self.ongoing.fan_outs.client_deadline_us(index, multi_step));
+        let (plan, deadline_us) =
+            (multi_step.plan, self.ongoing.fan_outs.client_deadline_us(index, multi_step));
         self.sessions.mark_blocked(conn);
         let remaining_us = deadline_us.saturating_sub(context.now.mono_us);
         let seconds = if deadline_us == u64::MAX { 0.0 } else { remaining_us.max(1) as f64 / 1e6 };
         let seconds = format!("{seconds:.6}");
         // A command that moves an item only waits for the source.
         let source =
-            (steps == Some(MultiKeyPlan::BlockingMove)).then(|| self.key_at(context.args, 1).bytes);
+            (plan == Some(MultiKeyPlan::BlockingMove)).then(|| self.key_at(context.args, 1).bytes);
         let shards = &state.locks.shards;
         let is_watched = |part: &usize| {
             source.is_none_or(|source| shards[*part].1.as_args().iter().any(|key| key == source))
@@ -89,17 +89,17 @@ impl Core {
         let watched: Vec<usize> = (0..shards.len()).filter(is_watched).collect();
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
         fan_out.pending_responses = watched.len() as u32;
-        fan_out.parts = vec![WOULD_BLOCK.to_vec(); shards.len()];
+        fan_out.responses = vec![WOULD_BLOCK.to_vec(); shards.len()];
         for part in watched {
             let (core, keys) = &shards[part];
-            let (spec, args): (_, OwnedArgs) = if steps == Some(MultiKeyPlan::Streams) {
+            let (spec, args): (_, OwnedArgs) = if plan == Some(MultiKeyPlan::Streams) {
                 let is_on_shard =
-                    |index: &usize| self.owner(&self.key_at(context.args, *index)) == *core;
+                    |index: &usize| self.owning_core(&self.key_at(context.args, *index)) == *core;
                 let indices: Vec<usize> =
                     context.meta.spec.key_indices(context.args).filter(is_on_shard).collect();
                 let remaining_ms =
                     if deadline_us == u64::MAX { 0 } else { remaining_us.div_ceil(1000).max(1) };
-                (context.meta.spec, wait::part(context.args, &indices, remaining_ms))
+                (context.meta.spec, wait::command_for_keys(context.args, &indices, remaining_ms))
             } else if let Some(source) = source.filter(|_| !moves_one_item(context.meta.spec)) {
                 // The command may need the list to have several items.
                 let command_args = context.args.iter().enumerate().map(|(at, arg)| match at {
@@ -110,14 +110,14 @@ impl Core {
                 (context.meta.spec, command_args.collect())
             } else {
                 // A stand-in for any command that waits for keys of this type.
-                let is_set = context.meta.spec.group == CommandGroup::SortedSet;
-                let spec = table::spec_by_name(if is_set { "bzpopmin" } else { "blpop" });
+                let is_sorted_set = context.meta.spec.group == CommandGroup::SortedSet;
+                let spec = table::spec_by_name(if is_sorted_set { "bzpopmin" } else { "blpop" });
                 let keys = keys.as_args();
                 let keys = keys.iter().filter(|key| source.is_none_or(|source| *key == source));
                 let name = std::iter::once(spec.name.as_bytes());
                 (spec, name.chain(keys).chain([seconds.as_bytes()]).collect())
             };
-            let meta = RequestMeta { spec, key: None, ..context.meta };
+            let meta = RequestMeta { spec, first_key: None, ..context.meta };
             let context = RequestContext { meta, args: args.as_args(), ..context };
             let request_id = RequestId::FanOut { fan_out: index, part: part as u32 };
             self.send_request(*core, request_id, conn, RequestKind::BlockOnKeys, &context);
@@ -125,7 +125,12 @@ impl Core {
     }
 
     /// Handles a shard's report that one of this core's clients was unblocked.
-    pub(crate) fn on_unblocked(&mut self, request_id: RequestId, args: Args<'_>, now: TurnTime) {
+    pub(crate) fn on_blocking_ended(
+        &mut self,
+        request_id: RequestId,
+        args: Args<'_>,
+        now: TurnTime,
+    ) {
         let RequestId::FanOut { fan_out: index, part } = request_id else {
             unreachable!("clients wait by fan-outs");
         };
@@ -149,7 +154,7 @@ impl Core {
                     _ => fan_out.reply_override.take(),
                 };
                 fan_out.failure = match wake_reason {
-                    WakeReason::Truncated => Some(FanOutFailure::TooLong),
+                    WakeReason::Truncated => Some(FanOutFailure::ReplyTooLong),
                     WakeReason::Failed => Some(FanOutFailure::NotDurable),
                     _ => None,
                 };
@@ -169,13 +174,17 @@ impl Core {
     fn resume_with_locks(&mut self, index: u32, since_us: u64, command_args: Args<'_>) {
         let meta = self.ongoing.fan_outs[index as usize].meta;
         let args: OwnedArgs = command_args.from(1).into();
-        let context =
-            RequestContext { meta, args: args.as_args(), reply_max: 0, now: TurnTime::default() };
-        let CommandRoute::Keys(steps) = meta.spec.route else { unreachable!("it waits for keys") };
+        let context = RequestContext {
+            meta,
+            args: args.as_args(),
+            reply_bytes_max: 0,
+            now: TurnTime::default(),
+        };
+        let CommandRoute::Keys(plan) = meta.spec.route else { unreachable!("it waits for keys") };
         let keys = meta.spec.key_indices(context.args).map(|index| &context.args[index]);
-        let (steps, deadline_us) = (Some(steps), blocking_deadline_us(&context, since_us));
+        let (plan, deadline_us) = (Some(plan), blocking_deadline_us(&context, since_us));
         let multi_step = MultiStepCommand {
-            steps,
+            plan,
             deadline_us,
             was_blocked: true,
             ..MultiStepCommand::default()
@@ -185,7 +194,7 @@ impl Core {
         state.stage = TransactionStage::Blocked;
         self.ongoing.fan_outs.store_transaction(index, state);
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
-        fan_out.parts = vec![command_args[0].to_vec()];
+        fan_out.responses = vec![command_args[0].to_vec()];
         fan_out.args = args;
     }
 
@@ -200,10 +209,10 @@ impl Core {
         now: TurnTime,
     ) {
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
-        let is_first = fan_out.pending_responses as usize == fan_out.parts.len();
+        let is_first = fan_out.pending_responses as usize == fan_out.responses.len();
         fan_out.pending_responses -= 1;
         if let Some(response) = lock_response {
-            fan_out.parts[part as usize] = response.to_vec();
+            fan_out.responses[part as usize] = response.to_vec();
         }
         let (conn, remaining) = (fan_out.conn, fan_out.pending_responses);
         if remaining == 0 {
@@ -247,7 +256,7 @@ impl Core {
             state.locks.restart();
         }
         self.sessions.mark_unblocked(conn);
-        self.ongoing.fan_outs[index as usize].parts = lock_responses;
+        self.ongoing.fan_outs[index as usize].responses = lock_responses;
         self.ongoing.fan_outs.store_transaction(index, state);
         self.advance_transaction(index, now);
     }
@@ -267,7 +276,7 @@ impl Core {
         self.release_locks(&std::mem::replace(&mut state.locks, locks), conn, now);
         state.stage = TransactionStage::Blocked;
         self.sessions.mark_blocked(conn);
-        self.ongoing.fan_outs[index as usize].parts =
+        self.ongoing.fan_outs[index as usize].responses =
             vec![WOULD_BLOCK.to_vec(); state.locks.shards.len()];
         self.ongoing.fan_outs.store_transaction(index, state);
         self.ongoing.parked.add_command(WakeOn::NextTick, index);
@@ -280,13 +289,13 @@ impl Core {
         reply: Option<Vec<u8>>,
         now: TurnTime,
     ) {
-        self.metrics.samples.start_batch(1);
+        self.metrics.timing.start_batch(1);
         let reply = reply.unwrap_or_else(|| {
             let mut reply = Vec::new();
             Reply::new(&mut reply, fan_out.meta.protocol).null_array();
             reply
         });
-        fan_out.add_slow(self.metrics.samples.take_sample(0));
+        fan_out.add_slow_time(self.metrics.timing.take_sample(0));
         self.log_costly_fan_out(fan_out, reply.len(), now);
         self.end_fan_out(fan_out, reply);
     }

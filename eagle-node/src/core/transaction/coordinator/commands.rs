@@ -18,7 +18,7 @@ use eagle_shard::{
 
 use super::{
     all_shards,
-    driver::{CommandEnd, StepContext, StepRequest},
+    driver::{StepContext, StepRequest, StepsOutcome},
 };
 use crate::{
     core::{
@@ -30,12 +30,12 @@ use crate::{
 };
 
 /// Runs a command.
-pub(super) async fn run(command: Rc<StepContext>) -> CommandEnd {
+pub(super) async fn run(command: Rc<StepContext>) -> StepsOutcome {
     let command = &*command;
-    match command.steps {
+    match command.plan {
         None => all_shards::run(command).await,
         Some(MultiKeyPlan::RandomFields) => random_fields(command).await,
-        Some(MultiKeyPlan::Copy) if command.owner_at(1) == command.owner_at(2) => {
+        Some(MultiKeyPlan::Copy) if command.owning_core_at(1) == command.owning_core_at(2) => {
             copy_within_shard(command).await
         }
         Some(MultiKeyPlan::Copy | MultiKeyPlan::Move) => rename(command).await,
@@ -54,17 +54,17 @@ pub(super) async fn run(command: Rc<StepContext>) -> CommandEnd {
 }
 
 /// `HRANDFIELD` and similar commands with a large count, one slice at a time.
-async fn random_fields(command: &StepContext) -> CommandEnd {
+async fn random_fields(command: &StepContext) -> StepsOutcome {
     let (args, meta) = (command.args(), command.meta);
     let mut sampler = RandomSampler::default();
     loop {
-        let (to, slice_args) = (command.owner_at(1), sampler.next_slice_args(args));
+        let (to, slice_args) = (command.owning_core_at(1), sampler.next_slice_args(args));
         let request = StepRequest { to, spec: meta.spec, db: meta.db, args: slice_args };
         let slice = command.request_slice(request).await;
-        match sampler.append_slice(&slice, args, meta.protocol, command.reply_max) {
+        match sampler.append_slice(&slice, args, meta.protocol, command.reply_bytes_max) {
             SampleProgress::More => {}
-            SampleProgress::Complete(reply) => return CommandEnd::Reply(reply),
-            SampleProgress::TooLong => return CommandEnd::Truncated,
+            SampleProgress::Complete(reply) => return StepsOutcome::Reply(reply),
+            SampleProgress::TooLong => return StepsOutcome::Truncated,
         }
     }
 }
@@ -74,33 +74,36 @@ fn flag(is_on: bool) -> &'static [u8] {
 }
 
 /// `COPY` within a shard, one slice at a time.
-async fn copy_within_shard(command: &StepContext) -> CommandEnd {
-    let (args, (db, replace)) = (command.args(), command.target);
+async fn copy_within_shard(command: &StepContext) -> StepsOutcome {
+    let (args, (db, replace)) = (command.args(), command.destination);
     let (target, mut cursor) = (db.0.to_string(), b"0".to_vec());
     loop {
         let rest: [&[u8]; 5] = [&args[1], &args[2], target.as_bytes(), flag(replace), &cursor];
-        let request = StepRequest::new(command.owner_at(1), &data::COPY, command.meta.db, &rest);
+        let request =
+            StepRequest::new(command.owning_core_at(1), &data::COPY, command.meta.db, &rest);
         let copied = command.request_slice(request).await;
         match reply_bulk(&copied) {
             Some(next) => cursor = next.to_vec(),
-            None => return CommandEnd::Reply(copied),
+            None => return StepsOutcome::Reply(copied),
         }
     }
 }
 
 /// `RENAME`, `RENAMENX` and `COPY`. The value is transferred in slices.
-async fn rename(command: &StepContext) -> CommandEnd {
-    let (args, (db, replace)) = (command.args(), command.target);
-    let (to, is_copy) = (command.owner_at(2), command.steps == Some(MultiKeyPlan::Copy));
+async fn rename(command: &StepContext) -> StepsOutcome {
+    let (args, (db, replace)) = (command.args(), command.destination);
+    let (to, is_copy) = (command.owning_core_at(2), command.plan == Some(MultiKeyPlan::Copy));
     let mut next = Some(ExportCursor::START);
     while let Some(cursor) = next {
         let number = cursor.raw().to_string();
         let rest = [&args[1], number.as_bytes(), flag(is_copy)];
-        let exported = command.request_at(1, &data::EXPORT, &rest).await;
+        let exported = command.request_to_owner_of(1, &data::EXPORT, &rest).await;
         let Some(value) = reply_bulk(&exported) else {
             if cursor != ExportCursor::START {
                 // The source disappeared before the transfer was complete.
-                command.request_one(StepRequest::new(to, &data::ABANDON, db, &[&args[2]])).await;
+                command
+                    .request_one(StepRequest::new(to, &data::ABORT_IMPORT, db, &[&args[2]]))
+                    .await;
             }
             return command.reply(|reply| match is_copy {
                 true => reply.integer(0),
@@ -111,15 +114,15 @@ async fn rename(command: &StepContext) -> CommandEnd {
         let rest = [&args[2], flag(replace), value, flag(is_copy)];
         let imported = command.request_one(StepRequest::new(to, &data::IMPORT, db, &rest)).await;
         if reply_integer(&imported) == 0 || next.is_none() && is_copy {
-            return CommandEnd::Reply(imported);
+            return StepsOutcome::Reply(imported);
         }
     }
-    command.request_at(1, &data::MOVED, &[&args[1], &args[2]]).await;
+    command.request_to_owner_of(1, &data::DELETE_RENAMED, &[&args[1], &args[2]]).await;
     command.reply(|reply| if replace { reply.ok() } else { reply.integer(1) })
 }
 
 /// `MSETNX` and `MSETEX`: all shards report which keys exist, and then set their keys.
-async fn msetnx(command: &StepContext) -> CommandEnd {
+async fn msetnx(command: &StepContext) -> StepsOutcome {
     let (args, meta) = (command.args(), command.meta);
     let exists_request = |(core, keys): &(CoreId, OwnedArgs)| {
         let keys: Vec<&[u8]> = keys.as_args().iter().collect();
@@ -132,8 +135,9 @@ async fn msetnx(command: &StepContext) -> CommandEnd {
         return command.reply(|reply| reply.integer(0));
     }
     let set = |(core, _): &(CoreId, OwnedArgs)| {
-        let (spec, args) =
-            data::multi_key::command_for_shard(meta.spec, args, |key| command.owner(key) == *core);
+        let (spec, args) = data::multi_key::command_for_shard(meta.spec, args, |key| {
+            command.owning_core(key) == *core
+        });
         StepRequest { to: *core, spec, db: meta.db, args }
     };
     command.request_all(command.shards.iter().map(set).collect()).await;
@@ -141,12 +145,13 @@ async fn msetnx(command: &StepContext) -> CommandEnd {
 }
 
 /// `JSON.MSET`: all shards check that they can set their keys, and then do. An error aborts it.
-async fn json_mset(command: &StepContext) -> CommandEnd {
+async fn json_mset(command: &StepContext) -> StepsOutcome {
     let (args, meta) = (command.args(), command.meta);
     let step = usize::from(meta.spec.keys[0].step);
     for spec in [&data::CHECK_JSON, meta.spec] {
         let part = |(core, _): &(CoreId, OwnedArgs)| {
-            let keys = meta.spec.key_indices(args).filter(|at| command.owner_at(*at) == *core);
+            let keys =
+                meta.spec.key_indices(args).filter(|at| command.owning_core_at(*at) == *core);
             let step_args: Vec<&[u8]> =
                 keys.flat_map(|at| (at..at + step).filter_map(|at| args.get(at))).collect();
             StepRequest::new(*core, spec, meta.db, &step_args)
@@ -157,51 +162,54 @@ async fn json_mset(command: &StepContext) -> CommandEnd {
 }
 
 /// `SMOVE`. If the source lacks the member, the destination's type is still checked.
-async fn smove(command: &StepContext) -> CommandEnd {
+async fn smove(command: &StepContext) -> StepsOutcome {
     let (args, [exists, has, add, remove]) =
         (command.args(), ["exists", "sismember", "sadd", "srem"].map(table::spec_by_name));
-    let at_source =
-        |spec, rest: &[&[u8]]| StepRequest::new(command.owner_at(1), spec, command.meta.db, rest);
+    let at_source = |spec, rest: &[&[u8]]| {
+        StepRequest::new(command.owning_core_at(1), spec, command.meta.db, rest)
+    };
     let found = vec![at_source(exists, &[&args[1]]), at_source(has, &[&args[1], &args[3]])];
     let found = command.request_all(found).await;
     if found.iter().any(|part| reply_integer(part) == 0) {
         if reply_integer(&found[0]) == 1 {
-            command.request_at(2, has, &[&args[2], &args[3]]).await;
+            command.request_to_owner_of(2, has, &[&args[2], &args[3]]).await;
         }
         return command.reply(|reply| reply.integer(0));
     }
-    command.request_at(2, add, &[&args[2], &args[3]]).await;
-    CommandEnd::Reply(command.request_at(1, remove, &[&args[1], &args[3]]).await)
+    command.request_to_owner_of(2, add, &[&args[2], &args[3]]).await;
+    StepsOutcome::Reply(command.request_to_owner_of(1, remove, &[&args[1], &args[3]]).await)
 }
 
 /// `LMOVE` and similar commands: reads the items, pushes them, and then pops them.
-async fn lmove(command: &StepContext) -> CommandEnd {
+async fn lmove(command: &StepContext) -> StepsOutcome {
     let args = command.args();
-    let pass =
+    let list_move =
         ListMove::parse(command.meta.spec, args).expect("checked before the keys were locked");
-    let [first, last] = pass.indices();
+    let [first, last] = list_move.indices();
     let range = [&args[1], first.as_bytes(), last.as_bytes()];
-    let read = command.request_at(1, table::spec_by_name("lrange"), &range).await;
+    let read = command.request_to_owner_of(1, table::spec_by_name("lrange"), &range).await;
     let mut items: Vec<&[u8]> = reply_elements(&read).filter_map(reply_bulk).collect();
-    if !pass.can_move(items.len()) {
-        return match command.steps {
-            Some(MultiKeyPlan::BlockingMove) => CommandEnd::Block(None),
-            _ => command.reply(|reply| pass.write_reply(&[], reply)),
+    if !list_move.can_move(items.len()) {
+        return match command.plan {
+            Some(MultiKeyPlan::BlockingMove) => StepsOutcome::Block(None),
+            _ => command.reply(|reply| list_move.write_reply(&[], reply)),
         };
     }
-    pass.arrange(&mut items);
-    let (push, step_args) = pass.push_command(&items);
-    command.request_at(2, table::spec_by_name(push), &[&[&args[2]], &step_args[..]].concat()).await;
+    list_move.arrange(&mut items);
+    let (push, step_args) = list_move.push_command(&items);
+    command
+        .request_to_owner_of(2, table::spec_by_name(push), &[&[&args[2]], &step_args[..]].concat())
+        .await;
     let count = items.len().to_string();
     // Replicas before 6.2 do not support a count.
     let rest = [&args[1], count.as_bytes()];
     let rest = if items.len() == 1 { &rest[..1] } else { &rest };
-    command.request_at(1, table::spec_by_name(pass.pop_command()), rest).await;
-    command.reply(|reply| pass.write_reply(&items, reply))
+    command.request_to_owner_of(1, table::spec_by_name(list_move.pop_command()), rest).await;
+    command.reply(|reply| list_move.write_reply(&items, reply))
 }
 
 /// `LMPOP`, `BLPOP` and similar commands: tries each key in turn until one has data.
-async fn pop_first_nonempty(command: &StepContext) -> CommandEnd {
+async fn pop_first_nonempty(command: &StepContext) -> StepsOutcome {
     let (args, spec, db) = (command.args(), command.meta.spec, command.meta.db);
     let keys: Vec<usize> = spec.key_indices(args).collect();
     let is_counted = spec.keys[0].last == KeySpec::COUNTED;
@@ -212,37 +220,37 @@ async fn pop_first_nonempty(command: &StepContext) -> CommandEnd {
             _ if keys.contains(&at) && at != *key => None,
             _ => Some(arg),
         });
-        let (to, args) = (command.owner_at(*key), step_args.collect());
+        let (to, args) = (command.owning_core_at(*key), step_args.collect());
         response = command.request_one(StepRequest { to, spec, db, args }).await;
         if response.first() == Some(&b'*') && response != b"*-1\r\n" {
-            return CommandEnd::Reply(response);
+            return StepsOutcome::Reply(response);
         }
     }
-    match command.steps {
-        Some(MultiKeyPlan::BlockingPop) => CommandEnd::Block(None),
-        _ => CommandEnd::Reply(response),
+    match command.plan {
+        Some(MultiKeyPlan::BlockingPop) => StepsOutcome::Block(None),
+        _ => StepsOutcome::Reply(response),
     }
 }
 
 /// The shard that runs a command on fetched values: the owner of its destination key.
 fn executing_shard(command: &StepContext) -> CoreId {
     let key = command.meta.spec.destination(command.args()).expect("it has keys");
-    command.owner_at(key)
+    command.owning_core_at(key)
 }
 
 /// The argument indexes of the keys on other shards than that one.
 fn remote_keys(command: &StepContext) -> Vec<usize> {
     let (executing, keys) =
         (executing_shard(command), command.meta.spec.key_indices(command.args()));
-    keys.filter(|index| command.owner_at(*index) != executing).collect()
+    keys.filter(|index| command.owning_core_at(*index) != executing).collect()
 }
 
 /// `LCS`, `BITOP` and others: fetches the remote values, and runs the command on them.
-async fn fetch_and_run(command: &StepContext) -> CommandEnd {
+async fn fetch_and_run(command: &StepContext) -> StepsOutcome {
     let (args, remote) = (command.args(), remote_keys(command));
     let fetch_request = |index: &usize| {
-        let to = command.owner_at(*index);
-        StepRequest::new(to, &data::FETCH, command.meta.db, &[&args[*index]])
+        let to = command.owning_core_at(*index);
+        StepRequest::new(to, &data::FETCH_VALUE, command.meta.db, &[&args[*index]])
     };
     let values = command.request_all(remote.iter().map(fetch_request).collect()).await;
     let values = values.iter().map(|part| reply_bulk(part).unwrap_or_default().to_vec());
@@ -252,18 +260,18 @@ async fn fetch_and_run(command: &StepContext) -> CommandEnd {
 
 /// `SORT ... BY GET`: fetches the elements, and then the keys derived from them. All keys are
 /// locked.
-async fn sort(command: &StepContext) -> CommandEnd {
+async fn sort(command: &StepContext) -> StepsOutcome {
     let args = command.args();
-    let list = command.request_at(1, &data::FETCH, &[&args[1]]).await;
+    let list = command.request_to_owner_of(1, &data::FETCH_VALUE, &[&args[1]]).await;
     let list = reply_bulk(&list).unwrap_or_default();
     let mut by_shard: Vec<Vec<DerivedKey>> = (0..command.cores).map(|_| Vec::new()).collect();
     for derived in data::sort::derived_keys(args, list) {
-        by_shard[command.owner(&derived.key).index()].push(derived);
+        by_shard[command.owning_core(&derived.key).index()].push(derived);
     }
     let read = |(to, derived): (CoreId, &Vec<DerivedKey>)| {
         let step_args: Vec<&[u8]> =
             derived.iter().flat_map(|derived| [&derived.key[..], &derived.field]).collect();
-        StepRequest::new(to, &data::sort::VALUES, command.meta.db, &step_args)
+        StepRequest::new(to, &data::sort::FETCH_SORT_VALUES, command.meta.db, &step_args)
     };
     let targets = (0..).map(CoreId).zip(&by_shard).filter(|(_, derived)| !derived.is_empty());
     let parts = command.request_all(targets.map(read).collect()).await;
@@ -279,10 +287,12 @@ async fn sort(command: &StepContext) -> CommandEnd {
 }
 
 /// Runs a command on its destination's shard, with the named values fetched from other shards.
-async fn run_with_fetched(command: &StepContext, fetched: &[(Vec<u8>, Vec<u8>)]) -> CommandEnd {
+async fn run_with_fetched(command: &StepContext, fetched: &[(Vec<u8>, Vec<u8>)]) -> StepsOutcome {
     let (args, meta, to) = (command.args(), command.meta, executing_shard(command));
-    let spec = if meta.spec.writes() { &data::COMBINE } else { &data::COMPUTE };
-    let local_keys = meta.spec.key_indices(args).filter(|index| command.owner_at(*index) == to);
+    let spec =
+        if meta.spec.writes() { &data::WRITE_WITH_FETCHED } else { &data::READ_WITH_FETCHED };
+    let local_keys =
+        meta.spec.key_indices(args).filter(|index| command.owning_core_at(*index) == to);
     let local_keys: Vec<&[u8]> = local_keys.map(|index| &args[index]).collect();
     let mut step_args: OwnedArgs =
         [spec.name.as_bytes(), local_keys.len().to_string().as_bytes()].into_iter().collect();
@@ -290,27 +300,32 @@ async fn run_with_fetched(command: &StepContext, fetched: &[(Vec<u8>, Vec<u8>)])
     step_args.push(args.len().to_string().as_bytes());
     step_args.extend(args.iter());
     step_args.extend(fetched.iter().flat_map(|(name, value)| [&name[..], value]));
-    CommandEnd::Reply(
+    StepsOutcome::Reply(
         command.request_one(StepRequest { to, spec, db: meta.db, args: step_args }).await,
     )
 }
 
 /// `XREAD` and `XREADGROUP`.
-async fn xread(command: &StepContext) -> CommandEnd {
+async fn xread(command: &StepContext) -> StepsOutcome {
     let (args, spec, db) = (command.args(), command.meta.spec, command.meta.db);
     let per_stream = |args: Args<'_>, spec: &'static CommandSpec| {
-        let part =
-            |at| StepRequest { to: command.owner(&args[at]), spec, db, args: read::part(args, at) };
+        let part = |at| StepRequest {
+            to: command.owning_core(&args[at]),
+            spec,
+            db,
+            args: read::single_stream_command(args, at),
+        };
         command.meta.spec.key_indices(args).map(part).collect::<Vec<_>>()
     };
     let mut resolved = None;
     if spec.writes() {
         // Every stream must have the group before the first one is changed.
-        command.request_all(per_stream(args, &read::CHECK)).await;
+        command.request_all(per_stream(args, &read::CHECK_XREADGROUP)).await;
     } else {
         let unresolved = wait::dollar_key_indices(args);
-        let last =
-            |at: &usize| StepRequest::new(command.owner_at(*at), &wait::LAST_ID, db, &[&args[*at]]);
+        let last = |at: &usize| {
+            StepRequest::new(command.owning_core_at(*at), &wait::LAST_ID, db, &[&args[*at]])
+        };
         let last = command.request_all(unresolved.iter().map(last).collect()).await;
         let last = last.iter().map(|part| reply_bulk(part).unwrap_or_default());
         resolved = (!unresolved.is_empty()).then(|| wait::resolve_dollar_ids(args, last));
@@ -320,18 +335,20 @@ async fn xread(command: &StepContext) -> CommandEnd {
         // The limits apply to all streams together.
         let mut parts = Vec::new();
         for at in spec.key_indices(args) {
-            let Some(part) = read::part_within_limits(args, at, &parts) else { break };
-            let to = command.owner(&args[at]);
+            let Some(part) = read::single_stream_command_within_limits(args, at, &parts) else {
+                break;
+            };
+            let to = command.owning_core(&args[at]);
             parts.push(command.request_one(StepRequest { to, spec, db, args: part }).await);
         }
         parts
     } else {
         command.request_all(per_stream(args, spec)).await
     };
-    if parts.iter().map(Vec::len).sum::<usize>() > command.reply_max {
-        CommandEnd::Truncated
+    if parts.iter().map(Vec::len).sum::<usize>() > command.reply_bytes_max {
+        StepsOutcome::Truncated
     } else if wait::block_ms(args).is_some() && !read::has_any_stream(&parts) {
-        CommandEnd::Block(resolved)
+        StepsOutcome::Block(resolved)
     } else {
         command.reply(|reply| read::merge_replies(&parts, reply))
     }

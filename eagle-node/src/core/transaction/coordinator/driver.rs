@@ -48,7 +48,7 @@ impl StepRequest {
 
 /// The result of a command.
 #[derive(Debug)]
-pub(super) enum CommandEnd {
+pub(super) enum StepsOutcome {
     Reply(Vec<u8>),
     /// There is no data, so the client blocks. If arguments are given, they replace its own.
     Block(Option<OwnedArgs>),
@@ -60,17 +60,17 @@ pub(super) enum CommandEnd {
 #[derive(Debug)]
 pub(super) struct StepContext {
     /// `None`: it runs on all shards.
-    pub steps: Option<MultiKeyPlan>,
+    pub plan: Option<MultiKeyPlan>,
     pub meta: RequestMeta,
     pub args: OwnedArgs,
     /// The participating shards in ascending order, each with its keys.
     pub shards: Vec<(CoreId, OwnedArgs)>,
     /// The destination's database and whether it may be overwritten (COPY).
-    pub target: (DbId, bool),
+    pub destination: (DbId, bool),
     /// The number of the snapshot that it takes (SAVE).
-    pub snapshot: u64,
+    pub snapshot_number: u64,
     /// The maximum size of the reply, in bytes.
-    pub reply_max: usize,
+    pub reply_bytes_max: usize,
     pub now: TurnTime,
     /// The number of cores, and the mapping of keys to them.
     pub cores: u16,
@@ -95,13 +95,13 @@ impl StepContext {
     }
 
     /// The core that owns a key.
-    pub(super) fn owner(&self, key: &[u8]) -> CoreId {
+    pub(super) fn owning_core(&self, key: &[u8]) -> CoreId {
         self.colocation.shard_of(key, SlotId::of(key))
     }
 
     /// The core that owns the key at this argument index.
-    pub(super) fn owner_at(&self, index: usize) -> CoreId {
-        self.owner(&self.args()[index])
+    pub(super) fn owning_core_at(&self, index: usize) -> CoreId {
+        self.owning_core(&self.args()[index])
     }
 
     /// Sends requests in parallel, and returns the responses in the same order.
@@ -133,70 +133,71 @@ impl StepContext {
     }
 
     /// Sends a request to the shard that owns the key at this argument index.
-    pub(super) async fn request_at(
+    pub(super) async fn request_to_owner_of(
         &self,
         index: usize,
         spec: &'static CommandSpec,
         rest: &[&[u8]],
     ) -> Vec<u8> {
-        self.request_one(StepRequest::new(self.owner_at(index), spec, self.meta.db, rest)).await
+        self.request_one(StepRequest::new(self.owning_core_at(index), spec, self.meta.db, rest))
+            .await
     }
 
     /// Finishes with this reply.
-    pub(super) fn reply(&self, write: impl FnOnce(&mut Reply<'_>)) -> CommandEnd {
+    pub(super) fn reply(&self, write: impl FnOnce(&mut Reply<'_>)) -> StepsOutcome {
         let mut out = Vec::new();
         write(&mut Reply::new(&mut out, self.meta.protocol));
-        CommandEnd::Reply(out)
+        StepsOutcome::Reply(out)
     }
 
     /// The reply of a command that would block, but may not.
-    pub(super) fn timeout_reply(&self) -> CommandEnd {
+    pub(super) fn timeout_reply(&self) -> StepsOutcome {
         // BLMOVE replies with an item, the others with arrays.
         let is_item =
-            self.steps == Some(MultiKeyPlan::BlockingMove) && moves_one_item(self.meta.spec);
+            self.plan == Some(MultiKeyPlan::BlockingMove) && moves_one_item(self.meta.spec);
         self.reply(|reply| if is_item { reply.null() } else { reply.null_array() })
     }
 }
 
 /// A command whose function has started.
 pub(super) struct RunningCommand {
-    pub command: Rc<StepContext>,
-    function: Pin<Box<dyn Future<Output = CommandEnd>>>,
+    pub context: Rc<StepContext>,
+    future: Pin<Box<dyn Future<Output = StepsOutcome>>>,
 }
 
 impl fmt::Debug for RunningCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.command.fmt(f)
+        self.context.fmt(f)
     }
 }
 
 impl RunningCommand {
     /// Creates the future, without polling it.
-    pub(super) fn new(command: StepContext) -> Self {
-        let command = Rc::new(command);
-        Self { function: Box::pin(super::commands::run(Rc::clone(&command))), command }
+    pub(super) fn new(context: StepContext) -> Self {
+        let context = Rc::new(context);
+        Self { future: Box::pin(super::commands::run(Rc::clone(&context))), context }
     }
 
     /// Whether other clients are served before it continues.
-    pub(super) fn is_slicing(&self) -> bool {
-        self.command.exchange.is_sliced.get()
+    pub(super) fn is_between_slices(&self) -> bool {
+        self.context.exchange.is_sliced.get()
     }
 
     /// Polls the function. Returns its result, or the requests whose responses it awaits.
     pub(super) fn resume(
         &mut self,
         responses: Vec<Vec<u8>>,
-    ) -> Result<CommandEnd, Vec<StepRequest>> {
-        self.command.exchange.responses.replace(responses);
-        match self.function.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+    ) -> Result<StepsOutcome, Vec<StepRequest>> {
+        self.context.exchange.responses.replace(responses);
+        match self.future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(end) => Ok(end),
-            Poll::Pending => Err(self.command.exchange.requests.take()),
+            Poll::Pending => Err(self.context.exchange.requests.take()),
         }
     }
 
     /// Drops the function, which has finished or is abandoned, and returns its context.
     pub(super) fn into_context(self) -> StepContext {
-        drop(self.function);
-        Rc::into_inner(self.command).expect("only its function shares it")
+        drop(self.future);
+        Rc::into_inner(self.context).expect("only its function shares it")
     }
 }

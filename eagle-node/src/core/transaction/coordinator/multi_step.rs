@@ -21,7 +21,7 @@ use eagle_shard::{
 
 use super::{
     TransactionStage, TransactionState, TransactionWork,
-    driver::{CommandEnd, RunningCommand, StepContext, StepExchange, StepRequest},
+    driver::{RunningCommand, StepContext, StepExchange, StepRequest, StepsOutcome},
 };
 use crate::{
     core::{
@@ -47,9 +47,9 @@ use crate::{
 #[derive(Debug, Default)]
 pub(crate) struct MultiStepCommand {
     /// `None`: all keys of every shard are locked, and the command runs on each.
-    pub(super) steps: Option<MultiKeyPlan>,
+    pub(super) plan: Option<MultiKeyPlan>,
     /// The destination's database and whether it may be overwritten (COPY).
-    pub(super) target: Option<(DbId, bool)>,
+    pub(super) destination: Option<(DbId, bool)>,
     /// The client's deadline, in monotonic microseconds (BLPOP).
     pub(super) deadline_us: u64,
     /// The client was blocked, and is being retried.
@@ -62,9 +62,9 @@ pub(crate) struct MultiStepCommand {
     /// When it started waiting for memory to fetch its values, in monotonic microseconds.
     pub(super) fetch_waits_since_us: Option<u64>,
     /// Allows it to fetch its values although other commands have used up the memory for that.
-    pub(super) overdraft: Option<MemoryReservation>,
+    pub(super) fetch_overdraft: Option<MemoryReservation>,
     /// It is a flush, after which the index definitions are persisted.
-    pub(super) stores_definitions: bool,
+    pub(super) stores_index_definitions: bool,
     /// Its reply, once it has run.
     pub(super) reply: Vec<u8>,
 }
@@ -84,7 +84,7 @@ impl MultiStepCommand {
     ) -> Box<TransactionState> {
         let mut state = TransactionState::new(
             locks,
-            is_two_phase(spec, self.steps),
+            is_two_phase(spec, self.plan),
             TransactionWork::MultiStep(self),
         );
         state.is_nested = is_nested;
@@ -92,13 +92,13 @@ impl MultiStepCommand {
     }
 
     /// Whether it fetches values, and restarts if there is no memory for them.
-    fn is_speculative(&self) -> bool {
-        matches!(self.steps, Some(MultiKeyPlan::Fetch | MultiKeyPlan::FetchDerived))
-            && self.overdraft.is_none()
+    fn is_retryable_fetch(&self) -> bool {
+        matches!(self.plan, Some(MultiKeyPlan::Fetch | MultiKeyPlan::FetchDerived))
+            && self.fetch_overdraft.is_none()
     }
 
-    pub(super) fn is_slicing(&self) -> bool {
-        self.running.as_ref().is_some_and(RunningCommand::is_slicing)
+    pub(super) fn is_between_slices(&self) -> bool {
+        self.running.as_ref().is_some_and(RunningCommand::is_between_slices)
     }
 }
 
@@ -118,9 +118,9 @@ impl Core {
         &mut self,
         session: &mut Session,
         context: RequestContext<'_>,
-        steps: MultiKeyPlan,
+        plan: MultiKeyPlan,
     ) -> DispatchFlow {
-        let target = match destination_of(&self.shard, &context, steps) {
+        let target = match destination_of(&self.shard, &context, plan) {
             Ok(target) => target,
             Err(_) => return self.reply_argument_error(session, context),
         };
@@ -131,12 +131,12 @@ impl Core {
             return self.reject_started_command(session, table::row(context.meta.spec), error);
         }
         let keys = context.meta.spec.key_indices(context.args).map(|index| &context.args[index]);
-        let is_everything = steps == MultiKeyPlan::FetchDerived;
-        let mut locks = match is_everything {
-            true => LockedKeys::everything(context.meta.spec, self.cores),
+        let is_all_keys = plan == MultiKeyPlan::FetchDerived;
+        let mut locks = match is_all_keys {
+            true => LockedKeys::all_keys(context.meta.spec, self.cores),
             false => LockedKeys::new(context.meta.spec, self.group_by_shard(keys)),
         };
-        locks.write_estimates = self.estimate_multi_step_writes(&context, steps);
+        locks.write_estimates = self.estimate_multi_step_writes(&context, plan);
         if context.meta.slot_check != SlotCheck::Unchecked {
             let keys =
                 context.meta.spec.key_indices(context.args).map(|index| &context.args[index]);
@@ -148,8 +148,8 @@ impl Core {
         }
         let deadline_us = blocking_deadline_us(&context, context.now.mono_us);
         let multi_step = MultiStepCommand {
-            steps: Some(steps),
-            target: Some(target),
+            plan: Some(plan),
+            destination: Some(target),
             deadline_us,
             ..MultiStepCommand::default()
         };
@@ -163,7 +163,7 @@ impl Core {
         session: &mut Session,
         context: RequestContext<'_>,
     ) -> DispatchFlow {
-        let mut locks = LockedKeys::everything(context.meta.spec, self.cores);
+        let mut locks = LockedKeys::all_keys(context.meta.spec, self.cores);
         if session.sees_one_shard() {
             locks.shards.retain(|(core, _)| *core == self.id);
         }
@@ -203,31 +203,31 @@ impl Core {
         now: TurnTime,
     ) {
         let FanOut { conn, meta, failure, .. } = self.ongoing.fan_outs[index as usize];
-        if state.locks.is_busy && conn == NO_CLIENT {
+        if state.locks.is_refused_as_busy && conn == NO_CLIENT {
             self.release_locks(&state.locks, conn, now);
-            state.locks = LockedKeys::everything(meta.spec, self.cores);
+            state.locks = LockedKeys::all_keys(meta.spec, self.cores);
             state.stage = TransactionStage::Locking;
             self.ongoing.fan_outs.store_transaction(index, state);
             return self.ongoing.parked.add_command(WakeOn::NextTick, index);
         }
         let multi_step = state.work.multi_step();
-        if state.locks.is_busy && multi_step.was_blocked {
+        if state.locks.is_refused_as_busy && multi_step.was_blocked {
             return self.stay_blocked(index, state, now);
         }
         if state.locks.error_reply.is_some() || failure.is_some() {
             let reply = state.locks.error_reply.take().unwrap_or_default();
             return self.commit_multi_step(index, state, reply, now);
         }
-        multi_step.stores_definitions = self.flushes_stored_definitions(&meta);
+        multi_step.stores_index_definitions = self.flushes_stored_definitions(&meta);
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
         multi_step.running = Some(RunningCommand::new(StepContext {
-            steps: multi_step.steps,
+            plan: multi_step.plan,
             meta,
             args: std::mem::take(&mut fan_out.args),
             shards: std::mem::take(&mut state.locks.shards),
-            target: multi_step.target.unwrap_or((meta.db, true)),
-            snapshot: multi_step.snapshot.map_or(0, |snapshot| snapshot.number),
-            reply_max: self.sessions.output_limit.bytes(),
+            destination: multi_step.destination.unwrap_or((meta.db, true)),
+            snapshot_number: multi_step.snapshot.map_or(0, |snapshot| snapshot.number),
+            reply_bytes_max: self.sessions.output_limit.bytes(),
             now,
             cores: self.cores,
             colocation: self.colocation.clone(),
@@ -251,7 +251,7 @@ impl Core {
         let Some(mut running) = multi_step.running.take() else {
             return self.retry_fetch(index, state, now);
         };
-        if failure == Some(FanOutFailure::TooLong) && multi_step.is_speculative() {
+        if failure == Some(FanOutFailure::ReplyTooLong) && multi_step.is_retryable_fetch() {
             // It has written nothing. It retains its locks, and restarts when there is memory.
             let (command, fan_out) =
                 (running.into_context(), &mut self.ongoing.fan_outs[index as usize]);
@@ -261,10 +261,10 @@ impl Core {
             return self.retry_fetch(index, state, now);
         }
         let is_abandoned =
-            running.is_slicing() && !meta.spec.writes() && !self.sessions.is_open(conn);
+            running.is_between_slices() && !meta.spec.writes() && !self.sessions.is_open(conn);
         let error = responses.iter().find(|response| response.first() == Some(&b'-'));
         let end = if error.is_some() || failure.is_some() || is_abandoned {
-            CommandEnd::Reply(error.cloned().unwrap_or_default())
+            StepsOutcome::Reply(error.cloned().unwrap_or_default())
         } else {
             match running.resume(responses) {
                 Ok(end) => end,
@@ -278,25 +278,25 @@ impl Core {
         let command = running.into_context();
         let end = match end {
             // No other client can add anything meanwhile.
-            CommandEnd::Block(_) if state.is_nested => command.timeout_reply(),
+            StepsOutcome::Block(_) if state.is_nested => command.timeout_reply(),
             end => end,
         };
-        let retries = may_retry_with_more_space(&self.config, &mut state, &end);
+        let should_retry = may_retry_with_more_space(&self.config, &mut state, &end);
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
         (state.locks.shards, fan_out.args) = (command.shards, command.args);
         match end {
-            CommandEnd::Reply(_) if retries => self.retry_with_more_space(index, state, now),
-            CommandEnd::Reply(reply) => self.commit_multi_step(index, state, reply, now),
-            CommandEnd::Truncated => {
-                fan_out.failure = Some(FanOutFailure::TooLong);
+            StepsOutcome::Reply(_) if should_retry => self.retry_with_more_space(index, state, now),
+            StepsOutcome::Reply(reply) => self.commit_multi_step(index, state, reply, now),
+            StepsOutcome::Truncated => {
+                fan_out.failure = Some(FanOutFailure::ReplyTooLong);
                 self.commit_multi_step(index, state, Vec::new(), now);
             }
-            CommandEnd::Block(resolved) => {
+            StepsOutcome::Block(resolved) => {
                 let args = resolved.unwrap_or_else(|| std::mem::take(&mut fan_out.args));
                 fan_out.release_responses();
                 self.release_locks(&state.locks, conn, now);
-                let reply_max = self.sessions.output_limit.bytes();
-                let context = RequestContext { meta, args: args.as_args(), reply_max, now };
+                let reply_bytes_max = self.sessions.output_limit.bytes();
+                let context = RequestContext { meta, args: args.as_args(), reply_bytes_max, now };
                 self.block_on_shards(&mut state, index, conn, context);
                 self.ongoing.fan_outs[index as usize].args = args;
                 self.ongoing.fan_outs.store_transaction(index, state);
@@ -308,8 +308,8 @@ impl Core {
     fn retry_fetch(&mut self, index: u32, mut state: Box<TransactionState>, now: TurnTime) {
         let multi_step = state.work.multi_step();
         let since_us = *multi_step.fetch_waits_since_us.get_or_insert(now.mono_us);
-        multi_step.overdraft = self.shared.command_memory.fetch_overdraft.poll(since_us);
-        if multi_step.overdraft.is_some() {
+        multi_step.fetch_overdraft = self.shared.command_memory.fetch_overdraft.poll(since_us);
+        if multi_step.fetch_overdraft.is_some() {
             return self.begin_multi_step(index, state, now);
         }
         self.ongoing.fan_outs.store_transaction(index, state);
@@ -324,8 +324,8 @@ impl Core {
         requests: &[StepRequest],
         now: TurnTime,
     ) {
-        let is_step = matches!(
-            multi_step.steps,
+        let is_write_step = matches!(
+            multi_step.plan,
             Some(
                 MultiKeyPlan::SetAll
                     | MultiKeyPlan::TwoPhase
@@ -335,23 +335,24 @@ impl Core {
             )
         );
         let FanOut { conn, meta, .. } = self.ongoing.fan_outs[index as usize];
-        let reply_max = self.sessions.output_limit.bytes();
+        let reply_bytes_max = self.sessions.output_limit.bytes();
         self.expect_responses(index, requests.len());
         for (part, request) in requests.iter().enumerate() {
             let args = request.args.as_args();
-            let key = request.spec.first_key(args).and_then(|index| args.get(index));
-            let key = key.map(|key| self.key(key).hashed);
-            let is_speculative = multi_step.is_speculative() && fetches_values(request.spec);
+            let first_key = request.spec.first_key(args).and_then(|index| args.get(index));
+            let first_key = first_key.map(|first_key| self.hash_key(first_key).hashed);
+            let is_retryable_fetch =
+                multi_step.is_retryable_fetch() && fetches_values(request.spec);
             let meta = RequestMeta {
                 spec: request.spec,
                 db: request.db,
-                key,
-                is_step,
-                is_speculative,
+                first_key,
+                is_write_step,
+                is_retryable_fetch,
                 ..meta
             };
-            let context = RequestContext { meta, args, reply_max, now };
-            let kind = (RequestKind::RunLocked, false);
+            let context = RequestContext { meta, args, reply_bytes_max, now };
+            let kind = (RequestKind::RunLockedStep, false);
             self.request_part(request.to, index, part, conn, kind, &context);
         }
     }
@@ -369,25 +370,25 @@ impl Core {
         let FanOut { conn, meta, failure, .. } = *fan_out;
         if failure.is_none() {
             let args = std::mem::take(&mut fan_out.args);
-            let reply_max = self.sessions.output_limit.bytes();
-            let context = RequestContext { meta, args: args.as_args(), reply_max, now };
+            let reply_bytes_max = self.sessions.output_limit.bytes();
+            let context = RequestContext { meta, args: args.as_args(), reply_bytes_max, now };
             let is_partial =
-                multi_step.steps.is_none() && state.locks.shards.len() < usize::from(self.cores);
+                multi_step.plan.is_none() && state.locks.shards.len() < usize::from(self.cores);
             if is_partial && meta.spec.writes() {
                 // Replicas have different shards, so they need a full sync.
                 self.shared.replicas.force_full_sync();
             } else {
-                self.propagate_multi_step(multi_step.steps, conn, &context, &reply);
+                self.propagate_multi_step(multi_step.plan, conn, &context, &reply);
             }
             self.ongoing.fan_outs[index as usize].args = args;
         }
         multi_step.reply = reply;
-        if multi_step.stores_definitions {
+        if multi_step.stores_index_definitions {
             // Jobs are submitted at the end of the turn, when the flushed definitions are
             // published.
             self.ongoing
                 .jobs
-                .push(BackgroundJob { fan_out: index, task: JobTask::StoreDefinitions });
+                .push(BackgroundJob { fan_out: index, task: JobTask::StoreIndexDefinitions });
             return self.ongoing.fan_outs.store_transaction(index, state);
         }
         self.commit_transaction(index, state, now);
@@ -435,12 +436,12 @@ pub(super) fn blocking_deadline_us(context: &RequestContext<'_>, since_us: u64) 
 
 /// Whether a command needs two-phase commit because it may write on several shards. The others
 /// write on only one shard, or their writes are invisible until the last step.
-fn is_two_phase(spec: &CommandSpec, steps: Option<MultiKeyPlan>) -> bool {
-    match steps {
+fn is_two_phase(spec: &CommandSpec, plan: Option<MultiKeyPlan>) -> bool {
+    match plan {
         None | Some(MultiKeyPlan::Streams) => spec.writes(),
-        Some(steps) => {
+        Some(plan) => {
             matches!(
-                steps,
+                plan,
                 MultiKeyPlan::Move
                     | MultiKeyPlan::SetAll
                     | MultiKeyPlan::TwoPhase
@@ -456,9 +457,9 @@ fn is_two_phase(spec: &CommandSpec, steps: Option<MultiKeyPlan>) -> bool {
 fn destination_of(
     shard: &Shard,
     context: &RequestContext<'_>,
-    steps: MultiKeyPlan,
+    plan: MultiKeyPlan,
 ) -> Result<(DbId, bool), Error> {
-    match steps {
+    match plan {
         MultiKeyPlan::Copy => {
             let options =
                 data::key::parse_copy(context.args, context.meta.db, shard.config().databases)?;

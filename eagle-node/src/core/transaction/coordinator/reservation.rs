@@ -7,7 +7,7 @@
 
 use eagle_shard::{error::POOL_FULL, memory::free_space::WriteSize, spec::MultiKeyPlan};
 
-use super::{TransactionStage, TransactionState, driver::CommandEnd};
+use super::{TransactionStage, TransactionState, driver::StepsOutcome};
 use crate::{
     config::Config,
     core::{Core, dispatch::context::RequestContext, locks::acquire::sum_by_shard},
@@ -23,14 +23,14 @@ impl Core {
     pub(super) fn estimate_multi_step_writes(
         &self,
         context: &RequestContext<'_>,
-        steps: MultiKeyPlan,
+        plan: MultiKeyPlan,
     ) -> Vec<(CoreId, WriteSize)> {
         let (spec, args) = (context.meta.spec, context.args);
         if !spec.writes() || !self.needs_write_estimates() {
             return Vec::new();
         }
-        let owner = |index| self.owner(&self.key_at(args, index));
-        let destination = match steps {
+        let owner = |index| self.owning_core(&self.key_at(args, index));
+        let destination = match plan {
             MultiKeyPlan::SetAll | MultiKeyPlan::TwoPhase | MultiKeyPlan::MoveMember => {
                 let owners = spec.key_indices(args).map(owner);
                 return sum_by_shard(owners.zip(WriteSize::by_key(spec, args)));
@@ -62,8 +62,9 @@ impl Core {
             _ => self.shard.config().capacity_max,
         };
         let bytes = u32::try_from(pool_bytes / divisor).unwrap_or(u32::MAX);
-        for (_, part) in &mut state.locks.write_estimates {
-            (part.bytes, part.longest) = (bytes as usize, if is_contiguous { bytes } else { 0 });
+        for (_, write_size) in &mut state.locks.write_estimates {
+            (write_size.bytes, write_size.contiguous_bytes_max) =
+                (bytes as usize, if is_contiguous { bytes } else { 0 });
         }
         state.locks.restart();
         state.stage = TransactionStage::Locking;
@@ -76,13 +77,13 @@ impl Core {
 pub(super) fn may_retry_with_more_space(
     config: &Config,
     state: &mut TransactionState,
-    end: &CommandEnd,
+    end: &StepsOutcome,
 ) -> bool {
-    let CommandEnd::Reply(reply) = end else { return false };
+    let StepsOutcome::Reply(reply) = end else { return false };
     reply.strip_prefix(b"-").is_some_and(|line| line.starts_with(POOL_FULL.as_bytes()))
         && !state.is_nested
         && config.eviction().policy.is_some()
-        && matches!(state.locks.write_estimates[..], [(_, part)] if part.is_estimate)
-        && state.work.multi_step().steps != Some(MultiKeyPlan::BlockingMove)
+        && matches!(state.locks.write_estimates[..], [(_, write_size)] if write_size.is_estimate)
+        && state.work.multi_step().plan != Some(MultiKeyPlan::BlockingMove)
         && state.work.multi_step().retries < RETRIES.len()
 }

@@ -22,7 +22,7 @@ impl Session {
 
     /// Whether requests are being queued for `EXEC`.
     #[inline]
-    pub(crate) fn is_queueing(&self) -> bool {
+    pub(crate) fn is_queueing_multi(&self) -> bool {
         self.transaction
             .as_ref()
             .is_some_and(|transaction| transaction.stage == ExecStage::Queueing)
@@ -79,15 +79,15 @@ impl Session {
     /// the command that this session works for.
     #[inline]
     pub(crate) fn keys_are_locked(&self) -> bool {
-        self.is_in_transaction() || self.has_locks()
+        self.is_in_transaction() || self.acts_for_lock_holder()
     }
 
     /// When its running transaction or script started.
     pub(crate) fn as_of(&mut self, now: TurnTime) -> UnixMs {
-        let script = self.script.as_ref().map(|script| script.as_of);
+        let script = self.script.as_ref().map(|script| script.start_unix_ms);
         match &mut self.transaction {
             Some(transaction) if script.is_none() || !transaction.is_single_command => {
-                *transaction.as_of.get_or_insert(now.unix)
+                *transaction.transaction_time.get_or_insert(now.unix)
             }
             _ => script.unwrap_or(UnixMs(0)),
         }
@@ -99,7 +99,7 @@ impl Session {
         self.transaction
             .as_mut()
             .filter(|_| is_running)
-            .map(|transaction| transaction.skips_next = true)
+            .map(|transaction| transaction.skips_next_reply = true)
             .is_some()
     }
 
@@ -115,7 +115,7 @@ impl Session {
     }
 
     /// Whether its transaction has locked keys, for which others may wait.
-    pub(crate) fn has_locked_keys(&self) -> bool {
+    pub(crate) fn holds_transaction_locks(&self) -> bool {
         let locks = self.transaction.as_ref().and_then(|transaction| transaction.locks.as_ref());
         locks.is_some_and(LockedKeys::has_keys)
     }
@@ -131,18 +131,18 @@ impl Session {
 
     /// Whether its running transaction started with too few replicas. `None` if it has none.
     pub(crate) fn transaction_lacks_replicas(&self) -> Option<bool> {
-        let transaction = self.transaction.as_ref().filter(|_| self.is_running_transaction());
+        let transaction = self.transaction.as_ref().filter(|_| self.is_executing_exec_queue());
         transaction.map(|transaction| transaction.lacks_replicas)
     }
 
     /// Records that a queued script declares that it writes.
     pub(crate) fn queue_declared_write(&mut self) {
-        self.transaction.iter_mut().for_each(|transaction| transaction.is_write = true);
+        self.transaction.iter_mut().for_each(|transaction| transaction.is_certain_write = true);
     }
 
     /// Whether its next requests come from a running transaction.
     #[inline]
-    pub(crate) fn is_running_transaction(&self) -> bool {
+    pub(crate) fn is_executing_exec_queue(&self) -> bool {
         self.transaction.as_ref().is_some_and(|transaction| transaction.stage == ExecStage::Running)
     }
 
@@ -161,8 +161,10 @@ impl Session {
     /// Whether replies are pending, besides the one that the transaction withholds until all shards
     /// have prepared.
     pub(crate) fn has_other_pending_replies(&self) -> bool {
-        let withheld =
-            self.transaction.as_ref().is_some_and(|transaction| transaction.withheld.is_some());
+        let withheld = self
+            .transaction
+            .as_ref()
+            .is_some_and(|transaction| transaction.withheld_reply.is_some());
         self.replies.pending_count() > usize::from(withheld)
     }
 

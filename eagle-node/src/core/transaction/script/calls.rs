@@ -61,13 +61,13 @@ impl Core {
         if let Some(line) = self.script_call_error(session, row.spec) {
             return refuse_call(&mut self.metrics.stats, Some(row), line);
         }
-        if self.slots.is_some()
+        if self.slot_view.is_some()
             && let Some(line) = self.script_slot_error(session, row.spec, args.as_args())
         {
             return refuse_call(&mut self.metrics.stats, Some(row), line);
         }
         let script = session.script.as_mut()?;
-        if let Some(keys) = &script.keys
+        if let Some(keys) = &script.allowed_keys
             && !key_analysis::uses_only_keys(row.spec, args.as_args(), |key| {
                 keys.contains(script.command.as_args().from(3), key, &self.colocation)
             })
@@ -100,8 +100,10 @@ impl Core {
             let line = "ERR Script attempted to access a key that it did not declare";
             return refuse_call(&mut self.metrics.stats, Some(row), line);
         }
-        self.ongoing.scripts.mark_key_unsafe(&script.job);
-        if script.has_visible_effects && matches!(script.keys, Some(AllowedKeys::Tag(_))) {
+        self.ongoing.scripts.mark_uses_undeclared_keys(&script.job);
+        if script.has_visible_effects
+            && matches!(script.allowed_keys, Some(AllowedKeys::HashTag(_)))
+        {
             return refuse_call(
                 &mut self.metrics.stats,
                 Some(row),
@@ -141,9 +143,11 @@ impl Core {
             match self.redirect_for_keys(spec, &keys, slot_check) {
                 None if self.knows_slot_keys(slot, slot_check) && !self.is_slot_frozen(slot) => {}
                 // A lease that expires in the middle of a script must not leave it half done.
-                Some(SlotRedirect::Down | SlotRedirect::ReadOnly)
-                    if script.has_written && script.slot == Some(slot) && self.owns_slot(slot) => {}
-                Some(SlotRedirect::Down) => {
+                Some(SlotRedirect::ClusterDown | SlotRedirect::ReadOnly)
+                    if script.has_written
+                        && script.slot == Some(slot)
+                        && self.owns_stable_slot(slot) => {}
+                Some(SlotRedirect::ClusterDown) => {
                     return Some(
                         "ERR Script attempted to execute a command while the cluster is down",
                     );
@@ -163,7 +167,7 @@ impl Core {
             }
         }
         let is_other = *script.slot.get_or_insert(slot) != slot;
-        (is_other && !script.crosses_slots).then_some(CROSS_SLOT)
+        (is_other && !script.allows_cross_slot).then_some(CROSS_SLOT)
     }
 
     pub(super) fn begin_call(
@@ -200,8 +204,8 @@ pub(super) fn take_reply(session: &mut Session) -> Option<Vec<u8>> {
     if let Some(mut durable_position) = durable_position
         && script.durable_position.is_none_or(|before| !before.covers(durable_position))
     {
-        let replicated = script.durable_position.map_or(0, |before| before.replicated);
-        durable_position.replicated = durable_position.replicated.max(replicated);
+        let replicated = script.durable_position.map_or(0, |before| before.replica_batch);
+        durable_position.replica_batch = durable_position.replica_batch.max(replicated);
         script.durable_position = Some(durable_position);
     }
     Some(bytes)

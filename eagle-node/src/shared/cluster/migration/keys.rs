@@ -24,7 +24,7 @@ use crate::{
 #[derive(Clone, Debug, Default)]
 struct SourceState {
     /// The group in which it last started serving as the primary, and the epoch of that election.
-    term: Option<(GroupId, u64)>,
+    served_election: Option<(GroupId, u64)>,
     /// Increases with each interruption.
     generation: u64,
     interrupted: BTreeSet<SlotId>,
@@ -38,7 +38,7 @@ pub struct FencingToken {
     election_epoch: u64,
     /// How often the source's generation had changed. Reusing an earlier generation does not make
     /// its old connections valid again.
-    changes: u64,
+    generation_changes: u64,
 }
 
 type SourceGenerations = BTreeMap<NodeId, (Box<[u8]>, u64)>;
@@ -63,14 +63,14 @@ impl KeyMigrations {
     /// a `MIGRATE` was in progress, so all its migrating slots are interrupted.
     pub fn begin_serving(&self, view: &ClusterView) {
         let group = view.topology.group_of(view.me).filter(|group| group.primary == view.me);
-        let Some(term) = group.map(|group| (group.id, group.since)) else { return };
-        if self.source.load().term == Some(term) {
+        let Some(term) = group.map(|group| (group.id, group.primary_epoch)) else { return };
+        if self.source.load().served_election == Some(term) {
             return;
         }
         let slots = view.topology.key_migrations().map(|(slot, _)| slot);
         let slots: Vec<SlotId> = slots.filter(|slot| view.migrates_to(*slot).is_some()).collect();
         self.update_source(|source| {
-            if source.term.replace(term) != Some(term) {
+            if source.served_election.replace(term) != Some(term) {
                 source.generation += 1;
                 source.interrupted.extend(&slots);
             }
@@ -125,16 +125,22 @@ impl KeyMigrations {
 
     /// Registers a source's connection. Its connections of other generations are refused from now
     /// on.
-    pub fn admit(&self, node: NodeId, election_epoch: u64, generation: &[u8]) -> FencingToken {
-        let mut changes = 0;
+    pub fn admit_source(
+        &self,
+        node: NodeId,
+        election_epoch: u64,
+        generation: &[u8],
+    ) -> FencingToken {
+        let mut generation_changes = 0;
         let _: Result<(), Infallible> = self.generations.update(|all| {
             let previous = all.get(&node);
-            changes = previous.map_or(0, |(last, count)| count + u64::from(**last != *generation));
+            generation_changes =
+                previous.map_or(0, |(last, count)| count + u64::from(**last != *generation));
             let mut all = all.clone();
-            all.insert(node, (generation.into(), changes));
+            all.insert(node, (generation.into(), generation_changes));
             Ok(all)
         });
-        FencingToken { node, election_epoch, changes }
+        FencingToken { node, election_epoch, generation_changes }
     }
 
     /// Whether the connection with this token may still deliver keys.
@@ -142,9 +148,9 @@ impl KeyMigrations {
     pub fn accepts(&self, view: &ClusterView, token: &FencingToken) -> bool {
         let group = view.topology.group_of(token.node);
         let changes = self.generations.load().get(&token.node).map(|(_, changes)| *changes);
-        group
-            .is_some_and(|group| group.primary == token.node && group.since == token.election_epoch)
-            && changes == Some(token.changes)
+        group.is_some_and(|group| {
+            group.primary == token.node && group.primary_epoch == token.election_epoch
+        }) && changes == Some(token.generation_changes)
     }
 }
 
@@ -152,6 +158,9 @@ impl ClusterView {
     /// The node to which this one migrates the keys of a slot, if it does.
     #[must_use]
     pub fn migrates_to(&self, slot: SlotId) -> Option<NodeId> {
-        self.topology.migrating(slot)?.to.filter(|_| self.topology.owner(slot) == Some(self.me))
+        self.topology
+            .key_migration(slot)?
+            .migrating_to
+            .filter(|_| self.topology.owner(slot) == Some(self.me))
     }
 }

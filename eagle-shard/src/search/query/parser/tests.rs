@@ -21,7 +21,7 @@ fn explain(query: &str) -> String {
         parameters: &parameters,
         is_verbatim: true,
         keeps_stop_words: false,
-        within: None,
+        scope: None,
     };
     match parse(query.as_bytes(), &context) {
         Ok(parsed) => {

@@ -34,12 +34,12 @@ use crate::{
 };
 
 /// The position of the first element.
-const MIDDLE: u64 = 1 << 63;
+const FIRST_POSITION: u64 = 1 << 63;
 /// The gap between positions at the ends. Both ends can grow by a million items a second for 70
 /// years.
-const GAP: u64 = 1 << 12;
+const POSITION_GAP: u64 = 1 << 12;
 /// The minimum gap between elements that get new positions.
-const GAP_MIN: u64 = 1 << 8;
+const POSITION_GAP_MIN: u64 = 1 << 8;
 /// Minimum number of elements on each side that are rewritten when a gap is used up.
 const NEIGHBOURS_MIN: usize = 4;
 
@@ -51,15 +51,15 @@ struct RewriteRegion {
     /// The ranks of its items.
     items: Range<usize>,
     /// The end at which some of them are loose, if any.
-    loose: Option<SequenceEnd>,
+    loose_end: Option<SequenceEnd>,
 }
 
 impl Shard {
     /// Writes the items of a list, or a list-like type, as elements, and a head record with its key
     /// that replaces `old`.
-    pub(in crate::value) fn make_list_large(
+    pub(in crate::value) fn convert_list_to_large(
         &mut self,
-        shape: &CollectionType,
+        type_info: &CollectionType,
         (db, key): (DbId, KeyRef<'_>),
         old: Option<FoundKey>,
         expiry: Option<UnixMs>,
@@ -72,16 +72,19 @@ impl Shard {
         splice.items.iter().for_each(|item| nodes.push(item));
         kept(splice.range.end..before.len()).for_each(|item| nodes.push(item));
         let nodes = nodes.finish();
-        let moved = self.reserve_space(nodes.bytes_max() + record_bytes_max(key.bytes.len(), 0))?;
-        let old = if moved { old.map(|_| self.find_again(db, key)) } else { old };
-        let id = self.new_collection(shape.order);
+        let may_have_moved =
+            self.reserve_space(nodes.bytes_max() + record_bytes_max(key.bytes.len(), 0))?;
+        let old = if may_have_moved { old.map(|_| self.find_after_reserve(db, key)) } else { old };
+        let id = self.new_collection(type_info.element_order);
         let log = &mut self.log;
         self.collections.change(id, |elements| {
-            for (position, record) in (0..).map(|nth| MIDDLE + nth * GAP).zip(nodes.records()) {
-                elements.put_stored(log, &position.to_be_bytes(), record);
+            for (position, record) in
+                (0..).map(|nth| FIRST_POSITION + nth * POSITION_GAP).zip(nodes.records())
+            {
+                elements.put_tagged(log, &position.to_be_bytes(), record);
             }
         });
-        self.put_collection_head(db, key, old, shape.form, id, expiry);
+        self.put_collection_head(db, key, old, type_info.value_type, id, expiry);
         Ok(())
     }
 
@@ -112,7 +115,7 @@ impl Shard {
     ) -> Result<(), Error> {
         let plan = self.collections.get(id).plan_removal(&self.log, ranges);
         let bytes = plan.len() * REMOVAL_BYTES_MAX;
-        self.reserve_privileged(bytes)?;
+        self.reserve_with_headroom(bytes)?;
         self.log.begin_group(bytes);
         let log = &mut self.log;
         self.collections.change(id, |elements| {
@@ -131,7 +134,7 @@ impl Shard {
     ) -> Result<(), Error> {
         let elements = self.collections.get(id);
         if elements.should_pack(end, items) {
-            return self.pack_loose(id, end, items);
+            return self.append_items_as_nodes(id, end, items);
         }
         let position = next_position(elements, &self.log, end);
         let bytes =
@@ -141,10 +144,10 @@ impl Shard {
         let log = &mut self.log;
         self.collections.change(id, |elements| {
             let mut put = |nth: usize, item: &[u8]| {
-                let step = nth as u64 * GAP;
+                let step = nth as u64 * POSITION_GAP;
                 let position =
                     if end == SequenceEnd::Last { position + step } else { position - step };
-                elements.put_stored(log, &position.to_be_bytes(), (end.tag(), item));
+                elements.put_tagged(log, &position.to_be_bytes(), (end.loose_tag(), item));
             };
             match end {
                 SequenceEnd::Last => {
@@ -160,7 +163,7 @@ impl Shard {
     }
 
     /// Packs the loose items at an end, and further items pushed there, into nodes.
-    pub(in crate::value) fn pack_loose(
+    pub(in crate::value) fn append_items_as_nodes(
         &mut self,
         id: CollectionId,
         end: SequenceEnd,
@@ -178,7 +181,7 @@ impl Shard {
             items.iter().for_each(|item| nodes.push(item));
         }
         if count > 0 {
-            let _ = elements.walk(&self.log, rank, false, |(position, item)| {
+            let _ = elements.for_each_from_rank(&self.log, rank, false, |(position, item)| {
                 positions.push(parse_position(position));
                 nodes.push(item);
                 if positions.len() == count {
@@ -216,10 +219,12 @@ impl Shard {
                 );
             }
             if let Some(position) = joined {
-                elements.remove(log, &node::marker_key(&position.to_be_bytes()));
+                elements.remove(log, &node::deletion_bitmap_key(&position.to_be_bytes()));
             }
-            for (position, record) in (0..).map(|nth| first + nth * GAP).zip(nodes.records()) {
-                elements.put_stored(log, &position.to_be_bytes(), record);
+            for (position, record) in
+                (0..).map(|nth| first + nth * POSITION_GAP).zip(nodes.records())
+            {
+                elements.put_tagged(log, &position.to_be_bytes(), record);
             }
         });
         self.log.end_group();
@@ -230,16 +235,16 @@ impl Shard {
     /// node.
     fn set_item(&mut self, id: CollectionId, rank: usize, item: &[u8]) -> Result<bool, Error> {
         let elements = self.collections.get(id);
-        let entry = elements.tree().iter_from(rank).next().expect("an item of the list");
+        let entry = elements.ordered_index().iter_from(rank).next().expect("an item of the list");
         let tag = self.log.read(entry.offset()).tag();
-        if tag == node::NODE {
+        if tag == node::NODE_TAG {
             return Ok(false);
         }
         let bytes = element_bytes_max(&[0; POSITION_BYTES], item);
         self.reserve_space(bytes)?;
         let log = &mut self.log;
         self.collections
-            .change(id, |elements| elements.put_stored(log, &entry.key.to_be_bytes(), (tag, item)));
+            .change(id, |elements| elements.put_tagged(log, &entry.key.to_be_bytes(), (tag, item)));
         Ok(true)
     }
 
@@ -248,9 +253,9 @@ impl Shard {
         let mut around = 0;
         loop {
             let region = region(self.collections.get(id), &self.log, &splice.range, around);
-            if let Some(end) = region.loose {
+            if let Some(end) = region.loose_end {
                 // Loose items must stay contiguous at their end, so pack them first.
-                self.pack_loose(id, end, &[])?;
+                self.append_items_as_nodes(id, end, &[])?;
                 continue;
             }
             let mut nodes =
@@ -275,7 +280,7 @@ impl Shard {
         nodes: &mut NodeWriter,
     ) {
         let mut rank = region.items.start;
-        let _ = self.collections.get(id).walk(&self.log, rank, false, |(_, item)| {
+        let _ = self.collections.get(id).for_each_from_rank(&self.log, rank, false, |(_, item)| {
             if rank == splice.range.start {
                 splice.items.iter().for_each(|item| nodes.push(item));
             }
@@ -305,13 +310,13 @@ impl Shard {
         self.collections.change(id, |elements| {
             for position in old {
                 let field = position.to_be_bytes();
-                elements.remove(log, &node::marker_key(&field));
+                elements.remove(log, &node::deletion_bitmap_key(&field));
                 if new.binary_search(position).is_err() {
                     elements.remove(log, &field);
                 }
             }
             for (position, record) in new.iter().zip(nodes.records()) {
-                elements.put_stored(log, &position.to_be_bytes(), record);
+                elements.put_tagged(log, &position.to_be_bytes(), record);
             }
         });
         self.log.end_group();
@@ -326,7 +331,7 @@ fn parse_position(field: &[u8]) -> u64 {
 /// Places `nodes` new nodes from `begin` outwards. Returns the lowest of their positions, and the
 /// outermost position that they or the packed items at `positions` have.
 fn packed_positions(end: SequenceEnd, begin: u64, nodes: usize, positions: &[u64]) -> (u64, u64) {
-    let span = (nodes as u64 - 1) * GAP;
+    let span = (nodes as u64 - 1) * POSITION_GAP;
     match end {
         SequenceEnd::First => {
             (begin - span, positions.first().copied().unwrap_or(begin).min(begin - span))
@@ -337,14 +342,15 @@ fn packed_positions(end: SequenceEnd, begin: u64, nodes: usize, positions: &[u64
 
 /// The position of the next element at an end.
 fn next_position(elements: &ElementTable, log: &eagle_pmem::Log, end: SequenceEnd) -> u64 {
-    let (tree, limit) = (elements.tree(), elements.limit(log, end).map(parse_position));
+    let (tree, limit) =
+        (elements.ordered_index(), elements.watermark(log, end).map(parse_position));
     if end == SequenceEnd::First {
-        let first = tree.iter_from(0).next().map_or(MIDDLE, |entry| entry.key);
-        limit.map_or(first, |limit| limit.min(first)) - GAP
+        let first = tree.iter_from(0).next().map_or(FIRST_POSITION, |entry| entry.key);
+        limit.map_or(first, |limit| limit.min(first)) - POSITION_GAP
     } else {
         let last = tree.len().checked_sub(1).and_then(|last| tree.rev_iter_from(last).next());
-        let last = last.map_or(MIDDLE, |entry| entry.key);
-        limit.map_or(last, |limit| limit.max(last)) + GAP
+        let last = last.map_or(FIRST_POSITION, |entry| entry.key);
+        limit.map_or(last, |limit| limit.max(last)) + POSITION_GAP
     }
 }
 
@@ -355,7 +361,7 @@ fn region(
     range: &Range<usize>,
     around: usize,
 ) -> RewriteRegion {
-    let tree = elements.tree();
+    let tree = elements.ordered_index();
     // Items inserted between two elements go into the earlier one.
     let start = if range.is_empty() { range.start.saturating_sub(1) } else { range.start };
     let mut first = start - tree.iter_from_item(start).0;
@@ -371,7 +377,7 @@ fn region(
             .map(|entry| entry.key),
         after: None,
         items: first..first,
-        loose: None,
+        loose_end: None,
     };
     let mut more = around;
     for entry in tree.iter_from(first) {
@@ -384,7 +390,8 @@ fn region(
         }
         region.positions.push(entry.key);
         region.items.end += entry.weight();
-        region.loose = region.loose.or(SequenceEnd::from_loose_tag(log.read(entry.offset()).tag()));
+        region.loose_end =
+            region.loose_end.or(SequenceEnd::from_loose_tag(log.read(entry.offset()).tag()));
     }
     region
 }
@@ -401,14 +408,16 @@ fn new_positions(region: &RewriteRegion, count: usize, is_even: bool) -> Option<
     match (positions.last().copied().or(region.before), region.after) {
         (Some(before), Some(after)) => {
             let gap = (after - before) / (more + 1);
-            if gap < if is_even { GAP_MIN } else { 1 } {
+            if gap < if is_even { POSITION_GAP_MIN } else { 1 } {
                 return None;
             }
             positions.extend((1..=more).map(|nth| before + nth * gap));
         }
-        (Some(before), None) => positions.extend((1..=more).map(|nth| before + nth * GAP)),
-        (None, Some(after)) => positions.extend((1..=more).rev().map(|nth| after - nth * GAP)),
-        (None, None) => positions.extend((0..more).map(|nth| MIDDLE + nth * GAP)),
+        (Some(before), None) => positions.extend((1..=more).map(|nth| before + nth * POSITION_GAP)),
+        (None, Some(after)) => {
+            positions.extend((1..=more).rev().map(|nth| after - nth * POSITION_GAP))
+        }
+        (None, None) => positions.extend((0..more).map(|nth| FIRST_POSITION + nth * POSITION_GAP)),
     }
     Some(positions)
 }

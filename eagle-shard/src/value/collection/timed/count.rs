@@ -14,10 +14,12 @@ impl Shard {
     /// looked up. With more than 256, the count is extrapolated from that many.
     #[must_use]
     pub fn count_expiring_hashes(&self) -> AHashMap<DbId, u64> {
-        let scheduled = &self.field_times.times;
+        let scheduled = &self.field_expiries.times;
         let mut counts = AHashMap::new();
         for (db, key) in scheduled.keys().take(SAMPLE_MAX) {
-            let found = self.peek(*db, self.key(key)).filter(|found| Self::is_timed(*found));
+            let found = self
+                .find_even_if_expired(*db, self.key(key))
+                .filter(|found| Self::is_expiring_hash(*found));
             if found.and_then(|found| self.earliest_field_expiry(found)).is_some() {
                 *counts.entry(*db).or_default() += 1;
             }

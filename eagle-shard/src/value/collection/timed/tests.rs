@@ -37,13 +37,13 @@ fn visible_fields(shard: &mut Shard, name: &[u8]) -> FieldModel {
     model
 }
 
-fn run_random_operations(in_place: bool, seed: u64) {
+fn run_random_operations(is_memory_only: bool, seed: u64) {
     let packed = PackedLimits { entries_max: 24, item_bytes_max: 30, integers_max: 40 };
     let config = ShardConfig {
         extent_size: 256 << 10,
         capacity_max: 64 << 20,
-        in_place,
-        packed: EncodingLimits { hash: packed, ..EncodingLimits::default() },
+        is_memory_only,
+        packed_limits: EncodingLimits { hash: packed, ..EncodingLimits::default() },
         ..ShardConfig::default()
     };
     let mut shard = Shard::new(config).expect("a shard");
@@ -75,8 +75,9 @@ fn run_random_operations(in_place: bool, seed: u64) {
         match rng.u32(0..100) {
             0..40 => {
                 let time = Some(UnixMs(now.0 + rng.u64(1..20_000)));
-                let added =
-                    shard.put_timed(DB, key, found, &[(&field, &value, time)]).expect("room");
+                let added = shard
+                    .put_fields_with_expiry(DB, key, found, &[(&field, &value, time)])
+                    .expect("room");
                 assert_eq!(added == 1, model.insert(field, (value, time)).is_none());
             }
             40..60 => {
@@ -85,7 +86,7 @@ fn run_random_operations(in_place: bool, seed: u64) {
                 assert_eq!(added == 1, model.insert(field, (value, None)).is_none());
             }
             60..70 => {
-                shard.change_field(DB, key, found, &field, &value).expect("room");
+                shard.set_field_keep_ttl(DB, key, found, &field, &value).expect("room");
                 let time = model.get(&field).and_then(|(_, time)| *time);
                 model.insert(field, (value, time));
             }
@@ -131,7 +132,7 @@ fn background_work_removes_expired_fields() {
     let names: Vec<String> = (0..1000).map(|number| number.to_string()).collect();
     let fields: Vec<_> =
         names.iter().map(|name| (name.as_bytes(), &b"v"[..], Some(UnixMs(now.0 + 10)))).collect();
-    shard.put_timed(DB, key, None, &fields).expect("room");
+    shard.put_fields_with_expiry(DB, key, None, &fields).expect("room");
     for after in 0..40 {
         shard.run_background(UnixMs(now.0 + after), WorkBudget { records: 200, is_idle: true });
         assert!(after >= 10 || shard.find(DB, key, now).is_some(), "it was too early");
@@ -140,8 +141,8 @@ fn background_work_removes_expired_fields() {
     assert!(shard.find(DB, key, now).is_none());
 
     // As after a restart: the expiries are only in the records.
-    shard.put_timed(DB, key, None, &fields).expect("room");
-    shard.field_times = FieldExpirySchedule::default();
+    shard.put_fields_with_expiry(DB, key, None, &fields).expect("room");
+    shard.field_expiries = FieldExpirySchedule::default();
     for after in 0..80 {
         shard.run_background(
             UnixMs(now.0 + after * 1000),

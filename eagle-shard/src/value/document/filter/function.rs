@@ -83,7 +83,7 @@ impl FilterFunction {
         let Some(first) = values.next() else { return FilterValue::Nothing };
         if self == Self::Count {
             return match first {
-                FilterValue::JsonList(parts) => FilterValue::Integer(parts.len() as i64),
+                FilterValue::JsonList(matched) => FilterValue::Integer(matched.len() as i64),
                 _ => FilterValue::Nothing,
             };
         }
@@ -161,7 +161,7 @@ impl FilterFunction {
 
 fn length(value: &FilterValue<'_>) -> Option<usize> {
     match value {
-        FilterValue::Json(part) if part.is_object() => Some(part.len()),
+        FilterValue::Json(json) if json.is_object() => Some(json.len()),
         _ => size(value),
     }
 }

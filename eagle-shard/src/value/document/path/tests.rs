@@ -3,7 +3,7 @@
 use super::{
     super::{
         JsonToken,
-        read::read,
+        read::parse,
         write::{JsonLayout, JsonWriter},
     },
     *,
@@ -11,7 +11,7 @@ use super::{
 
 /// The matches of a path as `JSON.GET` prints them, or the path's error.
 fn evaluate(path: &str, text: &str) -> String {
-    let document = read(text.as_bytes()).expect("a document");
+    let document = parse(text.as_bytes()).expect("a document");
     let path = match JsonPath::parse(path.as_bytes()) {
         Ok(path) => path,
         Err(error) => return error.to_string(),
@@ -137,7 +137,7 @@ fn invalid_paths_are_rejected() {
 fn evaluation_stops_at_the_step_limit() {
     // A path that visits each value many times is aborted.
     let deep = format!("{}1{}", "[".repeat(100), "]".repeat(100));
-    let document = read(deep.as_bytes()).expect("a document");
+    let document = parse(deep.as_bytes()).expect("a document");
     let path = JsonPath::parse(b"$..*..*..*..*..*..*").expect("a path");
     assert_eq!(path.find(document.root()).unwrap_err(), StepLimitExceeded);
 }
@@ -149,14 +149,14 @@ fn evaluation_depth_and_time_are_bounded() {
     let operators = format!("$[?1{}]", "*1".repeat(100_000));
     assert!(evaluate(&operators, "[1]").starts_with("Error occurred at position"));
     let deep = format!("{}1{}", "{\"a\":".repeat(127), "}".repeat(127));
-    let document = read(deep.as_bytes()).expect("a document");
+    let document = parse(deep.as_bytes()).expect("a document");
     let names = ".a".repeat(125);
     let path = (0..30).fold(String::new(), |inner, _| format!("[?${names}{inner}]"));
     let path = JsonPath::parse(format!("${names}{path}").as_bytes()).expect("a path");
     assert!(path.find(document.root()).is_err());
 
     let items = "1,".repeat(20_000);
-    let document = read(format!("[[{items}1],[{items}2]]").as_bytes()).expect("a document");
+    let document = parse(format!("[[{items}1],[{items}2]]").as_bytes()).expect("a document");
     let path = JsonPath::parse(b"$[?(@ subsetof $[1] || $[0] noneof [3])][?(@ nin $[1])]");
     assert!(path.expect("a path").find(document.root()).is_ok());
 }

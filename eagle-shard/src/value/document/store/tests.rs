@@ -9,7 +9,7 @@ use crate::{
     value::document::{
         JsonRef, JsonToken,
         path::JsonPath,
-        read::read,
+        read::parse,
         write::{JsonLayout, write},
     },
 };
@@ -26,7 +26,7 @@ fn sample(objects: usize) -> JsonDocument {
     let object =
         |nth| format!(r#"{{"id":{nth},"name":"name {nth}","tags":["a","b"],"price":1.5}}"#);
     let all: Vec<String> = (0..objects).map(object).collect();
-    read(format!("[{}]", all.join(",")).as_bytes()).expect("a document")
+    parse(format!("[{}]", all.join(",")).as_bytes()).expect("a document")
 }
 
 /// Random edits of a document.
@@ -37,17 +37,17 @@ fn edits(rng: &mut Rng, document: &JsonDocument) -> JsonEdits {
         let Some(part) = rng.choice(&elements) else { break };
         match (rng.u8(..5), part.member(b"name")) {
             (0, _) => {
-                edits.replace(part.range()).put(JsonToken::Null);
+                edits.replace(part.token_range()).put(JsonToken::Null);
             }
             (1, _) => {
-                edits.replace(part.at()..part.at()).put(JsonToken::Integer(7));
+                edits.replace(part.first_token()..part.first_token()).put(JsonToken::Integer(7));
             }
             (2, _) if elements.len() > 3 => {
-                edits.replace(part.range());
+                edits.replace(part.token_range());
             }
             (_, Some(name)) => {
                 let new = "n".repeat(rng.usize(..40));
-                edits.replace(name.range()).put(JsonToken::String(new.as_bytes()));
+                edits.replace(name.token_range()).put(JsonToken::String(new.as_bytes()));
             }
             _ => {}
         }
@@ -60,8 +60,11 @@ fn stored_document_equals_the_in_memory_one() {
     // Random changes of packed and large documents, on logs of both kinds, with compaction and
     // reloads.
     let mut rng = Rng::with_seed(3);
-    for (in_place, objects) in [(false, 5), (true, 5), (false, 200), (true, 3000), (false, 9000)] {
-        let config = ShardConfig { extent_size: 256 << 10, in_place, ..ShardConfig::default() };
+    for (is_memory_only, objects) in
+        [(false, 5), (true, 5), (false, 200), (true, 3000), (false, 9000)]
+    {
+        let config =
+            ShardConfig { extent_size: 256 << 10, is_memory_only, ..ShardConfig::default() };
         let mut shard = Shard::new(config).expect("a shard");
         shard.now = NOW;
         let (key, mut model) = (shard.key(b"document"), sample(objects));
@@ -135,14 +138,14 @@ fn a_part_of_a_document_is_as_good_as_the_whole() {
                 let mut edits = JsonEdits::default();
                 for part in path.find(document.root()).expect("few").into_iter().take(3) {
                     if part.is_object() {
-                        let end = part.range().end - 1;
+                        let end = part.token_range().end - 1;
                         let name = format!("n{new}");
                         edits
                             .replace(end..end)
                             .put(JsonToken::Key(name.as_bytes()))
                             .put(JsonToken::Integer(new));
                     } else if !part.is_array() {
-                        edits.replace(part.range()).put(JsonToken::Integer(new));
+                        edits.replace(part.token_range()).put(JsonToken::Integer(new));
                     }
                 }
                 edits
@@ -166,24 +169,24 @@ fn a_part_of_a_document_is_as_good_as_the_whole() {
 fn a_small_change_writes_little() {
     // Changing single fields of a 20 KB document with a persistent log writes a few hundred bytes
     // each, not the whole.
-    let mut shard =
-        Shard::new(ShardConfig { in_place: false, ..ShardConfig::default() }).expect("a shard");
+    let mut shard = Shard::new(ShardConfig { is_memory_only: false, ..ShardConfig::default() })
+        .expect("a shard");
     let (key, mut document) = (shard.key(b"document"), sample(350));
     let bytes = document.bytes_len();
     assert!((10_000..30_000).contains(&bytes), "{bytes}");
     shard.put_document(DB, key, None, &document, None).expect("room");
-    let position = shard.position();
+    let position = shard.log_position();
     for nth in 0..200 {
         let found = shard.find(DB, key, NOW).expect("it is there");
         let mut edits = JsonEdits::default();
         let (_, object) = document.root().children().nth(nth).expect("an object");
         let price = object.member(b"price").expect("a field");
-        edits.replace(price.range()).put(JsonToken::Float(2.5));
+        edits.replace(price.token_range()).put(JsonToken::Float(2.5));
         let changed = edits.clone().into_applied(&document).expect("it is small");
         shard.edit_document((DB, key), found, &document, edits).expect("room");
         document = changed;
     }
-    let written = shard.position().raw() - position.raw();
+    let written = shard.log_position().raw() - position.raw();
     assert!(written < 200 * 1000, "{written} bytes for 200 changes");
 }
 
@@ -193,7 +196,7 @@ fn long_document_needs_no_contiguous_free_extents() {
     // unchanged.
     let (extent_size, capacity_max) = (256 << 10, 16 << 20);
     let config =
-        ShardConfig { extent_size, capacity_max, in_place: true, ..ShardConfig::default() };
+        ShardConfig { extent_size, capacity_max, is_memory_only: true, ..ShardConfig::default() };
     let mut shard = Shard::new(config).expect("a shard");
     shard.now = NOW;
     let (small, names) = (sample(1600), (0..100).map(|nth| format!("document:{nth}")));
