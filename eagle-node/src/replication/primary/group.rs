@@ -150,8 +150,12 @@ impl ReplicationSource {
         let min_replicas = config.replica.min_replicas as usize;
         group_state.in_sync.extend_lease_ms(config.failover_timeout_ms() / 2);
         // A client that gets its reply without a replica must not see that replica as in sync in
-        // INFO.
-        self.shared.replicas.set_in_sync(group_state.in_sync.in_sync_count());
+        // INFO. A client that does see it gone must get NOREPLICAS, and not a withheld reply.
+        let in_sync = group_state.in_sync.in_sync_count();
+        if group_state.in_sync.has_replicas() {
+            self.shared.replicas.set_good_count(in_sync);
+        }
+        self.shared.replicas.set_in_sync(in_sync);
         if let Some(committed) = group_state.in_sync.committed_offset(end, min_replicas) {
             if let Some(epoch) = epoch.filter(|_| is_new)
                 && group_state.in_sync.is_sole_primary(now_ms)
