@@ -83,7 +83,7 @@ fn abort_on_panic() {
 
 fn serve(config: Config, notes: &[String], sources: &DirectiveSources) -> Result<(), ServeError> {
     // This must happen before the log thread is spawned.
-    server::hold_signals_back();
+    server::block_shutdown_signals();
     log::start(&config)
         .map_err(|error| ServeError::new(Some(error.directive()), error, sources))?;
     log::log_banner(&config);

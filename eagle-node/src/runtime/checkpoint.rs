@@ -23,7 +23,7 @@ use std::{
 };
 
 use super::ring::Ring;
-use crate::core::event::CheckpointOp as Action;
+use crate::core::event::CheckpointOp;
 
 /// The tag of its operations, above those of [`super::storage`].
 pub(super) const CHECKPOINT_TAG: u32 = 3 << 24;
@@ -79,14 +79,14 @@ impl CheckpointFile {
     }
 
     /// Starts an action. No other may be in flight.
-    pub(crate) fn start(&mut self, action: Action, ring: &mut Ring) {
+    pub(crate) fn start(&mut self, action: CheckpointOp, ring: &mut Ring) {
         assert!(self.step.is_none(), "a core has one action in flight at a time");
         self.step(
             match action {
-                Action::Begin => CheckpointStep::Creating,
-                Action::Write(bytes) => CheckpointStep::Writing(bytes, 0),
-                Action::Finish => CheckpointStep::Syncing,
-                Action::Drop => CheckpointStep::Removing,
+                CheckpointOp::Begin => CheckpointStep::Creating,
+                CheckpointOp::Write(bytes) => CheckpointStep::Writing(bytes, 0),
+                CheckpointOp::Finish => CheckpointStep::Syncing,
+                CheckpointOp::Drop => CheckpointStep::Removing,
             },
             ring,
         );

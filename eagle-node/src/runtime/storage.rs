@@ -50,7 +50,7 @@ mod tests;
 use self::{direct::DirectIoWriter, scrub_reader::ScrubReader};
 use super::{checkpoint::CHECKPOINT_TAG, ring::Ring};
 use crate::{
-    core::event::{StorageOp as Action, StorageOpKind},
+    core::event::{StorageOp, StorageOpKind},
     origin::CoreId,
     shared::faults::FaultInjector,
 };
@@ -219,13 +219,13 @@ impl PoolIo {
     /// the write.
     pub(super) unsafe fn start<'a>(
         &mut self,
-        action: Action,
+        action: StorageOp,
         bytes: impl Fn(Range<u64>) -> &'a [u8],
         ring: &mut Ring,
         faults: &FaultInjector,
     ) {
         match action {
-            Action::Write { ranges, sync } => {
+            StorageOp::Write { ranges, sync } => {
                 assert!(
                     self.write.is_none() && !(sync && self.sync.is_some()),
                     "a core has one write in flight at a time"
@@ -254,11 +254,11 @@ impl PoolIo {
                     self.continue_write(ring, faults);
                 }
             }
-            Action::Sync => {
+            StorageOp::Sync => {
                 assert!(self.sync.is_none(), "a core has one sync in flight at a time");
                 self.sync = Some(PendingSync::default());
             }
-            Action::Punch(mut ranges) => {
+            StorageOp::Punch(mut ranges) => {
                 assert!(
                     self.punch.is_none() && !ranges.is_empty(),
                     "a core has one hole punch in flight at a time"
@@ -267,7 +267,7 @@ impl PoolIo {
                 self.punch = Some(ranges);
                 self.punch_next(ring);
             }
-            Action::Grow(ranges) => self.start_growth(ranges, ring, faults),
+            StorageOp::Grow(ranges) => self.start_growth(ranges, ring, faults),
         }
         self.advance(ring, faults);
     }

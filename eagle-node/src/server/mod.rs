@@ -55,8 +55,7 @@ use self::{
     watchdog::CoreWatchdog,
 };
 pub use crate::os::{
-    listener::ListenAddress, signal::block_shutdown_signals as hold_signals_back,
-    start_error::StartError,
+    listener::ListenAddress, signal::block_shutdown_signals, start_error::StartError,
 };
 use crate::{
     client::{LoopbackListener, LoopbackListeners},

@@ -67,8 +67,9 @@ impl ProcessSettings<'_> {
         {
             return Err(error);
         }
-        let is_dir =
-            |(name, _): &(&[u8], &[u8])| table::find(name).is_some_and(|spec| spec.name == "dir");
+        let is_dir = |(name, _): &(&[u8], &[u8])| {
+            table::find(name).is_some_and(|directive| directive.name == "dir")
+        };
         let Some(at) = pairs.iter().position(is_dir) else { return Ok(None) };
         config.with_changes(&pairs[..at], args.is_local)?;
         let path = Path::new(OsStr::from_bytes(pairs[at].1));
@@ -168,7 +169,7 @@ fn needs_rebind(
     next: &Config,
 ) -> Option<ConfigSetError> {
     let named = pairs.iter().filter_map(|(name, _)| table::find(name));
-    let mut rejections = named.filter_map(|spec| match spec.name {
+    let mut rejections = named.filter_map(|directive| match directive.name {
         "port" if next.port != current.port => Some(set_error("port", SetFailure::Port)),
         "tls-port" if next.tls.port != current.tls.port => {
             Some(set_error("tls-port", SetFailure::Port))

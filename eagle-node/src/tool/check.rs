@@ -37,7 +37,7 @@ use serde::Serialize;
 
 use crate::{
     datadir::{
-        pools::{boot_id, checkpoint_path, find_in_dirs as pools_in, lock_shared as share_folder},
+        pools::{boot_id, checkpoint_path, find_in_dirs, lock_shared},
         transactions::UnresolvedTransactions,
     },
     os::start_error::StartError,
@@ -204,8 +204,8 @@ pub fn run(arguments: &[String]) -> (String, u8) {
 }
 
 fn check(dir: &Path) -> Result<CheckReport, PoolCheckError> {
-    let _lock = share_folder(dir).map_err(PoolCheckError::Directory)?;
-    let found = pools_in(&[dir.to_path_buf()]).map_err(PoolCheckError::Directory)?;
+    let _lock = lock_shared(dir).map_err(PoolCheckError::Directory)?;
+    let found = find_in_dirs(&[dir.to_path_buf()]).map_err(PoolCheckError::Directory)?;
     if found.is_empty() {
         return Err(PoolCheckError::NoPools(dir.to_path_buf()));
     }

@@ -97,25 +97,25 @@ fn snapshot() -> Arg {
 }
 
 fn flags() -> impl Iterator<Item = Arg> {
-    TABLE.iter().filter(|spec| spec.has_effect() && !spec.hidden).map(flag)
+    TABLE.iter().filter(|directive| directive.has_effect() && !directive.hidden).map(flag)
 }
 
-fn flag(spec: &DirectiveSpec) -> Arg {
-    let when = if spec.is_mutable { "" } else { "; only at start" };
-    let default = if spec.default.is_empty() { "\"\"" } else { spec.default };
-    let arg = Arg::new(spec.name)
-        .long(spec.name)
-        .value_name(spec.format.describe())
-        .help(format!("{} [default: {default}{when}]", spec.doc))
-        .long_help(format!("{} [default: {default}{when}]", spec.long_doc));
-    let arg = match spec.format {
+fn flag(directive: &DirectiveSpec) -> Arg {
+    let when = if directive.is_mutable { "" } else { "; only at start" };
+    let default = if directive.default.is_empty() { "\"\"" } else { directive.default };
+    let arg = Arg::new(directive.name)
+        .long(directive.name)
+        .value_name(directive.format.describe())
+        .help(format!("{} [default: {default}{when}]", directive.doc))
+        .long_help(format!("{} [default: {default}{when}]", directive.long_doc));
+    let arg = match directive.format {
         ValueFormat::Flag => arg.value_parser(["yes", "no"]).hide_possible_values(true),
         ValueFormat::Choice(names) => {
             arg.value_parser(PossibleValuesParser::new(names)).hide_possible_values(true)
         }
         _ => arg,
     };
-    match spec.name {
+    match directive.name {
         "dir" | "pool-dirs" => arg.value_hint(clap::ValueHint::DirPath),
         name if name.ends_with("file") || name == "unixsocket" => {
             arg.value_hint(clap::ValueHint::FilePath)
@@ -220,8 +220,8 @@ fn operation_sections(page: &mut Roff) {
 fn no_effect_section(page: &mut Roff) {
     page.control("SH", ["DIRECTIVES WITHOUT EFFECT"]);
     let names = |wanted: fn(&ConfigField) -> bool| -> String {
-        let specs = TABLE.iter().filter(|spec| wanted(&spec.field) && !spec.hidden);
-        specs.map(|spec| spec.name).collect::<Vec<_>>().join(", ")
+        let specs = TABLE.iter().filter(|directive| wanted(&directive.field) && !directive.hidden);
+        specs.map(|directive| directive.name).collect::<Vec<_>>().join(", ")
     };
     page.text([roman(format!(
         "Directives of Redis and Valkey that are accepted and do nothing: {}.",
@@ -249,8 +249,10 @@ mod tests {
         // In all five outputs. An unknown argument prints the usage.
         for target in TARGETS {
             let text = generated(target).replace("\\-", "-");
-            for spec in TABLE.iter().filter(|spec| spec.has_effect() && !spec.hidden) {
-                assert!(text.contains(spec.name), "{target}: {}", spec.name);
+            for directive in
+                TABLE.iter().filter(|directive| directive.has_effect() && !directive.hidden)
+            {
+                assert!(text.contains(directive.name), "{target}: {}", directive.name);
             }
         }
         assert_eq!(

@@ -26,7 +26,7 @@ use crate::core::{
         commit_gate::{DurabilityLevel, DurablePosition},
         recovery::RecoveryPhase,
     },
-    event::{CheckpointOp as Action, CoreActions},
+    event::{CheckpointOp, CoreActions},
 };
 
 /// The minimum size of a write, except for the last.
@@ -74,7 +74,7 @@ impl Checkpointer {
         self.is_requested = true;
     }
 
-    fn submit(&mut self, action: Action, actions: &mut CoreActions) {
+    fn submit(&mut self, action: CheckpointOp, actions: &mut CoreActions) {
         self.in_flight = true;
         actions.checkpoint.push(action);
     }
@@ -110,11 +110,11 @@ impl DurabilityState {
                 if context.shard.checkpoint_position().is_some() {
                     (self.checkpointer.stage, self.checkpointer.start_us) =
                         (CheckpointStage::Writing, context.now.mono_us);
-                    self.checkpointer.submit(Action::Begin, actions);
+                    self.checkpointer.submit(CheckpointOp::Begin, actions);
                 }
             }
             CheckpointStage::Writing => self.write_checkpoint(context, actions),
-            CheckpointStage::Aborting => self.checkpointer.submit(Action::Drop, actions),
+            CheckpointStage::Aborting => self.checkpointer.submit(CheckpointOp::Drop, actions),
             CheckpointStage::Finishing => unreachable!("it is in flight"),
         }
     }
@@ -138,20 +138,20 @@ impl DurabilityState {
         let Some(cut) = context.shard.checkpoint_position().filter(|_| !context.draining) else {
             context.shard.abort_checkpoint();
             state.stage = CheckpointStage::Aborting;
-            return state.submit(Action::Drop, actions);
+            return state.submit(CheckpointOp::Drop, actions);
         };
         let is_complete = context.shard.is_checkpoint_complete();
         if waiting >= WRITE_BYTES_MIN || is_complete && waiting > 0 {
             let bytes = context.shard.take_checkpoint_bytes();
             state.bytes += bytes.len() as u64;
             *context.background_due = true;
-            state.submit(Action::Write(bytes), actions);
+            state.submit(CheckpointOp::Write(bytes), actions);
         } else if is_complete
             && self.gate.synced_to() >= cut
             && context.shard.is_safe_from_rollback(cut)
         {
             (state.stage, state.last_cut) = (CheckpointStage::Finishing, Some(cut));
-            state.submit(Action::Finish, actions);
+            state.submit(CheckpointOp::Finish, actions);
         } else if is_complete {
             let durable_position = DurablePosition::new(cut, DurabilityLevel::Synced);
             self.storage.request_durability(durable_position, self.gate.storage_watermarks());

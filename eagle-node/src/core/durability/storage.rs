@@ -44,7 +44,7 @@ use crate::{
     config::SyncMode,
     core::{
         durability::commit_gate::{DurabilityLevel, DurablePosition, DurableWatermarks},
-        event::{CoreActions, StorageOp as Action, StorageOpKind},
+        event::{CoreActions, StorageOp, StorageOpKind},
         metrics::{histogram::Histogram, latency_events::LatencyEvent},
     },
     origin::TurnTime,
@@ -308,7 +308,7 @@ impl DurabilityState {
             let ended = self.on_write_done(context, Ok(()));
             debug_assert!(ended.is_ok());
         } else {
-            actions.storage.push(Action::Write { ranges, sync: has_linked_sync });
+            actions.storage.push(StorageOp::Write { ranges, sync: has_linked_sync });
         }
     }
 
@@ -318,7 +318,7 @@ impl DurabilityState {
             && (1..=context.now.mono_us).contains(&writing.retry_us)
         {
             writing.retry_us = 0;
-            actions.storage.push(Action::Write {
+            actions.storage.push(StorageOp::Write {
                 ranges: writing.ranges.clone(),
                 sync: writing.has_linked_sync,
             });
@@ -383,7 +383,7 @@ impl DurabilityState {
             self.storage.syncing =
                 Some(InFlightSync { mark, start_us: context.now.mono_us, delays_next: false });
             self.storage.last_sync_us = context.now.mono_us;
-            actions.storage.push(Action::Sync);
+            actions.storage.push(StorageOp::Sync);
         }
     }
 
@@ -395,7 +395,7 @@ impl DurabilityState {
             && let Some(ranges) = context.shard.next_growth()
         {
             storage.is_growing = true;
-            actions.storage.push(Action::Grow(ranges));
+            actions.storage.push(StorageOp::Grow(ranges));
         }
         if !storage.is_punching
             && !context.draining
@@ -403,7 +403,7 @@ impl DurabilityState {
         {
             storage.is_punching = true;
             storage.punching_bytes = ranges.iter().map(|range| range.end - range.start).sum();
-            actions.storage.push(Action::Punch(ranges));
+            actions.storage.push(StorageOp::Punch(ranges));
         }
     }
 

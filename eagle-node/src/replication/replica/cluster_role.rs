@@ -24,7 +24,7 @@ pub struct GroupRole {
 impl GroupRole {
     /// The role given by a topology. `None` if the node is not a member or does not know its
     /// primary's address.
-    fn replica_of(view: &ClusterView, config: &Config) -> Option<Self> {
+    fn from_view(view: &ClusterView, config: &Config) -> Option<Self> {
         let group = view.topology.group_of(view.me)?;
         if group.primary == view.me {
             return Some(Self { group: group.id, replica_of: String::new() });
@@ -61,7 +61,7 @@ impl RoleTracker {
     /// one, that data must still be deleted.
     pub fn at_start(shared: &SharedState, synced_group: Option<GroupId>, has_left: bool) -> Self {
         let Some(view) = shared.cluster.view() else { return Self::default() };
-        let mut last_role = GroupRole::replica_of(&view, &shared.config().1);
+        let mut last_role = GroupRole::from_view(&view, &shared.config().1);
         let group = view.topology.group_of(view.me);
         let mut is_alone = group.is_none_or(|of| of.replicas.is_empty() && of.primary_epoch == 0);
         if let (Some(group), Some(synced_group)) = (group, synced_group)
@@ -98,7 +98,7 @@ impl RoleTracker {
         view: &ClusterView,
         config: &Config,
     ) -> Option<(GroupRole, bool)> {
-        let role = GroupRole::replica_of(view, config).filter(|_| view.raft.leader.is_some())?;
+        let role = GroupRole::from_view(view, config).filter(|_| view.raft.leader.is_some())?;
         let group = view.topology.group_of(view.me);
         let current = group.map(|group| (group.id, group.primary_epoch));
         if !self.is_notified && self.initial_election.is_none() {

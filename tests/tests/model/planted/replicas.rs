@@ -67,7 +67,8 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "a replica in sync removes its data for a copy",
         file: "eagle-node/src/replication/primary/in_sync.rs",
-        original: "!is_named && !self.awaited_replicas().any(|other| other == node)",
+        original: "!is_named
+            && !self.awaited_replicas().any(|other| other == node)",
         mutated: "true",
         found_by: FAULTS,
     },
