@@ -1,5 +1,5 @@
 //! A node's control plane: its Raft member, its pending proposals, and its state while it joins or
-//! leaves a cluster ([`crate::cluster_id::membership`]).
+//! leaves a cluster ([`crate::cluster::membership`]).
 //!
 //! ```text
 //!   client proposals ─────▶ ┌─────────┐ ─▶ ready: Raft messages and a write ─▶ persisted

@@ -225,20 +225,7 @@ impl ControlPlane {
                 RequestPurpose::Meet(waiter, at),
                 Ok(ClusterResponse::Identity { node, cluster, nodes }),
             ) => {
-                if cluster == self.identity.cluster {
-                    self.notify_waiter(waiter, Ok(()));
-                } else if self.is_single_node() {
-                    self.start_join(waiter, at);
-                } else if nodes == 1 {
-                    let own_address = self.bus_address();
-                    self.send_request(
-                        at,
-                        ClusterRequest::Invite(own_address),
-                        RequestPurpose::Invite(waiter, node),
-                    );
-                } else {
-                    self.notify_waiter(waiter, Err(ClusterChangeError::BothInClusters));
-                }
+                self.continue_meet(waiter, at, node, cluster, nodes);
             }
             (RequestPurpose::Invite(waiter, node), Ok(ClusterResponse::Done)) => {
                 self.pending_invitations.push((
@@ -295,6 +282,31 @@ impl ControlPlane {
     /// Merges this node's cluster with the cluster of the node at an address.
     pub(super) fn start_meet(&mut self, waiter: ProposalWaiter, at: NodeAddress) {
         self.send_request(at.clone(), ClusterRequest::Identify, RequestPurpose::Meet(waiter, at));
+    }
+
+    /// Decides which side joins the other, once the node at an address has identified itself.
+    fn continue_meet(
+        &mut self,
+        waiter: ProposalWaiter,
+        at: NodeAddress,
+        node: NodeId,
+        cluster: u64,
+        node_count: usize,
+    ) {
+        if cluster == self.identity.cluster {
+            self.notify_waiter(waiter, Ok(()));
+        } else if self.is_single_node() {
+            self.start_join(waiter, at);
+        } else if node_count == 1 {
+            let own_address = self.bus_address();
+            self.send_request(
+                at,
+                ClusterRequest::Invite(own_address),
+                RequestPurpose::Invite(waiter, node),
+            );
+        } else {
+            self.notify_waiter(waiter, Err(ClusterChangeError::BothInClusters));
+        }
     }
 
     /// Starts joining the cluster of the node at an address, with the slots that this node owns.

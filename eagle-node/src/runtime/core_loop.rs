@@ -15,7 +15,7 @@
 //! requests, commits, and other cores, whose eventfd the ring reads. No wake-up is lost, because
 //! the core marks itself as sleeping in the mesh of queues between cores ([`crate::os::ring_mesh`])
 //! with its eventfd armed. Meanwhile other threads may *borrow* it, and run a turn in its place
-//! ([`crate::runtime::lender`]).
+//! ([`crate::runtime::lending`]).
 //!
 //! The loop is the only task of its glommio executor. It never yields, because glommio 0.9.0 can
 //! park while a task is runnable, and then sleeps in its own ring where nothing wakes the core. So

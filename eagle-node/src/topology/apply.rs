@@ -1,7 +1,7 @@
 //! Applies entries to the topology.
 
 use super::{
-    GroupId, KeyMigration, NodeId, RECENT_RESULTS_MAX, ReplicaGroup, SlotSet, Topology,
+    GroupId, KeyMigration, NodeId, RECENT_RESULTS_MAX, ReplicaGroup, SlotNumber, SlotSet, Topology,
     TopologyEntry, TopologyError, TopologyNode, TopologyProposal,
 };
 
@@ -55,17 +55,7 @@ impl Topology {
                 Ok(())
             }
             TopologyEntry::SlotStable { slot, node } => {
-                let is_owner = self.owner(slot.0) == Some(*node);
-                if let Some(migration) = self.key_migrations.get_mut(&slot.0.get()) {
-                    if is_owner {
-                        migration.migrating_to = None;
-                    }
-                    migration.importing =
-                        migration.importing.filter(|(importer, _)| importer != node);
-                    if *migration == KeyMigration::default() {
-                        self.key_migrations.remove(&slot.0.get());
-                    }
-                }
+                self.stop_key_migration(*slot, *node);
                 Ok(())
             }
             TopologyEntry::GroupEpoch { node, epoch } => self.set_epoch(*node, *epoch),
@@ -100,6 +90,20 @@ impl Topology {
                 true => self.apply_entry(entry),
                 false => Err(TopologyError::Outdated),
             },
+        }
+    }
+
+    /// Ends a node's part in the key migration of a slot.
+    fn stop_key_migration(&mut self, slot: SlotNumber, node: NodeId) {
+        let is_owner = self.owner(slot.0) == Some(node);
+        if let Some(migration) = self.key_migrations.get_mut(&slot.0.get()) {
+            if is_owner {
+                migration.migrating_to = None;
+            }
+            migration.importing = migration.importing.filter(|(importer, _)| *importer != node);
+            if *migration == KeyMigration::default() {
+                self.key_migrations.remove(&slot.0.get());
+            }
         }
     }
 

@@ -15,6 +15,7 @@ mod actions;
 mod health_checks;
 mod pool_report;
 mod recover_command;
+mod setup;
 
 use std::{
     collections::BTreeMap,
@@ -23,7 +24,7 @@ use std::{
     path::Path,
     sync::{
         Arc, Mutex, PoisonError,
-        atomic::{AtomicBool, Ordering},
+        atomic::Ordering,
         mpsc::{self, RecvTimeoutError},
     },
     thread::{self, JoinHandle},
@@ -39,13 +40,20 @@ use tokio::{
     time::{MissedTickBehavior, interval},
 };
 
-use self::health_checks::HealthChecks;
-pub(crate) use self::recover_command::recover;
+use self::{
+    health_checks::HealthChecks,
+    setup::{
+        local_node_of, open_store, parse_node_address, seed_nodes, unusable_state,
+        warn_of_no_secret,
+    },
+};
+pub(crate) use self::{
+    recover_command::recover,
+    setup::{BusPortOverflow, bus_options, bus_port_of},
+};
 pub(crate) use super::bus::connection::BusOptions;
 use super::{
     bus::{
-        address_book::AddressBook,
-        connection::{BusTls, NEEDS_SECRET_MESSAGE, SharedNodeId},
         frame::BusFrame,
         links::{BusLinks, unix_ms},
         listener,
@@ -58,20 +66,19 @@ use super::{
 use crate::{
     client::LoopbackListeners,
     cluster::{
-        ClusterChangeError, ClusterRequest, ClusterResponse, ControlPlane, LocalNode, NodeAddress,
-        NodeIdentity, NodeStatus, PersistedLog, PrimaryLease, RaftTuning, RpcError, ServiceHealth,
-        StateWrite, StoreError, WaiterId, bootstrap,
+        ClusterChangeError, ClusterRequest, ClusterResponse, ControlPlane, NodeAddress, NodeStatus,
+        PrimaryLease, RaftTuning, RpcError, ServiceHealth, StateWrite, StoreError, WaiterId,
     },
     config::Config,
     core::jobs::{ClusterChange, NodeRequests},
-    os::{clock::NodeClock, ring_mesh::CoreWaker, start_error::StartError, tls::certificates},
+    os::{clock::NodeClock, ring_mesh::CoreWaker, start_error::StartError},
     replication::replica::{ReplicaController, cluster_role::RoleTracker, read_synced_group},
     shared::{
         SharedState,
         cluster::{ClusterView, NodeLink},
         shutdown::ShutdownState,
     },
-    topology::{NodeEndpoints, NodeId, Topology, TopologyNode},
+    topology::{NodeId, Topology, TopologyNode},
 };
 
 /// The tick interval, at which the leader also sends Raft heartbeats.
@@ -94,8 +101,6 @@ const MESSAGE_BATCH_MAX: usize = 64;
 const WRITE_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long shutdown waits for the transfer of Raft leadership.
 const TRANSFER_TIMEOUT: Duration = Duration::from_millis(800);
-/// The offset of the cluster port from the client port.
-const BUS_PORT_OFFSET: u16 = 10_000;
 
 /// Queues published messages for the other nodes. It never blocks.
 pub(crate) type PublishSender = UnboundedSender<Vec<u8>>;
@@ -156,134 +161,24 @@ pub(crate) struct ClusterHandle {
     pub(crate) position_recorder: Option<Arc<PositionRecorder>>,
 }
 
-/// The client port is too high to derive a cluster port from it.
-#[derive(Debug)]
-pub(crate) struct BusPortOverflow {
-    client_port: u16,
-}
-
-impl fmt::Display for BusPortOverflow {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let port = self.client_port;
-        write!(f, "It would be {port} and 10000, which is no port: set it to one that is free.")
+/// Spawns the tasks that relay published messages, send searches and accept connections. Returns
+/// the queues of the first two.
+fn spawn_bus_tasks(
+    runtime: &tokio::runtime::Runtime,
+    listeners: Vec<TcpListener>,
+    bus: &BusOptions,
+    events: &Sender<ControlEvent>,
+    inbound: &InboundRelay,
+) -> (PublishSender, UnboundedSender<PendingSearch>) {
+    let ((publish_sender, published), (searches, search_receiver)) =
+        (unbounded_channel(), unbounded_channel());
+    let links = BusLinks::new(bus.clone(), events.clone());
+    runtime.spawn(relay::broadcast_published(published, links, Arc::clone(&inbound.shared)));
+    runtime.spawn(SearchClient::new(bus.clone(), inbound.clone()).serve(search_receiver));
+    for listener in listeners {
+        runtime.spawn(listener::accept(listener, bus.clone(), events.clone(), inbound.clone()));
     }
-}
-
-impl std::error::Error for BusPortOverflow {}
-
-/// The cluster port of a configuration.
-pub(crate) fn bus_port_of(config: &Config) -> Result<u16, BusPortOverflow> {
-    let client_port = if config.port == 0 { config.tls.port } else { config.port };
-    match config.cluster.port {
-        0 => client_port.checked_add(BUS_PORT_OFFSET).ok_or(BusPortOverflow { client_port }),
-        port => Ok(port),
-    }
-}
-
-/// The options for connections to other nodes.
-pub(crate) fn bus_options(config: &Config, node: Option<NodeId>) -> Result<BusOptions, StartError> {
-    let tls = match config.cluster.uses_tls {
-        true => Some(certificates::cluster_configs(&config.tls).map_err(StartError::Tls)?),
-        false => None,
-    };
-    let tls = tls.map(|(server, client)| BusTls { client, server });
-    let secret = config.cluster.secret.0.clone().into();
-    // `eagle-node cluster` may connect to nodes on any host.
-    let allows_empty_secret = Arc::new(AtomicBool::new(node.is_none()));
-    let (node_id, addresses, traffic) =
-        (SharedNodeId::new(node), AddressBook::default(), Arc::default());
-    Ok(BusOptions { node_id, secret, allows_empty_secret, addresses, tls, traffic })
-}
-
-/// Parses `host:port`, with a node's client port. The cluster port follows an `@` if it is not
-/// 10000 higher.
-pub(crate) fn parse_node_address(entry: &str) -> Option<NodeAddress> {
-    let (client, bus) =
-        entry.split_once('@').map_or((entry, None), |(client, bus)| (client, Some(bus)));
-    let (host, port) = client.rsplit_once(':')?;
-    let port = match bus {
-        Some(bus) => bus.parse().ok()?,
-        None => port.parse::<u16>().ok()?.checked_add(BUS_PORT_OFFSET)?,
-    };
-    let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
-    (!host.is_empty()).then_some(NodeAddress { host, port })
-}
-
-/// This node's addresses according to the configuration.
-fn local_node_of(config: &Config, bus_port: u16, incarnation: u64) -> LocalNode {
-    let announce_config = &config.cluster.announced;
-    let or = |announced: u16, own: u16| if announced == 0 { own } else { announced };
-    let addresses = NodeEndpoints {
-        host: announce_config.ip.clone(),
-        hostname: announce_config.hostname.clone(),
-        nodename: announce_config.nodename.clone(),
-        zone: config.cluster.zone.clone(),
-        port: or(announce_config.port, config.port),
-        tls_port: or(announce_config.tls_port, config.tls.port),
-        bus_port: or(announce_config.bus_port, bus_port),
-        shard_ports: match config.cluster.first_shard_port {
-            0 => Vec::new(),
-            first => (first..).take(usize::from(config.shards)).collect(),
-        },
-        node_timeout_ms: config.failover_timeout_ms(),
-    };
-    LocalNode { incarnation, addresses, learns_host: announce_config.ip.is_empty() }
-}
-
-/// Opens the node's cluster state file. A new file gets a single-node cluster.
-fn open_store(
-    config: &Config,
-    local: &LocalNode,
-) -> Result<(ClusterStore, (NodeIdentity, PersistedLog)), StoreError> {
-    let (mut store, persisted) = ClusterStore::open(Path::new(&config.cluster.file))?;
-    if let Some(persisted) = persisted {
-        return Ok((store, persisted));
-    }
-    let (identity, persisted) = bootstrap(None, local, &mut fastrand::Rng::new());
-    let (identity, new_log) = (Some(identity), Some(persisted));
-    let write = StateWrite { identity, new_log, ..StateWrite::default() };
-    store.write(&write)?;
-    Ok((store, (write.identity.expect("set above"), write.new_log.expect("set above"))))
-}
-
-/// The startup error for a cluster state file that cannot be used.
-fn unusable_state(error: impl fmt::Display) -> StartError {
-    StartError::Cluster("cluster-config-file", format!("{error}."))
-}
-
-/// The seed nodes from `cluster-join`.
-fn seed_nodes(config: &Config) -> Result<Vec<NodeAddress>, StartError> {
-    let nodes: Option<Vec<NodeAddress>> =
-        config.cluster.seed_nodes.iter().map(|entry| parse_node_address(entry)).collect();
-    nodes.ok_or_else(|| {
-        StartError::Cluster(
-            "cluster-join",
-            "Each node is a host and a port, with a colon between them.".to_owned(),
-        )
-    })
-}
-
-/// Warns about an empty cluster secret, if other hosts can reach this node.
-fn warn_of_no_secret(
-    config: &Config,
-    listeners: &[TcpListener],
-    port: u16,
-    allows_empty_secret: bool,
-) {
-    let is_local = |listener: &TcpListener| {
-        listener.local_addr().is_ok_and(|address| address.ip().to_canonical().is_loopback())
-    };
-    if !config.cluster.secret.0.is_empty() || listeners.iter().all(is_local) {
-        return;
-    }
-    if allows_empty_secret {
-        tracing::warn!(
-            "cluster-secret is empty: whoever reaches port {port} can change the cluster. To \
-             change that, stop all nodes, and start them with the same cluster-secret"
-        );
-    } else {
-        tracing::warn!("{NEEDS_SECRET_MESSAGE}");
-    }
+    (publish_sender, searches)
 }
 
 /// Runs the control plane on its own thread.
@@ -315,11 +210,8 @@ impl ClusterHandle {
         }
         let port = bus_port_of(&config)
             .map_err(|error| StartError::Cluster("cluster-port", error.to_string()))?;
-        let local = local_node_of(
-            &config,
-            port,
-            pool_report::initial_incarnation(position_recorder.as_deref()),
-        );
+        let incarnation = pool_report::initial_incarnation(position_recorder.as_deref());
+        let local = local_node_of(&config, port, incarnation);
         let (store, (identity, persisted)) = open_store(&config, &local).map_err(unusable_state)?;
         let (mut bus, has_left) =
             (bus_options(&config, Some(identity.id))?, identity.has_left_cluster);
@@ -356,27 +248,17 @@ impl ClusterHandle {
         let handover = cluster_thread.handover.clone();
         cluster_thread.start_pool_check();
         cluster_thread.update_empty_secret_policy(&config);
-        warn_of_no_secret(
-            &config,
-            &listeners,
-            port,
-            bus.allows_empty_secret.load(Ordering::Relaxed),
-        );
+        let allows_empty_secret = bus.allows_empty_secret.load(Ordering::Relaxed);
+        warn_of_no_secret(&config, &listeners, port, allows_empty_secret);
         let system = |error| StartError::System { operation: "start the cluster's thread", error };
         let runtime =
             tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(system)?;
         runtime.block_on(cluster_thread.process_ready());
         cluster_thread.roles =
             RoleTracker::at_start(shared, read_synced_group(Path::new(&config.dir)), has_left);
-        let ((publish_sender, published), (searches, search_receiver)) =
-            (unbounded_channel(), unbounded_channel());
-        let links = BusLinks::new(bus.clone(), events.clone());
-        runtime.spawn(relay::broadcast_published(published, links, Arc::clone(shared)));
         let inbound = InboundRelay { loopback: Arc::clone(loopback), shared: Arc::clone(shared) };
-        runtime.spawn(SearchClient::new(bus.clone(), inbound.clone()).serve(search_receiver));
-        for listener in listeners {
-            runtime.spawn(listener::accept(listener, bus.clone(), events.clone(), inbound.clone()));
-        }
+        let (publish_sender, searches) =
+            spawn_bus_tasks(&runtime, listeners, &bus, &events, &inbound);
         let thread =
             Mutex::new(Some(spawn_thread(runtime, cluster_thread, receiver).map_err(system)?));
         Ok(Some(Self { events, publish_sender, searches, handover, thread, position_recorder }))

@@ -299,7 +299,8 @@ stat_table! {
 
     LINK_UP = link_stat(|s| u64::from(s.is_up))
         .node_gauge("eagle_link_up", "1 while the link to the primary is up.");
-    LINK_LAG_BYTES = link_stat(|s| s.received_offset.saturating_sub(s.applied_offset)).info("eagle_link_lag_bytes")
+    LINK_LAG_BYTES = link_stat(|s| s.received_offset.saturating_sub(s.applied_offset))
+        .info("eagle_link_lag_bytes")
         .node_gauge("eagle_link_lag_bytes",
             "Bytes received from the primary that are not applied yet.");
     LINK_OFFSET = link_stat(|s| s.applied_offset).info("slave_repl_offset")

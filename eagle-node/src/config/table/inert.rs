@@ -75,7 +75,8 @@ pub(super) const INERT: &[DirectiveSpec] = &[
     inert("dual-channel-replication-enabled", ValueFormat::Flag, "no"),
     inert("dynamic-hz", ValueFormat::Flag, "yes"),
     inert("enable-debug-assert", ValueFormat::Flag, "no").startup_only().hidden(),
-    inert("enable-module-command", ValueFormat::Choice(&["no", "yes", "local"]), "no").startup_only(),
+    inert("enable-module-command", ValueFormat::Choice(&["no", "yes", "local"]), "no")
+        .startup_only(),
     inert("events-per-io-thread", ValueFormat::Integer(0, I32), "2").hidden(),
     inert("extended-redis-compatibility", ValueFormat::Flag, "no"),
     inert("hash-seed", ValueFormat::Text, "").startup_only(),

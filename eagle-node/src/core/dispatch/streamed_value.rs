@@ -215,14 +215,7 @@ impl Core {
         }
         let next = value.string.bytes_missing_in_chunk();
         if next > 0 {
-            let more = match session.input.len() < first_end {
-                true => 0,
-                false if self.shard.allows_partial_chunks() => next.min(FIRST_PIECE_BYTES),
-                false => next,
-            };
-            session
-                .input
-                .fill_target(first_end + more, first_end + IncomingString::FIRST_CHUNK_BYTES);
+            request_next_chunk(&self.shard, session, first_end, next);
         } else {
             if reads_socket {
                 received += self.receive_crlf(session);
@@ -306,6 +299,17 @@ impl Core {
             self.shard.drop_incoming_string(value.string);
         }
     }
+}
+
+/// Sets how much the kernel receives into the input next. The first chunk ends at `first_end`, and
+/// the current one lacks `missing` bytes.
+fn request_next_chunk(shard: &Shard, session: &mut Session, first_end: usize, missing: usize) {
+    let more = match session.input.len() < first_end {
+        true => 0,
+        false if shard.allows_partial_chunks() => missing.min(FIRST_PIECE_BYTES),
+        false => missing,
+    };
+    session.input.fill_target(first_end + more, first_end + IncomingString::FIRST_CHUNK_BYTES);
 }
 
 /// Reassembles the request as the client sent it.

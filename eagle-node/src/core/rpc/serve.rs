@@ -2,7 +2,7 @@
 //!
 //! A core's requests to itself (its own parts of a fan-out) take the same path, but are served in
 //! the same turn. A response that must wait for a commit is held in
-//! [`awaiting_durability`](super::awaiting_durability).
+//! [`gated`](super::gated).
 
 use eagle_resp::{Args, Reply};
 

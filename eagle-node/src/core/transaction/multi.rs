@@ -436,15 +436,11 @@ impl Core {
             return self.release_locks(&locks, conn, now);
         };
         let mut reply = Vec::new();
-        let transaction = session.transaction.as_ref();
         let is_single_command =
-            transaction.is_some_and(|transaction| transaction.is_single_command);
-        let is_refused = locks.is_redirect || locks.is_refused_as_busy;
+            session.transaction.as_ref().is_some_and(|multi| multi.is_single_command);
         let is_bare_error = locks.is_redirect || is_single_command;
-        let error_reply = locks.error_reply.take();
-        let error_reply = error_reply.filter(|_| {
-            is_refused || transaction.is_some_and(|transaction| transaction.is_certain_write)
-        });
+        let error_reply =
+            locks.error_reply.take().filter(|_| error_prevents_exec(&locks, &session));
         let is_aborted =
             locks.is_watch_dirty && !is_single_command || fan_out.failure.is_some() || !is_open;
         // `ASK` is only sent once the replicas know that the keys are gone.
@@ -470,17 +466,9 @@ impl Core {
                 transaction.locks = Some(locks);
             }
             _ => {
+                let (stats, spec) = (&mut self.metrics.stats, fan_out.meta.spec);
                 match error_reply {
-                    Some(line) => {
-                        let stats = &mut self.metrics.stats;
-                        refuse_transaction(
-                            stats,
-                            fan_out.meta.spec,
-                            &line,
-                            is_bare_error,
-                            &mut reply,
-                        );
-                    }
+                    Some(line) => refuse_transaction(stats, spec, &line, is_bare_error, &mut reply),
                     None => Reply::new(&mut reply, session.protocol).null_array(),
                 }
                 remove_multi_state(&mut self.metrics, &mut session, now);
@@ -644,6 +632,13 @@ impl Core {
             self.release_locks(&locks, session.conn, TurnTime::default());
         }
     }
+}
+
+/// Whether an error from taking the locks refuses the whole transaction.
+fn error_prevents_exec(locks: &LockedKeys, session: &Session) -> bool {
+    locks.is_redirect
+        || locks.is_refused_as_busy
+        || session.transaction.as_ref().is_some_and(|transaction| transaction.is_certain_write)
 }
 
 /// Replies that a transaction does not run, because a shard cannot write, another node has its

@@ -279,14 +279,8 @@ impl Core {
             // No other command runs between the calls of a script that never waits, so it needs no
             // locks.
             let opened_group = !is_read_only && self.begin_atomic_group();
-            let flow = self.begin_script(
-                session,
-                row,
-                (job, declared_flags, is_read_only),
-                args,
-                (key_count, scope),
-                now,
-            );
+            let script = (job, declared_flags, is_read_only);
+            let flow = self.begin_script(session, row, script, args, (key_count, scope), now);
             if session.script.is_some() {
                 // It has to wait after all, so it needs locks.
                 self.lock_running_script(session, row, args, scope);
@@ -299,14 +293,8 @@ impl Core {
             return flow;
         }
         let scope = session.transaction.as_deref().map_or(KeyScope::All, MultiState::key_scope);
-        self.begin_script(
-            session,
-            row,
-            (job, declared_flags, is_read_only),
-            args,
-            (key_count, scope),
-            now,
-        )
+        let script = (job, declared_flags, is_read_only);
+        self.begin_script(session, row, script, args, (key_count, scope), now)
     }
 
     /// The keys that a script may use, given that it declares `key_count` keys.

@@ -119,19 +119,8 @@ impl ReplicationSource {
         self.schedule_full_syncs();
     }
 
-    /// Updates the replicas' offsets, and releases replies whose writes all in-sync replicas have.
-    pub(super) fn update_in_sync_set(&mut self) {
-        self.refresh_group();
-        let epoch = self.group_state.in_sync.elected_epoch();
-        let is_new = epoch.is_some_and(|epoch| epoch != self.shared.cluster.confirmed_epoch());
-        if !self.group_state.in_sync.has_replicas()
-            && self.group_state.pending_batches.is_empty()
-            && !is_new
-        {
-            return;
-        }
-        let (now, end) = (self.now, self.backlog.end());
-        let now_ms = self.group_state.elapsed_ms(now);
+    /// Passes each replica's latest acknowledgement to the in-sync set.
+    fn record_replica_acks(&mut self, now_ms: u64) {
         for node in self.group_state.in_sync.replicas() {
             let link = self.links.iter().rev().find(|link| link.is_node(node));
             let offset = link.and_then(acked_offset);
@@ -145,6 +134,22 @@ impl ReplicationSource {
                 self.group_state.in_sync.mark_connected(node);
             }
         }
+    }
+
+    /// Updates the replicas' offsets, and releases replies whose writes all in-sync replicas have.
+    pub(super) fn update_in_sync_set(&mut self) {
+        self.refresh_group();
+        let epoch = self.group_state.in_sync.elected_epoch();
+        let is_new = epoch.is_some_and(|epoch| epoch != self.shared.cluster.confirmed_epoch());
+        if !self.group_state.in_sync.has_replicas()
+            && self.group_state.pending_batches.is_empty()
+            && !is_new
+        {
+            return;
+        }
+        let (now, end) = (self.now, self.backlog.end());
+        let now_ms = self.group_state.elapsed_ms(now);
+        self.record_replica_acks(now_ms);
         let (_, config) = self.shared.config();
         let (group_state, mut is_confirmed) = (&mut self.group_state, false);
         let min_replicas = config.replica.min_replicas as usize;

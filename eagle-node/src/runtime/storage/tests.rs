@@ -1,4 +1,4 @@
-//! Tests of [`super::Storage`] on a real file.
+//! Tests of [`super::PoolIo`] on a real file.
 
 use std::{
     os::unix::fs::FileExt,
@@ -54,7 +54,7 @@ impl StorageFixture {
         Self { start: (start + by) % direct::ALIGN, ..self }
     }
 
-    fn start(&mut self, action: Action) {
+    fn start(&mut self, action: StorageOp) {
         let memory = &self.memory[self.start..];
         let bytes = |range: Range<u64>| &memory[range.start as usize..range.end as usize];
         // SAFETY: the memory is not touched before the test has seen the end of all operations.
@@ -89,12 +89,12 @@ impl StorageFixture {
     }
 }
 
-fn grow(range: Range<u64>) -> Action {
-    Action::Grow(std::iter::once(range).collect())
+fn grow(range: Range<u64>) -> StorageOp {
+    StorageOp::Grow(std::iter::once(range).collect())
 }
 
-fn write(range: Range<u64>, sync: bool) -> Action {
-    Action::Write { ranges: std::iter::once(range).collect(), sync }
+fn write(range: Range<u64>, sync: bool) -> StorageOp {
+    StorageOp::Write { ranges: std::iter::once(range).collect(), sync }
 }
 
 #[test]
@@ -103,7 +103,7 @@ fn ranges_are_written_at_their_offsets_and_then_synced() {
     // alone.
     let mut fixture = StorageFixture::new(1 << 20);
     let ranges = vec![0..4096, 8192..100 << 10, 512 << 10..1 << 20];
-    fixture.start(Action::Write { ranges: ranges.clone(), sync: true });
+    fixture.start(StorageOp::Write { ranges: ranges.clone(), sync: true });
     assert_eq!(
         fixture.run_until_idle(),
         [(StorageOpKind::Write, Ok(())), (StorageOpKind::Sync, Ok(()))]
@@ -115,7 +115,7 @@ fn ranges_are_written_at_their_offsets_and_then_synced() {
     fixture.start(write(4096..8192, false));
     assert_eq!(fixture.run_until_idle(), [(StorageOpKind::Write, Ok(()))]);
     fixture.assert_written(0..100 << 10);
-    fixture.start(Action::Sync);
+    fixture.start(StorageOp::Sync);
     assert_eq!(fixture.run_until_idle(), [(StorageOpKind::Sync, Ok(()))]);
 }
 
@@ -143,8 +143,8 @@ fn a_direct_write_syncs_itself_if_nothing_else_is_unsynced() {
     let ranges = |count: u64| (0..count).map(|nth| nth << 16..(nth << 16) + 12_288).collect();
     expect(write(0..4096, true), 2, &both);
     expect(write(0..8192, true), 1, &both);
-    expect(Action::Write { ranges: ranges(4), sync: true }, 4, &both);
-    expect(Action::Write { ranges: ranges(5), sync: true }, 6, &both);
+    expect(StorageOp::Write { ranges: ranges(4), sync: true }, 4, &both);
+    expect(StorageOp::Write { ranges: ranges(5), sync: true }, 6, &both);
     expect(write(0..4096, true), 1, &both);
     expect(write(4096..1 << 20, false), 1, &both[..1]);
     expect(write(0..4096, true), 2, &both);
@@ -167,7 +167,7 @@ fn a_write_and_an_earlier_sync_are_in_flight_together() {
     // Neither waits for the other: the write completes while the sync is delayed by an hour.
     let mut fixture = StorageFixture::new(1 << 20);
     fixture.faults.set(StorageFault::DelaySync(3_600_000), None);
-    fixture.start(Action::Sync);
+    fixture.start(StorageOp::Sync);
     fixture.start(write(0..1 << 20, false));
     let mut ended = None;
     while ended.is_none() {
@@ -188,7 +188,7 @@ fn a_short_write_is_done_in_full_before_its_sync() {
     // counts after that.
     let mut fixture = StorageFixture::new(1 << 20);
     fixture.faults.set(StorageFault::ShortWrite, None);
-    fixture.start(Action::Write { ranges: vec![0..300_000, 300_000..1 << 20], sync: true });
+    fixture.start(StorageOp::Write { ranges: vec![0..300_000, 300_000..1 << 20], sync: true });
     assert_eq!(
         fixture.run_until_idle(),
         [(StorageOpKind::Write, Ok(())), (StorageOpKind::Sync, Ok(()))]
@@ -202,7 +202,7 @@ fn errors_are_reported_once_and_a_failed_write_has_no_sync() {
     // descriptor.
     let mut fixture = StorageFixture::new(1 << 16);
     fixture.faults.set(StorageFault::FailWrite(libc::EIO), None);
-    fixture.start(Action::Write { ranges: vec![0..4096, 8192..1 << 16], sync: true });
+    fixture.start(StorageOp::Write { ranges: vec![0..4096, 8192..1 << 16], sync: true });
     assert_eq!(fixture.run_until_idle(), [(StorageOpKind::Write, Err(libc::EIO))]);
     fixture.faults.clear();
     fixture.faults.set(StorageFault::FailSync(libc::EIO), None);
@@ -211,11 +211,11 @@ fn errors_are_reported_once_and_a_failed_write_has_no_sync() {
         fixture.run_until_idle(),
         [(StorageOpKind::Write, Ok(())), (StorageOpKind::Sync, Err(libc::EIO))]
     );
-    fixture.start(Action::Sync);
+    fixture.start(StorageOp::Sync);
     assert_eq!(fixture.run_until_idle(), [(StorageOpKind::Sync, Err(libc::EIO))]);
     fixture.faults.clear();
     fixture.storage.file = File::open("/proc/self/exe").expect("this test").into();
-    fixture.start(Action::Write { ranges: vec![0..4096, 8192..1 << 16], sync: true });
+    fixture.start(StorageOp::Write { ranges: vec![0..4096, 8192..1 << 16], sync: true });
     assert_eq!(fixture.run_until_idle(), [(StorageOpKind::Write, Err(libc::EBADF))]);
 }
 
@@ -270,11 +270,11 @@ fn holes_are_punched_and_filled_again() {
     fixture.start(write(0..4 << 20, true));
     fixture.run_until_idle();
     let holes = vec![4096..1 << 20, (1 << 20) + 4096..2 << 20];
-    fixture.start(Action::Punch(holes.clone()));
+    fixture.start(StorageOp::Punch(holes.clone()));
     assert_eq!(fixture.run_until_idle(), [(StorageOpKind::Punch, Ok(()))]);
     let space = |fixture: &StorageFixture| fixture.file.metadata().expect("a file").blocks() * 512;
     assert!(space(&fixture) < 3 << 20, "{}", space(&fixture));
-    fixture.start(Action::Grow(holes.clone()));
+    fixture.start(StorageOp::Grow(holes.clone()));
     assert_eq!(fixture.run_until_idle(), [(StorageOpKind::Grow, Ok(()))]);
     assert!(
         space(&fixture) >= 4 << 20 && fixture.file.metadata().expect("a file").len() == 4 << 20
@@ -284,6 +284,6 @@ fn holes_are_punched_and_filled_again() {
     }
     fixture.assert_written(0..4 << 20);
     fixture.storage.growth_file = File::open("/proc/self/exe").expect("this test");
-    fixture.start(Action::Punch(vec![0..4096, 8192..12_288]));
+    fixture.start(StorageOp::Punch(vec![0..4096, 8192..12_288]));
     assert_eq!(fixture.run_until_idle(), [(StorageOpKind::Punch, Err(libc::EBADF))]);
 }

@@ -1,0 +1,156 @@
+//! What the cluster thread derives from the configuration: ports, addresses, bus options and the
+//! state file.
+
+use std::{
+    fmt,
+    net::TcpListener,
+    path::Path,
+    sync::{Arc, atomic::AtomicBool},
+};
+
+use crate::{
+    cluster::{
+        LocalNode, NodeAddress, NodeIdentity, PersistedLog, StateWrite, StoreError, bootstrap,
+        bus::{
+            address_book::AddressBook,
+            connection::{BusOptions, BusTls, NEEDS_SECRET_MESSAGE, SharedNodeId},
+        },
+        raft::store::ClusterStore,
+    },
+    config::Config,
+    os::{start_error::StartError, tls::certificates},
+    topology::{NodeEndpoints, NodeId},
+};
+
+/// The offset of the cluster port from the client port.
+const BUS_PORT_OFFSET: u16 = 10_000;
+
+/// The client port is too high to derive a cluster port from it.
+#[derive(Debug)]
+pub(crate) struct BusPortOverflow {
+    client_port: u16,
+}
+
+impl fmt::Display for BusPortOverflow {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let port = self.client_port;
+        write!(f, "It would be {port} and 10000, which is no port: set it to one that is free.")
+    }
+}
+
+impl std::error::Error for BusPortOverflow {}
+
+/// The cluster port of a configuration.
+pub(crate) fn bus_port_of(config: &Config) -> Result<u16, BusPortOverflow> {
+    let client_port = if config.port == 0 { config.tls.port } else { config.port };
+    match config.cluster.port {
+        0 => client_port.checked_add(BUS_PORT_OFFSET).ok_or(BusPortOverflow { client_port }),
+        port => Ok(port),
+    }
+}
+
+/// The options for connections to other nodes.
+pub(crate) fn bus_options(config: &Config, node: Option<NodeId>) -> Result<BusOptions, StartError> {
+    let tls = match config.cluster.uses_tls {
+        true => Some(certificates::cluster_configs(&config.tls).map_err(StartError::Tls)?),
+        false => None,
+    };
+    let tls = tls.map(|(server, client)| BusTls { client, server });
+    let secret = config.cluster.secret.0.clone().into();
+    // `eagle-node cluster` may connect to nodes on any host.
+    let allows_empty_secret = Arc::new(AtomicBool::new(node.is_none()));
+    let (node_id, addresses, traffic) =
+        (SharedNodeId::new(node), AddressBook::default(), Arc::default());
+    Ok(BusOptions { node_id, secret, allows_empty_secret, addresses, tls, traffic })
+}
+
+/// Parses `host:port`, with a node's client port. The cluster port follows an `@` if it is not
+/// 10000 higher.
+pub(super) fn parse_node_address(entry: &str) -> Option<NodeAddress> {
+    let (client, bus) =
+        entry.split_once('@').map_or((entry, None), |(client, bus)| (client, Some(bus)));
+    let (host, port) = client.rsplit_once(':')?;
+    let port = match bus {
+        Some(bus) => bus.parse().ok()?,
+        None => port.parse::<u16>().ok()?.checked_add(BUS_PORT_OFFSET)?,
+    };
+    let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
+    (!host.is_empty()).then_some(NodeAddress { host, port })
+}
+
+/// This node's addresses according to the configuration.
+pub(super) fn local_node_of(config: &Config, bus_port: u16, incarnation: u64) -> LocalNode {
+    let announce_config = &config.cluster.announced;
+    let or = |announced: u16, own: u16| if announced == 0 { own } else { announced };
+    let addresses = NodeEndpoints {
+        host: announce_config.ip.clone(),
+        hostname: announce_config.hostname.clone(),
+        nodename: announce_config.nodename.clone(),
+        zone: config.cluster.zone.clone(),
+        port: or(announce_config.port, config.port),
+        tls_port: or(announce_config.tls_port, config.tls.port),
+        bus_port: or(announce_config.bus_port, bus_port),
+        shard_ports: match config.cluster.first_shard_port {
+            0 => Vec::new(),
+            first => (first..).take(usize::from(config.shards)).collect(),
+        },
+        node_timeout_ms: config.failover_timeout_ms(),
+    };
+    LocalNode { incarnation, addresses, learns_host: announce_config.ip.is_empty() }
+}
+
+/// Opens the node's cluster state file. A new file gets a single-node cluster.
+pub(super) fn open_store(
+    config: &Config,
+    local: &LocalNode,
+) -> Result<(ClusterStore, (NodeIdentity, PersistedLog)), StoreError> {
+    let (mut store, persisted) = ClusterStore::open(Path::new(&config.cluster.file))?;
+    if let Some(persisted) = persisted {
+        return Ok((store, persisted));
+    }
+    let (identity, persisted) = bootstrap(None, local, &mut fastrand::Rng::new());
+    let (identity, new_log) = (Some(identity), Some(persisted));
+    let write = StateWrite { identity, new_log, ..StateWrite::default() };
+    store.write(&write)?;
+    Ok((store, (write.identity.expect("set above"), write.new_log.expect("set above"))))
+}
+
+/// The startup error for a cluster state file that cannot be used.
+pub(super) fn unusable_state(error: impl fmt::Display) -> StartError {
+    StartError::Cluster("cluster-config-file", format!("{error}."))
+}
+
+/// The seed nodes from `cluster-join`.
+pub(super) fn seed_nodes(config: &Config) -> Result<Vec<NodeAddress>, StartError> {
+    let nodes: Option<Vec<NodeAddress>> =
+        config.cluster.seed_nodes.iter().map(|entry| parse_node_address(entry)).collect();
+    nodes.ok_or_else(|| {
+        StartError::Cluster(
+            "cluster-join",
+            "Each node is a host and a port, with a colon between them.".to_owned(),
+        )
+    })
+}
+
+/// Warns about an empty cluster secret, if other hosts can reach this node.
+pub(super) fn warn_of_no_secret(
+    config: &Config,
+    listeners: &[TcpListener],
+    port: u16,
+    allows_empty_secret: bool,
+) {
+    let is_local = |listener: &TcpListener| {
+        listener.local_addr().is_ok_and(|address| address.ip().to_canonical().is_loopback())
+    };
+    if !config.cluster.secret.0.is_empty() || listeners.iter().all(is_local) {
+        return;
+    }
+    if allows_empty_secret {
+        tracing::warn!(
+            "cluster-secret is empty: whoever reaches port {port} can change the cluster. To \
+             change that, stop all nodes, and start them with the same cluster-secret"
+        );
+    } else {
+        tracing::warn!("{NEEDS_SECRET_MESSAGE}");
+    }
+}
