@@ -211,10 +211,10 @@ impl<'a> ClientFilter<'a> {
                 return Err(FilterError::Line([b"ERR No such user '", value, b"'"].concat()));
             }
             option if is_keyword(option, "SKIPME") && is_keyword(value, "YES") => {
-                self.skip_me = true
+                self.skip_me = true;
             }
             option if is_keyword(option, "SKIPME") && is_keyword(value, "NO") => {
-                self.skip_me = false
+                self.skip_me = false;
             }
             _ => return Err(FilterError::Error(Error::Syntax)),
         }

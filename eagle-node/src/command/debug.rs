@@ -239,7 +239,7 @@ fn run_locally(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
             call.reply.ok();
         }
         (4, name) if is_keyword(name, "REPLYBUFFER") && is_keyword(&args[2], "RESIZING") => {
-            call.reply.ok()
+            call.reply.ok();
         }
         (3, name)
             if is_keyword(name, "SET-DISABLE-DENY-SCRIPTS")

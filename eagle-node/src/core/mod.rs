@@ -264,7 +264,7 @@ impl Core {
         match event {
             CoreEvent::Received { conn, bytes } => self.on_received(conn, bytes, now),
             CoreEvent::BufferFilled { conn, buffer, bytes } => {
-                self.on_buffer_filled(conn, buffer, bytes, now)
+                self.on_buffer_filled(conn, buffer, bytes, now);
             }
             CoreEvent::Message { from, message } => self.on_message(from, message, now),
             CoreEvent::Sent { conn, bytes } => self.sessions.on_sent(conn, bytes, now),

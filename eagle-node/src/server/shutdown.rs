@@ -126,7 +126,7 @@ impl ServerNode {
                 Ok(MainEvent::CoreExited(Ok(()))) => exited_cores += 1,
                 Ok(MainEvent::CoreExited(Err(error))) => return Err(error),
                 Err(RecvTimeoutError::Timeout) => {
-                    self.waker.send_latency_probe(self.handles.clock.mono_us())
+                    self.waker.send_latency_probe(self.handles.clock.mono_us());
                 }
                 Err(RecvTimeoutError::Disconnected) => unreachable!("this thread has a sender"),
             }

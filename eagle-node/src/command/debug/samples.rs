@@ -15,7 +15,7 @@ pub(super) fn write(name: &[u8], reply: &mut Reply<'_>) -> Result<(), Error> {
         name if is_keyword(name, "integer") => reply.integer(12345),
         name if is_keyword(name, "double") => reply.double(3.141),
         name if is_keyword(name, "bignum") => {
-            reply.big_number("1234567999999999999999999999999999999")
+            reply.big_number("1234567999999999999999999999999999999");
         }
         name if is_keyword(name, "null") => reply.null(),
         name if is_keyword(name, "array") => {
@@ -54,7 +54,7 @@ pub(super) fn write(name: &[u8], reply: &mut Reply<'_>) -> Result<(), Error> {
             reply.bulk(b"Some real reply following the push reply");
         }
         name if is_keyword(name, "verbatim") => {
-            reply.verbatim("txt", b"This is a verbatim\nstring")
+            reply.verbatim("txt", b"This is a verbatim\nstring");
         }
         name if is_keyword(name, "true") => reply.boolean(true),
         name if is_keyword(name, "false") => reply.boolean(false),

@@ -101,7 +101,7 @@ impl Core {
         match no_reply {
             None => {}
             Some(NoReply::Truncated) => {
-                self.handle_truncated_reply(session, mute != MuteMode::Unmuted)
+                self.handle_truncated_reply(session, mute != MuteMode::Unmuted);
             }
             Some(NoReply::Stalled) => {
                 session.replies.restore_mute(mute);

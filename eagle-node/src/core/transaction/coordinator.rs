@@ -141,7 +141,7 @@ impl Core {
             TransactionWork::MultiStep(_) => self.begin_multi_step(index, state, now),
             TransactionWork::ShardParts(_) => self.send_parts(index, state, now),
             TransactionWork::SessionRequests => {
-                self.begin_session_requests(index, state.locks, now)
+                self.begin_session_requests(index, state.locks, now);
             }
         }
     }
@@ -178,7 +178,7 @@ impl Core {
                 self.reply_to_multi_step(fan_out, function, now);
             }
             TransactionWork::ShardParts(batch) => {
-                self.reply_to_sharded_batch(&fan_out, &batch, now)
+                self.reply_to_sharded_batch(&fan_out, &batch, now);
             }
             TransactionWork::SessionRequests => self.finish_session_requests(&fan_out, now),
         }

@@ -391,7 +391,7 @@ impl Core {
             FanOutKind::DropDocuments(_) => core.advance_index_drop(index, now),
             FanOutKind::Offload(_) => core.advance_offload(index, now),
             FanOutKind::AwaitSnapshot(pending_snapshot) => {
-                core.finish_save(index, *pending_snapshot)
+                core.finish_save(index, *pending_snapshot);
             }
             other => unreachable!("it has a single step: {other:?}"),
         });

@@ -251,7 +251,7 @@ impl StreamReader<'_> {
                     required.modules.extend(module_type(argv[3].as_slice()).map(ModuleSet::from));
                 }
                 b"bf.loadchunk" => {
-                    required.modules |= ModuleSet::BLOOM | ModuleSet::REDIS_BLOOM_FORMAT
+                    required.modules |= ModuleSet::BLOOM | ModuleSet::REDIS_BLOOM_FORMAT;
                 }
                 [b'b', b'f', b'.', ..] => required.modules |= ModuleSet::BLOOM,
                 [b'j', b's', b'o', b'n', b'.', ..] => required.modules |= ModuleSet::JSON,
