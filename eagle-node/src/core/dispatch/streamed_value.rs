@@ -164,9 +164,8 @@ impl Core {
         else {
             return 0;
         };
-        let (conn, first_end) =
-            (session.conn, value.head.len() + IncomingString::FIRST_CHUNK_BYTES);
-        let mut received = 0;
+        let first_end = value.head.len() + IncomingString::FIRST_CHUNK_BYTES;
+        let (conn, mut received) = (session.conn, 0);
         loop {
             let len = value.string.bytes_missing_in_chunk();
             let Some(buffered) = session.input.len().checked_sub(first_end).filter(|_| len > 0)

@@ -6,7 +6,7 @@ use syn::visit::{self, Visit};
 use super::{example, product_sources};
 
 /// Lower this when methods move out of `Core`. Do not raise it.
-const CORE_METHODS_MAX: usize = 666;
+const CORE_METHODS_MAX: usize = 587;
 
 fn is_test_only(attributes: &[syn::Attribute]) -> bool {
     attributes.iter().any(|attribute| {
