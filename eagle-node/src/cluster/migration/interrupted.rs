@@ -1,5 +1,5 @@
 //! Recovers slots whose key-by-key migration was interrupted
-//! ([`crate::shared::cluster::migration::key_migrations`]).
+//! ([`crate::shared::cluster::migration::keys`]).
 //!
 //! ```text
 //!   fence old connections ─▶ find keys on both nodes ─▶ MIGRATE REPLACE them ─▶ resume writes

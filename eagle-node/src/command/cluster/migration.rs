@@ -435,7 +435,7 @@ fn begin_syncslots(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutc
 }
 
 /// `CLUSTER SYNCSLOTS SOURCE node since generation`: the named node's `MIGRATE` sends keys over
-/// this connection ([`crate::shared::cluster::migration::key_migrations`]).
+/// this connection ([`crate::shared::cluster::migration::keys`]).
 fn admit_source(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     const GENERATION_BYTES_MAX: usize = 64;
     let (view, _) = require_cluster_view(core)?;

@@ -1,7 +1,7 @@
 //! Direct socket I/O in the middle of a turn, for long strings.
 //!
 //! All other bytes enter a core through events and leave through actions, and are copied on the
-//! way. A long string is received directly into the shard's log (`dispatch::value_streamed_to_log`)
+//! way. A long string is received directly into the shard's log (`dispatch::streamed_value`)
 //! and sent from there. The send must happen during the command, because the next command may
 //! change the string.
 //!
