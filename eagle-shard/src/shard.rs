@@ -22,7 +22,7 @@ use eagle_pmem::{
 use crate::{
     background::AgingPass,
     call::{Call, DbId, FetchedValues, KeyRef, UnixMs},
-    dash::{DashCursor, HashedKey, LookupHint},
+    dash::{DashCursor, HashedKey, IndexEntry, LookupHint},
     error::Error,
     keyspace::{
         Database, change::ChangeList, databases::DatabaseList, export::PendingImport,
@@ -186,7 +186,7 @@ pub struct ExecOptions {
     /// Whether the command can be retried if the pool is full ([`Shard::should_retry_for_space`]).
     /// It then leaves the log's headroom to commands that cannot wait.
     pub can_wait_for_space: bool,
-    /// Whether a slow command may run on another thread ([`crate::offload_request`]).
+    /// Whether a slow command may run on another thread ([`crate::offload`]).
     pub may_offload: bool,
 }
 
@@ -630,11 +630,7 @@ impl Shard {
                     );
                 }
                 if self.has_patch(record) {
-                    let items_per_entry = ValueType::from_entry(&self.log, entry).items_per_entry();
-                    assert!(
-                        self.patches.matches_base(&self.log, record, items_per_entry),
-                        "a patch matches its base"
-                    );
+                    self.check_patch(entry);
                     patched += 1;
                 }
                 add(offset_of(entry), "key");
@@ -667,6 +663,16 @@ impl Shard {
         assert_eq!(strings, self.large_strings.head_count(), "each large string has one head");
         self.tombstones().for_each(|offset| add(offset, "tombstone"));
         self.log.check(|offset| alive.contains_key(&offset))
+    }
+
+    /// Asserts that the patch of a key matches its base record.
+    fn check_patch(&self, entry: IndexEntry) {
+        let base = self.log.read(offset_of(entry));
+        let items_per_entry = ValueType::from_entry(&self.log, entry).items_per_entry();
+        assert!(
+            self.patches.matches_base(&self.log, base, items_per_entry),
+            "a patch matches its base"
+        );
     }
 }
 

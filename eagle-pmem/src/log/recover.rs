@@ -70,6 +70,13 @@ struct PlannedRead {
     checkpointed: (u64, u64),
 }
 
+impl PlannedRead {
+    /// A read of all records of a sealed extent.
+    const fn up_to_seal(id: ExtentId, checkpointed: (u64, u64)) -> Self {
+        Self { id, durable_bytes: None, read_limit: None, checkpointed }
+    }
+}
+
 /// A range of damaged records between valid ones.
 #[derive(Clone, Copy, Debug)]
 struct DamagedGap {

@@ -161,7 +161,7 @@ mod tests {
                         (first..first + SLOT_COUNT / nodes).filter(|slot| slot % shards == shard);
                     let mut counts = [0; 1 << ROOT_BITS];
                     slots.clone().for_each(|slot| {
-                        counts[root_index_of(SlotId::new(slot as u16).unwrap())] += 1
+                        counts[root_index_of(SlotId::new(slot as u16).unwrap())] += 1;
                     });
                     let (count, max_count) = (slots.count(), *counts.iter().max().unwrap());
                     let used = counts.iter().filter(|count| **count > 0).count();

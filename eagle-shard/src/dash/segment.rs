@@ -438,7 +438,7 @@ impl Segment {
             .at_home()
             .for_each(|entry_index| emit((home, entry_index), bucket.entry(entry_index)));
         self.buckets[next].displaced().for_each(|entry_index| {
-            emit((next, entry_index), self.buckets[next].entry(entry_index))
+            emit((next, entry_index), self.buckets[next].entry(entry_index));
         });
         if !bucket.has_stashed() {
             return;

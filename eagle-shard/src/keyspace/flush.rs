@@ -99,7 +99,7 @@ impl LazyFreeQueue {
                     done += detached.write_image_slice(segments - done, to);
                 }
                 LazyFreeItem::OrderedIndex(tree) => {
-                    done += tree.write_image_slice(segments - done, to)
+                    done += tree.write_image_slice(segments - done, to);
                 }
                 LazyFreeItem::RecordOffsets(_) => {}
             }

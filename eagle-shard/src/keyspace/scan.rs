@@ -48,7 +48,7 @@ impl Shard {
         key_index.scan(cursor, |entry, pos| {
             let bytes = || self.memory_usage(FoundKey::new(&self.log, pos, entry));
             self.emit_unexpired(entry, now, &mut |key: &[u8], type_name| {
-                emit(key, type_name, bytes())
+                emit(key, type_name, bytes());
             });
         })
     }
@@ -81,7 +81,7 @@ impl Shard {
         let mut flow = ControlFlow::Continue(());
         for (_, entry) in self.databases[usize::from(db.0)].key_index.iter() {
             self.emit_unexpired(entry, now, &mut |key: &[u8], type_name| {
-                flow = emit(key, type_name)
+                flow = emit(key, type_name);
             });
             if flow.is_break() {
                 return;

@@ -292,7 +292,7 @@ impl CheckpointIndex {
                 // The snapshot reader builds the ordered indexes that it needs.
                 (BLOCK_ORDERED_LEAF, Some(_)) if log.is_none() => {}
                 (BLOCK_ORDERED_LEAF, Some(_)) => {
-                    TreeImageLoader::add(&mut ordered_indexes, payload)?
+                    TreeImageLoader::add(&mut ordered_indexes, payload)?;
                 }
                 (BLOCK_DEAD_RECORDS, Some(loaded)) => loaded.dead = bytes_to_u64s(payload)?,
                 _ => return None,
@@ -304,7 +304,8 @@ impl CheckpointIndex {
             match table_id.checked_sub(FIRST_COLLECTION_TABLE_ID) {
                 None if table_id == PATCH_TABLE_ID => loaded.patches = key_index,
                 None => {
-                    loaded.databases.get_mut(usize::try_from(table_id).ok()?)?.key_index = key_index
+                    loaded.databases.get_mut(usize::try_from(table_id).ok()?)?.key_index =
+                        key_index;
                 }
                 Some(id) => loaded.collections.push((parse_id(id)?, key_index)),
             }

@@ -252,17 +252,7 @@ pub(super) fn value(bytes: &[u8], dialect: RdbDialect) -> Option<RdbValue> {
             let field = |_| Some((reader.string()?, reader.string()?));
             RdbValue::Hash((0..count).map(field).collect::<Option<_>>()?)
         }
-        kind::SORTED_SET | kind::SORTED_SET_TEXT_SCORES => {
-            let score = |reader: &mut RdbReader<'_>| match kind {
-                kind::SORTED_SET => {
-                    reader.chunk().map(f64::from_le_bytes).filter(|score| !score.is_nan())
-                }
-                _ => reader.text_score(),
-            };
-            let count = reader.count()?;
-            let member = |_| Some((reader.string()?, score(&mut reader)?));
-            RdbValue::SortedSet((0..count).map(member).collect::<Option<_>>()?)
-        }
+        kind::SORTED_SET | kind::SORTED_SET_TEXT_SCORES => read_sorted_set(&mut reader, kind)?,
         kind::HASH_EXPIRING_VALKEY if dialect == RdbDialect::Valkey => {
             RdbValue::ExpiringHash(valkey_fields(&mut reader)?)
         }
@@ -307,6 +297,17 @@ pub(super) fn value(bytes: &[u8], dialect: RdbDialect) -> Option<RdbValue> {
         _ => return None,
     };
     (!is_empty(&value)).then_some(value)
+}
+
+/// Parses a sorted set that is stored as members with binary or text scores.
+fn read_sorted_set(reader: &mut RdbReader<'_>, kind: u8) -> Option<RdbValue> {
+    let score = |reader: &mut RdbReader<'_>| match kind {
+        kind::SORTED_SET => reader.chunk().map(f64::from_le_bytes).filter(|score| !score.is_nan()),
+        _ => reader.text_score(),
+    };
+    let count = reader.count()?;
+    let member = |_| Some((reader.string()?, score(reader)?));
+    (0..count).map(member).collect::<Option<_>>().map(RdbValue::SortedSet)
 }
 
 /// Whether a value is a collection without any element.

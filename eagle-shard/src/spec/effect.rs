@@ -1,4 +1,4 @@
-//! How a command's changes are propagated to replicas ([`crate::command::repl_effect`]).
+//! How a command's changes are propagated to replicas ([`crate::command::effect`]).
 
 /// What is sent to replicas to reproduce a command's changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -19,7 +19,7 @@
 //! one.
 //!
 //! Invariant: each string in the table has a head in the index or the lazy-free queue, or is still
-//! being received ([`super::incoming_count`]).
+//! being received ([`super::incoming`]).
 
 mod change;
 mod patch;
@@ -175,9 +175,9 @@ pub(crate) struct LargeStrings {
     strings: IdMap<LargeString>,
     /// The number of table slots of all strings.
     slots: usize,
-    /// The number of strings without a head record yet: see [`super::incoming_count`].
+    /// The number of strings without a head record yet: see [`super::incoming`].
     pub(super) incoming_count: usize,
-    /// Dead chunks whose space is kept for reuse: see [`super::spare_chunks`].
+    /// Dead chunks whose space is kept for reuse: see [`super::spare`].
     pub(super) spare_chunks: Vec<SpareChunk>,
     /// The checkpoint in progress, and the blocks written early for it.
     checkpoint: Option<CheckpointCut>,

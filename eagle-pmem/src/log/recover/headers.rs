@@ -124,6 +124,41 @@ impl ExtentHeaders {
     }
 }
 
+/// For each of `count` extents, the highest sequence of any header that covers it; 0 for none.
+fn latest_sequences<'a>(
+    count: u32,
+    headers: impl Iterator<Item = &'a (ExtentId, ExtentHeader)>,
+) -> Vec<u64> {
+    let mut sequences = vec![0; count as usize];
+    for (id, header) in headers {
+        let end = (id.index() + header.run_len as usize).min(sequences.len());
+        for latest in &mut sequences[id.index()..end] {
+            *latest = header.sequence.max(*latest);
+        }
+    }
+    sequences
+}
+
+/// Shortens each run to the extents that no later header covers, and drops the runs that become
+/// empty. `valid` has the highest sequence first. Returns which extents are covered.
+fn trim_superseded_runs(
+    valid: &mut Vec<(ExtentId, ExtentHeader)>,
+    former_sequence: &[u64],
+) -> Vec<bool> {
+    let mut covered = vec![false; former_sequence.len()];
+    valid.retain_mut(|(id, header)| {
+        let run = id.index()..id.index() + header.run_len as usize;
+        let free = run
+            .clone()
+            .take_while(|index| !covered[*index] && former_sequence[*index] < header.sequence)
+            .count();
+        covered[run.start..run.start + free].fill(true);
+        header.run_len = free as u32;
+        free > 0
+    });
+    covered
+}
+
 impl Log {
     /// Reads the header of every extent. An extent inside a run may still have the header of an
     /// earlier use, and a run may have become shorter than its header says. The higher sequence
@@ -154,26 +189,10 @@ impl Log {
             }
         }
         valid.sort_unstable_by_key(|(_, header)| std::cmp::Reverse(header.sequence));
-        let mut covered = vec![false; count as usize];
         let mut former_sequence = vec![0; count as usize];
         invalidated.iter().for_each(|(id, header)| former_sequence[id.index()] = header.sequence);
-        valid.retain_mut(|(id, header)| {
-            let run = id.index()..id.index() + header.run_len as usize;
-            let free = run
-                .clone()
-                .take_while(|index| !covered[*index] && former_sequence[*index] < header.sequence)
-                .count();
-            covered[run.start..run.start + free].fill(true);
-            header.run_len = free as u32;
-            free > 0
-        });
-        let mut latest_sequence = vec![0; count as usize];
-        for (id, header) in valid.iter().chain(&invalidated) {
-            let end = (id.index() + header.run_len as usize).min(latest_sequence.len());
-            latest_sequence[id.index()..end].iter_mut().for_each(|latest_sequence: &mut u64| {
-                *latest_sequence = header.sequence.max(*latest_sequence)
-            });
-        }
+        let covered = trim_superseded_runs(&mut valid, &former_sequence);
+        let latest_sequence = latest_sequences(count, valid.iter().chain(&invalidated));
         let freed_run_bodies = invalidated.iter().flat_map(|(id, header)| {
             id.raw() + 1..id.raw().saturating_add(header.run_len).min(count)
         });

@@ -317,12 +317,7 @@ impl Log {
                 (checkpointed.used_bytes, checkpointed.record_count)
             });
             let Some(survey) = tail.surveys.get(id) else {
-                scan.planned.push(PlannedRead {
-                    id: *id,
-                    durable_bytes: None,
-                    read_limit: None,
-                    checkpointed,
-                });
+                scan.planned.push(PlannedRead::up_to_seal(*id, checkpointed));
                 continue;
             };
             let end = end.filter(|_| !is_compacted(header));
@@ -334,12 +329,7 @@ impl Log {
             }
             let cut = end.and_then(|end| end.truncate_at).filter(|(extent, _)| *extent == at);
             if cut.is_none() && (survey.is_sealed || tail.durable_bytes(header).is_none()) {
-                scan.planned.push(PlannedRead {
-                    id: *id,
-                    durable_bytes: None,
-                    read_limit: None,
-                    checkpointed,
-                });
+                scan.planned.push(PlannedRead::up_to_seal(*id, checkpointed));
                 continue;
             }
             let valid_bytes = cut.map_or(survey.bytes, |(_, bytes)| bytes);

@@ -274,13 +274,6 @@ impl GeoQuery {
     ) -> Result<usize, Error> {
         let (keyword, values) = (call.arg(at)?, call.args.len() - at - 1);
         let has_options = matches!(command, GeoCommand::Search | GeoCommand::SearchStore);
-        // An option may be repeated, but not combined with an alternative to it.
-        let accepts = |given: Option<&str>, option: &str, wanted: usize| {
-            has_options
-                && is_keyword(keyword, option)
-                && values >= wanted
-                && given.is_none_or(|given| given == option)
-        };
         match keyword {
             keyword if is_keyword(keyword, "WITHDIST") => self.with_distance = true,
             keyword if is_keyword(keyword, "WITHHASH") => self.with_score = true,
@@ -288,7 +281,7 @@ impl GeoQuery {
             keyword if is_keyword(keyword, "ANY") => self.any = true,
             keyword if is_keyword(keyword, "ASC") => self.order = Some(DistanceOrder::NearestFirst),
             keyword if is_keyword(keyword, "DESC") => {
-                self.order = Some(DistanceOrder::FarthestFirst)
+                self.order = Some(DistanceOrder::FarthestFirst);
             }
             keyword if is_keyword(keyword, "COUNT") && values > 0 => {
                 let count =
@@ -309,34 +302,54 @@ impl GeoQuery {
                     (Some(at + 1), is_keyword(keyword, "STOREDIST"));
                 return Ok(1);
             }
+            _ if has_options => return self.parse_area_option(call, at, set),
+            _ => return Err(Error::Syntax),
+        }
+        Ok(0)
+    }
+
+    /// Parses a `FROM...` or `BY...` option, and returns the number of its values.
+    fn parse_area_option(
+        &mut self,
+        call: &Call<'_>,
+        at: usize,
+        set: Option<&ZsetSource<'_>>,
+    ) -> Result<usize, Error> {
+        let (keyword, values) = (call.arg(at)?, call.args.len() - at - 1);
+        // An option may be repeated, but not combined with an alternative to it.
+        let accepts = |given: Option<&str>, option: &str, wanted: usize| {
+            is_keyword(keyword, option)
+                && values >= wanted
+                && given.is_none_or(|given| given == option)
+        };
+        match keyword {
             _ if accepts(self.from, "FROMMEMBER", 1) => {
                 self.from = Some("FROMMEMBER");
                 self.shape.center = member_point(call, at + 1, set)?;
-                return Ok(1);
+                Ok(1)
             }
             _ if accepts(self.from, "FROMLONLAT", 2) => {
                 self.from = Some("FROMLONLAT");
                 self.shape.center = parse_point(call, at + 1)?;
-                return Ok(2);
+                Ok(2)
             }
             _ if accepts(self.by, "BYRADIUS", 2) => {
                 self.by = Some("BYRADIUS");
                 self.parse_radius(call, at + 1)?;
-                return Ok(2);
+                Ok(2)
             }
             _ if accepts(self.by, "BYBOX", 3) => {
                 self.by = Some("BYBOX");
                 self.parse_box(call, at + 1)?;
-                return Ok(3);
+                Ok(3)
             }
             _ if self.from.is_none() && accepts(self.by, "BYPOLYGON", 1) => {
                 // A polygon also defines the center.
                 (self.from, self.by) = (Some("BYPOLYGON"), Some("BYPOLYGON"));
-                return self.parse_polygon(call, at + 1);
+                self.parse_polygon(call, at + 1)
             }
-            _ => return Err(Error::Syntax),
+            _ => Err(Error::Syntax),
         }
-        Ok(0)
     }
 
     /// Parses a vertex count and the vertices, and returns the number of arguments consumed.

@@ -209,7 +209,7 @@ fn write_filtered(
     };
     match owner.flatten() {
         Some(consumer) => {
-            for_each_pending_of_consumer(stream, group, consumer, filter.from, write_entry)
+            for_each_pending_of_consumer(stream, group, consumer, filter.from, write_entry);
         }
         None => stream.for_each_pending(group, filter.from, &mut write_entry),
     }

@@ -81,13 +81,7 @@ impl Shard {
             });
         }
         for (db, entry) in incomplete {
-            let hashed = HashedKey::of_key(self.config.seed, self.log.read(offset_of(entry)).key());
-            remove_if(&mut self.databases[db].key_index, hashed, |other| {
-                other.offset() == entry.offset()
-            });
-            self.databases[db].expiring_keys -= usize::from(entry.has_expiry());
-            self.incomplete_key_records.push(offset_of(entry));
-            self.keys_lost += 1;
+            self.drop_incomplete_key(db, entry);
         }
         if !patches.is_empty() {
             self.lazy_free.push(LazyFreeItem::RecordOffsets(patches));
@@ -99,6 +93,17 @@ impl Shard {
             self.lazy_free.push(LazyFreeItem::RecordOffsets(chunks));
         }
         Ok(())
+    }
+
+    /// Removes a key with missing parts from the index. Its tombstone is written later.
+    fn drop_incomplete_key(&mut self, db: usize, entry: IndexEntry) {
+        let hashed = HashedKey::of_key(self.config.seed, self.log.read(offset_of(entry)).key());
+        remove_if(&mut self.databases[db].key_index, hashed, |other| {
+            other.offset() == entry.offset()
+        });
+        self.databases[db].expiring_keys -= usize::from(entry.has_expiry());
+        self.incomplete_key_records.push(offset_of(entry));
+        self.keys_lost += 1;
     }
 
     /// Writes the tombstones of keys that were dropped as incomplete, now that the log accepts

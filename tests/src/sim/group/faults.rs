@@ -336,7 +336,7 @@ impl SimGroup {
             }
             GroupFault::Force => return self.force_failover(node),
             GroupFault::Network(net, direction, link_fault) => {
-                self.degrade_network(node, net, direction, link_fault)
+                self.degrade_network(node, net, direction, link_fault);
             }
             GroupFault::Lag => {
                 let ticks = self.timeout_ms / TICK_MS + rng.u64(8..16);

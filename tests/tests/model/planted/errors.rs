@@ -53,10 +53,12 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "a shard responds before its prepare record is written",
         file: "eagle-node/src/core/transaction/commit.rs",
-        original: "self.acknowledge_when_durable(from, request.request_id, args.bytes_len(), durable_position);",
-        mutated: "let position = eagle_pmem::Position::default();
+        original: "self.acknowledge_when_durable(from, request.request_id, args.bytes_len(), \
+                   durable_position);",
+        mutated: "let position = eagle_pmem::LogPosition::default();
                let durable_position = DurablePosition { position, ..durable_position };
-               self.acknowledge_when_durable(from, request.request_id, args.bytes_len(), durable_position);",
+               self.acknowledge_when_durable(from, request.request_id, args.bytes_len(), \
+                   durable_position);",
         found_by: CRASHES,
     },
     SourceMutation {
@@ -108,7 +110,7 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
         name: "MSET locks its keys as if it only read them",
         file: "eagle-node/src/core/transaction/per_shard.rs",
         original: "LockedKeys::new(batch.spec, self.group_by_shard(keys))",
-        mutated: "LockedKeys::new(table::by_arg_index(\"mget\"), self.group_by_shard(keys))",
+        mutated: "LockedKeys::new(table::spec_by_name(\"mget\"), self.group_by_shard(keys))",
         found_by: ATOMICITY,
     },
     SourceMutation {
@@ -127,7 +129,7 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
         original: "locks.shards.get(locked)",
         mutated: "locks.shards.iter().rev().nth(locked)
                    .filter(|_| self.id.0 == 1)
-                   .alias(locks.shards.get(locked).filter(|_| self.id.0 != 1))",
+                   .or(locks.shards.get(locked).filter(|_| self.id.0 != 1))",
         found_by: ATOMICITY,
     },
     SourceMutation {
@@ -151,7 +153,8 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "transactions after a start have the names of transactions before it",
         file: "eagle-node/src/core/durability/recovery.rs",
-        original: "context.epochs.raise_epoch(epochs.max().unwrap_or_default().max(stable_epoch) + 1);",
+        original: "context.epochs.raise_epoch(epochs.max().unwrap_or_default()\
+                   .max(stable_epoch) + 1);",
         mutated: "",
         found_by: CRASHES,
     },
@@ -175,7 +178,8 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
         file: "eagle-shard/src/persistence/recovery.rs",
         original: "markers[*at].step != TransactionStep::Commit
                 && !transactions.is_complete(markers[*at].id, &ends)",
-        mutated: "matches!(markers[*at].step, TransactionStep::Prepare(_)) && !transactions.is_complete(markers[*at].id, &ends)",
+        mutated: "matches!(markers[*at].step, TransactionStep::Prepare(_))
+                   && !transactions.is_complete(markers[*at].id, &ends)",
         found_by: CRASHES,
     },
     SourceMutation {
@@ -188,8 +192,9 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "freed space is used again before transactions are stable",
         file: "eagle-pmem/src/sync/freed.rs",
-        original: "first
-            .is_some_and(|extent| self.transactions_stable_to.is_some_and(|position| position < extent.freed_at))",
+        original: "first.is_some_and(|extent| {
+            self.transactions_stable_to.is_some_and(|position| position < extent.freed_at)
+        })",
         mutated: "{ let _ = first; false }",
         found_by: CRASHES,
     },

@@ -53,7 +53,8 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
         file: "eagle-node/src/replication/primary/in_sync.rs",
         original: "self.awaited_replicas().try_fold(end, |all, node| Some(all.min(offset(node)?)))",
         mutated: "self.awaited_replicas()
-                   .filter(|node| !self.proposed_change.iter().any(|pending| !pending.is_in_sync && pending.node == *node))
+                   .filter(|node| !self.proposed_change.iter()
+                       .any(|pending| !pending.is_in_sync && pending.node == *node))
                    .try_fold(end, |all, node| Some(all.min(offset(node)?)))",
         found_by: FAULTS,
     },

@@ -415,7 +415,7 @@ fn new_positions(region: &RewriteRegion, count: usize, is_even: bool) -> Option<
         }
         (Some(before), None) => positions.extend((1..=more).map(|nth| before + nth * POSITION_GAP)),
         (None, Some(after)) => {
-            positions.extend((1..=more).rev().map(|nth| after - nth * POSITION_GAP))
+            positions.extend((1..=more).rev().map(|nth| after - nth * POSITION_GAP));
         }
         (None, None) => positions.extend((0..more).map(|nth| FIRST_POSITION + nth * POSITION_GAP)),
     }
