@@ -111,7 +111,7 @@ pub struct Superblock {
     pub checkpoint: u64,
     /// Transactions of lower epochs are durable on all shards of the node; 0 if there was none.
     pub stable_epoch: u64,
-    /// Identifies the patterns of keys that share a shard (the `colocation_patterns_id` setting); 0
+    /// Identifies the patterns of keys that share a shard (the `together` setting); 0
     /// if there are none.
     pub colocation_patterns_id: u64,
 }

@@ -19,7 +19,7 @@ pub fn integer(arg: &[u8]) -> Result<i64, Error> {
     number::parse_i64(arg).ok_or(Error::NotInteger)
 }
 
-/// A 32-bit integer, where Redis uses an `integer_i32`.
+/// A 32-bit integer, where Redis uses an `int`.
 pub fn integer_i32(arg: &[u8]) -> Result<i32, Error> {
     const RANGE: &str = "ERR value is out of range, value must between -2147483648 and 2147483647";
     i32::try_from(integer(arg)?).map_err(|_| Error::Message(RANGE))
