@@ -37,6 +37,10 @@ impl ExtentTable {
         self.gap.compactions_left -= 1;
     }
 
+    pub(crate) fn has_planned_gap(&self) -> bool {
+        !self.gap.range.is_empty()
+    }
+
     pub(crate) fn cancel_gap(&mut self) {
         self.gap = PlannedGap::default();
     }

@@ -12,7 +12,7 @@
 use super::{AppendTarget, Log};
 use crate::error::LogFull;
 use crate::extent::{Extent, ExtentId};
-use crate::layout::record_header;
+use crate::layout::{RECORD_ALIGN, record_header};
 use crate::offset::PoolOffset;
 use crate::record::{Record, RecordKind, RecordLayout};
 
@@ -88,11 +88,23 @@ impl Log {
                 self.seal_extent(target);
             }
         }
-        if !self.is_sealed_and_durable(self.extents.get(id)) {
+        let extent = self.extents.get(id);
+        if !self.is_sealed_and_durable(extent) {
+            let is_unsynced =
+                self.durability.as_ref().is_some_and(|sync| !sync.synced.covers(extent.sequence));
+            if is_unsynced && self.synced_position() >= self.position {
+                // A seal does not advance the position, so no commit and no sync would follow.
+                self.position.advance(RECORD_ALIGN as u64);
+            }
             return Some(DefragmentStep::Wait);
         }
         self.extents.count_gap_compaction();
         Some(DefragmentStep::Compact(id))
+    }
+
+    /// Whether extents are being emptied for a run.
+    pub fn is_defragmenting(&self) -> bool {
+        self.extents.has_planned_gap()
     }
 
     /// No writer waits for a run any longer.

@@ -247,6 +247,7 @@ impl Shard {
             && (self.compactor.is_space_low()
                 || self.compactor.is_nearly_full()
                 || self.has_waiting_writers())
+            || self.log.is_defragmenting() && self.log.has_unstable_transactions()
             || self.awaits_stable_transactions()
     }
 
