@@ -217,7 +217,7 @@ impl LogSyncState {
 
     /// The position that a commit starting now may reach, given the log's `position`.
     #[inline]
-    pub(crate) fn committable_position(&self, position: LogPosition) -> LogPosition {
+    pub(crate) fn next_commit_position(&self, position: LogPosition) -> LogPosition {
         self.unsynced_runs.front().map_or(position, |run| run.position)
     }
 

@@ -266,7 +266,7 @@ pub struct Shard {
     pub(crate) incomplete_key_records: Vec<PoolOffset>,
     pub(crate) scrubber: LogScrubber,
     /// Keys whose values a crash may roll back.
-    pub(crate) protected_keys: ProtectedKeys,
+    pub(crate) eviction_exempt_keys: ProtectedKeys,
     /// Slots whose keys are stored here but belong to another shard: see
     /// [`Shard::set_foreign_slots`].
     pub(crate) foreign_slots: Option<Arc<SlotBits>>,
@@ -368,7 +368,7 @@ impl Shard {
             checkpoint_requested: false,
             incomplete_key_records: Vec::new(),
             scrubber: LogScrubber::default(),
-            protected_keys: ProtectedKeys::default(),
+            eviction_exempt_keys: ProtectedKeys::default(),
             foreign_slots: None,
             config,
         }
@@ -493,13 +493,13 @@ impl Shard {
         self.log.commit()
     }
 
-    /// The same for a caller that writes several commits at once ([`Log::commit_deferred`],
+    /// The same for a caller that writes several commits at once ([`Log::commit_without_write`],
     /// [`Shard::begin_write`]).
-    pub fn commit_deferred(&mut self, use_stage: bool) -> DeferredCommit {
+    pub fn commit_without_write(&mut self, use_stage: bool) -> DeferredCommit {
         self.update_free_space();
         self.databases.sample_sizes();
         self.store_size_hint();
-        self.log.commit_deferred(use_stage)
+        self.log.commit_without_write(use_stage)
     }
 
     /// The log's position, including uncommitted changes.
@@ -508,11 +508,11 @@ impl Shard {
         self.log.position()
     }
 
-    /// The position that the next commit would reach ([`Log::committable_position`]).
+    /// The position that the next commit would reach ([`Log::next_commit_position`]).
     #[inline]
     #[must_use]
-    pub fn committable_position(&self) -> LogPosition {
-        self.log.committable_position()
+    pub fn next_commit_position(&self) -> LogPosition {
+        self.log.next_commit_position()
     }
 
     /// The shard's key counts and memory usage.

@@ -237,8 +237,9 @@ pub struct KeySpec {
     /// Index of the first key; the command's name is 0.
     pub first: u8,
     /// Index of the last key, relative to `first`, or to the end if negative: -1 is the last
-    /// argument. [`KeySpec::COUNTED`] if an argument gives the number of keys, [`KeySpec::STREAMS`]
-    /// if they follow that keyword, and [`KeySpec::OPTION`] if the key is the value of an option.
+    /// argument. [`KeySpec::AFTER_NUMKEYS`] if an argument gives the number of keys,
+    /// [`KeySpec::STREAMS`] if they follow that keyword, and [`KeySpec::AFTER_KEYWORD`] if the key
+    /// is the value of an option.
     pub last: i8,
     /// Distance between keys: 2 for `MSET key value`.
     pub step: u8,
@@ -252,14 +253,14 @@ pub struct KeySpec {
 
 impl KeySpec {
     /// The `last` of a range that is preceded by its number of keys.
-    pub const COUNTED: i8 = i8::MIN;
+    pub const AFTER_NUMKEYS: i8 = i8::MIN;
 
     /// The `last` of keys that follow the keyword `STREAMS` and precede their IDs. The keyword is
     /// at `first` or later.
     pub const STREAMS: i8 = i8::MIN + 1;
 
     /// The `last` of a key that is the value of an option. The option is at `first` or later.
-    pub const OPTION: i8 = i8::MIN + 2;
+    pub const AFTER_KEYWORD: i8 = i8::MIN + 2;
 
     /// The `last` of a key that may be empty, in which case the keys follow the keyword `KEYS`.
     pub const MIGRATE: i8 = i8::MIN + 3;
@@ -273,7 +274,7 @@ impl KeySpec {
     /// The value of an option at `first` or later.
     #[must_use]
     pub const fn after_option(option: &'static str, first: u8, access: KeyFlags) -> Self {
-        Self { last: Self::OPTION, option, ..Self::one(first, access) }
+        Self { last: Self::AFTER_KEYWORD, option, ..Self::one(first, access) }
     }
 
     /// A single key at `first`, or, if that is empty, all arguments after the keyword `KEYS`.
@@ -297,7 +298,7 @@ impl KeySpec {
     /// Keys from `first` on, `step` apart. The preceding argument gives their number.
     #[must_use]
     pub const fn counted(first: u8, step: u8, access: KeyFlags) -> Self {
-        Self { last: Self::COUNTED, step, ..Self::one(first, access) }
+        Self { last: Self::AFTER_NUMKEYS, step, ..Self::one(first, access) }
     }
 
     /// Keys after the keyword `STREAMS`, which is at `first` or later.
@@ -310,7 +311,7 @@ impl KeySpec {
     /// (`SORT`).
     #[must_use]
     pub const fn is_derived(&self) -> bool {
-        self.last == Self::OPTION && self.option.is_empty()
+        self.last == Self::AFTER_KEYWORD && self.option.is_empty()
     }
 
     /// The indices of these keys among the arguments of a command.
@@ -322,7 +323,7 @@ impl KeySpec {
                 first = keys.start;
                 keys.end
             }
-            Self::OPTION => {
+            Self::AFTER_KEYWORD => {
                 first = store_option(args, first)
                     .filter(|(option, _)| *option == self.option)
                     .map_or(argc, |(_, at)| at);
@@ -339,7 +340,7 @@ impl KeySpec {
                     _ => first + 1,
                 }
             }
-            Self::COUNTED => first + self.count(args).unwrap_or(0) * usize::from(self.step),
+            Self::AFTER_NUMKEYS => first + self.count(args).unwrap_or(0) * usize::from(self.step),
             0.. => first + usize::from(self.last.unsigned_abs()) + 1,
             _ => (argc + 1).saturating_sub(usize::from(self.last.unsigned_abs())).max(first + 1),
         };
@@ -368,11 +369,11 @@ impl KeySpec {
     /// Whether each key has all of its arguments.
     fn is_complete(&self, args: Args<'_>) -> bool {
         match self.last {
-            Self::COUNTED => self.count(args).is_some(),
+            Self::AFTER_NUMKEYS => self.count(args).is_some(),
             Self::STREAMS => {
                 stream_keys(args).is_some_and(|keys| keys.end + keys.len() == args.len())
             }
-            0.. | Self::OPTION | Self::MIGRATE => true,
+            0.. | Self::AFTER_KEYWORD | Self::MIGRATE => true,
             _ => args
                 .len()
                 .saturating_sub(usize::from(self.first))

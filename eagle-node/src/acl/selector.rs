@@ -385,7 +385,7 @@ impl AclSelector {
                     return Err(AclDenial::Key(index));
                 }
             }
-            if let Some(option) = row.spec.deriving_option(args)
+            if let Some(option) = row.spec.key_pattern_option(args)
                 && !self.keys.iter().any(|existing| {
                     existing.access.contains(KeyAccess::READ) && existing.pattern.text == b"*"
                 })

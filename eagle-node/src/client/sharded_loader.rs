@@ -96,7 +96,7 @@ impl ShardedLoader {
 
     /// Waits until all client writes in progress have finished. A transaction with a keyless read
     /// locks all keys, so on each core it runs after those writes.
-    pub(crate) fn write_barrier(&mut self) -> Result<(), PipelineError> {
+    pub(crate) fn wait_for_earlier_writes(&mut self) -> Result<(), PipelineError> {
         self.start_write_barrier()?;
         self.wait_for_replies()
     }

@@ -25,8 +25,8 @@ pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
     ("echo", NodeHandler::Local(echo)),
     ("hello", NodeHandler::Local(hello)),
     ("ping", NodeHandler::Local(ping)),
-    ("quit", NodeHandler::Immediate(quit)),
-    ("reset", NodeHandler::Immediate(reset)),
+    ("quit", NodeHandler::LocalUnqueued(quit)),
+    ("reset", NodeHandler::LocalUnqueued(reset)),
     ("select", NodeHandler::Local(select)),
 ];
 

@@ -147,7 +147,7 @@ fn command_with_keys(call: &NodeCall<'_>) -> Result<&'static CommandRow, Error> 
             if !row.spec.flags.contains(CommandFlags::NO_MANDATORY_KEYS)
                 && (row.spec.key_indices(args).next().is_none()
                     || row.spec.keys.iter().any(|keys| {
-                        keys.last == KeySpec::COUNTED && keys.indices(args).next().is_none()
+                        keys.last == KeySpec::AFTER_NUMKEYS && keys.indices(args).next().is_none()
                     })) =>
         {
             Err(Error::Message("ERR Invalid arguments specified for command"))

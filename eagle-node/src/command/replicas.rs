@@ -24,7 +24,7 @@ pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
             merge: attach_after_promotion,
         },
     ),
-    ("replconf", NodeHandler::Immediate(replconf)),
+    ("replconf", NodeHandler::LocalUnqueued(replconf)),
     ("sync", NodeHandler::Local(|core, call| attach_replica(core, call, None))),
 ];
 

@@ -8,7 +8,7 @@ use crate::core::{
 };
 
 pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
-    ("discard", NodeHandler::Immediate(discard)),
+    ("discard", NodeHandler::LocalUnqueued(discard)),
     ("exec", NodeHandler::Transaction),
     ("multi", NodeHandler::Local(multi)),
     ("unwatch", NodeHandler::AllCores { begin: unwatch, per_core: unwatch_each, merge: merge_ok }),

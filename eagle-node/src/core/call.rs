@@ -37,7 +37,7 @@ pub enum NodeHandler {
     Local(fn(&mut Core, &mut NodeCall<'_>) -> Result<(), Error>),
     /// Like [`Self::Local`], but runs immediately between `MULTI` and `EXEC` instead of being
     /// queued.
-    Immediate(fn(&mut Core, &mut NodeCall<'_>) -> Result<(), Error>),
+    LocalUnqueued(fn(&mut Core, &mut NodeCall<'_>) -> Result<(), Error>),
     /// `EXEC`: runs the client's queued transaction.
     Transaction,
     /// A script, or a function.
@@ -50,8 +50,8 @@ pub enum NodeHandler {
     /// `HIMPORT SET`: the shard executes it with a fieldset that the client has prepared.
     HashImport,
     /// Runs on all cores. The client's core starts it, each core reports (including the client's,
-    /// with all its sessions back in the table), and the client's core merges the reports, in core
-    /// order, into one reply.
+    /// once the calling session is back in its `SessionTable`), and the client's core merges the
+    /// reports, in core order, into one reply.
     AllCores {
         /// Validates the arguments and does the work that is needed only once.
         begin: fn(&mut Core, &mut NodeCall<'_>) -> Result<StartOutcome, Error>,

@@ -354,7 +354,7 @@ impl Core {
         if session.is_queueing_multi()
             && !matches!(
                 self.handler_of(row),
-                Some(NodeHandler::Immediate(_) | NodeHandler::Transaction)
+                Some(NodeHandler::LocalUnqueued(_) | NodeHandler::Transaction)
             )
         {
             return self.queue_or_refuse(session, row, args);

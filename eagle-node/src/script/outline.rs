@@ -91,20 +91,21 @@ impl<'t> LuaOutline<'t> {
 
     /// The end of the bracket or block that opens here.
     #[must_use]
-    pub fn end_of(&self, open: usize) -> Option<usize> {
+    pub fn closing_token_of(&self, open: usize) -> Option<usize> {
         *self.ends.get(open)?
     }
 
     /// The opener of the innermost bracket or block around a token.
     #[must_use]
-    pub fn enclosing(&self, at: usize) -> Option<usize> {
+    pub fn enclosing_opener(&self, at: usize) -> Option<usize> {
         *self.enclosing.get(at)?
     }
 
     /// Whether this name is a field of a table, not a variable.
     #[must_use]
     pub fn is_field(&self, at: usize) -> bool {
-        let is_in_table = || self.enclosing(at).is_some_and(|open| self.punct(open) == Some(b'{'));
+        let is_in_table =
+            || self.enclosing_opener(at).is_some_and(|open| self.punct(open) == Some(b'{'));
         matches!(self.punct_before(at, 1), Some(b'.' | b':'))
             || self.punct(at + 1) == Some(b'=') && is_in_table()
     }
@@ -132,7 +133,7 @@ impl<'t> LuaOutline<'t> {
             }
             Some("for" | "function") => Some(BindingKind::Other),
             _ if self.starts_parameter_list(first) => Some(BindingKind::Other),
-            _ => self.is_assigned(at, at + 1).then_some(value),
+            _ => self.is_assignment_target(at, at + 1).then_some(value),
         }
     }
 
@@ -155,14 +156,14 @@ impl<'t> LuaOutline<'t> {
 
     /// Whether the expression from `at` up to `next` is the target of an assignment.
     #[must_use]
-    pub fn is_assigned(&self, at: usize, mut next: usize) -> bool {
+    pub fn is_assignment_target(&self, at: usize, mut next: usize) -> bool {
         // Brackets contain no statements.
-        if self.enclosing(at).is_some_and(|open| self.punct(open).is_some()) {
+        if self.enclosing_opener(at).is_some_and(|open| self.punct(open).is_some()) {
             return false;
         }
         while self.punct(next) == Some(b',') {
             next = match self.punct(next + 1) {
-                Some(b'(') => self.end_of(next + 1).map_or(usize::MAX, |end| end + 1),
+                Some(b'(') => self.closing_token_of(next + 1).map_or(usize::MAX, |end| end + 1),
                 _ => next + 2,
             };
             // Skip calls and index expressions, up to the next comma.
@@ -171,7 +172,7 @@ impl<'t> LuaOutline<'t> {
                     Some(LuaToken::Punct(b'.' | b':')) => next + 2,
                     Some(LuaToken::Str(_)) => next + 1,
                     Some(LuaToken::Punct(b'(' | b'[' | b'{')) => {
-                        self.end_of(next).map_or(usize::MAX, |end| end + 1)
+                        self.closing_token_of(next).map_or(usize::MAX, |end| end + 1)
                     }
                     _ => break,
                 };

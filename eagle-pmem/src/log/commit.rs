@@ -12,7 +12,7 @@ pub(super) const RELEASE_BYTES_MAX: u64 = 64 << 10;
 /// The ranges to make durable, and the position that is then durable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LogCommit<'a> {
-    /// The position that is durable once the ranges are: [`Log::committable_position`].
+    /// The position that is durable once the ranges are: [`Log::next_commit_position`].
     pub position: LogPosition,
     /// The byte ranges of the pool written since the previous commit, in write order. With a file,
     /// they are whole pages in offset order.
@@ -39,10 +39,10 @@ impl Log {
     /// The position that the next commit reaches. This is [`Log::position`], unless the header of a
     /// multi-extent run is not synced yet: then it is the position at which that run was opened.
     #[inline]
-    pub fn committable_position(&self) -> LogPosition {
+    pub fn next_commit_position(&self) -> LogPosition {
         self.durability
             .as_ref()
-            .map_or(self.position, |sync| sync.committable_position(self.position))
+            .map_or(self.position, |sync| sync.next_commit_position(self.position))
     }
 
     /// Ends a batch: starts to persist the bytes written since the last commit, and returns their
@@ -61,7 +61,7 @@ impl Log {
     ///
     /// # Panics
     /// As [`Log::commit`].
-    pub fn commit_deferred(&mut self, use_stage: bool) -> DeferredCommit {
+    pub fn commit_without_write(&mut self, use_stage: bool) -> DeferredCommit {
         let (position, is_staged) = self.end_batch(use_stage);
         self.committed_position = position;
         self.unwritten_ranges.extend_from_slice(&self.dirty_ranges);
@@ -81,7 +81,7 @@ impl Log {
         }
         let is_staged = use_stage && self.copy_to_stage();
         self.begin_commit();
-        let position = self.committable_position();
+        let position = self.next_commit_position();
         for range in &self.dirty_ranges {
             self.domain.flush(range.clone(), self.mapping.bytes(range.clone()));
         }

@@ -59,14 +59,14 @@ impl Log {
         self.stage.as_ref().is_some_and(Stage::should_drain)
     }
 
-    /// Whether [`Log::commit_deferred`] has committed bytes whose write has not started.
+    /// Whether [`Log::commit_without_write`] has committed bytes whose write has not started.
     pub fn has_unwritten_commits(&self) -> bool {
         !self.unwritten_ranges.is_empty()
     }
 
-    /// Starts writing everything that [`Log::commit_deferred`] has committed. Returns the position
-    /// that this reaches, and the pages in offset order. The caller gets their contents from
-    /// [`Log::bytes`] and reports completion with [`Log::finish_write`].
+    /// Starts writing everything that [`Log::commit_without_write`] has committed. Returns the
+    /// position that this reaches, and the pages in offset order. The caller gets their contents
+    /// from [`Log::bytes`] and reports completion with [`Log::finish_write`].
     pub fn begin_write(&mut self) -> (LogPosition, Vec<Range<u64>>) {
         let mut ranges = std::mem::take(&mut self.unwritten_ranges);
         to_pages(&mut ranges);
@@ -141,7 +141,7 @@ impl Log {
     }
 
     /// Whether the log is waiting for a sync for its own purposes, rather than for a reply.
-    pub fn wants_background_sync(&self) -> bool {
+    pub fn wants_sync_to_free_space(&self) -> bool {
         self.durability.as_ref().is_some_and(|sync| {
             sync.freed_extents.wants_sync()
                 || (sync.freed_extents.waits_for_transactions()

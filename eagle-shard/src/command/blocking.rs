@@ -194,7 +194,7 @@ const NEGATIVE: Error = Error::Message("ERR timeout is negative");
 
 /// The timeout comes first in commands with `numkeys`, and last in the others.
 fn is_timeout_first(spec: &CommandSpec) -> bool {
-    spec.keys.iter().any(|keys| keys.last == KeySpec::COUNTED)
+    spec.keys.iter().any(|keys| keys.last == KeySpec::AFTER_NUMKEYS)
 }
 
 /// The argument index of the timeout.

@@ -30,7 +30,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "delex",
-        repl_effect: ReplEffect::Expiry,
+        repl_effect: ReplEffect::ExpiryOrDelete,
         variable_flags: Some(access::delex_key_flags),
         syntax: "key [condition: IFEQ ifeq-value | IFNE ifne-value | IFDEQ ifdeq-digest | IFDNE \
                  ifdne-digest]",
@@ -47,7 +47,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "delifeq",
-        repl_effect: ReplEffect::Expiry,
+        repl_effect: ReplEffect::ExpiryOrDelete,
         syntax: "key value",
         arity: 3,
         flags: CommandFlags::WRITE_FAST,

@@ -138,7 +138,7 @@ pub fn categories(spec: &CommandSpec) -> Vec<&'static str> {
 /// specs. Several ranges are merged into one that spans them.
 fn key_range(keys: &[KeySpec]) -> (i64, i64, i64) {
     let ranges = keys.iter().filter(|range| {
-        ![KeySpec::COUNTED, KeySpec::STREAMS, KeySpec::OPTION].contains(&range.last)
+        ![KeySpec::AFTER_NUMKEYS, KeySpec::STREAMS, KeySpec::AFTER_KEYWORD].contains(&range.last)
     });
     let Some(first) = ranges.clone().map(|range| range.first).min() else {
         return (0, 0, 0);
@@ -175,7 +175,7 @@ fn write_key_spec(keys: &KeySpec, reply: &mut Reply<'_>) {
     write_key_flags(keys.access, reply);
     reply.bulk(b"begin_search");
     reply.map(2);
-    if keys.last == KeySpec::OPTION && !keys.notes.is_empty() {
+    if keys.last == KeySpec::AFTER_KEYWORD && !keys.notes.is_empty() {
         // Redis reports the position of such a key as unknown.
         write_text_field("type", "unknown", reply);
         reply.bulk(b"spec");
@@ -186,8 +186,8 @@ fn write_key_spec(keys: &KeySpec, reply: &mut Reply<'_>) {
         reply.bulk(b"spec");
         return reply.map(0);
     }
-    if [KeySpec::STREAMS, KeySpec::OPTION].contains(&keys.last) {
-        let is_option = keys.last == KeySpec::OPTION;
+    if [KeySpec::STREAMS, KeySpec::AFTER_KEYWORD].contains(&keys.last) {
+        let is_option = keys.last == KeySpec::AFTER_KEYWORD;
         write_text_field("type", "keyword", reply);
         reply.bulk(b"spec");
         reply.map(2);
@@ -197,7 +197,7 @@ fn write_key_spec(keys: &KeySpec, reply: &mut Reply<'_>) {
         return write_find_keys(last, keys.step, limit, reply);
     }
     write_text_field("type", "index", reply);
-    let is_counted = keys.last == KeySpec::COUNTED;
+    let is_counted = keys.last == KeySpec::AFTER_NUMKEYS;
     reply.bulk(b"spec");
     reply.map(1);
     write_integer_field("index", i64::from(keys.first) - i64::from(is_counted), reply);
@@ -245,7 +245,7 @@ impl<'a> KeySpecCursor<'a> {
     /// option.
     fn index(&self, option: Option<&str>) -> Option<i64> {
         let is_match = |range: &KeySpec| match range.last {
-            KeySpec::OPTION => option == Some(range.option),
+            KeySpec::AFTER_KEYWORD => option == Some(range.option),
             _ => option.is_none() && usize::from(range.first) <= self.position,
         };
         let found = self.spec.keys.iter().rposition(is_match)?;

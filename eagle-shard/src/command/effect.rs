@@ -159,7 +159,7 @@ impl Shard {
                     .key_indices(args)
                     .for_each(|at| self.propagate_string(executed.db, &args[at], out));
             }
-            ReplEffect::Expiry => self.propagate_expiry(executed.db, &args[1], out),
+            ReplEffect::ExpiryOrDelete => self.propagate_expiry(executed.db, &args[1], out),
             ReplEffect::Popped(name) => {
                 if let Some(change) = self.changes.modified().next() {
                     out.add(&[name.as_bytes(), change.key]);

@@ -20,7 +20,7 @@ use crate::{
 pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "expire",
-        repl_effect: ReplEffect::Expiry,
+        repl_effect: ReplEffect::ExpiryOrDelete,
         syntax: "key seconds [condition@7.0.0: NX | XX | GT | LT]",
         arity: -3,
         flags: CommandFlags::WRITE_FAST,
@@ -35,7 +35,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "pexpire",
-        repl_effect: ReplEffect::Expiry,
+        repl_effect: ReplEffect::ExpiryOrDelete,
         syntax: "key milliseconds [condition@7.0.0: NX | XX | GT | LT]",
         arity: -3,
         flags: CommandFlags::WRITE_FAST,
@@ -50,7 +50,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "expireat",
-        repl_effect: ReplEffect::Expiry,
+        repl_effect: ReplEffect::ExpiryOrDelete,
         syntax: "key unix-time-seconds [condition@7.0.0: NX | XX | GT | LT]",
         arity: -3,
         flags: CommandFlags::WRITE_FAST,
@@ -65,7 +65,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "pexpireat",
-        repl_effect: ReplEffect::Expiry,
+        repl_effect: ReplEffect::ExpiryOrDelete,
         syntax: "key unix-time-milliseconds [condition@7.0.0: NX | XX | GT | LT]",
         arity: -3,
         flags: CommandFlags::WRITE_FAST,
@@ -136,7 +136,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "persist",
-        repl_effect: ReplEffect::Expiry,
+        repl_effect: ReplEffect::ExpiryOrDelete,
         syntax: "key",
         arity: 2,
         flags: CommandFlags::WRITE_FAST,

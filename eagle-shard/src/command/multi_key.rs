@@ -215,7 +215,7 @@ pub fn command_for_shard(
 
 /// Whether an argument gives the number of pairs, as in `MSETEX`.
 fn is_counted(spec: &CommandSpec) -> bool {
-    spec.keys.iter().any(|range| range.last == KeySpec::COUNTED)
+    spec.keys.iter().any(|range| range.last == KeySpec::AFTER_NUMKEYS)
 }
 
 static MSETEX: &CommandSpec = super::find_spec(COMMANDS, "msetex");

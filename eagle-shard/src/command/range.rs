@@ -55,7 +55,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
                      substring from an existing string is very cheap, it can be considered O(1) \
                      for small strings.",
         summary: "Returns a substring of the string stored at a key.",
-        traits: CommandTraits::RETURNS_STRING,
+        traits: CommandTraits::REPLY_IS_STORED_STRING,
         run: CommandRunner::Shard(getrange),
         ..STRING_DEFAULTS
     },
@@ -72,7 +72,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
                      for small strings.",
         summary: "Returns a substring from a string value.",
         deprecated: Some(DeprecationInfo { since: "2.0.0", replaced_by: "`GETRANGE`" }),
-        traits: CommandTraits::RETURNS_STRING,
+        traits: CommandTraits::REPLY_IS_STORED_STRING,
         run: CommandRunner::Shard(substr),
         ..STRING_DEFAULTS
     },

@@ -194,9 +194,9 @@ impl DerivedKey {
 impl CommandSpec {
     /// The option with which a command reads keys that are not in its arguments.
     #[must_use]
-    pub fn deriving_option(&self, args: Args<'_>) -> Option<&'static str> {
+    pub fn key_pattern_option(&self, args: Args<'_>) -> Option<&'static str> {
         let may = self.keys.iter().any(KeySpec::is_derived);
-        if may { deriving_option(args) } else { None }
+        if may { key_pattern_option(args) } else { None }
     }
 
     /// Whether the command may use keys that are not in its arguments.
@@ -208,13 +208,13 @@ impl CommandSpec {
                 | CommandRoute::Cursor
                 | CommandRoute::Random
                 | CommandRoute::Search(_)
-        ) || self.deriving_option(args).is_some()
+        ) || self.key_pattern_option(args).is_some()
     }
 }
 
 /// The option, if any, that makes the command read keys that no argument names.
 #[must_use]
-pub fn deriving_option(args: Args<'_>) -> Option<&'static str> {
+pub fn key_pattern_option(args: Args<'_>) -> Option<&'static str> {
     let query = SortOptions::parse(args, true).ok()?;
     let by = query.by.filter(|by| by.contains(&b'*')).map(|_| "BY");
     by.or_else(|| query.get.iter().any(|pattern| *pattern != b"#").then_some("GET"))

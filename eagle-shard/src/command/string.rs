@@ -34,7 +34,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Returns the string value of a key.",
-        traits: CommandTraits::RETURNS_STRING,
+        traits: CommandTraits::REPLY_IS_STORED_STRING,
         run: CommandRunner::Shard(get),
         ..STRING_DEFAULTS
     },
@@ -62,7 +62,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
             ("7.0.0", "Allowed the `NX` and `GET` options to be used together."),
             ("8.4.0", "Added 'IFEQ', 'IFNE', 'IFDEQ', 'IFDNE' options."),
         ],
-        traits: CommandTraits::STORES_STRING,
+        traits: CommandTraits::STORES_LAST_ARG,
         run: CommandRunner::Shard(set),
         ..STRING_DEFAULTS
     },
@@ -81,7 +81,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
             since: "6.2.0",
             replaced_by: "`SET` with the `!GET` argument",
         }),
-        traits: CommandTraits::STORES_STRING,
+        traits: CommandTraits::STORES_LAST_ARG,
         run: CommandRunner::Shard(getset),
         ..STRING_DEFAULTS
     },
@@ -100,7 +100,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
             since: "2.6.12",
             replaced_by: "`SET` with the `NX` argument",
         }),
-        traits: CommandTraits::STORES_STRING,
+        traits: CommandTraits::STORES_LAST_ARG,
         run: CommandRunner::Shard(setnx),
         ..STRING_DEFAULTS
     },
@@ -120,7 +120,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
             since: "2.6.12",
             replaced_by: "`SET` with the `EX` argument",
         }),
-        traits: CommandTraits::STORES_STRING,
+        traits: CommandTraits::STORES_LAST_ARG,
         run: CommandRunner::Shard(setex),
         ..STRING_DEFAULTS
     },
@@ -140,13 +140,13 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
             since: "2.6.12",
             replaced_by: "`SET` with the `PX` argument",
         }),
-        traits: CommandTraits::STORES_STRING,
+        traits: CommandTraits::STORES_LAST_ARG,
         run: CommandRunner::Shard(psetex),
         ..STRING_DEFAULTS
     },
     CommandSpec {
         name: "getdel",
-        repl_effect: ReplEffect::Expiry,
+        repl_effect: ReplEffect::ExpiryOrDelete,
         syntax: "key",
         arity: 2,
         flags: CommandFlags::WRITE_FAST,
@@ -160,7 +160,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "getex",
-        repl_effect: ReplEffect::Expiry,
+        repl_effect: ReplEffect::ExpiryOrDelete,
         syntax: "key [expiration: EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT \
                  unix-time-milliseconds | PERSIST]",
         arity: -2,

@@ -1,6 +1,6 @@
 //! Eviction: removes keys under `maxmemory-policy` to free memory.
 //!
-//! Victims are found by sampling, as in Redis (`evict.c`): the coldest sampled keys enter a pool of
+//! Victims are found by sampling, as in Redis (`evict.c`): the coldest sampled keys enter a list of
 //! the [`CANDIDATES_MAX`] best candidates, and the best of those is evicted. A candidate's
 //! *coldness* is Redis' idle score: idle time, inverse frequency or earliest expiry.
 //!
@@ -10,16 +10,17 @@
 //! with an expiry by random sampling, it uses the index's per-bucket lower bounds on expiry times.
 //!
 //! A candidate is checked again before eviction. If it has moved, been deleted or been accessed
-//! since, it is dropped from the pool.
+//! since, it is dropped from the list.
 //!
 //! # Eviction during compaction
 //!
-//! With a persistent log, evicting keys one by one leaves dead records all over the pool, and each
-//! must be compacted out of its extent. So eviction is done as part of compaction, as in Segcache
-//! (NSDI 2021): the compactor walks the extent with the most cold keys, moves the warm ones and
-//! drops the others ([`crate::persistence::tombstones`]). The coldness threshold comes from a
-//! sample taken before the walk ([`EvictThreshold`]). Keys are evicted one by one only if few are
-//! evictable, or while no extent is synced.
+//! With a persistent log, evicting keys one by one leaves dead records all over the log. Space is
+//! reused only in whole *extents*, the fixed-size pieces of the log, so each must be compacted out
+//! of its extent. So eviction is done as part of compaction, as in Segcache (NSDI 2021): the
+//! compactor walks the extent with the most cold keys, moves the warm ones and drops the others
+//! ([`crate::persistence::tombstones`]). The coldness threshold comes from a sample taken before
+//! the walk ([`EvictThreshold`]). Keys are evicted one by one only if few are evictable, or while
+//! no extent is synced.
 
 use std::cmp::Reverse;
 
@@ -190,7 +191,7 @@ impl Shard {
 
     /// Whether any key can be evicted now.
     pub(crate) fn can_evict_now(&self) -> bool {
-        self.eviction_enabled && !self.protected_keys.covers_all() && self.has_candidates()
+        self.eviction_enabled && !self.eviction_exempt_keys.covers_all() && self.has_candidates()
     }
 
     /// Whether any key can be evicted, now or after locks and pauses end. No write is rejected
@@ -206,7 +207,7 @@ impl Shard {
     }
 
     /// Whether later evictions can make up for current writes.
-    pub(crate) fn is_evicting_cache(&self) -> bool {
+    pub(crate) fn can_evict_later(&self) -> bool {
         self.evicts_all_keys() || self.has_candidates()
     }
 
@@ -280,7 +281,7 @@ impl Shard {
     pub(crate) fn should_evict(&mut self, threshold: EvictThreshold, entry: IndexEntry) -> bool {
         let is_evictable = entry.has_expiry() || !threshold.policy.volatile;
         is_evictable
-            && !self.is_protected(self.log.read(offset_of(entry)).key())
+            && !self.is_exempt_from_eviction(self.log.read(offset_of(entry)).key())
             && match threshold.policy.order {
                 EvictionOrder::Random => self.rng.bool(),
                 order => self.coldness(order, entry) >= threshold.coldness,
@@ -296,12 +297,13 @@ impl Shard {
             return false;
         }
         let mut tries = 0;
-        while self.protected_keys.is_empty() && self.foreign_slots.is_none() || tries < LOCKED_TRIES
+        while self.eviction_exempt_keys.is_empty() && self.foreign_slots.is_none()
+            || tries < LOCKED_TRIES
         {
             tries += 1;
             if policy.order == EvictionOrder::Random {
                 let (db, pos, entry) = self.random_evictable(policy);
-                if self.is_protected(self.log.read(offset_of(entry)).key()) {
+                if self.is_exempt_from_eviction(self.log.read(offset_of(entry)).key()) {
                     continue;
                 }
                 return self.evict(DbId(db), FoundKey::new(&self.log, pos, entry));
@@ -313,14 +315,14 @@ impl Shard {
                 }
             }
         }
-        self.evictor.found_only_foreign = self.protected_keys.is_empty();
+        self.evictor.found_only_foreign = self.eviction_exempt_keys.is_empty();
         false
     }
 
     /// Evicts the given key.
     pub(crate) fn evict(&mut self, db: DbId, found: FoundKey) -> bool {
         let hashed = HashedKey::of_key(self.config.seed, self.record(found).key());
-        let is_removed = self.remove_batched(db, hashed, found, KeyEvent::EVICTED);
+        let is_removed = self.remove_deferring_tombstone(db, hashed, found, KeyEvent::EVICTED);
         self.stats.evicted += u64::from(is_removed);
         self.evictor.found_only_foreign = false;
         is_removed
@@ -337,7 +339,8 @@ impl Shard {
         let is_same =
             entry.offset() == candidate.offset && (entry.has_expiry() || !policy.volatile);
         let is_cold = is_same && self.coldness(policy.order, entry) >= candidate.coldness;
-        let is_cold = is_cold && !self.is_protected(self.log.read(offset_of(entry)).key());
+        let is_cold =
+            is_cold && !self.is_exempt_from_eviction(self.log.read(offset_of(entry)).key());
         is_cold.then(|| FoundKey::new(&self.log, candidate.pos, entry))
     }
 

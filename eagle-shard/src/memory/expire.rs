@@ -94,11 +94,12 @@ impl Shard {
             read += 1;
             let record = self.log.read(PoolOffset::from_raw(entry.offset()));
             let expiry = record.expiry().expect("its index word has the expiry flag");
-            let is_protected = !self.protected_keys.is_empty()
-                && self.protected_keys.has_key(self.config.seed, record.key());
+            let is_exempt_from_eviction = !self.eviction_exempt_keys.is_empty()
+                && self.eviction_exempt_keys.has_key(self.config.seed, record.key());
             let is_foreign = |foreign: &Arc<SlotBits>| foreign.contains(SlotId::of(record.key()));
-            let is_protected = is_protected || self.foreign_slots.as_ref().is_some_and(is_foreign);
-            if expiry > now.0 || is_protected {
+            let is_exempt_from_eviction =
+                is_exempt_from_eviction || self.foreign_slots.as_ref().is_some_and(is_foreign);
+            if expiry > now.0 || is_exempt_from_eviction {
                 return Some(expiry);
             }
             if expired_count == budget {
@@ -126,7 +127,7 @@ impl Shard {
     /// Removes the key of an expired record. Returns false if there is no space for its tombstone.
     fn expire_record(&mut self, db: DbId, offset: PoolOffset) -> bool {
         let (hashed, found) = self.find_record(db, offset);
-        let is_removed = self.remove_batched(db, hashed, found, KeyEvent::EXPIRED);
+        let is_removed = self.remove_deferring_tombstone(db, hashed, found, KeyEvent::EXPIRED);
         self.stats.expired += u64::from(is_removed);
         is_removed
     }

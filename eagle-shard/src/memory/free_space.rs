@@ -224,7 +224,7 @@ impl Shard {
         part.bytes > 0
             && self.log.can_ever_fit(bytes)
             && (!part.is_estimate
-                || self.is_evicting_cache() && self.log.reserve_scattered(bytes).is_ok())
+                || self.can_evict_later() && self.log.reserve_scattered(bytes).is_ok())
     }
 
     /// Whether a part of a multi-shard command should wait for space that will become free.
@@ -287,7 +287,7 @@ impl Shard {
         let could_wait = self.exec_options.can_wait_for_space;
         // A write that grows the data waits only if eviction can free space.
         self.exec_options.can_wait_for_space &=
-            !call.spec.flags.contains(CommandFlags::DENYOOM) || self.is_evicting_cache();
+            !call.spec.flags.contains(CommandFlags::DENYOOM) || self.can_evict_later();
         let reserved = self.reserve_tombstones(bytes);
         self.exec_options.can_wait_for_space = could_wait;
         reserved
@@ -433,13 +433,13 @@ impl Shard {
         } else {
             self.can_evict_eventually()
                 || self.has_reclaimable_space()
-                || self.is_evicting_cache() && self.log.has_held_space()
+                || self.can_evict_later() && self.log.has_held_space()
         }
     }
 
     /// Whether a cache has less free space than a transaction may need, and more will be freed.
     fn lacks_cache_margin(&self) -> bool {
-        if !self.is_evicting_cache() {
+        if !self.can_evict_later() {
             return false;
         }
         let in_use = self.log.usage().extents;
@@ -460,7 +460,7 @@ impl Shard {
     /// Whether compaction pauses because a running transaction may need a cache's last free
     /// extents. The space that it would free would come too late.
     pub(crate) fn is_compaction_paused(&self) -> bool {
-        self.log.has_held_space() && self.is_headroom_short() && self.is_evicting_cache()
+        self.log.has_held_space() && self.is_headroom_short() && self.can_evict_later()
     }
 
     /// Whether the pool has dead or freed space, which becomes usable after the next syncs or when
@@ -512,7 +512,7 @@ impl Shard {
 
     /// Sets whether writers are waiting for space.
     pub fn set_writers_waiting(&mut self, are_waiting: bool) {
-        self.compactor.has_waiting_writers = are_waiting;
+        self.compactor.has_writers_awaiting_space = are_waiting;
         if !are_waiting {
             self.compactor.needed_bytes = 0;
         }
@@ -520,8 +520,8 @@ impl Shard {
 
     /// Whether writers are waiting for space, so that the disk must be synced immediately.
     #[must_use]
-    pub fn has_waiting_writers(&self) -> bool {
-        self.compactor.has_waiting_writers
+    pub fn has_writers_awaiting_space(&self) -> bool {
+        self.compactor.has_writers_awaiting_space
     }
 
     /// Whether writes are rejected because the log is full.
@@ -549,7 +549,7 @@ impl Shard {
         }
         let frees_space = urgency == ReclaimUrgency::ForDelete;
         let cannot_wait = self.is_space_reserved
-            || !self.exec_options.can_wait_for_space && self.is_evicting_cache();
+            || !self.exec_options.can_wait_for_space && self.can_evict_later();
         if cannot_wait
             && !self.config.is_memory_only
             && placement.fits_with_headroom(&mut self.log, bytes)
@@ -599,7 +599,7 @@ impl Shard {
         };
         let is_allowed = self.is_space_reserved
             || !self.may_wait_for(needed, needed_placement, frees_space)
-                && (self.is_evicting_cache()
+                && (self.can_evict_later()
                     || !self.exec_options.can_wait_for_space && self.snapshot_pins_space());
         is_allowed && placement.fits_with_headroom(&mut self.log, bytes)
     }

@@ -372,7 +372,7 @@ impl Shard {
         let unstable = self.log.bytes_dead_unstable();
         let is_significant = |budget: MemoryBudget| unstable as i64 > budget.headroom();
         unstable > 0
-            && (self.compactor.has_waiting_writers
+            && (self.compactor.has_writers_awaiting_space
                 || self.is_memory_short() && self.memory_limit.budget.is_some_and(is_significant)
                 || self.has_much_pending_dead_space() && self.is_log_space_low())
     }

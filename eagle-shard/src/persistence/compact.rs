@@ -133,7 +133,7 @@ pub(crate) struct LogCompactor {
     /// The value of `debt` at the start of the last write command.
     debt_before: u64,
     /// Writers are waiting for free space.
-    pub(crate) has_waiting_writers: bool,
+    pub(crate) has_writers_awaiting_space: bool,
     /// Bytes appended for which no compaction has been done yet.
     debt: u64,
     /// When a slice last saw an append.

@@ -215,21 +215,22 @@ impl Shard {
     /// Protects these keys, given by hash, or all keys from expiry and eviction, because a crash
     /// may roll back their last write.
     pub fn protect_keys(&mut self, covers_all: bool, keys: impl Iterator<Item = u64>) {
-        self.protected_keys.covers_all = covers_all;
-        self.protected_keys.keys.clear();
-        self.protected_keys.keys.extend(keys);
+        self.eviction_exempt_keys.covers_all = covers_all;
+        self.eviction_exempt_keys.keys.clear();
+        self.eviction_exempt_keys.keys.extend(keys);
     }
 
     /// Removes that protection.
     pub fn unprotect_keys(&mut self) {
-        if !self.protected_keys.is_empty() {
-            self.protected_keys = ProtectedKeys::default();
+        if !self.eviction_exempt_keys.is_empty() {
+            self.eviction_exempt_keys = ProtectedKeys::default();
         }
     }
 
     /// Whether a key is protected from expiry and eviction.
-    pub(crate) fn is_protected(&self, key: &[u8]) -> bool {
-        !self.protected_keys.is_empty() && self.protected_keys.has_key(self.config.seed, key)
+    pub(crate) fn is_exempt_from_eviction(&self, key: &[u8]) -> bool {
+        !self.eviction_exempt_keys.is_empty()
+            && self.eviction_exempt_keys.has_key(self.config.seed, key)
             || self.is_foreign_key(key)
     }
 
@@ -242,11 +243,11 @@ impl Shard {
     /// Whether writers will soon run out of space because dead or freed space waits for
     /// transactions to become stable.
     #[must_use]
-    pub fn needs_stable_transactions(&self) -> bool {
+    pub fn space_needs_stable_transactions(&self) -> bool {
         self.log.waits_for_transactions()
             && (self.compactor.is_space_low()
                 || self.compactor.is_nearly_full()
-                || self.has_waiting_writers())
+                || self.has_writers_awaiting_space())
             || self.log.is_defragmenting() && self.log.has_unstable_transactions()
             || self.awaits_stable_transactions()
     }

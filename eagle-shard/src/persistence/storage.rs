@@ -63,8 +63,8 @@ impl Shard {
         self.log.has_unwritten_commits()
     }
 
-    /// Starts writing everything that [`Shard::commit_deferred`] has committed. Returns its end
-    /// position and the pool ranges.
+    /// Starts writing everything that [`Shard::commit_without_write`] has committed. Returns its
+    /// end position and the pool ranges.
     pub fn begin_write(&mut self) -> (LogPosition, Vec<Range<u64>>) {
         self.log.begin_write()
     }
@@ -100,8 +100,8 @@ impl Shard {
     /// Whether a sync is useful although no reply waits for it: to reuse freed extents, or to
     /// reclaim the memory of dead records.
     #[must_use]
-    pub fn wants_background_sync(&self) -> bool {
-        self.log.wants_background_sync() || self.needs_sync_for_space()
+    pub fn wants_sync_to_free_space(&self) -> bool {
+        self.log.wants_sync_to_free_space() || self.needs_sync_for_space()
     }
 
     /// File ranges to allocate and fill with zeros in the background. Returns `None` from then

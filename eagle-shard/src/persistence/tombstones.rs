@@ -60,7 +60,7 @@ impl Shard {
     /// for its tombstone.
     ///
     /// [`Shard::flush_tombstones`] must follow before any command runs.
-    pub(crate) fn remove_batched(
+    pub(crate) fn remove_deferring_tombstone(
         &mut self,
         db: DbId,
         hashed: HashedKey,

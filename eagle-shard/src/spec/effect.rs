@@ -18,7 +18,7 @@ pub enum ReplEffect {
     /// `SET` of each of its keys.
     SetStrings,
     /// The key's new expiry, or its deletion.
-    Expiry,
+    ExpiryOrDelete,
     /// The command with this name, on the key that this one popped from.
     Popped(&'static str),
     /// The items in its reply, popped from its first key and pushed onto its second.

@@ -21,9 +21,9 @@ bitflags::bitflags! {
         /// Runs locally on keys of a slot that is being imported or migrated (`MIGRATE`).
         const MOVES_KEYS = 1 << 5;
         /// Changes nothing, and its reply is one string (`GET`).
-        const RETURNS_STRING = 1 << 6;
+        const REPLY_IS_STORED_STRING = 1 << 6;
         /// Stores its last required argument under its key, as a string (`SET`).
-        const STORES_STRING = 1 << 7;
+        const STORES_LAST_ARG = 1 << 7;
     }
 }
 

@@ -106,7 +106,7 @@ impl Shard {
         if self.allows_partial_chunks() {
             return self.fill_chunk(string, fill).map(ChunkProgress::Written);
         }
-        if self.is_evicting_cache() && self.is_pool_low() {
+        if self.can_evict_later() && self.is_pool_low() {
             // The whole command can wait for evictions. A chunk cannot.
             return Err(self.out_of_space_error());
         }

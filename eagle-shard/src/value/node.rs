@@ -1,5 +1,8 @@
 //! Nodes: records that hold many items of a large list, or entries of a large stream.
 //!
+//! A large collection is stored as *elements*: log records with a key and a value, and a one-byte
+//! *tag* that says what the value is. A node is one such element.
+//!
 //! ```text
 //!  0       1
 //!  ├───────┼─────┬────────┬─────┬────────┬ ┄ ┬─────┬────────┐    of a list; len as in `packed`
@@ -7,9 +10,9 @@
 //!  └───────┴─────┴────────┴─────┴────────┴ ┄ ┴─────┴────────┘
 //! ```
 //!
-//! The record's key is the position ([`super::order`]) of all items of a list node, or the ID of a
-//! stream node's first entry. A node is immutable. A separate *deletion bitmap* record, with one
-//! bit per item, says which items are deleted. So popping an item writes about 32 bytes, as a
+//! The record's key is a sort key ([`super::order`]) that the items of a list node share, or the ID
+//! of a stream node's first entry. A node is immutable. A separate *deletion bitmap* record, with
+//! one bit per item, says which items are deleted. So popping an item writes about 32 bytes, as a
 //! tombstone would.
 //!
 //! New items are written as *loose* records of their own. They accumulate at an end until about

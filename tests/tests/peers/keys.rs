@@ -63,7 +63,7 @@ fn keys_of_random_commands_are_those_that_redis_finds() {
                 // Redis parses a count up to its first letter, so it finds keys in commands that it
                 // rejects.
                 let is_odd = our.starts_with(b"-")
-                    && row.keys.iter().any(|keys| keys.last == KeySpec::COUNTED);
+                    && row.keys.iter().any(|keys| keys.last == KeySpec::AFTER_NUMKEYS);
                 let is_odd = is_odd
                     && theirs
                         .call_raw(&args.iter().map(Vec::as_slice).collect::<Vec<_>>())

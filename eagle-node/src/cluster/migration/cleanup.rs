@@ -156,7 +156,7 @@ impl SlotMigrator {
         };
         self.shared.cluster.update_incoming_migrations(rest);
         // Commands already received from them are applied first.
-        Ok(ShardedLoader::open(&self.listeners, false)?.write_barrier()?)
+        Ok(ShardedLoader::open(&self.listeners, false)?.wait_for_earlier_writes()?)
     }
 
     /// Deletes all keys of these slots.

@@ -34,7 +34,7 @@ use crate::{
         sharded_loader::ShardedLoader,
     },
     core::cluster::slot_migration::is_flush,
-    replication::replica::relay::{RelayFn, RelayMessage, query_relay},
+    replication::replica::relay::{BacklogMessage, RelayFn, query_relay},
     table::{self, FoundCommand},
     topology::SlotSet,
 };
@@ -191,7 +191,7 @@ fn request_snapshot(
     let offset = reply.strip_prefix("+FULLRESYNC ").and_then(|rest| rest.split(' ').nth(1));
     let offset = offset.and_then(|offset| offset.parse().ok()).ok_or_else(|| unexpected(&reply))?;
     let file =
-        query_relay(relay, |reply_to| RelayMessage::SnapshotFile(client, reply_to)).flatten();
+        query_relay(relay, |reply_to| BacklogMessage::SnapshotFile(client, reply_to)).flatten();
     Ok((file.ok_or(MigrationError::SnapshotGone)?, offset))
 }
 

@@ -16,7 +16,7 @@ use crate::{
         connection::ServerConnection, pipeline::CommandPipeline, sharded_loader::ShardedLoader,
     },
     import::rdb::{self, LoadOptions},
-    replication::replica::relay::{RelayMessage, query_relay},
+    replication::replica::relay::{BacklogMessage, query_relay},
     script::library::LibrarySet,
     shared::{
         cluster::{ClusterView, migration::MigrationState},
@@ -320,7 +320,7 @@ impl OutgoingMigration<'_> {
         }
         // No client changes the libraries while the slots are paused.
         self.migrator.send_libraries(self.target_node, &mut self.libraries)?;
-        let end = query_relay(&self.migrator.relay, RelayMessage::EndOffset)
+        let end = query_relay(&self.migrator.relay, BacklogMessage::EndOffset)
             .ok_or(MigrationError::ShuttingDown)?;
         if !self.slot_stream.wait_for_offset(end, deadline) {
             return Ok(false);

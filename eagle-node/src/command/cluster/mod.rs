@@ -33,7 +33,7 @@ use crate::{
 pub(crate) use self::show::info_text;
 
 pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
-    ("asking", NodeHandler::Immediate(asking)),
+    ("asking", NodeHandler::LocalUnqueued(asking)),
     ("cluster|addslots", change::ADD_SLOTS),
     ("cluster|addslotsrange", change::ADD_SLOTS),
     ("cluster|bumpepoch", change::BUMP_EPOCH),

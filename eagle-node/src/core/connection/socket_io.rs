@@ -109,7 +109,7 @@ impl Core {
         session: &Session,
         context: &RequestContext<'_>,
     ) -> bool {
-        context.meta.spec.traits.contains(CommandTraits::RETURNS_STRING)
+        context.meta.spec.traits.contains(CommandTraits::REPLY_IS_STORED_STRING)
             && self.shard.has_large_strings()
             && self.socket_io.is_some()
             && !session.keys_are_locked()

@@ -40,7 +40,7 @@ impl Core {
         );
         let mut call = NodeCall { spec: row.spec, args, session, now, reply };
         let result = match run {
-            NodeHandler::Local(function) | NodeHandler::Immediate(function) => {
+            NodeHandler::Local(function) | NodeHandler::LocalUnqueued(function) => {
                 function(self, &mut call).map(|()| StartOutcome::Replied)
             }
             NodeHandler::Transaction | NodeHandler::Script { .. } | NodeHandler::HashImport => {

@@ -83,7 +83,7 @@ impl Core {
                 self.start_multi_step(session, context, MultiKeyPlan::Copy)
             }
             CommandRoute::Keys(MultiKeyPlan::Fetch)
-                if context.meta.spec.deriving_option(context.args).is_some() =>
+                if context.meta.spec.key_pattern_option(context.args).is_some() =>
             {
                 self.start_multi_step(session, context, MultiKeyPlan::FetchDerived)
             }

@@ -123,7 +123,7 @@ impl Core {
         let resolved = self.resolve_request(Args::new(bytes, before));
         let FoundCommand::Command(row) = resolved.lookup else { return None };
         let is_value_argument = before.len() + 1 == usize::from(row.spec.arity.unsigned_abs());
-        if !row.spec.traits.contains(CommandTraits::STORES_STRING)
+        if !row.spec.traits.contains(CommandTraits::STORES_LAST_ARG)
             || !is_value_argument
             || resolved.key.is_none()
             || resolved.owner != self.id

@@ -246,13 +246,13 @@ impl CommitGate {
     #[inline]
     #[must_use]
     pub fn may_hold_replies(&self) -> bool {
-        self.has_async_commits() || self.replicas.is_on()
+        self.commits_need_file_io() || self.replicas.is_on()
     }
 
     /// Whether commit completions are reported to the gate.
     #[inline]
     #[must_use]
-    pub fn has_async_commits(&self) -> bool {
+    pub fn commits_need_file_io(&self) -> bool {
         self.mode == CommitMode::Reported
     }
 
@@ -315,7 +315,7 @@ impl CommitGate {
         self.unstable_keys[1].has_keys = true;
     }
 
-    /// Starts an epoch. The transactions unlocked so far are stable when it ends.
+    /// Starts an epoch. The transactions that have released their locks are stable when it ends.
     pub fn begin_epoch(&mut self) {
         self.unstable_from[0] = self.unstable_from[0].or(self.unstable_from[1].take());
         let [first, second] = &mut self.unstable_keys;
@@ -338,7 +338,7 @@ impl CommitGate {
     /// Records a write to a key.
     pub fn mark_dirty(&mut self, hash: u64) {
         self.replicas.mark_dirty(Some(hash));
-        if self.has_async_commits() {
+        if self.commits_need_file_io() {
             self.uncommitted_keys.set(hash);
         }
     }
@@ -346,7 +346,7 @@ impl CommitGate {
     /// Records a write that may affect any key.
     pub fn mark_all_dirty(&mut self) {
         self.replicas.mark_dirty(None);
-        if self.has_async_commits() {
+        if self.commits_need_file_io() {
             self.uncommitted_keys.set_all();
         }
     }

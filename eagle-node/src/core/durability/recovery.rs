@@ -96,18 +96,22 @@ impl DurabilityState {
         }
         if is_fully_read(context.shard) {
             self.recovery = RecoveryPhase::Committing;
-            while !self.gate.has_async_commits() && context.shard.load_progress().is_some() {
+            while !self.gate.commits_need_file_io() && context.shard.load_progress().is_some() {
                 // Without a commit gate, each commit is durable at once.
                 let position = context.shard.commit().position;
                 self.gate.begin_commit(position, position);
             }
-            self.open_if_durable(context, context.now.unix.0);
+            self.start_serving_if_durable(context, context.now.unix.0);
         }
     }
 
     /// Starts serving once all loaded data is durable. On a nearly full disk, the space kept back
     /// for deletes has been allocated by then, if possible.
-    pub(crate) fn open_if_durable(&mut self, context: &mut DurabilityContext<'_>, unix_ms: u64) {
+    pub(crate) fn start_serving_if_durable(
+        &mut self,
+        context: &mut DurabilityContext<'_>,
+        unix_ms: u64,
+    ) {
         let is_ready =
             context.shard.load_progress().is_none() && !context.shard.awaits_delete_reserve();
         if self.recovery == RecoveryPhase::Committing && is_ready {

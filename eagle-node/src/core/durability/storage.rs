@@ -1,5 +1,9 @@
 //! Schedules the writes, syncs and growth of a core's pool file, which holds its shard's log.
 //!
+//! A *commit* closes the records of a turn into one batch. It does no I/O: the batch is then staged
+//! or written, and later synced. The watermark `written` counts staged bytes too, since both
+//! survive a process crash.
+//!
 //! ```text
 //!  sync      end of turn                         write completes         sync completes
 //!  always    write, with a linked sync                                   replies are sent
@@ -211,7 +215,7 @@ impl DurabilityState {
         context: &mut DurabilityContext<'_>,
         actions: &mut CoreActions,
     ) {
-        if !self.gate.has_async_commits() {
+        if !self.gate.commits_need_file_io() {
             if self.is_loaded()
                 && context.shard.log_position() != self.gate.storage_watermarks().written
             {
@@ -233,7 +237,7 @@ impl DurabilityState {
     /// Commits the turn's writes, to the stage if that is sufficient.
     fn commit_turn(&mut self, context: &mut DurabilityContext<'_>) {
         let watermarks = self.gate.storage_watermarks();
-        if !self.gate.can_commit() || context.shard.committable_position() == watermarks.written {
+        if !self.gate.can_commit() || context.shard.next_commit_position() == watermarks.written {
             return;
         }
         let storage = &mut self.storage;
@@ -244,7 +248,7 @@ impl DurabilityState {
             return;
         }
         let uses_stage = self.sync_mode != SyncMode::Always && !self.recovery.wants_sync();
-        let committed = context.shard.commit_deferred(uses_stage);
+        let committed = context.shard.commit_without_write(uses_stage);
         storage.is_next_write_awaited = false;
         storage.committed_to = committed.position;
         self.gate.begin_commit(committed.position, context.shard.log_position());
@@ -342,10 +346,10 @@ impl DurabilityState {
         // write in flight.
         let waited_for = storage.sync_wanted_to > watermarks.synced
             && storage.sync_wanted_to <= watermarks.written;
-        let for_space = match context.shard.has_waiting_writers() {
+        let for_space = match context.shard.has_writers_awaiting_space() {
             // Only synced data can be compacted.
-            true => unsynced || context.shard.wants_background_sync(),
-            false => since_us >= SYNC_FOR_SPACE_US && context.shard.wants_background_sync(),
+            true => unsynced || context.shard.wants_sync_to_free_space(),
+            false => since_us >= SYNC_FOR_SPACE_US && context.shard.wants_sync_to_free_space(),
         };
         let unblocks_progress = || {
             let always = self.sync_mode == SyncMode::Always || context.draining;
@@ -422,7 +426,7 @@ impl DurabilityState {
             StorageOpKind::Sync => return self.on_sync_done(context, result),
             StorageOpKind::Grow => {
                 self.on_growth_done(context, result);
-                self.open_if_durable(context, context.now.unix.0);
+                self.start_serving_if_durable(context, context.now.unix.0);
             }
             StorageOpKind::Punch => self.on_punch_done(context, result),
         }
@@ -502,7 +506,7 @@ impl DurabilityState {
         if self.sync_mode == SyncMode::Always {
             self.count_commit(context, syncing.start_us);
         }
-        self.open_if_durable(context, context.now.unix.0);
+        self.start_serving_if_durable(context, context.now.unix.0);
         Ok(())
     }
 
@@ -635,7 +639,7 @@ impl DurabilityState {
             start_times.into_iter().flatten().any(|us| now.mono_us >= us + HUNG_AFTER_US);
         let is_awaited = !self.gate.can_commit()
             || storage.sync_wanted_to > self.gate.storage_watermarks().synced
-            || shard.has_waiting_writers();
+            || shard.has_writers_awaiting_space();
         if self.has_failed() {
             Some(ServiceFault::DiskFailed)
         } else if storage.cannot_grow || storage.is_disk_full {

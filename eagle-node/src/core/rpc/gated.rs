@@ -136,7 +136,7 @@ impl Core {
     pub fn report_synced_in_window(&mut self, window_us: Range<u64>) -> ReportPayload {
         let durable_position =
             DurablePosition::new(self.shard.log_position(), DurabilityLevel::Synced);
-        if self.durability.gate.has_async_commits() {
+        if self.durability.gate.commits_need_file_io() {
             self.durability
                 .storage
                 .request_durability(durable_position, self.durability.gate.watermarks());

@@ -282,7 +282,7 @@ impl Core {
             );
         }
         let durable_position = DurablePosition::new(self.shard.log_position(), level);
-        if self.durability.gate.has_async_commits() {
+        if self.durability.gate.commits_need_file_io() {
             self.durability
                 .storage
                 .request_durability(durable_position, self.durability.gate.watermarks());

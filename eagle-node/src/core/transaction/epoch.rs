@@ -59,7 +59,7 @@ impl Core {
         let (id, number) = (self.id, self.shared.epochs.current());
         let epoch = &mut self.ongoing.epoch;
         if number > epoch.number {
-            // The transactions unlocked so far are stable when this epoch ends.
+            // The transactions that have released their locks are stable when this epoch ends.
             self.durability.gate.begin_epoch();
             let oldest = self
                 .ongoing
@@ -72,7 +72,7 @@ impl Core {
         if epoch.stage == EpochStage::Seen && self.shared.epochs.is_seen(number) {
             let position = self.shard.log_position();
             epoch.stage = EpochStage::Syncing(position);
-            if self.durability.gate.has_async_commits() {
+            if self.durability.gate.commits_need_file_io() {
                 let durable_position = DurablePosition::new(position, DurabilityLevel::Synced);
                 self.durability
                     .storage
@@ -104,7 +104,7 @@ impl Core {
         }
         let is_awaited = self.draining
             || self.durability.awaits_epoch_end()
-            || self.shard.needs_stable_transactions();
+            || self.shard.space_needs_stable_transactions();
         if is_awaited {
             self.shared.epochs.request_urgent();
         } else if self.durability.sync_mode != SyncMode::No || self.shard.waits_for_transactions() {

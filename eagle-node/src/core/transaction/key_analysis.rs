@@ -45,7 +45,7 @@ pub(crate) fn uses_only_keys(
     if used.peek().is_none() {
         return uses_no_key(spec);
     }
-    spec.deriving_option(args).is_none() && used.all(|index| is_declared(&args[index]))
+    spec.key_pattern_option(args).is_none() && used.all(|index| is_declared(&args[index]))
 }
 
 /// The keys that a script may use, and therefore locks.
@@ -143,7 +143,7 @@ fn has_nested_functions(outline: &LuaOutline<'_>) -> bool {
     (0..is_nested.len()).any(|at| {
         let is_function = |at: usize| outline.name(at) == Some("function");
         is_nested[at] =
-            outline.enclosing(at).is_some_and(|open| is_nested[open] || is_function(open));
+            outline.enclosing_opener(at).is_some_and(|open| is_nested[open] || is_function(open));
         is_nested[at] && is_function(at)
     })
 }
@@ -174,8 +174,8 @@ fn parameter_list(outline: &LuaOutline<'_>, register: usize) -> Option<usize> {
 
 /// The position of the value of `callback` in a table constructor.
 fn callback_in(outline: &LuaOutline<'_>, open: usize) -> Option<usize> {
-    let mut fields = (open..outline.end_of(open)?).filter(|at| {
-        outline.enclosing(*at) == Some(open)
+    let mut fields = (open..outline.closing_token_of(open)?).filter(|at| {
+        outline.enclosing_opener(*at) == Some(open)
             && outline.name(*at) == Some("callback")
             && outline.punct(*at + 1) == Some(b'=')
     });
@@ -255,8 +255,8 @@ impl<'o, 't> KeyAnalyzer<'o, 't> {
     fn preserves_keys_table(&self, at: usize) -> bool {
         match self.outline.punct(at + 1) {
             Some(b'[') => {
-                let end = self.outline.end_of(at + 1);
-                end.is_some_and(|end| !self.outline.is_assigned(at, end + 1))
+                let end = self.outline.closing_token_of(at + 1);
+                end.is_some_and(|end| !self.outline.is_assignment_target(at, end + 1))
             }
             _ if self.outline.punct_before(at, 1) == Some(b'#') => true,
             _ if self.key_params.contains(&at) => true,
@@ -290,7 +290,7 @@ impl<'o, 't> KeyAnalyzer<'o, 't> {
     fn is_assigned_key(&self, assigned: BindingKind) -> bool {
         match assigned {
             BindingKind::Value(at) => {
-                let end = self.outline.end_of(at + 1);
+                let end = self.outline.closing_token_of(at + 1);
                 self.outline.name(at) == Some(self.keys)
                     && self.outline.punct(at + 1) == Some(b'[')
                     && end.is_some_and(|end| self.outline.statement_ends_before(end + 1))
@@ -302,9 +302,10 @@ impl<'o, 't> KeyAnalyzer<'o, 't> {
 
     /// Whether the call whose argument list opens here only uses keys from the table.
     fn is_safe_call(&self, open: usize) -> bool {
-        let Some(end) = self.outline.end_of(open) else { return false };
+        let Some(end) = self.outline.closing_token_of(open) else { return false };
         let commas = (open + 1..end).filter(|at| {
-            self.outline.punct(*at) == Some(b',') && self.outline.enclosing(*at) == Some(open)
+            self.outline.punct(*at) == Some(b',')
+                && self.outline.enclosing_opener(*at) == Some(open)
         });
         let (mut arguments, mut begin) = (Vec::new(), open + 1);
         for comma in commas {
@@ -340,7 +341,7 @@ impl<'o, 't> KeyAnalyzer<'o, 't> {
         if spec.key_indices(args).next().is_none() {
             return uses_no_key(spec) && spec.keys.is_empty();
         }
-        spec.deriving_option(args).is_none()
+        spec.key_pattern_option(args).is_none()
             && spec.keys.iter().all(|range| has_known_positions(range, args, &literals, is_list))
             && spec
                 .key_indices(args)
@@ -371,7 +372,7 @@ impl<'o, 't> KeyAnalyzer<'o, 't> {
                 name.is_some_and(|name| self.variables.get(name) == Some(&true))
             }
             _ if self.outline.name(first) == Some(self.keys) => {
-                self.outline.end_of(first + 1) == Some(range.end - 1)
+                self.outline.closing_token_of(first + 1) == Some(range.end - 1)
             }
             len => len == 4 && self.is_all_keys(first),
         }
@@ -390,15 +391,15 @@ fn has_known_positions(
         positions.all(|at| literals.get(at).is_some_and(Option::is_some))
     };
     match range.last {
-        KeySpec::COUNTED => {
+        KeySpec::AFTER_NUMKEYS => {
             is_known(first - 1..first) && (!is_list || range.indices(args).next().is_some())
         }
         KeySpec::STREAMS => {
             let keys = range.indices(args).next();
             !is_list && is_known(1..2) && keys.is_some_and(|keys| is_known(first..keys))
         }
-        // Any of them may be the option.
-        KeySpec::OPTION | KeySpec::MIGRATE => is_known(first..literals.len().max(first)),
+        // Any argument may be the keyword that precedes a key.
+        KeySpec::AFTER_KEYWORD | KeySpec::MIGRATE => is_known(first..literals.len().max(first)),
         _ => true,
     }
 }

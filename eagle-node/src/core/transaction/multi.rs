@@ -148,7 +148,7 @@ impl MultiState {
         let is_script = spec.group == CommandGroup::Scripting;
         self.locks_all |= uses_any_key
             || is_script && !self.is_single_command
-            || spec.deriving_option(args).is_some();
+            || spec.key_pattern_option(args).is_some();
         let first = self.keys.as_args().len();
         keys.for_each(|index| self.keys.push(&args[index]));
         let may_write = spec.writes() || is_script && !spec.flags.contains(CommandFlags::READONLY);
@@ -583,7 +583,7 @@ impl Core {
         let replica_batch = if writes { self.durability.gate.replicas.require_batch() } else { 0 };
         let end = (replica_batch > 0).then(|| DurablePosition::replica_batch(replica_batch));
         let durable_position =
-            durable_position.filter(|_| self.durability.gate.has_async_commits());
+            durable_position.filter(|_| self.durability.gate.commits_need_file_io());
         let all =
             durable_position.map(|position| DurablePosition { replica_batch, ..position }).or(end);
         if let Some(durable_position) = all {

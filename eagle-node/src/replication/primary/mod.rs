@@ -61,7 +61,7 @@ use self::{
     probe::ReplicaFeatures,
     wait_requests::WaitRequests,
 };
-use super::replica::relay::RelayMessage;
+use super::replica::relay::BacklogMessage;
 use crate::{
     client::TlsConnectFn,
     config::{Config, OutputLimit},
@@ -100,7 +100,7 @@ pub enum ReplEvent {
     /// A replica connects on this socket.
     ReplicaConnected(SyncRequest, OwnedFd),
     /// A message from the link to this node's primary.
-    Relayed(RelayMessage),
+    Relayed(BacklogMessage),
     /// All cores have stopped. Responds with the backlog to save.
     Shutdown(Sender<Option<SavedBacklog>>),
     /// The RDB files of the snapshot with this number were written, or failed.

@@ -15,37 +15,37 @@
 
 use super::{Backlog, ReplicaLink, ReplicaState, ReplicationSource, StreamMerger};
 use crate::{
-    replication::replica::relay::{RelayMessage, ReplPosition, StreamChunk},
+    replication::replica::relay::{BacklogMessage, ReplPosition, StreamChunk},
     shared::replication::replication_id::ReplicationId,
 };
 
 impl ReplicationSource {
     /// Handles a message from the link to this node's primary.
-    pub(super) fn handle_relay_message(&mut self, message: RelayMessage) {
+    pub(super) fn handle_relay_message(&mut self, message: BacklogMessage) {
         match message {
-            RelayMessage::Chunk(chunk) => self.append_relayed(&chunk),
-            RelayMessage::Invalidate if self.is_relayed => {
+            BacklogMessage::Chunk(chunk) => self.append_relayed(&chunk),
+            BacklogMessage::Invalidate if self.is_relayed => {
                 self.free_backlog("the data no longer matches it");
             }
-            RelayMessage::Invalidate => {}
+            BacklogMessage::Invalidate => {}
             // The receivers are only gone at shutdown.
-            RelayMessage::BecomeReplica(reply_to) => {
+            BacklogMessage::BecomeReplica(reply_to) => {
                 let _ = reply_to.send(self.become_replica());
             }
-            RelayMessage::BecomePrimary(reply_to) => {
+            BacklogMessage::BecomePrimary(reply_to) => {
                 self.refresh_group();
                 self.become_primary();
                 self.group_state.in_sync.become_primary(self.backlog.end());
                 let _ = reply_to.send(());
             }
-            RelayMessage::EndOffset(reply_to) => {
+            BacklogMessage::EndOffset(reply_to) => {
                 let _ = reply_to.send(self.backlog.end());
             }
-            RelayMessage::SyncedReplicas(reply_to) => {
+            BacklogMessage::SyncedReplicas(reply_to) => {
                 let _ = reply_to.send(self.synced_replicas());
             }
-            RelayMessage::RequestAcks => self.request_acks(),
-            RelayMessage::SnapshotFile(client, reply_to) => {
+            BacklogMessage::RequestAcks => self.request_acks(),
+            BacklogMessage::SnapshotFile(client, reply_to) => {
                 let _ = reply_to.send(self.link_of(client).and_then(ReplicaLink::take_rdb_file));
             }
         }

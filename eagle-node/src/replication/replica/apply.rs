@@ -16,7 +16,7 @@ use eagle_resp::{encode, number};
 
 use super::{
     fsync_ack::FsyncTracker,
-    relay::{RelayFn, RelayMessage, ReplPosition, StreamChunk},
+    relay::{BacklogMessage, RelayFn, ReplPosition, StreamChunk},
 };
 use crate::client::{
     LoopbackListeners,
@@ -274,7 +274,7 @@ impl PrimaryStream {
         let chunk =
             StreamChunk { start_offset: self.relay_offset, bytes, position: self.position.clone() };
         self.relay_offset = self.position.end;
-        (self.relay)(RelayMessage::Chunk(chunk));
+        (self.relay)(BacklogMessage::Chunk(chunk));
     }
 }
 
@@ -310,7 +310,7 @@ mod tests {
                 |line: &&str| encode(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
             let bytes: Vec<u8> = lines.iter().flat_map(argv).collect();
             assert!(!stream.apply_bytes(&bytes, &mut requests).expect("commands"));
-            let Ok(RelayMessage::Chunk(chunk)) = receiver.recv() else { panic!("it is relayed") };
+            let Ok(BacklogMessage::Chunk(chunk)) = receiver.recv() else { panic!("it is relayed") };
             assert_eq!(chunk.start_offset + chunk.bytes.len() as u64, chunk.position.end);
             (chunk.position.last_write - 100, chunk.position.end - 100, chunk.position.db)
         };

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use super::{
     error::{LinkError, RoleChangeError},
-    relay::{RelayMessage, query_relay},
+    relay::{BacklogMessage, query_relay},
     role::RoleSwitcher,
 };
 use crate::{
@@ -137,10 +137,10 @@ impl RoleSwitcher {
             wanted.is_none_or(|wanted| wanted.0.eq_ignore_ascii_case(ip) && wanted.1 == *port)
         };
         let found =
-            query_relay(&self.relay, RelayMessage::SyncedReplicas)?.into_iter().find(is_wanted);
+            query_relay(&self.relay, BacklogMessage::SyncedReplicas)?.into_iter().find(is_wanted);
         if found.is_none() && failover.acks_requested.is_none_or(|at| at.elapsed() >= ACK_PERIOD) {
             failover.acks_requested = Some(Instant::now());
-            (self.relay)(RelayMessage::RequestAcks);
+            (self.relay)(BacklogMessage::RequestAcks);
         }
         found
     }
@@ -177,7 +177,7 @@ impl RoleSwitcher {
 
 /// The state of a former primary's request to promote the target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum PromotionState {
+pub(crate) enum TargetPromotionState {
     /// No request is needed.
     NotNeeded,
     /// The target has not been promoted.
@@ -186,7 +186,7 @@ pub(crate) enum PromotionState {
     Uncertain,
 }
 
-impl PromotionState {
+impl TargetPromotionState {
     /// Interprets the reply to `PSYNC id offset FAILOVER`. `self` is the state before that request.
     /// Returns the new state.
     pub(crate) fn after_reply(self, reply: &str, id: &str) -> Self {

@@ -5,6 +5,9 @@
 //!                                            └─ +CONTINUE ────────────────┘
 //! ```
 //!
+//! The link is a thread. It sends each command to the core that owns its keys, as a client would,
+//! over in-process connections (`LoopbackListeners`) that a `ShardedLoader` pipelines.
+//!
 //! A full sync costs the primary a snapshot, so the link backs off exponentially after a failed
 //! full sync, and after a command that could not be applied.
 
@@ -24,9 +27,9 @@ use socket2::Socket;
 use super::{
     apply::{ApplyError, PrimaryStream},
     error::LinkError,
-    failover::{self, PromotionState},
+    failover::{self, TargetPromotionState},
     full_sync,
-    relay::{RelayFn, RelayMessage, ReplPosition, query_relay},
+    relay::{BacklogMessage, RelayFn, ReplPosition, query_relay},
     spool::StreamSpool,
 };
 use crate::{
@@ -91,7 +94,7 @@ pub(super) struct PrimaryLink {
     pub(super) socket: OpenSocket,
     /// The replication stream that the local data belongs to. `None` if a full sync is needed.
     stream: Option<PrimaryStream>,
-    promotion: PromotionState,
+    promotion: TargetPromotionState,
     /// The kind of failure that the end of the current connection would count as.
     failure: Option<SyncFailure>,
     /// The next back-off.
@@ -109,8 +112,11 @@ impl PrimaryLink {
     ) -> Self {
         let socket = OpenSocket::default();
         let is_failover = shared.primary_link.failover.is_active();
-        let promotion =
-            if is_failover { PromotionState::Pending } else { PromotionState::NotNeeded };
+        let promotion = if is_failover {
+            TargetPromotionState::Pending
+        } else {
+            TargetPromotionState::NotNeeded
+        };
         let (stream, failure, backoff) = (None, None, BACKOFF_MIN);
         Self {
             primary,
@@ -151,7 +157,7 @@ impl PrimaryLink {
             let reason = error.to_string();
             self.set_socket(None);
             self.shared.primary_link.set_connection(None);
-            if self.promotion == PromotionState::Pending {
+            if self.promotion == TargetPromotionState::Pending {
                 failover::fail_failover(&self.shared.primary_link.failover, &reason);
                 break;
             }
@@ -224,8 +230,8 @@ impl PrimaryLink {
     fn restore_position(&mut self) -> Result<(), PipelineError> {
         let mut loader = ShardedLoader::open(&self.listeners, false)?;
         loader.ping_all_cores()?;
-        loader.write_barrier()?;
-        if let Some(Some(position)) = query_relay(&self.relay, RelayMessage::BecomeReplica) {
+        loader.wait_for_earlier_writes()?;
+        if let Some(Some(position)) = query_relay(&self.relay, BacklogMessage::BecomeReplica) {
             self.stream = Some(self.open_stream(position, 0)?);
             self.shared.primary_link.mark_has_data();
         }
@@ -253,7 +259,7 @@ impl PrimaryLink {
             let _ = stream.wait_until_applied();
         }
         self.shared.primary_link.set_primary_id(None);
-        (self.relay)(RelayMessage::Invalidate);
+        (self.relay)(BacklogMessage::Invalidate);
     }
 
     /// The stream cannot be applied here. Only a full sync can repair the data.
@@ -324,22 +330,22 @@ impl PrimaryLink {
             let info = connection.request_info("replication")?;
             id = stream.replication_id();
             // The target's history will branch at its current offset. It may lack the last PINGs.
-            let target_offset = (before != PromotionState::NotNeeded)
+            let target_offset = (before != TargetPromotionState::NotNeeded)
                 .then(|| info.number("slave_repl_offset").unwrap_or(0));
             at = stream.resume_offset(branch_offset(&info, &id).or(target_offset));
             next = (at + 1).to_string();
         }
-        if before == PromotionState::NotNeeded {
+        if before == TargetPromotionState::NotNeeded {
             return Ok((
                 connection.call_for_line(&[b"PSYNC", id.as_bytes(), next.as_bytes()])?,
                 at,
             ));
         }
-        self.promotion = PromotionState::Uncertain;
+        self.promotion = TargetPromotionState::Uncertain;
         let reply =
             connection.call_for_line(&[b"PSYNC", id.as_bytes(), next.as_bytes(), b"FAILOVER"])?;
         let promotion = before.after_reply(&reply, &id);
-        if promotion != PromotionState::NotNeeded {
+        if promotion != TargetPromotionState::NotNeeded {
             self.promotion = promotion;
             return Err(LinkError::FailoverRejected { reply });
         }

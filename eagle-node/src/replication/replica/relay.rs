@@ -37,7 +37,7 @@ pub struct StreamChunk {
 
 /// A message to the replication thread.
 #[derive(Debug)]
-pub enum RelayMessage {
+pub enum BacklogMessage {
     /// This chunk is being applied here.
     Chunk(StreamChunk),
     /// The data no longer matches the stream.
@@ -59,13 +59,13 @@ pub enum RelayMessage {
 }
 
 /// Sends a message to the replication thread.
-pub type RelayFn = Arc<dyn Fn(RelayMessage) + Send + Sync>;
+pub type RelayFn = Arc<dyn Fn(BacklogMessage) + Send + Sync>;
 
 /// Sends a request to the replication thread and waits for the response. `None` if the node is
 /// shutting down.
 pub(crate) fn query_relay<T>(
     relay: &RelayFn,
-    make_request: impl FnOnce(Sender<T>) -> RelayMessage,
+    make_request: impl FnOnce(Sender<T>) -> BacklogMessage,
 ) -> Option<T> {
     let (sender, receiver) = mpsc::channel();
     relay(make_request(sender));

@@ -31,7 +31,7 @@ use super::{
     failover::{ActiveFailover, WritePause},
     group_file::write_synced_group,
     link::{OpenSocket, PrimaryLink},
-    relay::{RelayFn, RelayMessage, query_relay},
+    relay::{BacklogMessage, RelayFn, query_relay},
     role_file::save_role,
 };
 use crate::{
@@ -173,7 +173,7 @@ impl RoleSwitcher {
     /// Ends the link and deletes all data.
     fn delete_all_data(&mut self) {
         self.end_link();
-        (self.relay)(RelayMessage::Invalidate);
+        (self.relay)(BacklogMessage::Invalidate);
         self.shared.primary_link.mark_no_data();
         while self.shared.loading.is_loading() && !self.listeners.is_closed() {
             thread::sleep(STOP_POLL_INTERVAL);
@@ -222,9 +222,9 @@ impl RoleSwitcher {
             && !self.shared.primary_link.has_local_writes()
             && config.memory_limit() == 0;
         if !is_exact {
-            (self.relay)(RelayMessage::Invalidate);
+            (self.relay)(BacklogMessage::Invalidate);
         }
-        if query_relay(&self.relay, RelayMessage::BecomePrimary).is_some() {
+        if query_relay(&self.relay, BacklogMessage::BecomePrimary).is_some() {
             // Makes each core reload the configuration and check whether it should propagate
             // writes.
             self.configure(|_| ());
@@ -232,7 +232,7 @@ impl RoleSwitcher {
                 .and_then(|mut loader| loader.ping_all_cores());
             if let Err(reason) = pinged {
                 tracing::warn!("Replicas cannot continue from this server: {reason}");
-                (self.relay)(RelayMessage::Invalidate);
+                (self.relay)(BacklogMessage::Invalidate);
             }
         }
     }

@@ -575,7 +575,7 @@ mod tests {
             !has_body && position > start && position < log.position() && !log.is_blocked_on_sync()
         );
         log.finish_write(position);
-        assert!(log.is_blocked_on_sync() && log.committable_position() == position);
+        assert!(log.is_blocked_on_sync() && log.next_commit_position() == position);
         sync(&mut log);
         assert!(!log.is_blocked_on_sync());
         let (position, has_body) = is_of_body(&mut log);

@@ -198,7 +198,7 @@ fn superseded_records_stay_until_their_transaction_is_stable() {
     settle(&mut log, &mut file);
     let (_, mut scan) = start_recovery(&file);
     assert_eq!(scan.transaction_marks().len(), 1);
-    assert!(!log.is_safe_from_rollback(log.position()) && !log.wants_background_sync());
+    assert!(!log.is_safe_from_rollback(log.position()) && !log.wants_sync_to_free_space());
     let (mut crashed, _) = start_recovery(&file);
     crashed.apply_verdict(
         &mut scan,

@@ -351,7 +351,7 @@ impl Shard {
         while done < budget
             && let Some((db, bytes)) = self.field_expiries.pop_due(now)
         {
-            if self.is_protected(&bytes) {
+            if self.is_exempt_from_eviction(&bytes) {
                 self.field_expiries.schedule(UnixMs(now.0 + RETRY_MS), db, &bytes);
                 done += 1;
                 continue;

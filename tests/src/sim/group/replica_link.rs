@@ -24,7 +24,7 @@ use eagle_node::{
         primary::{ReplEvent, ReplicationSource},
         replica::{
             cluster_role::GroupRole,
-            relay::{RelayMessage, ReplPosition, StreamChunk},
+            relay::{BacklogMessage, ReplPosition, StreamChunk},
         },
     },
     shared::{SharedState, replication::replication_id::ReplicationId},
@@ -167,7 +167,7 @@ impl std::fmt::Debug for SimReplicaLink {
     }
 }
 
-fn relay(replicas: &mut ReplicationSource, relayed: RelayMessage, now: Instant) {
+fn relay(replicas: &mut ReplicationSource, relayed: BacklogMessage, now: Instant) {
     replicas.handle_event(ReplEvent::Relayed(relayed), now);
 }
 
@@ -245,7 +245,7 @@ impl SimReplicaLink {
             RoleState::Draining(role) if role.replica_of.is_empty() => {
                 if !shared.config().1.replica.primary.is_empty() {
                     let (sender, receiver) = mpsc::channel();
-                    relay(replicas, RelayMessage::BecomePrimary(sender), now);
+                    relay(replicas, BacklogMessage::BecomePrimary(sender), now);
                     receiver.try_recv().map_err(|_| "promotion failed".to_owned())?;
                 }
                 // Each core picks up the configuration.
@@ -266,7 +266,7 @@ impl SimReplicaLink {
             }
             RoleState::Barrier(broadcast) if broadcast.is_done(sim) => {
                 let (sender, receiver) = mpsc::channel();
-                relay(replicas, RelayMessage::BecomeReplica(sender), now);
+                relay(replicas, BacklogMessage::BecomeReplica(sender), now);
                 self.position = receiver.try_recv().ok().flatten();
                 self.applied = self.position.as_ref().map_or(0, |position| position.end);
                 self.offsets.clear();
@@ -392,7 +392,7 @@ impl SimReplicaLink {
                         link.received.drain(..end + 1 + len).skip(end + 1).collect();
                     link.is_streaming = true;
                     let (id, end) = link.full_sync.take().ok_or("full sync without an ID")?;
-                    relay(replicas, RelayMessage::Invalidate, now);
+                    relay(replicas, BacklogMessage::Invalidate, now);
                     self.position = None;
                     self.load_full_sync(sim, &bytes)?;
                     self.loading =
@@ -436,7 +436,7 @@ impl SimReplicaLink {
             bytes: Vec::new(),
             position: position.clone(),
         };
-        relay(replicas, RelayMessage::Chunk(chunk), now);
+        relay(replicas, BacklogMessage::Chunk(chunk), now);
         self.position = Some(position);
     }
 
@@ -486,7 +486,7 @@ impl SimReplicaLink {
             self.offsets.push_back((self.requests, position.end));
             let chunk =
                 StreamChunk { start_offset: start, bytes: commands, position: position.clone() };
-            relay(replicas, RelayMessage::Chunk(chunk), now);
+            relay(replicas, BacklogMessage::Chunk(chunk), now);
         }
         Ok(())
     }

@@ -212,7 +212,7 @@ async fn lmove(command: &StepContext) -> StepsOutcome {
 async fn pop_first_nonempty(command: &StepContext) -> StepsOutcome {
     let (args, spec, db) = (command.args(), command.meta.spec, command.meta.db);
     let keys: Vec<usize> = spec.key_indices(args).collect();
-    let is_counted = spec.keys[0].last == KeySpec::COUNTED;
+    let is_counted = spec.keys[0].last == KeySpec::AFTER_NUMKEYS;
     let mut response = Vec::new();
     for key in &keys {
         let step_args = args.iter().enumerate().filter_map(|(at, arg)| match at {
