@@ -346,6 +346,10 @@ impl ScriptEngine {
             self.signals.is_stopped.set(true);
             last = Some(self.resume(ResumeInput::Stop(line)));
         }
+        // At the limit of nested C calls, Lua replaces the error by one of its own.
+        if let Some(ScriptStep::Failed { line: raised, .. }) = &mut last {
+            *raised = line.into();
+        }
         last
     }
 
