@@ -48,6 +48,9 @@ const IN_MESSAGES_BYTES_MIN: usize = 4 << 20;
 const TABLE_BYTES_MIN: usize = 8 << 20;
 /// New scripts wait once running ones use the limit divided by this.
 const SCRIPTS_DIVISOR: usize = 4;
+/// What a suspended script counts for, at least. The size of the reply that it awaits is unknown,
+/// so without this any number of scripts could start, and then each receive a large value.
+pub(crate) const SUSPENDED_SCRIPT_BYTES_MIN: usize = 256 << 10;
 /// The floor of the limit on the response to one step of a multi-shard command, however low the
 /// output limit is. The response may be for a script and never reach the client.
 const STEP_BYTES_MIN: usize = 128 << 20;

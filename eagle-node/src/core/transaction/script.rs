@@ -30,7 +30,7 @@ use crate::{
         Core,
         call::NodeHandler,
         connection::{
-            CloseState, Session, StopReason, command_memory::LARGE_BUFFER_BYTES,
+            CloseState, Session, StopReason, command_memory::SUSPENDED_SCRIPT_BYTES_MIN,
             replies::ReplyQueue,
         },
         dispatch::context::{DispatchFlow, copy_args},
@@ -98,8 +98,7 @@ pub(crate) struct ScriptRun {
     engine: ScriptEngine,
     /// The interpreter's memory before the script started.
     engine_bytes_before: usize,
-    /// Accounts for the memory that it has added, if that was large when the script last had to
-    /// wait.
+    /// Accounts for the memory that it had added when it last had to wait.
     values_memory: Option<MemoryReservation>,
     pub(crate) job: ScriptJob,
     /// The client's command.
@@ -497,9 +496,10 @@ impl Core {
     fn run_script(&mut self, session: &mut Session, reply: Option<Vec<u8>>, now: TurnTime) {
         self.run_script_steps(session, reply, now);
         if let Some(script) = &mut session.script {
-            let bytes = script.values_bytes();
-            let counter = &self.shared.command_memory.scripts;
-            script.values_memory = (bytes >= LARGE_BUFFER_BYTES).then(|| counter.reserve(bytes));
+            let bytes = script.values_bytes().max(SUSPENDED_SCRIPT_BYTES_MIN);
+            if script.values_memory.as_ref().is_none_or(|memory| memory.bytes() != bytes) {
+                script.values_memory = Some(self.shared.command_memory.scripts.reserve(bytes));
+            }
         }
     }
 
