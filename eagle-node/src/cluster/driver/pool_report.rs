@@ -18,6 +18,9 @@ impl ClusterThread {
     pub(super) fn start_pool_check(&mut self) {
         let watermarks = self.position_recorder.as_deref().map(PositionRecorder::watermarks);
         self.control_plane.start_pool_check(watermarks.unwrap_or_default());
+        if self.position_recorder.as_deref().is_some_and(PositionRecorder::is_restored) {
+            self.control_plane.report_restored_directory();
+        }
     }
 
     /// Reports the state of the pools to the control plane. Stores the incarnation that results

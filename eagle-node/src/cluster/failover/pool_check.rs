@@ -88,6 +88,11 @@ impl ControlPlane {
         self.pool_check = PoolCheck { is_pending: true, watermarks, ..PoolCheck::default() };
     }
 
+    /// The data directory is a copy, so the Raft log may be an old one as well.
+    pub(crate) fn report_restored_directory(&mut self) {
+        self.raft_member.abstain_after_restore();
+    }
+
     /// Called on each tick, once the pools are loaded.
     pub fn report_pools(&mut self, report: PoolReport) {
         self.pool_check.report = Some(report);

@@ -260,11 +260,17 @@ pub(crate) struct PositionRecorder {
     /// The incarnation and the record at startup.
     incarnation: u64,
     initial_record: PositionRecord,
+    is_restored: bool,
     state: Mutex<RecorderState>,
     file: Mutex<PositionFile>,
 }
 
 impl PositionRecorder {
+    /// Whether the files were replaced or overwritten since the node last ran.
+    pub(crate) fn is_restored(&self) -> bool {
+        self.is_restored
+    }
+
     /// Determines the incarnation of the node's pools, stores it, and starts the thread.
     ///
     /// # Errors
@@ -279,6 +285,10 @@ impl PositionRecorder {
         let stored = fs::read(dir.join(FILE_NAME)).ok().map(|bytes| PositionRecord::decode(&bytes));
         let is_torn = stored.as_ref().is_some_and(Option::is_none);
         let mut record = stored.flatten().unwrap_or_default();
+        let is_restored = found.is_some_and(|found| {
+            record.pool_id == found.pool_id
+                && (record.has_other_files(found) || record.has_overwritten_files(dir, found))
+        });
         let mut incarnation = found.map_or_else(entropy, |found| {
             let changes = (found.pool_id != pool_id, shared.config().1.sync());
             find_incarnation(dir, found, &mut record, changes)
@@ -312,6 +322,7 @@ impl PositionRecorder {
             shared: Arc::clone(shared),
             incarnation,
             initial_record: record,
+            is_restored,
             state: Mutex::new(RecorderState { generation, ..RecorderState::default() }),
             file: Mutex::new(file),
         });

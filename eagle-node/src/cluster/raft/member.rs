@@ -44,6 +44,8 @@ const MESSAGE_BYTES_MAX: u64 = 1 << 20;
 const INFLIGHT_MESSAGES_MAX: usize = 64;
 /// Maximum lag, in entries, at which a learner may become a voter.
 const LAG_ENTRIES_MAX: u64 = 64;
+/// The election timeouts for which a restored member abstains.
+const ABSTAINED_ELECTIONS: u64 = 5;
 
 /// Raft timeouts, in ticks, and the log size limit.
 #[derive(Clone, Debug)]
@@ -110,6 +112,8 @@ pub struct RaftMember {
     /// The member has acknowledged entries up to this index. Its log may be an old copy that lacks
     /// some.
     acked_index: u64,
+    /// Until this tick it neither votes nor campaigns, unless it has caught up with a leader.
+    abstains_until: u64,
     /// Members whose lease requests are ignored.
     denied_members: Vec<u64>,
     stop_reason: Option<String>,
@@ -170,6 +174,7 @@ impl RaftMember {
             lease_requests: 0,
             grants: LeaseGrants::default(),
             acked_index: 0,
+            abstains_until: 0,
             denied_members: Vec::new(),
             stop_reason: None,
         };
@@ -189,7 +194,10 @@ impl RaftMember {
             return;
         }
         self.now_tick += 1;
-        if self.lacks_acked_entries() {
+        if self.is_caught_up() {
+            self.abstains_until = 0;
+        }
+        if self.lacks_acked_entries() || self.abstains() && self.leader().is_none() {
             return;
         }
         self.raft.tick();
@@ -259,6 +267,18 @@ impl RaftMember {
         self.raft.raft.raft_log.committed < self.acked_index
     }
 
+    /// The log was restored from a copy, so it may lack committed entries. Its vote could then elect
+    /// a member that lacks them too. The other voters get time to elect a leader without it. That
+    /// time is bounded, because all of them may have been restored.
+    pub(crate) fn abstain_after_restore(&mut self) {
+        let election_ticks = self.tuning.election_ticks.end as u64;
+        self.abstains_until = self.now_tick + ABSTAINED_ELECTIONS * election_ticks;
+    }
+
+    fn abstains(&self) -> bool {
+        self.now_tick < self.abstains_until
+    }
+
     /// Requests a snapshot from the sender of a heartbeat, because a leader never resends entries
     /// that it considers acknowledged.
     fn request_snapshot(&mut self, heartbeat: &Message) {
@@ -299,7 +319,7 @@ impl RaftMember {
             MessageType::MsgRequestVote
             | MessageType::MsgRequestPreVote
             | MessageType::MsgTimeoutNow
-                if self.lacks_acked_entries() =>
+                if self.lacks_acked_entries() || self.abstains() =>
             {
                 return;
             }
