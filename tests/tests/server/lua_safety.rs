@@ -224,7 +224,8 @@ fn endless_scripts_can_be_killed() {
     ] {
         conn.send(&[b"EVAL", script.as_bytes(), b"0"]);
         wait_for(&mut RawClient::connect(node.address()), &["SCRIPT", "KILL"], "OK");
-        assert!(text(&conn.reply().expect("a reply")).starts_with("ERR Script killed by user"));
+        let reply = text(&conn.reply().expect("a reply"));
+        assert!(reply.starts_with("ERR Script killed by user"), "{reply}");
     }
 }
 

@@ -1,7 +1,10 @@
 //! Tests real processes with file pools: locked, slow, full and failing storage, and recovery after
 //! a restart.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use eagle_resp::RespValue;
 use eagle_tests::{
@@ -314,15 +317,16 @@ fn writes_acknowledged_before_a_failed_write_survive() {
     for signal in ["TERM", "KILL"] {
         let (mut node, mut conn) = node(&["--shards", "1", "--sync", "everysec"]);
         assert_eq!(conn.call(&["DEBUG", "STORAGE", "FAIL-WRITE", "5"]), ok());
-        let refused = (0..100_000).find(|number| {
-            let reply = conn.call(&["SET", "counter", &number.to_string()]);
-            assert!(reply == ok() || is_misconf(&reply), "{reply:?}");
-            reply != ok()
-        });
-        let last = refused.expect("a write is tried within a second") - 1;
-        let last = RespValue::Bulk(last.to_string().into_bytes());
+        // One write only: a second could run in the turn of the failure, and would get no reply.
+        assert_eq!(conn.call(&["SET", "counter", "7"]), ok());
+        let deadline = Instant::now() + TIMEOUT;
+        while info(&mut conn, "aof_last_write_status") != "err" {
+            assert!(Instant::now() < deadline, "a write is tried within a second");
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        assert!(is_misconf(&conn.call(&["SET", "counter", "8"])));
+        let last = RespValue::Bulk(b"7".to_vec());
         assert_eq!(conn.call(&["GET", "counter"]), last);
-        assert_eq!(info(&mut conn, "aof_last_write_status"), "err");
         let data_dir = node.dir_handle();
         node.signal(signal);
         node.wait(TIMEOUT).expect("it ends");
