@@ -267,9 +267,9 @@ impl RaftMember {
         self.raft.raft.raft_log.committed < self.acked_index
     }
 
-    /// The log was restored from a copy, so it may lack committed entries. Its vote could then elect
-    /// a member that lacks them too. The other voters get time to elect a leader without it. That
-    /// time is bounded, because all of them may have been restored.
+    /// The log was restored from a copy, so it may lack committed entries. Its vote could then
+    /// elect a member that lacks them too. The other voters get time to elect a leader without it.
+    /// That time is bounded, because all of them may have been restored.
     pub(crate) fn abstain_after_restore(&mut self) {
         let election_ticks = self.tuning.election_ticks.end as u64;
         self.abstains_until = self.now_tick + ABSTAINED_ELECTIONS * election_ticks;

@@ -22,6 +22,7 @@ use crate::{
         call::{CoreCall, ReportPayload},
         connection::{Session, StopReason, table::find_session},
         jobs::{BackgroundJob, JobTask},
+        rpc::message::RequestKind,
         transaction::{
             fan_out::{FanOut, FanOutKind, internal_request_context},
             snapshot::NO_CLIENT,
@@ -151,8 +152,18 @@ impl Core {
         }
     }
 
-    /// Drops an index without a client.
+    /// Drops an index without a client. Snapshots and other changes of definitions lock the keys of
+    /// all shards, so a lock on this one orders the drop with them, in the replication stream too.
+    /// If the keys are locked now, a later tick finds the index unused again.
     fn drop_definition(&mut self, args: OwnedArgs) {
+        let (locks, client) = (&mut self.ongoing.locks, (self.id, NO_CLIENT));
+        if self.ongoing.is_dropping_idle_index
+            || locks.must_wait(RequestKind::LockAll, false, client, [])
+        {
+            return;
+        }
+        locks.lock_all_keys(false);
+        self.ongoing.is_dropping_idle_index = true;
         tracing::info!(
             "dropping the unused temporary index {}",
             String::from_utf8_lossy(args.as_args().get(1).unwrap_or_default())

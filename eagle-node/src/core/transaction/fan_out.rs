@@ -15,7 +15,7 @@ use eagle_resp::{
 use eagle_shard::{
     call::DbId,
     memory::reservation::MemoryReservation,
-    spec::{CommandFlags, CommandSpec, ReplyMerge},
+    spec::{CommandFlags, CommandSpec, IndexAccess, ReplyMerge},
 };
 use slab::Slab;
 
@@ -34,7 +34,7 @@ use crate::{
         search::SearchFanOut,
         transaction::{
             coordinator::{TransactionState, all_shards::merge_scan_parts},
-            snapshot::PendingSnapshot,
+            snapshot::{NO_CLIENT, PendingSnapshot},
         },
     },
     origin::{ConnId, CoreId, TurnTime},
@@ -187,6 +187,7 @@ pub(crate) struct FinishedFanOut {
     /// It lists or counts the keys of a slot. If there are none, a tool assigns the slot to another
     /// node.
     lists_slot_keys: bool,
+    drops_idle_index: bool,
 }
 
 impl FinishedFanOut {
@@ -198,7 +199,18 @@ impl FinishedFanOut {
         let is_blocking = fan_out.meta.spec.flags.contains(CommandFlags::BLOCKING);
         let writes = fan_out.meta.spec.writes() && !(is_blocking && is_empty_reply);
         let lists_slot_keys = fan_out.meta.spec.name.ends_with("keysinslot");
-        Self { conn, reply_slot, reply, failure, is_barrier, writes, lists_slot_keys }
+        let drops_idle_index =
+            conn == NO_CLIENT && matches!(fan_out.meta.spec.indexes, IndexAccess::Dropped);
+        Self {
+            conn,
+            reply_slot,
+            reply,
+            failure,
+            is_barrier,
+            writes,
+            lists_slot_keys,
+            drops_idle_index,
+        }
     }
 }
 
@@ -510,6 +522,12 @@ impl Core {
             FinishedFanOut { lists_slot_keys: true, .. } => self.batch_with_deletions(),
             _ => 0,
         };
+        if finished.drops_idle_index && std::mem::take(&mut self.ongoing.is_dropping_idle_index) {
+            self.ongoing.locks.unlock_all_keys(false);
+            self.propagate_deferred_deletions();
+            self.serve_unlocked_ready_keys(now);
+            self.serve_lock_waiters(now);
+        }
         let is_demoted = finished.writes && self.is_demoted();
         let Some(session) = find_session(&mut self.sessions.all, finished.conn) else {
             return;
