@@ -222,6 +222,30 @@ fn other_nodes_notice_an_old_backup_of_a_whole_directory() {
 }
 
 #[test]
+fn a_restored_voter_helps_no_outdated_node_to_an_election() {
+    // Only the third node knows that the first is out of sync, and it hangs for a while. The first
+    // and the restored one would be a majority.
+    let mut cluster = pair_and_voter(&[]);
+    let backup = back_up(&mut cluster, 1);
+    find_primary(&cluster);
+    retry_until_ok(&cluster, 1, "CLUSTER FAILOVER");
+    wait_until(&cluster, "it takes over", || find_primary(&cluster) == 1);
+    stop(&mut cluster, 0, "KILL");
+    retry_until_ok(&cluster, 1, "SET key0 later");
+    cluster.nodes[2].process.signal("STOP");
+    stop(&mut cluster, 1, "KILL");
+    let dir = cluster.nodes[1].process.dir_handle();
+    remove_files(dir.path(), "");
+    copy_files(backup.path(), dir.path(), "");
+    (0..2).for_each(|node| cluster.nodes[node].start_again());
+    // Longer than an election takes.
+    thread::sleep(Duration::from_secs(4));
+    cluster.nodes[2].process.signal("CONT");
+    wait_until(&cluster, "it stays down", || cluster.nodes[1].status().contains(STAYS_DOWN));
+    assert_eq!(cluster.info_field(0, "role"), "slave");
+}
+
+#[test]
 fn ordinary_restarts_of_all_nodes_need_no_operator() {
     // Also twice without a write in between, and without pools.
     for (pool, kept) in [("file", KEYS), ("none", 0)] {
