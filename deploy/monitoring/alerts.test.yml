@@ -292,7 +292,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "warning", shard: "0", instance: "a:9121"}
             exp_annotations:
-              summary: "Living records take 90% of what shard 0 of a:9121 may have"
+              summary: "Live records take 90% of what shard 0 of a:9121 may have"
               action: "Raise pool-size-max, add shards, or let keys expire."
   - name: EagleConnectionsHigh
     interval: 1m

@@ -117,7 +117,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Living records take {{ $value | humanizePercentage }} of what shard {{ $labels.shard }} of {{ $labels.instance }} may have"
+          summary: "Live records take {{ $value | humanizePercentage }} of what shard {{ $labels.shard }} of {{ $labels.instance }} may have"
           action: "Raise pool-size-max, add shards, or let keys expire."
       - alert: EagleConnectionsHigh
         expr: redis_connected_clients / redis_config_maxclients > 0.9
