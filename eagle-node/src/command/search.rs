@@ -116,10 +116,11 @@ fn drop_index(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
         return CoreReport { core: core.id(), payload };
     }
     if deletes_documents(call.args) {
-        // Without a client, no keys are locked.
+        // Without a client, only the core that drops the index has locked its keys.
+        let skips_locked = call.conn == NO_CLIENT && call.from != core.id();
         let transaction = (call.conn != NO_CLIENT).then_some((call.from, call.conn));
         core.propagate_in_transaction(transaction, |core| {
-            while core.drop_documents(&call.args[1], usize::MAX, transaction.is_none(), call.now) {}
+            while core.drop_documents(&call.args[1], usize::MAX, skips_locked, call.now) {}
         });
     }
     reload_definitions(core, call)

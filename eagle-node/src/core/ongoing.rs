@@ -33,7 +33,7 @@ use crate::{
 /// The work in progress of a core.
 #[derive(Debug, Default)]
 pub(crate) struct OngoingWork {
-    /// An unused temporary index is being dropped, under a shared lock on all keys of this core.
+    /// An unused temporary index is being dropped, under a lock on all keys of this core.
     pub(crate) is_dropping_idle_index: bool,
     /// Fan-outs: commands that wait for responses from other cores or for a job.
     pub fan_outs: FanOutTable,

@@ -158,11 +158,11 @@ impl Core {
     fn drop_definition(&mut self, args: OwnedArgs) {
         let (locks, client) = (&mut self.ongoing.locks, (self.id, NO_CLIENT));
         if self.ongoing.is_dropping_idle_index
-            || locks.must_wait(RequestKind::LockAll, false, client, [])
+            || locks.must_wait(RequestKind::LockAll, true, client, [])
         {
             return;
         }
-        locks.lock_all_keys(false);
+        locks.lock_all_keys(true);
         self.ongoing.is_dropping_idle_index = true;
         tracing::info!(
             "dropping the unused temporary index {}",

@@ -523,7 +523,7 @@ impl Core {
             _ => 0,
         };
         if finished.drops_idle_index && std::mem::take(&mut self.ongoing.is_dropping_idle_index) {
-            self.ongoing.locks.unlock_all_keys(false);
+            self.ongoing.locks.unlock_all_keys(true);
             self.propagate_deferred_deletions();
             self.serve_unlocked_ready_keys(now);
             self.serve_lock_waiters(now);
