@@ -318,6 +318,7 @@ impl RaftMember {
             }
             MessageType::MsgRequestVote
             | MessageType::MsgRequestPreVote
+            | MessageType::MsgRequestPreVoteResponse
             | MessageType::MsgTimeoutNow
                 if self.lacks_acked_entries() || self.abstains() =>
             {
