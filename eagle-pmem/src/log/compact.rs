@@ -88,8 +88,8 @@ impl Log {
                 self.seal_extent(target);
             }
         }
-        let extent = self.extents.get(id);
-        if !self.is_sealed_and_durable(extent) {
+        let extent = *self.extents.get(id);
+        if !self.is_sealed_and_durable(&extent) {
             let is_unsynced =
                 self.durability.as_ref().is_some_and(|sync| !sync.synced.covers(extent.sequence));
             if is_unsynced && self.synced_position() >= self.position {
@@ -97,6 +97,10 @@ impl Log {
                 self.position.advance(RECORD_ALIGN as u64);
             }
             return Some(DefragmentStep::Wait);
+        }
+        if extent.run_len > 1 && self.reserve_to_move(extent.used_bytes as usize).is_err() {
+            // A walk that cannot finish would block all other compaction.
+            return None;
         }
         self.extents.count_gap_compaction();
         Some(DefragmentStep::Compact(id))
