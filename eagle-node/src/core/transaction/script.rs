@@ -641,5 +641,9 @@ impl Core {
         session.replies.fill_slot(script.reply_slot, reply, script.durable_position);
         self.metrics.record_elapsed(script.row, script.timer);
         self.sessions.mark_for_flush(session.conn);
+        if let (Some(due_us), Some(_)) = (&mut self.ongoing.memory_retry_us, script.values_memory) {
+            // A script that waits for this memory need not wait for the timer.
+            *due_us = 0;
+        }
     }
 }
