@@ -7,7 +7,7 @@ use std::{
     net::{SocketAddr, TcpStream},
     sync::atomic::{AtomicBool, Ordering},
     thread,
-    time::{Duration, Instant},
+    time::{Duration, Instant, UNIX_EPOCH},
 };
 
 use eagle_resp::RespValue;
@@ -20,6 +20,8 @@ use eagle_tests::{
 pub(super) const TAGS: [&str; 2] = ["{b}", "{a}"];
 /// Keys that a client keeps changing.
 const KEYS: usize = 40;
+/// Requests on a key that a failure shows.
+const HISTORY_LINES: usize = 25;
 /// The short TTL that clients later extend, in milliseconds.
 const SHORT_MS: u64 = 700;
 /// Errors after which a command has certainly not run.
@@ -75,6 +77,8 @@ pub(super) struct CheckingClient<'n> {
     /// For each tag, the numbers that were appended to its list.
     appended: [Vec<String>; TAGS.len()],
     pub(super) acknowledged: usize,
+    /// Each request, with its node, its reply, and the time of day as in the nodes' logs.
+    history: Vec<String>,
 }
 
 impl<'n> CheckingClient<'n> {
@@ -89,6 +93,7 @@ impl<'n> CheckingClient<'n> {
             keys: (0..KEYS).map(key).collect(),
             appended: Default::default(),
             acknowledged: 0,
+            history: Vec::new(),
         }
     }
 
@@ -105,7 +110,9 @@ impl<'n> CheckingClient<'n> {
                 if is_asking {
                     connection.request(&["ASKING"])?;
                 }
-                let reply = connection.request(args)?;
+                let reply = connection.request(args);
+                self.record(node, args, reply.as_ref());
+                let reply = reply?;
                 self.connections.insert(node, connection);
                 if !matches!(reply, RespValue::Error(_)) {
                     self.last = node;
@@ -127,6 +134,21 @@ impl<'n> CheckingClient<'n> {
         None
     }
 
+    fn record(&mut self, node: SocketAddr, args: &[&str], reply: Option<&RespValue>) {
+        let ms = UNIX_EPOCH.elapsed().expect("after 1970").as_millis();
+        let time = format!("{:02}:{:02}.{:03}", ms / 60_000 % 60, ms / 1000 % 60, ms % 1000);
+        let reply = reply.map_or_else(|| "no reply".to_owned(), text);
+        self.history.push(format!("{time} {node} {} -> {reply:.60}", args.join(" ")));
+    }
+
+    /// The last requests on a key.
+    fn history_of(&self, key: &str) -> String {
+        let key = format!(" {key} ");
+        let lines = self.history.iter().filter(|line| line.contains(&key));
+        let lines: Vec<&str> = lines.map(String::as_str).collect();
+        lines[lines.len().saturating_sub(HISTORY_LINES)..].join("\n")
+    }
+
     /// Reads and checks a key. Returns false if no node replies.
     fn check_key(&mut self, at: usize) -> bool {
         let (key, expected) = self.keys[at].clone();
@@ -140,7 +162,7 @@ impl<'n> CheckingClient<'n> {
                 text(&reply) == *value
             }
         };
-        assert!(is_right, "{key} is {} at {}, not {expected:?}", text(&reply), self.last);
+        assert!(is_right, "{key} is {}, not {expected:?}\n{}", text(&reply), self.history_of(&key));
         true
     }
 
@@ -155,7 +177,7 @@ impl<'n> CheckingClient<'n> {
                 self.request(&["PEXPIRE", &key, "36000000"]).map(|reply| match reply {
                     RespValue::Integer(1) => ExpectedValue::Value(value),
                     _ if Instant::now() >= deadline => ExpectedValue::Absent,
-                    _ => panic!("{key} is gone before its time"),
+                    _ => panic!("{key} is gone before its time\n{}", self.history_of(&key)),
                 })
             }
             (_, 0) => self.request(&["SET", &key, number]).map(|_| set),
