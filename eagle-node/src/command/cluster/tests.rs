@@ -256,7 +256,8 @@ fn a_migrating_slot_redirects_missing_keys() {
 
 #[test]
 fn an_importing_slot_is_served_after_asking() {
-    // ASKING applies to the next command or to a whole transaction. RESTORE-ASKING implies it.
+    // ASKING applies to the next command, even a refused one, or to a whole transaction.
+    // RESTORE-ASKING implies it.
     for cores in 1..4 {
         let mut fixture = TestNode::clustered(cores, &[]);
         let client = fixture.connect(0);
@@ -272,6 +273,10 @@ fn an_importing_slot_is_served_after_asking() {
                 ("GET foo", MOVED),
                 ("ASKING", "+OK"),
                 ("MGET foo {foo}1", "-TRYAGAIN Multiple keys request during rehashing of slot"),
+                ("SET foo 9", MOVED),
+                ("ASKING", "+OK"),
+                ("GET", "-ERR wrong number of arguments for 'get' command"),
+                ("SET foo 9", MOVED),
                 ("ASKING", "+OK"),
                 ("MULTI", "+OK"),
                 ("SET {foo}1 1", "+QUEUED"),

@@ -522,7 +522,7 @@ impl Core {
         }
         self.metrics.stats.count_rejected(row);
         let (line, protocol) = (redirect.to_string(), session.protocol);
-        session.flag_transaction_dirty();
+        session.on_command_refused();
         self.metrics.stats.count_error(Some(row), &line);
         let durable_position = self.redirect_durable_position(&redirect);
         session.replies.write_ready(|out| {

@@ -289,6 +289,16 @@ impl Session {
         }
     }
 
+    /// A command was refused or redirected. It fails a transaction that is being queued. It also
+    /// uses up an `ASKING`, which would otherwise apply to the next command: that one could write a
+    /// key on the importing node while the source still has it.
+    pub(crate) fn on_command_refused(&mut self) {
+        self.flag_transaction_dirty();
+        if let Some(routing) = &mut self.routing {
+            routing.asking_command = None;
+        }
+    }
+
     /// The slot check of the next command.
     pub(super) fn next_slot_check(&self) -> SlotCheck {
         let Some(routing) = self.routing else { return SlotCheck::Unchecked };

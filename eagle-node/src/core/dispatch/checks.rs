@@ -304,7 +304,7 @@ impl Core {
         row: Option<&CommandRow>,
         line: &[u8],
     ) -> DispatchFlow {
-        session.flag_transaction_dirty();
+        session.on_command_refused();
         self.metrics.stats.count_error(row, line);
         let protocol = session.protocol;
         session.replies.write_ready(|out| {
