@@ -87,9 +87,10 @@ impl VirtualHosts {
     /// # Panics
     /// If `ip` fails.
     pub fn set_one_way_link(&self, [from, to]: [usize; 2], is_up: bool) {
-        // No host has this hardware address.
+        // No host has this hardware address. Unlike `del`, `flush` allows that two overlapping cuts
+        // restore the same link.
         let (action, rest) = match is_up {
-            true => ("del", ""),
+            true => ("flush to", " nud permanent"),
             false => ("replace", " lladdr 02:00:00:00:00:01 nud permanent"),
         };
         let args = format!("neighbour {action} {}{rest} dev eth0", self.address(to));
