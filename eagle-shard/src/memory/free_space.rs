@@ -443,9 +443,9 @@ impl Shard {
             return false;
         }
         let in_use = self.log.usage().extents;
-        // A sixteenth of a small pool is too little for one long result, such as that of `BITOP`.
+        // A sixteenth of a small pool is too little for a few long results, like those of `BITOP`.
         let floor = (in_use / CACHE_MARGIN_WITH_HEADROOM_DIVISOR)
-            .clamp(WAIT_BELOW_FREE_EXTENTS, WAIT_BELOW_FREE_EXTENTS + 1);
+            .clamp(WAIT_BELOW_FREE_EXTENTS, WAIT_BELOW_FREE_EXTENTS + 3);
         let wanted = (in_use / CACHE_MARGIN_DIVISOR).clamp(floor, CACHE_MARGIN_EXTENTS_MAX);
         let is_short = self.log.extents_left() < wanted;
         (is_short || self.is_headroom_short()) && self.log.has_pending_free()

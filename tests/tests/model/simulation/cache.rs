@@ -191,9 +191,12 @@ fn step(sim: &mut SimNode, bound: CacheLimit, case: &str) {
             "{case}: core {core} evicts while {live} bytes are live"
         );
     }
+    if bound == CacheLimit::Pool {
+        return;
+    }
     let shards = sim.cores.iter().map(eagle_node::core::Core::shard);
     let taken: u64 = shards.map(|shard| shard.memory_bytes() - shard.memory_awaiting_sync()).sum();
-    assert!(bound == CacheLimit::Pool || taken < LIMIT * 3 / 2, "{case}: {taken} bytes are taken");
+    assert!(taken < LIMIT * 3 / 2, "{case}: {taken} bytes are taken");
 }
 
 /// Writes several times the capacity of the cache.
