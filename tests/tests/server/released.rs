@@ -6,6 +6,8 @@
 //!
 //! - `*.tar.xz`: a server's data directory, and `*.json.xz`: its contents, as `{database: {key:
 //!   [type, expiry in Unix milliseconds or -1, value]}}` with bytes in Base64 ([`value_of`]);
+//! - `*.replies.json`: searches and function calls on that data, each with its reply;
+//! - `cluster.tar.xz`: the directories of three nodes, named after their ports;
 //! - `interface.json`: commands, directives, metrics, fields of INFO and routes.
 
 use std::{
@@ -14,11 +16,14 @@ use std::{
     path::{Path, PathBuf},
     process::Command,
     sync::Arc,
+    time::{Duration, Instant},
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use eagle_resp::RespValue;
 use eagle_tests::{
+    cluster::{CLUSTER_TIMEOUT, text},
+    hosts::VirtualHosts,
     http,
     ports::free_port,
     process::{ServerProcess, eagledb_path},
@@ -87,6 +92,7 @@ fn sorted(list: Json) -> Vec<Json> {
 /// Reads a key in the fixture format:
 ///
 /// - for a hash `[field, value]`, plus the field's expiry time if it has one;
+/// - for a Bloom filter its cardinality, and a digit for each of `item:0` to `item:1999`;
 /// - for a sorted set `[member, score]`;
 /// - for a stream `[entries, last ID, highest deleted ID, entries added, groups]`, with each group
 ///   as `[name, last ID, consumers, [[ID, consumer, deliveries], ...]]`.
@@ -135,6 +141,16 @@ fn value_of(conn: &mut RawClient, kind: &str, key: &[u8]) -> Json {
             let groups = groups.collect();
             Json::from([entries, last, deleted, added, groups])
         }
+        "ReJSON-RL" => send_command(&[b"JSON.GET", key]),
+        "MBbloom--" => {
+            let items: Vec<String> = (0..2000).map(|number| format!("item:{number}")).collect();
+            let mut args = vec![&b"BF.MEXISTS"[..], key];
+            args.extend(items.iter().map(String::as_bytes));
+            let found = send_command(&args);
+            let digits: String =
+                found.as_array().expect("a list").iter().map(ToString::to_string).collect();
+            Json::from([send_command(&[b"BF.CARD", key]), digits.into()])
+        }
         _ => panic!("{kind}"),
     }
 }
@@ -176,6 +192,65 @@ fn assert_holds(server: &ServerProcess, expected: &Json) -> usize {
     keys
 }
 
+/// Sends the requests in a file, if it exists, and compares the replies.
+fn assert_replies(server: &ServerProcess, path: &str) {
+    let Ok(cases) = std::fs::read(path) else { return };
+    let mut conn = RawClient::connect(server.address());
+    for case in json(&cases).as_array().expect("a list") {
+        let args = case[0].as_array().expect("a request").iter();
+        let args: Vec<&str> = args.map(|arg| arg.as_str().expect("text")).collect();
+        // Indexes are rebuilt in the background after a start.
+        wait_until(&args.join(" "), || match conn.call(&args) {
+            RespValue::Error(_) => false,
+            reply => json_of(reply) == case[1],
+        });
+    }
+}
+
+fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+    let deadline = Instant::now() + CLUSTER_TIMEOUT;
+    while !condition() {
+        assert!(Instant::now() < deadline, "{what}");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+#[test]
+fn a_cluster_of_a_released_version_serves_all_its_keys() {
+    // Its ports are fixed, so it gets a network namespace of its own.
+    let hosts = match VirtualHosts::new(1) {
+        Ok(hosts) => hosts,
+        Err(reason) => return println!("skipped: {reason}"),
+    };
+    let archives = releases().into_iter().map(|release| release.join("cluster.tar.xz"));
+    let archives: Vec<PathBuf> = archives.filter(|archive| archive.exists()).collect();
+    assert!(!archives.is_empty());
+    for archive in archives {
+        let all = unpack(&archive);
+        hosts.run_on(0, || {
+            let nodes = [7411_u16, 7412, 7413].map(|port| {
+                let dir = Arc::new(TempDir::new().expect("a temporary directory"));
+                std::fs::rename(all.path().join(port.to_string()), dir.path()).expect("it moves");
+                let options = ["--cluster-enabled", "yes", "--shards", "2"];
+                ServerProcess::start_at(&eagledb_path(), &dir, port, &[], &options)
+                    .expect("it starts")
+            });
+            let mut conns = nodes.each_ref().map(|node| RawClient::connect(node.address()));
+            for number in 0..2000 {
+                let (key, value) = (format!("k:{number}"), number.to_string().into_bytes());
+                let value = RespValue::Bulk(value);
+                wait_until(&key, || {
+                    conns.iter_mut().any(|conn| conn.call(&["GET", &key]) == value)
+                });
+            }
+            wait_until("the replica is in sync", || {
+                let info = |conn: &mut RawClient| text(&conn.call(&["INFO", "replication"]));
+                conns.iter_mut().any(|conn| info(conn).contains("eagle_replicas_in_sync:1"))
+            });
+        });
+    }
+}
+
 #[test]
 fn data_of_released_versions_loads_completely() {
     // For directories left by SIGTERM and by `kill -9`, checks all databases, types, values and
@@ -189,6 +264,9 @@ fn data_of_released_versions_loads_completely() {
             let Some(name) = file.to_str().and_then(|name| name.strip_suffix(".tar.xz")) else {
                 continue;
             };
+            if name.ends_with("/cluster") {
+                continue;
+            }
             let unpacked = Command::new("xz")
                 .args(["--decompress", "--stdout"])
                 .arg(format!("{name}.json.xz"))
@@ -198,6 +276,7 @@ fn data_of_released_versions_loads_completely() {
             for _ in 0..2 {
                 let mut server = ServerProcess::start_in(&eagledb_path(), &dir, &[]);
                 assert!(assert_holds(&server, &expected) > 1000, "{name}");
+                assert_replies(&server, &format!("{name}.replies.json"));
                 let mut conn = RawClient::connect(server.address());
                 assert_eq!(
                     conn.call(&["SET", "of this version", "1"]),
@@ -206,9 +285,7 @@ fn data_of_released_versions_loads_completely() {
                 assert_eq!(conn.call(&["DEL", "of this version"]), RespValue::Integer(1));
                 server.signal("TERM");
                 assert!(
-                    server
-                        .wait(std::time::Duration::from_secs(60))
-                        .is_some_and(|status| status.success())
+                    server.wait(Duration::from_secs(60)).is_some_and(|status| status.success())
                 );
             }
             dirs += 1;
