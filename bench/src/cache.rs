@@ -137,7 +137,7 @@ struct CacheResult {
     ping_p99_ms: f64,
     ping_longest_ms: f64,
     peak_resident: u64,
-    /// `used_memory` after the last key was removed, minus that of the fresh server.
+    /// `used_memory` after the last key was removed, minus its value on the fresh server.
     used_when_empty: i64,
 }
 

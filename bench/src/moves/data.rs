@@ -239,7 +239,7 @@ mod tests {
 
     #[test]
     fn keys_are_in_the_slots_that_move() {
-        // Each slot has a tag. The slot of "123456789" is that of the specification.
+        // Each slot has a tag. The slot of "123456789" is given in the specification.
         let data = MigrationDataset::new(5, &KeyType::ALL, 1 << 20, 512);
         assert_eq!((data.keys, slot_of("123456789")), (2048, 12739));
         let slots: Vec<u16> = data.tags.iter().map(|tag| slot_of(tag)).collect();

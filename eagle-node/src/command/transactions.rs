@@ -157,7 +157,7 @@ mod tests {
 
     #[test]
     fn reply_skip_in_a_transaction_applies_after_exec() {
-        // As in Redis, the skipped reply is not that of the next command inside the transaction.
+        // As in Redis, SKIP inside a transaction drops the reply to the first command after it.
         let mut fixture = TestNode::new(2, Config::default());
         let client = fixture.connect(0);
         for request in ["MULTI", "CLIENT REPLY SKIP", "SET a 1"] {

@@ -110,7 +110,7 @@ fn find_mapping(address: u64, line: &mut [u8; LINE_MAX]) -> Option<(u64, &[u8])>
         unsafe { libc::open(c"/proc/self/maps".as_ptr(), libc::O_RDONLY | libc::O_CLOEXEC) };
     let (mut chunk, mut len) = ([0_u8; 4096], 0);
     loop {
-        // SAFETY: the length is that of the buffer. An invalid descriptor just causes an error.
+        // SAFETY: the length matches the buffer. An invalid descriptor just causes an error.
         let read = unsafe { libc::read(maps_fd, chunk.as_mut_ptr().cast(), chunk.len()) };
         let read = usize::try_from(read).ok().filter(|read| *read > 0)?;
         for byte in &chunk[..read] {
