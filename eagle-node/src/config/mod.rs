@@ -40,8 +40,8 @@ pub use file::ConfigError;
 pub use grammar::NotifyFlags;
 pub use value::{
     AllowedClients, AnnounceSettings, ClusterSettings, EndpointType, EvictionPolicy,
-    ImportSettings, LogLevel, OomScoreAdj, OutputLimit, OutputLimits, PoolMode, ReplicaSettings,
-    SecretBytes, SupervisorMode, SyncMode, TlsSettings,
+    ImportSettings, IoBackendChoice, LogLevel, OomScoreAdj, OutputLimit, OutputLimits, PoolMode,
+    ReplicaSettings, SecretBytes, SupervisorMode, SyncMode, TlsSettings,
 };
 
 use eagle_shard::{
@@ -97,6 +97,8 @@ pub struct Config {
     pub accept_damage: bool,
     /// Megabytes of records that each shard re-reads and verifies per second.
     pub scrub_mb_per_second: u32,
+    /// The I/O backend, as configured.
+    pub io_backend: IoBackendChoice,
     /// Microseconds that a core polls for work before it sleeps.
     pub spin_us: u32,
     /// Whether other threads may run a sleeping core to serve short requests.
@@ -465,6 +467,7 @@ fn blank_config() -> Config {
         checkpoint_bytes: 0,
         accept_damage: false,
         scrub_mb_per_second: 0,
+        io_backend: IoBackendChoice::Auto,
         spin_us: 0,
         lends_cores: false,
         databases: 0,

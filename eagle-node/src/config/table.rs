@@ -11,8 +11,8 @@ mod rows;
 
 use self::{inert::INERT, rows::EFFECTIVE};
 use super::{
-    AllowedClients, Config, EndpointType, EvictionPolicy, LogLevel, OomScoreAdj, PoolMode,
-    SecretBytes, SupervisorMode, SyncMode,
+    AllowedClients, Config, EndpointType, EvictionPolicy, IoBackendChoice, LogLevel, OomScoreAdj,
+    PoolMode, SecretBytes, SupervisorMode, SyncMode,
     format::{DirectiveError, DirectiveValue, OutputClass, ValueFormat},
 };
 
@@ -89,6 +89,8 @@ pub enum ConfigField {
     EvictionPolicy,
     /// The storage medium of the pools.
     Pool,
+    /// The I/O backend.
+    IoBackend,
     /// The endpoint type that is advertised to clients.
     Endpoint,
     /// The process supervisor.
@@ -303,6 +305,7 @@ impl DirectiveSpec {
             ConfigField::LogLevel => config.loglevel = LogLevel::ALL[index],
             ConfigField::EvictionPolicy => config.maxmemory_policy = EvictionPolicy::ALL[index],
             ConfigField::Pool => config.pool = PoolMode::ALL[index],
+            ConfigField::IoBackend => config.io_backend = IoBackendChoice::ALL[index],
             ConfigField::Endpoint => config.cluster.endpoint = EndpointType::ALL[index],
             ConfigField::Supervision => config.supervised = SupervisorMode::ALL[index],
             ConfigField::OomScoreAdj => config.oom_score_adj = OomScoreAdj::ALL[index],
@@ -347,6 +350,7 @@ impl DirectiveSpec {
             ConfigField::LogLevel => DirectiveValue::Choice(config.loglevel as usize),
             ConfigField::EvictionPolicy => DirectiveValue::Choice(config.maxmemory_policy as usize),
             ConfigField::Pool => DirectiveValue::Choice(config.pool as usize),
+            ConfigField::IoBackend => DirectiveValue::Choice(config.io_backend as usize),
             ConfigField::Endpoint => DirectiveValue::Choice(config.cluster.endpoint as usize),
             ConfigField::Supervision => DirectiveValue::Choice(config.supervised as usize),
             ConfigField::OomScoreAdj => {

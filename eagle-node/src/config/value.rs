@@ -230,6 +230,28 @@ impl PoolMode {
     }
 }
 
+/// The configured way for cores to do network and file I/O.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IoBackendChoice {
+    /// io_uring if the system allows it, else epoll.
+    Auto,
+    /// io_uring, or no start.
+    IoUring,
+    /// epoll, with a thread pool for files.
+    Epoll,
+}
+
+impl IoBackendChoice {
+    pub(crate) const ALL: [Self; 3] = [Self::Auto, Self::IoUring, Self::Epoll];
+    pub(crate) const NAMES: &[&str] = &["auto", "io_uring", "epoll"];
+
+    /// Its name in the configuration.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        Self::NAMES[self as usize]
+    }
+}
+
 /// When commits are synced, which determines the durability that a reply promises.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SyncMode {

@@ -2,8 +2,8 @@
 
 use super::{ConfigField, DirectiveSpec, fixed, live};
 use crate::config::{
-    AllowedClients, EndpointType, EvictionPolicy, LogLevel, OomScoreAdj, PoolMode, SupervisorMode,
-    SyncMode, format::ValueFormat, grammar::CustomSyntax,
+    AllowedClients, EndpointType, EvictionPolicy, IoBackendChoice, LogLevel, OomScoreAdj, PoolMode,
+    SupervisorMode, SyncMode, format::ValueFormat, grammar::CustomSyntax,
 };
 
 const I32: i64 = i32::MAX as i64;
@@ -149,6 +149,11 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         "MB a second that each shard checks for damage")
         .long("How many megabytes a second each shard verifies to detect damage, in memory and on \
                the disk. 0 turns this off."),
+    fixed("io-backend", ValueFormat::Choice(IoBackendChoice::NAMES), "auto", ConfigField::IoBackend,
+        "system interface for network and file I/O")
+        .long("How the cores do network and file I/O. 'auto' uses io_uring if the system allows \
+               it, and epoll otherwise, as in most containers. With 'io_uring', the server does \
+               not start without it. Both backends have the same features and durability."),
     live("spin-us", ValueFormat::Integer(0, 1000), "100", ConfigField::U32(|c| &mut c.spin_us),
         "microseconds that an idle core polls before it sleeps")
         .long("How long an idle core polls for new requests before it sleeps, in microseconds. It \
