@@ -119,6 +119,24 @@ impl ReplicationSource {
         self.schedule_full_syncs();
     }
 
+    /// Whether this node may serve a new link now. If not, the replica gets an error at once, and
+    /// retries. Replicas that are not nodes of the cluster are always served.
+    pub(super) fn admit_group_member(&mut self, link: &mut ReplicaLink) -> bool {
+        let handshake = &link.sync_request.handshake;
+        let Some(node) = handshake.node else { return true };
+        // Acknowledgements on its old link no longer count.
+        self.refresh_group();
+        self.links.retain(|link| !link.is_node(node));
+        self.group_state.in_sync.set_leaving(node, false);
+        if self.group_state.in_sync.accepts_replica(node, handshake.primary_epoch) {
+            return true;
+        }
+        link.reject("This node is not ready to serve as the primary of the group");
+        // Sending to a rejected replica ends with an error, after the reply.
+        let _ = link.send(&self.backlog, &mut self.buffer, self.now);
+        false
+    }
+
     /// Passes each replica's latest acknowledgement to the in-sync set.
     fn record_replica_acks(&mut self, now_ms: u64) {
         for node in self.group_state.in_sync.replicas() {

@@ -442,17 +442,10 @@ impl ReplicationSource {
         let stats = &shared.replicas;
         let knows_field_expiry = shared.config().1.replica.assumes_field_expiry;
         let rdb_format = sync_request.snapshot_format(knows_field_expiry);
-        if let Some(node) = sync_request.handshake.node {
-            // Acknowledgements on its old link no longer count.
-            self.refresh_group();
-            self.links.retain(|link| !link.is_node(node));
-            self.group_state.in_sync.set_leaving(node, false);
-            if !self.group_state.in_sync.accepts_replica(node, sync_request.handshake.primary_epoch)
-            {
-                return;
-            }
-        }
         let mut link = ReplicaLink::new(socket, sync_request, rdb_format, self.now);
+        if !self.admit_group_member(&mut link) {
+            return;
+        }
         link.compatibility = self.tls_connect.and_then(|tls_connect| {
             CompatibilityCheck::for_replica(&link.sync_request, &shared, tls_connect)
         });
@@ -675,7 +668,32 @@ fn should_log_rejection(
 
 #[cfg(test)]
 mod tests {
+    use std::{io::Read, os::unix::net::UnixStream};
+
     use super::*;
+    use crate::{core::replication::session::ReplicaHandshake, origin::ConnId, topology::NodeId};
+
+    #[test]
+    fn a_cluster_replica_that_cannot_be_served_gets_an_error_and_is_disconnected() {
+        // The core keeps its own descriptor of the socket, so closing this thread's ends nothing.
+        let (shared, now) = (SharedState::new(Config::default(), 1, 0, 0), Instant::now());
+        let mut source = ReplicationSource::new(Arc::new(shared), Box::new(|| ()), None, now);
+        let (mut replica, core_socket) = UnixStream::pair().expect("sockets");
+        let node = Some(NodeId::new([1; 20]));
+        let request = SyncRequest {
+            conn: ConnId { index: 0, generation: 0 },
+            client: 1,
+            ip: String::new(),
+            handshake: ReplicaHandshake { node, ..ReplicaHandshake::default() },
+            psync_position: Some(("?".to_owned(), -1)),
+        };
+        let socket = core_socket.try_clone().expect("a descriptor").into();
+        source.handle_event(ReplEvent::ReplicaConnected(request, socket), now);
+        replica.set_nonblocking(true).expect("a socket");
+        let mut reply = String::new();
+        replica.read_to_string(&mut reply).expect("the connection has ended");
+        assert!(reply.starts_with("-NOMASTERLINK "), "{reply}");
+    }
 
     #[test]
     fn a_repeatedly_rejected_replica_is_logged_once() {
