@@ -168,14 +168,30 @@ impl PoolMapping {
     /// Releases the whole pages within `range` to the system. They then use no memory, and read as
     /// zeros.
     pub(crate) fn release_pages(&mut self, range: Range<u64>) {
-        self.checked_len(&range);
-        assert!(range.start >= self.shared_len, "persistent memory is never released");
+        self.release_slice(range.start, range);
+    }
+
+    /// Releases one slice of a free range that starts at `free_start`, and whose earlier slices
+    /// have been released. With pages of 16 or 64 KiB a page straddles two slices, and is released
+    /// with the second.
+    pub(crate) fn release_slice(&mut self, free_start: u64, slice: Range<u64>) {
+        self.checked_len(&slice);
+        assert!(free_start >= self.shared_len, "persistent memory is never released");
+        let range = releasable_pages(free_start, slice, system::page_bytes() as u64);
+        if range.is_empty() {
+            return;
+        }
         let is_from_file = self.is_file_backed(range.start);
         let range = range.start as usize..range.end as usize;
         if !is_from_file || !self.memory.replace(range.clone(), self.huge_pages) {
             self.memory.discard_pages(range);
         }
     }
+}
+
+/// The pages that end within `slice` and have no byte before `free_start`.
+fn releasable_pages(free_start: u64, slice: Range<u64>, page: u64) -> Range<u64> {
+    (slice.start / page * page).max(free_start.next_multiple_of(page))..slice.end / page * page
 }
 
 #[cfg(not(miri))]
@@ -228,7 +244,9 @@ mod system {
             range: Range<usize>,
             sharing: SharedMapMode,
         ) -> io::Result<()> {
-            self.map(range, sharing.flags(), file.as_raw_fd())
+            // With large pages the range may start within a page that is shared already.
+            let start = range.start / page_bytes() * page_bytes();
+            self.map(start..range.end, sharing.flags(), file.as_raw_fd())
         }
 
         /// Replaces the whole pages at `range` with fresh anonymous memory. Returns false, with
@@ -256,15 +274,10 @@ mod system {
         }
 
         pub(super) fn discard_pages(&mut self, range: Range<usize>) {
-            let page = page_bytes();
-            let (start, end) = (range.start.next_multiple_of(page), range.end / page * page);
-            if start >= end {
-                return;
-            }
             // SAFETY: the range is within the mapping, and no reference into it exists, as `self`
             // is borrowed mutably.
             let given = unsafe {
-                self.0.unchecked_advise_range(UncheckedAdvice::DontNeed, start, end - start)
+                self.0.unchecked_advise_range(UncheckedAdvice::DontNeed, range.start, range.len())
             };
             // This fails only for unmapped or locked (mlockall) ranges. The memory then stays,
             // which is still correct.
@@ -319,7 +332,7 @@ mod system {
         if unmapped == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
     }
 
-    fn page_bytes() -> usize {
+    pub(super) fn page_bytes() -> usize {
         // SAFETY: only queries a system constant.
         let bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
         usize::try_from(bytes).expect("the system has a page size")
@@ -364,7 +377,7 @@ mod system {
             false
         }
 
-        pub(super) fn dump(&mut self, _range: Range<usize>) {}
+        pub(super) fn include_in_core_dumps(&mut self, _range: Range<usize>) {}
 
         pub(super) fn map_shared(
             &mut self,
@@ -375,7 +388,7 @@ mod system {
             probe_sync(file)
         }
 
-        pub(super) fn give_back(&mut self, range: Range<usize>) {
+        pub(super) fn discard_pages(&mut self, range: Range<usize>) {
             // SAFETY: within the allocation, and no reference into it exists.
             unsafe { self.base().add(range.start).write_bytes(0, range.len()) };
         }
@@ -392,6 +405,10 @@ mod system {
         Err(io::ErrorKind::Unsupported.into())
     }
 
+    pub(super) fn page_bytes() -> usize {
+        4096
+    }
+
     impl Drop for Allocation {
         fn drop(&mut self) {
             // SAFETY: allocated with this layout.
@@ -405,6 +422,22 @@ use system::Memory;
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn slices_release_each_whole_page_of_a_free_range_once() {
+        // Extents start 8 KiB into the pool, so they are not aligned to large pages.
+        let (free, slice) = ((12 << 10)..(1032 << 10), 64 << 10);
+        for page in [4 << 10, 16 << 10, 64 << 10] {
+            let slices = (8 << 10..free.end).step_by(slice as usize).map(|at| at..at + slice);
+            let released: Vec<u64> = slices
+                .flat_map(|slice| releasable_pages(free.start, slice, page).step_by(page as usize))
+                .collect();
+            let whole = (0..free.end).step_by(page as usize);
+            let whole: Vec<u64> =
+                whole.filter(|&at| at >= free.start && at + page <= free.end).collect();
+            assert_eq!(released, whole, "pages of {page} bytes");
+        }
+    }
 
     #[test]
     fn released_memory_reads_as_zeros() {

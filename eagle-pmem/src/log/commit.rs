@@ -2,7 +2,7 @@
 //! reports the position that they reach.
 
 use super::{AppendCursor, AppendTarget, Log, RecordLocation};
-use crate::layout::record_header;
+use crate::layout::{SUPERBLOCKS_BYTES, record_header};
 use crate::offset::{LogPosition, PoolOffset};
 use std::ops::Range;
 
@@ -108,7 +108,8 @@ impl Log {
         }
         match self.extents.next_to_release(RELEASE_BYTES_MAX) {
             Some(range) => {
-                self.mapping.release_pages(range);
+                let offset = (range.start - SUPERBLOCKS_BYTES as u64) % self.extents.extent_bytes();
+                self.mapping.release_slice(range.start - offset, range);
                 true
             }
             None => false,

@@ -364,7 +364,7 @@ impl Log {
             if self.mapping.is_file_backed(range.start) && range.end == start + extent_bytes {
                 self.remapped_extents.insert(index);
             }
-            self.mapping.release_pages(range);
+            self.mapping.release_slice(start + PAGE_BYTES, range);
         }
         true
     }
