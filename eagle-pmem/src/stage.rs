@@ -131,12 +131,16 @@ impl Stage {
     /// call [`recover`] first. Returns `None` if overwrites on this file system may need new space.
     ///
     /// # Errors
-    /// On an I/O error, such as lack of space.
+    /// On an I/O error, such as lack of space, or without a boot ID.
     #[cfg(not(miri))]
     pub fn create(pool: &PoolFile, boot_id: [u8; 16]) -> Result<Option<Self>, PoolError> {
         let path = stage_path(pool.path());
         let to_error =
             |source| PoolError::File { path: path.clone(), operation: "make the stage of", source };
+        if boot_id == [0; 16] {
+            // Recovery would ignore the stage, and lose the commits that only it has.
+            return Err(to_error(io::Error::other("the kernel's boot ID cannot be read")));
+        }
         let mut options = std::fs::OpenOptions::new();
         let file = options
             .read(true)

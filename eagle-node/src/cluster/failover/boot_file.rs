@@ -11,6 +11,7 @@ use std::{fs, io, os::unix::fs::MetadataExt as _, path::Path};
 use crate::config::rewrite::replace_file;
 
 const FILE_NAME: &str = "eagle.boot";
+const UNKNOWN_BOOT_ID: &str = "-";
 
 /// The contents of the file, as the last process left it.
 #[derive(Debug)]
@@ -22,7 +23,7 @@ pub(super) struct BootRecord {
 
 fn current_boot_id() -> String {
     let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-    if boot_id.trim().is_empty() { "-" } else { boot_id.trim() }.to_owned()
+    if boot_id.trim().is_empty() { UNKNOWN_BOOT_ID } else { boot_id.trim() }.to_owned()
 }
 
 impl BootRecord {
@@ -47,9 +48,10 @@ impl BootRecord {
         fs::metadata(dir.join(FILE_NAME)).map_or((0, 0), |file| (file.ctime(), file.ctime_nsec()))
     }
 
-    /// Whether the machine has rebooted since a process that did not shut down cleanly.
+    /// Whether the machine may have rebooted since a process that did not shut down cleanly.
     pub(super) fn has_lost_power(&self) -> bool {
-        !self.is_clean_shutdown && self.boot_id != current_boot_id()
+        let is_same_boot = self.boot_id != UNKNOWN_BOOT_ID && self.boot_id == current_boot_id();
+        !self.is_clean_shutdown && !is_same_boot
     }
 }
 
