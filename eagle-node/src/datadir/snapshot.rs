@@ -48,6 +48,7 @@ use crate::{
     core::transaction::snapshot::{SnapshotPart, SnapshotPiece},
     origin::CoreId,
     os::ring_mesh::CoreWaker,
+    os::temp_file,
     replication::primary::{
         self, ReplEvent, WrittenRdb,
         probe::{ModuleSet, ReplicaFeatures},
@@ -266,7 +267,7 @@ impl SnapshotWriter {
                 is_slot_subset,
                 is_last: nth == formats.len(),
             };
-            let file = tempfile::tempfile_in(&config.snapshot_dir)?;
+            let file = temp_file::create_in(create_snapshot_dir(config, true)?)?;
             let (_, len) =
                 self.write_file(snapshot_id, &mut cuts, content, config, file.try_clone()?, false)?;
             files.push(WrittenRdb { formats: *serves, file, len, required_features });
@@ -285,13 +286,11 @@ impl SnapshotWriter {
     /// Collects the parts of all cores, in core order.
     fn gather(&self, first: (CoreId, SnapshotPart), config: &Config) -> io::Result<Vec<CoreParts>> {
         let replicas = &self.shared.replicas;
-        let is_refusing = replicas.has_logged_refusal.load(Ordering::Relaxed);
-        if !(is_refusing && replicas.is_full_sync_snapshot(first.1.number)) {
+        let is_full_sync = replicas.is_full_sync_snapshot(first.1.number);
+        if !(is_full_sync && replicas.has_logged_refusal.load(Ordering::Relaxed)) {
             tracing::info!("Background saving started");
         }
-        let directory = Path::new(&config.snapshot_dir);
-        fs::create_dir_all(directory)
-            .map_err(|error| with_path(&error, "create the directory", directory))?;
+        let directory = create_snapshot_dir(config, is_full_sync)?;
         let snapshot_id = first.1.number;
         let mut all: Vec<Option<CoreParts>> = (0..self.cores).map(|_| None).collect();
         let mut next = Some(first);
@@ -314,7 +313,7 @@ impl SnapshotWriter {
             let slot = &mut all[core.index()];
             match (part.piece, slot.as_mut()) {
                 (SnapshotPiece::Cut(cut), _) => {
-                    let index = tempfile::tempfile_in(directory)
+                    let index = temp_file::create_in(directory)
                         .map_err(|error| with_path(&error, "make a file in", directory))?;
                     *slot = Some(CoreParts { cut: *cut, index, is_complete: false });
                 }
@@ -580,6 +579,17 @@ fn time_text(time: SystemTime) -> String {
         time.minute(),
         time.second()
     )
+}
+
+/// Creates the directory for snapshots, and returns where to put their temporary files. A full sync
+/// keeps no file, so it works without that directory.
+fn create_snapshot_dir(config: &Config, is_full_sync: bool) -> io::Result<&Path> {
+    let directory = Path::new(&config.snapshot_dir);
+    match fs::create_dir_all(directory) {
+        Ok(()) => Ok(directory),
+        Err(error) if is_full_sync && temp_file::is_read_only(&error) => Ok(Path::new(&config.dir)),
+        Err(error) => Err(with_path(&error, "create the directory", directory)),
+    }
 }
 
 fn with_path(error: &io::Error, doing: &str, path: &Path) -> io::Error {

@@ -10,6 +10,17 @@ use eagle_shard::{
     shard::{Shard, ShardConfig},
 };
 
+use crate::os::address_space::SHARD_BYTES_MAX;
+
+/// The settings for a pool that is only read. It reserves little more address space than its size.
+pub(crate) fn read_only_config(pool: &PoolFile) -> ShardConfig {
+    /// Recovery may open a few extents (the log's units of allocation) in memory.
+    const SPARE_EXTENTS: u64 = 16;
+    let spare_bytes = SPARE_EXTENTS * pool.superblock().extent_bytes as u64;
+    let capacity_max = (pool.bytes() + spare_bytes).min(SHARD_BYTES_MAX);
+    ShardConfig { capacity_max, ..ShardConfig::default() }
+}
+
 /// The transactions in a node's pools that may not be durable on all of their shards.
 #[derive(Debug, Default)]
 pub(crate) struct UnresolvedTransactions {
@@ -30,7 +41,7 @@ impl UnresolvedTransactions {
             let pool = PoolFile::open_read_only(path)?;
             let superblock = *pool.superblock();
             found.markers.resize_with(found.markers.len().max(superblock.shards.into()), Vec::new);
-            let shard = Shard::with_pool(&ShardConfig::default(), pool, None, true)?;
+            let shard = Shard::with_pool(&read_only_config(&pool), pool, None, true)?;
             found.stable_epoch = found.stable_epoch.max(shard.stable_epoch());
             found.markers[usize::from(superblock.shard)] = shard.transaction_markers();
         }

@@ -11,6 +11,10 @@ const RETAINED_BYTES: std::ops::RangeInclusive<u64> = 16 << 20..=64 << 20;
 /// Allocations of at least this size get their own mapping, which is released when they are freed.
 #[cfg(target_env = "gnu")]
 const MMAP_THRESHOLD_BYTES: i32 = 8 << 20;
+/// Each thread's heap (arena) reserves 64 MiB. Under `ulimit -v` they may take a sixteenth of the
+/// address space, so that the pools still fit.
+#[cfg(target_env = "gnu")]
+const ADDRESS_SPACE_PER_ARENA: u64 = 1 << 30;
 
 /// Makes heaps retain the memory of large buffers, unless the environment sets the thresholds.
 /// `memory` is the number of bytes that the server may use.
@@ -19,6 +23,13 @@ pub(crate) fn tune_malloc(memory: u64) {
     #[cfg(target_env = "gnu")]
     {
         let is_set = |name: &str| std::env::var_os(name).is_some();
+        if let Some(limit) = super::address_space::process_limit()
+            && !is_set("MALLOC_ARENA_MAX")
+        {
+            let arenas = i32::try_from(limit / ADDRESS_SPACE_PER_ARENA).unwrap_or(i32::MAX);
+            // SAFETY: mallopt takes two numbers and changes only the allocator's limit.
+            unsafe { libc::mallopt(libc::M_ARENA_MAX, arenas.max(1)) };
+        }
         if !is_set("MALLOC_TRIM_THRESHOLD_") && !is_set("MALLOC_MMAP_THRESHOLD_") {
             let retained = (memory / 64).clamp(*RETAINED_BYTES.start(), *RETAINED_BYTES.end());
             // SAFETY: mallopt takes two numbers and changes only the allocator's thresholds.

@@ -1,6 +1,7 @@
 //! Operating system services: clocks, signals, CPUs, devices, listening sockets, TLS, the service
 //! supervisor, and the queues and eventfds between threads.
 
+pub(crate) mod address_space;
 pub(crate) mod allocator;
 pub mod clock;
 pub mod cpus;
@@ -15,4 +16,5 @@ pub(crate) mod sigbus;
 pub mod signal;
 pub mod start_error;
 pub(crate) mod supervisor;
+pub(crate) mod temp_file;
 pub(crate) mod tls;

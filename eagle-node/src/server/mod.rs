@@ -75,6 +75,7 @@ use crate::{
     import::files::ImportPlan,
     origin::{CoreId, monotonic_ns},
     os::{
+        address_space::SHARD_BYTES_MAX,
         allocator,
         clock::NodeClock,
         cpus::CpuPlacement,
@@ -100,9 +101,6 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_INTERVAL: Duration = Duration::from_millis(270);
 /// Maximum number of ordinary requests that a core may have in flight to each other core.
 const IN_FLIGHT_REQUESTS_MAX: u32 = 4096;
-/// Maximum size of a shard's log. This is address space, not memory, and exceeds a core's share of
-/// the memory of any machine.
-const SHARD_BYTES_MAX: u64 = 256 << 30;
 /// The range of extent sizes (the units of allocation) in a shard's log. A 64 KiB chunk of a long
 /// string fits into any of them. Otherwise a full cache would need adjacent free extents for it.
 const EXTENT_BYTES: RangeInclusive<u64> = 128 << 10..=1 << 20;

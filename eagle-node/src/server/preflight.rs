@@ -14,6 +14,7 @@ use std::{
 };
 
 use crate::{
+    config::{Config, PoolMode},
     os::start_error::StartError,
     runtime::{
         core_loop::LINGERING_MAX,
@@ -39,15 +40,29 @@ const EXECUTOR_LIMIT_MIN: u64 = 512 << 10;
 
 const MAKE_RING: &str = "make an io_uring";
 
+/// What a server gives up in a directory that it cannot write.
+pub(crate) const READ_ONLY_DIRECTORY: &str = "snapshots and changes of role cannot be saved there";
+
+/// Whether the server cannot run without writing to its directory.
+pub(crate) fn needs_writable_directory(config: &Config) -> bool {
+    config.pool != PoolMode::None || config.cluster.is_enabled
+}
+
 /// Enters the working directory, and checks that it is writable.
 ///
 /// # Errors
-/// It does not exist, or is not writable.
-pub(crate) fn enter_directory(dir: &str) -> Result<(), StartError> {
-    let path = PathBuf::from(dir);
+/// It does not exist, or is not writable and has to be.
+pub(crate) fn enter_directory(config: &Config) -> Result<(), StartError> {
+    let path = PathBuf::from(&config.dir);
     std::env::set_current_dir(&path)
         .map_err(|error| StartError::NoDirectory { dir: path.clone(), error })?;
-    if is_writable(Path::new(".")) { Ok(()) } else { Err(StartError::NotWritable { dir: path }) }
+    if !is_writable(Path::new(".")) {
+        if needs_writable_directory(config) {
+            return Err(StartError::NotWritable { dir: path });
+        }
+        tracing::warn!("The directory '{}' is not writable: {READ_ONLY_DIRECTORY}", config.dir);
+    }
+    Ok(())
 }
 
 /// Whether this user may create files in a directory.

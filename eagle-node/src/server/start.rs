@@ -21,6 +21,7 @@ use crate::{
     import::files::ImportPlan,
     origin::{CoreId, TurnTime},
     os::{
+        address_space,
         cpus::{self, CpuPlacement},
         entropy::entropy,
         host,
@@ -44,7 +45,7 @@ use crate::{
 
 /// Enters the node's directory, and sets the OOM score.
 pub(super) fn enter_directory(config: &mut Config) -> Result<(), StartError> {
-    preflight::enter_directory(&config.dir)?;
+    preflight::enter_directory(config)?;
     if let Ok(path) = std::env::current_dir() {
         config.dir = path.display().to_string();
     }
@@ -72,7 +73,20 @@ pub(super) fn decide_shards_and_clients(
     let listeners = 2 * config.bind.len() + 1;
     let clients = preflight::effective_maxclients(config.maxclients, config.shards, listeners)?;
     config.set_auto_value("maxclients", clients);
+    fit_pools_into_address_space(config);
     Ok(())
+}
+
+/// Lowers `pool-size-max` if the pools could not reserve their address ranges otherwise.
+fn fit_pools_into_address_space(config: &mut Config) {
+    if let Some(bytes) = address_space::pool_size_limit(config.pool_size_max, config.shards) {
+        tracing::warn!(
+            "The address space is limited (ulimit -v, vm.overcommit_memory or the kernel's address \
+             width), so pool-size-max has been reduced to {}mb",
+            bytes >> 20
+        );
+        config.set_auto_value("pool-size-max", bytes);
+    }
 }
 
 /// Starts listening for clients.

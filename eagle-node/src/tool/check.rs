@@ -38,7 +38,7 @@ use serde::Serialize;
 use crate::{
     datadir::{
         pools::{boot_id, checkpoint_path, find_in_dirs, lock_shared},
-        transactions::UnresolvedTransactions,
+        transactions::{UnresolvedTransactions, read_only_config},
     },
     os::start_error::StartError,
 };
@@ -254,7 +254,7 @@ fn contents(
     let pool = PoolFile::open_read_only(path)?;
     let (superblock, pool_bytes) = (*pool.superblock(), pool.bytes());
     let staged_bytes = stage::staged_bytes(&pool, boot_id())?;
-    let config = ShardConfig { databases: u16::MAX, ..ShardConfig::default() };
+    let config = ShardConfig { databases: u16::MAX, ..read_only_config(&pool) };
     let mut shard = Shard::with_pool(&config, pool, None, true)?;
     transactions.resolve(superblock.shard, &mut shard);
     let error = load(&mut shard).err();
@@ -312,7 +312,7 @@ fn check_checkpoint(
     // The checkpoint records how many databases were used.
     let config = ShardConfig {
         databases: checkpoint_database_count(&checkpoint).unwrap_or(u16::MAX),
-        ..ShardConfig::default()
+        ..read_only_config(&pool)
     };
     let mut from_checkpoint = Shard::with_pool(&config, pool, Some(&checkpoint), true)?;
     if !from_checkpoint.was_restored_from_checkpoint() {

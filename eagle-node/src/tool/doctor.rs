@@ -24,6 +24,7 @@ use crate::{
     config::{Config, PoolMode, StartupAction},
     datadir::pools,
     os::{
+        address_space,
         cpus::{self, CpuPlacement},
         start_error::StartError,
     },
@@ -166,6 +167,7 @@ fn run_checks(config: &Config) -> Vec<DoctorFinding> {
     }
     findings.push(check_open_files(config, shards));
     findings.push(machine::memory(config.maxmemory, cpus::memory_limit(), &read));
+    findings.extend(check_address_space(config, shards));
     findings.push(machine::huge_pages(config.disable_thp, &read));
     findings.push(machine::numa(&read));
     findings.push(machine::clock(&read));
@@ -175,6 +177,16 @@ fn run_checks(config: &Config) -> Vec<DoctorFinding> {
     }
     findings.extend(start::run_checks(config));
     findings
+}
+
+/// A finding if a start would lower `pool-size-max`.
+fn check_address_space(config: &Config, shards: u16) -> Option<DoctorFinding> {
+    let bytes = address_space::pool_size_limit(config.pool_size_max, shards)?;
+    Some(DoctorFinding::advice(
+        "address space",
+        format!("it limits the data to about {} MiB", bytes >> 20),
+        "raise ulimit -v or set vm.overcommit_memory=0, if the data needs more",
+    ))
 }
 
 /// The number of shards that a start would use.

@@ -34,6 +34,7 @@ mod released;
 mod replicas;
 mod runtime;
 mod safety;
+mod sandbox;
 mod scrub;
 mod search;
 mod search_limits;

@@ -34,6 +34,7 @@ use crate::{
         sharded_loader::ShardedLoader,
     },
     core::cluster::slot_migration::is_flush,
+    os::temp_file,
     replication::replica::relay::{BacklogMessage, RelayFn, query_relay},
     table::{self, FoundCommand},
     topology::SlotSet,
@@ -91,7 +92,7 @@ impl SlotStream {
         connection.set_stop_flag(stop_flag.clone()).map_err(local_error)?;
         connection.timeout = SNAPSHOT_TIMEOUT;
         let (snapshot_file, offset) = request_snapshot(&mut connection, relay, slots)?;
-        let file = tempfile::tempfile_in(dir).map_err(local_error)?;
+        let file = temp_file::create_in(dir).map_err(local_error)?;
         let shared_progress: SharedProgress = Arc::new((
             Mutex::new(StreamProgress { offset, bytes: 0, end_reason: None }),
             Condvar::new(),

@@ -19,6 +19,7 @@ use crate::{
         rdb::{self, LoadOptions},
         rdb_reader::{self, FileRange, RdbItemSink},
     },
+    os::temp_file,
 };
 
 /// Receives and loads a full sync. Returns the spool, a file that buffers the following commands,
@@ -107,7 +108,7 @@ fn receive(
     dir: &str,
 ) -> Result<(File, u64), LinkError> {
     let header = connection.read_line()?;
-    let mut file = tempfile::tempfile_in(dir)?;
+    let mut file = temp_file::create_in(dir)?;
     let (mut chunk, mut bytes) = (vec![0; 256 << 10], 0);
     if let Some(end) = header.strip_prefix("$EOF:") {
         let end = end.as_bytes();

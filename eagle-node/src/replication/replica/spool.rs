@@ -15,7 +15,10 @@ use std::{
 use socket2::Socket;
 
 use super::error::LinkError;
-use crate::{client::connection::ServerConnection, import::files::unix_ms, shared::SharedState};
+use crate::{
+    client::connection::ServerConnection, import::files::unix_ms, os::temp_file,
+    shared::SharedState,
+};
 use eagle_resp::encode;
 
 /// How often an acknowledgement is sent to the primary.
@@ -44,7 +47,7 @@ impl StreamSpool {
         let (stream, flag, shared) =
             (connection.stream.try_clone()?, stop_flag.clone(), shared.clone());
         // The file is unnamed, and disappears with the process.
-        let file = tempfile::tempfile_in(&shared.config().1.dir)?;
+        let file = temp_file::create_in(&shared.config().1.dir)?;
         let work = move || spool_to_file(stream, file, &flag, &shared, (applied, offset));
         let thread = thread::Builder::new().name("spool".to_owned()).spawn(work)?;
         Ok(Self { thread: Some(thread), stop_flag })

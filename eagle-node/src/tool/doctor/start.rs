@@ -1,9 +1,12 @@
 //! The doctor's startup checks: the log file, users, certificates and listen addresses. They call
 //! the same functions as a real start.
 
-use std::{env, fs::OpenOptions, path::Path};
+use std::{env, fs::OpenOptions, io, path::Path};
 
-use super::{DoctorFinding, preflight::is_writable};
+use super::{
+    DoctorFinding,
+    preflight::{READ_ONLY_DIRECTORY, is_writable, needs_writable_directory},
+};
 use crate::{
     config::{Config, PoolMode},
     log,
@@ -25,15 +28,26 @@ pub(super) fn run_checks(config: &Config) -> Vec<DoctorFinding> {
     let entered = env::set_current_dir(&config.dir);
     let has_directory = entered.is_ok();
     // With persistence, the storage checks have already covered the directory.
-    let directory = entered.err().filter(|_| config.pool == PoolMode::None).map(|error| {
-        DoctorFinding::from_start_error(
-            "folder",
-            &StartError::NoDirectory { dir: config.dir.clone().into(), error },
-        )
-    });
+    let directory = check_directory(config, entered).filter(|_| config.pool == PoolMode::None);
     let users = (has_directory && !config.aclfile.is_empty()).then(|| users(config));
     let tls = (has_directory && config.tls.port != 0).then(|| tls(config));
     [directory, log, users, tls].into_iter().flatten().chain(addresses(config)).collect()
+}
+
+/// A finding if the working directory could not be entered, or is not writable.
+fn check_directory(config: &Config, entered: io::Result<()>) -> Option<DoctorFinding> {
+    const CHECK: &str = "folder";
+    let dir = config.dir.clone().into();
+    let error = match entered {
+        Err(error) => StartError::NoDirectory { dir, error },
+        Ok(()) if is_writable(Path::new(".")) => return None,
+        Ok(()) if needs_writable_directory(config) => StartError::NotWritable { dir },
+        Ok(()) => {
+            let found = format!("'{}' is not writable: {READ_ONLY_DIRECTORY}", config.dir);
+            return Some(DoctorFinding::advice(CHECK, found, "nothing, if this is only a cache"));
+        }
+    };
+    Some(DoctorFinding::from_start_error(CHECK, &error))
 }
 
 fn check_log_file(path: &Path) -> DoctorFinding {

@@ -1,0 +1,17 @@
+//! Unnamed temporary files, such as the snapshot of a full sync.
+
+use std::{fs::File, io, path::Path};
+
+/// Whether an error says that a directory cannot be written.
+pub(crate) fn is_read_only(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem)
+}
+
+/// Creates an unnamed file in `dir`. A server without pools may run in a read-only directory, and
+/// then uses the system's directory for temporary files.
+pub(crate) fn create_in(dir: impl AsRef<Path>) -> io::Result<File> {
+    match tempfile::tempfile_in(dir) {
+        Err(error) if is_read_only(&error) => tempfile::tempfile().map_err(|_| error),
+        created => created,
+    }
+}

@@ -1,0 +1,29 @@
+//! Starts where the kernel's boot ID cannot be read.
+
+use eagle_resp::RespValue;
+use eagle_tests::{process::ServerProcess, raw_client::RawClient};
+
+use super::RestrictedServer;
+
+/// Runs the server in a mount namespace in which the file is empty.
+const HIDE_BOOT_ID: &str = r#"[ -n "$HIDDEN" ] || HIDDEN=1 exec unshare -rm "$0" "$@"
+mount --bind /dev/null /proc/sys/kernel/random/boot_id || exit 1"#;
+
+#[test]
+fn acknowledged_writes_survive_a_kill_without_a_boot_id() {
+    // A stage (the file that takes commits before the pool does) is only trusted within one boot.
+    let restricted = RestrictedServer::new(HIDE_BOOT_ID);
+    if restricted.run(&["--version"]).1 != Some(0) {
+        return println!("skipped: this user cannot create a mount namespace");
+    }
+    let server = ServerProcess::start(&restricted.path(), &["--shards", "2"]);
+    assert!(server.wait_for_log("Replies wait for writes"), "{}", server.log());
+    let mut client = RawClient::connect(server.address());
+    for count in 1..=200 {
+        assert_eq!(client.call(&["INCR", "k"]), RespValue::Integer(count));
+    }
+    let dir = server.dir_handle();
+    drop(server);
+    let server = ServerProcess::start_in(&restricted.path(), &dir, &[]);
+    assert_eq!(RawClient::connect(server.address()).call(&["INCR", "k"]), RespValue::Integer(201));
+}
