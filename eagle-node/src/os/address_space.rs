@@ -62,6 +62,7 @@ mod tests {
 
     #[test]
     fn pools_get_a_quarter_of_a_small_address_space() {
+        // A configured limit that fits is kept.
         let limit = |pool_size_max, shards, space: u64| {
             pool_size_limit_with(pool_size_max, shards, |bytes| bytes <= space)
         };

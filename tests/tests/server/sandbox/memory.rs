@@ -44,6 +44,7 @@ fn pools_fit_into_a_limited_address_space() {
 
 #[test]
 fn writes_beyond_the_address_space_are_refused() {
+    // The server keeps its data, and goes on serving.
     let restricted = RestrictedServer::new("ulimit -v 786432");
     let server = ServerProcess::start(&restricted.path(), &["--shards", "1", "--pool", "none"]);
     let (mut client, value) = (RawClient::connect(server.address()), "v".repeat(1 << 20));

@@ -14,6 +14,7 @@ const DROP_CAPABILITIES: &str =
 
 #[test]
 fn a_server_without_pools_serves_and_replicates_in_a_read_only_directory() {
+    // Only SAVE fails.
     let (restricted, dir) = (RestrictedServer::new(DROP_CAPABILITIES), TempDir::new().expect("it"));
     fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o555)).expect("its mode");
     let dir = dir.path().to_str().expect("text");
