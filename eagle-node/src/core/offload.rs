@@ -270,6 +270,7 @@ impl Core {
             meta: context.meta,
             first_arg: 0,
             argc: context.args.len() as u32,
+            search: None,
         };
         let is_zero_copy = context.args.bytes_len() >= ZERO_COPY_BYTES_MIN;
         let args = if is_zero_copy { OwnedArgs::default() } else { context.args.into() };

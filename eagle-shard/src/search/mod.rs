@@ -38,7 +38,7 @@ pub(crate) use exec::coordinator::search_single_shard;
 pub use exec::coordinator::{SearchCoordinator, SearchStep};
 pub use exec::memory::SearchMemory;
 pub use exec::participants::{ReceivedResponse, SearchTargets, ShardAddress};
-pub use exec::shard_request::ShardRequest;
+pub use exec::shard_request::{ParsedSearch, ShardRequest};
 pub(crate) use index::shard_indexes::{DirtyKeys, LocalIndexes};
 pub use schema::catalog::IndexCatalog;
 pub use schema::key_access::IndexKeyAccess;

@@ -471,7 +471,7 @@ impl SearchFixture {
                 SearchStep::Reply(reply) => return String::from_utf8_lossy(&reply).into_owned(),
                 SearchStep::Send(requests) => {
                     self.now += ms;
-                    let response = self.shard.handle_search_request(requests[0].1.clone());
+                    let response = self.shard.handle_search_request(&requests[0].1);
                     let response =
                         ReceivedResponse { request: 0, shard: requests[0].0, response: &response };
                     step = coordinator.handle_responses(
@@ -570,12 +570,12 @@ fn a_document_that_matches_all_the_time_is_found() {
         fixture.run(&set(&format!("k{number}"), &mut rng));
     }
     for query in ["*sea", "w'w*s?a'", "@g:{*sea}", "%%w12sea%%|*ea"] {
-        let line = format!("ft.search i {query} NOCONTENT LIMIT 0 9999");
+        let line = format!("#search find ft.search i {query} NOCONTENT LIMIT 0 9999");
         let args: OwnedArgs = line.split(' ').map(str::as_bytes).collect();
         let (mut keys, mut slices) = (Vec::new(), 0);
-        let mut request = ShardRequest::Search(args.into());
+        let mut request = ShardRequest::decode(args.as_args(), fixture.shard.catalog()).unwrap();
         loop {
-            let response = fixture.shard.handle_search_request(request.clone());
+            let response = fixture.shard.handle_search_request(&request);
             if response == b"." {
                 // The index is being built.
                 continue;

@@ -369,6 +369,7 @@ mod tests {
             meta: RequestMeta::plain(spec, DbId(0), Protocol::Resp2),
             first_arg: 0,
             argc: args.as_args().len() as u32,
+            search: None,
         };
         BlockedClient { client_core: CoreId(0), request, args, deadline_us: u64::MAX }
     }

@@ -130,7 +130,7 @@ impl Core {
             [] => copy_args(context.args),
             last_ids => wait::resolve_dollar_ids(context.args, last_ids.iter().map(Vec::as_slice)),
         };
-        let request = PeerRequest { first_arg: 0, ..*request };
+        let request = PeerRequest { first_arg: 0, ..request.clone() };
         let (is_first, waiter) = (
             self.ongoing.blocked_clients.is_empty(),
             BlockedClient { client_core, request, args, deadline_us },

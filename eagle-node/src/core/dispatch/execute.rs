@@ -7,6 +7,7 @@ use eagle_shard::{
     call::Call,
     command::list::lmove::blocks_for_one_item,
     error::Error,
+    search::ShardRequest,
     shard::{ExecOptions, Shard},
     spec::{CommandFlags, CommandSpec, CommandTraits},
 };
@@ -145,6 +146,27 @@ impl Core {
         out: &mut Vec<u8>,
     ) -> Result<ExecOutcome, NoReply> {
         self.admit_and_execute(caller, context, refusable, out, None)
+    }
+
+    /// The same for the request of a search coordinator, which needs no admission.
+    pub(crate) fn execute_search(
+        &mut self,
+        caller: CommandCaller,
+        context: &RequestContext<'_>,
+        request: &ShardRequest,
+        out: &mut Vec<u8>,
+    ) -> Result<ExecOutcome, NoReply> {
+        self.ongoing.keyspace_events.current_client = caller.client;
+        if let Some(reason) = self.storage_error()
+            && self.read_durable_position(context).is_some()
+        {
+            reject_unwritable(&mut self.metrics.stats, context, false, reason, out);
+            return Ok(ExecOutcome::default());
+        }
+        self.execute_admitted(caller, context, false, out, None, |shard, call, options| {
+            shard.execute_search(request, call, options);
+            None
+        })
     }
 
     #[inline]

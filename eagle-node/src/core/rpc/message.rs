@@ -14,9 +14,10 @@
 //! any order, because some wait for a commit, and are matched by request ID. The receiving core
 //! reuses the message's buffers.
 
-use eagle_resp::{ArgRange, Args};
+use std::sync::Arc;
 
-use eagle_shard::memory::reservation::MemoryReservation;
+use eagle_resp::{ArgRange, Args};
+use eagle_shard::{memory::reservation::MemoryReservation, search::ShardRequest};
 
 use crate::{
     core::{
@@ -170,7 +171,7 @@ impl RequestKind {
 }
 
 /// A request from one core to another.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct PeerRequest {
     /// The request ID, which the response echoes.
     pub request_id: RequestId,
@@ -185,6 +186,8 @@ pub struct PeerRequest {
     pub first_arg: u32,
     /// The number of arguments.
     pub argc: u32,
+    /// The request of a search coordinator, which takes the place of arguments.
+    pub search: Option<Arc<ShardRequest>>,
 }
 
 /// The result of a request.
@@ -322,6 +325,7 @@ impl PeerMessage {
             meta: context.meta,
             first_arg,
             argc: context.args.len() as u32,
+            search: None,
         });
     }
 

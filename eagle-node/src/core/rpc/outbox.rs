@@ -21,7 +21,7 @@ use std::collections::VecDeque;
 
 use eagle_shard::memory::reservation::MemoryReservation;
 
-use super::message::{PeerMessage, PeerResponse, RequestId, RequestKind};
+use super::message::{PeerMessage, PeerRequest, PeerResponse, RequestId, RequestKind};
 use crate::{
     core::{
         dispatch::context::RequestContext,
@@ -79,6 +79,12 @@ impl PeerOutbox {
             self.full.push_back(std::mem::replace(&mut self.growing, spare_message));
         }
         self.growing.add_request(request_id, conn, kind, context);
+    }
+
+    /// Adds a request without arguments.
+    pub(crate) fn add_typed_request(&mut self, request: PeerRequest) {
+        debug_assert_eq!((request.first_arg, request.argc), (0, 0));
+        self.growing.requests.push(request);
     }
 
     /// Adds a response. Its bytes, if it has any, are at the end of [`Self::response_bytes`].

@@ -89,6 +89,7 @@ impl Core {
             meta: context.meta,
             first_arg: 0,
             argc: context.args.len() as u32,
+            search: None,
         };
         let keys = self.request_key_hashes(kind, context);
         self.ongoing.locks.enqueue(LockWaiter { from, request, args: context.args.into(), keys });
@@ -293,7 +294,7 @@ impl Core {
         context: &RequestContext<'_>,
     ) {
         let keys = self.request_key_hashes(request.kind, context);
-        let request = PeerRequest { first_arg: 0, ..*request };
+        let request = PeerRequest { first_arg: 0, ..request.clone() };
         self.ongoing.locks.enqueue(LockWaiter { from, request, args: context.args.into(), keys });
     }
 
@@ -480,7 +481,10 @@ impl Core {
         let is_refusable =
             request.kind.is_single_command() || request.kind == RequestKind::RunBlocking;
         let timer = self.metrics.call_times.start_request_timer(request, context.args);
-        let executed = self.execute(caller, context, is_refusable, &mut bytes);
+        let executed = match &request.search {
+            None => self.execute(caller, context, is_refusable, &mut bytes),
+            Some(search) => self.execute_search(caller, context, search, &mut bytes),
+        };
         if !matches!(executed, Err(NoReply::Stalled | NoReply::NeedsOffload)) {
             self.end_request_timer(from, request, context.args, timer);
         }
@@ -540,7 +544,7 @@ impl Core {
             Err(NoReply::NeedsOffload) => {
                 *self.peers.links[from.index()].outbox.response_bytes() = bytes;
                 self.peers.respond(from, request_id, request_bytes, RequestOutcome::Offloaded);
-                self.offload_request(from, *request, context, context.args.into());
+                self.offload_request(from, request.clone(), context, context.args.into());
             }
             Ok(Some(durable_position)) if !watermarks.covers(durable_position) => {
                 let gated = (bytes.split_off(start), is_unreplicated);

@@ -2,7 +2,7 @@
 //! ([`eagle_shard::search::SearchCoordinator`]).
 //!
 //! ```text
-//!  FT.SEARCH ─▶ #search to each shard ──▶ all have responded ┬▶ reply
+//!  FT.SEARCH ─▶ request to each shard ──▶ all have responded ┬▶ reply
 //!                  │ ▲   in a cluster also to each primary   │
 //!                  │ └────────────── the next round ◀────────┘
 //!                  ▼
@@ -37,7 +37,7 @@ use crate::{
         connection::Session,
         dispatch::context::{DispatchFlow, RequestContext, RequestMeta},
         jobs::{BackgroundJob, JobTask, NodeRequests},
-        rpc::message::RequestKind,
+        rpc::message::{PeerRequest, RequestId, RequestKind},
         transaction::{
             fan_out::{
                 FanOut, FanOutFailure, FanOutKind, internal_request_context, reply_bulk,
@@ -149,7 +149,7 @@ impl Core {
         };
         let plan = FanOutKind::Search(Box::new(plan));
         let fan_out = self.begin_fan_out(session, &context, plan, requests.len(), true);
-        self.send_search_requests(fan_out, &requests, context.now);
+        self.send_search_requests(fan_out, requests, context.now);
         DispatchFlow::Stop
     }
 
@@ -173,13 +173,26 @@ impl Core {
             return DispatchFlow::Wait;
         }
         let request: OwnedArgs = args.iter().take(1).chain(args.iter().skip(2)).collect();
+        let request = match ShardRequest::decode(request.as_args(), self.shard.catalog()) {
+            Ok(request) => request,
+            Err(response) => {
+                session.replies.write_ready(|out| {
+                    let mut reply = Reply::new(out, Protocol::Resp2);
+                    reply.array(2);
+                    reply.integer(i64::from(cores[0].0));
+                    reply.bulk(&response);
+                    None
+                });
+                return DispatchFlow::Next;
+            }
+        };
         let target = |core: &CoreId| (ShardAddress::local(core.0), request.clone());
-        let requests: Vec<(ShardAddress, OwnedArgs)> = cores.iter().map(target).collect();
+        let requests: Vec<(ShardAddress, ShardRequest)> = cores.iter().map(target).collect();
         let kind = FanOutKind::Search(Box::new(SearchFanOut::without_coordinator(false, now)));
         let meta = RequestMeta::plain(&SHARD_SEARCH, DbId(0), Protocol::Resp2);
         let context = RequestContext { meta, args, reply_bytes_max: usize::MAX, now };
         let fan_out = self.begin_fan_out(session, &context, kind, requests.len(), true);
-        self.send_encoded_requests(fan_out, &requests, now);
+        self.send_search_requests(fan_out, requests, now);
         DispatchFlow::Stop
     }
 
@@ -197,23 +210,11 @@ impl Core {
         (local.filter(|_| is_primary).chain(remote).collect(), other_primaries)
     }
 
-    /// Sends a round of requests. Messages between cores carry commands, as those between nodes do.
+    /// Sends a round of requests: as values to this node's shards, and as commands to other nodes.
     fn send_search_requests(
         &mut self,
         index: u32,
-        requests: &[(ShardAddress, ShardRequest)],
-        now: TurnTime,
-    ) {
-        let encoded: Vec<_> =
-            requests.iter().map(|(to, request)| (*to, request.encode())).collect();
-        self.send_encoded_requests(index, &encoded, now);
-    }
-
-    /// Sends a round of `#search` commands.
-    fn send_encoded_requests(
-        &mut self,
-        index: u32,
-        requests: &[(ShardAddress, OwnedArgs)],
+        requests: Vec<(ShardAddress, ShardRequest)>,
         now: TurnTime,
     ) {
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
@@ -223,7 +224,8 @@ impl Core {
         let remote: Vec<(NodeId, OwnedArgs)> = requests
             .iter()
             .filter(|(target, _)| !target.is_local())
-            .map(|(target, args)| {
+            .map(|(target, request)| {
+                let args = request.encode();
                 let args = args.as_args();
                 let core = target.core_name();
                 let node_args =
@@ -249,11 +251,21 @@ impl Core {
         }
         // A transaction that has locked all keys must not wait for them.
         let kind = if is_nested { RequestKind::RunLockedStep } else { RequestKind::RunOnAnyKey };
-        for (part, (to, args)) in requests.iter().enumerate().filter(|(_, (to, _))| to.is_local()) {
-            let meta = RequestMeta { spec: &SHARD_SEARCH, first_key: None, ..meta };
-            let context =
-                RequestContext { meta, args: args.as_args(), reply_bytes_max: usize::MAX, now };
-            self.request_part(CoreId(to.core), index, part, conn, (kind, false), &context);
+        let meta = RequestMeta { spec: &SHARD_SEARCH, first_key: None, ..meta };
+        for (part, (to, search)) in (0..).zip(requests).filter(|(_, (to, _))| to.is_local()) {
+            let request_id = RequestId::FanOut { fan_out: index, part };
+            let search = Some(Arc::new(search));
+            let request =
+                PeerRequest { request_id, conn, kind, meta, first_arg: 0, argc: 0, search };
+            let link = &mut self.peers.links[usize::from(to.core)];
+            link.expect_response(0);
+            if to.core == self.id.0 && !is_nested {
+                // As in `request_part`, this core runs its own part at once.
+                self.serve_request(self.id, &request, Args::EMPTY, now);
+                self.end_fan_out_sample(index, meta.spec, Args::EMPTY);
+            } else {
+                link.outbox.add_typed_request(request);
+            }
         }
     }
 
@@ -346,7 +358,7 @@ impl Core {
                 coordinator.extend_timeout(waited_ms);
                 self.expect_responses(index, requests.len());
                 self.ongoing.fan_outs[index as usize].kind = FanOutKind::Search(search);
-                self.send_search_requests(index, &requests, now);
+                self.send_search_requests(index, requests, now);
             }
             SearchAdmission::Wait => {
                 search.deferred = Some(requests);
@@ -394,7 +406,7 @@ impl Core {
         let fan_out = FanOut::new(NO_CLIENT, meta, OwnedArgs::default(), kind);
         let index = self.ongoing.fan_outs.insert(fan_out) as u32;
         self.expect_responses(index, requests.len());
-        self.send_search_requests(index, &requests, now);
+        self.send_search_requests(index, requests, now);
     }
 
     /// Ends a search with its reply.

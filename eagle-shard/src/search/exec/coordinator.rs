@@ -24,7 +24,7 @@ use super::{
     hybrid::HybridSearch,
     participants::{ReceivedResponse, SearchTargets, ShardAddress},
     replies::{ReplyMeta, write_cursor, write_profile, write_rows, write_search_results},
-    shard_request::ShardRequest,
+    shard_request::{ParsedSearch, ShardRequest},
     shard_response::{IndexStats, ShardResponse},
     shard_search::{FoundDocument, ResultSlice},
     spellcheck::SpellCheck,
@@ -102,7 +102,7 @@ enum CommandState {
 /// The state of an `FT.SEARCH` or `FT.AGGREGATE` in progress.
 #[derive(Debug)]
 struct SearchState {
-    request: SearchRequest,
+    request: Arc<SearchRequest>,
     is_profiled: bool,
     /// The term statistics so far. `None` if they are not needed, or are complete.
     statistics: Option<TermStats>,
@@ -229,8 +229,8 @@ impl SearchCoordinator {
         is_profiled: bool,
     ) -> Result<Vec<(ShardAddress, ShardRequest)>, SearchError> {
         let args: OwnedArgs = std::iter::once(name).chain(rest.iter()).collect();
-        let is_aggregation = name == b"ft.aggregate";
-        let parsed = SearchRequest::parse(args.as_args(), is_aggregation, shard.catalog())?;
+        let shared = Arc::new(ParsedSearch::parse(args, shard.catalog())?);
+        let parsed = Arc::clone(&shared.request);
         let needs_stats = self.targets.is_multi_shard() && parsed.needs_statistics();
         let stages = match &parsed.output {
             RequestOutput::Rows(rows) => &rows.stages[..],
@@ -246,9 +246,11 @@ impl SearchCoordinator {
             results_bytes: 0,
             totals: Vec::new(),
         };
-        let args = Arc::new(args);
-        let request =
-            if needs_stats { ShardRequest::CountTerms(args) } else { ShardRequest::Search(args) };
+        let request = if needs_stats {
+            ShardRequest::CountTerms(shared)
+        } else {
+            ShardRequest::Search(shared)
+        };
         self.state = CommandState::Search(Box::new(search));
         self.has_sent_last_round = false;
         Ok(self.broadcast(&request))
@@ -419,7 +421,7 @@ impl SearchCoordinator {
         now: UnixMs,
     ) -> Option<SearchStep> {
         let CommandState::Search(search) = &mut self.state else { return None };
-        let SearchRequest { timeout_ms, has_timeout, fails_on_timeout, .. } = search.request;
+        let SearchRequest { timeout_ms, has_timeout, fails_on_timeout, .. } = *search.request;
         if is_building && !has_timeout {
             self.timeout_start = now;
         }
@@ -634,7 +636,7 @@ pub(crate) fn search_single_shard(shard: &mut Shard, call: &mut Call<'_>) -> Res
             SearchStep::Send(requests) => {
                 let responses: Vec<Vec<u8>> = requests
                     .into_iter()
-                    .map(|(_, request)| shard.handle_search_request(request))
+                    .map(|(_, request)| shard.handle_search_request(&request))
                     .collect();
                 let response = |(index, response)| ReceivedResponse {
                     request: index,

@@ -12,8 +12,9 @@ use crate::{
 
 /// `#search`
 pub(crate) fn shard_search(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let response = shard.handle_search_request(ShardRequest::decode(call.args));
-    call.reply.bulk(&response);
+    let request = ShardRequest::decode(call.args, shard.catalog());
+    call.reply
+        .bulk(&request.map_or_else(|error| error, |request| shard.handle_search_request(&request)));
     Ok(())
 }
 

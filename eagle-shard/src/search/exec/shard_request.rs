@@ -1,4 +1,5 @@
-//! The requests of a search coordinator to a shard, and their encoding as `#search` commands.
+//! The requests of a search coordinator to a shard. Within a node they travel as values. Other
+//! nodes get them as `#search` commands:
 //!
 //! | after `#search` | request | response |
 //! | --- | --- | --- |
@@ -20,16 +21,54 @@ use std::sync::Arc;
 
 use eagle_resp::{Args, OwnedArgs, number::parse_u64};
 
-use super::encoding::WireReader;
-use crate::search::query::matcher::TermStats;
+use super::{encoding::WireReader, shard_response::encode_error};
+use crate::search::{
+    error::SearchError,
+    query::{matcher::TermStats, request::SearchRequest},
+    schema::catalog::IndexCatalog,
+};
+
+/// An `FT.SEARCH` or `FT.AGGREGATE` that was parsed once for all shards of a node.
+#[derive(Debug)]
+pub struct ParsedSearch {
+    /// The command, with its name in lower case.
+    command: OwnedArgs,
+    /// The definitions that it was parsed with.
+    catalog: Arc<IndexCatalog>,
+    pub(super) request: Arc<SearchRequest>,
+}
+
+impl ParsedSearch {
+    pub(super) fn parse(
+        command: OwnedArgs,
+        catalog: &Arc<IndexCatalog>,
+    ) -> Result<Self, SearchError> {
+        let args = command.as_args();
+        let is_aggregation = args.get(0).is_some_and(|name| name == b"ft.aggregate");
+        let request = Arc::new(SearchRequest::parse(args, is_aggregation, catalog)?);
+        Ok(Self { command, catalog: Arc::clone(catalog), request })
+    }
+
+    /// The request for a shard with this catalog. While definitions change, it may be older or
+    /// newer than the coordinator's, and the command is parsed again.
+    pub(super) fn request_for(
+        &self,
+        catalog: &Arc<IndexCatalog>,
+    ) -> Result<Arc<SearchRequest>, SearchError> {
+        if Arc::ptr_eq(&self.catalog, catalog) {
+            return Ok(Arc::clone(&self.request));
+        }
+        Ok(Self::parse(self.command.clone(), catalog)?.request)
+    }
+}
 
 /// A request to one shard. Its clones share the large parts.
 #[derive(Clone, Debug)]
 pub enum ShardRequest {
-    /// Starts a task for this `FT.SEARCH` or `FT.AGGREGATE`, whose name is in lower case.
-    Search(Arc<OwnedArgs>),
+    /// Starts a task for this search.
+    Search(Arc<ParsedSearch>),
     /// Likewise, but the task reports its term statistics and waits for [`Self::Resume`].
-    CountTerms(Arc<OwnedArgs>),
+    CountTerms(Arc<ParsedSearch>),
     /// Resumes a task after [`Self::CountTerms`].
     Resume {
         /// The ID of the task.
@@ -93,8 +132,8 @@ impl ShardRequest {
         let fixed = |parts: &[&[u8]]| command(parts, Args::EMPTY);
         let digits = |number: u64| number.to_string().into_bytes();
         match self {
-            Self::Search(search) => command(&[b"find"], search.as_args()),
-            Self::CountTerms(search) => command(&[b"count"], search.as_args()),
+            Self::Search(search) => command(&[b"find"], search.command.as_args()),
+            Self::CountTerms(search) => command(&[b"count"], search.command.as_args()),
             Self::Resume { task, stats } => {
                 let stats = stats.as_deref().map(TermStats::to_bytes).unwrap_or_default();
                 fixed(&[b"weigh", &digits(*task), &stats])
@@ -120,14 +159,21 @@ impl ShardRequest {
 
     /// Decodes a `#search` command. A missing name becomes empty, and an invalid ID becomes 0,
     /// which no task or cursor has. So a malformed request fails when it runs.
-    pub(crate) fn decode(args: Args<'_>) -> Self {
+    ///
+    /// # Errors
+    /// The encoded response for a search that is invalid with this catalog.
+    pub fn decode(args: Args<'_>, catalog: &Arc<IndexCatalog>) -> Result<Self, Vec<u8>> {
         let arg = |at: usize| args.get(at).unwrap_or_default();
         let text = |at: usize| arg(at).to_vec();
         let id = |at: usize| parse_u64(arg(at)).unwrap_or(0);
-        let rest = |at: usize| Arc::new(args.iter().skip(at).collect::<OwnedArgs>());
-        match arg(1) {
-            b"find" => Self::Search(rest(2)),
-            b"count" => Self::CountTerms(rest(2)),
+        let rest = |at: usize| args.iter().skip(at).collect::<OwnedArgs>();
+        let search = || match ParsedSearch::parse(rest(2), catalog) {
+            Ok(search) => Ok(Arc::new(search)),
+            Err(error) => Err(encode_error(&error)),
+        };
+        Ok(match arg(1) {
+            b"find" => Self::Search(search()?),
+            b"count" => Self::CountTerms(search()?),
             b"weigh" => {
                 let stats = TermStats::read(&mut WireReader(arg(3)));
                 Self::Resume { task: id(2), stats: stats.map(Arc::new) }
@@ -141,11 +187,11 @@ impl ShardRequest {
                 index: text(2),
                 distance_max: parse_u64(arg(3)).unwrap_or(1) as usize,
                 from: text(4),
-                terms: rest(5),
+                terms: Arc::new(rest(5)),
             },
             b"rows" => Self::ReadCursor { index: text(2), cursor: id(3), count: parse_u64(arg(4)) },
             _ => Self::DeleteCursor { index: text(2), cursor: id(3) },
-        }
+        })
     }
 
     /// The ID of the task that it continues.
@@ -180,11 +226,30 @@ mod tests {
         String::from_utf8(parts).unwrap()
     }
 
+    fn catalog_with(definition: &str) -> Arc<IndexCatalog> {
+        let changed = IndexCatalog::default().with_command(split(definition).as_args());
+        Arc::new(changed.unwrap().0)
+    }
+
+    #[test]
+    fn a_search_is_parsed_again_only_for_another_catalog() {
+        // The position of an attribute is only valid in the catalog that it was found in.
+        let catalog = catalog_with("ft.create i SCHEMA a TAG b TAG");
+        let search = ParsedSearch::parse(split("ft.search i @b:{x} DIALECT 2"), &catalog).unwrap();
+        assert!(Arc::ptr_eq(&search.request_for(&catalog).unwrap(), &search.request));
+        let other = search.request_for(&catalog_with("ft.create i SCHEMA b TAG")).unwrap();
+        assert_eq!(other.definition.attributes.len(), 1);
+        assert!(search.request_for(&Arc::default()).is_err());
+        let unknown = ShardRequest::decode(split("#search find ft.search j *").as_args(), &catalog);
+        assert!(unknown.unwrap_err().starts_with(b"!"));
+    }
+
     #[test]
     fn requests_keep_their_encoding() {
         // Other releases send and expect these commands.
         let name = |text: &str| text.as_bytes().to_vec();
-        let search = Arc::new(split("ft.search i sea"));
+        let catalog = catalog_with("ft.create i SCHEMA t TEXT");
+        let search = Arc::new(ParsedSearch::parse(split("ft.search i sea"), &catalog).unwrap());
         let tags = |from| ShardRequest::Tags { index: name("i"), field: name("f"), from };
         let rows = |count| ShardRequest::ReadCursor { index: name("i"), cursor: 7, count };
         let terms = Arc::new(split("sea eagle"));
@@ -209,7 +274,10 @@ mod tests {
             (ShardRequest::DeleteCursor { index: name("i"), cursor: 7 }, "#search forget i 7"),
         ] {
             assert_eq!(joined(&request), line);
-            assert_eq!(joined(&ShardRequest::decode(split(line).as_args())), line);
+            assert_eq!(
+                joined(&ShardRequest::decode(split(line).as_args(), &catalog).unwrap()),
+                line
+            );
         }
     }
 
@@ -221,7 +289,7 @@ mod tests {
             TermStats { documents: 9, total_tokens: 40, doc_freqs, skips_term_weights: false };
         let request = ShardRequest::Resume { task: 3, stats: Some(Arc::new(sent.clone())) };
         assert!(joined(&request).starts_with("#search weigh 3 "));
-        let decoded = ShardRequest::decode(request.encode().as_args());
+        let decoded = ShardRequest::decode(request.encode().as_args(), &Arc::default()).unwrap();
         let ShardRequest::Resume { task: 3, stats: Some(stats) } = decoded else { panic!() };
         assert_eq!((stats.documents, stats.total_tokens), (9, 40));
         assert_eq!(stats.doc_freqs, sent.doc_freqs);

@@ -9,20 +9,18 @@ use eagle_resp::Args;
 
 use super::{
     encoding::{WireReader, WireWriter},
-    shard_request::ShardRequest,
+    shard_request::{ParsedSearch, ShardRequest},
     shard_search::{ResultSlice, SearchTask},
 };
 use crate::{
+    call::Call,
     search::{
         error::{CatalogError, ExecutionError, SearchError},
         index::shard_indexes::LocalIndex,
-        query::{
-            matcher::{TermStats, WEIGHTED_TERMS_MAX},
-            request::SearchRequest,
-        },
+        query::matcher::{TermStats, WEIGHTED_TERMS_MAX},
         text::tokenizer::{FIRST_PLAIN_TERM, edit_distance},
     },
-    shard::Shard,
+    shard::{ExecOptions, Shard},
 };
 
 /// The budget of one step of building an index for a search, in units of the time to process one
@@ -54,6 +52,11 @@ impl<'a> ShardResponse<'a> {
             Some((_, rest)) => Self::Data(WireReader(rest)),
         }
     }
+}
+
+/// The response for a request that has failed.
+pub(super) fn encode_error(error: &SearchError) -> Vec<u8> {
+    format!("!{error}").into_bytes()
 }
 
 /// The statistics of an index.
@@ -140,8 +143,21 @@ impl TermStats {
 }
 
 impl Shard {
+    /// Executes a request of a search coordinator. The reply is the encoded response.
+    pub fn execute_search(
+        &mut self,
+        request: &ShardRequest,
+        call: &mut Call<'_>,
+        exec_options: ExecOptions,
+    ) {
+        self.set_time(call.now);
+        self.stats.commands += 1;
+        self.exec_options = ExecOptions { removes_expired: false, ..exec_options };
+        call.reply.bulk(&self.handle_search_request(request));
+    }
+
     /// Handles a request of the coordinator, and returns the encoded response.
-    pub(crate) fn handle_search_request(&mut self, request: ShardRequest) -> Vec<u8> {
+    pub(crate) fn handle_search_request(&mut self, request: &ShardRequest) -> Vec<u8> {
         self.index_dirty_keys();
         self.drop_abandoned_searches();
         let is_cancel = matches!(request, ShardRequest::Cancel(_));
@@ -153,35 +169,32 @@ impl Shard {
             return vec![b'.'];
         }
         let response = match request {
-            ShardRequest::Search(command) => self.start_search_task(command.as_args(), false),
-            ShardRequest::CountTerms(command) => self.start_search_task(command.as_args(), true),
+            ShardRequest::Search(search) => self.start_search_task(search, false),
+            ShardRequest::CountTerms(search) => self.start_search_task(search, true),
             ShardRequest::Resume { task, stats } => {
-                self.resume_with_stats(task, stats.map(Arc::unwrap_or_clone))
+                self.resume_with_stats(*task, stats.as_deref().cloned())
             }
             ShardRequest::NextSlice(task) => {
-                self.take_search_task(task).and_then(|task| self.run_search_slice(task, false))
+                self.take_search_task(*task).and_then(|task| self.run_search_slice(task, false))
             }
             ShardRequest::FinishEarly(task) => {
-                self.take_search_task(task).and_then(|task| self.run_search_slice(task, true))
+                self.take_search_task(*task).and_then(|task| self.run_search_slice(task, true))
             }
             ShardRequest::Cancel(task) => {
-                drop(self.take_search_task(task));
+                drop(self.take_search_task(*task));
                 Ok(WireWriter::with_tag(b'='))
             }
-            ShardRequest::IndexStats(index) => self.index_stats(&index),
-            ShardRequest::Tags { index, field, from } => self.tag_batch(&index, &field, &from),
+            ShardRequest::IndexStats(index) => self.index_stats(index),
+            ShardRequest::Tags { index, field, from } => self.tag_batch(index, field, from),
             ShardRequest::SimilarTerms { index, distance_max, from, terms } => {
-                self.similar_terms(&index, distance_max, &from, terms.as_args())
+                self.similar_terms(index, *distance_max, from, terms.as_args())
             }
             ShardRequest::ReadCursor { index, cursor, count } => {
-                self.read_cursor(&index, cursor, count)
+                self.read_cursor(index, *cursor, *count)
             }
-            ShardRequest::DeleteCursor { index, cursor } => self.delete_cursor(&index, cursor),
+            ShardRequest::DeleteCursor { index, cursor } => self.delete_cursor(index, *cursor),
         };
-        match response {
-            Ok(wire) => wire.0,
-            Err(error) => format!("!{error}").into_bytes(),
-        }
+        response.map_or_else(|error| encode_error(&error), |wire| wire.0)
     }
 
     fn local_index(&mut self, name: &[u8]) -> Result<&mut LocalIndex, SearchError> {
@@ -190,20 +203,13 @@ impl Shard {
         Ok(local.ok_or(CatalogError::UnknownIndex)?)
     }
 
-    /// Parses the client's command with this shard's catalog, which may be older or newer than the
-    /// coordinator's.
-    fn parse_search_request(&self, args: Args<'_>) -> Result<SearchRequest, SearchError> {
-        let is_aggregation = args.get(0).is_some_and(|name| name == b"ft.aggregate");
-        SearchRequest::parse(args, is_aggregation, &self.search.catalog)
-    }
-
     /// Starts a search task. With `reports_stats`, the coordinator wants its term statistics first.
     fn start_search_task(
         &mut self,
-        args: Args<'_>,
+        search: &ParsedSearch,
         reports_stats: bool,
     ) -> Result<WireWriter, SearchError> {
-        let request = self.parse_search_request(args)?;
+        let request = Arc::unwrap_or_clone(search.request_for(&self.search.catalog)?);
         let now = self.now;
         self.search.last_id += 1;
         let (id, memory) = (self.search.last_id, self.search.memory.clone());
