@@ -11,6 +11,7 @@
 //! | `text` | tokens, phonetic codes and highlighting |
 //! | `vector` | distances, quantization, and the HNSW graph |
 //! | `index` | the indexes of a shard: field indexes and inverted indexes |
+//! | `persistence` | the file in which a shard saves its indexes |
 //! | `query` | requests, the query language, matching and scores |
 //! | `aggregate` | `FT.AGGREGATE` and its cursors |
 //! | `exec` | the coordinator on the client's core, and each shard's part of a search |
@@ -25,6 +26,7 @@ mod aggregate;
 mod error;
 pub(crate) mod exec;
 mod index;
+mod persistence;
 mod query;
 mod schema;
 mod text;

@@ -268,11 +268,6 @@ impl Shard {
         let keys = self.len(crate::call::DbId(0)) as u64;
         let LocalIndex { index, build, scanned_keys, .. } = self.local_index(name)?;
         let tags = (0..index.fields.len()).filter_map(|at| index.tag_index(at));
-        // All vectors of a field have the same size.
-        let vectors = index.fields.iter().filter_map(|field| {
-            let first = field.vector(field.docs_with_field.min()?)?;
-            Some(first.bytes() as u64 * field.docs_with_field.len())
-        });
         let mut stats = IndexStats {
             documents: index.len(),
             doc_ids: index.doc_ids_used() as u64,
@@ -280,7 +275,7 @@ impl Shard {
             records: index.total_tokens + tags.map(|tags| tags.len() as u64).sum::<u64>(),
             bytes: index.bytes() as u64,
             failures: index.indexing_failures,
-            vector_bytes: vectors.sum::<u64>() + index.graph_bytes() as u64,
+            vector_bytes: index.graph_bytes() as u64,
             pending_vectors: index.pending_vector_count(),
             shards_building: u64::from(build.is_some()),
             progress: if build.is_some() {

@@ -77,7 +77,7 @@ pub(crate) enum ParsedField {
     Numeric(Vec<f64>),
     Point([f64; 2]),
     Shape(GeoShape),
-    Vector(FloatVector),
+    Vector(Vec<FloatVector>),
 }
 
 /// Sets an element of a list, growing the list if needed.
@@ -221,7 +221,7 @@ impl ParsedField {
             }
             FieldType::Geo => parse_geo_point(value).map(Self::Point),
             FieldType::GeoShape { is_flat } => GeoShape::parse(value, *is_flat).map(Self::Shape),
-            FieldType::Vector(params) => params.decode(value).map(Self::Vector),
+            FieldType::Vector(params) => params.decode_all(value).map(Self::Vector),
         }
     }
 }
@@ -317,8 +317,8 @@ impl FieldIndex {
             }
             (FieldValues::Vector(vectors), value) => {
                 let vector = match value {
-                    Some(ParsedField::Vector(vector)) => Some(vector),
-                    _ => None,
+                    Some(ParsedField::Vector(vector)) => vector,
+                    _ => Vec::new(),
                 };
                 vectors.set(doc_id, vector);
             }
@@ -366,10 +366,6 @@ impl FieldIndex {
             FieldValues::Tag(_, tags) => tags.get(doc_id as usize).map_or(&[], |tags| tags),
             _ => &[],
         }
-    }
-
-    pub(crate) fn vector(&self, doc_id: u32) -> Option<&FloatVector> {
-        self.vectors()?.get(doc_id)
     }
 
     pub(crate) fn vectors(&self) -> Option<&VectorIndex> {
@@ -421,7 +417,7 @@ impl FieldIndex {
                 FieldValues::Numeric(numbers) => numbers.bytes(doc_id),
                 FieldValues::Geo(..) => 40,
                 FieldValues::Shape(_) => 16 + self.shape(doc_id).map_or(0, GeoShape::bytes),
-                FieldValues::Vector(_) => 64 + self.vector(doc_id).map_or(0, FloatVector::bytes),
+                FieldValues::Vector(_) => 0,
             }
     }
 }

@@ -430,10 +430,10 @@ impl DocumentIndex {
     /// The number of vectors that are not in a graph yet.
     pub(super) fn pending_vector_count(&self) -> u64 {
         let vectors = self.fields.iter().filter_map(FieldIndex::vectors);
-        vectors.filter(|vectors| vectors.has_work()).map(|vectors| vectors.pending().len()).sum()
+        vectors.filter(|vectors| vectors.has_work()).map(VectorIndex::pending_count).sum()
     }
 
-    /// The approximate memory of the HNSW graphs.
+    /// The approximate memory of the vector indexes.
     pub(super) fn graph_bytes(&self) -> usize {
         self.fields.iter().filter_map(FieldIndex::vectors).map(VectorIndex::bytes).sum()
     }

@@ -11,7 +11,7 @@
 //! Existing keys are indexed in small steps, whose budgets count *records*: the time to process one
 //! log record. A search helps with that build, and waits until it is done.
 
-use std::sync::Arc;
+use std::{ops::Range, sync::Arc};
 
 use super::{DocumentIndex, document_source::DocumentSource, inverted_index::ActiveSearches};
 use crate::{
@@ -191,12 +191,12 @@ impl LocalIndexes {
         self.catalog = Arc::clone(catalog);
     }
 
-    /// Reindexes a key.
-    fn reindex_key(&mut self, shard: &Shard, key: &[u8]) {
+    /// Reindexes a key in the indexes at these positions.
+    fn reindex_key(&mut self, shard: &Shard, key: &[u8], positions: Range<usize>) {
         let source = shard.document_source(key);
         let expires_at = source.as_ref().and_then(|_| shard.document_expiry(key));
         let active_searches = self.active_searches();
-        for LocalIndex { index, last_used, .. } in &mut self.indexes {
+        for LocalIndex { index, last_used, .. } in &mut self.indexes[positions] {
             if !index.definition.covers_key(key) {
                 continue;
             }
@@ -303,7 +303,7 @@ impl Shard {
             search.apply_catalog(&catalog, false, self.now);
             dirty.prefixes.clear();
         }
-        keys.iter().for_each(|key| search.reindex_key(self, key));
+        keys.iter().for_each(|key| search.reindex_key(self, key, 0..search.indexes.len()));
         self.search = search;
     }
 
@@ -312,14 +312,14 @@ impl Shard {
     pub(crate) fn reindex_expired(&mut self, count: usize) -> bool {
         let now = self.now;
         let mut search = std::mem::take(&mut self.search);
-        let mut expired_keys = Vec::new();
-        for local in &mut search.indexes {
-            expired_keys
-                .extend(local.index.take_expired(now, count.saturating_sub(expired_keys.len())));
+        let mut done = 0;
+        for at in 0..search.indexes.len() {
+            let keys = search.indexes[at].index.take_expired(now, count - done);
+            keys.iter().for_each(|key| search.reindex_key(self, key, at..at + 1));
+            done += keys.len();
         }
-        expired_keys.iter().for_each(|key| search.reindex_key(self, key));
         self.search = search;
-        expired_keys.len() >= count
+        done >= count
     }
 
     /// Drops the search tasks and cursors that their clients have abandoned.
@@ -377,7 +377,7 @@ impl Shard {
                 // Tokenizing a document takes longer than finding it.
                 done += 1 + 4 * keys.len();
                 search.indexes[at].build = Some(next).filter(|next| *next != DashCursor::START);
-                keys.drain(..).for_each(|key| search.reindex_key(self, &key));
+                keys.drain(..).for_each(|key| search.reindex_key(self, &key, at..at + 1));
             }
         }
         self.search = search;

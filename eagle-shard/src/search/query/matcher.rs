@@ -27,7 +27,7 @@ use crate::{
             field_index::{FieldValues, IndexedText},
             geometry::{GeoShape, ShapeRelation},
         },
-        schema::{FieldType, IndexDefinition},
+        schema::IndexDefinition,
         text::{
             phonetics::phonetic_code,
             tokenizer::{PHONETIC_PREFIX, STEM_PREFIX, SYNONYM_PREFIX, prefixed_term},
@@ -655,8 +655,7 @@ pub(crate) fn distance(
     vector: &FloatVector,
     doc_id: u32,
 ) -> Option<f64> {
-    let FieldType::Vector(params) = &index.definition.attributes[at].kind else { return None };
-    Some(params.distance(vector, index.fields[at].vector(doc_id)?))
+    index.fields[at].vectors()?.distance(doc_id, vector)
 }
 
 /// Whether the texts contain one term of each part, close enough together. The texts are treated as

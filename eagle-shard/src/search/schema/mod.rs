@@ -526,6 +526,7 @@ fn parse_vector_params(arguments: &mut ArgReader<'_>) -> Result<VectorParams, Se
         dimensions: dimensions.ok_or_else(|| missing("DIM"))?,
         metric: metric.ok_or_else(|| missing("DISTANCE_METRIC"))?,
         hnsw,
+        is_multi_value: false,
     })
 }
 

@@ -1,6 +1,7 @@
 //! Vector types and exact distance functions, using the widest SIMD instructions of the CPU.
 
 use fearless_simd::{Level, dispatch, prelude::*};
+use xxhash_rust::xxh3::xxh3_64;
 
 /// A distance metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -96,6 +97,8 @@ pub(crate) struct VectorParams {
     pub(crate) metric: DistanceMetric,
     /// The HNSW parameters: `M`, `EF_CONSTRUCTION`, `EF_RUNTIME`.
     pub(crate) hnsw: [u64; 3],
+    /// A value may be several vectors, one after the other. Only JSON documents have those.
+    pub(crate) is_multi_value: bool,
 }
 
 /// The components of a vector. For the cosine metric it is normalized.
@@ -125,6 +128,21 @@ impl FloatVector {
             Self::Double(components) => (&[], components),
         };
         singles.iter().copied().map(f64::from).chain(doubles.iter().copied())
+    }
+
+    /// The square of the Euclidean distance, whatever the metric of the field.
+    pub(super) fn squared_distance(&self, other: &Self) -> f64 {
+        match (self, other) {
+            (Self::Single(one), Self::Single(other)) => f64::from(square_single(one, other)),
+            (Self::Double(one), Self::Double(other)) => square_double(one, other),
+            _ => unreachable!("all vectors of a field are of one type"),
+        }
+    }
+
+    /// A hash of the components.
+    pub(super) fn fingerprint(&self) -> u64 {
+        let add = |sum: u64, number: f64| sum.rotate_left(7).wrapping_add(number.to_bits());
+        xxh3_64(&self.components().fold(0, add).to_le_bytes())
     }
 }
 
@@ -227,7 +245,16 @@ impl VectorParams {
         self.algorithm != "FLAT"
     }
 
-    /// Decodes the value of a field. `None` if it has the wrong dimension.
+    /// Decodes the value of a field. `None` if it has the wrong length.
+    pub(crate) fn decode_all(&self, bytes: &[u8]) -> Option<Vec<FloatVector>> {
+        if !self.is_multi_value || bytes.is_empty() {
+            return self.decode(bytes).map(|vector| vec![vector]);
+        }
+        let vectors = bytes.chunks(self.dimensions * self.element_type.bytes());
+        vectors.map(|vector| self.decode(vector)).collect()
+    }
+
+    /// Decodes one vector. `None` if it has the wrong dimension.
     pub(crate) fn decode(&self, bytes: &[u8]) -> Option<FloatVector> {
         if bytes.len() != self.dimensions * self.element_type.bytes() {
             return None;
@@ -281,7 +308,8 @@ mod tests {
     use super::*;
 
     fn form(element_type: VectorType, dimensions: usize, metric: DistanceMetric) -> VectorParams {
-        VectorParams { algorithm: "FLAT", element_type, dimensions, metric, hnsw: [0; 3] }
+        let (hnsw, is_multi_value) = ([0; 3], false);
+        VectorParams { algorithm: "FLAT", element_type, dimensions, metric, hnsw, is_multi_value }
     }
 
     #[test]

@@ -146,6 +146,11 @@ impl LayerSearch {
         self.best.iter().map(|candidate| candidate.node)
     }
 
+    /// The distance of the worst result.
+    pub(super) fn farthest_distance(&self) -> f32 {
+        self.best.peek().map_or(f32::INFINITY, |worst| worst.distance)
+    }
+
     /// Takes the results, nearest first.
     pub(super) fn take_results(&mut self) -> Vec<NodeDistance> {
         std::mem::take(&mut self.best).into_sorted_vec()
@@ -211,6 +216,8 @@ pub(super) struct NodeInsertion {
     top_layer: usize,
     /// The entry point for the next layer.
     entry_point: NodeDistance,
+    /// No link leads to the node yet.
+    may_be_duplicate: bool,
     stage: LinkStage,
 }
 
@@ -232,9 +239,14 @@ impl NodeInsertion {
         ef_construction: usize,
     ) -> Self {
         let stage = LinkStage::Search(LayerSearch::new(highest, 1));
-        let mut insertion = Self { node, top_layer, entry_point, stage };
+        let mut insertion = Self { node, top_layer, entry_point, may_be_duplicate: false, stage };
         insertion.search_layer(highest, ef_construction);
         insertion
+    }
+
+    /// Allows the node to become a duplicate of a neighbor instead of being linked.
+    pub(super) fn may_be_duplicate(self, may_be_duplicate: bool) -> Self {
+        Self { may_be_duplicate, ..self }
     }
 
     /// Starts the search of a layer. Above the node's own layers, it only looks for the nearest
@@ -266,6 +278,12 @@ impl NodeInsertion {
                     self.search_layer(layer - 1, vectors.ef_construction());
                 } else {
                     found.retain(|candidate| vectors.is_live(candidate.node));
+                    if std::mem::take(&mut self.may_be_duplicate)
+                        && let Some(representative) = vectors.find_representative(node, &found)
+                    {
+                        vectors.add_duplicate(node, representative);
+                        return None;
+                    }
                     let selection = NeighborSelection::new(found, vectors.links_max(1));
                     self.stage = LinkStage::Select(layer, selection);
                 }

@@ -15,6 +15,7 @@ use eagle_pmem::prefetch_slice;
 use fearless_simd::{Level, dispatch};
 
 use super::distance::{DistanceMetric, FloatVector};
+use crate::search::persistence::codec::{Decoder, Encoder};
 
 /// Codes per block. A list that grows by blocks is never copied.
 const CODES_PER_BLOCK: usize = 1024;
@@ -117,6 +118,29 @@ impl QuantizedVectors {
         let range = at * self.dimensions..(at + 1) * self.dimensions;
         numbers[range].copy_from_slice(&code.numbers);
         metadata[at] = code.metadata;
+    }
+
+    pub(super) fn save_origin(&self, out: &mut Encoder) {
+        out.slice(&self.origin);
+    }
+
+    pub(super) fn load_origin(&mut self, input: &mut Decoder<'_>) -> Option<()> {
+        self.origin = input.slice()?.collect();
+        Some(())
+    }
+
+    pub(super) fn save_code(&self, node: u32, out: &mut Encoder) {
+        let (numbers, metadata) = self.view(node);
+        out.slice(numbers);
+        out.put(metadata.scale);
+        out.put(metadata.squared_norm);
+    }
+
+    pub(super) fn load_code(&mut self, node: u32, input: &mut Decoder<'_>) -> Option<()> {
+        let numbers: Vec<i8> = input.slice()?.collect();
+        let metadata = CodeScale { scale: input.get()?, squared_norm: input.get()? };
+        let is_valid = numbers.len() == self.dimensions;
+        is_valid.then(|| self.set(node, &QuantizedVector { numbers, metadata }))
     }
 
     fn view(&self, node: u32) -> CodeView<'_> {

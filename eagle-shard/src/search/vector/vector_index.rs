@@ -7,15 +7,25 @@
 //!
 //! A write only adds its vector to the pending set. So it is searchable at once, and no client
 //! waits until it is *linked*: inserted into the graph.
+//!
+//! Each vector of a document is a node. Equal or almost equal vectors would link only to each
+//! other, and trap every search that comes by. So only the first is linked, and *represents* the
+//! others, its *duplicates*. It stays in the graph as long as it has any.
 
-use std::cell::Cell;
+mod persistence;
+mod search;
+#[cfg(test)]
+mod tests;
+
+use std::{collections::BTreeMap, iter};
 
 use roaring::RoaringBitmap;
 
+pub(crate) use self::search::{HnswOutcome, HnswSearch, HnswTarget};
 use super::{
     distance::{FloatVector, VectorParams},
-    hnsw::{GraphRepair, LAYERS_MAX, LayerSearch, NodeDistance, NodeInsertion, repair_links},
-    quantization::{QuantizedVector, QuantizedVectors},
+    hnsw::{GraphRepair, LAYERS_MAX, NodeDistance, NodeInsertion, repair_links},
+    quantization::QuantizedVectors,
 };
 
 /// The number of vectors from which a graph is built. With fewer, brute force is faster.
@@ -24,17 +34,19 @@ const GRAPH_VECTORS_MIN: u64 = 1000;
 const NODES_PER_BLOCK: usize = 1024;
 /// The dimension from which the graph uses quantized vectors. Below it, they save little.
 const QUANTIZE_DIMENSIONS_MIN: usize = 64;
-/// The doc ID of a deleted node.
-const DELETED: u32 = u32::MAX;
+/// Stands for no document and no node.
+const NONE: u32 = u32::MAX;
+/// The approximate memory of a node, besides its vector and links.
+const NODE_BYTES: usize = size_of::<VectorNode>() + 16;
+/// A vector is a duplicate if its squared distance from another is at most this fraction of the
+/// squared radius of its neighborhood.
+const DUPLICATE_DISTANCE_RATIO: f64 = 1e-4;
+/// The number of slots in the cache of recently linked nodes.
+const RECENT_NODES: usize = 256;
 /// The fixed cost of a distance computation, in work units (comparisons of numbers).
 const DISTANCE_WORK: usize = 40;
 /// The graph is repaired when about one in this many nodes is deleted.
 const REPAIR_DIVISOR: usize = 10;
-/// A range search widens its radius by this factor, because paths to nodes inside it may pass
-/// outside.
-const RADIUS_FACTOR: f64 = 1.05;
-/// The minimum `ef` of a range search.
-const RADIUS_EF: usize = 64;
 /// The number of nodes that are repaired after each insertion.
 const REPAIRS_PER_INSERT: usize = 8;
 
@@ -42,9 +54,33 @@ const REPAIRS_PER_INSERT: usize = 8;
 #[derive(Debug)]
 struct VectorNode {
     vector: FloatVector,
+    /// [`NONE`] if the document no longer has this vector.
     doc_id: u32,
+    /// The document's next node.
+    next: u32,
+    /// The node of which this is a duplicate.
+    representative: u32,
+    has_duplicates: bool,
     /// The links of each layer. A node without layers was never linked, so nothing leads to it.
     layers: Vec<Vec<u32>>,
+}
+
+impl VectorNode {
+    fn new(vector: FloatVector, doc_id: u32, next: u32) -> Self {
+        let layers = Vec::new();
+        Self { vector, doc_id, next, representative: NONE, has_duplicates: false, layers }
+    }
+
+    fn live_doc(&self) -> Option<u32> {
+        Some(self.doc_id).filter(|doc_id| *doc_id != NONE)
+    }
+}
+
+/// The duplicates of a node, and their documents.
+#[derive(Debug, Default)]
+struct Duplicates {
+    nodes: RoaringBitmap,
+    docs: RoaringBitmap,
 }
 
 /// The vector index of a field.
@@ -54,10 +90,19 @@ pub(crate) struct VectorIndex {
     nodes: Vec<Vec<VectorNode>>,
     quantized: Option<QuantizedVectors>,
     free: Vec<u32>,
-    /// The node of each document.
+    /// The first node of each document.
     doc_nodes: Vec<u32>,
-    /// Documents whose vectors are not linked yet.
+    /// The number of documents with vectors, and of their vectors.
+    doc_count: usize,
+    vector_count: usize,
+    /// Nodes that are not linked yet, and their documents.
     pending: RoaringBitmap,
+    pending_docs: RoaringBitmap,
+    /// By representative.
+    duplicates: BTreeMap<u32, Duplicates>,
+    /// Linked nodes by the hash of their vector. It finds frequent duplicates without a search,
+    /// which fails for a vector that is not nearest to itself, such as the zero vector.
+    recent_nodes: Vec<u32>,
     /// The entry point: a node of the highest layer.
     entry_point: Option<u32>,
     /// Nodes that were deleted since the last repair started.
@@ -69,64 +114,8 @@ pub(crate) struct VectorIndex {
     /// Increases when nodes are freed, which makes running searches restart.
     generation: u64,
     rng: fastrand::Rng,
-    /// The approximate memory of links and deleted vectors.
+    /// The approximate memory of the nodes in use.
     bytes: usize,
-}
-
-/// The target of an HNSW search.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct HnswTarget<'v> {
-    vector: &'v FloatVector,
-    /// The number of nearest neighbors wanted.
-    count: usize,
-    /// `EF_RUNTIME`. `None` means the index's default.
-    ef: Option<usize>,
-    /// All nodes within this distance are wanted too.
-    radius: f32,
-}
-
-impl<'v> HnswTarget<'v> {
-    /// The nearest of the accepted documents.
-    pub(crate) fn nearest(vector: &'v FloatVector, count: usize, ef: Option<usize>) -> Self {
-        Self { vector, count, ef, radius: f32::NEG_INFINITY }
-    }
-
-    /// All documents within a radius, and perhaps some beyond it.
-    pub(crate) fn within(vector: &'v FloatVector, radius: f64) -> Self {
-        let radius = (radius * RADIUS_FACTOR + f64::from(f32::EPSILON)) as f32;
-        Self { vector, count: RADIUS_EF, ef: None, radius }
-    }
-
-    fn has_radius(&self) -> bool {
-        self.radius >= 0.0
-    }
-}
-
-/// An HNSW search that runs in slices: steps of bounded work.
-#[derive(Debug)]
-pub(crate) struct HnswSearch {
-    layer_search: LayerSearch,
-    quantized_target: QuantizedVector,
-    /// The `ef` of the lowest layer.
-    ef: usize,
-    generation: u64,
-    /// The number of distances computed so far.
-    compared: usize,
-    /// The number of distances beyond which brute force is as fast.
-    compared_max: usize,
-    /// Candidates that were not linked yet when the search started.
-    pending: RoaringBitmap,
-}
-
-/// The outcome of one slice of an HNSW search.
-#[derive(Debug)]
-pub(crate) enum HnswOutcome {
-    /// There is more to do.
-    InProgress,
-    /// The search is complete, and [`VectorIndex::results`] returns its results.
-    Complete,
-    /// Too few nearby documents pass the filter, so all candidates must be compared.
-    UseBruteForce,
 }
 
 impl VectorIndex {
@@ -139,7 +128,12 @@ impl VectorIndex {
                 .then(|| QuantizedVectors::new(params.dimensions, params.metric)),
             free: Vec::new(),
             doc_nodes: Vec::new(),
+            doc_count: 0,
+            vector_count: 0,
             pending: RoaringBitmap::new(),
+            pending_docs: RoaringBitmap::new(),
+            duplicates: BTreeMap::new(),
+            recent_nodes: Vec::new(),
             entry_point: None,
             deleted: Vec::new(),
             insertion: None,
@@ -159,96 +153,197 @@ impl VectorIndex {
         &mut self.nodes[node as usize / NODES_PER_BLOCK][node as usize % NODES_PER_BLOCK]
     }
 
-    fn node_of(&self, doc_id: u32) -> Option<u32> {
-        self.doc_nodes.get(doc_id as usize).copied().filter(|node| *node != DELETED)
+    fn node_count(&self) -> usize {
+        self.nodes.last().map_or(0, |last| (self.nodes.len() - 1) * NODES_PER_BLOCK + last.len())
     }
 
-    pub(crate) fn get(&self, doc_id: u32) -> Option<&FloatVector> {
-        self.node_of(doc_id).map(|node| &self.node(node).vector)
+    fn nodes_of(&self, doc_id: u32) -> impl Iterator<Item = u32> {
+        let some = |node: u32| (node != NONE).then_some(node);
+        let first = self.doc_nodes.get(doc_id as usize).copied().and_then(some);
+        iter::successors(first, move |node| some(self.node(*node).next))
     }
 
-    /// Replaces or removes the vector of a document.
-    pub(crate) fn set(&mut self, doc_id: u32, vector: Option<FloatVector>) {
-        if let Some(old) = self.node_of(doc_id) {
-            self.doc_nodes[doc_id as usize] = DELETED;
-            self.pending.remove(doc_id);
-            self.delete_node(old);
+    /// The document of a node, and those of its duplicates.
+    fn docs_of(&self, node: u32) -> impl Iterator<Item = u32> {
+        let entry = self.node(node);
+        let duplicates = entry.has_duplicates.then(|| self.duplicates.get(&node)).flatten();
+        entry.live_doc().into_iter().chain(duplicates.into_iter().flat_map(|found| &found.docs))
+    }
+
+    /// The exact distance from the nearest vector of a document. `None` if it has none.
+    pub(crate) fn distance(&self, doc_id: u32, target: &FloatVector) -> Option<f64> {
+        let distance = |node| self.params.distance(target, &self.node(node).vector);
+        self.nodes_of(doc_id).map(distance).reduce(f64::min)
+    }
+
+    /// Replaces the vectors of a document.
+    pub(crate) fn set(&mut self, doc_id: u32, vectors: impl IntoIterator<Item = FloatVector>) {
+        let first = self.doc_nodes.get_mut(doc_id as usize);
+        let mut node = first.map_or(NONE, |first| std::mem::replace(first, NONE));
+        self.doc_count -= usize::from(node != NONE);
+        self.pending_docs.remove(doc_id);
+        while node != NONE {
+            let next = self.node(node).next;
+            self.remove_from_document(node);
+            node = next;
         }
-        let Some(vector) = vector else { return };
-        let code = self.quantized.as_mut().map(|codes| codes.quantize_new(&vector));
-        let node = VectorNode { vector, doc_id, layers: Vec::new() };
-        let at = match self.free.pop() {
-            Some(at) => {
-                *self.node_mut(at) = node;
-                at
-            }
-            None => {
-                if self.nodes.last().is_none_or(|block| block.len() == NODES_PER_BLOCK) {
-                    self.nodes.push(Vec::with_capacity(NODES_PER_BLOCK));
+        for vector in vectors {
+            let code = self.quantized.as_mut().map(|codes| codes.quantize_new(&vector));
+            self.bytes += self.node_bytes() + vector.bytes();
+            let entry = VectorNode::new(vector, doc_id, NONE);
+            let node = match self.free.pop() {
+                Some(node) => {
+                    *self.node_mut(node) = entry;
+                    node
                 }
-                let (blocks, last) = (self.nodes.len(), self.nodes.last_mut().expect("a block"));
-                last.push(node);
-                ((blocks - 1) * NODES_PER_BLOCK + last.len() - 1) as u32
+                None => self.push_node(entry),
+            };
+            self.add_to_document(node);
+            if let (Some(codes), Some(code)) = (&mut self.quantized, code) {
+                codes.set(node, &code);
             }
-        };
-        if doc_id as usize >= self.doc_nodes.len() {
-            self.doc_nodes.resize(doc_id as usize + 1, DELETED);
-        }
-        self.doc_nodes[doc_id as usize] = at;
-        if let (Some(codes), Some(code)) = (&mut self.quantized, code) {
-            codes.set(at, &code);
-            self.bytes += codes.bytes_per_code();
-        }
-        if self.params.has_graph() {
-            self.pending.insert(doc_id);
+            if self.params.has_graph() {
+                self.mark_pending(node);
+            }
         }
     }
 
-    /// Deletes a node. It is freed at once, unless links may lead to it.
-    fn delete_node(&mut self, node: u32) {
-        let is_quantized = self.quantized.is_some();
+    fn push_node(&mut self, entry: VectorNode) -> u32 {
+        if self.nodes.last().is_none_or(|block| block.len() == NODES_PER_BLOCK) {
+            self.nodes.push(Vec::with_capacity(NODES_PER_BLOCK));
+        }
+        self.nodes.last_mut().expect("a block").push(entry);
+        (self.node_count() - 1) as u32
+    }
+
+    /// Adds a node to the list of its document.
+    fn add_to_document(&mut self, node: u32) {
+        let at = self.node(node).doc_id as usize;
+        if at >= self.doc_nodes.len() {
+            self.doc_nodes.resize(at + 1, NONE);
+        }
+        let next = std::mem::replace(&mut self.doc_nodes[at], node);
+        self.node_mut(node).next = next;
+        self.doc_count += usize::from(next == NONE);
+        self.vector_count += 1;
+    }
+
+    /// Takes a node from its document, which loses all its nodes.
+    fn remove_from_document(&mut self, node: u32) {
+        self.vector_count -= 1;
+        self.pending.remove(node);
         let entry = self.node_mut(node);
-        entry.doc_id = DELETED;
-        let is_linked = !entry.layers.is_empty();
-        if is_quantized || !is_linked {
+        let doc_id = std::mem::replace(&mut entry.doc_id, NONE);
+        let representative = std::mem::replace(&mut entry.representative, NONE);
+        self.delete_if_unused(node);
+        let Some(duplicates) = self.duplicates.get_mut(&representative) else { return };
+        duplicates.nodes.remove(node);
+        duplicates.docs.remove(doc_id);
+        if duplicates.nodes.is_empty() {
+            self.duplicates.remove(&representative);
+            self.node_mut(representative).has_duplicates = false;
+            self.delete_if_unused(representative);
+        }
+    }
+
+    /// Deletes a node that has neither a document nor duplicates. It is freed at once, unless links
+    /// may lead to it.
+    fn delete_if_unused(&mut self, node: u32) {
+        if self.is_live(node) {
+            return;
+        }
+        if self.layer_count(node) == 0 {
+            return self.free(node);
+        }
+        if self.quantized.is_some() {
             // A deleted node that searches still traverse only needs its quantized vector.
-            entry.vector = FloatVector::default();
+            self.bytes -= std::mem::take(&mut self.node_mut(node).vector).bytes();
         }
-        if is_linked {
-            self.bytes += entry.vector.bytes();
-            self.deleted.push(node);
-        } else {
-            self.free(node);
-        }
+        self.deleted.push(node);
     }
 
     /// Makes a node available for reuse.
     fn free(&mut self, node: u32) {
-        self.bytes -= self.quantized.as_ref().map_or(0, QuantizedVectors::bytes_per_code);
+        let empty = VectorNode::new(FloatVector::default(), NONE, NONE);
+        let old = std::mem::replace(self.node_mut(node), empty);
+        self.bytes -= self.node_bytes() + old.vector.bytes() + self.link_bytes(old.layers.len());
         self.free.push(node);
     }
 
-    /// The approximate memory besides the vectors of documents.
+    fn mark_pending(&mut self, node: u32) {
+        self.pending.insert(node);
+        self.pending_docs.insert(self.node(node).doc_id);
+    }
+
+    fn clear_pending(&mut self, node: u32) {
+        self.pending.remove(node);
+        let doc_id = self.node(node).doc_id;
+        if !self.nodes_of(doc_id).any(|other| self.pending.contains(other)) {
+            self.pending_docs.remove(doc_id);
+        }
+    }
+
+    /// Makes a node that no link leads to a duplicate of a linked one.
+    pub(super) fn add_duplicate(&mut self, node: u32, representative: u32) {
+        let entry = self.node_mut(node);
+        entry.representative = representative;
+        let (doc_id, layers) = (entry.doc_id, std::mem::take(&mut entry.layers));
+        self.bytes -= self.link_bytes(layers.len());
+        self.node_mut(representative).has_duplicates = true;
+        let duplicates = self.duplicates.entry(representative).or_default();
+        duplicates.nodes.insert(node);
+        duplicates.docs.insert(doc_id);
+    }
+
+    /// The neighbor of which a node is a duplicate. `neighbors` are live, and sorted by distance.
+    pub(super) fn find_representative(&self, node: u32, neighbors: &[NodeDistance]) -> Option<u32> {
+        // By inner product, a vector need not be nearest to itself.
+        let own = self.node_distance(node, node);
+        let gap = |near: &&NodeDistance| (near.distance - own).abs();
+        let closest = neighbors.iter().min_by(|one, other| gap(one).total_cmp(&gap(other)))?.node;
+        let squared = |other| self.node(node).vector.squared_distance(&self.node(other).vector);
+        let radius = squared(neighbors.last()?.node);
+        let is_duplicate = squared(closest) <= DUPLICATE_DISTANCE_RATIO * radius;
+        (is_duplicate && radius.is_finite() && !self.pending.contains(closest)).then_some(closest)
+    }
+
+    /// A recently linked node with the same vector. Otherwise this node is remembered.
+    fn find_equal_node(&mut self, node: u32) -> Option<u32> {
+        self.recent_nodes.resize(RECENT_NODES, NONE);
+        let slot = self.node(node).vector.fingerprint() as usize % RECENT_NODES;
+        let recent = self.recent_nodes[slot];
+        if recent != NONE && self.is_live(recent) && !self.pending.contains(recent) {
+            let entry = self.node(recent);
+            if entry.vector == self.node(node).vector {
+                return Some(if entry.layers.is_empty() { entry.representative } else { recent });
+            }
+            if entry.has_duplicates {
+                return None;
+            }
+        }
+        self.recent_nodes[slot] = node;
+        None
+    }
+
+    /// The approximate memory of the index.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Documents whose vectors are not in the graph yet.
-    pub(crate) fn pending(&self) -> &RoaringBitmap {
-        &self.pending
+    /// The memory of a node in use, besides its exact vector and links.
+    fn node_bytes(&self) -> usize {
+        NODE_BYTES + self.quantized.as_ref().map_or(0, QuantizedVectors::bytes_per_code)
+    }
+
+    /// The number of vectors that are not in the graph yet.
+    pub(crate) fn pending_count(&self) -> u64 {
+        self.pending.len()
     }
 
     pub(crate) fn node_distance(&self, one: u32, other: u32) -> f32 {
         match &self.quantized {
             Some(codes) => codes.node_distance(one, other),
             None => self.params.distance(&self.node(one).vector, &self.node(other).vector) as f32,
-        }
-    }
-
-    fn distance_to(&self, target: &HnswTarget<'_>, code: &QuantizedVector, node: u32) -> f32 {
-        match &self.quantized {
-            Some(codes) => codes.distance_to(code, node),
-            None => self.params.distance(target.vector, &self.node(node).vector) as f32,
         }
     }
 
@@ -259,8 +354,10 @@ impl VectorIndex {
         }
     }
 
+    /// Whether a node stands for any document.
     pub(crate) fn is_live(&self, node: u32) -> bool {
-        self.node(node).doc_id != DELETED
+        let entry = self.node(node);
+        entry.doc_id != NONE || entry.has_duplicates
     }
 
     pub(crate) fn layer_count(&self, node: u32) -> usize {
@@ -306,7 +403,8 @@ impl VectorIndex {
 
     /// The approximate memory of the links of a node.
     fn link_bytes(&self, layers: usize) -> usize {
-        layers * (size_of::<Vec<u32>>() + 4 * self.prune_threshold(1)) + 4 * self.prune_threshold(1)
+        let links = 4 * self.prune_threshold(1);
+        layers * (size_of::<Vec<u32>>() + links) + layers.min(1) * links
     }
 
     /// The cost of a distance computation, in work units.
@@ -322,6 +420,7 @@ impl VectorIndex {
             last.truncate(last.len().saturating_sub(count));
             self.nodes.pop_if(|last| last.is_empty());
         }
+        (0..count).for_each(|_| drop(self.duplicates.pop_first()));
         !self.nodes.is_empty()
     }
 
@@ -357,8 +456,9 @@ impl VectorIndex {
                 }
             } else if self.repair.is_some() && (self.repair_quota > 0 || self.pending.is_empty()) {
                 done += self.repair_next() * distance_cost;
-            } else if let Some(doc_id) = self.pending.min() {
-                self.start_insertion(doc_id);
+            } else if let Some(node) = self.pending.min() {
+                done += distance_cost;
+                self.start_insertion(node);
             } else {
                 self.start_repair();
             }
@@ -366,23 +466,23 @@ impl VectorIndex {
         done
     }
 
-    fn start_insertion(&mut self, doc_id: u32) {
+    fn start_insertion(&mut self, node: u32) {
         self.repair_quota = REPAIRS_PER_INSERT;
         if self.repair.is_none() && self.needs_repair() {
             self.start_repair();
         }
-        let Some(node) = self.node_of(doc_id) else {
-            self.pending.remove(doc_id);
-            return;
-        };
+        // Links may lead to a node that was linked before, so it cannot become a duplicate.
+        let old = self.layer_count(node);
+        if old == 0
+            && let Some(equal) = self.find_equal_node(node)
+        {
+            self.add_duplicate(node, equal);
+            return self.clear_pending(node);
+        }
         let level_factor = (self.links_max(1) as f64).ln().recip();
         let layers = 1 + (-(1.0 - self.rng.f64()).ln() * level_factor) as usize;
         let layers = layers.min(LAYERS_MAX);
-        let old = self.node(node).layers.len();
-        if old > 0 {
-            self.bytes -= self.link_bytes(old);
-        }
-        self.bytes += self.link_bytes(layers);
+        self.bytes = self.bytes + self.link_bytes(layers) - self.link_bytes(old);
         self.node_mut(node).layers = vec![Vec::new(); layers];
         match self.entry_point {
             Some(entry) => {
@@ -390,14 +490,17 @@ impl VectorIndex {
                 let highest = self.layer_count(entry).max(1) - 1;
                 let insertion =
                     NodeInsertion::new(node, layers - 1, from, highest, self.ef_construction());
-                self.insertion = Some(insertion);
+                self.insertion = Some(insertion.may_be_duplicate(old == 0));
             }
             None => self.finish_insertion(node),
         }
     }
 
     fn finish_insertion(&mut self, node: u32) {
-        self.pending.remove(self.node(node).doc_id);
+        self.clear_pending(node);
+        if self.node(node).representative != NONE {
+            return;
+        }
         // If it has no links, no live node was reachable from the old entry point.
         let is_alone = self.links(node, 0).is_empty();
         if is_alone
@@ -421,11 +524,7 @@ impl VectorIndex {
         self.repair_quota = self.repair_quota.saturating_sub(1);
         let Some(mut repair) = self.repair.take() else { return 0 };
         let node = repair.next;
-        let nodes = self
-            .nodes
-            .last()
-            .map_or(0, |last| (self.nodes.len() - 1) * NODES_PER_BLOCK + last.len());
-        if node as usize >= nodes {
+        if node as usize >= self.node_count() {
             self.finish_repair(repair);
             return 0;
         }
@@ -454,255 +553,20 @@ impl VectorIndex {
         // Isolated nodes are searched by brute force until they are linked again.
         for node in repair.isolated {
             if self.is_live(node) && Some(node) != self.entry_point {
-                self.pending.insert(self.node(node).doc_id);
+                self.relink(node);
             }
         }
-        for node in repair.to_free {
-            let layers = self.layer_count(node);
-            self.bytes -= self.link_bytes(layers) + self.node(node).vector.bytes();
-            let entry = self.node_mut(node);
-            (entry.vector, entry.layers) = (FloatVector::default(), Vec::new());
-            self.free(node);
-        }
+        repair.to_free.into_iter().for_each(|node| self.free(node));
         self.generation += 1;
     }
 
-    /// Starts an HNSW search among the `candidates` documents. `None` if brute force is faster.
-    pub(crate) fn start_search(
-        &self,
-        target: &HnswTarget<'_>,
-        candidates: &RoaringBitmap,
-    ) -> Option<HnswSearch> {
-        let entry = self.entry_point?;
-        let ef_runtime = target.ef.unwrap_or(self.params.hnsw[2] as usize);
-        // Quantization may misorder the last of the nearest, so a few more are compared exactly.
-        let more = if self.quantized.is_some() { 2 + target.count / 4 } else { 0 };
-        let ef = ef_runtime.max(target.count) + more;
-        let pending = candidates & &self.pending;
-        let linked = (candidates.len() - pending.len()) as usize;
-        let all = (self.nodes.len() * NODES_PER_BLOCK).max(1);
-        // A search visits several nodes per result, and more if the filter is selective.
-        let expected = ef.saturating_mul(self.links_max(1)).saturating_mul(all / linked.max(1));
-        if linked <= expected.max(GRAPH_VECTORS_MIN as usize) {
-            return None;
+    /// Makes a live node that has lost its links pending again, and its duplicates too.
+    fn relink(&mut self, node: u32) {
+        self.node_mut(node).has_duplicates = false;
+        for duplicate in self.duplicates.remove(&node).unwrap_or_default().nodes {
+            self.node_mut(duplicate).representative = NONE;
+            self.mark_pending(duplicate);
         }
-        let mut search = HnswSearch {
-            layer_search: LayerSearch::new(0, 1),
-            quantized_target: self
-                .quantized
-                .as_ref()
-                .map_or_else(QuantizedVector::default, |codes| codes.quantize(target.vector)),
-            ef,
-            generation: self.generation,
-            compared: 0,
-            compared_max: linked,
-            pending,
-        };
-        self.restart_at_entry(&mut search, target, entry);
-        Some(search)
-    }
-
-    fn restart_at_entry(&self, search: &mut HnswSearch, target: &HnswTarget<'_>, entry: u32) {
-        let layer = self.layer_count(entry).max(1) - 1;
-        // The search of the lowest layer starts where that of the layer above has ended.
-        search.layer_search = LayerSearch::new(layer.max(1), 1);
-        let distance = self.distance_to(target, &search.quantized_target, entry);
-        search.layer_search.add_entry_point(NodeDistance { distance, node: entry }, true);
-        search.generation = self.generation;
-    }
-
-    /// The results of a search, plus the documents that are not in the graph.
-    pub(crate) fn results(&self, mut search: HnswSearch) -> RoaringBitmap {
-        let found = search.layer_search.take_results();
-        let documents = found.iter().map(|near| self.node(near.node).doc_id);
-        let documents: RoaringBitmap = documents.filter(|doc_id| *doc_id != DELETED).collect();
-        documents | search.pending | &self.pending
-    }
-
-    /// Continues a search. `accepts` returns the cost of testing a document, and whether it passes
-    /// the filter. Returns the work done, in work units.
-    pub(crate) fn continue_search(
-        &self,
-        search: &mut HnswSearch,
-        target: &HnswTarget<'_>,
-        accepts: impl Fn(u32) -> (usize, bool),
-        work: usize,
-    ) -> (usize, HnswOutcome) {
-        let Some(entry) = self.entry_point else { return (0, HnswOutcome::UseBruteForce) };
-        if search.generation != self.generation {
-            self.restart_at_entry(search, target, entry);
-        }
-        let (distance_cost, mut done, filter_work) = (self.distance_work(), 0, Cell::new(0));
-        let is_wanted = |node: u32| {
-            let doc_id = self.node(node).doc_id;
-            // A range search skips the filter, since most nodes pass it.
-            doc_id != DELETED
-                && (target.has_radius() || {
-                    let (work, is_wanted) = accepts(doc_id);
-                    filter_work.set(filter_work.get() + work);
-                    is_wanted
-                })
-        };
-        while done < work {
-            let layer = search.layer_search.layer;
-            let compared = search.layer_search.step(
-                self,
-                |node| self.distance_to(target, &search.quantized_target, node),
-                |node| layer > 0 || is_wanted(node),
-            );
-            done += filter_work.take();
-            if let Some(compared) = compared {
-                done += DISTANCE_WORK + compared * distance_cost;
-                search.compared += compared;
-                if search.compared > search.compared_max {
-                    return (done, HnswOutcome::UseBruteForce);
-                }
-                continue;
-            }
-            if layer == 0 {
-                // With too few results, the other candidates are unreachable.
-                let kept =
-                    search.layer_search.result_nodes().filter(|node| self.is_live(*node)).count();
-                let has_enough = kept >= search.ef.min(search.compared_max);
-                let outcome =
-                    if has_enough { HnswOutcome::Complete } else { HnswOutcome::UseBruteForce };
-                return (done, outcome);
-            }
-            let found = search.layer_search.take_results();
-            let layer_ef = if layer == 1 { search.ef } else { 1 };
-            let radius = if layer == 1 { target.radius } else { f32::NEG_INFINITY };
-            search.layer_search = LayerSearch::new(layer - 1, layer_ef).with_radius(radius);
-            for near in found {
-                search.layer_search.add_entry_point(near, layer > 1 || is_wanted(near.node));
-            }
-        }
-        (done, HnswOutcome::InProgress)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::search::vector::distance::{DistanceMetric, VectorType};
-
-    /// The candidates that remain after an HNSW search, and whether it completed.
-    fn run_graph_search(
-        vectors: &VectorIndex,
-        target: &HnswTarget<'_>,
-        candidates: &RoaringBitmap,
-    ) -> (RoaringBitmap, bool) {
-        let mut search = vectors.start_search(target, candidates);
-        while let Some(mut current) = search.take() {
-            // Uses small slices, as when other clients are active.
-            match vectors
-                .continue_search(&mut current, target, |at| (1, candidates.contains(at)), 500)
-                .1
-            {
-                HnswOutcome::InProgress => search = Some(current),
-                HnswOutcome::Complete => return (vectors.results(current) & candidates, true),
-                HnswOutcome::UseBruteForce => {}
-            }
-        }
-        (candidates.clone(), false)
-    }
-
-    /// The recall of the ten nearest, and the number of searches that used the graph.
-    fn recall(
-        vectors: &VectorIndex,
-        candidates: &RoaringBitmap,
-        targets: &[FloatVector],
-    ) -> (f64, usize) {
-        let (mut found, mut graph_searches) = (0, 0);
-        for target in targets {
-            let distance = |doc_id: &u32| {
-                vectors.params.distance(target, vectors.get(*doc_id).expect("a vector"))
-            };
-            let nearest = |documents: Vec<u32>| {
-                let mut documents = documents;
-                documents.sort_by(|one, other| distance(one).total_cmp(&distance(other)));
-                documents.truncate(10);
-                documents
-            };
-            let exact = nearest(candidates.iter().collect());
-            let hnsw_target = HnswTarget::nearest(target, 10, Some(40));
-            let (candidates, used_graph) = run_graph_search(vectors, &hnsw_target, candidates);
-            graph_searches += usize::from(used_graph);
-            let seen = nearest(candidates.iter().collect());
-            found += exact.iter().filter(|doc_id| seen.contains(doc_id)).count();
-        }
-        (found as f64 / (10 * targets.len()) as f64, graph_searches)
-    }
-
-    #[test]
-    fn the_graph_finds_nearly_all_of_the_nearest() {
-        // Vectors are added, changed and deleted. Only linked ones are searched through the graph.
-        let params = VectorParams {
-            algorithm: "HNSW",
-            element_type: VectorType::Float32,
-            dimensions: 6,
-            metric: DistanceMetric::L2,
-            hnsw: [8, 40, 10],
-        };
-        let (mut vectors, mut rng) = (VectorIndex::new(&params), fastrand::Rng::with_seed(1));
-        let mut make = || FloatVector::Single((0..6).map(|_| rng.f32()).collect());
-        let targets: Vec<FloatVector> = (0..20).map(|_| make()).collect();
-        let mut wanted: RoaringBitmap = (0..1800).collect();
-        wanted.iter().for_each(|doc_id| vectors.set(doc_id, Some(make())));
-        assert_eq!(recall(&vectors, &wanted, &targets), (1.0, 0));
-        let settle = |vectors: &mut VectorIndex| while vectors.maintain_graph(2000) > 0 {};
-        settle(&mut vectors);
-        let linked = vectors.bytes();
-        assert!(vectors.pending().is_empty() && linked > 1800 * 16 * 4);
-        let check = |vectors: &VectorIndex, wanted: &RoaringBitmap, what: &str| {
-            let (recall, graph_searches) = recall(vectors, wanted, &targets);
-            assert!(
-                recall > 0.93 && graph_searches == targets.len(),
-                "{what}: {recall}, {graph_searches}"
-            );
-        };
-        check(&vectors, &wanted, "linked");
-        for doc_id in 0..600 {
-            vectors.set(doc_id, Some(make()));
-        }
-        check(&vectors, &wanted, "changed");
-        settle(&mut vectors);
-        for doc_id in 1400..1800 {
-            vectors.set(doc_id, None);
-            wanted.remove(doc_id);
-        }
-        settle(&mut vectors);
-        check(&vectors, &wanted, "repaired");
-        assert!(vectors.generation > 0 && vectors.bytes() < linked);
-        wanted.iter().for_each(|doc_id| vectors.set(doc_id, None));
-        settle(&mut vectors);
-        assert!(vectors.bytes() < linked / 4, "{} bytes", vectors.bytes());
-        // Vectors added afterwards are found too, since the graph has a new entry point.
-        wanted.iter().for_each(|doc_id| vectors.set(doc_id, Some(make())));
-        settle(&mut vectors);
-        check(&vectors, &wanted, "re-added");
-        // A slice ends early if the filter is expensive.
-        let (hnsw_target, filter_calls) =
-            (HnswTarget::nearest(&targets[0], 10, Some(40)), Cell::new(0));
-        let accepts = |_| {
-            filter_calls.set(filter_calls.get() + 1);
-            (99_999, true)
-        };
-        let mut search = vectors.start_search(&hnsw_target, &wanted).expect("a graph");
-        vectors.continue_search(&mut search, &hnsw_target, accepts, 99_999);
-        assert!((1..50).contains(&filter_calls.get()), "{filter_calls:?}");
-        // A range search finds nearly all vectors within a radius that excludes most.
-        let (mut found, mut all) = (0, 0);
-        for target in &targets {
-            let is_near = |doc_id: &u32| {
-                let vector = vectors.get(*doc_id).expect("a vector");
-                vectors.params.distance(target, vector) <= 0.1
-            };
-            let (candidates, used_graph) =
-                run_graph_search(&vectors, &HnswTarget::within(target, 0.1), &wanted);
-            assert!(used_graph && candidates.len() < wanted.len() / 2);
-            found += candidates.iter().filter(is_near).count();
-            all += wanted.iter().filter(is_near).count();
-        }
-        assert!(found * 100 > all * 97, "{found} of {all}");
+        if self.is_live(node) { self.mark_pending(node) } else { self.delete_if_unused(node) }
     }
 }

@@ -1,0 +1,4 @@
+//! Saves the search indexes of a shard, so that a restart need not build them again.
+
+#[allow(dead_code)]
+pub(super) mod codec;
