@@ -5,9 +5,9 @@
 //! replay the saved corpus on any toolchain. To find new inputs, run `cd tests && cargo fuzz run -s
 //! none decode`, or likewise `command`, `open` or `snapshot`.
 //!
-//! The targets `query`, `expression`, `definition`, `path`, `shape`, `module` and `cluster` take
-//! their bytes as choices in a grammar. They have no corpus: `tests/model/parsers.rs` runs them
-//! with seeded inputs.
+//! The targets `query`, `expression`, `definition`, `path`, `shape`, `module`, `search_data` and
+//! `cluster` take their bytes as choices in a grammar. They have no corpus:
+//! `tests/model/parsers.rs` runs them with seeded inputs.
 
 mod cluster;
 mod command;
@@ -17,6 +17,7 @@ mod languages;
 mod module;
 mod open;
 mod rules;
+mod search_data;
 mod snapshot;
 
 pub use cluster::cluster;
@@ -26,4 +27,5 @@ pub use generator::ParseCounts;
 pub use languages::{definition, expression, path, query, shape};
 pub use module::module;
 pub use open::open;
+pub use search_data::search_data;
 pub use snapshot::snapshot;

@@ -8,6 +8,7 @@
 //! Requests are kept until they have a reply, so that an error can name its command.
 
 mod replay;
+mod search_commands;
 
 use std::{
     collections::VecDeque,
@@ -75,7 +76,7 @@ struct ReplyState {
     count: u64,
     /// The number of the first request that failed, and its error.
     first_error: Option<(u64, String)>,
-    /// Numbers of requests that may fail, ascending, each with its tolerated error.
+    /// Numbers of requests that may fail, ascending, each with the start of a tolerated error.
     tolerated_errors: VecDeque<(u64, &'static str)>,
     /// Numbers of the requests that wait for their `EXEC`.
     queued: Vec<u64>,
@@ -107,8 +108,9 @@ impl ReplyState {
     fn check_reply(&mut self, number: u64, reply: &[u8]) {
         let Some(line) = reply.strip_prefix(b"-") else { return };
         let line = String::from_utf8_lossy(line.trim_ascii_end());
-        let at = self.tolerated_errors.binary_search_by_key(&number, |(number, _)| *number);
-        if !at.is_ok_and(|at| self.tolerated_errors[at].1 == line) {
+        let first = self.tolerated_errors.partition_point(|(other, _)| *other < number);
+        let mut own = self.tolerated_errors.range(first..).take_while(|(of, _)| *of == number);
+        if !own.any(|(_, start)| line.starts_with(start)) {
             self.first_error.get_or_insert((number, line.into_owned()));
         }
     }

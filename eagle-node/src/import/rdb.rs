@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, fs::File, path::Path};
 
+use eagle_resp::OwnedArgs;
 use eagle_shard::{
     IDLE_SECONDS_MAX,
     rdb::{
@@ -139,10 +140,11 @@ impl RdbItemSink for ItemLoader<'_> {
         match item {
             RdbItem::Aux { name, text } if name == AUX_SEARCH && keeps_loading => {
                 let commands = IndexCatalog::stored_commands(&text).unwrap_or_default();
-                commands.iter().try_for_each(|command| {
-                    let argv: Vec<&[u8]> = command.as_args().iter().collect();
-                    self.batcher.send_keyless(&argv).map_err(SnapshotLoadError::Pipeline)
-                })
+                self.define_indexes(&commands)
+            }
+            RdbItem::Search(definitions) => {
+                definitions.refused.into_iter().for_each(|index| self.loaded.skip(index));
+                self.define_indexes(if keeps_loading { &definitions.commands } else { &[] })
             }
             RdbItem::Aux { .. } | RdbItem::End { .. } => Ok(()),
             RdbItem::Database(number) => {
@@ -164,6 +166,13 @@ impl RdbItemSink for ItemLoader<'_> {
 }
 
 impl ItemLoader<'_> {
+    fn define_indexes(&mut self, commands: &[OwnedArgs]) -> Result<(), SnapshotLoadError> {
+        commands.iter().try_for_each(|command| {
+            let argv: Vec<&[u8]> = command.as_args().iter().collect();
+            self.batcher.send_keyless(&argv).map_err(SnapshotLoadError::Pipeline)
+        })
+    }
+
     fn load_key(
         &mut self,
         key: &RdbKey,

@@ -7,6 +7,8 @@
 //! | 1 | is damaged; the offset is reported |
 //! | 2 | cannot be read, or is not a snapshot |
 
+mod indexes;
+
 use std::{collections::BTreeMap, fmt::Write as _, fs::File, path::PathBuf};
 
 use clap::{Parser, Subcommand};
@@ -28,6 +30,12 @@ enum SnapshotAction {
     Verify(FileArgs),
     /// Shows what the file contains.
     Info(FileArgs),
+    /// Prints the commands that create the file's search indexes, aliases, synonyms and
+    /// dictionaries, for redis-cli.
+    Indexes {
+        /// The snapshot.
+        file: PathBuf,
+    },
 }
 
 #[derive(clap::Args)]
@@ -79,7 +87,10 @@ pub fn run(arguments: &[String]) -> (String, u8) {
         Ok(arguments) => arguments,
         Err(error) => return (error.to_string(), if error.use_stderr() { 2 } else { 0 }),
     };
-    let (SnapshotAction::Verify(file_args) | SnapshotAction::Info(file_args)) = &arguments.wanted;
+    let file_args = match &arguments.wanted {
+        SnapshotAction::Verify(file_args) | SnapshotAction::Info(file_args) => file_args,
+        SnapshotAction::Indexes { file } => return indexes::run(file),
+    };
     let path = file_args.file.display();
     let file = match File::open(&file_args.file) {
         Ok(file) => file,
@@ -87,14 +98,7 @@ pub fn run(arguments: &[String]) -> (String, u8) {
     };
     let mut report = SnapshotReport::default();
     let damage = scan(file, &mut report).err();
-    let code = match &damage {
-        None => 0,
-        Some(RdbError {
-            reason: RdbErrorKind::NotRdb | RdbErrorKind::Version(_) | RdbErrorKind::Unreadable(_),
-            ..
-        }) => 2,
-        Some(_) => 1,
-    };
+    let code = damage.as_ref().map_or(0, exit_code);
     report.damage = damage
         .as_ref()
         .map(|damage| SnapshotDamage { offset: damage.offset, what: damage.to_string() });
@@ -115,6 +119,13 @@ pub fn run(arguments: &[String]) -> (String, u8) {
     (text, code)
 }
 
+fn exit_code(error: &RdbError) -> u8 {
+    match error.reason {
+        RdbErrorKind::NotRdb | RdbErrorKind::Version(_) | RdbErrorKind::Unreadable(_) => 2,
+        _ => 1,
+    }
+}
+
 fn scan(file: File, report: &mut SnapshotReport) -> Result<(), RdbError> {
     let mut snapshot = RdbParser::new(file)?;
     report.version = snapshot.version();
@@ -128,6 +139,9 @@ fn scan(file: File, report: &mut SnapshotReport) -> Result<(), RdbError> {
             }
             RdbItem::Database(number) => database = number,
             RdbItem::Library(_) => report.libraries += 1,
+            RdbItem::Search(found) => {
+                report.unknown.extend(found.refused.into_iter().map(|name| (name, 1)));
+            }
             RdbItem::Module(name) => *report.unknown.entry(name).or_default() += 1,
             RdbItem::Key(key) => {
                 match key.value {

@@ -10,6 +10,7 @@
 //!   fields depends on the [`RdbFormat`];
 //! - `stream` does both for streams, and `module` for module types;
 //! - `functions` does both for function libraries;
+//! - `search` reads the index definitions of Redis Search;
 //! - [`format`](mod@format) writes whole RDB files;
 //! - [`snapshot`] reads whole files.
 //!
@@ -38,12 +39,14 @@ mod functions;
 mod module;
 mod packed;
 mod read;
+mod search;
 pub mod snapshot;
 mod stream;
 mod write;
 
 pub use format::AUX_SEARCH;
 pub use functions::{dump_functions, load_functions};
+pub use search::SearchDefinitions;
 use stream::StreamValue;
 
 /// The RDB version of written payloads: that of Redis 7.0.

@@ -18,7 +18,7 @@ const STRING: u64 = 5;
 const END: u64 = 0;
 
 /// The low bits of a module id hold its encoding version.
-const VERSION_BITS: u32 = 10;
+pub(super) const VERSION_BITS: u32 = 10;
 
 /// The id of a module type, whose name has nine characters of six bits.
 const fn id(name: &str) -> u64 {
@@ -57,6 +57,17 @@ pub(super) fn read(reader: &mut RdbReader<'_>) -> Option<RdbValue> {
     };
     reader.number().filter(|kind| *kind == END)?;
     Some(value)
+}
+
+/// Whether a module's auxiliary data has nothing but zeros, such as the length of an empty list.
+pub(super) fn is_empty_aux(data: &[u8]) -> bool {
+    let mut reader = RdbReader(data);
+    while reader.0 != [END as u8] {
+        if !matches!((reader.number(), reader.number()), (Some(SIGNED | UNSIGNED), Some(0))) {
+            return false;
+        }
+    }
+    true
 }
 
 /// Reads an unsigned integer.

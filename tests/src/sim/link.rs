@@ -276,7 +276,7 @@ pub fn for_each_key(bytes: &[u8], mut emit: impl FnMut(&[&[u8]])) -> Result<(), 
                     }
                 }
             }
-            RdbItem::Aux { .. } | RdbItem::Module(_) => {}
+            RdbItem::Aux { .. } | RdbItem::Search(_) | RdbItem::Module(_) => {}
         }
     }
 }

@@ -53,6 +53,11 @@ fn random_module_values_are_handled() {
 }
 
 #[test]
+fn random_data_of_redis_search_is_handled() {
+    run(fuzz::search_data);
+}
+
+#[test]
 fn random_cluster_messages_are_handled() {
     run(fuzz::cluster);
 }

@@ -37,6 +37,7 @@ mod safety;
 mod sandbox;
 mod scrub;
 mod search;
+mod search_import;
 mod search_limits;
 mod shared_blocks;
 mod shutdown;

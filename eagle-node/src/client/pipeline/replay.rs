@@ -9,18 +9,19 @@ use std::collections::BTreeMap;
 use eagle_resp::{OwnedArgs, encode};
 use eagle_shard::command::args::is_keyword;
 
-use super::{CommandPipeline, PipelineError};
+use super::{
+    CommandPipeline, PipelineError,
+    search_commands::{self, SearchCommand, UNKNOWN_INDEX},
+};
 use crate::{
     client::request_parser::split_args,
     table::{self, FoundCommand},
 };
 
 /// Commands that may fail on a replica, with their errors.
-const TOLERATED_ERRORS: [(&str, &str); 2] = [
+const TOLERATED_ERRORS: [(&str, &str); 1] = [
     // Redis propagates it although it has failed.
     ("BF.ADD", "ERR non scaling filter is full"),
-    // A temporary index is dropped without locks, so a full sync may already lack it.
-    ("FT.DROPINDEX", "Unknown index name"),
 ];
 
 /// Further commands that may fail with `skip-unknown`: their key or payload may be of an unknown
@@ -55,6 +56,11 @@ impl CommandPipeline {
     pub(crate) fn replay(&mut self, request: &[u8]) -> Result<(), PipelineError> {
         let argv = split_args(request);
         let Some(name) = argv.first().copied() else { return Ok(()) };
+        if let Some(command) = search_commands::translate(&argv)
+            && (command.definitions.refused.is_empty() || self.replay.skips_unknown)
+        {
+            return self.replay_search_command(name, &command);
+        }
         if !self.replay.skips_unknown {
             return self.send_tolerating(request, name, &[]);
         }
@@ -85,6 +91,27 @@ impl CommandPipeline {
         before.iter().try_for_each(|request| self.send(request))?;
         self.send_tolerating(request, name, &TOLERATED_IF_SKIPPING)?;
         if needs_transaction { self.send(&encode(&[b"EXEC"])) } else { Ok(()) }
+    }
+
+    /// With `skip-unknown`, an index that is refused is skipped, and so are its later changes.
+    fn replay_search_command(
+        &mut self,
+        name: &[u8],
+        translated: &SearchCommand,
+    ) -> Result<(), PipelineError> {
+        let (definitions, skips_unknown) = (&translated.definitions, self.replay.skips_unknown);
+        if !definitions.refused.is_empty()
+            || skips_unknown && definitions.commands.iter().any(search_commands::is_refused_index)
+        {
+            self.count_skipped(name);
+            return Ok(());
+        }
+        let tolerated = [translated.tolerated_error, skips_unknown.then_some(UNKNOWN_INDEX)];
+        definitions.commands.iter().try_for_each(|command| {
+            let tolerated = tolerated.into_iter().flatten().map(|start| (self.sent + 1, start));
+            self.replies.lock().tolerated_errors.extend(tolerated);
+            self.send(&encode(&command.as_args().iter().collect::<Vec<_>>()))
+        })
     }
 
     /// Counts of skipped commands, by name.

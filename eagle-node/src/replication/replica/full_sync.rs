@@ -176,6 +176,7 @@ impl RdbItemSink for RdbVerifier {
                 return Err(LinkError::MissingDatabase { number });
             }
             RdbItem::Module(name) => format!("module {name}"),
+            RdbItem::Search(found) if !found.refused.is_empty() => found.refused.join(", "),
             RdbItem::Key(key) => match key.value {
                 KeyContent::Large => return snapshot.emit_commands(&mut |_| Ok(())),
                 KeyContent::Unsupported(type_name) => type_name,

@@ -25,7 +25,7 @@ use std::{fmt, io::Read};
 pub use self::large::STRING_PIECE_BYTES;
 use self::source::RdbSource;
 use super::{
-    RdbDialect, finish_payload,
+    RdbDialect, SearchDefinitions, finish_payload,
     format::{AUX_BLOCK, AUX_PRODUCERS, BlockRecord, MAGIC_BYTES, opcode, put_number},
     kind, module,
     read::RdbReader,
@@ -105,7 +105,9 @@ pub enum RdbItem {
     Database(u64),
     /// The source of a function library.
     Library(Vec<u8>),
-    /// Auxiliary data of the module with this type name.
+    /// The indexes or dictionaries of Redis Search.
+    Search(SearchDefinitions),
+    /// Auxiliary data of the module with this type name, which EagleDB cannot read.
     Module(String),
     /// A key.
     Key(RdbKey),
@@ -256,12 +258,9 @@ impl<R: Read> RdbParser<R> {
                 opcode::DATABASE => return source.number().map(RdbItem::Database),
                 opcode::FUNCTION => return source.string().map(RdbItem::Library),
                 opcode::MODULE_AUX => {
-                    let name = module_name(source.number()?);
-                    // Skip the `when` opcode and its value.
-                    source.number()?;
-                    source.number()?;
-                    skip::module(source)?;
-                    return Ok(RdbItem::Module(name));
+                    if let Some(item) = module_aux(source)? {
+                        return Ok(item);
+                    }
                 }
                 opcode::SIZES => {
                     source.number()?;
@@ -391,6 +390,21 @@ impl<R: Read> RdbParser<R> {
             _ => return None,
         })
     }
+}
+
+/// Reads the auxiliary data of a module. `None` if it is empty.
+fn module_aux(source: &mut RdbSource<impl Read>) -> Result<Option<RdbItem>, RdbError> {
+    let id = source.number()?;
+    let (name, version) = (module_name(id), id & ((1 << module::VERSION_BITS) - 1));
+    // Skip the `when` opcode and its value.
+    source.number()?;
+    source.number()?;
+    let data = source.take_skipped(skip::module_data)?;
+    if module::is_empty_aux(data) {
+        return Ok(None);
+    }
+    let definitions = SearchDefinitions::read(&name, version, data);
+    Ok(Some(definitions.map_or(RdbItem::Module(name), RdbItem::Search)))
 }
 
 /// Checks a block's record against its actual offset and checksum.

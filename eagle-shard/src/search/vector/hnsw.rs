@@ -16,6 +16,7 @@
 use std::{
     cmp::{Ordering, Reverse},
     collections::BinaryHeap,
+    mem::take,
     vec,
 };
 
@@ -153,7 +154,7 @@ impl LayerSearch {
 
     /// Takes the results, nearest first.
     pub(super) fn take_results(&mut self) -> Vec<NodeDistance> {
-        std::mem::take(&mut self.best).into_sorted_vec()
+        take(&mut self.best).into_sorted_vec()
     }
 }
 
@@ -278,10 +279,7 @@ impl NodeInsertion {
                     self.search_layer(layer - 1, vectors.ef_construction());
                 } else {
                     found.retain(|candidate| vectors.is_live(candidate.node));
-                    if std::mem::take(&mut self.may_be_duplicate)
-                        && let Some(representative) = vectors.find_representative(node, &found)
-                    {
-                        vectors.add_duplicate(node, representative);
+                    if take(&mut self.may_be_duplicate) && vectors.try_add_duplicate(node, &found) {
                         return None;
                     }
                     let selection = NeighborSelection::new(found, vectors.links_max(1));

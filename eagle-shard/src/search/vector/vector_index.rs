@@ -284,7 +284,7 @@ impl VectorIndex {
     }
 
     /// Makes a node that no link leads to a duplicate of a linked one.
-    pub(super) fn add_duplicate(&mut self, node: u32, representative: u32) {
+    fn add_duplicate(&mut self, node: u32, representative: u32) {
         let entry = self.node_mut(node);
         entry.representative = representative;
         let (doc_id, layers) = (entry.doc_id, std::mem::take(&mut entry.layers));
@@ -295,8 +295,14 @@ impl VectorIndex {
         duplicates.docs.insert(doc_id);
     }
 
+    /// Returns whether a node became a duplicate of one of its neighbors.
+    pub(super) fn try_add_duplicate(&mut self, node: u32, neighbors: &[NodeDistance]) -> bool {
+        let found = self.find_representative(node, neighbors);
+        found.map(|representative| self.add_duplicate(node, representative)).is_some()
+    }
+
     /// The neighbor of which a node is a duplicate. `neighbors` are live, and sorted by distance.
-    pub(super) fn find_representative(&self, node: u32, neighbors: &[NodeDistance]) -> Option<u32> {
+    fn find_representative(&self, node: u32, neighbors: &[NodeDistance]) -> Option<u32> {
         // By inner product, a vector need not be nearest to itself.
         let own = self.node_distance(node, node);
         let gap = |near: &&NodeDistance| (near.distance - own).abs();
