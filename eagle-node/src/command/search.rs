@@ -80,6 +80,9 @@ fn begin_change(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome
 /// that drops the index asks each primary to delete them.
 fn begin_drop(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     let (is_internal, is_locked) = (call.session.is_internal(), call.session.keys_are_locked());
+    if !is_internal && call.args.len() > 2 + usize::from(deletes_documents(call.args)) {
+        return Err(Error::Message("ERR Unknown argument"));
+    }
     // Outside database 0 the command is rejected before anything is deleted.
     let deletes_locally = core.cluster().is_some() == is_internal && call.session.db.0 == 0;
     if deletes_locally

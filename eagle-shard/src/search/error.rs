@@ -93,6 +93,9 @@ pub(crate) enum ArgumentError {
     UnpairedValues { option: &'static str },
     NotANumber { option: &'static str, value: Vec<u8> },
     InvalidValue { option: Vec<u8>, value: Vec<u8> },
+    UnknownInClause { argument: Vec<u8>, clause: &'static str },
+    Duplicate { option: Vec<u8> },
+    Unsupported { option: &'static str, value: Vec<u8> },
 }
 
 impl Display for ArgumentError {
@@ -101,6 +104,15 @@ impl Display for ArgumentError {
             Self::Syntax => f.write_str("ERR syntax error"),
             Self::Unknown { argument } => {
                 write!(f, "ERR Unknown argument `{}`", argument.escape_ascii())
+            }
+            Self::UnknownInClause { argument, clause } => {
+                write!(f, "ERR Unknown argument `{}` in {clause}", argument.escape_ascii())
+            }
+            Self::Duplicate { option } => {
+                write!(f, "ERR Duplicate {} argument", option.escape_ascii())
+            }
+            Self::Unsupported { option, value } => {
+                write!(f, "ERR {option} {} is not supported", value.escape_ascii())
             }
             Self::MissingKeyword { keyword } => write!(f, "ERR {keyword} is expected"),
             Self::MissingValue { option } => {
@@ -232,7 +244,13 @@ pub(crate) enum CatalogError {
     AliasExists,
     UnknownAlias,
     UnknownSetting,
-    InvalidTimeoutPolicy,
+    InvalidChoice {
+        setting: &'static str,
+        words: &'static [&'static str],
+    },
+    UnknownDictionary {
+        name: Vec<u8>,
+    },
     InvalidDialect,
     /// A stored catalog is corrupted. The text follows the name of the file, and is no reply.
     ChecksumMismatch,
@@ -251,8 +269,11 @@ impl Display for CatalogError {
             Self::AliasExists => f.write_str("Alias already exists"),
             Self::UnknownAlias => f.write_str("Alias does not exist"),
             Self::UnknownSetting => f.write_str("ERR No such option"),
-            Self::InvalidTimeoutPolicy => {
-                f.write_str("ERR Invalid ON_TIMEOUT value: use return or fail")
+            Self::InvalidChoice { setting, words } => {
+                write!(f, "ERR Invalid {setting} value: use {}", words.join(" or "))
+            }
+            Self::UnknownDictionary { name } => {
+                write!(f, "ERR Dict does not exist: {}", name.escape_ascii())
             }
             Self::InvalidDialect => {
                 f.write_str("ERR Default dialect version must be between 1 and 4")
@@ -271,8 +292,17 @@ pub(crate) enum OptionError {
     InvalidDialect,
     InvalidFilterRange,
     UnknownFilterField { option: &'static str, field: Vec<u8> },
-    InvalidGeoUnit,
     LimitTooLarge { max: usize },
+    OffsetTooLarge { max: usize },
+    OffsetWithoutCount,
+    MissingDialect,
+    DuplicateParameter { name: Vec<u8> },
+    MultipleSorts,
+    UnknownSortField { name: Vec<u8> },
+    MissingReturnName,
+    UnknownSnippetField { name: Vec<u8> },
+    SnippetsOfJsonRoot,
+    TooManySnippetPatterns { max: usize },
     SnippetsWithoutOffsets,
     ExplainWithoutScores,
     UnknownFusionMethod { name: Vec<u8> },
@@ -297,8 +327,33 @@ impl Display for OptionError {
             Self::UnknownFilterField { option, field } => {
                 write!(f, "ERR Unknown field for {option}: {}", field.escape_ascii())
             }
-            Self::InvalidGeoUnit => f.write_str("ERR Invalid GeoFilter unit"),
             Self::LimitTooLarge { max } => write!(f, "ERR LIMIT exceeds maximum of {max}"),
+            Self::OffsetTooLarge { max } => write!(f, "ERR OFFSET exceeds maximum of {max}"),
+            Self::OffsetWithoutCount => {
+                f.write_str("ERR The `offset` of the LIMIT must be 0 when `num` is 0")
+            }
+            Self::MissingDialect => f.write_str("ERR Need an argument for DIALECT"),
+            Self::DuplicateParameter { name } => {
+                write!(f, "ERR Duplicate parameter `{}`", name.escape_ascii())
+            }
+            Self::MultipleSorts => f.write_str("ERR Multiple SORTBY steps are not allowed"),
+            Self::UnknownSortField { name } => {
+                write!(f, "ERR Property `{}` not loaded nor in schema", name.escape_ascii())
+            }
+            Self::MissingReturnName => {
+                f.write_str("ERR RETURN path AS name - must be accompanied with NAME")
+            }
+            Self::UnknownSnippetField { name } => {
+                write!(f, "ERR Property `{}` is not in schema", name.escape_ascii())
+            }
+            Self::SnippetsOfJsonRoot => f.write_str(
+                "ERR HIGHLIGHT/SUMMARIZE is not supported with JSON indexes, unless RETURN names \
+                 the attributes",
+            ),
+            Self::TooManySnippetPatterns { max } => write!(
+                f,
+                "ERR HIGHLIGHT/SUMMARIZE is limited to {max} prefixes, wildcards and fuzzy terms"
+            ),
             Self::SnippetsWithoutOffsets => f.write_str(
                 "ERR Cannot use highlight/summarize because NOOFSETS was specified at index \
                  level",
@@ -332,7 +387,13 @@ pub(crate) enum QueryError {
     UnknownField { offset: usize, field: Vec<u8> },
     MissingFieldOption { function: &'static str, field: Vec<u8>, option: &'static str },
     InvalidGeoUnit { unit: Vec<u8> },
+    InvalidGeoFilter { part: &'static str },
     NegativeRadius,
+    NoPhonetics,
+    UnknownVectorOption { option: Vec<u8> },
+    DuplicateVectorOption { option: Vec<u8> },
+    DistanceNameInSchema { name: Vec<u8> },
+    DuplicateDistanceName { name: Vec<u8> },
     InvalidShape { text: Vec<u8> },
     NotAVectorField { field: Vec<u8> },
     WrongVectorSize { actual: usize, expected: usize },
@@ -368,6 +429,22 @@ impl Display for QueryError {
             Self::InvalidGeoUnit { unit } => {
                 write!(f, "ERR Invalid GeoFilter unit: {}", unit.escape_ascii())
             }
+            Self::InvalidGeoFilter { part } => write!(f, "ERR Invalid GeoFilter {part}"),
+            Self::NoPhonetics => f.write_str("ERR field does not support phonetics"),
+            Self::UnknownVectorOption { option } => write!(
+                f,
+                "ERR Invalid option `{}` (Error parsing vector similarity parameters)",
+                option.escape_ascii()
+            ),
+            Self::DuplicateVectorOption { option } => {
+                write!(f, "ERR Field was specified twice: {}", option.escape_ascii())
+            }
+            Self::DistanceNameInSchema { name } => {
+                write!(f, "ERR Property `{}` already exists in schema", name.escape_ascii())
+            }
+            Self::DuplicateDistanceName { name } => {
+                write!(f, "ERR Property `{}` specified more than once", name.escape_ascii())
+            }
             Self::NegativeRadius => f.write_str("ERR Invalid radius: it must not be negative"),
             Self::InvalidShape { text } => {
                 write!(f, "ERR Error parsing shape: {}", text.escape_ascii())
@@ -380,7 +457,9 @@ impl Display for QueryError {
                 "ERR Error parsing vector similarity query: query vector blob size ({actual}) \
                  does not match index's expected size ({expected})."
             ),
-            Self::InvalidKnnCount => f.write_str("ERR Invalid K: it must be a positive integer"),
+            Self::InvalidKnnCount => {
+                f.write_str("ERR Invalid K: it must be a non-negative integer")
+            }
             Self::InvalidKnnOption { option, value } => write!(
                 f,
                 "ERR Invalid value for `{}`: {}",
@@ -403,6 +482,7 @@ pub(crate) enum SyntaxHint {
     NumericField,
     Number,
     ShapeRelation,
+    Dialect2,
 }
 
 impl Display for SyntaxHint {
@@ -414,6 +494,7 @@ impl Display for SyntaxHint {
             ),
             Self::TextField => f.write_str("expected a TEXT field"),
             Self::NumericField => f.write_str("expected a NUMERIC field"),
+            Self::Dialect2 => f.write_str("this syntax needs DIALECT 2"),
             Self::Number => f.write_str("expected a number"),
             Self::ShapeRelation => f.write_str("expected WITHIN, CONTAINS, INTERSECTS or DISJOINT"),
         }

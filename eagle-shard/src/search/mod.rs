@@ -20,7 +20,7 @@
 //! Invariants: a search sees every write that was acknowledged, and indexes keep no second copy of
 //! the documents.
 //!
-//! Based on the RediSearch command reference and query language, dialect 2.
+//! Based on the RediSearch command reference and query language.
 
 mod aggregate;
 mod error;

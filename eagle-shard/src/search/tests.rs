@@ -1,5 +1,10 @@
 //! End-to-end tests of search on one shard, from the command to its reply.
 
+mod dialects;
+mod json_values;
+mod options;
+mod snippets;
+
 use std::collections::BTreeMap;
 
 use eagle_resp::{OwnedArgs, Protocol, Reply};
@@ -75,6 +80,14 @@ impl SearchFixture {
             return self.define(line).map_or_else(|line| line, |number| number.to_string());
         }
         self.request(&words(line), Protocol::Resp2)
+    }
+
+    /// The words of a reply, without the lengths of its strings and arrays.
+    fn plain(&mut self, line: &str) -> String {
+        let is_length = |word: &&str| {
+            word.strip_prefix(['*', '$']).is_some_and(|len| len.parse::<u32>().is_ok())
+        };
+        self.run(line).split(' ').filter(|word| !is_length(word)).collect::<Vec<_>>().join(" ")
     }
 
     /// The match count of a query, followed by its keys in order.

@@ -4,7 +4,13 @@
 use eagle_resp::{Protocol, Reply};
 
 use super::shard_response::IndexStats;
-use crate::search::schema::{FieldSchema, FieldType, IndexDefinition};
+use crate::{
+    call::is_keyword,
+    search::{
+        schema::{FieldSchema, FieldType, IndexDefinition},
+        text::tokenizer::TextLanguage,
+    },
+};
 
 const MEGABYTE: f64 = 1_048_576.0;
 
@@ -105,14 +111,28 @@ fn write_definition(definition: &IndexDefinition, reply: &mut Reply<'_>) {
     if let Some((filter, _)) = &definition.filter {
         write_text("filter", filter, reply);
     }
-    write_text("default_language", definition.language.name().as_bytes(), reply);
+    // Redis leaves English out here, and go-redis then expects the score as the third entry.
+    let is_english = definition.language == TextLanguage::default();
+    let write_language = |reply: &mut Reply<'_>| {
+        write_text("default_language", definition.language.name().as_bytes(), reply);
+    };
+    if !is_english {
+        write_language(reply);
+    }
     for (name, field) in fields {
+        if name == "score_field" {
+            write_number("default_score", definition.default_score, reply);
+        }
         if let Some(field) = field {
             write_text(name, field, reply);
         }
     }
-    write_number("default_score", definition.default_score, reply);
-    write_text("indexes_all", b"false", reply);
+    let indexes_all =
+        definition.indexes_all.as_ref().is_some_and(|value| is_keyword(value, "ENABLE"));
+    write_text("indexes_all", if indexes_all { b"true" } else { b"false" }, reply);
+    if is_english {
+        write_language(reply);
+    }
 }
 
 /// In RESP2 the flags follow the pairs. In RESP3 they are a named entry.
@@ -123,15 +143,12 @@ fn attribute(attribute: &FieldSchema, reply: &mut Reply<'_>) {
     write_text("type", attribute.kind.name().as_bytes(), reply);
     let mut flags = Vec::new();
     match &attribute.kind {
-        FieldType::Text { weight, stems, phonetic } => {
+        FieldType::Text { weight, phonetic, .. } => {
             write_number("WEIGHT", *weight, reply);
             pairs += 1;
             if let Some(phonetic) = phonetic {
                 write_text("PHONETIC", phonetic, reply);
                 pairs += 1;
-            }
-            if !stems {
-                flags.push("NOSTEM");
             }
         }
         FieldType::Tag { separator, is_case_sensitive } => {
@@ -169,6 +186,7 @@ fn attribute(attribute: &FieldSchema, reply: &mut Reply<'_>) {
     for (has, flag) in [
         (attribute.is_sortable, "SORTABLE"),
         (attribute.is_unnormalized, "UNF"),
+        (matches!(attribute.kind, FieldType::Text { stems: false, .. }), "NOSTEM"),
         (!attribute.is_indexed, "NOINDEX"),
         (attribute.has_suffix_trie, "WITHSUFFIXTRIE"),
         (attribute.indexes_empty, "INDEXEMPTY"),

@@ -4,10 +4,12 @@
 pub(super) mod coordinator;
 pub(super) mod encoding;
 mod hybrid;
+mod hybrid_options;
 mod info;
 pub(super) mod memory;
 pub(super) mod participants;
 mod replies;
+mod result_fields;
 pub(crate) mod shard_commands;
 pub(super) mod shard_request;
 mod shard_response;

@@ -65,7 +65,7 @@ pub(crate) fn explain(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Erro
 /// `FT.EXPLAINCLI`
 pub(crate) fn explain_lines(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     if let Some(text) = explain_query(shard, call)? {
-        let lines: Vec<&str> = text.lines().collect();
+        let lines: Vec<&str> = text.split('\n').collect();
         call.reply.array(lines.len());
         lines.iter().for_each(|line| call.reply.bulk(line.as_bytes()));
     }

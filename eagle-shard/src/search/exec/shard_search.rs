@@ -19,6 +19,7 @@ use roaring::RoaringBitmap;
 use super::{
     encoding::{WireReader, WireWriter},
     memory::SearchMemory,
+    result_fields::ResultReader,
 };
 use crate::{
     call::UnixMs,
@@ -28,7 +29,7 @@ use crate::{
         index::{DocumentIndex, document_source::DocumentSource},
         query::{
             matcher::{QueryMatcher, TermStats, WEIGHTED_TERMS_MAX, distance},
-            request::{AggregateOptions, RequestOutput, ResultOptions, SearchRequest},
+            request::{AggregateOptions, RequestOutput, SearchRequest},
             term_expansion::TermExpansion,
         },
         schema::FieldType,
@@ -549,9 +550,9 @@ impl SearchTask {
         slice: &mut ResultSlice,
     ) {
         let highlight_terms = match &self.request.output {
-            RequestOutput::Documents(options) if !options.snippets.is_plain() => Some(
-                HighlightTerms::new(self.request.query.terms(), self.request.definition.language),
-            ),
+            RequestOutput::Documents(options) if !options.snippets.is_plain() => {
+                Some(HighlightTerms::new(&self.request.query, &self.request.definition))
+            }
             _ => None,
         };
         let (mut work, mut bytes) = (0, 0);
@@ -618,19 +619,19 @@ impl SearchTask {
         let payload = payload.map_or(RowValue::Null, |value| RowValue::Text(value.into_owned()));
         let mut fields = match &self.request.output {
             RequestOutput::Documents(options) => {
-                self.returned_fields(options, &document, distances)
+                let reader = ResultReader {
+                    request: &self.request,
+                    key,
+                    document: &document,
+                    terms: highlight_terms,
+                    bytes_max: self.memory_limit,
+                };
+                reader.fields(options, distances)
             }
             RequestOutput::Rows(rows) => self.aggregate_row(rows, &document, distances),
         };
         match &self.request.output {
-            RequestOutput::Documents(options) => {
-                for (name, value) in &mut fields.0 {
-                    if let (Some(highlight_terms), RowValue::Text(text)) = (highlight_terms, value)
-                    {
-                        *text = options.snippets.render(name, text, highlight_terms);
-                    }
-                }
-            }
+            RequestOutput::Documents(_) => {}
             RequestOutput::Rows(rows) => {
                 let named = |field: &&[Vec<u8>; 2]| field[0] == b"__key";
                 for [_, name] in rows.load_fields.iter().filter(named) {
@@ -642,42 +643,6 @@ impl SearchTask {
             }
         }
         Some((payload, fields))
-    }
-
-    /// The fields that `FT.SEARCH` returns, before highlighting.
-    fn returned_fields(
-        &self,
-        options: &ResultOptions,
-        document: &DocumentSource<'_>,
-        distances: ResultRow,
-    ) -> ResultRow {
-        if !options.has_content {
-            return ResultRow::default();
-        }
-        let Some(returned) = &options.return_fields else {
-            let mut row = distances;
-            document.for_each_field(|field, value| {
-                row.0.push((field.to_vec(), RowValue::Text(value.to_vec())));
-            });
-            return row;
-        };
-        let value = |field: &[u8]| match distances.get(field) {
-            RowValue::Null => {
-                let value = document.field(self.request.definition.field_path(field));
-                value.map(|value| RowValue::Text(value.into_owned()))
-            }
-            distance => Some(distance),
-        };
-        let fields =
-            returned.iter().filter_map(|[field, name]| Some((name.clone(), value(field)?)));
-        // A request may name a large field any number of times. Beyond the limit, the task fails.
-        let mut bytes = 0;
-        let fits = |(_, value): &(Vec<u8>, RowValue)| {
-            let fitted = bytes <= self.memory_limit;
-            bytes += value.memory_bytes();
-            fitted
-        };
-        ResultRow(fields.take_while(fits).collect())
     }
 
     /// The input row of `FT.AGGREGATE`. Numeric fields become numbers.

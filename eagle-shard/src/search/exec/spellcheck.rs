@@ -1,18 +1,24 @@
 //! `FT.SPELLCHECK`: finds the query terms that are in no document, and suggests similar indexed
 //! terms.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
-use eagle_resp::{Args, Protocol, Reply};
+use eagle_resp::{Args, OwnedArgs, Protocol, Reply};
 
 use super::{encoding::WireReader, shard_request::ShardRequest};
 use crate::{
     call::is_keyword,
     search::{
         error::{ArgumentError, CatalogError, OptionError, SearchError},
-        query::arguments::ArgReader,
+        query::{
+            arguments::ArgReader,
+            request::{SearchRequest, parse_dialect},
+        },
         schema::catalog::IndexCatalog,
-        text::tokenizer::{edit_distance, tokenize},
+        text::tokenizer::{edit_distance, fold_case, fold_text},
     },
 };
 
@@ -25,8 +31,8 @@ pub(super) struct SpellCheck {
     index: Vec<u8>,
     distance: usize,
     terms: Vec<TermCheck>,
-    included: Vec<Vec<u8>>,
-    excluded: Vec<Vec<u8>>,
+    /// The dictionaries whose words are suggested, too.
+    included: BTreeSet<Vec<u8>>,
     documents: u64,
 }
 
@@ -39,26 +45,24 @@ struct TermCheck {
     similar: BTreeMap<Vec<u8>, u64>,
 }
 
+/// Restores the spelling of a Greek word, whose last letter case folding has changed.
+fn with_final_sigma(term: Vec<u8>) -> Vec<u8> {
+    match term.strip_suffix("σ".as_bytes()) {
+        Some(start) if !start.is_empty() => [start, "ς".as_bytes()].concat(),
+        _ => term,
+    }
+}
+
 impl SpellCheck {
     pub(super) fn parse(args: Args<'_>, catalog: &IndexCatalog) -> Result<Self, SearchError> {
         let mut arguments = ArgReader::new(args, 1);
         let index = arguments.value("an index")?.to_vec();
-        let definition = catalog.find(&index).ok_or(CatalogError::UnknownIndex)?;
-        let text = String::from_utf8_lossy(arguments.value("a query")?).into_owned();
-        let mut terms = tokenize(&text);
-        terms.retain(|term| !definition.is_stop_word(term));
-        terms.dedup();
-        let mut spellcheck = Self {
-            index,
-            distance: 1,
-            terms: terms
-                .into_iter()
-                .map(|term| TermCheck { term, is_known: false, similar: BTreeMap::new() })
-                .collect(),
-            included: Vec::new(),
-            excluded: Vec::new(),
-            documents: 0,
-        };
+        catalog.find(&index).ok_or(CatalogError::UnknownIndex)?;
+        let query = arguments.value("a query")?;
+        let mut search: OwnedArgs = [&b"ft.search"[..], &index, query].into_iter().collect();
+        let mut spellcheck =
+            Self { index, distance: 1, terms: Vec::new(), included: BTreeSet::new(), documents: 0 };
+        let mut excluded = BTreeSet::new();
         while let Some(term) = arguments.next() {
             if is_keyword(term, "DISTANCE") {
                 spellcheck.distance = arguments.number("DISTANCE")?;
@@ -71,14 +75,24 @@ impl SpellCheck {
                     return Err(OptionError::MissingIncludeOrExclude.into());
                 }
                 let name = arguments.value("TERMS")?.to_vec();
-                if includes { &mut spellcheck.included } else { &mut spellcheck.excluded }
-                    .push(name);
+                if catalog.dictionary(&name).is_none() {
+                    return Err(CatalogError::UnknownDictionary { name }.into());
+                }
+                if includes { &mut spellcheck.included } else { &mut excluded }.insert(name);
             } else if is_keyword(term, "DIALECT") {
-                arguments.value("DIALECT")?;
+                search.push(term);
+                search.push(&[b'0' + parse_dialect(&mut arguments)?]);
             } else {
                 return Err(ArgumentError::Unknown { argument: term.to_vec() }.into());
             }
         }
+        let mut terms = SearchRequest::parse(search.as_args(), false, catalog)?.query.terms();
+        let excluded = excluded.iter().filter_map(|name| catalog.dictionary(name)).flatten();
+        let excluded: BTreeSet<Vec<u8>> = excluded.map(|word| fold_case(word)).collect();
+        terms.retain(|term| !term.is_empty() && !excluded.contains(term.as_bytes()));
+        terms.dedup();
+        let check = |term| TermCheck { term, is_known: false, similar: BTreeMap::new() };
+        spellcheck.terms = terms.into_iter().map(check).collect();
         Ok(spellcheck)
     }
 
@@ -100,7 +114,7 @@ impl SpellCheck {
             check.is_known |= wire.byte() == Some(1);
             let similar = wire.list(|wire| Some((wire.text()?.to_vec(), wire.number()?)));
             for (term, count) in similar.unwrap_or_default() {
-                *check.similar.entry(term).or_insert(0) += count;
+                *check.similar.entry(with_final_sigma(term)).or_insert(0) += count;
             }
         }
         next
@@ -108,20 +122,13 @@ impl SpellCheck {
 
     /// The suggestions for a term, most frequent first.
     fn suggestions(&self, check: &TermCheck, catalog: &IndexCatalog) -> Vec<(f64, Vec<u8>)> {
-        let has = |names: &[Vec<u8>], term: &[u8]| {
-            names
-                .iter()
-                .filter_map(|name| catalog.dictionary(name))
-                .any(|terms| terms.contains(term))
-        };
         let mut found = check.similar.clone();
         for term in self.included.iter().filter_map(|name| catalog.dictionary(name)).flatten() {
-            let text = String::from_utf8_lossy(term);
+            let text = fold_text(&String::from_utf8_lossy(term));
             if edit_distance(&check.term, &text, self.distance).is_some() {
                 found.entry(term.clone()).or_insert(0);
             }
         }
-        found.retain(|term, _| !has(&self.excluded, term));
         let all = self.documents.max(1) as f64;
         let mut found: Vec<(f64, Vec<u8>)> =
             found.into_iter().map(|(term, count)| (count as f64 / all, term)).collect();
@@ -144,7 +151,7 @@ impl SpellCheck {
                 reply.array(3);
                 reply.bulk(b"TERM");
             }
-            reply.bulk(check.term.as_bytes());
+            reply.bulk(&with_final_sigma(check.term.clone().into_bytes()));
             let suggestions = self.suggestions(check, catalog);
             reply.array(suggestions.len());
             for (score, term) in suggestions {

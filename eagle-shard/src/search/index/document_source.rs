@@ -1,7 +1,7 @@
 //! Reads the fields of an indexed key, which is a hash or a JSON document.
 //!
-//! A JSON path may match several values, and arrays. An attribute indexes all of them, but results
-//! return only the first.
+//! A JSON path may match several values, and arrays. An attribute indexes all of them. Results
+//! return the first, or from dialect 3 on all.
 
 use std::borrow::Cow;
 
@@ -11,6 +11,7 @@ use crate::{
     search::{
         aggregate::row_value::RowValue,
         schema::{FieldSchema, FieldType},
+        vector::distance::{VectorParams, VectorType},
     },
     shard::Shard,
     value::{
@@ -25,6 +26,9 @@ use crate::{
 
 /// The field name of a whole JSON document in results.
 const ROOT: &[u8] = b"$";
+
+/// The indexed value of a JSON attribute that has the wrong type. No JSON string equals it.
+pub(super) const WRONG_TYPE: &[u8] = b"\xff";
 
 /// The value of an indexed key.
 pub(crate) enum DocumentSource<'a> {
@@ -76,6 +80,19 @@ impl DocumentSource<'_> {
         Some(Cow::Owned(text))
     }
 
+    /// The value of a field for results from dialect 3 on: the JSON array of all matches of a path.
+    pub(crate) fn all_values(&self, path: &[u8]) -> Option<Cow<'_, [u8]>> {
+        if !self.is_json() {
+            return self.field(path);
+        }
+        let path = JsonPath::parse(path).ok()?;
+        let document = self.document(&path)?;
+        let found = path.find(document.root()).ok().filter(|found| !found.is_empty())?;
+        let texts: Vec<_> =
+            found.into_iter().map(|node| write(node, &JsonLayout::default())).collect();
+        Some(Cow::Owned([b"[", &texts.join(&b',')[..], b"]"].concat()))
+    }
+
     /// Visits all fields for results.
     pub(crate) fn for_each_field(&self, mut visit: impl FnMut(&[u8], &[u8])) {
         match self {
@@ -90,7 +107,8 @@ impl DocumentSource<'_> {
         }
     }
 
-    /// The value of a field for indexing, encoded as it would be in a hash.
+    /// The value of a field for indexing, encoded as it would be in a hash. Several values are
+    /// joined by [`NUMBER_SEPARATOR`] or the separator of tags, and vectors are concatenated.
     pub(crate) fn indexed_value(
         &self,
         path: &[u8],
@@ -101,39 +119,95 @@ impl DocumentSource<'_> {
         }
         let path = JsonPath::parse(path).ok()?;
         let document = self.document(&path)?;
-        let mut nodes = Vec::new();
-        for node in path.find(document.root()).ok()? {
-            if node.is_array() {
-                nodes.extend(node.children().map(|(_, node)| node));
-            } else {
-                nodes.push(node);
-            }
+        let mut found = path.find(document.root()).ok()?;
+        found.retain(|node| node.token() != JsonToken::Null);
+        let kind = attribute.map(|attribute| &attribute.kind);
+        if let Some(FieldType::Vector(params)) = kind {
+            // An empty value fails to parse as a vector.
+            let vectors = || encode_vectors(&found, params).unwrap_or_default();
+            return (!found.is_empty()).then(|| Cow::Owned(vectors()));
         }
-        nodes.retain(|node| {
-            node.token() != JsonToken::Null && !node.is_object() && !node.is_array()
-        });
-        if nodes.is_empty() {
-            return None;
-        }
-        let separator = match attribute.map(|attribute| &attribute.kind) {
-            Some(FieldType::Vector(params)) => {
-                let numbers = nodes.iter().filter_map(|node| node.token().number());
-                return Some(Cow::Owned(params.element_type.encode(numbers)));
+        let is_single = matches!(found[..], [only] if !only.is_array());
+        let mut nodes = elements(&found);
+        match kind {
+            None => nodes.retain(|node| !node.is_object() && !node.is_array()),
+            Some(FieldType::GeoShape { .. }) if !is_single && !nodes.is_empty() => {
+                return Some(Cow::Borrowed(WRONG_TYPE));
             }
+            Some(kind) if nodes.iter().all(|node| has_type(node.token(), kind)) => {}
+            Some(_) => return Some(Cow::Borrowed(WRONG_TYPE)),
+        }
+        let separator = match kind {
             Some(FieldType::Tag { separator, .. }) => *separator,
-            Some(FieldType::Text { .. }) => b'\n',
-            Some(FieldType::Numeric) => NUMBER_SEPARATOR,
-            _ => b',',
+            Some(_) => NUMBER_SEPARATOR,
+            None => b',',
         };
         let texts: Vec<Vec<u8>> = nodes.into_iter().map(text_of).collect();
-        Some(Cow::Owned(texts.join(&separator)))
+        (!texts.is_empty()).then(|| Cow::Owned(texts.join(&separator)))
     }
+}
+
+/// The values with each array replaced by its elements, and without nulls.
+fn elements<'d>(found: &[JsonRef<'d>]) -> Vec<JsonRef<'d>> {
+    let mut nodes = Vec::new();
+    for node in found.iter().copied() {
+        if node.is_array() {
+            nodes.extend(node.children().map(|(_, element)| element));
+        } else {
+            nodes.push(node);
+        }
+    }
+    nodes.retain(|node| node.token() != JsonToken::Null);
+    nodes
+}
+
+/// Whether an attribute of this type can index a value.
+fn has_type(value: JsonToken<'_>, kind: &FieldType) -> bool {
+    match (value, kind) {
+        (_, FieldType::Numeric) => value.number().is_some(),
+        (JsonToken::String(_), _) | (JsonToken::Bool(_), FieldType::Tag { .. }) => true,
+        _ => false,
+    }
+}
+
+/// Concatenates the vectors that a path has matched: arrays of numbers, one array of such arrays,
+/// or the numbers of one vector. `None` if any is invalid.
+fn encode_vectors(found: &[JsonRef<'_>], params: &VectorParams) -> Option<Vec<u8>> {
+    let integers = match params.element_type {
+        VectorType::Int8 => Some(-128.0..=127.0),
+        VectorType::UInt8 => Some(0.0..=255.0),
+        _ => None,
+    };
+    let component = |node: JsonRef<'_>| {
+        let fits = |number: &f64| {
+            integers.as_ref().is_none_or(|range| range.contains(number) && number.fract() == 0.0)
+        };
+        node.token().number().filter(fits)
+    };
+    let encode = |components: Option<Vec<f64>>| {
+        let components = components.filter(|components| components.len() == params.dimensions)?;
+        Some(params.element_type.encode(components.into_iter()))
+    };
+    let encode_array = |array: &JsonRef<'_>| {
+        let array = Some(*array).filter(|array| array.is_array())?;
+        encode(array.children().map(|(_, node)| component(node)).collect())
+    };
+    let is_nested =
+        |array: JsonRef<'_>| array.children().next().is_some_and(|(_, first)| first.is_array());
+    let vectors: Option<Vec<_>> = match found {
+        [first, ..] if !first.is_array() => {
+            return encode(found.iter().copied().map(component).collect());
+        }
+        [only] if is_nested(*only) => elements(found).iter().map(encode_array).collect(),
+        _ => found.iter().map(encode_array).collect(),
+    };
+    vectors.map(|vectors| vectors.concat())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{search::vector::distance::VectorType, value::document::read::parse};
+    use crate::value::document::read::parse;
 
     #[test]
     fn values_of_a_document_are_read_as_fields() {

@@ -303,7 +303,7 @@ fn project_to_plane(shape: &GeoShape, other: &GeoShape) -> Option<[GeoShape; 2]>
     let len = dot(sum, sum).sqrt();
     let center = sum.map(|number| number / len);
     // Two axes of the plane, perpendicular to its normal.
-    let flat = center[0].hypot(center[1]);
+    let flat = (center[0] * center[0] + center[1] * center[1]).sqrt();
     let right =
         if flat > 1e-9 { [-center[1] / flat, center[0] / flat, 0.0] } else { [1.0, 0.0, 0.0] };
     let up = [

@@ -1,11 +1,11 @@
-//! The syntax tree of a search query, and its `FT.EXPLAIN` output.
+//! The syntax tree of a search query.
 //!
 //! ```text
 //!  @title:(sea eagle) -@sold:{yes} => [KNN 10 @picture $vector]
 //!  └─ And(Term, Term, Not(Tags)) ─┘    └─ KnnClause
 //! ```
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use crate::search::{
     error::QueryError,
@@ -37,6 +37,9 @@ pub(crate) struct KnnClause {
     pub(crate) ef_runtime: Option<usize>,
     /// Compare all vectors, even if the index has a graph.
     pub(crate) is_exact: bool,
+    /// The vector's parameter and the tuning options, as they were written.
+    pub(super) parameter: String,
+    pub(super) options: Vec<[Vec<u8>; 2]>,
 }
 
 impl KnnClause {
@@ -44,19 +47,33 @@ impl KnnClause {
     pub(crate) fn set_option(&mut self, option: &[u8], value: &[u8]) -> Result<(), QueryError> {
         let invalid =
             || QueryError::InvalidKnnOption { option: option.to_vec(), value: value.to_vec() };
+        let count = || {
+            let count = std::str::from_utf8(value).ok().and_then(|text| text.parse().ok());
+            count.filter(|count: &usize| *count > 0).ok_or_else(invalid)
+        };
+        let is_value = |word: &str| value.eq_ignore_ascii_case(word.as_bytes());
+        let is_ratio =
+            eagle_resp::parse_f64(value).is_some_and(|ratio| ratio > 0.0 && ratio <= 1.0);
         match option.to_ascii_lowercase().as_slice() {
-            b"as" | b"yield_distance_as" => self.distance_name = value.to_vec(),
-            b"ef_runtime" => {
-                let ef_runtime = std::str::from_utf8(value).ok().and_then(|text| text.parse().ok());
-                self.ef_runtime =
-                    Some(ef_runtime.filter(|ef_runtime| *ef_runtime > 0).ok_or_else(invalid)?);
+            b"as" | b"yield_distance_as" => {
+                self.distance_name = value.to_vec();
+                return Ok(());
             }
-            b"hybrid_policy" if value.eq_ignore_ascii_case(b"ADHOC_BF") => self.is_exact = true,
-            b"hybrid_policy" if value.eq_ignore_ascii_case(b"BATCHES") => self.is_exact = false,
-            b"hybrid_policy" => return Err(invalid()),
-            // Other options are tuning hints that do not apply here.
-            _ => {}
+            b"ef_runtime" => self.ef_runtime = Some(count()?),
+            b"hybrid_policy" if is_value("ADHOC_BF") => self.is_exact = true,
+            b"hybrid_policy" if is_value("BATCHES") => self.is_exact = false,
+            // These allow Redis to do less work for an approximate result. A search without such
+            // shortcuts satisfies any value.
+            b"batch_size" | b"search_window_size" | b"search_buffer_capacity" => _ = count()?,
+            b"shard_k_ratio" if is_ratio => {}
+            b"use_search_history" if ["ON", "OFF", "AUTO"].into_iter().any(is_value) => {}
+            b"hybrid_policy" | b"shard_k_ratio" | b"use_search_history" => return Err(invalid()),
+            _ => return Err(QueryError::UnknownVectorOption { option: option.to_vec() }),
         }
+        if self.options.iter().any(|[known, _]| known.eq_ignore_ascii_case(option)) {
+            return Err(QueryError::DuplicateVectorOption { option: option.to_vec() });
+        }
+        self.options.push([option.to_vec(), value.to_vec()]);
         Ok(())
     }
 }
@@ -89,6 +106,18 @@ pub(crate) struct TermProximity {
 pub(crate) struct QueryClause {
     pub(crate) kind: ClauseKind,
     pub(crate) weight: f64,
+    /// Whether a term also matches by its phonetic code. `$phonetic: false` clears it.
+    pub(crate) is_phonetic: bool,
+    pub(super) notation: ClauseNotation,
+}
+
+/// How a clause was written, as far as `FT.EXPLAIN` shows it.
+#[derive(Clone, Debug)]
+pub(super) enum ClauseNotation {
+    Plain,
+    Quoted,
+    /// A radius with its unit, or the parameter of a vector.
+    Detail(Box<str>),
 }
 
 /// The kinds of clauses.
@@ -145,7 +174,7 @@ pub(crate) enum ClauseKind {
 
 impl From<ClauseKind> for QueryClause {
     fn from(kind: ClauseKind) -> Self {
-        Self { kind, weight: 1.0 }
+        Self { kind, weight: 1.0, is_phonetic: true, notation: ClauseNotation::Plain }
     }
 }
 
@@ -172,25 +201,23 @@ impl QueryClause {
         let invalid =
             || QueryError::InvalidAttributeValue { name: name.to_owned(), value: value.to_vec() };
         let number = || eagle_resp::parse_f64(value);
-        let flag = || match value.to_ascii_lowercase().as_slice() {
-            b"true" | b"1" => Some(true),
-            b"false" | b"0" => Some(false),
-            _ => None,
-        };
         let proximity = match &mut self.kind {
             ClauseKind::And(_, proximity) => Some(proximity),
             _ => None,
         };
         match name {
-            "weight" => self.weight = number().ok_or_else(invalid)?,
+            "weight" => {
+                self.weight = number().filter(|weight| *weight >= 0.0).ok_or_else(invalid)?;
+            }
             "slop" => {
-                let slop = number().filter(|slop| *slop >= -1.0).ok_or_else(invalid)?;
+                let slop = number().filter(|slop| *slop >= -1.0 && slop.fract() == 0.0);
+                let slop = slop.ok_or_else(invalid)?;
                 if let Some(proximity) = proximity {
                     proximity.slop = (slop >= 0.0).then_some(slop as u32);
                 }
             }
             "inorder" => {
-                let in_order = flag().ok_or_else(invalid)?;
+                let in_order = parse_flag(name, value)?;
                 if let Some(proximity) = proximity {
                     proximity.in_order = in_order;
                 }
@@ -199,12 +226,49 @@ impl QueryClause {
                 ClauseKind::VectorRange { name: alias, .. } => *alias = Some(value.to_vec()),
                 _ => return Err(QueryError::InvalidAttribute { name: name.to_owned() }),
             },
-            // These are tuning hints that do not apply here.
-            "phonetic" | "epsilon" | "ef_runtime" | "hybrid_policy" | "batch_size"
-            | "shard_k_ratio" => {}
+            // How far beyond the radius Redis explores its graph. It does not change the radius.
+            "epsilon" if matches!(self.kind, ClauseKind::VectorRange { .. }) => {
+                number().filter(|epsilon| *epsilon > 0.0).ok_or_else(invalid)?;
+            }
             _ => return Err(QueryError::InvalidAttribute { name: name.to_owned() }),
         }
         Ok(())
+    }
+
+    /// Applies `$phonetic` to all terms of the clause. Returns the number of clauses visited.
+    pub(super) fn set_phonetic(
+        &mut self,
+        is_phonetic: bool,
+        definition: &IndexDefinition,
+    ) -> Result<usize, QueryError> {
+        self.is_phonetic = is_phonetic;
+        let members = match &mut self.kind {
+            ClauseKind::Term { scope, .. }
+                if (is_phonetic || scope.is_some())
+                    && !definition.has_phonetics_in(scope.as_deref()) =>
+            {
+                return Err(QueryError::NoPhonetics);
+            }
+            ClauseKind::And(clauses, _) | ClauseKind::Or(clauses) => &mut clauses[..],
+            ClauseKind::Not(clause) | ClauseKind::Optional(clause) => {
+                std::slice::from_mut(&mut **clause)
+            }
+            _ => &mut [],
+        };
+        members
+            .iter_mut()
+            .try_fold(1, |count, member| Ok(count + member.set_phonetic(is_phonetic, definition)?))
+    }
+
+    /// The number of levels of its tree.
+    pub(super) fn depth(&self) -> usize {
+        1 + match &self.kind {
+            ClauseKind::And(clauses, _) | ClauseKind::Or(clauses) => {
+                clauses.iter().map(Self::depth).max().unwrap_or(0)
+            }
+            ClauseKind::Not(clause) | ClauseKind::Optional(clause) => clause.depth(),
+            _ => 0,
+        }
     }
 
     /// Calls `visit` with this clause and those within it.
@@ -231,6 +295,23 @@ impl SearchQuery {
             }
         });
         names
+    }
+
+    /// Fails if a distance would hide an attribute or another distance in the results.
+    pub(super) fn check_distance_names(
+        &self,
+        definition: &IndexDefinition,
+    ) -> Result<(), QueryError> {
+        let mut seen = BTreeSet::new();
+        for name in self.distance_names() {
+            if definition.attribute_index(&name).is_some() {
+                return Err(QueryError::DistanceNameInSchema { name });
+            }
+            if let Some(name) = seen.replace(name) {
+                return Err(QueryError::DuplicateDistanceName { name });
+            }
+        }
+        Ok(())
     }
 
     /// A vector range that all results must satisfy: its attribute, radius and center.
@@ -269,104 +350,16 @@ impl SearchQuery {
         });
         has
     }
-
-    /// The tree as `FT.EXPLAIN` shows it.
-    pub(crate) fn explain(&self, definition: &IndexDefinition) -> String {
-        let mut text = String::new();
-        match &self.knn {
-            Some(knn) => {
-                let field = name_of(definition, knn.attribute);
-                text += &format!("VECTOR {{\n  K={} nearest vectors in @{field}\n", knn.count);
-                explain(&self.clause, definition, 1, &mut text);
-                text += "}\n";
-            }
-            None => explain(&self.clause, definition, 0, &mut text),
-        }
-        text
-    }
 }
 
-fn name_of(definition: &IndexDefinition, attribute: usize) -> String {
-    String::from_utf8_lossy(&definition.attributes[attribute].name).into_owned()
-}
-
-fn explain(clause: &QueryClause, definition: &IndexDefinition, depth: usize, text: &mut String) {
-    let indent = "  ".repeat(depth);
-    let name = |attribute: usize| name_of(definition, attribute);
-    let format_scope = |format_scope: &FieldScope| match format_scope.as_deref() {
-        Some([]) => "@NULL:".to_owned(),
-        Some(names) => {
-            format!("@{}:", names.iter().map(|at| name(*at)).collect::<Vec<_>>().join("|"))
+/// Parses the value of a boolean attribute.
+pub(super) fn parse_flag(name: &str, value: &[u8]) -> Result<bool, QueryError> {
+    match value.to_ascii_lowercase().as_slice() {
+        b"true" | b"1" => Ok(true),
+        b"false" | b"0" => Ok(false),
+        _ => {
+            Err(QueryError::InvalidAttributeValue { name: name.to_owned(), value: value.to_vec() })
         }
-        None => String::new(),
-    };
-    let mut group = |title: &str, clauses: &[QueryClause]| {
-        *text += &format!("{indent}{title} {{\n");
-        clauses.iter().for_each(|clause| explain(clause, definition, depth + 1, text));
-        *text += &format!("{indent}}}\n");
-    };
-    let line = match &clause.kind {
-        ClauseKind::And(clauses, _) => return group("INTERSECT", clauses),
-        ClauseKind::Or(clauses) => return group("UNION", clauses),
-        ClauseKind::Not(clause) => return group("NOT", std::slice::from_ref(clause)),
-        ClauseKind::Optional(clause) => return group("OPTIONAL", std::slice::from_ref(clause)),
-        ClauseKind::All => "<WILDCARD>".to_owned(),
-        ClauseKind::Nothing => "<empty>".to_owned(),
-        ClauseKind::Term { pattern: TermPattern::Term(term), scope: names }
-            if definition.has_stems(names.as_deref()) =>
-        {
-            let scope = format_scope(names);
-            let stem = definition.language.stem(term).unwrap_or_else(|| term.clone());
-            let lines = format!(
-                "{indent}{scope}UNION {{\n{indent}  {scope}{term}\n{indent}  \
-                 {scope}+{stem}(expanded)\n"
-            );
-            *text += &lines;
-            if stem != *term {
-                *text += &format!("{indent}  {scope}{stem}(expanded)\n");
-            }
-            "}".to_owned()
-        }
-        ClauseKind::Term { pattern, scope: names } => {
-            format!("{}{}", format_scope(names), format_pattern(pattern))
-        }
-        ClauseKind::Phrase { terms, scope: names } => {
-            format!("{}EXACT {{ {} }}", format_scope(names), terms.join(" "))
-        }
-        ClauseKind::Tags { attribute, patterns } => {
-            let tags: Vec<String> = patterns.iter().map(format_pattern).collect();
-            format!("TAG:@{} {{ {} }}", name(*attribute), tags.join(" | "))
-        }
-        ClauseKind::Range { attribute, bounds: [low, high], exclusive } => {
-            let sign = |is_exclusive: bool| if is_exclusive { "<" } else { "<=" };
-            let (first, second) = (sign(exclusive[0]), sign(exclusive[1]));
-            format!("NUMERIC {{{low:.6} {first} @{} {second} {high:.6}}}", name(*attribute))
-        }
-        ClauseKind::GeoRadius { attribute, center: [longitude, latitude], radius_m } => {
-            let name = name(*attribute);
-            format!("GEO {name}:{{{longitude:.6},{latitude:.6} --> {radius_m:.6} m}}")
-        }
-        ClauseKind::Shape { attribute, relation, .. } => {
-            format!("GEOSHAPE{{{} @{}}}", relation.name(), name(*attribute))
-        }
-        ClauseKind::Missing { attribute } => format!("ISMISSING{{{}}}", name(*attribute)),
-        ClauseKind::VectorRange { attribute, radius, .. } => {
-            format!("VECTOR {{Vectors within {radius} in @{}}}", name(*attribute))
-        }
-    };
-    *text += &format!("{indent}{line}\n");
-}
-
-fn format_pattern(pattern: &TermPattern) -> String {
-    let text = |text: &[u8]| String::from_utf8_lossy(text).into_owned();
-    match pattern {
-        TermPattern::Term(term) => term.clone(),
-        TermPattern::Exact(term) => text(term),
-        TermPattern::Prefix(term) => format!("PREFIX{{{}*}}", text(term)),
-        TermPattern::Suffix(term) => format!("SUFFIX{{*{}}}", text(term)),
-        TermPattern::Infix(term) => format!("INFIX{{*{}*}}", text(term)),
-        TermPattern::Glob(term) => format!("WILDCARD{{{}}}", text(term)),
-        TermPattern::Fuzzy(term, _) => format!("FUZZY{{{term}}}"),
     }
 }
 

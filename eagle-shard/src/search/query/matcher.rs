@@ -218,12 +218,17 @@ impl QueryCompiler<'_> {
             {
                 MatchKind::Nothing
             }
-            ClauseKind::Term { pattern, scope } => {
-                MatchKind::Terms(self.expand_pattern(pattern, scope), scope.clone())
-            }
+            ClauseKind::Term { pattern, scope } => MatchKind::Terms(
+                self.expand_pattern(pattern, scope, clause.is_phonetic),
+                scope.clone(),
+            ),
             ClauseKind::Phrase { terms, scope } => {
                 let exact = |term: &String| {
-                    self.expand_pattern(&TermPattern::Exact(term.clone().into_bytes()), scope)
+                    self.expand_pattern(
+                        &TermPattern::Exact(term.clone().into_bytes()),
+                        scope,
+                        false,
+                    )
                 };
                 let near = TermProximity { slop: Some(0), in_order: true };
                 MatchKind::Proximity(terms.iter().map(exact).collect(), scope.clone(), near)
@@ -266,7 +271,7 @@ impl QueryCompiler<'_> {
     ) -> Option<MatchNode> {
         let term = |clause: &QueryClause| match &clause.kind {
             ClauseKind::Term { pattern, scope } => {
-                Some((self.expand_pattern(pattern, scope), scope.clone()))
+                Some((self.expand_pattern(pattern, scope, clause.is_phonetic), scope.clone()))
             }
             _ => None,
         };
@@ -299,10 +304,15 @@ impl QueryCompiler<'_> {
     }
 
     /// The terms that match a pattern within some attributes.
-    fn expand_pattern(&self, pattern: &TermPattern, scope: &FieldScope) -> TermSet {
+    fn expand_pattern(
+        &self,
+        pattern: &TermPattern,
+        scope: &FieldScope,
+        is_phonetic: bool,
+    ) -> TermSet {
         let terms = &self.index.terms;
         let ids = match pattern {
-            TermPattern::Term(term) => self.variants(term, scope),
+            TermPattern::Term(term) => self.variants(term, scope, is_phonetic),
             TermPattern::Exact(text) => terms.term_id(text).into_iter().collect(),
             pattern => {
                 let ExpandedTerms { ids, documents, .. } = self.expansion.terms(None, pattern);
@@ -330,7 +340,7 @@ impl QueryCompiler<'_> {
     }
 
     /// The IDs of a term and of its stem, phonetic and synonym variants in the index.
-    fn variants(&self, term: &str, scope: &FieldScope) -> Vec<u32> {
+    fn variants(&self, term: &str, scope: &FieldScope, is_phonetic: bool) -> Vec<u32> {
         let mut variants = vec![term.as_bytes().to_vec()];
         if self.definition.has_stems(scope.as_deref()) {
             let stem = self.definition.language.stem(term);
@@ -340,7 +350,7 @@ impl QueryCompiler<'_> {
         variants.extend(
             self.definition.synonym_groups(term).map(|group| prefixed_term(SYNONYM_PREFIX, group)),
         );
-        if self.definition.has_phonetics() {
+        if is_phonetic && self.definition.has_phonetics() {
             variants.extend(
                 phonetic_code(term).map(|code| prefixed_term(PHONETIC_PREFIX, code.as_bytes())),
             );

@@ -2,6 +2,7 @@
 
 pub(super) mod arguments;
 pub(super) mod ast;
+mod explain;
 pub(super) mod matcher;
 mod parser;
 pub(super) mod request;

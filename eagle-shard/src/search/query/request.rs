@@ -10,22 +10,24 @@ use super::{
     arguments::ArgReader,
     ast::{ClauseKind, QueryClause, SearchQuery, TermProximity, is_text},
     matcher::ScorerKind,
-    parser::{ParseContext, apply_proximity, parse, to_meters},
+    parser::{ParseContext, geo_radius, parse},
 };
 use crate::{
     call::is_keyword,
     search::{
         aggregate::pipeline::PipelineStage,
         error::{ArgumentError, CatalogError, OptionError, SearchError},
-        schema::{FieldType, IndexDefinition, catalog::IndexCatalog},
+        schema::{FieldType, IndexDefinition, catalog::IndexCatalog, settings::SearchSettings},
         text::{
-            highlight::{HighlightOptions, SnippetOptions, SummarizeOptions},
+            highlight::{
+                HighlightOptions, HighlightTerms, PATTERNS_MAX, SnippetOptions, SummarizeOptions,
+            },
             tokenizer::TextLanguage,
         },
     },
 };
 
-/// The maximum number of results of a search.
+/// The maximum offset and count of a `LIMIT` stage.
 pub(crate) const RESULTS_MAX: usize = 1_000_000;
 
 /// A parsed search or aggregation.
@@ -33,6 +35,8 @@ pub(crate) const RESULTS_MAX: usize = 1_000_000;
 pub(crate) struct SearchRequest {
     pub(crate) definition: Arc<IndexDefinition>,
     pub(crate) query: SearchQuery,
+    /// From 1 to 4. Beyond 2, it only changes the values of JSON paths in results.
+    pub(crate) dialect: u8,
     pub(crate) scorer: ScorerKind,
     pub(crate) with_scores: bool,
     pub(crate) timeout_ms: u64,
@@ -92,6 +96,7 @@ struct CommonOptions<'a> {
     with_scores: bool,
     timeout_ms: Option<u64>,
     language: Option<TextLanguage>,
+    dialect: Option<u8>,
 }
 
 impl<'a> CommonOptions<'a> {
@@ -113,7 +118,7 @@ impl<'a> CommonOptions<'a> {
         } else if is_keyword(option_name, "NOSTOPWORDS") {
             self.keeps_stop_words = true;
         } else if is_keyword(option_name, "INFIELDS") {
-            self.fields = Some(arguments.list("INFIELDS")?);
+            self.fields = Some(arguments.list("INFIELDS")?).filter(|fields| !fields.is_empty());
         } else if is_keyword(option_name, "FILTER") {
             self.filters.push(numeric_filter(arguments, definition)?);
         } else if is_keyword(option_name, "GEOFILTER") {
@@ -124,10 +129,7 @@ impl<'a> CommonOptions<'a> {
         } else if is_keyword(option_name, "INORDER") {
             self.proximity.in_order = true;
         } else if is_keyword(option_name, "SCORER") {
-            let name = arguments.value("SCORER")?;
-            let scorer = ScorerKind::from_name(name)
-                .ok_or_else(|| OptionError::UnknownScorer { name: name.to_vec() })?;
-            self.scorer = Some(scorer);
+            self.scorer = Some(parse_scorer(arguments.value("SCORER")?)?);
         } else if is_keyword(option_name, "WITHSCORES") || is_keyword(option_name, "ADDSCORES") {
             self.with_scores = true;
         } else if is_keyword(option_name, "TIMEOUT") {
@@ -137,15 +139,14 @@ impl<'a> CommonOptions<'a> {
             self.language =
                 Some(TextLanguage::from_name(name).ok_or(OptionError::UnknownLanguage)?);
         } else if is_keyword(option_name, "DIALECT") {
-            let dialect: u32 = arguments.number("DIALECT")?;
-            if !(1..=4).contains(&dialect) {
-                return Err(OptionError::InvalidDialect.into());
-            }
-        } else if ["EXPANDER", "PAYLOAD", "FORMAT"]
-            .iter()
-            .any(|option| is_keyword(option_name, option))
-        {
-            arguments.value("an option")?;
+            self.dialect = Some(parse_dialect(arguments)?);
+        } else if is_keyword(option_name, "EXPANDER") {
+            expect_value(arguments, "EXPANDER", "DEFAULT")?;
+        } else if is_keyword(option_name, "FORMAT") {
+            expect_value(arguments, "FORMAT", "STRING")?;
+        } else if is_keyword(option_name, "PAYLOAD") {
+            // As in Redis, only the scorer `HAMMING` would read it.
+            arguments.value("PAYLOAD")?;
         } else {
             return Ok(false);
         }
@@ -156,7 +157,12 @@ impl<'a> CommonOptions<'a> {
         &self,
         text: &[u8],
         definition: &IndexDefinition,
+        settings: &SearchSettings,
     ) -> Result<SearchQuery, SearchError> {
+        let mut names = BTreeSet::new();
+        if let Some((name, _)) = self.parameters.iter().find(|(name, _)| !names.insert(*name)) {
+            return Err(OptionError::DuplicateParameter { name: name.to_vec() }.into());
+        }
         let is_named = |at: &usize| {
             let attribute = &definition.attributes[*at];
             let is_match = |name: &&[u8]| attribute.name == **name;
@@ -169,12 +175,15 @@ impl<'a> CommonOptions<'a> {
         let context = ParseContext {
             definition,
             parameters: &self.parameters,
+            dialect: self.dialect.unwrap_or_else(|| settings.default_dialect()),
+            is_default_dialect: self.dialect.is_none(),
             is_verbatim: self.is_verbatim,
             keeps_stop_words: self.keeps_stop_words,
             scope,
+            proximity: self.proximity,
+            affix_bytes_min: settings.affix_bytes_min(),
         };
         let mut parsed = parse(text, &context)?;
-        apply_proximity(&mut parsed, self.proximity);
         if !self.filters.is_empty() {
             let mut clauses = self.filters.clone();
             clauses.insert(0, parsed.clause);
@@ -182,6 +191,33 @@ impl<'a> CommonOptions<'a> {
         }
         Ok(parsed)
     }
+}
+
+/// Parses the value of `DIALECT`.
+pub(crate) fn parse_dialect(arguments: &mut ArgReader<'_>) -> Result<u8, OptionError> {
+    arguments.peek().ok_or(OptionError::MissingDialect)?;
+    let dialect = arguments.number("DIALECT").ok().filter(|dialect| (1..=4).contains(dialect));
+    dialect.ok_or(OptionError::InvalidDialect)
+}
+
+/// Parses the value of an option of which only one value is implemented.
+pub(crate) fn expect_value(
+    arguments: &mut ArgReader<'_>,
+    option: &'static str,
+    implemented: &str,
+) -> Result<(), ArgumentError> {
+    match arguments.value(option)? {
+        value if is_keyword(value, implemented) => Ok(()),
+        value => Err(ArgumentError::Unsupported { option, value: value.to_vec() }),
+    }
+}
+
+fn parse_scorer(name: &[u8]) -> Result<ScorerKind, SearchError> {
+    if is_keyword(name, "HAMMING") {
+        return Err(ArgumentError::Unsupported { option: "SCORER", value: name.to_vec() }.into());
+    }
+    Ok(ScorerKind::from_name(name)
+        .ok_or_else(|| OptionError::UnknownScorer { name: name.to_vec() })?)
 }
 
 /// `FILTER price 1 (5`
@@ -214,10 +250,9 @@ fn geo_filter(
     definition: &IndexDefinition,
 ) -> Result<QueryClause, SearchError> {
     let name = arguments.value("GEOFILTER")?;
-    let center = [arguments.double("GEOFILTER")?, arguments.double("GEOFILTER")?];
+    let [longitude, latitude] = [arguments.double("GEOFILTER")?, arguments.double("GEOFILTER")?];
     let radius = arguments.double("GEOFILTER")?;
     let unit = arguments.value("GEOFILTER")?;
-    let radius_m = to_meters(radius, unit).ok_or(OptionError::InvalidGeoUnit)?;
     let attribute = definition
         .attribute_index(name)
         .filter(|at| matches!(definition.attributes[*at].kind, FieldType::Geo));
@@ -225,16 +260,21 @@ fn geo_filter(
         option: "GEOFILTER",
         field: name.to_vec(),
     })?;
-    Ok(ClauseKind::GeoRadius { attribute, center, radius_m }.into())
+    Ok(geo_radius(attribute, [longitude, latitude, radius], unit)?)
 }
 
 /// Offset and count of `LIMIT`.
 pub(crate) fn parse_limit(arguments: &mut ArgReader<'_>) -> Result<[usize; 2], SearchError> {
-    let [offset, count] = [arguments.number("LIMIT")?, arguments.number("LIMIT")?];
-    if offset > RESULTS_MAX || count > RESULTS_MAX {
-        return Err(OptionError::LimitTooLarge { max: RESULTS_MAX }.into());
+    parse_limit_up_to(arguments, RESULTS_MAX)
+}
+
+fn parse_limit_up_to(arguments: &mut ArgReader<'_>, max: usize) -> Result<[usize; 2], SearchError> {
+    match [arguments.number("LIMIT")?, arguments.number("LIMIT")?] {
+        [offset, 0] if offset > 0 => Err(OptionError::OffsetWithoutCount.into()),
+        [_, count] if count > max => Err(OptionError::LimitTooLarge { max }.into()),
+        [offset, _] if offset > max => Err(OptionError::OffsetTooLarge { max }.into()),
+        limit => Ok(limit),
     }
-    Ok([offset, count])
 }
 
 /// The name of a property, without its `@`.
@@ -271,8 +311,17 @@ impl SearchRequest {
             definition.ok_or_else(|| CatalogError::NoSuchIndex { name: name.to_vec() })?;
         let query_text = arguments.value("the query")?;
         let mut common = CommonOptions::default();
+        let settings = catalog.search_settings();
         let (in_keys, sort_by, output) = if is_aggregation {
             let rows = aggregation(&mut arguments, &mut common, definition)?;
+            let max = settings.aggregate_results_max();
+            if rows
+                .stages
+                .iter()
+                .any(|stage| matches!(stage, PipelineStage::Limit(_, count) if *count > max))
+            {
+                return Err(OptionError::LimitTooLarge { max }.into());
+            }
             (None, None, RequestOutput::Rows(rows))
         } else {
             let (mut in_keys, mut sort_by) = (None, None);
@@ -282,6 +331,7 @@ impl SearchRequest {
                 definition,
                 &mut in_keys,
                 &mut sort_by,
+                settings.search_results_max(),
             )?;
             (in_keys, sort_by, RequestOutput::Documents(result_options))
         };
@@ -289,24 +339,36 @@ impl SearchRequest {
         if let Some(language) = common.language {
             Arc::make_mut(&mut definition).language = language;
         }
-        let parsed_query = common.parse_query(query_text, &definition)?;
+        let parsed_query = common.parse_query(query_text, &definition, settings)?;
+        let sort_by = sort_by.map(|sort| resolve_sort_field(sort, &definition, &parsed_query));
+        if let RequestOutput::Documents(options) = &output {
+            options.check_snippets(&definition, &parsed_query)?;
+        }
         // KNN has no default timeout, because a partial result is wrong. Nor has a cursor, which is
         // meant to return all rows.
         let needs_all_results = parsed_query.knn.is_some()
             || matches!(&output, RequestOutput::Rows(rows) if rows.cursor.is_some());
-        let timeout_ms = if needs_all_results { 0 } else { catalog.timeout_ms() };
+        let timeout_ms = if needs_all_results { 0 } else { settings.timeout_ms() };
         Ok(Self {
             query: parsed_query,
             definition,
-            scorer: common.scorer.unwrap_or_default(),
+            dialect: common.dialect.unwrap_or_else(|| settings.default_dialect()),
+            scorer: common
+                .scorer
+                .map_or_else(|| parse_scorer(settings.default_scorer().as_bytes()), Ok)?,
             with_scores: common.with_scores,
             timeout_ms: common.timeout_ms.unwrap_or(timeout_ms),
             has_timeout: common.timeout_ms.is_some(),
-            fails_on_timeout: catalog.fails_on_timeout(),
+            fails_on_timeout: settings.fails_on_timeout(),
             in_keys,
-            sort_by,
+            sort_by: sort_by.transpose()?,
             output,
         })
+    }
+
+    /// Whether a JSON path gives the array of all its values, and not the first.
+    pub(crate) fn returns_all_values(&self) -> bool {
+        self.dialect >= 3
     }
 
     /// The maximum number of results that a shard returns.
@@ -329,12 +391,71 @@ impl SearchRequest {
     }
 }
 
+/// Checks that the field of `SORTBY` is an attribute or a distance. A path becomes its attribute.
+fn resolve_sort_field(
+    (name, is_descending): (Vec<u8>, bool),
+    definition: &IndexDefinition,
+    query: &SearchQuery,
+) -> Result<(Vec<u8>, bool), OptionError> {
+    if definition.attribute_index(&name).is_some() || query.distance_names().contains(&name) {
+        return Ok((name, is_descending));
+    }
+    match definition.attributes.iter().find(|attribute| attribute.path == name) {
+        Some(attribute) => Ok((attribute.name.clone(), is_descending)),
+        None => Err(OptionError::UnknownSortField { name }),
+    }
+}
+
+impl ResultOptions {
+    /// Parses the values of `RETURN`.
+    fn set_return_fields(&mut self, values: &[&[u8]]) -> Result<(), OptionError> {
+        let mut fields = parse_field_aliases(values);
+        if fields.len() > 1 && fields.last().is_some_and(|[field, _]| is_keyword(field, "AS")) {
+            return Err(OptionError::MissingReturnName);
+        }
+        // Each name may appear only once, or redis-py mixes up the values.
+        let mut names = BTreeSet::new();
+        fields.retain(|[_, name]| names.insert(name.clone()));
+        self.has_content &= !fields.is_empty();
+        self.return_fields = Some(fields);
+        Ok(())
+    }
+
+    /// Rejects `HIGHLIGHT` and `SUMMARIZE` where they could not apply.
+    fn check_snippets(
+        &self,
+        definition: &Arc<IndexDefinition>,
+        query: &SearchQuery,
+    ) -> Result<(), OptionError> {
+        if self.snippets.is_plain() {
+            return Ok(());
+        }
+        if definition.has_option("NOOFFSETS") || definition.has_option("NOHL") {
+            return Err(OptionError::SnippetsWithoutOffsets);
+        }
+        if definition.is_json && self.has_content && self.return_fields.is_none() {
+            return Err(OptionError::SnippetsOfJsonRoot);
+        }
+        let attributes = definition.attributes.iter().flat_map(|field| [&field.name, &field.path]);
+        let returned = self.return_fields.iter().flatten().map(|[_, name]| name);
+        let known: BTreeSet<&Vec<u8>> = attributes.chain(returned).collect();
+        if let Some(name) = self.snippets.named_fields().find(|name| !known.contains(name)) {
+            return Err(OptionError::UnknownSnippetField { name: name.clone() });
+        }
+        if HighlightTerms::new(query, definition).pattern_count() > PATTERNS_MAX {
+            return Err(OptionError::TooManySnippetPatterns { max: PATTERNS_MAX });
+        }
+        Ok(())
+    }
+}
+
 fn result_options<'a>(
     arguments: &mut ArgReader<'a>,
     common: &mut CommonOptions<'a>,
     definition: &IndexDefinition,
     keys: &mut Option<Vec<Vec<u8>>>,
     sort: &mut Option<(Vec<u8>, bool)>,
+    results_max: usize,
 ) -> Result<ResultOptions, SearchError> {
     let mut result_options = ResultOptions {
         offset: 0,
@@ -348,22 +469,20 @@ fn result_options<'a>(
     };
     while let Some(option) = arguments.next() {
         if is_keyword(option, "LIMIT") {
-            [result_options.offset, result_options.count] = parse_limit(arguments)?;
+            [result_options.offset, result_options.count] =
+                parse_limit_up_to(arguments, results_max)?;
         } else if is_keyword(option, "NOCONTENT") {
             result_options.has_content = false;
         } else if is_keyword(option, "RETURN") {
-            let mut fields = parse_field_aliases(&arguments.list("RETURN")?);
-            // Each name may appear only once, or redis-py mixes up the values.
-            let mut names = BTreeSet::new();
-            fields.retain(|[_, name]| names.insert(name.clone()));
-            result_options.has_content &= !fields.is_empty();
-            result_options.return_fields = Some(fields);
+            result_options.set_return_fields(&arguments.list("RETURN")?)?;
         } else if is_keyword(option, "SORTBY") {
             let name = property_name(arguments.value("SORTBY")?);
-            let is_descending = arguments.accept("DESC");
-            arguments.accept("ASC");
-            *sort = Some((name, is_descending));
-            let _counts = arguments.accept("WITHCOUNT") || arguments.accept("WITHOUTCOUNT");
+            let is_descending = !arguments.accept("ASC") && arguments.accept("DESC");
+            if sort.replace((name, is_descending)).is_some() {
+                return Err(OptionError::MultipleSorts.into());
+            }
+        } else if is_keyword(option, "WITHCOUNT") || is_keyword(option, "WITHOUTCOUNT") {
+            // The total is always exact, which `WITHOUTCOUNT` allows but does not require.
         } else if is_keyword(option, "INKEYS") {
             let named = arguments.list("INKEYS")?;
             *keys = Some(named.into_iter().map(<[u8]>::to_vec).collect());
@@ -373,15 +492,10 @@ fn result_options<'a>(
             result_options.with_sort_keys = true;
         } else if is_keyword(option, "EXPLAINSCORE") {
             result_options.explains_scores = true;
-        } else if is_keyword(option, "SUMMARIZE") || is_keyword(option, "HIGHLIGHT") {
-            if definition.has_option("NOOFFSETS") || definition.has_option("NOHL") {
-                return Err(OptionError::SnippetsWithoutOffsets.into());
-            }
-            if is_keyword(option, "SUMMARIZE") {
-                result_options.snippets.summary = Some(SummarizeOptions::parse(arguments)?);
-            } else {
-                result_options.snippets.highlight = Some(HighlightOptions::parse(arguments)?);
-            }
+        } else if is_keyword(option, "SUMMARIZE") {
+            result_options.snippets.summary = Some(SummarizeOptions::parse(arguments)?);
+        } else if is_keyword(option, "HIGHLIGHT") {
+            result_options.snippets.highlight = Some(HighlightOptions::parse(arguments)?);
         } else if !common.parse_option(option, arguments, definition)? {
             return Err(ArgumentError::Unknown { argument: option.to_vec() }.into());
         }
@@ -389,6 +503,7 @@ fn result_options<'a>(
     if result_options.explains_scores && !common.with_scores {
         return Err(OptionError::ExplainWithoutScores.into());
     }
+    result_options.count = result_options.count.min(results_max - result_options.offset);
     Ok(result_options)
 }
 

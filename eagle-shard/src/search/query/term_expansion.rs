@@ -72,7 +72,7 @@ impl TermPattern {
         }
     }
 
-    fn matches(&self, term: &[u8]) -> bool {
+    pub(crate) fn matches(&self, term: &[u8]) -> bool {
         match self {
             Self::Term(word) => term == word.as_bytes(),
             Self::Exact(text) => term == text,

@@ -11,34 +11,16 @@ use std::{
 use eagle_resp::{Args, OwnedArgs};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{IndexDefinition, dry_run::dry_run_definition};
-use crate::{
-    call::is_keyword,
-    glob::{self, MatchCase},
-    search::{
-        aggregate::expression::EXPRESSION_BYTES_MAX,
-        error::{ArgumentError, CatalogError, SchemaError, SearchError},
-        exec::encoding::{WireReader, WireWriter},
-        query::arguments::ArgReader,
-    },
+use super::{IndexDefinition, dry_run::dry_run_definition, settings::SearchSettings};
+use crate::search::{
+    aggregate::expression::EXPRESSION_BYTES_MAX,
+    error::{ArgumentError, CatalogError, SchemaError, SearchError},
+    exec::encoding::{WireReader, WireWriter},
+    query::arguments::ArgReader,
 };
 
 /// The header of a stored catalog.
 const HEADER: &[u8] = b"eagle.search 1\n";
-
-/// The settings of `FT.CONFIG`, with their defaults.
-const SETTINGS: [(&str, u64); 7] = [
-    ("CURSOR_MAX_IDLE", 300_000),
-    ("DEFAULT_DIALECT", 2),
-    ("MAXAGGREGATERESULTS", u64::MAX),
-    ("MAXSEARCHRESULTS", 1_000_000),
-    ("MINPREFIX", 1),
-    (ON_TIMEOUT_SETTING, 0),
-    ("TIMEOUT", 500),
-];
-/// The setting for what a search does on timeout. Its value is an index into the list of policies.
-const ON_TIMEOUT_SETTING: &str = "ON_TIMEOUT";
-const ON_TIMEOUT_POLICIES: [&str; 2] = ["return", "fail"];
 
 /// All definitions of a node.
 #[derive(Clone, Debug, Default)]
@@ -50,7 +32,7 @@ pub struct IndexCatalog {
     definitions: BTreeMap<Vec<u8>, Arc<IndexDefinition>>,
     aliases: BTreeMap<Vec<u8>, Vec<u8>>,
     dictionaries: BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>>,
-    settings: BTreeMap<&'static str, u64>,
+    settings: SearchSettings,
 }
 
 impl IndexCatalog {
@@ -150,31 +132,17 @@ impl IndexCatalog {
 
     /// Settings whose names match a pattern.
     pub fn settings(&self, pattern: &[u8]) -> Vec<(&'static str, String)> {
-        let matching = SETTINGS
-            .into_iter()
-            .filter(|(name, _)| glob::matches(pattern, name.as_bytes(), MatchCase::Ignore));
-        matching.map(|(name, _)| (name, format_setting(name, self.setting(name)))).collect()
+        self.settings.matching(pattern)
     }
 
-    fn setting(&self, name: &str) -> u64 {
-        let default =
-            SETTINGS.iter().find(|(known, _)| *known == name).map_or(0, |(_, value)| *value);
-        self.settings.get(name).copied().unwrap_or(default)
-    }
-
-    /// The default timeout of a search. 0 means none.
-    pub(crate) fn timeout_ms(&self) -> u64 {
-        self.setting("TIMEOUT")
+    /// The settings of `FT.CONFIG`.
+    pub(crate) fn search_settings(&self) -> &SearchSettings {
+        &self.settings
     }
 
     /// The upper limit on the idle time of a cursor, in milliseconds.
     pub(crate) fn cursor_idle_ms_max(&self) -> u64 {
-        self.setting("CURSOR_MAX_IDLE")
-    }
-
-    /// Whether a search that times out fails, instead of returning partial results.
-    pub(crate) fn fails_on_timeout(&self) -> bool {
-        self.setting(ON_TIMEOUT_SETTING) == 1
+        self.settings.cursor_idle_ms_max()
     }
 
     /// Applies a command, whose name is in lower case, to a copy of the catalog. Returns the copy
@@ -199,7 +167,13 @@ impl IndexCatalog {
                 None if self.aliases.contains_key(name) => {
                     return Err(CatalogError::NameIsAlias.into());
                 }
-                _ => dry_run_definition(definition)?,
+                known => {
+                    // `FT._CREATEIFNX` also carries definitions that earlier releases accepted.
+                    if args.get(0) != Some(b"ft._createifnx") {
+                        definition.check_options(known.map(|known| &**known))?;
+                    }
+                    dry_run_definition(definition)?;
+                }
             }
         }
         Ok((next, number))
@@ -306,20 +280,7 @@ impl IndexCatalog {
     /// `FT.CONFIG SET TIMEOUT 100`
     fn set_config(&mut self, arguments: &mut ArgReader<'_>) -> Result<i64, SearchError> {
         arguments.next();
-        let name = arguments.value("an option")?;
-        let known = SETTINGS.into_iter().find(|(known, _)| is_keyword(name, known));
-        let (name, _) = known.ok_or(CatalogError::UnknownSetting)?;
-        let value: u64 = if name == ON_TIMEOUT_SETTING {
-            let policy = arguments.value(name)?;
-            let known = ON_TIMEOUT_POLICIES.iter().position(|known| is_keyword(policy, known));
-            known.ok_or(CatalogError::InvalidTimeoutPolicy)? as u64
-        } else {
-            arguments.number(name)?
-        };
-        if name == "DEFAULT_DIALECT" && !(1..=4).contains(&value) {
-            return Err(CatalogError::InvalidDialect.into());
-        }
-        self.settings.insert(name, value);
+        self.settings.set(arguments)?;
         Ok(0)
     }
 
@@ -351,8 +312,8 @@ impl IndexCatalog {
                 .collect();
             add(&parts);
         }
-        for (name, value) in &self.settings {
-            add(&[b"ft.config", b"SET", name.as_bytes(), format_setting(name, *value).as_bytes()]);
+        for (name, value) in self.settings.changes() {
+            add(&[b"ft.config", b"SET", name.as_bytes(), value.as_bytes()]);
         }
         commands
     }
@@ -397,12 +358,6 @@ impl IndexCatalog {
             .ok_or(SearchError::from(CatalogError::ChecksumMismatch))?;
         Ok(Self::from_commands(&commands)?)
     }
-}
-
-/// Formats the value of a setting as clients write it.
-fn format_setting(name: &str, value: u64) -> String {
-    let policy = ON_TIMEOUT_POLICIES.get(value as usize).filter(|_| name == ON_TIMEOUT_SETTING);
-    policy.map_or_else(|| value.to_string(), |policy| (*policy).to_owned())
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@
 pub(super) mod catalog;
 mod dry_run;
 pub(super) mod key_access;
+pub(super) mod settings;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -20,7 +21,7 @@ use super::{
     aggregate::expression::RowExpression,
     error::{ArgumentError, SchemaError, SearchError, VectorParamsError},
     query::arguments::ArgReader,
-    text::tokenizer::{STOP_WORDS, TextLanguage},
+    text::tokenizer::{STOP_WORDS, TextLanguage, fold_text},
     vector::distance::{DistanceMetric, VectorParams, VectorType},
 };
 use crate::{call::is_keyword, value::document::path::JsonPath};
@@ -28,9 +29,24 @@ use crate::{call::is_keyword, value::document::path::JsonPath};
 /// The maximum number of attributes of an index.
 const ATTRIBUTES_MAX: usize = 1024;
 /// The maximum number of text attributes without `MAXTEXTFIELDS`.
-const TEXT_FIELDS_MAX: usize = 32;
+const TEXT_FIELDS_MAX: usize = 128;
 /// The maximum dimension of a vector.
 const DIMENSIONS_MAX: usize = 32_768;
+/// The values of `PHONETIC`. As in Redis, all use the same algorithm.
+const PHONETIC_MATCHERS: [&str; 4] = ["dm:en", "dm:fr", "dm:pt", "dm:es"];
+/// The options of vector fields that tune the memory or the graphs of Redis. Results do not depend
+/// on them here.
+const VECTOR_TUNING_OPTIONS: [&str; 9] = [
+    "INITIAL_CAP",
+    "BLOCK_SIZE",
+    "EPSILON",
+    "GRAPH_MAX_DEGREE",
+    "CONSTRUCTION_WINDOW_SIZE",
+    "SEARCH_WINDOW_SIZE",
+    "TRAINING_THRESHOLD",
+    "REDUCE",
+    "COMPRESSION",
+];
 /// The options of attributes, and the keywords that may follow the name of an attribute.
 const OPTIONS: [&str; 13] = [
     "WEIGHT",
@@ -76,6 +92,8 @@ pub(crate) struct IndexDefinition {
     pub(super) stop_words: Option<Vec<String>>,
     /// `NOOFFSETS`, `NOHL` and others, as they were given.
     pub(super) options: Vec<&'static str>,
+    /// The value of `INDEXALL`. Every index has the list of all its documents.
+    pub(super) indexes_all: Option<Vec<u8>>,
     pub(super) attributes: Vec<FieldSchema>,
     /// `TEMPORARY`: after this many seconds without a search or a new document, it is dropped with
     /// its documents.
@@ -110,6 +128,9 @@ pub(crate) struct FieldSchema {
     pub(super) indexes_missing: bool,
     pub(super) indexes_empty: bool,
     pub(super) has_suffix_trie: bool,
+    /// An unknown or invalid option with its value. Earlier releases stored such definitions, so
+    /// only new attributes are rejected for it.
+    invalid_option: Option<[Vec<u8>; 2]>,
 }
 
 /// The type of a field.
@@ -164,6 +185,7 @@ impl IndexDefinition {
             payload_field: None,
             stop_words: None,
             options: Vec::new(),
+            indexes_all: None,
             attributes: Vec::new(),
             idle_seconds_max: None,
             synonyms: BTreeMap::new(),
@@ -236,6 +258,20 @@ impl IndexDefinition {
         Ok(altered)
     }
 
+    /// Rejects invalid options, except those that it had before an `FT.ALTER`.
+    pub(super) fn check_options(&self, before: Option<&Self>) -> Result<(), ArgumentError> {
+        let is_switch =
+            |value: &&Vec<u8>| is_keyword(value, "ENABLE") || is_keyword(value, "DISABLE");
+        let indexes_all =
+            self.indexes_all.iter().find(|value| before.is_none() && !is_switch(value));
+        let added = &self.attributes[before.map_or(0, |before| before.attributes.len())..];
+        let invalid = indexes_all.map(|value| [b"INDEXALL".to_vec(), value.clone()]);
+        match invalid.or_else(|| added.iter().find_map(|field| field.invalid_option.clone())) {
+            Some([option, value]) => Err(ArgumentError::InvalidValue { option, value }),
+            None => Ok(()),
+        }
+    }
+
     /// A copy without the filter.
     pub(super) fn unfiltered(&self) -> Self {
         Self { filter: None, ..self.clone() }
@@ -277,10 +313,10 @@ impl IndexDefinition {
             self.payload_field = Some(arguments.value("PAYLOAD_FIELD")?.to_vec());
         } else if is_keyword(word, "STOPWORDS") {
             let words = arguments.list("STOPWORDS")?;
-            let lower = |word: &[u8]| String::from_utf8_lossy(word).to_lowercase();
+            let lower = |word: &[u8]| fold_text(&String::from_utf8_lossy(word));
             self.stop_words = Some(words.into_iter().map(lower).collect());
         } else if is_keyword(word, "INDEXALL") {
-            arguments.value("INDEXALL")?;
+            self.indexes_all = Some(arguments.value("INDEXALL")?.to_vec());
         } else if is_keyword(word, "TEMPORARY") {
             self.idle_seconds_max = Some(arguments.number("TEMPORARY")?);
         } else {
@@ -299,7 +335,12 @@ impl IndexDefinition {
             }
             // Tags of a JSON document are the elements of an array.
             let separator = if self.is_json { 0 } else { b',' };
-            let attribute = FieldSchema::parse(path, name, separator, arguments)?;
+            let mut attribute = FieldSchema::parse(path, name, separator, arguments)?;
+            let keeps_case = matches!(
+                attribute.kind,
+                FieldType::Numeric | FieldType::Tag { is_case_sensitive: true, .. }
+            );
+            attribute.is_unnormalized |= attribute.is_sortable && (self.is_json || keeps_case);
             if self.attribute_index(name).is_some() {
                 return Err(SchemaError::DuplicateField { field: name.to_vec() }.into());
             }
@@ -336,6 +377,17 @@ impl IndexDefinition {
         self.attribute_index(name).map_or(name, |number| &self.attributes[number].path)
     }
 
+    /// The `TEXT` attribute with this name, or else with this path.
+    pub(super) fn text_attribute(&self, name: &[u8]) -> Option<&FieldSchema> {
+        let path = self.field_path(name);
+        let is_text = |field: &&FieldSchema| matches!(field.kind, FieldType::Text { .. });
+        let mut texts = self.attributes.iter().filter(is_text);
+        texts
+            .clone()
+            .find(|field| field.name == name)
+            .or_else(|| texts.find(|field| field.path == path))
+    }
+
     /// Whether this key matches the prefixes of the index.
     pub(super) fn covers_key(&self, key: &[u8]) -> bool {
         self.prefixes.is_empty() || self.prefixes.iter().any(|prefix| key.starts_with(prefix))
@@ -354,7 +406,7 @@ impl IndexDefinition {
 
     /// Adds a term to a synonym group.
     pub(super) fn add_synonym(self: &mut Arc<Self>, group: &[u8], word: &[u8], reindexes: bool) {
-        let word = String::from_utf8_lossy(word).to_lowercase();
+        let word = fold_text(&String::from_utf8_lossy(word));
         let definition = Arc::make_mut(self);
         let groups = definition.synonyms.entry(word).or_default();
         match groups.iter_mut().find(|known| known.name == group) {
@@ -379,8 +431,17 @@ impl IndexDefinition {
 
     /// Whether any text attribute uses phonetic matching.
     pub(super) fn has_phonetics(&self) -> bool {
-        let has = |kind: &FieldType| matches!(kind, FieldType::Text { phonetic: Some(_), .. });
-        self.attributes.iter().any(|attribute| has(&attribute.kind))
+        self.has_phonetics_in(None)
+    }
+
+    /// Whether any of these attributes uses phonetic matching. `None` means all attributes.
+    pub(super) fn has_phonetics_in(&self, scope: Option<&[usize]>) -> bool {
+        let has =
+            |field: &FieldSchema| matches!(field.kind, FieldType::Text { phonetic: Some(_), .. });
+        match scope {
+            Some(scope) => scope.iter().any(|at| has(&self.attributes[*at])),
+            None => self.attributes.iter().any(has),
+        }
     }
 }
 
@@ -401,6 +462,7 @@ impl FieldSchema {
         arguments: &mut ArgReader<'_>,
     ) -> Result<Self, SearchError> {
         let kind = arguments.value("a field")?;
+        let mut invalid_option = None;
         let kind = if is_keyword(kind, "TEXT") {
             FieldType::Text { weight: 1.0, stems: true, phonetic: None }
         } else if is_keyword(kind, "TAG") {
@@ -410,7 +472,7 @@ impl FieldSchema {
         } else if is_keyword(kind, "GEO") {
             FieldType::Geo
         } else if is_keyword(kind, "VECTOR") {
-            FieldType::Vector(parse_vector_params(arguments)?)
+            FieldType::Vector(parse_vector_params(arguments, &mut invalid_option)?)
         } else if is_keyword(kind, "GEOSHAPE") {
             let is_flat = arguments.accept("FLAT");
             let _is_spherical = !is_flat && arguments.accept("SPHERICAL");
@@ -428,6 +490,7 @@ impl FieldSchema {
             indexes_missing: false,
             indexes_empty: false,
             has_suffix_trie: false,
+            invalid_option,
         };
         while attribute.parse_option(arguments)? {}
         if attribute.is_sortable && matches!(attribute.kind, FieldType::Vector(_)) {
@@ -449,7 +512,11 @@ impl FieldSchema {
                     return Ok(true);
                 }
                 if arguments.accept("PHONETIC") {
-                    *phonetic = Some(arguments.value("PHONETIC")?.to_vec());
+                    let matcher = arguments.value("PHONETIC")?;
+                    if !PHONETIC_MATCHERS.iter().any(|known| is_keyword(matcher, known)) {
+                        self.invalid_option = Some([b"PHONETIC".to_vec(), matcher.to_vec()]);
+                    }
+                    *phonetic = Some(matcher.to_vec());
                     return Ok(true);
                 }
             }
@@ -488,7 +555,10 @@ impl FieldSchema {
 }
 
 /// Parses `FLAT 6 TYPE FLOAT32 DIM 3 DISTANCE_METRIC L2`, after `VECTOR`.
-fn parse_vector_params(arguments: &mut ArgReader<'_>) -> Result<VectorParams, SearchError> {
+fn parse_vector_params(
+    arguments: &mut ArgReader<'_>,
+    invalid_option: &mut Option<[Vec<u8>; 2]>,
+) -> Result<VectorParams, SearchError> {
     const ALGORITHMS: [&str; 3] = ["FLAT", "HNSW", "SVS-VAMANA"];
     let word = arguments.value("VECTOR")?;
     let algorithm = ALGORITHMS.into_iter().find(|algorithm| is_keyword(word, algorithm));
@@ -516,8 +586,11 @@ fn parse_vector_params(arguments: &mut ArgReader<'_>) -> Result<VectorParams, Se
             hnsw[1] = integer().ok_or_else(invalid)?;
         } else if is_keyword(name, "EF_RUNTIME") {
             hnsw[2] = integer().ok_or_else(invalid)?;
+        } else if !VECTOR_TUNING_OPTIONS.iter().any(|known| is_keyword(name, known))
+            || !is_keyword(name, "COMPRESSION") && !parse_f64(value).is_some_and(|n| n >= 0.0)
+        {
+            *invalid_option = Some([name.to_vec(), value.to_vec()]);
         }
-        // Other options are tuning hints that do not apply here.
     }
     let missing = |name| VectorParamsError::Missing { algorithm, name };
     Ok(VectorParams {

@@ -6,8 +6,11 @@
 
 use std::{collections::BTreeSet, ops::Range};
 
+use ahash::AHashMap;
+
+pub(crate) use super::highlight_terms::{HighlightTerms, PATTERNS_MAX};
 use super::tokenizer::{TextLanguage, for_each_token, is_separator};
-use crate::search::{error::ArgumentError, query::arguments::ArgReader};
+use crate::search::{error::ArgumentError, query::arguments::ArgReader, schema::FieldSchema};
 
 /// The maximum distance in tokens between two query terms of a fragment.
 const GAP_TOKENS_MAX: usize = 8;
@@ -43,11 +46,12 @@ fn fields(arguments: &mut ArgReader<'_>) -> Result<Option<Vec<Vec<u8>>>, Argumen
     if !arguments.accept("FIELDS") {
         return Ok(None);
     }
-    Ok(Some(arguments.list("FIELDS")?.into_iter().map(<[u8]>::to_vec).collect()))
+    let fields: Vec<_> = arguments.list("FIELDS")?.into_iter().map(<[u8]>::to_vec).collect();
+    Ok(Some(fields).filter(|fields| !fields.is_empty()))
 }
 
-fn applies_to(fields: Option<&Vec<Vec<u8>>>, name: &[u8]) -> bool {
-    fields.is_none_or(|fields| fields.iter().any(|field| *field == name))
+fn applies_to(fields: Option<&Vec<Vec<u8>>>, names: [&[u8]; 3]) -> bool {
+    fields.is_none_or(|fields| fields.iter().any(|field| names.contains(&&field[..])))
 }
 
 impl HighlightOptions {
@@ -83,81 +87,105 @@ impl SummarizeOptions {
     }
 }
 
-/// The terms of a query, and their stems.
-#[derive(Debug)]
-pub(crate) struct HighlightTerms {
-    language: TextLanguage,
-    terms: BTreeSet<String>,
-}
-
-impl HighlightTerms {
-    pub(crate) fn new(tokens: Vec<String>, language: TextLanguage) -> Self {
-        let stems = tokens.iter().filter_map(|token| language.stem(token)).collect::<Vec<_>>();
-        Self { language, terms: tokens.into_iter().chain(stems).collect() }
-    }
-
-    /// The query term that a token matches: the token itself or its stem.
-    fn matching_term(&self, token: &str) -> Option<&str> {
-        let known = |term: &str| self.terms.get(term).map(String::as_str);
-        known(token).or_else(|| known(&self.language.indexed_stem(token)?))
-    }
-}
-
 impl SnippetOptions {
     /// Whether texts are returned unchanged.
     pub(crate) fn is_plain(&self) -> bool {
         self.summary.is_none() && self.highlight.is_none()
     }
 
-    /// Highlights and summarizes the value of a field.
-    pub(crate) fn render(&self, name: &[u8], value: &[u8], terms: &HighlightTerms) -> Vec<u8> {
-        let summary =
-            self.summary.as_ref().filter(|summary| applies_to(summary.fields.as_ref(), name));
-        let highlight =
-            self.highlight.as_ref().filter(|highlight| applies_to(highlight.fields.as_ref(), name));
-        let Ok(text) = std::str::from_utf8(value) else { return value.to_vec() };
+    /// The fields that the options name.
+    pub(crate) fn named_fields(&self) -> impl Iterator<Item = &Vec<u8>> {
+        let summarized = self.summary.iter().filter_map(|summary| summary.fields.as_ref());
+        let highlighted = self.highlight.iter().filter_map(|highlight| highlight.fields.as_ref());
+        summarized.chain(highlighted).flatten()
+    }
+
+    /// Highlights and summarizes the value of a `TEXT` attribute that is returned under `name`.
+    /// `None` if it stays as it is.
+    pub(crate) fn render(
+        &self,
+        attribute: &FieldSchema,
+        name: &[u8],
+        value: &[u8],
+        terms: &HighlightTerms,
+        language: Option<TextLanguage>,
+    ) -> Option<Vec<u8>> {
+        let names = [name, &attribute.name, &attribute.path];
+        let summary = self.summary.as_ref().filter(|it| applies_to(it.fields.as_ref(), names));
+        let highlight = self.highlight.as_ref().filter(|it| applies_to(it.fields.as_ref(), names));
         if summary.is_none() && highlight.is_none() {
-            return value.to_vec();
+            return None;
         }
-        let mut tokens: Vec<TokenMatch<'_>> = Vec::new();
-        for_each_token(text, |token, range| tokens.push((range, terms.matching_term(token))));
-        let render_range = |range: Range<usize>| {
-            let (mut rendered, mut at) = (Vec::new(), range.start);
-            let within = |(token, term): &&TokenMatch<'_>| {
-                term.is_some() && token.start >= range.start && token.end <= range.end
-            };
-            for (token, _) in tokens.iter().filter(within) {
-                let Some(highlight) = highlight else { break };
-                rendered.extend_from_slice(&value[at..token.start]);
-                rendered.extend_from_slice(&highlight.tags[0]);
-                rendered.extend_from_slice(&value[token.clone()]);
-                rendered.extend_from_slice(&highlight.tags[1]);
-                at = token.end;
-            }
-            rendered.extend_from_slice(&value[at..range.end]);
-            rendered
+        let text = std::str::from_utf8(value).ok()?;
+        let tokens =
+            match_tokens(text, terms, |token| terms.matching_term(token, attribute, language));
+        let render_range = |range: Range<usize>| match highlight {
+            Some(highlight) => highlight.mark(value, range, &tokens),
+            None => value[range].to_vec(),
         };
-        let Some(summary) = summary else { return render_range(0..value.len()) };
-        let mut fragments = summary.best_fragments(value, &tokens);
-        if fragments.is_empty() {
-            let last = tokens.get(summary.context_tokens.saturating_sub(1)).or(tokens.last());
-            fragments.extend(last.map(|(range, _)| 0..range.end));
+        let Some(summary) = summary else { return Some(render_range(0..value.len())) };
+        if tokens.iter().all(|(_, term)| term.is_none()) {
+            return highlight.is_none().then(|| summary.beginning(text));
         }
-        let fragments = fragments
-            .into_iter()
-            .map(|fragment| [render_range(fragment), summary.separator.clone()]);
-        fragments.flatten().collect::<Vec<_>>().concat()
+        let fragments = summary.best_fragments(value, &tokens).into_iter().map(render_range);
+        let fragments = fragments.map(|text| [collapse_spaces(&text), summary.separator.clone()]);
+        Some(fragments.flatten().collect::<Vec<_>>().concat())
     }
 }
 
-/// The byte range of a token, and the query term that it matches.
-type TokenMatch<'s> = (Range<usize>, Option<&'s str>);
+/// The byte range of a token, and the number of the query term that it matches.
+type TokenMatch = (Range<usize>, Option<usize>);
+
+/// The tokens of a text without its stop words. Each distinct token is tested once.
+fn match_tokens(
+    text: &str,
+    terms: &HighlightTerms,
+    matching_term: impl Fn(&str) -> Option<usize>,
+) -> Vec<TokenMatch> {
+    let (mut tokens, mut known) = (Vec::new(), AHashMap::<String, Option<usize>>::new());
+    for_each_token(text, |token, range| {
+        if let Some(term) = known.get(token) {
+            tokens.push((range, *term));
+        } else if !terms.is_stop_word(token) {
+            let term = matching_term(token);
+            known.insert(token.to_owned(), term);
+            tokens.push((range, term));
+        }
+    });
+    tokens
+}
+
+/// Replaces each run of whitespace with one space.
+fn collapse_spaces(text: &[u8]) -> Vec<u8> {
+    let mut text: Vec<u8> =
+        text.iter().map(|byte| if byte.is_ascii_whitespace() { b' ' } else { *byte }).collect();
+    text.dedup_by(|byte, before| *byte == b' ' && *before == b' ');
+    text
+}
+
+impl HighlightOptions {
+    /// A range of a text, with tags around the matching tokens.
+    fn mark(&self, text: &[u8], range: Range<usize>, tokens: &[TokenMatch]) -> Vec<u8> {
+        let (mut marked, mut at) = (Vec::new(), range.start);
+        let first = tokens.partition_point(|(token, _)| token.start < range.start);
+        let within = tokens[first..].iter().take_while(|(token, _)| token.end <= range.end);
+        for (token, _) in within.filter(|(_, term)| term.is_some()) {
+            for part in [&text[at..token.start], &self.tags[0], &text[token.clone()], &self.tags[1]]
+            {
+                marked.extend_from_slice(part);
+            }
+            at = token.end;
+        }
+        marked.extend_from_slice(&text[at..range.end]);
+        marked
+    }
+}
 
 /// A run of query terms that are close together.
 #[derive(Debug)]
-struct TextFragment<'s> {
+struct TextFragment {
     range: Range<usize>,
-    terms: BTreeSet<&'s str>,
+    terms: BTreeSet<usize>,
     /// The index of its last token.
     last_token: usize,
     /// The number of its tokens that are not query terms.
@@ -165,9 +193,22 @@ struct TextFragment<'s> {
 }
 
 impl SummarizeOptions {
+    /// The summary of a text without matches: its beginning, up to the last separator as in Redis.
+    fn beginning(&self, text: &str) -> Vec<u8> {
+        let tokens = self.context_tokens.saturating_mul(self.fragments).saturating_add(1);
+        let mut len = text.len().min(tokens.saturating_mul(TOKEN_BYTES));
+        while !text.is_char_boundary(len) {
+            len -= 1;
+        }
+        let mut head = collapse_spaces(&text.as_bytes()[..len]);
+        let last = head.iter().rposition(|byte| byte.is_ascii() && is_separator(char::from(*byte)));
+        head.truncate(last.map_or(head.len(), |last| last + 1));
+        head.trim_ascii_end().to_vec()
+    }
+
     /// The fragments with the most distinct query terms, in text order and with context.
-    fn best_fragments(&self, text: &[u8], tokens: &[TokenMatch<'_>]) -> Vec<Range<usize>> {
-        let mut fragments: Vec<TextFragment<'_>> = Vec::new();
+    fn best_fragments(&self, text: &[u8], tokens: &[TokenMatch]) -> Vec<Range<usize>> {
+        let mut fragments: Vec<TextFragment> = Vec::new();
         for (at, (range, term)) in tokens.iter().enumerate() {
             let Some(term) = *term else { continue };
             match fragments.last_mut().filter(|fragment| at - fragment.last_token <= GAP_TOKENS_MAX)
@@ -204,11 +245,12 @@ impl SummarizeOptions {
     fn with_context(
         &self,
         text: &[u8],
-        fragment: &TextFragment<'_>,
+        fragment: &TextFragment,
         bounds: Range<usize>,
     ) -> Range<usize> {
         let Range { start, end } = fragment.range;
-        let bytes = self.context_tokens.saturating_sub(fragment.other_tokens) / 2 * TOKEN_BYTES;
+        let tokens = self.context_tokens.saturating_sub(fragment.other_tokens) / 2;
+        let bytes = tokens.min(text.len()) * TOKEN_BYTES;
         if self.context_tokens <= fragment.other_tokens {
             return start..end;
         }
@@ -230,30 +272,5 @@ impl SummarizeOptions {
         // At the end of the text there is nothing to add. Elsewhere, keep at least one separator.
         let is_whole = last < end || !text[last].is_ascii() && last == end;
         first..if is_whole { end } else { last + 1 }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn snippets_highlight_the_query_terms() {
-        // Tokens with the same stem match too. A summary has the fragments around them.
-        let terms = HighlightTerms::new(vec!["king".to_owned()], TextLanguage::default());
-        let text = b"One king. Two kings, and no queen at all in this long text.";
-        let highlight =
-            Some(HighlightOptions { fields: None, tags: [b"[".to_vec(), b"]".to_vec()] });
-        let snippets = SnippetOptions { summary: None, highlight: highlight.clone() };
-        let rendered = snippets.render(b"t", &text[..20], &terms);
-        assert_eq!(rendered, b"One [king]. Two [kings],");
-        let summary = SummarizeOptions {
-            fields: None,
-            fragments: 1,
-            context_tokens: 4,
-            separator: b"... ".to_vec(),
-        };
-        let snippets = SnippetOptions { summary: Some(summary), highlight };
-        assert_eq!(snippets.render(b"t", text, &terms), b"[king]. Two [kings], and... ");
     }
 }

@@ -72,6 +72,21 @@ pub(crate) fn is_separator(char: char) -> bool {
     char.is_ascii_punctuation() && char != '_' || char.is_whitespace() || char.is_control()
 }
 
+/// Whether a `\` before this character makes it part of a token.
+pub(crate) fn is_escapable(char: char) -> bool {
+    is_separator(char) || char == '_'
+}
+
+/// Appends the lower case of a character. Both Greek sigmas become `σ`, because the right one
+/// depends on the position in the word, which a prefix does not tell.
+fn push_folded(text: &mut String, char: char) {
+    match char {
+        _ if char.is_ascii() => text.push(char.to_ascii_lowercase()),
+        'ς' => text.push('σ'),
+        _ => text.extend(char.to_lowercase()),
+    }
+}
+
 /// Calls `emit` with each token of a text and its byte range. A separator escaped with `\` is part
 /// of the token.
 pub(crate) fn for_each_token(text: &str, mut emit: impl FnMut(&str, Range<usize>)) {
@@ -79,7 +94,7 @@ pub(crate) fn for_each_token(text: &str, mut emit: impl FnMut(&str, Range<usize>
     let mut chars = text.char_indices().peekable();
     while let Some((at, char)) = chars.next() {
         let taken = match char {
-            '\\' => chars.next_if(|(_, next)| is_separator(*next)).map(|(_, next)| next),
+            '\\' => chars.next_if(|(_, next)| is_escapable(*next)).map(|(_, next)| next),
             char => Some(char).filter(|char| !is_separator(*char)),
         };
         match taken {
@@ -87,7 +102,7 @@ pub(crate) fn for_each_token(text: &str, mut emit: impl FnMut(&str, Range<usize>
                 if token.is_empty() {
                     start = at;
                 }
-                token.extend(char.to_lowercase());
+                push_folded(&mut token, char);
             }
             None if token.is_empty() => {}
             None => {
@@ -108,10 +123,17 @@ pub(crate) fn tokenize(text: &str) -> Vec<String> {
     tokens
 }
 
+/// Converts a text to the case in which it is indexed.
+pub(crate) fn fold_text(text: &str) -> String {
+    let mut folded = String::with_capacity(text.len());
+    text.chars().for_each(|char| push_folded(&mut folded, char));
+    folded
+}
+
 /// Converts to lower case: by Unicode rules if it is valid UTF-8, or else as ASCII.
 pub(crate) fn fold_case(text: &[u8]) -> Vec<u8> {
     match std::str::from_utf8(text) {
-        Ok(text) => text.to_lowercase().into_bytes(),
+        Ok(text) => fold_text(text).into_bytes(),
         Err(_) => text.to_ascii_lowercase(),
     }
 }

@@ -4,7 +4,13 @@ use eagle_resp::OwnedArgs;
 
 use super::*;
 
+/// The tree of a query in dialect 2 on one line, or its error.
 fn explain(query: &str) -> String {
+    explain_in(Some(2), query)
+}
+
+/// Likewise in this dialect. `None` stands for a request without `DIALECT`.
+fn explain_in(dialect: Option<u8>, query: &str) -> String {
     let line = "FT.CREATE i SCHEMA title TEXT body TEXT kind TAG price NUMERIC at GEO v VECTOR \
                 FLAT 6 TYPE FLOAT32 DIM 1 DISTANCE_METRIC L2 gone TAG INDEXMISSING note TEXT \
                 INDEXEMPTY area GEOSHAPE FLAT";
@@ -19,9 +25,13 @@ fn explain(query: &str) -> String {
     let context = ParseContext {
         definition: &definition,
         parameters: &parameters,
+        dialect: dialect.unwrap_or(1),
+        is_default_dialect: dialect.is_none(),
         is_verbatim: true,
         keeps_stop_words: false,
         scope: None,
+        proximity: TermProximity::default(),
+        affix_bytes_min: 1,
     };
     match parse(query.as_bytes(), &context) {
         Ok(parsed) => {
@@ -39,8 +49,8 @@ fn queries_parse_to_the_expected_trees() {
         ("*", "<WILDCARD>"),
         ("hello the World", "INTERSECT { hello world }"),
         ("a b c | d", "UNION { INTERSECT { b c } d }"),
-        ("hello -(a|x|y) ~z", "INTERSECT { hello NOT { UNION { <empty> x y } } OPTIONAL { z } }"),
-        ("@title|body:(sea eagle)", "INTERSECT { @title|body:sea @title|body:eagle }"),
+        ("hello -(a|x|y) ~z", "INTERSECT { hello NOT{ UNION { x y } } OPTIONAL{ z } }"),
+        ("@title|body:(sea eagle)", "@title|body:INTERSECT { @title|body:sea @title|body:eagle }"),
         ("@title:sea eagle", "INTERSECT { @title:sea eagle }"),
         ("\"sea of eagles\"", "EXACT { sea eagles }"),
         (
@@ -50,8 +60,7 @@ fn queries_parse_to_the_expected_trees() {
         ),
         (
             "@kind:{Sea Eagle | a\\-b | pre* | $name}",
-            "TAG:@kind { sea eagle | a-b | \
-                                                     PREFIX{pre*} | sea eagle }",
+            "TAG:@kind { sea eagle a-b PREFIX{pre*} sea eagle }",
         ),
         ("@price:[$low (10.5]", "NUMERIC {5.000000 <= @price < 10.500000}"),
         ("@price:[-inf +inf]", "NUMERIC {-inf <= @price <= inf}"),
@@ -60,21 +69,30 @@ fn queries_parse_to_the_expected_trees() {
             "INTERSECT { NUMERIC {3.000000 < @price <= inf} NUMERIC \
                                   {4.000000 <= @price <= 4.000000} }",
         ),
-        ("@at:[13.4 52.5 2 km]", "GEO at:{13.400000,52.500000 --> 2000.000000 m}"),
+        ("@at:[13.4 52.5 2 km]", "GEO at:{13.400000,52.500000 --> 2.000000 km}"),
         ("ismissing(@gone)", "ISMISSING{gone}"),
         (
             "@v:[VECTOR_RANGE 0.5 $vector]=>{$yield_distance_as: d}",
-            "VECTOR {Vectors within \
-                                                                   0.5 in @v}",
+            "VECTOR {Vectors that are within 0.5 distance radius from `$vector` in vector index \
+             associated with field @v, yields distance as `d`}",
         ),
         (
             "(@kind:{a})=>[KNN 3 @v $vector AS d]",
-            "VECTOR { K=3 nearest vectors in @v TAG:@kind \
-                                                 { a } }",
+            "VECTOR { TAG:@kind { a } } => {K=3 nearest vectors to `$vector` in vector index \
+             associated with field @v, yields distance as `d`}",
         ),
         ("$name", "INTERSECT { sea eagle }"),
-        ("@note:''", "@note:"),
-        ("isempty(@note)", "@note:"),
+        ("@note:''", "@note:\"\""),
+        ("isempty(@note)", "@note:\"\""),
+        ("'sea eagle' eagle's", "INTERSECT { EXACT { sea eagle } eagle s }"),
+        ("\"a-b\"* w'[b]*'", "INTERSECT { PREFIX{a-b*} WILDCARD{\\[b]*} }"),
+        ("@title:the sea", "sea"),
+        ("sea -5", "INTERSECT { sea -5 }"),
+        (
+            "(b c)=>{$slop: 1; $weight: 2} d",
+            "INTERSECT { INTERSECT { b c } => { $weight: 2; $slop: 1; \
+          $inorder: false; } d }",
+        ),
         ("@area:[within $shape]", "GEOSHAPE{WITHIN @area}"),
     ] {
         assert_eq!(explain(query), tree, "{query}");
@@ -96,7 +114,22 @@ fn invalid_queries_give_specific_errors() {
         ("@title:''", "INDEXEMPTY"),
         ("@area:[near $shape]", "expected WITHIN"),
         ("@area:[within $low]", "parsing shape"),
-        ("*=>[KNN 0 @v $vector]", "Invalid K"),
+        ("*=>[KNN -1 @v $vector]", "Invalid K"),
+        ("*=>[KNN 1 @v $vector EF_RUNTIM 5]", "Invalid option `EF_RUNTIM`"),
+        ("*=>[KNN 1 @v $vector BATCH_SIZE 0]", "Invalid value"),
+        ("*=>[KNN 1 @v $vector AS price]", "already exists in schema"),
+        ("sea=>{$ef_runtime: 5}", "Invalid attribute"),
+        ("sea=>{$weight: -1}", "Invalid value"),
+        ("sea=>{$phonetic: true}", "does not support phonetics"),
+        ("@at:[200 0 1 km]", "lat/lon"),
+        ("@at:[0 0 -1 km]", "radius"),
+        ("@price:[(5]", "Syntax error"),
+        ("@kind:{a*b}", "Syntax error"),
+        ("@kind:{\"\"}", "INDEXEMPTY"),
+        ("@kind|gone:{a}", "Syntax error"),
+        ("sea || eagle", "offset 5"),
+        ("sea -", "Syntax error"),
+        ("()", "Syntax error"),
         ("*=>[KNN 2 @v $low]", "blob size (1)"),
         ("\"open", "Syntax error"),
     ] {
@@ -105,4 +138,74 @@ fn invalid_queries_give_specific_errors() {
     }
     assert!(explain(&"(".repeat(10_000)).contains("too deeply"));
     assert!(explain(&"-".repeat(10_000)).contains("too deeply"));
+}
+
+#[test]
+fn dialect_1_has_its_own_precedence() {
+    // `|` binds tighter than a space, except within a run of plain words. A field covers such a
+    // run, and a sign covers the clauses that follow it.
+    for (query, tree) in [
+        ("@kind:{k} b|c", "INTERSECT { TAG:@kind { k } UNION { b c } }"),
+        ("b c | d e", "UNION { INTERSECT { b c } INTERSECT { d e } }"),
+        ("b c | \"d\" e", "INTERSECT { UNION { INTERSECT { b c } d } e }"),
+        ("@title:b|c", "@title:UNION { @title:b @title:c }"),
+        ("@title:b c @body:d", "INTERSECT { @title:INTERSECT { @title:b @title:c } @body:d }"),
+        ("@title:b c*", "INTERSECT { @title:b PREFIX{c*} }"),
+        ("@title:b the c", "INTERSECT { @title:b c }"),
+        ("@title:b | @body:c", "UNION { @title:b @NULL:c }"),
+        ("@title:'b c'", "@title:INTERSECT { @title:b @title:c }"),
+        ("-b c", "NOT{ INTERSECT { b c } }"),
+        ("-@kind:{k} (b)", "NOT{ INTERSECT { TAG:@kind { k } b } }"),
+        ("-b -c \"d\"", "INTERSECT { NOT{ b } NOT{ c } d }"),
+        ("b | -\"c\" d", "UNION { b NOT{ INTERSECT { c d } } }"),
+        ("~b -c ~d", "INTERSECT { OPTIONAL{ INTERSECT { b NOT{ c } } } OPTIONAL{ d } }"),
+    ] {
+        assert_eq!(explain_in(Some(1), query), tree, "{query}");
+        assert_eq!(explain_in(None, query), tree, "{query}");
+    }
+}
+
+#[test]
+fn syntax_of_dialect_2_selects_it_unless_the_request_names_dialect_1() {
+    // Then the whole query has the precedence of dialect 2.
+    for operand in [
+        "$name",
+        "@kind:{$name}",
+        "@kind:{\"b c\"}",
+        "@price:[$low 9]",
+        "@price:[5]",
+        "@price>=5",
+        "ismissing(@gone)",
+        "@area:[WITHIN $shape]",
+        "@v:[VECTOR_RANGE 1 $vector]",
+        "@note:\"\"",
+        "(*)",
+        "d=>[KNN 1 @v $vector]",
+    ] {
+        let query = format!("-b c | {operand}");
+        assert!(explain(&query).contains("NOT{ b } c"), "{query}");
+        assert_eq!(explain_in(None, &query), explain(&query));
+        assert!(explain_in(Some(1), &query).ends_with("needs DIALECT 2"), "{query}");
+    }
+    assert_eq!(explain_in(None, "w'b?c'"), "WILDCARD{b?c}");
+    assert_eq!(explain_in(Some(1), "w'b?c'"), "INTERSECT { w b c }");
+}
+
+#[test]
+fn nested_lists_are_merged() {
+    // Object mappers nest a list to the left or to the right. Alternating operators stay nested.
+    for dialect in [1, 2] {
+        for operator in [" | ", " "] {
+            let nest = |wrap: &dyn Fn(String, String) -> String| {
+                let query = (1..250).fold("x0".to_owned(), |all, at| wrap(all, format!("(x{at})")));
+                explain_in(Some(dialect), &query).matches('x').count()
+            };
+            assert_eq!(nest(&|all, next| format!("({all}{operator}{next})")), 250);
+            assert_eq!(nest(&|all, next| format!("({next}{operator}{all})")), 250);
+        }
+        let scoped = vec!["@title:x"; 5000].join("|");
+        assert_eq!(explain_in(Some(dialect), &scoped).matches("@title:x").count(), 5000);
+        let alternating = format!("{}x{}", "((".repeat(40), " b) | c)".repeat(40));
+        assert!(explain_in(Some(dialect), &alternating).contains("too deeply"));
+    }
 }
