@@ -84,6 +84,8 @@ fn abort_on_panic() {
 fn serve(config: Config, notes: &[String], sources: &DirectiveSources) -> Result<(), ServeError> {
     // This must happen before the log thread is spawned.
     server::block_shutdown_signals();
+    server::preflight::check_first_thread()
+        .map_err(|error| ServeError::new(None, error, sources))?;
     log::start(&config)
         .map_err(|error| ServeError::new(Some(error.directive()), error, sources))?;
     log::log_banner(&config);

@@ -94,7 +94,7 @@ fn server(node: &InfoContext<'_>, text: &mut String) {
     write_field(text, "os", &shared.host.os);
     write_field(text, "arch_bits", usize::BITS);
     write_field(text, "monotonic_clock", "POSIX clock_gettime");
-    write_field(text, "multiplexing_api", "io_uring");
+    write_field(text, "multiplexing_api", shared.host.io_backend);
     write_field(text, "atomicvar_api", "rust-core");
     write_field(text, "gcc_version", "0.0.0");
     write_field(text, "process_id", std::process::id());

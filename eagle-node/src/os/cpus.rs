@@ -12,8 +12,11 @@
 //! NUMA node. The thread also sets that as its policy ([`CpuPlacement::bind_memory`]), because
 //! `numactl --interleave` or a container's policy would override it. It prefers its node, but falls
 //! back to another rather than fail.
+//!
+//! A sandbox may hide the topology, or forbid pinning. Then each CPU counts as a physical core, and
+//! the scheduler places the threads.
 
-use std::{fmt, fs, path::Path, sync::Arc};
+use std::{fmt, fs, io, path::Path, sync::Arc, thread};
 
 use hwlocality::{
     Topology,
@@ -24,8 +27,10 @@ use hwlocality::{
     },
     object::types::ObjectType,
 };
-
-use super::start_error::StartError;
+use rustix::{
+    process::getpid,
+    thread::{CpuSet as AffinityMask, sched_getaffinity, sched_setaffinity},
+};
 
 /// A CPU number, as the system assigns it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,14 +73,14 @@ impl std::error::Error for BindMemoryError {}
 
 impl CpuPlacement {
     /// Reads the machine's topology from hwloc, and this thread's affinity mask.
-    ///
-    /// # Errors
-    /// The topology cannot be read.
-    pub fn of_this_process() -> Result<Self, StartError> {
-        let unreadable = |error: &dyn std::fmt::Display| StartError::Topology(error.to_string());
-        let topology = Topology::new().map_err(|error| unreadable(&error))?;
-        let mask =
-            topology.cpu_binding(CpuBindingFlags::THREAD).map_err(|error| unreadable(&error))?;
+    #[must_use]
+    pub fn of_this_process() -> Self {
+        Self::from_hwloc().unwrap_or_else(Self::without_topology)
+    }
+
+    fn from_hwloc() -> Option<Self> {
+        let topology = Topology::new().ok()?;
+        let mask = topology.cpu_binding(CpuBindingFlags::THREAD).ok()?;
         let cores = topology.objects_with_type(ObjectType::Core).filter_map(|core| {
             let usable: CpuSet = core.cpuset()? & &mask;
             let node = core.nodeset().and_then(|nodes| nodes.iter_set().next()).map(usize::from);
@@ -83,11 +88,32 @@ impl CpuPlacement {
         });
         let mut cpus = Self::from_physical_cores(cores.collect());
         cpus.topology = Some(Arc::new(topology));
-        if cpus.order.is_empty() {
-            Err(StartError::Topology("no CPU may be used".to_owned()))
-        } else {
-            Ok(cpus)
+        (!cpus.order.is_empty()).then_some(cpus)
+    }
+
+    /// Takes each CPU of the affinity mask for a physical core.
+    fn without_topology() -> Self {
+        let cpus: Vec<usize> = match sched_getaffinity(None) {
+            Ok(mask) => (0..AffinityMask::MAX_CPU).filter(|&cpu| mask.is_set(cpu)).collect(),
+            Err(_) => (0..thread::available_parallelism().map_or(1, usize::from)).collect(),
+        };
+        Self::from_physical_cores(
+            cpus.into_iter().map(|cpu| (None, vec![CpuNumber(cpu)])).collect(),
+        )
+    }
+
+    /// Pins this thread to a core's CPU.
+    ///
+    /// # Errors
+    /// The system refuses.
+    pub fn pin_this_thread(&self, core: u16) -> io::Result<()> {
+        let CpuNumber(cpu) = self.cpu_of_core(core);
+        if cpu >= AffinityMask::MAX_CPU {
+            return Err(io::ErrorKind::InvalidInput.into());
         }
+        let mut mask = AffinityMask::new();
+        mask.set(cpu);
+        Ok(sched_setaffinity(None, &mask)?)
     }
 
     /// Orders the first CPUs of all physical cores, then the second ones, and so on, alternating
@@ -183,6 +209,25 @@ impl CpuPlacement {
     pub fn count(&self) -> usize {
         self.order.len()
     }
+}
+
+/// Checks that threads may be pinned, without changing anything.
+///
+/// # Errors
+/// The system refuses.
+pub fn check_pinning() -> io::Result<()> {
+    Ok(sched_setaffinity(None, &sched_getaffinity(None)?)?)
+}
+
+/// Lets this thread run on the same CPUs as the main thread, if the system allows it.
+pub(crate) fn unpin_this_thread() {
+    let _ = sched_getaffinity(Some(getpid())).and_then(|mask| sched_setaffinity(None, &mask));
+}
+
+/// Whether `/sys` describes the CPUs. Without it, NUMA nodes and cgroup limits are unknown.
+#[must_use]
+pub fn has_sysfs() -> bool {
+    Path::new("/sys/devices/system/cpu/online").exists()
 }
 
 /// The cgroup CPU quota of this process in CPUs, if it has one.
@@ -310,9 +355,10 @@ mod tests {
     #[test]
     fn this_machine_has_the_cpus_of_the_mask() {
         // hwloc and the affinity mask are read: each CPU appears once, and all are usable.
-        let found = CpuPlacement::of_this_process().expect("a topology");
+        let found = CpuPlacement::of_this_process();
         let usable = std::thread::available_parallelism().expect("known").get();
         assert!(found.count() >= usable, "{found:?}");
+        assert_eq!(CpuPlacement::without_topology().count(), found.count());
         let mut numbers: Vec<usize> = found.order.iter().map(|cpu| cpu.0).collect();
         numbers.sort_unstable();
         numbers.dedup();

@@ -15,7 +15,7 @@ pub(crate) fn read() -> HostInfo {
         executable: executable.map_or_else(|_| String::new(), |path| path.display().to_string()),
         memory_bytes: total_memory().unwrap_or(0),
         usable_bytes: total_memory().into_iter().chain(cpus::memory_limit()).min().unwrap_or(0),
-        supervisor: "",
+        ..HostInfo::default()
     }
 }
 

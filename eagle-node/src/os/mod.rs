@@ -1,5 +1,5 @@
-//! Operating system services: clocks, signals, CPUs, devices, listening sockets, TLS, the service
-//! supervisor, and the queues and eventfds between threads.
+//! Operating system services: clocks, signals, CPUs, threads, devices, listening sockets, TLS, the
+//! service supervisor, and the queues and eventfds between threads.
 
 pub(crate) mod address_space;
 pub(crate) mod allocator;
@@ -17,4 +17,5 @@ pub mod signal;
 pub mod start_error;
 pub(crate) mod supervisor;
 pub(crate) mod temp_file;
+pub(crate) mod threads;
 pub(crate) mod tls;

@@ -200,7 +200,7 @@ impl CoreWaker {
 #[derive(Debug)]
 #[repr(align(128))]
 struct SleepState {
-    /// The core is waiting in its io_uring, which reads the eventfd.
+    /// The core is waiting in its event loop, which the eventfd wakes.
     asleep: AtomicBool,
     /// When [`CoreWaker::send_latency_probe`] signalled. 0 once the core has taken the probe.
     probed_us: AtomicU64,

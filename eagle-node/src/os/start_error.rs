@@ -42,6 +42,13 @@ pub enum StartError {
         /// The limit.
         limit: u64,
     },
+    /// Too few threads are allowed.
+    Threads {
+        /// How many more are needed at least.
+        missing: usize,
+    },
+    /// Too few threads are allowed for io_uring, which needs more than epoll.
+    ThreadsForIoUring,
     /// This kernel was built without io_uring.
     KernelWithoutIoUring {
         /// Its release.
@@ -94,8 +101,6 @@ pub enum StartError {
         /// The minimum for all cores, in bytes.
         needed_bytes: u64,
     },
-    /// The machine's CPU topology cannot be read.
-    Topology(String),
     /// A core could not start.
     Core {
         /// The core's index.
@@ -115,6 +120,19 @@ pub enum StartError {
 impl std::error::Error for StartError {}
 
 impl StartError {
+    /// The remedy for a lack of threads.
+    pub(crate) const MORE_THREADS: &str =
+        "raise `ulimit -u`, TasksMax= in the unit, or the container's limit of pids";
+
+    /// The message, split at its last colon.
+    pub(crate) fn problem_and_remedy(&self) -> (String, Option<String>) {
+        let text = self.to_string();
+        match text.rsplit_once(": ") {
+            Some((problem, remedy)) => (problem.to_owned(), Some(remedy.to_owned())),
+            None => (text, None),
+        }
+    }
+
     /// The directive whose value caused the error, if there is one.
     #[must_use]
     pub fn directive(&self) -> Option<&'static str> {
@@ -130,7 +148,11 @@ impl StartError {
             Self::Users(_) => Some("aclfile"),
             Self::AdminPortTaken(_) => Some("admin-port"),
             Self::AdminListen { .. } => Some("admin-bind"),
-            Self::LockedMemory { .. } => Some("shards"),
+            Self::IoUringDisabled(_)
+            | Self::IoUringForbidden
+            | Self::KernelTooOld { .. }
+            | Self::KernelWithoutIoUring { .. }
+            | Self::LockedMemory { .. } => Some("io-backend"),
             Self::Tls(error) => Some(error.directive),
             Self::Cluster(directive, _) => Some(directive),
             Self::PoolSize { .. } => Some("pool-size-max"),
@@ -169,7 +191,7 @@ impl fmt::Display for StartError {
             Self::IoUringForbidden => f.write_str(
                 "io_uring is forbidden here, most likely by a seccomp profile as the default ones \
                  of Docker and Podman: allow io_uring_setup, io_uring_enter and io_uring_register \
-                 in it, or start the container with `--security-opt seccomp=unconfined`.",
+                 in it, as EagleDB's seccomp.json does.",
             ),
             Self::KernelWithoutIoUring { release } => {
                 write!(
@@ -187,12 +209,21 @@ impl fmt::Display for StartError {
             }
             Self::LockedMemory { needed_bytes, limit_bytes } => write!(
                 f,
-                "The io_uring rings need {} KiB of locked memory and the limit is {} KiB: run \
-                 `ulimit -l unlimited`, set LimitMEMLOCK=infinity in the unit, or use fewer \
-                 --shards.",
+                "io_uring needs {} KiB of locked memory, and all processes of this user share a \
+                 limit of {} KiB: run `ulimit -l unlimited`, set LimitMEMLOCK=infinity in the \
+                 unit, or use fewer --shards.",
                 needed_bytes.div_ceil(1024),
                 limit_bytes / 1024
             ),
+            Self::Threads { missing } => write!(
+                f,
+                "Too few threads are allowed, at least {missing} more must be: {}, or use fewer \
+                 --shards.",
+                Self::MORE_THREADS
+            ),
+            Self::ThreadsForIoUring => {
+                write!(f, "io_uring needs more threads than are allowed: {}.", Self::MORE_THREADS)
+            }
             Self::OpenFiles { needed, limit } => write!(
                 f,
                 "{needed} open files are needed even for a single client and the limit is {limit}: \
@@ -267,11 +298,6 @@ impl fmt::Display for StartError {
                 "Nothing was imported, and this node does not \
                                                  start: {message}"
             ),
-            Self::Topology(reason) => write!(
-                f,
-                "Can't tell this machine's CPUs: {reason}: check that \
-                                              /sys is mounted."
-            ),
             Self::Core { core, reason } => write!(f, "Core {core} can't start: {reason}."),
             Self::System { operation, error } => write!(
                 f,
@@ -304,7 +330,7 @@ mod tests {
             StartError::SocketTaken("/run/s".into()),
             StartError::NoAddress { port: 6379 },
             StartError::Listen { address: "192.0.2.1".to_owned(), error: error() },
-            StartError::Topology("no".to_owned()),
+            StartError::Threads { missing: 2 },
             StartError::System { operation: "make an io_uring", error: error() },
         ];
         let hints = [
@@ -321,7 +347,7 @@ mod tests {
             "--unixsocket",
             "--bind",
             "--bind",
-            "/sys",
+            "ulimit -u",
             "ulimit -a",
         ];
         for (start_error, hint) in all.iter().zip(hints) {

@@ -1,5 +1,5 @@
 //! Writes the file of an online checkpoint (a copy of a shard's index, which shortens the next
-//! start) through the core's io_uring: creates it, writes it, and renames it into place.
+//! start) through the core's ring: creates it, writes it, and renames it into place.
 //!
 //! ```text
 //!   begin ─▶ create shard-NN.checkpoint.new    finish ─▶ fdatasync ─▶ rename ─▶ sync the directory

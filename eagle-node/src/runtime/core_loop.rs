@@ -1,26 +1,26 @@
-//! The event loop of one core, on a pinned thread: turns io_uring completions into events and
+//! The event loop of one core, on a pinned thread: turns its ring's completions into events and
 //! performs the core's actions. It makes no decisions about data. A *turn* is one iteration of the
 //! loop.
 //!
 //! ```text
 //!   a turn:   completions, closed connections, messages, the tick
 //!               ─▶ Core::step ─▶ Core::end_turn ─▶ actions: messages, sends, storage I/O
-//!               ─▶ one io_uring_enter
+//!               ─▶ one submission to the ring
 //!   between:  work is left ─────────────────────▶ next turn
 //!             none, but requests are frequent ──▶ spin (`spin-us`)
 //!             none ─────────────────────────────▶ sleep until a completion or the next tick
 //! ```
 //!
-//! A core sleeps in its own io_uring (`idle`), so anything that it waits for wakes it at once:
-//! requests, commits, and other cores, whose eventfd the ring reads. No wake-up is lost, because
+//! A core sleeps in its own ring (`idle`), so anything that it waits for wakes it at once:
+//! requests, commits, and other cores, whose eventfd the ring polls. No wake-up is lost, because
 //! the core marks itself as sleeping in the mesh of queues between cores ([`crate::os::ring_mesh`])
 //! with its eventfd armed. Meanwhile other threads may *borrow* it, and run a turn in its place
 //! ([`crate::runtime::lending`]).
 //!
-//! The loop is the only task of its glommio executor. It never yields, because glommio 0.9.0 can
-//! park while a task is runnable, and then sleeps in its own ring where nothing wakes the core. So
-//! glommio's timers, files and sockets cannot be used here. Everything that a core waits for must
-//! go through its ring.
+//! With io_uring, the loop is the only task of a glommio executor. It never yields, because glommio
+//! 0.9.0 can park while a task is runnable, and then sleeps in its own ring where nothing wakes the
+//! core. So glommio's timers, files and sockets cannot be used here. Everything that a core waits
+//! for must go through its ring.
 
 mod accept;
 mod idle;
@@ -212,7 +212,7 @@ impl CoreLoop {
                 (PoolIo::new(parts.core.id(), file, growth_file), checkpoint)
             })
             .unzip();
-        let ring = Ring::new()?;
+        let ring = Ring::new(parts.handles.io_backend)?;
         let mut core_loop = Self {
             core: parts.core,
             actions: CoreActions::default(),

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::ring::IoBackend;
 use crate::{
     datadir::snapshot,
     os::{clock::NodeClock, listen_addresses::ListenerSet},
@@ -20,6 +21,8 @@ pub(crate) struct NodeHandles {
     pub(crate) clock: NodeClock,
     /// The number of cores.
     pub(crate) cores: u16,
+    /// How the cores perform their I/O.
+    pub(crate) io_backend: IoBackend,
     /// Coordinates the cores' shutdown.
     pub(crate) shutdown: Arc<ShutdownState>,
     /// Receives the cores' parts of snapshots.

@@ -1,11 +1,10 @@
 //! The reactor: the event loop that drives one core on one thread. It turns completions of the
-//! thread's io_uring into events for the core, and performs the core's actions on sockets and
-//! files.
+//! thread's ring into events for the core, and performs the core's actions on sockets and files.
 //!
 //! | module | contents |
 //! | --- | --- |
 //! | `core_loop` | the event loop |
-//! | `ring` | the io_uring and its receive buffers |
+//! | `ring` | the queues of I/O operations and completions, on io_uring or epoll |
 //! | `connection`, `socket_io` | client sockets, and a core's direct access to them |
 //! | `storage` | writes, syncs and growth of the core's pool |
 //! | `checkpoint` | writes the core's checkpoint file |

@@ -1,4 +1,4 @@
-//! The sockets that a core may read and write directly, bypassing io_uring: see
+//! The sockets that a core may read and write directly, bypassing its ring: see
 //! [`crate::core::connection::socket_io`].
 //!
 //! The core and the runtime share one thread, but each owns its own state. So both hold this table,

@@ -38,9 +38,8 @@ use std::{
     fs::File,
     ops::Range,
     os::fd::{AsRawFd, OwnedFd, RawFd},
+    time::Duration,
 };
-
-use io_uring::types::Timespec;
 
 mod direct;
 mod scrub_reader;
@@ -150,7 +149,6 @@ struct PendingSync {
     /// How many of the writes that do not sync themselves it covers.
     covered_writes: u64,
     fault: Option<i32>,
-    delay: Box<Timespec>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -525,10 +523,8 @@ impl PoolIo {
         sync.covered_writes =
             if self.write.is_some() { self.plain_writes_synced } else { self.plain_writes };
         if delay_ms > 0 {
-            *sync.delay = Timespec::from(std::time::Duration::from_millis(delay_ms));
             sync.state = SyncState::Delayed;
-            // SAFETY: the timespec is boxed, and kept until the sync has ended.
-            unsafe { ring.sleep(SYNC_TAG, &raw const *sync.delay) };
+            ring.sleep(SYNC_TAG, Duration::from_millis(delay_ms));
         } else {
             sync.state = SyncState::InFlight;
             if sync.fault.is_some() { ring.nop(SYNC_TAG) } else { ring.sync(SYNC_TAG, fd) }

@@ -1,4 +1,4 @@
-//! A core's thread: sets up its executor, its pool (the shard's log file) and the core itself.
+//! A core's thread: sets up its CPU, its pool (the shard's log file) and the core itself.
 
 use std::{
     fs::File,
@@ -9,7 +9,7 @@ use std::{
 
 use eagle_pmem::{PersistenceDomain, PoolError};
 use eagle_shard::shard::Shard;
-use glommio::{LocalExecutorBuilder, Placement};
+use glommio::{CpuSet, LocalExecutorBuilder, Placement};
 
 use super::MainEvent;
 use crate::{
@@ -17,12 +17,19 @@ use crate::{
     cluster::driver::PublishSender,
     core::{Core, CoreConfig, durability::commit_gate::CommitMode, rpc::message::PeerMessage},
     datadir::pools::{self, Pool},
-    os::{cpus::CpuPlacement, device::BlockDevice, ring_mesh::CoreMesh, start_error::StartError},
+    os::{
+        cpus::{self, CpuNumber, CpuPlacement},
+        device::BlockDevice,
+        ring_mesh::CoreMesh,
+        start_error::StartError,
+        threads,
+    },
     runtime::{
         checkpoint::CheckpointFile,
         core_loop::{self, CoreLoopParts},
         handles::NodeHandles,
         lending::CoreLender,
+        ring::IoBackend,
         stats_request::StatsReporter,
     },
 };
@@ -48,13 +55,24 @@ pub(super) struct CoreThreadArgs {
 }
 
 impl CoreThreadArgs {
-    /// Creates the executor on this thread, and runs the core until shutdown. Returns the core.
+    /// Pins this thread, and runs the core until shutdown. Returns the core.
     pub(super) fn serve(self, sender: &Sender<MainEvent>) -> Result<Core, StartError> {
         let core = self.config.id.0;
         if let Err(error) = self.cpus.bind_memory(core) {
             tracing::warn!("Core {core} cannot bind its memory to its NUMA node: {error}");
         }
-        let executor = LocalExecutorBuilder::new(Placement::Fixed(self.cpus.cpu_of_core(core).0))
+        let pinned = self.cpus.pin_this_thread(core);
+        // If no thread may be pinned, that was logged once.
+        if let (Err(error), Ok(())) = (&pinned, cpus::check_pinning()) {
+            let CpuNumber(cpu) = self.cpus.cpu_of_core(core);
+            tracing::warn!("Core {core} cannot be pinned to CPU {cpu}, and runs unpinned: {error}");
+        }
+        if self.handles.io_backend != IoBackend::IoUring {
+            // glommio needs io_uring.
+            return self.run(sender);
+        }
+        let cpu = pinned.ok().map(|()| self.cpus.cpu_of_core(core));
+        let executor = LocalExecutorBuilder::new(executor_placement(cpu))
             .io_memory(EXECUTOR_IO_BYTES)
             .preempt_timer(PREEMPT_TIMER)
             .make()
@@ -107,9 +125,7 @@ impl CoreThreadArgs {
             loopback,
         };
         let serving = || {
-            // SAFETY: gettid has no preconditions.
-            let thread = unsafe { libc::gettid() };
-            let _ = sender.send(MainEvent::Serving(id, thread));
+            let _ = sender.send(MainEvent::Serving(id, threads::current_id()));
         };
         let core = core_loop::run(parts, serving).map_err(|error| core_error(error.to_string()))?;
         if core.is_storage_settled() && !core.has_storage_failed() && !core.is_recovering() {
@@ -117,6 +133,17 @@ impl CoreThreadArgs {
             persisted_cores.fetch_add(1, Ordering::AcqRel);
         }
         Ok(core)
+    }
+}
+
+/// The placement of the executor of a thread that is pinned to this CPU. glommio panics unless it
+/// finds that CPU in `/sys`, and may bind to it.
+fn executor_placement(cpu: Option<CpuNumber>) -> Placement {
+    let is_known =
+        |cpu| CpuSet::online().is_ok_and(|online| online.iter().any(|known| known.cpu == cpu));
+    match cpu {
+        Some(CpuNumber(cpu)) if cpus::has_sysfs() && is_known(cpu) => Placement::Fixed(cpu),
+        _ => Placement::Unbound,
     }
 }
 

@@ -8,6 +8,7 @@
 //! | module | contents |
 //! | --- | --- |
 //! | [`preflight`] | checks of the kernel and of resource limits |
+//! | `resource_plan` | the I/O backend and the number of shards that fit those limits |
 //! | `start` | the directory, listeners, pools and shared state, before the cores start |
 //! | `core_thread` | a core's pinned thread, which runs the event loop of `crate::runtime` |
 //! | `jobs`, `job_error` | background jobs that the cores submit, and their errors |
@@ -25,6 +26,7 @@ pub(crate) mod jobs;
 mod offload_pool;
 pub mod preflight;
 mod progress_bar;
+pub(crate) mod resource_plan;
 mod settings;
 mod shutdown;
 mod start;
@@ -60,7 +62,7 @@ pub use crate::os::{
 use crate::{
     client::{LoopbackListener, LoopbackListeners},
     cluster::driver::ClusterHandle,
-    config::{self, Config, PoolMode},
+    config::{Config, PoolMode},
     core::{
         CoreConfig,
         durability::commit_gate::CommitMode,
@@ -230,14 +232,12 @@ impl ServerNode {
         let supervisor = ServiceNotifier::detect(config.supervised);
         start::enter_directory(&mut config)?;
         let admin = AdminServer::start(&mut config)?;
-        if !config.aclfile.is_empty() {
-            config = config::users::load(&config).map_err(StartError::Users)?;
-        }
-        let cpus = CpuPlacement::of_this_process()?;
+        let mut config = start::load_users(config)?;
+        let cpus = CpuPlacement::of_this_process();
         let mut pool_set = PoolSet::lock_dirs(&config)?;
         restore_role(&mut config).map_err(|error| StartError::Pools(error.to_string()))?;
         let saved_backlog = pool_set.as_mut().and_then(|pool_set| pool_set.saved_backlog.take());
-        start::decide_shards_and_clients(&mut config, pool_set.as_ref(), &cpus)?;
+        let io_backend = start::decide_shards_and_clients(&mut config, pool_set.as_ref(), &cpus)?;
         let cores = config.shards;
         let listeners = start::listen(&config)?;
         let meshes = ring_mesh::mesh(cores)
@@ -246,11 +246,10 @@ impl ServerNode {
         let now = clock.now();
         let StartupData { params: pool_params, pools, import_plan, loading } =
             start::open_pools(&config, &mut pool_set, &cpus, now)?;
-        log_pools(&config);
-        let shared = start::create_shared(config, pool_set.as_ref(), loading, &supervisor, now)?;
+        let host = (&supervisor, io_backend);
+        let shared = start::create_shared(config, pool_set.as_ref(), loading, host, now)?;
         let position_recorder = start::start_position_recorder(&shared, pool_set.as_ref(), &pools)?;
-        let waker = meshes[0].waker();
-        let core_waker = waker.clone();
+        let (waker, core_waker) = (meshes[0].waker(), meshes[0].waker());
         let (loopback, core_listeners) =
             LoopbackListeners::new(cores, Box::new(move || core_waker.wake_all()));
         let loopback = Arc::new(loopback);
@@ -263,8 +262,16 @@ impl ServerNode {
                 .map_err(|error| StartError::System { operation: "start a thread", error })?;
         let addresses = listeners.addresses();
         let listeners = Arc::new(RcuCell::new(Arc::new(listeners)));
-        let handles =
-            NodeHandles { shared, listeners, clock, cores, shutdown, snapshots, replicas };
+        let handles = NodeHandles {
+            shared,
+            listeners,
+            clock,
+            cores,
+            io_backend,
+            shutdown,
+            snapshots,
+            replicas,
+        };
         let mut node = Self {
             addresses,
             handles,
@@ -280,9 +287,6 @@ impl ServerNode {
             job_context,
             progress: LoadProgressBar::default(),
         };
-        if let Some(admin) = &node.admin {
-            admin.attach_node(StatsSource::new(&node.handles));
-        }
         node.start_cores(&cpus, pool_params, meshes, pools, core_listeners)?;
         node.start_loading(import_plan)?;
         node.announce_ready();
@@ -298,6 +302,9 @@ impl ServerNode {
         pools: Vec<Option<Pool>>,
         loopback: Vec<LoopbackListener>,
     ) -> Result<(), StartError> {
+        if let Some(admin) = &self.admin {
+            admin.attach_node(StatsSource::new(&self.handles));
+        }
         let cores = u16::try_from(meshes.len()).expect("as many as are configured");
         let endpoints = meshes
             .into_iter()

@@ -1,10 +1,10 @@
 //! Preflight checks: find out what is missing before anything starts, and explain the remedy in one
 //! sentence.
 //!
-//! The checks run in this order: the directory, open files, io_uring itself (an old kernel, or a
-//! sysctl or seccomp profile that forbids it), locked memory (rings count against it without
-//! CAP_IPC_LOCK), and finally the port, when listening. Limits are raised as far as the system
-//! allows. After that `maxclients` is lowered with a warning, as in Redis.
+//! The checks cover the directory, open files, and io_uring: an old kernel, a sysctl or seccomp
+//! profile that forbids it, and locked memory, against which rings count without CAP_IPC_LOCK.
+//! Limits are raised as far as the system allows. After that `maxclients` is lowered with a
+//! warning, as in Redis, and the cores use epoll (`resource_plan`).
 
 use std::{
     ffi::CString,
@@ -15,11 +15,8 @@ use std::{
 
 use crate::{
     config::{Config, PoolMode},
-    os::start_error::StartError,
-    runtime::{
-        core_loop::LINGERING_MAX,
-        ring::{self, Ring},
-    },
+    os::{start_error::StartError, threads},
+    runtime::{core_loop::LINGERING_MAX, ring},
 };
 
 /// File descriptors per core besides its clients: four rings, five eventfds, timers, a margin, and
@@ -37,6 +34,8 @@ const KERNEL_LOCKS_RINGS: (u32, u32) = (6, 14);
 const EXECUTOR_LOCKED_BYTES: u64 = 256 << 10;
 /// The limit of locked memory below which glommio creates no executor, for any user.
 const EXECUTOR_LIMIT_MIN: u64 = 512 << 10;
+/// The locked memory of the ring that probes io_uring, with the largest pages.
+const PROBE_LOCKED_BYTES: u64 = 128 << 10;
 
 const MAKE_RING: &str = "make an io_uring";
 
@@ -70,6 +69,14 @@ pub(crate) fn is_writable(dir: &Path) -> bool {
     let Ok(dir) = CString::new(dir.as_os_str().as_bytes()) else { return false };
     // SAFETY: the string is NUL-terminated.
     unsafe { libc::access(dir.as_ptr(), libc::W_OK | libc::X_OK) == 0 }
+}
+
+/// Checks that this process may start a thread, before the log does so and panics otherwise.
+///
+/// # Errors
+/// It may not.
+pub fn check_first_thread() -> Result<(), StartError> {
+    if threads::count_available(1) == 1 { Ok(()) } else { Err(StartError::Threads { missing: 1 }) }
 }
 
 /// Raises the limit of open files to what `maxclients` needs, and returns the possible number of
@@ -134,21 +141,23 @@ fn locked_bytes_on(kernel: (u32, u32), cores: u16) -> u64 {
 /// # Errors
 /// io_uring is unavailable, or the rings do not fit.
 pub(crate) fn check_io_uring(cores: u16) -> Result<(), StartError> {
+    let release = kernel_release();
+    if parse_kernel_version(&release) < KERNEL_MIN {
+        return Err(StartError::KernelTooOld { release });
+    }
     let needed_bytes = locked_memory_bytes(cores).max(EXECUTOR_LIMIT_MIN);
-    let limit_bytes = raise_limit(libc::RLIMIT_MEMLOCK, needed_bytes)
+    let limit_bytes = raise_limit(libc::RLIMIT_MEMLOCK, needed_bytes + PROBE_LOCKED_BYTES)
         .map_err(|error| StartError::System { operation: "read RLIMIT_MEMLOCK", error })?;
-    // The limit does not apply with CAP_IPC_LOCK. Only creating a ring shows whether the kernel
-    // counts it at all.
-    let enough =
-        limit_bytes >= needed_bytes || limit_bytes >= EXECUTOR_LIMIT_MIN && has_cap_ipc_lock();
-    match Ring::new().map_err(|error| (error.raw_os_error(), error)) {
-        Ok(_) if enough => Ok(()),
-        Ok(_) | Err((Some(libc::ENOMEM), _)) => {
+    let per_core = if limit_bytes == libc::RLIM_INFINITY { 0 } else { locked_memory_bytes(1) };
+    let probed = ring::probe_io_uring(cores, per_core as usize);
+    match probed.map_err(|error| (error.raw_os_error(), error)) {
+        Ok(()) if limit_bytes >= EXECUTOR_LIMIT_MIN => Ok(()),
+        Ok(()) | Err((Some(libc::ENOMEM), _)) => {
             Err(StartError::LockedMemory { needed_bytes, limit_bytes })
         }
         Err((Some(libc::EPERM | libc::EACCES), _)) => Err(diagnose_forbidden(io_uring_disabled())),
         Err((Some(code @ (libc::ENOSYS | libc::EINVAL)), error)) => {
-            Err(diagnose_unsupported(code, &kernel_release(), is_filtered())
+            Err(diagnose_unsupported(code, &release, is_filtered())
                 .unwrap_or(StartError::System { operation: MAKE_RING, error }))
         }
         Err((_, error)) => Err(StartError::System { operation: MAKE_RING, error }),
@@ -160,9 +169,6 @@ pub(crate) fn check_io_uring(cores: u16) -> Result<(), StartError> {
 fn diagnose_unsupported(code: i32, release: &str, is_filtered: bool) -> Option<StartError> {
     let release = release.to_owned();
     match code {
-        _ if parse_kernel_version(&release) < KERNEL_MIN => {
-            Some(StartError::KernelTooOld { release })
-        }
         _ if is_filtered => Some(StartError::IoUringForbidden),
         libc::ENOSYS => Some(StartError::KernelWithoutIoUring { release }),
         _ => None,
@@ -187,9 +193,9 @@ fn io_uring_disabled() -> u8 {
     text.trim().parse().unwrap_or(0)
 }
 
-fn kernel_release() -> String {
-    let text = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-    format!("Linux {}", text.trim())
+/// The system and its release: `Linux 6.1.0-13-amd64`.
+pub(crate) fn kernel_release() -> String {
+    format!("Linux {}", rustix::system::uname().release().to_string_lossy())
 }
 
 /// The first two numbers of a kernel release, or zeros if they are missing.
@@ -198,15 +204,6 @@ pub(crate) fn parse_kernel_version(release: &str) -> (u32, u32) {
     let mut numbers =
         release.split(|c: char| !c.is_ascii_digit()).map(|number| number.parse().unwrap_or(0));
     (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0))
-}
-
-/// Whether this process has CAP_IPC_LOCK.
-fn has_cap_ipc_lock() -> bool {
-    const CAP_IPC_LOCK: u32 = 14;
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let effective = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
-    let bits = effective.and_then(|hex| u64::from_str_radix(hex.trim(), 16).ok()).unwrap_or(0);
-    bits >> CAP_IPC_LOCK & 1 == 1
 }
 
 /// Raises a limit to `needed`, including the hard limit if permitted. Returns the new limit.
@@ -250,9 +247,9 @@ mod tests {
     }
 
     #[test]
-    fn a_filter_is_not_taken_for_an_old_kernel() {
-        // Podman's profile returns ENOSYS on a kernel that has io_uring. An old kernel and one
-        // built without it are distinguished.
+    fn a_filter_is_not_taken_for_a_kernel_without_io_uring() {
+        // Podman's profile returns ENOSYS on a kernel that has io_uring. One built without it
+        // is told apart.
         let diagnose =
             |code, release, is_filtered| diagnose_unsupported(code, release, is_filtered);
         assert!(matches!(
@@ -262,14 +259,6 @@ mod tests {
         assert!(matches!(
             diagnose(libc::ENOSYS, "Linux 6.6.1", false),
             Some(StartError::KernelWithoutIoUring { .. })
-        ));
-        assert!(matches!(
-            diagnose(libc::ENOSYS, "Linux 5.4.0", true),
-            Some(StartError::KernelTooOld { .. })
-        ));
-        assert!(matches!(
-            diagnose(libc::EINVAL, "Linux 5.15.0", false),
-            Some(StartError::KernelTooOld { .. })
         ));
         assert!(diagnose(libc::EINVAL, "Linux 6.6.1", false).is_none(), "the system's own error");
     }

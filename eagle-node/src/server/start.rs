@@ -5,13 +5,16 @@ use std::{io, sync::Arc};
 
 use eagle_pmem::SlotMap;
 
-use super::{core_config, extent_bytes, import_error, preflight};
+use super::{
+    core_config, extent_bytes, import_error, log_pools, preflight,
+    resource_plan::{ResourcePlan, WantedShards},
+};
 use crate::{
     client::{LoopbackListeners, tls_proxy},
     cluster::{
         driver::ClusterHandle, failover::position_file::PositionRecorder, migration::SlotMigrator,
     },
-    config::Config,
+    config::{self, Config},
     core::jobs::ClusterChange,
     datadir::{
         functions, index_definitions,
@@ -36,6 +39,7 @@ use crate::{
         primary::{self, ReplEvent},
         replica::{ReplicaController, WritePause, relay::RelayFn},
     },
+    runtime::ring::IoBackend,
     shared::{
         HostInfo, SharedState, cluster::pool_positions::PoolPositions, colocation::KeyColocation,
         epochs::EpochTracker, heartbeat::CoreHeartbeats, loading::LoadingProgress,
@@ -55,26 +59,51 @@ pub(super) fn enter_directory(config: &mut Config) -> Result<(), StartError> {
     Ok(())
 }
 
+/// Adds the users of the ACL file, if there is one.
+pub(super) fn load_users(config: Config) -> Result<Config, StartError> {
+    if config.aclfile.is_empty() {
+        return Ok(config);
+    }
+    config::users::load(&config).map_err(StartError::Users)
+}
+
 /// Decides the number of shards and clients, within what the configuration and the machine allow.
+/// Returns the I/O backend.
 pub(super) fn decide_shards_and_clients(
     config: &mut Config,
     pool_set: Option<&PoolSet>,
     cpus: &CpuPlacement,
-) -> Result<(), StartError> {
+) -> Result<IoBackend, StartError> {
     if let Some(pool_set) = pool_set
         && let Some(shards) = pool_set.shard_count(config.shards)?
     {
         config.set_auto_value("shards", shards);
     }
-    if config.shards == 0 {
-        config.set_auto_value("shards", cpus.default_shards(cpus::cpu_quota()));
+    let is_default = config.shards == 0;
+    let count = if is_default { cpus.default_shards(cpus::cpu_quota()) } else { config.shards };
+    let plan = ResourcePlan::for_this_system(config, WantedShards { count, is_default }, 0)?;
+    if is_default {
+        config.set_auto_value("shards", plan.shards);
     }
-    preflight::check_io_uring(config.shards)?;
+    plan.log();
+    log_cpu_restrictions();
     let listeners = 2 * config.bind.len() + 1;
     let clients = preflight::effective_maxclients(config.maxclients, config.shards, listeners)?;
     config.set_auto_value("maxclients", clients);
     fit_pools_into_address_space(config);
-    Ok(())
+    Ok(plan.backend)
+}
+
+/// Logs what a sandbox withholds from the placement of the cores.
+fn log_cpu_restrictions() {
+    if let Err(error) = cpus::check_pinning() {
+        tracing::warn!(
+            "Threads may not be pinned to CPUs here, so the cores run unpinned: {error}"
+        );
+    }
+    if !cpus::has_sysfs() {
+        tracing::warn!("/sys is not mounted, so NUMA nodes and cgroup limits are unknown");
+    }
 }
 
 /// Lowers `pool-size-max` if the pools could not reserve their address ranges otherwise.
@@ -149,6 +178,7 @@ pub(super) fn open_pools(
         Some(pool_set) => pool_set.open(&numa_nodes, params)?.into_iter().map(Some).collect(),
         None => (0..cores).map(|_| None).collect(),
     };
+    log_pools(config);
     Ok(StartupData { params, pools, import_plan, loading })
 }
 
@@ -169,12 +199,13 @@ pub(super) fn create_shared(
     config: Config,
     pool_set: Option<&PoolSet>,
     loading: LoadingProgress,
-    supervisor: &ServiceNotifier,
+    (supervisor, io_backend): (&ServiceNotifier, IoBackend),
     now: TurnTime,
 ) -> Result<Arc<SharedState>, StartError> {
     let cores = config.shards;
     let mut shared = SharedState::new(config, entropy(), now.unix.0, now.mono_us);
-    shared.host = HostInfo { supervisor: supervisor.name(), ..host::read() };
+    shared.host =
+        HostInfo { supervisor: supervisor.name(), io_backend: io_backend.name(), ..host::read() };
     shared.heartbeat = CoreHeartbeats::new(cores);
     shared.replicas = ReplicaRegistry::new(cores);
     // This also applies to a new pool, which takes a moment to get ready.

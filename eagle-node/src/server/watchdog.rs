@@ -164,7 +164,10 @@ mod tests {
     use std::{sync::mpsc, thread};
 
     use super::*;
-    use crate::runtime::ring::Ring;
+    use crate::{
+        os::threads,
+        runtime::ring::{IoBackend, Ring, on_both_backends},
+    };
 
     fn wait(state: char, major_faults: u64, cpu_time: u64) -> Option<ThreadWait> {
         Some(ThreadWait { state, major_faults, cpu_time })
@@ -204,22 +207,19 @@ mod tests {
         assert_eq!(ThreadWait::parse(&stat("S")), wait('S', 6, 34));
         assert_eq!(ThreadWait::parse(&stat("t")), wait('t', 6, 34));
         assert_eq!(ThreadWait::parse(&stat("R")), None);
-        // SAFETY: gettid has no preconditions.
-        let thread_id = unsafe { libc::gettid() };
-        assert_eq!(ThreadWait::of(thread_id), None, "this thread runs");
+        assert_eq!(ThreadWait::of(threads::current_id()), None, "this thread runs");
     }
 
-    #[test]
-    fn a_core_that_nothing_wakes_is_woken() {
+    on_both_backends!(a_core_that_nothing_wakes_is_woken);
+
+    fn a_core_that_nothing_wakes_is_woken(backend: IoBackend) {
         // Its thread waits in an idle ring for an hour. The watchdog detects that within seconds
         // and reports it, and the signal ends the wait.
         signal::allow_interrupts().expect("a handler");
         let (sender, receiver) = mpsc::channel();
         let sleeper = thread::spawn(move || {
-            // SAFETY: gettid has no preconditions.
-            let thread_id = unsafe { libc::gettid() };
-            sender.send(thread_id).expect("it is heard");
-            Ring::new().expect("a ring").wait(Duration::from_secs(3600));
+            sender.send(threads::current_id()).expect("it is heard");
+            Ring::new(backend).expect("a ring").wait(Duration::from_secs(3600));
         });
         let (mut watchdog, heartbeat, stuck_core_wakeups) =
             (CoreWatchdog::new(), CoreHeartbeats::new(1), AtomicU64::new(0));

@@ -147,6 +147,8 @@ pub struct HostInfo {
     pub usable_bytes: u64,
     /// The process supervisor: `systemd`, `upstart`, or empty for none.
     pub supervisor: &'static str,
+    /// How the cores perform their I/O: `io_uring` or `epoll`.
+    pub io_backend: &'static str,
 }
 
 /// The program's own memory counts towards `maxmemory` only up to the limit divided by this, so

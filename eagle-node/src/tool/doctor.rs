@@ -28,7 +28,11 @@ use crate::{
         cpus::{self, CpuPlacement},
         start_error::StartError,
     },
-    server::preflight,
+    runtime::ring::IoBackend,
+    server::{
+        preflight,
+        resource_plan::{ResourcePlan, WantedShards},
+    },
 };
 
 /// The severity of a finding. The value is the exit code.
@@ -78,11 +82,8 @@ impl DoctorFinding {
 
     /// Converts a startup error, whose remedy follows the last colon.
     fn from_start_error(check: &'static str, error: &StartError) -> Self {
-        let text = error.to_string();
-        match text.rsplit_once(": ") {
-            Some((found, remedy)) => Self::failure(check, found, remedy),
-            None => Self::failure(check, text, "see the words of the system"),
-        }
+        let (found, remedy) = error.problem_and_remedy();
+        Self::failure(check, found, remedy.as_deref().unwrap_or("see the words of the system"))
     }
 }
 
@@ -151,20 +152,16 @@ fn to_text(report: &DoctorReport) -> String {
 
 fn run_checks(config: &Config) -> Vec<DoctorFinding> {
     let read = |path: &str| fs::read_to_string(path).ok();
-    let mut findings = vec![machine::kernel(&read)];
-    let cpus = match CpuPlacement::of_this_process() {
-        Ok(cpus) => Some(cpus),
-        Err(error) => {
-            findings.push(DoctorFinding::from_start_error("cpus", &error));
-            None
-        }
-    };
-    let quota = cpus::cpu_quota();
-    let shards = shards(config, cpus.as_ref(), quota);
-    findings.push(check_rings(shards));
-    if let Some(cpus) = &cpus {
-        findings.push(machine::cpus(shards, cpus.count(), cpus.physical_cores(), quota));
-    }
+    let mut findings = vec![machine::kernel(&preflight::kernel_release())];
+    let (cpus, quota) = (CpuPlacement::of_this_process(), cpus::cpu_quota());
+    let wanted = wanted_shards(config, &cpus, quota);
+    // A node has started `log`, `signals` and `admin` by the time it makes its plan.
+    let plan =
+        ResourcePlan::for_this_system(config, wanted, 2 + usize::from(config.admin_port != 0));
+    let shards = plan.as_ref().map_or(wanted.count, |plan| plan.shards);
+    findings.extend(check_plan(&plan));
+    findings.push(machine::cpus(shards, cpus.count(), cpus.physical_cores(), quota));
+    findings.extend(machine::sandbox(cpus::check_pinning().err(), cpus::has_sysfs()));
     findings.push(check_open_files(config, shards));
     findings.push(machine::memory(config.maxmemory, cpus::memory_limit(), &read));
     findings.extend(check_address_space(config, shards));
@@ -173,7 +170,7 @@ fn run_checks(config: &Config) -> Vec<DoctorFinding> {
     findings.push(machine::clock(&read));
     findings.push(machine::backlog(config.tcp_backlog, &read));
     if config.pool != PoolMode::None {
-        findings.extend(storage::check_directories(config, cpus.as_ref(), shards));
+        findings.extend(storage::check_directories(config, &cpus, shards));
     }
     findings.extend(start::run_checks(config));
     findings
@@ -189,33 +186,57 @@ fn check_address_space(config: &Config, shards: u16) -> Option<DoctorFinding> {
     ))
 }
 
-/// The number of shards that a start would use.
-fn shards(config: &Config, cpus: Option<&CpuPlacement>, quota: Option<f64>) -> u16 {
+/// The number of shards that a start would ask for.
+fn wanted_shards(config: &Config, cpus: &CpuPlacement, quota: Option<f64>) -> WantedShards {
     let in_pools = || {
         let found = pools::find(config).ok()?;
         let file = eagle_pmem::PoolFile::open(&found.first()?.1).ok()?;
         Some(file.superblock().shards)
     };
-    match config.shards {
+    let fixed = match config.shards {
         0 if config.pool != PoolMode::None && Path::new(&config.dir).is_dir() => in_pools(),
         0 => None,
         configured => Some(configured),
-    }
-    .or_else(|| Some(cpus?.default_shards(quota)))
-    .unwrap_or(1)
+    };
+    let count = fixed.unwrap_or_else(|| cpus.default_shards(quota));
+    WantedShards { count, is_default: fixed.is_none() }
 }
 
-fn check_rings(shards: u16) -> DoctorFinding {
-    match preflight::check_io_uring(shards) {
-        Ok(()) => {
-            let found = match preflight::locked_memory_bytes(shards).div_ceil(1024) {
+/// The findings on the I/O backend and, if they are scarce, on threads.
+fn check_plan(plan: &Result<ResourcePlan, StartError>) -> Vec<DoctorFinding> {
+    const CHECK: &str = "io_uring";
+    let plan = match plan {
+        Ok(plan) => plan,
+        Err(error) => {
+            let check = if matches!(error, StartError::Threads { .. }) { "threads" } else { CHECK };
+            return vec![DoctorFinding::from_start_error(check, error)];
+        }
+    };
+    let backend = match (plan.backend, &plan.fallback_cause) {
+        (IoBackend::IoUring, _) => {
+            let found = match preflight::locked_memory_bytes(plan.shards).div_ceil(1024) {
                 0 => "allowed".to_owned(),
                 need_kib => format!("allowed, and so are the {need_kib} KiB that its rings lock"),
             };
-            DoctorFinding::good("io_uring", found)
+            DoctorFinding::good(CHECK, found)
         }
-        Err(error) => DoctorFinding::from_start_error("io_uring", &error),
-    }
+        (IoBackend::Epoll { .. }, None) => DoctorFinding::good(CHECK, "not used: io-backend epoll"),
+        (IoBackend::Epoll { .. }, Some(cause)) => {
+            let (problem, remedy) = cause.problem_and_remedy();
+            let remedy =
+                remedy.map_or_else(String::new, |remedy| format!(" For io_uring, {remedy}"));
+            DoctorFinding::advice(
+                CHECK,
+                format!("{problem}: the server uses epoll"),
+                format!("nothing, or set --io-backend epoll to confirm it.{remedy}"),
+            )
+        }
+    };
+    let threads = plan.thread_shortage.as_ref().map(|shortage| {
+        let found = format!("few are allowed, so {shortage}");
+        DoctorFinding::advice("threads", found, StartError::MORE_THREADS)
+    });
+    std::iter::once(backend).chain(threads).collect()
 }
 
 fn check_open_files(config: &Config, shards: u16) -> DoctorFinding {

@@ -27,9 +27,9 @@ use crate::{
 /// Returns the description.
 ///
 /// # Errors
-/// The machine's CPUs or the configured directories cannot be read.
+/// The configured directories cannot be read.
 pub fn describe(config: &Config) -> Result<String, StartError> {
-    let cpus = CpuPlacement::of_this_process()?;
+    let cpus = CpuPlacement::of_this_process();
     let found = if config.pool == PoolMode::None { Vec::new() } else { pools::find(config)? };
     let (shards, reason) = shards(config, &cpus, &found);
     let mut text = String::new();

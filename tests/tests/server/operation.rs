@@ -234,15 +234,16 @@ fn a_profile_that_hides_io_uring_is_not_called_an_old_kernel() {
     // Podman's profile returns ENOSYS. `--seccomp-bpf` simulates such a filter, and its absence a
     // kernel built without io_uring.
     let fails = "--inject=io_uring_setup:error=ENOSYS";
+    let auto = ["--io-backend", "auto"];
     let Some(filtered) =
-        doctor_with_faults(&["--seccomp-bpf", "--trace=io_uring_setup", fails], &[])
+        doctor_with_faults(&["--seccomp-bpf", "--trace=io_uring_setup", fails], &auto)
     else {
         return;
     };
-    assert!(filtered.contains("FAILURE  io_uring       io_uring is forbidden here"), "{filtered}");
+    assert!(filtered.contains("advice   io_uring       io_uring is forbidden here"), "{filtered}");
     let lacking =
-        doctor_with_faults(&["--trace=io_uring_setup", fails], &[]).expect("strace is there");
-    assert!(lacking.contains("FAILURE  io_uring       This kernel, Linux "), "{lacking}");
+        doctor_with_faults(&["--trace=io_uring_setup", fails], &auto).expect("strace is there");
+    assert!(lacking.contains("advice   io_uring       This kernel, Linux "), "{lacking}");
 }
 
 #[test]

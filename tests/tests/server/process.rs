@@ -146,11 +146,11 @@ fn startup_errors_name_the_directive_its_line_and_the_remedy() {
     }
     for (limit, directive, remedy) in [
         ("-n 20", "open files are needed", "ulimit -n"),
-        ("-l 64", "'shards': ", "LimitMEMLOCK=infinity"),
+        ("-l 64", "'io-backend': ", "LimitMEMLOCK=infinity"),
     ] {
         // Drop capabilities, because they override the limits.
-        let node =
-            format!("{} --port 0 --admin-port 0 --shards 1 --dir {dir}", eagledb_path().display());
+        let options = "--port 0 --admin-port 0 --shards 1 --io-backend io_uring";
+        let node = format!("{} {options} --dir {dir}", eagledb_path().display());
         let bare = "[ $(id -u) -ne 0 ] || bare='setpriv --bounding-set -all --inh-caps -all'";
         let mut shell = Command::new("bash");
         shell.args(["-c", &format!("{bare}; ulimit {limit}; exec $bare {node}")]);

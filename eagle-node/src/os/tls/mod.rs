@@ -1,5 +1,5 @@
 //! A client's TLS session: converts between the socket's ciphertext and the core's plaintext.
-//! rustls does no I/O itself; io_uring carries its bytes like those of any other connection.
+//! rustls does no I/O itself; a core's ring carries its bytes like those of any other connection.
 //!
 //! ```text
 //!   socket ─▶ received ─▶ (handshaking? wait for a turn) ─▶ decrypt ─▶ Core::step(Received)

@@ -1,5 +1,5 @@
 //! How an idle core waits: it spins briefly if more work is likely, and otherwise sleeps in its
-//! io_uring.
+//! ring.
 //!
 //! Sleeping and waking costs about 30 us in a virtual machine, more than a small request. So a core
 //! whose last work arrived within `spin-us` of the work before it spins for that long, in user
@@ -120,6 +120,9 @@ impl CoreLoop {
     fn sleep(&mut self, time: Duration) {
         if self.mesh.prepare_to_sleep() {
             self.lend_while(|ring| ring.wait(time));
+        } else {
+            // A steady flow of messages must not hold back this core's own clients.
+            self.ring.submit();
         }
     }
 

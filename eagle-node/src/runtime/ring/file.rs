@@ -1,17 +1,32 @@
-//! The io_uring file operations for a shard's log file and its checkpoints.
+//! The file operations of a [`Ring`], for a shard's log file and its checkpoints.
 //!
 //! Each operation ends with a [`super::RingCompletion::Storage`] that carries its number. The
-//! caller must keep its memory in place until then.
+//! caller must keep its memory in place until then. Only linked operations are ordered.
 
-use std::{ffi::CStr, ops::Range, os::fd::RawFd};
+use std::{
+    ffi::{CStr, c_char, c_int},
+    ops::Range,
+    os::fd::RawFd,
+    time::Duration,
+};
 
-use io_uring::{opcode, squeue, types};
+use super::Ring;
 
-use super::{KIND_SHIFT, Ring, STORAGE};
-
-/// The user data that identifies the operation in its completion.
-fn user_data(operation: u32) -> u64 {
-    STORAGE << KIND_SHIFT | u64::from(operation)
+/// A file operation, as a backend receives it. The methods of [`Ring`] below describe each.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum FileOp {
+    Write { fd: RawFd, offset: u64, bytes: (*const u8, u32), is_linked: bool },
+    WriteVectors { fd: RawFd, offset: u64, vectors: (*const libc::iovec, u32), is_synced: bool },
+    Read { fd: RawFd, offset: u64, bytes: (*mut u8, u32) },
+    Sync { fd: RawFd },
+    Fallocate { fd: RawFd, mode: c_int, offset: u64, len: u64 },
+    DropCache { fd: RawFd, offset: u64, len: u64 },
+    Open { path: *const c_char, flags: c_int, mode: libc::mode_t },
+    Rename { from: *const c_char, to: *const c_char },
+    Remove { path: *const c_char },
+    Populate { bytes: (*const u8, u32) },
+    Nop,
+    Sleep(Duration),
 }
 
 impl Ring {
@@ -29,10 +44,7 @@ impl Ring {
         bytes: (*const u8, u32),
         linked: bool,
     ) {
-        let entry = opcode::Write::new(types::Fd(fd), bytes.0, bytes.1).offset(offset).build();
-        let entry = if linked { entry.flags(squeue::Flags::IO_LINK) } else { entry };
-        self.has_chain |= linked;
-        self.push(entry.user_data(user_data(operation)));
+        self.queue_file_op(operation, FileOp::Write { fd, offset, bytes, is_linked: linked });
     }
 
     /// Writes the vectors to a file at `offset`. If `synced`, these bytes are durable on
@@ -48,44 +60,35 @@ impl Ring {
         vectors: &[libc::iovec],
         synced: bool,
     ) {
-        let flags = if synced { libc::RWF_DSYNC } else { 0 };
-        let entry = opcode::Writev::new(types::Fd(fd), vectors.as_ptr(), vectors.len() as u32)
-            .offset(offset);
-        let entry = entry.rw_flags(flags as _).build();
-        self.push(entry.user_data(user_data(operation)));
+        let vectors = (vectors.as_ptr(), vectors.len() as u32);
+        self.queue_file_op(
+            operation,
+            FileOp::WriteVectors { fd, offset, vectors, is_synced: synced },
+        );
     }
 
     /// Runs fdatasync on a file.
     pub(in crate::runtime) fn sync(&mut self, operation: u32, fd: RawFd) {
-        let entry = opcode::Fsync::new(types::Fd(fd)).flags(types::FsyncFlags::DATASYNC).build();
-        self.push(entry.user_data(user_data(operation)));
+        self.queue_file_op(operation, FileOp::Sync { fd });
     }
 
     /// Allocates space in a file.
     pub(in crate::runtime) fn allocate(&mut self, operation: u32, fd: RawFd, range: &Range<u64>) {
-        let entry = opcode::Fallocate::new(types::Fd(fd), range.end - range.start)
-            .offset(range.start)
-            .build();
-        self.push(entry.user_data(user_data(operation)));
+        let (offset, len) = (range.start, range.end - range.start);
+        self.queue_file_op(operation, FileOp::Fallocate { fd, mode: 0, offset, len });
     }
 
     /// Punches a hole in a file. The range reads as zeros, and the file's length is unchanged.
     pub(in crate::runtime) fn punch_hole(&mut self, operation: u32, fd: RawFd, range: &Range<u64>) {
         let mode = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
-        let entry = opcode::Fallocate::new(types::Fd(fd), range.end - range.start)
-            .offset(range.start)
-            .mode(mode)
-            .build();
-        self.push(entry.user_data(user_data(operation)));
+        let (offset, len) = (range.start, range.end - range.start);
+        self.queue_file_op(operation, FileOp::Fallocate { fd, mode, offset, len });
     }
 
     /// Drops a file range's clean pages from the page cache.
     pub(in crate::runtime) fn drop_cache(&mut self, operation: u32, fd: RawFd, range: &Range<u64>) {
-        let len = (range.end - range.start) as libc::off_t;
-        let entry = opcode::Fadvise::new(types::Fd(fd), len, libc::POSIX_FADV_DONTNEED)
-            .offset(range.start)
-            .build();
-        self.push(entry.user_data(user_data(operation)));
+        let (offset, len) = (range.start, range.end - range.start);
+        self.queue_file_op(operation, FileOp::DropCache { fd, offset, len });
     }
 
     /// Creates or truncates a file for writing. The result is its descriptor.
@@ -94,11 +97,7 @@ impl Ring {
     /// The path must stay in place until the completion.
     pub(in crate::runtime) unsafe fn create(&mut self, operation: u32, path: &CStr) {
         let flags = libc::O_WRONLY | libc::O_CREAT | libc::O_TRUNC | libc::O_CLOEXEC;
-        let entry = opcode::OpenAt::new(types::Fd(libc::AT_FDCWD), path.as_ptr())
-            .flags(flags)
-            .mode(0o666)
-            .build();
-        self.push(entry.user_data(user_data(operation)));
+        self.queue_file_op(operation, FileOp::Open { path: path.as_ptr(), flags, mode: 0o666 });
     }
 
     /// Renames a file, replacing any file with the new name.
@@ -106,9 +105,7 @@ impl Ring {
     /// # Safety
     /// The paths must stay in place until the completion.
     pub(in crate::runtime) unsafe fn rename(&mut self, operation: u32, from: &CStr, to: &CStr) {
-        let cwd = types::Fd(libc::AT_FDCWD);
-        let entry = opcode::RenameAt::new(cwd, from.as_ptr(), cwd, to.as_ptr()).build();
-        self.push(entry.user_data(user_data(operation)));
+        self.queue_file_op(operation, FileOp::Rename { from: from.as_ptr(), to: to.as_ptr() });
     }
 
     /// Removes a file.
@@ -116,26 +113,17 @@ impl Ring {
     /// # Safety
     /// The path must stay in place until the completion.
     pub(in crate::runtime) unsafe fn remove(&mut self, operation: u32, path: &CStr) {
-        let entry = opcode::UnlinkAt::new(types::Fd(libc::AT_FDCWD), path.as_ptr()).build();
-        self.push(entry.user_data(user_data(operation)));
+        self.queue_file_op(operation, FileOp::Remove { path: path.as_ptr() });
     }
 
     /// Completes at once.
     pub(in crate::runtime) fn nop(&mut self, operation: u32) {
-        self.push(opcode::Nop::new().build().user_data(user_data(operation)));
+        self.queue_file_op(operation, FileOp::Nop);
     }
 
-    /// Completes with `ETIME` after a delay.
-    ///
-    /// # Safety
-    /// The timespec must stay in place until the completion.
-    pub(in crate::runtime) unsafe fn sleep(
-        &mut self,
-        operation: u32,
-        time: *const types::Timespec,
-    ) {
-        let entry = opcode::Timeout::new(time).build();
-        self.push(entry.user_data(user_data(operation)));
+    /// Completes with `ETIME` after a delay. No other sleep with this number may be in flight.
+    pub(in crate::runtime) fn sleep(&mut self, operation: u32, delay: Duration) {
+        self.queue_file_op(operation, FileOp::Sleep(delay));
     }
 
     /// Reads from a file at `offset`.
@@ -149,8 +137,7 @@ impl Ring {
         offset: u64,
         bytes: (*mut u8, u32),
     ) {
-        let entry = opcode::Read::new(types::Fd(fd), bytes.0, bytes.1).offset(offset).build();
-        self.push(entry.user_data(user_data(operation)));
+        self.queue_file_op(operation, FileOp::Read { fd, offset, bytes });
     }
 
     /// Faults in mapped memory, so that a later access does not wait for the disk. An unreadable
@@ -159,8 +146,9 @@ impl Ring {
     /// # Safety
     /// The memory must be mapped until the completion.
     pub(in crate::runtime) unsafe fn populate(&mut self, operation: u32, bytes: (*const u8, u32)) {
-        let entry =
-            opcode::Madvise::new(bytes.0.cast(), bytes.1.into(), libc::MADV_POPULATE_READ).build();
-        self.push(entry.user_data(user_data(operation)));
+        // `madvise` starts at a page of the system, which may be larger than those of a pool.
+        let lead = bytes.0.addr() % rustix::param::page_size();
+        let bytes = (bytes.0.wrapping_sub(lead), bytes.1 + lead as u32);
+        self.queue_file_op(operation, FileOp::Populate { bytes });
     }
 }

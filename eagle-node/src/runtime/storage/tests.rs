@@ -1,4 +1,4 @@
-//! Tests of [`super::PoolIo`] on a real file.
+//! Tests of [`super::PoolIo`] on a real file, with both backends.
 
 use std::{
     os::unix::fs::FileExt,
@@ -6,7 +6,21 @@ use std::{
 };
 
 use super::*;
-use crate::{runtime::ring::RingCompletion, shared::faults::StorageFault};
+use crate::{
+    runtime::ring::{IoBackend, RingCompletion, on_both_backends},
+    shared::faults::StorageFault,
+};
+
+on_both_backends!(
+    ranges_are_written_at_their_offsets_and_then_synced,
+    a_direct_write_syncs_itself_if_nothing_else_is_unsynced,
+    a_write_and_an_earlier_sync_are_in_flight_together,
+    a_short_write_is_done_in_full_before_its_sync,
+    errors_are_reported_once_and_a_failed_write_has_no_sync,
+    a_scrub_read_returns_the_file_contents,
+    the_file_grows_by_zeros,
+    holes_are_punched_and_filled_again,
+);
 
 const CORE: CoreId = CoreId(0);
 
@@ -24,7 +38,7 @@ struct StorageFixture {
 }
 
 impl StorageFixture {
-    fn new(len: usize) -> Self {
+    fn new(backend: IoBackend, len: usize) -> Self {
         let path = std::env::temp_dir().join(format!(
             "eagle-storage-{}-{}",
             std::process::id(),
@@ -37,7 +51,7 @@ impl StorageFixture {
         let owned = file.try_clone().expect("a descriptor").into();
         let mut rng = fastrand::Rng::with_seed(1);
         Self {
-            ring: Ring::new().expect("a ring"),
+            ring: Ring::new(backend).expect("a ring"),
             storage: PoolIo::new(CORE, owned, growth_file),
             file,
             memory: (0..len + direct::ALIGN).map(|_| rng.u8(1..)).collect(),
@@ -97,11 +111,10 @@ fn write(range: Range<u64>, sync: bool) -> StorageOp {
     StorageOp::Write { ranges: std::iter::once(range).collect(), sync }
 }
 
-#[test]
-fn ranges_are_written_at_their_offsets_and_then_synced() {
+fn ranges_are_written_at_their_offsets_and_then_synced(backend: IoBackend) {
     // One chain of three writes and a sync gives four completions. Then a write alone, and a sync
     // alone.
-    let mut fixture = StorageFixture::new(1 << 20);
+    let mut fixture = StorageFixture::new(backend, 1 << 20);
     let ranges = vec![0..4096, 8192..100 << 10, 512 << 10..1 << 20];
     fixture.start(StorageOp::Write { ranges: ranges.clone(), sync: true });
     assert_eq!(
@@ -119,12 +132,11 @@ fn ranges_are_written_at_their_offsets_and_then_synced() {
     assert_eq!(fixture.run_until_idle(), [(StorageOpKind::Sync, Ok(()))]);
 }
 
-#[test]
-fn a_direct_write_syncs_itself_if_nothing_else_is_unsynced() {
+fn a_direct_write_syncs_itself_if_nothing_else_is_unsynced(backend: IoBackend) {
     // Counted by completions: the first write needs a separate sync for earlier data. The second
     // does not, nor does one with several ranges. One with many ranges does, as does one after an
     // unsynced write. The file then matches the memory.
-    let mut fixture = StorageFixture::new(1 << 20).with_misalignment(0);
+    let mut fixture = StorageFixture::new(backend, 1 << 20).with_misalignment(0);
     if fixture.storage.direct.is_none() {
         return eprintln!(
             "passed over: files in {} cannot be written directly",
@@ -162,10 +174,9 @@ fn a_direct_write_syncs_itself_if_nothing_else_is_unsynced() {
     );
 }
 
-#[test]
-fn a_write_and_an_earlier_sync_are_in_flight_together() {
+fn a_write_and_an_earlier_sync_are_in_flight_together(backend: IoBackend) {
     // Neither waits for the other: the write completes while the sync is delayed by an hour.
-    let mut fixture = StorageFixture::new(1 << 20);
+    let mut fixture = StorageFixture::new(backend, 1 << 20);
     fixture.faults.set(StorageFault::DelaySync(3_600_000), None);
     fixture.start(StorageOp::Sync);
     fixture.start(write(0..1 << 20, false));
@@ -182,11 +193,10 @@ fn a_write_and_an_earlier_sync_are_in_flight_together() {
     fixture.ring.cancel_all();
 }
 
-#[test]
-fn a_short_write_is_done_in_full_before_its_sync() {
+fn a_short_write_is_done_in_full_before_its_sync(backend: IoBackend) {
     // An injected short write covers half of the first range. The rest follows, and the sync only
     // counts after that.
-    let mut fixture = StorageFixture::new(1 << 20);
+    let mut fixture = StorageFixture::new(backend, 1 << 20);
     fixture.faults.set(StorageFault::ShortWrite, None);
     fixture.start(StorageOp::Write { ranges: vec![0..300_000, 300_000..1 << 20], sync: true });
     assert_eq!(
@@ -196,11 +206,10 @@ fn a_short_write_is_done_in_full_before_its_sync() {
     fixture.assert_written(0..1 << 20);
 }
 
-#[test]
-fn errors_are_reported_once_and_a_failed_write_has_no_sync() {
+fn errors_are_reported_once_and_a_failed_write_has_no_sync(backend: IoBackend) {
     // A failed write with a sync reports only its own end. Also covers a real error: a read-only
     // descriptor.
-    let mut fixture = StorageFixture::new(1 << 16);
+    let mut fixture = StorageFixture::new(backend, 1 << 16);
     fixture.faults.set(StorageFault::FailWrite(libc::EIO), None);
     fixture.start(StorageOp::Write { ranges: vec![0..4096, 8192..1 << 16], sync: true });
     assert_eq!(fixture.run_until_idle(), [(StorageOpKind::Write, Err(libc::EIO))]);
@@ -219,11 +228,10 @@ fn errors_are_reported_once_and_a_failed_write_has_no_sync() {
     assert_eq!(fixture.run_until_idle(), [(StorageOpKind::Write, Err(libc::EBADF))]);
 }
 
-#[test]
-fn a_scrub_read_returns_the_file_contents() {
+fn a_scrub_read_returns_the_file_contents(backend: IoBackend) {
     // Not the memory or the file's earlier contents. Reading past the end is an error. With and
     // without `O_DIRECT`.
-    let mut fixture = StorageFixture::new(1 << 20).with_misalignment(0);
+    let mut fixture = StorageFixture::new(backend, 1 << 20).with_misalignment(0);
     fixture.start(write(0..1 << 20, true));
     fixture.run_until_idle();
     let read = |fixture: &mut StorageFixture, range: Range<usize>| {
@@ -245,11 +253,10 @@ fn a_scrub_read_returns_the_file_contents() {
     }
 }
 
-#[test]
-fn the_file_grows_by_zeros() {
+fn the_file_grows_by_zeros(backend: IoBackend) {
     // The space is allocated and written, not just reserved. Running out of space is an error.
     use std::os::unix::fs::MetadataExt;
-    let mut fixture = StorageFixture::new(4 << 20);
+    let mut fixture = StorageFixture::new(backend, 4 << 20);
     fixture.start(grow(4096..2 << 20));
     assert_eq!(fixture.run_until_idle(), [(StorageOpKind::Grow, Ok(()))]);
     let space = |fixture: &StorageFixture| fixture.file.metadata().expect("a file").blocks() * 512;
@@ -261,12 +268,11 @@ fn the_file_grows_by_zeros() {
     assert_eq!(fixture.file.metadata().expect("a file").len(), 2 << 20);
 }
 
-#[test]
-fn holes_are_punched_and_filled_again() {
+fn holes_are_punched_and_filled_again(backend: IoBackend) {
     // Holes are punched range by range, and the data between them stays. A refilled range is
     // allocated zeros. A failed punch is an error.
     use std::os::unix::fs::MetadataExt;
-    let mut fixture = StorageFixture::new(4 << 20);
+    let mut fixture = StorageFixture::new(backend, 4 << 20);
     fixture.start(write(0..4 << 20, true));
     fixture.run_until_idle();
     let holes = vec![4096..1 << 20, (1 << 20) + 4096..2 << 20];

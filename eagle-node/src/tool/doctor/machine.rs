@@ -1,14 +1,15 @@
 //! The doctor's machine checks: kernel version, CPUs, memory, huge pages, NUMA, clock and network.
 //! Each check reads `/proc` and `/sys` through a function, so that tests can fake a machine.
 
-use super::{
-    DoctorFinding,
-    preflight::{KERNEL_MIN, parse_kernel_version},
-};
+use std::io;
+
+use super::{DoctorFinding, preflight::parse_kernel_version};
 
 /// Reads a file of `/proc` or `/sys`.
 pub(super) type ReadFileFn<'a> = &'a dyn Fn(&str) -> Option<String>;
 
+/// The oldest Linux version for which every system call has a fallback.
+const KERNEL_MIN: (u32, u32) = (4, 18);
 /// Clock sources that need a system call or a slow device to be read.
 const SLOW_CLOCKS: [&str; 5] = ["hpet", "acpi_pm", "xen", "jiffies", "pit"];
 
@@ -16,15 +17,28 @@ fn line(read: ReadFileFn<'_>, path: &str) -> String {
     read(path).map(|text| text.trim().to_owned()).unwrap_or_default()
 }
 
-pub(super) fn kernel(read: ReadFileFn<'_>) -> DoctorFinding {
-    let release = line(read, "/proc/sys/kernel/osrelease");
+pub(super) fn kernel(release: &str) -> DoctorFinding {
     let (major, minor) = KERNEL_MIN;
-    if parse_kernel_version(&release) >= KERNEL_MIN {
-        DoctorFinding::good("kernel", format!("Linux {release}"))
-    } else {
-        let found = format!("Linux {release}: its io_uring lacks functions that the server needs");
-        DoctorFinding::failure("kernel", found, format!("use Linux {major}.{minor} or newer"))
+    if parse_kernel_version(release) >= KERNEL_MIN {
+        return DoctorFinding::good("kernel", release);
     }
+    // gVisor reports 4.4, but has the system calls of later versions.
+    let found = format!("{release}: older than the server is made for");
+    let remedy = format!("use Linux {major}.{minor} or newer; nothing, if this is gVisor");
+    DoctorFinding::advice("kernel", found, remedy)
+}
+
+/// What a sandbox withholds from the placement of the cores.
+pub(super) fn sandbox(pinning_error: Option<io::Error>, has_sysfs: bool) -> Vec<DoctorFinding> {
+    let pinning = pinning_error.map(|error| {
+        let found = format!("threads may not be pinned, so the cores run unpinned: {error}");
+        DoctorFinding::advice("pinning", found, "allow sched_setaffinity in the seccomp profile")
+    });
+    let sysfs = (!has_sysfs).then(|| {
+        let found = "not mounted, so NUMA nodes and cgroup limits are unknown";
+        DoctorFinding::advice("/sys", found, "mount /sys, or set --shards and --maxmemory")
+    });
+    pinning.into_iter().chain(sysfs).collect()
 }
 
 pub(super) fn cpus(
@@ -220,15 +234,12 @@ mod tests {
     }
 
     #[test]
-    fn old_kernels_fail_the_check() {
+    fn kernels_before_4_18_get_advice() {
         // Versions are compared numerically. An unreadable version is too old.
-        let verdict =
-            |release| kernel(&machine(&[("/proc/sys/kernel/osrelease", release)])).verdict;
-        assert_eq!(
-            ["6.1.0-13-amd64\n", "6.18.44-x", "10.0"].map(verdict),
-            [FindingSeverity::Good; 3]
-        );
-        assert_eq!(["6.0.19\n", "5.15.0", ""].map(verdict), [FindingSeverity::Failure; 3]);
+        let verdict = |release| kernel(release).verdict;
+        let good = ["Linux 4.18.0-553.el8", "Linux 6.0.19", "Linux 10.0"];
+        assert_eq!(good.map(verdict), [FindingSeverity::Good; 3]);
+        assert_eq!(["Linux 4.4.0", "Linux 3.19", ""].map(verdict), [FindingSeverity::Advice; 3]);
     }
 
     #[test]

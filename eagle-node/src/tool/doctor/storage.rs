@@ -35,7 +35,7 @@ const UNSUITABLE_FILE_SYSTEMS: [(i64, &str); 5] = [
 /// One finding per directory.
 pub(super) fn check_directories(
     config: &Config,
-    cpus: Option<&CpuPlacement>,
+    cpus: &CpuPlacement,
     shards: u16,
 ) -> Vec<DoctorFinding> {
     let dir = Path::new(&config.dir);
@@ -50,7 +50,7 @@ pub(super) fn check_directories(
         pool_dirs::configured(config).into_iter().map(|directory| directory.dir).collect();
     let mut findings: Vec<DoctorFinding> =
         dirs.iter().map(|directory| check_directory(config.pool, directory)).collect();
-    if let Some(cpus) = cpus.filter(|cpus| cpus.numa_node_count() > 1) {
+    if cpus.numa_node_count() > 1 {
         findings.extend(check_numa_distance(&dirs, cpus, shards));
     }
     findings

@@ -1,0 +1,193 @@
+//! Fits a node to what the system allows: chooses its I/O backend, and lowers the default number of
+//! shards if threads are scarce. A start and `doctor` share this, so they agree.
+//!
+//! With `io-backend auto`, the node gives up io_uring first, then the parallelism of its file
+//! operations, then shards, and finally the spare threads for replication and background jobs.
+
+use super::preflight;
+use crate::{
+    config::{Config, IoBackendChoice, PoolMode},
+    os::{start_error::StartError, threads},
+    runtime::ring::IoBackend,
+};
+
+/// Threads besides the cores' that start after the plan is made: `replicas`, `snapshot`, `role`.
+const SERVICE_THREADS: usize = 3;
+/// Further ones in a cluster: `cluster`, `position`, `migration`, `slot-cleanup`, `interrupted`.
+const CLUSTER_THREADS: usize = 5;
+/// Threads left for those that start on demand: enough for a full sync over TLS.
+const SPARE_THREADS: usize = 4;
+/// A core's threads for file operations with epoll: one for each kind that can be in flight, and a
+/// few for the ranges of a direct write.
+const FILE_THREADS_MAX: usize = 8;
+
+/// The number of shards before it is fitted.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct WantedShards {
+    pub(crate) count: u16,
+    /// Neither the configuration nor existing pools determine it, so it may be lowered.
+    pub(crate) is_default: bool,
+}
+
+/// The backend and the number of shards with which a node runs.
+#[derive(Debug)]
+pub(crate) struct ResourcePlan {
+    pub(crate) shards: u16,
+    pub(crate) backend: IoBackend,
+    /// Why `io-backend auto` does not use io_uring.
+    pub(crate) fallback_cause: Option<StartError>,
+    /// What else the node gives up for lack of threads.
+    pub(crate) thread_shortage: Option<String>,
+}
+
+/// What a node needs, as far as the plan depends on it.
+#[derive(Clone, Copy)]
+struct NodeDemand {
+    choice: IoBackendChoice,
+    shards: WantedShards,
+    has_pools: bool,
+    /// Threads that have yet to start, besides those of the cores.
+    other_threads: usize,
+}
+
+impl ResourcePlan {
+    /// Examines the system. `unstarted_threads` is how many of the threads that a node starts
+    /// before this point are not running in this process.
+    ///
+    /// # Errors
+    /// The configuration demands an io_uring that is unusable, or too few threads are allowed.
+    pub(crate) fn for_this_system(
+        config: &Config,
+        shards: WantedShards,
+        unstarted_threads: usize,
+    ) -> Result<Self, StartError> {
+        let cluster_threads = if config.cluster.is_enabled { CLUSTER_THREADS } else { 0 };
+        let demand = NodeDemand {
+            choice: config.io_backend,
+            shards,
+            has_pools: config.pool != PoolMode::None,
+            other_threads: unstarted_threads + SERVICE_THREADS + cluster_threads,
+        };
+        let available = threads::count_available(demand.ample_threads());
+        demand.fit(available, preflight::check_io_uring)
+    }
+
+    /// Logs the backend, and whatever the node gives up.
+    pub(super) fn log(&self) {
+        let name = self.backend.name();
+        match &self.fallback_cause {
+            Some(cause) => tracing::info!("I/O backend: {name} ({})", cause.problem_and_remedy().0),
+            None => tracing::info!("I/O backend: {name}"),
+        }
+        if let Some(shortage) = &self.thread_shortage {
+            tracing::warn!("Few threads are allowed, so {shortage}: {}.", StartError::MORE_THREADS);
+        }
+    }
+}
+
+impl NodeDemand {
+    /// The least threads per core. With io_uring these are its own, glommio's helper, and two of
+    /// the kernel's for files.
+    fn threads_per_core(self, uses_io_uring: bool) -> usize {
+        (1 + usize::from(self.has_pools)) * if uses_io_uring { 2 } else { 1 }
+    }
+
+    /// The number of threads that counts as no limit.
+    fn ample_threads(self) -> usize {
+        let cores = usize::from(self.shards.count) * self.threads_per_core(true);
+        self.other_threads + cores + SPARE_THREADS
+    }
+
+    fn fit(
+        self,
+        available: usize,
+        check_io_uring: impl FnOnce(u16) -> Result<(), StartError>,
+    ) -> Result<ResourcePlan, StartError> {
+        let is_ample = available >= self.ample_threads();
+        let must_use_io_uring = self.choice == IoBackendChoice::IoUring;
+        let per_core = self.threads_per_core(must_use_io_uring);
+        let for_cores = available.saturating_sub(self.other_threads + SPARE_THREADS);
+        let mut shards = self.shards.count;
+        if self.shards.is_default {
+            shards = usize::from(shards).min(for_cores / per_core).max(1) as u16;
+        }
+        let needed = self.other_threads + usize::from(shards) * per_core;
+        if available < needed {
+            return Err(StartError::Threads { missing: needed - available });
+        }
+        let fallback_cause = match self.choice {
+            IoBackendChoice::IoUring => check_io_uring(shards).map(|()| None)?,
+            IoBackendChoice::Epoll => None,
+            IoBackendChoice::Auto if is_ample => check_io_uring(shards).err(),
+            IoBackendChoice::Auto => Some(StartError::ThreadsForIoUring),
+        };
+        let file_threads = match (self.has_pools, is_ample) {
+            (false, _) => 0,
+            (true, true) => FILE_THREADS_MAX,
+            (true, false) => (for_cores / usize::from(shards)).saturating_sub(1).max(1),
+        };
+        let uses_epoll = self.choice == IoBackendChoice::Epoll || fallback_cause.is_some();
+        let backend =
+            if uses_epoll { IoBackend::Epoll { file_threads } } else { IoBackend::IoUring };
+        let thread_shortage = self.describe_shortage(shards, available - needed);
+        Ok(ResourcePlan { shards, backend, fallback_cause, thread_shortage })
+    }
+
+    fn describe_shortage(self, shards: u16, spare_threads: usize) -> Option<String> {
+        let wanted = self.shards.count;
+        let losses = [
+            (shards < wanted).then(|| format!("the number of shards is {shards}, not {wanted}")),
+            (spare_threads < SPARE_THREADS)
+                .then(|| "replication and background jobs may fail".to_owned()),
+        ];
+        losses.into_iter().flatten().reduce(|first, second| format!("{first}, and {second}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn demand(choice: IoBackendChoice, count: u16, is_default: bool) -> NodeDemand {
+        let shards = WantedShards { count, is_default };
+        NodeDemand { choice, shards, has_pools: true, other_threads: SERVICE_THREADS }
+    }
+
+    #[test]
+    fn only_auto_falls_back_to_epoll() {
+        // An explicit `epoll` does not even try io_uring, which a seccomp profile may punish.
+        let fit = |choice, check: fn(u16) -> _| demand(choice, 16, true).fit(1000, check);
+        let (allowed, forbidden) = (|_| Ok(()), |_| Err(StartError::IoUringForbidden));
+        let epoll = IoBackend::Epoll { file_threads: FILE_THREADS_MAX };
+        assert_eq!(fit(IoBackendChoice::Auto, allowed).unwrap().backend, IoBackend::IoUring);
+        let plan = fit(IoBackendChoice::Auto, forbidden).unwrap();
+        assert!(plan.backend == epoll && plan.shards == 16 && plan.fallback_cause.is_some());
+        assert!(fit(IoBackendChoice::IoUring, forbidden).is_err());
+        let plan = fit(IoBackendChoice::Epoll, |_| panic!("io_uring was tried")).unwrap();
+        assert!(plan.backend == epoll && plan.fallback_cause.is_none());
+    }
+
+    #[test]
+    fn scarce_threads_cost_io_uring_then_shards_then_spares() {
+        // Four shards by default, with ever fewer threads.
+        let fit = |available| {
+            let plan = demand(IoBackendChoice::Auto, 4, true).fit(available, |_| Ok(())).ok()?;
+            Some((plan.backend, plan.shards, plan.thread_shortage.is_some()))
+        };
+        let epoll = |file_threads| IoBackend::Epoll { file_threads };
+        assert_eq!(fit(23), Some((IoBackend::IoUring, 4, false)));
+        assert_eq!(fit(22), Some((epoll(2), 4, false)));
+        assert_eq!(fit(15), Some((epoll(1), 4, false)));
+        assert_eq!(fit(14), Some((epoll(1), 3, true)));
+        assert_eq!(fit(5), Some((epoll(1), 1, true)));
+        assert_eq!(fit(4), None);
+    }
+
+    #[test]
+    fn a_chosen_number_of_shards_is_never_lowered() {
+        // The error says how many threads are missing.
+        let fit = |available| demand(IoBackendChoice::Auto, 4, false).fit(available, |_| Ok(()));
+        assert_eq!(fit(11).unwrap().shards, 4);
+        assert!(matches!(fit(9), Err(StartError::Threads { missing: 2 })));
+    }
+}
