@@ -136,7 +136,7 @@ pub(crate) enum OffloadedWrite {
     /// A range of tokens of a multi-record document was replaced.
     Tokens { range: Range<usize>, tokens: Vec<Vec<u8>> },
     /// The key has a new document, whose tokens before `next` are already in the log.
-    Document { document: JsonDocument, expiry: Option<UnixMs>, next: usize },
+    Document { document: Box<JsonDocument>, expiry: Option<UnixMs>, next: usize },
 }
 
 /// The input and output of an offloaded command, held by its temporary shard.

@@ -20,18 +20,20 @@
 //! imported (`Shard::pending_imports`).
 
 use eagle_pmem::{
-    CheckpointBlocks, CollectionId, Log, PoolOffset, Record, RecordEdit, RecordKind, RecordParts,
+    CollectionId, Log, PoolOffset, Record, RecordEdit, RecordKind, RecordParts,
     layout::record_bytes_max,
 };
 
-use std::{cmp::Ordering, collections::HashSet};
+use std::cmp::Ordering;
 
+mod collection_table;
 mod prefetch;
 pub(crate) mod sequence;
 
+pub(crate) use self::collection_table::CollectionTable;
 use super::{
     ValueType,
-    by_id::IdMap,
+    document::outline::DocumentOutline,
     node,
     order::ElementOrder,
     tree::{RankTree, TreeEntry, TreeProbe},
@@ -39,8 +41,7 @@ use super::{
 use crate::{
     call::{DbId, KeyRef, UnixMs},
     dash::{Dash, DashCursor, EntryPos, HashedKey, IndexEntry, KeyHash, LookupHint},
-    keyspace::{FoundKey, NewValue, flush::LazyFreeItem, offset_of},
-    persistence::checkpoint::{CheckpointCut, FIRST_COLLECTION_TABLE_ID},
+    keyspace::{FoundKey, NewValue, offset_of},
     shard::Shard,
 };
 
@@ -66,6 +67,8 @@ pub(crate) struct ElementTable {
     /// Whether replay has found a watermark record, so that loose records may have been packed and
     /// be dead.
     has_new_watermark: bool,
+    /// The index of a large JSON document's containers, once a command has needed it.
+    outline: Option<Box<DocumentOutline>>,
 }
 
 impl ElementTable {
@@ -81,6 +84,7 @@ impl ElementTable {
             ordered_index,
             loose_counts: [0; 2],
             has_new_watermark: false,
+            outline: None,
         }
     }
 
@@ -98,6 +102,11 @@ impl ElementTable {
         size_of::<Self>()
             + self.field_index.bytes()
             + self.ordered_index.as_ref().map_or(0, |tree| tree.bytes())
+            + self.outline().map_or(0, DocumentOutline::bytes)
+    }
+
+    pub(crate) fn outline(&self) -> Option<&DocumentOutline> {
+        self.outline.as_deref()
     }
 
     /// Table and seed, for replay.
@@ -483,275 +492,6 @@ impl ElementTable {
 /// A comparator of another record's item with this one.
 fn compare<'l>(log: &'l Log, item: &'l [u8]) -> impl Fn(PoolOffset) -> Ordering + 'l {
     move |other| log.read(other).key().cmp(item)
-}
-
-/// The large collections of a shard, by id.
-#[derive(Default)]
-pub(crate) struct CollectionTable {
-    by_id: IdMap<Box<ElementTable>>,
-    /// Memory of their tables in bytes.
-    elements_bytes: usize,
-    /// The checkpoint in progress.
-    checkpoint: Option<CheckpointCut>,
-}
-
-impl CollectionTable {
-    /// Starts a checkpoint. Each existing collection is written in its current state, by
-    /// [`CollectionTable::write_image_slice`] or just before it changes. Returns their ids.
-    pub(crate) fn start_image(&mut self, checkpoint: CheckpointCut) -> Vec<CollectionId> {
-        self.checkpoint = Some(checkpoint);
-        self.by_id.keys().copied().collect()
-    }
-
-    /// Writes up to `segments` segments of a collection's table, like [`Dash::write_image_slice`].
-    /// A deleted collection has nothing to write.
-    pub(crate) fn write_image_slice(
-        &mut self,
-        id: CollectionId,
-        segments: usize,
-        to: &mut CheckpointBlocks,
-    ) -> usize {
-        self.by_id.get_mut(&id).map_or(0, |elements| {
-            start_collection_image(self.checkpoint, elements);
-            let done = elements.field_index.write_image_slice(segments, to);
-            let order = elements.ordered_index.as_mut().filter(|_| done < segments);
-            done + order.map_or(0, |tree| tree.write_image_slice(segments - done, to))
-        })
-    }
-
-    /// Ends a completed checkpoint.
-    pub(crate) fn end_image(&mut self) {
-        self.checkpoint = None;
-    }
-
-    /// Aborts the checkpoint.
-    pub(crate) fn abort_image(&mut self) {
-        self.checkpoint = None;
-        for elements in self.by_id.values_mut() {
-            elements.field_index.abort_image();
-            elements.ordered_index.iter_mut().for_each(|tree| tree.abort_image());
-        }
-    }
-
-    /// The number of collections.
-    pub(crate) fn len(&self) -> usize {
-        self.by_id.len()
-    }
-
-    /// Memory of all tables in bytes. O(1).
-    pub(crate) fn bytes(&self) -> usize {
-        self.elements_bytes
-            + self.by_id.capacity() * (size_of::<(CollectionId, Box<ElementTable>)>() + 1)
-    }
-
-    /// The elements of a collection that must exist.
-    #[inline]
-    pub(crate) fn get(&self, id: CollectionId) -> &ElementTable {
-        &self.by_id[&id]
-    }
-
-    /// The elements of a collection, if it exists.
-    pub(crate) fn find(&self, id: CollectionId) -> Option<&ElementTable> {
-        self.by_id.get(&id).map(|elements| &**elements)
-    }
-
-    /// Adds an empty collection under a new id.
-    pub(crate) fn add(&mut self, id: CollectionId, seed: u64, order: ElementOrder) {
-        let elements = ElementTable::new(id, seed, order);
-        self.elements_bytes += elements.bytes();
-        let before = self.by_id.insert(id, Box::new(elements));
-        assert!(before.is_none(), "an id is used once");
-    }
-
-    /// Applies `change` to an existing collection.
-    #[inline]
-    pub(crate) fn change<T>(
-        &mut self,
-        id: CollectionId,
-        change: impl FnOnce(&mut ElementTable) -> T,
-    ) -> T {
-        let elements = self.by_id.get_mut(&id).expect("every head record has its collection");
-        start_collection_image(self.checkpoint, elements);
-        let before = elements.bytes();
-        let result = change(elements);
-        self.elements_bytes = self.elements_bytes + elements.bytes() - before;
-        result
-    }
-
-    /// Applies `change` to a collection, which is created empty if needed.
-    pub(crate) fn change_or_add(
-        &mut self,
-        id: CollectionId,
-        seed: u64,
-        change: impl FnOnce(&mut ElementTable),
-    ) {
-        if self.find(id).is_none() {
-            self.add(id, seed, ElementOrder::None);
-        }
-        self.change(id, change);
-    }
-
-    /// Drops the dead loose records that replay has found.
-    pub(crate) fn drop_packed_loose_records(&mut self, log: &mut Log) {
-        for elements in self.by_id.values_mut().filter(|elements| elements.has_new_watermark) {
-            let before = elements.bytes();
-            elements.drop_packed_loose_records(log);
-            self.elements_bytes = self.elements_bytes + elements.bytes() - before;
-        }
-    }
-
-    /// Builds the ordered indexes of all collections after a replay.
-    pub(crate) fn build_ordered_indexes(&mut self, log: &Log) {
-        for elements in self.by_id.values_mut() {
-            let before = elements.bytes();
-            elements.build_ordered_index(log);
-            self.elements_bytes = self.elements_bytes + elements.bytes() - before;
-        }
-    }
-
-    /// Builds the ordered index of one collection for a snapshot reader, which then calls
-    /// [`CollectionTable::drop_ordered_index`].
-    pub(crate) fn build_ordered_index(&mut self, log: &Log, id: CollectionId) {
-        if let Some(elements) = self.by_id.get_mut(&id) {
-            elements.build_ordered_index(log);
-        }
-    }
-
-    /// Frees a collection's ordered index.
-    pub(crate) fn drop_ordered_index(&mut self, id: CollectionId) {
-        if let Some(elements) = self.by_id.get_mut(&id) {
-            elements.ordered_index = None;
-        }
-    }
-
-    /// The tables of all collections.
-    pub(crate) fn tables(&self) -> impl Iterator<Item = (CollectionId, &Dash)> {
-        self.by_id.iter().map(|(id, elements)| (*id, &elements.field_index))
-    }
-
-    /// The ordered indexes of all collections that have one.
-    pub(crate) fn ordered_indexes(
-        &self,
-    ) -> impl Iterator<Item = (CollectionId, ElementOrder, &RankTree)> {
-        self.by_id
-            .iter()
-            .filter_map(|(id, elements)| Some((*id, elements.order, elements.try_ordered_index()?)))
-    }
-
-    /// Restores a collection's ordered index from a checkpoint. Replay then maintains it.
-    pub(crate) fn restore_ordered_index(
-        &mut self,
-        id: CollectionId,
-        order: ElementOrder,
-        entries: &[TreeEntry],
-    ) {
-        if self.by_id.contains_key(&id) {
-            self.change(id, |elements| {
-                (elements.order, elements.ordered_index) =
-                    (order, Some(Box::new(RankTree::from_sorted(entries))));
-            });
-        }
-    }
-
-    /// Adds a collection with a table from a checkpoint.
-    pub(crate) fn restore(&mut self, id: CollectionId, seed: u64, field_index: Dash) {
-        self.change_or_add(id, seed, |elements| elements.field_index = field_index);
-    }
-
-    /// Removes the collections that `keep` rejects, and returns their elements.
-    pub(crate) fn retain(&mut self, keep: impl Fn(CollectionId) -> bool) -> Vec<LazyFreeItem> {
-        let dropped: Vec<CollectionId> =
-            self.by_id.keys().copied().filter(|id| !keep(*id)).collect();
-        dropped.into_iter().flat_map(|id| self.remove(id)).collect()
-    }
-
-    /// Removes a collection, and returns its elements for the lazy-free queue.
-    pub(crate) fn remove(
-        &mut self,
-        id: CollectionId,
-    ) -> impl Iterator<Item = LazyFreeItem> + use<> {
-        let mut elements = self.by_id.remove(&id).expect("every head record has its collection");
-        start_collection_image(self.checkpoint, &mut elements);
-        self.elements_bytes -= elements.bytes();
-        let tree = elements.ordered_index.take().map(LazyFreeItem::OrderedIndex);
-        tree.into_iter().chain([LazyFreeItem::Table(elements.field_index.detach())])
-    }
-
-    /// Rebuilds each table from the records that it points at.
-    pub(crate) fn reload(&mut self, log: &Log) {
-        let ids: Vec<CollectionId> = self.by_id.keys().copied().collect();
-        for id in ids {
-            self.change(id, |elements| elements.reload(log));
-        }
-    }
-
-    /// Drops all collections. None of their records may be live.
-    pub(crate) fn clear(&mut self) {
-        *self = Self::default();
-    }
-
-    /// The records of all elements, each verified to be found by its field. For tests and the
-    /// scrubber.
-    pub(crate) fn offsets(&self, log: &Log) -> Vec<PoolOffset> {
-        let mut offsets = Vec::new();
-        let mut bytes = 0;
-        for (id, elements) in &self.by_id {
-            bytes += elements.bytes();
-            let mut ranked = 0;
-            for (pos, entry) in elements.field_index.iter() {
-                let record = log.read(offset_of(entry));
-                assert_eq!((record.kind(), record.id()), (RecordKind::Element, Some(*id)));
-                let is_unranked =
-                    matches!(record.tag(), node::DELETION_BITMAP_TAG | node::WATERMARK_TAG)
-                        || record.tag() == ElementOrder::None.tag();
-                assert!(
-                    elements.order.is_in_ordered_index(record) || is_unranked,
-                    "a tag of another order"
-                );
-                ranked += usize::from(elements.order.is_in_ordered_index(record));
-                assert_eq!(
-                    elements.find(log, elements.hash_field(record.key()), record.key()),
-                    Some(pos)
-                );
-                offsets.push(offset_of(entry));
-            }
-            if let Some(tree) = &elements.ordered_index {
-                let sort_key = |ranked: TreeEntry| (ranked.key, log.read(ranked.offset()).key());
-                assert!(tree.iter_from(0).map(sort_key).is_sorted(), "elements are in order");
-                assert!(
-                    tree.iter_from(0).all(|ranked| ranked.weight()
-                        == elements.item_count(log, log.read(ranked.offset())))
-                );
-                assert!(tree.iter_from(0).count() == ranked && elements.are_loose_at_ends(log));
-                assert!(
-                    ranked == elements.len()
-                        || matches!(elements.order, ElementOrder::Expiry | ElementOrder::Position)
-                );
-                let in_table: HashSet<u64> =
-                    elements.field_index.iter().map(|(_, entry)| entry.offset()).collect();
-                assert!(tree.iter_from(0).all(|ranked| in_table.contains(&ranked.offset().raw())));
-            }
-        }
-        assert_eq!(bytes, self.elements_bytes, "memory of collections is counted");
-        offsets
-    }
-}
-
-/// Starts writing a collection to the checkpoint in progress, unless that has started or the
-/// collection is newer than the checkpoint.
-#[inline]
-fn start_collection_image(checkpoint: Option<CheckpointCut>, elements: &mut ElementTable) {
-    if let Some(checkpoint) = checkpoint
-        && elements.id.raw() <= checkpoint.collection_id_max
-        && elements.field_index.last_checkpoint() != checkpoint.number
-    {
-        elements
-            .field_index
-            .start_image(checkpoint.number, FIRST_COLLECTION_TABLE_ID + elements.id.raw());
-        if let Some(tree) = &mut elements.ordered_index {
-            tree.start_image(checkpoint.number, elements.id, elements.order);
-        }
-    }
 }
 
 impl Shard {

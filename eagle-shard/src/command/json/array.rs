@@ -15,6 +15,7 @@ use crate::{
     spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, TimeClass},
     value::document::{
         JsonDocument, JsonRef,
+        path::NeededChildren,
         write::{JsonLayout, write},
     },
 };
@@ -87,15 +88,13 @@ fn values(shard: &mut Shard, call: &Call<'_>, from: usize) -> Result<Vec<JsonDoc
 
 /// The token index of the element at `index`, or of the array's end.
 fn element_token(array: JsonRef<'_>, index: usize) -> usize {
-    array
-        .children()
-        .nth(index)
-        .map_or(array.token_range().end - 1, |(_, element)| element.first_token())
+    array.element(index).map_or(array.token_range().end - 1, JsonRef::first_token)
 }
 
 fn arrappend(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let (path, values) = (path_at(call, 2)?, values(shard, call, 3)?);
-    let results = modify_matches(shard, call, &path, KeyEvent::JSON_ARRAPPEND, |node, edits| {
+    let target = (&path, NeededChildren::None);
+    let results = modify_matches(shard, call, target, KeyEvent::JSON_ARRAPPEND, |node, edits| {
         if !node.is_array() {
             return Ok(None);
         }
@@ -112,7 +111,8 @@ fn arrappend(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 fn arrinsert(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let (path, index) = (path_at(call, 2)?, integer(call.arg(3)?)?);
     let values = values(shard, call, 4)?;
-    let results = modify_matches(shard, call, &path, KeyEvent::JSON_ARRINSERT, |node, edits| {
+    let target = (&path, NeededChildren::NearestTo(index));
+    let results = modify_matches(shard, call, target, KeyEvent::JSON_ARRINSERT, |node, edits| {
         if !node.is_array() {
             return Ok(None);
         }
@@ -135,15 +135,16 @@ fn arrpop(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let path = path_at(call, 2)?;
     // As in RedisJSON, an index that is not an integer means the last element.
     let index = call.args.get(3).and_then(parse_i64).unwrap_or(-1);
-    let results = modify_matches(shard, call, &path, KeyEvent::JSON_ARRPOP, |node, edits| {
+    let target = (&path, NeededChildren::NearestTo(index));
+    let results = modify_matches(shard, call, target, KeyEvent::JSON_ARRPOP, |node, edits| {
         if !node.is_array() {
             return Ok(None);
         }
         let len = node.len() as i64;
         let index = if index < 0 { len.saturating_add(index).max(0) } else { index.min(len - 1) };
-        let element = usize::try_from(index).ok().and_then(|index| node.children().nth(index));
+        let element = usize::try_from(index).ok().and_then(|index| node.element(index));
         Ok(Some(match element {
-            Some((_, element)) => {
+            Some(element) => {
                 edits.replace(element.token_range());
                 MatchResult::Text(write(element, &JsonLayout::default()))
             }
@@ -156,13 +157,15 @@ fn arrpop(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 fn arrtrim(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let path = path_at(call, 2)?;
     let [start, stop] = [integer(call.arg(3)?)?, integer(call.arg(4)?)?];
-    let results = modify_matches(shard, call, &path, KeyEvent::JSON_ARRTRIM, |node, edits| {
+    let target = (&path, NeededChildren::All);
+    let results = modify_matches(shard, call, target, KeyEvent::JSON_ARRTRIM, |node, edits| {
         if !node.is_array() {
             return Ok(None);
         }
         let len = node.len() as i64;
         let resolve = |index: i64| if index < 0 { len.saturating_add(index) } else { index };
-        let (start, stop) = (resolve(start).max(0), resolve(stop).min(len - 1));
+        // As in RedisJSON, a stop before the first element keeps that element.
+        let (start, stop) = (resolve(start).max(0), resolve(stop).max(0).min(len - 1));
         let tokens = node.token_range();
         if start > stop {
             edits.replace(tokens.start + 1..tokens.end - 1);

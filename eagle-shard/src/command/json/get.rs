@@ -17,7 +17,7 @@ use crate::{
     },
     value::document::{
         JsonDocument, JsonRef, JsonToken,
-        path::JsonPath,
+        path::{JsonPath, NeededChildren, PathPrefix},
         write::{JsonLayout, JsonWriter, write_limited},
     },
 };
@@ -264,7 +264,8 @@ fn serialize_path(
 fn get(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let options = JsonGetOptions::parse(call)?;
     let key = first_key_at(shard, call, 1)?;
-    let prefix = if let [(_, path)] = &options.paths[..] { path.static_prefix() } else { &[] };
+    let prefix =
+        if let [(_, path)] = &options.paths[..] { path.static_prefix() } else { PathPrefix::WHOLE };
     match open_for_read(shard, call, key, prefix)? {
         Some(document)
             if options.format != JsonReplyFormat::Text
@@ -338,7 +339,7 @@ fn mget(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 fn type_name(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let path = path_at(call, 2)?;
     let key = first_key_at(shard, call, 1)?;
-    let document = open_for_read(shard, call, key, path.static_prefix())?;
+    let document = open_for_read(shard, call, key, path.static_prefix_for(NeededChildren::None))?;
     let nodes = document.as_ref().map(|document| find_matches(&path, document)).transpose()?;
     if call.reply.protocol == Protocol::Resp3 {
         call.reply.array(1);
@@ -376,7 +377,8 @@ fn reply_lengths(
 ) -> Result<(), Error> {
     let path = path_at(call, 2)?;
     let key = first_key_at(shard, call, 1)?;
-    let Some(document) = open_for_read(shard, call, key, path.static_prefix())? else {
+    let prefix = path.static_prefix_for(NeededChildren::None);
+    let Some(document) = open_for_read(shard, call, key, prefix)? else {
         if !path.is_legacy {
             return Err(command.no_key);
         }

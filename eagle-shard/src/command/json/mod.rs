@@ -22,7 +22,7 @@ use crate::{
         DOCUMENT,
         document::{
             JsonDocument, JsonEdits, JsonRef,
-            path::{JsonPath, PathStep},
+            path::{JsonPath, NeededChildren, PathPrefix},
             read,
             write::format_float,
         },
@@ -103,15 +103,15 @@ fn check_type(found: Option<FoundKey>) -> Result<(), Error> {
     }
 }
 
-/// Loads as much of a document as is needed to modify it at this path.
+/// Loads as much of a document as is needed to modify it under this path prefix.
 fn open_for_write(
     shard: &mut Shard,
     found: Option<FoundKey>,
-    path: &JsonPath,
+    prefix: PathPrefix<'_>,
 ) -> Result<Option<(FoundKey, JsonDocument)>, Error> {
     check_type(found)?;
     let Some(found) = found else { return Ok(None) };
-    shard.document_at(found, path.static_prefix(), false).map(|document| Some((found, document)))
+    shard.document_at(found, prefix, false).map(|document| Some((found, document)))
 }
 
 /// Loads the part of a document under this path prefix (the path's `static_prefix`) for a read.
@@ -119,7 +119,7 @@ fn open_for_read(
     shard: &mut Shard,
     call: &Call<'_>,
     key: KeyRef<'_>,
-    prefix: &[PathStep],
+    prefix: PathPrefix<'_>,
 ) -> Result<Option<Arc<JsonDocument>>, Error> {
     let found = shard.find_for_read(call.db, key, call.now);
     check_type(found)?;
@@ -160,17 +160,19 @@ impl MatchResult {
 }
 
 /// Modifies the values that a path matches. For each, `modify` adds its edits and returns a result,
-/// or `None` for a value of the wrong type. Returns all results.
+/// or `None` for a value of the wrong type. It reads only `children` of a container. Returns all
+/// results.
 fn modify_matches(
     shard: &mut Shard,
     call: &Call<'_>,
-    path: &JsonPath,
+    (path, children): (&JsonPath, NeededChildren),
     event: KeyEvent,
     mut modify: impl FnMut(JsonRef<'_>, &mut JsonEdits) -> Result<Option<MatchResult>, Error>,
 ) -> Result<Vec<Option<MatchResult>>, Error> {
     let key = first_key_at(shard, call, 1)?;
     let found = shard.find(call.db, key, call.now);
-    let (found, document) = open_for_write(shard, found, path)?.ok_or(NO_KEY)?;
+    let (found, document) =
+        open_for_write(shard, found, path.static_prefix_for(children))?.ok_or(NO_KEY)?;
     let mut edits = JsonEdits::default();
     let nodes = find_matches(path, &document)?;
     let results = nodes.into_iter().map(|node| modify(node, &mut edits));

@@ -190,7 +190,7 @@ fn set_value(
         }
         return Ok(is_set);
     }
-    let old = open_for_write(shard, found, path)?;
+    let old = open_for_write(shard, found, path.static_prefix())?;
     match plan_set(old.as_ref().map(|(_, document)| document), path, value, condition)? {
         JsonSetPlan::Nothing => return Ok(false),
         JsonSetPlan::Whole => replace_document(shard, call, key, found, value)?,
@@ -317,7 +317,7 @@ fn merge(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let (path, patch) = (path_at(call, 2)?, parse_value(shard, call.arg(3)?)?);
     let key = first_key_at(shard, call, 1)?;
     let found = shard.find(call.db, key, call.now);
-    let Some((found, document)) = open_for_write(shard, found, &path)? else {
+    let Some((found, document)) = open_for_write(shard, found, path.static_prefix())? else {
         if !path.is_root() {
             return Err(AT_ROOT);
         }
@@ -473,7 +473,7 @@ fn del(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         call.reply.integer(1);
         return Ok(());
     }
-    let Some((found, document)) = open_for_write(shard, found, &path)? else {
+    let Some((found, document)) = open_for_write(shard, found, path.static_prefix())? else {
         call.reply.integer(0);
         return Ok(());
     };
@@ -510,7 +510,7 @@ fn clear(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let path = path_at(call, 2)?;
     let key = first_key_at(shard, call, 1)?;
     let found = shard.find(call.db, key, call.now);
-    let (found, document) = open_for_write(shard, found, &path)?.ok_or(NO_KEY)?;
+    let (found, document) = open_for_write(shard, found, path.static_prefix())?.ok_or(NO_KEY)?;
     let is_clearable = |node: &JsonRef<'_>| match node.token() {
         JsonToken::Array | JsonToken::Object => !node.is_empty(),
         token => token.number().is_some_and(|number| number != 0.0),

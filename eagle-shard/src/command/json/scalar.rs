@@ -12,7 +12,7 @@ use crate::{
     keyspace::change::KeyEvent,
     shard::Shard,
     spec::{CommandRunner, CommandSpec, KeyFlags, KeySpec, TimeClass},
-    value::document::JsonToken,
+    value::document::{JsonToken, path::NeededChildren},
 };
 
 /// Spec defaults for arithmetic commands.
@@ -98,25 +98,26 @@ fn calculate(shard: &mut Shard, call: &mut Call<'_>, op: &ArithmeticOp) -> Resul
     let operand = parse_value(shard, call.arg(3)?)?;
     let operand = operand.root().token();
     let float = operand.number().ok_or(Error::Message("ERR bad input number"))?;
-    let outcome = modify_matches(shard, call, &path, op.event, |node, edits| {
-        let token = node.token();
-        let Some(number) = token.number() else { return Ok(None) };
-        let (outcome, new) = match (token, operand) {
-            (JsonToken::Integer(a), JsonToken::Integer(b)) => {
-                let result = (op.integers)(a, b).ok_or(OVERFLOW)?;
-                (MatchResult::Integer(result), JsonToken::Integer(result))
-            }
-            _ => {
-                let result = (op.floats)(number, float);
-                if !result.is_finite() {
-                    return Err(Error::Message("ERR result is not a number"));
+    let outcome =
+        modify_matches(shard, call, (&path, NeededChildren::None), op.event, |node, edits| {
+            let token = node.token();
+            let Some(number) = token.number() else { return Ok(None) };
+            let (outcome, new) = match (token, operand) {
+                (JsonToken::Integer(a), JsonToken::Integer(b)) => {
+                    let result = (op.integers)(a, b).ok_or(OVERFLOW)?;
+                    (MatchResult::Integer(result), JsonToken::Integer(result))
                 }
-                (MatchResult::Float(result), JsonToken::Float(result))
-            }
-        };
-        edits.replace(node.token_range()).put(new);
-        Ok(Some(outcome))
-    })?;
+                _ => {
+                    let result = (op.floats)(number, float);
+                    if !result.is_finite() {
+                        return Err(Error::Message("ERR result is not a number"));
+                    }
+                    (MatchResult::Float(result), JsonToken::Float(result))
+                }
+            };
+            edits.replace(node.token_range()).put(new);
+            Ok(Some(outcome))
+        })?;
     if call.reply.protocol == Protocol::Resp3 {
         call.reply.array(outcome.len());
         outcome
@@ -143,24 +144,36 @@ fn strappend(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let tail = parse_value(shard, call.arg(if is_root { 2 } else { 3 })?)?;
     let wrong_type = Error::Message("WRONGTYPE wrong type of path value - expected string");
     let tail = tail.root().as_str().ok_or(wrong_type)?;
-    let outcome = modify_matches(shard, call, &path, KeyEvent::JSON_STRAPPEND, |node, edits| {
-        let Some(text) = node.as_str() else { return Ok(None) };
-        let whole = [text, tail].concat();
-        edits.replace(node.token_range()).put(JsonToken::String(&whole));
-        Ok(Some(MatchResult::Integer(whole.len() as i64)))
-    })?;
+    let outcome = modify_matches(
+        shard,
+        call,
+        (&path, NeededChildren::None),
+        KeyEvent::JSON_STRAPPEND,
+        |node, edits| {
+            let Some(text) = node.as_str() else { return Ok(None) };
+            let whole = [text, tail].concat();
+            edits.replace(node.token_range()).put(JsonToken::String(&whole));
+            Ok(Some(MatchResult::Integer(whole.len() as i64)))
+        },
+    )?;
     reply_results(call, &path, &outcome, Error::Message("ERR Path does not exist or not a string"))
 }
 
 fn toggle(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let path = path_at(call, 2)?;
-    let outcome = modify_matches(shard, call, &path, KeyEvent::JSON_TOGGLE, |node, edits| {
-        let JsonToken::Bool(before) = node.token() else { return Ok(None) };
-        edits.replace(node.token_range()).put(JsonToken::Bool(!before));
-        Ok(Some(match path.is_legacy {
-            true => MatchResult::Text((!before).to_string().into_bytes()),
-            false => MatchResult::Integer(i64::from(!before)),
-        }))
-    })?;
+    let outcome = modify_matches(
+        shard,
+        call,
+        (&path, NeededChildren::None),
+        KeyEvent::JSON_TOGGLE,
+        |node, edits| {
+            let JsonToken::Bool(before) = node.token() else { return Ok(None) };
+            edits.replace(node.token_range()).put(JsonToken::Bool(!before));
+            Ok(Some(match path.is_legacy {
+                true => MatchResult::Text((!before).to_string().into_bytes()),
+                false => MatchResult::Integer(i64::from(!before)),
+            }))
+        },
+    )?;
     reply_results(call, &path, &outcome, Error::Message("ERR Path does not exist or not a bool"))
 }

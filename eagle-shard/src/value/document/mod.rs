@@ -12,7 +12,8 @@
 //! tokens (`store`).
 //!
 //! - [`read`] parses JSON text into tokens, and [`mod@write`] serializes them;
-//! - [`path`] evaluates JSONPath expressions, with the filters of [`filter`].
+//! - [`path`] evaluates JSONPath expressions, with the filters of [`filter`];
+//! - `subtree` and `outline` read only a part of a large document.
 //!
 //! Invariants: containers are closed, members have a key and a value, and an object has no
 //! duplicate keys. No document exceeds the limits in [`DocumentError`].
@@ -21,6 +22,7 @@ use std::{collections::HashMap, ops::Range};
 
 pub mod edits;
 pub mod filter;
+pub(crate) mod outline;
 pub mod path;
 pub mod read;
 pub(crate) mod store;
@@ -74,6 +76,16 @@ struct TokenSpan {
     end: u32,
 }
 
+/// The children of a container that a partial document leaves out. It has at most one other.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+struct OmittedChildren {
+    /// The container's first token.
+    container: usize,
+    total: usize,
+    /// How many of them precede the other child.
+    before: usize,
+}
+
 /// The tokens of one or several values.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct JsonDocument {
@@ -83,6 +95,7 @@ pub struct JsonDocument {
     open: Vec<u32>,
     /// If this is part of a document, each token's index in the whole.
     whole_indices: Vec<u32>,
+    omitted: Vec<OmittedChildren>,
 }
 
 impl JsonDocument {
@@ -162,7 +175,7 @@ impl JsonDocument {
         whole_indices: Vec<u32>,
     ) -> Result<Self, DocumentError> {
         let spans = Vec::with_capacity(ends.len());
-        let mut document = Self { bytes, spans, open: Vec::new(), whole_indices };
+        let mut document = Self { bytes, spans, whole_indices, ..Self::default() };
         let mut begin = 0;
         for end in ends.iter().map(|end| *end as usize) {
             document.index_token(begin..end)?;
@@ -315,13 +328,24 @@ impl<'d> JsonRef<'d> {
     /// The number of values in a container.
     #[must_use]
     pub fn len(self) -> usize {
-        self.children().count()
+        self.children().count() + self.omitted().total
+    }
+
+    /// The element of an array at this index.
+    #[must_use]
+    pub fn element(self, index: usize) -> Option<Self> {
+        self.children().nth(index.checked_sub(self.omitted().before)?).map(|(_, value)| value)
+    }
+
+    fn omitted(self) -> OmittedChildren {
+        let mut all = self.document.omitted.iter();
+        all.find(|omitted| omitted.container == self.first_token).copied().unwrap_or_default()
     }
 
     /// Whether it has no children.
     #[must_use]
     pub fn is_empty(self) -> bool {
-        self.token_range().len() <= 2
+        self.token_range().len() <= 2 && self.omitted().total == 0
     }
 
     /// The member of an object with this key.

@@ -13,7 +13,8 @@
 //! | `[?(...)]`               | those that pass a filter ([`super::filter`])           |
 //! | `..` before a step       | the step's matches in the value and its descendants    |
 //!
-//! Evaluation is aborted after visiting [`STEPS_MAX`] values.
+//! Evaluation is aborted after [`STEPS_MAX`] matches, or after visiting that many values and
+//! [`STEPS_PER_TOKEN`] more for each token of the document.
 //!
 //! From: the documentation of Redis 8, "Path", and the tests of RedisJSON.
 
@@ -23,8 +24,12 @@ use regex::bytes::Regex;
 
 use super::{JsonRef, filter::FilterExpr};
 
-/// Maximum number of values that an evaluation visits: a few hundred milliseconds.
+/// Maximum number of values that an evaluation visits in a small document: a few hundred
+/// milliseconds.
 pub const STEPS_MAX: u64 = 1 << 23;
+/// The budget grows by this much with each token, so that a filter with a few conditions can look
+/// at each value of any document.
+pub const STEPS_PER_TOKEN: u64 = 16;
 
 /// This many skipped values count as one visited value.
 pub(super) const SKIPPED_PER_STEP: u64 = 8;
@@ -69,6 +74,15 @@ pub enum PathStep {
 }
 
 impl PathStep {
+    /// Whether it selects at most one value.
+    fn is_static(&self) -> bool {
+        match self {
+            Self::Names(names) => names.len() == 1,
+            Self::Indices(indices) => indices.len() == 1,
+            _ => false,
+        }
+    }
+
     /// Clones a step of [`JsonPath::static_prefix`].
     pub(crate) fn clone_prefix_step(&self) -> Self {
         match self {
@@ -76,6 +90,38 @@ impl PathStep {
             Self::Indices(indices) => Self::Indices(indices.clone()),
             _ => unreachable!("it leads to one value"),
         }
+    }
+}
+
+/// The children of a container that a command needs. It always gets their number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum NeededChildren {
+    All,
+    None,
+    /// The array element whose index is nearest to this one, which may count from the end.
+    NearestTo(i64),
+}
+
+/// The part of a document that a command needs: a value, and some of its children.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PathPrefix<'p> {
+    /// The steps to the value. Each selects at most one.
+    pub(super) steps: &'p [PathStep],
+    pub(super) children: NeededChildren,
+}
+
+impl<'p> PathPrefix<'p> {
+    /// The whole document.
+    pub(crate) const WHOLE: Self = Self { steps: &[], children: NeededChildren::All };
+
+    pub(super) fn is_whole(self) -> bool {
+        self.steps.is_empty() && self.children == NeededChildren::All
+    }
+
+    /// The steps that a scan can follow. It does not know where an array ends.
+    pub(super) fn forward_steps(self) -> &'p [PathStep] {
+        let counts_back = |step: &PathStep| matches!(step, PathStep::Indices(at) if at[0] < 0);
+        &self.steps[..self.steps.iter().position(counts_back).unwrap_or(self.steps.len())]
     }
 }
 
@@ -139,16 +185,19 @@ impl JsonPath {
     }
 
     /// The leading steps that each select at most one value. Only that subtree has to be read.
-    pub(crate) fn static_prefix(&self) -> &[PathStep] {
-        let is_single = |step: &&PathStep| match step {
-            PathStep::Names(names) => names.len() == 1,
-            PathStep::Indices(indices) => indices.len() == 1 && indices[0] >= 0,
-            _ => false,
-        };
+    pub(crate) fn static_prefix(&self) -> PathPrefix<'_> {
+        self.static_prefix_for(NeededChildren::All)
+    }
+
+    /// The same for a command that needs only some children of the values that match.
+    pub(crate) fn static_prefix_for(&self, children: NeededChildren) -> PathPrefix<'_> {
         // A filter may refer to other values of the document.
-        let has_condition = self.steps.iter().any(|step| matches!(step, PathStep::Filter(_)));
-        let len = self.steps.iter().take_while(is_single).count();
-        if has_condition { &[] } else { &self.steps[..len] }
+        if self.steps.iter().any(|step| matches!(step, PathStep::Filter(_))) {
+            return PathPrefix::WHOLE;
+        }
+        let len = self.steps.iter().take_while(|step| step.is_static()).count();
+        let children = if len == self.steps.len() { children } else { NeededChildren::All };
+        PathPrefix { steps: &self.steps[..len], children }
     }
 
     /// The matching values, in order.
@@ -170,12 +219,7 @@ impl JsonPath {
         &'d self,
         root: JsonRef<'d>,
     ) -> Result<Option<(JsonRef<'d>, &'d [u8])>, &'static str> {
-        let is_static = |step: &PathStep| match step {
-            PathStep::Names(names) => names.len() == 1,
-            PathStep::Indices(indices) => indices.len() == 1,
-            _ => false,
-        };
-        if !self.steps.iter().all(is_static) {
+        if !self.steps.iter().all(PathStep::is_static) {
             return Err("Err wrong static path");
         }
         match self.steps.split_last() {
@@ -202,7 +246,8 @@ pub(super) struct PathEvaluator<'d> {
 
 impl<'d> PathEvaluator<'d> {
     fn new(root: JsonRef<'d>) -> Self {
-        Self { root, budget: STEPS_MAX, depth: 0, pattern: None }
+        let budget = STEPS_MAX + STEPS_PER_TOKEN * root.token_range().len() as u64;
+        Self { root, budget, depth: 0, pattern: None }
     }
 
     /// The values that the steps select, starting at `from`.
@@ -219,6 +264,9 @@ impl<'d> PathEvaluator<'d> {
     }
 
     fn visit(&mut self, from: JsonRef<'d>, steps: &'d [PathStep], found: &mut Vec<JsonRef<'d>>) {
+        if found.len() as u64 == STEPS_MAX {
+            self.budget = 0;
+        }
         if !self.spend(1) {
             return;
         }
@@ -262,9 +310,8 @@ impl<'d> PathEvaluator<'d> {
                     if !self.spend(walked / SKIPPED_PER_STEP) {
                         return;
                     }
-                    let child =
-                        usize::try_from(index).ok().and_then(|index| from.children().nth(index));
-                    child.into_iter().for_each(|(_, value)| self.visit(value, rest, found));
+                    let child = usize::try_from(index).ok().and_then(|index| from.element(index));
+                    child.into_iter().for_each(|value| self.visit(value, rest, found));
                 }
             }
             PathStep::Slice { start, end, step } if from.is_array() => {

@@ -13,7 +13,9 @@ use std::ops::{ControlFlow, Range};
 use eagle_pmem::{CollectionId, layout::record_bytes_max};
 
 use super::{
-    BYTES_MAX, DocumentError, JsonDocument, JsonEdits, TOKENS_MAX, path::PathStep,
+    BYTES_MAX, DocumentError, JsonDocument, JsonEdits, TOKENS_MAX,
+    outline::DocumentOutline,
+    path::{PathPrefix, PathStep},
     subtree::SubtreeReader,
 };
 use crate::{
@@ -23,7 +25,7 @@ use crate::{
     offload::{OffloadNeeds, OffloadedWrite},
     shard::Shard,
     value::{
-        DOCUMENT,
+        CollectionView, DOCUMENT,
         collection::list::ListSplice,
         large_collection_id,
         node::SequenceEnd,
@@ -48,6 +50,9 @@ const PIECE_BYTES: usize = 32 << 10;
 
 /// Maximum number of tokens scanned for one value before the command is offloaded.
 const SCANNED_TOKENS_MAX: usize = 64 << 10;
+/// A scan of more tokens causes the document to be outlined ([`super::outline`]).
+const SHORT_SCAN_TOKENS: usize = 1024;
+
 /// Tokens and bytes above which a document is expensive: processing it takes about a millisecond.
 const OFFLOAD_TOKENS: usize = 16 << 10;
 pub(crate) const OFFLOAD_BYTES: usize = 256 << 10;
@@ -83,29 +88,73 @@ impl Shard {
     pub(crate) fn document_at(
         &mut self,
         found: FoundKey,
-        prefix: &[PathStep],
+        prefix: PathPrefix<'_>,
         is_read_only: bool,
     ) -> Result<JsonDocument, Error> {
         if let Some(copy) = self.offload_context.as_ref().and_then(|context| context.take_copy()) {
             return Ok(copy);
         }
-        let is_multi_record = large_collection_id(self.record(found)).is_some();
-        if prefix.is_empty() || !is_multi_record && !is_read_only {
-            self.offload_if_expensive(found)?;
-            return self.document(found);
-        }
         let limit = match self.exec_options.may_offload {
             true => (SCANNED_TOKENS_MAX, OFFLOAD_BYTES),
             false => (usize::MAX, usize::MAX),
         };
-        match self.document_subtree(found, prefix, limit)? {
+        let id = large_collection_id(self.record(found));
+        if let Some(id) = id.filter(|_| !prefix.is_whole())
+            && let Some(part) = self.large_document_part(found, id, prefix, limit)?
+        {
+            return Ok(part);
+        }
+        let steps = prefix.forward_steps();
+        if steps.is_empty() || id.is_none() && !is_read_only {
+            self.offload_if_expensive(found)?;
+            return self.document(found);
+        }
+        match self.scan_subtree(found, steps, limit)? {
             Some(subtree) => Ok(subtree),
             None => {
-                let prefix = prefix.iter().map(PathStep::clone_prefix_step).collect();
-                self.offload_request = Some(OffloadNeeds::Subtree(prefix));
+                let steps = steps.iter().map(PathStep::clone_prefix_step).collect();
+                self.offload_request = Some(OffloadNeeds::Subtree(steps));
                 Err(Error::Offload)
             }
         }
+    }
+
+    /// Reads a part of a large document with a short scan, or else with its outline, which is built
+    /// or extended for that. `None` if neither works.
+    fn large_document_part(
+        &mut self,
+        found: FoundKey,
+        id: CollectionId,
+        prefix: PathPrefix<'_>,
+        limit: (usize, usize),
+    ) -> Result<Option<JsonDocument>, Error> {
+        let len = self.entries(&DOCUMENT, found)?.len();
+        if !self.collections.get(id).outline().is_some_and(DocumentOutline::is_complete) {
+            let short = (SHORT_SCAN_TOKENS, limit.1);
+            let part = self.scan_subtree(found, prefix.forward_steps(), short)?;
+            if part.is_some() || len <= SHORT_SCAN_TOKENS {
+                return Ok(part);
+            }
+            let outline = self.collections.replace_outline(id, None);
+            let mut outline = outline.unwrap_or_else(|| Box::new(DocumentOutline::new()));
+            self.count_document_bytes(outline.build_step(&self.entries(&DOCUMENT, found)?));
+            self.collections.replace_outline(id, Some(outline));
+        }
+        self.read_by_outline(found, prefix, limit)
+    }
+
+    fn read_by_outline(
+        &self,
+        found: FoundKey,
+        prefix: PathPrefix<'_>,
+        limit: (usize, usize),
+    ) -> Result<Option<JsonDocument>, Error> {
+        let document = self.entries(&DOCUMENT, found)?;
+        let id = large_collection_id(self.record(found));
+        let outline = id.and_then(|id| self.collections.get(id).outline());
+        let part = outline.and_then(|outline| outline.read(&document, prefix, limit));
+        self.count_document_bytes(part.as_ref().map_or(0, JsonDocument::bytes_len));
+        Ok(part)
     }
 
     /// The subtree of a document at a path prefix. `None` if it takes more than this many tokens
@@ -114,6 +163,19 @@ impl Shard {
     /// # Errors
     /// The key holds another type, or the document is corrupt.
     pub(crate) fn document_subtree(
+        &self,
+        found: FoundKey,
+        prefix: PathPrefix<'_>,
+        limit: (usize, usize),
+    ) -> Result<Option<JsonDocument>, Error> {
+        match self.read_by_outline(found, prefix, limit)? {
+            Some(part) => Ok(Some(part)),
+            None => self.scan_subtree(found, prefix.forward_steps(), limit),
+        }
+    }
+
+    /// The same by a scan from the document's first token.
+    fn scan_subtree(
         &self,
         found: FoundKey,
         prefix: &[PathStep],
@@ -159,7 +221,7 @@ impl Shard {
     ) -> Result<(), Error> {
         if let Some(context) = &mut self.offload_context {
             context.buffered_write =
-                OffloadedWrite::Document { document: document.clone(), expiry, next: 0 };
+                OffloadedWrite::Document { document: Box::new(document.clone()), expiry, next: 0 };
             return Ok(());
         }
         self.count_document_bytes(document.bytes_len());
@@ -258,7 +320,7 @@ impl Shard {
                 let tokens = changed.raw_tokens(inserted).map(<[u8]>::to_vec).collect();
                 OffloadedWrite::Tokens { range: removed, tokens }
             } else {
-                OffloadedWrite::Document { document: changed, expiry, next: 0 }
+                OffloadedWrite::Document { document: Box::new(changed), expiry, next: 0 }
             };
             return Ok(());
         }
@@ -324,7 +386,15 @@ impl Shard {
             return Err(Error::Message(DocumentError::TooLarge.message()));
         }
         self.record_access(db, found);
-        self.splice_elements(id, &ListSplice { range, items })
+        let outline = self.collections.replace_outline(id, None);
+        self.splice_elements(id, &ListSplice { range: range.clone(), items })?;
+        if let Some(mut outline) = outline {
+            let document = CollectionView::large(&DOCUMENT, self.collections.get(id), &self.log);
+            if outline.update(&document, &range, items.len()) {
+                self.collections.replace_outline(id, Some(outline));
+            }
+        }
+        Ok(())
     }
 
     /// Changes a packed document with a patch. Returns false, with nothing changed, if a full

@@ -398,6 +398,8 @@ impl SimReplicaLink {
                     self.loading =
                         Some(ReplPosition { id: id.into(), last_write: end, end, db: 0 });
                 }
+                // The primary is not ready, and closes the link.
+                ["-NOMASTERLINK", ..] => drop(link.received.drain(..=end)),
                 _ => return Err(format!("unexpected line from the primary: '{text}'")),
             }
         }

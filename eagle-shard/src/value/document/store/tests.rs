@@ -8,7 +8,7 @@ use crate::{
     shard::ShardConfig,
     value::document::{
         JsonRef, JsonToken,
-        path::JsonPath,
+        path::{JsonPath, NeededChildren},
         read::parse,
         write::{JsonLayout, write},
     },
@@ -221,4 +221,117 @@ fn long_document_needs_no_contiguous_free_extents() {
     assert!(shard.put_document(DB, key, found, &too_long, None).is_err());
     let found = shard.find(DB, key, NOW).expect("it is there");
     assert_eq!(text(&shard.document(found).expect("a document")), text(&long));
+}
+
+/// A random path to a value of [`nested_sample`], which may not exist.
+fn random_path(rng: &mut Rng) -> String {
+    let (key, index) = (rng.u8(..250), rng.i32(-420..420));
+    match rng.u8(..9) {
+        0 => "$.list".to_owned(),
+        1 | 2 => format!("$.list[{index}]"),
+        3 => format!("$.list[{index}].tags"),
+        4 | 5 => format!("$.map.k{key}"),
+        6 => format!("$.rows[{}]", index % 4),
+        7 => format!("$.rows[{}][{index}]", index % 4),
+        _ => format!("$.list[{index}].tags[*]"),
+    }
+}
+
+/// A document with long arrays and a large object, also within each other.
+fn nested_sample() -> JsonDocument {
+    let members: Vec<String> = (0..200).map(|key| format!(r#""k{key}":[{key}]"#)).collect();
+    let (list, row) = (text(&sample(400)), format!("{:?}", [7; 300]));
+    let (members, padding) = (members.join(","), "p".repeat(140_000));
+    let text = format!(
+        r#"{{"list":{list},"map":{{{members}}},"rows":[{row},{row},{row}],"padding":"{padding}"}}"#
+    );
+    parse(text.as_bytes()).expect("a document")
+}
+
+/// Runs one of six operations on the matches of a path. Returns what it saw, and its edits.
+fn operate(
+    document: &JsonDocument,
+    path: &JsonPath,
+    (operation, index, value): (u8, i64, &JsonDocument),
+) -> (Vec<(usize, Vec<u8>)>, JsonEdits) {
+    let (mut seen, mut edits) = (Vec::new(), JsonEdits::default());
+    let matches = path.find(document.root()).expect("few");
+    for node in &matches {
+        let (len, tokens) = (node.len() as i64, node.token_range());
+        let nearest = if index < 0 { len + index } else { index }.min(len - 1).max(0) as usize;
+        let element = node.element(nearest).filter(|_| node.is_array() && operation < 2);
+        let shown = element.or((operation > 2).then_some(*node));
+        seen.push((node.len(), shown.map_or(Vec::new(), |it| write(it, &JsonLayout::default()))));
+        let key_tokens = usize::from(document.kind(tokens.start - 1) == super::super::token::KEY);
+        match (operation, element) {
+            (0, Some(element)) => edits.replace(element.token_range()),
+            (1, Some(at)) => {
+                edits.replace(at.first_token()..at.first_token()).put_value(value.root())
+            }
+            (2, _) if node.is_array() => {
+                edits.replace(tokens.end - 1..tokens.end - 1).put_value(value.root())
+            }
+            (3, _) if len < 390 => edits.replace(tokens).put_value(value.root()),
+            (4, _) if len < 100 => edits.replace(tokens.start - key_tokens..tokens.end),
+            _ => continue,
+        };
+    }
+    if matches.is_empty()
+        && let Ok(Some((parent, key))) = path.parent(document.root())
+        && parent.is_object()
+    {
+        let end = parent.token_range().end - 1;
+        edits.replace(end..end).put(JsonToken::Key(key)).put_value(value.root());
+    }
+    (seen, edits)
+}
+
+#[test]
+fn an_outline_follows_random_changes() {
+    // Each operation gives the same result on the part that it reads as on the whole document, and
+    // reads little.
+    let values = ["1", r#"{"tags":[1,2]}"#, &format!("{:?}", [5; 200])];
+    let values = values.map(|text| parse(text.as_bytes()).expect("a value"));
+    let (mut rng, mut model) = (Rng::with_seed(11), nested_sample());
+    let mut shard = Shard::new(ShardConfig::default()).expect("a shard");
+    shard.now = NOW;
+    let key = shard.key(b"document");
+    shard.put_document(DB, key, None, &model, None).expect("room");
+    let (steps, mut long_reads) = (1500, 0);
+    for step in 0..steps {
+        let path = JsonPath::parse(random_path(&mut rng).as_bytes()).expect("a path");
+        let (kind, index) = (rng.u8(..6), rng.i64(-420..420));
+        let children = match kind {
+            0 | 1 => NeededChildren::NearestTo(index),
+            2 => NeededChildren::None,
+            _ => NeededChildren::All,
+        };
+        let operation = (kind, index, rng.choice(&values).expect("some"));
+        let (found, work) =
+            (shard.find(DB, key, NOW).expect("it"), shard.document_bytes_processed());
+        let part = shard.document_at(found, path.static_prefix_for(children), false).expect("it");
+        long_reads += usize::from(kind < 3 && shard.document_bytes_processed() - work > 2000);
+        let ((seen, edits), (expected, model_edits)) =
+            (operate(&part, &path, operation), operate(&model, &path, operation));
+        assert_eq!(seen, expected, "step {step}: {path:?}");
+        shard.edit_document((DB, key), found, &part, edits).expect("room");
+        model = model_edits.into_applied(&model).expect("it is small");
+        if step % 100 == 99 {
+            let found = shard.find(DB, key, NOW).expect("it is there");
+            assert!(shard.document(found).expect("a document") == model, "step {step}");
+        }
+    }
+    assert!(long_reads < 5, "{long_reads} of {steps} operations scanned the document");
+    shard.check().expect("the log's accounts");
+}
+
+#[test]
+fn a_filter_can_visit_each_value_of_a_large_document() {
+    // That takes more steps than a path has in a small document.
+    let mut document = JsonDocument::default();
+    document.push(JsonToken::Array).expect("a token");
+    (0..1_500_000).try_for_each(|number| document.push(JsonToken::Integer(number))).expect("few");
+    document.push(JsonToken::End).expect("a token");
+    let path = JsonPath::parse(b"$..[?(@==38 || @==39)]").expect("a path");
+    assert_eq!(path.find(document.root()).map(|found| found.len()), Ok(2));
 }
