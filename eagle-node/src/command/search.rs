@@ -12,7 +12,9 @@
 //! including one that joins later. That path locks no keys.
 
 use eagle_resp::{Args, Protocol, Reply};
-use eagle_shard::{command::args::is_keyword, error::Error, spec::IndexAccess};
+use eagle_shard::{
+    command::args::is_keyword, error::Error, search::IndexCatalog, spec::IndexAccess,
+};
 
 use crate::{
     config::Config,
@@ -139,7 +141,10 @@ fn propagate(core: &mut Core, call: &MergeCall<'_>) {
     let len = if matches!(call.spec.indexes, IndexAccess::Dropped) { 2 } else { call.args.len() };
     let parts = std::iter::once(name.as_bytes()).chain(call.args.iter().take(len).skip(1));
     let transaction = Some(call.conn).filter(|conn| *conn != NO_CLIENT);
-    core.propagate_index_definition(transaction, &parts.collect::<Vec<_>>());
+    let split = IndexCatalog::split_synonym_batch(call.args);
+    for command in split.unwrap_or_else(|| vec![parts.collect()]) {
+        core.propagate_index_definition(transaction, &command);
+    }
 }
 
 fn reply_ok(core: &mut Core, call: &MergeCall<'_>, _: Vec<CoreReport>, reply: &mut Reply<'_>) {

@@ -167,7 +167,7 @@ impl RdbItemSink for ItemLoader<'_> {
 
 impl ItemLoader<'_> {
     fn define_indexes(&mut self, commands: &[OwnedArgs]) -> Result<(), SnapshotLoadError> {
-        commands.iter().try_for_each(|command| {
+        IndexCatalog::batch_synonyms(commands).iter().try_for_each(|command| {
             let argv: Vec<&[u8]> = command.as_args().iter().collect();
             self.batcher.send_keyless(&argv).map_err(SnapshotLoadError::Pipeline)
         })

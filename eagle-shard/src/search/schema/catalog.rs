@@ -11,7 +11,9 @@ use std::{
 use eagle_resp::{Args, OwnedArgs};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{IndexDefinition, dry_run::dry_run_definition, settings::SearchSettings};
+use super::{
+    IndexDefinition, dry_run::dry_run_definition, settings::SearchSettings, synonym_batch,
+};
 use crate::search::{
     aggregate::expression::EXPRESSION_BYTES_MAX,
     error::{ArgumentError, CatalogError, SchemaError, SearchError},
@@ -272,6 +274,13 @@ impl IndexCatalog {
     fn add_synonyms(&mut self, arguments: &mut ArgReader<'_>) -> Result<i64, SearchError> {
         let definition = self.definition_mut(arguments.value("an index")?)?;
         let group = arguments.value("a group")?;
+        if group == synonym_batch::BATCH_GROUP {
+            while let Some(group) = arguments.next() {
+                let reindexes = arguments.value("a flag")? == synonym_batch::REINDEXES;
+                definition.add_synonym(group, arguments.value("a word")?, reindexes);
+            }
+            return Ok(0);
+        }
         let reindexes = !arguments.accept("SKIPINITIALSCAN");
         arguments.for_each(|word| definition.add_synonym(group, word, reindexes));
         Ok(0)

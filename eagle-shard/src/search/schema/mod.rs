@@ -12,6 +12,7 @@ pub(super) mod catalog;
 mod dry_run;
 pub(super) mod key_access;
 pub(super) mod settings;
+mod synonym_batch;
 
 use std::{collections::BTreeMap, sync::Arc};
 
