@@ -1,6 +1,7 @@
 //! End-to-end tests of search on one shard, from the command to its reply.
 
 mod dialects;
+mod fast_paths;
 mod json_values;
 mod options;
 mod snippets;

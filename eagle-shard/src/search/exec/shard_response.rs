@@ -3,8 +3,6 @@
 //! A response starts with one byte: `!` before an error line, `.` if an index must catch up first,
 //! or `=` before the result.
 
-use std::sync::Arc;
-
 use eagle_resp::Args;
 
 use super::{
@@ -209,7 +207,7 @@ impl Shard {
         search: &ParsedSearch,
         reports_stats: bool,
     ) -> Result<WireWriter, SearchError> {
-        let request = Arc::unwrap_or_clone(search.request_for(&self.search.catalog)?);
+        let request = search.request_for(&self.search.catalog)?;
         let now = self.now;
         self.search.last_id += 1;
         let (id, memory) = (self.search.last_id, self.search.memory.clone());
@@ -272,7 +270,7 @@ impl Shard {
             documents: index.len(),
             doc_ids: index.doc_ids_used() as u64,
             terms: index.terms.len() as u64,
-            records: index.total_tokens + tags.map(|tags| tags.len() as u64).sum::<u64>(),
+            records: index.docs.total_tokens() + tags.map(|tags| tags.len() as u64).sum::<u64>(),
             bytes: index.bytes() as u64,
             failures: index.indexing_failures,
             vector_bytes: index.graph_bytes() as u64,

@@ -12,14 +12,14 @@
 //! Documents may change between slices, so each result is matched again when its fields are loaded.
 //! A document that matches throughout is always found.
 
-use std::cmp::Ordering;
-
-use roaring::RoaringBitmap;
+use std::{cmp::Ordering, sync::Arc};
 
 use super::{
     encoding::{WireReader, WireWriter},
+    match_scan::{MatchScan, ScanContext},
     memory::SearchMemory,
     result_fields::ResultReader,
+    top_hits::SearchHit,
 };
 use crate::{
     call::UnixMs,
@@ -28,24 +28,21 @@ use crate::{
         aggregate::{pipeline::ResultRow, row_value::RowValue},
         index::{DocumentIndex, document_source::DocumentSource},
         query::{
-            matcher::{QueryMatcher, TermStats, WEIGHTED_TERMS_MAX, distance},
+            matcher::{QueryMatcher, TermStats},
             request::{AggregateOptions, RequestOutput, SearchRequest},
             term_expansion::TermExpansion,
         },
         schema::FieldType,
         text::highlight::HighlightTerms,
-        vector::vector_index::{HnswOutcome, HnswSearch, HnswTarget},
     },
     shard::Shard,
 };
 
 /// The budget of a slice in work units (comparisons of numbers): under a millisecond. Tests need
 /// many slices.
-const WORK_PER_SLICE: usize = if cfg!(test) { 20_000 } else { 400_000 };
+pub(super) const WORK_PER_SLICE: usize = if cfg!(test) { 20_000 } else { 400_000 };
 /// The cost of looking up a document by its key and reading it.
-const DOC_READ_WORK: usize = 2000;
-/// The number of candidates per batch.
-const CANDIDATES_PER_BATCH: usize = 64;
+pub(super) const DOC_READ_WORK: usize = 2000;
 /// The approximate maximum size of a shard's response, in bytes.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
@@ -53,41 +50,20 @@ const RESPONSE_BYTES_MAX: usize = 1 << 20;
 #[derive(Debug)]
 pub(crate) struct SearchTask {
     pub(crate) id: u64,
-    pub(crate) request: SearchRequest,
+    pub(crate) request: Arc<SearchRequest>,
     /// The global term statistics. `None` means those of this shard alone.
     stats: Option<TermStats>,
     /// Whether the coordinator waits for the statistics of this shard.
     reports_stats: bool,
     expansion: TermExpansion,
-    state: Option<MatchState>,
+    scan: Option<MatchScan>,
+    /// The hits are cut to the best and sorted, with the best last.
+    is_sorted: bool,
     /// When its last slice was requested.
     pub(crate) last_used: UnixMs,
     memory: MemoryReservation,
     /// Its memory limit in bytes.
     memory_limit: usize,
-}
-
-#[derive(Debug)]
-struct MatchState {
-    matcher: QueryMatcher,
-    candidates: RoaringBitmap,
-    /// The first candidate that was not tested. `None` if all were.
-    next_candidate: Option<u32>,
-    /// The HNSW search that narrows the candidates before they are tested.
-    graph_search: Option<HnswSearch>,
-    total: u64,
-    hits: Vec<SearchHit>,
-    /// The count and total bytes of the text sort keys so far.
-    sort_key_totals: (usize, usize),
-    /// The hits are pruned and sorted, with the best last.
-    is_sorted: bool,
-}
-
-/// A matching document.
-#[derive(Debug)]
-struct SearchHit {
-    document: u32,
-    rank: HitRank,
 }
 
 /// The values that determine the order of a result.
@@ -130,21 +106,6 @@ pub(crate) struct ResultSlice {
     pub(crate) term_stats: Option<TermStats>,
 }
 
-impl MatchState {
-    /// Restricts the candidates to these documents.
-    fn restrict_to(&mut self, documents: RoaringBitmap) {
-        self.candidates &= documents;
-        self.next_candidate = self.candidates.min();
-    }
-}
-
-impl SearchHit {
-    fn compare(&self, other: &Self, order: RankOrder, index: &DocumentIndex) -> Ordering {
-        let key = |hit: &Self| index.document(hit.document).map(|entry| &entry.key);
-        self.rank.compare(&other.rank, order).then_with(|| key(self).cmp(&key(other)))
-    }
-}
-
 impl FoundDocument {
     /// The approximate memory of the result.
     pub(crate) fn memory_bytes(&self) -> usize {
@@ -159,7 +120,8 @@ impl FoundDocument {
 }
 
 impl HitRank {
-    fn compare(&self, other: &Self, order: RankOrder) -> Ordering {
+    #[inline]
+    pub(super) fn compare(&self, other: &Self, order: RankOrder) -> Ordering {
         let first = match order {
             RankOrder::Distance => self.distance.total_cmp(&other.distance),
             RankOrder::Score => other.score.total_cmp(&self.score),
@@ -231,7 +193,7 @@ impl SearchTask {
     /// Creates a task. With `reports_stats`, it first reports term statistics.
     pub(crate) fn new(
         id: u64,
-        request: SearchRequest,
+        request: Arc<SearchRequest>,
         index: &DocumentIndex,
         reports_stats: bool,
         now: UnixMs,
@@ -244,7 +206,8 @@ impl SearchTask {
             stats: None,
             reports_stats,
             expansion,
-            state: None,
+            scan: None,
+            is_sorted: false,
             last_used: now,
             memory: memory.searches.reserve(0),
             memory_limit: memory.limit,
@@ -260,11 +223,7 @@ impl SearchTask {
     /// Updates the memory reservation after a slice. Returns whether the task and the slice's
     /// results are within the limit.
     pub(crate) fn update_memory(&mut self, slice: &ResultSlice) -> bool {
-        let bytes = self.state.as_ref().map_or(0, |state| {
-            let MatchState { hits, candidates, sort_key_totals: (count, bytes), .. } = state;
-            let sort_key_bytes = hits.len() * (bytes / (*count).max(1));
-            hits.capacity() * size_of::<SearchHit>() + sort_key_bytes + candidates.serialized_size()
-        });
+        let bytes = self.expansion.bytes() + self.scan.as_ref().map_or(0, MatchScan::bytes);
         self.memory.resize(bytes);
         bytes + slice.results.iter().map(FoundDocument::memory_bytes).sum::<usize>()
             <= self.memory_limit
@@ -272,28 +231,35 @@ impl SearchTask {
 
     /// Runs one slice.
     pub(crate) fn run_slice(&mut self, shard: &Shard, index: &DocumentIndex) -> ResultSlice {
-        let has_changed = self.expansion.catch_up(index);
-        let work = self.expansion.advance(index, WORK_PER_SLICE);
-        let in_progress = ResultSlice { continuation_id: self.id, ..ResultSlice::default() };
-        if !self.expansion.is_complete() {
-            return in_progress;
-        }
-        if self.reports_stats {
-            let term_stats = Some(self.build_matcher(index).term_stats(index));
-            return ResultSlice { term_stats, ..in_progress };
-        }
-        let mut state = match self.state.take() {
-            Some(state) => state,
-            None => self.start_matching(index),
+        let (mut scan, work) = match self.resume(shard, index) {
+            Ok(resumed) => resumed,
+            Err(slice) => return slice,
         };
-        if has_changed {
-            state.matcher = self.build_matcher(index);
-        }
-        self.match_candidates(shard, index, &mut state, work);
-        let slice = self.build_slice(shard, index, &mut state);
-        if slice.continuation_id > 0 {
-            self.state = Some(state);
-        }
+        scan.advance(ScanContext { request: &self.request, shard, index }, work);
+        let slice = self.build_slice(shard, index, &mut scan);
+        self.scan = (slice.continuation_id > 0).then_some(scan);
+        slice
+    }
+
+    /// Runs one slice that neither ranks nor loads documents. It hands the doc IDs of the matches
+    /// to `collect`, in ascending batches of at most `batch_max`. That returns its work in work
+    /// units.
+    #[allow(dead_code, reason = "aggregations do not use it yet")]
+    pub(crate) fn scan_matches(
+        &mut self,
+        shard: &Shard,
+        index: &DocumentIndex,
+        batch_max: usize,
+        collect: &mut dyn FnMut(&[u32]) -> usize,
+    ) -> ResultSlice {
+        let (mut scan, work) = match self.resume(shard, index) {
+            Ok(resumed) => resumed,
+            Err(slice) => return slice,
+        };
+        scan.stream(ScanContext { request: &self.request, shard, index }, work, batch_max, collect);
+        let continuation_id = if scan.is_complete() { 0 } else { self.id };
+        let slice = ResultSlice { continuation_id, total: scan.total, ..ResultSlice::default() };
+        self.scan = (continuation_id > 0).then_some(scan);
         slice
     }
 
@@ -301,244 +267,65 @@ impl SearchTask {
     pub(crate) fn finish_early(&mut self, shard: &Shard, index: &DocumentIndex) -> ResultSlice {
         self.expansion.stop_early();
         self.reports_stats = false;
-        let has_changed = self.expansion.catch_up(index);
-        let mut state = match self.state.take() {
-            Some(state) => state,
-            None => self.start_matching(index),
-        };
-        if has_changed {
-            state.matcher = self.build_matcher(index);
-        }
-        self.match_candidates(shard, index, &mut state, 0);
-        if let Some(graph_search) = state.graph_search.take()
-            && let Some((attribute, _)) = self.graph_target()
-            && let Some(vectors) = index.fields[attribute].vectors()
-        {
-            // The nearest so far, which need not be the true nearest.
-            let found = vectors.results(graph_search);
-            state.restrict_to(found);
-            self.match_candidates(shard, index, &mut state, 0);
-        }
-        state.next_candidate = None;
-        ResultSlice { continuation_id: 0, ..self.build_slice(shard, index, &mut state) }
+        let Ok((mut scan, _)) = self.resume(shard, index) else { return ResultSlice::default() };
+        let context = ScanContext { request: &self.request, shard, index };
+        scan.advance(context, 0);
+        scan.stop_early(context);
+        ResultSlice { continuation_id: 0, ..self.build_slice(shard, index, &mut scan) }
     }
 
-    /// Tests candidates until the slice's budget is used up.
-    fn match_candidates(
-        &self,
+    /// Continues the expansion. Returns the scan and the work done, or else the response of a slice
+    /// that ends before the scan.
+    fn resume(
+        &mut self,
         shard: &Shard,
         index: &DocumentIndex,
-        state: &mut MatchState,
-        mut work: usize,
-    ) {
-        work += self.advance_graph_search(shard, index, state);
-        while work < WORK_PER_SLICE
-            && state.graph_search.is_none()
-            && let Some(next) = state.next_candidate
-        {
-            if self.request.is_streaming() && state.hits.len() * DOC_READ_WORK > WORK_PER_SLICE {
-                break;
-            }
-            let mut rest = state.candidates.iter();
-            rest.advance_to(next);
-            let batch: Vec<u32> = rest.by_ref().take(CANDIDATES_PER_BATCH).collect();
-            state.next_candidate = rest.next();
-            let mut batch = batch.into_iter();
-            while work < WORK_PER_SLICE
-                && let Some(document) = batch.next()
-            {
-                work += self.collect_candidate(document, shard, index, state);
-            }
-            state.next_candidate = batch.next().or(state.next_candidate);
+    ) -> Result<(MatchScan, usize), ResultSlice> {
+        let has_changed = self.expansion.catch_up(index);
+        let work = self.expansion.advance(index, WORK_PER_SLICE);
+        let in_progress = ResultSlice { continuation_id: self.id, ..ResultSlice::default() };
+        if !self.expansion.is_complete() {
+            return Err(in_progress);
         }
+        let request = &*self.request;
+        let compile = || QueryMatcher::new(request, index, self.stats.as_ref(), &self.expansion);
+        if self.reports_stats {
+            return Err(ResultSlice {
+                term_stats: Some(compile().term_stats(index)),
+                ..in_progress
+            });
+        }
+        let Some(mut scan) = self.scan.take() else {
+            let context = ScanContext { request, shard, index };
+            return Ok((MatchScan::new(compile(), &self.expansion, context), work));
+        };
+        if has_changed {
+            scan.set_matcher(compile());
+        }
+        Ok((scan, work))
     }
 
     /// Builds the response for this slice. It has the task's ID, unless all results were sent.
     fn build_slice(
-        &self,
+        &mut self,
         shard: &Shard,
         index: &DocumentIndex,
-        state: &mut MatchState,
+        scan: &mut MatchScan,
     ) -> ResultSlice {
-        let order = self.request.order_on_shards();
-        let is_matched = state.next_candidate.is_none() && state.graph_search.is_none();
-        if is_matched && !self.request.is_streaming() && !state.is_sorted {
-            // The best goes last, so it is popped first.
-            prune(&mut state.hits, self.request.result_limit(), order, index);
-            state.hits.sort_by(|one, other| other.compare(one, order, index));
-            state.is_sorted = true;
-        } else if self.request.is_streaming() {
-            state.hits.reverse();
+        if self.request.is_streaming() {
+            scan.top.hits.reverse();
+        } else if scan.is_complete() && !self.is_sorted {
+            scan.top.finish(index);
+            self.is_sorted = true;
         }
-        let mut slice = ResultSlice { total: state.total, ..ResultSlice::default() };
-        if is_matched || self.request.is_streaming() {
-            self.read_fields(shard, index, state, &mut slice);
+        let mut slice = ResultSlice { total: scan.total, ..ResultSlice::default() };
+        if scan.is_complete() || self.request.is_streaming() {
+            self.read_fields(shard, index, scan, &mut slice);
         }
-        if !(is_matched && state.hits.is_empty()) {
+        if !(scan.is_complete() && scan.top.hits.is_empty()) {
             slice.continuation_id = self.id;
         }
         slice
-    }
-
-    fn build_matcher(&self, index: &DocumentIndex) -> QueryMatcher {
-        let local_stats = || TermStats {
-            documents: index.len(),
-            total_tokens: index.total_tokens,
-            ..TermStats::default()
-        };
-        let mut stats = self.stats.clone().unwrap_or_else(local_stats);
-        stats.skips_term_weights |= self.expansion.has_more_terms_than(WEIGHTED_TERMS_MAX);
-        let compile =
-            |stats: &TermStats| QueryMatcher::new(&self.request, index, stats, &self.expansion);
-        let matcher = compile(&stats);
-        if stats.skips_term_weights || !matcher.has_too_many_terms() {
-            return matcher;
-        }
-        compile(&TermStats { skips_term_weights: true, ..stats })
-    }
-
-    fn start_matching(&self, index: &DocumentIndex) -> MatchState {
-        let matcher = self.build_matcher(index);
-        let mut candidates = matcher.candidates(index).unwrap_or_else(|| index.live_docs.clone());
-        if let Some(keys) = &self.request.in_keys {
-            let named = keys.iter().filter_map(|key| index.doc_id(key));
-            candidates &= named.collect::<RoaringBitmap>();
-        }
-        if let Some(knn) = &self.request.query.knn {
-            candidates &= &index.fields[knn.attribute].docs_with_field;
-        }
-        let graph_search = self.graph_target().and_then(|(attribute, target)| {
-            index.fields[attribute].vectors()?.start_search(&target, &candidates)
-        });
-        MatchState {
-            matcher,
-            next_candidate: candidates.min(),
-            candidates,
-            graph_search,
-            total: 0,
-            hits: Vec::new(),
-            sort_key_totals: (0, 0),
-            is_sorted: false,
-        }
-    }
-
-    /// The attribute and target of the HNSW search: the nearest vectors, or those within a radius.
-    fn graph_target(&self) -> Option<(usize, HnswTarget<'_>)> {
-        let query = &self.request.query;
-        let Some(knn) = &query.knn else {
-            let (attribute, radius, vector) = query.vector_range()?;
-            return Some((attribute, HnswTarget::within(vector, radius)));
-        };
-        let target = HnswTarget::nearest(&knn.vector, knn.count, knn.ef_runtime);
-        (!knn.is_exact).then_some((knn.attribute, target))
-    }
-
-    /// Continues the HNSW search. When it ends, only its results remain candidates. Returns the
-    /// work done.
-    fn advance_graph_search(
-        &self,
-        shard: &Shard,
-        index: &DocumentIndex,
-        state: &mut MatchState,
-    ) -> usize {
-        let Some(mut graph_search) = state.graph_search.take() else { return 0 };
-        let Some((attribute, target)) = self.graph_target() else { return 0 };
-        let Some(vectors) = index.fields[attribute].vectors() else { return 0 };
-        let MatchState { matcher, candidates, .. } = state;
-        let accepts = |document| {
-            if !candidates.contains(document) {
-                return (0, false);
-            }
-            let is_wanted =
-                matcher.matches(index, document) && !shard.is_in_foreign_slot(index, document);
-            (matcher.cost(index, document), is_wanted)
-        };
-        let (work, outcome) =
-            vectors.continue_search(&mut graph_search, &target, accepts, WORK_PER_SLICE);
-        match outcome {
-            HnswOutcome::InProgress => state.graph_search = Some(graph_search),
-            HnswOutcome::UseBruteForce => {}
-            HnswOutcome::Complete => state.restrict_to(vectors.results(graph_search)),
-        }
-        work
-    }
-
-    /// Tests a candidate, and collects it if it matches. Returns the work done.
-    fn collect_candidate(
-        &self,
-        document: u32,
-        shard: &Shard,
-        index: &DocumentIndex,
-        state: &mut MatchState,
-    ) -> usize {
-        let MatchState { matcher, total, hits, sort_key_totals, .. } = state;
-        let cost = matcher.cost(index, document);
-        let mut work = 20 + cost;
-        let Some(entry) = index.document(document) else { return work };
-        if !matcher.matches(index, document) || shard.is_in_foreign_slot(index, document) {
-            return work;
-        }
-        *total += 1;
-        let mut rank = HitRank { indexed_at_ms: entry.indexed_at.0, ..HitRank::default() };
-        let is_by_score = self.request.order() == RankOrder::Score && !self.request.is_streaming();
-        if self.request.with_scores || is_by_score {
-            rank.score = matcher.score(index, document);
-            work += 4 * cost;
-        }
-        if let Some(knn) = &self.request.query.knn {
-            let distance = distance(index, knn.attribute, &knn.vector, document);
-            let Some(distance) = distance else { return work };
-            rank.distance = distance;
-            work += knn.vector.bytes() / 16;
-        }
-        if let Some((name, _)) = &self.request.sort_by {
-            (rank.sort_key, work) =
-                self.sort_key(name, document, (shard, index), matcher, &rank, work);
-            if let RowValue::Text(text) = &rank.sort_key {
-                *sort_key_totals = (sort_key_totals.0 + 1, sort_key_totals.1 + text.len());
-                // So a slice copies about as many bytes as a response holds.
-                work += text.len() / 4;
-            }
-        }
-        let limit = self.request.result_limit();
-        if limit > 0 {
-            hits.push(SearchHit { document, rank });
-        }
-        if hits.len() > 1000 && hits.len() / 2 > limit {
-            work += 10 * hits.len();
-            prune(hits, limit, self.request.order_on_shards(), index);
-        }
-        work
-    }
-
-    /// The sort key of a document, and the updated work count.
-    fn sort_key(
-        &self,
-        name: &[u8],
-        document: u32,
-        (shard, index): (&Shard, &DocumentIndex),
-        matcher: &QueryMatcher,
-        rank: &HitRank,
-        work: usize,
-    ) -> (RowValue, usize) {
-        let knn = self.request.query.knn.as_ref();
-        if knn.is_some_and(|knn| knn.distance_name == name) {
-            return (RowValue::Number(rank.distance), work);
-        }
-        if let Some(distance) = matcher.distance(index, name, document) {
-            return (RowValue::Number(distance), work);
-        }
-        let attribute = index.definition.attribute_index(name);
-        if let Some(sorted) = attribute.and_then(|at| index.sort_value(at, document)) {
-            return (sorted, work);
-        }
-        let source = index.document(document).and_then(|entry| shard.document_source(&entry.key));
-        let field =
-            source.as_ref().and_then(|source| source.field(index.definition.field_path(name)));
-        (
-            field.map_or(RowValue::Null, |value| RowValue::Text(value.into_owned())),
-            work + DOC_READ_WORK,
-        )
     }
 
     /// Loads the fields of hits until the slice's budget is used up.
@@ -546,7 +333,7 @@ impl SearchTask {
         &self,
         shard: &Shard,
         index: &DocumentIndex,
-        state: &mut MatchState,
+        scan: &mut MatchScan,
         slice: &mut ResultSlice,
     ) {
         let highlight_terms = match &self.request.output {
@@ -558,26 +345,26 @@ impl SearchTask {
         let (mut work, mut bytes) = (0, 0);
         while work < WORK_PER_SLICE
             && bytes < RESPONSE_BYTES_MAX
-            && let Some(SearchHit { document, rank }) = state.hits.pop()
+            && let Some(SearchHit { document, rank }) = scan.top.hits.pop()
         {
             work += DOC_READ_WORK;
-            let entry = index.document(document);
             // The doc ID may have been reused meanwhile, for a document that was indexed later.
-            let Some(entry) = entry.filter(|entry| entry.indexed_at.0 == rank.indexed_at_ms) else {
-                continue;
-            };
-            work += state.matcher.cost(index, document);
-            if !state.matcher.matches(index, document) {
-                continue;
+            let is_same = index.docs.indexed_at_ms(document) == rank.indexed_at_ms;
+            let Some(key) = index.key(document).filter(|_| is_same) else { continue };
+            if scan.may_be_stale(index) {
+                work += scan.matcher.cost(index, document);
+                if !scan.matcher.matches(index, document) {
+                    continue;
+                }
             }
-            let distances = self.distances(&state.matcher, index, document, &rank);
+            let distances = self.distances(&scan.matcher, index, document, &rank);
             let Some((payload, fields)) =
-                self.load_fields(shard, &entry.key, distances, &rank, highlight_terms.as_ref())
+                self.load_fields(shard, key, distances, &rank, highlight_terms.as_ref())
             else {
                 continue;
             };
             bytes += fields.content_bytes() + payload.memory_bytes() + rank.sort_key.memory_bytes();
-            slice.results.push(FoundDocument { key: entry.key.to_vec(), rank, payload, fields });
+            slice.results.push(FoundDocument { key: key.to_vec(), rank, payload, fields });
         }
     }
 
@@ -684,23 +471,5 @@ impl SearchTask {
             }
         }
         row
-    }
-}
-
-impl Shard {
-    /// Whether another shard owns the slot of a document, and so returns it.
-    fn is_in_foreign_slot(&self, index: &DocumentIndex, document: u32) -> bool {
-        self.foreign_slots.is_some()
-            && index.document(document).is_some_and(|entry| self.is_foreign_key(&entry.key))
-    }
-}
-
-/// Keeps the best hits only.
-fn prune(hits: &mut Vec<SearchHit>, limit: usize, order: RankOrder, index: &DocumentIndex) {
-    if hits.len() > limit {
-        if limit > 0 {
-            hits.select_nth_unstable_by(limit - 1, |one, other| one.compare(other, order, index));
-        }
-        hits.truncate(limit);
     }
 }

@@ -5,32 +5,33 @@
 //! only when no running search can hold it, and searches can find the terms added since they
 //! started.
 
-use std::{
-    collections::{BTreeMap, VecDeque},
-    ops::Bound,
-    sync::Arc,
+use std::collections::VecDeque;
+
+use super::{
+    doc_set::DocBitmap,
+    posting_block::Posting,
+    posting_list::PostingList,
+    term_dictionary::{TermCursor, TermDictionary},
 };
+use crate::search::persistence::codec::{Decoder, Encoder};
 
-use roaring::RoaringBitmap;
-
-/// The approximate overhead of a term: a map entry, and a bitmap with its first document. Measured
-/// from the resident memory of an index of rare terms.
-const TERM_OVERHEAD_BYTES: usize = 210;
-/// The approximate memory of one posting.
-const POSTING_BYTES: usize = 3;
+/// The maximum number of term IDs per saved chunk, which bounds the time spent on free ones.
+const TERM_IDS_PER_CHUNK: usize = 4096;
 
 /// Terms by text and by ID, with their posting lists.
 #[derive(Debug, Default)]
 pub(crate) struct InvertedIndex {
-    ids: BTreeMap<Arc<[u8]>, u32>,
-    terms: Vec<TermEntry>,
+    dictionary: TermDictionary,
+    /// By term ID.
+    postings: Vec<PostingList>,
     free_ids: Vec<u32>,
     /// Changes made while searches were running, each with the ID of the newest search at the time.
     changes: VecDeque<(u64, TermChange)>,
     /// The number of changes that were dropped because no search needs them any more.
     dropped_changes: u64,
     searches: ActiveSearches,
-    bytes: usize,
+    /// The memory that the posting lists have allocated.
+    posting_bytes: usize,
 }
 
 /// The IDs of the searches running on a shard.
@@ -42,6 +43,13 @@ pub(crate) struct ActiveSearches {
     pub(crate) last_id: u64,
 }
 
+/// The next posting to save.
+#[derive(Debug, Default)]
+pub(crate) struct PostingCursor {
+    term_id: u32,
+    doc_id: u32,
+}
+
 /// The addition or removal of a term.
 #[derive(Clone, Copy, Debug)]
 enum TermChange {
@@ -49,46 +57,53 @@ enum TermChange {
     Removed(u32),
 }
 
-#[derive(Debug)]
-struct TermEntry {
-    text: Arc<[u8]>,
-    postings: RoaringBitmap,
-}
-
 impl InvertedIndex {
-    /// Adds a document to the posting list of a term. Returns the term ID.
-    pub(crate) fn add(&mut self, text: &[u8], doc_id: u32) -> u32 {
-        let term_id = match self.ids.get(text) {
-            Some(term_id) => *term_id,
-            None => return self.add_term(text, doc_id),
-        };
-        if self.terms[term_id as usize].postings.insert(doc_id) {
-            self.bytes += POSTING_BYTES;
+    /// The ID of a term, which is added if it is new. The caller must then give it a posting.
+    pub(super) fn intern(&mut self, text: &[u8]) -> u32 {
+        if let Some(term_id) = self.dictionary.term_id(text) {
+            return term_id;
         }
-        term_id
-    }
-
-    fn add_term(&mut self, text: &[u8], doc_id: u32) -> u32 {
-        let text: Arc<[u8]> = text.into();
-        self.bytes += TERM_OVERHEAD_BYTES + text.len() + POSTING_BYTES;
-        // Most terms stay in one document. A clone has no spare capacity, which saves 100 bytes.
-        let postings = RoaringBitmap::from([doc_id]).clone();
-        let term = TermEntry { text: Arc::clone(&text), postings };
-        let term_id = match self.free_ids.pop() {
-            Some(term_id) => {
-                self.terms[term_id as usize] = term;
-                term_id
-            }
-            None => {
-                self.terms.push(term);
-                (self.terms.len() - 1) as u32
-            }
-        };
-        self.ids.insert(text, term_id);
+        let term_id = self.free_ids.pop().unwrap_or_else(|| {
+            self.postings.push(PostingList::default());
+            (self.postings.len() - 1) as u32
+        });
+        self.dictionary.insert(text, term_id);
         if self.searches.oldest_id.is_some() {
             self.changes.push_back((self.searches.last_id, TermChange::Added(term_id)));
         }
         term_id
+    }
+
+    /// Adds or replaces a posting. `lens` has a lower bound for the length of each document.
+    pub(super) fn set_posting(&mut self, term_id: u32, posting: Posting, lens: &[u16]) {
+        self.update(term_id, posting.doc_id, Some(posting), lens);
+    }
+
+    /// Removes a document from the posting list of a term. The last one removes the term.
+    pub(super) fn remove_posting(&mut self, term_id: u32, doc_id: u32, lens: &[u16]) {
+        let old_len = self.postings(term_id).len();
+        self.update(term_id, doc_id, None, lens);
+        if (old_len, self.postings(term_id).len()) != (1, 0) {
+            return;
+        }
+        self.dictionary.remove(term_id);
+        if self.searches.oldest_id.is_some() {
+            self.changes.push_back((self.searches.last_id, TermChange::Removed(term_id)));
+        } else {
+            self.release(term_id);
+        }
+    }
+
+    fn update(&mut self, term_id: u32, doc_id: u32, posting: Option<Posting>, lens: &[u16]) {
+        let list = &mut self.postings[term_id as usize];
+        self.posting_bytes -= list.heap_bytes();
+        list.update(doc_id, posting, lens);
+        self.posting_bytes += list.heap_bytes();
+    }
+
+    fn release(&mut self, term_id: u32) {
+        self.dictionary.release(term_id);
+        self.free_ids.push(term_id);
     }
 
     /// Updates the set of running searches. Call it before documents change.
@@ -101,7 +116,7 @@ impl InvertedIndex {
             self.changes.pop_front();
             self.dropped_changes += 1;
             if let TermChange::Removed(term_id) = change {
-                self.free_ids.push(term_id);
+                self.release(term_id);
             }
         }
     }
@@ -120,66 +135,107 @@ impl InvertedIndex {
         })
     }
 
-    /// Removes a document from the posting list of a term.
-    pub(crate) fn remove(&mut self, term_id: u32, doc_id: u32) {
-        let term = &mut self.terms[term_id as usize];
-        if !term.postings.remove(doc_id) {
-            return;
-        }
-        self.bytes -= POSTING_BYTES;
-        if term.postings.is_empty() {
-            self.bytes -= TERM_OVERHEAD_BYTES + term.text.len();
-            self.ids.remove(&term.text);
-            if self.searches.oldest_id.is_some() {
-                self.changes.push_back((self.searches.last_id, TermChange::Removed(term_id)));
-            } else {
-                self.free_ids.push(term_id);
+    /// Writes the next terms with their postings. Returns whether more follow.
+    pub(super) fn save_chunk(&self, cursor: &mut PostingCursor, out: &mut Encoder) -> bool {
+        for list in self.postings.iter().skip(cursor.term_id as usize).take(TERM_IDS_PER_CHUNK) {
+            if list.len() > 0 {
+                out.put(cursor.term_id);
+                out.bytes(self.text(cursor.term_id));
+                if let Some(next) = list.save(cursor.doc_id, out) {
+                    cursor.doc_id = next;
+                    break;
+                }
+            }
+            *cursor = PostingCursor { term_id: cursor.term_id + 1, doc_id: 0 };
+            if out.is_full() {
+                break;
             }
         }
+        (cursor.term_id as usize) < self.postings.len()
     }
 
-    /// Frees up to `count` terms. Returns whether more remain.
-    pub(crate) fn free_batch(&mut self, count: usize) -> bool {
-        for _ in 0..count {
-            self.ids.pop_first();
+    /// Reads a chunk. With `live`, it drops the postings of all other documents.
+    pub(super) fn load_chunk(
+        &mut self,
+        input: &mut Decoder<'_>,
+        live: Option<&DocBitmap>,
+        lens: &[u16],
+    ) -> Option<()> {
+        while !input.is_empty() {
+            let (term_id, text) = (input.get::<u32>()?, input.bytes()?);
+            let len = self.postings.len().max(term_id as usize + 1);
+            self.postings.resize_with(len, PostingList::default);
+            let list = &mut self.postings[term_id as usize];
+            list.load(input, live, lens)?;
+            if list.len() > 0 {
+                self.dictionary.set_text(term_id, text);
+            }
         }
-        self.terms.truncate(self.terms.len().saturating_sub(count));
-        !(self.ids.is_empty() && self.terms.is_empty())
+        Some(())
+    }
+
+    pub(super) fn finish_load(&mut self) {
+        let (all, postings) = (0..self.postings.len() as u32, &self.postings);
+        let is_free = |term_id: &u32| postings[*term_id as usize].len() == 0;
+        self.free_ids = all.clone().rev().filter(is_free).collect();
+        self.dictionary.sort(all.filter(|term_id| !is_free(term_id)));
+        self.posting_bytes = postings.iter().map(PostingList::heap_bytes).sum();
+    }
+
+    /// Frees up to `count` terms or blocks. Returns whether more remain.
+    pub(crate) fn free_batch(&mut self, count: usize) -> bool {
+        let mut left = count;
+        while left > 0
+            && let Some(list) = self.postings.last_mut()
+        {
+            left -= list.free_blocks(left);
+            if left > 0 {
+                self.postings.pop();
+                left -= 1;
+            }
+        }
+        !self.postings.is_empty() || self.dictionary.free_batch(count)
     }
 
     pub(crate) fn term_id(&self, text: &[u8]) -> Option<u32> {
-        self.ids.get(text).copied()
+        self.dictionary.term_id(text)
     }
 
     pub(crate) fn text(&self, term_id: u32) -> &[u8] {
-        &self.terms[term_id as usize].text
+        self.dictionary.text(term_id)
     }
 
-    pub(crate) fn postings(&self, term_id: u32) -> &RoaringBitmap {
-        &self.terms[term_id as usize].postings
+    #[inline]
+    pub(crate) fn postings(&self, term_id: u32) -> &PostingList {
+        &self.postings[term_id as usize]
     }
 
     /// All terms from this text on, in sorted order.
-    pub(crate) fn terms_from<'d>(
-        &'d self,
-        text: &'d [u8],
-    ) -> impl Iterator<Item = (&'d [u8], u32)> {
-        let range = (Bound::Included(text), Bound::Unbounded);
-        self.ids.range::<[u8], _>(range).map(|(text, term_id)| (&**text, *term_id))
+    pub(crate) fn terms_from(&self, text: &[u8]) -> TermCursor<'_> {
+        self.dictionary.terms_from(text)
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.ids.len()
+        self.dictionary.len()
     }
 
+    /// Its approximate memory.
     pub(crate) fn bytes(&self) -> usize {
-        self.bytes
+        self.dictionary.bytes() + self.len() * size_of::<PostingList>() + self.posting_bytes
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    impl InvertedIndex {
+        fn add(&mut self, text: &[u8], doc_id: u32) -> u32 {
+            let term_id = self.intern(text);
+            self.set_posting(term_id, Posting { doc_id, freq: 1, fields: 1 }, &[]);
+            term_id
+        }
+    }
 
     #[test]
     fn terms_live_as_long_as_documents_have_them() {
@@ -188,12 +244,12 @@ mod tests {
         let [ab, b] = [(&b"ab"[..], 1), (b"b", 1)].map(|(text, at)| index.add(text, at));
         index.add(b"ab", 2);
         assert_eq!(index.terms_from(b"").collect::<Vec<_>>(), [(&b"ab"[..], ab), (b"b", b)]);
-        assert_eq!(index.postings(ab).iter().collect::<Vec<_>>(), [1, 2]);
-        index.remove(ab, 1);
-        index.remove(ab, 1);
+        assert_eq!(index.postings(ab).len(), 2);
+        index.remove_posting(ab, 1, &[]);
+        index.remove_posting(ab, 1, &[]);
         assert_eq!(index.term_id(b"ab"), Some(ab));
-        index.remove(ab, 2);
-        index.remove(b, 1);
+        index.remove_posting(ab, 2, &[]);
+        index.remove_posting(b, 1, &[]);
         assert_eq!((index.term_id(b"ab"), index.bytes()), (None, 0));
         assert_eq!(index.add(b"c", 1), b);
     }
@@ -205,7 +261,7 @@ mod tests {
         let a = index.add(b"a", 1);
         index.set_active_searches(ActiveSearches { oldest_id: Some(5), last_id: 5 });
         let start_count = index.change_count();
-        index.remove(a, 1);
+        index.remove_posting(a, 1, &[]);
         let b = index.add(b"b", 1);
         assert_ne!(a, b);
         assert_eq!(index.added_since(start_count).collect::<Vec<_>>(), [(&b"b"[..], b)]);

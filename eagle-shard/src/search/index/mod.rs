@@ -2,127 +2,134 @@
 //! document is a name and a function that returns its fields.
 //!
 //! ```text
-//!  put(key, fields) ─▶ a field's hash is unchanged? ─▶ nothing to do
-//!                      else ─▶ update its field index and, for texts, the posting lists
+//!  index_document(key, fields) ─▶ a field's hash is unchanged? ─▶ nothing to do
+//!                                 else ─▶ update its field index and, for texts, the posting lists
 //! ```
 //!
-//! Doc IDs are reused. Invariant: the posting list of a term has exactly the documents that contain
-//! it in any text field.
+//! | module | contents |
+//! | --- | --- |
+//! | `shard_indexes` | keeps all indexes of a shard in sync with its keys |
+//! | `document_source` | reads the fields of a hash or JSON document |
+//! | `doc_table` | keys, lengths, scores and expiry times by doc ID |
+//! | `doc_set` | bitmaps and lists of doc IDs |
+//! | `field_index` | the values of one field |
+//! | `numeric_index` | numbers by doc ID and in order |
+//! | `geometry` | points and polygons |
+//! | `text_indexing` | from texts to term vectors and postings |
+//! | `term_vector` | the terms of a text, with their positions |
+//! | `inverted_index` | terms or tags, with their posting lists |
+//! | `term_dictionary` | terms in sorted order |
+//! | `posting_list` | the documents of a term |
+//! | `posting_block` | 128 compressed postings, with a bound for their scores |
+//! | `persist` | saving and loading |
+//! | `byte_column` | byte strings by ID |
+//! | `varint` | variable-length integers |
+//!
+//! A document keeps its ID while it changes, and the IDs of removed documents are reused.
 
+mod byte_column;
+pub(super) mod doc_set;
+mod doc_table;
 pub(super) mod document_source;
 pub(super) mod field_index;
 pub(super) mod geometry;
 pub(super) mod inverted_index;
+pub(super) mod numeric_index;
+mod persist;
+pub(super) mod posting_block;
+pub(super) mod posting_list;
 pub(super) mod shard_indexes;
+mod term_dictionary;
+pub(super) mod term_vector;
+pub(super) mod text_indexing;
+mod varint;
 
-use std::{borrow::Cow, collections::BTreeSet, sync::Arc};
+use std::{borrow::Cow, collections::VecDeque, sync::Arc};
 
-use hashbrown::HashTable;
-use roaring::RoaringBitmap;
 use xxhash_rust::xxh3::xxh3_64;
 
 use self::{
-    field_index::{FieldIndex, FieldValues, IndexedText, ParsedField},
+    doc_table::DocTable,
+    field_index::{FieldIndex, FieldValues, NUMBER_SEPARATOR, ParsedField},
     inverted_index::{ActiveSearches, InvertedIndex},
+    text_indexing::{TextField, analyze, text_fields},
 };
 use super::{
     aggregate::row_value::RowValue,
     schema::{FieldSchema, FieldType, IndexDefinition},
-    text::{
-        phonetics::phonetic_code,
-        tokenizer::{
-            PHONETIC_PREFIX, STEM_PREFIX, SYNONYM_PREFIX, TextLanguage, for_each_token,
-            prefixed_term,
-        },
-    },
+    text::tokenizer::TextLanguage,
     vector::vector_index::VectorIndex,
 };
 use crate::call::UnixMs;
 
-/// The approximate overhead of a document, besides its key and fields.
-const DOCUMENT_OVERHEAD_BYTES: usize = 100;
+/// How many changes of documents are kept for running searches. One that has missed more tests all
+/// its remaining candidates.
+const RECENT_CHANGES_MAX: usize = if cfg!(test) { 64 } else { 16_384 };
 
 /// One search index on one shard.
 #[derive(Debug)]
 pub(crate) struct DocumentIndex {
     pub(super) definition: Arc<IndexDefinition>,
-    documents: Vec<Option<Box<IndexedDocument>>>,
-    free_doc_ids: Vec<u32>,
-    doc_ids: HashTable<u32>,
-    pub(super) live_docs: RoaringBitmap,
+    pub(super) docs: DocTable,
     /// The inverted index that all text fields share.
     pub(super) terms: InvertedIndex,
     pub(super) fields: Vec<FieldIndex>,
-    expiries: BTreeSet<(UnixMs, u32)>,
-    changes: ChangedDocs,
-    /// The total number of tokens in all documents.
-    pub(super) total_tokens: u64,
+    pub(super) text_fields: Vec<TextField>,
+    changes: DocChanges,
     /// The number of documents that were skipped because a field had an invalid value.
     pub(super) indexing_failures: u64,
-    bytes: usize,
+    /// The key of the last such document, and the position of the attribute.
+    pub(super) last_failure: Option<(Box<[u8]>, usize)>,
 }
 
-/// Documents that changed while searches were running. A search runs in several steps, and must not
-/// miss a document that matches throughout.
+/// The documents that were added, changed or removed while searches were running. A search runs in
+/// several steps, and tests those again.
 #[derive(Debug, Default)]
-struct ChangedDocs {
-    searches: ActiveSearches,
-    /// `recent` has the changes since the search with this ID started.
-    since_search: u64,
-    recent: RoaringBitmap,
-    /// Earlier changes, which older searches may still need.
-    older: RoaringBitmap,
-}
-
-/// The metadata of a document.
-#[derive(Debug)]
-pub(super) struct IndexedDocument {
-    pub(super) key: Box<[u8]>,
-    /// When it was first indexed. Ties are broken in favor of older documents.
-    pub(super) indexed_at: UnixMs,
-    /// When the document or one of its fields expires.
-    expires_at: Option<UnixMs>,
-    pub(super) score: f64,
-    /// The number of tokens.
-    pub(super) token_count: u32,
-    /// The frequency of its most frequent term.
-    pub(super) max_term_freq: u32,
-    bytes: usize,
+struct DocChanges {
+    /// The number of all changes so far.
+    count: u64,
+    /// The doc IDs of the latest changes.
+    recent: VecDeque<u32>,
+    has_searches: bool,
 }
 
 /// Returns the value of a field, converted for an attribute.
 pub(super) type FieldGetter<'v> = dyn Fn(&[u8], Option<&FieldSchema>) -> Option<Cow<'v, [u8]>> + 'v;
 
-impl ChangedDocs {
-    fn set_active_searches(&mut self, searches: ActiveSearches) {
-        self.searches = searches;
-        match searches.oldest_id {
-            None if self.recent.is_empty() && self.older.is_empty() => {}
-            None => *self = Self { searches, since_search: searches.last_id, ..Self::default() },
-            Some(oldest) if oldest > self.since_search => {
-                self.older = std::mem::take(&mut self.recent);
-                self.since_search = searches.last_id;
-            }
-            Some(_) => {}
+/// The new state of a field of a document.
+#[derive(Default)]
+struct FieldChange<'v> {
+    at: usize,
+    hash: u64,
+    value: Option<Cow<'v, [u8]>>,
+    parsed: Option<ParsedField>,
+}
+
+impl DocChanges {
+    fn record(&mut self, doc_id: u32) {
+        self.count += 1;
+        if !self.has_searches {
+            self.recent = VecDeque::new();
+            return;
         }
+        if self.recent.len() == RECENT_CHANGES_MAX {
+            self.recent.pop_front();
+        }
+        self.recent.push_back(doc_id);
     }
 }
 
 impl DocumentIndex {
     pub(super) fn new(definition: Arc<IndexDefinition>) -> Self {
         Self {
-            fields: definition.attributes.iter().map(FieldIndex::new).collect(),
-            definition,
-            documents: Vec::new(),
-            free_doc_ids: Vec::new(),
-            doc_ids: HashTable::new(),
-            live_docs: RoaringBitmap::new(),
+            docs: DocTable::new(definition.default_score),
             terms: InvertedIndex::default(),
-            expiries: BTreeSet::new(),
-            changes: ChangedDocs::default(),
-            total_tokens: 0,
+            fields: definition.attributes.iter().map(FieldIndex::new).collect(),
+            text_fields: text_fields(&definition),
+            definition,
+            changes: DocChanges::default(),
             indexing_failures: 0,
-            bytes: 0,
+            last_failure: None,
         }
     }
 
@@ -130,26 +137,27 @@ impl DocumentIndex {
     pub(super) fn update_definition(&mut self, definition: Arc<IndexDefinition>) {
         let added = definition.attributes.iter().skip(self.fields.len());
         self.fields.extend(added.map(FieldIndex::new));
+        self.text_fields = text_fields(&definition);
         self.definition = definition;
     }
 
     pub(super) fn doc_id(&self, key: &[u8]) -> Option<u32> {
-        let is_match =
-            |doc_id: &u32| self.document(*doc_id).is_some_and(|known| *known.key == *key);
-        self.doc_ids.find(xxh3_64(key), is_match).copied()
+        self.docs.doc_id(key)
     }
 
-    pub(super) fn document(&self, doc_id: u32) -> Option<&IndexedDocument> {
-        self.documents.get(doc_id as usize)?.as_deref()
+    /// The key of a document. `None` if the ID is free.
+    #[inline]
+    pub(super) fn key(&self, doc_id: u32) -> Option<&[u8]> {
+        self.docs.key(doc_id)
     }
 
     pub(super) fn len(&self) -> u64 {
-        self.live_docs.len()
+        self.docs.len() as u64
     }
 
     /// The number of doc IDs that were ever allocated.
     pub(super) fn doc_ids_used(&self) -> usize {
-        self.documents.len()
+        self.docs.ids_used()
     }
 
     /// Indexes the current state of a document. It is removed if a field has an invalid value.
@@ -174,185 +182,96 @@ impl DocumentIndex {
             if existing_id.map_or(0, |doc_id| self.fields[at].hash(doc_id)) == hash {
                 continue;
             }
-            let parsed = match &value {
-                None => None,
-                Some(value) => match ParsedField::parse(attribute, value) {
-                    Some(parsed) => Some(parsed),
-                    None => {
-                        self.indexing_failures += 1;
-                        return self.remove(key);
-                    }
-                },
-            };
-            changes.push((at, hash, value, parsed));
+            let parse = |value| ParsedField::parse(attribute, value, definition.is_json);
+            let parsed = value.as_deref().and_then(parse);
+            if value.is_some() && parsed.is_none() {
+                self.indexing_failures += 1;
+                self.last_failure = Some((key.into(), at));
+                return self.remove(key);
+            }
+            changes.push(FieldChange { at, hash, value, parsed });
         }
-        let doc_id = existing_id.unwrap_or_else(|| self.add(key, now));
-        if self.changes.searches.oldest_id.is_some() {
-            self.changes.recent.insert(doc_id);
-        }
-        for (at, hash, value, parsed) in changes {
+        let doc_id = existing_id.unwrap_or_else(|| self.docs.add(key, now));
+        self.apply_changes(doc_id, changes, language);
+        self.docs.set_expiry(doc_id, expires_at);
+        self.docs.set_score(doc_id, score_of(&definition, fields));
+    }
+
+    fn apply_changes(
+        &mut self,
+        doc_id: u32,
+        changes: Vec<FieldChange<'_>>,
+        language: TextLanguage,
+    ) {
+        self.changes.record(doc_id);
+        let (definition, mut texts) = (&*self.definition, Vec::new());
+        for FieldChange { at, hash, value, parsed } in changes {
             let attribute = &definition.attributes[at];
-            self.fields[at].set_metadata(attribute, doc_id, hash, value.as_deref());
+            let is_separator = |byte: &u8| definition.is_json && *byte == NUMBER_SEPARATOR;
+            let first_value = value.as_deref().and_then(|value| value.split(is_separator).next());
+            self.fields[at].set_metadata(attribute, doc_id, hash, first_value.unwrap_or_default());
             match parsed {
-                Some(ParsedField::Text(text)) => self.put_text(at, doc_id, Some(&text), language),
+                Some(ParsedField::Text(text)) => {
+                    let terms = &mut self.terms;
+                    texts.push((at, analyze(terms, definition, attribute, &text, language)));
+                }
                 None if matches!(attribute.kind, FieldType::Text { .. }) => {
-                    self.put_text(at, doc_id, None, language);
+                    texts.push((at, Vec::new()));
                 }
                 parsed => self.fields[at].put(doc_id, parsed),
             }
         }
-        self.update_metadata(doc_id, expires_at, score_of(&definition, fields));
-    }
-
-    fn add(&mut self, key: &[u8], now: UnixMs) -> u32 {
-        let document = Box::new(IndexedDocument {
-            key: key.into(),
-            indexed_at: now,
-            expires_at: None,
-            score: 1.0,
-            token_count: 0,
-            max_term_freq: 0,
-            bytes: 0,
-        });
-        let doc_id = self.free_doc_ids.pop().unwrap_or_else(|| {
-            self.documents.push(None);
-            (self.documents.len() - 1) as u32
-        });
-        self.documents[doc_id as usize] = Some(document);
-        self.live_docs.insert(doc_id);
-        let documents = &self.documents;
-        let hash = |doc_id: &u32| {
-            documents[*doc_id as usize].as_ref().map_or(0, |document| xxh3_64(&document.key))
-        };
-        self.doc_ids.insert_unique(xxh3_64(key), doc_id, hash);
-        doc_id
-    }
-
-    /// Tokenizes a text, and replaces the document's previous text in that field.
-    fn put_text(&mut self, at: usize, doc_id: u32, text: Option<&str>, language: TextLanguage) {
-        let definition = Arc::clone(&self.definition);
-        let attribute = &definition.attributes[at];
-        let text = text.map(|text| self.index_text(&definition, attribute, doc_id, text, language));
-        if let Some(old) = self.fields[at].put_text(doc_id, text) {
-            self.remove_postings(doc_id, &old);
+        if !texts.is_empty() {
+            self.replace_texts(doc_id, &texts);
         }
-    }
-
-    fn index_text(
-        &mut self,
-        definition: &IndexDefinition,
-        attribute: &FieldSchema,
-        doc_id: u32,
-        text: &str,
-        language: TextLanguage,
-    ) -> IndexedText {
-        let (mut found, mut position) = (Vec::new(), 0);
-        let FieldType::Text { stems, phonetic, .. } = &attribute.kind else {
-            return IndexedText::default();
-        };
-        if text.is_empty() && attribute.indexes_empty {
-            found.push((self.terms.add(b"", doc_id), position));
-        }
-        for_each_token(text, |word, _| {
-            if definition.is_stop_word(word) {
-                return;
-            }
-            position += 1;
-            let mut add = |term: &[u8]| found.push((self.terms.add(term, doc_id), position));
-            add(word.as_bytes());
-            if *stems && let Some(stem) = language.indexed_stem(word) {
-                add(&prefixed_term(STEM_PREFIX, stem.as_bytes()));
-            }
-            if phonetic.is_some()
-                && let Some(code) = phonetic_code(word)
-            {
-                add(&prefixed_term(PHONETIC_PREFIX, code.as_bytes()));
-            }
-            for group in definition.synonym_groups(word) {
-                add(&prefixed_term(SYNONYM_PREFIX, group));
-            }
-        });
-        IndexedText::new(found, position)
-    }
-
-    /// Removes a document from the posting lists of an old text, unless another of its texts has
-    /// the term.
-    fn remove_postings(&mut self, doc_id: u32, old: &IndexedText) {
-        for term in old.terms() {
-            let has = |field: &FieldIndex| {
-                field.text(doc_id).is_some_and(|text| !text.positions(term).is_empty())
-            };
-            if !self.fields.iter().any(has) {
-                self.terms.remove(term, doc_id);
-            }
-        }
-    }
-
-    /// Updates the metadata of a document.
-    fn update_metadata(&mut self, doc_id: u32, expires_at: Option<UnixMs>, score: f64) {
-        let texts = self.fields.iter().filter_map(|field| field.text(doc_id));
-        let (len, max_term_freq) =
-            texts.fold((0, 0), |(len, max_term_freq), text: &IndexedText| {
-                (len + text.token_count, max_term_freq.max(text.max_term_freq()))
-            });
-        let field_bytes: usize = self.fields.iter().map(|field| field.bytes_of(doc_id)).sum();
-        let Some(document) = self.documents[doc_id as usize].as_mut() else { return };
-        let bytes = DOCUMENT_OVERHEAD_BYTES + document.key.len() + field_bytes;
-        self.bytes = self.bytes + bytes - document.bytes;
-        self.total_tokens = self.total_tokens + u64::from(len) - u64::from(document.token_count);
-        if document.expires_at != expires_at {
-            if let Some(old) = document.expires_at {
-                self.expiries.remove(&(old, doc_id));
-            }
-            self.expiries.extend(expires_at.map(|expires_at| (expires_at, doc_id)));
-        }
-        (document.expires_at, document.score, document.bytes) = (expires_at, score, bytes);
-        (document.token_count, document.max_term_freq) = (len, max_term_freq);
     }
 
     pub(super) fn remove(&mut self, key: &[u8]) {
         let Some(doc_id) = self.doc_id(key) else { return };
-        let definition = Arc::clone(&self.definition);
-        for (at, attribute) in definition.attributes.iter().enumerate() {
-            self.fields[at].set_metadata(attribute, doc_id, 0, None);
-            if matches!(attribute.kind, FieldType::Text { .. }) {
-                self.put_text(at, doc_id, None, definition.language);
-            } else {
-                self.fields[at].put(doc_id, None);
-            }
-        }
-        if let Ok(entry) = self.doc_ids.find_entry(xxh3_64(key), |known| *known == doc_id) {
-            entry.remove();
-        }
-        let document = self.documents[doc_id as usize].take().expect("it was found");
-        if let Some(expires_at) = document.expires_at {
-            self.expiries.remove(&(expires_at, doc_id));
-        }
-        self.bytes -= document.bytes;
-        self.total_tokens -= u64::from(document.token_count);
-        self.live_docs.remove(doc_id);
-        self.free_doc_ids.push(doc_id);
+        let present = (0..self.fields.len()).filter(|at| self.fields[*at].hash(doc_id) != 0);
+        let changes = present.map(|at| FieldChange { at, ..FieldChange::default() }).collect();
+        self.apply_changes(doc_id, changes, self.definition.language);
+        self.docs.remove(doc_id);
     }
 
     /// Takes the keys of up to `count` documents that have expired or have an expired field.
     pub(super) fn take_expired(&mut self, now: UnixMs, count: usize) -> Vec<Box<[u8]>> {
-        let mut keys = Vec::new();
-        while keys.len() < count
-            && let Some((expires_at, doc_id)) =
-                self.expiries.first().copied().filter(|(expires_at, _)| *expires_at <= now)
-        {
-            self.expiries.remove(&(expires_at, doc_id));
-            if let Some(document) = self.documents[doc_id as usize].as_mut() {
-                document.expires_at = None;
-                keys.push(document.key.clone());
-            }
-        }
-        keys
+        (0..count).map_while(|_| self.docs.take_expired(now).map(Box::from)).collect()
+    }
+
+    /// The first value of each document in a numeric field, or NaN. It may end before the highest
+    /// doc ID.
+    pub(super) fn number_column(&self, at: usize) -> Option<&[f64]> {
+        Some(self.fields[at].numbers()?.column.first_values())
+    }
+
+    /// The first value of a document in a numeric field.
+    #[inline]
+    pub(super) fn number(&self, at: usize, doc_id: u32) -> Option<f64> {
+        self.fields[at].numbers()?.column.first_value(doc_id)
+    }
+
+    /// Whether the sort keys of a field are texts in a column.
+    #[inline]
+    pub(super) fn has_sort_texts(&self, at: usize) -> bool {
+        let attribute = &self.definition.attributes[at];
+        attribute.is_sortable
+            && !matches!(attribute.kind, FieldType::Numeric | FieldType::Vector(_))
+    }
+
+    /// The sort key of a document in a non-numeric `SORTABLE` field.
+    #[inline]
+    pub(super) fn sort_text(&self, at: usize, doc_id: u32) -> Option<&[u8]> {
+        self.fields[at].sort_text(doc_id).filter(|_| self.has_sort_texts(at))
     }
 
     /// The sort key of a document. `None` if it must be read from the document.
     pub(super) fn sort_value(&self, at: usize, doc_id: u32) -> Option<RowValue> {
-        self.fields[at].sort_value(&self.definition.attributes[at], doc_id)
+        if self.fields[at].numbers().is_some() {
+            return Some(self.number(at, doc_id).map_or(RowValue::Null, RowValue::Number));
+        }
+        let text = self.sort_text(at, doc_id).map(|text| RowValue::Text(text.to_vec()));
+        self.definition.attributes[at].is_sortable.then(|| text.unwrap_or_default())
     }
 
     /// The inverted index of a tag field.
@@ -365,7 +284,7 @@ impl DocumentIndex {
 
     /// Updates the set of running searches. Call it before documents change.
     pub(super) fn set_active_searches(&mut self, searches: ActiveSearches) {
-        self.changes.set_active_searches(searches);
+        self.changes.has_searches = searches.oldest_id.is_some();
         self.terms.set_active_searches(searches);
         for field in &mut self.fields {
             if let FieldValues::Tag(tags, _) = &mut field.values {
@@ -374,9 +293,16 @@ impl DocumentIndex {
         }
     }
 
-    /// The documents that changed since the oldest running search started.
-    pub(super) fn changed_docs(&self) -> RoaringBitmap {
-        &self.changes.recent | &self.changes.older
+    /// The number of times that a document was added, changed or removed.
+    pub(super) fn doc_change_count(&self) -> u64 {
+        self.changes.count
+    }
+
+    /// The doc IDs of the changes since their count was `count`. `None` if there were too many.
+    pub(super) fn docs_changed_since(&self, count: u64) -> Option<impl Iterator<Item = u32>> {
+        let DocChanges { count: now, recent, .. } = &self.changes;
+        let start = recent.len().checked_sub(usize::try_from(now - count).ok()?)?;
+        Some(recent.range(start..).copied())
     }
 
     /// The number of term and tag changes made while searches were running.
@@ -385,27 +311,20 @@ impl DocumentIndex {
         self.terms.change_count() + tags.map(InvertedIndex::change_count).sum::<u64>()
     }
 
-    /// Frees up to `count` documents of a dropped index. Returns whether more remains.
+    /// Frees about `count` documents of a dropped index. Returns whether more remains.
     pub(super) fn free_batch(&mut self, count: usize) -> bool {
-        self.documents.truncate(self.documents.len().saturating_sub(count));
-        (0..count).for_each(|_| {
-            self.expiries.pop_first();
-        });
         let has_fields =
             self.fields.iter_mut().fold(false, |has, field| field.free_batch(count) | has);
         // A document usually has a few terms of its own.
-        let has_terms = self.terms.free_batch(4 * count);
-        !self.documents.is_empty() || !self.expiries.is_empty() || has_fields || has_terms
+        self.terms.free_batch(4 * count) | self.docs.free_batch(count) | has_fields
     }
 
-    /// The frequency of a term in a document, with each field counted by its weight.
-    pub(super) fn term_frequency(&self, term: u32, doc_id: u32) -> f64 {
-        let weigh = |(field, attribute): (&FieldIndex, &FieldSchema)| {
-            let FieldType::Text { weight, .. } = attribute.kind else { return 0.0 };
-            let occurrences = field.text(doc_id).map_or(0, |text| text.positions(term).len());
-            occurrences as f64 * weight.trunc().max(1.0)
-        };
-        self.fields.iter().zip(&self.definition.attributes).map(weigh).sum()
+    /// The index of each vector field.
+    pub(super) fn vector_indexes_mut(&mut self) -> impl Iterator<Item = &mut VectorIndex> {
+        self.fields.iter_mut().filter_map(|field| match &mut field.values {
+            FieldValues::Vector(vectors) => Some(&mut **vectors),
+            _ => None,
+        })
     }
 
     /// Whether any HNSW graph has pending work.
@@ -417,10 +336,8 @@ impl DocumentIndex {
     /// (comparisons of numbers).
     pub(super) fn insert_pending_vectors(&mut self, work: usize) -> usize {
         let mut done = 0;
-        for field in &mut self.fields {
-            if let FieldValues::Vector(vectors) = &mut field.values
-                && done < work
-            {
+        for vectors in self.vector_indexes_mut() {
+            if done < work {
                 done += vectors.maintain_graph(work - done);
             }
         }
@@ -440,9 +357,8 @@ impl DocumentIndex {
 
     /// The approximate memory of the index.
     pub(super) fn bytes(&self) -> usize {
-        let tags = (0..self.fields.len()).filter_map(|at| self.tag_index(at));
-        let tags = tags.map(InvertedIndex::bytes).sum::<usize>();
-        self.bytes + self.terms.bytes() + tags + self.graph_bytes()
+        let fields = self.fields.iter().map(FieldIndex::bytes).sum::<usize>();
+        self.docs.bytes() + self.terms.bytes() + fields
     }
 }
 

@@ -231,15 +231,8 @@ impl Shard {
     /// When a document or one of its fields next expires.
     fn document_expiry(&self, key: &[u8]) -> Option<UnixMs> {
         let found = self.find_visible(INDEXED_DB, self.key(key), self.now)?;
-        let mut expires_at = self.expiry(found);
-        if Self::is_expiring_hash(found)
-            && let Ok(fields) = self.visible_hash(found)
-        {
-            fields.for_each_with_expiry(|_, time| {
-                expires_at = expires_at.into_iter().chain(time).min();
-            });
-        }
-        expires_at
+        let fields = Self::is_expiring_hash(found).then(|| self.visible_hash(found).ok()).flatten();
+        self.expiry(found).into_iter().chain(fields.and_then(|fields| fields.next_expiry())).min()
     }
 
     /// The current index definitions.
@@ -447,8 +440,8 @@ impl Shard {
         let Some(LocalIndex { index, .. }) = self.search.find(id) else {
             return (Vec::new(), false);
         };
-        let live = index.live_docs.iter().filter_map(|id| index.document(id));
-        let keys: Vec<Box<[u8]>> = live.take(count).map(|document| document.key.clone()).collect();
+        let live = index.docs.live.iter().filter_map(|id| index.key(id));
+        let keys: Vec<Box<[u8]>> = live.take(count).map(Box::from).collect();
         let has_more = index.len() > keys.len() as u64;
         (keys, has_more)
     }

@@ -3,6 +3,7 @@
 pub(super) mod arguments;
 pub(super) mod ast;
 mod explain;
+mod fuzzy;
 pub(super) mod matcher;
 mod parser;
 pub(super) mod request;

@@ -387,7 +387,8 @@ impl SearchRequest {
         let is_sorted = self.sort_by.is_some()
             || self.query.knn.is_some()
             || matches!(self.output, RequestOutput::Rows(_));
-        (self.with_scores || !is_sorted) && self.query.has_terms()
+        let uses_terms = self.result_limit() > 0 && self.scorer != ScorerKind::DocScore;
+        (self.with_scores || !is_sorted) && uses_terms && self.query.has_terms()
     }
 }
 

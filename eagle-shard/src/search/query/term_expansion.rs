@@ -1,62 +1,89 @@
 //! Term expansion for prefix, suffix, wildcard and fuzzy patterns: `sea*`, `*gle`, `w'e?gle'`,
 //! `%eagel%`.
 //!
-//! The term dictionary is sorted, so a prefix is a range. For all other patterns every term is
-//! tested, in steps of bounded work. Invariant: after [`TermExpansion::advance`], all current
-//! matching terms are known, as far as the scan has come.
+//! The term dictionary is sorted, so a prefix is a range, and a Levenshtein automaton skips most of
+//! it. For all other patterns every term is tested. This runs in steps of bounded work. Invariant:
+//! after [`TermExpansion::catch_up`], all current matching terms are known, as far as the scan has
+//! come.
+
+use std::sync::Arc;
 
 use ahash::AHashMap;
-use roaring::RoaringBitmap;
 
-use super::ast::{ClauseKind, SearchQuery, TermPattern};
+use super::{
+    ast::{ClauseKind, SearchQuery, TermPattern},
+    fuzzy::{FuzzyAutomaton, FuzzyStep},
+    matcher::ScopeMask,
+};
 use crate::{
     glob::{self, MatchCase},
     search::{
-        index::{DocumentIndex, inverted_index::InvertedIndex},
+        index::{
+            DocumentIndex,
+            doc_set::{DocSet, DocSetBuilder},
+            inverted_index::InvertedIndex,
+            posting_block::ALL_FIELDS,
+        },
         text::tokenizer::{FIRST_PLAIN_TERM, edit_distance},
     },
 };
 
 /// The cost of testing a term, in work units (comparisons of numbers).
 const TERM_WORK: usize = 20;
-/// The cost of a fuzzy comparison.
+/// The cost of computing an edit distance without an automaton.
 const FUZZY_WORK: usize = 100;
 
-/// Matching terms, and the union of their posting lists at the time each was tested.
-#[derive(Clone, Debug, Default)]
+/// The terms that match a pattern.
+#[derive(Debug, Default)]
 pub(crate) struct ExpandedTerms {
     /// Sorted term IDs.
     pub(crate) ids: Vec<u32>,
-    pub(crate) documents: RoaringBitmap,
+    /// The union of their posting lists. It is exact for the documents that have not changed since
+    /// the expansion began.
+    pub(crate) documents: Arc<DocSet>,
     /// The change count of the inverted index at the last update.
     change_count: u64,
 }
 
 /// The inverted index that a pattern is expanded in: that of a tag attribute, or `None` for text.
-type TermSource = Option<usize>;
+pub(super) type TermSource = Option<usize>;
+
+/// A pattern, and where it is searched.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct PatternKey {
+    source: TermSource,
+    /// The mask of the fields whose postings count.
+    fields: u8,
+    pattern: TermPattern,
+}
 
 /// The patterns of a query with their matching terms.
 #[derive(Debug, Default)]
 pub(crate) struct TermExpansion {
-    /// Patterns that are still being expanded. The last one is next.
-    queue: Vec<PendingPattern>,
-    expanded: AHashMap<(TermSource, TermPattern), ExpandedTerms>,
+    /// The patterns that were not begun.
+    queue: Vec<PatternKey>,
+    scan: Option<PatternScan>,
+    expanded: AHashMap<PatternKey, ExpandedTerms>,
     /// The term change count of the index at the last update.
     change_count: u64,
+    /// The document change count of the index at the start.
+    doc_change_count: u64,
 }
 
+/// A pattern that is being expanded.
 #[derive(Debug)]
-struct PendingPattern {
-    source: TermSource,
-    pattern: TermPattern,
+struct PatternScan {
+    key: PatternKey,
+    automaton: Option<FuzzyAutomaton>,
     /// The first term that was not tested yet.
     next: Vec<u8>,
-    terms: ExpandedTerms,
+    ids: Vec<u32>,
+    documents: DocSetBuilder,
 }
 
 impl TermPattern {
     /// Whether the pattern must be expanded by scanning terms.
-    fn needs_expansion(&self) -> bool {
+    pub(super) fn needs_expansion(&self) -> bool {
         !matches!(self, Self::Term(_) | Self::Exact(_))
     }
 
@@ -87,129 +114,153 @@ impl TermPattern {
 }
 
 /// The inverted index of the text fields, or of a tag attribute.
-fn inverted_index(index: &DocumentIndex, source: TermSource) -> Option<&InvertedIndex> {
+pub(super) fn inverted_index(index: &DocumentIndex, source: TermSource) -> Option<&InvertedIndex> {
     source.map_or(Some(&index.terms), |attribute| index.tag_index(attribute))
 }
 
-impl ExpandedTerms {
-    fn add(&mut self, term_id: u32, inverted_index: &InvertedIndex) {
-        self.ids.push(term_id);
-        self.documents |= inverted_index.postings(term_id);
-    }
-
-    /// Adds matching terms that are new since the last update.
-    fn catch_up(
-        &mut self,
-        source: TermSource,
-        pattern: &TermPattern,
-        inverted_index: &InvertedIndex,
-    ) {
-        for (term, term_id) in inverted_index.added_since(self.change_count) {
-            if pattern.matches(term) && (source.is_some() || term >= FIRST_PLAIN_TERM) {
-                self.add(term_id, inverted_index);
+impl PatternScan {
+    fn new(key: PatternKey, index: &DocumentIndex) -> Self {
+        let first = if key.source.is_some() { &b""[..] } else { FIRST_PLAIN_TERM };
+        let automaton = match &key.pattern {
+            // Tags need not be UTF-8.
+            TermPattern::Fuzzy(word, edits_max) if key.source.is_none() => {
+                FuzzyAutomaton::new(word, *edits_max)
             }
-        }
-        self.change_count = inverted_index.change_count();
+            _ => None,
+        };
+        let next = first.max(key.pattern.literal_prefix()).to_vec();
+        let documents = DocSetBuilder::new(index.doc_ids_used());
+        Self { key, automaton, next, ids: Vec::new(), documents }
     }
 
-    fn sort(&mut self) {
-        self.ids.sort_unstable();
-        self.ids.dedup();
-    }
-}
-
-impl PendingPattern {
     /// Tests some terms. Returns the work done, and whether more remain.
     fn advance(&mut self, inverted_index: &InvertedIndex, work: usize) -> (usize, bool) {
-        let term_cost =
-            if matches!(self.pattern, TermPattern::Fuzzy(..)) { FUZZY_WORK } else { TERM_WORK };
-        let (mut done, mut next) = (0, None);
-        for (term, term_id) in inverted_index.terms_from(&self.next) {
-            if !term.starts_with(self.pattern.literal_prefix()) {
-                break;
-            }
+        let (pattern, mut done) = (&self.key.pattern, 0);
+        let is_slow = matches!(pattern, TermPattern::Fuzzy(..)) && self.automaton.is_none();
+        let (prefix, mut terms) = (pattern.literal_prefix(), inverted_index.terms_from(&self.next));
+        while let Some((term, term_id)) = terms.next()
+            && (prefix.is_empty() || term.starts_with(prefix))
+        {
             if done >= work {
-                next = Some(term.to_vec());
-                break;
+                self.next = term.to_vec();
+                return (done, true);
             }
-            done += term_cost;
-            if self.pattern.matches(term) {
-                self.terms.add(term_id, inverted_index);
-                done += TERM_WORK + inverted_index.postings(term_id).len() as usize / 8;
+            done += if is_slow { FUZZY_WORK } else { TERM_WORK };
+            let step = match &mut self.automaton {
+                Some(automaton) => automaton.step(term, &mut self.next),
+                None if pattern.matches(term) => FuzzyStep::Accepted,
+                None => FuzzyStep::Rejected,
+            };
+            match step {
+                FuzzyStep::Accepted => {
+                    let postings = inverted_index.postings(term_id);
+                    postings.add_to(&mut self.documents, self.key.fields);
+                    self.ids.push(term_id);
+                    done += TERM_WORK + postings.len() as usize / 2;
+                }
+                FuzzyStep::Rejected => {}
+                FuzzyStep::SkipAhead => terms.seek(&self.next),
+                FuzzyStep::End => break,
             }
         }
-        let has_more = next.is_some();
-        self.next = next.unwrap_or_default();
-        (done, has_more)
+        (done, false)
     }
 }
 
 impl TermExpansion {
     /// Prepares the expansion of all patterns of a query.
     pub(crate) fn new(query: &SearchQuery, index: &DocumentIndex) -> Self {
-        let mut expansion = Self { change_count: index.term_change_count(), ..Self::default() };
+        let mut expansion = Self {
+            change_count: index.term_change_count(),
+            doc_change_count: index.doc_change_count(),
+            ..Self::default()
+        };
         query.clause.visit_all(&mut |clause| match &clause.kind {
-            ClauseKind::Term { pattern, .. } => expansion.queue(None, pattern, index),
+            ClauseKind::Term { pattern, scope } if pattern.needs_expansion() => {
+                expansion.queue(None, ScopeMask::new(scope, index).bits, pattern, index);
+            }
             ClauseKind::Tags { attribute, patterns } => {
-                let source = Some(*attribute);
-                patterns.iter().for_each(|pattern| expansion.queue(source, pattern, index));
+                for pattern in patterns.iter().filter(|pattern| pattern.needs_expansion()) {
+                    expansion.queue(Some(*attribute), ALL_FIELDS, pattern, index);
+                }
             }
             _ => {}
         });
         expansion
     }
 
-    fn queue(&mut self, source: TermSource, pattern: &TermPattern, index: &DocumentIndex) {
-        let Some(dictionary) = inverted_index(index, source).filter(|_| pattern.needs_expansion())
-        else {
-            return;
-        };
-        let first = if source.is_some() { &b""[..] } else { FIRST_PLAIN_TERM };
-        let next = first.max(pattern.literal_prefix()).to_vec();
+    fn queue(
+        &mut self,
+        source: TermSource,
+        fields: u8,
+        pattern: &TermPattern,
+        index: &DocumentIndex,
+    ) {
+        let Some(dictionary) = inverted_index(index, source) else { return };
+        let key = PatternKey { source, fields, pattern: pattern.clone() };
         let terms =
             ExpandedTerms { change_count: dictionary.change_count(), ..ExpandedTerms::default() };
-        self.queue.push(PendingPattern { source, pattern: pattern.clone(), next, terms });
+        if self.expanded.insert(key.clone(), terms).is_none() {
+            self.queue.push(key);
+        }
     }
 
     /// Continues the expansion. Returns the work done, in work units.
     pub(crate) fn advance(&mut self, index: &DocumentIndex, work: usize) -> usize {
         let mut done = 0;
-        while done < work
-            && let Some(mut pending) = self.queue.pop()
-        {
-            let Some(dictionary) = inverted_index(index, pending.source) else { continue };
-            let (used, has_more) = pending.advance(dictionary, work - done);
+        while done < work {
+            let Some(scan) = &mut self.scan else {
+                let Some(key) = self.queue.pop() else { break };
+                let scan = self.scan.insert(PatternScan::new(key, index));
+                done += TERM_WORK + scan.automaton.as_ref().map_or(0, FuzzyAutomaton::build_work);
+                continue;
+            };
+            let dictionary = inverted_index(index, scan.key.source);
+            let (used, has_more) =
+                dictionary.map_or((0, false), |dictionary| scan.advance(dictionary, work - done));
             done += used;
-            if has_more {
-                self.queue.push(pending);
-            } else {
-                self.finish_pattern(pending);
+            if !has_more {
+                self.finish_scan();
             }
         }
         done
     }
 
-    fn finish_pattern(&mut self, mut pending: PendingPattern) {
-        pending.terms.sort();
-        self.expanded.insert((pending.source, pending.pattern), pending.terms);
+    fn finish_scan(&mut self) {
+        let Some(PatternScan { key, ids, documents, .. }) = self.scan.take() else { return };
+        let terms = self.expanded.entry(key).or_default();
+        terms.documents = Arc::new(documents.build());
+        terms.ids.extend(ids);
+        terms.ids.sort_unstable();
+        terms.ids.dedup();
     }
 
     /// Whether all patterns are expanded.
     pub(crate) fn is_complete(&self) -> bool {
-        self.queue.is_empty()
+        self.queue.is_empty() && self.scan.is_none()
+    }
+
+    /// If the query has patterns: the document change count for which their documents are exact.
+    pub(crate) fn doc_change_count(&self) -> Option<u64> {
+        (!self.expanded.is_empty()).then_some(self.doc_change_count)
     }
 
     /// Whether any text pattern matches more than `count` terms.
     pub(crate) fn has_more_terms_than(&self, count: u64) -> bool {
-        let words = self.expanded.iter().filter(|((source, _), _)| source.is_none());
-        words.into_iter().any(|(_, terms)| terms.ids.len() as u64 > count)
+        let mut words = self.expanded.iter().filter(|(key, _)| key.source.is_none());
+        words.any(|(_, terms)| terms.ids.len() as u64 > count)
+    }
+
+    /// The approximate memory of the terms and their documents.
+    pub(crate) fn bytes(&self) -> usize {
+        let bytes = |terms: &ExpandedTerms| size_of_val(&terms.ids[..]) + terms.documents.bytes();
+        self.expanded.values().map(bytes).sum()
     }
 
     /// Stops the expansion, omitting the terms that were not tested.
     pub(crate) fn stop_early(&mut self) {
-        while let Some(pending) = self.queue.pop() {
-            self.finish_pattern(pending);
-        }
+        self.finish_scan();
+        self.queue.clear();
     }
 
     /// Catches up with terms that were added to the index meanwhile. Returns whether its terms
@@ -219,22 +270,27 @@ impl TermExpansion {
         if std::mem::replace(&mut self.change_count, change_count) == change_count {
             return false;
         }
-        for ((source, pattern), terms) in &mut self.expanded {
-            if let Some(dictionary) = inverted_index(index, *source) {
-                terms.catch_up(*source, pattern, dictionary);
-                terms.sort();
-            }
-        }
-        for PendingPattern { source, pattern, terms, .. } in &mut self.queue {
-            if let Some(dictionary) = inverted_index(index, *source) {
-                terms.catch_up(*source, pattern, dictionary);
-            }
+        for (PatternKey { source, pattern, .. }, terms) in &mut self.expanded {
+            let Some(dictionary) = inverted_index(index, *source) else { continue };
+            let is_match = |(term, _): &(&[u8], u32)| {
+                pattern.matches(term) && (source.is_some() || *term >= FIRST_PLAIN_TERM)
+            };
+            let added = dictionary.added_since(terms.change_count).filter(is_match);
+            terms.ids.extend(added.map(|(_, term_id)| term_id));
+            terms.ids.sort();
+            terms.ids.dedup();
+            terms.change_count = dictionary.change_count();
         }
         true
     }
 
-    /// The terms that match a pattern.
-    pub(crate) fn terms(&self, source: TermSource, pattern: &TermPattern) -> ExpandedTerms {
-        self.expanded.get(&(source, pattern.clone())).cloned().unwrap_or_default()
+    /// The terms that match a pattern, with the documents that have them in these fields.
+    pub(super) fn terms(
+        &self,
+        source: TermSource,
+        fields: u8,
+        pattern: &TermPattern,
+    ) -> Option<&ExpandedTerms> {
+        self.expanded.get(&PatternKey { source, fields, pattern: pattern.clone() })
     }
 }

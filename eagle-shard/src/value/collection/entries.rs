@@ -156,6 +156,19 @@ impl<'a> CollectionView<'a> {
         }
     }
 
+    /// When the next visible field expires.
+    pub(crate) fn next_expiry(&self) -> Option<UnixMs> {
+        if let CollectionRepr::Large(elements, log) = self.repr
+            && let Some(tree) = elements.try_ordered_index()
+        {
+            let next = tree.iter_from(self.expired_count()).next()?;
+            return parse_expiry(log.read(next.offset()).value());
+        }
+        let mut next = None;
+        self.for_each_with_expiry(|_, time| next = next.into_iter().chain(time).min());
+        next
+    }
+
     /// Whether any visible field has an expiry.
     pub(crate) fn has_expiries(&self) -> bool {
         let now = self.visible_at.unwrap_or_default();

@@ -1,0 +1,426 @@
+//! Goes through the candidates of a search on one shard, counts the matches and keeps the best.
+//!
+//! | the candidates are exact, and the search wants | method |
+//! | --- | --- |
+//! | only the total | counts their bits |
+//! | the best by score | skips by score bounds, or by age if all scores are equal |
+//! | the first by a sortable field | compares the column with the worst result so far |
+//!
+//! Otherwise each candidate is tested. So is each one that has changed since the candidates were
+//! computed, because a search runs in several slices.
+
+use super::{
+    shard_search::{DOC_READ_WORK, HitRank, RankOrder, WORK_PER_SLICE},
+    top_hits::{ScoredHits, SearchHit, TopHits},
+};
+use crate::{
+    search::{
+        aggregate::row_value::RowValue,
+        index::{
+            DocumentIndex,
+            doc_set::{DocSet, DocSetBuilder, set_bits},
+        },
+        query::{
+            matcher::{Candidates, QueryMatcher, ScorePlan, distance},
+            request::SearchRequest,
+            term_expansion::TermExpansion,
+        },
+        vector::vector_index::{HnswOutcome, HnswSearch, HnswTarget},
+    },
+    shard::Shard,
+};
+
+/// The cost of handling a candidate besides testing it, in work units (comparisons of numbers).
+const CANDIDATE_WORK: usize = 20;
+/// The position after the last candidate.
+const END: u32 = u32::MAX;
+
+/// What a slice works on.
+#[derive(Clone, Copy)]
+pub(super) struct ScanContext<'a> {
+    pub(super) request: &'a SearchRequest,
+    pub(super) shard: &'a Shard,
+    pub(super) index: &'a DocumentIndex,
+}
+
+/// The progress of a search through its candidates.
+#[derive(Debug)]
+pub(super) struct MatchScan {
+    pub(super) matcher: QueryMatcher,
+    candidates: Candidates,
+    /// The candidates before this doc ID are done.
+    next: u32,
+    /// Documents that were taken from exact candidates because they have changed.
+    changed: Vec<u32>,
+    /// The document change count of the index when the scan began, and at its last slice.
+    first_change_count: u64,
+    change_count: u64,
+    /// The HNSW search that narrows the candidates before they are tested.
+    graph_search: Option<HnswSearch>,
+    /// It is chosen when exact candidates are first ranked.
+    method: Option<RankMethod>,
+    pub(super) total: u64,
+    pub(super) top: TopHits,
+}
+
+/// How exact candidates that cannot be among the best are skipped.
+#[derive(Debug)]
+enum RankMethod {
+    Count,
+    Score(ScorePlan),
+    /// By the sort keys of this attribute.
+    Column(usize),
+    /// None is skipped.
+    All,
+}
+
+impl SearchRequest {
+    /// The attribute and target of the HNSW search: the nearest vectors, or those within a radius.
+    fn graph_target(&self) -> Option<(usize, HnswTarget<'_>)> {
+        let Some(knn) = &self.query.knn else {
+            let (attribute, radius, vector) = self.query.vector_range()?;
+            return Some((attribute, HnswTarget::within(vector, radius)));
+        };
+        let target = HnswTarget::nearest(&knn.vector, knn.count, knn.ef_runtime);
+        (!knn.is_exact).then_some((knn.attribute, target))
+    }
+}
+
+/// Adds the documents that have changed since the patterns were expanded.
+fn add_changed(candidates: &mut Candidates, change_count: u64, index: &DocumentIndex) {
+    let Some(changed) = index.docs_changed_since(change_count) else {
+        candidates.documents = DocSet::Dense(index.docs.live.clone());
+        return;
+    };
+    let mut all = DocSetBuilder::new(index.doc_ids_used());
+    all.insert_all(&candidates.documents);
+    changed.for_each(|doc_id| all.insert(doc_id));
+    candidates.documents = all.build();
+}
+
+impl MatchScan {
+    pub(super) fn new(
+        matcher: QueryMatcher,
+        expansion: &TermExpansion,
+        ScanContext { request, index, .. }: ScanContext<'_>,
+    ) -> Self {
+        let mut candidates = matcher.candidates(index);
+        let change_count = expansion.doc_change_count().unwrap_or(index.doc_change_count());
+        if change_count != index.doc_change_count() {
+            add_changed(&mut candidates, change_count, index);
+        }
+        let documents = &mut candidates.documents;
+        if let Some(keys) = &request.in_keys {
+            documents.intersect(keys.iter().filter_map(|key| index.doc_id(key)).collect());
+        }
+        if let Some(knn) = &request.query.knn {
+            documents.intersect_bitmap(&index.fields[knn.attribute].docs_with_field);
+        }
+        let graph_search = request.graph_target().and_then(|(attribute, target)| {
+            index.fields[attribute].vectors()?.start_search(&target, &documents.to_roaring())
+        });
+        candidates.is_exact &= graph_search.is_none();
+        Self {
+            matcher,
+            candidates,
+            next: 0,
+            changed: Vec::new(),
+            first_change_count: index.doc_change_count(),
+            change_count,
+            graph_search,
+            method: None,
+            total: 0,
+            top: TopHits::new(request.result_limit(), request.order_on_shards()),
+        }
+    }
+
+    /// Replaces the matcher, after the terms of the index have changed.
+    pub(super) fn set_matcher(&mut self, matcher: QueryMatcher) {
+        (self.matcher, self.method) = (matcher, None);
+    }
+
+    /// Whether all candidates are done.
+    pub(super) fn is_complete(&self) -> bool {
+        self.next == END && self.changed.is_empty() && self.graph_search.is_none()
+    }
+
+    /// Whether a document may have stopped matching since it was found.
+    pub(super) fn may_be_stale(&self, index: &DocumentIndex) -> bool {
+        self.first_change_count != index.doc_change_count()
+    }
+
+    /// Its approximate memory.
+    pub(super) fn bytes(&self) -> usize {
+        self.top.bytes() + self.candidates.documents.bytes() + size_of_val(&self.changed[..])
+    }
+
+    /// Sets aside the exact candidates that have changed since the last slice.
+    fn catch_up(&mut self, ScanContext { shard, index, .. }: ScanContext<'_>) {
+        let count = std::mem::replace(&mut self.change_count, index.doc_change_count());
+        let Candidates { documents, is_exact } = &mut self.candidates;
+        *is_exact &= shard.foreign_slots.is_none();
+        if !*is_exact || count == self.change_count {
+            return;
+        }
+        let Some(changed) = index.docs_changed_since(count) else {
+            *is_exact = false;
+            return;
+        };
+        let is_pending = |doc_id: &u32| *doc_id >= self.next && documents.contains(*doc_id);
+        let changed: DocSet = changed.filter(is_pending).collect();
+        documents.subtract(&changed);
+        self.changed.extend(changed.iter_from(0));
+    }
+
+    /// Handles candidates until the slice's budget is used up, of which `work` is spent.
+    pub(super) fn advance(&mut self, context: ScanContext<'_>, mut work: usize) {
+        self.catch_up(context);
+        work += self.advance_graph_search(context);
+        let is_streaming = context.request.is_streaming();
+        while work < WORK_PER_SLICE && self.graph_search.is_none() && !self.is_complete() {
+            if is_streaming && self.top.hits.len() * DOC_READ_WORK > WORK_PER_SLICE {
+                break;
+            }
+            let budget = WORK_PER_SLICE - work;
+            work += match self.changed.pop() {
+                Some(doc_id) => self.test_and_rank(doc_id, context),
+                None if self.candidates.is_exact => self.rank_matches(context, budget),
+                None => self.test_candidates(context, budget),
+            };
+        }
+    }
+
+    /// Hands the matches to `collect` in batches, until the slice's budget is used up. `collect`
+    /// returns the work that it has done.
+    pub(super) fn stream(
+        &mut self,
+        context: ScanContext<'_>,
+        mut work: usize,
+        batch_max: usize,
+        collect: &mut dyn FnMut(&[u32]) -> usize,
+    ) {
+        self.catch_up(context);
+        work += self.advance_graph_search(context);
+        let mut batch = Vec::new();
+        while work < WORK_PER_SLICE && self.graph_search.is_none() && !self.is_complete() {
+            batch.clear();
+            if let Some(doc_id) = self.changed.pop() {
+                batch.extend(self.test(doc_id, context, &mut work).then_some(doc_id));
+            }
+            while batch.len() < batch_max && work < WORK_PER_SLICE && self.changed.is_empty() {
+                let Some((base, word)) = self.take_word() else { break };
+                for doc_id in set_bits(base, word) {
+                    if batch.len() == batch_max || work >= WORK_PER_SLICE {
+                        self.next = doc_id;
+                        break;
+                    }
+                    if self.candidates.is_exact || self.test(doc_id, context, &mut work) {
+                        batch.push(doc_id);
+                    }
+                }
+            }
+            if !batch.is_empty() {
+                batch.sort_unstable();
+                self.total += batch.len() as u64;
+                work += batch.len() + collect(&batch);
+            }
+        }
+    }
+
+    /// Ends the scan after a timeout.
+    pub(super) fn stop_early(&mut self, context: ScanContext<'_>) {
+        if let Some(graph_search) = self.graph_search.take()
+            && let Some((attribute, _)) = context.request.graph_target()
+            && let Some(vectors) = context.index.fields[attribute].vectors()
+        {
+            // The nearest so far, which need not be the true nearest.
+            self.candidates.documents.intersect(vectors.results(graph_search).iter().collect());
+            self.advance(context, 0);
+        }
+        self.next = END;
+        self.changed.clear();
+    }
+
+    /// Continues the HNSW search. When it ends, only its results remain candidates. Returns the
+    /// work done.
+    fn advance_graph_search(&mut self, context: ScanContext<'_>) -> usize {
+        let Some(mut graph_search) = self.graph_search.take() else { return 0 };
+        let Some((attribute, target)) = context.request.graph_target() else { return 0 };
+        let Some(vectors) = context.index.fields[attribute].vectors() else { return 0 };
+        let accepts = |doc_id| {
+            let mut work = 0;
+            let is_wanted =
+                self.candidates.documents.contains(doc_id) && self.test(doc_id, context, &mut work);
+            (work, is_wanted)
+        };
+        let (work, outcome) =
+            vectors.continue_search(&mut graph_search, &target, accepts, WORK_PER_SLICE);
+        match outcome {
+            HnswOutcome::InProgress => self.graph_search = Some(graph_search),
+            HnswOutcome::UseBruteForce => {}
+            HnswOutcome::Complete => {
+                self.candidates.documents.intersect(vectors.results(graph_search).iter().collect());
+            }
+        }
+        work
+    }
+
+    /// Takes the next candidates that share a word of 64 bits.
+    #[inline]
+    fn take_word(&mut self) -> Option<(u32, u64)> {
+        let word = self.candidates.documents.next_word(self.next);
+        self.next = word.map_or(END, |(base, _)| base.saturating_add(64));
+        word
+    }
+
+    /// Whether a document exists, matches, and is in a slot that this shard owns.
+    fn test(&self, doc_id: u32, context: ScanContext<'_>, work: &mut usize) -> bool {
+        let ScanContext { shard, index, .. } = context;
+        *work += self.matcher.cost(index, doc_id);
+        let is_foreign = |key| shard.is_foreign_key(key);
+        index.docs.live.contains(doc_id)
+            && self.matcher.matches(index, doc_id)
+            && !(shard.foreign_slots.is_some() && index.key(doc_id).is_some_and(is_foreign))
+    }
+
+    /// Tests a candidate, and ranks it if it matches. Returns the work done.
+    fn test_and_rank(&mut self, doc_id: u32, context: ScanContext<'_>) -> usize {
+        let mut work = CANDIDATE_WORK;
+        if self.test(doc_id, context, &mut work) {
+            self.total += 1;
+            work += self.rank(doc_id, context);
+        }
+        work
+    }
+
+    /// Tests the next word of candidates. Returns the work done.
+    fn test_candidates(&mut self, context: ScanContext<'_>, budget: usize) -> usize {
+        let (base, word) = self.take_word().unwrap_or_default();
+        let mut work = 1;
+        for doc_id in set_bits(base, word) {
+            if work > budget {
+                self.next = doc_id;
+                break;
+            }
+            work += self.test_and_rank(doc_id, context);
+        }
+        work
+    }
+
+    fn choose_method(&self, ScanContext { request, index, .. }: ScanContext<'_>) -> RankMethod {
+        match (request.order_on_shards(), &request.sort_by) {
+            _ if self.top.limit() == 0 => RankMethod::Count,
+            _ if request.is_streaming() => RankMethod::All,
+            (RankOrder::Score, _) => RankMethod::Score(self.matcher.score_plan(index, self.next)),
+            (RankOrder::Field { .. }, Some((name, _)))
+                if !request.query.distance_names().contains(name) =>
+            {
+                index.definition.attribute_index(name).map_or(RankMethod::All, RankMethod::Column)
+            }
+            _ => RankMethod::All,
+        }
+    }
+
+    /// Counts and ranks some exact candidates. Returns the work done.
+    fn rank_matches(&mut self, context: ScanContext<'_>, budget: usize) -> usize {
+        let (mut method, from) = (self.method.take(), self.next);
+        let (index, mut work) = (context.index, 1);
+        match method.get_or_insert_with(|| self.choose_method(context)) {
+            RankMethod::Count => self.next = END,
+            RankMethod::Score(ScorePlan::Pruned(pruner)) => {
+                let (matches, hits) = (&self.candidates.documents, &mut self.top);
+                let collector = &mut ScoredHits { top: hits, index };
+                (self.next, work) =
+                    pruner.advance((&self.matcher, index), matches, from, budget, collector);
+            }
+            method => work = self.rank_words(method, context, budget),
+        }
+        self.method = method;
+        self.total += self.candidates.documents.count_in(from..self.next);
+        work
+    }
+
+    /// Ranks exact candidates, 64 at a time. Returns the work done.
+    fn rank_words(
+        &mut self,
+        method: &RankMethod,
+        context: ScanContext<'_>,
+        budget: usize,
+    ) -> usize {
+        let (index, mut work) = (context.index, 0);
+        let word_count = if matches!(method, RankMethod::All) { 1 } else { usize::MAX };
+        for _ in 0..word_count {
+            let Some((base, word)) = self.take_word() else { break };
+            let wanted = match method {
+                RankMethod::Score(ScorePlan::Constant) => self.top.filter_by_age(base, word, index),
+                RankMethod::Column(at) => self.top.filter_by_column((base, word), *at, index),
+                _ => word,
+            };
+            work += 1 + word.count_ones() as usize / 2;
+            for doc_id in set_bits(base, wanted) {
+                work += CANDIDATE_WORK + self.rank(doc_id, context);
+                if work > budget {
+                    self.next = doc_id + 1;
+                    break;
+                }
+            }
+            if work > budget {
+                break;
+            }
+        }
+        work
+    }
+
+    /// Offers a match to the best hits. Returns the work done.
+    fn rank(&mut self, document: u32, context: ScanContext<'_>) -> usize {
+        let ScanContext { request, index, .. } = context;
+        if self.top.limit() == 0 {
+            return 0;
+        }
+        let (indexed_at_ms, mut work) = (index.docs.indexed_at_ms(document), 0);
+        let mut rank = HitRank { indexed_at_ms, ..HitRank::default() };
+        if request.with_scores || request.order() == RankOrder::Score && !request.is_streaming() {
+            rank.score = self.matcher.score(index, document);
+            work += 4 * self.matcher.cost(index, document);
+        }
+        if let Some(knn) = &request.query.knn {
+            let distance = distance(index, knn.attribute, &knn.vector, document);
+            let Some(distance) = distance else { return work };
+            rank.distance = distance;
+            work += knn.vector.bytes() / 16;
+        }
+        if let Some((name, _)) = &request.sort_by {
+            rank.sort_key = self.sort_key(name, document, rank.distance, context, &mut work);
+            if let RowValue::Text(text) = &rank.sort_key {
+                // So a slice copies about as many bytes as a response holds.
+                work += text.len() / 4;
+            }
+        }
+        work + self.top.offer(SearchHit { document, rank }, index)
+    }
+
+    fn sort_key(
+        &self,
+        name: &[u8],
+        document: u32,
+        knn_distance: f64,
+        ScanContext { request, shard, index }: ScanContext<'_>,
+        work: &mut usize,
+    ) -> RowValue {
+        if request.query.knn.as_ref().is_some_and(|knn| knn.distance_name == name) {
+            return RowValue::Number(knn_distance);
+        }
+        if let Some(distance) = self.matcher.distance(index, name, document) {
+            return RowValue::Number(distance);
+        }
+        let attribute = index.definition.attribute_index(name);
+        if let Some(sorted) = attribute.and_then(|at| index.sort_value(at, document)) {
+            return sorted;
+        }
+        *work += DOC_READ_WORK;
+        let source = index.key(document).and_then(|key| shard.document_source(key));
+        let path = index.definition.field_path(name);
+        let field = source.as_ref().and_then(|source| source.field(path));
+        field.map_or(RowValue::Null, |value| RowValue::Text(value.into_owned()))
+    }
+}

@@ -1,0 +1,217 @@
+//! Compiles a query for one index: resolves its terms and tags to IDs, and estimates the cost and
+//! the number of matches of each clause.
+
+use std::sync::Arc;
+
+use super::{
+    MatchKind, MatchNode, ScopeMask, ScorerKind, TagSet, TermSet, TermStats,
+    alternatives::Alternatives, proximity::ProximityTest,
+};
+use crate::search::{
+    index::{DocumentIndex, posting_block::ALL_FIELDS},
+    query::{
+        ast::{ClauseKind, FieldScope, QueryClause, TermPattern},
+        term_expansion::TermExpansion,
+    },
+    schema::IndexDefinition,
+    text::{
+        phonetics::phonetic_code,
+        tokenizer::{PHONETIC_PREFIX, STEM_PREFIX, SYNONYM_PREFIX, prefixed_term},
+    },
+};
+
+pub(super) struct QueryCompiler<'i> {
+    pub(super) index: &'i DocumentIndex,
+    /// The schema as the request sees it, which may have another language.
+    pub(super) definition: &'i IndexDefinition,
+    pub(super) stats: &'i TermStats,
+    /// All terms of a pattern get the same IDF.
+    pub(super) skips_term_weights: bool,
+    pub(super) expansion: &'i TermExpansion,
+    pub(super) scorer: ScorerKind,
+}
+
+/// A range with inclusive bounds that has the same numbers.
+fn inclusive([low, high]: [f64; 2], exclusive: [bool; 2]) -> [f64; 2] {
+    if exclusive[0] && low == f64::INFINITY || exclusive[1] && high == f64::NEG_INFINITY {
+        return [f64::INFINITY, f64::NEG_INFINITY];
+    }
+    [
+        if exclusive[0] { low.next_up() } else { low },
+        if exclusive[1] { high.next_down() } else { high },
+    ]
+}
+
+impl QueryCompiler<'_> {
+    pub(super) fn compile(&self, clause: &QueryClause) -> MatchNode {
+        let nodes = |clauses: &[QueryClause]| -> Vec<MatchNode> {
+            clauses.iter().map(|clause| self.compile(clause)).collect()
+        };
+        let is_unindexed = |at: usize| !self.index.definition.attributes[at].is_indexed;
+        let kind = match &clause.kind {
+            ClauseKind::All => MatchKind::All,
+            ClauseKind::Nothing => MatchKind::Nothing,
+            // A `NOINDEX` field can only be sorted by.
+            ClauseKind::Range { attribute, .. }
+            | ClauseKind::GeoRadius { attribute, .. }
+            | ClauseKind::Shape { attribute, .. }
+                if is_unindexed(*attribute) =>
+            {
+                MatchKind::Nothing
+            }
+            ClauseKind::Term { pattern: TermPattern::Term(term), scope } => {
+                let variants = self.variants(term, scope, clause.is_phonetic);
+                MatchKind::Terms(self.term_set(&variants, scope))
+            }
+            ClauseKind::Term { pattern: TermPattern::Exact(text), scope } => {
+                MatchKind::Terms(self.exact_term(text, scope))
+            }
+            ClauseKind::Term { pattern, scope } => MatchKind::Terms(self.expanded(pattern, scope)),
+            ClauseKind::Phrase { terms, scope } => {
+                let exact = |term: &String| self.exact_term(term.as_bytes(), scope);
+                MatchKind::Phrase(terms.iter().map(exact).collect())
+            }
+            ClauseKind::Tags { attribute, patterns } => {
+                MatchKind::Tags(*attribute, self.tags(*attribute, patterns))
+            }
+            ClauseKind::Range { attribute, bounds, exclusive } => {
+                MatchKind::Range(*attribute, inclusive(*bounds, *exclusive))
+            }
+            ClauseKind::GeoRadius { attribute, center, radius_m } => {
+                MatchKind::GeoRadius(*attribute, *center, *radius_m)
+            }
+            ClauseKind::Shape { attribute, relation, shape } => {
+                MatchKind::Shape(*attribute, *relation, Arc::clone(shape))
+            }
+            ClauseKind::Missing { attribute } => MatchKind::Missing(*attribute),
+            ClauseKind::VectorRange { attribute, radius, vector, name } => {
+                MatchKind::VectorRange(*attribute, *radius, vector.clone(), name.clone())
+            }
+            ClauseKind::And(clauses, proximity) => {
+                let nodes = nodes(clauses);
+                let test = ProximityTest::new(&nodes, *proximity);
+                MatchKind::And(nodes, test)
+            }
+            ClauseKind::Or(clauses) => MatchKind::Or(Alternatives::new(nodes(clauses))),
+            ClauseKind::Not(clause) => MatchKind::Not(Box::new(self.compile(clause))),
+            ClauseKind::Optional(clause) => MatchKind::Optional(Box::new(self.compile(clause))),
+        };
+        let (cost, has_shapes) = (cost(&kind), kind.has_shapes());
+        MatchNode { estimate: self.estimate(&kind), cost, has_shapes, kind, weight: clause.weight }
+    }
+
+    /// An upper bound for the number of matches.
+    fn estimate(&self, kind: &MatchKind) -> u64 {
+        let estimate = match kind {
+            MatchKind::Nothing => Some(0),
+            MatchKind::Terms(terms) => Some(terms.posting_count),
+            MatchKind::Phrase(parts) => parts.iter().map(|terms| terms.posting_count).min(),
+            MatchKind::Tags(_, tags) => Some(tags.posting_count),
+            MatchKind::And(nodes, _) => nodes.iter().map(|node| node.estimate).min(),
+            MatchKind::Or(alternatives) => {
+                Some(alternatives.nodes.iter().map(|node| node.estimate).sum())
+            }
+            _ => None,
+        };
+        estimate.unwrap_or(u64::MAX).min(self.index.len())
+    }
+
+    /// The tags that match any of the patterns.
+    fn tags(&self, attribute: usize, patterns: &[TermPattern]) -> TagSet {
+        let mut found = TagSet::default();
+        let Some(tags) = self.index.tag_index(attribute) else { return found };
+        for pattern in patterns {
+            if let TermPattern::Exact(text) = pattern {
+                found.literal_ids.extend(tags.term_id(text));
+            } else if let Some(terms) = self.expansion.terms(Some(attribute), ALL_FIELDS, pattern) {
+                found.ids.extend(&terms.ids);
+                found.expanded.push(Arc::clone(&terms.documents));
+            }
+        }
+        found.ids.extend(&found.literal_ids);
+        found.ids.sort_unstable();
+        found.ids.dedup();
+        found.posting_count = found.ids.iter().map(|tag| tags.postings(*tag).len()).sum();
+        found
+    }
+
+    fn exact_term(&self, text: &[u8], scope: &FieldScope) -> TermSet {
+        self.term_set(self.index.terms.term_id(text).as_slice(), scope)
+    }
+
+    /// The terms that match a pattern.
+    fn expanded(&self, pattern: &TermPattern, scope: &FieldScope) -> TermSet {
+        let mut set = self.term_set(&[], scope);
+        let Some(terms) = self.expansion.terms(None, set.mask.bits, pattern) else { return set };
+        let common_idf = self.skips_term_weights.then(|| self.scorer.idf(2.0, 1.0));
+        let with_idf = |term_id: &u32| match common_idf {
+            Some(idf) => (*term_id, idf),
+            None => self.with_idf(*term_id),
+        };
+        set.terms = terms.ids.iter().map(with_idf).collect();
+        set.posting_count = terms.documents.len();
+        set.documents = Some(Arc::clone(&terms.documents));
+        set
+    }
+
+    fn term_set(&self, term_ids: &[u32], scope: &FieldScope) -> TermSet {
+        TermSet {
+            terms: term_ids.iter().map(|term_id| self.with_idf(*term_id)).collect(),
+            scope: scope.clone(),
+            mask: ScopeMask::new(scope, self.index),
+            documents: None,
+            posting_count: term_ids.iter().map(|id| self.index.terms.postings(*id).len()).sum(),
+        }
+    }
+
+    /// A term ID with its IDF.
+    fn with_idf(&self, term_id: u32) -> (u32, f64) {
+        let terms = &self.index.terms;
+        let all = self.stats.documents.max(1) as f64;
+        let known = self.stats.doc_freqs.get(terms.text(term_id)).copied();
+        let count = known.unwrap_or_else(|| terms.postings(term_id).len());
+        (term_id, self.scorer.idf(all, count as f64))
+    }
+
+    /// The IDs of a term and of its stem, phonetic and synonym variants in the index.
+    fn variants(&self, term: &str, scope: &FieldScope, is_phonetic: bool) -> Vec<u32> {
+        let mut variants = vec![term.as_bytes().to_vec()];
+        if self.definition.has_stems(scope.as_deref()) {
+            let stem = self.definition.language.stem(term);
+            let stem = stem.as_deref().unwrap_or(term).as_bytes();
+            variants.extend([prefixed_term(STEM_PREFIX, stem), stem.to_vec()]);
+        }
+        variants.extend(
+            self.definition.synonym_groups(term).map(|group| prefixed_term(SYNONYM_PREFIX, group)),
+        );
+        if is_phonetic && self.definition.has_phonetics() {
+            variants.extend(
+                phonetic_code(term).map(|code| prefixed_term(PHONETIC_PREFIX, code.as_bytes())),
+            );
+        }
+        let terms = &self.index.terms;
+        let mut found: Vec<u32> =
+            variants.iter().filter_map(|variant| terms.term_id(variant)).collect();
+        found.sort_unstable();
+        found.dedup();
+        found
+    }
+}
+
+/// The cost of testing a document, in work units (comparisons of numbers), without its shapes.
+fn cost(kind: &MatchKind) -> usize {
+    let sum = |nodes: &[MatchNode]| nodes.iter().map(|node| node.cost).sum::<usize>();
+    match kind {
+        // Beyond this many, the document's own terms are looked up.
+        MatchKind::Terms(terms) => 10 * terms.terms.len().clamp(1, 32),
+        MatchKind::Phrase(parts) => 32 * parts.len(),
+        MatchKind::VectorRange(_, _, vector, _) => 40 + vector.bytes() / 16,
+        MatchKind::GeoRadius(..) => 16,
+        MatchKind::And(nodes, None) => sum(nodes),
+        MatchKind::And(nodes, Some(_)) => 4 * sum(nodes),
+        MatchKind::Or(alternatives) => alternatives.cost(),
+        MatchKind::Not(node) | MatchKind::Optional(node) => node.cost,
+        MatchKind::Tags(..) => 8,
+        _ => 2,
+    }
+}

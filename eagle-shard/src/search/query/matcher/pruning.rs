@@ -1,0 +1,460 @@
+//! Finds the matches that may be among the best, and scores only those: block-max MaxScore (Turtle
+//! and Flood, 1995; Ding and Suel, 2011).
+//!
+//! A score is at most a constant plus a weighted sum over the query's terms. Doc IDs are processed
+//! in windows, in which the blocks of each term bound what it can add.
+//!
+//! ```text
+//!  terms by falling bound:   essential            │  the others together stay below the threshold
+//!                            read their postings  │  only add to the documents found so far
+//! ```
+//!
+//! A heap of the terms' next documents gives those that occur in a window, so a long union takes
+//! time in proportion to its postings. Bounds only decide what is skipped: all scores come from
+//! [`DocScorer`].
+
+use std::{
+    cmp::Reverse,
+    collections::{BinaryHeap, binary_heap::PeekMut},
+    ops::Range,
+};
+
+use smallvec::SmallVec;
+
+use super::{
+    MatchKind, MatchNode, QueryMatcher, ScorerKind, TermSet,
+    scoring::{DocScorer, K1},
+};
+use crate::search::index::{
+    DocumentIndex,
+    doc_set::DocSet,
+    posting_block::{FREQ_SATURATED, ImpactBound, Posting},
+    posting_list::PostingList,
+};
+
+/// The first window is small, because nothing can be skipped until there are enough results.
+const WINDOW_MIN: u32 = 128;
+const WINDOW_MAX: u32 = if cfg!(test) { 512 } else { 4096 };
+/// Bounds are computed in another order than scores. This is more than the rounding errors.
+const RELATIVE_ERROR: f64 = 1e-9;
+/// Up to this many terms, a document's frequencies are collected for the scorer.
+const COLLECTED_TERMS_MAX: usize = 8;
+/// Looking up a document in a posting list takes as long as reading this many postings.
+const POSTINGS_PER_LOOKUP: usize = 12;
+/// The cost of considering a term in a window, in work units (comparisons of numbers).
+const TERM_WORK: usize = 60;
+
+/// Keeps the best documents.
+pub(crate) trait ScoreCollector {
+    /// The score below which a document is not wanted.
+    fn threshold(&self) -> f64;
+
+    /// Offers a document. Returns the work done, in work units.
+    fn collect(&mut self, doc_id: u32, score: f64) -> usize;
+}
+
+/// How the best matches by score are found.
+#[derive(Debug)]
+pub(crate) enum ScorePlan {
+    /// All matches have the same score.
+    Constant,
+    Pruned(Box<ScorePruner>),
+    /// There is no bound, for example because of a negative weight.
+    Exhaustive,
+}
+
+/// The state of a search for the best matches.
+#[derive(Debug)]
+pub(crate) struct ScorePruner {
+    /// Term IDs, each with its weight in the sum.
+    terms: Vec<(u32, f64)>,
+    /// The constant in the sum.
+    base: f64,
+    impact: ImpactFunction,
+    doc_score_max: f64,
+    /// The next doc ID of each term, with its position in `terms`.
+    upcoming: BinaryHeap<Reverse<(u32, u32)>>,
+    window_len: u32,
+    active: Vec<ActiveTerm>,
+    survivors: Survivors,
+    /// The last score that depended on nothing else, since many documents may tie.
+    last_score: Option<(ScoreInputs, f64)>,
+}
+
+/// The term frequencies of a document, its length, and the bits of its own score.
+type ScoreInputs = ([u8; COLLECTED_TERMS_MAX], u32, u64);
+
+/// Bounds what a term of weight 1 adds to a score.
+#[derive(Clone, Copy, Debug)]
+enum ImpactFunction {
+    /// `freq / (freq + constant + per_token * len)`
+    Saturating { constant: f64, per_token: f64 },
+    /// `freq`
+    Linear,
+}
+
+/// A term that occurs in the current window.
+#[derive(Clone, Copy, Debug)]
+struct ActiveTerm {
+    /// Its position among the terms.
+    at: usize,
+    bound: f64,
+    /// The base, plus the bounds of the terms after it.
+    rest: f64,
+}
+
+/// The documents of a window that may still reach the threshold.
+#[derive(Debug, Default)]
+struct Survivors {
+    window_start: u32,
+    list: Vec<Survivor>,
+    /// For each doc ID of the window: 1 + its position in the list, or 0.
+    slots: Vec<u16>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Survivor {
+    doc_id: u32,
+    /// The sum of the terms so far.
+    sum: f64,
+    freqs: [u8; COLLECTED_TERMS_MAX],
+}
+
+/// The sum that bounds the score of a query.
+#[derive(Default)]
+struct LinearBound {
+    terms: Vec<(u32, f64)>,
+    base: f64,
+    /// Some matches get only a part of the base.
+    has_optional_base: bool,
+}
+
+impl ImpactFunction {
+    #[inline]
+    fn of_posting(self, freq: u8, len: u32) -> f64 {
+        let count = f64::from(freq);
+        match self {
+            _ if freq == FREQ_SATURATED => self.of_saturated(),
+            Self::Saturating { constant, per_token } => {
+                count / (count + constant + per_token * f64::from(len))
+            }
+            Self::Linear => count,
+        }
+    }
+
+    #[inline]
+    fn of_block(self, bound: ImpactBound) -> f64 {
+        let count = f64::from(bound.freq_max);
+        match self {
+            _ if bound.freq_max == FREQ_SATURATED => self.of_saturated(),
+            Self::Saturating { constant, per_token } => {
+                count / (count + constant + per_token * f64::from(bound.len_per_freq_min) * count)
+            }
+            Self::Linear => count,
+        }
+    }
+
+    fn of_saturated(self) -> f64 {
+        if matches!(self, Self::Linear) { f64::INFINITY } else { 1.0 }
+    }
+}
+
+impl LinearBound {
+    /// Adds a clause. `None` if there is no such bound.
+    fn add(&mut self, node: &MatchNode, weight: f64, scorer: ScorerKind) -> Option<()> {
+        let is_usable = |factor: f64| factor.is_finite() && factor.is_sign_positive();
+        let weight = Some(weight * node.weight).filter(|weight| is_usable(*weight))?;
+        let mut add_terms = |set: &TermSet| {
+            let weighted = set.terms.iter().map(|(term_id, idf)| (*term_id, weight * idf));
+            self.terms.extend(weighted.clone().filter(|(_, weight)| *weight > 0.0));
+            weighted.map(|(_, weight)| weight).all(is_usable).then_some(())
+        };
+        match &node.kind {
+            MatchKind::Terms(terms) => add_terms(terms)?,
+            MatchKind::Phrase(parts) => parts.iter().try_for_each(add_terms)?,
+            MatchKind::Not(_) | MatchKind::Nothing => {}
+            MatchKind::And(..) | MatchKind::Or(_) | MatchKind::Optional(_) => {
+                let base = self.base;
+                node.kind.children().iter().try_for_each(|node| self.add(node, weight, scorer))?;
+                self.has_optional_base |=
+                    self.base > base && !matches!(node.kind, MatchKind::And(..));
+            }
+            MatchKind::All => self.base += weight,
+            _ if scorer.counts_filters() => self.base += weight,
+            _ => {}
+        }
+        Some(())
+    }
+}
+
+impl QueryMatcher {
+    /// Plans the search for the best matches from doc ID `from` on.
+    pub(crate) fn score_plan(&self, index: &DocumentIndex, from: u32) -> ScorePlan {
+        let [doc_score_min, doc_score_max] = index.docs.score_range();
+        let has_equal_doc_scores = doc_score_min.to_bits() == doc_score_max.to_bits();
+        let mut bound = LinearBound::default();
+        if self.scorer == ScorerKind::DocScore {
+            return if has_equal_doc_scores { ScorePlan::Constant } else { ScorePlan::Exhaustive };
+        }
+        if bound.add(&self.root, 1.0, self.scorer).is_none() {
+            return ScorePlan::Exhaustive;
+        }
+        let LinearBound { mut terms, base, has_optional_base } = bound;
+        let is_normalized = matches!(self.scorer, ScorerKind::TfIdf | ScorerKind::TfIdfDocNorm);
+        let has_positive_doc_scores = doc_score_min.is_sign_positive() && doc_score_max.is_normal();
+        if terms.is_empty() || !has_positive_doc_scores {
+            let is_constant = match base == 0.0 {
+                true => has_equal_doc_scores || has_positive_doc_scores,
+                false => has_equal_doc_scores && !has_optional_base && !is_normalized,
+            };
+            let is_constant = is_constant && terms.is_empty();
+            return if is_constant { ScorePlan::Constant } else { ScorePlan::Exhaustive };
+        }
+        let (scale, impact) = self.impact_function();
+        terms.sort_by_key(|(term_id, _)| *term_id);
+        let runs = terms.chunk_by(|one, next| one.0 == next.0);
+        let sum = |run: &[(u32, f64)]| run.iter().map(|(_, weight)| weight).sum::<f64>();
+        let terms: Vec<(u32, f64)> = runs.map(|run| (run[0].0, scale * sum(run))).collect();
+        let upcoming = (0..).zip(&terms).filter_map(|(at, (term_id, _))| {
+            Some(Reverse((index.terms.postings(*term_id).next_from(from)?, at)))
+        });
+        ScorePlan::Pruned(Box::new(ScorePruner {
+            upcoming: upcoming.collect(),
+            terms,
+            base,
+            impact,
+            doc_score_max,
+            window_len: WINDOW_MIN,
+            active: Vec::new(),
+            survivors: Survivors::default(),
+            last_score: None,
+        }))
+    }
+
+    /// A factor and a function whose product with the IDF bounds the score of a term.
+    fn impact_function(&self) -> (f64, ImpactFunction) {
+        let saturating = |constant, per_token| ImpactFunction::Saturating { constant, per_token };
+        match self.scorer {
+            ScorerKind::Bm25Std | ScorerKind::Bm25Tanh | ScorerKind::Bm25Norm => {
+                match self.avg_doc_len > 0.0 {
+                    true => (K1 + 1.0, saturating(0.25 * K1, 0.75 * K1 / self.avg_doc_len)),
+                    false => (K1 + 1.0, saturating(K1, 0.0)),
+                }
+            }
+            ScorerKind::Bm25 => (1.0, saturating(K1 * (0.5 + 0.5 * self.avg_doc_len), 0.0)),
+            _ => (1.0, ImpactFunction::Linear),
+        }
+    }
+}
+
+impl Survivors {
+    fn reset(&mut self, window: &Range<u32>) {
+        self.retain(|_| false);
+        self.window_start = window.start;
+        self.slots.resize(self.slots.len().max(window.len()), 0);
+    }
+
+    #[inline]
+    fn get_mut(&mut self, doc_id: u32) -> Option<&mut Survivor> {
+        let slot = self.slots[(doc_id - self.window_start) as usize];
+        self.list.get_mut(usize::from(slot).wrapping_sub(1))
+    }
+
+    #[inline]
+    fn push(&mut self, survivor: Survivor) {
+        self.list.push(survivor);
+        self.slots[(survivor.doc_id - self.window_start) as usize] = self.list.len() as u16;
+    }
+
+    fn retain(&mut self, keeps: impl Fn(&Survivor) -> bool) {
+        let mut len = 0;
+        // Without branches, since the test is unpredictable.
+        for at in 0..self.list.len() {
+            let survivor = self.list[at];
+            let is_kept = usize::from(keeps(&survivor));
+            self.list[len] = survivor;
+            len += is_kept;
+            self.slots[(survivor.doc_id - self.window_start) as usize] = (len * is_kept) as u16;
+        }
+        self.list.truncate(len);
+    }
+}
+
+impl Survivor {
+    fn new(doc_id: u32) -> Self {
+        Self { doc_id, sum: 0.0, freqs: [0; COLLECTED_TERMS_MAX] }
+    }
+
+    #[inline]
+    fn add(&mut self, at: usize, freq: u8, score: f64) {
+        self.sum += score;
+        self.freqs[at % COLLECTED_TERMS_MAX] = freq;
+    }
+}
+
+impl ScorePruner {
+    /// Offers the matches of one window from doc ID `from` on, as far as `budget` suffices. Returns
+    /// the first doc ID that remains, and the work done.
+    pub(crate) fn advance(
+        &mut self,
+        (matcher, index): (&QueryMatcher, &DocumentIndex),
+        matches: &DocSet,
+        from: u32,
+        budget: usize,
+        collector: &mut impl ScoreCollector,
+    ) -> (u32, usize) {
+        let mut floor = self.floor(matcher, collector);
+        let next_posting = self.upcoming.peek().map_or(u32::MAX, |Reverse((doc_id, _))| *doc_id);
+        let from = if self.base >= floor { from } else { from.max(next_posting) };
+        let Some(start) = matches.next_from(from) else { return (u32::MAX, 1) };
+        let mut window = start..start.saturating_add(self.window_len);
+        self.window_len = WINDOW_MAX.min(2 * self.window_len);
+        self.activate_terms(index, &window);
+        let mut work = TERM_WORK * (1 + self.active.len());
+        work += self.find_survivors(index, matches, &window, floor);
+        let mut survivors = std::mem::take(&mut self.survivors.list);
+        survivors.sort_unstable_by_key(|survivor| survivor.doc_id);
+        let mut scoring_work = 0;
+        for survivor in &survivors {
+            if survivor.sum + self.base < floor {
+                continue;
+            }
+            if scoring_work > budget {
+                window.end = survivor.doc_id;
+                break;
+            }
+            let (score, used) = self.score(survivor, matcher, index);
+            scoring_work += used + collector.collect(survivor.doc_id, score);
+            floor = self.floor(matcher, collector);
+        }
+        self.survivors.list = survivors;
+        for ActiveTerm { at, .. } in self.active.drain(..) {
+            let next = index.terms.postings(self.terms[at].0).next_from(window.end);
+            self.upcoming.extend(next.map(|doc_id| Reverse((doc_id, at as u32))));
+        }
+        (window.end, work + scoring_work)
+    }
+
+    /// The sum below which a document does not reach the collector's threshold.
+    fn floor(&self, matcher: &QueryMatcher, collector: &impl ScoreCollector) -> f64 {
+        let threshold = match matcher.scorer {
+            ScorerKind::Bm25Tanh => 4.0 * (collector.threshold() - RELATIVE_ERROR).max(0.0).atanh(),
+            _ => collector.threshold(),
+        };
+        // Relative errors are not bounded near 0 and infinity.
+        let floor = threshold / self.doc_score_max * (1.0 - RELATIVE_ERROR);
+        if threshold.is_normal() && floor.is_normal() { floor } else { 0.0 }
+    }
+
+    /// Takes the terms that occur in a window from the heap, and sorts them by falling bound.
+    fn activate_terms(&mut self, index: &DocumentIndex, window: &Range<u32>) {
+        while let Some(top) = self.upcoming.peek_mut()
+            && top.0.0 < window.end
+        {
+            let at = PeekMut::pop(top).0.1 as usize;
+            let (term_id, weight) = self.terms[at];
+            let score = |bound| weight * self.impact.of_block(bound);
+            let bound = index.terms.postings(term_id).score_bound(window, score);
+            self.active.push(ActiveTerm { at, bound, rest: 0.0 });
+        }
+        self.active.sort_unstable_by(|one, other| other.bound.total_cmp(&one.bound));
+        let mut rest = self.base;
+        for term in self.active.iter_mut().rev() {
+            term.rest = rest;
+            rest += term.bound;
+        }
+    }
+
+    /// Sums the terms of the matches in a window, and keeps those that reach `floor`. Returns the
+    /// work done.
+    fn find_survivors(
+        &mut self,
+        index: &DocumentIndex,
+        matches: &DocSet,
+        window: &Range<u32>,
+        floor: f64,
+    ) -> usize {
+        let Self { terms, active, survivors, impact, base, .. } = self;
+        survivors.reset(window);
+        let postings = |term: &ActiveTerm| index.terms.postings(terms[term.at].0);
+        let expected = |list: &PostingList| {
+            1 + (list.len() * window.len() as u64 / index.doc_ids_used().max(window.len()) as u64)
+                as usize
+        };
+        let has_few_matches = |first: &ActiveTerm| {
+            let count = expected(postings(first));
+            count > POSTINGS_PER_LOOKUP
+                && matches.count_in(window.clone()) as usize * POSTINGS_PER_LOOKUP < count
+        };
+        let starts_with_matches = *base >= floor || active.first().is_some_and(has_few_matches);
+        if starts_with_matches {
+            let within = matches.iter_from(window.start).take_while(|doc_id| *doc_id < window.end);
+            within.for_each(|doc_id| survivors.push(Survivor::new(doc_id)));
+        }
+        let (mut work, mut bounds_so_far) = (survivors.list.len(), 0.0);
+        for term in active.iter() {
+            let (list, weight) = (postings(term), terms[term.at].1);
+            let (count, before) = (expected(list), bounds_so_far);
+            bounds_so_far += term.bound;
+            let is_essential = !starts_with_matches && term.bound + term.rest >= floor;
+            if !is_essential && survivors.list.len() <= 4 * count {
+                survivors.retain(|survivor| survivor.sum + term.bound + term.rest >= floor);
+            }
+            let score = |posting: Posting| {
+                weight * impact.of_posting(posting.freq, index.docs.token_count(posting.doc_id))
+            };
+            if !is_essential
+                && survivors.list.len() * POSTINGS_PER_LOOKUP < count + POSTINGS_PER_LOOKUP
+            {
+                work += survivors.list.len() * POSTINGS_PER_LOOKUP;
+                for survivor in &mut survivors.list {
+                    let posting = list.get(survivor.doc_id);
+                    posting.inspect(|found| survivor.add(term.at, found.freq, score(*found)));
+                }
+                continue;
+            }
+            work += count;
+            let wanted = |bound| before + weight * impact.of_block(bound) + term.rest >= floor;
+            list.for_each(window, wanted, |posting| match survivors.get_mut(posting.doc_id) {
+                Some(survivor) => survivor.add(term.at, posting.freq, score(posting)),
+                None if is_essential => {
+                    let score = score(posting);
+                    if score + term.rest >= floor && matches.contains(posting.doc_id) {
+                        let mut survivor = Survivor::new(posting.doc_id);
+                        survivor.add(term.at, posting.freq, score);
+                        survivors.push(survivor);
+                    }
+                }
+                None => {}
+            });
+        }
+        survivors.retain(|survivor| survivor.sum + *base >= floor);
+        work
+    }
+
+    /// The score of a document, and the work done.
+    fn score(
+        &mut self,
+        survivor: &Survivor,
+        matcher: &QueryMatcher,
+        index: &DocumentIndex,
+    ) -> (f64, usize) {
+        let Survivor { doc_id, freqs, .. } = *survivor;
+        let inputs = (freqs, index.docs.token_count(doc_id), index.docs.score(doc_id).to_bits());
+        if let Some((_, score)) = self.last_score.filter(|(known, _)| *known == inputs) {
+            return (score, 2);
+        }
+        let mut known: SmallVec<[(u32, u8); COLLECTED_TERMS_MAX]> = SmallVec::new();
+        if self.terms.len() <= COLLECTED_TERMS_MAX {
+            let pairs = self.terms.iter().map(|(term_id, _)| *term_id).zip(freqs);
+            known.extend(pairs.filter(|(_, freq)| *freq != FREQ_SATURATED));
+        }
+        let scorer = DocScorer::new(matcher, index, doc_id, &known);
+        let score = scorer.score();
+        if scorer.has_read_document.get() {
+            return (score, 4 * matcher.cost(index, doc_id));
+        }
+        self.last_score = Some((inputs, score));
+        (score, matcher.root.cost)
+    }
+}
