@@ -23,6 +23,10 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// The environment variable that disables EagleDB's admin port. Flags override it.
 pub const NO_ADMIN_PORT: (&str, &str) = ("EAGLE_CONF_ADMIN_PORT", "0");
 
+/// The environment variable that selects the I/O backend of all servers that the tests start. They
+/// inherit it, and a test's own `--io-backend` overrides it.
+pub const IO_BACKEND: &str = "EAGLE_CONF_DEFAULT_IO_BACKEND";
+
 /// A running server.
 #[derive(Debug)]
 pub struct ServerProcess {

@@ -28,6 +28,7 @@ use hwlocality::{
     object::types::ObjectType,
 };
 use rustix::{
+    io::Errno,
     process::getpid,
     thread::{CpuSet as AffinityMask, sched_getaffinity, sched_setaffinity},
 };
@@ -79,6 +80,10 @@ impl CpuPlacement {
     }
 
     fn from_hwloc() -> Option<Self> {
+        // hwloc would retry forever with ever larger masks. EINVAL does mean a mask too small.
+        if sched_getaffinity(None).is_err_and(|error| error != Errno::INVAL) {
+            return None;
+        }
         let topology = Topology::new().ok()?;
         let mask = topology.cpu_binding(CpuBindingFlags::THREAD).ok()?;
         let cores = topology.objects_with_type(ObjectType::Core).filter_map(|core| {

@@ -128,11 +128,17 @@ pub(crate) fn locked_memory_bytes(cores: u16) -> u64 {
 
 fn locked_bytes_on(kernel: (u32, u32), cores: u16) -> u64 {
     let per_core = if kernel >= KERNEL_LOCKS_RINGS {
-        ring::LOCKED_MEMORY_BYTES + EXECUTOR_LOCKED_BYTES
+        ring::LOCKED_MEMORY_BYTES + EXECUTOR_LOCKED_BYTES + page_rounding_bytes()
     } else {
         0
     };
     u64::from(cores) * per_core
+}
+
+/// What a core locks in addition with pages above 4 KiB, to which each of its mappings is rounded.
+fn page_rounding_bytes() -> u64 {
+    const MAPPINGS: u64 = 12;
+    MAPPINGS * (rustix::param::page_size() as u64 - 4096)
 }
 
 /// Checks that this process may use io_uring, and that all cores' rings fit into the limit of
@@ -273,7 +279,7 @@ mod tests {
         assert_eq!([(6, 1), (6, 13)].map(|kernel| locked_bytes_on(kernel, 128)), [0; 2]);
         assert_eq!(
             locked_bytes_on((6, 14), 16),
-            16 * (ring::LOCKED_MEMORY_BYTES + EXECUTOR_LOCKED_BYTES)
+            16 * (ring::LOCKED_MEMORY_BYTES + EXECUTOR_LOCKED_BYTES + page_rounding_bytes())
         );
     }
 

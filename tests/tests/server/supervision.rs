@@ -212,7 +212,8 @@ fn a_core_that_missed_a_wake_up_recovers() {
 /// it. Returns false if ptrace is not permitted.
 #[cfg(target_arch = "x86_64")]
 fn lose_wake_up(thread: Pid) -> bool {
-    const WAIT_IN_RING: u64 = 426;
+    /// `io_uring_enter` and `epoll_pwait`.
+    const WAITS_IN_RING: [u64; 2] = [426, 281];
     const PAUSE: u64 = 34;
     match ptrace::seize(thread, ptrace::Options::empty()) {
         Ok(()) => {}
@@ -223,7 +224,7 @@ fn lose_wake_up(thread: Pid) -> bool {
         ptrace::interrupt(thread).expect("a seized thread can be stopped");
         wait::waitpid(thread, Some(wait::WaitPidFlag::__WALL)).expect("it stops");
         let mut registers = ptrace::getregs(thread).expect("it is stopped");
-        if registers.orig_rax == WAIT_IN_RING {
+        if WAITS_IN_RING.contains(&registers.orig_rax) {
             // Re-execute the instruction as another system call.
             registers.rip -= 2;
             (registers.rax, registers.orig_rax) = (PAUSE, u64::MAX);

@@ -2,6 +2,7 @@
 //! limits, and on kernels that differ from this machine's.
 
 mod boot_id;
+mod fallbacks;
 mod memory;
 mod read_only;
 
