@@ -2,8 +2,8 @@
 //! prints them. It is read at startup and by `ACL LOAD`, and written by `ACL SAVE`. Loading is all
 //! or nothing.
 //!
-//! As in Redis 7.2 (`src/acl.c: ACLLoadFromFile`), tokens are separated by single spaces, there are
-//! no quotes or comments, and all errors in a file are reported in one line.
+//! As in Redis 8.8 (`src/acl.c: ACLLoadFromFile`), tokens are separated by single spaces, there are
+//! no quotes, a line that starts with `#` is a comment, and all errors are reported in one line.
 
 use std::fmt;
 
@@ -83,7 +83,7 @@ pub fn parse(text: &[u8], path: &str, channels: ChannelDefault) -> Result<Acl, A
     let mut acl = Acl { users: Default::default(), next_user_id: 0 };
     for (number, line) in (1..).zip(text.split(|byte| *byte == b'\n')) {
         let line = line.trim_ascii();
-        if !line.is_empty() {
+        if !line.is_empty() && !line.starts_with(b"#") {
             let found = add_user_line(&mut acl, line, channels);
             errors.extend(found.into_iter().map(|error| (number, error)));
         }

@@ -18,6 +18,7 @@ pub mod file;
 pub mod log;
 pub mod password;
 pub mod selector;
+mod unavailable;
 pub mod user;
 
 use std::{collections::BTreeMap, fmt, sync::Arc};

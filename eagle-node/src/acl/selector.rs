@@ -16,7 +16,7 @@ use eagle_shard::{
     spec::{ChannelArgs, CommandFlags, CommandSpec, DatabaseAccess, KeyFlags},
 };
 
-use super::RuleError;
+use super::{RuleError, unavailable::is_unavailable};
 use crate::table::{self, CommandRow};
 
 /// The categories of commands, in Redis' order.
@@ -236,6 +236,11 @@ impl AclSelector {
             _ if is("nocommands") || is("-@all") => self.set_all_commands(false),
             [b'~' | b'%', ..] => self.add_keys(rule)?,
             [b'&', pattern @ ..] => self.add_channels(pattern)?,
+            [sign @ (b'+' | b'-'), name @ ..]
+                if table::find_named(name).is_none() && is_unavailable(name) =>
+            {
+                self.record_rule(name, *sign == b'+');
+            }
             [sign @ (b'+' | b'-'), b'@', name @ ..] => {
                 let category = category(name).ok_or(RuleError::UnknownCommand)?;
                 self.set_category(category, *sign == b'+');
@@ -655,6 +660,20 @@ mod tests {
         }
         for request in ["MGET a", "SET a b", "CONFIG SET x y", "SELECT 1", "PING"] {
             assert_eq!(check(&some, request), Err(AclDenial::Command), "{request}");
+        }
+    }
+
+    #[test]
+    fn rules_for_missing_commands_are_kept_and_change_nothing() {
+        // A mistyped name is still an error, and so is one that the ACL file could not hold.
+        let all = selector("~* &* +@all -MODULE|load -@array -script|debug -ts.add +vadd");
+        assert_eq!(all.text(), b"~* &* +@all -module|load -@array -script|debug -ts.add +vadd");
+        assert!(all.is_unrestricted());
+        let none = selector("+@timeseries +module|load +ft.drop");
+        assert_eq!(check(&none, "MODULE LIST"), Err(AclDenial::Command));
+        assert_eq!(selector("-module|load +module").commands_text(), b"-@all +module");
+        for wrong in ["-flushal", "-@arrays", "-module|lod", "-ft.serch", "-ts.a b", "-ts.a\nb"] {
+            assert_eq!(all.clone().apply(wrong.as_bytes()), Err(RuleError::UnknownCommand));
         }
     }
 
