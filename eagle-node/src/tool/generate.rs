@@ -167,9 +167,9 @@ fn synopsis(page: &mut Roff) {
     }
     page.control("SH", ["COMMANDS"]);
     page.text([roman(
-        "Without a command it serves clients. SIGTERM or SIGINT stops it, and a second one stops \
-         it at once. FILE is a configuration like redis.conf. Each of its directives is also an \
-         option.",
+        "Without a command it serves clients. SIGTERM or SIGINT stops it in an orderly way. \
+         SIGINT during that shutdown stops it at once. FILE is a configuration like redis.conf. \
+         Each of its directives is also an option.",
     )]);
     for info in SUBCOMMANDS {
         page.control("TP", []);
