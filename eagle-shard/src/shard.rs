@@ -45,6 +45,7 @@ use crate::{
     value::{
         EncodingLimits, ValueType,
         collection::timed::FieldExpirySchedule,
+        defaults::ValueDefaults,
         elements::CollectionTable,
         incoming::IncomingString,
         is_collection_head,
@@ -288,6 +289,8 @@ pub struct Shard {
     /// Stream entries that the last command trimmed, if they are not just the first ones, or that
     /// are no longer pending.
     pub(crate) removed_stream_ids: Vec<StreamId>,
+    /// The parameters of values that are created without them.
+    pub(crate) value_defaults: ValueDefaults,
     /// The oldest pending entries of large streams.
     pub(crate) delivery_index: RefCell<DeliveryIndex>,
     /// Values that the current command has fetched from other shards.
@@ -351,6 +354,7 @@ impl Shard {
             document_bytes_processed: AtomicU64::new(0),
             block_timeout: None,
             removed_stream_ids: Vec::new(),
+            value_defaults: ValueDefaults::STANDARD,
             delivery_index: RefCell::default(),
             fetched_values: FetchedValues::default(),
             active_expire: true,
@@ -576,6 +580,11 @@ impl Shard {
     /// Sets how long a sparse HyperLogLog may be, from the next change on.
     pub fn set_hll_sparse_bytes_max(&mut self, bytes_max: usize) {
         self.config.hll_sparse_bytes_max = bytes_max;
+    }
+
+    /// Changes the parameters of values that are created without them. Existing values keep theirs.
+    pub fn set_value_defaults(&mut self, defaults: ValueDefaults) {
+        self.value_defaults = defaults;
     }
 
     /// Allocates an id for a collection, a large string or a patch base.

@@ -21,7 +21,7 @@ use std::ops::Range;
 use eagle_resp::{Args, number};
 
 pub use self::{
-    effect::ReplEffect,
+    effect::{BloomArgs, ReplEffect},
     traits::{ClusterCheck, CommandTraits, IndexAccess, SecretArgs, TimeClass, VariableFlagsFn},
 };
 use crate::{call::Call, error::Error, shard::Shard};

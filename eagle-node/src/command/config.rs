@@ -6,7 +6,11 @@ use eagle_resp::Args;
 use eagle_shard::{error::Error, shard::ShardStats};
 
 use crate::{
-    config::Config,
+    config::{
+        Config,
+        loadmodule::directive_value,
+        table::{self, ConfigField},
+    },
     core::{
         Core,
         call::{
@@ -51,9 +55,17 @@ fn get(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     call.reply.map(found.len());
     for (name, value) in found {
         call.reply.bulk(&name);
-        call.reply.bulk(&value);
+        call.reply.bulk(&search_setting(core, &name).unwrap_or(value));
     }
     Ok(())
+}
+
+/// The effective value of a `search-*` directive, which may come from `FT.CONFIG SET`.
+fn search_setting(core: &Core, directive: &[u8]) -> Option<Vec<u8>> {
+    let row = table::find(directive)?;
+    let ConfigField::Search(setting) = row.field else { return None };
+    let (_, value) = core.shard().catalog().settings(setting.as_bytes()).pop()?;
+    Some(directive_value(row.name, &value))
 }
 
 fn set_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
@@ -149,6 +161,34 @@ mod tests {
         let late = fixture.connect(1);
         assert_eq!(fixture.call(late, "PING"), "-NOAUTH Authentication required.\r\n");
         assert_eq!(fixture.call(other, "PING"), "+PONG\r\n");
+    }
+
+    #[test]
+    fn search_directives_agree_with_the_settings_of_ft_config() {
+        // The defaults are the same, and each core gets every keyword and both bounds.
+        use crate::config::format::ValueFormat;
+        let mut fixture = TestNode::new(2, Config::default());
+        let (one, other) = (fixture.connect(0), fixture.connect(1));
+        let is_search = |row: &&table::DirectiveSpec| matches!(row.field, ConfigField::Search(_));
+        for row in table::TABLE.iter().filter(is_search) {
+            let get = format!("CONFIG GET {}", row.name);
+            let ends_with = |reply: String, value: &str| {
+                assert!(reply.ends_with(&format!("\n{value}\r\n")), "{reply}: not {value}");
+            };
+            ends_with(fixture.call(other, &get), row.default);
+            let values = match row.format {
+                ValueFormat::Integer(min, max) => vec![min.to_string(), max.to_string()],
+                ValueFormat::Choice(names) => names.iter().map(ToString::to_string).collect(),
+                format => panic!("{format:?}"),
+            };
+            for value in values {
+                let set = format!("CONFIG SET {} {value}", row.name);
+                assert_eq!(fixture.call(one, &set), "+OK\r\n");
+                ends_with(fixture.call(other, &get), &value);
+            }
+        }
+        let settings = eagle_shard::search::IndexCatalog::default().settings(b"*");
+        assert_eq!(settings.len(), table::TABLE.iter().filter(is_search).count());
     }
 
     #[test]

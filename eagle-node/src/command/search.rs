@@ -17,11 +17,12 @@ use eagle_shard::{
 };
 
 use crate::{
-    config::Config,
+    config::{Config, loadmodule},
     core::{
         Core,
         call::{
             CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome,
+            reply_error,
         },
         jobs::JobTask,
         transaction::snapshot::NO_CLIENT,
@@ -48,7 +49,14 @@ pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
     ("ft.dictdel", COUNT),
     ("ft.synupdate", CHANGE),
     ("ft.config|get", NodeHandler::Local(config_get)),
-    ("ft.config|set", CHANGE),
+    (
+        "ft.config|set",
+        NodeHandler::AllCores {
+            begin: begin_config_set,
+            per_core: reload_settings,
+            merge: reply_config_set,
+        },
+    ),
 ];
 
 /// Changes and persists the definitions in a background job; all cores then reload them.
@@ -76,6 +84,54 @@ fn begin_change(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome
     let name = std::iter::once(call.spec.name.as_bytes());
     let parts = name.chain(call.args.iter().skip(1)).collect();
     Ok(StartOutcome::BackgroundJob(JobTask::ChangeIndexDefinitions(parts), log_changed))
+}
+
+/// The merge argument of an `FT.CONFIG SET` that has changed a directive.
+const CHANGED_DIRECTIVE: i64 = 1;
+
+/// A `search-*` directive overrides the stored setting. If one is set, a client's `FT.CONFIG SET`
+/// therefore changes the directive, which is neither stored nor replicated, as in Redis.
+fn begin_config_set(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+    let outcome = begin_change(core, call)?;
+    let StartOutcome::BackgroundJob(JobTask::ChangeIndexDefinitions(command), _) = &outcome else {
+        return Ok(outcome);
+    };
+    let is_overridden = |name: &str| core.config().search_settings.contains_key(name);
+    // The job reports an invalid command.
+    let Ok((parsed, _)) = IndexCatalog::default().with_command(command.as_args()) else {
+        return Ok(outcome);
+    };
+    let setting = parsed.settings(&call.args[2]).pop();
+    let Some((directive, value)) = setting
+        .filter(|(name, _)| is_overridden(name) && !call.session.is_internal())
+        .and_then(|(name, value)| Some((loadmodule::search_directive(name)?, value)))
+    else {
+        return Ok(outcome);
+    };
+    let value = loadmodule::directive_value(directive, &value);
+    let pair = [(directive.as_bytes(), &value[..])];
+    if let Err(error) = core.shared().change_config(|config| config.with_changes(&pair, false)) {
+        reply_error(core, call, format!("ERR {error}").as_bytes());
+        return Ok(StartOutcome::Replied);
+    }
+    Ok(StartOutcome::FanOutWith(CHANGED_DIRECTIVE))
+}
+
+fn reload_settings(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
+    core.reload_config();
+    reload_definitions(core, call)
+}
+
+fn reply_config_set(
+    core: &mut Core,
+    call: &MergeCall<'_>,
+    _: Vec<CoreReport>,
+    reply: &mut Reply<'_>,
+) {
+    if call.merge_arg != CHANGED_DIRECTIVE {
+        propagate(core, call);
+    }
+    reply.ok();
 }
 
 /// Documents that are dropped with an index are first deleted in batches. In a cluster, the node

@@ -21,7 +21,9 @@ use super::{
     Config, ConfigError,
     file::{ConfigBuilder, SettingSource},
     format::ValueFormat,
+    hints,
     table::{ConfigField, TABLE, find},
+    users,
 };
 
 /// Where each directive was last set, by name.
@@ -132,7 +134,7 @@ impl Config {
             settings.read_variable(variable, &name[ENV_DEFAULT_PREFIX.len()..])?;
         }
         if let Some(path) = line.file {
-            settings.read_file(path)?;
+            settings.read_file(path).map_err(|error| with_subcommand_hint(error, path))?;
             settings.set_config_file(path);
         }
         if line.stdin {
@@ -150,6 +152,8 @@ impl Config {
             settings.apply(name, values, SettingSource::Flag, 0)?;
         }
         settings.check()?;
+        let warning = users::overridden_password_warning(&settings.config);
+        settings.startup_messages.extend(warning.map(str::to_owned));
         let maxmemory = settings.config.maxmemory;
         if (1..MAXMEMORY_WARN_BELOW).contains(&maxmemory) {
             settings.startup_messages.push(format!(
@@ -165,6 +169,15 @@ impl Config {
         config.replica.is_set_outside_file = !sources.get("replicaof").is_none_or(is_in_file);
         Ok(StartupAction::Serve { config: Box::new(config), startup_messages, sources })
     }
+}
+
+/// A file that cannot be read may be a mistyped subcommand.
+fn with_subcommand_hint(mut error: ConfigError, path: &str) -> ConfigError {
+    let closest = hints::closest(path, SUBCOMMANDS.iter().map(|subcommand| subcommand.name));
+    if let (None, Some(name)) = (&error.source, closest) {
+        error.reason += &format!(", or did you mean 'eagle-node {name}'?");
+    }
+    error
 }
 
 /// A smaller `maxmemory` is accepted, but is probably a mistake.
@@ -206,7 +219,7 @@ impl<'a> CommandLine<'a> {
         for (index, arg) in args.iter().enumerate() {
             if arg == "-" && (index == 0 || index + 1 == args.len()) {
                 line.stdin = true;
-            } else if let Some(flag) = arg.strip_prefix("--") {
+            } else if let Some(flag) = arg.strip_prefix("--").filter(|flag| !line.is_value(flag)) {
                 line.flags.push(
                     split_flag(flag)
                         .ok_or_else(|| flag_error(format!("'{arg}': unbalanced quotes")))?,
@@ -228,6 +241,16 @@ impl<'a> CommandLine<'a> {
             }
         }
         Ok(line)
+    }
+
+    /// Whether an argument that starts with `--` is the text that the last flag still needs, such
+    /// as a password. A known directive is not, so that a missing value stays an error.
+    fn is_value(&self, after_dashes: &str) -> bool {
+        let needs_text = |(name, words): &FlagArgs| {
+            words.is_empty() && find(name).is_some_and(|row| row.format == ValueFormat::Text)
+        };
+        let name = after_dashes.split([' ', '=']).next().unwrap_or_default();
+        self.flags.last().is_some_and(needs_text) && hints::closest_directive(name).is_none()
     }
 }
 
@@ -418,8 +441,13 @@ mod tests {
             "a file is included where the flag stands"
         );
         for (name, value, message) in [
-            ("EAGLE_CONF_PORTS", "1", "'ports': no such directive; --help lists all"),
-            ("EAGLE_CONF_TIMEOUT", "x", "'timeout': argument couldn't be parsed into an integer"),
+            ("EAGLE_CONF_PORTS", "1", "'ports': no such directive; did you mean 'port'?"),
+            (
+                "EAGLE_CONF_TIMEOUT",
+                "x",
+                "'timeout': argument couldn't be parsed into an integer; for example: timeout \
+                 300",
+            ),
         ] {
             let error = start_in(&[], &[(name, value)]).unwrap_err();
             assert_eq!(error.to_string(), format!("environment variable {name}: {message}"));
@@ -432,10 +460,25 @@ mod tests {
         for (args, message) in [
             (
                 &["--port", "70000"][..],
-                "command line: 'port': argument must be between 0 and 65535 inclusive",
+                "command line: 'port': argument must be between 0 and 65535 inclusive; for \
+                 example: port 6379",
             ),
             (&["--nosuch", "1"], "command line: 'nosuch': no such directive; --help lists all"),
-            (&["--port"], "command line: 'port': wrong number of arguments"),
+            (
+                &["--port"],
+                "command line: 'port': wrong number of arguments; for example: port 6379",
+            ),
+            (
+                &["--requirepass", "--save"],
+                "command line: 'requirepass': wrong number of arguments; for example: requirepass \
+                 \"text in quotes\"",
+            ),
+            (
+                &["docter"],
+                "cannot read the configuration file 'docter': No such file or directory (os error \
+                 2); name one that is there and that this user may read, or did you mean \
+                 'eagle-node doctor'?",
+            ),
             (&["--"], "command line: '': no such directive; --help lists all"),
             (
                 &["-p", "1"],

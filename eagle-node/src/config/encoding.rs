@@ -55,6 +55,7 @@ pub fn decode(bytes: &[u8]) -> Result<Cow<'_, [u8]>, ZeroByte> {
         let line = 1 + text[..at].iter().filter(|byte| **byte == b'\n').count();
         return Err(ZeroByte { line, extends_to_eof: text[at..].iter().all(|byte| *byte == 0) });
     }
+    let text = without_inner_marks(text);
     if text.contains(&b'\r') && !text.contains(&b'\n') {
         return Ok(text
             .iter()
@@ -63,6 +64,20 @@ pub fn decode(bytes: &[u8]) -> Result<Cow<'_, [u8]>, ZeroByte> {
             .into());
     }
     Ok(text)
+}
+
+/// Removes the byte-order marks that concatenated files have at the start of a line.
+fn without_inner_marks(text: Cow<'_, [u8]>) -> Cow<'_, [u8]> {
+    const MARK: &[u8] = "\u{feff}".as_bytes();
+    if memchr::memmem::find(&text, MARK).is_none() {
+        return text;
+    }
+    let lines = text.split_inclusive(|byte| matches!(byte, b'\n' | b'\r'));
+    lines
+        .flat_map(|line| line.strip_prefix(MARK).unwrap_or(line))
+        .copied()
+        .collect::<Vec<_>>()
+        .into()
 }
 
 /// Counts the zero bytes at even and at odd offsets.
@@ -109,6 +124,7 @@ mod tests {
             utf16_of(&marked, u16::to_le_bytes),
             utf16_of(&marked, u16::to_be_bytes),
             TEXT.replace('\n', "\r").into_bytes(),
+            marked.replace("port", "\u{feff}port").into_bytes(),
         ] {
             assert_eq!(
                 decode(&bytes).unwrap().as_ref(),

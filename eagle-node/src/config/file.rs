@@ -7,15 +7,21 @@
 //! `save` lines accumulate. They are reset by `save ""`, and by a `save` line that follows an
 //! included file's. An error names the file, the line, the directive and the fix.
 
-use std::{collections::BTreeMap, fmt, path::Path};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    path::Path,
+};
 
 use eagle_resp::words;
 use eagle_shard::glob;
 
 use super::{
     Config,
-    format::DirectiveError,
-    table::{self, ConfigField},
+    format::{DirectiveError, ValueFormat},
+    hints,
+    loadmodule::{self, ModuleLine},
+    table::{self, ConfigField, DirectiveSpec},
 };
 use crate::{
     acl,
@@ -27,8 +33,7 @@ use crate::{
 const INCLUDE_DEPTH_MAX: u8 = 16;
 
 /// Redis directives that are rejected, because silently ignoring them would be unsafe.
-const UNSUPPORTED: [(&str, &str); 3] = [
-    ("loadmodule", "modules are not available; remove the line"),
+const UNSUPPORTED: [(&str, &str); 2] = [
     ("sentinel", "this server is no sentinel; remove the line"),
     ("slave-of", "the directive is called replicaof"),
 ];
@@ -99,6 +104,8 @@ pub struct ConfigBuilder {
     /// The include depth of the last `save` line. With `None`, the next `save` replaces the current
     /// value.
     save_depth: Option<u8>,
+    /// The directives that were last set by an argument of `loadmodule`.
+    module_arguments: BTreeSet<&'static str>,
     /// Where each directive was last set.
     pub sources: BTreeMap<&'static str, SettingSource>,
 }
@@ -197,7 +204,14 @@ impl ConfigBuilder {
                 ),
             });
         }
-        expand_include(path).iter().try_for_each(|path| {
+        // Redis enters `dir` as soon as it reads that line.
+        let in_dir = Path::new(&self.config.dir).join(path).to_string_lossy().into_owned();
+        let exists = |paths: &[String]| paths.first().is_some_and(|path| Path::new(path).exists());
+        let paths = match (expand_include(path), expand_include(&in_dir)) {
+            (paths, in_dir) if !exists(&paths) && exists(&in_dir) => in_dir,
+            (paths, _) => paths,
+        };
+        paths.iter().try_for_each(|path| {
             // An error in the included file points to its own line; a missing file, to the
             // `include` line.
             self.read_at_depth(path, depth + 1).map_err(|error| ConfigError {
@@ -236,9 +250,51 @@ impl ConfigBuilder {
                 .push(format!("directive '{display_name}' is of the past and has no effect"));
             return Ok(());
         }
-        let Some(row) = table::find(name) else {
-            return Err(make_error("no such directive; --help lists all".to_owned()));
+        if display_name == "loadmodule" {
+            let line = ModuleLine::parse(values).map_err(make_error)?;
+            return self.apply_module_line(line, &source, depth);
+        }
+        match table::find(name) {
+            Some(row) => self.set_row(row, values, &source, depth).map_err(make_error),
+            None if loadmodule::is_module_directive(&display_name)
+                && hints::closest_directive(&display_name).is_none() =>
+            {
+                self.warn_of_no_effect(&display_name);
+                Ok(())
+            }
+            None => Err(ConfigError {
+                source: Some(source),
+                reason: hints::unknown_directive(&display_name),
+            }),
+        }
+    }
+
+    /// Sets a directive of the table. The error is the reason, with an example.
+    fn set_row(
+        &mut self,
+        row: &'static DirectiveSpec,
+        values: &[Vec<u8>],
+        source: &SettingSource,
+        depth: u8,
+    ) -> Result<(), String> {
+        let is_comment = |value: &Vec<u8>| match row.format {
+            ValueFormat::Words => value == b"#",
+            _ => value.starts_with(b"#"),
         };
+        if matches!(source, SettingSource::Line { .. }) && values.iter().skip(1).any(is_comment) {
+            return Err("a comment cannot follow a value; move it to its own line".to_owned());
+        }
+        // As in Redis, a list in one argument is split again: `--save '""'` is `save ""`.
+        let split = match (values, row.format) {
+            (
+                [list],
+                ValueFormat::Addresses | ValueFormat::Custom(_) | ValueFormat::OutputLimits,
+            ) if row.format.takes_multiple_args() => {
+                words::split(list).filter(|words| !words.is_empty())
+            }
+            _ => None,
+        };
+        let values = split.as_deref().unwrap_or(values);
         let value = match values {
             [value] => Ok(value.clone()),
             [] if row.format.allows_empty() => Ok(Vec::new()),
@@ -248,21 +304,47 @@ impl ConfigBuilder {
         let set = value.and_then(|value| {
             let resets = values.iter().any(Vec::is_empty);
             let adds =
-                row.format.accumulates() && !resets && self.appends_save_point(&source, depth);
+                row.format.accumulates() && !resets && self.appends_save_point(source, depth);
             let value = if adds { [row.get(&mut self.config), value].join(&b' ') } else { value };
             row.set(&mut self.config, &value)
         });
-        set.map_err(|rejected| make_error(rejected.to_string()))?;
-        self.sources.insert(row.name, source);
+        set.map_err(|error| hints::invalid_value(row, &values.concat(), error))?;
+        self.sources.insert(row.name, source.clone());
+        self.module_arguments.remove(row.name);
         if depth > 0 {
             self.config.included_directives.insert(row.name.into());
         }
         if matches!(row.field, ConfigField::Inert)
             && self.config.inert_values.contains_key(row.name)
         {
-            self.startup_messages
-                .push(format!("directive '{display_name}' is accepted but has no effect"));
+            self.warn_of_no_effect(row.name);
         }
+        Ok(())
+    }
+
+    fn warn_of_no_effect(&mut self, name: &str) {
+        self.startup_messages.push(format!("directive '{name}' is accepted but has no effect"));
+    }
+
+    /// Sets the directives that a module's arguments stand for. Within files, a directive's own
+    /// line wins wherever it is, because `CONFIG REWRITE` updates only that.
+    fn apply_module_line(
+        &mut self,
+        line: ModuleLine,
+        source: &SettingSource,
+        depth: u8,
+    ) -> Result<(), ConfigError> {
+        let is_line = |source: &SettingSource| matches!(source, SettingSource::Line { .. });
+        for (name, value) in line.directives {
+            let has_own_line = self.sources.get(name).is_some_and(is_line)
+                && !self.module_arguments.contains(name);
+            if !(has_own_line && is_line(source)) {
+                self.set(name.as_bytes(), &[value], source.clone(), depth)?;
+                self.module_arguments.insert(name);
+                self.config.included_directives.insert(name.into());
+            }
+        }
+        self.startup_messages.extend(line.warnings);
         Ok(())
     }
 
@@ -468,9 +550,10 @@ mod tests {
             Config::default().client_output_buffer_limit
         );
         for name in ["oom-score-adj-values", "notify-keyspace-events", "replicaof", "requirepass"] {
-            assert_eq!(
-                read(name).unwrap_err().reason,
-                format!("'{name}': wrong number of arguments")
+            let reason = read(name).unwrap_err().reason;
+            assert!(
+                reason.starts_with(&format!("'{name}': wrong number of arguments; ")),
+                "{reason}"
             );
         }
     }
@@ -481,13 +564,35 @@ mod tests {
         for (text, message) in [
             (
                 "port 1\nmaxclients 0",
-                "line 2: 'maxclients': argument must be between 1 and 4294967295 inclusive",
+                "line 2: 'maxclients': argument must be between 1 and 4294967295 inclusive; for \
+                 example: maxclients 10000",
             ),
             ("foo bar", "line 1: 'foo': no such directive; --help lists all"),
             ("port \"70", "line 1: unbalanced quotes; close each quote, with a blank behind it"),
-            ("port 1 2", "line 1: 'port': wrong number of arguments"),
-            ("port", "line 1: 'port': wrong number of arguments"),
-            ("requirepass one two", "line 1: 'requirepass': wrong number of arguments"),
+            ("port = 2", "line 1: 'port': wrong number of arguments; for example: port 6379"),
+            ("prot 1", "line 1: 'prot': no such directive; did you mean 'port'?"),
+            (
+                "requirepass one two",
+                "line 1: 'requirepass': wrong number of arguments; for example: requirepass \"text \
+                 in quotes\"",
+            ),
+            (
+                "maxmemory 1.5GiB",
+                "line 1: 'maxmemory': argument must be a memory value; for example: maxmemory 100mb",
+            ),
+            (
+                "appendonly False",
+                "line 1: 'appendonly': argument must be 'yes' or 'no'; for example: appendonly no",
+            ),
+            (
+                "appendfsync allways",
+                "line 1: 'appendfsync': argument(s) must be one of the following: everysec, \
+                 always, no; for example: sync always",
+            ),
+            (
+                "together bull:*: # queues",
+                "line 1: 'together': a comment cannot follow a value; move it to its own line",
+            ),
             (
                 "list-max-ziplist-entries 5\ntls-key-file-pass x",
                 "line 2: 'tls-key-file-pass': keys with a passphrase are not supported; write the \
@@ -566,6 +671,8 @@ mod tests {
             read(&format!("port 1\ninclude {}/nothing*", dir.display())).unwrap().config.port,
             1
         );
+        let relative = read(&format!("dir {}\ninclude inner.conf", dir.display()));
+        assert_eq!(relative.unwrap().config.port, 7002, "a relative path may be in 'dir'");
         let missing = read("include /nowhere/at.all").unwrap_err();
         let message = "eagle.conf, line 1: cannot read the configuration file '/nowhere/at.all': ";
         assert!(missing.to_string().starts_with(message), "{missing}");

@@ -193,6 +193,7 @@ impl ValueFormat {
                 check_range(number, 0, i64::from(i32::MAX))
                     .map(|_| DirectiveValue::Number(number.clamp(min, max)))
             }
+            Self::Memory(-1, _) if text == b"-1" => Ok(DirectiveValue::Number(-1)),
             Self::Memory(min, max) => {
                 match i64::try_from(parse_memory(text).ok_or(DirectiveError::NotMemory)?) {
                     Ok(size) => check_range(size, min, max),

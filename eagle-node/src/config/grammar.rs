@@ -32,10 +32,15 @@ pub enum CustomSyntax {
     Ipv6,
     /// `replicaof`: a host and a port, or `no one`, which is shown as an empty string.
     Primary,
+    /// `bf-error-rate`: a number between 0 and 1, exclusive.
+    Probability,
+    /// `cluster-slot-stats-enabled`: `yes`, `no`, or the kinds of statistics.
+    SlotStats,
 }
 
-/// Event letters in the order in which Redis prints them. `A` stands for the first ten.
-const EVENTS: [u8; 20] = *b"g$lshzxetdnocKEmSTIV";
+/// Event letters in the order in which Redis prints them. `A` stands for the first ten, and for
+/// `a`: the events of Redis' arrays, which never occur here.
+const EVENTS: [u8; 21] = *b"g$lshzxetdanocKEmSTIV";
 const ALL_EVENTS: usize = 10;
 
 /// The keyspace notifications to publish, and their channels.
@@ -97,7 +102,10 @@ impl NotifyFlags {
 /// Characters that cluster nodes could not exchange within a name.
 const NOT_IN_NODE_NAMES: &[u8] = b"!#$%&()*+;<>?@[]^{|}~";
 
-const SHUTDOWN_OPTIONS: &[&str] = &["default", "save", "nosave", "now", "force"];
+const SHUTDOWN_OPTIONS: &[&str] =
+    &["default", "save", "nosave", "now", "force", "safe", "failover"];
+
+const SLOT_STATS: &[&str] = &["no", "yes", "cpu", "net", "mem"];
 
 const TITLE_VARIABLES: [&str; 7] =
     ["title", "listen-addr", "server-mode", "port", "tls-port", "unixsocket", "config-file"];
@@ -113,6 +121,8 @@ impl CustomSyntax {
             Self::Percentiles => parse_percentiles(&words),
             Self::OomScores => parse_oom_scores(&words),
             Self::ShutdownOptions => parse_shutdown_options(&words),
+            Self::Probability => parse_probability(text),
+            Self::SlotStats => parse_slot_stats(&words),
             Self::Title => parse_title(text),
             Self::Hostname => parse_hostname(text),
             Self::NodeName if text.bytes().any(|byte| NOT_IN_NODE_NAMES.contains(&byte)) => {
@@ -156,6 +166,7 @@ impl CustomSyntax {
                 | Self::OomScores
                 | Self::ShutdownOptions
                 | Self::Primary
+                | Self::SlotStats
         )
     }
 
@@ -174,10 +185,12 @@ impl CustomSyntax {
             Self::Ipv4 => "IPv4 address",
             Self::Ipv6 => "IPv6 address",
             Self::Primary => "host port",
+            Self::Probability => "probability",
+            Self::SlotStats => "kinds of statistics",
         }
     }
 
-    /// An example value in normalized form, for tests.
+    /// An example value in normalized form, which needs no quotes.
     #[must_use]
     pub fn example(self) -> &'static str {
         match self {
@@ -186,13 +199,15 @@ impl CustomSyntax {
             Self::Percentiles => "50 99.5",
             Self::OomScores => "-1 0 2000",
             Self::ShutdownOptions => "nosave force",
-            Self::Title => "{title} {port}",
+            Self::Title => "{title}:{port}",
             Self::Hostname => "node-1.example",
             Self::NodeName => "node-1",
             Self::Zone => "eu-west-1a",
             Self::Ipv4 => "192.0.2.1",
             Self::Ipv6 => "2001:db8::1",
             Self::Primary => "192.0.2.1 6379",
+            Self::Probability => "0.001",
+            Self::SlotStats => "cpu net",
         }
     }
 }
@@ -224,7 +239,7 @@ fn parse_events(text: &str) -> Result<String, DirectiveError> {
         }
     }
     let all = chosen[..ALL_EVENTS].iter().all(|is| *is);
-    let from = if all { ALL_EVENTS } else { 0 };
+    let from = if all { ALL_EVENTS + 1 } else { 0 };
     let letters = EVENTS
         .iter()
         .zip(chosen)
@@ -292,6 +307,22 @@ fn parse_shutdown_options(words: &[&str]) -> Result<String, DirectiveError> {
     Ok(if options.is_empty() { "default".to_owned() } else { options.join(" ") })
 }
 
+fn parse_probability(text: &str) -> Result<String, DirectiveError> {
+    match text.parse::<f64>() {
+        Ok(number) if number > 0.0 && number < 1.0 => Ok(text.to_owned()),
+        _ => Err(DirectiveError::CustomSyntax("argument must be above 0 and below 1")),
+    }
+}
+
+fn parse_slot_stats(words: &[&str]) -> Result<String, DirectiveError> {
+    let is_known = |word: &&str| SLOT_STATS.iter().any(|kind| kind.eq_ignore_ascii_case(word));
+    if !words.is_empty() && words.iter().all(is_known) {
+        Ok(words.join(" ").to_ascii_lowercase())
+    } else {
+        Err(DirectiveError::NotOneOf(SLOT_STATS))
+    }
+}
+
 fn parse_title(text: &str) -> Result<String, DirectiveError> {
     const INVALID_TEMPLATE: DirectiveError =
         DirectiveError::CustomSyntax("template format is invalid or contains unknown variables");
@@ -332,6 +363,8 @@ mod tests {
             (CustomSyntax::Events, "Kn", "nK"),
             (CustomSyntax::Events, "Agx", "A"),
             (CustomSyntax::Events, "m$", "$m"),
+            (CustomSyntax::Events, "Kna$", "$anK"),
+            (CustomSyntax::Events, "aA", "A"),
             (CustomSyntax::Events, "KE$lshzxetdn", "$lshzxetdnKE"),
             (CustomSyntax::Events, "$lshgzxetd", "A"),
             (CustomSyntax::Events, "", ""),
@@ -386,7 +419,8 @@ mod tests {
             (
                 CustomSyntax::ShutdownOptions,
                 "",
-                "argument(s) must be one of the following: default, save, nosave, now, force",
+                "argument(s) must be one of the following: default, save, nosave, now, force, \
+                 safe, failover",
             ),
             (
                 CustomSyntax::ShutdownOptions,

@@ -22,6 +22,8 @@ pub mod encoding;
 pub mod file;
 pub mod format;
 pub mod grammar;
+pub mod hints;
+pub mod loadmodule;
 pub mod rewrite;
 pub mod sample;
 pub mod set;
@@ -39,14 +41,14 @@ pub use args::StartupAction;
 pub use file::ConfigError;
 pub use grammar::NotifyFlags;
 pub use value::{
-    AllowedClients, AnnounceSettings, ClusterSettings, EndpointType, EvictionPolicy,
+    AllowedClients, AnnounceSettings, BloomSettings, ClusterSettings, EndpointType, EvictionPolicy,
     ImportSettings, IoBackendChoice, LogLevel, OomScoreAdj, OutputLimit, OutputLimits, PoolMode,
     ReplicaSettings, SecretBytes, SupervisorMode, SyncMode, TlsSettings,
 };
 
 use eagle_shard::{
     EvictionConfig,
-    value::{EncodingLimits, PackedLimits},
+    value::{EncodingLimits, PackedLimits, defaults::ValueDefaults},
 };
 
 use crate::{
@@ -164,6 +166,15 @@ pub struct Config {
     pub stream_node_max_bytes: u64,
     /// Number of stream entries that are trimmed together.
     pub stream_node_max_entries: u64,
+    /// Seconds that a new stream keeps idempotent IDs.
+    pub stream_idmp_duration_s: u64,
+    /// Maximum number of idempotent IDs per producer of a new stream.
+    pub stream_idmp_ids_max: u64,
+    /// The defaults for new Bloom filters.
+    pub bloom: BloomSettings,
+    /// The `search-*` directives that are set, by their name in `FT.CONFIG`. They override the
+    /// values that are stored with the index definitions.
+    pub search_settings: BTreeMap<&'static str, String>,
     /// Maximum size of a sparse HyperLogLog, in bytes.
     pub hll_sparse_max_bytes: u64,
     /// Maximum size of a connection's unparsed input, in bytes.
@@ -217,6 +228,10 @@ pub struct Config {
     pub slowlog_slower_than_us: i64,
     /// Maximum number of slow log entries.
     pub slowlog_max_len: u64,
+    /// Maximum number of arguments in an entry of a command log.
+    pub slowlog_args_max: u32,
+    /// Maximum size of each of these arguments, in bytes.
+    pub slowlog_arg_bytes_max: u64,
     /// Request size in bytes from which `COMMANDLOG` logs a command, negative to disable.
     pub log_requests_from_bytes: i64,
     /// Maximum number of entries in the large-request log.
@@ -253,8 +268,8 @@ pub struct Config {
     /// The configured values of directives that were auto-tuned at startup: see
     /// [`Config::set_auto_value`].
     pub values_before_auto_tuning: BTreeMap<&'static str, Vec<u8>>,
-    /// The directives that included files set, and their users with the prefix `user `. `CONFIG
-    /// REWRITE` does not change those files.
+    /// The directives that included files and module arguments set, and the users of those files
+    /// with the prefix `user `. `CONFIG REWRITE` does not change those places.
     pub included_directives: BTreeSet<Vec<u8>>,
 }
 
@@ -269,6 +284,7 @@ impl Default for Config {
         }
         // These have not been set explicitly.
         (config.sync, config.appendonly, config.admin_port_is_explicit) = (None, None, false);
+        config.search_settings.clear();
         config
     }
 }
@@ -411,6 +427,21 @@ impl Config {
         }
     }
 
+    /// The parameters of values that are created without them.
+    ///
+    /// # Panics
+    /// If the error rate was not set through its directive, and is no number.
+    #[must_use]
+    pub fn value_defaults(&self) -> ValueDefaults {
+        ValueDefaults {
+            bloom_capacity: self.bloom.capacity,
+            bloom_error_rate: self.bloom.error_rate.parse().expect("the directive is a number"),
+            bloom_expansion: self.bloom.expansion,
+            idmp_duration_s: self.stream_idmp_duration_s,
+            idmp_ids_max: self.stream_idmp_ids_max,
+        }
+    }
+
     /// The size limits of packed collections.
     #[must_use]
     pub fn packed_limits(&self) -> EncodingLimits {
@@ -499,6 +530,10 @@ fn blank_config() -> Config {
         list_max_listpack_size: 0,
         stream_node_max_bytes: 0,
         stream_node_max_entries: 0,
+        stream_idmp_duration_s: 0,
+        stream_idmp_ids_max: 0,
+        bloom: BloomSettings::default(),
+        search_settings: BTreeMap::new(),
         hll_sparse_max_bytes: 0,
         client_query_buffer_limit: 0,
         client_output_buffer_limit: OutputLimits {
@@ -529,6 +564,8 @@ fn blank_config() -> Config {
         latency_percentiles: String::new(),
         slowlog_slower_than_us: 0,
         slowlog_max_len: 0,
+        slowlog_args_max: 0,
+        slowlog_arg_bytes_max: 0,
         log_requests_from_bytes: 0,
         log_requests_max_len: 0,
         log_replies_from_bytes: 0,

@@ -221,12 +221,15 @@ fn directive_lines(row: &DirectiveSpec, config: &Config, is_named: bool) -> Vec<
         .get(row.name)
         .cloned()
         .unwrap_or_else(|| row.get(&mut config.clone()));
-    // A value derived from other directives is not written. An explicit value of these two always
-    // is, because it might not be derived again.
+    // A value derived from other directives is not written. An explicit value of these always is,
+    // because it might not be derived again.
     let is_default = match row.field {
         ConfigField::Sync if config.sync.is_none() => return Vec::new(),
         ConfigField::AppendOnly if config.appendonly.is_none() => return Vec::new(),
-        ConfigField::Sync | ConfigField::AppendOnly => false,
+        ConfigField::Search(name) if !config.search_settings.contains_key(name) => {
+            return Vec::new();
+        }
+        ConfigField::Sync | ConfigField::AppendOnly | ConfigField::Search(_) => false,
         _ => value == row.get(&mut Config::default()),
     };
     if is_default && !is_named {

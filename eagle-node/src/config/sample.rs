@@ -109,6 +109,7 @@ mod tests {
         // Their values are the same whether or not they are set explicitly.
         (settings.config.sync, settings.config.appendonly) = (None, None);
         settings.config.admin_port_is_explicit = false;
+        settings.config.search_settings.clear();
         assert_eq!(settings.config, Config::default());
         assert!(settings.startup_messages.is_empty(), "{:?}", settings.startup_messages);
     }

@@ -7,24 +7,29 @@
 //! so they accept only the value that turns it off. Directives are defined nowhere else.
 
 mod inert;
+mod modules;
 mod rows;
 
-use self::{inert::INERT, rows::EFFECTIVE};
+use self::{inert::INERT, modules::MODULES, rows::EFFECTIVE};
 use super::{
     AllowedClients, Config, EndpointType, EvictionPolicy, IoBackendChoice, LogLevel, OomScoreAdj,
     PoolMode, SecretBytes, SupervisorMode, SyncMode,
     format::{DirectiveError, DirectiveValue, OutputClass, ValueFormat},
 };
 
-/// All directives, the effective ones first.
-pub const TABLE: &[DirectiveSpec] = &concat_tables();
+/// All directives: the server's effective ones, those of modules, and the rest.
+pub const TABLE: &[DirectiveSpec] = &concat_tables([EFFECTIVE, MODULES, INERT]);
 
-const fn concat_tables() -> [DirectiveSpec; EFFECTIVE.len() + INERT.len()] {
-    let mut all = [EFFECTIVE[0]; EFFECTIVE.len() + INERT.len()];
-    let mut index = 1;
-    while index < all.len() {
-        all[index] =
-            if index < EFFECTIVE.len() { EFFECTIVE[index] } else { INERT[index - EFFECTIVE.len()] };
+const ROW_COUNT: usize = EFFECTIVE.len() + MODULES.len() + INERT.len();
+
+const fn concat_tables(tables: [&[DirectiveSpec]; 3]) -> [DirectiveSpec; ROW_COUNT] {
+    let mut all = [EFFECTIVE[0]; ROW_COUNT];
+    let (mut table, mut start, mut index) = (0, 0, 0);
+    while index < ROW_COUNT {
+        if index - start == tables[table].len() {
+            (table, start) = (table + 1, index);
+        }
+        all[index] = tables[table][index - start];
         index += 1;
     }
     all
@@ -107,6 +112,8 @@ pub enum ConfigField {
     Allowed(FieldAccessor<AllowedClients>),
     /// The output buffer limits.
     OutputLimits,
+    /// The setting of `FT.CONFIG` with this name, in [`Config::search_settings`].
+    Search(&'static str),
     /// [`Config::inert_values`]: the value has no effect.
     Inert,
     /// Not stored: only the default is accepted. The text says why, and what to do.
@@ -249,6 +256,10 @@ impl DirectiveSpec {
     /// Stores a parsed value in the directive's field.
     fn store(&self, config: &mut Config, value: DirectiveValue) -> Result<(), DirectiveError> {
         match (self.field, value) {
+            (ConfigField::Search(setting), value) => {
+                let text = String::from_utf8_lossy(&self.format.print(&value)).into_owned();
+                config.search_settings.insert(setting, text);
+            }
             (_, DirectiveValue::Choice(index)) if self.has_effect() => {
                 self.store_choice(config, index);
             }
@@ -369,6 +380,10 @@ impl DirectiveSpec {
                 )
             }
             ConfigField::Inert => match config.inert_values.get(self.name) {
+                Some(text) => return text.as_bytes().to_vec(),
+                None => self.default(),
+            },
+            ConfigField::Search(setting) => match config.search_settings.get(setting) {
                 Some(text) => return text.as_bytes().to_vec(),
                 None => self.default(),
             },

@@ -42,7 +42,21 @@ impl fmt::Display for AclLoadError {
 /// # Errors
 /// The message of the [`AclLoadError`].
 pub fn load(config: &Config) -> Result<Config, String> {
-    with_file_users(config).map_err(|error| error.to_string())
+    let config = with_file_users(config).map_err(|error| error.to_string())?;
+    if let Some(warning) = overridden_password_warning(&config) {
+        tracing::warn!("{warning}");
+    }
+    Ok(config)
+}
+
+/// A warning if `requirepass` is set and yet anyone can log in. As in Redis, the ACL file and
+/// `user` lines override that directive.
+pub(super) fn overridden_password_warning(config: &Config) -> Option<&'static str> {
+    let is_open = config.acl.default_user().allows_passwordless_login();
+    (is_open && !config.requirepass.is_empty()).then_some(
+        "requirepass has no effect, and clients can log in without a password: the ACL file or a \
+         'user default' line overrides it. Give the default user a password there",
+    )
 }
 
 fn with_file_users(config: &Config) -> Result<Config, AclLoadError> {

@@ -40,6 +40,7 @@ pub mod ongoing;
 pub mod replication;
 pub mod rpc;
 mod search;
+mod shard_config;
 #[cfg(test)]
 mod tests;
 pub mod transaction;
@@ -246,6 +247,7 @@ impl Core {
         core.update_client_limit();
         core.refresh_libraries();
         core.refresh_index_definitions(true);
+        shard_config::apply(&mut core.shard, &core.config);
         core.ongoing.keyspace_events.notify_flags = core.config.notify_flags();
         core.update_change_filter();
         core.refresh_replication_stream();
@@ -609,6 +611,7 @@ impl Core {
         self.update_active_expiry();
         self.shard.set_packed_limits(self.config.packed_limits());
         self.shard.set_hll_sparse_bytes_max(self.config.hll_sparse_max_bytes as usize);
+        shard_config::apply(&mut self.shard, &self.config);
         self.update_client_limit();
         self.ongoing.keyspace_events.notify_flags = self.config.notify_flags();
         self.update_change_filter();

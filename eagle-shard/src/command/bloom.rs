@@ -6,6 +6,7 @@ use eagle_resp::{Protocol, Reply, number::parse_f64};
 
 use super::{
     args::{integer, is_keyword},
+    effect::{EffectBuffer, ExecutedCommand},
     first_key_at,
 };
 use crate::{
@@ -14,12 +15,13 @@ use crate::{
     keyspace::{FoundKey, change::KeyEvent},
     shard::Shard,
     spec::{
-        AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
-        KeyFlags, KeySpec, MultiKeyPlan, TimeClass,
+        AclCategories, BloomArgs, CommandFlags, CommandGroup, CommandRoute, CommandRunner,
+        CommandSpec, KeyFlags, KeySpec, MultiKeyPlan, ReplEffect, TimeClass,
     },
     value::{
         BLOOM,
         bloom::{BloomAdd, BloomChain, BloomFilter},
+        defaults::ValueDefaults,
     },
 };
 
@@ -50,6 +52,7 @@ const MULTI_COMPLEXITY: &str =
 pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "bf.reserve",
+        repl_effect: ReplEffect::Bloom(BloomArgs::Parameters),
         syntax: "key error-rate:double capacity:integer [EXPANSION expansion:integer] [NONSCALING]",
         arity: -4,
         complexity: "O(1)",
@@ -60,6 +63,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "bf.add",
+        repl_effect: ReplEffect::Bloom(BloomArgs::Items),
         syntax: "key item",
         arity: 3,
         complexity: SINGLE_COMPLEXITY,
@@ -69,6 +73,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "bf.madd",
+        repl_effect: ReplEffect::Bloom(BloomArgs::Items),
         syntax: "key item...",
         complexity: MULTI_COMPLEXITY,
         summary: "Adds one or more items to a Bloom Filter. A filter will be created if it does \
@@ -78,6 +83,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "bf.insert",
+        repl_effect: ReplEffect::Bloom(BloomArgs::OptionsAndItems),
         syntax: "key [CAPACITY capacity:integer] [ERROR error:double] [EXPANSION \
                  expansion:integer] [NOCREATE] [NONSCALING] ITEMS item...",
         arity: -4,
@@ -156,6 +162,7 @@ const TOO_LARGE: Error = Error::Message("ERR Insufficient memory to create filte
 const BAD_DATA: Error = Error::Message("ERR received bad data");
 
 /// The parameters for creating a filter.
+#[derive(PartialEq)]
 struct BloomParams {
     capacity: i64,
     error: f64,
@@ -163,13 +170,16 @@ struct BloomParams {
     is_non_scaling: bool,
 }
 
-impl Default for BloomParams {
-    fn default() -> Self {
-        Self { capacity: 100, error: 0.01, expansion: 2, is_non_scaling: false }
-    }
-}
-
 impl BloomParams {
+    fn new(defaults: &ValueDefaults) -> Self {
+        Self {
+            capacity: defaults.bloom_capacity.into(),
+            error: defaults.bloom_error_rate,
+            expansion: defaults.bloom_expansion.into(),
+            is_non_scaling: false,
+        }
+    }
+
     fn build(&self) -> Result<BloomFilter<'static>, Error> {
         let (error, is_non_scaling) =
             (self.error.min(ERROR_MAX), self.is_non_scaling || self.expansion == 0);
@@ -177,6 +187,44 @@ impl BloomParams {
             BloomChain::new(self.capacity as u64, error, self.expansion as u32, is_non_scaling);
         chain.map(BloomFilter::new).ok_or(TOO_LARGE)
     }
+}
+
+/// Propagates a command that may create a filter. A replica may have other defaults, so configured
+/// ones are sent as options.
+pub(super) fn propagate(
+    shard: &Shard,
+    executed: &ExecutedCommand<'_>,
+    form: BloomArgs,
+    out: &mut EffectBuffer,
+) {
+    let (args, params) = (executed.args, BloomParams::new(&shard.value_defaults));
+    if params == BloomParams::new(&ValueDefaults::STANDARD) {
+        return out.add_verbatim(executed.spec, args);
+    }
+    let [capacity, error, expansion] =
+        [params.capacity.to_string(), params.error.to_string(), params.expansion.to_string()];
+    let expansion = [b"EXPANSION", expansion.as_bytes()];
+    let mut argv: Vec<&[u8]>;
+    if form != BloomArgs::Parameters {
+        let has_options = form == BloomArgs::OptionsAndItems;
+        let mut options = args.iter().skip(2).take_while(|arg| !is_keyword(arg, "ITEMS"));
+        if has_options && options.any(|arg| is_keyword(arg, "NOCREATE")) {
+            return out.add_verbatim(executed.spec, args);
+        }
+        argv = vec![b"BF.INSERT", &args[1], b"CAPACITY", capacity.as_bytes()];
+        argv.extend([b"ERROR", error.as_bytes()].into_iter().chain(expansion));
+        // The client's options come later, and override these.
+        argv.extend((!has_options).then_some(&b"ITEMS"[..]));
+        argv.extend(args.iter().skip(2));
+    } else {
+        let is_given = |name| args.iter().skip(4).any(|arg| is_keyword(arg, name));
+        if is_given("EXPANSION") || is_given("NONSCALING") {
+            return out.add_verbatim(executed.spec, args);
+        }
+        argv = vec![b"BF.RESERVE", &args[1], &args[2], &args[3]];
+        argv.extend(expansion);
+    }
+    out.add(&argv);
 }
 
 /// Opens the filter chain of a key, if the key exists.
@@ -210,8 +258,13 @@ fn reserve(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         return Err(Error::Message("ERR capacity must be in the range [1, 1073741824]"));
     }
     let option_index = |option| call.args.iter().skip(4).position(|arg| is_keyword(arg, option));
-    let mut params = BloomParams { capacity, error: rate, ..BloomParams::default() };
-    params.is_non_scaling = option_index("NONSCALING").is_some();
+    let mut params =
+        BloomParams { capacity, error: rate, ..BloomParams::new(&shard.value_defaults) };
+    if option_index("NONSCALING").is_some() {
+        // The factor is stored although unused, and must be the same on a replica.
+        (params.is_non_scaling, params.expansion) =
+            (true, ValueDefaults::STANDARD.bloom_expansion.into());
+    }
     if let Some(option_index) = option_index("EXPANSION") {
         let expansion =
             call.args.get(4 + option_index + 1).ok_or(Error::Message("ERR no expansion"))?;
@@ -282,7 +335,8 @@ fn reply_bool(yes: bool, reply: &mut Reply<'_>) {
 }
 
 fn add(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let added = add_all(shard, call, 2, Some(&BloomParams::default()))?;
+    let params = BloomParams::new(&shard.value_defaults);
+    let added = add_all(shard, call, 2, Some(&params))?;
     reply_bool(add_result(added[0])?, &mut call.reply);
     Ok(())
 }
@@ -302,14 +356,15 @@ fn reply_add_results(results: &[BloomAdd], reply: &mut Reply<'_>) {
 }
 
 fn madd(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let results = add_all(shard, call, 2, Some(&BloomParams::default()))?;
+    let params = BloomParams::new(&shard.value_defaults);
+    let results = add_all(shard, call, 2, Some(&params))?;
     reply_add_results(&results, &mut call.reply);
     Ok(())
 }
 
 fn insert(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     const ARITY: Error = Error::Arity("bf.insert");
-    let (mut params, mut may_create, mut at) = (BloomParams::default(), true, 2);
+    let (mut params, mut may_create, mut at) = (BloomParams::new(&shard.value_defaults), true, 2);
     loop {
         let option = call.args.get(at).ok_or(ARITY)?;
         at += 1;

@@ -27,7 +27,7 @@ use std::collections::BTreeMap;
 
 use eagle_resp::{Args, RespValue, encode_into, number::parse_u64};
 
-use super::{args::is_keyword, list::lmove::ListMove, stream};
+use super::{args::is_keyword, bloom, list::lmove::ListMove, stream};
 use crate::{
     call::{DbId, KeyRef, UnixMs},
     keyspace::{FoundKey, change::AutoRemoval},
@@ -136,11 +136,7 @@ impl Shard {
             // The command failed after a change. On a replica, its error would mean divergence.
             _ if executed.reply.starts_with(b"-") => self.propagate_changed_keys(executed.db, out),
             ReplEffect::Nested if is_inner_verbatim(executed) => {}
-            ReplEffect::Verbatim | ReplEffect::VerbatimUnless(_)
-                if is_verbatim(executed.spec, args) =>
-            {
-                out.add_verbatim(executed.spec, args);
-            }
+            _ if is_verbatim(executed.spec, args) => out.add_verbatim(executed.spec, args),
             ReplEffect::Verbatim
             | ReplEffect::VerbatimUnless(_)
             | ReplEffect::Nested
@@ -192,6 +188,7 @@ impl Shard {
                 let argv = std::iter::once(name).chain(args.iter().skip(1));
                 out.add_for_newer_servers(&argv.collect::<Vec<_>>());
             }
+            ReplEffect::Bloom(form) => bloom::propagate(self, executed, form, out),
             ReplEffect::StreamAdd
             | ReplEffect::StreamTrim
             | ReplEffect::StreamGroupRead

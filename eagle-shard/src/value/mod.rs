@@ -14,6 +14,7 @@ use eagle_pmem::{CollectionId, Log, Record, RecordKind};
 pub mod bloom;
 pub(crate) mod by_id;
 pub mod collection;
+pub mod defaults;
 pub mod document;
 pub(crate) mod elements;
 pub mod incoming;

@@ -24,13 +24,16 @@ const OTHER_DEFAULTS: [(&str, &str); 5] = [
 ];
 
 /// Directives that reject an invalid value differently from Redis 7.0, and why.
-const OTHER_ERRORS: [(&str, &str); 6] = [
+const OTHER_ERRORS: [(&str, &str); 9] = [
     ("cluster-link-sendbuf-limit", "2^64 and more are too much, not the number that is left over"),
     ("loglevel", "Redis 7.2 knows `nothing`"),
     ("maxmemory", "2^64 and more are too much, not the number that is left over"),
     ("maxmemory-clients", "2^64 and more are the most there is, not the number that is left over"),
     ("maxmemory-policy", "Redis 8 knows policies by the last change (`lrm`)"),
     ("maxmemory-samples", "at most 64, as in Redis 7.2"),
+    ("repl-diskless-load", "Redis 8 and Valkey 9 know more policies"),
+    ("shutdown-on-sigint", "Valkey 9 knows `safe` and `failover`"),
+    ("shutdown-on-sigterm", "Valkey 9 knows `safe` and `failover`"),
 ];
 
 /// Parts of our error messages for features that are not supported yet.
@@ -71,7 +74,8 @@ fn every_directive_of_redis_and_valkey_is_known() {
     let mut ours = connected(&node);
     let shown = config_get(&mut ours, "*");
     let mut unknown = BTreeSet::new();
-    for peer in [Some(ServerProcess::redis()), ServerProcess::valkey()].into_iter().flatten() {
+    let peers = [Some(ServerProcess::redis()), ServerProcess::redis8(), ServerProcess::valkey()];
+    for peer in peers.into_iter().flatten() {
         let names = config_get(&mut connected(&peer), "*").into_keys();
         unknown.extend(names.filter(|name| !shown.contains_key(name)));
     }
@@ -216,7 +220,7 @@ fn the_environment_is_a_source() {
     assert_eq!(code, Some(1), "{printed}");
     assert_eq!(
         printed,
-        "environment variable EAGLE_CONF_PORTS: 'ports': no such directive; --help lists all\n"
+        "environment variable EAGLE_CONF_PORTS: 'ports': no such directive; did you mean 'port'?\n"
     );
     let (code, printed) = run("EAGLE_CONF_TLS_CIPHERS", "ALL");
     assert_eq!(code, Some(1), "{printed}");

@@ -10,6 +10,7 @@ mod clients;
 mod cluster_clients;
 mod cluster_replicas;
 mod configuration;
+mod configuration_files;
 mod differential;
 mod differential_acl;
 mod differential_node;

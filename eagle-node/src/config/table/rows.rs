@@ -274,6 +274,15 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         ConfigField::U64(|c| &mut c.stream_node_max_entries),
         "entries that a trim with ~ removes together")
         .long("How many entries XADD and XTRIM remove together if the limit is given with ~."),
+    live("stream-idmp-duration", ValueFormat::Integer(1, 86_400), "100",
+        ConfigField::U64(|c| &mut c.stream_idmp_duration_s),
+        "seconds that a new stream keeps idempotent IDs")
+        .long("How many seconds a new stream keeps the IDs that XADD gets with IDMP. XCFGSET \
+               changes this for one stream."),
+    live("stream-idmp-maxsize", ValueFormat::Integer(1, 10_000), "100",
+        ConfigField::U64(|c| &mut c.stream_idmp_ids_max),
+        "idempotent IDs that a new stream keeps per producer")
+        .long("How many of these IDs a new stream keeps for each producer."),
     live("hll-sparse-max-bytes", ValueFormat::Memory(0, MAX), "3000",
         ConfigField::U64(|c| &mut c.hll_sparse_max_bytes),
         "size up to which a HyperLogLog is sparse")
@@ -396,6 +405,14 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         ConfigField::U64(|c| &mut c.slowlog_max_len),
         "commands that SLOWLOG keeps").alias("commandlog-slow-execution-max-len")
         .long("How many commands SLOWLOG keeps."),
+    live("slowlog-entry-max-argc", ValueFormat::Integer(2, I32), "32",
+        ConfigField::U32(|c| &mut c.slowlog_args_max),
+        "arguments of a command that SLOWLOG keeps")
+        .long("How many arguments of a command SLOWLOG and COMMANDLOG keep."),
+    live("slowlog-entry-max-string-len", ValueFormat::Integer(1, MAX), "128",
+        ConfigField::U64(|c| &mut c.slowlog_arg_bytes_max),
+        "bytes of an argument that SLOWLOG keeps")
+        .long("How many bytes of each argument SLOWLOG and COMMANDLOG keep."),
     live("commandlog-request-larger-than", ValueFormat::Integer(-1, MAX), "1048576",
         ConfigField::I64(|c| &mut c.log_requests_from_bytes),
         "bytes of a request from which COMMANDLOG records it")

@@ -12,10 +12,6 @@ use eagle_shard::{command::args::is_keyword, spec::CommandSpec};
 
 use crate::config::Config;
 
-/// The maximum arguments stored per entry.
-const ARGS_MAX: usize = 32;
-/// The maximum bytes stored per argument.
-const ARG_BYTES_MAX: usize = 128;
 /// The replacement for a secret.
 pub const REDACTED: &[u8] = b"(redacted)";
 /// Directives whose values are secret.
@@ -125,26 +121,32 @@ impl CommandLog {
     }
 }
 
-/// A command's arguments as they are logged: at most 32 of at most 128 bytes each, with secrets
+/// A command's arguments as they are logged: truncated to the configured limits, with secrets
 /// redacted.
 ///
 /// The longest argument has `streamed_bytes` more bytes than `args` contains, which went directly
 /// to the shard's storage.
 #[must_use]
-pub fn logged_args(spec: &CommandSpec, args: Args<'_>, streamed_bytes: usize) -> Vec<Vec<u8>> {
-    let shown = args.len().min(ARGS_MAX);
+pub fn logged_args(
+    config: &Config,
+    spec: &CommandSpec,
+    args: Args<'_>,
+    streamed_bytes: usize,
+) -> Vec<Vec<u8>> {
+    let shown = args.len().min(config.slowlog_args_max as usize);
+    let bytes_max = usize::try_from(config.slowlog_arg_bytes_max).unwrap_or(usize::MAX);
     let longest = args.iter().map(<[u8]>::len).max();
     let arg = |index: usize| {
         if shown < args.len() && index == shown - 1 {
             return format!("... ({} more arguments)", args.len() - shown + 1).into_bytes();
         }
         let arg = if is_secret(spec, args, index) { REDACTED } else { &args[index] };
-        if arg.len() <= ARG_BYTES_MAX {
-            return arg.to_vec();
-        }
         let streamed_bytes = if Some(arg.len()) == longest { streamed_bytes } else { 0 };
-        let more = format!("... ({} more bytes)", arg.len() - ARG_BYTES_MAX + streamed_bytes);
-        [&arg[..ARG_BYTES_MAX], more.as_bytes()].concat()
+        let kept = &arg[..arg.len().min(bytes_max)];
+        match arg.len() - kept.len() + streamed_bytes {
+            0 => kept.to_vec(),
+            omitted => [kept, format!("... ({omitted} more bytes)").as_bytes()].concat(),
+        }
     };
     (0..shown).map(arg).collect()
 }
@@ -180,7 +182,7 @@ mod tests {
         let args: OwnedArgs = request.split(' ').map(str::as_bytes).collect();
         let spec = table::find_named(name.as_bytes())
             .map_or_else(|| table::spec_by_name("get"), |row| row.spec);
-        let logged_args = logged_args(spec, args.as_args(), 0);
+        let logged_args = logged_args(&Config::default(), spec, args.as_args(), 0);
         logged_args.iter().map(|arg| String::from_utf8_lossy(arg)).collect::<Vec<_>>().join(" ")
     }
 

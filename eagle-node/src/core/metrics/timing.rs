@@ -348,8 +348,12 @@ impl Core {
         if let FoundCommand::Command(row) = sample.decoded[index].lookup {
             self.metrics.hot_keys.record_key_cost(row.spec, args(index), cost);
             if self.metrics.timing.is_costly(cost) {
-                let logged_args =
-                    slowlog::logged_args(row.spec, args(index), sample.streamed_bytes);
+                let logged_args = slowlog::logged_args(
+                    &self.config,
+                    row.spec,
+                    args(index),
+                    sample.streamed_bytes,
+                );
                 self.log_costly_command(row.spec, &logged_args, cost, Some(session), now);
             }
         }
@@ -438,7 +442,9 @@ impl Core {
             return;
         }
         let logged_args = match request.request_id {
-            RequestId::Reply { .. } => slowlog::logged_args(request.meta.spec, args, 0),
+            RequestId::Reply { .. } => {
+                slowlog::logged_args(&self.config, request.meta.spec, args, 0)
+            }
             RequestId::FanOut { .. } => Vec::new(),
         };
         let part = SlowlogPart {
@@ -504,7 +510,7 @@ impl Core {
         let is_large = request_bytes_max.max(reply_bytes) >= self.metrics.timing.report_from_bytes;
         if is_large || fan_out.slow_ns.is_some() && self.metrics.timing.is_costly(cost) {
             let cost = CommandCost { request_bytes: slowlog::request_bytes(args, 0), ..cost };
-            let logged_args = slowlog::logged_args(fan_out.meta.spec, args, 0);
+            let logged_args = slowlog::logged_args(&self.config, fan_out.meta.spec, args, 0);
             self.log_costly_command_of(
                 Some(fan_out.conn),
                 fan_out.meta.spec,

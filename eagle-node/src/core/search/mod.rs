@@ -442,7 +442,8 @@ impl Core {
 
     /// Loads the currently published index definitions.
     pub(crate) fn refresh_index_definitions(&mut self, is_start: bool) {
-        let catalog = Arc::clone(&self.shared.index_definitions.load());
+        let catalog =
+            self.shared.index_definitions.load().with_overrides(&self.config.search_settings);
         self.shard.set_catalog(&catalog, is_start);
     }
 

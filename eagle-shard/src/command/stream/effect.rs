@@ -60,6 +60,14 @@ fn propagate_added(
     if options.trim.is_some() {
         propagate_trimmed(shard, executed, out)?;
     }
+    // A replica may have other defaults for a new stream.
+    let meta = stream.metadata();
+    if meta.entries_added == 1 && meta.producers.duration_s != 0 {
+        let [duration, ids_max] =
+            [meta.producers.duration_s(), meta.producers.ids_max()].map(|limit| limit.to_string());
+        let head = [&b"XCFGSET"[..], key, b"IDMP-DURATION", duration.as_bytes()];
+        out.add_for_newer_servers(&[&head[..], &[b"IDMP-MAXSIZE", ids_max.as_bytes()]].concat());
+    }
     if let Some((producer, _)) = options.idmp {
         let name = super::producers::idempotent_id(options.idmp, args.from(fields));
         out.add_for_newer_servers(&[b"XIDMPRECORD", key, producer, &name, id.write(&mut text)]);

@@ -212,6 +212,11 @@ fn create(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     if stream.group(name).is_some() {
         return Err(BUSY);
     }
+    if old.is_none() {
+        let mut meta = stream.metadata();
+        meta.producers = shard.value_defaults.producer_settings();
+        stream.set_metadata(meta);
+    }
     stream.add_group(name, last, options.entries_read(stream.metadata().entries_added));
     let changes = stream.into_changes();
     shard.change_stream(call.db, key, old, &changes)?;

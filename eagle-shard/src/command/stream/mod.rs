@@ -228,6 +228,7 @@ fn xadd(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let name = producers::idempotent_id(options.idmp, fields);
     let sent = options.idmp.map(|(producer, _)| IdempotencyKey { producer, id: &name });
     let mut meta = stream.metadata();
+    meta.producers = old.map_or(shard.value_defaults.producer_settings(), |_| meta.producers);
     let duplicate = match sent {
         // The primary has decided. Redis propagates a duplicate with `*`, and others with an ID.
         Some(sent) if shard.exec_options.is_replicated => (id == NewId::Auto && old.is_some())

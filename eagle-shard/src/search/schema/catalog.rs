@@ -95,6 +95,22 @@ impl IndexCatalog {
         Ok(catalog)
     }
 
+    /// The catalog in which these values, and no others, override the stored settings. It is the
+    /// same catalog if that changes nothing.
+    ///
+    /// # Panics
+    /// If `FT.CONFIG SET` would refuse a name or a value.
+    #[must_use]
+    pub fn with_overrides(self: &Arc<Self>, values: &BTreeMap<&'static str, String>) -> Arc<Self> {
+        let overrides = SearchSettings::parse_overrides(values);
+        if overrides == self.settings.overrides {
+            return Arc::clone(self);
+        }
+        let mut next = Self::clone(self);
+        next.settings.overrides = overrides;
+        Arc::new(next)
+    }
+
     /// The catalog after all keys were flushed: only the settings remain.
     #[must_use]
     pub fn after_flush(&self) -> Self {

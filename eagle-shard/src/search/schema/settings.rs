@@ -1,6 +1,9 @@
 //! The settings of `FT.CONFIG`. They are part of the catalog, so they are stored and replicated.
+//! A node's `search-*` directives override them on that node.
 
 use std::collections::BTreeMap;
+
+use eagle_resp::OwnedArgs;
 
 use crate::{
     call::is_keyword,
@@ -52,9 +55,14 @@ const SETTINGS: [(&str, SettingKind, u64); 8] = [
     ("TIMEOUT", SettingKind::Number, 500),
 ];
 
-/// The settings that clients have changed.
+/// The settings that differ from their defaults.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct SearchSettings(BTreeMap<&'static str, u64>);
+pub(crate) struct SearchSettings {
+    /// Those that clients have changed.
+    stored: BTreeMap<&'static str, u64>,
+    /// Those of this node's configuration. They take precedence, and are not stored.
+    pub(super) overrides: BTreeMap<&'static str, u64>,
+}
 
 impl SettingKind {
     /// Formats a value as `FT.CONFIG SET` of every release reads it.
@@ -69,7 +77,8 @@ impl SettingKind {
 impl SearchSettings {
     fn get(&self, name: &str) -> u64 {
         let default = || SETTINGS.iter().find(|(known, ..)| *known == name).map(|known| known.2);
-        self.0.get(name).copied().or_else(default).expect("the setting is in the table")
+        let changed = self.overrides.get(name).or_else(|| self.stored.get(name));
+        changed.copied().or_else(default).expect("the setting is in the table")
     }
 
     /// Parses and applies the name and value of `FT.CONFIG SET`.
@@ -91,15 +100,27 @@ impl SearchSettings {
                 at.ok_or(CatalogError::InvalidChoice { setting: name, words })? as u64
             }
         };
-        self.0.insert(name, value);
+        self.stored.insert(name, value);
         Ok(())
+    }
+
+    /// Parses settings that are given by name and value, as in `FT.CONFIG SET`.
+    pub(super) fn parse_overrides(
+        texts: &BTreeMap<&'static str, String>,
+    ) -> BTreeMap<&'static str, u64> {
+        let mut parsed = Self::default();
+        for (name, value) in texts {
+            let args: OwnedArgs = [name.as_bytes(), value.as_bytes()].into_iter().collect();
+            parsed.set(&mut ArgReader::new(args.as_args(), 0)).expect("the configuration is valid");
+        }
+        parsed.stored
     }
 
     /// The settings whose names match a pattern, as `FT.CONFIG GET` shows them.
     pub(super) fn matching(&self, pattern: &[u8]) -> Vec<(&'static str, String)> {
         let show = |(name, kind, _): (&'static str, SettingKind, u64)| match (kind, self.get(name))
         {
-            (SettingKind::Limit, UNLIMITED) => (name, "unlimited".to_owned()),
+            (SettingKind::Limit, RESULTS_CEILING..) => (name, "unlimited".to_owned()),
             (_, value) => (name, kind.format(value)),
         };
         let is_match = |name: &str| glob::matches(pattern, name.as_bytes(), MatchCase::Ignore);
@@ -110,7 +131,7 @@ impl SearchSettings {
     pub(super) fn changes(&self) -> impl Iterator<Item = (&'static str, String)> {
         SETTINGS
             .into_iter()
-            .filter_map(|(name, kind, _)| Some((name, kind.format(*self.0.get(name)?))))
+            .filter_map(|(name, kind, _)| Some((name, kind.format(*self.stored.get(name)?))))
     }
 
     /// The default timeout of a search. 0 means none.

@@ -1,0 +1,234 @@
+//! The `loadmodule` directive. No shared library is ever loaded: the file's name says which module
+//! is meant, and the file need not exist.
+//!
+//! | module | result |
+//! | --- | --- |
+//! | search, JSON, Bloom filters, redis-cell, Lua | built in; its arguments set directives |
+//! | time series, the other module that comes with Redis 8 | a warning |
+//! | any other | an error |
+
+use super::table::{ConfigField, TABLE};
+
+/// A module that `loadmodule` accepts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum KnownModule {
+    Search,
+    Bloom,
+    TimeSeries,
+    /// A built-in module without settings.
+    Plain,
+}
+
+/// Library names, without `lib`, punctuation and everything from the first dot.
+const LIBRARIES: [(&str, KnownModule); 14] = [
+    ("redisearch", KnownModule::Search),
+    ("search", KnownModule::Search),
+    ("valkeysearch", KnownModule::Search),
+    ("redisbloom", KnownModule::Bloom),
+    ("rebloom", KnownModule::Bloom),
+    ("valkeybloom", KnownModule::Bloom),
+    ("redistimeseries", KnownModule::TimeSeries),
+    ("rejson", KnownModule::Plain),
+    ("redisjson", KnownModule::Plain),
+    ("json", KnownModule::Plain),
+    ("valkeyjson", KnownModule::Plain),
+    ("rediscell", KnownModule::Plain),
+    ("valkeylua", KnownModule::Plain),
+    ("lua", KnownModule::Plain),
+];
+
+/// The arguments that have no value.
+const SWITCHES: [&str; 4] = ["NOGC", "NO_MEM_POOLS", "SAFEMODE", "CONCURRENT_WRITE_MODE"];
+
+/// The arguments that stand for a directive, apart from the settings of `FT.CONFIG`.
+const ARGUMENTS: [(KnownModule, &str, &str); 7] = [
+    (KnownModule::Search, "EXTLOAD", "search-ext-load"),
+    (KnownModule::Search, "MAXEXPANSIONS", "search-max-prefix-expansions"),
+    (KnownModule::Search, "MAXPREFIXEXPANSIONS", "search-max-prefix-expansions"),
+    (KnownModule::Bloom, "ERROR_RATE", "bf-error-rate"),
+    (KnownModule::Bloom, "INITIAL_SIZE", "bf-initial-size"),
+    (KnownModule::Bloom, "EXPANSION", "bf-expansion-factor"),
+    (KnownModule::Bloom, "CF_MAX_EXPANSIONS", "cf-max-expansions"),
+];
+
+/// The prefixes of the modules' directives in Redis and in Valkey.
+const DIRECTIVE_PREFIXES: [&str; 8] =
+    ["search-", "search.", "json-", "json.", "bf-", "bf.", "cf-", "ts-"];
+
+/// Whether a name belongs to a module that `loadmodule` accepts. Each release of a module adds
+/// directives, so the table cannot have all of them.
+#[must_use]
+pub fn is_module_directive(name: &str) -> bool {
+    DIRECTIVE_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+}
+
+/// The effect of a `loadmodule` line.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct ModuleLine {
+    /// The directives that its arguments set, with their values.
+    pub directives: Vec<(&'static str, Vec<u8>)>,
+    /// Messages to log at startup.
+    pub warnings: Vec<String>,
+}
+
+impl ModuleLine {
+    /// Parses the path and the arguments after `loadmodule`.
+    ///
+    /// # Errors
+    /// The reason, if the module is not available or an argument lacks its value.
+    pub fn parse(values: &[Vec<u8>]) -> Result<Self, String> {
+        let mut words: Vec<String> =
+            values.iter().map(|value| String::from_utf8_lossy(value).into_owned()).collect();
+        // A variable or a quoted flag has the path and the arguments in one value.
+        if let [line] = &words[..]
+            && let Some((path, arguments)) = line.split_once(".so ")
+        {
+            let arguments = arguments.split_whitespace().map(str::to_owned);
+            words = std::iter::once(format!("{path}.so")).chain(arguments).collect();
+        }
+        let Some((path, arguments)) = words.split_first() else {
+            return Err("wrong number of arguments; for example: loadmodule rejson.so".to_owned());
+        };
+        let file = path.rsplit('/').next().unwrap_or(path);
+        let module = find_module(file).ok_or_else(|| {
+            format!(
+                "the module '{file}' is not available: search, JSON and Bloom filters are built \
+                 in, and no others can be loaded; remove the directive"
+            )
+        })?;
+        let mut line = Self::default();
+        let missing = match module {
+            KnownModule::TimeSeries => Some("the TS.* commands are"),
+            KnownModule::Bloom if !file.contains("valkey") => {
+                Some("Bloom filters are built in, but CF.*, CMS.*, TOPK.* and TDIGEST.* are")
+            }
+            _ => None,
+        };
+        line.warnings.extend(missing.map(|what| format!("module '{file}': {what} not available")));
+        if module != KnownModule::TimeSeries {
+            line.read_arguments(module, file, arguments)?;
+        }
+        Ok(line)
+    }
+
+    fn read_arguments(
+        &mut self,
+        module: KnownModule,
+        file: &str,
+        arguments: &[String],
+    ) -> Result<(), String> {
+        let mut arguments = arguments.iter();
+        while let Some(name) = arguments.next() {
+            let name = name.to_ascii_uppercase();
+            let value = if SWITCHES.contains(&&*name) { None } else { arguments.next() };
+            match (directive_of_argument(module, &name), value) {
+                (Some(directive), Some(value)) => {
+                    self.directives.push((directive, directive_value(directive, value)));
+                }
+                (Some(_), None) => return Err(format!("the argument {name} needs a value")),
+                (None, _) => self.warnings.push(format!(
+                    "module '{file}': argument {name} is accepted but has no effect"
+                )),
+            }
+        }
+        Ok(())
+    }
+}
+
+fn find_module(file: &str) -> Option<KnownModule> {
+    let stem = file.split('.').next()?.to_ascii_lowercase().replace(['-', '_'], "");
+    let stem = stem.strip_prefix("lib").unwrap_or(&stem);
+    LIBRARIES.iter().find(|(name, _)| *name == stem).map(|(_, module)| *module)
+}
+
+fn directive_of_argument(module: KnownModule, name: &str) -> Option<&'static str> {
+    let setting = || search_directive(name).filter(|_| module == KnownModule::Search);
+    let listed = ARGUMENTS.iter().find(|(owner, known, _)| *owner == module && *known == name);
+    listed.map(|(.., directive)| *directive).or_else(setting)
+}
+
+/// The directive for a setting of `FT.CONFIG`, whose name is in upper case.
+#[must_use]
+pub fn search_directive(setting: &str) -> Option<&'static str> {
+    let is_match = |field| matches!(field, ConfigField::Search(name) if name == setting);
+    TABLE.iter().find(|row| is_match(row.field)).map(|row| row.name)
+}
+
+/// Converts a value of `FT.CONFIG` or of a module argument to that of its directive. They differ in
+/// how they say that results are unlimited.
+#[must_use]
+pub fn directive_value(directive: &str, value: &str) -> Vec<u8> {
+    const RESULTS_MAX: i128 = 1 << 31;
+    let is_unlimited = value.eq_ignore_ascii_case("unlimited")
+        || value.parse().is_ok_and(|number: i128| !(0..RESULTS_MAX).contains(&number));
+    if is_unlimited && directive.ends_with("-results") {
+        RESULTS_MAX.to_string().into_bytes()
+    } else {
+        value.as_bytes().to_vec()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::config::{file::ConfigBuilder, rewrite::rewrite_text};
+
+    fn read(text: &str) -> Result<ConfigBuilder, String> {
+        let mut builder = ConfigBuilder::default();
+        let result = builder.read_text(text.as_bytes(), "a.conf", 0);
+        result.map(|()| builder).map_err(|error| error.reason)
+    }
+
+    #[test]
+    fn a_module_is_accepted_with_a_warning_or_refused() {
+        // The paths are those of the images of Redis 8, Redis Stack and Valkey.
+        for path in [
+            "/usr/local/lib/redis/modules//redisearch.so",
+            "./modules/redisjson/rejson.so",
+            "/opt/redis-stack/lib/redisearch.Linux-x86_64.2.10.5.so",
+            "/usr/lib/valkey/libjson.so",
+            "/usr/lib/valkey/libsearch.so",
+            "/usr/lib/valkey/libvalkey_bloom.so",
+            "libredis_cell.so",
+        ] {
+            let messages = read(&format!("LoadModule {path}")).unwrap().startup_messages;
+            assert!(messages.is_empty(), "{path}: {messages:?}");
+        }
+        for (line, warning) in [
+            ("loadmodule a/redistimeseries.so RETENTION_POLICY 20", "the TS.* commands are not"),
+            ("loadmodule a/redisbloom.so", "CF.*, CMS.*, TOPK.* and TDIGEST.* are not"),
+            ("loadmodule redisearch.so NOGC timeout 7", "argument NOGC is accepted but has no"),
+            ("ts-retention-policy 20", "'ts-retention-policy' is accepted but has no effect"),
+            ("json.max-path-limit 64", "'json.max-path-limit' is accepted but has no effect"),
+        ] {
+            let messages = read(line).unwrap().startup_messages;
+            assert!(messages.len() == 1 && messages[0].contains(warning), "{messages:?}");
+        }
+        for (line, error) in [
+            ("loadmodule /search/redisgraph.so", "the module 'redisgraph.so' is not available"),
+            ("loadmodule", "wrong number of arguments"),
+            ("loadmodule redisearch.so TIMEOUT", "the argument TIMEOUT needs a value"),
+            ("loadmodule redisearch.so DEFAULT_DIALECT 9", "must be between 1 and 4"),
+            ("loadmodule redisearch.so EXTLOAD scorer.so", "extensions cannot be loaded"),
+            ("search-timeuot 5", "did you mean 'search-timeout'?"),
+        ] {
+            let reason = read(line).map(drop).unwrap_err();
+            assert!(reason.contains(error), "{line}: {reason}");
+        }
+    }
+
+    #[test]
+    fn arguments_set_directives_unless_the_file_does() {
+        // So a value from CONFIG REWRITE wins, wherever its line is, and even if it is the default.
+        let text = "search-min-prefix 4\nloadmodule redisearch.so MINPREFIX 3 TIMEOUT 9 \
+                    MAXSEARCHRESULTS -1\nloadmodule \"redisbloom.so INITIAL_SIZE 400\"\n";
+        let names =
+            ["search-min-prefix", "search-timeout", "search-max-search-results", "bf-initial-size"];
+        let config = read(text).unwrap().config;
+        assert_eq!(names.map(|name| config.value(name)), ["4", "9", "2147483648", "400"]);
+        let defaults: &[(&[u8], &[u8])] =
+            &[(b"search-timeout", b"500"), (b"bf-initial-size", b"100")];
+        let text = rewrite_text(text.as_bytes(), &config.with_changes(defaults, true).unwrap());
+        let config = read(str::from_utf8(&text).unwrap()).unwrap().config;
+        assert_eq!(names.map(|name| config.value(name)), ["4", "500", "2147483648", "100"]);
+    }
+}

@@ -1,0 +1,16 @@
+//! Passes the directives for new values and for searches to a core's shard.
+
+use std::sync::Arc;
+
+use eagle_shard::shard::Shard;
+
+use crate::config::Config;
+
+/// Applies them, at startup and after each change of the configuration.
+pub(super) fn apply(shard: &mut Shard, config: &Config) {
+    shard.set_value_defaults(config.value_defaults());
+    let catalog = shard.catalog().with_overrides(&config.search_settings);
+    if !Arc::ptr_eq(&catalog, shard.catalog()) {
+        shard.set_catalog(&catalog, false);
+    }
+}
