@@ -9,7 +9,7 @@
 set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/install.sh"
 
-options=()
+options=(--only deb)
 while [ $# -gt 0 ]; do
   case "$1" in
     --binary) options+=(--binary "$2") && shift 2 ;;

@@ -1,25 +1,31 @@
 #!/usr/bin/env bash
-# Builds the Debian package: eagledb_VERSION_ARCH.deb in the target folder. It prints nothing but the path on standard output. Beside
-# the package lies eagledb-dbgsym, which gives the backtraces of a crash the names of functions.
+# Builds the Debian package and the tarball in the target folder, and prints the path of the package.
 #
-#   deploy/package.sh [--binary PATH] [--version VERSION]
+#   deploy/package.sh [--only deb|tarball] [--binary PATH] [--version VERSION]
 #
-# --binary takes a server that was built already; --version is that of the package. By default it is the workspace's and the build's, so
-# that a package of a later commit is an upgrade: 0.1.0+20261218051421.30c6f29. DEBFULLNAME and DEBEMAIL name the maintainer.
-# dpkg-deb puts it together from the files of deploy/ and what `eagle-node generate` prints: there is nothing that a crate for packaging
-# would add. The package depends on what the binary links, as dpkg-shlibdeps finds.
+#   eagledb_VERSION_ARCH.deb              the server with its systemd service
+#   eagledb-dbgsym_VERSION_ARCH.deb       its symbols, for the backtrace of a crash
+#   eagledb-VERSION-linux-MACHINE.tar.gz  the server and libhwloc, which any user can unpack and run
+#
+# --only tarball prints the path of the tarball, and does not need Debian. --binary takes a server that is already built. The default
+# version is that of the workspace plus that of the build, so that a later commit is an upgrade: 0.1.0+20261218051421.30c6f29.
+# DEBFULLNAME and DEBEMAIL name the maintainer.
 set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/install.sh"
 
 binary=
 version=
+only=
 while [ $# -gt 0 ]; do
   case "$1" in
     --binary) binary=$2 && shift 2 ;;
     --version) version=$2 && shift 2 ;;
-    *) fail "unknown option '$1': this script knows --binary and --version" ;;
+    --only) only=$2 && shift 2 ;;
+    -h | --help) show_usage ;;
+    *) fail "unknown option '$1': this script knows --only, --binary and --version" ;;
   esac
 done
+case "$only" in '' | deb | tarball) ;; *) fail "--only takes deb or tarball" ;; esac
 
 sources() { find . \( -name .git -o -name target -o -name data -o -name node_modules \) -prune -o -type f -print0; }
 # The date and hash of the commit, in UTC. Where there is no repository, or not all is committed: the date of the newest source and a sum
@@ -38,7 +44,12 @@ if [ -z "$version" ]; then
   version=$(sed -n 's/^version = "\(.*\)"/\1/p' "$top/Cargo.toml" | head -n 1)+$(build_id)
 fi
 maintainer="${DEBFULLNAME:-EagleDB} <${DEBEMAIL:-packages@eagledb.invalid}>"
-command -v dpkg-deb >/dev/null 2>&1 || fail "dpkg-deb is missing: packages are built on Debian"
+[ "$only" = tarball ] || command -v dpkg-deb >/dev/null 2>&1 ||
+  fail "dpkg-deb is missing: packages are built on Debian. --only tarball works without it"
+if [ "$only" != deb ] && ! command -v patchelf >/dev/null 2>&1; then
+  install_packages patchelf
+  command -v patchelf >/dev/null 2>&1 || fail "patchelf is missing: the tarball needs it"
+fi
 if [ -z "$binary" ]; then
   install_packages "${build_packages[@]}"
   need_cargo
@@ -49,8 +60,8 @@ fi
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
-root=$work/root
-# put MODE FILE PATH: a file of the package.
+mkdir -p "$CARGO_TARGET_DIR"
+# put MODE FILE PATH: a file of the package or tarball in $root.
 put() { install -D --mode "$1" "$2" "$root/$3"; }
 # made MODE WHAT PATH: what the server prints, compressed if the name says so.
 made() {
@@ -58,8 +69,48 @@ made() {
   case "$3" in *.gz) gzip --best --no-name "$work/made" && mv "$work/made.gz" "$work/made" ;; esac
   put "$1" "$work/made" "$3"
 }
+# put_manual FOLDER: the manual, in the folders that its links name.
+put_manual() {
+  local page
+  for page in "$top"/{,eagle-node/,eagle-pmem/,deploy/,bench/,tests/}README.md "$top"/{deploy/manual,bench/results}/*.md \
+    "$top/deploy/eagledb.conf"; do
+    put 644 "$page" "$1/${page#"$top"/}"
+  done
+}
+
+# Most systems lack libhwloc, and a user may have no right to install it, so the tarball has a copy.
+build_tarball() {
+  local name hwloc license
+  name=eagledb-$version-linux-$(uname -m)
+  root=$work/$name tarball=$CARGO_TARGET_DIR/$name.tar.gz
+  put 755 "$binary" bin/eagle-node
+  strip --strip-unneeded "$root/bin/eagle-node"
+  # shellcheck disable=SC2016 # The dynamic linker expands it.
+  patchelf --set-rpath '$ORIGIN/../lib' "$root/bin/eagle-node"
+  hwloc=$(ldd "$binary" | awk '$1 ~ /^libhwloc/ { print $3 }')
+  [ -f "$hwloc" ] || fail "ldd does not find the libhwloc of $binary"
+  put 644 "$hwloc" "lib/${hwloc##*/}"
+  for license in /usr/share/{doc/libhwloc15/copyright,licenses/hwloc*/COPYING,doc/hwloc*/COPYING}; do
+    [ ! -f "$license" ] || put 644 "$license" lib/hwloc-copyright
+  done
+  [ -f "$root/lib/hwloc-copyright" ] || say "the license of hwloc was not found: add it before you distribute the tarball"
+  made 644 config eagledb.conf
+  made 644 man share/man/man8/eagle-node.8.gz
+  put_manual share/doc/eagledb
+  put 644 "$top/deploy/debian/copyright" share/doc/eagledb/copyright
+  tar --create --gzip --sort=name --owner=0 --group=0 --numeric-owner --file "$tarball" --directory "$work" "$name"
+  say "built $tarball, which needs glibc $(objdump --dynamic-syms "$root"/{bin/eagle-node,lib/libhwloc*} |
+    sed -n 's/.*GLIBC_\([0-9][0-9.]*\).*/\1/p' | sort --version-sort | tail -n 1) or newer"
+}
+
+[ "$only" = deb ] || build_tarball
+if [ "$only" = tarball ]; then
+  echo "$tarball"
+  exit
+fi
 
 say "putting eagledb $version together"
+root=$work/root
 put 755 "$binary" usr/bin/eagle-node
 strip --strip-unneeded "$root/usr/bin/eagle-node"
 put 644 "$top/deploy/systemd/eagledb.service" lib/systemd/system/eagledb.service
@@ -70,11 +121,7 @@ made 644 man usr/share/man/man8/eagle-node.8.gz
 made 644 bash usr/share/bash-completion/completions/eagle-node
 made 644 zsh usr/share/zsh/vendor-completions/_eagle-node
 made 644 fish usr/share/fish/vendor_completions.d/eagle-node.fish
-# The manual, in the folders that its links name.
-for page in "$top"/{,eagle-node/,eagle-pmem/,deploy/,bench/,tests/}README.md "$top"/{deploy/manual,bench/results}/*.md \
-  "$top/deploy/eagledb.conf"; do
-  put 644 "$page" "usr/share/doc/eagledb/${page#"$top"/}"
-done
+put_manual usr/share/doc/eagledb
 put 644 "$top/deploy/debian/copyright" usr/share/doc/eagledb/copyright
 printf 'eagledb (%s) unstable; urgency=medium\n\n  * Built from the sources that the version names.\n\n -- %s  %s\n' \
   "$version" "$maintainer" "$(date --rfc-email)" | gzip --best --no-name >"$work/changelog.gz"
@@ -106,7 +153,6 @@ Description: Redis-compatible key-value server, one shard a core
  files or on persistent memory. Any Redis client can use it.
 CONTROL
 package=$CARGO_TARGET_DIR/eagledb_${version}_$(dpkg --print-architecture).deb
-mkdir -p "$CARGO_TARGET_DIR"
 
 # The symbols lie where debuggers and Rust's backtraces look for them: by the number that the linker gave the program.
 id=$(readelf --notes "$binary" | sed -n 's/.*Build ID: //p')

@@ -91,7 +91,8 @@ impl SearchArea {
             y += north.cos() * east.sin();
             z += north.sin();
         }
-        let center = [degrees(y.atan2(x)), degrees(z.atan2(x.hypot(y)))];
+        // `hypot` would be the only function of the server that needs glibc 2.35.
+        let center = [degrees(y.atan2(x)), degrees(z.atan2((x * x + y * y).sqrt()))];
         Self { center, size: ShapeSize::Polygon(vertices), unit_m: 1.0 }
     }
 
