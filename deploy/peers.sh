@@ -9,12 +9,14 @@
 #   EAGLE_NODE_MODULES  a node_modules folder that has ioredis, node-redis and applications that use them
 #   EAGLE_PROMETHEUS    a folder that has Debian's prometheus and promtool, unpacked; unset where there is none
 #   EAGLE_CHROMIUM      a Chromium for the status page; unset where there is none
+#   EAGLE_ACTIONLINT    actionlint, which checks the workflow; unset without micromamba
+#   EAGLE_COMPOSE       docker-compose, which checks compose.yaml; unset without micromamba
 #   EAGLE_VM_KERNEL     the unpacked package of a kernel, for the virtual machine whose power is cut; unset where there is none
 set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/install.sh"
 case "${1-}" in -h | --help) show_usage ;; esac
 
-install_packages redis-server redis-tools curl strace groff-base iproute2 nftables
+install_packages redis-server redis-tools curl strace groff-base iproute2 nftables libseccomp2 patchelf
 command -v python3 >/dev/null 2>&1 && python3 -c 'import ensurepip, venv' 2>/dev/null ||
   install_packages python3 python3-pip python3-venv
 command -v node >/dev/null 2>&1 || install_packages nodejs
@@ -38,14 +40,14 @@ if ! (cd "$npm/node_modules" && ls -d "${modules[@]%@*}") >/dev/null 2>&1; then
   npm install --silent --no-audit --no-fund --no-save --prefix "$npm" "${modules[@]}" >&2
 fi
 
-# conda_server NAME VERSION: the path of a server of conda-forge. Says on standard error why there is none.
-conda_server() {
+# conda_program NAME VERSION: the path of a program of conda-forge. Says on standard error why there is none.
+conda_program() {
   local prefix=$CARGO_TARGET_DIR/oracles/$1-$2
   if [ ! -x "$prefix/bin/$1" ]; then
-    command -v micromamba >/dev/null 2>&1 || { say "no $1 $2 to compare with: it comes from conda-forge, by micromamba" && return; }
+    command -v micromamba >/dev/null 2>&1 || { say "no $1 $2 for the tests: it comes from conda-forge, by micromamba" && return; }
     say "installing $1 $2 under $prefix"
     micromamba create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge "$1=$2" >&2 ||
-      { say "no $1 $2 to compare with: micromamba could not install it" && return; }
+      { say "no $1 $2 for the tests: micromamba could not install it" && return; }
   fi
   echo "$prefix/bin/$1"
 }
@@ -90,8 +92,10 @@ browser() {
 }
 
 found() { [ -z "$2" ] || printf 'export %s=%q\n' "$1" "$2"; }
-found EAGLE_REDIS8_BIN "$(conda_server redis-server 8.8.0)"
-found EAGLE_VALKEY9_BIN "$(conda_server valkey-server 9.1.0)"
+found EAGLE_REDIS8_BIN "$(conda_program redis-server 8.8.0)"
+found EAGLE_VALKEY9_BIN "$(conda_program valkey-server 9.1.0)"
+found EAGLE_ACTIONLINT "$(conda_program actionlint 1.7.12)"
+found EAGLE_COMPOSE "$(conda_program docker-compose 5.5.1)"
 found EAGLE_PYTHON "$venv/bin/python"
 found EAGLE_NODE_MODULES "$npm/node_modules"
 found EAGLE_PROMETHEUS "$(prometheus_folder)"

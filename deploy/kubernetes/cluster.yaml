@@ -1,5 +1,5 @@
-# A cluster on Kubernetes: three primaries, each with a replica. It needs what eagledb.yaml needs: the image, and
-# seccomp.json on each machine. First its secrets, which are in no file:
+# A cluster on Kubernetes: three primaries, each with a replica. Its pods meet the restricted Pod Security
+# Standard. First its secrets, which are in no file:
 #   kubectl create secret generic eagledb-cluster --from-literal=password=... --from-literal=secret=...
 # Then: kubectl apply --filename deploy/kubernetes/cluster.yaml
 # The nodes find each other. The Job gives them slots and roles, once. A new image or configuration is rolled out
@@ -79,9 +79,7 @@ spec:
         runAsGroup: 10001
         fsGroup: 10001
         fsGroupChangePolicy: OnRootMismatch
-        seccompProfile:
-          type: Localhost
-          localhostProfile: profiles/eagledb.json
+        seccompProfile: {type: RuntimeDefault}
       # Spread over machines, because a majority must live. The Job also parts primaries from their replicas.
       topologySpreadConstraints:
         - maxSkew: 1
@@ -179,7 +177,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: roles
-          image: redis:7.2
+          image: eagledb:0.1.0
           env:
             - name: REDISCLI_AUTH
               valueFrom:

@@ -1,7 +1,7 @@
 # EagleDB on Kubernetes. First its password, which is in no file: kubectl create secret generic eagledb --from-literal=password=...
 # Then: kubectl apply --filename deploy/kubernetes/eagledb.yaml
 # One server with a volume of its own. cluster.yaml has several, with replicas.
-# The nodes need Linux 6.1, and seccomp.json as /var/lib/kubelet/seccomp/profiles/eagledb.json: RuntimeDefault forbids io_uring.
+# The pod meets the restricted Pod Security Standard. To allow io_uring, see patches/io-uring.yaml.
 ---
 apiVersion: v1
 kind: ConfigMap
@@ -71,9 +71,7 @@ spec:
         runAsGroup: 10001
         fsGroup: 10001
         fsGroupChangePolicy: OnRootMismatch
-        seccompProfile:
-          type: Localhost
-          localhostProfile: profiles/eagledb.json
+        seccompProfile: {type: RuntimeDefault}
       containers:
         - name: eagledb
           image: eagledb:0.1.0
@@ -86,7 +84,7 @@ spec:
             - {name: redis, containerPort: 6379}
             - {name: admin, containerPort: 9121}
           # Whole CPUs, the same as requests: with the kubelet's static CPU policy the shards get CPUs of their own, without
-          # throttling. The limit of locked memory is the container runtime's; `eagle-node doctor` says whether it is enough.
+          # throttling.
           resources:
             requests: {cpu: "2", memory: 4Gi}
             limits: {cpu: "2", memory: 4Gi}

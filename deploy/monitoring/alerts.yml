@@ -1,5 +1,5 @@
 # Prometheus alerts for EagleDB. The job that scrapes nodes (admin-port, /metrics) is expected to be called `eagledb`.
-# Checked and fired by `promtool test rules alerts.test.yml`; that each metric exists is checked against a node (tests/tests/server/deployment.rs).
+# Checked and fired by `promtool test rules alerts.test.yml`; that each metric exists is checked against a node (tests/tests/server/deployment/).
 # severity: critical needs somebody now, warning can wait until the next morning.
 groups:
   - name: eagledb-availability

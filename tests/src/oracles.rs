@@ -1,5 +1,5 @@
 //! The reference servers that tests compare EagleDB with, in addition to Debian's `redis-server` on
-//! the `PATH`.
+//! the `PATH`, and the programs that check deployment files.
 //!
 //! `deploy/peers.sh` installs them from conda-forge and exports their paths. A test whose oracle is
 //! missing prints a line that starts with `skipped:`.
@@ -14,6 +14,16 @@ pub fn redis8() -> Option<PathBuf> {
 /// Valkey 9.1: the oracle for Valkey-only features.
 pub fn valkey9() -> Option<PathBuf> {
     find_program("EAGLE_VALKEY9_BIN", "Valkey 9.1")
+}
+
+/// actionlint, which checks GitHub workflows.
+pub fn actionlint() -> Option<PathBuf> {
+    find_program("EAGLE_ACTIONLINT", "actionlint")
+}
+
+/// Docker Compose, which checks a file without a container engine.
+pub fn docker_compose() -> Option<PathBuf> {
+    find_program("EAGLE_COMPOSE", "docker-compose")
 }
 
 #[expect(clippy::print_stderr, reason = "a skipped test prints the reason")]

@@ -3,6 +3,16 @@
 //!
 //! A test prints a skip message if its tool is missing: systemd-analyze, promtool
 //! (`EAGLE_PROMETHEUS`), strace or groff.
+//!
+//! | module | contents |
+//! | --- | --- |
+//! | `container` | runs the commands of the image without a container engine |
+//! | `image` | the image's entry point, variables and health checks |
+//! | `release` | the tarball, the workflow, `compose.yaml` and the pod security of the manifests |
+
+mod container;
+mod image;
+mod release;
 
 use std::{
     collections::BTreeSet,
@@ -418,13 +428,14 @@ fn profiles_allow_every_system_call_of_a_node() {
 }
 
 /// The system calls of a node from start to shutdown, over two runs so that the second loads data.
+/// Each run has another I/O backend.
 fn traced_syscalls() -> BTreeSet<String> {
     let dir = tempfile::tempdir().expect("a directory");
     let socket = dir.path().join("socket");
     let mut called = BTreeSet::new();
     let admin = free_port();
-    for run in 0..2 {
-        let trace = dir.path().join(format!("trace-{run}"));
+    for backend in ["io_uring", "epoll"] {
+        let trace = dir.path().join(format!("trace-{backend}"));
         let mut child = Command::new("strace")
             .args(["-f", "-qq", "-o"])
             .arg(&trace)
@@ -441,7 +452,7 @@ fn traced_syscalls() -> BTreeSet<String> {
                 "--unixsocket",
             ])
             .arg(&socket)
-            .arg("--dir")
+            .args(["--io-backend", backend, "--dir"])
             .arg(dir.path())
             .stdin(Stdio::null())
             .stdout(Stdio::null())

@@ -1,0 +1,102 @@
+//! Checks the tarball, the workflow that builds a release, `compose.yaml`, and the pod security of
+//! the Kubernetes manifests.
+
+use std::{env, fs, process::Command};
+
+use eagle_tests::{
+    cluster::text,
+    oracles,
+    process::{ServerProcess, eagledb_path},
+    raw_client::RawClient,
+};
+use serde_json::Value as Json;
+
+use super::{deploy, is_installed, output_text, read_deploy_file};
+
+/// Runs a command that must succeed, and returns its standard output.
+fn stdout_of(command: &mut Command) -> String {
+    let output = command.output().expect("it runs");
+    assert!(output.status.success(), "{command:?}: {}", output_text(&output));
+    String::from_utf8(output.stdout).expect("text")
+}
+
+#[test]
+fn the_tarball_serves_wherever_it_is_unpacked() {
+    // The binary has no symbols, and loads the libhwloc that lies beside it.
+    if !is_installed("patchelf") {
+        return;
+    }
+    let dir = tempfile::tempdir().expect("a folder");
+    let mut package = Command::new(deploy().join("package.sh"));
+    package.args(["--only", "tarball", "--version", "1.2.3", "--binary"]).arg(eagledb_path());
+    let tarball = stdout_of(package.env("CARGO_TARGET_DIR", dir.path()));
+    stdout_of(Command::new("tar").args(["-xf", tarball.trim_end()]).current_dir(dir.path()));
+    let unpacked = dir.path().join("moved");
+    let name = format!("eagledb-1.2.3-linux-{}", env::consts::ARCH);
+    fs::rename(dir.path().join(name), &unpacked).expect("the folder of the tarball");
+
+    let binary = unpacked.join("bin/eagle-node");
+    let sections = stdout_of(Command::new("readelf").args(["--sections", "--wide"]).arg(&binary));
+    assert!(!sections.contains(".symtab") && !sections.contains(".debug_info"), "{sections}");
+    let conf = unpacked.join("eagledb.conf").display().to_string();
+    let server = ServerProcess::start(&binary, &[&conf, "--shards", "1"]);
+    assert_eq!(text(&RawClient::connect(server.address()).call(&["SET", "a", "1"])), "OK");
+    let maps = fs::read_to_string(format!("/proc/{}/maps", server.pid())).expect("a process");
+    assert!(maps.contains("/moved/lib/libhwloc.so"), "{maps}");
+    assert!(unpacked.join("share/doc/eagledb/deploy/manual/install.md").exists());
+}
+
+#[test]
+fn the_workflow_passes_actionlint() {
+    let Some(actionlint) = oracles::actionlint() else { return };
+    let workflow = "../.github/workflows/ci.yml";
+    assert_eq!(stdout_of(Command::new(actionlint).arg(deploy().join(workflow))), "");
+    assert!(read_deploy_file(workflow).contains("run: .ci/run\n"));
+}
+
+#[test]
+fn the_compose_file_is_valid_and_demands_a_password() {
+    // It needs no security option and no limit, and publishes its port only on loopback.
+    let Some(compose) = oracles::docker_compose() else { return };
+    let mut config = Command::new(compose);
+    config.arg("--file").arg(deploy().join("compose.yaml")).args(["config", "--format", "json"]);
+    let refused = config.env("REDIS_PASSWORD", "").output().expect("it runs");
+    assert!(!refused.status.success() && output_text(&refused).contains("REDIS_PASSWORD"));
+
+    let password = "a 'b' \"c\": #d";
+    let project: Json =
+        serde_json::from_str(&stdout_of(config.env("REDIS_PASSWORD", password))).expect("JSON");
+    let service = &project["services"]["eagledb"];
+    assert_eq!(service["environment"]["REDIS_PASSWORD"], password);
+    assert_eq!(service["ports"][0]["host_ip"], "127.0.0.1");
+    assert!(service["security_opt"].is_null() && service["ulimits"].is_null());
+    let build = |key: &str| service["build"][key].as_str().expect("a path");
+    assert!(deploy().join(build("context")).join(build("dockerfile")).exists());
+}
+
+#[test]
+fn pods_meet_the_restricted_security_standard() {
+    // Each pod has one container, so each setting that the standard demands occurs once. Nothing
+    // that it restricts occurs at all.
+    const REQUIRED: [&str; 5] = [
+        "image: ",
+        "runAsNonRoot: true",
+        "seccompProfile: {type: RuntimeDefault}",
+        "allowPrivilegeEscalation: false",
+        "capabilities: {drop: [ALL]}",
+    ];
+    const RESTRICTED: &str = "hostNetwork hostPID hostIPC hostPort hostPath privileged procMount \
+        sysctls seLinuxOptions appArmorProfile Unconfined";
+    let manifests = ["kubernetes/eagledb.yaml", "kubernetes/cluster.yaml"].map(read_deploy_file);
+    let objects = manifests.iter().flat_map(|manifest| manifest.split("\n---\n"));
+    let pods: Vec<&str> = objects.filter(|object| object.contains(" containers:\n")).collect();
+    assert_eq!(pods.len(), 3);
+    for pod in pods {
+        for setting in REQUIRED {
+            assert_eq!(pod.matches(setting).count(), 1, "{setting}: {pod}");
+        }
+        for setting in RESTRICTED.split(' ').chain(["runAsUser: 0"]) {
+            assert!(!pod.contains(setting), "{setting}: {pod}");
+        }
+    }
+}
