@@ -180,6 +180,19 @@ fn an_overridden_or_empty_password_is_reported() {
 }
 
 #[test]
+fn a_password_that_the_users_override_is_reported() {
+    // As in Redis, an ACL file or a `user default` line wins over `requirepass`.
+    let Some(image) = InstalledImage::new() else { return };
+    let acl = image.mount("users.acl", "user app on >a +@all\n", 0o644);
+    let conf = image.mount("redis.conf", "user default on nopass +@all\n", 0o644);
+    for arguments in [&["--aclfile", &acl][..], &[&conf]] {
+        let mut container = image.start(&[("REDIS_PASSWORD", "secret")], arguments);
+        assert!(container.stop().success());
+        assert!(container.log().contains("requirepass has no effect"), "{}", container.log());
+    }
+}
+
+#[test]
 fn an_unsupported_variable_never_leaves_the_server_open_in_silence() {
     // The log names the variable but not its value, and other hosts are refused.
     let Some(image) = InstalledImage::new() else { return };
