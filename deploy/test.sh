@@ -4,7 +4,8 @@
 #   deploy/test.sh [--long] [FILTER]...
 #
 # --long lets the random tests hunt longer (EAGLE_LONG=1 in their environment), and tests the Debian package in a machine of its own
-# (deploy/package-test.sh). FILTERs choose tests by name.
+# (deploy/package-test.sh). FILTERs choose tests by name. The tests of processes run with io_uring, and a part of them again
+# with epoll; with --long, all of them.
 # A step that fails does not stop the others; the exit code is 1 if any failed. The last line counts the tests.
 # The last lines name the tests that took most time, and count all.
 #
@@ -88,6 +89,9 @@ step() {
 profile=${long:+long} profile=${profile:-default}
 processes=(--test server --test peers)
 others='not (binary_id(eagle-tests::server) | binary_id(eagle-tests::peers))'
+# What the epoll backend could get wrong: sockets, wake-ups, and the files of a pool. `vm::` uses both backends by itself.
+epoll_part='test(/^(kill|large|lending|process|replicas|runtime|scrub|storage|tls)::/) - test(/clients_of_applications|memory_stays/)'
+[ -z "$long" ] || epoll_part='all()'
 # run_tests LOG THREADS OPTION...: runs tests whose names the filters choose.
 run_tests() {
   local log=$1 threads=$2 none=fail
@@ -121,15 +125,18 @@ if cargo nextest --version >/dev/null 2>&1; then
   wait "$peers_job" || fail "what the tests compare with could not be fetched: see above"
   . "$peers"
   step processes run_tests processes $((2 * $(nproc))) --profile "$profile" "${processes[@]}"
+  cp "$CARGO_TARGET_DIR/nextest/$profile/junit.xml" "$logs/processes.xml" 2>/dev/null || true
+  EAGLE_CONF_DEFAULT_IO_BACKEND=epoll \
+    step epoll run_tests epoll $((2 * $(nproc))) --profile "$profile" "${processes[@]}" -E "$epoll_part"
   renice -n 0 --pid "$computing" $(pgrep -P "$computing") >/dev/null 2>&1 || true
   wait "$computing" || true
   computing=
   cat "$logs/computing"
   step units run_tests units "$(nproc)" --profile "${long:+long-}computing" -E "$others"
   slowest=$(sed -n 's/.*<testcase name="\([^"]*\)" classname="\([^"]*\)".* time="\([0-9.]*\)".*/\3 s  \2 \1/p' \
-    "$CARGO_TARGET_DIR/nextest/"{$profile,${long:+long-}computing}/junit.xml 2>/dev/null | sort -rn | head -n 10 || true)
+    "$logs/processes.xml" "$CARGO_TARGET_DIR/nextest/${long:+long-}computing/junit.xml" 2>/dev/null | sort -rn | head -n 10 || true)
   # Each run has a line such as "Summary [ 12.3s] 9 tests run: 7 passed (1 slow), 2 failed, 3 skipped".
-  closing=$(cat "$logs"/{units,processes} | sed -n 's/([^)]*)//g; s/^ *Summary \[[^]]*\] *//p' | tr ':,' '\n\n' | awk '
+  closing=$(cat "$logs"/{units,processes,epoll} | sed -n 's/([^)]*)//g; s/^ *Summary \[[^]]*\] *//p' | tr ':,' '\n\n' | awk '
     $2 ~ /^test/ { run += $1 } $2 == "passed" { passed += $1 } $2 == "failed" || $2 == "timed" { failed += $1 }
     END { printf "%d tests run: %d passed, %d failed", run, passed, failed; exit !run }') || echo "FAILED: no test ran" >>"$results"
 else
@@ -154,6 +161,8 @@ report_skipped EAGLE_REDIS8_BIN "comparisons and replication with Redis 8.8 (ins
 report_skipped EAGLE_VALKEY9_BIN "comparisons and replication with Valkey 9.1 (install micromamba)"
 report_skipped EAGLE_PROMETHEUS "checks of metrics and alerts by Prometheus"
 report_skipped EAGLE_CHROMIUM "the status page in a browser"
+report_skipped EAGLE_ACTIONLINT "the check of the workflow by actionlint (install micromamba)"
+report_skipped EAGLE_COMPOSE "the check of compose.yaml (install micromamba)"
 report_skipped EAGLE_VM_KERNEL "power cuts of a virtual machine"
 
 [ -z "${slowest-}" ] || say "the tests that took most:"$'\n'"$slowest"

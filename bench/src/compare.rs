@@ -39,6 +39,9 @@ pub(crate) struct CompareArgs {
     /// Seconds per measurement
     #[arg(long, default_value_t = 2.0)]
     seconds: f64,
+    /// Measures one EagleDB server for each of these I/O backends; ratios refer to the first
+    #[arg(long, value_delimiter = ',', value_parser = ["io_uring", "epoll"])]
+    io_backends: Vec<String>,
     /// A minimal server that takes a port as its only argument and knows GET and SET, measured as a
     /// baseline
     #[arg(long, value_name = "PATH")]
@@ -124,6 +127,16 @@ pub(crate) fn run(arguments: &CompareArgs) -> Result<()> {
 
 fn programs(arguments: &CompareArgs) -> Result<Vec<ServerProgram>> {
     let mut programs = arguments.setup.programs()?;
+    if !arguments.io_backends.is_empty() {
+        let eagledb = programs.remove(0);
+        let with_backend = |backend: &String| {
+            let mut program = eagledb.clone();
+            program.name += &format!(", {backend}");
+            program.arguments.extend(["--io-backend".to_owned(), backend.clone()]);
+            program
+        };
+        programs.splice(..0, arguments.io_backends.iter().map(with_backend));
+    }
     programs.extend(arguments.floor.clone().map(|path| ServerProgram {
         name: "floor".into(),
         note: path.display().to_string(),

@@ -13,7 +13,8 @@
 //!
 //! `deploy/test.sh` installs the prerequisites and sets `EAGLE_VM_KERNEL` to a directory with a
 //! kernel (`boot/vmlinuz-*`, `lib/modules`). Without it, the test prints a skip message and passes.
-//! `EAGLE_LONG` runs 20 power cuts.
+//! The boots alternate between the I/O backends, unless the harness selects one. There is a power
+//! cut for each backend, or 20 with `EAGLE_LONG`.
 
 #![allow(
     clippy::print_stderr,
@@ -29,7 +30,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use eagle_tests::{process::eagledb_path, seeds};
+use eagle_tests::{
+    process::{IO_BACKEND, eagledb_path},
+    seeds,
+};
 use tempfile::TempDir;
 
 /// The memory of each of the two nodes. Most of its second half is persistent memory, in regions
@@ -43,29 +47,32 @@ const SILENT_MAX: Duration = Duration::from_secs(120);
 fn nothing_acknowledged_is_lost_when_power_fails() {
     // Power is cut repeatedly while four connections write to two shards. After each boot all
     // acknowledged commands are present, on DAX, with each pool on its core's node. It takes
-    // minutes, because qemu boots twice without hardware acceleration.
+    // minutes, because qemu boots repeatedly without hardware acceleration.
     let Some(kernel) = kernel() else { return };
-    let cuts = if env::var_os("EAGLE_LONG").is_some() { 20 } else { 1 };
+    let both = || vec!["io_uring".to_owned(), "epoll".to_owned()];
+    let backends = env::var(IO_BACKEND).map_or_else(|_| both(), |selected| vec![selected]);
+    let backend_of = |boot: usize| backends[boot % backends.len()].as_str();
+    let cuts = if env::var_os("EAGLE_LONG").is_some() { 20 } else { backends.len() };
     let seed = seeds(1..2).next().unwrap_or(1);
     let mut rng = fastrand::Rng::with_seed(seed);
     let machine = VirtualMachine::build(&kernel);
     let mut count = 0;
     for cut in 0..cuts {
         let task = if cut == 0 { "make" } else { "write" };
-        let mut run = machine.boot(task, count);
+        let mut run = machine.boot(task, count, backend_of(cut));
         let acknowledged = rng.u64(20..100);
         run.wait(|text| acks(text).count() as u64 >= acknowledged);
         run.cut_power();
         let text = run.console_text();
-        check(&text, &format!("EAGLE_SEED={seed}, power cut {cut}"));
+        check(&text, backend_of(cut), &format!("EAGLE_SEED={seed}, power cut {cut}"));
         let before = count;
         count = acks(&text).last().unwrap_or(count);
         eprintln!("power cut {cut}: {} commands acknowledged since the last", 4 * (count - before));
     }
-    let mut run = machine.boot("check", count);
+    let mut run = machine.boot("check", count, backend_of(cuts));
     run.wait(|text| text.contains("STOPPED"));
     let text = run.console_text();
-    check(&text, &format!("EAGLE_SEED={seed}, after the last power cut"));
+    check(&text, backend_of(cuts), &format!("EAGLE_SEED={seed}, after the last power cut"));
     let facts = ["TOPOLOGY", "THREAD", "MAPS", "NUMA_MAPS", "LOG"];
     text.lines()
         .filter(|line| facts.iter().any(|fact| line.starts_with(fact)))
@@ -74,7 +81,8 @@ fn nothing_acknowledged_is_lost_when_power_fails() {
 }
 
 /// Checks the guest's console output of one boot.
-fn check(text: &str, when: &str) {
+fn check(text: &str, backend: &str, when: &str) {
+    assert!(text.contains(&format!("I/O backend: {backend}\n")), "{when}: {text}");
     assert!(!text.contains("FAILED") && !text.contains("LOST"), "{when}: {text}");
     assert!(text.contains("CHECKED cells=6000 lost=0"), "{when}: {text}");
     for node in 0..2 {
@@ -182,7 +190,7 @@ impl VirtualMachine {
     }
 
     /// Boots the machine.
-    fn boot(&self, task: &str, count: u64) -> RunningVm {
+    fn boot(&self, task: &str, count: u64, backend: &str) -> RunningVm {
         let console = self.dir.path().join("console");
         let _none_before = fs::remove_file(&console);
         let mut qemu = Command::new("qemu-system-x86_64");
@@ -210,8 +218,8 @@ impl VirtualMachine {
         qemu.args(["-numa", "dist,src=0,dst=1,val=21", "-numa", "dist,src=1,dst=0,val=21"]);
         qemu.arg("-serial").arg(format!("file:{}", console.display()));
         qemu.arg("-kernel").arg(&self.kernel).arg("-initrd").arg(self.dir.path().join("initrd"));
-        let cmdline =
-            format!("console=ttyS0 panic=-1 quiet nokaslr {PERSISTENT} task={task} count={count}");
+        let kernel_options = format!("console=ttyS0 panic=-1 quiet nokaslr {PERSISTENT}");
+        let cmdline = format!("{kernel_options} task={task} count={count} backend={backend}");
         qemu.arg("-append").arg(cmdline).stdin(Stdio::null());
         RunningVm { qemu: qemu.spawn().expect("qemu starts"), console }
     }
