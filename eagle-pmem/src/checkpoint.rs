@@ -1,5 +1,5 @@
-//! The checkpoint file: a copy of the index and the log's accounting, so that opening a pool need
-//! not read the log.
+//! The checkpoint file: a copy of the index and the log's accounting, so that opening a *pool* (the
+//! file that holds a shard's log) need not read the log.
 //!
 //! ```text
 //!  0       8         16
@@ -17,8 +17,8 @@
 //! zero, the last block is the end block with the count of the others, and nothing follows. An
 //! invalid checkpoint is ignored, since the log has all the data.
 //!
-//! It is a separate file rather than extents of the pool, so that one rename replaces it and it is
-//! not subject to compaction, growth or the rules for extent reuse.
+//! It is a separate file rather than part of the pool, so that one rename replaces it and it is not
+//! subject to compaction, growth or the rules for reusing the pool's space.
 //!
 //! It is written in one go ([`CheckpointWriter`]), or built incrementally in memory by callers that
 //! must not block on file I/O ([`CheckpointBlocks`]).

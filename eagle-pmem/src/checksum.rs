@@ -1,11 +1,12 @@
 //! Record checksums: a CRC32 that is seeded so that it is valid only in its pool, in the current
 //! use of its extent, and at its offset.
 //!
-//! An extent's *sequence* is the number that it gets each time it is opened. The seed is XORed into
-//! the CRC, so identical bytes have equal checksums only if their seeds are equal. Within a pool,
-//! seeds at one offset are guaranteed to differ while the extent's sequences differ by less than
-//! 2^32, and seeds in one extent are guaranteed to differ between offsets. Otherwise two seeds
-//! collide with probability 2^-32.
+//! A *pool* is the file or memory that holds a shard's log. An *extent* is the log's unit of
+//! allocation, and its *sequence* is the number that it gets each time it is opened. The seed is
+//! XORed into the CRC, so identical bytes have equal checksums only if their seeds are equal.
+//! Within a pool, seeds at one offset are guaranteed to differ while the extent's sequences differ
+//! by less than 2^32, and seeds in one extent are guaranteed to differ between offsets. Otherwise
+//! two seeds collide with probability 2^-32.
 
 use crate::offset::PoolOffset;
 use crc32fast::Hasher;

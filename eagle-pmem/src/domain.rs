@@ -1,6 +1,9 @@
 //! The persistence domain: how far a store must get to be as durable as the pool promises, and how
 //! it gets there.
 //!
+//! A *pool* is the file or memory that holds a shard's log. A *commit* closes the changes since the
+//! previous one as a batch, to be persisted.
+//!
 //! The terms are PMDK's: *flush* starts the write-back of bytes, and *drain* waits for everything
 //! that was flushed. [`crate::Log::commit`] flushes what was appended since the last commit and
 //! drains once. The domain is fixed when the pool is opened.
@@ -9,7 +12,7 @@
 //! the end of the drain after its flush. Only 8-byte words are atomic, and 64-byte cache lines are
 //! persisted in any order. Data that must not be seen torn is therefore either protected by a
 //! checksum (records), or published by one aligned word that is stored after the rest was drained
-//! (extent headers).
+//! (the headers of *extents*, the log's units of allocation).
 
 mod cache;
 mod region;

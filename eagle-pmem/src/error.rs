@@ -1,4 +1,7 @@
 //! Errors of a pool that are caused by the environment, with their details as fields.
+//!
+//! A *pool* is the file or memory that holds a shard's log. An *extent* is the log's unit of
+//! allocation.
 
 use crate::superblock::SuperblockError;
 use std::fmt;

@@ -1,17 +1,19 @@
 //! The extent table of a pool: which extents are in use, how much is live in each, and which are
 //! free.
 //!
-//! An extent is free, open (records are appended to it) or sealed (full). A *run* is several
-//! adjacent extents that hold one oversized record or group. Its first extent is the *head*, which
-//! has the accounting, and the others are its *body*. A freed extent stays resident for a while, so
-//! that the next one opened already has its pages. Beyond [`RESIDENT_FREE_MAX`] such extents,
-//! memory is released to the system in small steps, because releasing 8 MiB at once would stall the
-//! event loop.
+//! A *pool* is the file or memory that holds a shard's log. An *extent* is the log's unit of
+//! allocation. It is free, open (records are appended to it) or sealed (full). A *run* is several
+//! adjacent extents that hold one oversized record or atomic group of records. Its first extent is
+//! the *head*, which has the accounting, and the others are its *body*. A freed extent stays
+//! resident for a while, so that the next one opened already has its pages. Beyond
+//! [`RESIDENT_FREE_MAX`] such extents, memory is released to the system in small steps, because
+//! releasing 8 MiB at once would stall the event loop.
 //!
 //! If the pool has a *backing store* (a file or persistent memory), a freed extent is first
-//! *pending free* ([`crate::sync`]). Extents can then be opened only in space that the store has
-//! allocated, or is assumed to be able to allocate. The store is grown in steps ahead of demand,
-//! and unneeded space is returned to the file system ([`holes`]).
+//! *pending free*: not reusable until the store has synced that it is free ([`crate::sync`]).
+//! Extents can then be opened only in space that the store has allocated, or is assumed to be able
+//! to allocate. The store is grown in steps ahead of demand, and unneeded space is returned to the
+//! file system ([`holes`]).
 //!
 //! All of this state is volatile, and is rebuilt when a pool is opened.
 
@@ -86,6 +88,7 @@ pub struct Extent {
     /// none is dead, or the log is not recoverable.
     pub(crate) first_death_version: u64,
     pub(crate) sequence: u64,
+    /// The *version* (number in the order of appends) of its first record.
     pub(crate) version_base: u64,
     pub(crate) used_bytes: u64,
     pub(crate) record_count: u64,
@@ -97,7 +100,8 @@ pub struct Extent {
     /// The size of its live tombstones, and the highest version that any of them had.
     pub(crate) tombstone_bytes: u64,
     pub(crate) tombstone_version_max: u64,
-    /// The sync progress at the time it was opened, as in its header.
+    /// When it was opened, all extents with a sequence below the first of these were durable,
+    /// except the one with the second.
     pub(crate) durable_before_sequence: u64,
     pub(crate) durable_except_sequence: u64,
     /// The sequence and index of the extent that records were appended to before this one.
@@ -184,6 +188,7 @@ pub(crate) struct ExtentTable {
     /// A range of free extents, in neither set, that is held for the runs of the current
     /// reservation.
     held_for_run: Range<u32>,
+    /// Adjacent extents that compaction is emptying to make space for a run.
     gap: PlannedGap,
     in_use: usize,
     next_sequence: u64,

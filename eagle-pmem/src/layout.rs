@@ -1,6 +1,7 @@
 //! The on-disk format of a pool, with a drawing of every structure. Assertions check the sizes.
 //!
-//! All numbers are little-endian. A pool is two superblock copies and extents of one size:
+//! All numbers are little-endian. A *pool* holds a shard's log. It is two superblock copies and
+//! *extents* (units of allocation) of one size:
 //!
 //! ```text
 //!  0          4K         8K
@@ -15,8 +16,9 @@
 //! record count. Each extent reserves [`SEAL_BYTES`] for it. An extent whose first word is zero is
 //! free.
 //!
-//! A *run* is several adjacent extents with one header. It holds a record or group that is too
-//! large for one extent.
+//! A *run* is several adjacent extents with one header. It holds a record or *group* (records that
+//! recovery applies atomically) that is too large for one extent. A record's *version* is its
+//! number in the order of appends.
 //!
 //! # Extent header, 80 bytes
 //!
@@ -197,8 +199,8 @@ pub mod record_header {
     /// An explicit version follows. Without it, the version is the extent's base plus the record's
     /// position.
     pub const VERSION: u8 = 1 << 5;
-    /// The checksum is deferred until the scrub first reads the record. Used only in a log that is
-    /// not recoverable, so it never appears on disk.
+    /// The checksum is deferred until the scrub (the background checksum verification) first reads
+    /// the record. Used only in a log that is purely in memory, so it never appears on disk.
     pub const DEFERRED_CRC: u8 = 1 << 6;
     /// All flags that may appear on disk.
     pub const FLAGS_ALL: u8 = MORE_IN_GROUP | EXPIRY | LONG_LENGTHS | DB | ID | VERSION;

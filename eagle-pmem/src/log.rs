@@ -1,10 +1,13 @@
 //! The log of a shard: records are appended to extents, read in place, and accounted for when they
 //! die.
 //!
-//! Two extents are open at a time: one for new records, and one for records that compaction moves.
-//! This keeps old and new data apart. If a record does not fit, the extent is sealed and another
-//! one is opened. A record that is larger than an extent gets a *run* of adjacent ones. A *group*
-//! is a series of records that recovery applies atomically.
+//! A *pool* is the file or memory that holds a shard's log. An *extent* is the log's unit of
+//! allocation. Two extents are open at a time: one for new records, and one for records that
+//! compaction moves. This keeps old and new data apart. If a record does not fit, the extent is
+//! sealed and another one is opened. A record that is larger than an extent gets a *run* of
+//! adjacent ones. A *group* is a series of records that recovery applies atomically. A record's
+//! *version* is its number in the order of appends. A *commit* closes the changes since the
+//! previous one as a batch, to be persisted.
 //!
 //! [`Log::reserve`] guarantees the space before a command runs, so that a command cannot fail
 //! halfway. An append without reserved space is a bug in the shard, and stops the process.
@@ -343,13 +346,14 @@ pub struct Log {
     dead_bitmaps: DeadBitmaps,
     /// The state of the superblock, if the log has one.
     superblock_state: Option<Box<SuperblockState>>,
+    /// Transactions that are not known to be durable on all shards, so a crash may roll them back.
     unstable_transactions: UnstableTransactions,
     /// The size that the backing store is known to have allocated.
     backing_bytes_allocated: u64,
     /// How the backing store is mapped, if it is persistent memory.
     dax_sharing: SharedMapMode,
-    /// The records that snapshots have pinned, and the guard if this log is itself a read-only
-    /// view.
+    /// The records that snapshots have pinned (kept unchanged and in place), and the guard if this
+    /// log is itself a read-only view.
     pins: PinState,
     view_guard: Option<PinGuard>,
 }

@@ -1,6 +1,9 @@
 //! The memory mapping of a pool. Its whole address range is reserved up front, so that the pool
 //! grows without moving.
 //!
+//! A *pool* is the file or memory that holds a shard's log. An *extent* is the log's unit of
+//! allocation.
+//!
 //! The memory is anonymous: nothing is allocated until it is touched, and a released range reads as
 //! zeros. Huge pages are disabled unless requested, because a single record would keep a whole
 //! extent resident. A guard region of [`GUARD_BYTES`] follows the pool, so that a short record read
@@ -17,7 +20,8 @@ use crate::error::PoolError;
 use std::ops::Range;
 pub(crate) use system::{SharedMapMode, probe_sync};
 
-/// The readable bytes after the pool: more than the longest record with short lengths.
+/// The readable bytes after the pool: more than the longest record with short lengths (one byte for
+/// the key, two for the value).
 pub(crate) const GUARD_BYTES: usize = 128 << 10;
 const _: () =
     assert!(GUARD_BYTES >= crate::layout::record_bytes_max(u8::MAX as usize, u16::MAX as usize));

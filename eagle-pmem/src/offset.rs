@@ -1,5 +1,8 @@
 //! Integer newtypes: a record's offset in a pool, a log's position, and a collection's ID.
 //!
+//! A *pool* is the file or memory that holds a shard's log. It starts with the *superblocks*, its
+//! metadata.
+//!
 //! An offset counts units of 8 bytes, since records are 8-byte aligned. 36 bits then address 512
 //! GiB, and leave the index 28 bits of its 8-byte entry. The superblocks are at offset 0, so 0 is
 //! never a record and can mean "none".

@@ -1,5 +1,8 @@
 //! Creates, opens and extends the file of a pool.
 //!
+//! A *pool* holds a shard's log: two copies of the *superblock* (its metadata), then *extents*, the
+//! log's units of allocation.
+//!
 //! A new file is written under a temporary name: zeros first, then the superblock, then a sync.
 //! Only then is it renamed. So every file with the name of a pool is complete.
 //!
@@ -152,8 +155,9 @@ impl PoolFile {
         Ok(())
     }
 
-    /// Prepares the file for a DAX mapping: afterwards it consists of whole extents, every byte has
-    /// been written once, and all of it is durable. Returns its length in bytes.
+    /// Prepares the file for a DAX (persistent memory) mapping: afterwards it consists of whole
+    /// extents, every byte has been written once, and all of it is durable. Returns its length in
+    /// bytes.
     ///
     /// # Errors
     /// On an I/O error, such as lack of space.
@@ -210,7 +214,8 @@ impl PoolFile {
     }
 
     /// Starts read-ahead of all extent headers. Recovery reads them one by one, and would otherwise
-    /// wait for the disk each time. The page cache may be empty, because commits can bypass it.
+    /// wait for the disk each time. The page cache may be empty, because the log's writes can
+    /// bypass it.
     pub fn read_headers_ahead(&self) {
         let end = self.file.metadata().map_or(self.bytes, |metadata| metadata.len());
         for header in (SUPERBLOCKS_BYTES as u64..end).step_by(self.superblock.extent_bytes) {
@@ -232,7 +237,7 @@ impl PoolFile {
         self.file.metadata().map_or(0, |metadata| metadata.blocks() * BLOCK_BYTES)
     }
 
-    /// Records that a commit has written a new superblock.
+    /// Records that the log has written a new superblock.
     pub(crate) fn set_superblock(&mut self, superblock: &Superblock) {
         self.superblock = *superblock;
     }

@@ -1,6 +1,9 @@
 //! The quarantine file: a copy of a pool's damaged bytes, saved next to it before the pool is
 //! repaired by dropping them.
 //!
+//! A *pool* is the file or memory that holds a shard's log. An *extent* is the log's unit of
+//! allocation.
+//!
 //! The file is `shard-NN.quarantine-<unix seconds>`, in JSON lines. The first line identifies the
 //! pool, and each other is a range of bytes:
 //!

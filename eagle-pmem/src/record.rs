@@ -48,7 +48,7 @@ pub enum RecordKind {
     Prepare = 11,
     /// Other clients may have seen a transaction from here on.
     Commit = 12,
-    /// Metadata of the pool or the shard.
+    /// Metadata of the log or the shard.
     Meta = 13,
 }
 
@@ -100,7 +100,7 @@ pub enum RecordError {
     RecordKind(u8),
     /// Unknown flags.
     Flags(u8),
-    /// Long lengths are used where the short form would fit.
+    /// Long lengths (4 bytes each) are used where the short form (1 and 2 bytes) would fit.
     Lengths,
     /// The checksum is wrong.
     Checksum {
@@ -162,7 +162,8 @@ impl<'a> Record<'a> {
     }
 
     /// Parses the record at the start of untrusted `bytes`. The checksum must be valid for `offset`
-    /// in the extent of `seed`. Bytes after the record are ignored.
+    /// and `seed`, which identifies the current use of the record's *extent* (the log's unit of
+    /// allocation). Bytes after the record are ignored.
     ///
     /// # Errors
     /// Why the bytes are not a record. Never panics.
@@ -300,7 +301,8 @@ impl<'a> Record<'a> {
         self.bytes[header::FLAGS]
     }
 
-    /// Whether its checksum is deferred.
+    /// Whether its checksum is not computed yet, which is allowed only in a log that is purely in
+    /// memory.
     #[inline(always)]
     pub(crate) fn is_crc_deferred(&self) -> bool {
         self.flags() & header::DEFERRED_CRC != 0
@@ -348,8 +350,8 @@ impl<'a> Record<'a> {
         1
     }
 
-    /// The explicit version. Without one, the version is the base of the extent plus the record's
-    /// position in it.
+    /// The explicit *version*: its number in the order of appends, stored when compaction moves it.
+    /// Without one, the version is the base of the extent plus the record's position in it.
     #[inline]
     pub fn version(&self) -> Option<u64> {
         let flags = self.flags();

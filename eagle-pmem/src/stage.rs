@@ -1,6 +1,9 @@
 //! The stage: a shared-memory buffer in which a commit survives a process crash before it is
 //! written to the pool's file.
 //!
+//! The *pool* holds a shard's log. A *commit* closes the changes since the previous one as a batch,
+//! to be persisted.
+//!
 //! It is a file next to the pool, mapped shared. A store to it belongs to the kernel at once,
 //! without a system call, whatever happens to the process. So a commit that only has to survive a
 //! process crash is copied here and its replies are sent; many such commits are later written to
@@ -55,9 +58,9 @@ const HEADER_BYTES: usize = PAGE_BYTES as usize;
 const ENTRY_HEADER_BYTES: usize = 16;
 const _: () = assert!(field::HALVES == 48 && field::END <= HEADER_BYTES);
 
-/// The maximum size of a half, which is otherwise four extents. It must hold what arrives while a
-/// write waits for the device. After a sync that wait is 8 ms, in which a core stages 1.5 MB.
-/// Replies whose commit does not fit wait for the write.
+/// The maximum size of a half, which is otherwise four extents (the log's units of allocation). It
+/// must hold what arrives while a write waits for the device. After a sync that wait is 8 ms, in
+/// which a core stages 1.5 MB. Replies whose commit does not fit wait for the write.
 const HALF_BYTES_MAX: usize = 4 << 20;
 /// The minimum size of a half, used if the disk is nearly full.
 const HALF_BYTES_MIN: usize = 64 << 10;

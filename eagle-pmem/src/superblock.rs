@@ -1,4 +1,4 @@
-//! The superblock: the metadata at the start of a pool file.
+//! The superblock: the metadata at the start of a *pool*, the file that holds a shard's log.
 //!
 //! ```text
 //!  0       8         16           24        32      34       36     37     38   40          48        64           72     80         88    4092       4096
@@ -100,7 +100,8 @@ pub struct Superblock {
     pub shards: u16,
     /// How slots are assigned to shards.
     pub slot_map: SlotMap,
-    /// Size of an extent in bytes: a power of two between 64 KiB and 1 GiB.
+    /// Size of an extent (the log's unit of allocation) in bytes: a power of two between 64 KiB and
+    /// 1 GiB.
     pub extent_bytes: usize,
     /// The seed for hashing keys.
     pub hash_seed: u64,
@@ -109,7 +110,8 @@ pub struct Superblock {
     pub boot_id: [u8; 16],
     /// No longer used, always 0. Checkpoints are files of their own.
     pub checkpoint: u64,
-    /// Transactions of lower epochs are durable on all shards of the node; 0 if there was none.
+    /// Each transaction has an *epoch*, a number that increases periodically. Those of lower epochs
+    /// are durable on all shards of the node; 0 if there was none.
     pub stable_epoch: u64,
     /// Identifies the patterns of keys that share a shard (the `together` setting); 0
     /// if there are none.

@@ -1,6 +1,10 @@
 //! The durability state of a log's backing store (a file or persistent memory): which commits are
 //! written, how far it is synced, and when freed extents may be reused.
 //!
+//! A *commit* closes the changes since the previous one as a batch, to be persisted. An *extent* is
+//! the log's unit of allocation, and its *sequence* is the number that it gets each time it is
+//! opened.
+//!
 //! The backing store lags behind memory in two steps. A commit is *written* when the kernel has its
 //! bytes, which then survive a process crash, and *synced* when they survive a power loss. A sync
 //! covers what was written when it started.
@@ -134,7 +138,8 @@ pub(crate) struct LogSyncState {
     pub(crate) synced_to: LogPosition,
     /// The number of syncs started.
     syncs_started: u64,
-    /// Whether the log has appended a sync marker since the durable state last changed.
+    /// Whether the log has appended a *sync marker* (a record with the durable state) since the
+    /// durable state last changed.
     pub(crate) is_sync_marker_current: bool,
     /// Runs whose headers are not synced yet, oldest first.
     unsynced_runs: VecDeque<UnsyncedRun>,
@@ -147,14 +152,15 @@ pub(crate) struct LogSyncState {
     /// Bytes of dead records in synced extents that cannot be compacted until transactions are
     /// stable.
     pub(crate) dead_bytes_unstable: u64,
-    /// Extents that recovery found without a seal. They are sealed once the dropped data is durably
-    /// gone.
+    /// Extents that recovery found without a *seal* (end record). They are sealed once the dropped
+    /// data is durably gone.
     pub(crate) extents_to_seal: Vec<ExtentId>,
     /// The one among them that ends before the Commit record of an incomplete transaction.
     pub(crate) extent_to_truncate: Option<ExtentId>,
     /// Extents that recovery found without a header. They get an invalid one at the same time.
     pub(crate) headers_to_invalidate: Vec<ExtentId>,
-    /// Whether the sequence mark must also be written at that time.
+    /// Whether the *sequence mark* (the high-water mark of sequences, for the next recovery) must
+    /// also be written at that time.
     pub(crate) needs_sequence_mark: bool,
     /// The progress of writing the sequence mark.
     pub(crate) sequence_mark: SequenceMark,

@@ -1,5 +1,9 @@
 //! Finds the extents to open: in the free sets, in the range held for a run, or by growing the
 //! table.
+//!
+//! An *extent* is the log's unit of allocation. A *run* is several adjacent extents under one
+//! header. The *backing store* is the log's file or persistent memory. A free extent is *resident*
+//! while it still has its memory pages.
 
 use super::{BackingStoreSpace, Extent, ExtentState, ExtentTable};
 
@@ -44,7 +48,7 @@ impl ExtentTable {
     }
 
     /// Removes `count` adjacent free extents from the free sets. This scans the whole table, so it
-    /// is used only for runs, and only once the address space is exhausted.
+    /// is used only for runs.
     pub(super) fn take_adjacent_free(&mut self, count: u32) -> Option<u32> {
         let held = self.held_for_run.clone();
         let mut len = 0;
@@ -61,6 +65,7 @@ impl ExtentTable {
         }
         self.free_resident.retain(|index| !adjacent.contains(index));
         self.free_nonresident.retain(|index| !adjacent.contains(index));
+        // Some may be holes: extents whose disk space was returned to the file system.
         self.open_holes_in(&adjacent);
         Some(adjacent.start)
     }

@@ -1,6 +1,9 @@
 //! Capacity accounting: how many extents can still be opened by ordinary writes ("writers"), and by
 //! deletes and compaction, which get extra headroom because they free space.
 //!
+//! An *extent* is the log's unit of allocation. A free extent is a *hole* if its disk space was
+//! returned to the file system, and *pending free* while it waits for a sync before reuse.
+//!
 //! ```text
 //!  table: in use or free │ growable, for writers │ growable, for deletes and compaction
 //!  0                                    ordinary_extents_max             addressable_extents

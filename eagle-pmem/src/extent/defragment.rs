@@ -1,5 +1,8 @@
 //! Defragmentation: makes a gap for a run when enough extents are free, but none are adjacent.
 //!
+//! An *extent* is the log's unit of allocation. A *run* is several adjacent extents that hold one
+//! oversized record or atomic group of records.
+//!
 //! The adjacent extents with the least live data become the *planned gap*. Single extents are then
 //! opened elsewhere, while the owner of the log compacts those that are in the way.
 

@@ -1,14 +1,18 @@
 //! Hole punching: returns the disk space of surplus free extents to the file system.
 //!
+//! An *extent* is the log's unit of allocation. `PendingFree` is the state of a free extent that
+//! may not be opened yet. The *backing store* is the log's file or persistent memory (DAX).
+//!
 //! ```text
 //!  ready ──(surplus)──▶ being punched ──▶ hole ──(too few ready)──▶ being filled ──▶ ready
 //!                                          └──(needed at once)──▶ open
 //! ```
 //!
-//! A *ready* extent is free, not resident, and has disk space. While there are fewer ready extents
-//! than one growth step ([`ExtentTable::growth_step`]), more space is allocated; holes are filled
-//! before the file is extended. When there are more than three steps, all but two steps are
-//! punched, from the end. This hysteresis keeps smaller swings in usage away from the file system.
+//! A *ready* extent is free, not resident in memory, and has disk space. While there are fewer
+//! ready extents than one growth step ([`ExtentTable::growth_step`]), more space is allocated;
+//! holes are filled before the file is extended. When there are more than three steps, all but two
+//! steps are punched, from the end. This hysteresis keeps smaller swings in usage away from the
+//! file system.
 //!
 //! Invariants: only ready extents are punched, and their headers are durably invalid. The header's
 //! page is not punched, because it records that the extent was used. A hole that is opened without

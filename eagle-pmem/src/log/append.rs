@@ -1,5 +1,10 @@
 //! The append path: allocates space for a record and writes it there. Its checksum is added by the
 //! commit.
+//!
+//! An *extent* is the log's unit of allocation; it is *sealed* once it takes no more records. A
+//! *run* is several adjacent extents under one header. A *commit* closes the changes since the
+//! previous one as a batch, to be persisted. A *recoverable* log is one that is replayed after a
+//! restart, rather than purely in memory.
 
 use super::{AppendCursor, AppendTarget, Log, RecordLocation};
 use crate::extent::{ExtentId, ExtentState};
@@ -49,8 +54,8 @@ impl Log {
     }
 
     /// The same for a long value. If the log is not recoverable, the checksum is deferred until the
-    /// scrub first reads the record. Most long values die before that, and the checksum would cost
-    /// a tenth of the time to receive them.
+    /// scrub (the background checksum verification) first reads the record. Most long values die
+    /// before that, and the checksum would cost a tenth of the time to receive them.
     ///
     /// # Panics
     /// As [`Log::append`].
@@ -165,7 +170,8 @@ impl Log {
         (unsafe { Record::from_ptr_unchecked(bytes.as_ptr(), bytes.len()) }, to)
     }
 
-    /// Allocates the next `len` bytes of an open extent for a new record, and counts it as live.
+    /// Allocates the next `len` bytes of the open extent of `target` (new records, or those that
+    /// compaction moves), and counts it as live.
     #[inline(always)]
     pub(super) fn allocate_record(&mut self, target: AppendTarget, len: usize) -> RecordLocation {
         if len as u64 > self.append_cursors[target as usize].fast_bytes() {
@@ -212,6 +218,7 @@ impl Log {
             AppendTarget::Appended if count > 1 => ExtentKind::Oversized,
             AppendTarget::Appended => ExtentKind::Appended,
         };
+        // The header records how far the log is synced and safe from transaction rollback.
         let synced = self.synced_and_stable();
         let opened = self.extents.open(count, kind, self.next_version, &synced);
         let id = opened.expect("space is reserved before it is used");

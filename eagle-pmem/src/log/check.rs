@@ -1,4 +1,8 @@
 //! Consistency checks: one record against its checksum, or the whole log against its accounting.
+//!
+//! An *extent* is the log's unit of allocation; it is *sealed* once it takes no more records. A
+//! record's checksum is *pending* until its batch of appends ends. In a log that is purely in
+//! memory it may be *deferred* until the *scrub*, the background checksum verification, reads it.
 
 use super::Log;
 use crate::extent::{ExtentId, ExtentState};
@@ -65,7 +69,7 @@ impl Log {
     }
 
     /// Reads the whole log and compares it with its accounting. `is_live` says which records the
-    /// index points to. Must not be called within a group.
+    /// index points to. Must not be called within an atomic group of records.
     ///
     /// # Errors
     /// The first inconsistency.
@@ -124,6 +128,7 @@ impl Log {
             let record = self.read(offset);
             let len = record.stored_bytes() as u64;
             live += if is_live(offset) { len } else { 0 };
+            // A filler counts as all the damaged records that it replaces.
             records += record.ordinal_count();
             at += len;
         }

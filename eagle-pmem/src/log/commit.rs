@@ -1,5 +1,9 @@
 //! The commit path: computes checksums, collects the ranges written since the last commit, and
 //! reports the position that they reach.
+//!
+//! A *commit* closes the changes since the previous one as a batch, to be persisted. The log's
+//! *position* is a byte counter that every change increases. The *pool* is the file or memory that
+//! holds the log, and an *extent* is its unit of allocation.
 
 use super::{AppendCursor, AppendTarget, Log, RecordLocation};
 use crate::layout::{SUPERBLOCKS_BYTES, record_header};
@@ -37,7 +41,8 @@ impl Log {
     }
 
     /// The position that the next commit reaches. This is [`Log::position`], unless the header of a
-    /// multi-extent run is not synced yet: then it is the position at which that run was opened.
+    /// *run* (adjacent extents that hold one oversized record or group) is not synced yet: then it
+    /// is the position at which that run was opened.
     #[inline]
     pub fn next_commit_position(&self) -> LogPosition {
         self.durability
@@ -72,8 +77,10 @@ impl Log {
     /// position that it reaches, and whether it was copied.
     fn end_batch(&mut self, use_stage: bool) -> (LogPosition, bool) {
         assert!(self.open_group.is_none(), "cannot commit within a group");
+        // Frees the extents that snapshots no longer read.
         self.update_pins();
         self.invalidate_freed_headers();
+        // Tells a later recovery how far the log is synced.
         self.append_sync_marker();
         self.checksum_all();
         if std::mem::replace(&mut self.are_dirty_ranges_taken, true) {
@@ -85,6 +92,7 @@ impl Log {
         for range in &self.dirty_ranges {
             self.domain.flush(range.clone(), self.mapping.bytes(range.clone()));
         }
+        // On persistent memory, waits until the flushed cache lines are durable.
         self.drain();
         // Any writes that this triggers belong to the next commit.
         self.end_commit();

@@ -1,5 +1,9 @@
 //! Compaction: chooses an extent, walks its records, and moves the live ones.
 //!
+//! An *extent* is the log's unit of allocation. It gets a new *sequence* number each time it is
+//! opened, and is *sealed* once it takes no more records. A *run* is several adjacent extents under
+//! one header. A record's *version* is its number in the order of appends.
+//!
 //! The log knows how many bytes of an extent are live, but not which records. So the shard walks
 //! the records, looks each one up in its index, and has the live ones relocated. This can be done
 //! in slices, interleaved with any other work. When the last record has died or moved, the extent
@@ -24,8 +28,8 @@ pub enum CompactionPolicy {
     CostBenefit,
     /// Maximizes dead bytes, for when space is needed at once.
     Greedy,
-    /// The same, for space in the pool: skips extents whose space a snapshot would keep pinned
-    /// ([`Log::defer_recall`]).
+    /// The same, for space in the pool: skips extents that a snapshot *pins* (still reads), since
+    /// their space would not become free ([`Log::defer_recall`]).
     GreedyUnpinned,
 }
 
@@ -68,7 +72,7 @@ pub struct WalkedRecord<'a> {
 pub enum DefragmentStep {
     /// Compact this extent.
     Compact(ExtentId),
-    /// Wait for a sync, or until transactions are stable.
+    /// Wait for a sync, or until transactions are *stable* (durable on all shards).
     Wait,
 }
 
@@ -128,6 +132,7 @@ impl Log {
     /// to it.
     pub fn pick_victim(&self, policy: CompactionPolicy, dead_percent_min: u8) -> Option<ExtentId> {
         let next_sequence = self.extents.next_sequence();
+        // For each extent, the version below which its tombstones are no longer needed.
         let floors = self.tombstone_floors();
         let skips_pinned = match policy {
             CompactionPolicy::CostBenefit => self.compaction_skips_pinned(),
@@ -276,7 +281,7 @@ impl Log {
         Ok(location.offset)
     }
 
-    /// Re-encodes a record with an explicit version, and as the last of its group.
+    /// Re-encodes a record with an explicit version, and as the last of its atomic group.
     fn move_versioned(&mut self, offset: PoolOffset, version: u64) -> Result<PoolOffset, LogFull> {
         let old_seed = self.location_of(offset).seed;
         let record = self.read(offset);

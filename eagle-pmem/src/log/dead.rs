@@ -2,6 +2,9 @@
 //! index. In an extent that is worth compacting, four of five records are dead, and reading their
 //! headers would evict live data from the CPU caches.
 //!
+//! An *extent* is the log's unit of allocation, and a *walk* is compaction's pass over its records.
+//! An extent's `sequence` changes when it is freed or reused.
+//!
 //! ```text
 //!  an extent   │ record of 32 bytes │ record of 24 │ record of 16 │ ...  one bit per 8 bytes
 //!   its bits    │ 1   1   1   0      │ 0   0   0    │ 1   0        │      dead: all 1 but the last
@@ -9,8 +12,8 @@
 //!
 //! Invariant: a marked record is dead, and its bits give its length. An unmarked record may also be
 //! dead: one that died before the pool was opened, an element of a deleted collection, one that is
-//! longer than its extent, or an internal record. The bitmap takes 1/64 of each extent that has
-//! dead records, and is freed with it.
+//! longer than its extent, or an internal record (the log's own metadata). The bitmap takes 1/64 of
+//! each extent that has dead records, and is freed with it.
 
 use super::{ExtentWalk, Log, prefetch_line};
 use crate::layout::{RECORD_ALIGN, record_header};

@@ -2,6 +2,10 @@
 //! again before the next startup. To detect damage earlier, it is read with direct I/O and compared
 //! with memory.
 //!
+//! A *pool* is the file or memory that holds a shard's log. An *extent* is the log's unit of
+//! allocation. It gets a new *sequence* number each time it is opened, and is *sealed* once it
+//! takes no more records.
+//!
 //! ```text
 //!  next_file_scrub_range ─▶ pages of one extent ─▶ the caller reads them ─▶ find_mismatch
 //! ```

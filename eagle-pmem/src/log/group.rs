@@ -1,7 +1,10 @@
 //! Record groups, which are applied atomically when the log is replayed.
 //!
-//! Every record of a group except the last has the "more follows" flag. The last record is known
-//! only when the group ends, so the latest one has no checksum yet.
+//! An *extent* is the log's unit of allocation; it is *sealed* once it takes no more records. A log
+//! that is not *recoverable* (purely in memory) is never replayed, and needs no groups.
+//!
+//! Every record of a group except the last has the "more follows" flag. Checksums cover the flag.
+//! The last record is known only when the group ends, so the latest one has no checksum yet.
 //!
 //! A group that declares its size is placed in one extent, or in one *run* of adjacent extents with
 //! a single header. Others, such as the writes of a transaction, may continue in the next extent.

@@ -52,7 +52,8 @@ impl Log {
 
     /// Reuses an unreferenced record for another of the same size, if the log allows it. Otherwise
     /// changes nothing and returns false. The old value stays until it is filled
-    /// ([`Log::fill_value`]), and the checksum is deferred as in [`Log::append_with_deferred_crc`].
+    /// ([`Log::fill_value`]), and the checksum is deferred until the background verification first
+    /// reads the record, as in [`Log::append_with_deferred_crc`].
     pub fn reuse_record(
         &mut self,
         offset: PoolOffset,
@@ -131,11 +132,14 @@ impl Log {
         self.is_recoverable || self.pins.has_guards() && self.is_pinned(offset)
     }
 
+    /// Whether a snapshot may read the record's *extent* (the log's unit of allocation).
     #[cold]
     fn is_pinned(&self, offset: PoolOffset) -> bool {
         self.pins.is_pinned(self.extents.get(self.extent_of(offset)).sequence)
     }
 
+    /// Updates the checksum, unless it is still to be computed, and counts the change in the
+    /// position of the log.
     #[inline(always)]
     fn finish_in_place(&mut self, offset: PoolOffset, len: usize) {
         if self.is_checksummed(offset) && !self.read(offset).is_crc_deferred() {

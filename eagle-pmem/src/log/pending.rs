@@ -2,6 +2,10 @@
 //! synced, or a transaction in it or before it is not *stable* (durable on all shards, and so safe
 //! from rollback).
 //!
+//! An *extent* is the log's unit of allocation. It gets a new *sequence* number each time it is
+//! opened, and is *sealed* once it takes no more records. Extents of the kind `Compacted` hold
+//! moved records, which are always stable.
+//!
 //! Their space is reclaimed without further action. A shard counts it, so that it does not evict
 //! more keys for the same space.
 

@@ -1,6 +1,9 @@
 //! Pinning of records, so that a snapshot can read old records on its own thread while the shard
 //! continues.
 //!
+//! An *extent* is the log's unit of allocation. It gets a new *sequence* number each time it is
+//! opened, and is *sealed* once it takes no more records.
+//!
 //! ```text
 //!  Log::pin_records ─▶ a guard     freed extent older than a guard ─▶ waits ─▶ freed as usual
 //!  Log::view ─▶ a read-only log                                         ▲
@@ -98,7 +101,8 @@ impl PinState {
         self.freed_but_pinned.push((freed, extent));
     }
 
-    /// The earliest `first_death_version` of the waiting extents.
+    /// The earliest `first_death_version` of the waiting extents: a lower bound on when a record
+    /// died in them, which decides how long tombstones are needed.
     pub(super) fn first_death_version(&self) -> u64 {
         self.freed_but_pinned
             .iter()
@@ -155,7 +159,8 @@ impl Log {
     }
 
     /// Frees the extents that are no longer pinned, and recalls all guards if space is low. Each
-    /// commit does this; an idle shard without commits should call it too.
+    /// commit (the end of a batch of appends) does this; an idle shard without commits should call
+    /// it too.
     #[inline]
     pub fn update_pins(&mut self) {
         if self.pins.has_guards() {

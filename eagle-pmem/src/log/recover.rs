@@ -1,5 +1,11 @@
 //! Crash recovery: finds the records of a pool from its bytes alone.
 //!
+//! A *pool* is the file or memory that holds a shard's log. An *extent* is the log's unit of
+//! allocation, and its *sequence* is the number that it gets each time it is opened. A record's
+//! *version* is its number in the order of appends. An *appended* extent holds new records, as
+//! opposed to those that compaction moved. A *checkpoint* is a saved index, which spares reading
+//! the records that it covers.
+//!
 //! ```text
 //!  headers ─▶ survey the unsynced tail ─▶ which transactions are complete? ─▶ scan valid records
 //!                                         (decided for all shards together)
@@ -21,9 +27,9 @@
 //! Dropped data must stay dropped. First the headers of dropped extents are invalidated. Once that
 //! is synced, the extents that ended early get their seals ([`Log::is_recovered`]), and extents
 //! without a header get an invalid one. This must wait because, after a process was killed,
-//! recovery may read cached data that a power loss can still undo. The header of a multi-extent run
-//! that looks freed may then reappear, and its records must still be intact. So an extent that
-//! looks free is written only once nothing can reappear.
+//! recovery may read cached data that a power loss can still undo. The header of a *run* (several
+//! adjacent extents under one header) that looks freed may then reappear, and its records must
+//! still be intact. So an extent that looks free is written only once nothing can reappear.
 
 mod finish;
 mod headers;
@@ -126,7 +132,7 @@ pub struct RecoveryScan {
     stale_extents: StaleExtents,
     /// Extents with lower sequences are covered by the checkpoint, or were free.
     checkpoint_next_sequence: u64,
-    /// Record ordinals by offset, for the extents in which they were needed.
+    /// Record versions by offset, for the extents in which they were needed.
     ordinals: HashMap<ExtentId, HashMap<u64, u64>>,
 }
 

@@ -1,5 +1,8 @@
 //! The scrub: re-reads sealed extents record by record, and verifies their checksums.
 //!
+//! An *extent* is the log's unit of allocation. It gets a new *sequence* number each time it is
+//! opened, and is *sealed* once it takes no more records.
+//!
 //! It reads memory: after opening, the file's pages in the page cache, and later the log's own.
 //! Whether the file still matches is checked by comparing the two (`file_scrub`). After an invalid
 //! record, the rest of its extent is skipped.
@@ -64,6 +67,7 @@ impl Log {
             }
             let record = self.read(offset);
             let len = record.stored_bytes().max(RECORD_ALIGN) as u64;
+            // A record is immutable while a snapshot reads it.
             if record.is_crc_deferred() && !self.is_immutable(offset) {
                 *self.flags_mut(offset) &= !record_header::DEFERRED_CRC;
                 self.write_checksum(self.location_of(offset), len as usize);

@@ -1,6 +1,10 @@
 //! The high-water mark of extent sequence numbers. Before a process opens any extent, it durably
 //! records which sequences it may hand out, for the next recovery.
 //!
+//! An *extent* is the log's unit of allocation, and its *sequence* is the number that it gets each
+//! time it is opened. The sequence seeds its records' checksums. A free extent has an *invalid*
+//! header, whose magic number is zeroed and whose other fields can still be read.
+//!
 //! Otherwise two processes could use the same sequences, if a power loss between them loses the
 //! headers of all newly opened extents. Leftover records of the first would then verify among those
 //! of the second, and be taken for its latest appends. On persistent memory, headers are durable
@@ -38,6 +42,7 @@ impl Log {
             self.invalidate_if_free(id);
         } else if let Some(sync) = &mut self.durability {
             sync.sequence_mark = SequenceMark::Pending;
+            // Opens no extent beyond the allocated part of the file.
             self.extents.set_assume_space(false);
         }
     }
@@ -75,6 +80,8 @@ impl Log {
         match (self.extents.first_growing_extent(), &mut self.durability) {
             (Some(index), Some(sync)) if sync.sequence_mark != SequenceMark::Done => {
                 self.position.advance(RECORD_ALIGN as u64);
+                // Queued like a freed extent, so that its header is written and synced first. It is
+                // no part of a multi-extent run (`None`), and no record died in it (`u64::MAX`).
                 sync.freed_extents.enqueue(index, None, u64::MAX, self.position);
             }
             _ => self.extents.finish_growth(),

@@ -1,5 +1,9 @@
 //! Space reservation in the log, and the limits that apply to it. Ordinary writes ("writers") leave
 //! a few extents of *headroom*, which only deletes and compaction may use.
+//!
+//! An *extent* is the log's unit of allocation. New records go to the *open* extent. The *pool* is
+//! the file or memory that holds the log, and the *backing store* is its file or persistent memory,
+//! if any.
 
 use super::{AppendTarget, Log, RESERVE_EXTENTS};
 use crate::error::LogFull;
@@ -76,7 +80,8 @@ impl Log {
         self.held_bytes -= bytes as u64;
     }
 
-    /// The bytes that [`Log::delete`] of this record appends: 0 if the log is not recoverable.
+    /// The bytes that [`Log::delete`] of this record appends: 0 if the log is purely in memory, and
+    /// so needs no tombstones.
     pub fn delete_bytes(&self, offset: PoolOffset) -> usize {
         if self.is_recoverable { record_bytes_max(self.read(offset).key().len(), 0) } else { 0 }
     }
@@ -200,9 +205,9 @@ impl Log {
     /// How many extents deletes may open, when they need `count` and leave `reserve` for
     /// compaction.
     ///
-    /// They leave one more until the underfilled extents of earlier processes are compacted. A
-    /// process may die while it moves their records into the last extent. The next process could
-    /// then move nothing, and would reject all deletes.
+    /// They leave one more until the extents that earlier processes left less than half full are
+    /// compacted. A process may die while it moves their records into the last extent. The next
+    /// process could then move nothing, and would reject all deletes.
     fn openable_by_deletes(&self, count: usize, reserve: usize) -> usize {
         let openable = self.extents.openable_count().saturating_sub(reserve);
         let is_last = openable == count;
@@ -228,6 +233,7 @@ impl Log {
             0
         };
         loop {
+            // Sets aside `run` adjacent extents.
             let is_held = self.extents.hold_run(run as u32);
             let openable = match reserve {
                 0 => self.extents.openable_by_compaction(),

@@ -1,5 +1,10 @@
 //! The log's state in a checkpoint: its extents, their live bytes, and how far they were written.
 //!
+//! A *checkpoint* is a saved index, which makes a start fast. An *extent* is the log's unit of
+//! allocation. It gets a new *sequence* number each time it is opened, and is *sealed* once it
+//! takes no more records. A record's *version* is its number in the order of appends. A *run* is
+//! `run_len` adjacent extents under one header.
+//!
 //! With it, a recovery reads only newer data: later appends to the extents that were open, and the
 //! extents that were opened since. If an extent of the state was freed or reused, all its live
 //! records are elsewhere now, and the entries of the checkpoint's index that point into it are
@@ -33,6 +38,7 @@ pub(super) struct CheckpointedExtent {
     pub(super) record_count: u64,
     pub(super) tombstone_bytes: u64,
     pub(super) tombstone_version_max: u64,
+    /// A lower bound on the log's version when the first record in the extent died.
     pub(super) first_death_version: u64,
     pub(super) run_len: u32,
     /// It was sealed, so it has not grown since.

@@ -1,6 +1,12 @@
 //! The log's interface to its backing store (a file or persistent memory): reports of writes and
 //! syncs, requests for I/O, and the log's own meta records.
 //!
+//! A *pool* is the file or memory that holds a shard's log. An *extent* is the log's unit of
+//! allocation, and its *sequence* is the number that it gets each time it is opened. A *commit*
+//! closes the changes since the previous one as a batch, to be persisted. The log's *position* is a
+//! byte counter that every change increases; advancing it without a record makes another commit
+//! due.
+//!
 //! The runtime performs the I/O. The log only names the byte ranges ([`Log::commit`],
 //! [`Log::next_growth`], [`Log::next_punch`]) and gets the results. It writes two kinds of internal
 //! records, both of [`RecordKind::Meta`] and dead from the start: the *seal* after the last record
@@ -9,9 +15,10 @@
 //! never promised to be durable.
 //!
 //! On persistent memory, a commit itself writes, syncs and invalidates. As with a file, records may
-//! reach the backing store partly and in any order before the commit's drain. Headers may not: each
-//! is drained before anything else of its extent is stored ([`Log::write_header`]), so finding an
-//! extent proves that all earlier ones were written too.
+//! reach the backing store partly and in any order before the commit's *drain*, its wait for the
+//! flushed cache lines. Headers may not: each is drained before anything else of its extent is
+//! stored ([`Log::write_header`]), so finding an extent proves that all earlier ones were written
+//! too.
 
 use super::{AppendTarget, Log};
 use crate::error::PoolError;
@@ -282,7 +289,8 @@ impl Log {
         extent.state == ExtentState::Sealed && is_synced && is_stable
     }
 
-    /// The earliest `first_death_version` of the extents that were freed but are not reusable yet.
+    /// The earliest `first_death_version` (a lower bound on when a record died) of the extents that
+    /// were freed but are not reusable yet.
     pub(super) fn first_death_of_freed(&self) -> u64 {
         self.durability
             .as_ref()

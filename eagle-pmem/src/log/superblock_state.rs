@@ -1,8 +1,13 @@
 //! Updates the superblock of an open pool. Changes are written with commits, one copy at a time:
 //! the next copy is written only after a sync has covered the previous one.
 //!
-//! Two fields change: the format version, and the *stable epoch*. Transactions of lower epochs are
-//! durable on all shards, so recovery never rolls them back.
+//! A *pool* is the file or memory that holds a shard's log. Its *superblock* is the metadata at its
+//! start, in two copies. A *commit* closes the changes since the previous one as a batch, to be
+//! persisted. The log's *position* is a byte counter that every change increases.
+//!
+//! Two fields change: the format version, and the *stable epoch*. Each transaction has an *epoch*,
+//! a number that increases periodically. Those below the stable epoch are durable on all shards, so
+//! recovery never rolls them back.
 //!
 //! ```text
 //!  first record of a newer version ─▶ one copy gets that version, in the same commit

@@ -1,5 +1,10 @@
 //! The tail of a log, in a form that stays meaningful across restarts. A caller that remembers a
 //! durable tail can detect after a recovery that the pool is an older copy.
+//!
+//! A *pool* is the file or memory that holds a shard's log. An *extent* is the log's unit of
+//! allocation, and its *sequence* is the number that it gets each time it is opened. A record's
+//! *version* is its number in the order of appends. An *appended* extent holds new records, as
+//! opposed to those that compaction moved.
 
 use super::{AppendTarget, Log};
 

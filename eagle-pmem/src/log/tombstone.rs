@@ -1,6 +1,10 @@
 //! Tombstones keep a deleted key dead when the log is replayed. This module decides how long each
 //! is needed.
 //!
+//! An *extent* is the log's unit of allocation; it is *sealed* once it takes no more records. A
+//! *walk* is compaction's pass over its records. A record's *version* is its number in the order of
+//! appends. The log's version is that of its latest record.
+//!
 //! A tombstone is needed while any extent holds a record that was already dead when it was written:
 //! that may be a record that it deletes, which replay would treat as live. Records that die later
 //! do not matter to it. So each extent tracks its *first death*: the log's version when its first
@@ -204,8 +208,9 @@ impl TombstoneFloors {
     }
 }
 
-/// Whether a record of this kind can reappear without a tombstone. Chunks and patches die with
-/// their key's record, and the other kinds with the next one.
+/// Whether a record of this kind can reappear without a tombstone. Chunks (pieces of a large
+/// string) and patches (changes to a value) die with their key's record, and the other kinds with
+/// the next one.
 const fn needs_tombstone(kind: RecordKind) -> bool {
     matches!(kind, RecordKind::String | RecordKind::Packed | RecordKind::Head | RecordKind::Element)
 }

@@ -1,6 +1,10 @@
 //! Transactions in one shard's log: their marks (Prepare and Commit records), and the data that a
 //! recovery may still need for them.
 //!
+//! An *extent* is the log's unit of allocation, and its *sequence* is the number that it gets each
+//! time it is opened. A transaction's *epoch* is a number that increases periodically, so that
+//! transactions become stable in batches.
+//!
 //! A transaction is *stable* once it is durable on all shards, so that no crash can roll it back.
 //! Until then, a recovery may need its records and the values that they superseded. So everything
 //! that discards data stops at the first record of an unstable transaction:
@@ -139,6 +143,7 @@ impl Log {
         let synced = self.durability.as_ref().map_or(SyncPoint::default(), |sync| sync.synced);
         match self.unstable_transactions.first() {
             Some(start) if start.sequence < synced.durable_before() => {
+                // Reports that extent as the open one, with 0 durable bytes.
                 SyncPoint { open_extents: [(start.sequence, 0), synced.open_extents[1]], ..synced }
             }
             _ => synced,

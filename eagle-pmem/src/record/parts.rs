@@ -64,6 +64,8 @@ pub(crate) struct RecordLayout {
 }
 
 impl RecordLayout {
+    /// `version` is the record's number in the order of appends. It is stored only in records that
+    /// compaction moves.
     #[inline(always)]
     pub(crate) fn of(parts: &RecordParts<'_>, value_len: usize, version: Option<u64>) -> Self {
         let key_len = parts.key.len();

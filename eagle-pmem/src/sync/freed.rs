@@ -1,5 +1,9 @@
 //! The state machine of a freed extent, from the death of its last record until it may be reused.
 //!
+//! An *extent* is the log's unit of allocation. A *commit* closes the changes since the previous
+//! one as a batch, to be persisted. It reaches a *position*, a byte counter that every change of
+//! the log increases.
+//!
 //! ```text
 //!  AwaitWrite ─▶ ReleaseMemory ─▶ AwaitSync ─▶ (a run's body: AwaitRunHead) ─▶ InvalidateHeader
 //!    ─▶ AwaitHeaderWrite ─▶ AwaitHeaderSync ─▶ (a run's head: AwaitRunBodies)
@@ -45,7 +49,8 @@ struct FreedExtent {
     index: u32,
     /// For a body extent, the head of its run.
     run_head: Option<u32>,
-    /// A lower bound on the log's version when any of its records died.
+    /// A lower bound on the log's version (its count of appended records) when any of its records
+    /// died. It decides how long tombstones are needed.
     first_death_version: u64,
     /// The log's position when it was freed.
     freed_at: LogPosition,

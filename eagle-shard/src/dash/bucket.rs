@@ -1,5 +1,9 @@
 //! A bucket: 28 entries in four cache lines, probed by their fingerprints.
 //!
+//! A *segment* of the hash index is an array of buckets, followed by a *stash* of overflow buckets.
+//! A *fingerprint* is 8 bits of a key's hash. A *checkpoint* is a file with a saved copy of the
+//! index.
+//!
 //! ```text
 //!  byte 0                      28     32                          64          256
 //!  ├───────────────────────────┼──────┼───────────────────────────┼───────────┤

@@ -2,10 +2,11 @@
 //!
 //! The table is ordered by *position*: the index of one of 256 sub-tables (*roots*), followed by
 //! the key's hash. A cursor is the first [`CURSOR_BITS`] bits of a position; everything before it
-//! has been visited. A call visits the entries of one home bucket, including displaced and stashed
-//! ones, and returns the start of the next home. Splits, merges and resizes move entries between
-//! buckets but never change their position. So an entry that exists during the whole scan is
-//! visited: at most twice, if a bucket's range grew during the scan.
+//! has been visited. A call visits the entries of one *home* (the bucket that their positions map
+//! to), including those that overflowed into other buckets, and returns the start of the next home.
+//! Splits, merges and resizes move entries between buckets but never change their position. So an
+//! entry that exists during the whole scan is visited: at most twice, if a bucket's range grew
+//! during the scan.
 //!
 //! No state is kept between calls, and a client may send any number.
 
@@ -16,7 +17,8 @@ use super::{Dash, EntryPos, IndexEntry};
 /// number.
 pub const CURSOR_BITS: u32 = 42;
 
-/// The depth from which a cursor could no longer represent the end of a home bucket.
+/// The depth (prefix length in bits) of a segment, a group of buckets, from which a cursor could no
+/// longer represent the end of a home bucket.
 pub(super) const DEPTH_MAX: u8 = (CURSOR_BITS - BUCKET_SELECT_BITS) as u8;
 
 /// The position at which a scan resumes. A scan is complete when it returns the start cursor.

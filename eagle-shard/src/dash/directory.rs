@@ -1,6 +1,11 @@
 //! The directories of extendible hashing, which map hash positions to segments. The table has 256
 //! independent sub-tables, its *roots*, and each has one directory.
 //!
+//! A *position* is 8 bits of root, chosen by the key's cluster slot, followed by the key's hash. A
+//! *segment* is the group of buckets for all positions with one prefix, and its *depth* is the
+//! length of that prefix in bits. Its *buddy* is the segment whose prefix differs only in the last
+//! bit.
+//!
 //! ```text
 //!  root  ┌───┬───┬───┬─ ... ─┬─────┐     one directory for each value of a position's first 8 bits
 //!        │ 0 │ 1 │ 2 │       │ 255 │

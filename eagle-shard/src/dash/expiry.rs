@@ -1,9 +1,9 @@
 //! Lower bounds on expiry times, which identify the buckets that may hold expired entries.
 //!
 //! The index does not store expiry times. It stores a lower bound per bucket, and the minimum of
-//! these per segment. When an entry with an expiry moves, the destination bucket inherits the
-//! source's bound. So a bound may be too early but never too late. Only a sweep, which reads the
-//! records of due entries, raises it.
+//! these per *segment* (a group of buckets). When an entry with an expiry moves, the destination
+//! bucket inherits the source's bound. So a bound may be too early but never too late. Only a
+//! sweep, which reads the records of due entries, raises it.
 //!
 //! Bounds are per bucket because, with expiries spread over time, nearly every segment always has a
 //! due entry. A sweep should read a few dozen records to find it, not two thousand.
@@ -105,6 +105,7 @@ impl Dash {
         mut expiry_of: impl FnMut(IndexEntry) -> Option<u64>,
     ) {
         if (segment.0 as usize) < self.segments.len() {
+            // A checkpoint in progress must get the segment as it was.
             self.save_image_before_change(segment.0);
         }
         let Some(segment) = self.segments.get_mut(segment.0 as usize) else {

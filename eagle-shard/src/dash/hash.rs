@@ -14,10 +14,11 @@
 //!                             ├── cached in an entry, 14 bits ──┤
 //! ```
 //!
-//! A segment of depth `d` holds the positions that start with its `d`-bit prefix. The next
-//! [`BUCKET_SELECT_BITS`] bits select the home bucket, so buckets are in position order too. Except
-//! for displaced and stashed entries the whole table is therefore sorted by position, and splits,
-//! merges, resizes and scan cursors all operate on intervals of positions.
+//! A *segment* (a group of buckets) of depth `d` holds the positions that start with its `d`-bit
+//! prefix. The next [`BUCKET_SELECT_BITS`] bits select the home bucket, so buckets are in position
+//! order too. Except for entries that overflowed into other buckets, the whole table is therefore
+//! sorted by position, and splits, merges, resizes and scan cursors all operate on intervals of
+//! positions.
 //!
 //! The root is the top bits of the slot number after a permutation of the 16384 slots. The
 //! permutation spreads both one shard's slots (slot modulo shards) and a cluster node's contiguous
@@ -40,7 +41,7 @@ pub(super) const BUCKET_SELECT_BITS: u32 = 8;
 pub struct KeyHash(u64);
 
 impl KeyHash {
-    /// The hash of `key` under the pool's seed.
+    /// The hash of `key` under the seed that is stored with the shard's log.
     #[inline]
     pub fn of(seed: u64, key: &[u8]) -> KeyHash {
         KeyHash(xxhash_rust::xxh3::xxh3_64_with_seed(key, seed))

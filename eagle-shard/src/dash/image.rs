@@ -1,6 +1,10 @@
 //! Serializes the index for checkpoints. An *image* is a copy of its segments in their in-memory
 //! layout.
 //!
+//! A *checkpoint* is a file with a saved copy of the index, which makes a start fast. A *segment*
+//! is the group of buckets for all hashes that start with the first `depth` bits of `prefix`, and
+//! its *stash* is its overflow buckets. *Directories* map hashes to segments.
+//!
 //! ```text
 //!  0        8       12       16      17     18      20         24
 //!  ├────────┼───────┼────────┼───────┼──────┼───────┼──────────┼─────────┬────────────────────────────┐
@@ -76,7 +80,8 @@ impl Segment {
 pub(super) struct ImageWriter {
     /// The number of the checkpoint that it is for.
     number: u32,
-    /// Identifies this index in the checkpoint: a database, a collection or the patch table.
+    /// Identifies this index in the checkpoint: that of a database, of a collection, or of the
+    /// patches (recent changes to small collections).
     table_id: u64,
     /// The next segment to write.
     next: usize,

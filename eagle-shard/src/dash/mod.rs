@@ -7,11 +7,13 @@
 //!
 //! The table has 256 independent sub-tables, its *roots*; a key's cluster slot selects one. An
 //! entry's *position* is its root followed by its hash, and its *home* is the bucket that the
-//! position maps to. The index never reads a record. The caller compares the key, and only when 8
-//! bits of fingerprint and 14 bits of position already match. Entries are laid out in order of
-//! their positions (`hash`), in buckets (`bucket`) of segments (`segment`) that are found through
-//! directories (`directory`). `resize` decides when segments grow, split and merge, `cursor`
-//! follows the position order for SCAN, and `expiry` tracks where to look for expired keys.
+//! position maps to. A *segment* is the group of buckets for all positions with one prefix, and its
+//! *stash* is its overflow buckets. The index never reads a record. The caller compares the key,
+//! and only when 8 bits of fingerprint and 14 bits of position already match. Entries are laid out
+//! in order of their positions (`hash`), in buckets (`bucket`) of segments (`segment`) that are
+//! found through directories (`directory`). `resize` decides when segments grow, split and merge,
+//! `cursor` follows the position order for SCAN, and `expiry` tracks where to look for expired
+//! keys.
 //!
 //! Invariants: `find` finds an entry from its `insert` to its `remove`, across any split, growth,
 //! merge or shrink. An [`EntryPos`] is valid until the next `insert` or `remove`. A stale
@@ -47,7 +49,7 @@ use rebuild::BUCKETS_MAX;
 use segment::Segment;
 use slots::SlotCounts;
 
-/// How many random slots `random` probes before it falls back to a scan.
+/// How many random entry locations `random` probes before it falls back to a scan.
 const RANDOM_TRIES: usize = 32;
 
 /// The current location of an entry. Valid until the next `insert`, `remove` or `clear`.
@@ -182,7 +184,7 @@ impl Dash {
     }
 
     /// Like [`Dash::prefetch_entries`], for a key that is probably new: if no fingerprint matches,
-    /// prefetches the slot that it would get.
+    /// prefetches the free entry that it would get.
     #[inline]
     pub fn prefetch_insert(&self, at: LookupHint) {
         if let Some((_, segment)) = self.segment_at(at) {
@@ -238,7 +240,8 @@ impl Dash {
         self.segments[pos.segment as usize].set(pos.in_segment(), entry);
     }
 
-    /// Replaces an entry by one that differs only in its access stamp.
+    /// Replaces an entry by one that differs only in its access stamp (LRU or LFU). A checkpoint in
+    /// progress need not see the old one.
     #[inline]
     pub fn set_access_stamp(&mut self, pos: EntryPos, entry: IndexEntry) {
         self.segments[pos.segment as usize].set(pos.in_segment(), entry);

@@ -1,5 +1,10 @@
 //! Segment rebuilds: resizing, splitting into two halves, and merging with a buddy.
 //!
+//! A *segment* is the group of buckets for all *positions* (the sub-table's number, then the key's
+//! hash) that start with its `prefix` of `depth` bits. Its *stash* is its overflow buckets, and its
+//! *buddy* is the other half of the segment that it was split from. Each entry caches some bits of
+//! its position, from bit `cached_bits_start` on.
+//!
 //! A segment's entries are ordered by *home*, the bucket that their hash maps to, so a rebuild
 //! reads and writes memory almost sequentially. Each entry takes the next slot of its new home, and
 //! the few whose home is full are inserted normally afterwards. A rebuild tries larger size classes
@@ -190,6 +195,7 @@ impl Segment {
                     }
                     let entry =
                         entry.with_cached_bits(position.cached_bits(self.cached_bits_start));
+                    // `false`: it is not displaced from its home.
                     self.buckets[home].put(fill[home], fingerprint, entry, false);
                     self.record_expiry(home, expiry_ms);
                     fill[home] += 1;

@@ -1,6 +1,10 @@
 //! The resize policy: when segments grow, split, merge and shrink, so that memory tracks the number
 //! of entries.
 //!
+//! A *segment* is the group of buckets for all hashes with one prefix of `depth` bits. Its *stash*
+//! is its overflow buckets, and its *buddy* is the segment whose prefix differs only in the last
+//! bit. A *directory* maps hashes to segments, as in extendible hashing.
+//!
 //! A segment that cannot take another entry gets more buckets, through the size classes of
 //! `rebuild`. At full size it is split, which touches no other segment. Limits on depth and
 //! directory sparseness stop the splitting for colliding hashes, which get a larger stash instead.
@@ -157,6 +161,7 @@ impl Dash {
     }
 
     fn replace(&mut self, id: u32, mut segment: Segment) {
+        // A checkpoint in progress gets the old segment, and not the new one.
         self.save_image_before_change(id);
         self.exclude_from_image(&mut segment);
         let old = &mut self.segments[id as usize];

@@ -93,8 +93,8 @@ impl Dash {
         self.slot_counts.counts[slot.index()] as usize
     }
 
-    /// Visits one home bucket of a slot's root; the first one if there is no cursor. Returns the
-    /// next cursor, or `None` at the end.
+    /// Visits the entries that hash to one bucket (their *home*) of a slot's root; the first one if
+    /// there is no cursor. Returns the next cursor, or `None` at the end.
     pub fn scan_slot(
         &self,
         slot: SlotId,

@@ -1,13 +1,16 @@
 //! Moves and copies a value to another key or database within one shard (`RENAME`, `MOVE`, `COPY`).
 //!
-//! The log copies the record. Its dependent records (chunks, elements) stay in place for a move,
-//! and are copied under a new id for a copy. A packed (single-record) collection is merged with its
-//! patch of recent changes. Values go to another shard in serialized form:
-//! [`crate::keyspace::export`].
+//! The log copies the record. Its dependent records (the *chunks* of a large string, the *elements*
+//! of a large collection) carry an id, which the *head* record links to the key. They stay in place
+//! for a move, and are copied under a new id for a copy. A packed (single-record) collection is
+//! merged with its patch of recent changes. `reserve_space` returns whether compaction has moved
+//! records, in which case the key is looked up again. A *group* of records is atomic with respect
+//! to a crash. Values go to another shard in serialized form: [`crate::keyspace::export`].
 //!
 //! A large collection, which has one record per element, is copied in slices of about
 //! [`SLICE_ELEMENTS`] elements. Between them the core does other work, while the keys stay locked.
-//! Until the last slice the copy is a pending import, invisible to clients.
+//! Until the last slice the copy is a *pending import*: it has no head record, and so is invisible
+//! to clients.
 
 use eagle_pmem::{CollectionId, RecordEdit, RecordKind, layout::record_bytes_max};
 
@@ -71,6 +74,7 @@ impl Shard {
         let offset = if self.uses_patches(found) {
             self.append_with_patch_merged(found, to, expiry)
         } else {
+            // The database number in records, which differs from the index after `SWAPDB`.
             let stored_db = self.databases.stored_db(usize::from(to.0.0));
             let edit =
                 RecordEdit { key: Some(to.1.bytes), db: Some(stored_db), ..RecordEdit::default() };

@@ -1,8 +1,8 @@
 //! The databases of a shard. Clients may select thousands, but only those up to the highest one
 //! ever written are allocated.
 //!
-//! Each commit reports the size of the indexes. To keep that cheap with many databases, it measures
-//! the first ones and samples the others in rotation.
+//! Each *commit* (the end of a batch of writes) reports the size of the indexes. To keep that cheap
+//! with many databases, it measures the first ones and samples the others in rotation.
 
 use std::ops::{Deref, DerefMut, Index, IndexMut};
 

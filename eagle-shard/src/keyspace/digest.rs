@@ -107,6 +107,7 @@ impl Shard {
             digest.mix(&string.to_vec());
         }
         if let Ok(stream) = self.stream(Some(found)) {
+            // All entries, forwards.
             stream.range(StreamId::ZERO, StreamId::MAX, false, |id, fields| {
                 digest.mix(format!("{}.{}", id.ms, id.seq).as_bytes());
                 fields.iter().for_each(|item| digest.mix(item));
@@ -127,7 +128,8 @@ impl Shard {
         {
             entries.for_each(|(item, value)| {
                 match (type_info.element_order, type_info.items_per_entry) {
-                    // The order of its items is part of a list.
+                    // The order of its items is part of a list. With several records, an entry is a
+                    // position and the item; in a single record, only the item.
                     (ElementOrder::Position, _) => {
                         return digest.mix(if entries.is_multi_record() { value } else { item });
                     }

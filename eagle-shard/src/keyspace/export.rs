@@ -9,9 +9,10 @@
 //!
 //! `encoding` and `body` depend on the type. A string has its encoding and its bytes. A packed
 //! (single-record) collection has 0 and its items as stored. A large collection has [`FIRST_SLICE`]
-//! or [`NEXT_SLICE`] and elements: length-prefixed fields and values, with the element's tag before
-//! the value if elements are ordered by position. Only large collections need more than one slice.
-//! Each has about [`SLICE_ELEMENTS`] elements and costs either shard less than a millisecond.
+//! or [`NEXT_SLICE`] and its *elements* (the records of its entries): length-prefixed fields and
+//! values. If they are ordered by position, as in a list, the element's *tag* (a byte that tells
+//! its encoding) precedes the value. Only large collections need more than one slice. Each has
+//! about [`SLICE_ELEMENTS`] elements and costs either shard less than a millisecond.
 //!
 //! Received slices accumulate in a *pending import*: a collection without the *head* record that
 //! links it to a key, and so invisible to clients. The last slice adds the head. Both keys are
@@ -233,6 +234,7 @@ impl Shard {
                 None => {
                     let mut exported = ExportedValue::new(value_type, PACKED, expiry);
                     let packed = PackedView::new(record.value());
+                    // A patch is a separate record with the recent changes.
                     match self.patches.get(&self.log, record) {
                         Some(patch) => {
                             PatchedView::new(packed, patch.value()).write(&mut exported.0);

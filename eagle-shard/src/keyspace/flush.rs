@@ -1,6 +1,10 @@
 //! `FLUSHDB`, `SWAPDB` and lazy freeing: a database, a large string or a collection is removed
 //! immediately, and its records are counted as dead later.
 //!
+//! A *segment* is a group of buckets of a hash index. A large string has *chunk* records. A large
+//! collection has *element* records, and may have an *ordered index* (a B+tree). An *image* is the
+//! copy of an index that is being written to a *checkpoint*, the file that makes a start fast.
+//!
 //! `FLUSHDB` moves the database's whole index to the lazy-free queue. Background work goes through
 //! it segment by segment and marks the records as dead in the log. Until then they count as live,
 //! and the compactor could not look them up, so it waits until the queue is empty. When all
@@ -188,6 +192,7 @@ impl Shard {
         let old_index = database.key_index.clear();
         database.expiring_keys = 0;
         self.lazy_free.push(LazyFreeItem::Table(old_index.detach()));
+        // Tells the `maxmemory` accounting that memory is about to be freed.
         self.record_flush();
     }
 
@@ -215,7 +220,8 @@ impl Shard {
         self.databases.index_of_stored_db(stored_db)
     }
 
-    /// Clears a non-persistent log if no key is left and no import is pending.
+    /// Clears a non-persistent log if no key is left and no value is partly received, from another
+    /// shard or a client.
     fn clear_log_if_empty(&mut self) {
         let has_pending_imports =
             !self.pending_imports.is_empty() || self.large_strings.has_partly_received();
@@ -250,6 +256,7 @@ impl Shard {
             self.databases.iter().flat_map(|database| database.stored_db.to_le_bytes()).collect();
         let value: &[&[u8]] = &[&stored_dbs];
         let parts = RecordParts::new(RecordKind::Swap, &[], value);
+        // May use the log space that is kept back for deletes.
         self.reserve_with_headroom(parts.bytes())?;
         let offset = self.log.append(&parts);
         if let Some(before) = self.swap_record.replace(offset) {

@@ -1,5 +1,10 @@
 //! The keyspace: databases of keys, each key an index entry that points at a log record.
 //!
+//! A value may have *dependent records* besides its key's: the *chunks* of a large string, the
+//! *elements* of a large collection, or the *patch* (recent changes) of a small one. An entry's
+//! *access stamp* is its LRU time or LFU count, taken from `idle_clock`, a clock that never goes
+//! back.
+//!
 //! This is the API of command handlers. [`Shard::find`] looks up a key and never returns an expired
 //! one. The resulting [`FoundKey`] is valid only until the next call that modifies the shard. Value
 //! types write a record with `Shard::put`, and [`Shard::remove`] removes it. Both update the index,
@@ -30,7 +35,7 @@ use crate::{
     value::{ValueType, large_collection_id},
 };
 
-/// The pool format version that introduced the extended types, such as JSON documents
+/// The format version of the log's file that introduced the extended types, such as JSON documents
 /// ([`ValueType::is_extended`]).
 pub(crate) const EXTENDED_TYPES_VERSION: u32 = 7;
 
@@ -122,7 +127,8 @@ pub(crate) struct NewValue<'a> {
 
 impl Shard {
     /// Finds a key that has not expired. An expired key is removed and counted, unless the
-    /// [`ExecOptions`](crate::shard::ExecOptions) forbids that.
+    /// [`ExecOptions`](crate::shard::ExecOptions) forbids that. For a replicated command, a key
+    /// expires only when the other server deletes it.
     #[inline]
     pub fn find(&mut self, db: DbId, key: KeyRef<'_>, now: UnixMs) -> Option<FoundKey> {
         let found = self.find_even_if_expired(db, key)?;
@@ -424,8 +430,8 @@ impl Shard {
         self.put_with(db, key, old, new, Self::reserve_space)
     }
 
-    /// Like [`Shard::put`], for a value that is no larger than the old one. It may use the headroom
-    /// that is kept for deletes.
+    /// Like [`Shard::put`], for a value that is no larger than the old one. It may use the
+    /// *headroom*: log space that is kept back for deletes.
     ///
     /// # Errors
     /// Out of memory, even with that headroom. Nothing was changed.
@@ -439,6 +445,7 @@ impl Shard {
         self.put_with(db, key, old, new, Self::reserve_with_headroom)
     }
 
+    /// `reserve` reserves log space, and returns whether compaction may have moved records.
     #[inline]
     fn put_with(
         &mut self,

@@ -10,17 +10,19 @@
 //! with an expiry by random sampling, it uses the index's per-bucket lower bounds on expiry times.
 //!
 //! A candidate is checked again before eviction. If it has moved, been deleted or been accessed
-//! since, it is dropped from the list.
+//! since, it is dropped from the list. Some keys are *exempt* from eviction: those that are
+//! *locked*, because a crash may still roll back their last write, and *foreign* ones, in slots
+//! that another shard owns. Idle times use `idle_clock`, which never goes back.
 //!
 //! # Eviction during compaction
 //!
 //! With a persistent log, evicting keys one by one leaves dead records all over the log. Space is
 //! reused only in whole *extents*, the fixed-size pieces of the log, so each must be compacted out
 //! of its extent. So eviction is done as part of compaction, as in Segcache (NSDI 2021): the
-//! compactor walks the extent with the most cold keys, moves the warm ones and drops the others
-//! ([`crate::persistence::tombstones`]). The coldness threshold comes from a sample taken before
-//! the walk ([`EvictThreshold`]). Keys are evicted one by one only if few are evictable, or while
-//! no extent is synced.
+//! compactor *walks* (scans the records of) the extent with the most cold keys, moves the warm ones
+//! and drops the others ([`crate::persistence::tombstones`]). The coldness threshold comes from a
+//! sample taken before the walk ([`EvictThreshold`]). Keys are evicted one by one only if few are
+//! evictable, or while no extent is synced.
 
 use std::cmp::Reverse;
 
@@ -126,7 +128,7 @@ impl EvictionConfig {
     }
 }
 
-/// The keys of a bucket, or of a segment if few are evictable.
+/// The keys of a bucket, or of a *segment* (a group of buckets) if few are evictable.
 type SampledKeys = SmallVec<[(EntryPos, IndexEntry); 32]>;
 
 /// A key in the eviction pool.
@@ -184,6 +186,7 @@ impl Shard {
             self.evictor = KeyEvictor { config, metric, ..KeyEvictor::default() };
         }
         if needs_reset {
+            // Restarts the background pass over all access stamps, in the mode that resets them.
             self.access_aging = AgingPass::reset();
             self.age_access_stamps(IMMEDIATE_RESET_KEYS);
         }
@@ -322,6 +325,7 @@ impl Shard {
     /// Evicts the given key.
     pub(crate) fn evict(&mut self, db: DbId, found: FoundKey) -> bool {
         let hashed = HashedKey::of_key(self.config.seed, self.record(found).key());
+        // Many keys share one tombstone, which the caller writes with `flush_tombstones`.
         let is_removed = self.remove_deferring_tombstone(db, hashed, found, KeyEvent::EVICTED);
         self.stats.evicted += u64::from(is_removed);
         self.evictor.found_only_foreign = false;

@@ -1,10 +1,10 @@
 //! Active expiry: removes expired keys that no client accesses.
 //!
-//! The index keeps lower bounds on expiry times per segment and bucket. A round visits the due
-//! segments, reads the records with an expiry in their due buckets, removes the expired ones and
-//! recomputes the bounds. A round starts every [`EXPIRY_ROUND_MS`], so on a mostly idle core an
-//! expired key is removed within twice that time. Reads never return an expired key, swept or not
-//! ([`Shard::find`]).
+//! The index keeps lower bounds on expiry times per bucket and per *segment* (a group of buckets).
+//! One whose bound has passed is *due*. A round visits the due segments, reads the records with an
+//! expiry in their due buckets, removes the expired ones and recomputes the bounds. A round starts
+//! every [`EXPIRY_ROUND_MS`], so on a mostly idle core an expired key is removed within twice that
+//! time. Reads never return an expired key, swept or not ([`Shard::find`]).
 
 use std::sync::Arc;
 
@@ -42,6 +42,7 @@ impl Shard {
     /// budget used.
     pub(crate) fn sweep_expired(&mut self, now: UnixMs, budget: usize) -> usize {
         if !self.expiry_sweeper.is_running {
+            // Unlike `now`, `idle_clock` never goes back.
             if self.idle_clock < self.expiry_sweeper.next_round {
                 return 0;
             }
@@ -94,6 +95,8 @@ impl Shard {
             read += 1;
             let record = self.log.read(PoolOffset::from_raw(entry.offset()));
             let expiry = record.expiry().expect("its index word has the expiry flag");
+            // A key stays if a crash may still roll back its last write, or if its slot is
+            // *foreign*: owned by another shard.
             let is_exempt_from_eviction = !self.eviction_exempt_keys.is_empty()
                 && self.eviction_exempt_keys.has_key(self.config.seed, record.key());
             let is_foreign = |foreign: &Arc<SlotBits>| foreign.contains(SlotId::of(record.key()));
@@ -119,6 +122,7 @@ impl Shard {
                 break;
             }
         }
+        // Writes the one tombstone that the removed keys share.
         self.flush_tombstones();
         self.expiry_sweeper.records = records;
         (1 + removed + read / ENTRIES_PER_RECORD * 4, is_done)

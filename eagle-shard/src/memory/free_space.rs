@@ -1,5 +1,9 @@
 //! Log space reservation: ensures that a command's appends will fit before it changes anything.
 //!
+//! The *pool* is the file that holds the log. An *extent* is the log's unit of allocation, and a
+//! *run* is several adjacent ones for an oversized record. A freed extent is *pending free* until
+//! the file is synced, and *pinned* while a snapshot still reads it.
+//!
 //! With plenty of space this is one comparison. When few extents are left, a writer must first
 //! compact: the compactor reclaims somewhat more dead bytes than are to be appended. A write is
 //! rejected only when nothing dead is left. Reads and deletes continue, since the log keeps some
@@ -157,6 +161,7 @@ impl Shard {
     /// Out of memory or disk space, with nothing dead to reclaim.
     #[inline]
     pub(crate) fn reserve_space(&mut self, bytes: usize) -> Result<bool, Error> {
+        // Background compaction keeps pace with the bytes that are counted here.
         self.compactor.add_debt(bytes);
         if !self.compactor.is_space_low() && self.log.reserve(bytes).is_ok() {
             return Ok(false);
@@ -482,7 +487,7 @@ impl Shard {
                 && self.log.usage().bytes_dead > self.config.extent_size as u64
     }
 
-    /// From now on, a snapshot is aborted in favour of writers only by
+    /// From now on, a snapshot is aborted (*recalled*) in favour of writers only by
     /// [`Shard::abort_snapshot_for_space`].
     pub fn defer_snapshot_abort(&mut self) {
         if !self.config.is_memory_only {
@@ -548,6 +553,7 @@ impl Shard {
             return Ok(false);
         }
         let frees_space = urgency == ReclaimUrgency::ForDelete;
+        // `is_space_reserved`: the command is a part whose space was reserved in advance.
         let cannot_wait = self.is_space_reserved
             || !self.exec_options.can_wait_for_space && self.can_evict_later();
         if cannot_wait

@@ -1,5 +1,9 @@
 //! Enforcement of the node's memory limit (`maxmemory`) by one shard.
 //!
+//! The *pool* is the file that holds the log, and an *extent* is the log's unit of allocation. The
+//! *lazy-free sweep* marks the records of flushed or deleted data dead in the background. The
+//! *core* is the thread that serves the shard.
+//!
 //! Memory that counts as used, here and in `used_memory` of `INFO`:
 //!
 //! ```text
@@ -233,6 +237,7 @@ impl Shard {
     #[must_use]
     pub fn evict_ability(&self, limit: u64) -> EvictAbility {
         if !self.can_evict_eventually() {
+            // Keys in foreign slots, which another shard owns, are never evicted.
             let has_leftovers =
                 self.foreign_slots.is_none() && self.log_bytes() > EMPTY_LOG_BYTES_MAX;
             let is_freeing = self.evicts_all_keys() && has_leftovers;
@@ -551,7 +556,8 @@ impl Shard {
             && self.dead_bytes() * 100 > self.log_bytes() * DEAD_PERCENT_TOLERATED
     }
 
-    /// The same, for dead records that can be compacted after the next sync or epoch.
+    /// The same, for dead records that can be compacted after the next sync, or once transactions
+    /// are stable.
     fn has_much_pending_dead_space(&self) -> bool {
         let threshold =
             (self.log_bytes() * DEAD_PERCENT_TOLERATED / 100).max(self.config.extent_size as u64);

@@ -1,6 +1,11 @@
 //! Shard checkpoints: the index and related state, written out so that recovery replays only the
 //! log after the checkpoint (nothing, after a clean shutdown).
 //!
+//! An *extent* is the log's unit of allocation. A *segment* is a group of buckets of a hash index
+//! (`Dash`). A large string has *chunk* records, and a *patch* is a record of recent changes to a
+//! chunk or a small collection. A database's *stored number* is the one in its records, which
+//! differs from its index after `SWAPDB`.
+//!
 //! ```text
 //!  BLOCK_LOG      the log's state: extents and their live bytes
 //!  BLOCK_SHARD    seed, highest id, last swap; per database its stored number, last flush, key count
@@ -11,10 +16,10 @@
 //!  BLOCK_DEAD_RECORDS    offsets of dead records that are not yet counted as dead
 //! ```
 //!
-//! A checkpoint is taken between two commands, covers the committed data, and is valid once that
-//! data is synced. It is then self-contained, and later records are replayed over it as over an
-//! index rebuilt from records. Index entries that point into extents freed since then are removed
-//! first; their records come after the checkpoint.
+//! A checkpoint is taken between two commands, covers the *committed* data (the batches of writes
+//! that have ended), and is valid once that data is synced. It is then self-contained, and later
+//! records are replayed over it as over an index rebuilt from records. Index entries that point
+//! into extents freed since then are removed first; their records come after the checkpoint.
 //!
 //! Checksums are verified on opening. The tables are not copied but served from the mapped file,
 //! each segment until it changes. All change within a few seconds when access stamps are aged.
@@ -45,7 +50,7 @@ pub(crate) use online::{CheckpointCut, CheckpointJob, active_checkpoint_job};
 
 const BLOCK_LOG: u8 = 1;
 const BLOCK_SHARD: u8 = 2;
-// 3 is `SEGMENT`, which `dash` writes.
+// 3 is `BLOCK_SEGMENT`, which `dash` writes.
 pub(crate) const BLOCK_STRING: u8 = 4;
 const BLOCK_DEAD_RECORDS: u8 = 5;
 pub(crate) const BLOCK_ORDERED_LEAF: u8 = 6;
@@ -95,8 +100,8 @@ struct CheckpointDatabase {
 }
 
 impl Shard {
-    /// Whether a checkpoint can be taken now: no operation is half done, and the pool's format
-    /// version is recorded, so that older programs reject it.
+    /// Whether a checkpoint can be taken now: no operation is half done, and the format version is
+    /// recorded in the log's file, so that older programs reject it.
     #[must_use]
     pub fn can_checkpoint(&self) -> bool {
         self.replay.is_none()
@@ -105,8 +110,9 @@ impl Shard {
             && self.log.is_format_version_durable()
     }
 
-    /// Prepares the last commit before shutdown: finishes pending work where possible and seals the
-    /// open extents. Returns whether a checkpoint can be taken once that commit is synced.
+    /// Prepares the last commit before shutdown: finishes pending work where possible and *seals*
+    /// (closes) the open extents. Returns whether a checkpoint can be taken once that commit is
+    /// synced.
     pub fn prepare_shutdown(&mut self) -> bool {
         if self.config.is_memory_only || self.replay.is_some() {
             return false;

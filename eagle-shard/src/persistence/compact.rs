@@ -1,17 +1,19 @@
-//! Log compaction: moves the live records out of an extent that is mostly dead, so that it can be
-//! freed.
+//! Log compaction: moves the live records out of an *extent* (the log's unit of allocation) that is
+//! mostly dead, so that it can be freed.
 //!
-//! A walk scans the records of one extent in batches. Their keys are hashed and their index entries
-//! prefetched. A record that is still referenced (by an index entry, a collection, a large string
-//! or the patch table, or as the last flush or swap) is relocated by the log, and the reference is
-//! updated. A walk can stop anywhere and resume after any other work. The log frees the extent when
-//! its last record has moved or died.
+//! A *walk* scans the records of one extent in batches. Their keys are hashed and their index
+//! entries prefetched. A record that is still referenced (by an index entry, a collection, a large
+//! string or the table of *patches*, which hold recent changes to small collections, or as the last
+//! flush or swap) is relocated by the log, and the reference is updated. A walk can stop anywhere
+//! and resume after any other work. The log frees the extent when its last record has moved or
+//! died.
 //!
-//! While dead space is above its bound, compaction keeps pace with writers regardless of the
-//! slice's budget: for each byte appended since the last slice it skips [`PACE_PERCENT`] of a dead
-//! byte, up to [`PACED_BYTES_PER_SLICE_MAX`]. That is more than one turn appends with 50
-//! connections and pipelines of 32 (110 KB), so the bound also holds on a saturated core. Near the
-//! memory limit, writers reclaim their own space ([`crate::memory::limit`]) at any load.
+//! While dead space is above its bound, compaction keeps pace with writers regardless of the budget
+//! of the *slice*, one step of background work: for each byte appended since the last slice it
+//! skips [`PACE_PERCENT`] of a dead byte, up to [`PACED_BYTES_PER_SLICE_MAX`]. That is more than
+//! one event-loop turn appends with 50 connections and pipelines of 32 (110 KB), so the bound also
+//! holds on a saturated core. Near the memory limit, writers reclaim their own space
+//! ([`crate::memory::limit`]) at any load.
 //!
 //! Thresholds:
 //!
@@ -99,7 +101,8 @@ pub(crate) enum ReclaimUrgency {
     ForDelete,
     /// A writer is waiting.
     ForWrite,
-    /// A writer is waiting at the memory limit: open extents may be sealed and compacted.
+    /// A writer is waiting at the memory limit: open extents may be *sealed* (closed for appends)
+    /// and compacted.
     MemoryLimit,
     /// To keep dead space within its bound.
     Background,
@@ -113,20 +116,20 @@ pub(crate) struct LogCompactor {
     walk: Option<ExtentWalk>,
     /// The last record that the walk has processed.
     last_processed: Option<PoolOffset>,
-    /// Tombstones below this version may be dropped on the walk.
+    /// Tombstones below this *version* (number in the order of appends) may be dropped on the walk.
     tombstone_floor: u64,
     /// Selects the keys to evict while the walk frees space.
     evict_threshold: Option<EvictThreshold>,
     /// The most recently sampled threshold.
     last_evict_threshold: Option<EvictThreshold>,
     is_space_low: bool,
-    /// The pool is so full that keys should be evicted, if the policy allows it.
+    /// The *pool* (the log's file) is so full that keys should be evicted, if the policy allows it.
     is_nearly_full: bool,
     /// A write was rejected, and no space has been freed since.
     is_full: bool,
     /// Bytes needed by the last rejected writer that can wait; 0 if there is none.
     pub(crate) needed_bytes: usize,
-    /// The placement that those bytes need.
+    /// Whether those bytes must be contiguous.
     pub(crate) needed_placement: Placement,
     /// Whether they were needed for deletes.
     pub(crate) needed_for_deletes: bool,
@@ -381,6 +384,7 @@ impl Shard {
             return Some((live - self.log.usage().bytes_live) as usize);
         }
         if urgency != ReclaimUrgency::Background {
+            // Dead chunks of large strings, whose space was kept for reuse.
             let spare = self.drop_spare_chunks();
             if spare > 0 {
                 return Some(spare);
@@ -446,8 +450,8 @@ impl Shard {
         {}
     }
 
-    /// Picks a victim during a snapshot. Pinned dead space cannot be reclaimed, so each newer
-    /// extent is judged on its own.
+    /// Picks a victim during a snapshot. Dead space that it *pins* (still reads) cannot be
+    /// reclaimed, so each newer extent is judged on its own.
     fn victim_during_snapshot(&mut self) -> Option<ExtentId> {
         // A search visits all extents. After a failed one, wait until there is more dead space.
         let dead = self.log.usage().bytes_dead / self.config.extent_size as u64;

@@ -4,7 +4,9 @@
 //! Each shard supplies the *markers* (Prepare and Commit records) at the end of its log
 //! ([`eagle_pmem::TransactionMark`]). A shard writes its part of a transaction in one or more
 //! atomic *pieces*, each ended by a Prepare. A transaction is *stable* once it is durable on all
-//! shards. A crash may have cut off a different tail of each log, so some transactions lack a part:
+//! shards. Its *epoch* is a number that increases periodically, so that transactions become stable
+//! in batches. A crash may have cut off a different tail of each log, so some transactions lack a
+//! part:
 //!
 //! - If no client can have seen the transaction, only its own records are discarded.
 //! - If clients may have seen it on a shard, that shard's log is truncated before its `Commit`.
@@ -133,7 +135,7 @@ impl Shard {
         self.replay.as_ref().map_or_else(Vec::new, |replay| replay.scan.transaction_marks())
     }
 
-    /// The epoch recorded in the pool, below which transactions are stable.
+    /// The epoch recorded in the log's file, below which transactions are stable.
     #[must_use]
     pub fn stable_epoch(&self) -> u64 {
         self.log.recorded_stable_epoch()
@@ -179,8 +181,9 @@ impl Shard {
     }
 
     /// Reserves space for a transaction's markers until [`Shard::release_marker_space`], and for
-    /// its announced writes until [`Shard::release_reserved_bytes`]. Returns the bytes reserved for
-    /// the writes. `None` if there is no space; the transaction must then write nothing.
+    /// its announced writes until [`Shard::release_reserved_bytes`]. `part` is the size of this
+    /// shard's writes. Returns the bytes reserved for them. `None` if there is no space; the
+    /// transaction must then write nothing.
     pub fn reserve_transaction(&mut self, part: WriteSize) -> Option<usize> {
         if self.config.is_memory_only {
             return Some(0);
@@ -227,7 +230,7 @@ impl Shard {
         }
     }
 
-    /// Whether a key is protected from expiry and eviction.
+    /// Whether a key is protected from expiry and eviction, or in a slot that another shard owns.
     pub(crate) fn is_exempt_from_eviction(&self, key: &[u8]) -> bool {
         !self.eviction_exempt_keys.is_empty()
             && self.eviction_exempt_keys.has_key(self.config.seed, key)

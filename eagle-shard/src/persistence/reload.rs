@@ -1,8 +1,9 @@
 //! `DEBUG RELOAD`: rebuilds the index from the records of the log.
 //!
 //! Each live record is read and inserted as if the shard had just been opened. Key, hash, type and
-//! expiry come from the record; only liveness and access stamps come from the old index. That shows
-//! that the log has everything a restart needs. It takes as long as reading every key.
+//! expiry come from the record; only liveness and access stamps (LRU or LFU) come from the old
+//! index. That shows that the log has everything a restart needs. It takes as long as reading every
+//! key.
 
 use crate::{
     background::AgingPass,
@@ -14,8 +15,8 @@ use crate::{
 };
 
 impl Shard {
-    /// Rebuilds the index of each database, the table of each large collection, and the patch
-    /// table.
+    /// Rebuilds the index of each database, the table of each large collection, and the table of
+    /// *patches* (records with the recent changes of small collections).
     ///
     /// # Panics
     /// If a record and its entry disagree, which means that the log or the index is corrupt.
@@ -26,6 +27,7 @@ impl Shard {
         }
         self.collections.reload(&self.log);
         self.patches.reload(&self.log);
+        // Restarts the background passes, whose positions refer to the old index.
         self.access_aging = AgingPass::default();
         self.expiry_sweeper = ExpirySweeper::default();
     }

@@ -1,5 +1,11 @@
 //! Log replay: rebuilds the index from the records of a newly opened pool, in slices.
 //!
+//! The *pool* is the file that holds the log, and an *extent* is its unit of allocation. A record's
+//! *version* is its number in the order of appends. A large collection has *element* records, and a
+//! large string has *chunks*. A database's *stored number* is the one in its records, which differs
+//! from its index after `SWAPDB`. A *checkpoint* is a saved index, which spares replaying the
+//! records that it covers.
+//!
 //! The log yields its records ([`eagle_pmem::RecoveryScan`]), and the newest record of each key,
 //! element and chunk wins. A tombstone is inserted as if it were the key's value, so that the
 //! deleted record cannot come back in any scan order; such entries are removed at the end. Records
@@ -8,7 +14,7 @@
 //! base record.
 //!
 //! The shard must not serve clients before the last slice. After it, the state is that of the last
-//! complete commit.
+//! complete *commit* (batch of writes).
 
 mod classify;
 mod orphans;
@@ -474,6 +480,8 @@ impl Shard {
         self.apply_flushes(&mut replay);
         self.apply_shared_tombstones(&replay.shared_tombstones, &mut replay.scan);
         self.remove_tombstones(&replay.tombstones);
+        // List items and stream entries that were later packed into a shared record have no
+        // tombstones.
         self.collections.drop_packed_loose_records(&mut self.log);
         self.apply_swap(&replay)?;
         // Without such values there is no need to scan all keys.

@@ -1,6 +1,10 @@
 //! The background scrubber: rereads the records of sealed extents at a bounded rate, and reports
 //! each corruption once.
 //!
+//! An *extent* is the log's unit of allocation. It gets a new *sequence* number each time it is
+//! opened, and is *sealed* once it takes no more records. The *pool* is the file that holds the
+//! log.
+//!
 //! It has two parts. Background work verifies the records in memory. If memory is only a copy of
 //! the file, the file is also compared with it: the shard names the next byte range, and the I/O
 //! layer supplies its contents at the same rate.

@@ -1,6 +1,9 @@
 //! Point-in-time snapshots: a shard's keys at one instant, the *cut*, are read on another thread
 //! while the shard continues to serve.
 //!
+//! A *checkpoint* is a saved copy of the index, and a *segment* is a group of its buckets. A
+//! snapshot *pins* log space: it is not reused while the snapshot reads it.
+//!
 //! ```text
 //!  shard    start_snapshot ─▶ SnapshotCut, with a view of the log ──▶ ┐
 //!           slices of background work ─▶ the index, in blocks ──────▶ ├─▶ FrozenShard: read-only
@@ -48,7 +51,7 @@ pub struct SnapshotCut {
     pub number: u64,
     config: ShardConfig,
     log: Log,
-    /// The log position.
+    /// The ID of the shard's log, and its position at the cut.
     pub log_position: ShardCut,
     /// The time of the cut, on the clock of the shard's commands.
     pub taken_at: UnixMs,
@@ -97,7 +100,7 @@ impl Shard {
         let log = self.log.read_only_view();
         let config = self.config.clone();
         let taken_at = self.now;
-        // A flush in this turn has not reached the definitions yet.
+        // A flush in this event-loop turn has not reached the search index definitions yet.
         self.index_dirty_keys();
         let catalog = Arc::clone(self.catalog());
         let log_position = SnapshotCut {
@@ -301,6 +304,7 @@ impl FrozenShard {
             && let Some(producers) =
                 shard.stream(Some(found)).ok().and_then(|stream| rdb::dump_producers(&stream))
         {
+            // The state of its idempotent producers, in an auxiliary field before the key.
             file.put_key_aux(db, AUX_PRODUCERS, &producers);
         }
         file.begin_key(db, shard.expiry(found));

@@ -1,6 +1,11 @@
 //! The shard's storage interface for the runtime: requests to write, sync and grow the pool, and
 //! their completions.
 //!
+//! The *pool* is the file that holds the shard's log, and an *extent* is its unit of allocation. A
+//! *commit* closes the changes since the previous one as a batch, to be persisted. It reaches a
+//! *position*, a byte counter that every change increases. It is then *written* to the file, and
+//! later *synced*.
+//!
 //! The shard only forwards these calls to the log ([`eagle_pmem`]).
 
 use std::ops::Range;
@@ -10,7 +15,7 @@ use eagle_pmem::{LogPosition, PersistenceDomain, PoolError, PoolFile, Stage, Syn
 use crate::shard::Shard;
 
 impl Shard {
-    /// The persistence domain of the log.
+    /// Where the log is stored: in memory only, in a file, or on persistent memory.
     #[must_use]
     pub fn persistence_domain(&self) -> &PersistenceDomain {
         self.log.domain()
@@ -82,6 +87,7 @@ impl Shard {
     /// Completes a sync. Another commit may then be due; see [`Shard::log_position`].
     pub fn end_sync(&mut self, ticket: SyncTicket) {
         self.log.end_sync(ticket);
+        // Keys that recovery dropped for missing parts get their tombstones now.
         if self.replay.is_none()
             && self.log.is_recovered()
             && !self.incomplete_key_records.is_empty()

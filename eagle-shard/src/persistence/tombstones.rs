@@ -1,6 +1,9 @@
 //! Shared tombstones: expired and evicted keys are removed in bulk, so many keys share one
 //! tombstone.
 //!
+//! A *tombstone* is a record that keeps deleted keys dead when the log is replayed. An *extent* is
+//! the log's unit of allocation, and new records go to the *open* one.
+//!
 //! A per-key tombstone repeats the key, which is a third of a small record. A *shared tombstone*
 //! covers many keys and identifies each by 96 bits of hashes:
 //!
@@ -15,7 +18,7 @@
 //! that happens in one start in ten trillion.
 //!
 //! Invariant: a shared tombstone is written before anything else can change its keys, and in the
-//! same commit.
+//! same *commit* (batch of writes that is persisted together).
 //!
 //! `DEL` still writes tombstones with the full key, so that an acknowledged delete never depends on
 //! a hash.
@@ -70,6 +73,7 @@ impl Shard {
         if self.config.is_memory_only {
             self.notify_found(db, found, reason);
             self.remove_from_index(db, hashed, found);
+            // The other records of the value: its elements, chunks or patch.
             self.drop_dependent_records(found.value_type(), found.offset());
             self.log.delete(found.offset());
             return true;
@@ -123,7 +127,8 @@ impl Shard {
     }
 
     /// Removes the keys of shared tombstones from the index that replay has built, except those
-    /// that were set again later.
+    /// that were set again later. `shared` has each tombstone's offset and *version*, its number in
+    /// the order of appends.
     pub(crate) fn apply_shared_tombstones(
         &mut self,
         shared: &[(PoolOffset, u64)],

@@ -1,6 +1,10 @@
 //! Collections: a key's entries are packed in one record while they are few and short, and
 //! otherwise have a record each.
 //!
+//! An *entry* is a member, or a field or member with its value; it takes one or two packed *items*.
+//! *Headroom* is log space that is kept back for writes that do not grow the data. Reserving log
+//! space may run compaction, which moves records, so a key is looked up again afterwards.
+//!
 //! A collection is *packed* (`packed`: for a hash field, value, field, value, in insertion order;
 //! for a set its members, see `members`) until it has more entries, or a longer item, than its
 //! [`PackedLimits`] allow. Then it becomes *large* and stays so, as in Redis: each entry is an
@@ -16,9 +20,9 @@
 //! ```
 //!
 //! With a persistent log, each change of a packed collection rewrites its record, or above 1 KiB
-//! writes a patch (`patch`). Read commands use a view ([`CollectionView`]). Write commands use a
-//! few methods of the shard, which take the result of [`Shard::find`] and the type's descriptor
-//! ([`CollectionType`]).
+//! writes a *patch*: a record with all changes since that *base* record (`patch`). Read commands
+//! use a view ([`CollectionView`]). Write commands use a few methods of the shard, which take the
+//! result of [`Shard::find`] and the type's descriptor ([`CollectionType`]).
 //!
 //! From: `t_hash.c` and `t_set.c` of Redis 7.2, for the conversion thresholds.
 
@@ -165,8 +169,8 @@ impl Shard {
         self.rewrite_with_entries(type_info, (db, key), old, (None, None), entries)
     }
 
-    /// Rewrites the collection of `base`, or an empty one, with additional entries under a key,
-    /// replacing `old`. Returns how many are new.
+    /// Rewrites the collection of `base`, or an empty one, with additional entries under a key with
+    /// this expiry, replacing `old`. Returns how many are new.
     fn rewrite_with_entries<'p>(
         &mut self,
         type_info: &'static CollectionType,
@@ -408,6 +412,7 @@ impl Shard {
         let bytes = elements_bytes(entries.clone());
         let sizes = entries.clone().map(|(item, value)| element_bytes_max(item, value));
         let (_, placement) = self.reserve_for_each(bytes, sizes)?;
+        // The records of a group are atomic with respect to a crash.
         placement.begin_group(&mut self.log, bytes);
         if type_info.element_order == ElementOrder::Expiry {
             self.collections.change(id, ElementTable::enable_expiries);

@@ -1,6 +1,11 @@
 //! The element tables of large collections: hash tables over records that carry the collection's id
 //! instead of its key.
 //!
+//! An *element* is the log record of one entry; its *field* is the entry's name, member or
+//! position, and its *tag* is a byte that tells its encoding. `Dash` is the hash index. The
+//! *ordered index* is a B+tree by *rank key*, 64 bits that sort as the entry does; an element's
+//! *weight* there is its item count.
+//!
 //! ```text
 //!  index entry ─▶ head record: key, id        CollectionTable: id ─▶ ElementTable: Dash ─┐
 //!                                                                                 │ hash of id and field
@@ -64,8 +69,8 @@ pub(crate) struct ElementTable {
     /// The number of *loose* records at each end: single items that are not packed into a node yet
     /// ([`super::node`]).
     loose_counts: [u32; 2],
-    /// Whether replay has found a watermark record, so that loose records may have been packed and
-    /// be dead.
+    /// Whether replay has found a *watermark* record, which says up to which position loose records
+    /// were packed, so that loose records may have been packed and be dead.
     has_new_watermark: bool,
     /// The index of a large JSON document's containers, once a command has needed it.
     outline: Option<Box<DocumentOutline>>,
@@ -253,7 +258,8 @@ impl ElementTable {
     /// element, the first one gives the order.
     fn build_ordered_index(&mut self, log: &Log) {
         let is_complete = |tree: &RankTree| match self.order {
-            // Deletion bitmaps and watermarks are not in the ordered index.
+            // Watermarks and *deletion bitmaps*, which mark the deleted items of a node, are not in
+            // the ordered index.
             ElementOrder::Position | ElementOrder::Expiry => true,
             _ => tree.len() == self.field_index.len(),
         };

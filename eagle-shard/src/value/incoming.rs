@@ -1,7 +1,10 @@
 //! Streaming writes of a long string: its chunks are written to the log as they are received.
 //!
+//! A long string is stored as *chunk* records of 64 KiB that carry its id, and a *head* record that
+//! links the id to the key.
+//!
 //! ```text
-//!  begin_string ─▶ add_chunk ─▶ add_chunk ... ─┬─▶ set_incoming_string, then SET with the first chunk ─▶ head
+//!  begin_incoming_string ─▶ add_chunk ... ─┬─▶ set_incoming_string, SET with first chunk ─▶ head
 //!                                          └─▶ drop_incoming_string: the client disconnected
 //! ```
 //!
@@ -9,8 +12,7 @@
 //! that inspects the argument sees the start of the string. [`Shard::put_string`] adds the other
 //! chunks.
 //!
-//! Until then the string has no key, nor the head record that would hold it. If a crash leaves it
-//! so, the next recovery drops it.
+//! Until then the string has no head record. If a crash leaves it so, the next recovery drops it.
 
 use eagle_pmem::{PoolOffset, RecordKind, RecordParts, layout::record_bytes_max};
 
@@ -107,7 +109,7 @@ impl Shard {
             return self.fill_chunk(string, fill).map(ChunkProgress::Written);
         }
         if self.can_evict_later() && self.is_pool_low() {
-            // The whole command can wait for evictions. A chunk cannot.
+            // The log is nearly full. The whole command can wait for evictions. A chunk cannot.
             return Err(self.out_of_space_error());
         }
         self.reserve_space(record_bytes_max(size_of::<u32>(), len))?;
@@ -139,6 +141,7 @@ impl Shard {
             let number = (index as u32).to_le_bytes();
             let parts =
                 RecordParts { id: Some(id), ..RecordParts::new(RecordKind::Chunk, &number, &[]) };
+            // Prefers the space of a dead chunk of the same length.
             let offset = match self.reuse_chunk(id, index, len) {
                 Some(offset) => offset,
                 None => {
@@ -234,6 +237,7 @@ impl Shard {
     ) -> Result<(), Error> {
         assert_eq!(first.len(), CHUNK_BYTES, "its first chunk is whole");
         let bytes_max = large_string_bytes_max(key.bytes.len(), 1);
+        // Reserving may run compaction, which moves records.
         let may_have_moved = match self.reserve_space(bytes_max) {
             Ok(may_have_moved) => may_have_moved,
             Err(error) => {

@@ -14,12 +14,12 @@
 //! in its place. (With a non-persistent log the checksum is 0.)
 //!
 //! A chunk record holds at most [`CHUNK_BYTES`]; missing bytes and missing chunks read as zeros. So
-//! a string that `SETRANGE` extends to 512 MB takes one record. The head is last in its group, and
-//! makes the chunks valid after a crash. An id is never reused: an overwritten string gets a new
-//! one.
+//! a string that `SETRANGE` extends to 512 MB takes one record. The head is last in its atomic
+//! group of records, and makes the chunks valid after a crash. An id is never reused: an
+//! overwritten string gets a new one.
 //!
-//! Invariant: each string in the table has a head in the index or the lazy-free queue, or is still
-//! being received ([`super::incoming`]).
+//! Invariant: each string in the table has a head in the index or the lazy-free queue (removed data
+//! that is freed in the background), or is still being received ([`super::incoming`]).
 
 mod change;
 mod patch;
@@ -179,7 +179,8 @@ pub(crate) struct LargeStrings {
     pub(super) incoming_count: usize,
     /// Dead chunks whose space is kept for reuse: see [`super::spare`].
     pub(super) spare_chunks: Vec<SpareChunk>,
-    /// The checkpoint in progress, and the blocks written early for it.
+    /// The *checkpoint* (saved copy of the index) in progress, and the blocks written early for it.
+    /// A string's part of it is its *image*.
     checkpoint: Option<CheckpointCut>,
     blocks: CheckpointBlocks,
 }

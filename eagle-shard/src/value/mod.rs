@@ -6,8 +6,8 @@
 //! key.
 //!
 //! The entry tag has 3 bits, which the original types have used up. All *extended* types share the
-//! tag of a chunked string, and their records identify them. A pool with such a record needs format
-//! version 7.
+//! tag of a chunked string, and their records identify them. A log file with such a record needs
+//! format version 7.
 
 use eagle_pmem::{CollectionId, Log, Record, RecordKind};
 
@@ -157,7 +157,7 @@ impl ValueType {
             .map_or(ElementOrder::None, |collection_type| collection_type.element_order)
     }
 
-    /// Packed items per entry.
+    /// The number of byte strings per entry when packed: 2 for a field and its value, else 1.
     pub(crate) fn items_per_entry(self) -> usize {
         self.collection_type().map_or(1, |collection_type| collection_type.items_per_entry)
     }

@@ -1,7 +1,8 @@
 //! Nodes: records that hold many items of a large list, or entries of a large stream.
 //!
 //! A large collection is stored as *elements*: log records with a key and a value, and a one-byte
-//! *tag* that says what the value is. A node is one such element.
+//! *tag* that says what the value is. A node is one such element. A *plain* element is a single
+//! item among the nodes. The *ordered index* is a B+tree of the elements by position.
 //!
 //! ```text
 //!  0       1
@@ -266,6 +267,7 @@ pub(crate) struct NodeWriter {
     /// The item count of the open node, which is not in `records` yet, and its first and last ID.
     count: usize,
     ids: (StreamId, StreamId),
+    /// The field names of the open node's first stream entry, which later entries may share.
     names: Vec<u8>,
 }
 

@@ -1,5 +1,9 @@
 //! The sort order of a collection's entries, for the types that have one.
 //!
+//! An entry is an *item* (a field, member or position) and its value. A large collection stores
+//! each in an *element* record, whose *tag* is a byte that tells its encoding, and sorts them in
+//! its *ordered index*, a B+tree. In lists and streams, many may share a *node* record.
+//!
 //! Each entry has a *rank key*: 64 bits that sort as the entry does. Entries with equal rank keys
 //! are sorted by their items' bytes.
 
@@ -19,7 +23,7 @@ pub(crate) enum ElementOrder {
     Score,
     /// By the item, which starts with an 8-byte position.
     Position,
-    /// By the expiry prefix of the value.
+    /// By the expiry time with which the value starts, in a hash with expiring fields.
     Expiry,
 }
 

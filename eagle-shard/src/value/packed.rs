@@ -402,7 +402,7 @@ impl PackedEditor {
 
 impl Shard {
     /// Stores a packed collection with `expiry` under a key, replacing `old`. If it is no larger
-    /// than before, it may use the headroom that is kept for deletes.
+    /// than before, it may use the *headroom*: log space that is kept back for deletes.
     ///
     /// # Errors
     /// Out of memory. Nothing was changed.
@@ -438,6 +438,7 @@ impl Shard {
         };
         editor.set_spare(spare);
         let value: &[&[u8]] = &[&editor.bytes, &SPARE_ZEROS[..spare]];
+        // With an id, later changes are written as patches that refer to it.
         let id = changed.and_then(|_| self.new_base_id(len));
         let new = NewValue {
             value_type,

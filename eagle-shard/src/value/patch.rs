@@ -14,14 +14,14 @@
 //!  splice:   │ at 2  │ removed 2 │ inserted 2 │ the new items, each as in a packed collection
 //! ```
 //!
-//! A splice removes `taken` items of the base, starting at index `at`, and inserts others. Splices
-//! are sorted, with at least one base item between them. So one format describes any change of
-//! packed items, for every collection type. `items` is the item count with the patch applied.
+//! A splice removes `removed` items of the base, starting at index `at`, and inserts others.
+//! Splices are sorted, with at least one base item between them. So one format describes any change
+//! of packed items, for every collection type. `items` is the item count with the patch applied.
 //!
 //! **One patch, not a chain.** A change writes a patch with everything that changed since the base,
 //! and the previous patch is dead. So a read always needs two records; the newest patch of an id is
-//! correct in any extent and any scan order; and any state that corruption may bring back really
-//! existed.
+//! correct wherever it is in the log, and in any scan order; and any state that corruption may
+//! bring back really existed.
 //!
 //! **Merging.** Each base record has a new id, so a patch can only apply to its own base. When the
 //! patches written since (`written`, in record bytes) would total more than the base, the whole is
@@ -40,7 +40,8 @@
 //! patch is complete; a patch without a base is dead. Patches are not used when records are changed
 //! in place.
 //!
-//! Invariant: the table holds exactly the patches of bases in the index or the lazy-free queue.
+//! Invariant: the table holds exactly the patches of bases in the index or the lazy-free queue
+//! (removed data that is freed in the background).
 
 mod builder;
 mod table;
@@ -356,7 +357,8 @@ impl Shard {
     }
 
     /// Writes a patch, replacing the previous one. Returns false, with nothing changed, if it must
-    /// be merged by a full rewrite.
+    /// be merged by a full rewrite. `reserve` reserves log space, and returns whether compaction
+    /// may have moved records.
     ///
     /// # Errors
     /// Out of memory. Nothing was changed.

@@ -1,5 +1,7 @@
 //! Spare chunks: the space of a removed large string is reused for the next one.
 //!
+//! A *chunk* is a record with up to 64 KiB of a large string.
+//!
 //! Repeatedly overwriting megabyte values would fill the log with dead chunks, and half of the time
 //! would go into moving the live ones. So a non-persistent log keeps the space of some dead chunks
 //! for new ones. Their memory is also still in the CPU caches.

@@ -5,8 +5,9 @@
 //! bytes cannot show: that Redis would not use its integer encoding (`INCRBYFLOAT`), or would store
 //! a short string as raw (`APPEND`, `SETRANGE`). So `OBJECT ENCODING` matches Redis.
 //!
-//! A value of unchanged length is overwritten in place if the log allows it, and so are ranges
-//! within one. From: `object.c` (`tryObjectEncoding`), `t_string.c` of Redis 7.2.
+//! Reserving log space may run compaction, which moves records, so a key is looked up again
+//! afterwards. A value of unchanged length is overwritten in place if the log allows it, and so are
+//! ranges within one. From: `object.c` (`tryObjectEncoding`), `t_string.c` of Redis 7.2.
 
 use eagle_pmem::{Record, RecordKind, layout::record_bytes_max};
 use eagle_resp::{Reply, number};
@@ -174,6 +175,7 @@ impl Shard {
         let record = self.record(found);
         if let Some(type_info) = found.value_type().collection_type() {
             let is_large = large_collection_id(record).is_some();
+            // An index into `encodings`: packed in one record, packed as integers, or large.
             let at = match type_info.value_type == LIST.value_type {
                 true if self.is_quicklist(found, is_large) => 2,
                 true => 0,
@@ -188,8 +190,8 @@ impl Shard {
         }
     }
 
-    /// Whether Redis would store a list as a quicklist. One that was large stays so until it has
-    /// shrunk to half of the limit.
+    /// Whether Redis would store a list as a quicklist. One that was *large* (stored in many
+    /// records) stays so until it has shrunk to half of the limit.
     fn is_quicklist(&self, found: FoundKey, was_large: bool) -> bool {
         const ITEM_BYTES_MIN: usize = 2;
         let (limits, divisor) = (&self.config.packed_limits.list, if was_large { 2 } else { 1 });

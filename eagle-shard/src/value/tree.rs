@@ -10,8 +10,8 @@
 //! An entry points at a record. Its *weight* is the number of items in the record: more than one
 //! for a record that packs several list items or stream entries ([`super::node`]).
 //!
-//! Entries are compared by their rank keys ([`super::order`]); their records are read only on a
-//! tie. Leaves are stored in one vector and doubly linked.
+//! Entries are compared by their *rank keys*, 64 bits that sort as the items do ([`super::order`]);
+//! their records are read only on a tie. Leaves are stored in one vector and doubly linked.
 //!
 //! Invariants: entries are sorted, no leaf or branch is empty, and neighbours that together fill at
 //! most three quarters of one are merged.
@@ -150,7 +150,8 @@ struct TreeLeaf {
     entries: Vec<TreeEntry>,
     prev: u32,
     next: u32,
-    /// The last checkpoint that has written it, or that started before it existed.
+    /// The last *checkpoint* (saved copy of the index) that has written it, or that started before
+    /// it existed.
     last_checkpoint: u32,
 }
 

@@ -20,7 +20,7 @@ pub struct CollectionType {
     pub(crate) element_order: ElementOrder,
     /// As `OBJECT ENCODING` prints them: packed, packed as integers, and large.
     pub(crate) encodings: [&'static str; 3],
-    /// Redis' type number, which is part of each digest.
+    /// Redis' type number, which is part of each `DEBUG DIGEST`.
     pub(crate) redis_type: u32,
     /// Selects its size limits for the packed encoding.
     pub(crate) packed_limits: fn(&EncodingLimits) -> &PackedLimits,

@@ -1,6 +1,9 @@
 //! The last phase of a recovery: frees the extents without live records, and ensures that dropped
 //! data stays dropped after any crash.
 //!
+//! An *extent* is the log's unit of allocation. A *run* is several adjacent extents under one
+//! header. Data is *dropped* if it lies beyond the point at which recovery ends the log.
+//!
 //! This takes two syncs ([`Log::is_recovered`]): the headers of dropped extents must be durably
 //! invalid before seals (the end markers of extents) and the high-water mark of extent sequence
 //! numbers are written.
@@ -17,8 +20,9 @@ use std::ops::Range;
 
 impl Log {
     /// Ends a recovery whose records were all returned: frees dead extents and discards dropped
-    /// data. The caller must then commit, and commit again after each sync until
-    /// [`Log::is_recovered`]. Returns the report, and the highest collection ID that was seen.
+    /// data. The caller must then commit (persist the changes as a batch), and commit again after
+    /// each sync until [`Log::is_recovered`]. Returns the report, and the highest collection ID
+    /// that was seen.
     pub fn end_scan(&mut self, mut scan: RecoveryScan) -> (RecoveryReport, u64) {
         assert!(
             scan.reader.is_none() && scan.next_planned == scan.planned.len(),
@@ -55,6 +59,7 @@ impl Log {
         sync.headers_to_invalidate =
             scan.headerless.iter().map(HeaderlessExtent::id).chain(scan.freed_run_bodies).collect();
         sync.needs_sequence_mark = !scan.is_all_zeros && !self.domain.is_dax();
+        // An advanced position makes the next commit due, although no record was appended.
         self.position.advance(RECORD_ALIGN as u64);
         let ids: Vec<ExtentId> = self.extents.iter().map(|(id, _)| id).collect();
         let payload = self.extents.payload_bytes();

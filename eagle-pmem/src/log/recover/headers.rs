@@ -1,5 +1,9 @@
 //! Classifies the extent headers during recovery: valid, invalidated, or missing.
 //!
+//! An *extent* is the log's unit of allocation, and its *sequence* is the number that it gets each
+//! time it is opened. Freeing it *invalidates* its header by zeroing the magic number. A *sync
+//! marker* is a record that says how far the log was durable when it was written.
+//!
 //! An extent that was ever used has a header, even if an invalid one; an unused extent is zeros.
 //! Records without a header are expected only in the part that a power loss tore, so whether a
 //! missing header is damage depends on what was durable. Two things identify an extent without a
@@ -102,9 +106,9 @@ impl ExtentHeaders {
         self.invalidated.iter().filter(|(id, _)| !self.covered[id.index()]).count() as u64
     }
 
-    /// Whether the log can continue from this predecessor, as far as is known: it was written, and
-    /// an earlier recovery did not end the log at it. The successors of such an extent may reappear
-    /// after a power loss.
+    /// Whether the log can continue from this predecessor (the sequence and index of an extent), as
+    /// far as is known: it was written, and an earlier recovery did not end the log at it. The
+    /// successors of such an extent may reappear after a power loss.
     pub(super) fn continues_from(&self, previous: (u64, u32)) -> bool {
         let is_end = |(id, header): &(ExtentId, ExtentHeader)| {
             header.kind == ExtentKind::Dropped && (header.sequence, id.raw()) == previous

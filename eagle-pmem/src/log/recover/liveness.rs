@@ -1,6 +1,9 @@
 //! The shard's side of a recovery: marking the returned records live or dead, and comparing their
 //! versions.
 //!
+//! A record's *version* is its number in the order of appends. An *extent* is the log's unit of
+//! allocation, and a record's *ordinal* is its index in its extent.
+//!
 //! A record that was marked live stays so until it is marked superseded. Most records have no
 //! explicit version: it is their extent's base plus their ordinal. The ordinals are re-read on
 //! demand, once per extent.
@@ -69,6 +72,7 @@ impl Log {
     fn implicit_version(&self, scan: &mut RecoveryScan, id: ExtentId, offset: PoolOffset) -> u64 {
         let ordinals = scan.ordinals.entry(id).or_insert_with(|| {
             let used = self.extents.get(id).used_bytes;
+            // All `used` bytes must be valid, and no more are read.
             let mut reader = ExtentReader::new(self, id, Some(used), Some(used));
             let mut ordinals = HashMap::new();
             loop {

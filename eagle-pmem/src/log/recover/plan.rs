@@ -1,6 +1,11 @@
 //! Surveys the unsynced tail of a log, finds where the log ends, and plans what to read of each
 //! extent.
 //!
+//! An *extent* is the log's unit of allocation, and its *sequence* is the number that it gets each
+//! time it is opened. A full one ends with a *seal* record. *Appended* extents hold new records,
+//! whose *versions* number them in order; the others hold records that compaction moved. A *sync
+//! marker* is a record that says how far the log was durable when it was written.
+//!
 //! The extents of the unsynced tail are surveyed once. The log then ends at the first of these
 //! points:
 //!
@@ -178,6 +183,7 @@ impl Log {
             tail.surveys.insert(id, survey);
         }
         let end = self.find_end(&tail, scan);
+        // Transactions of lower epochs are durable on all shards, and need no decision.
         let stable_epoch = self.recorded_stable_epoch();
         let is_before_end = |found: &FoundMark| end.is_none_or(|end| end.is_after(found.at));
         tail.marks
@@ -200,6 +206,7 @@ impl Log {
             .checkpointed
             .get(&id)
             .map_or((0, 0), |checkpointed| (checkpointed.used_bytes, checkpointed.record_count));
+        // No bytes are required to be valid, and there is no read limit.
         let mut reader = ExtentReader::new(self, id, Some(0), None)
             .skip_checkpointed(checkpointed.0, checkpointed.1);
         let mut survey = ExtentSurvey { bytes: checkpointed.0, ..ExtentSurvey::default() };

@@ -1,6 +1,10 @@
 //! Reads the records of an untrusted extent: verifies each one, and skips invalid bytes where
 //! records are expected.
 //!
+//! An *extent* is the log's unit of allocation. A record's *ordinal* is its index in its extent.
+//! Its *version*, its number in the order of all appends, is the extent's `version_base` plus the
+//! ordinal, unless the record stores it.
+//!
 //! After damaged records, the ordinals and therefore the versions of the following ones are
 //! unknown. The seal (the extent's last record) has the total count, so the number of missing
 //! records is that total minus those that remain.

@@ -1,4 +1,7 @@
 //! The report of a recovery: what it found, and what was damaged.
+//!
+//! A *pool* is the file or memory that holds a shard's log. An *extent* is the log's unit of
+//! allocation, and a full one ends with a *seal* record.
 
 use crate::layout::{ExtentKind, SEAL_BYTES};
 use crate::record::RecordKind;
@@ -70,7 +73,7 @@ pub struct RecoveryReport {
     /// Their total size.
     pub bytes: u64,
     /// The size of the valid records at the end that were dropped, because they follow an invalid
-    /// one or are part of an incomplete group.
+    /// one or are part of an incomplete atomic group.
     pub torn_bytes: u64,
     /// The ranges that were durable but are invalid.
     pub damage: Vec<DamagedRange>,

@@ -1,6 +1,11 @@
 //! Incremental checkpoints: the state at one instant, the *cut*, is written out while the shard
 //! continues to serve.
 //!
+//! A *checkpoint* is a file with a saved copy of the index, which makes a start fast. A *segment*
+//! is a group of buckets of a hash table, and an *extent* is the log's unit of allocation. A
+//! compaction *walk* is one pass over an extent. The *patch* table indexes the recent changes of
+//! small collections.
+//!
 //! ```text
 //!  requested ─▶ compaction walk ends, flushed tables are swept ─────────▶ cut ─▶ tables in slices ─▶ complete
 //!                                                                       │      and each segment before it changes
@@ -176,6 +181,7 @@ impl Shard {
         blocks.add_block(BLOCK_LOG, &[&self.log.log_state().to_bytes()]);
         let mut job = self.start_images(blocks);
         if self.large_strings.has_partly_received() {
+            // Tells recovery to drop the chunks of a string that never gets its key.
             job.blocks.add_block(BLOCK_DEAD_RECORDS, &[&u64s_to_bytes(&[HAS_ORPHAN_CHUNKS])]);
         }
         self.checkpoint_job = Some(Box::new(job));

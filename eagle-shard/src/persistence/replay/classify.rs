@@ -1,5 +1,10 @@
 //! Classifies and validates the records found during replay.
 //!
+//! A small collection is one *packed* record, perhaps with a *patch* record of changes to that
+//! *base*. A large value has a *head* record with its key, and *element* or *chunk* records with
+//! its id. A *shared tombstone* deletes many expired or evicted keys. A record's *version* is its
+//! number in the order of appends.
+//!
 //! A record's checksum is correct, but the pool may come from another program or be handcrafted,
 //! and records are later served without checks. So everything that commands rely on is validated
 //! here: types, ids, packed encodings and lengths.

@@ -45,6 +45,7 @@ impl Shard {
                     _ => &mut strings,
                 };
                 if let Some((db, older)) = heads.insert(id, (db, entry)) {
+                    // A record's version is its number in the order of appends.
                     let mut version =
                         |entry| self.log.recovered_version(&mut replay.scan, offset_of(entry));
                     let is_newer = version(entry) > version(older);
@@ -110,6 +111,7 @@ impl Shard {
     /// appends.
     pub(crate) fn delete_incomplete_keys(&mut self) {
         for head in std::mem::take(&mut self.incomplete_key_records) {
+            // May use the log space that is kept back for deletes.
             match self.log.reserve_with_headroom(self.log.delete_bytes(head)) {
                 Ok(()) => self.log.delete(head),
                 // Without space for a tombstone, an older value may come back at the next recovery,

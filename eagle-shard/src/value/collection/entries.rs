@@ -1,5 +1,9 @@
 //! A read-only view of a collection's entries, for read commands.
 //!
+//! A collection is *packed* in one record, or *large*, with an *element* record per entry. In a
+//! hash with expiring fields, a value may start with an *expiry prefix*, its expiry time. The
+//! *ordered index* of a large one is a B+tree, which has the expiring fields by that time.
+//!
 //! An entry is an item with its value, such as a hash field. For types with only items
 //! (`CollectionType::items_per_entry` is 1), values are empty. Packed integers are returned as
 //! text, in ascending order.
@@ -102,6 +106,7 @@ impl<'a> CollectionView<'a> {
         let Some(now) = self.visible_at else { return 0 };
         match self.repr {
             CollectionRepr::Large(elements, _) => {
+                // The position before all fields that expire after `now`.
                 let after = TreeProbe { key: now.0 + 1, compare: &|_| Ordering::Greater };
                 elements.try_ordered_index().map_or(0, |tree| tree.rank(after))
             }
@@ -340,6 +345,7 @@ impl<'a> CollectionView<'a> {
             CollectionRepr::Patched(patched) => entries(patched.items(), self.items_per_entry)
                 .try_for_each(|entry| emit(entry, true)),
             CollectionRepr::Large(elements, log) if elements.order() == ElementOrder::Position => {
+                // Forwards; list items have no expiry prefix.
                 elements.for_each_from_rank(log, 0, false, |entry| emit(entry, false))
             }
             CollectionRepr::Large(elements, log) => elements.records(log).try_for_each(|record| {

@@ -1,5 +1,9 @@
 //! The list type: a sequence of items.
 //!
+//! A *node* is one record with many items, an *element* is any record of a large list besides the
+//! one with its key, and `base` is the packed record that a patch changes. *Headroom* is log space
+//! that is kept back for writes that do not grow the data.
+//!
 //! Every change is a splice: a range of items is replaced by other items.
 //!
 //! ```text
@@ -223,6 +227,7 @@ impl CollectionView<'_> {
     ) {
         let is_large = self.is_multi_record();
         self.for_each_from_rank(index, is_reverse, |(item, value)| {
+            // An entry of a large list is a position and the item; of a packed one, only the item.
             emit(if is_large { value } else { item })
         });
     }

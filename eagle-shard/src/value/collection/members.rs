@@ -56,6 +56,7 @@ pub(super) fn pack<'m>(
     }
     for member in members {
         let packed = editor.packed();
+        // 1: each entry of a set is one item.
         if packed.find(member, 1).is_some() {
             continue;
         }
@@ -113,6 +114,7 @@ pub(super) fn patch<'m>(
         let len = patched.len();
         if has_integers {
             let integer = PackedInt::parse(member).filter(|_| limits.allows_integer(len))?;
+            // Inserts at the end, and removes nothing.
             builder.splice(base, len, 0, &[integer.item()]);
         } else if limits.allows_text(member, len, base.bytes_len() + builder.bytes_len()) {
             builder.splice(base, len, 0, &[member]);

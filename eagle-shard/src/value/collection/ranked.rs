@@ -1,5 +1,9 @@
 //! Ordered collections: sorted insertion into a packed (single-record) one, and rank queries.
 //!
+//! An entry is an item and its value, such as a member and its score, and so takes 2 packed items.
+//! Its *rank key* is 64 bits that sort as it does. A *large* collection has a record per entry, and
+//! an *ordered index*: a B+tree by rank key, which reads records only to break ties.
+//!
 //! From: `zsetAdd` and `zsetTypeCreate` in `t_zset.c` of Redis 7.2, for when a sorted set is large.
 
 use std::{cmp::Ordering, ops::ControlFlow};

@@ -2,9 +2,9 @@
 //!
 //! Such a hash has its own value type. When packed in one record, each value is prefixed with its
 //! field's expiry, and the entries are sorted by expiry. When large (a record per field), only the
-//! expiring fields have the prefix and are in the ordered index. The other fields have the records
-//! of a plain hash, so a large hash of any size is converted by rewriting only its *head*, the
-//! record with its key.
+//! expiring fields have the prefix and are in the *ordered index*, a B+tree by expiry. The other
+//! fields have the records of a plain hash, so a large hash of any size is converted by rewriting
+//! only its *head*, the record with its key.
 //!
 //! Commands see neither the prefixes nor expired fields ([`CollectionView`]). A write command
 //! removes the expired fields that it names. Background work removes all of them: it schedules
@@ -127,6 +127,7 @@ impl Shard {
     ) -> Option<FoundKey> {
         let Ok(hash) = self.entries(&HASH, found) else { return Some(found) };
         let has_all_expired = hash.len() == 0;
+        // `removes_expired` is false for a read while writes are paused.
         if !self.exec_options.removes_expired || (!has_all_expired && hash.expired_count() == 0) {
             return (!has_all_expired).then_some(found);
         }
@@ -220,7 +221,8 @@ impl Shard {
         let plain = old.filter(|found| !Self::is_expiring_hash(*found));
         let id = plain.and_then(|found| large_collection_id(self.record(found)));
         let added = if let (Some(found), None) = (plain, id) {
-            // A packed hash is rewritten with expiry prefixes.
+            // A packed hash is rewritten with expiry prefixes, from an empty base (`None`) and with
+            // the key's own expiry.
             let mut all: Vec<(Vec<u8>, Vec<u8>)> = Vec::new();
             let hash = self.entries(&HASH, found)?;
             hash.for_each(|(field, value)| {
@@ -283,6 +285,7 @@ impl Shard {
         found: FoundKey,
     ) -> Result<FoundKey, Error> {
         self.entries(&HASH, found)?;
+        // Reserving may run compaction, which moves records.
         let may_have_moved = self.reserve_space(record_bytes_max(key.bytes.len(), 0))?;
         let found = if may_have_moved { self.find_after_reserve(db, key) } else { found };
         let (value_type, expiry, id) =
@@ -351,6 +354,7 @@ impl Shard {
         while done < budget
             && let Some((db, bytes)) = self.field_expiries.pop_due(now)
         {
+            // A crash may still roll back its last write, or another shard owns its slot.
             if self.is_exempt_from_eviction(&bytes) {
                 self.field_expiries.schedule(UnixMs(now.0 + RETRY_MS), db, &bytes);
                 done += 1;

@@ -1,5 +1,8 @@
 //! Edits of a JSON document: token ranges and their replacements, applied all at once.
 //!
+//! A document is a flat sequence of *tokens*: keys, scalars, and the starts and ends of containers.
+//! A *partial* document has only the tokens along one path.
+//!
 //! Several paths may match one value, or a value inside another. The outer edit then wins.
 
 use std::ops::Range;

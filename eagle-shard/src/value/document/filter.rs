@@ -1,5 +1,8 @@
 //! JSONPath filter expressions: `[?(@.price < 10 && @.tags anyof ["new","used"])]`.
 //!
+//! Evaluation has a budget of *steps*, about one per value visited, which `PathEvaluator::spend`
+//! uses up.
+//!
 //! ```text
 //!  condition  and || and         comparison  sum < sum, <= > >= == != =~ in nin
 //!  and        not && not                     subsetof anyof noneof sizeof empty
@@ -240,6 +243,7 @@ impl FilterExpr {
     }
 
     fn parse_factor(parser: &mut PathParser<'_>) -> Result<Self, PathError> {
+        // Only skips spaces.
         parser.skip(b"");
         parser.count_item()?;
         let next = parser.text.get(parser.at).copied().unwrap_or_default();

@@ -76,7 +76,8 @@ struct TokenSpan {
     end: u32,
 }
 
-/// The children of a container that a partial document leaves out. It has at most one other.
+/// The children of a container that a *partial* document, which has only the tokens along one path,
+/// leaves out. It keeps at most one child of that container.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 struct OmittedChildren {
     /// The container's first token.

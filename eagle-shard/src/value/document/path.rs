@@ -14,7 +14,8 @@
 //! | `..` before a step       | the step's matches in the value and its descendants    |
 //!
 //! Evaluation is aborted after [`STEPS_MAX`] matches, or after visiting that many values and
-//! [`STEPS_PER_TOKEN`] more for each token of the document.
+//! [`STEPS_PER_TOKEN`] more for each *token* (key, scalar, or start or end of a container) of the
+//! document.
 //!
 //! From: the documentation of Redis 8, "Path", and the tests of RedisJSON.
 

@@ -1,4 +1,5 @@
-//! The JSON parser. It produces tokens directly, without building a tree.
+//! The JSON parser. It produces a flat sequence of *tokens* (keys, scalars, and the starts and ends
+//! of containers) directly, without building a tree.
 //!
 //! Error messages are those of `serde_json`, which Redis users know. Numbers are parsed exactly.
 //! Among members with the same key, the last one wins.

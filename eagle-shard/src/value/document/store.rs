@@ -1,12 +1,16 @@
 //! Storage of JSON documents in records: read whole, and changed by writing the tokens that differ.
 //!
+//! A document is a flat sequence of *tokens*, stored like the items of a list. Its *outline* is an
+//! in-memory index of where the children of its large containers start.
+//!
 //! ```text
 //!  packed (one record), up to 128 KiB ─▶ a patch record with the edits since then, or a full rewrite
 //!  large (many records of tokens)     ─▶ the records that cover the edits are rewritten, or all
 //! ```
 //!
-//! A command on a document that is expensive to process may be offloaded ([`crate::offload`]). It
-//! then works on a copy, and its writes are buffered for the key's shard.
+//! A command on a document that is expensive to process may be *offloaded* to another thread
+//! ([`crate::offload`]). It then works on a copy, and its writes are buffered for the key's shard.
+//! `offload_context` is set only on that thread.
 
 use std::ops::{ControlFlow, Range};
 
@@ -40,7 +44,7 @@ const PATCH_EDITS_MAX: usize = 64;
 /// rewritten in pieces, which needs no contiguous space.
 const SPLICE_TOKENS_MAX: usize = 4096;
 /// Maximum bytes of new tokens spliced into a large document at once. They need contiguous space,
-/// at most half an extent. A single long string needs that anyway.
+/// at most half an *extent* (the log's unit of allocation). A single long string needs that anyway.
 const SPLICE_BYTES_MAX: usize = 256 << 10;
 const SPLICE_STRING_BYTES_MAX: usize = 1 << 20;
 /// Tokens and bytes of a large document that are written at once. It needs no more contiguous space
@@ -408,7 +412,7 @@ impl Shard {
         if edits.len() > PATCH_EDITS_MAX {
             return Ok(false);
         }
-        // An edit that only shrinks may use the headroom that is kept for deletes.
+        // An edit that only shrinks may use the log space that is kept back for deletes.
         let reserve: fn(&mut Self, usize) -> Result<bool, Error> =
             if edits.only_removes() { Self::reserve_with_headroom } else { Self::reserve_space };
         let mut builder = std::mem::take(&mut self.patch_builder);

@@ -1,5 +1,8 @@
 //! Incremental reading of a stored document, or of only the subtree at a path prefix.
 //!
+//! A JSON document is stored as a list of *tokens*: keys, scalars, and the starts and ends of
+//! containers. A token's first byte is its kind.
+//!
 //! ```text
 //!  $.store.book[1]    {"store":{"book":[null,{...}]}}    siblings of the path are left out
 //! ```

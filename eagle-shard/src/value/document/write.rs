@@ -1,4 +1,6 @@
 //! The JSON serializer.
+//!
+//! A value is a flat sequence of *tokens*: keys, scalars, and the starts and ends of containers.
 
 use super::{BYTES_MAX, DocumentError, JsonRef, JsonToken};
 

@@ -1,4 +1,9 @@
 //! The table of a shard's large collections, with their memory and their part of a checkpoint.
+//!
+//! A *large* collection has a *head* record with its key, and *element* records that carry its id.
+//! It has a hash table of them, and may have an *ordered index* (a B+tree). A *checkpoint* is a
+//! file with a saved copy of the index, which makes a start fast. A table's copy in it is its
+//! *image*, which is written by *segments* (groups of buckets).
 
 use std::collections::HashSet;
 
@@ -111,7 +116,8 @@ impl CollectionTable {
         result
     }
 
-    /// Swaps the outline of a JSON document. It is not part of a checkpoint.
+    /// Swaps the *outline* of a JSON document, the index of its large containers. It is not part of
+    /// a checkpoint.
     pub(crate) fn replace_outline(
         &mut self,
         id: CollectionId,
@@ -137,7 +143,8 @@ impl CollectionTable {
         self.change(id, change);
     }
 
-    /// Drops the dead loose records that replay has found.
+    /// Drops the replayed *loose* records (single list items or stream entries) that were later
+    /// packed into a shared record.
     pub(crate) fn drop_packed_loose_records(&mut self, log: &mut Log) {
         for elements in self.by_id.values_mut().filter(|elements| elements.has_new_watermark) {
             let before = elements.bytes();

@@ -1,6 +1,9 @@
 //! Prefetching of collection elements before the commands that use them, so that their cache misses
 //! overlap.
 //!
+//! An *element* is the log record of one entry of a large collection. A *lookup hint* is where a
+//! hash table (`Dash`) expects a key, and a *fingerprint* is 8 bits of the key's hash.
+//!
 //! ```text
 //!  lookup hint ─▶ the table's fingerprints ─▶ the entries that match ─▶ their records
 //! ```

@@ -3,6 +3,10 @@
 //! a record each, until they are packed into a node. A *watermark* record at each end says up to
 //! which position that has happened.
 //!
+//! An *element* is a log record of a large collection; its *tag* is a byte that tells its kind. An
+//! item's *rank* is its index. The *ordered index* is a B+tree of the elements by position, in
+//! which an element's *weight* is its number of live items.
+//!
 //! ```text
 //!  LPUSH ─▶ loose … loose │ node │ node │ item │ node │ loose … loose ◀─ RPUSH
 //!                           │
@@ -106,6 +110,7 @@ impl ElementTable {
         }
     }
 
+    /// Sets the weight of the node with the key `field`.
     fn set_item_count(&mut self, log: &Log, field: &[u8], weight: usize) {
         let probe = TreeProbe {
             key: ElementOrder::Position.rank_key(field, &[]),

@@ -1,5 +1,9 @@
 //! Writes to large strings, which are stored as a *head* record with the key and 64 KiB chunks. A
 //! write replaces whole chunks or, if it is small, only a chunk's *patch* record of recent changes.
+//!
+//! A *hole* is a chunk without a record, which reads as zeros. A *group* of records is atomic with
+//! respect to a crash. Reserving log space may run compaction, which moves records, so a key is
+//! looked up again afterwards.
 
 use eagle_pmem::{
     CollectionId, PoolOffset, RecordEdit, RecordKind, RecordParts, layout::record_bytes_max,
@@ -83,6 +87,7 @@ impl Shard {
 
     /// Writes a chunk that does not exist yet.
     pub(in crate::value) fn append_chunk(&mut self, id: CollectionId, index: usize, chunk: &[u8]) {
+        // In a memory-only log, the space of a dead chunk of the same length may have been kept.
         if let Some(offset) = self.reuse_chunk(id, index, chunk.len()) {
             self.log.fill_value(offset, |buffer| {
                 buffer.copy_from_slice(chunk);
@@ -318,6 +323,7 @@ impl Shard {
             return;
         }
         for raw in records.into_iter().filter(|raw| *raw != HOLE) {
+            // Keeps its space for reuse, or marks it dead.
             self.recycle_chunk(PoolOffset::from_raw(raw));
         }
     }

@@ -1,4 +1,5 @@
-//! Chunk patches: all changes to a chunk since it was written whole, in one small separate record.
+//! Chunk patches: all changes to a *chunk* (64 KiB of a large string) since it was written whole,
+//! in one small separate record.
 //!
 //! ```text
 //!  0         4        6                                           the value's end

@@ -1,6 +1,8 @@
 //! The encoding of stream entries in a *node*, a record that holds up to 64 of them: delta-encoded
 //! IDs, and field names stored once.
 //!
+//! An *item* is a byte string with a length prefix; `PackedItems` iterates over consecutive ones.
+//!
 //! ```text
 //!  ├─────┬───────┼────┬─────┬─────┬────────┼ ┄     ms: the delta times 2, plus 1 if the entry has
 //!  │ len │ names │ ms │ seq │ len │ fields │           the shared names and stores only values
@@ -94,6 +96,7 @@ impl<'a> Iterator for NodeEntries<'a> {
         }
         let mut at = 0;
         let (ms, seq) = (number(self.rest, &mut at)?, number(self.rest, &mut at)?);
+        // `has_names`: the entry stores its own field names, instead of the shared ones.
         let (has_names, ms, seq) = (ms & 1 == 0, (ms >> 1) as u64, seq as u64);
         let before = self.last;
         self.last = StreamId {

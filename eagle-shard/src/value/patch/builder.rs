@@ -3,7 +3,7 @@
 //!
 //! It iterates over the items as they are with the current patch: runs of the base, and inserted
 //! items. A change removes some and inserts others, and the result is encoded again in as few
-//! splices as possible.
+//! *splices* as possible. A splice removes base items from an index on, and inserts others.
 
 use std::ops::Range;
 

@@ -1,9 +1,9 @@
 //! The patch table: maps the id of a packed collection's *base* record to its newest *patch*, the
 //! record with all changes since.
 //!
-//! Like an element table, it is an index of entries that point at records, which carry their own
-//! lookup key. A read consults this one table for the whole shard, which has no more entries than
-//! there are recently changed bases.
+//! It is a hash index (`Dash`) of entries that point at records, which carry their own lookup key.
+//! A read consults this one table for the whole shard, which has no more entries than there are
+//! recently changed bases.
 
 use eagle_pmem::{CheckpointBlocks, CollectionId, Log, PoolOffset, Record, RecordKind};
 
@@ -94,6 +94,7 @@ impl PatchTable {
         &self.table
     }
 
+    /// Starts an *image*: a copy of the table for a *checkpoint*, the file that makes a start fast.
     /// As [`Dash::start_image`].
     pub(crate) fn start_image(&mut self, cut: CheckpointCut) {
         self.table.start_image(cut.number, PATCH_TABLE_ID);
@@ -131,7 +132,7 @@ impl PatchTable {
         }
     }
 
-    /// The lookup hint for a patch record.
+    /// Where the table expects a patch record, for prefetching.
     pub(crate) fn locate(&self, patch: Record<'_>) -> LookupHint {
         self.table.locate(hashed(self.seed, id_of(patch)))
     }

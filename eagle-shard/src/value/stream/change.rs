@@ -1,6 +1,11 @@
 //! Writes the changes of a stream, atomically with respect to a crash. A small stream is *packed*
 //! in one record, perhaps with a *patch* record of recent changes. In a large one, new entries are
 //! *loose* records of their own until they are packed into *nodes* of up to 64.
+//!
+//! A stream's *items* are its entries, groups, consumers, pending entries and metadata, sorted by
+//! key; an item's *rank* is its index in that order. A large stream has a *head* record with its
+//! key, and its other records are *elements*. *Headroom* is log space that is kept back for writes
+//! that do not grow the data. `begin_group` starts a crash-atomic group of records.
 
 use eagle_pmem::{CollectionId, Log, layout::record_bytes_max};
 
@@ -328,6 +333,7 @@ impl Shard {
             let log = &mut self.log;
             self.collections.change(id, |elements| {
                 elements.remove(log, &node);
+                // The record that marks which entries of the node are deleted.
                 elements.remove(log, &node::deletion_bitmap_key(&node));
                 for (key, fields) in &entries {
                     elements.put(log, key, fields);

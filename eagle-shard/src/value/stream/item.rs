@@ -169,7 +169,8 @@ pub(super) fn all_consumers_pending_prefix(group: u64) -> ItemKey {
     key(PENDING_BY_CONSUMER, &[group], &[])
 }
 
-/// The key of a producer. With an empty digest, the prefix of all producers.
+/// The key of a producer: a client that adds entries idempotently. With an empty digest, the prefix
+/// of all producers.
 pub(super) fn producer_key(producer: &[u8]) -> ItemKey {
     key(PRODUCER, &[], producer)
 }

@@ -2,7 +2,8 @@
 //!
 //! A stream is a collection whose items are sorted by key bytes ([`item`]): its metadata first,
 //! then groups, consumers and pending entries, then the entries. So a stream without entries still
-//! exists, and groups are as durable as entries.
+//! exists, and groups are as durable as entries. An item's *rank* is its index in that order. A
+//! *patch* is a record with the recent changes of a small stream.
 //!
 //! ```text
 //!  command ─▶ StreamView: buffers changes ─▶ StreamChanges ─▶ Shard::change_stream
@@ -182,6 +183,7 @@ impl<'a> StreamView<'a> {
         self.edge(true)
     }
 
+    /// The ID of the first entry, or with `is_reverse` of the last.
     fn edge(&self, is_reverse: bool) -> StreamId {
         let mut edge = StreamId::ZERO;
         self.range(StreamId::ZERO, StreamId::MAX, is_reverse, |id, _| {
@@ -321,7 +323,7 @@ impl StreamView<'_> {
         self.changes.insert(item::group_key(name), Some(group.value()));
     }
 
-    /// Adds a group.
+    /// Adds a group. `read` is its `entries-read` counter, if known.
     pub fn add_group(&mut self, name: &[u8], last_delivered: StreamId, read: Option<u64>) {
         let meta = self.metadata();
         self.set_metadata(StreamMeta { groups_created: meta.groups_created + 1, ..meta });

@@ -3,7 +3,9 @@
 //!
 //! A producer identifies each entry by an *idempotency ID*, given explicitly or derived from the
 //! entry's fields. Producer names and IDs may be long, so keys hold their digests, and values the
-//! full text.
+//! full text. They are stored as *items* of the stream, sorted by key: `sent_key` finds an entry by
+//! producer and idempotency ID, and `sent_by_id_key` by producer and entry ID. In `changes`, `None`
+//! removes an item.
 //!
 //! IDs are dropped when they expire, and the oldest ones when a producer has too many. Each added
 //! entry prunes its own producer and the next one, so inactive producers disappear as long as

@@ -1,5 +1,9 @@
 //! Checkpoint images of an ordered index: its leaves in their in-memory layout.
 //!
+//! The *ordered index* is a collection's B+tree. A *checkpoint* is a file with a saved copy of all
+//! indexes, which makes a start fast. An entry's *rank key* is its 64-bit sort key, and its
+//! *weight* is the number of items in its record.
+//!
 //! ```text
 //!  0    8       16     20       24
 //!  ├────┼───────┼──────┼────────┼───────────────────────────────────────────────────────┐
@@ -21,7 +25,7 @@ use eagle_pmem::{CheckpointBlocks, CollectionId};
 use super::{LeafArena, NO_LEAF, RankTree, TreeEntry, TreeLeaf, weight_of};
 use crate::{persistence::checkpoint::BLOCK_ORDERED_LEAF, value::order::ElementOrder};
 
-/// Leaves that take as long to write as one table segment.
+/// Leaves that take as long to write as one *segment* (group of buckets) of a hash table.
 const LEAVES_PER_SEGMENT: usize = 16;
 /// Bytes before the entries of a leaf.
 const HEADER_BYTES: usize = 24;

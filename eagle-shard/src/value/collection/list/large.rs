@@ -11,7 +11,10 @@
 //!
 //! Each element has a position: a number with a gap to its neighbours. The first is in the middle
 //! of the range, so that both ends can grow indefinitely. When a gap is used up, the elements
-//! around it are rewritten.
+//! around it are rewritten. An item's *rank* is its index in the list. The *ordered index* is a
+//! B+tree of the elements by position, in which an element's *weight* is its item count. The
+//! *watermark* of an end is the position up to which loose records were packed, and so are dead. A
+//! *group* of records is atomic with respect to a crash.
 
 use std::ops::{ControlFlow, Range};
 
@@ -115,6 +118,7 @@ impl Shard {
     ) -> Result<(), Error> {
         let plan = self.collections.get(id).plan_removal(&self.log, ranges);
         let bytes = plan.len() * REMOVAL_BYTES_MAX;
+        // May use the log space that is kept back for deletes.
         self.reserve_with_headroom(bytes)?;
         self.log.begin_group(bytes);
         let log = &mut self.log;
@@ -171,6 +175,7 @@ impl Shard {
     ) -> Result<(), Error> {
         let elements = self.collections.get(id);
         let loose = elements.loose_count(end);
+        // The adjacent node of a short list, if it has space for the items.
         let joined = elements.joinable_node(&self.log, end, loose + items.len());
         let count = loose + joined.map_or(0, TreeEntry::weight);
         let mut nodes = NodeWriter::new(count + items.len());
@@ -181,6 +186,7 @@ impl Shard {
             items.iter().for_each(|item| nodes.push(item));
         }
         if count > 0 {
+            // `false`: forwards.
             let _ = elements.for_each_from_rank(&self.log, rank, false, |(position, item)| {
                 positions.push(parse_position(position));
                 nodes.push(item);

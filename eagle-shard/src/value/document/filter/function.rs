@@ -1,4 +1,7 @@
 //! Functions in JSONPath filters: `length(@.tags) > 2`.
+//!
+//! `FilterValue::Nothing` is the result of an expression that cannot be evaluated. `single` reduces
+//! the matches of a path to their only value, or to `Nothing`.
 
 use super::{
     super::{JsonRef, path::PathEvaluator},
@@ -99,6 +102,7 @@ impl FilterFunction {
                     }
                     _ => FilterValue::Nothing,
                 };
+                // `None`: the regex was not compiled in advance.
                 Some(FilterValue::Bool(matches(first, &whole, None, eval)))
             }
             Self::Search => Some(FilterValue::Bool(matches(first, &second, None, eval))),

@@ -1,4 +1,8 @@
 //! Builds the outlines of values from their tokens, in one pass that can be suspended.
+//!
+//! A JSON document is a flat sequence of *tokens*: keys, scalars, and the starts and ends of
+//! containers. An *outline* is an index of a large container: the token count and key hash of each
+//! child.
 
 use super::{
     LARGE_CONTAINER_TOKENS,

@@ -1,5 +1,8 @@
 //! The children of one large array or object: how many tokens each has, and where it starts.
 //!
+//! A JSON document is a flat sequence of *tokens*: keys, scalars, and the starts and ends of
+//! containers. This index of a container is its *outline*.
+//!
 //! Each child has a *slot*. A removed child leaves an empty slot, so that later slots keep their
 //! numbers. A Fenwick tree over the slots has the prefix sums of children and of tokens, so a child
 //! is found by its index or by a token in logarithmic time.

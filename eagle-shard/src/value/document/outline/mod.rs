@@ -1,5 +1,7 @@
 //! The *outline* of a large JSON document: an index of where the children of its large arrays and
-//! objects start. With it, a command on one value takes time logarithmic in their length.
+//! objects start. The document is stored as a list of *tokens*: keys, scalars, and the starts and
+//! ends of containers. With an outline, a command on one value takes time logarithmic in their
+//! length.
 //!
 //! ```text
 //!  {"points":[{...},{...}, ... ]}     object: "points" ─▶ token 1
@@ -46,6 +48,7 @@ fn for_each_token(
 ) {
     let mut left = range.len();
     if left > 0 {
+        // `false`: forwards.
         document.for_each_list_item(range.start, false, |token| {
             visit(token);
             left -= 1;
@@ -105,6 +108,7 @@ impl DocumentOutline {
             OutlineState::Building(builder) => removed.start >= builder.tokens,
             OutlineState::Complete(root) => {
                 let change = TokenChange { document, removed, inserted };
+                // The root's first child starts at token 1.
                 change.is_inside(root, 1) && change.update(root, 1).is_some()
             }
         }

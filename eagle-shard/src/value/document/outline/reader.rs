@@ -1,5 +1,9 @@
 //! Reads the part of a document at a path with the help of its outline.
 //!
+//! A JSON document is a flat sequence of *tokens*. Its *outline* is an index of where the children
+//! of its large containers start, in which each child has a numbered *slot*. A `PathPrefix` is the
+//! steps to one value, and which of that value's children the command needs.
+//!
 //! ```text
 //!  $.points[9000].id    {"points":[{"id":7, ...}]}    with 9000 omitted elements before it
 //! ```
