@@ -5,6 +5,7 @@ use std::{
     collections::BTreeMap,
     io::Write as _,
     net::SocketAddr,
+    path::Path,
     process::{Command, Stdio},
     thread,
     time::{Duration, Instant},
@@ -36,10 +37,20 @@ impl ClusterNode {
     /// Starts a node that has not joined a cluster.
     #[must_use]
     pub fn start(arguments: &[&str]) -> Self {
+        Self::start_with(arguments, ServerProcess::eagledb)
+    }
+
+    /// The same with another program. A restart uses the server under test.
+    #[must_use]
+    pub fn start_binary(binary: &Path, arguments: &[&str]) -> Self {
+        Self::start_with(arguments, |args| ServerProcess::start(binary, args))
+    }
+
+    fn start_with(arguments: &[&str], start: impl FnOnce(&[&str]) -> ServerProcess) -> Self {
         let bus_port = free_port();
         let port = bus_port.to_string();
         let args = [&["--cluster-enabled", "yes", "--cluster-port", &port], arguments].concat();
-        let process = ServerProcess::eagledb(&args);
+        let process = start(&args);
         Self { process, bus_port, arguments: args.into_iter().map(str::to_owned).collect() }
     }
 

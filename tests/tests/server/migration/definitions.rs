@@ -9,12 +9,12 @@ fn library(name: &str, result: i64) -> String {
     format!("#!lua name={name}\nredis.register_function('{name}', function() return {result} end)")
 }
 
-fn meet(cluster: &TestCluster, node: usize, other: usize) {
+pub(super) fn meet(cluster: &TestCluster, node: usize, other: usize) {
     let (port, bus) = (cluster.port(other).to_string(), cluster.nodes[other].bus_port.to_string());
     retry_until_ok(cluster, node, &["CLUSTER", "MEET", "127.0.0.1", &port, &bus]);
 }
 
-fn await_reply(cluster: &TestCluster, node: usize, args: &[&str], expected: &RespValue) {
+pub(super) fn await_reply(cluster: &TestCluster, node: usize, args: &[&str], expected: &RespValue) {
     let what = format!("{args:?} on node {node}");
     wait_until(cluster, &what, || cluster.connect(node).call(args) == *expected);
 }
