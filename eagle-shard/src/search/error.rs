@@ -186,8 +186,8 @@ impl Display for SchemaError {
             Self::InvalidSeparator => f.write_str("ERR Tag separator must be a single character"),
             Self::TooManyFields { texts_max, fields_max } => write!(
                 f,
-                "ERR Schema is limited to {texts_max} TEXT fields, or {fields_max} fields \
-                 with MAXTEXTFIELDS"
+                "ERR Schema is limited to {texts_max} TEXT fields without MAXTEXTFIELDS. Schema is \
+                 limited to {fields_max} fields"
             ),
             Self::ArgumentTooLong { max } => {
                 write!(f, "ERR An argument of the index has more than {max} bytes")

@@ -86,11 +86,23 @@ pub(super) fn write_info(definition: &IndexDefinition, stats: &IndexStats, reply
         pairs += 1;
     }
     reply.bulk(b"Index Errors");
-    reply.map(3);
-    write_integer("indexing failures", failures, reply);
-    write_text("last indexing error", b"N/A", reply);
-    write_text("last indexing error key", b"N/A", reply);
+    write_failures(definition, stats, reply);
     reply.set_deferred_map(header, pairs + 1);
+}
+
+fn write_failures(definition: &IndexDefinition, stats: &IndexStats, reply: &mut Reply<'_>) {
+    reply.map(3);
+    write_integer("indexing failures", stats.failures, reply);
+    let last = stats.last_failure.as_ref().and_then(|(key, attribute)| {
+        let FieldSchema { name, kind, .. } = definition.attributes.get(*attribute)?;
+        Some((
+            format!("Invalid value for {} field `{}`", kind.name(), name.escape_ascii()),
+            &key[..],
+        ))
+    });
+    let (error, key) = last.unwrap_or_else(|| ("N/A".to_owned(), b"N/A"));
+    write_text("last indexing error", error.as_bytes(), reply);
+    write_text("last indexing error key", key, reply);
 }
 
 fn write_definition(definition: &IndexDefinition, reply: &mut Reply<'_>) {

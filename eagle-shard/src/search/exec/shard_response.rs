@@ -9,6 +9,7 @@ use super::{
     encoding::{WireReader, WireWriter},
     shard_request::{ParsedSearch, ShardRequest},
     shard_search::{ResultSlice, SearchTask},
+    spellcheck::{scoped_doc_freq, split_scoped_term},
 };
 use crate::{
     call::Call,
@@ -73,6 +74,8 @@ pub(super) struct IndexStats {
     pub(super) shards_building: u64,
     /// The number of keys scanned, and of all keys.
     pub(super) progress: [u64; 2],
+    /// The key and the attribute of the last failure on some shard.
+    pub(super) last_failure: Option<(Vec<u8>, usize)>,
 }
 
 impl IndexStats {
@@ -97,6 +100,10 @@ impl IndexStats {
     pub(super) fn add(&mut self, wire: &mut WireReader<'_>) {
         for counter in self.counters() {
             *counter += wire.number().unwrap_or(0);
+        }
+        // Older releases end their response before it.
+        if let (Some(key), Some(attribute)) = (wire.text(), wire.number()) {
+            self.last_failure = Some((key.to_vec(), attribute as usize));
         }
     }
 }
@@ -275,6 +282,7 @@ impl Shard {
             failures: index.indexing_failures,
             vector_bytes: index.graph_bytes() as u64,
             pending_vectors: index.pending_vector_count(),
+            last_failure: None,
             shards_building: u64::from(build.is_some()),
             progress: if build.is_some() {
                 [(*scanned_keys).min(keys), keys]
@@ -285,6 +293,9 @@ impl Shard {
         let mut wire = WireWriter::with_tag(b'=');
         for counter in stats.counters() {
             wire.number(*counter);
+        }
+        if let Some((key, attribute)) = &index.last_failure {
+            wire.text(key).number(*attribute as u64);
         }
         Ok(wire)
     }
@@ -327,6 +338,7 @@ impl Shard {
         let mut wire = WireWriter::with_tag(b'=');
         wire.text(next).number(if from.is_empty() { index.len() } else { 0 });
         for term in terms {
+            let (term, scope) = split_scoped_term(term);
             let term = String::from_utf8_lossy(term);
             wire.byte(u8::from(index.terms.term_id(term.as_bytes()).is_some()));
             let is_similar = |(text, _): &&(&[u8], u32)| {
@@ -336,7 +348,7 @@ impl Shard {
             let similar: Vec<_> = batch.iter().take(count).filter(is_similar).collect();
             wire.number(similar.len() as u64);
             for (text, term_id) in similar {
-                wire.text(text).number(index.terms.postings(*term_id).len());
+                wire.text(text).number(scoped_doc_freq(index, *term_id, scope.as_deref()));
             }
         }
         Ok(wire)

@@ -13,8 +13,10 @@ use crate::{
     call::is_keyword,
     search::{
         error::{ArgumentError, CatalogError, OptionError, SearchError},
+        index::{DocumentIndex, text_indexing::SHARED_FIELD_BIT},
         query::{
             arguments::ArgReader,
+            ast::FieldScope,
             request::{SearchRequest, parse_dialect},
         },
         schema::catalog::IndexCatalog,
@@ -24,6 +26,9 @@ use crate::{
 
 /// The maximum edit distance.
 const DISTANCE_MAX: usize = 4;
+/// In a request to a shard, it follows a term whose suggestions come from certain attributes. Their
+/// positions follow it, with two bytes each. No UTF-8 text has this byte.
+const SCOPE_MARKER: u8 = 0xff;
 
 /// A spellcheck in progress.
 #[derive(Debug)]
@@ -39,6 +44,7 @@ pub(super) struct SpellCheck {
 #[derive(Debug)]
 struct TermCheck {
     term: String,
+    scope: FieldScope,
     /// Some document contains the term.
     is_known: bool,
     /// Similar terms, with their document frequencies.
@@ -50,6 +56,49 @@ fn with_final_sigma(term: Vec<u8>) -> Vec<u8> {
     match term.strip_suffix("σ".as_bytes()) {
         Some(start) if !start.is_empty() => [start, "ς".as_bytes()].concat(),
         _ => term,
+    }
+}
+
+/// Splits a term of a request to a shard into its text and its scope.
+pub(super) fn split_scoped_term(term: &[u8]) -> (&[u8], Option<Vec<usize>>) {
+    let Some(end) = term.iter().position(|byte| *byte == SCOPE_MARKER) else { return (term, None) };
+    let positions = term[end + 1..].as_chunks().0.iter();
+    (&term[..end], Some(positions.map(|bytes| usize::from(u16::from_le_bytes(*bytes))).collect()))
+}
+
+/// The number of documents that have a term in any of these attributes. `None` means all.
+pub(super) fn scoped_doc_freq(index: &DocumentIndex, term_id: u32, scope: Option<&[usize]>) -> u64 {
+    let postings = index.terms.postings(term_id);
+    let Some(scope) = scope else { return postings.len() };
+    let fields = index.text_fields.iter().filter(|field| scope.contains(&field.at));
+    let mask = fields.fold(0, |mask, field| mask | field.bit);
+    let has_term = |doc_id| {
+        let mut texts = index.texts(doc_id);
+        texts.any(|(field, text)| scope.contains(&field.at) && text.find(term_id).is_some())
+    };
+    let mut count = 0;
+    postings.for_each(
+        &(0..u32::MAX),
+        |_| true,
+        |posting| {
+            count += u64::from(match posting.fields & mask {
+                0 => false,
+                SHARED_FIELD_BIT => has_term(posting.doc_id),
+                _ => true,
+            });
+        },
+    );
+    count
+}
+
+impl TermCheck {
+    /// Its terms in a request to a shard. Older releases can only look up the one without a scope.
+    fn requested(&self) -> impl Iterator<Item = Vec<u8>> {
+        let scoped = self.scope.as_ref().map(|scope| {
+            let positions = scope.iter().flat_map(|at| (*at as u16).to_le_bytes());
+            self.term.bytes().chain([SCOPE_MARKER]).chain(positions).collect()
+        });
+        std::iter::once(self.term.clone().into_bytes()).chain(scoped)
     }
 }
 
@@ -89,20 +138,22 @@ impl SpellCheck {
         let mut terms = SearchRequest::parse(search.as_args(), false, catalog)?.query.terms();
         let excluded = excluded.iter().filter_map(|name| catalog.dictionary(name)).flatten();
         let excluded: BTreeSet<Vec<u8>> = excluded.map(|word| fold_case(word)).collect();
-        terms.retain(|term| !term.is_empty() && !excluded.contains(term.as_bytes()));
+        terms.retain(|(term, _)| !term.is_empty() && !excluded.contains(term.as_bytes()));
         terms.dedup();
-        let check = |term| TermCheck { term, is_known: false, similar: BTreeMap::new() };
+        let check =
+            |(term, scope)| TermCheck { term, scope, is_known: false, similar: BTreeMap::new() };
         spellcheck.terms = terms.into_iter().map(check).collect();
         Ok(spellcheck)
     }
 
     /// The request that compares the terms of the index from `from` on.
     pub(super) fn shard_request(&self, from: &[u8]) -> ShardRequest {
+        let requested: Vec<Vec<u8>> = self.terms.iter().flat_map(TermCheck::requested).collect();
         ShardRequest::SimilarTerms {
             index: self.index.clone(),
             distance_max: self.distance,
             from: from.to_vec(),
-            terms: Arc::new(self.terms.iter().map(|check| check.term.as_bytes()).collect()),
+            terms: Arc::new(requested.iter().map(Vec::as_slice).collect()),
         }
     }
 
@@ -111,9 +162,12 @@ impl SpellCheck {
         let next = wire.text().filter(|next| !next.is_empty());
         self.documents += wire.number().unwrap_or(0);
         for check in &mut self.terms {
-            check.is_known |= wire.byte() == Some(1);
-            let similar = wire.list(|wire| Some((wire.text()?.to_vec(), wire.number()?)));
-            for (term, count) in similar.unwrap_or_default() {
+            let mut similar = None;
+            for _ in 0..=usize::from(check.scope.is_some()) {
+                check.is_known |= wire.byte() == Some(1);
+                similar = wire.list(|wire| Some((wire.text()?.to_vec(), wire.number()?)));
+            }
+            for (term, count) in similar.into_iter().flatten().filter(|(_, count)| *count > 0) {
                 *check.similar.entry(with_final_sigma(term)).or_insert(0) += count;
             }
         }

@@ -167,7 +167,7 @@ impl LocalIndexes {
                 Some(at) => {
                     let mut local = old.swap_remove(at);
                     let known = &local.index.definition;
-                    if known.attributes.len() < definition.attributes.len()
+                    if known.attributes.len() < definition.scanned_attributes
                         || known.synonyms_version < definition.synonyms_version
                     {
                         local.build();

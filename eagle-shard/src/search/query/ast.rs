@@ -59,12 +59,12 @@ impl KnnClause {
                 self.distance_name = value.to_vec();
                 return Ok(());
             }
-            b"ef_runtime" => self.ef_runtime = Some(count()?),
+            b"ef_runtime" | b"search_window_size" => self.ef_runtime = Some(count()?),
             b"hybrid_policy" if is_value("ADHOC_BF") => self.is_exact = true,
             b"hybrid_policy" if is_value("BATCHES") => self.is_exact = false,
             // These allow Redis to do less work for an approximate result. A search without such
             // shortcuts satisfies any value.
-            b"batch_size" | b"search_window_size" | b"search_buffer_capacity" => _ = count()?,
+            b"batch_size" | b"search_buffer_capacity" => _ = count()?,
             b"shard_k_ratio" if is_ratio => {}
             b"use_search_history" if ["ON", "OFF", "AUTO"].into_iter().any(is_value) => {}
             b"hybrid_policy" | b"shard_k_ratio" | b"use_search_history" => return Err(invalid()),
@@ -108,6 +108,8 @@ pub(crate) struct QueryClause {
     pub(crate) weight: f64,
     /// Whether a term also matches by its phonetic code. `$phonetic: false` clears it.
     pub(crate) is_phonetic: bool,
+    /// For a vector range: the share of the radius by which the graph search goes beyond it.
+    pub(super) epsilon: f32,
     pub(super) notation: ClauseNotation,
 }
 
@@ -174,7 +176,7 @@ pub(crate) enum ClauseKind {
 
 impl From<ClauseKind> for QueryClause {
     fn from(kind: ClauseKind) -> Self {
-        Self { kind, weight: 1.0, is_phonetic: true, notation: ClauseNotation::Plain }
+        Self { kind, weight: 1.0, is_phonetic: true, epsilon: 0.0, notation: ClauseNotation::Plain }
     }
 }
 
@@ -226,9 +228,9 @@ impl QueryClause {
                 ClauseKind::VectorRange { name: alias, .. } => *alias = Some(value.to_vec()),
                 _ => return Err(QueryError::InvalidAttribute { name: name.to_owned() }),
             },
-            // How far beyond the radius Redis explores its graph. It does not change the radius.
             "epsilon" if matches!(self.kind, ClauseKind::VectorRange { .. }) => {
-                number().filter(|epsilon| *epsilon > 0.0).ok_or_else(invalid)?;
+                let epsilon = number().filter(|epsilon| *epsilon > 0.0).ok_or_else(invalid)?;
+                self.epsilon = (epsilon as f32).min(f32::MAX);
             }
             _ => return Err(QueryError::InvalidAttribute { name: name.to_owned() }),
         }
@@ -314,12 +316,13 @@ impl SearchQuery {
         Ok(())
     }
 
-    /// A vector range that all results must satisfy: its attribute, radius and center.
+    /// A vector range that all results must satisfy: its attribute, the radius to search the
+    /// graph with, and its center.
     pub(crate) fn vector_range(&self) -> Option<(usize, f64, &FloatVector)> {
         fn find(clause: &QueryClause) -> Option<(usize, f64, &FloatVector)> {
             match &clause.kind {
                 ClauseKind::VectorRange { attribute, radius, vector, .. } => {
-                    Some((*attribute, *radius, vector))
+                    Some((*attribute, radius * (1.0 + f64::from(clause.epsilon)), vector))
                 }
                 ClauseKind::And(clauses, _) => clauses.iter().find_map(find),
                 _ => None,
@@ -328,15 +331,19 @@ impl SearchQuery {
         find(&self.clause)
     }
 
-    /// The literal terms of the query.
-    pub(crate) fn terms(&self) -> Vec<String> {
-        let mut found: Vec<String> = Vec::new();
+    /// The literal terms of the query, each with its scope.
+    pub(crate) fn terms(&self) -> Vec<(String, FieldScope)> {
+        let mut found = Vec::new();
         self.clause.visit_all(&mut |clause| match &clause.kind {
-            ClauseKind::Term { pattern: TermPattern::Term(term), .. } => found.push(term.clone()),
-            ClauseKind::Term { pattern: TermPattern::Exact(term), .. } => {
-                found.push(String::from_utf8_lossy(term).into_owned());
+            ClauseKind::Term { pattern: TermPattern::Term(term), scope } => {
+                found.push((term.clone(), scope.clone()));
             }
-            ClauseKind::Phrase { terms, .. } => found.extend(terms.iter().cloned()),
+            ClauseKind::Term { pattern: TermPattern::Exact(term), scope } => {
+                found.push((String::from_utf8_lossy(term).into_owned(), scope.clone()));
+            }
+            ClauseKind::Phrase { terms, scope } => {
+                found.extend(terms.iter().map(|term| (term.clone(), scope.clone())));
+            }
             _ => {}
         });
         found

@@ -17,7 +17,10 @@ use crate::{
     search::{
         aggregate::pipeline::PipelineStage,
         error::{ArgumentError, CatalogError, OptionError, SearchError},
-        schema::{FieldType, IndexDefinition, catalog::IndexCatalog, settings::SearchSettings},
+        schema::{
+            FieldType, IndexDefinition, TermExpander, catalog::IndexCatalog,
+            settings::SearchSettings,
+        },
         text::{
             highlight::{
                 HighlightOptions, HighlightTerms, PATTERNS_MAX, SnippetOptions, SummarizeOptions,
@@ -97,6 +100,8 @@ struct CommonOptions<'a> {
     timeout_ms: Option<u64>,
     language: Option<TextLanguage>,
     dialect: Option<u8>,
+    /// `None` means all kinds of variants.
+    expander: Option<TermExpander>,
 }
 
 impl<'a> CommonOptions<'a> {
@@ -141,7 +146,7 @@ impl<'a> CommonOptions<'a> {
         } else if is_keyword(option_name, "DIALECT") {
             self.dialect = Some(parse_dialect(arguments)?);
         } else if is_keyword(option_name, "EXPANDER") {
-            expect_value(arguments, "EXPANDER", "DEFAULT")?;
+            self.expander = parse_expander(arguments.value("EXPANDER")?)?;
         } else if is_keyword(option_name, "FORMAT") {
             expect_value(arguments, "FORMAT", "STRING")?;
         } else if is_keyword(option_name, "PAYLOAD") {
@@ -209,6 +214,16 @@ pub(crate) fn expect_value(
     match arguments.value(option)? {
         value if is_keyword(value, implemented) => Ok(()),
         value => Err(ArgumentError::Unsupported { option, value: value.to_vec() }),
+    }
+}
+
+fn parse_expander(name: &[u8]) -> Result<Option<TermExpander>, ArgumentError> {
+    match name.to_ascii_uppercase().as_slice() {
+        b"DEFAULT" => Ok(None),
+        b"SBSTEM" => Ok(Some(TermExpander::Stems)),
+        b"PHONETIC" => Ok(Some(TermExpander::Phonetics)),
+        b"SYNONYM" => Ok(Some(TermExpander::Synonyms)),
+        _ => Err(ArgumentError::Unsupported { option: "EXPANDER", value: name.to_vec() }),
     }
 }
 
@@ -338,6 +353,9 @@ impl SearchRequest {
         let mut definition = Arc::clone(definition);
         if let Some(language) = common.language {
             Arc::make_mut(&mut definition).language = language;
+        }
+        if let Some(expander) = common.expander {
+            Arc::make_mut(&mut definition).restrict_expansion(expander);
         }
         let parsed_query = common.parse_query(query_text, &definition, settings)?;
         let sort_by = sort_by.map(|sort| resolve_sort_field(sort, &definition, &parsed_query));

@@ -15,16 +15,16 @@ use super::{
     fuzzy::{FuzzyAutomaton, FuzzyStep},
     matcher::ScopeMask,
 };
-use crate::{
-    glob::{self, MatchCase},
-    search::{
-        index::{
-            DocumentIndex,
-            doc_set::{DocSet, DocSetBuilder},
-            inverted_index::InvertedIndex,
-            posting_block::ALL_FIELDS,
-        },
-        text::tokenizer::{FIRST_PLAIN_TERM, edit_distance},
+use crate::search::{
+    index::{
+        DocumentIndex,
+        doc_set::{DocSet, DocSetBuilder},
+        inverted_index::InvertedIndex,
+        posting_block::ALL_FIELDS,
+    },
+    text::{
+        tokenizer::{FIRST_PLAIN_TERM, edit_distance},
+        wildcard::wildcard_matches,
     },
 };
 
@@ -92,7 +92,7 @@ impl TermPattern {
         match self {
             Self::Prefix(text) => text,
             Self::Glob(text) => {
-                let is_special = |byte: &u8| b"*?[\\".contains(byte);
+                let is_special = |byte: &u8| b"*?\\".contains(byte);
                 &text[..text.iter().position(is_special).unwrap_or(text.len())]
             }
             _ => b"",
@@ -106,7 +106,7 @@ impl TermPattern {
             Self::Prefix(text) => term.starts_with(text),
             Self::Suffix(text) => term.ends_with(text),
             Self::Infix(text) => memchr::memmem::find(term, text).is_some(),
-            Self::Glob(pattern) => glob::matches(pattern, term, MatchCase::Sensitive),
+            Self::Glob(pattern) => wildcard_matches(pattern, term),
             Self::Fuzzy(word, edits_max) => std::str::from_utf8(term)
                 .is_ok_and(|term| edit_distance(word, term, *edits_max).is_some()),
         }

@@ -245,14 +245,14 @@ impl IndexCatalog {
     /// `FT.ALTER index [SKIPINITIALSCAN] SCHEMA ADD field ...`
     fn alter(&mut self, mut arguments: ArgReader<'_>) -> Result<i64, SearchError> {
         let definition = self.definition_mut(arguments.value("an index")?)?;
-        arguments.accept("SKIPINITIALSCAN");
+        let scans = !arguments.accept("SKIPINITIALSCAN");
         if !(arguments.accept("SCHEMA") && arguments.accept("ADD")) {
             return Err(SchemaError::MissingSchemaAdd.into());
         }
         if arguments.is_empty() {
             return Err(SchemaError::NoFieldsToAdd.into());
         }
-        *definition = Arc::new(definition.altered(arguments)?);
+        *definition = Arc::new(definition.altered(arguments, scans)?);
         Ok(0)
     }
 

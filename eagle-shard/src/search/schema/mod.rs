@@ -35,19 +35,9 @@ const TEXT_FIELDS_MAX: usize = 128;
 const DIMENSIONS_MAX: usize = 32_768;
 /// The values of `PHONETIC`. As in Redis, all use the same algorithm.
 const PHONETIC_MATCHERS: [&str; 4] = ["dm:en", "dm:fr", "dm:pt", "dm:es"];
-/// The options of vector fields that tune the memory or the graphs of Redis. Results do not depend
-/// on them here.
-const VECTOR_TUNING_OPTIONS: [&str; 9] = [
-    "INITIAL_CAP",
-    "BLOCK_SIZE",
-    "EPSILON",
-    "GRAPH_MAX_DEGREE",
-    "CONSTRUCTION_WINDOW_SIZE",
-    "SEARCH_WINDOW_SIZE",
-    "TRAINING_THRESHOLD",
-    "REDUCE",
-    "COMPRESSION",
-];
+/// The numeric options of vector fields that tune how Redis allocates and compresses vectors.
+const VECTOR_MEMORY_OPTIONS: [&str; 4] =
+    ["INITIAL_CAP", "BLOCK_SIZE", "TRAINING_THRESHOLD", "REDUCE"];
 /// The options of attributes, and the keywords that may follow the name of an attribute.
 const OPTIONS: [&str; 13] = [
     "WEIGHT",
@@ -96,6 +86,11 @@ pub(crate) struct IndexDefinition {
     /// The value of `INDEXALL`. Every index has the list of all its documents.
     pub(super) indexes_all: Option<Vec<u8>>,
     pub(super) attributes: Vec<FieldSchema>,
+    /// Existing documents must be scanned for this many attributes. Any others come from
+    /// `FT.ALTER SKIPINITIALSCAN`. It is not stored, because an index that is built anew scans all.
+    pub(super) scanned_attributes: usize,
+    /// Whether query terms are stemmed. Only a request's copy clears it, for its `EXPANDER`.
+    expands_stems: bool,
     /// `TEMPORARY`: after this many seconds without a search or a new document, it is dropped with
     /// its documents.
     pub(super) idle_seconds_max: Option<u64>,
@@ -111,6 +106,14 @@ pub(super) struct SynonymGroup {
     pub(super) name: Vec<u8>,
     /// It also applies to documents that were indexed earlier.
     pub(super) reindexes: bool,
+}
+
+/// A kind of variants that a query term is expanded to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum TermExpander {
+    Stems,
+    Phonetics,
+    Synonyms,
 }
 
 /// The schema of one field.
@@ -129,6 +132,8 @@ pub(crate) struct FieldSchema {
     pub(super) indexes_missing: bool,
     pub(super) indexes_empty: bool,
     pub(super) has_suffix_trie: bool,
+    /// `EPSILON`: the default for range queries of a vector field.
+    pub(super) range_epsilon: f32,
     /// An unknown or invalid option with its value. Earlier releases stored such definitions, so
     /// only new attributes are rejected for it.
     invalid_option: Option<[Vec<u8>; 2]>,
@@ -188,6 +193,8 @@ impl IndexDefinition {
             options: Vec::new(),
             indexes_all: None,
             attributes: Vec::new(),
+            scanned_attributes: 0,
+            expands_stems: true,
             idle_seconds_max: None,
             synonyms: BTreeMap::new(),
             synonyms_version: 0,
@@ -249,9 +256,16 @@ impl IndexDefinition {
     }
 
     /// A copy with the attributes of an `FT.ALTER` added.
-    pub(super) fn altered(&self, arguments: ArgReader<'_>) -> Result<Self, SearchError> {
+    pub(super) fn altered(
+        &self,
+        arguments: ArgReader<'_>,
+        scans: bool,
+    ) -> Result<Self, SearchError> {
         let mut altered = self.clone();
         altered.add_attributes(&mut { arguments })?;
+        if !scans {
+            altered.scanned_attributes = self.scanned_attributes;
+        }
         arguments.for_each(|word| altered.args.push(word));
         if altered.reparse().is_none() {
             altered.alter_starts.push(self.args.as_args().len());
@@ -270,6 +284,20 @@ impl IndexDefinition {
         match invalid.or_else(|| added.iter().find_map(|field| field.invalid_option.clone())) {
             Some([option, value]) => Err(ArgumentError::InvalidValue { option, value }),
             None => Ok(()),
+        }
+    }
+
+    /// Limits the variants of query terms to one kind.
+    pub(super) fn restrict_expansion(&mut self, expander: TermExpander) {
+        self.expands_stems = expander == TermExpander::Stems;
+        if expander != TermExpander::Synonyms {
+            self.synonyms.clear();
+        }
+        for attribute in self.attributes.iter_mut().filter(|_| expander != TermExpander::Phonetics)
+        {
+            if let FieldType::Text { phonetic, .. } = &mut attribute.kind {
+                *phonetic = None;
+            }
         }
     }
 
@@ -341,12 +369,16 @@ impl IndexDefinition {
                 attribute.kind,
                 FieldType::Numeric | FieldType::Tag { is_case_sensitive: true, .. }
             );
+            if let FieldType::Vector(params) = &mut attribute.kind {
+                params.is_multi_value = self.is_json;
+            }
             attribute.is_unnormalized |= attribute.is_sortable && (self.is_json || keeps_case);
             if self.attribute_index(name).is_some() {
                 return Err(SchemaError::DuplicateField { field: name.to_vec() }.into());
             }
             self.attributes.push(attribute);
         }
+        self.scanned_attributes = self.attributes.len();
         let is_text = |attribute: &&FieldSchema| matches!(attribute.kind, FieldType::Text { .. });
         let texts = self.attributes.iter().filter(is_text).count();
         if self.attributes.len() > ATTRIBUTES_MAX
@@ -427,7 +459,7 @@ impl IndexDefinition {
     pub(super) fn has_stems(&self, scope: Option<&[usize]>) -> bool {
         let has =
             |at: &usize| matches!(self.attributes[*at].kind, FieldType::Text { stems: true, .. });
-        scope.is_none_or(|scope| scope.iter().any(has))
+        self.expands_stems && scope.is_none_or(|scope| scope.iter().any(has))
     }
 
     /// Whether any text attribute uses phonetic matching.
@@ -463,7 +495,7 @@ impl FieldSchema {
         arguments: &mut ArgReader<'_>,
     ) -> Result<Self, SearchError> {
         let kind = arguments.value("a field")?;
-        let mut invalid_option = None;
+        let (mut range_epsilon, mut invalid_option) = (0.0, None);
         let kind = if is_keyword(kind, "TEXT") {
             FieldType::Text { weight: 1.0, stems: true, phonetic: None }
         } else if is_keyword(kind, "TAG") {
@@ -473,7 +505,11 @@ impl FieldSchema {
         } else if is_keyword(kind, "GEO") {
             FieldType::Geo
         } else if is_keyword(kind, "VECTOR") {
-            FieldType::Vector(parse_vector_params(arguments, &mut invalid_option)?)
+            FieldType::Vector(parse_vector_params(
+                arguments,
+                &mut range_epsilon,
+                &mut invalid_option,
+            )?)
         } else if is_keyword(kind, "GEOSHAPE") {
             let is_flat = arguments.accept("FLAT");
             let _is_spherical = !is_flat && arguments.accept("SPHERICAL");
@@ -491,6 +527,7 @@ impl FieldSchema {
             indexes_missing: false,
             indexes_empty: false,
             has_suffix_trie: false,
+            range_epsilon,
             invalid_option,
         };
         while attribute.parse_option(arguments)? {}
@@ -558,6 +595,7 @@ impl FieldSchema {
 /// Parses `FLAT 6 TYPE FLOAT32 DIM 3 DISTANCE_METRIC L2`, after `VECTOR`.
 fn parse_vector_params(
     arguments: &mut ArgReader<'_>,
+    range_epsilon: &mut f32,
     invalid_option: &mut Option<[Vec<u8>; 2]>,
 ) -> Result<VectorParams, SearchError> {
     const ALGORITHMS: [&str; 3] = ["FLAT", "HNSW", "SVS-VAMANA"];
@@ -587,10 +625,19 @@ fn parse_vector_params(
             hnsw[1] = integer().ok_or_else(invalid)?;
         } else if is_keyword(name, "EF_RUNTIME") {
             hnsw[2] = integer().ok_or_else(invalid)?;
-        } else if !VECTOR_TUNING_OPTIONS.iter().any(|known| is_keyword(name, known))
-            || !is_keyword(name, "COMPRESSION") && !parse_f64(value).is_some_and(|n| n >= 0.0)
-        {
-            *invalid_option = Some([name.to_vec(), value.to_vec()]);
+        } else {
+            // `SVS-VAMANA` is an HNSW graph here, so its options become those of that graph.
+            let number = parse_f64(value).filter(|number| number.is_finite() && *number >= 0.0);
+            match (name.to_ascii_uppercase().as_slice(), number) {
+                (b"GRAPH_MAX_DEGREE", Some(degree)) => hnsw[0] = degree as u64 / 2,
+                (b"CONSTRUCTION_WINDOW_SIZE", Some(size)) => hnsw[1] = size as u64,
+                (b"SEARCH_WINDOW_SIZE", Some(size)) => hnsw[2] = size as u64,
+                (b"EPSILON", Some(epsilon)) => *range_epsilon = (epsilon as f32).min(f32::MAX),
+                (b"COMPRESSION", _) => {}
+                (_, Some(_))
+                    if VECTOR_MEMORY_OPTIONS.iter().any(|known| is_keyword(name, known)) => {}
+                _ => *invalid_option = Some([name.to_vec(), value.to_vec()]),
+            }
         }
     }
     let missing = |name| VectorParamsError::Missing { algorithm, name };

@@ -1,6 +1,7 @@
 //! Tests that options and settings are obeyed or refused, and the fields of replies.
 
-use super::{BOOKS, SearchFixture};
+use super::{BOOKS, SearchFixture, words};
+use crate::search::{query::request::SearchRequest, schema::FieldType};
 
 const HATS: [&str; 4] = [
     "ft.create i SCHEMA t TEXT n NUMERIC v VECTOR FLAT 6 TYPE INT8 DIM 2 DISTANCE_METRIC L2",
@@ -89,6 +90,37 @@ fn an_attribute_turns_phonetic_matching_off() {
 }
 
 #[test]
+fn an_expander_selects_one_kind_of_variants() {
+    // The documents have the stem, the sound and a synonym of the term.
+    let mut fixture = SearchFixture::new(&[
+        "ft.create i SCHEMA t TEXT PHONETIC dm:en",
+        "ft.synupdate i g phone mobile",
+        "HSET a t phones",
+        "HSET b t fone",
+        "HSET c t mobile",
+    ]);
+    for (expander, found) in
+        [("DEFAULT", ":3 a b c"), ("SBSTEM", ":1 a"), ("PHONETIC", ":1 b"), ("SYNONYM", ":1 c")]
+    {
+        assert_eq!(fixture.keys(&format!("phone SCORER DOCSCORE EXPANDER {expander}")), found);
+    }
+}
+
+#[test]
+fn alter_can_skip_the_existing_documents() {
+    // They get the attribute when they are written, or with the next scan.
+    let mut fixture =
+        SearchFixture::new(&["ft.create i SCHEMA t TEXT", "HSET a g x", "HSET b g x"]);
+    assert_eq!(fixture.keys("*"), ":2 a b");
+    fixture.run("ft.alter i SKIPINITIALSCAN SCHEMA ADD g TAG");
+    assert_eq!(fixture.keys("@g:{x}"), ":0");
+    fixture.run("HSET a t sea");
+    assert_eq!(fixture.keys("@g:{x}"), ":1 a");
+    fixture.run("ft.alter i SCHEMA ADD n NUMERIC");
+    assert_eq!(fixture.keys("@g:{x}"), ":2 a b");
+}
+
+#[test]
 fn slop_applies_to_each_intersection_without_its_own() {
     // The words of the document are in the other order, with one between them.
     let mut fixture = SearchFixture::new(&["ft.create i SCHEMA t TEXT", "HSET a t sea^grey^eagle"]);
@@ -110,6 +142,29 @@ fn counts_and_zero_neighbors_are_accepted() {
     assert_eq!(fixture.keys("hat WITHCOUNT SORTBY n"), ":2 a b");
     assert_eq!(fixture.keys("hat SORTBY n DESC WITHOUTCOUNT"), ":2 b a");
     assert_eq!(fixture.keys("*=>[KNN^0^@v^$q] PARAMS 2 q aa"), ":0");
+}
+
+#[test]
+fn tuning_options_reach_the_graph_search() {
+    // `EPSILON` widens the search but not the result. `SVS-VAMANA` has other names for the rest.
+    let mut fixture = SearchFixture::new(&[
+        "ft.create i SCHEMA v VECTOR SVS-VAMANA 12 TYPE INT8 DIM 2 DISTANCE_METRIC L2 EPSILON 0.5 \
+         GRAPH_MAX_DEGREE 40 SEARCH_WINDOW_SIZE 30",
+        "HSET a v aa",
+        "HSET b v ad",
+    ]);
+    let parse = |query: &str| {
+        let args = words(&format!("FT.SEARCH i {query} PARAMS 2 q aa"));
+        SearchRequest::parse(args.as_args(), false, fixture.shard.catalog()).unwrap()
+    };
+    let radius = |query| parse(query).query.vector_range().map(|(_, radius, _)| radius);
+    assert_eq!(radius("@v:[VECTOR_RANGE^8^$q]"), Some(12.0));
+    assert_eq!(radius("@v:[VECTOR_RANGE^8^$q]=>{$epsilon:2}"), Some(24.0));
+    let request = parse("*=>[KNN^1^@v^$q^SEARCH_WINDOW_SIZE^50]");
+    assert_eq!(request.query.knn.as_ref().and_then(|knn| knn.ef_runtime), Some(50));
+    let FieldType::Vector(params) = &request.definition.attributes[0].kind else { panic!() };
+    assert_eq!(params.hnsw, [20, 200, 30]);
+    assert_eq!(fixture.keys("@v:[VECTOR_RANGE^8^$q] PARAMS 2 q aa"), ":1 a");
 }
 
 #[test]
@@ -160,12 +215,14 @@ fn info_lists_the_definition_in_the_order_of_redis() {
 fn spellcheck_reads_its_text_as_a_query() {
     // Names of fields, tags and prefixes are not checked, nor words of an excluded dictionary.
     let mut fixture = SearchFixture::new(&[
-        "ft.create i SCHEMA dish TEXT kind TAG",
+        "ft.create i SCHEMA dish TEXT kind TAG note TEXT",
         "HSET a dish ramen^ΜΕΖΕΣ",
         "ft.dictadd brands Raman",
     ]);
     for (options, expected) in [
         ("@dish:ramem^@kind:{soup}^nood*", "TERM ramem 1 ramen"),
+        ("@note:ramem", "TERM ramem"),
+        ("@note:ramen", ""),
         ("raman", "TERM raman 1 ramen"),
         ("raman TERMS EXCLUDE brands", ""),
         ("roman TERMS EXCLUDE brands TERMS INCLUDE brands", "TERM roman 0 Raman"),

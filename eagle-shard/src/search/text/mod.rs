@@ -4,3 +4,4 @@ pub(super) mod highlight;
 mod highlight_terms;
 pub(super) mod phonetics;
 pub(super) mod tokenizer;
+pub(super) mod wildcard;

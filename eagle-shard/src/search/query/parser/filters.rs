@@ -181,7 +181,12 @@ impl<'a> QueryParser<'a> {
                 }
                 let (vector, parameter) = self.vector(attribute)?;
                 let kind = ClauseKind::VectorRange { attribute, radius, vector, name: None };
-                QueryClause { notation: ClauseNotation::Detail(parameter.into()), ..kind.into() }
+                let epsilon = self.field_schema(attribute).range_epsilon;
+                QueryClause {
+                    epsilon,
+                    notation: ClauseNotation::Detail(parameter.into()),
+                    ..kind.into()
+                }
             }
             _ => return Err(self.error()),
         };
@@ -244,7 +249,7 @@ impl<'a> QueryParser<'a> {
             self.skip_space();
             self.count_terms(1)?;
             let pattern = match self.is_at_glob() {
-                true => TermPattern::Glob(fold(&self.glob()?)),
+                true => TermPattern::Glob(fold(self.glob()?)),
                 false => self.tag(&fold)?,
             };
             if pattern == TermPattern::Exact(Vec::new()) && !schema.indexes_empty {

@@ -13,7 +13,7 @@ use crate::search::{
 /// The maximum edit distance of a fuzzy term.
 const FUZZY_DISTANCE_MAX: usize = 3;
 
-impl QueryParser<'_> {
+impl<'a> QueryParser<'a> {
     /// Parses an operand that does not start with `@`.
     pub(super) fn text_operand(&mut self) -> Result<Subtree, QueryError> {
         self.count_terms(1)?;
@@ -23,7 +23,7 @@ impl QueryParser<'_> {
             Some(b'*') => Some(self.star()?),
             Some(b'$') => Some(self.parameter_terms()?),
             _ if self.is_at_glob() => {
-                let pattern = TermPattern::Glob(fold_case(&self.glob()?));
+                let pattern = TermPattern::Glob(fold_case(self.glob()?));
                 Some(self.pattern_clause(pattern))
             }
             _ if self.is_at_function() => Some(self.absence_clause()?),
@@ -176,24 +176,15 @@ impl QueryParser<'_> {
         Ok(self.pattern_clause(TermPattern::Exact(Vec::new())))
     }
 
-    /// Parses `w'pattern'`. Only `*`, `?` and `\` are special in it.
-    pub(super) fn glob(&mut self) -> Result<Vec<u8>, QueryError> {
+    /// Parses `w'pattern'`.
+    pub(super) fn glob(&mut self) -> Result<&'a [u8], QueryError> {
         self.require_dialect_2()?;
         self.at += 1;
         let text = self.quoted()?;
-        let text = match text.strip_prefix(b"$") {
-            Some(name) => self.parameter_value(name.to_vec())?,
-            None => text,
-        };
-        let (mut pattern, mut is_escaped) = (Vec::with_capacity(text.len()), false);
-        for byte in text.iter().copied() {
-            if byte == b'[' && !is_escaped {
-                pattern.push(b'\\');
-            }
-            pattern.push(byte);
-            is_escaped = byte == b'\\' && !is_escaped;
+        match text.strip_prefix(b"$") {
+            Some(name) => self.parameter_value(name.to_vec()),
+            None => Ok(text),
         }
-        Ok(pattern)
     }
 
     /// Parses the word or parameter within a pattern, if one comes next.

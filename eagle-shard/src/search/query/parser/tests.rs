@@ -85,7 +85,7 @@ fn queries_parse_to_the_expected_trees() {
         ("@note:''", "@note:\"\""),
         ("isempty(@note)", "@note:\"\""),
         ("'sea eagle' eagle's", "INTERSECT { EXACT { sea eagle } eagle s }"),
-        ("\"a-b\"* w'[b]*'", "INTERSECT { PREFIX{a-b*} WILDCARD{\\[b]*} }"),
+        ("\"a-b\"* w'[b]*'", "INTERSECT { PREFIX{a-b*} WILDCARD{[b]*} }"),
         ("@title:the sea", "sea"),
         ("sea -5", "INTERSECT { sea -5 }"),
         (
