@@ -125,7 +125,7 @@ mod processor {
     use std::arch::asm;
 
     /// The supported methods.
-    pub(super) fn all() -> Vec<WriteBack> {
+    pub(super) fn supported_methods() -> Vec<WriteBack> {
         // SAFETY: only reads a value of the auxiliary vector that the kernel passed to the process.
         let features = unsafe { libc::getauxval(libc::AT_HWCAP) };
         if features & libc::HWCAP_DCPOP != 0 { vec![WriteBack::DcCvap] } else { Vec::new() }
@@ -168,7 +168,7 @@ mod processor {
 mod processor {
     use super::WriteBack;
 
-    pub(super) const fn all() -> Vec<WriteBack> {
+    pub(super) const fn supported_methods() -> Vec<WriteBack> {
         Vec::new()
     }
 

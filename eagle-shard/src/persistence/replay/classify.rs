@@ -59,7 +59,7 @@ pub(super) fn classify(
                 expiry: None,
             })
         } else {
-            Err(invalid("a roll that is not one"))
+            Err(invalid("an invalid shared tombstone"))
         };
     }
     let kind = if is_tombstone {
@@ -75,7 +75,7 @@ pub(super) fn classify(
     let value_type = if is_tombstone {
         None
     } else {
-        Some(ValueType::from_record(record).ok_or(invalid("an unknown form"))?)
+        Some(ValueType::from_record(record).ok_or(invalid("an unknown value type"))?)
     };
     let is_head = kind == RecordKind::Head;
     Ok(ReplayedRecord {
@@ -128,17 +128,17 @@ fn find_defect(record: Record<'_>) -> Option<&'static str> {
         RecordKind::String if StringEncoding::from_byte(record.tag()).is_none() => {
             "a string in an unknown encoding"
         }
-        RecordKind::Packed if ValueType::from_record(record).is_none() => "an unknown form",
+        RecordKind::Packed if ValueType::from_record(record).is_none() => "an unknown value type",
         RecordKind::Packed
             if !PackedView::is_valid(
                 record.value(),
                 ValueType::from_record(record)?.items_per_entry(),
             ) =>
         {
-            "a packed collection that is not one"
+            "an invalid packed collection"
         }
         RecordKind::Patch if record.expiry().is_some() => "a patch that expires",
-        RecordKind::Patch if !patch::is_valid(record.value()) => "a patch that is not one",
+        RecordKind::Patch if !patch::is_valid(record.value()) => "an invalid patch",
         RecordKind::Head if record.id().is_none() => "a head and no id",
         RecordKind::Head if is_collection_head(record) && !record.value().is_empty() => {
             "a head with a value"

@@ -96,8 +96,7 @@ impl<'a> Iterator for NodeEntries<'a> {
         }
         let mut at = 0;
         let (ms, seq) = (number(self.rest, &mut at)?, number(self.rest, &mut at)?);
-        // `has_names`: the entry stores its own field names, instead of the shared ones.
-        let (has_names, ms, seq) = (ms & 1 == 0, (ms >> 1) as u64, seq as u64);
+        let (has_own_names, ms, seq) = (ms & 1 == 0, (ms >> 1) as u64, seq as u64);
         let before = self.last;
         self.last = StreamId {
             ms: before.ms.wrapping_add(ms),
@@ -106,7 +105,7 @@ impl<'a> Iterator for NodeEntries<'a> {
         let mut items = PackedItems::from(self.rest, at);
         let fields = items.next()?;
         self.rest = &self.rest[items.at()..];
-        Some(NodeEntry { id: self.last, names: (!has_names).then_some(self.names), fields })
+        Some(NodeEntry { id: self.last, names: (!has_own_names).then_some(self.names), fields })
     }
 }
 
@@ -126,11 +125,11 @@ pub(super) fn write(
         every_second(0).for_each(|name| write_item(names, name));
         write_item(out, names);
     }
-    let has_names = !every_second(0).eq(PackedItems::from(names, 0));
+    let has_own_names = !every_second(0).eq(PackedItems::from(names, 0));
     let ms = id.ms - last.ms;
-    write_varint(out, u128::from(ms) << 1 | u128::from(!has_names));
+    write_varint(out, u128::from(ms) << 1 | u128::from(!has_own_names));
     write_varint(out, u128::from(if ms == 0 { id.seq - last.seq } else { id.seq }));
-    if has_names {
+    if has_own_names {
         return write_item(out, fields);
     }
     let mut values = Vec::with_capacity(fields.len());
