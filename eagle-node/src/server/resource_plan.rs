@@ -15,7 +15,8 @@ use crate::{
 const SERVICE_THREADS: usize = 3;
 /// Further ones in a cluster: `cluster`, `position`, `migration`, `slot-cleanup`, `interrupted`.
 const CLUSTER_THREADS: usize = 5;
-/// Threads left for those that start on demand: enough for a full sync over TLS.
+/// Threads left for those that start on demand, enough for an import or a full sync. These also
+/// need one per shard, which reads its replies.
 const SPARE_THREADS: usize = 4;
 /// A core's threads for file operations with epoll: one for each kind that can be in flight, and a
 /// few for the ranges of a direct write.
@@ -94,7 +95,7 @@ impl NodeDemand {
 
     /// The number of threads that counts as no limit.
     fn ample_threads(self) -> usize {
-        let cores = usize::from(self.shards.count) * self.threads_per_core(true);
+        let cores = usize::from(self.shards.count) * (self.threads_per_core(true) + 1);
         self.other_threads + cores + SPARE_THREADS
     }
 
@@ -109,7 +110,7 @@ impl NodeDemand {
         let for_cores = available.saturating_sub(self.other_threads + SPARE_THREADS);
         let mut shards = self.shards.count;
         if self.shards.is_default {
-            shards = usize::from(shards).min(for_cores / per_core).max(1) as u16;
+            shards = usize::from(shards).min(for_cores / (per_core + 1)).max(1) as u16;
         }
         let needed = self.other_threads + usize::from(shards) * per_core;
         if available < needed {
@@ -124,7 +125,7 @@ impl NodeDemand {
         let file_threads = match (self.has_pools, is_ample) {
             (false, _) => 0,
             (true, true) => FILE_THREADS_MAX,
-            (true, false) => (for_cores / usize::from(shards)).saturating_sub(1).max(1),
+            (true, false) => (for_cores / usize::from(shards)).saturating_sub(2).max(1),
         };
         let uses_epoll = self.choice == IoBackendChoice::Epoll || fallback_cause.is_some();
         let backend =
@@ -137,8 +138,8 @@ impl NodeDemand {
         let wanted = self.shards.count;
         let losses = [
             (shards < wanted).then(|| format!("the number of shards is {shards}, not {wanted}")),
-            (spare_threads < SPARE_THREADS)
-                .then(|| "replication and background jobs may fail".to_owned()),
+            (spare_threads < SPARE_THREADS + usize::from(shards))
+                .then(|| "imports, replication and jobs may fail".to_owned()),
         ];
         losses.into_iter().flatten().reduce(|first, second| format!("{first}, and {second}"))
     }
@@ -175,10 +176,10 @@ mod tests {
             Some((plan.backend, plan.shards, plan.thread_shortage.is_some()))
         };
         let epoll = |file_threads| IoBackend::Epoll { file_threads };
-        assert_eq!(fit(23), Some((IoBackend::IoUring, 4, false)));
-        assert_eq!(fit(22), Some((epoll(2), 4, false)));
-        assert_eq!(fit(15), Some((epoll(1), 4, false)));
-        assert_eq!(fit(14), Some((epoll(1), 3, true)));
+        assert_eq!(fit(27), Some((IoBackend::IoUring, 4, false)));
+        assert_eq!(fit(26), Some((epoll(2), 4, false)));
+        assert_eq!(fit(19), Some((epoll(1), 4, false)));
+        assert_eq!(fit(18), Some((epoll(1), 3, true)));
         assert_eq!(fit(5), Some((epoll(1), 1, true)));
         assert_eq!(fit(4), None);
     }

@@ -246,9 +246,9 @@ fn the_server_adapts_to_few_threads() {
         (2, None),
         (7, None),
         (8, Some(("1", "epoll"))),
-        (14, Some(("2", "epoll"))),
-        (21, Some(("3", "epoll"))),
-        (22, Some(("3", "io_uring"))),
+        (16, Some(("2", "epoll"))),
+        (24, Some(("3", "epoll"))),
+        (25, Some(("3", "io_uring"))),
     ];
     for (threads, outcome) in expected {
         let node = SandboxedNode::as_user(user, 3, &format!("--nproc={threads}"));
