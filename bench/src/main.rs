@@ -104,6 +104,8 @@ enum BenchCommand {
     Restart(restart::RestartArgs),
     /// Vector search: recall, searches per second, and the latency of other clients during indexing
     Search(search::SearchArgs),
+    /// Full-text search: CPU time per query and the size of the index, compared with tantivy
+    Text(search::text::TextArgs),
     /// The cost of replication for writers, compared with Valkey with and without WAIT
     Replicas(replicas::ReplicasArgs),
     /// Slot migration: megabytes per second and client latency, compared with Valkey
@@ -138,6 +140,7 @@ fn main() -> Result<()> {
         BenchCommand::Durable(arguments) => durable::run(&arguments),
         BenchCommand::Restart(arguments) => restart::run(&arguments),
         BenchCommand::Search(arguments) => search::run(&arguments),
+        BenchCommand::Text(arguments) => search::text::run(&arguments),
         BenchCommand::Replicas(arguments) => replicas::run(&arguments),
         BenchCommand::Moves(arguments) => moves::run(&arguments),
         BenchCommand::Security(arguments) => security::run(&arguments),

@@ -4,6 +4,8 @@
 //! Like text embeddings, the vectors form clusters in a lower-dimensional subspace. The ground
 //! truth comes from the same server, with a query that forces a brute-force search.
 
+pub(crate) mod text;
+
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
