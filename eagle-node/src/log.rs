@@ -8,10 +8,11 @@
 //! The levels have Redis' names; `notice` is meant for operators. No client data (keys, values,
 //! passwords) is logged. The level is process-wide, like standard output.
 //!
-//! No core waits for the log's reader: lines that do not fit in the queue are dropped and counted
-//! ([`dropped_lines`]). The queue is flushed at exit ([`flush_at_exit`]). A file that was moved or
-//! removed is recreated for the next line, so it can be rotated at any time. As in Redis, a bare
-//! file name is relative to `dir`, and stays in that directory when `CONFIG SET` changes `dir`.
+//! No core (a thread that serves a shard) waits for the log's reader: lines that do not fit in the
+//! queue are dropped and counted ([`dropped_lines`]). The queue is flushed at exit
+//! ([`flush_at_exit`]). A file that was moved or removed is recreated for the next line, so it can
+//! be rotated at any time. As in Redis, a bare file name is relative to `dir`, and stays in that
+//! directory when `CONFIG SET` changes `dir`.
 //!
 //! The first lines identify the version, process and configuration ([`log_banner`]).
 //!

@@ -2,7 +2,7 @@
 //!
 //! A request is multibulk (`*2\r\n$3\r\nGET\r\n$1\r\nk\r\n`) or inline (`GET k\r\n`). Nearly every
 //! request is complete in the buffer. The fast path then reads it in one pass, straight into the
-//! batch.
+//! batch (`ArgsBatch`), which holds each request as the byte ranges of its arguments.
 //!
 //! If bytes are missing or invalid, a second decoder takes over, which is resumable and reports the
 //! errors. Its state is the connection's [`Decoder`]: the ranges found so far, and how far it has

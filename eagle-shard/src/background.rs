@@ -6,6 +6,10 @@
 //! vectors and free dropped indexes; age the keys' LRU/LFU access stamps; return the memory of free
 //! extents to the OS (all of it when the shard is idle). A slice of 100 records takes about 10 to
 //! 50 us.
+//!
+//! A shard's data are *records* in an append-only log, which is allocated in fixed-size *extents*.
+//! A record is *dead* once it is replaced or deleted, and compaction reclaims its space. A
+//! *checkpoint* saves the hash index, so that a restart need not read the whole log.
 
 use crate::{
     call::{DbId, UnixMs},
@@ -65,6 +69,7 @@ impl Shard {
         self.set_time(now);
         // The last command may have come from the primary, and those do not expire keys.
         self.exec_options.is_replicated = false;
+        // Frees the extents that were kept only for a reader on another thread.
         self.log.update_pins();
         let mut left = budget.records;
         if !self.lazy_free.is_empty() {
@@ -78,6 +83,7 @@ impl Shard {
         left = left.saturating_sub(self.free_memory_ahead(left));
         left = left.saturating_sub(self.compact(left, budget.is_idle));
         if budget.is_idle && self.is_quiet() && left > 0 {
+            // Gives up the space that was kept for the next large string.
             self.drop_spare_chunks();
             self.shrink_empty_shard();
             self.log.start_memory_purge();
@@ -86,6 +92,7 @@ impl Shard {
         left = left.saturating_sub(self.insert_pending_vectors(left));
         left = left.saturating_sub(self.free_dropped_indexes(left));
         left = left.saturating_sub(self.age_access_stamps(left));
+        // Verifies some checksums. True if the scrub's next step is already due.
         let is_behind = self.scrub_slice(now);
         let has_more = self.release_free_memory(left);
         self.update_flush_state(has_more);
@@ -107,7 +114,8 @@ impl Shard {
     }
 
     /// Ages access stamps, one index segment at a time, until the pass ends or the budget is spent.
-    /// Returns the budget used. The same pass finds hashes with expiring fields.
+    /// Returns the budget used. A *segment* is a group of buckets of the hash index. The same pass
+    /// finds hashes with expiring fields.
     pub(crate) fn age_access_stamps(&mut self, records: usize) -> usize {
         let clock = self.idle_clock;
         if clock < self.access_aging.next_pass {

@@ -1,7 +1,8 @@
 //! The execution context of one command: its arguments, database, time and reply buffer.
 //!
-//! The time does not change while a command runs. The router computes the hash of the first key,
-//! because routing, prefetching and executing all need it.
+//! The time does not change while a command runs. The router (the server code that picks the
+//! command's shard) computes the hash of the first key, because routing, prefetching and executing
+//! all need it.
 
 use ahash::AHashMap;
 use eagle_resp::{Args, Reply};
@@ -72,8 +73,8 @@ pub struct FetchedValues {
 }
 
 impl FetchedValues {
-    /// The value of a derived key: a type tag and its bytes, or empty. `None` if it was not
-    /// fetched.
+    /// The value of a key that a `SORT` pattern names: a type tag and its bytes, or empty. `None`
+    /// if it was not fetched.
     pub(crate) fn derived(&self, name: &[u8]) -> Option<&[u8]> {
         self.derived.get(name).map(Vec::as_slice)
     }

@@ -46,7 +46,7 @@ pub enum Error {
     InvalidCursor,
     /// The memory is full.
     OutOfMemory,
-    /// The pool is full, and its file cannot grow.
+    /// The pool (the shard's log file) is full, and its file cannot grow.
     PoolFull,
     /// A wrong number of arguments. With the name of the command, lower case.
     Arity(&'static str),

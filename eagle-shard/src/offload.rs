@@ -13,6 +13,11 @@
 //! The handler runs again on the worker thread. There `Shard::document` returns the copy, and the
 //! handler's writes are buffered (`OffloadedWrite`) until the key's shard applies them. A read-only
 //! command can pass its copy on to another ([`OffloadedResult::share_copy_with`]).
+//!
+//! A document is a flat sequence of *tokens*: scalars, member names, and the starts and ends of
+//! containers. A small one is one record of the shard's log; a large one is a *collection* of many.
+//! A *slice* is a step that is short enough not to delay other clients. A large result is written
+//! as an *import*, a collection that has no key until its *head record* is written.
 
 use std::{
     cell::RefCell,
@@ -144,7 +149,7 @@ pub(crate) struct OffloadContext {
     copy: RefCell<Option<Arc<JsonDocument>>>,
     /// The document is stored in many records.
     pub(crate) is_multi_record: bool,
-    /// The value of [`Shard::splice_bytes_max`] on the key's shard.
+    /// The most bytes of tokens that the key's shard splices at once into a large document.
     pub(crate) splice_bytes_max: usize,
     pub(crate) buffered_write: OffloadedWrite,
 }
@@ -313,6 +318,8 @@ impl OffloadedCommand {
         if self.keeps_copy {
             self.copy.shared.clone_from(&document);
         }
+        // All keyspace events are recorded, for the key's shard to emit. There are no search
+        // indexes here.
         shard.set_recorded_events(EventClass::all().difference(EventClass::INDEXED));
         shard.offload_context = Some(Box::new(OffloadContext {
             copy: RefCell::new(document),
@@ -589,6 +596,7 @@ impl Shard {
         match written {
             OffloadedWrite::Nothing | OffloadedWrite::NeedsWholeDocument => {}
             OffloadedWrite::Deleted => {
+                // Reserving log space may compact the log, so the key is looked up again.
                 self.reserve_tombstones(record_bytes_max(key.bytes.len(), 0))?;
                 let found = self.find_after_reserve(db, key);
                 self.remove(db, key, found);

@@ -7,6 +7,12 @@
 //! Invariant between commands: every index entry points at a live record of its key, and every live
 //! record is referenced by an entry, a collection, a large string, the patch table or the lazy-free
 //! queue. The log's count of live bytes must agree, which [`Shard::check`] verifies.
+//!
+//! The *log* holds all data as appended records, and is allocated in fixed-size *extents*. A *pool*
+//! is the log's file. A *tombstone* is a record of a deletion. A small collection is *packed* into
+//! one record, and a *patch* is a record of later changes to such a *base*. A large collection has
+//! a *head* record with its key, and many *element* records; a large string has a head and
+//! *chunks*. A *checkpoint* saves the index, so that a restart need not read the whole log.
 
 use std::{
     cell::RefCell,
@@ -89,7 +95,7 @@ pub struct ShardConfig {
     pub packed_limits: EncodingLimits,
     /// The longest sparse HyperLogLog, in bytes (`hll-sparse-max-bytes`).
     pub hll_sparse_bytes_max: usize,
-    /// Distinguishes the pool's bytes from any other's.
+    /// A random ID that tells this pool's data from that of any other pool.
     pub pool_id: u64,
     /// How the pool file is mapped, if there is one.
     pub map_mode: MapMode,
@@ -185,7 +191,7 @@ pub struct ExecOptions {
     /// deletes them.
     pub is_replicated: bool,
     /// Whether the command can be retried if the pool is full ([`Shard::should_retry_for_space`]).
-    /// It then leaves the log's headroom to commands that cannot wait.
+    /// It then leaves the log's reserve of free space to commands that cannot wait.
     pub can_wait_for_space: bool,
     /// Whether a slow command may run on another thread ([`crate::offload`]).
     pub may_offload: bool,
@@ -256,8 +262,8 @@ pub struct Shard {
     pub(crate) was_restored_from_checkpoint: bool,
     /// The checkpoint in progress.
     pub(crate) checkpoint_job: Option<Box<CheckpointJob>>,
-    /// The job that writes the index of the snapshot in progress, and the state that its reader
-    /// gets first.
+    /// The job that serializes the index for the snapshot in progress, and the shard's state at the
+    /// snapshot's point in time (its *cut*), which the snapshot's reader gets first.
     pub(crate) snapshot_job: Option<Box<CheckpointJob>>,
     pub(crate) snapshot_cut: Option<Box<SnapshotCut>>,
     pub(crate) snapshot_number: u64,
@@ -488,8 +494,8 @@ impl Shard {
         }
     }
 
-    /// Ends a batch. Returns the data to make durable, and the position that its replies must wait
-    /// for.
+    /// Closes the log records since the last commit as one batch. Returns the data to make durable,
+    /// and the position that its replies must wait for.
     pub fn commit(&mut self) -> LogCommit<'_> {
         self.update_free_space();
         self.databases.sample_sizes();
@@ -498,7 +504,8 @@ impl Shard {
     }
 
     /// The same for a caller that writes several commits at once ([`Log::commit_without_write`],
-    /// [`Shard::begin_write`]).
+    /// [`Shard::begin_write`]). With `use_stage`, the batch is copied to the *stage* if it fits: a
+    /// memory-mapped file in which it survives a process crash until it is written.
     pub fn commit_without_write(&mut self, use_stage: bool) -> DeferredCommit {
         self.update_free_space();
         self.databases.sample_sizes();

@@ -12,6 +12,9 @@
 //! named `container|sub`.
 //!
 //! Source: <https://redis.io/docs/latest/commands/> and `COMMAND DOCS` of Redis 7.2.
+//!
+//! A *shard* holds the keys of one *core*, a pinned thread of the server. The *node* is the server
+//! layer above the shards, which routes commands and runs those that need no shard.
 
 mod effect;
 mod traits;
@@ -75,7 +78,7 @@ pub struct CommandSpec {
     pub databases: DatabaseAccess,
     /// Which search indexes it uses.
     pub indexes: IndexAccess,
-    /// Special behaviour.
+    /// Properties of a few commands, so that no code has to check a command's name.
     pub traits: CommandTraits,
     /// How its changes are propagated to replicas.
     pub repl_effect: ReplEffect,
@@ -209,7 +212,8 @@ pub enum MultiKeyPlan {
     SetAll,
     /// Validates its arguments on all shards, then executes them (`JSON.MSET`).
     TwoPhase,
-    /// Picks a very large number of random fields of one key, a batch at a time (`HRANDFIELD`).
+    /// Has one key, but a negative count can make the reply arbitrarily long. The node then samples
+    /// in batches (`HRANDFIELD`, `SRANDMEMBER`, `ZRANDMEMBER`).
     RandomFields,
     /// Adds an element to the destination, then removes it from the source (`SMOVE`).
     MoveMember,

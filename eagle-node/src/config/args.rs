@@ -143,6 +143,7 @@ impl Config {
                 source: None,
                 reason: format!("cannot read the configuration from standard input: {error}"),
             })?;
+            // The last argument, here and below, is the `include` depth.
             settings.read_text(&text, "-", 0)?;
         }
         for (variable, name) in variables {
@@ -166,6 +167,8 @@ impl Config {
             SettingSource::Line { path, .. } => path != "-",
             _ => false,
         };
+        // `CONFIG REWRITE` cannot change a `replicaof` that comes from a flag, a variable or
+        // standard input.
         config.replica.is_set_outside_file = !sources.get("replicaof").is_none_or(is_in_file);
         Ok(StartupAction::Serve { config: Box::new(config), startup_messages, sources })
     }

@@ -6,6 +6,9 @@
 //! match a pattern (`conf.d/*.conf`) in name order. Later lines override earlier ones, except that
 //! `save` lines accumulate. They are reset by `save ""`, and by a `save` line that follows an
 //! included file's. An error names the file, the line, the directive and the fix.
+//!
+//! A *row* is a directive's entry in the directive table. An *inert* directive is one of Redis that
+//! is accepted but has no effect.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -312,6 +315,7 @@ impl ConfigBuilder {
         self.sources.insert(row.name, source.clone());
         self.module_arguments.remove(row.name);
         if depth > 0 {
+            // `CONFIG REWRITE` needs to know this, because it does not edit included files.
             self.config.included_directives.insert(row.name.into());
         }
         if matches!(row.field, ConfigField::Inert)

@@ -1,5 +1,7 @@
 //! Hints for configuration errors: the directive that a mistyped name may stand for, and an example
 //! of a valid value. No hint repeats the user's value, which may be a password.
+//!
+//! A *row* is a directive's entry in the directive table (`TABLE`).
 
 use super::{
     format::{DirectiveError, ValueFormat},

@@ -150,6 +150,7 @@ fn directive_of_argument(module: KnownModule, name: &str) -> Option<&'static str
 /// The directive for a setting of `FT.CONFIG`, whose name is in upper case.
 #[must_use]
 pub fn search_directive(setting: &str) -> Option<&'static str> {
+    // In the directive table, `ConfigField::Search` has the directive's name in `FT.CONFIG`.
     let is_match = |field| matches!(field, ConfigField::Search(name) if name == setting);
     TABLE.iter().find(|row| is_match(row.field)).map(|row| row.name)
 }

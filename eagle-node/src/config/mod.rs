@@ -78,14 +78,15 @@ pub struct Config {
     pub unixsocketperm: u32,
     /// Working directory.
     pub dir: String,
-    /// Number of cores (and shards). 0 means one per physical core, but only one on a two-core
-    /// machine.
+    /// Number of cores (pinned threads), each of which owns one shard of the keys. 0 means one per
+    /// physical core, but only one on a two-core machine.
     pub shards: u16,
     /// Patterns of keys that are placed on the same shard.
     pub colocated_patterns: Vec<String>,
     /// The storage medium of the pools, which are the shards' log files.
     pub pool: PoolMode,
-    /// When commits are synced, if set explicitly. [`Config::sync`] gives the effective value.
+    /// When writes are synced to the device (`appendfsync`), if set explicitly. [`Config::sync`]
+    /// gives the effective value.
     pub sync: Option<SyncMode>,
     /// `appendonly`, if set explicitly. [`Config::appendonly`] gives the effective value.
     pub appendonly: Option<bool>,
@@ -93,7 +94,8 @@ pub struct Config {
     pub pool_dirs: Vec<String>,
     /// Maximum total size of all pools in bytes, 0 for no limit.
     pub pool_size_max: u64,
-    /// Bytes appended to a pool between index checkpoints, 0 to checkpoint only at shutdown.
+    /// Bytes appended to a pool between checkpoints (saved copies of its index), 0 to checkpoint
+    /// only at shutdown.
     pub checkpoint_bytes: u64,
     /// Whether to open pools even if durable data is damaged.
     pub accept_damage: bool,

@@ -12,6 +12,8 @@
 //! [`rewrite_text`] is pure. [`replace_file`] writes a temporary file, syncs it and renames it over
 //! the old one, so that a complete file always exists. It blocks for a few milliseconds, so it runs
 //! in a background job.
+//!
+//! A *row* is a directive's entry in the directive table.
 
 use std::{
     fmt,
@@ -221,8 +223,8 @@ fn directive_lines(row: &DirectiveSpec, config: &Config, is_named: bool) -> Vec<
         .get(row.name)
         .cloned()
         .unwrap_or_else(|| row.get(&mut config.clone()));
-    // A value derived from other directives is not written. An explicit value of these always is,
-    // because it might not be derived again.
+    // A value derived from other directives is not written. An explicit `sync`, `appendonly` or
+    // search setting always is, because the derived value might differ.
     let is_default = match row.field {
         ConfigField::Sync if config.sync.is_none() => return Vec::new(),
         ConfigField::AppendOnly if config.appendonly.is_none() => return Vec::new(),

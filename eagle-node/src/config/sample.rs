@@ -4,6 +4,9 @@
 //!
 //! Prose comments start with `# `, and disabled directives with `#` alone. Enabling all directives
 //! gives the defaults again, which a test checks.
+//!
+//! A *row* is a directive's entry in the directive table. An *inert* directive is one of Redis that
+//! is accepted but has no effect.
 
 use super::{
     rewrite::quote,

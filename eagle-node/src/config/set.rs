@@ -134,8 +134,8 @@ impl Config {
             };
             row.set(&mut changed, value).map_err(reject)?;
         }
-        // In a cluster, the topology sets a node's primary, so that is not a client's conflicting
-        // setting.
+        // `check` rejects `replicaof` in a cluster. But there the cluster itself has set the node's
+        // primary, so it is left out of the check.
         let mut candidate = changed.clone();
         candidate.replica.primary.clear();
         candidate.check().map_err(|(name, reason)| {
@@ -147,7 +147,8 @@ impl Config {
         Ok(changed)
     }
 
-    /// Whether the runtime must apply any of these directives before the change is published.
+    /// Whether the main thread must act on any of these directives, such as by opening a port,
+    /// before the change is published.
     #[must_use]
     pub fn needs_runtime(pairs: &[(&[u8], &[u8])]) -> bool {
         pairs.iter().any(|(name, _)| table::find(name).is_some_and(|row| row.needs_runtime))

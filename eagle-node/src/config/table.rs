@@ -54,8 +54,8 @@ pub struct DirectiveSpec {
     pub protected: bool,
     /// Whether `CONFIG GET` patterns skip it, as Redis does with its developer directives.
     pub hidden: bool,
-    /// Whether the runtime must apply a `CONFIG SET` before the value is published
-    /// (`server::settings`).
+    /// Whether the main thread must act on a `CONFIG SET`, such as by opening a port, before the
+    /// value is published (`server::settings`).
     pub needs_runtime: bool,
     /// A short description for the help.
     pub doc: &'static str,
@@ -92,7 +92,7 @@ pub enum ConfigField {
     LogLevel,
     /// The eviction policy.
     EvictionPolicy,
-    /// The storage medium of the pools.
+    /// The storage medium of the pools, which are the shards' log files.
     Pool,
     /// The I/O backend.
     IoBackend,
@@ -104,7 +104,7 @@ pub enum ConfigField {
     OomScoreAdj,
     /// The admin port.
     AdminPort,
-    /// When commits are synced.
+    /// When writes are synced to the device (`appendfsync`).
     Sync,
     /// Redis' switch for the append-only file.
     AppendOnly,

@@ -66,6 +66,7 @@ fn with_file_users(config: &Config) -> Result<Config, AclLoadError> {
         encoding::decode(&bytes).map_err(|error| AclLoadError::Damaged(path.clone(), error))?;
     let parsed =
         file::parse(&text, path, config.default_channel_access()).map_err(AclLoadError::Invalid)?;
+    // Users that existed before keep their IDs, by which connections refer to them.
     Ok(Config { acl: parsed.inherit_user_ids(&config.acl).into(), ..config.clone() })
 }
 

@@ -9,9 +9,11 @@ use eagle_shard::{EvictPolicy, EvictionOrder};
 pub struct ReplicaSettings {
     /// The primary's host and port, separated by a space; empty for none.
     pub primary: String,
-    /// The pending value of [`Self::primary`], if a transaction has changed it.
+    /// The value that [`Self::primary`] will get, while a `REPLICAOF` inside a transaction is not
+    /// applied yet.
     pub pending_primary: Option<String>,
-    /// The configured `replicaof`. A saved role stays valid as long as this is unchanged.
+    /// The configured `replicaof`. A role that was changed at run time survives restarts as long as
+    /// this is unchanged.
     pub configured_primary: String,
     /// Whether `replicaof` was set outside the file, where `CONFIG REWRITE` cannot change it.
     pub is_set_outside_file: bool,
@@ -139,7 +141,7 @@ pub struct ClusterSettings {
     pub publishes_when_down: bool,
     /// Whether nodes use TLS between each other.
     pub uses_tls: bool,
-    /// The port of the first shard, 0 for none.
+    /// The first of the per-shard client ports (`shard-ports`), 0 for none.
     pub first_shard_port: u16,
 }
 
@@ -263,7 +265,8 @@ impl IoBackendChoice {
     }
 }
 
-/// When commits are synced, which determines the durability that a reply promises.
+/// When writes are synced to the device (`appendfsync`), which determines the durability that a
+/// reply promises.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SyncMode {
     /// Every second.

@@ -5,6 +5,10 @@
 //!                                           file NAME seq 1 type i     increments, in this order
 //!   appendonly.aof                          before Redis 7: one file, which may begin with a snapshot
 //! ```
+//!
+//! The commands are sent to this node's own cores (the threads that own its shards) over internal
+//! client connections, which `ShardedLoader` holds. `base_offset` counts the bytes of earlier
+//! files, for the progress report.
 
 use std::{
     fs::{self, File},
@@ -112,6 +116,7 @@ fn load_commands(
 ) -> Result<u64, ImportError> {
     let (mut requests, mut chunk, mut read) = (RequestParser::default(), vec![0; 1 << 20], start);
     let (mut commands, mut transaction) = (0, None);
+    // All commands go over one connection, which keeps their order.
     let pipeline = loader.ordered_pipeline();
     pipeline.replay(&encode(&[b"SELECT", b"0"]))?;
     loop {

@@ -1,4 +1,7 @@
 //! The errors of an import. Each message names the file, and says what to do where that is known.
+//!
+//! The *marker* is the file that says that an import is incomplete. The *pipeline* is the internal
+//! connection over which the imported data is sent to this node's shards.
 
 use std::{
     collections::BTreeMap,

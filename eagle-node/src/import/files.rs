@@ -7,6 +7,9 @@
 //!
 //! While the marker file `DIR/eagle.importing` exists, the pools (the shards' log files) are
 //! incomplete, and the next start repeats the import. The marker contains the source of the import.
+//!
+//! The data is sent as commands to the node's own shards, over internal client connections
+//! (`LoopbackListeners`, `ShardedLoader`). A replica's full sync uses the same marker.
 
 use std::{
     fs::{self, File},
@@ -215,6 +218,7 @@ impl ImportPlan {
         listeners: &LoopbackListeners,
         shared: &SharedState,
     ) -> Result<(), ImportError> {
+        // The first of the pair is the configuration's version.
         let config = shared.config().1;
         while !shared.loading.are_pools_loaded() {
             if listeners.is_closed() {

@@ -1,4 +1,6 @@
-//! Loads a Redis or Valkey RDB snapshot through the sharded loader.
+//! Loads a Redis or Valkey RDB snapshot through the sharded loader, which sends each key as
+//! commands to the *core* (thread) that owns its shard, over internal client connections. Each
+//! reader thread has a `CoreBatcher`, which groups its commands by core.
 
 use std::{collections::BTreeMap, fs::File, path::Path};
 
@@ -184,6 +186,8 @@ impl ItemLoader<'_> {
         let expiry = expiry.format(key.expiry.map_or(0, |at| at.0.max(1))).as_bytes();
         let is_loaded = keeps_loading && !has_expired;
         let (batcher, database) = (&mut self.batcher, self.database);
+        // A small value comes as a `RESTORE` payload. A large one is still in the file, and is read
+        // as a sequence of commands.
         match &key.value {
             KeyContent::Unsupported(type_name) => self.loaded.skip(type_name.clone()),
             KeyContent::Empty => self.loaded.empty_collections += 1,

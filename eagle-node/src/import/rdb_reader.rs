@@ -48,7 +48,7 @@ pub(crate) trait RdbItemSink: Send {
     ) -> Result<(), Self::Error>;
 }
 
-/// The number of reader threads for this many cores.
+/// The number of reader threads for a node with this many cores (shard threads).
 pub(crate) fn reader_count(cores: usize) -> usize {
     (cores + 1).min(READERS_MAX)
 }

@@ -2,7 +2,8 @@
 //!
 //! A one-megabyte request or reply briefly needs buffers of that size. By default their memory is
 //! returned to the system each time, and the kernel zeroes it again for the next one. That took
-//! half of the time for large values, so each core retains some of it.
+//! half of the time for large values, so the heap of each core (a thread that serves a shard)
+//! retains some of it.
 
 /// Free bytes that each core's heap retains: 1/64 of the server's memory, within these bounds. A
 /// few clients that each request several one-megabyte values at once need 40 MB.
@@ -12,7 +13,7 @@ const RETAINED_BYTES: std::ops::RangeInclusive<u64> = 16 << 20..=64 << 20;
 #[cfg(target_env = "gnu")]
 const MMAP_THRESHOLD_BYTES: i32 = 8 << 20;
 /// Each thread's heap (arena) reserves 64 MiB. Under `ulimit -v` they may take a sixteenth of the
-/// address space, so that the pools still fit.
+/// address space, so that the pools (the shards' memory-mapped logs) still fit.
 #[cfg(target_env = "gnu")]
 const ADDRESS_SPACE_PER_ARENA: u64 = 1 << 30;
 

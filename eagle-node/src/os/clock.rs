@@ -1,4 +1,5 @@
-//! The node's clock. A core reads it once a turn, and again for each message from another core.
+//! The node's clock. A core (a thread that serves a shard) reads it once a *turn*, an iteration of
+//! its event loop, and again for each message from another core.
 
 use std::{
     mem::MaybeUninit,

@@ -1,6 +1,6 @@
-//! CPU placement: pins each core of the node to a CPU within the process's affinity mask. Physical
-//! cores come first and their siblings (hyper-threads) last. NUMA nodes alternate, so that even a
-//! few shards use the memory of all nodes.
+//! CPU placement: pins each *core* of the node (the thread that serves one shard) to a CPU within
+//! the process's affinity mask. Physical cores come first and their siblings (hyper-threads) last.
+//! NUMA nodes alternate, so that even a few shards use the memory of all nodes.
 //!
 //! By default there is one shard per physical core in the mask, but no more than the cgroup's CPU
 //! quota allows, because a throttled thread stalls everyone who waits for its shard. Two physical

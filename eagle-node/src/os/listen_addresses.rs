@@ -1,6 +1,6 @@
 //! The set of the node's listeners: its addresses, each core's socket for each of them, and the TLS
-//! configuration. `CONFIG SET` of `port`, `bind`, `tcp-keepalive` and `tls-*` changes it at
-//! runtime.
+//! configuration. A *core* is a thread that serves one shard and its own clients. `CONFIG SET` of
+//! `port`, `bind`, `tcp-keepalive` and `tls-*` changes it at runtime.
 //!
 //! ```text
 //!   main thread:  opens the new listeners ─▶ publishes the set ─▶ shuts down the old listeners

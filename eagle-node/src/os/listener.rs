@@ -1,5 +1,5 @@
-//! Listening sockets. Each core has its own socket for each address, all on one port, and the
-//! kernel spreads connections over them (`SO_REUSEPORT`).
+//! Listening sockets. Each core (a thread that serves one shard) has its own socket for each
+//! address, all on one port, and the kernel spreads connections over them (`SO_REUSEPORT`).
 //!
 //! `SO_REUSEPORT` alone would let two servers of one user share a port unnoticed. So the first
 //! core's socket listens without it, which fails if another process listens there, and sets it

@@ -1,5 +1,6 @@
-//! The mesh through which cores exchange messages: a single-producer single-consumer ring from each
-//! core to each other core, and an eventfd per core to wake it.
+//! The mesh through which cores (the threads that each serve one shard) exchange messages: a
+//! single-producer single-consumer ring from each core to each other core, and an eventfd per core
+//! to wake it.
 //!
 //! ```text
 //!             to 0   to 1   to 2        each ──▶ holds up to CAPACITY messages; a push and a pop are a few

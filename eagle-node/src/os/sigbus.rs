@@ -6,9 +6,9 @@
 //! start reports the lost data as corruption.
 //!
 //! The handler looks the address up in `/proc/self/maps`, so mappings need not be registered, and
-//! pools are identified even while they are being opened. Invariant: the handler only calls
-//! async-signal-safe functions (open, read, write; signal-safety(7)), allocates nothing and takes
-//! no lock.
+//! pools (the shards' log files) are identified even while they are being opened. Invariant: the
+//! handler only calls async-signal-safe functions (open, read, write; signal-safety(7)), allocates
+//! nothing and takes no lock.
 
 use std::{
     io,

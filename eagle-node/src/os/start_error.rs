@@ -1,4 +1,6 @@
 //! The reasons why a node cannot start, each with a message that says how to fix it.
+//!
+//! A *core* is a thread that serves one shard, and a *ring* is its io_uring.
 
 use std::{fmt, io, net::SocketAddr, path::PathBuf};
 

@@ -20,6 +20,9 @@
 //!
 //! From: `sd_notify(3)`, `sd_watchdog_enabled(3)`; Redis 7.2, `redisIsSupervised`. The protocol is
 //! a single datagram of lines, which the standard library can send, so no crate is needed.
+//!
+//! A *core* is a thread that serves one shard. It *ticks* ten times a second, even when idle, and a
+//! *turn* is one iteration of its event loop. A *pool* is a shard's log file.
 
 use std::{
     collections::VecDeque,
@@ -35,8 +38,8 @@ use crate::{config::SupervisorMode, shared::heartbeat::CoreHeartbeats};
 
 /// The number of pings per watchdog timeout, so that a late one does no harm.
 const PINGS_PER_TIMEOUT: u32 = 3;
-/// How much longer than `shutdown-timeout` a shutdown may take, to write the last commits and the
-/// checkpoints.
+/// How much longer than `shutdown-timeout` a shutdown may take, to write the last changes and save
+/// the shards' indexes.
 const SHUTDOWN_MARGIN: Duration = Duration::from_secs(90);
 
 /// The service manager, and the channel to it.

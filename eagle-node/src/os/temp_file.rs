@@ -7,8 +7,8 @@ pub(crate) fn is_read_only(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem)
 }
 
-/// Creates an unnamed file in `dir`. A server without pools may run in a read-only directory, and
-/// then uses the system's directory for temporary files.
+/// Creates an unnamed file in `dir`. A server without persistence (`pool none`) may run in a
+/// read-only directory, and then uses the system's directory for temporary files.
 pub(crate) fn create_in(dir: impl AsRef<Path>) -> io::Result<File> {
     match tempfile::tempfile_in(dir) {
         Err(error) if is_read_only(&error) => tempfile::tempfile().map_err(|_| error),

@@ -1,4 +1,9 @@
 //! A core's thread: sets up its CPU, its pool (the shard's log file) and the core itself.
+//!
+//! A *core* is the state machine that serves one shard and its own clients. The *mesh* carries
+//! messages between cores. With the *lender*, a thread runs a sleeping core itself instead of
+//! waking it. The *loopback* listener accepts connections from the node's other threads. A
+//! *checkpoint* is a saved copy of the shard's index.
 
 use std::{
     fs::File,
@@ -104,6 +109,8 @@ impl CoreThreadArgs {
             .map(|file| CheckpointFile::new(&pools::checkpoint_path(file.path())))
             .transpose()
             .map_err(|error| core_error(error.to_string()))?;
+        // On persistent memory, or without a pool, a batch of writes (a *commit*) needs no I/O.
+        // Otherwise the event loop reports when it is written.
         let commits_immediately = shard.commits_immediately();
         let commit = if commits_immediately { CommitMode::Immediate } else { CommitMode::Reported };
         log_pool(id.0, &shard);
@@ -128,6 +135,7 @@ impl CoreThreadArgs {
             let _ = sender.send(MainEvent::Serving(id, threads::current_id()));
         };
         let core = core_loop::run(parts, serving).map_err(|error| core_error(error.to_string()))?;
+        // All data is written and synced, so a checkpoint makes the next start fast.
         if core.is_storage_settled() && !core.has_storage_failed() && !core.is_recovering() {
             pools::write_checkpoint(core.shard());
             persisted_cores.fetch_add(1, Ordering::AcqRel);
@@ -160,7 +168,7 @@ fn notifier<T: 'static>(
 }
 
 /// Opens a core's shard, on its pool if it has one. Also returns a second handle to the pool's
-/// file.
+/// file, through which it grows.
 fn open_shard(
     pool: Option<Pool>,
     config: &CoreConfig,

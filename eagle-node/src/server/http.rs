@@ -7,12 +7,12 @@
 //!                                └───────── stats, round 7 ◀──────────────┘
 //! ```
 //!
-//! A core is never woken or interrupted: it sends its stats on its regular tick, and only if they
-//! were requested since the last one. The thread also requests them every two seconds, for the
-//! history. It is not pinned, has a nice value, and runs hyper. Each connection carries one
-//! request, limited to [`CONNECTION_TIMEOUT`] in total and [`HEADER_BYTES_MAX`] of headers.
-//! Connections beyond [`CONNECTIONS_MAX`] are closed at once, so a slow client only ties up its own
-//! connection.
+//! A core (a thread that serves one shard) is never woken or interrupted: it sends its stats on its
+//! regular tick, and only if they were requested since the last one. The thread also requests them
+//! every two seconds, for the history. It is not pinned, has a nice value, and runs hyper. Each
+//! connection carries one request, limited to [`CONNECTION_TIMEOUT`] in total and
+//! [`HEADER_BYTES_MAX`] of headers. Connections beyond [`CONNECTIONS_MAX`] are closed at once, so a
+//! slow client only ties up its own connection.
 //!
 //! Invariants: a client gets stats for all cores. For a core that does not respond in time, it gets
 //! the last ones with their age. A round of stats is reused while it is younger than a tick.
@@ -324,6 +324,7 @@ async fn handle_request(
         AdminResponse::method_not_allowed()
     } else if admin::needs_core_metrics(path) {
         let mut collector = collector.lock().await;
+        // The cores track hot keys only for a while after a page has asked for them.
         if let (Some(us), Some(source)) = (admin::key_tracking_us(path), collector.source.get()) {
             let until_us = source.clock.now().mono_us + us;
             source.shared.hot_keys_until_us.store(until_us, Ordering::Relaxed);
@@ -406,6 +407,7 @@ impl StatsCollector {
         let view =
             self.view.get_or_insert_with(|| AdminView::new(source.shared.clone(), source.cores));
         view.now = source.clock.now();
+        // The first of the pair is the configuration's version.
         view.config = source.shared.config().1;
         view.is_draining = source.shutdown.draining.load(Ordering::Acquire);
         view.stuck_core_wakeups = source.shutdown.stuck_core_wakeups.load(Ordering::Relaxed);

@@ -1,4 +1,5 @@
-//! Runs the cores' background jobs.
+//! Runs the background jobs of the cores (the threads that serve the shards): work that a command
+//! waits for, and that must not block its core.
 //!
 //! The main thread applies settings itself, so that changes from two clients are serialized. File
 //! I/O runs on a separate thread, because a hung disk must not block the main thread, which pings
@@ -33,6 +34,7 @@ use crate::{
 /// The services that jobs use, mostly to talk to other servers.
 #[derive(Clone, Debug)]
 pub(crate) struct JobContext {
+    /// Lets a job connect to this node's own cores as a client.
     pub(crate) loopback: Arc<LoopbackListeners>,
     pub(crate) replica_controller: Arc<ReplicaController>,
     /// `None` outside a cluster.
@@ -63,6 +65,7 @@ impl JobContext {
 impl SubmittedJob {
     /// Runs the job, inline or on its own thread, and notifies the core.
     pub(super) fn run(self, settings: &ProcessSettings<'_>, context: &JobContext) {
+        // `command_id` identifies the waiting command on its core.
         let Self { job: BackgroundJob { fan_out: command_id, task }, reply_to } = self;
         if let JobTask::ConfigSet(configure) = &task {
             let result = settings.apply(configure).map(|()| 0).map_err(JobError::ConfigSet);
@@ -119,10 +122,13 @@ fn run_blocking_job(
             }
         }
         JobTask::ClusterIfEmpty { slot, error: reason, cluster_change } => {
+            // The change is refused with `reason` if this node has keys, or keys of `slot`.
             let propose = |change: &ClusterChange| change_cluster(context, shared, change);
             change_if_empty(&context.loopback, shared, (*slot, reason), cluster_change, propose)?;
         }
         JobTask::ReplicaOf { primary, is_deferred: true } => {
+            // Deferred: the client's transaction holds key locks, which the replication link may
+            // wait for.
             context.replica_controller.replicate_from_async(primary);
         }
         JobTask::ReplicaOf { primary, is_deferred: false } => {
@@ -164,7 +170,8 @@ fn offload(
     }
 }
 
-/// Applies a change through the control plane. Another node may have just requested the same one.
+/// Applies a change through the control plane, the Raft group that decides members and slots.
+/// Another node may have just requested the same one.
 fn change_cluster(
     context: &JobContext,
     shared: &SharedState,
@@ -246,6 +253,7 @@ fn perform_file_job(task: &JobTask, shared: &SharedState) -> Result<i64, JobErro
         }
         JobTask::RewriteConfigFile { include_defaults } => {
             let mut config = (*config).clone();
+            // A deferred `REPLICAOF` counts, although it is not applied yet.
             if let Some(next) = config.replica.pending_primary.take() {
                 config.replica.primary = next;
             }

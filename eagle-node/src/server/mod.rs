@@ -18,6 +18,11 @@
 //! | `watchdog` | detects and wakes stuck cores |
 //! | `progress_bar` | loading progress on a terminal |
 //! | `shutdown` | the main thread's loop, and the steps of a shutdown |
+//!
+//! A *core* is a pinned thread that serves one shard and its own clients, and a *pool* is a shard's
+//! log file. The *mesh* carries messages between cores. With a *lender*, a thread runs a sleeping
+//! core itself instead of waking it. *Loopback* listeners let the other threads connect to the
+//! cores as clients. `shared.config()` returns a version number and the configuration.
 
 mod core_thread;
 mod http;
@@ -223,6 +228,9 @@ impl ServerNode {
         }
     }
 
+    /// Starts a node. `restore_role` applies a role that `REPLICAOF` or `FAILOVER` set in an
+    /// earlier run. In a cluster, the position recorder saves how far the pools are written, to
+    /// detect a stale copy at the next start.
     fn start_with_channel(
         mut config: Config,
         sender: Sender<MainEvent>,
@@ -460,6 +468,7 @@ fn core_config(
     pool_params: NewPoolParams,
     pool: Option<&Pool>,
 ) -> CoreConfig {
+    // An existing pool's header (its superblock) overrides the parameters for new pools.
     let superblock = pool.map(|pool| pool.file.superblock());
     let capacity_max = match config.pool_size_max {
         0 => SHARD_BYTES_MAX,
@@ -491,6 +500,7 @@ fn core_config(
         id,
         cores: config.shards,
         shard,
+        // With a pool, replies wait until the event loop reports that the writes are done.
         commit: if pool.is_some() { CommitMode::Reported } else { CommitMode::Immediate },
         peer_credit: IN_FLIGHT_REQUESTS_MAX,
         message_bytes_max: MESSAGE_BYTES_MAX,

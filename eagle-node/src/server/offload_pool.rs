@@ -1,5 +1,5 @@
-//! The thread pool that runs offloaded commands: expensive ones that would block a core
-//! ([`crate::core::offload`]).
+//! The thread pool that runs offloaded commands: expensive ones that would block a core, the thread
+//! that serves a shard ([`crate::core::offload`]).
 //!
 //! A thread is started when a job finds all others busy, up to a fixed limit. Further jobs wait in
 //! a queue. Its length is bounded, because each core runs only a few such commands at a time.

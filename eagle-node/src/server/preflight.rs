@@ -5,6 +5,9 @@
 //! profile that forbids it, and locked memory, against which rings count without CAP_IPC_LOCK.
 //! Limits are raised as far as the system allows. After that `maxclients` is lowered with a
 //! warning, as in Redis, and the cores use epoll (`resource_plan`).
+//!
+//! A *core* is a thread that serves one shard, and its *ring* is its io_uring. glommio is the
+//! executor that runs it, and has rings of its own.
 
 use std::{
     ffi::CString,
@@ -20,7 +23,7 @@ use crate::{
 };
 
 /// File descriptors per core besides its clients: four rings, five eventfds, timers, a margin, and
-/// lingering connections.
+/// connections that linger after they were closed.
 const FILES_PER_CORE: u64 = 16 + LINGERING_MAX as u64;
 /// File descriptors reserved for the rest of the process, as in Redis.
 const FILES_RESERVED: u64 = 32;

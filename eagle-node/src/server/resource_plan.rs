@@ -1,8 +1,11 @@
 //! Fits a node to what the system allows: chooses its I/O backend, and lowers the default number of
-//! shards if threads are scarce. A start and `doctor` share this, so they agree.
+//! shards if threads are scarce. Startup and `eagle-node doctor` share this, so they agree.
 //!
 //! With `io-backend auto`, the node gives up io_uring first, then the parallelism of its file
 //! operations, then shards, and finally the spare threads for replication and background jobs.
+//!
+//! A *core* is the thread that serves one shard, and a *pool* is a shard's log file. glommio is the
+//! executor that runs a core with io_uring.
 
 use super::preflight;
 use crate::{

@@ -7,10 +7,11 @@
 //!         +OK
 //! ```
 //!
-//! This keeps cores from blocking on DNS and the file system, and serializes the changes of
-//! different clients. One `CONFIG SET` applies all of its pairs or none. If several are invalid,
-//! the error is the one that Redis 7.2 reports (`src/config.c: configSetCommand`): values are set
-//! in order, `dir` is entered when it is set, and listening comes last.
+//! This keeps cores (the threads that serve clients) from blocking on DNS and the file system, and
+//! serializes the changes of different clients. One `CONFIG SET` applies all of its pairs or none.
+//! If several are invalid, the error is the one that Redis 7.2 reports (`src/config.c:
+//! configSetCommand`): values are set in order, `dir` is entered when it is set, and listening
+//! comes last.
 
 use std::{
     env,
@@ -79,6 +80,7 @@ impl ProcessSettings<'_> {
 
     /// Raises the limit of open files for this configuration's clients.
     fn raise_open_files(&self, next: &Config) -> Result<(), ConfigSetError> {
+        // Each core may listen on a TCP and a TLS port per address, and on the Unix socket.
         let possible = preflight::max_possible_clients(
             next.maxclients,
             self.handles.cores,

@@ -17,6 +17,10 @@
 //! `shutdown-timeout`, and then slow clients get it too.
 //!
 //! From: `prepareForShutdown` and `finishShutdown` of Redis 7.2 (`src/server.c`).
+//!
+//! A *core* is a thread that serves one shard; it *drains* by answering the requests that it has
+//! received. A *pool* is a shard's log file. A *group* is a primary with its replicas.
+//! `shared.config()` returns a version number and the configuration.
 
 use std::{
     sync::{
@@ -201,6 +205,8 @@ impl ServerNode {
         if is_wanted {
             self.cancel_snapshot();
             tracing::warn!("Saving the final RDB snapshot before exiting.");
+            // Without pools, writes after the snapshot would be lost. `NODE_HOLDER` means that the
+            // node itself holds the pause, not a client.
             if self.handles.shared.config().1.pool == PoolMode::None {
                 self.handles.shared.snapshots.pause_writes(SnapshotState::NODE_HOLDER);
             }
@@ -284,6 +290,7 @@ impl ServerNode {
 
     /// Requests the replicas' offsets. The required count can never be reached.
     fn request_replica_acks(&self) -> Arc<AckCounter> {
+        // `false`: as for `WAIT`, the replicas need not have synced.
         let acks = AckCounter::new(usize::MAX, false);
         // The thread only exits with the process.
         let _ = self.handles.replicas.send(ReplEvent::WaitRequest(acks.clone()));
@@ -293,6 +300,7 @@ impl ServerNode {
     /// Continues the shutdown once the replicas have caught up or timed out.
     fn wait_for_replicas(&mut self, progress: &mut ShutdownProgress) {
         let replicas = &self.handles.shared.replicas;
+        // Whether the pause of writes has taken effect on every core.
         let is_quiescent = self.handles.shutdown.for_shutdown.are_all_quiescent(self.cores);
         if !(is_quiescent && replicas.are_all_caught_up() || progress.is_overdue()) {
             progress.acks = Some(self.request_replica_acks());
@@ -340,6 +348,8 @@ impl ServerNode {
     /// Saves the replication ID and offset, if all data is synced.
     fn save_replication_state(&self) {
         let Some(pools) = &self.pools else { return };
+        // `persisted_cores` counts the cores that exited with all data synced. In a cluster, the
+        // recorder keeps a file of how far the pools are written.
         if self.handles.shutdown.persisted_cores.load(Ordering::Acquire) == self.cores
             && let Some(recorder) =
                 self.job_context.cluster.as_ref().and_then(|of| of.position_recorder.as_ref())

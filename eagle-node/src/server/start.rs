@@ -1,5 +1,9 @@
 //! Setup before a node's cores start: its directory, its numbers of shards and clients, its
 //! listeners, its pools (the shards' log files), and the cores' shared state.
+//!
+//! A *core* is a thread that serves one shard. *Loopback* listeners let other threads connect to
+//! the cores as clients. `Config::set_auto_value` sets a directive without affecting `CONFIG
+//! REWRITE`.
 
 use std::{io, sync::Arc};
 
@@ -152,6 +156,8 @@ pub(super) fn open_pools(
         if config.cluster.first_shard_port > 0 { SlotMap::Blocks } else { SlotMap::Modulo };
     let extent_bytes = extent_bytes(config.maxmemory, cores)
         .min(pool_extent_bytes_max(config.pool_size_max, cores));
+    // The pools store a digest of the `together` patterns. If it or the number of shards changes,
+    // the keys are redistributed.
     let colocation_digest =
         KeyColocation::new(&config.colocated_patterns, slot_map, cores).digest();
     let (hash_seed, pool_id) = (entropy(), entropy());
@@ -210,6 +216,8 @@ pub(super) fn create_shared(
     shared.replicas = ReplicaRegistry::new(cores);
     // This also applies to a new pool, which takes a moment to get ready.
     shared.loading = loading;
+    // An *epoch* is a round in which the cores agree on which transactions are durable on all
+    // shards.
     shared.epochs = EpochTracker::new(cores.into());
     if pool_set.is_some() && shared.config().1.cluster.is_enabled {
         shared.pool_positions = PoolPositions::new(cores);
@@ -261,7 +269,8 @@ impl WritePause for FailoverPause {
     }
 }
 
-/// Starts the replica controller. The stream that it relays goes to the node's own replicas.
+/// Starts the replica controller. It carries out `REPLICAOF` and `FAILOVER`, and relays the
+/// primary's stream to the node's own replicas.
 pub(super) fn start_replica_controller(
     loopback: &Arc<LoopbackListeners>,
     shared: &Arc<SharedState>,

@@ -1,4 +1,5 @@
-//! The watchdog on the main thread, which ensures that no core sleeps forever.
+//! The watchdog on the main thread, which ensures that no core (a thread that serves one shard)
+//! sleeps forever.
 //!
 //! ```text
 //!   the core ticks ──────────────────────────────────────────────▶ alive
@@ -8,7 +9,7 @@
 //!
 //! A core sleeps for at most a tenth of a second, and then ticks. A thread that sleeps longer has
 //! lost its wake-up, or hangs in a system call. It may still run briefly now and then, when the
-//! kernel lets it complete operations of its ring.
+//! kernel lets it complete operations of its io_uring.
 //!
 //! Invariant: a working core is never reported as stuck, however long it takes. Nor is one that is
 //! starved of CPU time, or that is paging in its log file. The supervisor detects all of these by
@@ -114,6 +115,7 @@ impl CoreWatchdog {
         for ((core, watched), ticks) in (0..).zip(&mut self.cores).zip(heartbeat.counts()) {
             let thread = watched.thread;
             let was_stuck = watched.is_stuck();
+            // A *borrowed* core is being run by another thread, so its own thread may sleep.
             watched.check(ticks, || {
                 ThreadWait::of(thread).filter(|_| !heartbeat.is_borrowed(CoreId(core)))
             });

@@ -13,6 +13,10 @@
 //! The whole pool is read, as if there were no checkpoint (the saved copy of its index). An
 //! existing checkpoint is *sound* if all its checksums match, and the pool has the same keys and
 //! values when opened with it as without.
+//!
+//! A pool starts with two copies of its header, the *superblock*. The rest is *extents*, the log's
+//! units of allocation; one is *sealed* once it takes no more records. A record is *dead* once it
+//! is replaced or deleted, and *torn* if recovery drops it from the incomplete end of the log.
 
 use std::{
     fmt::{self, Write as _},
@@ -210,7 +214,8 @@ fn check(dir: &Path) -> Result<CheckReport, PoolCheckError> {
         return Err(PoolCheckError::NoPools(dir.to_path_buf()));
     }
     let paths: Vec<PathBuf> = found.into_iter().map(|(_, path)| path).collect();
-    // A pool that cannot be opened is reported below.
+    // Multi-shard transactions that may not be durable on all of their shards are resolved as at a
+    // start. A pool that cannot be opened is reported below.
     let mut transactions = UnresolvedTransactions::scan(&paths).unwrap_or_default();
     let pools: Vec<PoolCheckReport> =
         paths.iter().map(|path| check_pool(path, &mut transactions)).collect();
@@ -255,6 +260,7 @@ fn contents(
     let (superblock, pool_bytes) = (*pool.superblock(), pool.bytes());
     let staged_bytes = stage::staged_bytes(&pool, boot_id())?;
     let config = ShardConfig { databases: u16::MAX, ..read_only_config(&pool) };
+    // Without a checkpoint, and accepting damage.
     let mut shard = Shard::with_pool(&config, pool, None, true)?;
     transactions.resolve(superblock.shard, &mut shard);
     let error = load(&mut shard).err();

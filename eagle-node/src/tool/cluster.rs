@@ -7,6 +7,9 @@
 //! | 0 | success |
 //! | 1 | the node rejects the request, or the cluster has no leader |
 //! | 2 | the node does not respond, or the arguments are invalid |
+//!
+//! The nodes form a Raft group, whose *leader* decides members and slots. A node either *votes* or
+//! only *learns* the log. The *bus* is the protocol of the cluster port.
 
 use std::{
     fmt::{self, Write as _},
@@ -200,6 +203,8 @@ impl NodeClient {
 
     fn recover(&self) -> Result<(String, u8), ClusterToolError> {
         let recovered = self.runtime.block_on(recover(&self.file, &self.bus));
+        // The inner error lists the voters that still respond, if they are a majority with this
+        // node.
         Ok(match recovered.map_err(ClusterToolError::Recovery)? {
             Ok(slots) if slots.is_empty() => {
                 ("The node is a cluster of its own now, without slots.\n".to_owned(), 0)

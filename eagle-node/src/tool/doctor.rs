@@ -11,6 +11,9 @@
 //! that a start tolerates (`machine`, `storage`). It changes nothing but its own process limits.
 //! Limits are those of whoever runs it: for the packaged service, run it as the service's user
 //! under the service's limits (`deploy/manual/install.md`).
+//!
+//! A *pool* is a shard's log file, and its *superblock* is its header. A `ResourcePlan` is the I/O
+//! backend and the number of shards that fit the system's limits.
 
 mod machine;
 mod start;
@@ -240,6 +243,7 @@ fn check_plan(plan: &Result<ResourcePlan, StartError>) -> Vec<DoctorFinding> {
 }
 
 fn check_open_files(config: &Config, shards: u16) -> DoctorFinding {
+    // Each shard's thread may listen on a TCP and a TLS port per address, and on the Unix socket.
     match preflight::max_possible_clients(config.maxclients, shards, 2 * config.bind.len() + 1) {
         Ok(clients) if clients == config.maxclients => {
             DoctorFinding::good("open files", format!("enough for {clients} clients"))

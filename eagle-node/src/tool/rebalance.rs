@@ -77,6 +77,8 @@ impl NodeClient {
                 Some((node, _)) => return Ok((format!("{node} is the primary of no group.\n"), 1)),
             };
             let weights = self.weights(topology, metric)?;
+            // `group` (a primary with its replicas) gives up all slots. `None`: any other may get
+            // some.
             let plan = topology.plan_rebalance(|slot| weights[slot.index()], group, None);
             if plan.is_empty() || rounds > 0 && metric != BalanceMetric::Slots {
                 return Ok((format_slot_counts(topology), 0));

@@ -144,6 +144,7 @@ fn scan(file: File, report: &mut SnapshotReport) -> Result<(), RdbError> {
             }
             RdbItem::Module(name) => *report.unknown.entry(name).or_default() += 1,
             RdbItem::Key(key) => {
+                // A large value must be read before the next item. Its commands are discarded.
                 match key.value {
                     KeyContent::Large => snapshot.emit_commands(&mut |_| Ok::<_, RdbError>(()))?,
                     KeyContent::Unsupported(what) => {

@@ -2,7 +2,8 @@
 //! configuration would use, and why.
 //!
 //! It makes the same decisions as a start, in the same order, and changes nothing: it takes no
-//! lock, and only opens pools (the shards' log files) to read their superblocks.
+//! lock, and only opens pools (the shards' log files) to read their superblocks (headers). A *core*
+//! is the pinned thread that serves one shard.
 
 use std::{
     fmt::Write as _,
@@ -129,6 +130,8 @@ fn describe_pool(
 }
 
 fn describe_durability(mode: PoolMode, dir: &Path) -> String {
+    // The probe returns how stores are made durable with DAX (direct access to persistent memory),
+    // or `None` without it.
     match (mode, probe_write_back(dir)) {
         (PoolMode::File, _) => "an ordinary file, as 'pool file' says".to_owned(),
         (_, Ok(Some(write_back))) => format!("DAX, stores made durable by {}", write_back.name()),

@@ -2,6 +2,9 @@
 //!
 //! A user with write-only access to a key must not learn its value. `SET` with `GET` returns it,
 //! and a comparison allows guessing it. As in Redis, unknown options require the widest access.
+//!
+//! The flags are those of `COMMAND INFO`: `RO` reads, `RW` reads and writes, `OW` overwrites and
+//! `RM` removes the key; `ACCESS` means that the client learns its value.
 
 use eagle_resp::Args;
 

@@ -121,8 +121,8 @@ pub(super) struct ExpiryArg<'a> {
 }
 
 impl ExpiryArg<'_> {
-    /// The absolute expiry time: after the epoch, and capped at the maximum that a record can
-    /// store.
+    /// The absolute expiry time: after the epoch, and capped at the 48-bit maximum that a stored
+    /// key can have.
     pub(super) fn resolve(self, now: UnixMs, spec: &CommandSpec) -> Result<UnixMs, Error> {
         let amount = integer(self.amount)?;
         let time = if amount > 0 { self.format.to_unix_ms(amount, now) } else { None };
@@ -130,7 +130,7 @@ impl ExpiryArg<'_> {
     }
 }
 
-/// Clamps a time to the range of a record: from the epoch to the 48-bit maximum.
+/// Clamps a time to the range that can be stored: from the epoch to the 48-bit maximum.
 pub(super) fn unix_ms(ms: i64) -> UnixMs {
     UnixMs(u64::try_from(ms).unwrap_or(0)).min(UnixMs::MAX)
 }

@@ -2,10 +2,14 @@
 //! block too ([`super::stream::wait`]).
 //!
 //! A handler pops what is available. If nothing is, it writes the timeout reply and records the
-//! client's timeout ([`Shard::execute_with`]). The node holds that reply back, and retries when a
-//! key is written. In a script or a transaction, the reply is sent at once.
+//! client's timeout ([`Shard::execute_with`]). The node (the server layer above the shards) holds
+//! that reply back, and retries when a key is written. In a script or a transaction, the reply is
+//! sent at once.
 //!
 //! Based on `blockingPopGenericCommand` and `blmoveGenericCommand` in `t_list.c` of Redis 7.2.
+//!
+//! Replicas get the non-blocking command: `ReplEffect::Renamed` drops the timeout at index
+//! `without`, `Popped` names only the key that was popped, and `ItemsMoved` sends a push and a pop.
 
 use eagle_resp::{Args, parse_f64};
 
@@ -248,6 +252,7 @@ fn run_or_block(
 }
 
 fn blpop(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    // The flag is `is_left`.
     run_or_block(shard, call, |shard, call| list::pop::pop_first_nonempty(shard, call, true))
 }
 
@@ -266,6 +271,7 @@ fn brpoplpush(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn blmpop(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    // `numkeys` is argument 2, after the timeout.
     run_or_block(shard, call, |shard, call| list::pop::pop_many(shard, call, 2))
 }
 
@@ -274,6 +280,7 @@ fn bzmpop(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn bzpopmin(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    // The flag is `is_max`.
     run_or_block(shard, call, |shard, call| sorted_set::pop::pop_first_nonempty(shard, call, false))
 }
 

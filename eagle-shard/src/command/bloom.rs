@@ -1,6 +1,10 @@
 //! Bloom filter commands (`BF.*`).
 //!
 //! Based on the Redis 8 reference and the RedisBloom tests, including their error messages.
+//!
+//! A filter is a *chain* of sub-filters, which grows by one when the last is full. It is stored
+//! like a hash, as named *entries* with its header and its bits. `BloomFilter` buffers the entries
+//! that a command changes, and `save` writes them.
 
 use eagle_resp::{Protocol, Reply, number::parse_f64};
 
@@ -241,6 +245,7 @@ fn save(
 ) -> Result<(), Error> {
     let entries = changes.iter().map(|(name, value)| (&name[..], &value[..]));
     shard.put_entries(&BLOOM, call.db, key, found, entries)?;
+    // Triggers `WATCH` and client-side caching, but no keyspace notification.
     shard.notify(call.db, key, KeyEvent::MODIFIED);
     Ok(())
 }

@@ -2,6 +2,8 @@
 //!
 //! Redis 8.4 has these in `SET`, `DELEX` and `DIGEST`, and Valkey 9.0 in `DELIFEQ`. The digest is
 //! the 64-bit XXH3 hash as 16 hexadecimal digits.
+//!
+//! `ReplEffect::ExpiryOrDelete` replicates a conditional delete as a plain `DEL`.
 
 use xxhash_rust::xxh3::Xxh3;
 

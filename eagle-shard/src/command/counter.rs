@@ -141,6 +141,7 @@ fn incrbyfloat(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let sum = sum.ok_or(Error::NanOrInfinity)?;
     let mut digits = Vec::new();
     sum.write(&mut digits);
+    // `Text`: as in Redis, `OBJECT ENCODING` never reports the result as `int`.
     shard.put_string(call.db, key, old, &digits, expires_at, StringEncoding::Text)?;
     shard.notify(call.db, key, KeyEvent::INCRBYFLOAT);
     call.reply.bulk(&digits);

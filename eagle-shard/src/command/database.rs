@@ -1,4 +1,7 @@
 //! Commands on whole databases: `DBSIZE`, `FLUSHDB`, `FLUSHALL` and `SWAPDB`.
+//!
+//! Each shard runs the command on its own keys (`CommandRoute::Broadcast`), and the replies are
+//! merged.
 
 use super::{
     GENERIC_DEFAULTS,
@@ -88,6 +91,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
 ];
 
 fn dbsize(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    // Keys of slots that are stored here but belong elsewhere, as in a migration, do not count.
     shard.count_foreign_keys(call.db);
     call.reply.integer(shard.visible_len(call.db) as i64);
     Ok(())

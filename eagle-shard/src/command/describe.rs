@@ -3,6 +3,10 @@
 //! Everything comes from the spec, except the ACL categories that are derived from flags. Field
 //! order and types match Redis 7.2 (`src/server.c: addReplyCommandInfo`, `addReplyCommandDocs`).
 //! Flag names are the lower-case names of the `bitflags` constants.
+//!
+//! `KeySpec::last` is either an index or a marker for how the keys are found: `AFTER_NUMKEYS` (a
+//! count precedes them), `STREAMS` (they follow that keyword), `AFTER_KEYWORD` (the key is the
+//! value of an option such as `STORE`), or `MIGRATE`.
 
 use eagle_resp::Reply;
 

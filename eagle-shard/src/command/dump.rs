@@ -93,12 +93,14 @@ fn dump(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key_at(shard, call, 1)?;
     let found = match shard.find_for_read(call.db, key, call.now) {
         Some(found) if Shard::is_expiring_hash(found) => {
+            // With no fields named, this only removes a hash whose fields have all expired.
             shard.remove_expired_fields(call.db, key, found, std::iter::empty())
         }
         found => found,
     };
     match found {
         Some(found) => {
+            // For a large JSON document this fails, and the command is rerun on a worker thread.
             shard.offload_if_expensive(found)?;
             call.reply.bulk(&shard.dump(found));
         }
@@ -156,7 +158,9 @@ fn restore(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     if ttl < 0 {
         return Err(Error::Message("ERR Invalid TTL value, must be >= 0"));
     }
-    // The idle time is recorded on the shard that owns the key, so that case is not offloaded.
+    // A long JSON payload is *offloaded*: the command is rerun on a worker thread, which does not
+    // need the old value (`false`). The idle time is recorded on the shard that owns the key, so
+    // that case is not offloaded.
     if parsed.access_info.is_none() && rdb::is_document(call.arg(3)?) {
         shard.offload_if_long_text(call.arg(3)?, false)?;
     }
@@ -176,6 +180,7 @@ fn restore(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         if let Some(access_info) = parsed.access_info {
             shard.set_access_info(call.db, key, access_info);
         }
+        // As in Redis, a replaced key gets the `new` event too.
         shard.notify_replaced((call.db, key), old);
         shard.notify(call.db, key, KeyEvent::RESTORE);
         shard.notify_overwrite(call.db, key, old);

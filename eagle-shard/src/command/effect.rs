@@ -19,7 +19,7 @@
 //!
 //! Redis before 7.4 and Valkey before 9 do not know `HPEXPIREAT`, and would abort a transaction
 //! that contains it. So it is buffered separately ([`EffectBuffer::for_newer_servers`]), and the
-//! node decides where to send it based on its replicas.
+//! node (the server layer above the shards) decides where to send it based on its replicas.
 //!
 //! Based on `propagateNow` and `rewriteClientCommandVector` of Redis 7.2.
 
@@ -83,7 +83,8 @@ impl EffectBuffer {
         self.add(&argv);
     }
 
-    /// Adds the `DEL` or `HDEL` that propagates a key or fields that the shard removed.
+    /// Adds the `DEL` or `HDEL` that propagates a key or fields that the shard removed by itself:
+    /// expired or evicted.
     pub fn add_removal(&mut self, removal: &AutoRemoval<'_>) {
         if removal.fields.is_empty() {
             self.add(&[b"DEL", removal.key]);
@@ -118,7 +119,9 @@ pub fn is_verbatim(spec: &CommandSpec, args: Args<'_>) -> bool {
     }
 }
 
-/// Whether the command inside a `#combine` is propagated verbatim.
+/// Whether the command inside a `#combine` is propagated verbatim. That internal command runs a
+/// multi-key command with values fetched from other shards: `#combine keys key... count
+/// argument...`.
 fn is_inner_verbatim(executed: &ExecutedCommand<'_>) -> bool {
     let at = 3 + executed.spec.key_indices(executed.args).count();
     let name = executed.args.get(at).unwrap_or_default();
@@ -293,6 +296,8 @@ impl Shard {
     /// Propagates the current value of a key of any type.
     pub(super) fn propagate_key(&self, db: DbId, key: &[u8], out: &mut EffectBuffer) {
         let Some(found) = self.peek_bytes(db, key).1 else { return out.add(&[b"DEL", key]) };
+        // At time 0 no field has expired, so all are visible. `RdbFormat::Plain` is the format that
+        // every Redis since 7.0 reads.
         match self.entries(&crate::value::EXPIRING_HASH, found) {
             Ok(hash) => self.propagate_ttl_hash(found, key, hash.visible_at(UnixMs(0)), out),
             Err(_) => self.propagate_payload(

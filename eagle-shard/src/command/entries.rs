@@ -3,6 +3,10 @@
 //! As in Redis, one scan returns all of a packed collection (a small one, stored in one record),
 //! whatever the cursor and `COUNT`. A large collection (one record per entry) is scanned by hash
 //! table bucket. An invalid cursor counts as the end.
+//!
+//! An *entry* is an item (a field or member) with its value or score. `items_per_entry` is 1 for a
+//! set, which has no values, and 2 otherwise. A reply is *truncated* once it exceeds the client's
+//! output limit, and is then never sent.
 
 use std::ops::ControlFlow;
 
@@ -39,6 +43,7 @@ pub(super) fn open_for_read<'s>(
 ) -> Result<Option<CollectionView<'s>>, Error> {
     match shard.find_for_read(call.db, key, call.now) {
         Some(found) if Shard::is_expiring_hash(found) => {
+            // With no fields named, this only removes a hash whose fields have all expired.
             let found = shard.remove_expired_fields(call.db, key, found, std::iter::empty());
             found.map(|found| shard.entries(type_info, found)).transpose()
         }

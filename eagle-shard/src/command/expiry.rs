@@ -1,7 +1,9 @@
 //! Key expiry commands: `EXPIRE`, `TTL`, `PERSIST` and their variants.
 //!
-//! Redis stores expiry times as 64-bit milliseconds, but records have 48 bits, so times after the
+//! Redis stores expiry times as 64-bit milliseconds, but EagleDB stores 48 bits, so times after the
 //! year 10889 are clamped. Setting an expiry that is not in the future deletes the key.
+//!
+//! `ReplEffect::ExpiryOrDelete` replicates the result: `PEXPIREAT`, `PERSIST` or `DEL`.
 
 use super::{
     GENERIC_DEFAULTS,
@@ -196,6 +198,7 @@ fn expire_generic(
         call.reply.integer(0);
         return Ok(());
     }
+    // A replica keeps the key until its primary deletes it.
     if expires_at <= call.now && !shard.exec_options.is_replicated {
         shard.remove(call.db, key, found);
         shard.notify(call.db, key, KeyEvent::DEL);
@@ -296,6 +299,7 @@ fn reply_ttl(
     ms: impl FnOnce(UnixMs, UnixMs) -> u64,
 ) -> Result<(), Error> {
     let key = first_key_at(shard, call, 1)?;
+    // `peek_key` does not count as a use of the key for LRU or LFU.
     let expires_at = peek_key(shard, call, key).map(|found| shard.expiry(found));
     call.reply.integer(match (expires_at, unit) {
         (None, _) => -2,

@@ -2,6 +2,9 @@
 //!
 //! An out-of-bounds result changes nothing, not even the expiry, unless `SATURATE` clamps it. Based
 //! on the reference and the tests of Redis 8.8.
+//!
+//! `ReplEffect::SetStrings` replicates the result as a `SET`. `StringEncoding` is what `OBJECT
+//! ENCODING` reports: `Auto` may be `int`, and `Text` never is.
 
 use std::ops::RangeInclusive;
 

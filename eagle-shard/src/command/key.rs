@@ -1,4 +1,8 @@
 //! Generic key commands: `DEL`, `EXISTS`, `TYPE`, `RENAME`, `COPY`, `MOVE` and their variants.
+//!
+//! A handler sees only keys of its own shard. For keys on several shards, `CommandRoute::Split`
+//! gives each shard its keys and sums the replies, and `MultiKeyPlan::Move` and `Copy` transfer the
+//! value with internal commands. `find_visible` is a lookup without side effects.
 
 use eagle_resp::Args;
 
@@ -173,8 +177,10 @@ fn del(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let mut count = 0;
     let is_group = call.args.len() > 2;
     if is_group {
+        // The log records of the deletions (tombstones) survive a crash together or not at all.
         shard.begin_tombstone_group(call);
     }
+    // The 1 is the distance between keys among the arguments.
     let result = for_each_key(shard, db, call.args, call.first_key_hash, 1, |shard, _, key| {
         if let Some(found) = shard.find(db, key, now) {
             shard.remove(db, key, found);
@@ -198,6 +204,7 @@ fn unlink(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 fn exists(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let mut count = 0;
     for_each_key(shard, call.db, call.args, call.first_key_hash, 1, |shard, _, key| {
+        // `peek_key` does not count as a use of the key for LRU or LFU.
         count += i64::from(peek_key(shard, call, key).is_some());
         Ok(())
     })?;

@@ -4,6 +4,9 @@
 //! prefixes, then backtrack from its last cell. As in Redis, the table (four bytes times the
 //! product of the lengths, each plus one) must fit in `proto-max-bulk-len`. Ties are broken as in
 //! Redis, so the ranges agree.
+//!
+//! With `MultiKeyPlan::Fetch`, a string on another shard is fetched before the handler runs, and
+//! `sources::strings` returns it like a local one.
 
 use eagle_resp::{Args, Reply};
 

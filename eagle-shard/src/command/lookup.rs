@@ -7,8 +7,8 @@
 //!
 //! The prefix is the first eight bytes of the name in lower case, as a `u64`. Prefix and length are
 //! hashed into an open-addressed table, which is at most a quarter full. Names are compared only if
-//! the prefixes are equal, so a lookup takes a few nanoseconds and copies nothing. Containers have
-//! few subcommands, which are searched linearly.
+//! the prefixes are equal, so a lookup takes a few nanoseconds and copies nothing. Containers (such
+//! as `CLIENT`) have few subcommands, which are searched linearly.
 
 use crate::spec::CommandSpec;
 

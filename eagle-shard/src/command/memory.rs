@@ -1,10 +1,11 @@
-//! The shard side of `MEMORY USAGE`. The node owns the specs of `MEMORY`.
+//! The shard side of `MEMORY USAGE`. The node (the server layer above the shards) owns the specs of
+//! `MEMORY`.
 
 use super::first_key_at;
 use crate::{call::Call, command::args::is_keyword, error::Error, shard::Shard};
 
-/// `MEMORY USAGE key [SAMPLES count]`: replies with the bytes of the key's records plus its share
-/// of the index. These are exact, so `SAMPLES` is ignored.
+/// `MEMORY USAGE key [SAMPLES count]`: replies with the bytes of the key's log records plus its
+/// share of the hash index. These are exact, so `SAMPLES` is ignored.
 ///
 /// # Errors
 /// The arguments are invalid.

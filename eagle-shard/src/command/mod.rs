@@ -197,7 +197,8 @@ const GENERIC_DEFAULTS: CommandSpec = CommandSpec {
     ..CommandSpec::BLANK
 };
 
-/// The first key, which is the argument at `index`. Reuses its hash if the router computed it.
+/// The first key, which is the argument at `index`. Reuses its hash if that was computed to route
+/// the command.
 #[inline]
 fn first_key_at<'a>(shard: &Shard, call: &Call<'a>, index: usize) -> Result<KeyRef<'a>, Error> {
     let bytes = call.arg(index)?;

@@ -1,7 +1,11 @@
 //! Multi-key string commands: `MGET`, `MSET`, `MSETNX` and `MSETEX`.
 //!
-//! The node splits `MGET` and `MSET` across shards by key. Here all keys are on one shard, and are
-//! prefetched in batches.
+//! The node (the server layer above the shards) splits `MGET` and `MSET` across shards by key. Here
+//! all keys are on one shard, and are prefetched in batches.
+//!
+//! `MultiKeyPlan::SetAll` checks the condition on all shards before it sets any key.
+//! `ReplEffect::SetStrings` replicates each key as a `SET`. A reply is *truncated* once it exceeds
+//! the client's output limit.
 
 use eagle_resp::{Args, OwnedArgs};
 
@@ -257,6 +261,8 @@ fn set_all(shard: &mut Shard, call: &Call<'_>, batch: &MsetBatch<'_>) -> Result<
     };
     let pairs =
         (1..args.len()).step_by(2).filter_map(|at| Some((args.get(at)?, args.get(at + 1)?)));
+    // Recovery applies a group of log records together or not at all. Without persistence this
+    // returns false, and no group is needed.
     if shard.begin_string_group(pairs)? {
         let result = for_each_key(shard, db, args, call.first_key_hash, 2, |shard, index, key| {
             let old = shard.find(db, key, now);

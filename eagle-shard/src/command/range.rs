@@ -1,4 +1,8 @@
 //! Byte-range commands on strings: `APPEND`, `STRLEN`, `GETRANGE` and `SETRANGE`.
+//!
+//! `StringEncoding` only records what `OBJECT ENCODING` reports.
+//! `CommandTraits::REPLY_IS_STORED_STRING` lets the server send a long reply straight from storage
+//! to the socket.
 
 use super::{STRING_DEFAULTS, args, first_key_at};
 use crate::{

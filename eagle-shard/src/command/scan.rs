@@ -1,7 +1,9 @@
 //! Keyspace iteration: `KEYS`, `SCAN` and `RANDOMKEY`.
 //!
-//! A shard's cursor has at most 42 bits ([`CURSOR_BITS`]), and 0 is both the start and the end. The
-//! node adds the shard number to the cursor that a client sees.
+//! A shard's cursor has at most 42 bits ([`CURSOR_BITS`]), and 0 is both the start and the end. It
+//! is a `DashCursor`, a position among the buckets of the shard's hash table. The node (the server
+//! layer above the shards) adds the shard number to the cursor that a client sees. It sends the
+//! shards the internal commands whose names begin with `#`.
 
 use std::ops::{ControlFlow, RangeInclusive};
 

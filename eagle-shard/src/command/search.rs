@@ -1,5 +1,9 @@
 //! The specs of the search commands that read indexes. [`crate::search`] implements them. The
-//! commands that change indexes belong to the node.
+//! commands that change indexes belong to the node, the server layer above the shards.
+//!
+//! With `CommandRoute::Search`, a *coordinator* on the client's core queries every shard with
+//! `#search`, and merges the responses. `search_single_shard` is the handler that does all of that
+//! on one shard. `indexes` says which argument names an index, for ACL checks.
 
 use crate::{
     search::{exec::shard_commands, search_single_shard},

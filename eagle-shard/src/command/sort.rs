@@ -2,9 +2,10 @@
 //! other keys.
 //!
 //! `BY` and `GET` name other keys by a pattern, in which an element replaces the `*`. These keys
-//! may be on any shard. The node then locks all shards, fetches the elements and the
-//! [`derived_keys`] keys, and runs the command on the fetched values
-//! ([`super::internal::sources`]).
+//! may be on any shard. The node (the server layer above the shards) then locks all shards, fetches
+//! the elements and the [`derived_keys`] keys, and runs the command on the fetched values
+//! ([`super::internal::sources`]). Replicas get the stored result in place of such a command
+//! (`ReplEffect::VerbatimUnless`).
 //!
 //! Based on `sort.c` of Redis 7.2. Strings are compared byte by byte, as Redis does in the C
 //! locale.
@@ -266,7 +267,8 @@ fn decode_fetched(value: &[u8]) -> Option<(SourceOrder, Vec<Vec<u8>>)> {
         [] => return Some((SourceOrder::Ordered, Vec::new())),
         [tag, elements @ ..] => (*tag, elements),
     };
-    // Skip the element count.
+    // A fetched value is a type tag, an 8-byte count, and length-prefixed items. In a sorted set,
+    // members and scores alternate.
     let elements = || PackedItems::from(elements, 8).map(<[u8]>::to_vec);
     match tag {
         sources::LIST_TAG => Some((SourceOrder::Ordered, elements().collect())),
@@ -287,6 +289,7 @@ fn elements(shard: &mut Shard, call: &Call<'_>) -> Result<(SourceOrder, Vec<Vec<
     let (mut elements, mut source_order) = (Vec::new(), SourceOrder::Ordered);
     let Some(found) = found else { return Ok((source_order, elements)) };
     if let Ok(list) = shard.entries(&value::LIST, found) {
+        // From index 0 on, not in reverse.
         list.for_each_list_item(0, false, |item| {
             elements.push(item.to_vec());
             ControlFlow::Continue(())
@@ -314,6 +317,7 @@ fn resolve_pattern(
         return Some(element.to_vec());
     }
     let derived_key = DerivedKey::new(pattern, element)?;
+    // A fetched value starts with a type tag, and is empty if the key is missing.
     match shard.fetched_values.derived(&derived_key.name()) {
         Some(value) => value.split_first().map(|(_, value)| value.to_vec()),
         None => read_derived(shard, call, &derived_key),

@@ -2,6 +2,11 @@
 //!
 //! `GET` and plain `SET` are the most frequent commands. They take one lookup, and copy bytes
 //! straight between the record and the request or reply.
+//!
+//! Replicas get the result: a `SET` with an absolute expiry (`ReplEffect::SetStrings`), or
+//! `PEXPIREAT`, `PERSIST` or `DEL` (`ReplEffect::ExpiryOrDelete`). The traits
+//! `REPLY_IS_STORED_STRING` and `STORES_LAST_ARG` let a long value go straight between the socket
+//! and the shard's log.
 
 use super::{
     STRING_DEFAULTS, access,

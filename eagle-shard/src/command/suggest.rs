@@ -149,6 +149,7 @@ fn for_each_with_prefix(
     prefix: &[u8],
     mut visit: impl FnMut(&[u8]) -> ControlFlow<()>,
 ) {
+    // Starts at the first member that is not below the prefix, in ascending order.
     set.for_each_from_rank(set.count_before(RankBound::Item(prefix)), false, |(member, _)| {
         if member.starts_with(prefix) { visit(member) } else { ControlFlow::Break(()) }
     });
@@ -184,7 +185,8 @@ fn add(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     if old.as_ref() != Some(&member) {
         let mut scored = ScoredMembers::default();
         scored.push(&member, 0.0);
-        // The group ensures that exactly one of the two members survives a crash.
+        // Recovery applies a group of log records together or not at all. That ensures that exactly
+        // one of the two members survives a crash.
         shard.begin_group();
         let put = shard.put_entries(&SORTED_SET, call.db, key, found, scored.entries()).map(drop);
         let result =

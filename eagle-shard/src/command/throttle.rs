@@ -28,6 +28,7 @@ use crate::{
 
 pub(super) const COMMANDS: &[CommandSpec] = &[CommandSpec {
     name: "cl.throttle",
+    // The result depends on the clock, so it is replicated as a `SET`.
     repl_effect: ReplEffect::SetStrings,
     syntax: "key max-burst:integer count period:integer [quantity:integer]",
     arity: -5,

@@ -1,7 +1,7 @@
 //! The area of a geo search: a circle or a box around a point, or a polygon.
 //!
-//! A search visits the cell of the center and its neighbors ([`SearchArea::cells`]). The cell size
-//! is chosen so that they cover the shape.
+//! A search visits the geohash cell of the center and its neighbors ([`SearchArea::cells`]). The
+//! cell size is chosen so that they cover the shape.
 //!
 //! Based on `geohash_helper.c` of Redis 7.2, with its formulas, so that distances have the same
 //! digits and results the same order. Polygons follow the Valkey 9 manual.
@@ -169,7 +169,7 @@ impl SearchArea {
         [longitude - lon_delta, latitude - lat_delta, longitude + lon_delta, latitude + lat_delta]
     }
 
-    /// The finest precision at which nine cells usually cover the shape.
+    /// The finest precision, in bits per axis, at which nine cells usually cover the shape.
     fn steps(&self) -> u8 {
         let max_distance = match self.size {
             ShapeSize::Polygon(ref vertices) => {

@@ -1,6 +1,8 @@
 //! The RDB encoding of Bloom filters, as RedisBloom writes it.
 //!
 //! From: the formats that RedisBloom reads.
+//!
+//! A filter is a *chain* of sub-filters, which grows by one when the last is full.
 
 use super::{
     format::{RdbSink, put_long_string},
@@ -55,7 +57,8 @@ pub(super) fn write(filters: &BloomFilter<'_>, out: &mut impl RdbSink) {
     module::end(out);
 }
 
-/// Reads the data after the module id, and returns it as the entries of a record.
+/// Reads the data after the module id, and returns it as EagleDB stores a filter: as name-value
+/// pairs with its header and its bits.
 pub(super) fn read(reader: &mut RdbReader<'_>, version: u64) -> Option<Vec<(Vec<u8>, Vec<u8>)>> {
     if version > VERSION {
         return None;

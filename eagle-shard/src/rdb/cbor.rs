@@ -4,6 +4,8 @@
 //! may be defined once and referenced by number later.
 //!
 //! From: RFC 8949, and RFC 8746 for arrays of numbers; the formats that RedisJSON reads.
+//!
+//! A `JsonDocument` is a flat sequence of tokens, in which `End` closes an array or an object.
 
 use super::read::RdbReader;
 use crate::value::document::{JsonDocument, JsonToken, read as text, write};

@@ -4,6 +4,8 @@
 //! metadata. From version 4 on, Redis 8.8 writes CBOR ([`super::cbor`]).
 //!
 //! From: the formats that RedisJSON reads.
+//!
+//! A `JsonDocument` is a flat sequence of tokens, in which `End` closes an array or an object.
 
 use super::{
     cbor,

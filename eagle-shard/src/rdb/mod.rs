@@ -161,7 +161,7 @@ pub enum RdbValue {
     Stream(Box<StreamValue>),
     /// A JSON document.
     Document(Box<JsonDocument>),
-    /// Bloom filters, as entries of a record.
+    /// A Bloom filter as EagleDB stores it: name-value pairs with its header and its bits.
     Bloom(Vec<(Vec<u8>, Vec<u8>)>),
 }
 
@@ -328,7 +328,8 @@ impl Shard {
             RdbValue::Stream(stream) => {
                 let changes = stream.changes();
                 if let Some(found) = old {
-                    // Reserve space first: the old value is removed only if the new one fits.
+                    // Reserve log space first: the old value is removed only if the new one fits.
+                    // That may compact the log, so the key is looked up again.
                     let bytes = self.stream_change_bytes_max(key, found, &changes);
                     self.reserve_space(bytes)?;
                     let found = self.find_after_reserve(db, key);

@@ -132,6 +132,7 @@ impl SearchDefinitions {
     /// Adds the commands of an index, unless the first, which creates it, is refused.
     fn add_index(&mut self, commands: Vec<OwnedArgs>) {
         let create = commands[0].as_args();
+        // A dry run on an empty set of index definitions.
         match IndexCatalog::default().with_command(create) {
             Ok(_) => self.commands.extend(commands),
             Err(reason) => {

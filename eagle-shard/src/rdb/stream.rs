@@ -55,6 +55,7 @@ struct GroupValue {
     name: Vec<u8>,
     last_delivered: StreamId,
     entries_read: Option<u64>,
+    /// Each consumer's name, and its seen time and active time in Unix milliseconds.
     consumers: Vec<(Vec<u8>, u64, Option<u64>)>,
     /// IDs with their consumer's number, delivery time and delivery count.
     pending: Vec<(StreamId, PendingEntry)>,
@@ -167,7 +168,7 @@ impl StreamValue {
         }
     }
 
-    /// The changes that turn an empty stream into this one.
+    /// The changes that turn an empty stream into this one, for `Shard::change_stream` to write.
     pub(super) fn changes(&self) -> StreamChanges {
         let mut stream = StreamView::new(None);
         stream.set_metadata(self.meta);
@@ -495,6 +496,7 @@ fn write_released(stream: &StreamView<'_>, out: &mut impl RdbSink) {
 /// Groups the entries into nodes, until `emit` breaks.
 fn for_each_node(stream: &StreamView<'_>, mut emit: impl FnMut(NodeWriter) -> ControlFlow<()>) {
     let mut node = NodeWriter::default();
+    // `false`: oldest first.
     stream.range(StreamId::ZERO, StreamId::MAX, false, |id, fields| {
         if node.entries == NODE_ENTRIES || node.bytes >= NODE_BYTES {
             emit(std::mem::take(&mut node))?;

@@ -12,7 +12,8 @@ use crate::{
     value::{self, CollectionView, bloom::BloomFilter, decode_score, string::StringRef},
 };
 
-/// Writes the type byte and value of a key. In an RDB file, the key's name goes between them.
+/// Writes the type byte and value of a key. In an RDB file, the key's name goes between them. Each
+/// accessor of `shard` fails for a value of another type.
 pub(super) fn value(
     shard: &Shard,
     found: FoundKey,
@@ -32,6 +33,7 @@ pub(super) fn value(
     } else if let Ok(list) = shard.entries(&value::LIST, found) {
         write_type_and_key(out, kind::LIST, key);
         put_number(out, list.len() as u64);
+        // From index 0 on, not in reverse.
         list.for_each_list_item(0, false, |item| {
             out.put_string(item);
             out.control_flow()
@@ -102,8 +104,8 @@ fn hash(
     });
 }
 
-/// The number of visible fields of a hash, and their earliest expiry, if any. Computed here because
-/// the snapshot reader has no ordered index.
+/// The number of visible fields of a hash, and their earliest expiry, if any. Computed by
+/// iterating, because the shard from which a snapshot is read has no index of fields by expiry.
 fn count_and_first_expiry(hash: CollectionView<'_>) -> (usize, Option<UnixMs>) {
     let (mut count, mut first) = (0, None);
     hash.for_each_with_expiry(|_, time| {

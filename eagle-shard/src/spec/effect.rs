@@ -57,8 +57,8 @@ pub enum ReplEffect {
         /// The index.
         first: Option<usize>,
     },
-    /// The same command, sent separately, because older servers do not know it and can do without
-    /// it.
+    /// The same command, but outside any `MULTI`, because older servers do not know it and can do
+    /// without it.
     VerbatimSeparate,
     /// `XDEL` and `XACK` of the entries that it deleted and acknowledged.
     StreamDelete {
@@ -67,7 +67,8 @@ pub enum ReplEffect {
     },
     /// The new value of each changed key.
     ChangedKeys,
-    /// The effect of the command nested in its arguments (`#combine`).
+    /// The effect of the command nested in its arguments. This is for `#combine`, the internal
+    /// command that runs a multi-key command with values fetched from other shards.
     Nested,
     /// Nothing: it is a step of another command, which is propagated instead.
     Nothing,

@@ -10,7 +10,7 @@ bitflags::bitflags! {
     pub struct CommandTraits: u8 {
         /// Changes nothing if a key that it would write exists (`RENAMENX`, `MSETNX`).
         const NO_OVERWRITE = 1 << 0;
-        /// Updates access stamps even with `CLIENT NO-TOUCH` (`TOUCH`).
+        /// Updates the keys' LRU/LFU data even with `CLIENT NO-TOUCH` (`TOUCH`).
         const ALWAYS_TOUCHES = 1 << 1;
         /// `MONITOR` shows it after the commands that it runs (`EXEC`).
         const MONITOR_LAST = 1 << 2;
@@ -20,9 +20,11 @@ bitflags::bitflags! {
         const KEEPS_CACHING = 1 << 4;
         /// Runs locally on keys of a slot that is being imported or migrated (`MIGRATE`).
         const MOVES_KEYS = 1 << 5;
-        /// Changes nothing, and its reply is one string (`GET`).
+        /// Changes nothing, and its reply is one string (`GET`). So a long one may be sent straight
+        /// from the shard's log to the socket.
         const REPLY_IS_STORED_STRING = 1 << 6;
-        /// Stores its last required argument under its key, as a string (`SET`).
+        /// Stores its last required argument under its key, as a string (`SET`). So a long one may
+        /// be received straight into the shard's log.
         const STORES_LAST_ARG = 1 << 7;
     }
 }
@@ -52,7 +54,7 @@ pub enum SecretArgs {
         /// Options, and how many arguments of each are secret.
         options: &'static [(&'static str, usize)],
     },
-    /// The values of directives that hold passwords.
+    /// The values of directives that hold passwords (`CONFIG SET`).
     Settings,
 }
 

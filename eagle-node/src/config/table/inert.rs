@@ -1,5 +1,8 @@
 //! The Redis and Valkey directives that have no effect here. Some accept only the value that turns
 //! their feature off; the others are stored and echoed.
+//!
+//! A row is `inert(name, syntax, default)`, or `unsupported` with a reason as well. `hidden` keeps
+//! it out of `CONFIG GET` patterns, and `protected` puts it under `enable-protected-configs`.
 
 use super::{DirectiveSpec, inert, unsupported};
 use crate::config::{format::ValueFormat, grammar::CustomSyntax};

@@ -1,5 +1,10 @@
 //! The directives of the modules that come with Redis 8: search, Bloom and Cuckoo filters, and time
 //! series. Names and bounds follow `redis-full.conf`.
+//!
+//! A row is `live(name, syntax, default, field, help)` for a directive that takes effect, and
+//! `long` adds its full description. `ConfigField::Search` has its name in `FT.CONFIG`. An `inert`
+//! directive is accepted but has no effect, and an `unsupported` one accepts only its default.
+//! `hidden` keeps it out of `CONFIG GET` patterns.
 
 use super::{ConfigField, DirectiveSpec, inert, live, unsupported};
 use crate::config::{format::ValueFormat, grammar::CustomSyntax};

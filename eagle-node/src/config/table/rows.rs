@@ -1,4 +1,9 @@
 //! The directives that have an effect: name, syntax, default and description.
+//!
+//! A row is `live(name, syntax, default, field, help)`, or `fixed` if `CONFIG SET` cannot change
+//! it. `long` adds the full description. With `needs_runtime`, the main thread must act on a
+//! change, such as by opening a port. `protected` puts it under `enable-protected-configs`. A
+//! *pool* is a shard's log file, and a *core* is the pinned thread that serves a shard.
 
 use super::{ConfigField, DirectiveSpec, fixed, live};
 use crate::config::{

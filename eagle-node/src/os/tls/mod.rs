@@ -1,5 +1,6 @@
 //! A client's TLS session: converts between the socket's ciphertext and the core's plaintext.
-//! rustls does no I/O itself; a core's ring carries its bytes like those of any other connection.
+//! rustls does no I/O itself; the *core* (the thread that serves the client) sends and receives its
+//! bytes like those of any other connection.
 //!
 //! ```text
 //!   socket ─▶ received ─▶ (handshaking? wait for a turn) ─▶ decrypt ─▶ Core::step(Received)

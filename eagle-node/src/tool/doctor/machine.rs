@@ -28,7 +28,7 @@ pub(super) fn kernel(release: &str) -> DoctorFinding {
     DoctorFinding::advice("kernel", found, remedy)
 }
 
-/// What a sandbox withholds from the placement of the cores.
+/// Findings if a sandbox forbids pinning the shards' threads to CPUs, or hides `/sys`.
 pub(super) fn sandbox(pinning_error: Option<io::Error>, has_sysfs: bool) -> Vec<DoctorFinding> {
     let pinning = pinning_error.map(|error| {
         let found = format!("threads may not be pinned, so the cores run unpinned: {error}");
@@ -93,7 +93,7 @@ pub(super) fn memory(maxmemory: u64, limit: Option<u64>, read: ReadFileFn<'_>) -
             );
         }
     };
-    // Connections, commits in flight and the program must fit alongside the data.
+    // Connections, writes on their way to disk and the program must fit alongside the data.
     let max = available / 10 * 8;
     let suggestion = format!(
         "set --maxmemory {}mb, which leaves a fifth for connections and commits",

@@ -93,6 +93,7 @@ fn addresses(config: &Config) -> Vec<DoctorFinding> {
         unix: "",
         ..listen_config.clone()
     };
+    // Without a TLS configuration, and with the sockets of one shard.
     if let Err(error) = ListenerSet::new(&probe_config, None, 1) {
         return vec![DoctorFinding::from_start_error(CHECK, &error)];
     }

@@ -107,7 +107,9 @@ fn check_directory(mode: PoolMode, directory: &Path) -> DoctorFinding {
     DoctorFinding::good(CHECK, format!("'{shown}': on {name}, {} MiB free", free >> 20))
 }
 
-/// The DAX finding for a directory with this much free space, if it is conclusive.
+/// The finding on DAX (direct access to persistent memory) for a directory with this much free
+/// space, if it is conclusive. `probe_write_back` returns how stores are made durable there, or
+/// `None` without DAX.
 fn check_dax(
     mode: PoolMode,
     directory: &Path,

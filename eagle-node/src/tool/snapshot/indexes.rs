@@ -1,5 +1,8 @@
 //! `eagle-node snapshot indexes FILE`: prints the search indexes of a snapshot as commands for
 //! `redis-cli`, because no snapshot carries them from EagleDB to Redis.
+//!
+//! `AUX_SEARCH` is the auxiliary field in which EagleDB stores its index definitions as commands.
+//! `RdbItem::Search` has those of a Redis, with the ones that EagleDB cannot create in `refused`.
 
 use std::{fs::File, path::Path};
 
@@ -44,6 +47,7 @@ fn index_commands(file: File) -> Result<(String, Vec<String>), RdbError> {
             }
             RdbItem::Module(name) => refused.push(format!("the data of module {name}")),
             RdbItem::Key(key) if key.value == KeyContent::Large => {
+                // A large value must be read before the next item. Its commands are discarded.
                 snapshot.emit_commands(&mut |_| Ok::<_, RdbError>(()))?;
             }
             RdbItem::End { .. } => return Ok((commands.iter().map(line).collect(), refused)),

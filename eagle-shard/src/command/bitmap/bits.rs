@@ -1,8 +1,9 @@
 //! Population count and first-bit search over a bit range of a string.
 //!
 //! Bit 0 is the highest bit of byte 0, as in all of Redis' bitmap commands. The code works on whole
-//! words, and masks the bits of the first and last byte that are outside the range. Holes of sparse
-//! strings are never read.
+//! words, and masks the bits of the first and last byte that are outside the range. A long string
+//! is visited in *pieces*, one per stored chunk. A *hole* is a piece of zeros that is not stored,
+//! and is never read.
 
 use std::ops::Range;
 

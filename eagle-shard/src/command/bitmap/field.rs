@@ -92,6 +92,8 @@ fn bitfield(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let ranges: Vec<(usize, &[u8])> = ranges.iter().map(|(at, bytes)| (*at, &bytes[..])).collect();
     let written = shard.set_ranges(call.db, key, old, &ranges);
     written.map_err(|error| discard_reply(call, reply_start, error))?;
+    // `INTERNAL` marks the key as written, without a keyspace notification and without triggering
+    // `WATCH`.
     shard.notify(call.db, key, if changes { KeyEvent::SETBIT } else { KeyEvent::INTERNAL });
     Ok(())
 }

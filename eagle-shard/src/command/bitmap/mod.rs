@@ -3,8 +3,7 @@
 //! Setting a bit writes one byte as `SETRANGE` does, so only one chunk of a long string is
 //! rewritten. `bits` counts and searches, `field` implements `BITFIELD`, and `operation` `BITOP`.
 //!
-//! Errors are detected in the order of Redis 7.2: for a missing key, `BITCOUNT` and `BITPOS` reply
-//! before they check the range.
+//! `BITCOUNT` and `BITPOS` validate their range before they look up the key.
 
 use std::ops::Range;
 
@@ -119,6 +118,7 @@ fn setbit(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     };
     let (index, shift) = (at / 8, 7 - at % 8);
     let old = shard.find(call.db, key, call.now);
+    // `is_raw`: `OBJECT ENCODING` already reports `raw`. `is_within`: the string has this byte.
     let (byte, is_raw, is_within) = match old {
         Some(found) => {
             let string = shard.string(found)?;

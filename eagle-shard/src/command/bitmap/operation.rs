@@ -1,6 +1,11 @@
 //! `BITOP`: combines strings bit by bit and stores the result.
 //!
 //! Missing strings, and those shorter than the longest, are padded with zeros.
+//!
+//! With `MultiKeyPlan::Fetch`, sources on other shards are fetched before the handler runs, and
+//! `sources::strings` returns them like local ones. A long string is visited in pieces.
+//! `ReplEffect::VerbatimUnless` replicates the result in place of the newer operations, which a
+//! replica may not know.
 
 use super::BITMAP_DEFAULTS;
 use crate::{

@@ -141,6 +141,7 @@ fn geoadd(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     if arg_count == 0 || !arg_count.is_multiple_of(3) || rules.only_new && rules.only_old {
         return Err(Error::Syntax);
     }
+    // `STEPS` is the full precision: 26 bits per axis.
     let member =
         |at| Ok((call.arg(at + 2)?, GeoCell::containing(parse_point(call, at)?, STEPS).score()));
     let members =

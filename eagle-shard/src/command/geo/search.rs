@@ -1,4 +1,9 @@
 //! `GEOSEARCH` and `GEORADIUS`: find the members in a circle, a box or a polygon.
+//!
+//! A search scans the score ranges of the geohash *cells* that cover the shape. With
+//! `MultiKeyPlan::Fetch`, a source on another shard than the destination is fetched first, and
+//! `ZsetSource` is either kind. With `ANY` the result may differ between servers, so the stored
+//! value is replicated in place of the command (`ReplEffect::VerbatimUnless`).
 
 use std::ops::ControlFlow;
 
@@ -419,6 +424,7 @@ impl GeoQuery {
             if first == set.len() || hits.len() >= limit {
                 continue;
             }
+            // `false`: in ascending order.
             set.for_each_from_rank(first, false, |member, score| {
                 if score >= scores.end || hits.len() >= limit {
                     return ControlFlow::Break(());
@@ -487,6 +493,7 @@ fn member_point(
 
 fn run_search(shard: &mut Shard, call: &mut Call<'_>, command: GeoCommand) -> Result<(), Error> {
     let key = if command == GeoCommand::SearchStore { 2 } else { 1 };
+    // `false`: a plain set is a type error.
     let set = source::open_sorted_sets(shard, call, key..key + 1, false)?.pop().flatten();
     let query = GeoQuery::parse(call, command, set.as_ref())?;
     if let Some(error) = query.validation_error(call, command) {

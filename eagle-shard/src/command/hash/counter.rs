@@ -2,6 +2,9 @@
 //!
 //! As for string counters ([`crate::command::counter`]), integers have 64 bits, floats are x87
 //! 80-bit, and a missing field counts as 0. Only the error messages differ.
+//!
+//! `ReplEffect::HashFields` replicates the field's resulting value and TTL, not the increment.
+//! `step` is the number of arguments per field.
 
 use eagle_resp::number::{self, LongDouble};
 

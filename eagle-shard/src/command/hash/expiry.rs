@@ -1,6 +1,11 @@
 //! Hash field expiry: `HEXPIRE`, `HTTL`, `HPERSIST`, `HGETEX`, `HSETEX` and `HGETDEL`.
 //!
 //! Based on `t_hash.c` of Redis 8.8.
+//!
+//! `ReplEffect::HashFields` replicates the resulting state of the named fields (`HDEL`, `HSET`,
+//! `HPEXPIREAT`); `step` is the number of arguments per field. `Shard::field_expiry` is `None` for
+//! a missing field, and `Some(None)` for one without a TTL. `Shard::field_expiry_time` is the
+//! current time, but 0 for a command from the primary, which alone decides when fields expire.
 
 use std::collections::HashSet;
 

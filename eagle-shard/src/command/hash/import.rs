@@ -1,5 +1,6 @@
 //! The shard side of `HIMPORT SET`, which writes a whole hash with field names that were declared
-//! earlier. The node owns the command's spec.
+//! earlier. The node (the server layer above the shards) keeps those names for each connection, and
+//! owns the command's spec.
 
 use super::super::first_key_at;
 use crate::{call::Call, error::Error, keyspace::change::KeyEvent, shard::Shard, value};

@@ -3,6 +3,10 @@
 //! [`crate::value::collection`] defines the storage layout. Handlers read a hash through
 //! [`CollectionView`], and only put or remove entries. [`counter`] has `HINCRBY` and
 //! `HINCRBYFLOAT`; [`scan`] has `HSCAN` and `HRANDFIELD`.
+//!
+//! `CommandTraits::BOUNDED_BY_REPLY` says that a command's running time is bounded by the length of
+//! its reply. A reply is *truncated* once it exceeds the client's output limit, and is then never
+//! sent.
 
 use eagle_resp::Args;
 

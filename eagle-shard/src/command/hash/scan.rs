@@ -23,6 +23,8 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         since: "6.2.0",
         complexity: "O(N) where N is the number of fields returned",
         summary: "Returns one or more random fields from a hash.",
+        // A negative count can make the reply arbitrarily long, so the server may sample in
+        // batches.
         route: CommandRoute::Keys(MultiKeyPlan::RandomFields),
         run: CommandRunner::Shard(hrandfield),
         ..HASH_DEFAULTS

@@ -1,4 +1,7 @@
 //! `PFDEBUG` and `PFSELFTEST`: inspect and test the registers of a HyperLogLog.
+//!
+//! A *sketch* is the bytes of a HyperLogLog. To *raise* a register is to set it to at least a
+//! value. `ReplEffect::ChangedKeys` replicates the key's new value in place of the command.
 
 use std::fmt::Write as _;
 
@@ -73,6 +76,7 @@ fn pfdebug(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
                 expires_at,
                 StringEncoding::Raw,
             )?;
+            // Marks the key as written, without a keyspace notification.
             shard.notify(call.db, key, KeyEvent::INTERNAL);
         }
         if is_keyword(subcommand, "TODENSE") {
@@ -119,6 +123,7 @@ fn pfselftest(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     dense.make_dense().ok_or(CORRUPTED)?;
     let values: Vec<u8> = (0..REGISTERS).map(|_| shard.rng.u8(..=VALUE_MAX)).collect();
     for (register, value) in values.iter().enumerate() {
+        // The last argument, the size limit of the sparse encoding, does not matter here.
         dense.raise(RegisterUpdate { register, value: *value }, 0).ok_or(CORRUPTED)?;
     }
     let mut wrong = None;
@@ -137,6 +142,7 @@ fn pfselftest(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let (seed, mut registers) = (shard.rng.u64(..), HllRegisters::default());
     for number in 0..ELEMENTS {
         let update = RegisterUpdate::for_element(&(seed ^ number).to_le_bytes());
+        // A run of one register.
         registers.raise(update.register, 1, update.value);
     }
     // Six standard errors, as in Redis.

@@ -3,6 +3,9 @@
 //! The format is that of Redis (`sketch`), so `GET` and `SET` can carry a value between the two
 //! servers. `PFCOUNT` caches the estimate in the value, as Redis does. It is still a read command:
 //! it skips the caching when writes are not allowed.
+//!
+//! To *raise* a register is to set it to at least a value. With `MultiKeyPlan::Fetch`, sources on
+//! other shards are fetched first, and `sources::strings` returns them like local ones.
 
 use super::{first_key_at, internal::sources};
 use crate::{
@@ -155,6 +158,8 @@ fn pfcount(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         None => sketch::count(bytes).ok_or(CORRUPTED)?,
     };
     let is_raw = shard.string_encoding(found) == StringEncoding::Raw;
+    // `removes_expired` is false while writes are paused. As in Redis, the value also gets the
+    // `raw` encoding.
     if (cached.is_none() || !is_raw) && shard.exec_options.removes_expired {
         let (at, estimate) = sketch::encode_cached_count(count);
         // If there is no space to cache the estimate, it is recomputed next time.

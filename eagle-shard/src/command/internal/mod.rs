@@ -1,4 +1,5 @@
-//! Internal commands, whose names begin with `#`: a node sends them to its own shards.
+//! Internal commands, whose names begin with `#`: the server sends them to its own shards, and no
+//! client can.
 
 pub mod sources;
 pub mod transfer;

@@ -1,7 +1,7 @@
 //! The input values (*sources*) of multi-key commands, on this shard or on others.
 //!
 //! A handler gets its inputs here, and need not know where they are stored. If its keys are on
-//! several shards, the node locks them all and runs two steps:
+//! several shards, the node (the server layer above the shards) locks them all and runs two steps:
 //!
 //! | command                                                   | reply                    |
 //! | --------------------------------------------------------- | ------------------------ |
@@ -75,6 +75,7 @@ fn fetch(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     if let Ok(list) = shard.entries(&value::LIST, found) {
         let mut bytes = vec![LIST_TAG];
         bytes.extend_from_slice(&(list.len() as u64).to_le_bytes());
+        // All items from index 0 on, not in reverse. Each is written with its length.
         list.for_each_list_item(0, false, |item| {
             write_item(&mut bytes, item);
             ControlFlow::Continue(())
@@ -103,6 +104,7 @@ fn combine(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let CommandRunner::Shard(run) = spec.run else { return Err(Error::Syntax) };
     for at in (0..fetched.len()).step_by(2) {
         let (name, value) = (&fetched[at], fetched[at + 1].to_vec());
+        // A name with `=` stands for a key that a `SORT` pattern names, and has no argument index.
         if name.starts_with(b"=") {
             shard.fetched_values.derived.insert(name.to_vec(), value);
         } else {

@@ -1,5 +1,6 @@
 //! Internal commands that move values between shards, or that do a long job in short steps. Only
-//! the node sends them; clients cannot.
+//! the node (the server layer above the shards) sends them; clients cannot. A large value moves in
+//! *slices*, one per command. The `copy` argument of `#import` is 1 for `COPY` and 0 for `RENAME`.
 //!
 //! | command | reply | used by |
 //! | --- | --- | --- |
@@ -101,7 +102,8 @@ fn cut(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 fn export(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key_at(shard, call, 1)?;
     let cursor = cursor(call.arg(2)?)?;
-    // `COPY` reads its source, so the first slice counts as a hit or a miss.
+    // `COPY` passes an extra argument 1. It reads its source, so the first slice counts as a hit or
+    // a miss.
     let is_read = cursor == ExportCursor::START && call.args.get(3) == Some(b"1");
     let find = if is_read { Shard::find_for_read } else { Shard::find };
     match find(shard, call.db, key, call.now) {

@@ -1,4 +1,9 @@
 //! JSON array commands (`JSON.ARR*`).
+//!
+//! A document is a flat sequence of *tokens*, and an array's `token_range` includes its start and
+//! end tokens. `edits.replace(range)` removes those tokens, and what is put next replaces them.
+//! `NeededChildren` says which elements of the array have to be loaded; its length is always known.
+//! A *legacy* path is one without `$`, and has a single result.
 
 use eagle_resp::number::parse_i64;
 

@@ -1,4 +1,9 @@
 //! Read-only JSON commands: `JSON.GET`, `JSON.TYPE`, `JSON.OBJKEYS` and others.
+//!
+//! A *legacy* path is one without `$`, and has a single result. A document is a flat sequence of
+//! *tokens*. Only the subtree under a path's `static_prefix` is loaded: its leading steps that each
+//! select at most one value. With `NeededChildren::None`, a container is loaded with its length but
+//! without its children.
 
 use eagle_resp::{Protocol, Reply};
 
@@ -316,7 +321,7 @@ fn write_expanded(node: JsonRef<'_>, options: &JsonGetOptions<'_>, reply: &mut R
 fn mget(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let (db, now, last) = (call.db, call.now, call.args.len() - 1);
     let path = path_at(call, last)?;
-    // Only a command on one key is offloaded.
+    // Only a command on one key may be *offloaded*: rerun on a worker thread if it is slow.
     shard.exec_options.may_offload = false;
     let reply = &mut call.reply;
     reply.array(last - 1);

@@ -8,6 +8,10 @@
 //! They reply with a single value, or with an error for the wrong type.
 //!
 //! Based on the Redis 8 reference and the RedisJSON tests, including their error messages.
+//!
+//! A document is a flat sequence of *tokens*. Only the subtree under a path's *prefix* is loaded:
+//! its leading steps that each select at most one value. A command on a large document or text is
+//! *offloaded*: it fails here, and is rerun on a worker thread with a copy of the document.
 
 use std::sync::Arc;
 
@@ -111,6 +115,7 @@ fn open_for_write(
 ) -> Result<Option<(FoundKey, JsonDocument)>, Error> {
     check_type(found)?;
     let Some(found) = found else { return Ok(None) };
+    // The flag is `is_read_only`.
     shard.document_at(found, prefix, false).map(|document| Some((found, document)))
 }
 

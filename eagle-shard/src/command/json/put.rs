@@ -1,4 +1,9 @@
 //! JSON commands that set, merge, delete and clear values.
+//!
+//! A document is a flat sequence of *tokens*: scalars, member names, and the starts and ends of
+//! containers. `edits.replace(range)` removes those tokens, and what is put next replaces them.
+//! Only the subtree under a path's `static_prefix` is loaded: its leading steps that each select at
+//! most one value. `MultiKeyPlan::TwoPhase` runs `CHECK_MSET` on all shards before any writes.
 
 use std::collections::HashMap;
 
@@ -226,6 +231,7 @@ fn set(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         };
     }
     let path = path_at(call, 2)?;
+    // The old document is needed unless the root is replaced.
     let value = parse_value_with(shard, call.arg(3)?, !path.is_root())?;
     let key = first_key_at(shard, call, 1)?;
     if set_value(shard, call, key, (&path, &value, condition), KeyEvent::JSON_SET)? {
@@ -248,7 +254,7 @@ fn parse_triplets<'a>(
     if !call.spec.keys_are_complete(call.args) {
         return Err(Error::Arity("json.mset"));
     }
-    // Only a command on one key is offloaded.
+    // Only a command on one key may be *offloaded*: rerun on a worker thread if it is slow.
     shard.exec_options.may_offload = false;
     let (mut parsed, mut bytes) = (Vec::new(), 0);
     // The documents after the triplets so far.
@@ -293,6 +299,8 @@ fn check(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 /// Sets all values atomically, also across a crash.
 fn mset(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let (parsed, bytes) = parse_triplets(shard, call)?;
+    // Reserves log space, which need not be contiguous. Recovery applies a group of log records
+    // together or not at all. `end_group(None)` adds no marker of a multi-shard transaction.
     shard.reserve_scattered(bytes)?;
     shard.begin_group();
     let mut result = Ok(());

@@ -1,4 +1,8 @@
 //! JSON commands that modify numbers, strings and booleans.
+//!
+//! A document is a flat sequence of *tokens*, and `edits.replace(range).put(token)` replaces a
+//! value. `NeededChildren::None` avoids loading the children of a container that the path matches.
+//! A *legacy* path is one without `$`, and has a single result.
 
 use eagle_resp::Protocol;
 

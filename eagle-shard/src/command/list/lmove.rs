@@ -7,6 +7,10 @@
 //! ```
 //!
 //! Based on `lmoveGenericCommand` in `t_list.c` of Redis 7.2, and the manual of Redis 8.10.
+//!
+//! The handlers run if both lists are on one shard. Otherwise the server uses the public methods of
+//! `ListMove` to push and pop with separate commands (`MultiKeyPlan::MoveItem`).
+//! `ReplEffect::ItemsMoved` replicates a move as such a push and pop.
 
 use eagle_resp::{Args, Reply, parse_i64};
 
@@ -217,6 +221,7 @@ pub(in crate::command) fn move_between_lists(
     };
     let range = list_move.from.range(len, list_move.count.min(len));
     let mut items = Vec::with_capacity(range.len());
+    // `false`: from head to tail.
     shard.entries(&value::LIST, found)?.for_each_list_item(range.start, false, |item| {
         items.push(item.to_vec());
         if items.len() == range.len() {
@@ -253,6 +258,8 @@ fn move_items(
         .map_or((None, 0), |(found, len)| (Some(found), len));
     let bytes = shard.push_pop_bytes_max(source, Some(found), items)
         + shard.push_pop_bytes_max(destination, old, items);
+    // Reserving log space may compact the log, so the keys are looked up again. Both changes
+    // survive a crash together or not at all.
     shard.reserve_space(bytes)?;
     shard.atomically(bytes, |shard| {
         let old =

@@ -4,6 +4,9 @@
 //! - [`search`] finds items by value.
 //!
 //! Based on `t_list.c` of Redis 7.2.
+//!
+//! `Shard::splice_list` replaces a range of indices with new items, and returns the new length.
+//! `notify_removal` also emits `del` if the list became empty.
 
 use std::ops::{ControlFlow, Range};
 
@@ -313,6 +316,7 @@ fn lrange(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let (reply, mut left) = (&mut call.reply, range.len());
     reply.array(range.len());
     if left > 0 {
+        // `false`: from head to tail.
         list.for_each_list_item(range.start, false, |item| {
             reply.bulk(item);
             left -= 1;

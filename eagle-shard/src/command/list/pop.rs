@@ -1,4 +1,8 @@
 //! `LPOP`, `RPOP` and `LMPOP`: remove items from the ends of lists.
+//!
+//! `Shard::splice_list` replaces a range of indices with new items, here with none.
+//! `notify_removal` also emits `del` if the list became empty. If the keys of `LMPOP` are on
+//! several shards, the server finds the first non-empty one (`MultiKeyPlan::PopFirst`).
 
 use std::ops::ControlFlow;
 

@@ -176,6 +176,7 @@ fn lrem(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         matches.chunk_by(|a, b| a + 1 == *b).map(|run| run[0]..run[0] + run.len()).collect();
     shard.remove_list_ranges(call.db, key, found, &runs)?;
     if !matches.is_empty() {
+        // Also emits `del` if the list became empty.
         shard.notify_removal(call.db, key, KeyEvent::LREM);
     }
     call.reply.integer(matches.len() as i64);

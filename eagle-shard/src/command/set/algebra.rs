@@ -6,8 +6,9 @@
 //! | union        | all sets                                    | the result so far            |
 //! | difference   | the first set, or all, whichever is cheaper | the other sets, or the first |
 //!
-//! The sets may be on several shards (`source`). A stored result replaces its key atomically, also
-//! across a crash.
+//! The sets may be on several shards: with `MultiKeyPlan::Fetch`, remote ones are fetched before
+//! the handler runs, and `SetSource` is either kind. A stored result replaces its key atomically,
+//! also across a crash.
 
 use std::ops::{ControlFlow, Range};
 
@@ -158,7 +159,7 @@ fn reply_members(
     let result = compute(shard, call, 1..call.args.len(), operation, usize::MAX)?;
     let reply = &mut call.reply;
     reply.set(result.len());
-    // The sender of the reply detects that it was truncated.
+    // Stops at the client's output limit. The sender of the reply detects that it was truncated.
     let _ = result.iter().try_for_each(|member| {
         reply.bulk(member);
         reply.break_if_truncated()
@@ -234,7 +235,8 @@ fn count(shard: &mut Shard, call: &mut Call<'_>, operation: SetOperation) -> Res
     Ok(())
 }
 
-/// Computes the operation on the keys at these indices. May stop once it has `members_max` members.
+/// Computes the operation on the keys at these indices. `MemberSet::push` adds a member that is
+/// known to be new, and `insert` checks first. May stop once it has `members_max` members.
 fn compute(
     shard: &mut Shard,
     call: &Call<'_>,

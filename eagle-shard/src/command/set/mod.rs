@@ -3,7 +3,7 @@
 //! - [`scan`] scans a set and samples random members;
 //! - [`algebra`] has intersection, union and difference;
 //! - [`smove`] moves a member to another set;
-//! - `distinct` collects distinct members.
+//! - `distinct` collects distinct members, and `source` opens sets that may be on other shards.
 
 use std::ops::ControlFlow;
 
@@ -158,6 +158,7 @@ fn srem(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         None => 0,
     };
     if removed > 0 {
+        // Also emits `del` if the set became empty.
         shard.notify_removal(call.db, key, KeyEvent::SREM);
     }
     call.reply.integer(removed as i64);

@@ -17,6 +17,7 @@ use crate::{
 pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "spop",
+        // Replicated as `SREM` of the popped members.
         repl_effect: ReplEffect::MembersRemoved,
         syntax: "key [count@3.2.0]",
         arity: -2,
@@ -44,6 +45,8 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
                      of the passed count.",
         summary: "Get one or multiple random members from a set",
         history: &[("2.6.0", "Added the optional `count` argument.")],
+        // A negative count can make the reply arbitrarily long, so the server may sample in
+        // batches.
         route: CommandRoute::Keys(MultiKeyPlan::RandomFields),
         run: CommandRunner::Shard(srandmember),
         ..SET_DEFAULTS
@@ -107,7 +110,9 @@ fn spop(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     if popped.len() == set.len() {
         shard.remove(call.db, key, found);
     } else if popped.len() > 0 {
-        // The space reserved before the command only covers members named in its arguments.
+        // Deletions append log records (tombstones). The space reserved before the command only
+        // covers members named in its arguments. Reserving more may compact the log, so the key is
+        // looked up again.
         shard.reserve_tombstones(value::tombstones_bytes_max(popped.iter()))?;
         let found = shard.find_after_reserve(call.db, key);
         shard.remove_entries(&value::SET, call.db, key, found, popped.iter())?;

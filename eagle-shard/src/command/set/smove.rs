@@ -1,4 +1,7 @@
 //! `SMOVE`: moves a member from one set to another.
+//!
+//! The handler runs if both sets are on one shard. Otherwise the server adds and removes the member
+//! with separate commands (`MultiKeyPlan::MoveMember`).
 
 use super::{SET_DEFAULTS, entry};
 use crate::{
@@ -41,6 +44,8 @@ fn smove(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     if is_member && from.bytes != to.bytes {
         let bytes = shard.change_bytes_max(&value::SET, from, Some(source), member)
             + shard.change_bytes_max(&value::SET, to, destination, member);
+        // Reserving log space may compact the log, so the keys are looked up again. Both changes
+        // survive a crash together or not at all.
         shard.reserve_space(bytes)?;
         let (db, member) = (call.db, std::iter::once(member));
         let begin = shard.changes_len();
@@ -51,6 +56,8 @@ fn smove(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
             shard.remove_entries(&value::SET, db, from, source, member)?;
             Ok(())
         })?;
+        // `changes` are the pending keyspace events. As in Redis, `srem` must precede the events
+        // that the writes recorded, such as `new`.
         let end = shard.changes_len();
         shard.notify_removal(db, from, KeyEvent::SREM);
         shard.move_changes_to_end(begin..end);

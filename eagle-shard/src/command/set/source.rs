@@ -1,7 +1,8 @@
 //! The input sets of a multi-key command, either local or fetched from other shards.
 //!
-//! A set fetched from another shard is a sequence of its members, encoded as in a packed
-//! (single-record) collection.
+//! A set fetched from another shard is a type tag, an 8-byte count and its members, each with its
+//! length. A small local set is *packed* into one record, without a hash table; a large one has
+//! many records and a hash table.
 
 use std::ops::{ControlFlow, Range};
 

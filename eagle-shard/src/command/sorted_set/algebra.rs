@@ -2,6 +2,9 @@
 //!
 //! Based on `zunionInterDiffGenericCommand` in `t_zset.c` of Redis 7.2, including the order in
 //! which scores are summed and errors are detected.
+//!
+//! The sets may be on several shards: with `MultiKeyPlan::Fetch`, remote ones are fetched before
+//! the handler runs, and `ZsetSource` is either kind.
 
 use std::{collections::HashMap, ops::ControlFlow};
 
@@ -253,6 +256,7 @@ fn run_operation(
         .filter(|keys| *keys <= call.args.len() - first)
         .ok_or(Error::Syntax)?;
     let seed = shard.config().seed;
+    // `true`: plain sets are accepted too, with scores of 1.
     let sets = open_sorted_sets(shard, call, first..first + keys, true)?;
     let parsed =
         ZsetOpOptions::parse(OptionParser::new(call.args, first + keys), keys, operation, output)?;
@@ -271,6 +275,7 @@ fn run_operation(
                 SortedSetOperation::Diff => KeyEvent::ZDIFFSTORE,
             };
             let members = members.iter().map(|(member, score)| (&**member, *score));
+            // The destination is argument 1.
             let count = store_members(shard, call, 1, members, event)?;
             call.reply.integer(count as i64);
         }
@@ -278,7 +283,8 @@ fn run_operation(
             let reply = &mut call.reply;
             let is_flat = parsed.with_scores && reply.protocol == Protocol::Resp2;
             reply.array(if is_flat { 2 * members.len() } else { members.len() });
-            // The sender of the reply detects that it was truncated.
+            // Stops at the client's output limit. The sender of the reply detects that it was
+            // truncated.
             let _ = members.iter().try_for_each(|(member, score)| {
                 write_member(member, *score, parsed.with_scores, reply);
                 reply.break_if_truncated()

@@ -358,6 +358,7 @@ fn zrem(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         None => 0,
     };
     if removed > 0 {
+        // Also emits `del` if the sorted set became empty.
         shard.notify_removal(call.db, key, KeyEvent::ZREM);
     }
     call.reply.integer(removed as i64);

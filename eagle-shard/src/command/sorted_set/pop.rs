@@ -1,6 +1,9 @@
 //! `ZPOPMIN`, `ZPOPMAX` and `ZMPOP`: remove the lowest or highest members of a sorted set.
 //!
 //! Based on `genericZpopCommand` and `zmpopGenericCommand` in `t_zset.c` of Redis 7.2.
+//!
+//! If the keys of `ZMPOP` are on several shards, the server finds the first non-empty one
+//! (`MultiKeyPlan::PopFirst`). `notify_removal` also emits `del` if the sorted set became empty.
 
 use std::ops::ControlFlow;
 
@@ -100,7 +103,9 @@ pub(super) fn remove_by_rank(
         shard.remove(call.db, key, found);
     } else if !removed.is_empty() {
         let members = removed.iter().map(|(member, _)| &**member);
-        // The space reserved before the command only covers members named in its arguments.
+        // Deletions append log records (tombstones). The space reserved before the command only
+        // covers members named in its arguments. Reserving more may compact the log, so the key is
+        // looked up again.
         shard.reserve_tombstones(value::tombstones_bytes_max(members.clone()))?;
         let found = shard.find_after_reserve(call.db, key);
         shard.remove_entries(&value::SORTED_SET, call.db, key, found, members)?;

@@ -5,6 +5,10 @@
 //!
 //! Based on `zrangeGenericCommand`, `genericZrangebyrankCommand` and related functions in
 //! `t_zset.c` of Redis 7.2.
+//!
+//! A `RankBound` is a position between members: `Score` and `Item` are just before that score or
+//! member, `AfterScore` and `AfterItem` just after it. A `ZsetSource` is a local sorted set, or one
+//! that was fetched from another shard for `ZRANGESTORE` (`MultiKeyPlan::Fetch`).
 
 use std::ops::{ControlFlow, Range};
 
@@ -460,6 +464,7 @@ fn zrevrangebylex(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 fn zrangestore(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let query = RangeQuery::parse(call, 3, RangeKind::Rank, false, true)?;
     let mut members: Vec<(Vec<u8>, f64)> = Vec::new();
+    // `false`: a plain set is a type error.
     if let Some(set) = source::open_sorted_sets(shard, call, 2..3, false)?.pop().flatten() {
         let (first, count) = query.resolve(&set);
         if count > 0 {
@@ -546,6 +551,7 @@ fn remove_range(shard: &mut Shard, call: &mut Call<'_>, by: RangeKind) -> Result
         RangeKind::Score => KeyEvent::ZREMRANGEBYSCORE,
         RangeKind::Lex => KeyEvent::ZREMRANGEBYLEX,
     };
+    // `false`: in ascending order.
     let removed =
         super::pop::remove_by_rank(shard, call, key, ranks.start, ranks.len(), false, event)?;
     call.reply.integer(removed.len() as i64);

@@ -24,6 +24,8 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         since: "6.2.0",
         complexity: "O(N) where N is the number of members returned",
         summary: "Returns one or more random members from a sorted set.",
+        // A negative count can make the reply arbitrarily long, so the server may sample in
+        // batches.
         route: CommandRoute::Keys(MultiKeyPlan::RandomFields),
         run: CommandRunner::Shard(zrandmember),
         ..SORTED_SET_DEFAULTS

@@ -1,7 +1,9 @@
 //! The input sorted sets of a multi-key command, either local or fetched from other shards. Where
 //! Redis also accepts plain sets, their members have the score 1.
 //!
-//! A fetched sorted set is a sequence of alternating members and scores, in sorted order.
+//! A fetched sorted set is a type tag, an 8-byte count, and alternating members and scores in
+//! sorted order, each with its length (`PackedItems`). A small local set is one record, where a
+//! lookup is a linear search; a *multi-record* one has a hash table.
 
 use std::{
     collections::HashMap,
@@ -186,6 +188,7 @@ pub(in crate::command) fn open_sorted_sets<'s>(
 pub(in crate::command) fn write_fetched(set: CollectionView<'_>, reply: &mut Reply<'_>) {
     let mut bytes = vec![TYPE_TAG];
     bytes.extend_from_slice(&(set.len() as u64).to_le_bytes());
+    // `false`: in ascending order.
     set.for_each_from_rank(0, false, |(member, score)| {
         write_item(&mut bytes, member);
         write_item(&mut bytes, score);

@@ -1,4 +1,10 @@
 //! `XCLAIM` and `XAUTOCLAIM`: transfer pending entries to another consumer.
+//!
+//! A `StreamView` buffers a command's changes, and `Shard::change_stream` writes them. A *released*
+//! entry is one that `XNACK` left without an owner; `release_order` is 0 for all others.
+//! `KeyEvent::INTERNAL` marks the key as written, without a keyspace notification.
+//! `ReplEffect::StreamClaim` replicates the resulting pending entries, whose IDs are the arguments
+//! from `first` on, or else in the reply.
 
 use std::ops::ControlFlow;
 
@@ -191,7 +197,8 @@ struct ClaimOptions {
     delivered_ms: Option<i64>,
     deliveries: Option<u64>,
     is_forced: bool,
-    /// `KEEPDELETED`: deleted entries stay pending. A snapshot may contain such entries.
+    /// `KEEPDELETED`, an EagleDB extension: deleted entries stay pending. It is used to load a
+    /// snapshot, which may contain such entries.
     keeps_deleted: bool,
     just_ids: bool,
     last: StreamId,

@@ -1,5 +1,10 @@
 //! `XDEL`, `XDELEX` and `XACKDEL`: delete stream entries by ID, and handle their references in
 //! consumer groups.
+//!
+//! A `StreamView` buffers a command's changes, and `apply_changes` writes them.
+//! `KeyEvent::INTERNAL` marks the key as written, without a keyspace notification.
+//! `ReplEffect::StreamDelete` replicates the result as `XDEL` and `XACK`; `options` is the index of
+//! the first option.
 
 use eagle_resp::{Args, parse_i64};
 

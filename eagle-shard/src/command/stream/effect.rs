@@ -1,5 +1,9 @@
 //! Propagation of stream commands that add, trim or deliver entries. They are rewritten to give the
 //! same result on every server, whatever its clock.
+//!
+//! The *effect* of a command is the commands that replicas run in its place. Those added with
+//! `add_for_newer_servers` are kept apart, because an older Redis does not know them. If a rewrite
+//! returns `None`, the whole value of the key is sent.
 
 use eagle_resp::RespValue;
 
@@ -52,6 +56,7 @@ fn propagate_added(
     out: &mut EffectBuffer,
 ) -> Option<()> {
     let (args, key) = (executed.args, &executed.args[1]);
+    // The flag is `is_xadd`.
     let options = trim::TrimOptions::parse_executed(args, true).ok()?;
     let (stream, (_, fields)) = (stream(shard, executed, key)?, options.id?);
     let (id, mut text) = (stream.metadata().last_id, IdText::default());
@@ -68,6 +73,7 @@ fn propagate_added(
         let head = [&b"XCFGSET"[..], key, b"IDMP-DURATION", duration.as_bytes()];
         out.add_for_newer_servers(&[&head[..], &[b"IDMP-MAXSIZE", ids_max.as_bytes()]].concat());
     }
+    // `IDMP` or `IDMPAUTO`: the replica records the idempotent ID too.
     if let Some((producer, _)) = options.idmp {
         let name = super::producers::idempotent_id(options.idmp, args.from(fields));
         out.add_for_newer_servers(&[b"XIDMPRECORD", key, producer, &name, id.write(&mut text)]);
@@ -83,6 +89,8 @@ fn propagate_trimmed(
 ) -> Option<()> {
     let key = &executed.args[1];
     let stream = stream(shard, executed, key)?;
+    // The IDs that the command trimmed. Empty if it only removed the oldest entries, and left the
+    // groups alone.
     let removed = &shard.removed_stream_ids[..];
     match removed.last().filter(|last| !stream.is_empty() && **last > stream.first_id()) {
         None => {

@@ -1,4 +1,7 @@
 //! `XGROUP`: creates, repositions and destroys consumer groups, and manages their consumers.
+//!
+//! A `StreamView` buffers a command's changes, and `Shard::change_stream` writes them. A group's
+//! `read` is its `entries-read` counter, `None` if unknown.
 
 use super::{STREAM_DEFAULTS, ids, reply_no_group, reply_subcommand_error, write_help};
 use crate::{
@@ -214,6 +217,7 @@ fn create(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     }
     if old.is_none() {
         let mut meta = stream.metadata();
+        // A new stream gets the configured limits for idempotent producers (`XADD ... IDMP`).
         meta.producers = shard.value_defaults.producer_settings();
         stream.set_metadata(meta);
     }

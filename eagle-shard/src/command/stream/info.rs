@@ -195,6 +195,7 @@ fn consumers(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 
 fn stream(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key_at(shard, call, 2)?;
+    // Entries per node: `stream-node-max-entries`.
     let node = shard.config().packed_limits.stream.entries_max.max(1);
     let stream = open_stream(shard, call, key)?.ok_or(Error::NoSuchKey)?;
     let has = |at: usize, name: &str| call.args.get(at).is_some_and(|arg| is_keyword(arg, name));
@@ -229,6 +230,7 @@ fn stream(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     write_integer_field("iids-duplicates", producers.duplicates as i64, reply);
     if let Some(count) = full_count {
         reply.bulk(b"entries");
+        // `false`: oldest first.
         range::write(&stream, (StreamId::ZERO, StreamId::MAX), false, count, reply);
         write_groups(&stream, count, reply);
         return Ok(());
@@ -248,7 +250,8 @@ fn stream(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// Writes the groups with up to `count` pending entries each. 0 means all.
+/// Writes the groups with up to `count` pending entries each. 0 means all. *Released* entries are
+/// those that `XNACK` left without an owner.
 fn write_groups(stream: &StreamView<'_>, count: usize, reply: &mut Reply<'_>) {
     let progress = GroupProgress::new(stream);
     reply.bulk(b"groups");

@@ -11,6 +11,10 @@
 //! - `ids` parses IDs, and `trim` the trimming options.
 //!
 //! Based on `t_stream.c` of Redis 7.2.
+//!
+//! A `StreamView` buffers a command's changes, and `Shard::change_stream` writes them.
+//! `meta.producers` has the settings and counters of idempotent producers (`IDMP`). Replicas get
+//! `XADD` with the generated ID, and `XTRIM` with the resulting length.
 
 use eagle_resp::Reply;
 
@@ -203,6 +207,8 @@ fn write_help(reply: &mut Reply<'_>, lines: &[&str]) {
     lines.iter().for_each(|line| reply.simple(line));
 }
 
+/// A command from the primary is parsed more leniently (`parse_executed`; the flag is `is_xadd`).
+/// `removed_stream_ids` passes the IDs trimmed with `DELREF` or `ACKED` to replication.
 fn xadd(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let options = match shard.exec_options.is_replicated {
         true => trim::TrimOptions::parse_executed(call.args, true)?,
@@ -230,7 +236,8 @@ fn xadd(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let mut meta = stream.metadata();
     meta.producers = old.map_or(shard.value_defaults.producer_settings(), |_| meta.producers);
     let duplicate = match sent {
-        // The primary has decided. Redis propagates a duplicate with `*`, and others with an ID.
+        // The primary has decided. Redis propagates a duplicate with `*`, and others with an ID. At
+        // time 0, no idempotent ID has expired.
         Some(sent) if shard.exec_options.is_replicated => (id == NewId::Auto && old.is_some())
             .then(|| stream.find_duplicate(sent, 0).unwrap_or(meta.last_id)),
         sent => sent.and_then(|sent| stream.find_duplicate(sent, call.now.0)),

@@ -1,4 +1,8 @@
 //! `XACK` and `XPENDING`: acknowledge and list the entries that were delivered to consumers.
+//!
+//! A `StreamView` buffers a command's changes, and `apply_changes` writes them.
+//! `KeyEvent::INTERNAL` marks the key as written, without a keyspace notification. A pending entry
+//! refers to its consumer by number. A *released* entry is one that `XNACK` left without an owner.
 
 use std::{collections::HashMap, ops::ControlFlow};
 

@@ -6,6 +6,9 @@
 //! The IDs are persisted with the stream, and are included in `DUMP` payloads and `BGSAVE` files,
 //! where EagleDB reads them and Redis and Valkey skip them. The IDs that Redis derives from fields
 //! (`IDMPAUTO`) differ from ours.
+//!
+//! `ReplEffect::VerbatimSeparate` replicates a command outside any `MULTI`, because older servers
+//! do not know it. `KeyEvent::INTERNAL` marks the key as written, without a keyspace notification.
 
 use eagle_resp::Args;
 
@@ -62,7 +65,7 @@ const OTHER_ENTRY: Error =
     Error::Message("ERR IID already exists for this producer with a different stream ID");
 
 /// The idempotent ID of an entry: the one that the producer gave, or else one derived from the
-/// fields.
+/// fields. `idmp` is the producer ID with the given ID, if any.
 pub(super) fn idempotent_id(idmp: Option<(&[u8], Option<&[u8]>)>, fields: Args<'_>) -> Vec<u8> {
     match idmp {
         None => Vec::new(),
@@ -131,7 +134,7 @@ fn xidmprecord(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     if id > stream.metadata().last_id || is_checked && !stream.contains(id) {
         return Err(Error::Message("ERR No such message in stream"));
     }
-    // An ID counts as long as it is stored, however old its entry is.
+    // An ID counts as long as it is stored, however old its entry is: at time 0, none has expired.
     match stream.find_duplicate(idmp, 0).filter(|_| is_checked) {
         Some(known) if known == id => {
             call.reply.ok();

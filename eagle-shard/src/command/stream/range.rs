@@ -1,4 +1,6 @@
 //! `XRANGE` and `XREVRANGE`, and the reply format of an entry.
+//!
+//! A reply is *truncated* once it exceeds the client's output limit, and is then never sent.
 
 use std::ops::ControlFlow;
 

@@ -1,4 +1,9 @@
 //! `XREAD` and `XREADGROUP`: deliver new entries to any reader, or each to one consumer of a group.
+//!
+//! If the streams are on several shards (`MultiKeyPlan::Streams`), the server runs one
+//! *single-stream command* per key, and merges the replies. A handler does not block: it sets
+//! `block_timeout`, and the server retries later. A `StreamView` buffers a command's changes.
+//! `KeyEvent::INTERNAL` marks the key as written, without a keyspace notification.
 
 use std::ops::{ControlFlow, Range};
 
@@ -384,6 +389,7 @@ fn xread(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         {
             write_name(key.bytes, &mut call.reply);
             let (range, limits) = ((from, StreamId::MAX), (request.count, &mut budget));
+            // `false`: oldest first.
             range::write_within(&stream, range, false, limits, &mut call.reply);
             written += 1;
         }
@@ -453,6 +459,7 @@ fn apply_all_changes(
         shard.stream_change_bytes_max(*key, shard.find_after_reserve(call.db, *key), changes)
     };
     let bytes = changed.iter().map(bytes).sum();
+    // Reserving log space may compact the log, which is why each key is looked up again.
     shard.reserve_space(bytes)?;
     shard.atomically(bytes, |shard| changed.drain(..).try_for_each(|one| change(shard, one)))
 }

@@ -4,6 +4,9 @@
 //! They are claimed before other entries, in the order of their release. `DUMP` payloads and
 //! snapshots assign them to a consumer `nobody`, because older servers cannot represent them
 //! otherwise. EagleDB reads an extra list of them, and releases them again.
+//!
+//! `ReplEffect::VerbatimSeparate` replicates the command outside any `MULTI`, because older servers
+//! do not know it. `KeyEvent::INTERNAL` marks the key as written, without a keyspace notification.
 
 use eagle_resp::{Args, parse_i64};
 

@@ -2,7 +2,8 @@
 //!
 //! With `~`, Redis trims whole nodes of at most `stream-node-max-entries` entries and
 //! `stream-node-max-bytes`. The layout differs here, but the same entries are trimmed together
-//! ([`RedisNode`]), so most commands need not trim.
+//! ([`RedisNode`]), so most commands need not trim. In `PackedLimits`, these two directives are
+//! `entries_max` and `item_bytes_max`.
 
 use std::ops::ControlFlow;
 
@@ -252,6 +253,7 @@ impl TrimSpec {
         }
         let end = if let TrimStrategy::MinId(id) = self.strategy { id } else { StreamId::MAX };
         let mut removed = Vec::new();
+        // `false`: oldest first.
         stream.range(StreamId::ZERO, StreamId::MAX, false, |id, _| {
             if removed.len() == count || id >= end {
                 return ControlFlow::Break(());

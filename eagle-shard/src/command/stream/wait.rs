@@ -1,8 +1,10 @@
 //! `BLOCK` for stream reads: a client blocks until a stream has an entry for it.
 //!
 //! The handler of `XREAD` writes the timeout reply ([`crate::command::blocking`]), and the node
-//! retries when a stream changes. It first runs [`CHECK_READY`] to check whether a retry would
-//! succeed, because many clients may block on the same stream, and a group read is a write.
+//! (the server layer above the shards) retries when a stream changes. It first runs [`CHECK_READY`]
+//! to check whether a retry would succeed, because many clients may block on the same stream, and a
+//! group read is a write. Commands whose names begin with `#` are internal: no client can send
+//! them.
 
 use eagle_resp::{Args, OwnedArgs};
 
@@ -107,6 +109,7 @@ fn reply_last_id(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 
 fn check_ready(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let request = XreadRequest::parse_either(call.args)?;
+    // Each stream comes with the ID after which it is read, `None` for `>`.
     let Some(streams) = request.streams(shard, call)? else { return Ok(()) };
     let mut ready_in_ms: Option<u64> = None;
     for (key, after) in streams {

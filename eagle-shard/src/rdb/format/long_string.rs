@@ -37,6 +37,7 @@ pub(in crate::rdb) fn put_long_string(
             }
         });
         if packed_len <= len - len / SAVINGS_DIVISOR {
+            // RDB's marker of an LZF string, which the two lengths follow.
             out.put(&[0xc3]);
             put_number(out, packed_len as u64);
             put_number(out, len as u64);
@@ -53,6 +54,7 @@ pub(in crate::rdb) fn put_long_string(
 /// Compresses a string deterministically.
 fn compress(pieces: StringPieces<'_>, emit: &mut dyn FnMut(&[u8])) {
     let (mut compressor, mut literal) = (LzfCompressor::new(), Vec::new());
+    // A block that does not shrink by at least 1 byte is written as literal runs.
     let mut emit_block = |block: &[u8]| match compressor.compress(block, 1) {
         Some(packed) => emit(packed),
         None => {

@@ -86,9 +86,10 @@ pub mod opcode {
 
 /// The auxiliary field with the record of the block before it.
 pub const AUX_BLOCK: &[u8] = b"eagle-block";
-/// The auxiliary field with the definitions of indexes.
+/// The auxiliary field with the definitions of search indexes.
 pub const AUX_SEARCH: &[u8] = b"eagle-search";
-/// The auxiliary field with the producer state of the next key, a stream.
+/// The auxiliary field with the state of the idempotent producers (`XADD ... IDMP`) of the next
+/// key, a stream.
 pub const AUX_PRODUCERS: &[u8] = b"eagle-producers";
 /// The auxiliary field with the records of all blocks.
 pub const AUX_BLOCKS: &[u8] = b"eagle-blocks";
@@ -152,7 +153,7 @@ impl BlockRecord {
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ShardCut {
-    /// The shard's pool.
+    /// The ID of the shard's pool, which is its log file.
     pub pool_id: u64,
     /// The end of its log.
     pub position: u64,

@@ -1,4 +1,8 @@
 //! The writer for RDB snapshot files.
+//!
+//! The file is Redis' RDB, divided into *blocks* that can be read independently. Each is followed
+//! by its *record*, an auxiliary field with its offset, size and checksum. A *cut* is the position
+//! of a shard's log at the time of the snapshot.
 
 use std::{
     io::{self, Write},

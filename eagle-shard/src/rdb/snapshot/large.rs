@@ -233,7 +233,8 @@ fn emit_expiring_hash<E: From<RdbError>>(
     Ok(())
 }
 
-/// Emits a stream. Returns whether its declared length was wrong.
+/// Emits a stream. `producers` is the encoded state of its idempotent producers, or empty. Returns
+/// whether its declared length was wrong.
 fn emit_stream<E: From<RdbError>>(
     source: &mut RdbSource<impl Read>,
     (key, kind): (&[u8], u8),
@@ -265,6 +266,7 @@ fn emit_stream<E: From<RdbError>>(
         }
     }
     let mut value = StreamValue::default();
+    // The raw bytes after the nodes: metadata and consumer groups.
     let end = source.take_skipped(|reader| skip::stream_end(reader, kind))?;
     let declared_len =
         stream::read_trailer(&mut RdbReader(end), kind, &mut value).ok_or_else(malformed)?;

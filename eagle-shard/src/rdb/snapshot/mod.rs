@@ -237,7 +237,8 @@ impl<R: Read> RdbParser<R> {
         let (mut expiry, mut access) = (None, None);
         loop {
             let at = source.offset();
-            // EagleDB's files have blocks, each followed by a field with its checksum.
+            // EagleDB's files have blocks, each followed by an auxiliary field with its checksum
+            // (its *record*). `block` is the offset and checksum of the bytes since the last one.
             let is_field = source.peek(1)?.first() == Some(&opcode::AUX);
             let block = if is_field { source.block() } else { (0, 0) };
             match source.byte()? {

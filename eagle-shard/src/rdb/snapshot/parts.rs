@@ -103,6 +103,7 @@ impl<R: Read> RdbParser<R> {
 
     /// Continues with another part of the same file, whose bytes are `input`.
     pub fn start_part(&mut self, part: &Range<u64>, input: R) {
+        // `true`: the input is only a part, so its end is not the end of the file.
         self.source.reset(input, part.start, true);
     }
 

@@ -1,4 +1,7 @@
 //! Finds the end of an RDB value without decoding it.
+//!
+//! `RdbLength::Special` is an RDB string encoding: 0 to 2 are integers of 1, 2 and 4 bytes, and 3
+//! is LZF. `kind` is the RDB value type.
 
 use std::io::Read;
 

@@ -6,6 +6,10 @@
 //! ```
 //!
 //! Memory grows with what is read, never with what a length claims.
+//!
+//! In EagleDB's own files, a *block* is a run of keys with its own checksum, and a *part* is a byte
+//! range that one thread reads. `RdbLength::Special` is an RDB string encoding: 0 to 2 are integers
+//! of 1, 2 and 4 bytes, and 3 is LZF.
 
 use std::io::{self, Read};
 
