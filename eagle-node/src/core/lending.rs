@@ -58,6 +58,7 @@ impl PeerRequest {
                     || matches!(spec.route, CommandRoute::Split(_))
                     || spec.time_class == TimeClass::Constant
             }
+            RequestKind::RunOnAnyKey => self.search.as_ref().is_some_and(|part| part.is_short),
             // Such calls come in sequence, and other clients wait for the locks meanwhile.
             RequestKind::RunLockedStep => !spec.keys.is_empty(),
             RequestKind::Lock

@@ -508,19 +508,29 @@ pub(crate) enum ExpressionError {
     TooLong { max: usize },
     TooDeep,
     UnknownFunction { name: String },
-    WrongArity { name: String },
+    UnsupportedFunction { name: &'static str },
+    WrongArity { name: String, arity: [usize; 2], count: usize },
 }
 
 impl Display for ExpressionError {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         match self {
             Self::Syntax { offset, near } => {
-                write!(f, "ERR Syntax error in expression at offset {offset} near '{near}'")
+                write!(f, "ERR Syntax error at offset {offset} near '{near}'")
             }
             Self::TooLong { max } => write!(f, "ERR The expressions have more than {max} bytes"),
             Self::TooDeep => f.write_str("ERR The expression is nested too deeply"),
             Self::UnknownFunction { name } => write!(f, "ERR Unknown function name '{name}'"),
-            Self::WrongArity { name } => write!(f, "ERR Invalid arguments for function '{name}'"),
+            Self::UnsupportedFunction { name } => {
+                write!(f, "ERR Function '{name}' is not supported")
+            }
+            Self::WrongArity { name, arity: [min, max], count } if min == max => {
+                write!(f, "ERR Function '{name}' expects {min} arguments, but got {count}")
+            }
+            Self::WrongArity { name, arity: [min, max], count } => write!(
+                f,
+                "ERR Function '{name}' expects between {min} and {max} arguments, but got {count}"
+            ),
         }
     }
 }
@@ -533,15 +543,29 @@ pub(crate) enum StageError {
     TooMany { stages_max: usize, groupings_max: usize },
     UnknownReducer { name: Vec<u8> },
     InvalidReducerArguments { name: Vec<u8> },
+    CountWithArguments,
+    InvalidQuantile,
+    InvalidResolution,
+    SampleTooLarge,
+    RepeatedSort,
+    ZeroValue { option: &'static str },
+    LoadAfterGroup,
+    InvalidLoadCount,
+    InvalidLoadAlias { is_alias: bool },
+    DuplicateProperty { name: Vec<u8> },
+    UnknownGroupKey { name: Vec<u8> },
+    UnknownReducerInput { name: Vec<u8> },
+    UnknownSortKey { name: Vec<u8> },
+    UnknownOperand { name: Vec<u8> },
 }
 
 impl Display for StageError {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         match self {
-            Self::MissingApplyName => f.write_str("ERR APPLY needs a name: AS"),
+            Self::MissingApplyName => f.write_str("ERR AS needs argument"),
             Self::InvalidSortKey { key } => write!(
                 f,
-                "ERR Bad arguments for SORTBY: `{}` does not begin with @",
+                "ERR MISSING ASC or DESC after sort field ({}): a property begins with @",
                 key.escape_ascii()
             ),
             Self::TooMany { stages_max, groupings_max } => write!(
@@ -555,12 +579,47 @@ impl Display for StageError {
             Self::InvalidReducerArguments { name } => {
                 write!(f, "ERR Bad arguments for {}", name.escape_ascii())
             }
+            Self::CountWithArguments => f.write_str("ERR Count accepts 0 values only"),
+            Self::InvalidQuantile => f.write_str("ERR Percentage must be between 0.0 and 1.0"),
+            Self::InvalidResolution => f.write_str("ERR Invalid resolution"),
+            Self::SampleTooLarge => f.write_str("ERR Sample size too large"),
+            Self::RepeatedSort => f.write_str(
+                "ERR Multiple SORTBY steps are not allowed. Sort multiple fields in a single step",
+            ),
+            Self::ZeroValue { option } => {
+                write!(f, "ERR Bad arguments for {option}: Value is outside acceptable bounds")
+            }
+            Self::LoadAfterGroup => {
+                f.write_str("ERR LOAD cannot be applied after projectors or reducers")
+            }
+            Self::InvalidLoadCount => {
+                f.write_str("ERR Bad arguments for LOAD: Expected number of fields or `*`")
+            }
+            Self::InvalidLoadAlias { is_alias } => f.write_str(match is_alias {
+                true => "ERR Alias for LOAD cannot be `AS`",
+                false => "ERR LOAD path AS name - must be accompanied with NAME",
+            }),
+            Self::DuplicateProperty { name } => {
+                write!(f, "ERR Property `{}` specified more than once", name.escape_ascii())
+            }
+            Self::UnknownGroupKey { name } => {
+                write!(f, "ERR No such property `{}`", name.escape_ascii())
+            }
+            Self::UnknownReducerInput { name } => {
+                write!(f, "ERR Property is not loaded: '{}'", name.escape_ascii())
+            }
+            Self::UnknownSortKey { name } => {
+                write!(f, "ERR Property `{}` not loaded nor in schema", name.escape_ascii())
+            }
+            Self::UnknownOperand { name } => {
+                write!(f, "ERR Property `{}` not loaded nor in pipeline", name.escape_ascii())
+            }
         }
     }
 }
 
 /// A valid request that fails while it runs.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) enum ExecutionError {
     OutOfMemory,
     CursorsOutOfMemory,
@@ -576,6 +635,31 @@ pub(crate) enum ExecutionError {
     NotATagField,
     NoCursorToRead,
     NoCursorToDelete,
+    MalformedResponse,
+    TooManyCombinations {
+        max: usize,
+    },
+    MissingValue {
+        name: Vec<u8>,
+    },
+    NonNumericOperand,
+    NotANumber {
+        text: Vec<u8>,
+    },
+    NotAText {
+        function: &'static str,
+        position: usize,
+    },
+    UnfinishedFormat,
+    UnknownFormatSpecifier,
+    TooFewFormatArguments,
+}
+
+impl ExecutionError {
+    /// The error for a text that is no number. It quotes only the start of a long one.
+    pub(crate) fn not_a_number(text: &[u8]) -> Self {
+        Self::NotANumber { text: text[..text.len().min(100)].to_vec() }
+    }
 }
 
 impl Display for ExecutionError {
@@ -596,6 +680,28 @@ impl Display for ExecutionError {
             Self::NotATagField => f.write_str("ERR Not a tag field"),
             Self::NoCursorToRead => f.write_str("ERR Cursor not found"),
             Self::NoCursorToDelete => f.write_str("ERR Cursor does not exist"),
+            Self::MalformedResponse => f.write_str("ERR A shard has sent a malformed result"),
+            Self::TooManyCombinations { max } => {
+                write!(f, "ERR The arrays of a row have more than {max} combinations for GROUPBY")
+            }
+            Self::MissingValue { name } => write!(
+                f,
+                "ERR Could not find the value for a parameter name, consider using EXISTS if \
+                 applicable for {}",
+                name.escape_ascii()
+            ),
+            Self::NonNumericOperand => f.write_str("ERR Could not convert value to a number"),
+            Self::NotANumber { text } => {
+                write!(f, "ERR Error converting string '{}' to number", text.escape_ascii())
+            }
+            Self::NotAText { function, position } => write!(
+                f,
+                "ERR Invalid type for argument {position} in function '{function}': expected a \
+                 string"
+            ),
+            Self::UnfinishedFormat => f.write_str("ERR Bad format string!"),
+            Self::UnknownFormatSpecifier => f.write_str("ERR Unknown format specifier passed"),
+            Self::TooFewFormatArguments => f.write_str("ERR Not enough arguments for format"),
         }
     }
 }

@@ -9,6 +9,7 @@ mod expiry;
 mod key_by_key;
 mod mixed_workload;
 mod previous_release;
+mod search;
 
 use std::{
     collections::BTreeMap,

@@ -14,14 +14,15 @@ use eagle_resp::{OwnedArgs, Reply};
 use eagle_shard::{
     command::DEL,
     slot::SlotId,
-    spec::{CommandFlags, CommandGroup, CommandSpec},
+    spec::{CommandFlags, CommandGroup, CommandSpec, CommandTraits},
 };
 
 use super::redirect::SlotRedirect;
 use crate::{
     core::{
         Core,
-        connection::Session,
+        blocked::table::WakeOn,
+        connection::{Session, StopReason},
         dispatch::context::{RequestContext, RequestMeta},
         durability::commit_gate::DurablePosition,
         rpc::message::RequestKind,
@@ -45,6 +46,7 @@ impl Core {
         result: Result<i64, String>,
         now: TurnTime,
     ) {
+        self.shared.cluster.migrations.key_moves.record();
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
         let FanOutKind::Migrate(migrated) = &fan_out.kind else { unreachable!("it is a MIGRATE") };
         let (migrated, conn, meta) = (Arc::clone(migrated), fan_out.conn, fan_out.meta);
@@ -161,4 +163,32 @@ pub(crate) fn writes_interrupted_slot(
     let is_script =
         spec.group == CommandGroup::Scripting && !spec.flags.contains(CommandFlags::READONLY);
     (spec.writes() || is_script) && shared.cluster.migrations.key_migrations.is_interrupted(slot)
+}
+
+/// Whether a command is a `MIGRATE` that must wait for a search. If so, stops its session.
+pub(super) fn waits_for_search(
+    core: &mut Core,
+    session: &mut Session,
+    spec: &CommandSpec,
+    mono_us: u64,
+) -> bool {
+    let waits = spec.traits.contains(CommandTraits::MOVES_KEYS)
+        && core.shared.cluster.migrations.key_moves.is_paused(mono_us);
+    if waits {
+        // Commands that wait for memory are retried by a short timer.
+        session.stop_reason = StopReason::AwaitsCredit;
+        core.ongoing.parked.add_client(WakeOn::Memory, session);
+        core.ongoing.schedule_memory_retry(TurnTime { mono_us, ..TurnTime::default() });
+    }
+    waits
+}
+
+/// Whether a command may use a slot that this node imports. One that restores a key counts as a
+/// move of keys.
+pub(super) fn admit_to_import(shared: &SharedState, spec: &CommandSpec, is_asking: bool) -> bool {
+    let is_restore = spec.flags.contains(CommandFlags::ASKING);
+    if is_restore {
+        shared.cluster.migrations.key_moves.record();
+    }
+    is_asking || is_restore
 }

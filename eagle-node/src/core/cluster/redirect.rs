@@ -22,7 +22,7 @@ use eagle_shard::{
     call::DbId,
     dash::HashedKey,
     slot::{SLOT_COUNT, SlotId},
-    spec::{CommandFlags, CommandGroup, CommandSpec, CommandTraits},
+    spec::{CommandGroup, CommandSpec, CommandTraits},
 };
 use smallvec::SmallVec;
 
@@ -32,7 +32,7 @@ use crate::{
     core::{
         Core,
         call::NodeHandler,
-        cluster::key_migration::writes_interrupted_slot,
+        cluster::key_migration::{admit_to_import, waits_for_search, writes_interrupted_slot},
         connection::Session,
         dispatch::context::{DecodedRequest, DispatchFlow},
         metrics::stats::ClusterAvailability,
@@ -504,6 +504,9 @@ impl Core {
                 if self.is_trivially_served(spec, resolved.key) {
                     return None;
                 }
+                if waits_for_search(self, session, spec, self.slot_view.as_ref()?.refreshed_us) {
+                    return Some(DispatchFlow::Wait);
+                }
                 command_keys(spec, args)
             };
         let redirect = self.redirect_for_keys(spec, &keys, session.slot_check)?;
@@ -602,8 +605,7 @@ impl Core {
         {
             return None;
         }
-        let serves_import =
-            is_importing && (is_asking || spec.flags.contains(CommandFlags::ASKING));
+        let serves_import = is_importing && admit_to_import(&self.shared, spec, is_asking);
         if migrating_to.is_none() && !serves_import {
             let moved = |(host, port)| SlotRedirect::Moved(slot, host, port);
             return (owner != view.me)

@@ -25,6 +25,7 @@ use crate::{
         blocked::table::WakeOn,
         call::NodeHandler,
         connection::{Session, StopReason},
+        search::consistency::DataPlacement,
     },
     shared::cluster::migration::{IncomingMigration, SlotMigrations},
     table::CommandRow,
@@ -38,6 +39,8 @@ pub(crate) struct MigrationView {
     incoming_migrations: Arc<[Arc<IncomingMigration>]>,
     /// Slots that other replication groups own, but whose keys are still stored here.
     foreign_slots: SlotSet,
+    /// The nodes that a search reads.
+    pub(crate) placement: DataPlacement,
 }
 
 impl MigrationView {
@@ -58,6 +61,9 @@ impl Core {
     /// Makes the shard hide the keys of slots that its group no longer owns.
     pub(crate) fn hide_foreign_keys(&mut self) {
         let Some(slots) = &mut self.slot_view else { return };
+        if let Some(view) = slots.view().cloned() {
+            slots.migrations.placement.refresh(&view);
+        }
         let view = slots.view();
         let foreign = view
             .and_then(|view| view.topology.leftover_slots_of(view.me))
@@ -67,6 +73,7 @@ impl Core {
             let bits = (!foreign.is_empty()).then(|| Arc::new(foreign.iter().collect()));
             let before = std::mem::replace(&mut slots.migrations.foreign_slots, foreign);
             let lost = slots.migrations.foreign_slots.without(&before);
+            self.shared.cluster.migrations.key_moves.record();
             self.shard.set_foreign_slots(bits);
             if !lost.is_empty() {
                 let lost: SlotBits = lost.iter().collect();

@@ -17,7 +17,7 @@
 use std::sync::Arc;
 
 use eagle_resp::{ArgRange, Args};
-use eagle_shard::{memory::reservation::MemoryReservation, search::ShardRequest};
+use eagle_shard::memory::reservation::MemoryReservation;
 
 use crate::{
     core::{
@@ -25,6 +25,7 @@ use crate::{
         dispatch::context::{RequestContext, RequestMeta},
         metrics::{monitor::MonitorLines, timing::SlowlogPart},
         rpc::events::PeerEvents,
+        search::SearchPart,
     },
     origin::ConnId,
 };
@@ -187,7 +188,7 @@ pub struct PeerRequest {
     /// The number of arguments.
     pub argc: u32,
     /// The request of a search coordinator, which takes the place of arguments.
-    pub search: Option<Arc<ShardRequest>>,
+    pub search: Option<Arc<SearchPart>>,
 }
 
 /// The result of a request.

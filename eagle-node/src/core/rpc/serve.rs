@@ -483,7 +483,7 @@ impl Core {
         let timer = self.metrics.call_times.start_request_timer(request, context.args);
         let executed = match &request.search {
             None => self.execute(caller, context, is_refusable, &mut bytes),
-            Some(search) => self.execute_search(caller, context, search, &mut bytes),
+            Some(part) => self.execute_search(caller, context, &part.request, &mut bytes),
         };
         if !matches!(executed, Err(NoReply::Stalled | NoReply::NeedsOffload)) {
             self.end_request_timer(from, request, context.args, timer);

@@ -11,25 +11,32 @@
 //!
 //! A search locks nothing, so writers never wait for it. Each shard starts once no transaction
 //! holds its keys. A long search runs in several rounds, and the cores serve other clients in
-//! between.
+//! between. In a cluster, it is repeated if keys move meanwhile ([`consistency`]).
 
+pub(super) mod consistency;
 pub(super) mod drop_index;
 mod memory;
+mod remote;
 
 use std::sync::{Arc, OnceLock};
 
-use eagle_resp::{Args, OwnedArgs, Protocol, Reply, number::parse_u64};
+use eagle_resp::{Args, OwnedArgs, Protocol, Reply};
 use eagle_shard::{
     call::DbId,
     command::SHARD_SEARCH,
+    memory::reservation::MemoryCounter,
     search::{
         ReceivedResponse, SEARCH_OUT_OF_MEMORY, SearchCoordinator, SearchStep, SearchTargets,
         ShardAddress, ShardRequest,
     },
-    spec::{DatabaseAccess, SearchKind},
+    spec::{CommandRoute, DatabaseAccess, SearchKind},
 };
 
-use self::memory::{SearchAdmission, SearchReservation};
+use self::{
+    consistency::{ConsistencyCheck, NodeState, SearchAttempts},
+    memory::{SearchAdmission, SearchReservation},
+    remote::{CoreSelector, decode_shard_responses, encode_shard_responses, node_states},
+};
 use super::cluster::slot_migration::is_flush;
 use crate::{
     core::{
@@ -39,10 +46,7 @@ use crate::{
         jobs::{BackgroundJob, JobTask, NodeRequests},
         rpc::message::{PeerRequest, RequestId, RequestKind},
         transaction::{
-            fan_out::{
-                FanOut, FanOutFailure, FanOutKind, internal_request_context, reply_bulk,
-                reply_elements, reply_integer,
-            },
+            fan_out::{FanOut, FanOutFailure, FanOutKind, internal_request_context, reply_bulk},
             snapshot::NO_CLIENT,
         },
     },
@@ -53,6 +57,21 @@ use crate::{
 
 /// The timeout for another node's response, in milliseconds.
 const NODE_TIMEOUT_MS: u64 = 5_000;
+
+/// How long the other shards' parts of a round may take together, in nanoseconds, if the client's
+/// thread is to run them ([`crate::core::lending`]). Waking their threads would take as long.
+const SHORT_PARTS_NS_MAX: u64 = 200_000;
+
+/// One shard's part of a round.
+#[derive(Debug)]
+pub struct SearchPart {
+    pub(crate) request: ShardRequest,
+    /// It is probably quick, since the part of the client's own shard was.
+    pub(crate) is_short: bool,
+}
+
+/// Requests, each for one shard or node.
+type SearchRound = Vec<(ShardAddress, ShardRequest)>;
 
 /// The state of a search in progress.
 #[derive(Debug)]
@@ -72,7 +91,11 @@ pub(crate) struct SearchFanOut {
     /// The memory reserved for the search coordinator.
     memory: Option<SearchReservation>,
     /// The next requests, while it waits for memory.
-    deferred: Option<Vec<(ShardAddress, ShardRequest)>>,
+    deferred: Option<SearchRound>,
+    /// In a cluster, the check that this attempt is complete.
+    check: Option<ConsistencyCheck>,
+    /// While it waits for its next attempt: the attempts so far, and the client's memory counter.
+    retry: Option<(SearchAttempts, MemoryCounter)>,
 }
 
 impl SearchFanOut {
@@ -87,6 +110,109 @@ impl SearchFanOut {
             start_us: now.mono_us,
             memory: None,
             deferred: None,
+            check: None,
+            retry: None,
+        }
+    }
+
+    /// Starts an attempt of a search. Returns its first requests, or the reply.
+    fn start(
+        core: &Core,
+        (kind, context): (SearchKind, &RequestContext<'_>),
+        (client, is_nested): (&MemoryCounter, bool),
+        attempts: Option<SearchAttempts>,
+    ) -> Result<(Box<Self>, SearchRound), Vec<u8>> {
+        let ((shards, other_primaries), now) = (core.search_targets(), context.now);
+        let includes_own = shards.iter().any(|shard| shard.is_local());
+        let targets = SearchTargets { shards, cores: core.cores, own_core: core.id.0 };
+        let protocol = context.meta.protocol;
+        let (mut coordinator, step) =
+            SearchCoordinator::start(&core.shard, kind, context.args, protocol, targets, now.unix);
+        let requests = match step {
+            SearchStep::Send(requests) => requests,
+            SearchStep::Reply(reply) => return Err(reply),
+        };
+        coordinator.set_client_memory(client);
+        let attempts = attempts.unwrap_or(SearchAttempts::new(coordinator.own_timeout_ms(), now));
+        let is_checked = coordinator.reads_documents() && !is_nested;
+        let search = Self {
+            check: is_checked
+                .then(|| ConsistencyCheck::start(core, includes_own, attempts, now))
+                .flatten(),
+            coordinator: Some(coordinator),
+            other_primaries,
+            memory: Some(SearchReservation::new(
+                &core.shared.command_memory,
+                client,
+                !is_nested,
+                now,
+            )),
+            ..Self::without_coordinator(is_nested, now)
+        };
+        Ok((Box::new(search), requests))
+    }
+
+    /// Passes the responses of a round to the coordinator, if this node has it.
+    fn handle_round(&mut self, core: &mut Core, parts: &[Vec<u8>], now: TurnTime) -> SearchStep {
+        let Some(coordinator) = &mut self.coordinator else {
+            core.update_cluster_view(now);
+            let state = NodeState::of(core);
+            return SearchStep::Reply(encode_shard_responses(&self.targets, parts, state));
+        };
+        if let Some(check) = &mut self.check {
+            check.check_round(core, node_states(&self.targets, parts, &self.other_primaries), now);
+            if check.conflict.is_some() {
+                coordinator.abandon();
+            }
+        }
+        let responses = decode_shard_responses(&self.targets, parts);
+        coordinator.set_duration(now.mono_us.saturating_sub(self.start_us));
+        coordinator.handle_responses(&mut core.shard, &responses, now.unix)
+    }
+
+    /// Ends an attempt with its reply, unless it had a conflict and is repeated.
+    fn end_attempt(
+        self,
+        core: &mut Core,
+        index: u32,
+        (parts, reply): (&[Vec<u8>], Vec<u8>),
+        now: TurnTime,
+    ) {
+        let (Some(check), Some(coordinator)) = (&self.check, &self.coordinator) else {
+            return core.end_search(index, self, parts, reply, now);
+        };
+        match check.conflict.map(|conflict| (conflict, check.retry(core, now))) {
+            None => core.end_search(index, self, parts, reply, now),
+            Some((conflict, None)) => core.end_search(index, self, parts, conflict.reply(), now),
+            Some((_, Some(attempts))) => {
+                let retry = Some((attempts, coordinator.client_memory().clone()));
+                core.cancel_shard_searches(self, parts, now);
+                let waiting = Self { retry, ..Self::without_coordinator(false, now) };
+                core.ongoing.fan_outs[index as usize].kind = FanOutKind::Search(Box::new(waiting));
+                // Commands that wait for memory are retried by a short timer.
+                core.wait_for_memory(index, now);
+            }
+        }
+    }
+
+    /// Starts the next attempt of a search.
+    fn repeat(
+        core: &mut Core,
+        index: u32,
+        (attempts, client): (SearchAttempts, MemoryCounter),
+        now: TurnTime,
+    ) {
+        core.update_cluster_view(now);
+        let FanOut { meta, args, .. } = &core.ongoing.fan_outs[index as usize];
+        let CommandRoute::Search(kind) = meta.spec.route else { unreachable!("it is a search") };
+        let (meta, args) = (*meta, args.as_args());
+        let context = RequestContext { meta, args, reply_bytes_max: usize::MAX, now };
+        match Self::start(core, (kind, &context), (&client, false), Some(attempts)) {
+            Ok((search, requests)) => core.begin_round(index, search, requests, now),
+            Err(reply) => {
+                core.count_refused_search(meta.spec, &reply);
+                core.end_search(index, Self::without_coordinator(false, now), &[], reply, now);
+            }
         }
     }
 
@@ -105,9 +231,8 @@ impl Core {
         kind: SearchKind,
     ) -> DispatchFlow {
         let row = table::row(context.meta.spec);
-        let (targets, other_primaries) = self.search_targets();
         let is_nested = session.keys_are_locked();
-        if is_nested && !other_primaries.is_empty() {
+        if is_nested && !self.search_targets().1.is_empty() {
             const NOT_IN_TRANSACTION: &[u8] =
                 b"ERR A search over several nodes cannot be part of a transaction \
                                    or script";
@@ -118,17 +243,11 @@ impl Core {
         if !self.has_credit_for_all(session, &local) {
             return DispatchFlow::Wait;
         }
-        let (mut coordinator, step) = SearchCoordinator::start(
-            &self.shard,
-            kind,
-            context.args,
-            context.meta.protocol,
-            SearchTargets { shards: targets, cores: self.cores, own_core: self.id.0 },
-            context.now.unix,
-        );
-        let requests = match step {
-            SearchStep::Send(requests) => requests,
-            SearchStep::Reply(reply) => {
+        let client = session.search_memory.get_or_insert_default();
+        let started = SearchFanOut::start(self, (kind, &context), (client, is_nested), None);
+        let (search, requests) = match started {
+            Ok(started) => started,
+            Err(reply) => {
                 self.count_refused_search(context.meta.spec, &reply);
                 session.replies.write_ready(|out| {
                     out.extend_from_slice(&reply);
@@ -137,35 +256,23 @@ impl Core {
                 return DispatchFlow::Next;
             }
         };
-        let client = session.search_memory.get_or_insert_default();
-        coordinator.set_client_memory(client);
-        let memory =
-            SearchReservation::new(&self.shared.command_memory, client, !is_nested, context.now);
-        let plan = SearchFanOut {
-            coordinator: Some(coordinator),
-            other_primaries,
-            memory: Some(memory),
-            ..SearchFanOut::without_coordinator(is_nested, context.now)
-        };
-        let plan = FanOutKind::Search(Box::new(plan));
+        let plan = FanOutKind::Search(search);
         let fan_out = self.begin_fan_out(session, &context, plan, requests.len(), true);
         self.send_search_requests(fan_out, requests, context.now);
         DispatchFlow::Stop
     }
 
-    /// Serves another node's search request: `#search core request ...`, or `*` for all cores.
+    /// Serves another node's search request: `#search cores request ...`.
     pub(crate) fn serve_remote_search(
         &mut self,
         session: &mut Session,
         args: Args<'_>,
         now: TurnTime,
     ) -> DispatchFlow {
-        let cores: Vec<CoreId> = match args.get(1).and_then(parse_u64) {
-            Some(core) => {
-                (0..self.cores).map(CoreId).filter(|id| u64::from(id.0) == core).collect()
-            }
-            None => (0..self.cores).map(CoreId).collect(),
-        };
+        self.update_cluster_view(now);
+        let selector = CoreSelector::parse(args.get(1).unwrap_or_default());
+        let cores: Vec<CoreId> =
+            (0..self.cores).filter(|core| selector.includes(*core)).map(CoreId).collect();
         if cores.is_empty() || args.len() < 3 {
             return self.reply_with_error_line(session, None, b"ERR No such core");
         }
@@ -173,8 +280,11 @@ impl Core {
             return DispatchFlow::Wait;
         }
         let request: OwnedArgs = args.iter().take(1).chain(args.iter().skip(2)).collect();
+        let key_moves = &self.shared.cluster.migrations.key_moves;
+        key_moves.pause(now.mono_us, selector.pause_ms().saturating_mul(1000));
         let request = match ShardRequest::decode(request.as_args(), self.shard.catalog()) {
-            Ok(request) => request,
+            Ok(request) if selector.takes_partial_results() => request,
+            Ok(request) => request.without_partial_results(),
             Err(response) => {
                 session.replies.write_ready(|out| {
                     let mut reply = Reply::new(out, Protocol::Resp2);
@@ -200,34 +310,31 @@ impl Core {
     /// primaries.
     fn search_targets(&self) -> (Vec<ShardAddress>, Vec<NodeId>) {
         let local = (0..self.cores).map(ShardAddress::local);
-        let Some((view, _)) = self.cluster() else { return (local.collect(), Vec::new()) };
-        let (me, topology) = (view.me, &view.topology);
-        let is_primary = topology.group_of(me).is_none_or(|group| group.primary == me);
-        let primaries = topology.groups().map(|group| group.primary);
-        let other_primaries: Vec<NodeId> =
-            primaries.filter(|id| *id != me && !topology.slots_of(*id).is_empty()).collect();
+        let (Some((view, _)), Some(slots)) = (self.cluster(), &self.slot_view) else {
+            return (local.collect(), Vec::new());
+        };
+        let primaries = slots.migrations.placement.primaries.iter().copied();
+        let other_primaries: Vec<NodeId> = primaries.filter(|id| *id != view.me).collect();
+        let is_primary = other_primaries.is_empty()
+            || view.topology.group_of(view.me).is_none_or(|group| group.primary == view.me);
         let remote = (1..).take(other_primaries.len()).map(ShardAddress::all_of_node);
         (local.filter(|_| is_primary).chain(remote).collect(), other_primaries)
     }
 
     /// Sends a round of requests: as values to this node's shards, and as commands to other nodes.
-    fn send_search_requests(
-        &mut self,
-        index: u32,
-        requests: Vec<(ShardAddress, ShardRequest)>,
-        now: TurnTime,
-    ) {
+    fn send_search_requests(&mut self, index: u32, requests: SearchRound, now: TurnTime) {
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
         let FanOutKind::Search(search) = &mut fan_out.kind else { unreachable!("it is a search") };
         search.targets = requests.iter().map(|(target, _)| *target).collect();
         search.responses = Arc::default();
+        let pause_ms = search.check.as_ref().map_or(0, |check| check.attempts.pause_ms);
         let remote: Vec<(NodeId, OwnedArgs)> = requests
             .iter()
             .filter(|(target, _)| !target.is_local())
             .map(|(target, request)| {
                 let args = request.encode();
                 let args = args.as_args();
-                let core = target.core_name();
+                let core = CoreSelector::new(*target, pause_ms).to_string();
                 let node_args =
                     args.iter().take(1).chain([core.as_bytes()]).chain(args.iter().skip(1));
                 (search.other_primaries[usize::from(target.node) - 1], node_args.collect())
@@ -252,20 +359,28 @@ impl Core {
         // A transaction that has locked all keys must not wait for them.
         let kind = if is_nested { RequestKind::RunLockedStep } else { RequestKind::RunOnAnyKey };
         let meta = RequestMeta { spec: &SHARD_SEARCH, first_key: None, ..meta };
-        for (part, (to, search)) in (0..).zip(requests).filter(|(_, (to, _))| to.is_local()) {
+        let mut local: Vec<_> = (0..).zip(requests).filter(|(_, (to, _))| to.is_local()).collect();
+        // As in `request_part`, this core runs its own part at once.
+        local.sort_by_key(|(_, (to, _))| to.core != self.id.0);
+        let (others, mut is_short) = (local.len().saturating_sub(1) as u64, false);
+        for (part, (to, request)) in local {
             let request_id = RequestId::FanOut { fan_out: index, part };
-            let search = Some(Arc::new(search));
+            let search = Some(Arc::new(SearchPart { request, is_short }));
             let request =
                 PeerRequest { request_id, conn, kind, meta, first_arg: 0, argc: 0, search };
             let link = &mut self.peers.links[usize::from(to.core)];
             link.expect_response(0);
-            if to.core == self.id.0 && !is_nested {
-                // As in `request_part`, this core runs its own part at once.
-                self.serve_request(self.id, &request, Args::EMPTY, now);
-                self.end_fan_out_sample(index, meta.spec, Args::EMPTY);
-            } else {
+            if to.core != self.id.0 || is_nested {
                 link.outbox.add_typed_request(request);
+                continue;
             }
+            let start_ns = (others > 0).then(|| self.metrics.timing.now_ns());
+            self.serve_request(self.id, &request, Args::EMPTY, now);
+            is_short = self.ongoing.locks.is_empty()
+                && start_ns.is_some_and(|start_ns| {
+                    (self.metrics.timing.now_ns() - start_ns) * others <= SHORT_PARTS_NS_MAX
+                });
+            self.end_fan_out_sample(index, meta.spec, Args::EMPTY);
         }
     }
 
@@ -325,17 +440,13 @@ impl Core {
             return self.end_fan_out(&fan_out, rejection);
         } else if let Some(requests) = search.deferred.take() {
             return self.begin_round(index, search, requests, now);
-        } else if let Some(coordinator) = &mut search.coordinator {
-            let responses = decode_shard_responses(&search.targets, &parts);
-            coordinator.set_duration(now.mono_us.saturating_sub(search.start_us));
-            match coordinator.handle_responses(&mut self.shard, &responses, now.unix) {
-                SearchStep::Reply(reply) => reply,
-                SearchStep::Send(requests) => {
-                    return self.begin_round(index, search, requests, now);
-                }
-            }
+        } else if let Some(retry) = search.retry.take() {
+            return SearchFanOut::repeat(self, index, retry, now);
         } else {
-            encode_shard_responses(&search.targets, &parts)
+            return match search.handle_round(self, &parts, now) {
+                SearchStep::Reply(reply) => search.end_attempt(self, index, (&parts, reply), now),
+                SearchStep::Send(requests) => self.begin_round(index, search, requests, now),
+            };
         };
         self.end_search(index, *search, &parts, reply, now);
     }
@@ -345,7 +456,7 @@ impl Core {
         &mut self,
         index: u32,
         mut search: Box<SearchFanOut>,
-        requests: Vec<(ShardAddress, ShardRequest)>,
+        requests: SearchRound,
         now: TurnTime,
     ) {
         let (Some(coordinator), Some(memory)) = (&mut search.coordinator, &mut search.memory)
@@ -503,40 +614,4 @@ impl Core {
 /// The reply to a search for which there is no memory.
 fn out_of_memory() -> Vec<u8> {
     format!("-{SEARCH_OUT_OF_MEMORY}\r\n").into_bytes()
-}
-
-/// Decodes the response of each shard.
-fn decode_shard_responses<'p>(
-    targets: &[ShardAddress],
-    parts: &'p [Vec<u8>],
-) -> Vec<ReceivedResponse<'p>> {
-    let mut responses = Vec::new();
-    for (request_index, (target, part)) in targets.iter().zip(parts).enumerate() {
-        if target.is_local() {
-            let response = reply_bulk(part).unwrap_or_default();
-            responses.push(ReceivedResponse { request: request_index, shard: *target, response });
-            continue;
-        }
-        let mut cores = reply_elements(part);
-        while let (Some(core), Some(response)) = (cores.next(), cores.next()) {
-            let target = ShardAddress { node: target.node, core: reply_integer(core) as u16 };
-            responses.push(ReceivedResponse {
-                request: request_index,
-                shard: target,
-                response: reply_bulk(response).unwrap_or_default(),
-            });
-        }
-    }
-    responses
-}
-
-/// Encodes this node's shard responses for another node, each preceded by its core's index.
-fn encode_shard_responses(targets: &[ShardAddress], parts: &[Vec<u8>]) -> Vec<u8> {
-    let mut out = Vec::new();
-    Reply::new(&mut out, Protocol::Resp2).array(2 * parts.len());
-    for (target, part) in targets.iter().zip(parts) {
-        Reply::new(&mut out, Protocol::Resp2).integer(i64::from(target.core));
-        out.extend_from_slice(part);
-    }
-    out
 }

@@ -7,6 +7,7 @@
 //!                                         └─▶ flushed: a client has removed some of them
 //! ```
 
+pub mod key_moves;
 pub mod keys;
 
 use std::{
@@ -19,7 +20,7 @@ use std::{
 
 use eagle_shard::slot::SlotBits;
 
-use self::keys::KeyMigrations;
+use self::{key_moves::KeyMoves, keys::KeyMigrations};
 use super::ClusterView;
 use crate::{
     shared::published::RcuCell,
@@ -147,6 +148,8 @@ pub struct SlotMigrations {
     statuses: RcuCell<Arc<Vec<MigrationStatus>>>,
     /// Slots that migrate key by key.
     pub key_migrations: KeyMigrations,
+    /// How often keys have entered or left this node, by either kind of migration.
+    pub key_moves: KeyMoves,
 }
 
 impl Default for SlotMigrations {
@@ -157,6 +160,7 @@ impl Default for SlotMigrations {
             incoming: RcuCell::new(Arc::from([])),
             statuses,
             key_migrations: KeyMigrations::default(),
+            key_moves: KeyMoves::default(),
         }
     }
 }

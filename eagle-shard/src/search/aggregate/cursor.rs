@@ -31,18 +31,23 @@ pub(crate) struct AggregateCursor {
     default_count: usize,
     idle_ms: u64,
     last_used: UnixMs,
+    /// The search timed out, so the rows are incomplete.
+    timed_out: bool,
     memory: MemoryReservation,
 }
 
 impl AggregateCursor {
-    /// Takes the next rows. Writes whether there are more, and then the rows as a list.
+    /// Takes the next rows. Writes whether there are more, the rows as a list, and whether the
+    /// search timed out. A count becomes the default of later reads.
     pub(crate) fn read_rows(&mut self, count: Option<usize>, now: UnixMs, wire: &mut WireWriter) {
         self.last_used = now;
-        let count = count.unwrap_or(self.default_count).min(self.rows.len());
+        self.default_count = count.filter(|count| *count > 0).unwrap_or(self.default_count);
+        let count = self.default_count.min(self.rows.len());
         wire.byte(u8::from(count < self.rows.len())).number(count as u64);
         let start = wire.0.len();
         self.rows.drain(..count).for_each(|row| wire.0.extend_from_slice(&row));
         self.memory.resize(self.memory.bytes() - (wire.0.len() - start));
+        wire.byte(u8::from(self.timed_out));
     }
 
     /// Whether all rows were returned.
@@ -66,6 +71,7 @@ impl Shard {
         index_id: u64,
         rows: Vec<ResultRow>,
         (default_count, idle_ms): (usize, u64),
+        timed_out: bool,
         client: &MemoryCounter,
     ) -> Result<u64, ExecutionError> {
         self.drop_abandoned_searches();
@@ -93,6 +99,7 @@ impl Shard {
             default_count,
             idle_ms,
             last_used: self.now,
+            timed_out,
             memory,
         });
         Ok(id)

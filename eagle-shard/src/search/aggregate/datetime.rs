@@ -43,8 +43,39 @@ fn days_from_epoch(year: i64, month: i64, day: i64) -> i64 {
     era * 146_097 + day_of_era - 719_468
 }
 
+/// The format that a conversion such as `%F` stands for, in the C locale.
+fn expansion(conversion: char) -> Option<&'static str> {
+    Some(match conversion {
+        'F' => "%Y-%m-%d",
+        'T' | 'X' => "%H:%M:%S",
+        'D' | 'x' => "%m/%d/%y",
+        'R' => "%H:%M",
+        'r' => "%I:%M:%S %p",
+        'c' => "%a %b %e %H:%M:%S %Y",
+        'n' => "\n",
+        't' => "\t",
+        _ => return None,
+    })
+}
+
+/// Finds the name that a text starts with, whole or in three letters. Returns its position, and the
+/// rest of the text.
+fn parse_name<'t>(text: &'t str, names: &[&str]) -> Option<(usize, &'t str)> {
+    let after = |name: &str| {
+        let (start, rest) = text.split_at_checked(name.len())?;
+        start.eq_ignore_ascii_case(name).then_some(rest)
+    };
+    let short = |name: &str| after(name.get(..3)?);
+    (0..).zip(names).find_map(|(at, name)| Some((at, after(name).or_else(|| short(name))?)))
+}
+
 impl UtcDate {
-    pub(super) fn from_unix(seconds: i64) -> Self {
+    /// The date of a timestamp. `None` if its year would overflow.
+    pub(super) fn from_timestamp(seconds: f64) -> Option<Self> {
+        (seconds.abs() < 1e16).then(|| Self::from_unix(seconds as i64))
+    }
+
+    fn from_unix(seconds: i64) -> Self {
         let shifted = seconds.div_euclid(SECONDS_PER_DAY) + 719_468;
         let (era, day_of_era) = (shifted.div_euclid(146_097), shifted.rem_euclid(146_097));
         let leaps = day_of_era / 1460 - day_of_era / 36_524 + day_of_era / 146_096;
@@ -71,6 +102,16 @@ impl UtcDate {
         days_from_epoch(self.year, self.month, self.day) - days_from_epoch(self.year, 1, 1)
     }
 
+    /// The Thursday of its week, which decides the year and number of the week in ISO 8601.
+    fn thursday(self) -> Self {
+        Self::from_unix(self.unix_seconds() + (3 - (self.weekday() + 6) % 7) * SECONDS_PER_DAY)
+    }
+
+    /// The number of its week, if the first week of the year starts on this weekday.
+    fn week(self, first_weekday: i64) -> i64 {
+        (self.day_of_year() + 7 - (self.weekday() + 7 - first_weekday) % 7) / 7
+    }
+
     /// Formats the date like `strftime`.
     pub(super) fn format(self, format: &str) -> String {
         let (hour, minute, second) =
@@ -94,9 +135,17 @@ impl UtcDate {
                 Some('S') => format!("{second:02}"),
                 Some('p') => if hour < 12 { "AM" } else { "PM" }.to_owned(),
                 Some('j') => format!("{:03}", self.day_of_year() + 1),
-                Some('F') => self.format("%Y-%m-%d"),
-                Some('T') => self.format("%H:%M:%S"),
-                Some('D') => self.format("%m/%d/%y"),
+                Some('C') => format!("{:02}", self.year / 100),
+                Some('k') => format!("{hour:2}"),
+                Some('l') => format!("{:2}", (hour + 11) % 12 + 1),
+                Some('P') => self.format("%p").to_lowercase(),
+                Some('w') => self.weekday().to_string(),
+                Some('u') => ((self.weekday() + 6) % 7 + 1).to_string(),
+                Some('U') => format!("{:02}", self.week(0)),
+                Some('W') => format!("{:02}", self.week(1)),
+                Some('V') => format!("{:02}", self.thursday().day_of_year() / 7 + 1),
+                Some('G') => self.thursday().format("%Y"),
+                Some('g') => self.thursday().format("%y"),
                 Some('s') => self.unix_seconds().to_string(),
                 Some('a') => weekday[..3].to_owned(),
                 Some('A') => weekday.to_owned(),
@@ -105,7 +154,9 @@ impl UtcDate {
                 Some('Z') => "UTC".to_owned(),
                 Some('z') => "+0000".to_owned(),
                 Some('%') => "%".to_owned(),
-                Some(other) => format!("%{other}"),
+                Some(other) => {
+                    expansion(other).map_or_else(|| format!("%{other}"), |long| self.format(long))
+                }
                 None => "%".to_owned(),
             };
         }
@@ -130,46 +181,60 @@ impl UtcDate {
                 text = text.strip_prefix(letter)?;
                 continue;
             }
-            let (number, rest) = match letters.next()? {
-                'F' => (0, self.parse_prefix(text, "%Y-%m-%d")?),
-                'T' => (0, self.parse_prefix(text, "%H:%M:%S")?),
-                'b' | 'B' | 'h' => self.parse_month(text)?,
-                'Z' => (0, text.trim_start_matches(char::is_alphabetic)),
-                '%' => (0, text.strip_prefix('%')?),
-                field => self.parse_field(text, field)?,
+            text = match letters.next()? {
+                'b' | 'B' | 'h' => {
+                    let (month, rest) = parse_name(text, &MONTHS)?;
+                    self.month = month as i64 + 1;
+                    rest
+                }
+                'a' | 'A' => parse_name(text, &WEEKDAYS)?.1,
+                'p' => {
+                    let (half, rest) = parse_name(text, &["AM", "PM"])?;
+                    let half_day = SECONDS_PER_DAY / 2;
+                    self.second_of_day = self.second_of_day % half_day + half as i64 * half_day;
+                    rest
+                }
+                // As in Redis, the time zone is read but does not shift the time.
+                'Z' => text.trim_start_matches(char::is_alphabetic),
+                'z' => text
+                    .trim_start()
+                    .strip_prefix(['+', '-', 'Z'])?
+                    .trim_start_matches(|letter: char| letter.is_ascii_digit() || letter == ':'),
+                '%' => text.strip_prefix('%')?,
+                field => match expansion(field) {
+                    Some(long) => self.parse_prefix(text, long)?,
+                    None => self.parse_field(text, field)?,
+                },
             };
-            debug_assert!(number >= 0);
-            text = rest;
         }
         Some(text)
     }
 
-    fn parse_month<'t>(&mut self, text: &'t str) -> Option<(i64, &'t str)> {
-        let short = text.get(..3)?;
-        let month = MONTHS.iter().position(|month| month[..3].eq_ignore_ascii_case(short))?;
-        self.month = month as i64 + 1;
-        Some((self.month, text.trim_start_matches(char::is_alphabetic)))
-    }
-
-    fn parse_field<'t>(&mut self, text: &'t str, field: char) -> Option<(i64, &'t str)> {
-        let len_max = if field == 'Y' { 4 } else { 2 };
+    /// Parses a number, and returns the rest of the text.
+    fn parse_field<'t>(&mut self, text: &'t str, field: char) -> Option<&'t str> {
+        let len_max = match field {
+            's' => 15,
+            'Y' => 4,
+            'j' => 3,
+            _ => 2,
+        };
         let text = text.trim_start();
         let len = text.bytes().take(len_max).take_while(u8::is_ascii_digit).count();
-        let number: i64 = text[..len].parse().ok()?;
-        let (target, range, unit) = match field {
-            'Y' => (&mut self.year, 0..=9999, 1),
-            'm' => (&mut self.month, 1..=12, 1),
-            'd' | 'e' => (&mut self.day, 1..=31, 1),
-            'H' => (&mut self.second_of_day, 0..=23, 3600),
-            'M' => (&mut self.second_of_day, 0..=59, 60),
-            'S' => (&mut self.second_of_day, 0..=60, 1),
+        let second = self.second_of_day;
+        match (field, text[..len].parse().ok()?) {
+            ('s', seconds) => *self = Self::from_unix(seconds),
+            ('Y', year) => self.year = year,
+            ('y', year) => self.year = year + if year < 69 { 2000 } else { 1900 },
+            ('m', month @ 1..=12) => self.month = month,
+            ('d' | 'e', day @ 1..=31) => self.day = day,
+            ('j', day @ 1..=366) => (self.month, self.day) = (1, day),
+            ('H' | 'k', hour @ 0..=23) => self.second_of_day = hour * 3600 + second % 3600,
+            ('I' | 'l', hour @ 1..=12) => self.second_of_day = hour % 12 * 3600 + second % 3600,
+            ('M', minute @ 0..=59) => self.second_of_day += (minute - second / 60 % 60) * 60,
+            ('S', new @ 0..=60) => self.second_of_day += new - second % 60,
             _ => return None,
-        };
-        if !range.contains(&number) {
-            return None;
         }
-        *target = if "HMS".contains(field) { *target + number * unit } else { number };
-        Some((number, &text[len..]))
+        Some(&text[len..])
     }
 }
 

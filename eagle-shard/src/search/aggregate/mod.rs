@@ -1,9 +1,34 @@
 //! `FT.AGGREGATE`: the pipeline, its expressions and reducers, and cursors.
+//!
+//! ```text
+//!  each shard    matches ─▶ rows ─▶ APPLY, FILTER ─▶ first GROUPBY, SORTBY or LIMIT ─▶ partial result
+//!  coordinator   partial results ─▶ merged in that stage ─▶ the later stages ─▶ reply, or a cursor
+//! ```
+//!
+//! | module | contents |
+//! | --- | --- |
+//! | `options`, `stage` | parsing, and the check of property names |
+//! | `input` | a shard's part: rows from columns and documents |
+//! | `pipeline` | runs the stages, and merges partial results |
+//! | `group`, `reducer` | `GROUPBY` and `REDUCE` |
+//! | `sort` | `SORTBY` and `LIMIT` |
+//! | `expression`, `function`, `datetime` | `APPLY` and `FILTER` |
+//! | `row`, `row_value` | rows and their values |
+//! | `cursor` | the rows that `FT.CURSOR READ` returns later |
 
 pub(super) mod cursor;
 mod datetime;
 pub(super) mod expression;
 mod function;
+mod group;
+pub(super) mod input;
+pub(super) mod options;
 pub(super) mod pipeline;
 mod reducer;
+mod row;
 pub(super) mod row_value;
+mod sort;
+mod stage;
+
+#[cfg(test)]
+mod tests;

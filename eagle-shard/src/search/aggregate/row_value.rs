@@ -4,6 +4,8 @@ use std::{borrow::Cow, cmp::Ordering};
 
 use eagle_resp::{Reply, parse_f64};
 
+use crate::search::exec::encoding::WireWriter;
+
 /// A field, expression or reducer value.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) enum RowValue {
@@ -58,7 +60,8 @@ impl RowValue {
             }
             _ => match (self.number(), other.number()) {
                 (Some(number), Some(other)) => {
-                    number.partial_cmp(&other).unwrap_or_else(|| number.total_cmp(&other))
+                    let by_nan = || number.is_nan().cmp(&other.is_nan());
+                    number.partial_cmp(&other).unwrap_or_else(by_nan)
                 }
                 _ => self.text().cmp(&other.text()),
             },
@@ -97,6 +100,15 @@ impl RowValue {
             }
             _ => reply.bulk(&self.text()),
         }
+    }
+
+    /// Encodes it as the key of a hash table: equal numbers get equal bytes.
+    pub(super) fn write_key(&self, wire: &mut WireWriter) {
+        match self {
+            Self::Number(number) if number.is_nan() => wire.value(&Self::Number(f64::NAN)),
+            Self::Number(number) => wire.value(&Self::Number(number + 0.0)),
+            _ => wire.value(self),
+        };
     }
 
     /// The approximate size in bytes.

@@ -34,9 +34,14 @@ use crate::{
     error::Error,
     memory::reservation::MemoryCounter,
     search::{
-        aggregate::pipeline::{ALLOCATION_OVERHEAD, AggregatePipeline, ResultRow},
+        aggregate::{
+            options::{AggregateOptions, SCORE_PROPERTY},
+            pipeline::{ALLOCATION_OVERHEAD, AggregatePipeline, ResultRow},
+            row_value::RowValue,
+        },
         error::{ArgumentError, CatalogError, ExecutionError, OptionError, SearchError},
         query::{
+            arguments::ArgReader,
             matcher::{ScorerKind, TermStats},
             request::{RequestOutput, SearchRequest},
         },
@@ -79,6 +84,8 @@ pub struct SearchCoordinator {
     timed_out: bool,
     /// The final requests were sent.
     has_sent_last_round: bool,
+    /// Its results are not wanted.
+    is_abandoned: bool,
     rounds: usize,
     /// The hybrid search that the current search is part of.
     hybrid: Option<Box<HybridSearch>>,
@@ -139,6 +146,7 @@ impl SearchCoordinator {
             timeout_start: now,
             timed_out: false,
             has_sent_last_round: false,
+            is_abandoned: false,
             rounds: 0,
             hybrid: None,
             retained_bytes: 0,
@@ -168,6 +176,11 @@ impl SearchCoordinator {
             }
             SearchKind::Profile => {
                 let is_aggregation = is_keyword(arg(2)?, "AGGREGATE");
+                if !is_aggregation && !is_keyword(arg(2)?, "SEARCH") {
+                    return Err(
+                        ArgumentError::MissingKeyword { keyword: "SEARCH or AGGREGATE" }.into()
+                    );
+                }
                 let name = if is_aggregation { &b"ft.aggregate"[..] } else { b"ft.search" };
                 let first = if is_keyword(arg(3)?, "LIMITED") { 5 } else { 4 };
                 if !is_keyword(arg(first - 1)?, "QUERY") {
@@ -199,8 +212,11 @@ impl SearchCoordinator {
                 let cores = u64::from(self.targets.cores);
                 let to = ShardAddress::local((id % cores) as u16);
                 let (index, cursor) = (arg(2)?.to_vec(), id / cores);
-                let has_count = args.get(4).is_some_and(|arg| is_keyword(arg, "COUNT"));
-                let count = if has_count { parse_u64(arg(5)?) } else { None };
+                let mut options = ArgReader::new(args, 4);
+                let count = options.accept("COUNT").then(|| options.number("COUNT")).transpose()?;
+                if let Some(argument) = options.next() {
+                    return Err(ArgumentError::Unknown { argument: argument.to_vec() }.into());
+                }
                 if kind == SearchKind::NextRows {
                     self.state = CommandState::CursorRead(id);
                     Ok(vec![(to, ShardRequest::ReadCursor { index, cursor, count })])
@@ -237,7 +253,11 @@ impl SearchCoordinator {
             RequestOutput::Documents(_) => &[],
         };
         let search = SearchState {
-            pipeline: AggregatePipeline::new(stages, shard.search.memory.limit),
+            pipeline: AggregatePipeline::with_seed(
+                stages,
+                shard.search.memory.limit,
+                self.started.0,
+            ),
             request: parsed,
             is_profiled,
             statistics: needs_stats.then(TermStats::default),
@@ -278,6 +298,31 @@ impl SearchCoordinator {
         self.client_memory.clone_from(counter);
     }
 
+    /// The client's memory counter.
+    #[must_use]
+    pub fn client_memory(&self) -> &MemoryCounter {
+        &self.client_memory
+    }
+
+    /// Whether its reply depends on the documents of all shards, and is wrong without some.
+    #[must_use]
+    pub fn reads_documents(&self) -> bool {
+        use CommandState::{Search, Spelling, Tags};
+        matches!(self.state, Search(_) | Tags(..) | Spelling(_))
+    }
+
+    /// The `TIMEOUT` of the request, if it has one other than 0.
+    #[must_use]
+    pub fn own_timeout_ms(&self) -> Option<u64> {
+        let CommandState::Search(search) = &self.state else { return None };
+        Some(search.request.timeout_ms).filter(|ms| search.request.has_timeout && *ms > 0)
+    }
+
+    /// Gives the search up. It only ends the shards' tasks, and its reply is empty or an error.
+    pub fn abandon(&mut self) {
+        self.is_abandoned = true;
+    }
+
     /// The approximate memory of the results so far, in bytes.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
@@ -294,7 +339,7 @@ impl SearchCoordinator {
     fn check_failure(&self, shard: &Shard) -> Option<ExecutionError> {
         match &self.state {
             CommandState::Search(search) if search.pipeline.error.is_some() => {
-                search.pipeline.error
+                search.pipeline.error.clone()
             }
             _ => (self.memory_bytes() > shard.search.memory.limit)
                 .then_some(ExecutionError::OutOfMemory),
@@ -313,7 +358,9 @@ impl SearchCoordinator {
         let CommandState::Search(search) = self.state else { return Vec::new() };
         let responded = responses.iter().filter_map(|responded| {
             match ShardResponse::read(responded.response) {
-                ShardResponse::Data(mut wire) => Some((responded.shard, wire.number()?)),
+                ShardResponse::Data(mut wire) | ShardResponse::Partial(mut wire) => {
+                    Some((responded.shard, wire.number()?))
+                }
                 ShardResponse::Error(_) | ShardResponse::Retry => None,
             }
         });
@@ -362,6 +409,11 @@ impl SearchCoordinator {
                     is_building = true;
                     next.push((from, requests[at].1.clone()));
                 }
+                ShardResponse::Partial(mut wire) => {
+                    if let CommandState::Search(search) = &mut self.state {
+                        next.extend(search.merge_partial(from, &mut wire));
+                    }
+                }
                 ShardResponse::Data(mut wire) => match &mut self.state {
                     CommandState::Search(search) => {
                         if let Some(task_id) = search.merge_response(from, &mut wire) {
@@ -386,15 +438,34 @@ impl SearchCoordinator {
                         }
                     }
                     CommandState::CursorRead(cursor) => {
-                        let has_more = wire.byte() == Some(1);
-                        let rows = wire.list(ResultRow::read).unwrap_or_default();
-                        let cursor = if has_more { *cursor } else { 0 };
-                        let meta = ReplyMeta { total: rows.len() as u64, ..ReplyMeta::default() };
-                        return self.reply(|reply| write_cursor(&rows, meta, cursor, reply));
+                        let cursor = *cursor;
+                        return self.reply(|reply| write_cursor_rows(cursor, wire, reply));
                     }
                     CommandState::CursorDelete => return self.reply(|reply| reply.ok()),
                 },
             }
+        }
+        self.next_step(shard, next, is_building, now)
+    }
+
+    /// Decides what follows a round. `next` continues the shards that are not finished.
+    fn next_step(
+        &mut self,
+        shard: &mut Shard,
+        mut next: Vec<(ShardAddress, ShardRequest)>,
+        is_building: bool,
+        now: UnixMs,
+    ) -> SearchStep {
+        if self.is_abandoned {
+            let last = match &mut self.state {
+                CommandState::Search(search) => search.last_requests(&next),
+                _ => Vec::new(),
+            };
+            return if last.is_empty() {
+                SearchStep::Reply(Vec::new())
+            } else {
+                self.send_round(last)
+            };
         }
         if let Some(error) = self.check_failure(shard) {
             return self.reply_error(error);
@@ -433,11 +504,7 @@ impl SearchCoordinator {
             return Some(self.reply_error(ExecutionError::TimedOut));
         }
         (self.timed_out, self.has_sent_last_round) = (true, true);
-        search.statistics = None;
-        let running =
-            next.iter().filter_map(|(to, request)| Some((*to, request.continued_task()?)));
-        let tasks = running.chain(search.awaiting_stats.drain(..));
-        *next = tasks.map(|(to, task_id)| (to, ShardRequest::FinishEarly(task_id))).collect();
+        *next = search.last_requests(next);
         None
     }
 
@@ -469,7 +536,8 @@ impl SearchCoordinator {
                 }
                 let index = search.request.definition.id;
                 let mut open_cursor = |rows: Vec<ResultRow>, cursor: (usize, u64)| {
-                    let number = shard.open_cursor(index, rows, cursor, &self.client_memory)?;
+                    let client = &self.client_memory;
+                    let number = shard.open_cursor(index, rows, cursor, self.timed_out, client)?;
                     Ok(number * u64::from(cores) + u64::from(own_core))
                 };
                 let mut out = Vec::new();
@@ -514,11 +582,10 @@ impl SearchState {
             self.awaiting_stats.push((from, task_id));
             return None;
         }
-        match self.totals.iter_mut().find(|(shard, _)| *shard == from) {
-            Some((_, known)) => *known = total,
-            None => self.totals.push((from, total)),
-        }
-        if self.request.is_streaming() {
+        self.set_total(from, total);
+        // A normalized score is only known at the end.
+        let is_normalized = self.request.with_scores && self.request.scorer == ScorerKind::Bm25Norm;
+        if self.request.is_streaming() && !is_normalized {
             results.into_iter().for_each(|document| self.pipeline.push(document.fields));
         } else {
             self.results_bytes += results.iter().map(FoundDocument::memory_bytes).sum::<usize>();
@@ -530,6 +597,57 @@ impl SearchState {
             }
         }
         (task_id > 0).then_some(task_id)
+    }
+
+    /// Merges a slice of a partial aggregation. Returns the request for the next one.
+    fn merge_partial(
+        &mut self,
+        from: ShardAddress,
+        wire: &mut WireReader<'_>,
+    ) -> Option<(ShardAddress, ShardRequest)> {
+        let [task_id, total] = [(); 2].map(|()| wire.number().unwrap_or(0));
+        self.set_total(from, total);
+        self.pipeline.merge_partial(wire);
+        (task_id > 0).then_some((from, ShardRequest::NextSlice(task_id)))
+    }
+
+    /// Records how many matches a shard has found so far.
+    fn set_total(&mut self, from: ShardAddress, total: u64) {
+        match self.totals.iter_mut().find(|(shard, _)| *shard == from) {
+            Some((_, known)) => *known = total.max(*known),
+            None => self.totals.push((from, total)),
+        }
+    }
+
+    /// The requests that end all tasks early, in place of those in `next`.
+    fn last_requests(
+        &mut self,
+        next: &[(ShardAddress, ShardRequest)],
+    ) -> Vec<(ShardAddress, ShardRequest)> {
+        self.statistics = None;
+        let running =
+            next.iter().filter_map(|(to, request)| Some((*to, request.continued_task()?)));
+        let tasks = running.chain(self.awaiting_stats.drain(..));
+        tasks.map(|(to, task_id)| (to, ShardRequest::FinishEarly(task_id))).collect()
+    }
+
+    /// Runs the rest of an aggregation, and returns its rows.
+    fn finish_rows(
+        &mut self,
+        options: &AggregateOptions,
+    ) -> Result<Vec<ResultRow>, ExecutionError> {
+        for FoundDocument { mut fields, rank, .. } in std::mem::take(&mut self.results) {
+            if self.request.with_scores {
+                fields.set(SCORE_PROPERTY, RowValue::Number(rank.score));
+            }
+            self.pipeline.push(fields);
+        }
+        self.pipeline.finish();
+        self.pipeline.error.take().map_or(Ok(()), Err)?;
+        let mut rows = std::mem::take(&mut self.pipeline.rows);
+        rows.truncate(options.rows_max);
+        rows.iter_mut().for_each(|row| options.arrange(row));
+        Ok(rows)
     }
 
     /// Ends the collection of term statistics, if there is one. Returns the requests that resume
@@ -579,7 +697,7 @@ impl SearchState {
                 .for_each(|found| found.rank.score /= best.max(f64::MIN_POSITIVE));
         }
         let mut meta = ReplyMeta { total, timed_out, is_profiled: self.is_profiled };
-        match &self.request.output {
+        match &Arc::clone(&self.request).output {
             RequestOutput::Documents(options) => {
                 let order = self.request.order();
                 self.results.sort_by(|one, other| one.compare(other, order));
@@ -589,13 +707,7 @@ impl SearchState {
                 write_search_results(found, meta, &self.request, options, reply);
             }
             RequestOutput::Rows(aggregation) => {
-                let found = std::mem::take(&mut self.results).into_iter();
-                found.for_each(|document| self.pipeline.push(document.fields));
-                self.pipeline.finish();
-                if let Some(error) = self.pipeline.error {
-                    return Err(error);
-                }
-                let mut rows = std::mem::take(&mut self.pipeline.rows);
+                let mut rows = self.finish_rows(aggregation)?;
                 meta.total = self.pipeline.total;
                 match aggregation.cursor {
                     None => write_rows(&rows, meta, reply),
@@ -618,6 +730,14 @@ impl SearchState {
         }
         Ok(())
     }
+}
+
+/// Writes the reply of `FT.CURSOR READ` from the response of the cursor's shard.
+fn write_cursor_rows(cursor: u64, mut wire: WireReader<'_>, reply: &mut Reply<'_>) {
+    let cursor = if wire.byte() == Some(1) { cursor } else { 0 };
+    let rows = wire.list(ResultRow::read).unwrap_or_default();
+    let (total, timed_out) = (rows.len() as u64, wire.byte() == Some(1));
+    write_cursor(&rows, ReplyMeta { total, timed_out, ..ReplyMeta::default() }, cursor, reply);
 }
 
 /// Runs a whole search on a single shard, which is the client's.

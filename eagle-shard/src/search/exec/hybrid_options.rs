@@ -11,11 +11,11 @@ use eagle_resp::{OwnedArgs, parse_f64};
 use crate::{
     call::is_keyword,
     search::{
-        aggregate::pipeline::PipelineStage,
+        aggregate::{options::AggregateOptions, pipeline::PipelineStage},
         error::{ArgumentError, OptionError, SearchError},
         query::{
             arguments::ArgReader,
-            request::{AggregateOptions, expect_value, parse_dialect, parse_field_aliases},
+            request::{expect_value, parse_dialect, parse_field_aliases},
         },
         schema::settings::SearchSettings,
     },

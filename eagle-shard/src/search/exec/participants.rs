@@ -30,12 +30,6 @@ impl ShardAddress {
     pub fn is_local(self) -> bool {
         self.node == 0
     }
-
-    /// The core as it is written in requests to another node.
-    #[must_use]
-    pub fn core_name(self) -> String {
-        if self.core == ALL_CORES { "*".to_owned() } else { self.core.to_string() }
-    }
 }
 
 /// The shards that a coordinator sends its requests to.

@@ -24,12 +24,15 @@ use eagle_resp::{Args, OwnedArgs, number::parse_u64};
 use super::{encoding::WireReader, shard_response::encode_error};
 use crate::search::{
     error::SearchError,
-    query::{matcher::TermStats, request::SearchRequest},
+    query::{
+        matcher::TermStats,
+        request::{RequestOutput, SearchRequest},
+    },
     schema::catalog::IndexCatalog,
 };
 
 /// An `FT.SEARCH` or `FT.AGGREGATE` that was parsed once for all shards of a node.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct ParsedSearch {
     /// The command, with its name in lower case.
     command: OwnedArgs,
@@ -58,7 +61,17 @@ impl ParsedSearch {
         if Arc::ptr_eq(&self.catalog, catalog) {
             return Ok(Arc::clone(&self.request));
         }
-        Ok(Self::parse(self.command.clone(), catalog)?.request)
+        let mut parsed = Self::parse(self.command.clone(), catalog)?;
+        if matches!(&self.request.output, RequestOutput::Rows(rows) if rows.sends_input_rows) {
+            parsed.send_input_rows();
+        }
+        Ok(parsed.request)
+    }
+
+    fn send_input_rows(&mut self) {
+        if let RequestOutput::Rows(rows) = &mut Arc::make_mut(&mut self.request).output {
+            rows.sends_input_rows = true;
+        }
     }
 }
 
@@ -192,6 +205,16 @@ impl ShardRequest {
             b"rows" => Self::ReadCursor { index: text(2), cursor: id(3), count: parse_u64(arg(4)) },
             _ => Self::DeleteCursor { index: text(2), cursor: id(3) },
         })
+    }
+
+    /// The request for a coordinator that runs all stages of an aggregation itself, as earlier
+    /// releases do.
+    #[must_use]
+    pub fn without_partial_results(mut self) -> Self {
+        if let Self::Search(search) | Self::CountTerms(search) = &mut self {
+            Arc::make_mut(search).send_input_rows();
+        }
+        self
     }
 
     /// The ID of the task that it continues.

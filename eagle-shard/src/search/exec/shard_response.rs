@@ -1,7 +1,9 @@
 //! The shard side of a search: runs a [`ShardRequest`], and encodes its response.
 //!
 //! A response starts with one byte: `!` before an error line, `.` if an index must catch up first,
-//! or `=` before the result.
+//! `+` before a slice of a partial aggregation, or `=` before any other result.
+
+use std::sync::Arc;
 
 use eagle_resp::Args;
 
@@ -14,8 +16,9 @@ use super::{
 use crate::{
     call::Call,
     search::{
+        aggregate::input::{PartialAggregation, RowLoader},
         error::{CatalogError, ExecutionError, SearchError},
-        index::shard_indexes::LocalIndex,
+        index::{DocumentIndex, shard_indexes::LocalIndex},
         query::matcher::{TermStats, WEIGHTED_TERMS_MAX},
         text::tokenizer::{FIRST_PLAIN_TERM, edit_distance},
     },
@@ -39,6 +42,8 @@ pub(super) enum ShardResponse<'a> {
     /// Retry the request, because an index is being built.
     Retry,
     Data(WireReader<'a>),
+    /// The ID of the task if it has more, its matches so far, and the result of a partial pipeline.
+    Partial(WireReader<'a>),
 }
 
 impl<'a> ShardResponse<'a> {
@@ -48,6 +53,7 @@ impl<'a> ShardResponse<'a> {
                 Self::Error(SearchError::FromShard(String::from_utf8_lossy(line).into_owned()))
             }
             Some((b'.', _)) | None => Self::Retry,
+            Some((b'+', rest)) => Self::Partial(WireReader(rest)),
             Some((_, rest)) => Self::Data(WireReader(rest)),
         }
     }
@@ -249,24 +255,51 @@ impl Shard {
         task.last_used = self.now;
         let index_id = task.request.definition.id;
         let mut search = std::mem::take(&mut self.search);
-        let response = search.find(index_id).map(|local| match is_last {
-            true => task.finish_early(self, &local.index),
-            false => task.run_slice(self, &local.index),
-        });
-        let fits = response.as_ref().is_none_or(|response| task.update_memory(response));
-        if fits
-            && response.as_ref().is_some_and(|response: &ResultSlice| response.continuation_id > 0)
-        {
+        let bytes_max = search.memory.limit;
+        let result = match search.find(index_id) {
+            Some(local) => self.encode_slice(&mut task, &local.index, is_last, bytes_max),
+            None => Err(ExecutionError::IndexDropped),
+        };
+        if matches!(result, Ok((_, true))) {
             search.tasks.push(task);
         }
         self.search = search;
-        if !fits {
-            return Err(ExecutionError::OutOfMemory.into());
+        Ok(result?.0)
+    }
+
+    /// Runs a slice of a task. Returns the response, and whether the task has more.
+    fn encode_slice(
+        &self,
+        task: &mut SearchTask,
+        index: &DocumentIndex,
+        is_last: bool,
+        bytes_max: usize,
+    ) -> Result<(WireWriter, bool), ExecutionError> {
+        let request = Arc::clone(&task.request);
+        let mut partial = request.partial_aggregation().map(|options| {
+            let loader = RowLoader::new(&request, options, (self, index), bytes_max);
+            let seed = self.rng.get_seed() ^ self.stats.commands.rotate_left(32);
+            PartialAggregation::new(loader, options, seed)
+        });
+        let slice = match (&mut partial, is_last) {
+            (None, true) => task.finish_early(self, index),
+            (None, false) => task.run_slice(self, index),
+            (Some(_), true) => ResultSlice::default(),
+            (Some(partial), false) => {
+                task.scan_matches(self, index, partial.batch_len(), &mut |batch| partial.add(batch))
+            }
+        };
+        if !task.update_memory(&slice) {
+            return Err(ExecutionError::OutOfMemory);
         }
-        let response = response.ok_or(ExecutionError::IndexDropped)?;
-        let mut wire = WireWriter::with_tag(b'=');
-        wire.0.extend(response.write());
-        Ok(wire)
+        let mut wire = WireWriter::with_tag(if partial.is_some() { b'+' } else { b'=' });
+        match partial {
+            Some(partial) => {
+                partial.write(wire.number(slice.continuation_id).number(slice.total))?;
+            }
+            None => wire.0.extend(slice.write()),
+        }
+        Ok((wire, slice.continuation_id > 0))
     }
 
     fn index_stats(&mut self, name: &[u8]) -> Result<WireWriter, SearchError> {

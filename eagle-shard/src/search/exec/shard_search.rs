@@ -25,14 +25,13 @@ use crate::{
     call::UnixMs,
     memory::reservation::MemoryReservation,
     search::{
-        aggregate::{pipeline::ResultRow, row_value::RowValue},
-        index::{DocumentIndex, document_source::DocumentSource},
+        aggregate::{input::RowLoader, pipeline::ResultRow, row_value::RowValue},
+        index::DocumentIndex,
         query::{
             matcher::{QueryMatcher, TermStats},
-            request::{AggregateOptions, RequestOutput, SearchRequest},
+            request::{RequestOutput, SearchRequest},
             term_expansion::TermExpansion,
         },
-        schema::FieldType,
         text::highlight::HighlightTerms,
     },
     shard::Shard,
@@ -244,7 +243,6 @@ impl SearchTask {
     /// Runs one slice that neither ranks nor loads documents. It hands the doc IDs of the matches
     /// to `collect`, in ascending batches of at most `batch_max`. That returns its work in work
     /// units.
-    #[allow(dead_code, reason = "aggregations do not use it yet")]
     pub(crate) fn scan_matches(
         &mut self,
         shard: &Shard,
@@ -342,6 +340,12 @@ impl SearchTask {
             }
             _ => None,
         };
+        let rows = match &self.request.output {
+            RequestOutput::Rows(options) => {
+                Some(RowLoader::new(&self.request, options, (shard, index), self.memory_limit))
+            }
+            RequestOutput::Documents(_) => None,
+        };
         let (mut work, mut bytes) = (0, 0);
         while work < WORK_PER_SLICE
             && bytes < RESPONSE_BYTES_MAX
@@ -358,11 +362,14 @@ impl SearchTask {
                 }
             }
             let distances = self.distances(&scan.matcher, index, document, &rank);
-            let Some((payload, fields)) =
-                self.load_fields(shard, key, distances, &rank, highlight_terms.as_ref())
-            else {
-                continue;
+            let loaded = match &rows {
+                Some(rows) => {
+                    let score = self.request.with_scores.then_some(rank.score);
+                    rows.row(document, distances, score).map(|row| (RowValue::Null, row))
+                }
+                None => self.load_fields(shard, key, distances, highlight_terms.as_ref()),
             };
+            let Some((payload, fields)) = loaded else { continue };
             bytes += fields.content_bytes() + payload.memory_bytes() + rank.sort_key.memory_bytes();
             slice.results.push(FoundDocument { key: key.to_vec(), rank, payload, fields });
         }
@@ -391,85 +398,21 @@ impl SearchTask {
         distances
     }
 
-    /// Loads the payload and fields of a document as the request specifies.
+    /// Loads the payload and fields of a result of `FT.SEARCH`.
     fn load_fields(
         &self,
         shard: &Shard,
         key: &[u8],
         distances: ResultRow,
-        rank: &HitRank,
-        highlight_terms: Option<&HighlightTerms>,
+        terms: Option<&HighlightTerms>,
     ) -> Option<(RowValue, ResultRow)> {
+        let RequestOutput::Documents(options) = &self.request.output else { return None };
         let document = shard.document_source(key)?;
         let payload = self.request.definition.payload_field.as_ref();
         let payload = payload.and_then(|field| document.field(field));
         let payload = payload.map_or(RowValue::Null, |value| RowValue::Text(value.into_owned()));
-        let mut fields = match &self.request.output {
-            RequestOutput::Documents(options) => {
-                let reader = ResultReader {
-                    request: &self.request,
-                    key,
-                    document: &document,
-                    terms: highlight_terms,
-                    bytes_max: self.memory_limit,
-                };
-                reader.fields(options, distances)
-            }
-            RequestOutput::Rows(rows) => self.aggregate_row(rows, &document, distances),
-        };
-        match &self.request.output {
-            RequestOutput::Documents(_) => {}
-            RequestOutput::Rows(rows) => {
-                let named = |field: &&[Vec<u8>; 2]| field[0] == b"__key";
-                for [_, name] in rows.load_fields.iter().filter(named) {
-                    fields.set(name, RowValue::Text(key.to_vec()));
-                }
-                if self.request.with_scores {
-                    fields.set(b"__score", RowValue::Number(rank.score));
-                }
-            }
-        }
-        Some((payload, fields))
-    }
-
-    /// The input row of `FT.AGGREGATE`. Numeric fields become numbers.
-    fn aggregate_row(
-        &self,
-        rows: &AggregateOptions,
-        document: &DocumentSource<'_>,
-        distances: ResultRow,
-    ) -> ResultRow {
-        let definition = &self.request.definition;
-        let typed = |field: &[u8], value: &[u8]| {
-            let attribute = definition.attributes.iter().find(|existing| existing.path == field);
-            let is_number =
-                attribute.is_some_and(|existing| matches!(existing.kind, FieldType::Numeric));
-            let number = eagle_resp::parse_f64(value).filter(|_| is_number);
-            number.map_or_else(|| RowValue::Text(value.to_vec()), RowValue::Number)
-        };
-        let mut row = distances;
-        if rows.loads_all {
-            document.for_each_field(|field, value| row.set(field, typed(field, value)));
-        }
-        let mut bytes = 0;
-        for [field, name] in &rows.load_fields {
-            let path = definition.field_path(field);
-            let value = match row.get(field) {
-                RowValue::Null => document.field(path).map(|value| typed(path, &value)),
-                existing => Some(existing),
-            };
-            if let Some(value) = value {
-                bytes += value.memory_bytes();
-                row.set(name, value);
-            }
-            if bytes > self.memory_limit {
-                // The task fails, unless the values have replaced each other.
-                bytes = row.content_bytes();
-                if bytes > self.memory_limit {
-                    break;
-                }
-            }
-        }
-        row
+        let (request, bytes_max) = (&*self.request, self.memory_limit);
+        let reader = ResultReader { request, key, document: &document, terms, bytes_max };
+        Some((payload, reader.fields(options, distances)))
     }
 }

@@ -15,7 +15,7 @@ use super::{
 use crate::{
     call::is_keyword,
     search::{
-        aggregate::pipeline::PipelineStage,
+        aggregate::options::{AggregateOptions, computed_properties},
         error::{ArgumentError, CatalogError, OptionError, SearchError},
         schema::{
             FieldType, IndexDefinition, TermExpander, catalog::IndexCatalog,
@@ -29,9 +29,6 @@ use crate::{
         },
     },
 };
-
-/// The maximum offset and count of a `LIMIT` stage.
-pub(crate) const RESULTS_MAX: usize = 1_000_000;
 
 /// A parsed search or aggregation.
 #[derive(Clone, Debug)]
@@ -73,17 +70,6 @@ pub(crate) struct ResultOptions {
     /// The fields to return, each with its name in the results. `None` means all.
     pub(crate) return_fields: Option<Vec<[Vec<u8>; 2]>>,
     pub(crate) snippets: SnippetOptions,
-}
-
-/// The options and pipeline of `FT.AGGREGATE`.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct AggregateOptions {
-    pub(crate) loads_all: bool,
-    /// The fields to load (`LOAD`), each with its property name.
-    pub(crate) load_fields: Vec<[Vec<u8>; 2]>,
-    pub(crate) stages: Vec<PipelineStage>,
-    /// `WITHCURSOR`: the rows per read, and the idle timeout in milliseconds.
-    pub(crate) cursor: Option<(usize, u64)>,
 }
 
 /// The options that both commands share, during parsing.
@@ -279,10 +265,6 @@ fn geo_filter(
 }
 
 /// Offset and count of `LIMIT`.
-pub(crate) fn parse_limit(arguments: &mut ArgReader<'_>) -> Result<[usize; 2], SearchError> {
-    parse_limit_up_to(arguments, RESULTS_MAX)
-}
-
 fn parse_limit_up_to(arguments: &mut ArgReader<'_>, max: usize) -> Result<[usize; 2], SearchError> {
     match [arguments.number("LIMIT")?, arguments.number("LIMIT")?] {
         [offset, 0] if offset > 0 => Err(OptionError::OffsetWithoutCount.into()),
@@ -327,16 +309,10 @@ impl SearchRequest {
         let query_text = arguments.value("the query")?;
         let mut common = CommonOptions::default();
         let settings = catalog.search_settings();
-        let (in_keys, sort_by, output) = if is_aggregation {
-            let rows = aggregation(&mut arguments, &mut common, definition)?;
-            let max = settings.aggregate_results_max();
-            if rows
-                .stages
-                .iter()
-                .any(|stage| matches!(stage, PipelineStage::Limit(_, count) if *count > max))
-            {
-                return Err(OptionError::LimitTooLarge { max }.into());
-            }
+        let (in_keys, sort_by, mut output) = if is_aggregation {
+            let rows = AggregateOptions::parse(&mut arguments, &mut |option, arguments| {
+                common.parse_option(option, arguments, definition)
+            })?;
             (None, None, RequestOutput::Rows(rows))
         } else {
             let (mut in_keys, mut sort_by) = (None, None);
@@ -359,8 +335,14 @@ impl SearchRequest {
         }
         let parsed_query = common.parse_query(query_text, &definition, settings)?;
         let sort_by = sort_by.map(|sort| resolve_sort_field(sort, &definition, &parsed_query));
-        if let RequestOutput::Documents(options) = &output {
-            options.check_snippets(&definition, &parsed_query)?;
+        match &mut output {
+            RequestOutput::Documents(options) => {
+                options.check_snippets(&definition, &parsed_query)?;
+            }
+            RequestOutput::Rows(rows) => {
+                let computed = computed_properties(&parsed_query, common.with_scores);
+                rows.resolve(&definition, computed, settings.aggregate_results_max())?;
+            }
         }
         // KNN has no default timeout, because a partial result is wrong. Nor has a cursor, which is
         // meant to return all rows.
@@ -524,58 +506,4 @@ fn result_options<'a>(
     }
     result_options.count = result_options.count.min(results_max - result_options.offset);
     Ok(result_options)
-}
-
-fn aggregation<'a>(
-    arguments: &mut ArgReader<'a>,
-    common: &mut CommonOptions<'a>,
-    definition: &IndexDefinition,
-) -> Result<AggregateOptions, SearchError> {
-    let mut aggregation = AggregateOptions::default();
-    while let Some(option) = arguments.next() {
-        if is_keyword(option, "LOAD") {
-            if arguments.accept("*") {
-                aggregation.loads_all = true;
-            } else {
-                aggregation.load_fields.extend(parse_field_aliases(&arguments.list("LOAD")?));
-            }
-        } else if is_keyword(option, "WITHCURSOR") {
-            let (mut count, mut idle_ms) = (1000, 300_000);
-            loop {
-                if arguments.accept("COUNT") {
-                    count = arguments.number("COUNT")?;
-                } else if arguments.accept("MAXIDLE") {
-                    idle_ms = arguments.number("MAXIDLE")?;
-                } else {
-                    break;
-                }
-            }
-            aggregation.cursor = Some((count, idle_ms));
-        } else if let Some(stage) = PipelineStage::parse(option, arguments)? {
-            stage.append_to(&mut aggregation.stages)?;
-        } else if !common.parse_option(option, arguments, definition)? {
-            return Err(ArgumentError::Unknown { argument: option.to_vec() }.into());
-        }
-    }
-    aggregation.load_referenced_fields();
-    Ok(aggregation)
-}
-
-impl AggregateOptions {
-    /// Also loads the fields that stages read and no earlier stage produces.
-    pub(crate) fn load_referenced_fields(&mut self) {
-        let mut known: BTreeSet<Vec<u8>> =
-            self.load_fields.iter().map(|[_, name]| name.clone()).collect();
-        for stage in &self.stages {
-            for name in stage.input_properties() {
-                if known.insert(name.to_vec()) {
-                    self.load_fields.push([name.to_vec(), name.to_vec()]);
-                }
-            }
-            known.extend(stage.output_properties());
-            if stage.is_group() {
-                break;
-            }
-        }
-    }
 }

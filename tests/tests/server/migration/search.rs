@@ -1,0 +1,116 @@
+//! Tests that a search sees each document once or fails, while slots move and nodes fail.
+
+use std::sync::atomic::AtomicUsize;
+
+use super::*;
+
+/// The number of documents. All are in slot 3300.
+const DOCUMENTS: usize = 150;
+
+/// Three nodes, of which the first has all slots and the documents.
+fn cluster_with_documents() -> TestCluster {
+    let cluster = TestCluster::start(3, &["--shards", "2", "--cluster-node-timeout", TIMEOUT_MS]);
+    retry_until_ok(&cluster, 0, &["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]);
+    let (port, bus) = (cluster.port(0).to_string(), cluster.nodes[0].bus_port.to_string());
+    for node in [1, 2] {
+        retry_until_ok(&cluster, node, &["CLUSTER", "MEET", "127.0.0.1", &port, &bus]);
+    }
+    retry_until_ok(&cluster, 0, &["FT.CREATE", "i", "SCHEMA", "t", "TEXT", "n", "NUMERIC"]);
+    let mut client = ClusterClient::new(cluster.port(0));
+    for number in 0..DOCUMENTS {
+        client.request(&[
+            "HSET",
+            &format!("{{b}}{number}"),
+            "t",
+            "eagle",
+            "n",
+            &number.to_string(),
+        ]);
+    }
+    for node in 0..3 {
+        wait_until(&cluster, "it finds the documents", || search(&mut cluster.connect(node), 0));
+    }
+    cluster
+}
+
+/// Runs one of two searches, and checks its results. Returns false if it fails.
+fn search(conn: &mut RawClient, turn: usize) -> bool {
+    let line = match turn % 2 {
+        0 => "FT.SEARCH i eagle NOCONTENT LIMIT 0 1000 TIMEOUT 0",
+        _ => "FT.AGGREGATE i * GROUPBY 0 REDUCE COUNT 0 REDUCE SUM 1 @n TIMEOUT 0",
+    };
+    let reply = conn.call(&line.split(' ').collect::<Vec<_>>());
+    let RespValue::Array(items) = reply else { return false };
+    if let [_, RespValue::Array(row)] = &items[..] {
+        let expected = [DOCUMENTS, (0..DOCUMENTS).sum()].map(|number| number.to_string());
+        assert_eq!([text(&row[1]), text(&row[3])], expected);
+    } else {
+        assert_eq!(
+            (&items[0], items.len() - 1),
+            (&RespValue::Integer(DOCUMENTS as i64), DOCUMENTS)
+        );
+    }
+    true
+}
+
+/// Searches on all nodes while `work` runs. It gets the number of successful searches so far.
+fn while_clients_search(cluster: &TestCluster, work: impl FnOnce(&AtomicUsize)) {
+    let (stop, complete) = (&AtomicBool::new(false), &AtomicUsize::new(0));
+    thread::scope(|scope| {
+        for node in 0..cluster.nodes.len() {
+            let mut conn = cluster.connect(node);
+            scope.spawn(move || {
+                for turn in (node..).take_while(|_| !stop.load(Ordering::Acquire)) {
+                    complete.fetch_add(usize::from(search(&mut conn, turn)), Ordering::AcqRel);
+                    thread::sleep(Duration::from_millis(2));
+                }
+            });
+        }
+        let done = catch_unwind(AssertUnwindSafe(|| work(complete)));
+        stop.store(true, Ordering::Release);
+        done.expect("the work has succeeded");
+    });
+}
+
+#[test]
+fn searches_are_complete_while_slots_move() {
+    // Key by key to a node without slots and on to another, and then back atomically.
+    let cluster = cluster_with_documents();
+    let ids = [0, 1, 2].map(|node| cluster.id(node));
+    while_clients_search(&cluster, |complete| {
+        for from in [0, 1] {
+            assert_eq!(cluster.move_slot(&ids, SlotId::of(b"b"), 1), Some((from, from + 1)));
+            let is_known = |node: usize| {
+                let reply = cluster.connect(node).call(&["EXISTS", "{b}0"]);
+                !text(&reply).starts_with("ASK")
+                    && (node == from + 1) == (reply == RespValue::Integer(1))
+            };
+            wait_until(&cluster, "all nodes know the owner", || (0..3).all(is_known));
+        }
+        let args = ["CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", "3300", "3300", "NODE", &ids[0]];
+        retry_until_ok(&cluster, 2, &args);
+        let source = cluster.nodes[2].process.address();
+        wait_until(&cluster, "the slot moves", || migration_state(source) == "success");
+        let before = complete.load(Ordering::Acquire);
+        wait_until(&cluster, "searches succeed", || complete.load(Ordering::Acquire) > before + 5);
+    });
+}
+
+#[test]
+fn searches_are_complete_or_fail_while_primaries_change() {
+    // A replica takes over. Then that node is killed while no replica can replace it.
+    let cluster = cluster_with_documents();
+    retry_until_ok(&cluster, 1, &["CLUSTER", "REPLICATE", &cluster.id(0)]);
+    await_in_sync(&cluster, 0, 1);
+    while_clients_search(&cluster, |complete| {
+        fail_over(&cluster, 1);
+        let before = complete.load(Ordering::Acquire);
+        wait_until(&cluster, "searches succeed", || complete.load(Ordering::Acquire) > before + 5);
+    });
+    let mut cluster = cluster;
+    for node in &mut cluster.nodes[..2] {
+        node.process.signal("KILL");
+        node.process.wait(CLUSTER_TIMEOUT).expect("it ends");
+    }
+    assert!(!search(&mut cluster.connect(2), 0) && !search(&mut cluster.connect(2), 1));
+}
