@@ -437,6 +437,7 @@ fn io_stats(node: &InfoContext<'_>, text: &mut String) {
     }
     write_stat(text, metrics, &stats::REQUESTS_SERVED);
     write_stat(text, metrics, &stats::LENT_TURNS);
+    write_stat(text, metrics, &stats::DIRECT_TRANSACTIONS);
     write_stat(text, metrics, &stats::COMPACTED_RECORDS);
     write_stat(text, metrics, &stats::COMPACTED_BYTES);
     write_field(text, "patches_written", metrics.shard.patches);

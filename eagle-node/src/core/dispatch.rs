@@ -39,6 +39,7 @@ use crate::{
             Session, StopReason, cross_protocol,
             fairness::{QUOTA_REPLY_BYTES, QUOTA_REQUEST_BYTES},
         },
+        hold,
         metrics::{
             stats::CoreStats,
             timing::{SampleEnd, SampledBatch},
@@ -112,7 +113,11 @@ impl Core {
         let spare = &mut self.sessions.spare_buffers;
         session.replies.supply_buffer(|| spare.pop().unwrap_or_default());
         let mut requests = std::mem::take(&mut self.request_batch);
-        let quota = self.sessions.scheduler.command_quota(now);
+        // A direct transaction is short, and would have to take its locks at the end of a quota.
+        let quota = match self.hold.in_transaction() {
+            true => usize::MAX,
+            false => self.sessions.scheduler.command_quota(now),
+        };
         let has_more = loop {
             let remaining = quota.saturating_sub(session.turn.commands);
             if remaining == 0 || self.is_quota_exhausted(session) {
@@ -169,9 +174,10 @@ impl Core {
     /// Whether a session has used up its quota, or the turn has run too long.
     #[inline]
     fn is_quota_exhausted(&mut self, session: &Session) -> bool {
-        session.turn.request_bytes >= QUOTA_REQUEST_BYTES
-            || session.turn.reply_bytes >= QUOTA_REPLY_BYTES
-            || session.turn.commands > 0 && self.is_turn_over_budget()
+        session.turn.reply_bytes >= QUOTA_REPLY_BYTES
+            || !self.hold.in_transaction()
+                && (session.turn.request_bytes >= QUOTA_REQUEST_BYTES
+                    || session.turn.commands > 0 && self.is_turn_over_budget())
     }
 
     /// Executes a batch. `streamed_bytes` bytes of its longest argument were streamed to the log.
@@ -217,7 +223,8 @@ impl Core {
             if self.metrics.timing.should_end_sample(resolved, args, reply_bytes) {
                 // If it continues on another core or later, its duration is only known then.
                 let is_finished = session.activity.commands > commands
-                    && session.replies.pending_count() <= pending_before;
+                    && (session.replies.pending_count() <= pending_before
+                        || session.is_preparing());
                 let ended_by =
                     if is_finished { SampleEnd::CommandDone } else { SampleEnd::Unfinished };
                 let sample = batch.with_range(from..index + 1, reply_bytes);
@@ -382,12 +389,17 @@ impl Core {
         args: Args<'_>,
         now: TurnTime,
     ) -> DispatchFlow {
+        if self.hold.is_holding() || self.hold.in_transaction() {
+            hold::direct::before_command(self, session, row, now);
+        }
         let is_locked = session.keys_are_locked();
         let meta = self.request_meta(session, row, resolved.key, now);
         let reply_bytes_max = self.sessions.output_limit.remaining_for(session);
         let context = RequestContext { meta, args, reply_bytes_max, now: meta.effective_time(now) };
         // The core that executes a command measures it.
-        let is_local = resolved.owner == self.id || matches!(row.spec.run, CommandRunner::Node);
+        let is_local = resolved.owner == self.id
+            || matches!(row.spec.run, CommandRunner::Node)
+            || hold::direct::may_call_other_shards(self, row, args);
         let timer = if is_local { self.metrics.call_times.start_call(row, args) } else { None };
         let pending_before = session.replies.pending_count();
         let flow = match (self.handler_of(row), row.spec.run) {

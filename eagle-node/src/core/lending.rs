@@ -111,21 +111,29 @@ impl Core {
         self.metrics.stats.lent_turns += 1;
         self.step(CoreEvent::Message { from, message }, now, actions);
         // Otherwise the core's own thread finishes the turn.
-        let can_finish = !self.has_local_work();
-        if can_finish {
-            self.refresh_replica_gate();
-            self.update_write_stall(now);
-            self.notify_auto_removals();
-            self.commit_and_flush(now, actions);
-        }
+        let may_sleep = !self.has_local_work() && end_borrowed_turn(self, due_us, now, actions);
         self.metrics.timing.suspend();
         self.is_on_borrower_thread = false;
-        can_finish
-            && !self.has_work()
-            && !self.has_lingering_replies()
-            && self.next_deadline_us() == due_us
-            && !actions.need_own_thread()
+        may_sleep
     }
+}
+
+/// Ends a turn on another core's thread. Returns false if the core needs its own thread now, which
+/// sleeps until `due_us` at the latest.
+pub(super) fn end_borrowed_turn(
+    core: &mut Core,
+    due_us: Option<u64>,
+    now: TurnTime,
+    actions: &mut CoreActions,
+) -> bool {
+    core.refresh_replica_gate();
+    core.update_write_stall(now);
+    core.notify_auto_removals();
+    core.commit_and_flush(now, actions);
+    !core.has_work()
+        && !core.has_lingering_replies()
+        && core.next_deadline_us() == due_us
+        && !actions.need_own_thread()
 }
 
 #[cfg(test)]

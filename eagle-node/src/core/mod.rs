@@ -29,6 +29,7 @@ pub mod connection;
 pub mod dispatch;
 pub mod durability;
 pub mod event;
+pub mod hold;
 pub mod jobs;
 pub mod lending;
 pub mod locks;
@@ -162,6 +163,7 @@ pub struct Core {
     draining: bool,
     /// Another core's thread is running this turn ([`lending`]).
     is_on_borrower_thread: bool,
+    hold: hold::HoldState,
     background_due: bool,
     /// Buffers that are reused for each batch.
     request_batch: ArgsBatch,
@@ -184,7 +186,6 @@ impl Core {
     /// A core with the given shard, which must have been built from `config.shard`.
     #[must_use]
     pub fn with_shard(config: &CoreConfig, shared: Arc<SharedState>, mut shard: Shard) -> Self {
-        let _position = shard.log_position();
         if shard.load_progress().is_none() {
             shared.loading.finish_core(config.id, 0, shared.started_unix_ms);
         }
@@ -231,6 +232,7 @@ impl Core {
             is_cron_paused: false,
             draining: false,
             is_on_borrower_thread: false,
+            hold: hold::HoldState::default(),
             background_due: false,
             request_batch: ArgsBatch::default(),
             decoded_batch: Vec::new(),
@@ -262,6 +264,10 @@ impl Core {
         ) {
             self.metrics.timing.suspend();
         }
+        if !matches!(event, CoreEvent::Received { .. } | CoreEvent::Sent { .. }) {
+            hold::release(self, now);
+        }
+        self.hold.last_time = now.unix;
         self.shard.set_monotonic_time(now.unix, self.shared.steady_time(now));
         match event {
             CoreEvent::Received { conn, bytes } => self.on_received(conn, bytes, now),
@@ -304,7 +310,9 @@ impl Core {
 
     /// Ends a turn: executes buffered requests, commits, and sends the replies that are durable.
     pub fn end_turn(&mut self, now: TurnTime, actions: &mut CoreActions) {
+        self.hold.last_time = now.unix;
         if self.is_promotion_pending() {
+            hold::release(self, now);
             self.refresh_node_state();
             self.update_cluster_view(now);
         }
@@ -312,9 +320,12 @@ impl Core {
         self.expire_pauses(self.draining, now);
         self.send_due_replies(self.draining, now);
         self.expire_blocked_clients(if self.draining { u64::MAX } else { now.mono_us });
+        self.hold.retry(&mut self.sessions, self.draining, now);
         if !self.sessions.should_skip_backlog(now) {
             self.run_backlog(now);
         }
+        hold::release(self, now);
+        self.hold.load.end_turn(self.id, self.metrics.stats.turns_ns, now, &self.shared.holds);
         self.serve_requests(now);
         self.resume_yielded_scripts(now);
         self.update_write_stall(now);
@@ -446,6 +457,7 @@ impl Core {
             ongoing.blocked_clients.next_deadline_us(),
             ongoing.delayed_replies.next_deadline_us(),
             ongoing.write_stall.next_poll_us(),
+            self.hold.retry_us,
         ];
         timers.into_iter().flatten().chain(ongoing.memory_retry_us).min()
     }
@@ -462,6 +474,7 @@ impl Core {
     pub fn is_drained(&self) -> bool {
         self.draining
             && self.sessions.backlog.is_empty()
+            && !self.hold.has_waiters()
             && self.peers.is_idle()
             && self.ongoing.is_idle()
             && self.sessions.all.iter().flatten().all(|session| {

@@ -101,6 +101,11 @@ impl<T> CoreMesh<T> {
         other.to_wake.drain(..).for_each(|core| self.schedule_wake(core));
     }
 
+    /// Takes the cores to which this endpoint has posted, for [`CoreWaker::wake`].
+    pub fn drain_scheduled_wakes(&mut self) -> impl Iterator<Item = CoreId> {
+        self.to_wake.drain(..)
+    }
+
     /// Whether a message from a core is pending.
     pub fn has_message(&self, from: CoreId) -> bool {
         !self.from[from.index()].is_empty()
@@ -172,6 +177,12 @@ pub struct CoreWaker {
 }
 
 impl CoreWaker {
+    /// Wakes those of these cores that sleep.
+    pub fn wake(&self, cores: impl Iterator<Item = CoreId>) {
+        fence(Ordering::SeqCst);
+        cores.for_each(|core| self.sleep_states[core.index()].wake());
+    }
+
     /// Signals every core, asleep or not. Each core's next turn sees everything stored before this
     /// call.
     pub fn wake_all(&self) {

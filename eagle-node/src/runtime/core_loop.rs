@@ -69,6 +69,7 @@ use crate::{
         Core,
         blocked::pause::PausePurpose,
         event::{self, CoreActions, CoreEvent, ShutdownMode},
+        hold,
         replication::session::SyncRequest,
         rpc::message::PeerMessage,
     },
@@ -125,6 +126,8 @@ pub(crate) fn run(parts: CoreLoopParts, on_serving: impl FnOnce()) -> io::Result
     let mut core_loop = CoreLoop::new(parts)?;
     on_serving();
     let result = core_loop.run();
+    hold::set_access(&mut core_loop.core, None);
+    core_loop.lender.close();
     core_loop.ring.cancel_all();
     let file_is_busy = core_loop.checkpoint.as_ref().is_some_and(|file| !file.is_idle());
     if file_is_busy || core_loop.storage.as_ref().is_some_and(|storage| !storage.is_idle()) {
@@ -257,6 +260,8 @@ impl CoreLoop {
             drain_counted: false,
         };
         core_loop.core.set_socket_io(Some(Box::new(core_loop.connections.direct_sockets())));
+        let access = core_loop.lender.access(core_loop.mesh.waker(), core_loop.handles.clone());
+        hold::set_access(&mut core_loop.core, Some(access));
         core_loop.refresh_listeners();
         Ok(core_loop)
     }

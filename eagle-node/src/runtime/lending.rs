@@ -1,34 +1,41 @@
-//! Core lending: a thread offers its core while it sleeps, and another thread borrows it to run one
-//! *turn* (an event loop iteration) for its own message, which saves a wake-up
+//! Passes cores between threads. A thread offers its core between any two *turns* (event loop
+//! iterations). Another thread may then hold it for direct transactions ([`crate::core::hold`]),
+//! or, while the owner sleeps, borrow it to run one turn for its own message, which saves a wake-up
 //! ([`crate::core::lending`]).
 //!
 //! ```text
-//!   owner      offers ─▶ sleeps in its ring, or yields ──────────▶ reclaims ─▶ runs turns
+//!   owner      offers ─▶ submits, sleeps in its ring, or yields ──────▶ reclaims ─▶ runs a turn
 //!   borrower                  try_lock ─▶ one turn ─▶ unlock
+//!   holder                    try_lock, or lock between turns ─▶ transactions ─▶ unlock
 //! ```
 //!
 //! A borrower never waits. If a core is not offered, or another thread has it, the message goes
-//! through the mesh, the ordinary queues between cores. An owner that wakes up waits for at most
-//! one turn of a borrower, which it would have run itself without lending.
+//! through the mesh, the ordinary queues between cores. An owner waits for one turn of each thread
+//! that is ahead of it ([`super::core_lock`]).
 //!
-//! Only threads on the same NUMA node borrow from each other, because a page is allocated on the
+//! Only threads on the same NUMA node run each other's cores, because a page is allocated on the
 //! node of the thread that first writes it.
 
 use std::{
+    cell::UnsafeCell,
     ptr::NonNull,
     sync::{
-        Arc, Mutex, TryLockError,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
+    thread,
 };
 
-use super::handles::NodeHandles;
+use super::{core_lock::CoreLocks, handles::NodeHandles};
 use crate::{
-    core::{Core, event::CoreActions, rpc::message::PeerMessage},
+    core::{
+        Core, event::CoreActions, hold::CoreAccess, replication::StreamBatch,
+        rpc::message::PeerMessage,
+    },
     origin::CoreId,
-    os::ring_mesh::CoreMesh,
+    os::ring_mesh::{CoreMesh, CoreWaker},
     replication::primary::ReplEvent,
-    shared::heartbeat::CoreHeartbeats,
+    shared::{heartbeat::CoreHeartbeats, holds::CoreSet},
 };
 
 /// The duration of a borrowed turn, in microseconds, above which waking the owner would have been
@@ -44,24 +51,34 @@ pub(crate) fn create_lenders(numa_nodes: impl Iterator<Item = Option<usize>>) ->
     let new_offer = |numa_node| CoreOffer {
         numa_node,
         is_open: AtomicBool::new(false),
-        loan: Mutex::new(None),
+        loan: UnsafeCell::new(None),
     };
     let offers: Arc<[CoreOffer]> = numa_nodes.map(new_offer).collect();
+    let locks = Arc::new(CoreLocks::new(offers.len()));
+    let has_own_cpu = thread::available_parallelism().is_ok_and(|cpus| cpus.get() >= offers.len());
     let endpoint = |id| CoreLender {
         id,
         offers: offers.clone(),
+        locks: locks.clone(),
         borrow_stats: vec![BorrowStats::default(); offers.len()],
+        has_own_cpu,
+        is_closed: false,
     };
     (0..).map(CoreId).take(offers.len()).map(endpoint).collect()
 }
 
-/// One thread's endpoint, through which it lends its core and borrows others.
+/// One thread's endpoint, through which it lends its core and borrows others. It has its core's
+/// lock, except within [`Self::lend`].
 #[derive(Debug)]
 pub(crate) struct CoreLender {
     id: CoreId,
     offers: Arc<[CoreOffer]>,
+    locks: Arc<CoreLocks>,
     /// Indexed by core.
     borrow_stats: Vec<BorrowStats>,
+    /// The process has a CPU for each core.
+    pub(super) has_own_cpu: bool,
+    is_closed: bool,
 }
 
 /// How long a thread's recent turns on a borrowed core were.
@@ -88,9 +105,25 @@ impl BorrowStats {
 #[repr(align(128))]
 struct CoreOffer {
     numa_node: Option<usize>,
-    /// Cleared as soon as the owner wants its core back, so that borrowers cannot starve it.
+    /// Whether borrowers are welcome. Holders always are.
     is_open: AtomicBool,
-    loan: Mutex<Option<LoanPointer>>,
+    /// Guarded by the core's lock.
+    loan: UnsafeCell<Option<LoanPointer>>,
+}
+
+// SAFETY: only the thread that has the core's lock uses `loan`.
+unsafe impl Sync for CoreOffer {}
+
+impl CoreOffer {
+    /// The loan, unless the owner has exited.
+    ///
+    /// # Safety
+    /// The thread has the core's lock while it uses the loan. The owner needs that lock before it
+    /// touches or drops the loan again.
+    unsafe fn loan<'a>(&self) -> Option<&'a mut CoreLoan<'static>> {
+        // SAFETY: as the caller guarantees.
+        unsafe { (*self.loan.get()).as_mut().map(|pointer| pointer.0.as_mut()) }
+    }
 }
 
 /// The state that a borrower needs to run a turn.
@@ -111,43 +144,86 @@ unsafe impl Send for LoanPointer {}
 
 /// Reclaims a loan when it is dropped, so that a panic cannot leave a dangling pointer.
 struct OfferGuard<'a> {
-    offer: &'a CoreOffer,
-    id: CoreId,
+    lender: &'a CoreLender,
     heartbeat: &'a CoreHeartbeats,
+    is_reclaimed: bool,
+}
+
+impl OfferGuard<'_> {
+    /// Takes the core back, together with these others. Returns false if it has got none of them.
+    fn reclaim(&mut self, others: CoreSet) -> bool {
+        let CoreLender { id, offers, locks, .. } = self.lender;
+        let offer = &offers[id.index()];
+        offer.is_open.store(false, Ordering::Relaxed);
+        let has_all = others.is_empty() && locks.try_lock(*id) || {
+            self.heartbeat.set_borrowed(*id, true);
+            let has_all = locks.lock(*id, others);
+            self.heartbeat.set_borrowed(*id, false);
+            has_all
+        };
+        // SAFETY: this thread has the lock again.
+        unsafe { *offer.loan.get() = None };
+        self.is_reclaimed = true;
+        has_all
+    }
 }
 
 impl Drop for OfferGuard<'_> {
     fn drop(&mut self) {
-        self.offer.is_open.store(false, Ordering::Relaxed);
-        let mut loan = match self.offer.loan.try_lock() {
-            Ok(loan) => loan,
-            Err(TryLockError::WouldBlock | TryLockError::Poisoned(_)) => {
-                self.heartbeat.set_borrowed(self.id, true);
-                let loan = self.offer.loan.lock().expect("a panic ends the process");
-                self.heartbeat.set_borrowed(self.id, false);
-                loan
-            }
-        };
-        *loan = None;
+        if !self.is_reclaimed {
+            self.reclaim(CoreSet::default());
+        }
+    }
+}
+
+impl Drop for CoreLender {
+    fn drop(&mut self) {
+        self.close();
     }
 }
 
 impl CoreLender {
-    /// Offers the core to other threads while this one sleeps.
+    /// Offers the core during `wait`: to holders, and to borrowers if it `is_open`. Then takes it
+    /// back, and acquires the `wanted` cores. Returns false if it has got none of those.
     pub(super) fn lend(
         &self,
         mut loan: CoreLoan<'_>,
+        (is_open, wanted): (bool, CoreSet),
         heartbeat: &CoreHeartbeats,
-        sleep: impl FnOnce(),
-    ) {
+        wait: impl FnOnce(),
+    ) -> bool {
         let offer = &self.offers[self.id.index()];
-        // A borrower may still hold the lock from the last offer.
-        let Ok(mut slot) = offer.loan.try_lock() else { return sleep() };
-        *slot = Some(LoanPointer(NonNull::from(&mut loan).cast()));
-        drop(slot);
-        let _guard = OfferGuard { offer, id: self.id, heartbeat };
-        offer.is_open.store(true, Ordering::Relaxed);
-        sleep();
+        // SAFETY: this thread has the lock.
+        unsafe { *offer.loan.get() = Some(LoanPointer(NonNull::from(&mut loan).cast())) };
+        let mut guard = OfferGuard { lender: self, heartbeat, is_reclaimed: false };
+        offer.is_open.store(is_open, Ordering::Relaxed);
+        self.locks.unlock(self.id);
+        wait();
+        guard.reclaim(wanted)
+    }
+
+    /// Frees the core's lock for good, because its thread runs no more turns. Those who wait for it
+    /// find no loan.
+    pub(super) fn close(&mut self) {
+        if !std::mem::replace(&mut self.is_closed, true) {
+            self.locks.unlock(self.id);
+        }
+    }
+
+    /// What the core needs to hold others.
+    pub(super) fn access(&self, waker: CoreWaker, handles: NodeHandles) -> Box<dyn CoreAccess> {
+        let numa_node = self.offers[self.id.index()].numa_node;
+        let offers = (0..).map(CoreId).zip(&*self.offers);
+        let near = offers.filter(|(_, offer)| offer.numa_node == numa_node).map(|(id, _)| id);
+        Box::new(CoreHolder {
+            offers: self.offers.clone(),
+            locks: self.locks.clone(),
+            near: near.collect(),
+            waker,
+            handles,
+            to_wake: Vec::new(),
+            to_unpark: Vec::new(),
+        })
     }
 
     /// Whether [`Self::borrow_and_serve`] is likely to take this message.
@@ -171,35 +247,105 @@ impl CoreLender {
         own_mesh: &mut CoreMesh<Box<PeerMessage>>,
         handles: &NodeHandles,
     ) -> Result<(), Box<PeerMessage>> {
+        if !self.locks.try_lock(to) {
+            return Err(message);
+        }
         let offer = &self.offers[to.index()];
-        let Ok(mut slot) = offer.loan.try_lock() else { return Err(message) };
-        let Some(pointer) = slot.as_mut().filter(|_| offer.is_open.load(Ordering::Relaxed)) else {
+        // SAFETY: this thread has the lock until it returns.
+        let loan = unsafe { offer.loan() }.filter(|loan| {
+            // Messages from one core must arrive in order.
+            offer.is_open.load(Ordering::Relaxed)
+                && !loan.mesh.has_message(self.id)
+                && loan.core.may_be_lent()
+        });
+        let Some(loan) = loan else {
+            self.locks.unlock(to);
             return Err(message);
         };
-        // SAFETY: the owner keeps the loan alive and does not touch it until it has removed the
-        // pointer. That needs the mutex, which this thread holds until it returns.
-        let CoreLoan { core, mesh, actions } = unsafe { pointer.0.as_mut() };
-        // Messages from one core must arrive in order.
-        if mesh.has_message(self.id) || !core.may_be_lent() {
-            return Err(message);
-        }
         let now = handles.clock.now();
-        let mut may_keep_sleeping = core.serve_as_borrower(self.id, message, now, actions);
-        propagate_to_replicas(actions, handles);
-        for (to, message) in actions.messages.drain(..) {
-            if let Err(message) = mesh.post(to, message) {
-                core.requeue_message(to, message);
-                may_keep_sleeping = false;
-            }
-        }
+        let is_done = loan.core.serve_as_borrower(self.id, message, now, loan.actions);
+        let may_keep_sleeping = loan.post(handles) && is_done;
         self.borrow_stats[to.index()].record_turn(now.mono_us, handles.clock.mono_us());
         if !may_keep_sleeping {
             offer.is_open.store(false, Ordering::Relaxed);
             own_mesh.schedule_wake(to);
         }
         // Deferred, because a woken thread could preempt this one while it holds the core.
-        own_mesh.take_scheduled_wakes(mesh);
+        own_mesh.take_scheduled_wakes(loan.mesh);
+        self.locks.unlock(to);
         Ok(())
+    }
+}
+
+impl CoreLoan<'_> {
+    /// Performs the actions that need not wait for the owner. Returns false if a queue is full.
+    fn post(&mut self, handles: &NodeHandles) -> bool {
+        propagate_to_replicas(self.actions, handles);
+        let mut is_posted = true;
+        for (to, message) in self.actions.messages.drain(..) {
+            if let Err(message) = self.mesh.post(to, message) {
+                self.core.requeue_message(to, message);
+                is_posted = false;
+            }
+        }
+        is_posted
+    }
+}
+
+/// Acquires and releases cores for the direct transactions of one thread.
+struct CoreHolder {
+    offers: Arc<[CoreOffer]>,
+    locks: Arc<CoreLocks>,
+    /// The cores on its NUMA node.
+    near: CoreSet,
+    waker: CoreWaker,
+    handles: NodeHandles,
+    /// The threads to wake once all cores are released: those that may sleep in their rings, and
+    /// those that wait for locks. A woken thread could preempt this one.
+    to_wake: Vec<CoreId>,
+    to_unpark: Vec<CoreId>,
+}
+
+impl CoreAccess for CoreHolder {
+    fn reachable(&self) -> CoreSet {
+        self.near.difference(self.locks.stalled())
+    }
+
+    fn try_acquire(&mut self, id: CoreId) -> bool {
+        self.locks.try_lock(id)
+    }
+
+    fn acquired(&mut self, id: CoreId) -> Option<(&mut Core, &mut CoreActions)> {
+        // SAFETY: `core::hold` only asks for cores that it has acquired. It cannot release one
+        // while it uses these references, which borrow `self`.
+        let loan = unsafe { self.offers[id.index()].loan() }?;
+        Some((loan.core, loan.actions))
+    }
+
+    fn propagate(&mut self, batch: StreamBatch) {
+        // The thread only exits with the process.
+        let _ = self.handles.replicas.send(ReplEvent::Batch(batch));
+    }
+
+    fn release(&mut self, id: CoreId, mut needs_own_thread: bool) {
+        let offer = &self.offers[id.index()];
+        // SAFETY: the core is acquired.
+        if let Some(loan) = unsafe { offer.loan() } {
+            needs_own_thread |= !loan.post(&self.handles);
+            self.to_wake.extend(loan.mesh.drain_scheduled_wakes());
+        }
+        if needs_own_thread {
+            offer.is_open.store(false, Ordering::Relaxed);
+            self.to_wake.push(id);
+        }
+        self.to_unpark.extend(self.locks.unlock_deferred(id));
+    }
+
+    fn wake(&mut self) {
+        self.to_unpark.drain(..).for_each(|waiter| self.locks.unpark(waiter));
+        if !self.to_wake.is_empty() {
+            self.waker.wake(self.to_wake.drain(..));
+        }
     }
 }
 

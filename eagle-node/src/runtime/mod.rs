@@ -8,12 +8,14 @@
 //! | `connection`, `socket_io` | client sockets, and a core's direct access to them |
 //! | `storage` | writes, syncs and growth of the core's pool |
 //! | `checkpoint` | writes the core's checkpoint file |
-//! | `lending` | lets another thread borrow a sleeping core |
+//! | `lending` | lets another thread hold a core, or borrow a sleeping one |
+//! | `core_lock` | the locks that decide which thread runs a core |
 //! | `handles` | the node-wide handles that each core's thread gets |
 //! | `stats_request` | requests for a core's statistics |
 
 pub(crate) mod checkpoint;
 mod connection;
+mod core_lock;
 pub(crate) mod core_loop;
 pub(crate) mod handles;
 pub(crate) mod lending;

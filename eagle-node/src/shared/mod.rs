@@ -10,6 +10,7 @@ pub mod command_memory;
 pub mod epochs;
 pub mod faults;
 pub mod heartbeat;
+pub mod holds;
 pub mod intrusions;
 pub mod loading;
 pub mod login_limiter;
@@ -92,6 +93,8 @@ pub struct SharedState {
     pub primary_link: PrimaryLinkState,
     /// The heartbeats of the cores.
     pub heartbeat: CoreHeartbeats,
+    /// Decides with each core's own policy whether a transaction holds cores.
+    pub holds: holds::SharedHoldPolicy,
     /// Storage faults injected by tests.
     pub faults: FaultInjector,
     /// The memory of all clients.
@@ -207,6 +210,7 @@ impl SharedState {
             epochs: EpochTracker::default(),
             primary_link: PrimaryLinkState::default(),
             heartbeat: CoreHeartbeats::default(),
+            holds: holds::SharedHoldPolicy::default(),
             faults: FaultInjector::default(),
             client_memory: ClientMemory::default(),
             command_memory: CommandMemory::default(),

@@ -3,7 +3,10 @@
 
 use std::{collections::VecDeque, mem};
 
-use eagle_node::{core::rpc::message::PeerMessage, origin::CoreId};
+use eagle_node::{
+    core::{event::CoreActions, rpc::message::PeerMessage},
+    origin::CoreId,
+};
 
 use super::SimNode;
 
@@ -39,12 +42,18 @@ impl SimNode {
         if !can_borrow || self.lending.rng.u8(..4) >= self.lending.quarters {
             return Err(message);
         }
-        // A borrower posts the messages of the lender, and borrows no further core for them.
-        let (quarters, now) = (mem::take(&mut self.lending.quarters), self.now());
-        let sender_actions = mem::take(&mut self.actions);
-        self.cores[to].serve_as_borrower(CoreId(from as u16), message, now, &mut self.actions);
-        self.execute_actions(to);
-        (self.lending.quarters, self.actions) = (quarters, sender_actions);
+        let (now, mut actions) = (self.now(), CoreActions::default());
+        self.cores[to].serve_as_borrower(CoreId(from as u16), message, now, &mut actions);
+        self.execute_lent_actions(to, actions);
         Ok(())
+    }
+
+    /// Executes the actions of a core that another thread has run. That thread borrows no further
+    /// core for its messages.
+    pub(super) fn execute_lent_actions(&mut self, core: usize, actions: CoreActions) {
+        let quarters = mem::take(&mut self.lending.quarters);
+        let sender_actions = mem::replace(&mut self.actions, actions);
+        self.execute_actions(core);
+        (self.lending.quarters, self.actions) = (quarters, sender_actions);
     }
 }

@@ -14,6 +14,7 @@
 pub mod client;
 pub mod cluster;
 pub mod group;
+mod holding;
 mod lending;
 pub mod link;
 mod pools;
@@ -156,6 +157,8 @@ pub struct SimNode {
     pub rng: fastrand::Rng,
     /// Decides whether a core is borrowed when it can be ([`lending`]).
     lending: lending::SleepModel,
+    /// Decides whether a core can be held ([`holding`]).
+    holding: holding::HoldModel,
     links: HashMap<(usize, usize), MessageQueue>,
     storage: Vec<Vec<PendingIo>>,
     files: Vec<SimFile>,
@@ -278,6 +281,7 @@ impl SimNode {
         }
         let count = usize::from(params.cores);
         Self {
+            holding: holding::HoldModel::from_seed(params.seed, &mut cores),
             cores,
             turn: 0,
             rng: fastrand::Rng::with_seed(params.seed),
@@ -520,12 +524,15 @@ impl SimNode {
         // Some turns take so long that the rest of their work is deferred to the next turn.
         let pace_ns = if self.rng.u8(0..4) == 0 { self.rng.u64(0..PACE_NS_MAX) } else { 0 };
         STOPWATCH.set((STOPWATCH.get().0, pace_ns));
+        self.begin_holding(core);
         self.deliver_messages(core);
         self.deliver_bytes(core);
         self.complete_storage(core);
         self.complete_read(core);
-        self.poll_process();
-        self.report_disconnects();
+        if !self.holding.is_on() {
+            self.poll_process();
+            self.report_disconnects();
+        }
         let now = self.now();
         if self.cores[core].is_loading() {
             let records = self.rng.usize(1..200);
@@ -542,6 +549,7 @@ impl SimNode {
             );
         }
         self.cores[core].end_turn(now, &mut self.actions);
+        self.end_holding();
         self.execute_actions(core);
     }
 

@@ -81,6 +81,9 @@ struct TransactionFixture {
     done: usize,
     /// Records that compaction has moved.
     moved: u64,
+    /// Cores always hold each other if they can, and the number of transactions that did.
+    is_holding: bool,
+    direct: u64,
 }
 
 fn integer(value: &RespValue) -> i64 {
@@ -97,14 +100,14 @@ fn array(value: RespValue) -> Vec<RespValue> {
 }
 
 impl TransactionFixture {
-    fn new(seed: u64) -> Self {
+    fn new(seed: u64, is_holding: bool) -> Self {
         let mut rng = Rng::with_seed(seed ^ 0xa70);
-        let sync = [SyncMode::EverySec, SyncMode::EverySec, SyncMode::Always, SyncMode::No]
-            [rng.usize(..4)];
+        let third = if is_holding { SyncMode::EverySec } else { SyncMode::Always };
+        let sync = [SyncMode::EverySec, SyncMode::EverySec, third, SyncMode::No][rng.usize(..4)];
         let config = Config { sync: Some(sync), ..Config::default() };
         let params = SimParams {
             seed,
-            cores: rng.u16(1..=3),
+            cores: rng.u16(1..=3) + u16::from(is_holding),
             credit: 8,
             ring: 4,
             is_durable: true,
@@ -127,6 +130,8 @@ impl TransactionFixture {
             clients: Vec::new(),
             done: 0,
             moved: 0,
+            is_holding,
+            direct: 0,
         };
         let at = fixture.sim.connect(0);
         for account in 0..ACCOUNTS {
@@ -141,6 +146,7 @@ impl TransactionFixture {
     }
 
     fn connect(&mut self) {
+        self.sim.set_holding(self.is_holding);
         let cores = self.sim.cores.len();
         let client = |at| TransactionClient { at, pending: None, replies: 0, consumed: 0 };
         self.clients = (0..CLIENTS).map(|nth| client(self.sim.connect(nth % cores))).collect();
@@ -236,6 +242,8 @@ impl TransactionFixture {
         }
         self.moved +=
             self.sim.cores.iter().map(|core| core.shard().stats.moved_records).sum::<u64>();
+        self.direct +=
+            self.sim.cores.iter().map(|core| core.stats().direct_transactions).sum::<u64>();
     }
 
     fn collect_replies(&mut self, nth: usize) {
@@ -339,7 +347,7 @@ fn whole_transactions_survive_crashes() {
     let (mut done, mut moved, mut nodes) = (0, 0, 0);
     for seed in seeds(0..12) {
         nodes += 1;
-        let mut fixture = TransactionFixture::new(seed);
+        let mut fixture = TransactionFixture::new(seed, false);
         for round in 0..6 {
             let turns = fixture.rng.u64(..2500);
             fixture.run(turns);
@@ -357,6 +365,24 @@ fn whole_transactions_survive_crashes() {
 }
 
 #[test]
+fn whole_direct_transactions_survive_crashes() {
+    // The same while cores hold each other. Nodes have stages until their first crash, or never.
+    let mut direct = 0;
+    for seed in seeds(0..16) {
+        let mut fixture = TransactionFixture::new(seed, true);
+        for round in 0..2 {
+            let turns = fixture.rng.u64(..2000);
+            fixture.run(turns);
+            if let Err(error) = fixture.crash() {
+                panic!("EAGLE_SEED={seed}, round {round}: {error}");
+            }
+        }
+        direct += fixture.direct;
+    }
+    assert!(direct > 0 || std::env::var_os("EAGLE_SEED").is_some(), "some were direct");
+}
+
+#[test]
 fn a_reply_waits_for_each_shard_that_writes() {
     // One of two shards cannot write, or cannot sync under `sync always`. A command, a transaction
     // and a script that write to both get no reply until it can.
@@ -365,6 +391,7 @@ fn a_reply_waits_for_each_shard_that_writes() {
         let params =
             SimParams { seed: 5, cores: 2, credit: 8, ring: 4, is_durable: true, delay_max: 2 };
         let mut sim = SimNode::with_config(params, config);
+        sim.set_holding(false);
         let at = sim.connect(0);
         let [a, b] = [0, 1].map(|core: usize| {
             let mut keys = (0..).map(|number: u32| format!("k{number}"));

@@ -1,4 +1,4 @@
-//! Tests lending: threads run sleeping cores, and their writes there are durable.
+//! Tests lending and holding: threads run other cores, and their writes there are durable.
 
 use std::{
     thread,
@@ -17,10 +17,14 @@ const KEYS: usize = 16;
 /// The script names no key, so it locks all shards.
 const SCRIPT: &str = "for key = 0, ARGV[1] - 1 do redis.call('INCR', 'key:' .. key) end";
 
-fn lent_turns(conn: &mut RawClient) -> u64 {
+fn stat(conn: &mut RawClient, name: &str) -> u64 {
     let info = text(&conn.call(&["INFO", "stats"]));
-    let field = info.lines().find_map(|line| line.strip_prefix("lent_turns:"));
+    let field = info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
     field.expect("the field").parse().expect("a number")
+}
+
+fn lent_turns(conn: &mut RawClient) -> u64 {
+    stat(conn, "lent_turns")
 }
 
 /// A slow client adds 2 to each key: once by a command, and once by a script.
@@ -57,6 +61,40 @@ fn writes_on_a_borrowed_core_survive_a_kill() {
 }
 
 #[test]
+fn concurrent_direct_transactions_are_atomic_and_survive_a_kill() {
+    // Clients on all cores increment all keys, by scripts and by transactions, and read them.
+    const CLIENTS: usize = 8;
+    const ROUNDS: usize = 30;
+    let arguments = ["--shards", "4"];
+    let mut node = ServerProcess::eagledb(&arguments);
+    let (address, keys) = (node.address(), (0..KEYS).map(|key| format!("key:{key}")));
+    let keys: Vec<String> = keys.collect();
+    let read: Vec<&str> = ["MGET"].into_iter().chain(keys.iter().map(String::as_str)).collect();
+    let common_value = |conn: &mut RawClient| {
+        let RespValue::Array(values) = conn.call(&read) else { panic!("MGET has values") };
+        assert!(values.iter().all(|value| *value == values[0]), "{values:?}");
+        text(&values[0])
+    };
+    let run_client = || {
+        let mut conn = RawClient::connect(address);
+        for _ in 0..ROUNDS {
+            assert_eq!(conn.call(&["EVAL", SCRIPT, "0", &KEYS.to_string()]), RespValue::Null);
+            common_value(&mut conn);
+            conn.call(&["MULTI"]);
+            keys.iter().for_each(|key| drop(conn.call(&["INCR", key])));
+            assert!(matches!(conn.call(&["EXEC"]), RespValue::Array(_)));
+        }
+    };
+    thread::scope(|scope| (0..CLIENTS).for_each(|_| drop(scope.spawn(run_client))));
+    assert!(stat(&mut RawClient::connect(address), "direct_transactions") > 0);
+    node.signal("KILL");
+    node.wait(CLUSTER_TIMEOUT).expect("it ends");
+    let node = ServerProcess::start_in(&eagledb_path(), &node.dir_handle(), &arguments);
+    let value = common_value(&mut RawClient::connect(node.address()));
+    assert_eq!(value, (2 * CLIENTS * ROUNDS).to_string());
+}
+
+#[test]
 fn no_core_is_borrowed_when_lending_is_off() {
     // The directive takes effect at once, also for cores that sleep.
     let node = ServerProcess::eagledb(&["--shards", "4", "--pool", "none"]);
@@ -65,4 +103,5 @@ fn no_core_is_borrowed_when_lending_is_off() {
     let before = lent_turns(&mut conn);
     (0..3).for_each(|_| run_round(&mut conn));
     assert_eq!(lent_turns(&mut conn), before);
+    assert_eq!(stat(&mut conn, "direct_transactions"), 0);
 }

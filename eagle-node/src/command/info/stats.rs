@@ -268,6 +268,9 @@ stat_table! {
     LENT_TURNS = stat(|s| s.stats.lent_turns).info("lent_turns")
         .core_counter("eagle_lent_turns_total",
             "Turns that another core's thread ran while this core slept.");
+    DIRECT_TRANSACTIONS = stat(|s| s.stats.direct_transactions).info("direct_transactions")
+        .core_counter("eagle_direct_transactions_total",
+            "Scripts, transactions and multi-shard commands that ran without locks.");
     TURNS = stat(|s| s.stats.turns).info("eventloop_cycles")
         .core_counter("eagle_core_turns_total", "Turns of the event loop that did any work.");
 

@@ -168,7 +168,7 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         "serve short requests for a sleeping core without waking it")
         .long("If a command needs a shard whose core sleeps, the core of the client executes that \
                part itself. This saves CPU time and shortens replies. With 'no', each core is \
-               woken for its own shard."),
+               woken for its own shard, and no core holds others for a transaction."),
     fixed("databases", ValueFormat::Integer(1, 65535), "16", ConfigField::U16(|c| &mut c.databases),
         "number of databases")
         .long("The number of databases that SELECT can choose."),

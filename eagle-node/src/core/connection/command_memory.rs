@@ -53,7 +53,7 @@ const SCRIPTS_DIVISOR: usize = 4;
 pub(crate) const SUSPENDED_SCRIPT_BYTES_MIN: usize = 256 << 10;
 /// The floor of the limit on the response to one step of a multi-shard command, however low the
 /// output limit is. The response may be for a script and never reach the client.
-const STEP_BYTES_MIN: usize = 128 << 20;
+pub(crate) const STEP_BYTES_MIN: usize = 128 << 20;
 /// The retry interval of commands that wait for memory, which another core may release.
 const RETRY_US: u64 = 2_000;
 

@@ -63,6 +63,8 @@ pub enum StopReason {
     AwaitsCredit,
     /// Too many replies are queued after one that is pending from another core.
     AwaitsReplies,
+    /// Its transaction waits to hold other cores ([`crate::core::hold`]).
+    AwaitsCores,
     /// Commands are paused.
     Paused,
     /// The current snapshot has to end first.
@@ -155,6 +157,8 @@ pub struct Session {
     /// Memory of its running search and its open cursors, which have separate limits.
     pub(super) search_memory: Option<MemoryCounter>,
     pub(super) stop_reason: StopReason,
+    /// Since when its next transaction has found keys locked, in monotonic microseconds.
+    pub(super) conflict_since_us: Option<u64>,
     pub(super) close_state: CloseState,
     /// The state of its socket.
     pub(super) socket: SocketState,
@@ -214,6 +218,7 @@ impl Session {
             accounting: SessionAccounting::default(),
             search_memory: None,
             stop_reason: StopReason::None,
+            conflict_since_us: None,
             close_state: CloseState::Open,
             socket: SocketState { counts_as_client: !is_internal, ..SocketState::default() },
             has_dropped_documents: false,

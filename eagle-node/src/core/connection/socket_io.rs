@@ -113,6 +113,8 @@ impl Core {
             && self.shard.has_large_strings()
             && self.socket_io.is_some()
             && !session.keys_are_locked()
+            // The events of held cores must be posted before replies.
+            && !self.hold.is_holding()
             && session.replies.can_send_directly()
             // The replication stream must be flushed before replies.
             && self.ongoing.replication.is_flushed()

@@ -180,6 +180,7 @@ impl Core {
     ) -> Result<ExecOutcome, NoReply> {
         let writes = context.meta.spec.writes();
         self.ongoing.keyspace_events.current_client = caller.client;
+        self.hold.load.commands += u64::from(refusable);
         if let Some(reason) = self.storage_error()
             && (writes || self.read_durable_position(context).is_some())
         {

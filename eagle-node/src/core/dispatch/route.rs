@@ -11,6 +11,7 @@ use crate::{
     core::{
         Core,
         connection::{Session, StopReason, random_fields},
+        hold,
         rpc::message::{RequestId, RequestKind},
     },
     origin::CoreId,
@@ -102,7 +103,8 @@ impl Core {
                 if is_single || !context.meta.spec.keys_are_complete(context.args) {
                     self.run_on_one_shard(session, context, owner)
                 } else {
-                    self.begin_split_command(session, context, merge)
+                    hold::split::run(self, session, &context, merge)
+                        .unwrap_or_else(|| self.begin_split_command(session, context, merge))
                 }
             }
             CommandRoute::Broadcast(_) if context.meta.spec.writes() => {
@@ -144,6 +146,10 @@ impl Core {
         context: RequestContext<'_>,
         owner: CoreId,
     ) -> DispatchFlow {
+        if self.hold.in_transaction() && hold::direct::run_on_shard(self, session, &context, owner)
+        {
+            return DispatchFlow::Next;
+        }
         if owner != self.id {
             if !self.has_credit(owner, session) {
                 session.stop_reason = StopReason::AwaitsCredit;

@@ -34,6 +34,8 @@ use crate::core::replication::replica_gate::ReplicaGate;
 /// The bits per filter; each key sets two. With 50 keys per commit, one read in 100,000 waits
 /// needlessly; with 1600 keys, one in 100.
 const FILTER_BITS: usize = 1 << 15;
+/// A filter with at most this many keys is merged and cleared key by key, not word by word.
+const LISTED_KEYS_MAX: usize = 16;
 
 /// How the gate learns that a commit is done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -131,11 +133,15 @@ pub(crate) struct KeyFilter {
     /// Whether any key may have changed (by `FLUSHALL`, for instance).
     matches_all: bool,
     has_keys: bool,
+    /// The first hashes that were set, and an upper bound on the number of all.
+    listed: [u64; LISTED_KEYS_MAX],
+    count: usize,
 }
 
 impl KeyFilter {
     pub(crate) fn new() -> Self {
-        Self { words: Box::new([0; FILTER_BITS / 64]), matches_all: false, has_keys: false }
+        let (words, listed) = (Box::new([0; FILTER_BITS / 64]), [0; LISTED_KEYS_MAX]);
+        Self { words, matches_all: false, has_keys: false, listed, count: 0 }
     }
 
     fn bits(hash: u64) -> [usize; 2] {
@@ -146,6 +152,10 @@ impl KeyFilter {
         for bit in Self::bits(hash) {
             self.words[bit / 64] |= 1 << (bit % 64);
         }
+        if let Some(entry) = self.listed.get_mut(self.count) {
+            *entry = hash;
+        }
+        self.count = self.count.saturating_add(1);
         self.has_keys = true;
     }
 
@@ -167,17 +177,28 @@ impl KeyFilter {
 
     pub(crate) fn clear(&mut self) {
         if self.has_keys {
-            self.words.fill(0);
-            self.has_keys = false;
-            self.matches_all = false;
+            match self.listed.get(..self.count) {
+                Some(hashes) => {
+                    let bits = hashes.iter().flat_map(|hash| Self::bits(*hash));
+                    bits.for_each(|bit| self.words[bit / 64] = 0);
+                }
+                None => self.words.fill(0),
+            }
+            (self.has_keys, self.matches_all, self.count) = (false, false, 0);
         }
     }
 
     /// Adds the keys of another filter.
     fn add(&mut self, other: &Self) {
         if other.has_keys {
-            for (word, more) in self.words.iter_mut().zip(other.words.iter()) {
-                *word |= more;
+            if let Some(hashes) = other.listed.get(..other.count) {
+                hashes.iter().for_each(|hash| self.set(*hash));
+            } else {
+                self.words
+                    .iter_mut()
+                    .zip(other.words.iter())
+                    .for_each(|(word, more)| *word |= more);
+                self.count = usize::MAX;
             }
             self.matches_all |= other.matches_all;
             self.has_keys = true;
@@ -527,6 +548,23 @@ mod tests {
         gate.finish_sync();
         assert!(!gate.is_dirty(DurabilityLevel::Synced));
         assert_eq!(gate.watermarks(), DurableWatermarks::all_at(at(20)));
+    }
+
+    #[test]
+    fn a_filter_keeps_its_keys_whether_it_lists_them_or_not() {
+        // Both filters are reused, with sizes on either side of the list's.
+        let (mut rng, [mut from, mut to]) =
+            (fastrand::Rng::with_seed(1), [0; 2].map(|_| KeyFilter::new()));
+        for _ in 0..200 {
+            let hashes: Vec<u64> = (0..rng.usize(..50)).map(|_| rng.u64(..)).collect();
+            let (first, second) = hashes.split_at(rng.usize(..=hashes.len()));
+            first.iter().for_each(|hash| to.set(*hash));
+            second.iter().for_each(|hash| from.set(*hash));
+            to.drain_from(&mut from);
+            assert!(hashes.iter().all(|hash| to.may_contain(*hash)));
+            to.clear();
+            assert!(from.words.iter().chain(to.words.iter()).all(|word| *word == 0));
+        }
     }
 
     #[test]

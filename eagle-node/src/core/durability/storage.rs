@@ -234,6 +234,22 @@ impl DurabilityState {
         }
     }
 
+    /// Commits the writes so far in the middle of a turn. Returns whether they survive a process
+    /// crash now; otherwise the end of the turn starts their write.
+    pub(crate) fn commit_now(&mut self, context: &mut DurabilityContext<'_>) -> bool {
+        let position = context.shard.log_position();
+        if position <= self.gate.storage_watermarks().written {
+            return true;
+        }
+        if !self.gate.commits_need_file_io() {
+            let committed = context.shard.commit().position;
+            self.gate.begin_commit(committed, committed);
+            return true;
+        }
+        self.commit_turn(context);
+        position <= self.gate.storage_watermarks().written
+    }
+
     /// Commits the turn's writes, to the stage if that is sufficient.
     fn commit_turn(&mut self, context: &mut DurabilityContext<'_>) {
         let watermarks = self.gate.storage_watermarks();

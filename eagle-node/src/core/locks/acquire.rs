@@ -107,6 +107,14 @@ impl LockedKeys {
         self.is_all_keys || self.shards.iter().any(|(_, keys)| !keys.as_args().is_empty())
     }
 
+    /// Records that the keys are locked without requests, exclusively if `writes`. Returns whether
+    /// that means all keys of the shards.
+    pub(crate) fn mark_locked(&mut self, writes: bool) -> bool {
+        assert_eq!(self.spec.writes(), writes, "the unlock matches the lock");
+        self.stage = LockStage::Locked;
+        self.is_all_keys
+    }
+
     /// Restarts acquisition after the keys were unlocked.
     pub(crate) fn restart(&mut self) {
         (self.stage, self.error_reply, self.is_redirect) = (LockStage::Initial, None, false);
@@ -354,6 +362,7 @@ impl Core {
         now: TurnTime,
     ) {
         let kind = if locks.is_all_keys { RequestKind::UnlockAll } else { RequestKind::Unlock };
+        self.peers.links[to.index()].unlocks_sent.count(conn);
         self.send_request(
             to,
             RequestId::Reply { conn, request: 0 },

@@ -222,8 +222,9 @@ impl Core {
         timer: Option<CallTimer>,
         (flow, pending_before): (DispatchFlow, usize),
     ) {
-        let is_finished =
-            flow == DispatchFlow::Next && session.replies.pending_count() <= pending_before;
+        let is_finished = flow == DispatchFlow::Next
+            && session.replies.pending_count() <= pending_before
+            || session.is_preparing();
         if let Some(timer) = timer
             && (!is_finished || matches!(row.spec.run, CommandRunner::Node))
         {
@@ -243,8 +244,9 @@ impl Core {
         is_finished: bool,
     ) {
         let is_script = matches!(self.handler_of(row), Some(NodeHandler::Script { .. }));
+        let is_exec = matches!(self.handler_of(row), Some(NodeHandler::Transaction));
         let fan_out = self.metrics.call_times.new_fan_out.take();
-        match (is_script, &mut session.script) {
+        match (is_script || is_exec && is_finished, &mut session.script) {
             (true, _) if is_finished => self.metrics.record_elapsed(row, Some(timer)),
             (true, Some(script)) => script.timer = Some(timer),
             (true, None) => {}

@@ -96,6 +96,8 @@ pub struct CoreStats {
     pub all_shards_locks: u64,
     /// Turns that another core's thread ran, so that this one could stay asleep.
     pub lent_turns: u64,
+    /// Scripts, transactions and multi-shard commands that ran on held cores, without locks.
+    pub direct_transactions: u64,
     /// Indexed by [`CommandRow::index`].
     commands: Vec<CommandStats>,
     /// The latency of each command, if tracked. Indexed by [`CommandRow::index`].
@@ -129,6 +131,7 @@ impl Default for CoreStats {
             peer_requests_served: 0,
             all_shards_locks: 0,
             lent_turns: 0,
+            direct_transactions: 0,
             commands: vec![CommandStats::default(); table::row_count()],
             latencies: vec![None; table::row_count()],
             tracks_latency: true,
@@ -160,6 +163,7 @@ impl CoreStats {
         self.peer_requests_served += other.peer_requests_served;
         self.all_shards_locks += other.all_shards_locks;
         self.lent_turns += other.lent_turns;
+        self.direct_transactions += other.direct_transactions;
         for (command, addend) in self.commands.iter_mut().zip(&other.commands) {
             command.add(*addend);
         }

@@ -138,6 +138,14 @@ impl ReplicationStream {
         self.pending.events.is_empty()
     }
 
+    /// Appends the events that another core's stream has not flushed.
+    pub(crate) fn take_pending_from(&mut self, other: &mut Self) {
+        let offset = self.pending.bytes.len();
+        self.pending.bytes.append(&mut other.pending.bytes);
+        let events = other.pending.events.drain(..).map(|(event, end)| (event, offset + end));
+        self.pending.events.extend(events);
+    }
+
     /// Whether a matching event is waiting to be flushed.
     pub(crate) fn has_pending(&self, is_match: impl Fn(&StreamEvent) -> bool) -> bool {
         self.pending.events.iter().any(|(event, _)| is_match(event))

@@ -30,6 +30,26 @@ pub(crate) struct PeerLink {
     pub outstanding_bytes: usize,
     /// Connections that wait for credit: until fewer requests are in flight.
     pub credit_waiters: VecDeque<ConnId>,
+    /// The unlock requests that this core has sent to the other, and has served for it.
+    pub unlocks_sent: UnlockCounts,
+    pub unlocks_served: UnlockCounts,
+}
+
+/// Counts unlock requests by connection. Several connections share a counter.
+#[derive(Debug, Default)]
+pub(crate) struct UnlockCounts([u32; 16]);
+
+impl UnlockCounts {
+    /// The count for a connection.
+    pub(crate) fn get(&self, conn: ConnId) -> u32 {
+        self.0[conn.index as usize % self.0.len()]
+    }
+
+    /// Counts a request.
+    pub(crate) fn count(&mut self, conn: ConnId) {
+        let count = &mut self.0[conn.index as usize % self.0.len()];
+        *count = count.wrapping_add(1);
+    }
 }
 
 impl PeerLink {
@@ -40,6 +60,8 @@ impl PeerLink {
             outstanding: 0,
             outstanding_bytes: 0,
             credit_waiters: VecDeque::new(),
+            unlocks_sent: UnlockCounts::default(),
+            unlocks_served: UnlockCounts::default(),
         }
     }
 

@@ -320,7 +320,10 @@ impl Core {
                 replica_gate.mark_dirty(None);
             }
         }
-        self.release_reservation(from, request);
+        if request.meta.spec.writes() {
+            self.release_reservation((from, request.conn));
+        }
+        self.peers.links[from.index()].unlocks_served.count(request.conn);
         if is_all_keys {
             self.ongoing.locks.unlock_all_keys(request.meta.spec.writes());
         } else {

@@ -47,6 +47,7 @@ use crate::{
         },
     },
     origin::{ConnId, CoreId, TurnTime},
+    shared::epochs::EpochTracker,
 };
 
 /// The reply when a shard has no space for a transaction's markers. Compaction frees space soon.
@@ -91,6 +92,8 @@ pub(crate) struct TransactionTable {
     last_number: u32,
     /// Whether an atomic group is open.
     in_atomic_group: bool,
+    /// A direct transaction is writing, so no key may be evicted, as if all were locked.
+    pub(crate) protects_all_keys: bool,
 }
 
 impl TransactionTable {
@@ -120,6 +123,34 @@ impl TransactionTable {
         self.coordinated.contains_key(&conn)
     }
 
+    /// The ID of a new transaction that this core coordinates.
+    pub(crate) fn next_id(&mut self, core: CoreId, epochs: &EpochTracker) -> TransactionId {
+        self.last_number = self.last_number.wrapping_add(1);
+        let epoch = u32::try_from(epochs.current()).unwrap_or(u32::MAX);
+        TransactionId { epoch, coordinator: core.0, number: self.last_number }
+    }
+
+    /// Starts coordinating a connection's transaction, in which these shards have written.
+    pub(crate) fn adopt(&mut self, conn: ConnId, id: TransactionId, writers: ShardSet) {
+        self.coordinated.insert(conn, CoordinatedTransaction { id, writers });
+    }
+
+    /// Enlists this shard in a transaction for which it has written directly, up to its prepare
+    /// record if `prepared` is given.
+    pub(crate) fn adopt_part(
+        &mut self,
+        client: ClientId,
+        id: TransactionId,
+        prepared: Option<DurabilityLevel>,
+    ) {
+        self.participating.insert(client, ParticipantState { id, prepared, is_multi_shard: false });
+    }
+
+    /// Ends the atomic group of a direct transaction, which ends the group of records itself.
+    pub(crate) fn leave_direct_group(&mut self) {
+        (self.in_atomic_group, self.protects_all_keys) = (false, false);
+    }
+
     /// Enlists this shard in another core's transaction.
     pub(crate) fn begin_participant(&mut self, from: CoreId, conn: ConnId, args: Args<'_>) {
         let id = id_from_bytes(&args[0]);
@@ -140,12 +171,8 @@ impl Core {
             return;
         }
         let transactions = &mut self.ongoing.transactions;
-        transactions.last_number = transactions.last_number.wrapping_add(1);
-        let epoch = u32::try_from(self.shared.epochs.current()).unwrap_or(u32::MAX);
-        let id = TransactionId { epoch, coordinator: self.id.0, number: transactions.last_number };
-        transactions
-            .coordinated
-            .insert(conn, CoordinatedTransaction { id, writers: ShardSet::default() });
+        let id = transactions.next_id(self.id, &self.shared.epochs);
+        transactions.adopt(conn, id, ShardSet::default());
     }
 
     /// Called before a connection's write is sent to a shard. If the write belongs to a
@@ -242,10 +269,10 @@ impl Core {
     }
 
     /// Releases the space that an exclusive lock had reserved.
-    pub(crate) fn release_reservation(&mut self, from: CoreId, unlock: &PeerRequest) {
-        if unlock.meta.spec.writes() {
-            self.shard.release_marker_space();
-            let unused = self.ongoing.write_stall.release_reserved((from, unlock.conn), usize::MAX);
+    pub(crate) fn release_reservation(&mut self, client: ClientId) {
+        self.shard.release_marker_space();
+        if self.ongoing.write_stall.has_reservations() {
+            let unused = self.ongoing.write_stall.release_reserved(client, usize::MAX);
             self.shard.release_reserved_bytes(unused);
         }
     }
@@ -425,7 +452,9 @@ impl Core {
     /// Makes active expiry and eviction skip locked keys: a key that a script has seen must stay
     /// until it ends, and a crash may roll back its writes.
     pub(crate) fn protect_locked_keys(&mut self) {
-        if self.ongoing.locks.is_empty() {
+        if self.ongoing.transactions.protects_all_keys {
+            self.shard.protect_keys(true, std::iter::empty());
+        } else if self.ongoing.locks.is_empty() {
             self.shard.unprotect_keys();
         } else {
             let (is_all_keys, keys) =

@@ -24,6 +24,7 @@
 pub(crate) mod all_shards;
 mod blocking;
 mod commands;
+mod direct;
 mod driver;
 pub(crate) mod multi_step;
 mod reservation;

@@ -624,7 +624,7 @@ pub(crate) fn internal_request_context<'a>(
 }
 
 /// Merges the replies of several shards. The first error wins.
-fn merge_parts(
+pub(crate) fn merge_parts(
     merge: ReplyMerge,
     key_parts: &[u16],
     parts: &[Vec<u8>],

@@ -15,6 +15,7 @@
 //!
 //! Based on `multi.c` of Redis 7.2.
 
+pub(crate) mod direct;
 mod session;
 
 use eagle_resp::{Args, Decoder, OwnedArgs, Protocol, Reply, encode_into};
@@ -166,6 +167,14 @@ impl MultiState {
             .or_else(|| spec.flags.contains(CommandFlags::DENYOOM).then_some(spec));
     }
 
+    /// Starts running the requests.
+    fn start_running(&mut self, core: &Core) {
+        self.stage = ExecStage::Running;
+        self.started_on_primary = core.config.replica.primary.is_empty();
+        // A transaction that is certain to write was already admitted as a whole by `EXEC`.
+        self.lacks_replicas = !self.is_certain_write && core.lacks_replicas();
+    }
+
     /// The flags that all its requests share, plus `WRITE` if any of them writes.
     fn flags(&self) -> CommandFlags {
         let writes =
@@ -286,7 +295,7 @@ impl Core {
             self.metrics.stats.count_rejected(row);
             return self.reply_with_error_line(session, Some(row), line.as_bytes());
         }
-        self.lock_keys(session, row, transaction, now)
+        direct::start_exec(self, session, row, transaction, now)
     }
 
     /// Runs a script or a node command as its own transaction. `writes` is false if it has declared
@@ -453,10 +462,7 @@ impl Core {
                 if !is_single_command {
                     Reply::new(&mut reply, Protocol::Resp2).array(transaction.count);
                 }
-                transaction.stage = ExecStage::Running;
-                transaction.started_on_primary = self.config.replica.primary.is_empty();
-                // A transaction that is certain to write was already admitted as a whole by `EXEC`.
-                transaction.lacks_replicas = !transaction.is_certain_write && self.lacks_replicas();
+                transaction.start_running(self);
                 let is_local = locks.shards.iter().all(|(core, _)| *core == self.id);
                 is_withheld = !is_local && self.ongoing.transactions.has_transaction(conn);
                 if is_withheld {
@@ -526,7 +532,8 @@ impl Core {
     pub(crate) fn end_transaction(&mut self, session: &mut Session, now: TurnTime) {
         let is_pending = session.script.is_some() || session.has_other_pending_replies();
         let Some(transaction) = &mut session.transaction else { return };
-        if transaction.stage != ExecStage::Finishing || is_pending {
+        // A direct transaction is ended by its caller.
+        if transaction.stage != ExecStage::Finishing || is_pending || self.hold.in_transaction() {
             return;
         }
         let (locks, conn) = (transaction.locks.take().expect("it has run"), session.conn);

@@ -11,6 +11,7 @@
 //! work while the script awaits a reply.
 
 mod calls;
+mod direct;
 
 use std::{fmt, sync::Arc};
 
@@ -148,6 +149,11 @@ impl ScriptRun {
         self.is_read_only
     }
 
+    /// The spec of the client's command.
+    pub(super) fn spec(&self) -> &'static CommandSpec {
+        self.row.spec
+    }
+
     /// Its memory in bytes: Lua values, its command, and its client's earlier replies.
     pub(crate) fn memory(&self) -> usize {
         self.values_bytes() + self.command.memory_bytes() + self.client_replies.memory()
@@ -269,11 +275,16 @@ impl Core {
         if !session.keys_are_locked() {
             let scope = self.script_key_scope(&job, args, key_count);
             let writes = !is_read_only && !declared_flags.is_some_and(ScriptFlags::never_writes);
-            if !self.can_run_without_locks(session, &args, key_count, scope)
-                || writes && self.waits_for_admission(WriteSize::estimate(args), now)
-            {
+            if !self.can_run_without_locks(session, &args, key_count, scope) {
+                let script = (job, declared_flags, is_read_only);
+                let flow = direct::run(self, session, (row, args), script, (key_count, scope), now);
                 let writes = !declared_flags.is_some_and(ScriptFlags::never_writes);
-                return self.run_as_transaction(session, row, args, (scope, writes), now);
+                return flow.unwrap_or_else(|| {
+                    self.run_as_transaction(session, row, args, (scope, writes), now)
+                });
+            }
+            if writes && self.waits_for_admission(WriteSize::estimate(args), now) {
+                return self.run_as_transaction(session, row, args, (scope, true), now);
             }
             // No other command runs between the calls of a script that never waits, so it needs no
             // locks.

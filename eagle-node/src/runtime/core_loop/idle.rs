@@ -15,9 +15,10 @@ use std::{thread, time::Duration};
 
 use super::{CoreLoop, PEER_QUEUE_FULL_SLEEP, TICK_US};
 use crate::{
-    core::connection::cron::LINGER_US,
+    core::{connection::cron::LINGER_US, hold},
     origin::TurnTime,
     runtime::{lending::CoreLoan, ring::Ring, storage::PoolIo},
+    shared::holds::CoreSet,
 };
 
 /// How long the loop spins for a commit to finish, in microseconds, if spinning is enabled.
@@ -64,6 +65,10 @@ impl SpinPolicy {
 impl CoreLoop {
     /// Submits the turn's operations, and waits if there is nothing left to do.
     pub(super) fn wait_for_work(&mut self, now: TurnTime, worked: bool) {
+        let wanted = hold::wanted_cores(&self.core);
+        if !wanted.is_empty() {
+            return self.acquire_cores(wanted);
+        }
         let work_left = self.core.has_work()
             || self.has_borrowed_core
             || self.core.is_loading()
@@ -74,7 +79,7 @@ impl CoreLoop {
         if work_left && self.is_peer_queue_full && !worked {
             self.sleep(PEER_QUEUE_FULL_SLEEP);
         } else if work_left {
-            self.ring.submit();
+            self.offer_while((false, CoreSet::default()), Ring::submit);
         } else if self.core.has_lingering_replies() {
             self.sleep(Duration::from_micros(LINGER_US));
         } else if self.spin_policy.should_spin(now.mono_us, self.spin_us()) {
@@ -122,24 +127,49 @@ impl CoreLoop {
             self.lend_while(|ring| ring.wait(time));
         } else {
             // A steady flow of messages must not hold back this core's own clients.
-            self.ring.submit();
+            self.offer_while((false, CoreSet::default()), Ring::submit);
         }
+    }
+
+    /// Submits, waits for the cores that sessions need to hold, and resumes those sessions.
+    fn acquire_cores(&mut self, wanted: CoreSet) {
+        let (clock, mut started_us) = (self.handles.clock, 0);
+        let is_acquired = self.offer_while((false, wanted), |ring| {
+            ring.submit();
+            started_us = clock.mono_us();
+        });
+        let now = clock.now();
+        // With more cores than CPUs, other threads use the CPU meanwhile.
+        let waited_us =
+            if self.lender.has_own_cpu { now.mono_us.saturating_sub(started_us) } else { 0 };
+        let acquired = if is_acquired { wanted } else { CoreSet::default() };
+        hold::resume(&mut self.core, acquired, waited_us, now);
     }
 
     /// Makes the core available for lending while this thread is in the kernel.
     fn lend_while(&mut self, wait: impl FnOnce(&mut Ring)) {
-        if self.handles.cores > 1 && self.core.may_be_lent() {
+        let is_open = self.handles.cores > 1 && self.core.may_be_lent();
+        self.offer_while((is_open, CoreSet::default()), wait);
+    }
+
+    /// Offers the core between two turns. The arguments and the result are those of
+    /// [`CoreLender::lend`](crate::runtime::lending::CoreLender::lend).
+    fn offer_while(&mut self, terms: (bool, CoreSet), wait: impl FnOnce(&mut Ring)) -> bool {
+        let mut is_acquired = true;
+        if self.handles.cores > 1 {
             let loan =
                 CoreLoan { core: &mut self.core, mesh: &mut self.mesh, actions: &mut self.actions };
-            self.lender.lend(loan, &self.handles.shared.heartbeat, || wait(&mut self.ring));
+            let heartbeat = &self.handles.shared.heartbeat;
+            is_acquired = self.lender.lend(loan, terms, heartbeat, || wait(&mut self.ring));
         } else {
             wait(&mut self.ring);
         }
         self.mesh.mark_awake();
         if self.actions.need_own_thread() {
-            // A borrower has left actions behind. The next turn relies on them having been started.
+            // Another thread has left actions behind. The next turn relies on their start.
             self.perform_actions(self.handles.clock.now());
         }
+        is_acquired
     }
 }
 

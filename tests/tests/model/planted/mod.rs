@@ -5,10 +5,11 @@
 //!  the source ─▶ a copy, with each mutation behind a switch ─▶ one build ─▶ one run per mutation
 //! ```
 //!
-//! [`errors::MUTATIONS`] and [`replicas::MUTATIONS`] list the mutations. In the copy,
-//! `EAGLE_PLANTED` names the active one.
+//! [`errors::MUTATIONS`], [`holds::MUTATIONS`] and [`replicas::MUTATIONS`] list the mutations. In
+//! the copy, `EAGLE_PLANTED` names the active one.
 
 mod errors;
+mod holds;
 mod replicas;
 
 use std::{
@@ -35,7 +36,7 @@ pub fn is_planted(name: &str) -> bool {
 const EXCLUDED_DIRS: [&str; 3] = [".git", "target", "data"];
 
 fn all_mutations() -> impl Iterator<Item = &'static SourceMutation> {
-    errors::MUTATIONS.iter().chain(replicas::MUTATIONS)
+    errors::MUTATIONS.iter().chain(holds::MUTATIONS).chain(replicas::MUTATIONS)
 }
 
 fn workspace_root() -> &'static Path {

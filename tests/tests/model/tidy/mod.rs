@@ -37,7 +37,7 @@ const TOP_LEVEL: [&str; 10] = [
     "tests",
 ];
 /// Where `unsafe` is allowed. A lint requires a SAFETY comment on each block.
-const UNSAFE_ALLOWED: [&str; 14] = [
+const UNSAFE_ALLOWED: [&str; 15] = [
     "eagle-pmem/",
     "eagle-shard/src/dash/bucket.rs",
     "eagle-node/src/client/tls_proxy.rs",
@@ -52,6 +52,7 @@ const UNSAFE_ALLOWED: [&str; 14] = [
     "eagle-node/src/tool/doctor/storage.rs",
     "eagle-node/src/script/stack.rs",
     "eagle-node/src/shared/published.rs",
+    "tests/src/sim/holding.rs",
 ];
 /// The maximum file length. A longer file surely covers two concepts.
 const LINES_MAX: usize = 800;

@@ -130,6 +130,9 @@ impl Core {
         if let Err(error) = self.admit_command(context.meta.spec) {
             return self.reject_started_command(session, table::row(context.meta.spec), error);
         }
+        if let Some(flow) = super::direct::run(self, session, &context, plan, target) {
+            return flow;
+        }
         let keys = context.meta.spec.key_indices(context.args).map(|index| &context.args[index]);
         let is_all_keys = plan == MultiKeyPlan::FetchDerived;
         let mut locks = match is_all_keys {
@@ -324,16 +327,7 @@ impl Core {
         requests: &[StepRequest],
         now: TurnTime,
     ) {
-        let is_write_step = matches!(
-            multi_step.plan,
-            Some(
-                MultiKeyPlan::SetAll
-                    | MultiKeyPlan::TwoPhase
-                    | MultiKeyPlan::MoveMember
-                    | MultiKeyPlan::MoveItem
-                    | MultiKeyPlan::BlockingMove
-            )
-        );
+        let is_write_step = multi_step.plan.is_some_and(has_write_steps);
         let FanOut { conn, meta, .. } = self.ongoing.fan_outs[index as usize];
         let reply_bytes_max = self.sessions.output_limit.bytes();
         self.expect_responses(index, requests.len());
@@ -432,6 +426,18 @@ pub(super) fn blocking_deadline_us(context: &RequestContext<'_>, since_us: u64) 
         Ok(ms @ 1..) => since_us.saturating_add(ms.saturating_mul(1000)),
         _ => u64::MAX,
     }
+}
+
+/// Whether a command's steps are those of a write, so that a missing key does not count as a miss.
+pub(super) fn has_write_steps(plan: MultiKeyPlan) -> bool {
+    matches!(
+        plan,
+        MultiKeyPlan::SetAll
+            | MultiKeyPlan::TwoPhase
+            | MultiKeyPlan::MoveMember
+            | MultiKeyPlan::MoveItem
+            | MultiKeyPlan::BlockingMove
+    )
 }
 
 /// Whether a command needs two-phase commit because it may write on several shards. The others

@@ -75,6 +75,12 @@ impl Session {
             })
     }
 
+    /// Whether its transaction has run, and waits until all shards have prepared.
+    #[inline]
+    pub(crate) fn is_preparing(&self) -> bool {
+        self.transaction.as_ref().is_some_and(|multi| multi.stage == ExecStage::Preparing)
+    }
+
     /// Whether the keys of its next command are already locked: by its transaction or script, or by
     /// the command that this session works for.
     #[inline]

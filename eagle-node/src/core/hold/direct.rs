@@ -1,0 +1,571 @@
+//! Direct transactions: a script, an `EXEC` or a multi-shard command that calls the shards of held
+//! cores. Nothing else runs on them meanwhile, so it locks no keys.
+//!
+//! ```text
+//!  begin ─▶ calls ─▶ Prepare on each shard that wrote ─▶ stage each ─▶ Commit on each ─▶ reply
+//!             │                                             │
+//!             └─ it yields, or needs messages               └─ a stage is full
+//!                          └──────────▶ lock its keys ◀──────────┘
+//! ```
+//!
+//! The logs get the same records as from two-phase commit by messages
+//! ([`crate::core::transaction::commit`]), in the same order: no `Commit` is appended before every
+//! part survives a process crash. A single writer needs no markers.
+//!
+//! A transaction that cannot finish at once takes its locks ([`take_locks`]). They are free,
+//! because they were when it began. From then on it is an ordinary transaction.
+
+use eagle_pmem::{TransactionId, TransactionMark, TransactionStep};
+use eagle_resp::{Args, OwnedArgs};
+use eagle_shard::{
+    dash::HashedKey,
+    memory::free_space::WriteSize,
+    spec::{ChannelArgs, CommandFlags, CommandGroup, CommandRoute, MultiKeyPlan, TimeClass},
+};
+use smallvec::SmallVec;
+
+use super::{collect_stream, core_at, policy, use_core};
+use crate::{
+    core::{
+        Core,
+        call::NodeHandler,
+        connection::{Session, StopReason, command_memory::STEP_BYTES_MIN, replies::MuteMode},
+        dispatch::{
+            context::{DispatchFlow, RequestContext},
+            execute::{CommandCaller, NoReply},
+        },
+        durability::commit_gate::{DurabilityLevel, DurablePosition},
+        locks::{acquire::LockedKeys, table::KeyHashes},
+        rpc::message::RequestKind,
+        transaction::{key_analysis::KeyScope, multi},
+    },
+    origin::{ConnId, CoreId, TurnTime},
+    shared::holds::CoreSet,
+    table::CommandRow,
+};
+
+/// What a transaction would lock, and what it may write.
+#[derive(Debug)]
+pub(crate) struct TransactionFootprint {
+    scope: KeyScope,
+    writes: bool,
+    cores: CoreSet,
+    keys: SmallVec<[(CoreId, HashedKey); 16]>,
+    write_sizes: SmallVec<[(CoreId, WriteSize); 16]>,
+    /// What it may write on each of its shards besides.
+    pub(crate) write_size_on_each: WriteSize,
+}
+
+impl TransactionFootprint {
+    /// A footprint without declared keys.
+    pub(crate) fn new(home: &Core, scope: KeyScope, writes: bool) -> Self {
+        let cores = match scope {
+            KeyScope::Declared => CoreSet::default(),
+            KeyScope::HashTag(slot) => CoreSet::from_iter([home.colocation.shard_of_slot(slot)]),
+            KeyScope::All => CoreSet::first(home.cores),
+        };
+        let (keys, write_sizes, write_size_on_each) = Default::default();
+        Self { scope, writes, cores, keys, write_sizes, write_size_on_each }
+    }
+
+    /// Adds declared keys, unless it covers whole shards.
+    pub(crate) fn add_keys<'k>(&mut self, home: &Core, keys: impl Iterator<Item = &'k [u8]>) {
+        if self.scope == KeyScope::Declared {
+            for key in keys.map(|key| home.hash_key(key)) {
+                let owner = home.owning_core(&key);
+                self.cores.insert(owner);
+                self.keys.push((owner, key.hashed));
+            }
+        }
+        if self.cores.is_empty() {
+            self.cores.insert(home.id);
+        }
+    }
+
+    /// Adds estimated writes.
+    pub(crate) fn add_writes(&mut self, sizes: impl IntoIterator<Item = (CoreId, WriteSize)>) {
+        self.write_sizes.extend(sizes);
+    }
+
+    /// Its declared keys with their cores, in the order in which they were added.
+    pub(crate) fn keys(&self) -> &[(CoreId, HashedKey)] {
+        &self.keys
+    }
+
+    /// The cores that it needs.
+    pub(crate) fn cores(&self) -> CoreSet {
+        self.cores
+    }
+
+    /// Whether its reply may have to wait for another shard's log.
+    pub(crate) fn writes_other_logs(&self, home: &Core) -> bool {
+        self.writes
+            && !self.cores.without(home.id).is_empty()
+            && !home.shard.config().is_memory_only
+    }
+
+    fn hashes_on(&self, id: CoreId) -> impl Iterator<Item = u64> {
+        self.keys.iter().filter(move |(core, _)| *core == id).map(|(_, key)| key.hash.raw())
+    }
+
+    fn write_size_on(&self, id: CoreId) -> WriteSize {
+        let mut sum = self.write_size_on_each;
+        self.write_sizes
+            .iter()
+            .filter(|(core, _)| *core == id)
+            .for_each(|(_, size)| sum.add(*size));
+        sum
+    }
+}
+
+/// The state of the running direct transaction.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct DirectTransaction {
+    conn: ConnId,
+    pub(crate) scope: KeyScope,
+    pub(crate) writes: bool,
+    cores: CoreSet,
+    /// The cores that it has called. If it may write, each has an open group of records.
+    called: CoreSet,
+    /// The reply slot that holds back the reply of a script until it is committed.
+    pub(crate) withheld_slot: Option<u32>,
+    /// The shards that have written its prepare record, but not all to their stages.
+    prepared: Option<(TransactionId, CoreSet)>,
+}
+
+/// How a transaction runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum HoldOutcome {
+    /// It has begun as a direct transaction, and must end with [`commit`] or [`take_locks`].
+    Direct,
+    /// Its session has stopped, and retries later.
+    Waits,
+    /// It locks its keys.
+    UsesLocks,
+}
+
+/// The running direct transaction.
+pub(crate) fn current(home: &mut Core) -> &mut DirectTransaction {
+    home.hold.transaction.as_mut().expect("a direct transaction is running")
+}
+
+/// Tries to begin a direct transaction, for a session that [`policy::may_run_directly`].
+pub(crate) fn begin(
+    home: &mut Core,
+    session: &mut Session,
+    footprint: &TransactionFootprint,
+    now: TurnTime,
+) -> HoldOutcome {
+    let outcome = try_begin(home, session, footprint, now);
+    if outcome != HoldOutcome::Waits {
+        session.conflict_since_us = None;
+        home.hold.load.transactions += 1;
+    }
+    outcome
+}
+
+fn try_begin(
+    home: &mut Core,
+    session: &mut Session,
+    footprint: &TransactionFootprint,
+    now: TurnTime,
+) -> HoldOutcome {
+    let &TransactionFootprint { scope, writes, cores, .. } = footprint;
+    let (conn, others) = (session.conn, cores.without(home.id));
+    if !cores.difference(home.hold.access().reachable()).is_empty()
+        || scope != KeyScope::All && !others.is_empty() && home.shared.holds.prefers_locks(cores)
+    {
+        return HoldOutcome::UsesLocks;
+    }
+    if session.replies.has_pending() {
+        // A direct call must not overtake the earlier requests of its connection.
+        session.stop_reason = StopReason::AwaitsReplies;
+        return HoldOutcome::Waits;
+    }
+    if !home.hold.acquire(others, session, now) {
+        return HoldOutcome::Waits;
+    }
+    if !others.iter().all(|id| can_be_called(home, id, now)) {
+        return HoldOutcome::UsesLocks;
+    }
+    if cores.iter().any(|id| has_conflict(home, id, conn, footprint)) {
+        let since_us = *session.conflict_since_us.get_or_insert(now.mono_us);
+        let retry = || policy::retry_time(&home.shared.holds, since_us, now);
+        let Some(due_us) = (!others.is_empty()).then(retry).flatten() else {
+            return HoldOutcome::UsesLocks;
+        };
+        home.hold.retry_at(session, due_us);
+        return HoldOutcome::Waits;
+    }
+    if writes && !reserve(home, conn, footprint, now) {
+        return HoldOutcome::UsesLocks;
+    }
+    let (called, withheld_slot, prepared) = Default::default();
+    home.hold.transaction =
+        Some(DirectTransaction { conn, scope, writes, cores, called, withheld_slot, prepared });
+    HoldOutcome::Direct
+}
+
+/// Whether a held core can take part. No reply waits for its log, so all its keys must be written.
+fn can_be_called(home: &mut Core, id: CoreId, now: TurnTime) -> bool {
+    let has_stream = home.ongoing.replication.is_on();
+    let core = core_at(home, id);
+    policy::is_in_normal_service(core)
+        && core.ongoing.replication.is_on() == has_stream
+        && core.ongoing.replication.is_flushed()
+        && (!core.durability.gate.is_dirty(DurabilityLevel::Written)
+            || commit_now(use_core(home, id), now))
+}
+
+/// Whether a transaction could not lock its keys on a core now.
+fn has_conflict(
+    home: &mut Core,
+    id: CoreId,
+    conn: ConnId,
+    footprint: &TransactionFootprint,
+) -> bool {
+    let (client, sent) = ((home.id, conn), home.peers.links[id.index()].unlocks_sent.get(conn));
+    let core = core_at(home, id);
+    let is_declared = footprint.scope == KeyScope::Declared;
+    let kind = if is_declared { RequestKind::Lock } else { RequestKind::LockAll };
+    // A late unlock from this client would commit the transaction once it has taken its locks.
+    core.peers.links[client.0.index()].unlocks_served.get(conn) != sent
+        || !core.ongoing.locks.is_empty()
+            && core.ongoing.locks.must_wait(kind, footprint.writes, client, footprint.hashes_on(id))
+}
+
+/// Admits a transaction on each shard and reserves its space, as a lock request does. Returns
+/// false, with nothing reserved, if a shard would delay or refuse it.
+fn reserve(home: &mut Core, conn: ConnId, footprint: &TransactionFootprint, now: TurnTime) -> bool {
+    let (client, mut reserved) = ((home.id, conn), CoreSet::default());
+    let mut is_admitted = true;
+    for id in footprint.cores.iter() {
+        let (size, core) = (footprint.write_size_on(id), core_at(home, id));
+        let position = core.shard.log_position();
+        // A full pool evicts during the writes, and needs to know which keys are locked.
+        is_admitted = !core.shard.must_evict_for_pool()
+            && (size.bytes == 0 || !core.waits_for_admission(size, now));
+        if is_admitted {
+            reserved.insert(id);
+            is_admitted = core.reserve_for_transaction(Some((client, size))).is_none();
+        }
+        if !is_admitted || core.config.memory_limit() > 0 || core.shard.log_position() != position {
+            home.hold.used.insert(id);
+            collect_stream(home, id);
+        }
+        if !is_admitted {
+            reserved.iter().for_each(|id| core_at(home, id).release_reservation(client));
+            break;
+        }
+    }
+    is_admitted
+}
+
+/// Commits a core's writes so far. Returns whether they survive a process crash.
+pub(super) fn commit_now(core: &mut Core, now: TurnTime) -> bool {
+    let (durability, mut context) = core.split_durability(now);
+    durability.commit_now(&mut context)
+}
+
+/// Whether a command needs nothing but direct calls. Multi-step commands decide for themselves.
+fn is_direct_command(home: &Core, row: &CommandRow) -> bool {
+    match home.handler_of(row) {
+        None => matches!(
+            row.spec.route,
+            CommandRoute::Keys(_) | CommandRoute::Split(_) | CommandRoute::Local
+        ),
+        Some(NodeHandler::Local(_) | NodeHandler::Script { .. }) => true,
+        // `PUBLISH` uses no shard. The transaction takes its locks if the reply is pending.
+        Some(_) => row.spec.group == CommandGroup::PubSub && row.spec.channels == ChannelArgs::One,
+    }
+}
+
+/// Whether a command is short, or may use the held cores itself.
+fn keeps_cores(home: &Core, row: &CommandRow) -> bool {
+    let spec = row.spec;
+    match (home.handler_of(row), spec.route) {
+        (Some(NodeHandler::Script { .. } | NodeHandler::Transaction), _)
+        | (None, CommandRoute::Split(_)) => true,
+        (None, CommandRoute::Keys(plan)) if has_direct_steps(plan) => true,
+        _ => spec.flags.contains(CommandFlags::FAST) || spec.time_class != TimeClass::Variable,
+    }
+}
+
+/// Whether the steps of a multi-step command are few and short. Replicas get each step.
+pub(crate) fn has_direct_steps(plan: MultiKeyPlan) -> bool {
+    matches!(
+        plan,
+        MultiKeyPlan::SetAll
+            | MultiKeyPlan::MoveMember
+            | MultiKeyPlan::MoveItem
+            | MultiKeyPlan::PopFirst
+    )
+}
+
+/// Whether this thread may execute a command although its first key is on another shard.
+#[inline]
+pub(crate) fn may_call_other_shards(home: &Core, row: &CommandRow, args: Args<'_>) -> bool {
+    home.hold.in_transaction()
+        || row.spec.route != CommandRoute::Keys(MultiKeyPlan::Single) && args.len() > 2
+}
+
+/// Called before a command runs while cores are held or a direct transaction is running.
+pub(crate) fn before_command(
+    home: &mut Core,
+    session: &mut Session,
+    row: &CommandRow,
+    now: TurnTime,
+) {
+    if home.hold.in_transaction() && !is_direct_command(home, row) {
+        multi::direct::continue_with_locks(home, session);
+    }
+    if !home.hold.in_transaction() && !keeps_cores(home, row) {
+        super::release(home, now);
+    }
+}
+
+/// A core of the transaction, which is about to be called.
+#[inline]
+fn open(home: &mut Core, id: CoreId, now: TurnTime) -> &mut Core {
+    let transaction = current(home);
+    assert!(transaction.cores.contains(id), "a transaction only uses the shards of its keys");
+    if transaction.called.contains(id) {
+        return core_at(home, id);
+    }
+    transaction.called.insert(id);
+    let writes = transaction.writes;
+    let core = use_core(home, id);
+    core.hold.last_time = now.unix;
+    core.shard.set_monotonic_time(now.unix, core.shared.steady_time(now));
+    if writes {
+        core.begin_atomic_group();
+        core.ongoing.transactions.protects_all_keys = true;
+    }
+    core
+}
+
+/// Executes a command or a step of the transaction on one of its shards. Returns the position in
+/// the holder's log that the reply waits for.
+///
+/// # Errors
+/// The reply is too long.
+#[inline]
+pub(crate) fn call(
+    home: &mut Core,
+    to: CoreId,
+    context: &RequestContext<'_>,
+    out: &mut Vec<u8>,
+) -> Result<Option<DurablePosition>, NoReply> {
+    let caller = CommandCaller::new((home.id, current(home).conn), true);
+    let executed = open(home, to, context.now).execute(caller, context, false, out);
+    collect_stream(home, to);
+    executed.map(|outcome| outcome.durable_position.filter(|_| to == home.id))
+}
+
+/// The later of two positions in one log.
+pub(crate) fn later(
+    first: Option<DurablePosition>,
+    second: Option<DurablePosition>,
+) -> Option<DurablePosition> {
+    first.into_iter().chain(second).max_by_key(|durable| durable.position)
+}
+
+/// Runs a command of the transaction whose keys are on one shard. Returns false, after taking the
+/// transaction's locks, if a malformed command has led to another shard than its own.
+pub(crate) fn run_on_shard(
+    home: &mut Core,
+    session: &mut Session,
+    context: &RequestContext<'_>,
+    owner: CoreId,
+) -> bool {
+    let is_in_transaction = current(home).cores.contains(owner);
+    if owner == home.id {
+        // A command without keys runs here, whichever shards the transaction has.
+        if is_in_transaction {
+            open(home, owner, context.now);
+        }
+        home.execute_for_session(session, context);
+        return true;
+    }
+    if !is_in_transaction {
+        multi::direct::continue_with_locks(home, session);
+        return false;
+    }
+    let reply_bytes_max = home.sessions.output_limit.bytes().max(STEP_BYTES_MIN);
+    let context = RequestContext { reply_bytes_max, ..*context };
+    let (mute, mut is_truncated) = (session.replies.next_mute(), false);
+    session.replies.write_ready(|out| {
+        is_truncated = call(home, owner, &context, out).is_err();
+        None
+    });
+    if is_truncated {
+        home.handle_truncated_reply(session, mute != MuteMode::Unmuted);
+    }
+    true
+}
+
+/// Prefetches the records of keys on held cores.
+pub(super) fn prefetch(
+    home: &mut Core,
+    context: &RequestContext<'_>,
+    keys: &[(CoreId, HashedKey)],
+) {
+    let db = context.meta.db;
+    let locate =
+        |(id, key): &(CoreId, HashedKey)| core_at(home, *id).shard.prefetch_bucket(db, *key);
+    let located: SmallVec<[_; 16]> = keys.iter().take(16).map(locate).collect();
+    for ((id, _), at) in keys.iter().zip(&located) {
+        core_at(home, *id).shard.prefetch_entries(db, *at);
+    }
+    for ((id, _), at) in keys.iter().zip(&located) {
+        core_at(home, *id).shard.prefetch_record(db, *at);
+    }
+}
+
+/// A core of the transaction, for checks.
+pub(crate) fn inspect(home: &mut Core, id: CoreId) -> &Core {
+    core_at(home, id)
+}
+
+/// Ends the open groups, with this marker on the shards that have written. Returns those shards,
+/// and the transaction's ID if `step` has given a marker for them.
+fn end_groups(
+    home: &mut Core,
+    step: impl FnOnce(CoreSet) -> Option<TransactionStep>,
+) -> (CoreSet, Option<TransactionId>) {
+    let DirectTransaction { writes, called, .. } = *current(home);
+    if !writes {
+        return (CoreSet::default(), None);
+    }
+    let writers: CoreSet =
+        called.iter().filter(|id| core_at(home, *id).shard.group_has_records()).collect();
+    let mark = step(writers).map(|step| {
+        let id = home.ongoing.transactions.next_id(home.id, &home.shared.epochs);
+        TransactionMark { id, step }
+    });
+    for id in called.iter() {
+        let core = core_at(home, id);
+        core.ongoing.transactions.leave_direct_group();
+        if !core.shard.config().is_memory_only {
+            core.shard.end_group(mark.as_ref().filter(|_| writers.contains(id)));
+        }
+    }
+    (writers, mark.map(|mark| mark.id))
+}
+
+/// Commits the transaction. Returns false if a part is not written yet; it must then
+/// [`take_locks`], and wait like any other transaction.
+#[must_use]
+pub(crate) fn commit(home: &mut Core, footprint: &TransactionFootprint, now: TurnTime) -> bool {
+    let prepare = |writers: CoreSet| {
+        (writers.len() > 1)
+            .then(|| TransactionStep::Prepare(writers.iter().map(|id| id.0).collect()))
+    };
+    let (writers, marked) = end_groups(home, prepare);
+    // The commit gate covers a transaction that has only written to the holder's log.
+    if !writers.without(home.id).is_empty() {
+        if !writers.contains(home.id) {
+            // The other shards may have written what was read here.
+            commit_now(home, now);
+        }
+        let is_written = writers.iter().all(|id| commit_now(core_at(home, id), now));
+        if !is_written {
+            let id = marked
+                .unwrap_or_else(|| home.ongoing.transactions.next_id(home.id, &home.shared.epochs));
+            current(home).prepared = Some((id, writers));
+            return false;
+        }
+    }
+    if let Some(transaction) = marked {
+        writers.iter().for_each(|id| append_commit(core_at(home, id), transaction, footprint));
+    }
+    finish(home, now);
+    true
+}
+
+fn append_commit(core: &mut Core, transaction: TransactionId, footprint: &TransactionFootprint) {
+    let keys: SmallVec<[u64; 16]> = footprint.hashes_on(core.id).collect();
+    let (position, is_all_keys) =
+        (core.shard.log_position(), footprint.scope != KeyScope::Declared);
+    core.durability.gate.record_unlock(position, DurabilityLevel::Written, &keys, is_all_keys);
+    core.shard.append_transaction_commit(transaction);
+}
+
+/// Ends a committed transaction, and serves the clients that it has unblocked.
+fn finish(home: &mut Core, now: TurnTime) {
+    let DirectTransaction { conn, writes, cores, called, .. } = *current(home);
+    home.hold.transaction = None;
+    home.metrics.stats.direct_transactions += 1;
+    if !home.ongoing.replication.is_flushed() {
+        home.propagate_transaction_end(conn);
+    }
+    if !writes {
+        return;
+    }
+    let client = (home.id, conn);
+    cores.iter().for_each(|id| core_at(home, id).release_reservation(client));
+    for id in called.iter() {
+        let core = core_at(home, id);
+        if core.ongoing.can_serve_blocked() {
+            core.serve_ready_keys(now);
+            collect_stream(home, id);
+        }
+    }
+}
+
+/// Turns the direct transaction into an ordinary one that has locked its keys and begun to write.
+pub(crate) fn take_locks(home: &mut Core, mut locks: LockedKeys) -> LockedKeys {
+    let DirectTransaction { conn, writes, cores, prepared, .. } = *current(home);
+    let (writers, id) = match prepared {
+        Some((id, writers)) => (writers, Some(id)),
+        None => end_groups(home, |_| Some(TransactionStep::PieceEnd)),
+    };
+    home.hold.transaction = None;
+    // Each of its shards gets an unlock, which releases the reserved space.
+    let with_keys: CoreSet = locks.shards.iter().map(|(id, _)| *id).collect();
+    assert!(with_keys.difference(cores).is_empty(), "it locks no shard that it has not checked");
+    locks.shards.extend(cores.difference(with_keys).iter().map(|id| (id, OwnedArgs::default())));
+    let is_all_keys = locks.mark_locked(writes);
+    for (id, keys) in &locks.shards {
+        let core = use_core(home, *id);
+        if is_all_keys {
+            core.ongoing.locks.lock_all_keys(writes);
+        } else {
+            let hashes = keys.as_args().iter().map(|key| core.hash_key(key).hashed.hash.raw());
+            let hashes: KeyHashes = hashes.collect();
+            core.ongoing.locks.lock(writes, &hashes);
+        }
+    }
+    if let Some(id) = id.filter(|_| !home.shard.config().is_memory_only) {
+        let (client, level) = ((home.id, conn), prepared.map(|_| DurabilityLevel::Written));
+        for writer in writers.iter() {
+            core_at(home, writer).ongoing.transactions.adopt_part(client, id, level);
+        }
+        home.ongoing.transactions.adopt(conn, id, writers.iter().map(|id| id.0).collect());
+    }
+    locks
+}
+
+/// Ends a multi-shard command that is its own direct transaction, or part of one if there is no
+/// `footprint`. `reply` is `None` if it is too long.
+pub(crate) fn end_command(
+    home: &mut Core,
+    session: &mut Session,
+    (context, footprint): (&RequestContext<'_>, Option<&TransactionFootprint>),
+    reply: Option<&[u8]>,
+    durable_position: Option<DurablePosition>,
+) -> DispatchFlow {
+    if reply.is_none() {
+        home.sessions.output_limit.disconnect(session, &mut home.metrics.stats);
+    }
+    let reply = reply.unwrap_or_default();
+    if footprint.is_some_and(|footprint| !commit(home, footprint, context.now)) {
+        multi::direct::reply_when_written(home, session, context, reply);
+        return DispatchFlow::Stop;
+    }
+    session.replies.write_ready(|out| {
+        out.extend_from_slice(reply);
+        durable_position
+    });
+    DispatchFlow::Next
+}

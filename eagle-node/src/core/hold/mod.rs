@@ -1,0 +1,279 @@
+//! Holding cores: a thread acquires the cores that a script, an `EXEC` or a multi-shard command
+//! needs, and calls their shards directly ([`direct`]). That saves the messages, turns and wake-ups
+//! of locking keys on each shard.
+//!
+//! ```text
+//!  try to acquire ─┬─▶ direct transactions ─▶ flush the stream ─▶ end the cores' turns ─▶ release ─▶ replies
+//!                  │          ▲
+//!                  └─ a core is in a turn ─▶ the session stops ─▶ between turns the thread waits for the cores
+//! ```
+//!
+//! A thread keeps the cores for further transactions until its turn ends, or until it has other
+//! work that may take long. Between two transactions, a held core is in the state of any core in
+//! the middle of a turn. [`policy`] decides when the lock table is the better choice.
+//!
+//! Invariants:
+//! - Within a turn a thread only tries to acquire a core. It waits between turns, when it has
+//!   released all cores including its own.
+//! - Changes on a held core enter the holder's replication stream, which is flushed before any core
+//!   is released. So replicas get them in the order of execution.
+//! - The events of a held core are posted before the holder's replies are sent.
+//! - A transaction's time is not before the last time that any of its cores has seen.
+//!
+//! `runtime::lending` passes cores between threads.
+
+pub(crate) mod direct;
+pub(crate) mod policy;
+pub(crate) mod split;
+
+use eagle_shard::call::UnixMs;
+
+use self::{
+    direct::DirectTransaction,
+    policy::{LoadMonitor, ScriptCosts},
+    split::SplitBuffers,
+};
+use crate::{
+    core::{
+        Core,
+        connection::{Session, StopReason, table::SessionTable},
+        event::CoreActions,
+        lending,
+        replication::StreamBatch,
+    },
+    origin::{ConnId, CoreId, TurnTime},
+    shared::holds::CoreSet,
+};
+
+/// How a core's thread acquires and releases other cores.
+pub trait CoreAccess {
+    /// The cores that may be held, including this one.
+    fn reachable(&self) -> CoreSet;
+
+    /// Acquires a core if no thread is running it or waiting for it. Never waits.
+    fn try_acquire(&mut self, id: CoreId) -> bool;
+
+    /// An acquired core, and the actions that its own thread has yet to perform. `None` if that
+    /// thread has exited.
+    fn acquired(&mut self, id: CoreId) -> Option<(&mut Core, &mut CoreActions)>;
+
+    /// Passes a batch of this core's stream to the replication thread.
+    fn propagate(&mut self, batch: StreamBatch);
+
+    /// Posts an acquired core's replication batches and messages, and releases it.
+    fn release(&mut self, id: CoreId, needs_own_thread: bool);
+
+    /// Wakes the threads that got work from the releases.
+    fn wake(&mut self);
+}
+
+/// The cores that a core holds, and the sessions that wait to hold some.
+#[derive(Default)]
+pub(crate) struct HoldState {
+    access: Option<Box<dyn CoreAccess>>,
+    /// The next deadline of each held core when it was acquired.
+    deadlines_us: Vec<Option<u64>>,
+    held: CoreSet,
+    /// The held cores whose state may have changed.
+    used: CoreSet,
+    transaction: Option<DirectTransaction>,
+    /// The sessions that wait for cores, and those cores.
+    awaiting_cores: Vec<ConnId>,
+    wanted: CoreSet,
+    /// The sessions that wait for locked keys, and when they retry, in monotonic microseconds.
+    awaiting_unlock: Vec<ConnId>,
+    pub(super) retry_us: Option<u64>,
+    /// The last wall-clock time at which this core has run.
+    pub(super) last_time: UnixMs,
+    pub(super) load: LoadMonitor,
+    pub(super) script_costs: ScriptCosts,
+    split_buffers: SplitBuffers,
+}
+
+impl HoldState {
+    /// Whether a direct transaction is running.
+    #[inline]
+    pub(crate) fn in_transaction(&self) -> bool {
+        self.transaction.is_some()
+    }
+
+    /// Whether other cores are held.
+    #[inline]
+    pub(crate) fn is_holding(&self) -> bool {
+        !self.held.is_empty()
+    }
+
+    /// Whether sessions wait to hold cores.
+    pub(crate) fn has_waiters(&self) -> bool {
+        !self.awaiting_cores.is_empty() || !self.awaiting_unlock.is_empty()
+    }
+
+    /// Resumes the sessions that wait for locked keys, if their retry is due. During shutdown it
+    /// resumes all, and they use the lock table.
+    #[inline]
+    pub(super) fn retry(&mut self, sessions: &mut SessionTable, draining: bool, now: TurnTime) {
+        if self.retry_us.take_if(|due_us| draining || *due_us <= now.mono_us).is_some() {
+            resume_first(sessions, &mut self.awaiting_unlock);
+        }
+        if draining {
+            self.wanted = CoreSet::default();
+            resume_first(sessions, &mut self.awaiting_cores);
+        }
+    }
+
+    fn access(&mut self) -> &mut dyn CoreAccess {
+        self.access.as_deref_mut().expect("cores are only held with access to them")
+    }
+
+    fn held_core(&mut self, id: CoreId) -> (&mut Core, &mut CoreActions) {
+        self.access().acquired(id).expect("a held core's thread cannot exit")
+    }
+
+    /// Registers an acquired core. Returns false, and releases it, if it has run after `not_after`
+    /// or its thread has exited.
+    fn adopt(&mut self, id: CoreId, not_after: UnixMs) -> bool {
+        let acquired = self.access().acquired(id);
+        if let Some((core, _)) = acquired.filter(|(core, _)| core.hold.last_time <= not_after) {
+            core.is_on_borrower_thread = true;
+            self.deadlines_us[id.index()] = core.next_deadline_us();
+            self.held.insert(id);
+            return true;
+        }
+        self.access().release(id, false);
+        self.access().wake();
+        false
+    }
+
+    /// Tries to acquire other cores. If that fails, stops the session until the thread has them.
+    fn acquire(&mut self, cores: CoreSet, session: &mut Session, now: TurnTime) -> bool {
+        let mut missing = cores.difference(self.held).iter();
+        let is_held = missing.all(|id| self.access().try_acquire(id) && self.adopt(id, now.unix));
+        if !is_held {
+            self.wanted = self.wanted.union(cores);
+            self.awaiting_cores.push(session.conn);
+            session.stop_reason = StopReason::AwaitsCores;
+        }
+        is_held
+    }
+
+    /// Stops a session until this monotonic time at the latest.
+    fn retry_at(&mut self, session: &mut Session, due_us: u64) {
+        self.retry_us = Some(self.retry_us.map_or(due_us, |earlier_us| earlier_us.min(due_us)));
+        self.awaiting_unlock.push(session.conn);
+        session.stop_reason = StopReason::AwaitsCores;
+    }
+}
+
+/// Resumes sessions ahead of the backlog, whose commands might release the cores again.
+fn resume_first(sessions: &mut SessionTable, waiting: &mut Vec<ConnId>) {
+    let before = sessions.backlog.len();
+    waiting.drain(..).for_each(|conn| sessions.resume_session(conn, StopReason::AwaitsCores));
+    sessions.backlog.rotate_left(before);
+}
+
+/// Lets a core hold others, or stops that.
+pub fn set_access(home: &mut Core, access: Option<Box<dyn CoreAccess>>) {
+    home.hold.access = access.filter(|_| home.cores <= CoreSet::CORES_MAX);
+    home.hold.deadlines_us = vec![None; home.cores.into()];
+}
+
+/// The other cores that the thread must acquire before its next turn, for [`resume`].
+#[must_use]
+pub fn wanted_cores(home: &Core) -> CoreSet {
+    home.hold.wanted
+}
+
+/// Resumes the waiting sessions once the thread has `acquired` the [`wanted_cores`], or has given
+/// up. `now` must have been read after that. A turn must follow at once, and releases the cores.
+///
+/// `waited_us` is the time for which the thread's CPU was idle because of that.
+pub fn resume(home: &mut Core, acquired: CoreSet, waited_us: u64, now: TurnTime) {
+    home.hold.load.waited_us += waited_us;
+    home.hold.wanted = CoreSet::default();
+    for id in acquired.iter() {
+        home.hold.adopt(id, UnixMs(u64::MAX));
+    }
+    home.hold.last_time = now.unix;
+    home.shard.set_monotonic_time(now.unix, home.shared.steady_time(now));
+    home.metrics.timing.suspend();
+    resume_first(&mut home.sessions, &mut home.hold.awaiting_cores);
+    home.run_backlog(now);
+}
+
+/// A held core, or the holder itself.
+#[inline]
+fn core_at(home: &mut Core, id: CoreId) -> &mut Core {
+    if id == home.id { home } else { home.hold.held_core(id).0 }
+}
+
+/// The same, for a caller that may change the core.
+#[inline]
+fn use_core(home: &mut Core, id: CoreId) -> &mut Core {
+    home.hold.used.insert(id);
+    core_at(home, id)
+}
+
+/// Moves a held core's replication stream to the end of the holder's.
+#[inline]
+fn collect_stream(home: &mut Core, id: CoreId) {
+    if home.ongoing.replication.is_on() && id != home.id {
+        let (core, _) = home.hold.held_core(id);
+        home.ongoing.replication.take_pending_from(&mut core.ongoing.replication);
+    }
+}
+
+/// Releases the held cores, if there are any.
+#[inline]
+pub(crate) fn release(home: &mut Core, now: TurnTime) {
+    if home.hold.is_holding() {
+        release_held(home, now);
+    }
+}
+
+fn release_held(home: &mut Core, now: TurnTime) {
+    assert!(!home.hold.in_transaction(), "a direct transaction keeps its cores");
+    flush_stream(home);
+    let hold = &mut home.hold;
+    let used = std::mem::take(&mut hold.used);
+    for id in std::mem::take(&mut hold.held).iter() {
+        let deadline_us = hold.deadlines_us[id.index()];
+        let (core, actions) = hold.held_core(id);
+        let may_sleep = !used.contains(id) || end_held_turn(core, deadline_us, now, actions);
+        core.is_on_borrower_thread = false;
+        hold.access().release(id, !may_sleep);
+    }
+    hold.access().wake();
+}
+
+/// Flushes the holder's replication stream in the middle of its turn.
+fn flush_stream(home: &mut Core) {
+    if home.ongoing.replication.is_flushed() {
+        return;
+    }
+    let mut actions = CoreActions::default();
+    home.flush_replication_stream(&mut actions);
+    for request in actions.attach_replicas {
+        home.ongoing.replication.queue_sync_request(request);
+    }
+    actions.replication_batches.into_iter().for_each(|batch| home.hold.access().propagate(batch));
+}
+
+/// Ends the turn of a held core. Returns false if it needs its own thread now.
+fn end_held_turn(
+    core: &mut Core,
+    deadline_us: Option<u64>,
+    now: TurnTime,
+    actions: &mut CoreActions,
+) -> bool {
+    core.metrics.stats.lent_turns += 1;
+    if !core.has_local_work() && !actions.need_own_thread() {
+        return lending::end_borrowed_turn(core, deadline_us, now, actions);
+    }
+    // Its own thread ends the turn. Only the keyspace events cannot wait for that.
+    core.metrics.timing.suspend();
+    if !core.ongoing.keyspace_events.notify_flags.classes().is_empty() {
+        direct::commit_now(core, now);
+        core.flush_links(now, actions);
+    }
+    false
+}

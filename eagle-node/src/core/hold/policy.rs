@@ -1,0 +1,215 @@
+//! When a transaction holds cores, and when it locks its keys instead.
+//!
+//! A hold costs far less CPU time than locks, but the held cores serve nobody else meanwhile.
+//!
+//! | situation | choice |
+//! | --- | --- |
+//! | a script that may use any key | holds: its locks would stop all cores for longer |
+//! | one of its cores is busy with commands on single keys | locks, so that those run in parallel |
+//! | several threads wait for cores all the time | locks, while they reach a higher rate ([`crate::shared::holds`]) |
+//! | scripts compute for long between their calls | locks, so that they run in parallel |
+//! | a key is locked | retries for [`CONFLICT_WAIT_US_MAX`], then queues in the lock table |
+//!
+//! A transaction that queued at once would leave locks for the next one to find, and a contended
+//! key would never return to holds. While all wait instead, the lock table drains. If it does not,
+//! the locks have another cause, and all cores queue for [`QUEUEING_US`].
+
+use crate::{
+    config::SyncMode,
+    core::{Core, connection::Session, durability::commit_gate::DurabilityLevel},
+    origin::{CoreId, TurnTime},
+    shared::holds::SharedHoldPolicy,
+};
+
+/// The maximum size of a direct transaction's requests. Larger ones are worth the messages, and
+/// must not stop several cores.
+pub(crate) const DIRECT_BYTES_MAX: usize = 64 << 10;
+/// The maximum number of its commands, or of the keys of one command.
+pub(crate) const DIRECT_ITEMS_MAX: usize = 256;
+/// How long a transaction retries while its keys are locked, in microseconds.
+const CONFLICT_WAIT_US_MAX: u64 = 20_000;
+/// The minimum interval of the retries. It grows with the time waited.
+const RETRY_US_MIN: u64 = 50;
+/// How long all cores queue in the lock table after a transaction has retried in vain.
+const QUEUEING_US: u64 = 250_000;
+/// The interval over which a core's load is measured, in microseconds.
+const LOAD_WINDOW_US: u64 = 10_000;
+/// A core is busy if it executes a command on a single key at least this often, in microseconds,
+/// or spends half of its time in turns.
+const BUSY_COMMAND_EVERY_US: u64 = 20;
+/// It must also execute this many of them per transaction that it starts.
+const BUSY_COMMANDS_PER_TRANSACTION: u64 = 4;
+/// A script is compute-bound above this many nanoseconds per call, a few times the cost of a call
+/// by message.
+const COMPUTE_BOUND_CALL_NS: u64 = 25_000;
+/// After this many consecutive compute-bound scripts, a core locks the keys of scripts for this
+/// many microseconds. A single one means little, because the thread may have been preempted.
+const COMPUTE_BOUND_SCRIPTS_MAX: u8 = 4;
+const COMPUTE_BOUND_PAUSE_US: u64 = 200_000;
+
+/// Measures whether a core is busy with commands on single keys.
+#[derive(Debug, Default)]
+pub(crate) struct LoadMonitor {
+    /// The commands that the shard has executed in this window outside of transactions.
+    pub(crate) commands: u64,
+    /// The transactions that the core's clients have started in this window.
+    pub(super) transactions: u64,
+    /// How long its thread has waited for cores in this window, in microseconds.
+    pub(super) waited_us: u64,
+    since_us: u64,
+    /// The core's total time in turns at the start of the window.
+    turns_ns: u64,
+    is_busy: bool,
+}
+
+impl LoadMonitor {
+    /// Ends a turn, and publishes the load at the end of a window. `turns_ns` is the core's total
+    /// time in turns.
+    #[inline]
+    pub(crate) fn end_turn(
+        &mut self,
+        id: CoreId,
+        turns_ns: u64,
+        now: TurnTime,
+        shared: &SharedHoldPolicy,
+    ) {
+        let elapsed_us = now.mono_us.saturating_sub(self.since_us);
+        if elapsed_us < LOAD_WINDOW_US {
+            return;
+        }
+        let working_us = turns_ns.saturating_sub(self.turns_ns) / 1000;
+        let is_loaded =
+            self.commands * BUSY_COMMAND_EVERY_US >= elapsed_us || 2 * working_us >= elapsed_us;
+        let is_busy =
+            is_loaded && self.commands > BUSY_COMMANDS_PER_TRANSACTION * self.transactions;
+        if is_busy != self.is_busy {
+            shared.set_busy(id, is_busy);
+        }
+        if self.transactions > 0 {
+            shared.record_load(self.transactions, self.waited_us, now.mono_us);
+        }
+        *self = Self { since_us: now.mono_us, turns_ns, is_busy, ..Self::default() };
+    }
+}
+
+/// Whether the recent scripts with declared keys were compute-bound.
+#[derive(Debug, Default)]
+pub(crate) struct ScriptCosts {
+    compute_bound: u8,
+    paused_until_us: u64,
+}
+
+impl ScriptCosts {
+    /// Records a script that has held cores.
+    pub(crate) fn record(&mut self, took_ns: u64, calls: u64, now: TurnTime) {
+        let is_compute_bound = took_ns > (calls + 1) * COMPUTE_BOUND_CALL_NS;
+        self.compute_bound =
+            if is_compute_bound { self.compute_bound.saturating_add(1) } else { 0 };
+        if self.compute_bound >= COMPUTE_BOUND_SCRIPTS_MAX {
+            self.paused_until_us = now.mono_us + COMPUTE_BOUND_PAUSE_US;
+        }
+    }
+
+    /// Whether such scripts lock their keys now.
+    pub(crate) fn prefers_locks(&self, now: TurnTime) -> bool {
+        now.mono_us < self.paused_until_us
+    }
+}
+
+/// When a transaction whose keys have been locked since `since_us` retries. `None` if it queues.
+pub(super) fn retry_time(shared: &SharedHoldPolicy, since_us: u64, now: TurnTime) -> Option<u64> {
+    let waited_us = now.mono_us.saturating_sub(since_us);
+    if shared.is_queueing(now.mono_us) {
+        return None;
+    }
+    if waited_us >= CONFLICT_WAIT_US_MAX {
+        shared.queue_until(now.mono_us + QUEUEING_US);
+        return None;
+    }
+    Some(now.mono_us + (waited_us / 4).max(RETRY_US_MIN))
+}
+
+/// Whether a session's next transaction may be direct, as far as its own core can know.
+pub(crate) fn may_run_directly(home: &Core, session: &Session) -> bool {
+    home.hold.access.is_some()
+        && home.config.lends_cores
+        && home.slot_view.is_none()
+        && home.ongoing.sharded_batch.is_none()
+        && !session.keys_are_locked()
+        && !session.is_internal()
+        && !session.replies.is_muted()
+        // A sync takes so long that only the transaction's own keys may wait for it.
+        && home.durability.durability_level(session.options.durability) == DurabilityLevel::Written
+        && !home.metrics.monitor.has_monitors()
+        && !home.metrics.hot_keys.is_on()
+        && !home.has_busy_scripts()
+        && is_in_normal_service(home)
+}
+
+/// Whether a core is in none of the states that only the lock table handles.
+pub(super) fn is_in_normal_service(core: &Core) -> bool {
+    core.config_version == core.shared.config_version()
+        && core.durability.sync_mode != SyncMode::Always
+        && !core.draining
+        && !core.is_node_loading()
+        && !core.is_recovering()
+        && core.storage_error().is_none()
+        && core.ongoing.pause.mode().is_none()
+        && core.ongoing.write_stall.all_keys_lock_count() == 0
+        // An invalidation must precede every reply that follows the write.
+        && !core.has_invalidation_receivers()
+        && core.ongoing.tracking.is_empty()
+        && core.ongoing.keyspace_events.bcast_cores.cores().is_empty()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shared::holds::CoreSet;
+
+    fn at(mono_us: u64) -> TurnTime {
+        TurnTime { mono_us, ..TurnTime::default() }
+    }
+
+    #[test]
+    fn a_core_is_busy_while_single_keys_are_most_of_a_high_load() {
+        // Many commands count, and so do few slow ones. Transactions alone never do.
+        let (shared, mut load) = (SharedHoldPolicy::default(), LoadMonitor::default());
+        let (mut now_us, mut turns_ns) = (0, 0);
+        for (commands, transactions, working_us, is_busy) in [
+            (1000, 10, 0, true),
+            (100, 0, 1000, false),
+            (100, 0, 6000, true),
+            (1000, 500, 9000, false),
+            (0, 0, 9000, false),
+        ] {
+            (load.commands, load.transactions) = (commands, transactions);
+            (now_us, turns_ns) = (now_us + LOAD_WINDOW_US, turns_ns + 1000 * working_us);
+            load.end_turn(CoreId(1), turns_ns, at(now_us), &shared);
+            assert_eq!(shared.prefers_locks(CoreSet::first(2)), is_busy, "{commands} commands");
+            assert!(!shared.prefers_locks(CoreSet::first(1)));
+        }
+    }
+
+    #[test]
+    fn all_cores_queue_for_a_while_after_one_has_retried_in_vain() {
+        // The retries become rarer. Afterwards even a new conflict queues, until the period ends.
+        let shared = SharedHoldPolicy::default();
+        assert_eq!(retry_time(&shared, 1000, at(1000)), Some(1000 + RETRY_US_MIN));
+        assert_eq!(retry_time(&shared, 1000, at(9000)), Some(11_000));
+        assert_eq!(retry_time(&shared, 1000, at(21_000)), None);
+        assert_eq!(retry_time(&shared, 30_000, at(30_000)), None);
+        assert!(retry_time(&shared, 300_000, at(300_000)).is_some());
+    }
+
+    #[test]
+    fn only_consecutive_compute_bound_scripts_prefer_locks() {
+        let mut costs = ScriptCosts::default();
+        for calls in [1, 1, 1, 20, 1, 1, 1] {
+            costs.record(100_000, calls, at(5));
+            assert!(!costs.prefers_locks(at(5)));
+        }
+        costs.record(100_000, 1, at(5));
+        assert!(costs.prefers_locks(at(5)) && !costs.prefers_locks(at(5 + COMPUTE_BOUND_PAUSE_US)));
+    }
+}

@@ -1,0 +1,169 @@
+//! `EXEC` as a direct transaction ([`crate::core::hold::direct`]), and the session state of a
+//! direct transaction that continues with locks.
+
+use eagle_resp::{Args, Protocol, Reply};
+use eagle_shard::spec::CommandSpec;
+
+use super::{ExecStage, MultiState, remove_multi_state};
+use crate::{
+    core::{
+        Core,
+        connection::Session,
+        dispatch::context::{DispatchFlow, RequestContext},
+        hold::{
+            direct::{self, DirectTransaction, HoldOutcome, TransactionFootprint},
+            policy::{self, DIRECT_BYTES_MAX, DIRECT_ITEMS_MAX},
+        },
+    },
+    origin::TurnTime,
+    table::{self, CommandRow},
+};
+
+/// Runs a session's queued requests, directly if possible.
+pub(super) fn start_exec(
+    home: &mut Core,
+    session: &mut Session,
+    row: &'static CommandRow,
+    transaction: Box<MultiState>,
+    now: TurnTime,
+) -> DispatchFlow {
+    let is_small = transaction.count <= DIRECT_ITEMS_MAX
+        && transaction.requests.len() + session.watched_keys.bytes() <= DIRECT_BYTES_MAX;
+    if is_small && policy::may_run_directly(home, session) {
+        let footprint = exec_footprint(home, session, &transaction);
+        match direct::begin(home, session, &footprint, now) {
+            HoldOutcome::Direct => return run_exec(home, session, transaction, &footprint, now),
+            HoldOutcome::Waits => {
+                session.transaction = Some(transaction);
+                return DispatchFlow::Wait;
+            }
+            HoldOutcome::UsesLocks => {}
+        }
+    }
+    home.lock_keys(session, row, transaction, now)
+}
+
+fn exec_footprint(
+    home: &Core,
+    session: &Session,
+    transaction: &MultiState,
+) -> TransactionFootprint {
+    let (keys, writes) = (transaction.keys.as_args(), transaction.write_command.is_some());
+    let mut footprint = TransactionFootprint::new(home, transaction.key_scope(), writes);
+    footprint.add_keys(home, keys.iter().chain(session.watched_keys.names()));
+    if writes && home.needs_write_estimates() {
+        let owner = |index: usize| home.owning_core(&home.hash_key(&keys[index]));
+        let estimates = transaction.write_estimates.iter();
+        footprint.add_writes(estimates.map(|(index, size)| (owner(*index), *size)));
+        footprint.write_size_on_each = transaction.script_write_estimate;
+    }
+    footprint
+}
+
+fn run_exec(
+    home: &mut Core,
+    session: &mut Session,
+    mut transaction: Box<MultiState>,
+    footprint: &TransactionFootprint,
+    now: TurnTime,
+) -> DispatchFlow {
+    let (client, protocol, count) = ((home.id, session.conn), session.protocol, transaction.count);
+    let is_aborted = !session.watched_keys.is_empty()
+        && footprint.cores().iter().any(|id| {
+            let core = direct::inspect(home, id);
+            core.ongoing.watched_keys.has_dirty_watch(&core.shard, client, now)
+        });
+    home.unwatch_all(session);
+    if is_aborted {
+        assert!(direct::commit(home, footprint, now), "it has written nothing");
+        session.replies.write_ready(|out| {
+            Reply::new(out, protocol).null_array();
+            None
+        });
+        session.transaction = Some(transaction);
+        remove_multi_state(&mut home.metrics, session, now);
+        return DispatchFlow::Next;
+    }
+    let write_header = |out: &mut Vec<u8>| {
+        Reply::new(out, Protocol::Resp2).array(count);
+        None
+    };
+    if footprint.writes_other_logs(home) {
+        let mut header = Vec::new();
+        write_header(&mut header);
+        transaction.withheld_reply = Some((session.replies.reserve_slot(), header));
+    } else {
+        session.replies.write_ready(write_header);
+    }
+    transaction.start_running(home);
+    session.transaction = Some(transaction);
+    let timer = home.metrics.call_times.start();
+    home.run_transaction(session, now);
+    if home.hold.in_transaction() {
+        let has_run = !session.is_executing_exec_queue()
+            && session.script.is_none()
+            && !session.has_other_pending_replies();
+        if has_run && direct::commit(home, footprint, now) {
+            home.finish_transaction(session, None, now);
+        } else {
+            continue_with_locks(home, session);
+            home.end_transaction(session, now);
+        }
+    }
+    let Some(transaction) = &mut session.transaction else { return DispatchFlow::Next };
+    if transaction.stage != ExecStage::Preparing {
+        transaction.timer = Some(timer);
+    }
+    DispatchFlow::Stop
+}
+
+/// Locks the keys of a session's running `EXEC` or script, which is a direct transaction so far.
+pub(crate) fn continue_with_locks(home: &mut Core, session: &mut Session) {
+    let transaction = session.transaction.take().unwrap_or_else(|| {
+        let script = session.script.as_ref().expect("a direct transaction runs a script or EXEC");
+        single_command(home, script.spec(), script.command.as_args())
+    });
+    attach_locks(home, session, transaction);
+}
+
+/// Locks the keys of a script that has run, until all shards have written its changes.
+pub(crate) fn lock_finished_script(
+    home: &mut Core,
+    session: &mut Session,
+    row: &'static CommandRow,
+    args: Args<'_>,
+) {
+    let transaction = single_command(home, row.spec, args);
+    attach_locks(home, session, transaction);
+}
+
+/// Locks the keys of a multi-shard command that has run, and sends its reply once all shards have
+/// written its changes.
+pub(crate) fn reply_when_written(
+    home: &mut Core,
+    session: &mut Session,
+    context: &RequestContext<'_>,
+    reply: &[u8],
+) {
+    let mut transaction = single_command(home, context.meta.spec, context.args);
+    transaction.withheld_reply = Some((session.replies.reserve_slot(), reply.to_vec()));
+    attach_locks(home, session, transaction);
+    home.end_transaction(session, context.now);
+}
+
+/// The state of a started script or command that is the running direct transaction.
+fn single_command(home: &mut Core, spec: &'static CommandSpec, args: Args<'_>) -> Box<MultiState> {
+    let DirectTransaction { scope, writes, withheld_slot, .. } = *direct::current(home);
+    let mut transaction = MultiState::for_single_command(spec, args, scope);
+    transaction.write_command = transaction.write_command.filter(|_| writes);
+    transaction.withheld_reply = withheld_slot.map(|slot| (slot, Vec::new()));
+    (transaction.stage, transaction.consumed) = (ExecStage::Finishing, transaction.requests.len());
+    transaction
+}
+
+fn attach_locks(home: &mut Core, session: &mut Session, mut transaction: Box<MultiState>) {
+    let row = table::row(table::spec_by_name("exec"));
+    let locks = home.transaction_locks(row, &transaction, transaction.keys.as_args().iter());
+    transaction.locks = Some(direct::take_locks(home, locks));
+    session.transaction = Some(transaction);
+}

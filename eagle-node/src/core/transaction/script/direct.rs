@@ -1,0 +1,68 @@
+//! A script as a direct transaction ([`crate::core::hold::direct`]).
+
+use eagle_resp::Args;
+use eagle_shard::memory::free_space::WriteSize;
+
+use crate::{
+    core::{
+        Core,
+        connection::Session,
+        dispatch::context::DispatchFlow,
+        hold::{
+            direct::{self, HoldOutcome, TransactionFootprint},
+            policy::{self, DIRECT_BYTES_MAX},
+        },
+        transaction::{key_analysis::KeyScope, multi},
+    },
+    origin::TurnTime,
+    script::{ScriptFlags, ScriptJob},
+    table::CommandRow,
+};
+
+/// Runs a script that declares `key_count` keys directly. `None` if it must lock them.
+pub(super) fn run(
+    home: &mut Core,
+    session: &mut Session,
+    (row, args): (&'static CommandRow, Args<'_>),
+    script: (ScriptJob, Option<ScriptFlags>, bool),
+    (key_count, scope): (usize, KeyScope),
+    now: TurnTime,
+) -> Option<DispatchFlow> {
+    let is_parallel = scope != KeyScope::All;
+    if !policy::may_run_directly(home, session)
+        || is_parallel
+            && (args.bytes_len() > DIRECT_BYTES_MAX || home.hold.script_costs.prefers_locks(now))
+    {
+        return None;
+    }
+    let writes = !script.2 && !script.1.is_some_and(ScriptFlags::never_writes);
+    let mut footprint = TransactionFootprint::new(home, scope, writes);
+    footprint.add_keys(home, args.from(3).iter().take(key_count));
+    if writes && home.needs_write_estimates() {
+        footprint.write_size_on_each = WriteSize::estimate(args);
+    }
+    match direct::begin(home, session, &footprint, now) {
+        HoldOutcome::Direct => {}
+        HoldOutcome::Waits => return Some(DispatchFlow::Wait),
+        HoldOutcome::UsesLocks => return None,
+    }
+    let withheld_slot = footprint.writes_other_logs(home).then(|| session.replies.reserve_slot());
+    direct::current(home).withheld_slot = withheld_slot;
+    let start = is_parallel.then(|| (home.metrics.timing.now_ns(), session.activity.commands));
+    home.begin_script(session, row, script, args, (key_count, scope), now);
+    if let Some((start_ns, commands)) = start {
+        let took_ns = home.metrics.timing.now_ns().saturating_sub(start_ns);
+        home.hold.script_costs.record(took_ns, session.activity.commands - commands, now);
+    }
+    if home.hold.in_transaction() {
+        if session.script.is_some() {
+            multi::direct::continue_with_locks(home, session);
+        } else if direct::commit(home, &footprint, now) {
+            withheld_slot.into_iter().for_each(|slot| session.replies.fill_slot(slot, &[], None));
+        } else {
+            multi::direct::lock_finished_script(home, session, row, args);
+        }
+    }
+    home.end_transaction(session, now);
+    Some(if session.is_in_transaction() { DispatchFlow::Stop } else { DispatchFlow::Next })
+}

@@ -1,0 +1,225 @@
+//! The node-wide state of the policy that decides between holding cores and locking keys
+//! (`core::hold`).
+
+use std::sync::{
+    Mutex,
+    atomic::{AtomicBool, AtomicU64, Ordering},
+};
+
+use crate::origin::CoreId;
+
+/// The interval over which the node's rate of transactions is measured, in microseconds.
+const PERIOD_US: u64 = 100_000;
+/// Holds are saturated if this many threads wait for cores on average.
+const SATURATED_WAITERS: u64 = 2;
+/// Locks must exceed the rate of saturated holds by this many percent.
+const LOCKS_GAIN_PERCENT: u64 = 10;
+/// The time until locks are tried again after they have gained nothing, in microseconds.
+const PROBE_PAUSE_US: u64 = 10_000_000;
+
+/// A set of the first [`CoreSet::CORES_MAX`] cores.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CoreSet(u64);
+
+impl CoreSet {
+    /// The maximum number of cores.
+    pub const CORES_MAX: u16 = 64;
+
+    /// The cores with IDs below `count`.
+    #[must_use]
+    pub fn first(count: u16) -> Self {
+        (0..count.min(Self::CORES_MAX)).map(CoreId).collect()
+    }
+
+    fn bit(id: CoreId) -> u64 {
+        1_u64.checked_shl(id.0.into()).unwrap_or(0)
+    }
+
+    /// Adds a core.
+    #[inline]
+    pub fn insert(&mut self, id: CoreId) {
+        self.0 |= Self::bit(id);
+    }
+
+    /// Whether a core is in the set.
+    #[inline]
+    #[must_use]
+    pub fn contains(self, id: CoreId) -> bool {
+        self.0 & Self::bit(id) != 0
+    }
+
+    /// Whether it has no core.
+    #[inline]
+    #[must_use]
+    pub fn is_empty(self) -> bool {
+        self.0 == 0
+    }
+
+    /// The number of cores.
+    #[must_use]
+    pub fn len(self) -> usize {
+        self.0.count_ones() as usize
+    }
+
+    /// The set without this core.
+    #[must_use]
+    pub fn without(self, id: CoreId) -> Self {
+        Self(self.0 & !Self::bit(id))
+    }
+
+    /// The cores of either set.
+    #[must_use]
+    pub fn union(self, other: Self) -> Self {
+        Self(self.0 | other.0)
+    }
+
+    /// The cores that the other set lacks.
+    #[must_use]
+    pub fn difference(self, other: Self) -> Self {
+        Self(self.0 & !other.0)
+    }
+
+    /// The cores in ascending order.
+    pub fn iter(self) -> impl Iterator<Item = CoreId> {
+        let mut bits = self.0;
+        std::iter::from_fn(move || {
+            let id = (bits != 0).then(|| CoreId(bits.trailing_zeros() as u16));
+            bits &= bits.wrapping_sub(1);
+            id
+        })
+    }
+}
+
+impl FromIterator<CoreId> for CoreSet {
+    fn from_iter<I: IntoIterator<Item = CoreId>>(ids: I) -> Self {
+        Self(ids.into_iter().fold(0, |bits, id| bits | Self::bit(id)))
+    }
+}
+
+/// What the cores know about each other's load. It is read often and written seldom, so it has its
+/// own cache lines.
+#[derive(Debug, Default)]
+#[repr(align(128))]
+pub struct SharedHoldPolicy {
+    busy_cores: AtomicU64,
+    queue_until_us: AtomicU64,
+    /// Whether holds are saturated, and locks are faster or being tried.
+    prefers_locks: AtomicBool,
+    /// The transactions and the microseconds of waiting for cores in the current period.
+    transactions: AtomicU64,
+    waited_us: AtomicU64,
+    probe: Mutex<SaturationProbe>,
+}
+
+/// Compares the rates of holds and of locks once holds are saturated. Holds on many cores exclude
+/// each other, while locks on different keys do not. Which is faster depends on the keys and the
+/// machine, so it is measured.
+#[derive(Debug, Default)]
+struct SaturationProbe {
+    period_start_us: u64,
+    /// While locks are used: the transactions per second that holds reached.
+    hold_rate: Option<u64>,
+    /// Locks have been faster for at least one period.
+    has_gained: bool,
+    next_probe_us: u64,
+}
+
+impl SaturationProbe {
+    /// Ends a period. Returns whether the next one uses locks.
+    fn end_period(&mut self, transactions: u64, waited_us: u64, now_us: u64) -> bool {
+        let elapsed_us = now_us - std::mem::replace(&mut self.period_start_us, now_us);
+        let rate = transactions * 1_000_000 / elapsed_us;
+        match self.hold_rate {
+            None if waited_us >= SATURATED_WAITERS * elapsed_us && now_us >= self.next_probe_us => {
+                (self.hold_rate, self.has_gained) = (Some(rate), false);
+            }
+            None => {}
+            Some(hold_rate) if rate * 100 > hold_rate * (100 + LOCKS_GAIN_PERCENT) => {
+                self.has_gained = true;
+            }
+            Some(_) => {
+                // If locks were faster until now, the load has probably just dropped.
+                self.next_probe_us = if self.has_gained { 0 } else { now_us + PROBE_PAUSE_US };
+                self.hold_rate = None;
+            }
+        }
+        self.hold_rate.is_some()
+    }
+}
+
+impl SharedHoldPolicy {
+    /// Records whether a core is busy with commands on single keys.
+    pub(crate) fn set_busy(&self, id: CoreId, is_busy: bool) {
+        if is_busy {
+            self.busy_cores.fetch_or(CoreSet::bit(id), Ordering::Relaxed);
+        } else {
+            self.busy_cores.fetch_and(!CoreSet::bit(id), Ordering::Relaxed);
+        }
+    }
+
+    /// Adds a core's transactions and its time of waiting for cores. It never waits.
+    pub(crate) fn record_load(&self, transactions: u64, waited_us: u64, mono_us: u64) {
+        self.transactions.fetch_add(transactions, Ordering::Relaxed);
+        self.waited_us.fetch_add(waited_us, Ordering::Relaxed);
+        if let Ok(mut probe) = self.probe.try_lock()
+            && mono_us >= probe.period_start_us + PERIOD_US
+        {
+            let [transactions, waited_us] =
+                [&self.transactions, &self.waited_us].map(|sum| sum.swap(0, Ordering::Relaxed));
+            let prefers_locks = probe.end_period(transactions, waited_us, mono_us);
+            self.prefers_locks.store(prefers_locks, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether a transaction on some keys of these cores had better lock them.
+    pub(crate) fn prefers_locks(&self, cores: CoreSet) -> bool {
+        self.busy_cores.load(Ordering::Relaxed) & cores.0 != 0
+            || self.prefers_locks.load(Ordering::Relaxed)
+    }
+
+    /// Until this monotonic time, transactions that find a key locked queue in the lock table.
+    pub(crate) fn queue_until(&self, mono_us: u64) {
+        self.queue_until_us.store(mono_us, Ordering::Relaxed);
+    }
+
+    /// Whether they do so now.
+    pub(crate) fn is_queueing(&self, mono_us: u64) -> bool {
+        mono_us < self.queue_until_us.load(Ordering::Relaxed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn saturated_holds_yield_to_locks_while_those_are_faster() {
+        // Each row is a period: its transactions, its waiting threads, and the next one's choice.
+        let (policy, mut now_us) = (SharedHoldPolicy::default(), 0);
+        let mut prefers_locks_after = |periods: u64, transactions: u64, waiters: u64| {
+            now_us += periods * PERIOD_US;
+            policy.record_load(periods * transactions, waiters * periods * PERIOD_US, now_us);
+            policy.prefers_locks(CoreSet::first(2))
+        };
+        for (periods, transactions, waiters, prefers_locks) in [
+            (1, 1000, 1, false),
+            (1, 2000, 5, true),
+            (1, 9000, 0, true),
+            (1, 1500, 0, false),
+            (1, 2000, 5, true),
+            (1, 300, 0, false),
+            (99, 2000, 5, false),
+            (1, 2000, 5, true),
+        ] {
+            assert_eq!(prefers_locks_after(periods, transactions, waiters), prefers_locks);
+        }
+    }
+
+    #[test]
+    fn a_set_ignores_cores_beyond_its_capacity() {
+        let set: CoreSet = [63, 64, 2, 1000].map(CoreId).into_iter().collect();
+        assert_eq!(set.iter().collect::<Vec<_>>(), [CoreId(2), CoreId(63)]);
+        assert!(!set.contains(CoreId(66)) && set.difference(CoreSet::first(200)).is_empty());
+        assert_eq!(set.without(CoreId(2)).union(CoreSet::first(2)).len(), 3);
+    }
+}

@@ -1,0 +1,145 @@
+//! Simulates holding: a core acquires other cores for its direct transactions. By its seed, a
+//! simulation never does so, or an attempt fails at random, as if the other core were in a turn.
+
+use std::{cell::RefCell, mem, ptr::NonNull, rc::Rc};
+
+use eagle_node::{
+    core::{
+        Core,
+        event::CoreActions,
+        hold::{self, CoreAccess},
+        replication::StreamBatch,
+    },
+    origin::CoreId,
+    shared::holds::CoreSet,
+};
+
+use super::SimNode;
+
+/// Decides whether a core can be acquired. It has its own RNG, so that affects no other choice.
+#[derive(Clone)]
+pub(super) struct HoldModel(Rc<RefCell<HoldModelState>>);
+
+struct HoldModelState {
+    rng: fastrand::Rng,
+    /// The probability that an attempt succeeds, in quarters. 0: no core is ever held.
+    quarters: u8,
+    /// The first core, during a turn in which cores may be held.
+    cores: Option<NonNull<Core>>,
+    acquired: CoreSet,
+    /// The actions that holders have left on each core in this turn.
+    actions: Vec<CoreActions>,
+    /// The replication stream that was flushed in this turn, in order.
+    batches: Vec<StreamBatch>,
+}
+
+impl HoldModel {
+    /// Gives each core access to the others. With half of the seeds none uses it, and in a cluster
+    /// none can.
+    pub(super) fn from_seed(seed: u64, cores: &mut [Core]) -> Self {
+        let mut rng = fastrand::Rng::with_seed(seed ^ 0x401D);
+        let quarters = [0, 0, 0, 1, 3, 4][rng.usize(..6)];
+        let is_cluster = cores.iter().any(|core| core.config().cluster.is_enabled);
+        let model = Self(Rc::new(RefCell::new(HoldModelState {
+            quarters: if is_cluster { 0 } else { quarters },
+            rng,
+            cores: None,
+            acquired: CoreSet::default(),
+            actions: cores.iter().map(|_| CoreActions::default()).collect(),
+            batches: Vec::new(),
+        })));
+        cores.iter_mut().for_each(|core| hold::set_access(core, Some(Box::new(model.clone()))));
+        model
+    }
+
+    /// Whether cores are held in this simulation.
+    pub(super) fn is_on(&self) -> bool {
+        self.0.borrow().quarters > 0
+    }
+}
+
+impl CoreAccess for HoldModel {
+    fn reachable(&self) -> CoreSet {
+        CoreSet::first(if self.0.borrow().cores.is_some() { CoreSet::CORES_MAX } else { 0 })
+    }
+
+    fn try_acquire(&mut self, id: CoreId) -> bool {
+        let state = &mut *self.0.borrow_mut();
+        assert!(!state.acquired.contains(id), "a core is acquired once");
+        // The runtime posts a core's messages before the next hold.
+        let is_acquired =
+            state.actions[id.index()].messages.is_empty() && state.rng.u8(..4) < state.quarters;
+        if is_acquired {
+            state.acquired.insert(id);
+        }
+        is_acquired
+    }
+
+    fn acquired(&mut self, id: CoreId) -> Option<(&mut Core, &mut CoreActions)> {
+        let state = &mut *self.0.borrow_mut();
+        assert!(state.acquired.contains(id) && id.index() < state.actions.len());
+        let (cores, actions) = (state.cores?, state.actions.as_mut_ptr());
+        // SAFETY: both vectors have an element for each core. Between `begin_holding` and
+        // `end_holding` the simulator uses no core but the holder, and resizes neither vector.
+        unsafe { Some((cores.add(id.index()).as_mut(), &mut *actions.add(id.index()))) }
+    }
+
+    fn propagate(&mut self, batch: StreamBatch) {
+        self.0.borrow_mut().batches.push(batch);
+    }
+
+    fn release(&mut self, id: CoreId, _needs_own_thread: bool) {
+        let state = &mut *self.0.borrow_mut();
+        assert!(state.acquired.contains(id), "only an acquired core is released");
+        state.acquired = state.acquired.without(id);
+        state.batches.append(&mut state.actions[id.index()].replication_batches);
+    }
+
+    fn wake(&mut self) {}
+}
+
+impl SimNode {
+    /// Makes cores hold others, or lock keys, whatever the seed has chosen.
+    pub fn set_holding(&mut self, is_on: bool) {
+        let quarters = &mut self.holding.0.borrow_mut().quarters;
+        *quarters = if is_on { (*quarters).max(2) } else { 0 };
+    }
+
+    /// Starts a core's turn, with the cores that its sessions wait for.
+    pub(super) fn begin_holding(&mut self, core: usize) {
+        let wanted = hold::wanted_cores(&self.cores[core]);
+        if self.holding.is_on() {
+            // These send events to any core, which must not be held then.
+            self.poll_process();
+            self.report_disconnects();
+        } else if wanted.is_empty() {
+            return;
+        }
+        let (now, mut state) = (self.now(), self.holding.0.borrow_mut());
+        (state.cores, state.acquired) = (NonNull::new(self.cores.as_mut_ptr()), wanted);
+        drop(state);
+        if !wanted.is_empty() {
+            hold::resume(&mut self.cores[core], wanted, 0, now);
+        }
+    }
+
+    /// After a core's turn: executes the actions of the cores that it has held.
+    pub(super) fn end_holding(&mut self) {
+        let mut state = self.holding.0.borrow_mut();
+        if state.cores.take().is_none() {
+            return;
+        }
+        assert!(state.acquired.is_empty(), "a turn releases all cores");
+        self.propagated.append(&mut state.batches);
+        let all: Vec<CoreActions> = state.actions.iter_mut().map(mem::take).collect();
+        drop(state);
+        for (core, actions) in all.into_iter().enumerate() {
+            if actions.need_own_thread()
+                || !actions.messages.is_empty()
+                || !actions.ack_waits.is_empty()
+            {
+                self.execute_lent_actions(core, actions);
+            }
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! The mutations of direct transactions (`eagle-node/src/core/hold`).
+
+use super::errors::{DetectingTest, SourceMutation};
+
+const CRASHES: DetectingTest = DetectingTest {
+    file: "tests/tests/model/transactions.rs",
+    target: "--test model",
+    name: "transactions::whole_direct_transactions_survive_crashes",
+};
+const MIDWAY: DetectingTest = DetectingTest {
+    file: "tests/tests/model/holds.rs",
+    target: "--test model",
+    name: "holds::transactions_stay_atomic_when_they_take_their_locks_midway",
+};
+const UNWRITTEN: DetectingTest = DetectingTest {
+    name: "holds::unwritten_parts_delay_the_reply_and_lock_only_their_keys",
+    ..MIDWAY
+};
+const WATCH: DetectingTest =
+    DetectingTest { name: "holds::a_change_to_a_watched_key_on_a_held_core_aborts_exec", ..MIDWAY };
+const BLOCKED: DetectingTest = DetectingTest {
+    name: "holds::blocked_clients_are_served_between_direct_transactions",
+    ..MIDWAY
+};
+const STREAM: DetectingTest = DetectingTest {
+    file: "tests/tests/model/replication_stream.rs",
+    target: "--test model",
+    name: "replication_stream::applying_the_stream_reproduces_the_data",
+};
+const DIRECT: &str = "eagle-node/src/core/hold/direct.rs";
+
+pub(crate) const MUTATIONS: &[SourceMutation] = &[
+    SourceMutation {
+        name: "a direct transaction writes no markers",
+        file: DIRECT,
+        original: "writers.len() > 1",
+        mutated: "false",
+        found_by: CRASHES,
+    },
+    SourceMutation {
+        name: "a direct transaction writes no commit record",
+        file: DIRECT,
+        original: "core.shard.append_transaction_commit(transaction);",
+        mutated: "let _ = transaction;",
+        found_by: CRASHES,
+    },
+    SourceMutation {
+        name: "a direct transaction replies before its parts are written",
+        file: DIRECT,
+        original: "writers.iter().all(|id| commit_now(core_at(home, id), now))",
+        mutated: "true",
+        found_by: UNWRITTEN,
+    },
+    SourceMutation {
+        name: "a direct transaction ignores locked keys",
+        file: DIRECT,
+        original: "core.ongoing.locks.must_wait(kind, footprint.writes, client, \
+                   footprint.hashes_on(id))",
+        mutated: "core.ongoing.locks.must_wait(kind, footprint.writes, client, [])",
+        found_by: MIDWAY,
+    },
+    SourceMutation {
+        name: "a direct transaction begins before its client's last unlock has arrived",
+        file: DIRECT,
+        original: "core.peers.links[client.0.index()].unlocks_served.get(conn) != sent",
+        mutated: "false",
+        found_by: MIDWAY,
+    },
+    SourceMutation {
+        name: "a direct transaction that takes its locks leaves its writes unmarked",
+        file: DIRECT,
+        original: "mark.as_ref().filter(|_| writers.contains(id))",
+        mutated: "mark.as_ref().filter(|mark| writers.contains(id) \
+                  && mark.step != TransactionStep::PieceEnd)",
+        found_by: MIDWAY,
+    },
+    SourceMutation {
+        name: "a direct transaction leaves its blocked clients to the end of the turn",
+        file: DIRECT,
+        original: "core.serve_ready_keys(now);",
+        mutated: "let _ = now;",
+        found_by: BLOCKED,
+    },
+    SourceMutation {
+        name: "a direct transaction checks only the watched keys of its own core",
+        file: "eagle-node/src/core/transaction/multi/direct.rs",
+        original: "direct::inspect(home, id)",
+        mutated: "direct::inspect(home, client.0)",
+        found_by: WATCH,
+    },
+    SourceMutation {
+        name: "a direct transaction leaves its changes in the streams of the held cores",
+        file: "eagle-node/src/core/hold/mod.rs",
+        original: "home.ongoing.replication.take_pending_from(&mut core.ongoing.replication);",
+        mutated: "let _ = core;",
+        found_by: STREAM,
+    },
+];
