@@ -63,10 +63,10 @@ pub const SUBCOMMANDS: &[CliSubcommand] = &[
     },
     CliSubcommand {
         name: "cluster",
-        arguments: "status|leave|transfer|recover [FILE] [--DIRECTIVE VALUE...]...",
-        description: "Shows the cluster of a running node, takes the node out of it, or lets \
-                      another node lead. 'recover' makes a stopped node a cluster of its own. Exit \
-                      code 0: done, 1: refused, 2: no answer.",
+        arguments: "status|rebalance|drain|leave|transfer|recover [FILE] [--DIRECTIVE VALUE...]...",
+        description: "Shows the cluster of a running node, moves slots, takes the node out of it, \
+                      or lets another node lead. 'recover' makes a stopped node a cluster of its \
+                      own. Exit code 0: done, 1: refused, 2: no answer.",
     },
     CliSubcommand {
         name: "snapshot",

@@ -68,7 +68,7 @@ fn command() -> Command {
         subcommand = match info.name {
             "generate" => subcommand.arg(Arg::new("WHAT").value_parser(TARGETS)),
             "snapshot" => subcommand
-                .arg(Arg::new("WHAT").value_parser(["verify", "info"]))
+                .arg(Arg::new("WHAT").value_parser(["verify", "info", "indexes"]))
                 .arg(json())
                 .arg(snapshot()),
             "check" => subcommand.arg(directory()).arg(json()),

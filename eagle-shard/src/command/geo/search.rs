@@ -164,7 +164,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "geosearchstore",
-        repl_effect: ReplEffect::VerbatimUnless(&["ANY"]),
+        repl_effect: ReplEffect::VerbatimUnless(&["ANY", "BYPOLYGON"]),
         syntax: "destination source {search-type: {radius-or-box: {from: FROMMEMBER member | \
                  FROMLONLAT {fromlonlat: longitude:double latitude:double}} {by: {circle: BYRADIUS \
                  radius:double {unit: M | KM | FT | MI}} | {box: BYBOX width:double height:double \

@@ -24,6 +24,7 @@ use crate::{
     shard::Shard,
     spec::{
         CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, MultiKeyPlan,
+        ReplEffect,
     },
 };
 
@@ -91,6 +92,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "zinterstore",
+        repl_effect: ReplEffect::VerbatimUnless(&["COUNT"]),
         syntax: "destination numkeys key... [WEIGHTS weight:integer...] [AGGREGATE {aggregate: SUM \
                  | MIN | MAX | COUNT@8.8.0}]",
         arity: -4,
@@ -122,6 +124,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "zunionstore",
+        repl_effect: ReplEffect::VerbatimUnless(&["COUNT"]),
         syntax: "destination numkeys key... [WEIGHTS weight:integer...] [AGGREGATE {aggregate: SUM \
                  | MIN | MAX | COUNT@8.8.0}]",
         arity: -4,

@@ -142,6 +142,8 @@ pub(super) struct XreadRequest<'a> {
     pub(super) claim_idle_ms: Option<i64>,
     /// `MAXCOUNT` and `MAXSIZE`: the limits for all streams together.
     budget: ReplyBudget,
+    /// The argument indices of their values.
+    budget_args: [Option<usize>; 2],
     /// The argument indices of the keys. The same number of IDs follows them.
     pub(super) keys: Range<usize>,
 }
@@ -156,6 +158,7 @@ impl<'a> XreadRequest<'a> {
         let mut at = 1;
         let (mut count, mut block, mut group_and_consumer, mut no_ack) = (0, None, None, false);
         let (mut claim_idle_ms, mut budget) = (None, ReplyBudget::UNLIMITED);
+        let mut budget_args = [None; 2];
         let positive = |text: &[u8]| {
             let number = number::parse_i64(text).and_then(|number| usize::try_from(number).ok());
             number.filter(|number| *number > 0).ok_or(BAD_LIMIT)
@@ -172,11 +175,11 @@ impl<'a> XreadRequest<'a> {
                     2
                 }
                 (Some(text), _) if is_keyword(option, "MAXCOUNT") => {
-                    budget.entries = positive(text)?;
+                    (budget.entries, budget_args[0]) = (positive(text)?, Some(at + 1));
                     2
                 }
                 (Some(text), _) if is_keyword(option, "MAXSIZE") => {
-                    budget.bytes = positive(text)?;
+                    (budget.bytes, budget_args[1]) = (positive(text)?, Some(at + 1));
                     2
                 }
                 (Some(_), _) if is_keyword(option, "CLAIM") && !has_group => {
@@ -202,6 +205,7 @@ impl<'a> XreadRequest<'a> {
                         no_ack,
                         claim_idle_ms,
                         budget,
+                        budget_args,
                         keys: at + 1..at + 1 + remaining / 2,
                     });
                 }
@@ -310,13 +314,9 @@ pub fn single_stream_command_within_limits(
     let (entries, bytes) = (left.entries.to_string(), left.bytes.to_string());
     let part = single_stream_command(args, index);
     let part_args = part.as_args();
-    let value = |at: usize| match at.checked_sub(1).map(|before| &part_args[before]) {
-        Some(option) if at < request.keys.start && is_keyword(option, "MAXCOUNT") => {
-            entries.as_bytes()
-        }
-        Some(option) if at < request.keys.start && is_keyword(option, "MAXSIZE") => {
-            bytes.as_bytes()
-        }
+    let value = |at: usize| match request.budget_args {
+        [entries_at, _] if entries_at == Some(at) => entries.as_bytes(),
+        [_, bytes_at] if bytes_at == Some(at) => bytes.as_bytes(),
         _ => &part_args[at],
     };
     (!left.is_spent()).then(|| (0..part_args.len()).map(value).collect())
