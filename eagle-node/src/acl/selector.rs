@@ -73,7 +73,8 @@ pub enum AclDenial {
     Channel(usize),
     /// Keys that a search index may cover.
     Index,
-    /// An option that makes the command read keys that are not among its arguments.
+    /// An option that makes the command read keys that are not among its arguments, such as `SORT
+    /// BY`.
     Option(&'static str),
 }
 
@@ -236,6 +237,7 @@ impl AclSelector {
             _ if is("nocommands") || is("-@all") => self.set_all_commands(false),
             [b'~' | b'%', ..] => self.add_keys(rule)?,
             [b'&', pattern @ ..] => self.add_channels(pattern)?,
+            // A command of Redis or Valkey that EagleDB lacks: the rule is kept, without effect.
             [sign @ (b'+' | b'-'), name @ ..]
                 if table::find_named(name).is_none() && is_unavailable(name) =>
             {
@@ -418,7 +420,7 @@ impl AclSelector {
             .any(|existing| existing.access.contains(access) && existing.pattern.matches(key))
     }
 
-    /// Checks the keys that a request accesses through search indexes.
+    /// Checks the keys that a request accesses through search indexes: all with their prefixes.
     pub(super) fn check_index_keys(&self, index_access: &IndexKeyAccess) -> Result<(), AclDenial> {
         if index_access.prefixes.is_empty() {
             return Ok(());
@@ -555,6 +557,7 @@ fn check_databases(
     };
     let uses_keys = !spec.keys.is_empty()
         || spec.flags.intersects(CommandFlags::READONLY | CommandFlags::WRITE);
+    // The databases that it uses besides the selected one.
     match spec.databases {
         DatabaseAccess::Own => {}
         DatabaseAccess::Named(positions) => {

@@ -1,4 +1,8 @@
 //! An ACL user: its passwords, its enabled flag and its selectors.
+//!
+//! A *selector* is one set of permissions for commands, keys, channels and databases.
+//! `ChannelDefault` is `acl-pubsub-default`, and a `CommandRow` is a command's entry in the command
+//! table.
 
 use eagle_resp::Args;
 use eagle_shard::{call::DbId, search::IndexCatalog};

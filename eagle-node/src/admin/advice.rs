@@ -55,6 +55,7 @@ impl ShardCountAdvisor {
         for core in cores {
             let Some(metrics) = &core.metrics else { return false };
             counts.all_shards_locks += metrics.stats.all_shards_locks;
+            // The time spent in iterations (turns) of the event loop.
             counts.busy_ns += metrics.stats.turns_ns;
         }
         let Some((start_us, before)) = self.window_start else {

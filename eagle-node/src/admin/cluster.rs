@@ -1,5 +1,8 @@
 //! This node's view of the cluster, for metrics and the status page. A standalone node reports none
 //! of it.
+//!
+//! The *topology* is the cluster state that Raft replicates. A *group* is a primary with its
+//! replicas. The *in-sync* members of a group are those that have all acknowledged writes.
 
 use std::sync::atomic::Ordering;
 

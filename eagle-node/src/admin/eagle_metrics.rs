@@ -1,5 +1,8 @@
 //! EagleDB-specific metrics: those that Redis lacks, or does not break down by core and shard. A
 //! core and its shard have the same index; the label says which of the two a metric describes.
+//!
+//! A *pool* is the file that holds a shard's log. A *commit* closes a batch of changes, to be
+//! persisted. A *turn* is one iteration of a core's event loop.
 
 use super::{AdminView, exposition::MetricsWriter, state};
 use crate::{
@@ -64,7 +67,8 @@ fn labeled_metrics((core, core_view): (u16, &super::CoreView)) -> Option<(String
     Some((core.to_string(), core_view.metrics.as_ref()?))
 }
 
-/// Writes the metrics of this scope from the stats table, with one sample for each core.
+/// Writes the metrics of this scope from the stats table (`CORE_STATS`, which `INFO` shares), with
+/// one sample for each core.
 fn write_per_core(
     scope: MetricScope,
     label: &str,

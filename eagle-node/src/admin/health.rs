@@ -4,6 +4,10 @@
 //! Fields may be added but never renamed, because external tools read them. Durations end in their
 //! unit and sizes in `_bytes`. Rates cover about the last 1.5 seconds. Fields that need core
 //! metrics are omitted until all cores have reported. Most are rows of [`CORE_STATS`].
+//!
+//! That table gives each statistic's getter and JSON paths. A *pool* is the file that holds a
+//! shard's log. A *commit* closes a batch of changes, to be persisted. A *turn* is one iteration of
+//! a core's event loop.
 
 use std::sync::atomic::Ordering;
 
@@ -105,6 +109,7 @@ fn core(view: &AdminView, core: usize, core_view: &CoreView) -> Value {
 fn data_json(view: &AdminView, total: &StatsSnapshot) -> Value {
     let [commands, bytes_in, bytes_out, _, _] = total.rates;
     let mut latency = Histogram::default();
+    // These rows are those of the command table: all commands and subcommands.
     all_rows().filter_map(|row| total.latency(row)).for_each(|histogram| latency.add(histogram));
     let databases = total.databases.iter().enumerate().filter(|(_, metrics)| metrics.keys > 0);
     let database = |(db, metrics): (usize, &DatabaseStats)| {

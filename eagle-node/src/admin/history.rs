@@ -79,6 +79,7 @@ impl MetricsHistory {
         });
         let counters: Vec<CoreCounters> = counters.collect();
         let mut latency = Histogram::default();
+        // Sums the histograms of all commands (the rows of the command table).
         for metrics in metrics() {
             all_rows()
                 .filter_map(|row| metrics.latency(row))

@@ -369,6 +369,7 @@ fn write_slowlog_metrics(node: &InfoContext<'_>, exposition: &mut MetricsWriter)
 
 fn write_command_metrics(node: &InfoContext<'_>, exposition: &mut MetricsWriter) {
     const US: f64 = 1e3;
+    // The rows of the command table are all commands and subcommands.
     let called = || {
         all_rows()
             .map(|row| (row.spec.name, node.metrics.command(row)))

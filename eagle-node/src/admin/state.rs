@@ -25,7 +25,8 @@ pub(super) enum ReadinessState {
     Draining,
     /// Running, but not serving some or all of its keys.
     NotServing,
-    /// A cluster replica that is not in sync with its primary.
+    /// A cluster replica that is not *in sync*: it may lack writes that its primary has
+    /// acknowledged.
     Syncing,
     /// Serving, but rejecting some writes.
     RefusingWrites,
@@ -74,6 +75,7 @@ pub(super) fn state(view: Option<&AdminView>) -> (ReadinessState, Vec<String>) {
             format!("{} of {} bytes of the pools are loaded", bytes.bytes_done, bytes.bytes_total);
         return (ReadinessState::Loading, vec![reason]);
     }
+    // Cores that the watchdog has found in a wait that will never end.
     let stuck = view.shared.heartbeat.stuck_cores();
     if !stuck.is_empty() {
         let reason = |core| {
@@ -182,6 +184,7 @@ fn write_rejections(view: &AdminView) -> Vec<String> {
         .iter()
         .filter_map(|core| core.metrics.as_ref())
         .any(|metrics| metrics.lacks_memory);
+    // With an empty `CoreUsage`, "elsewhere" means on any core.
     if limit > 0 && lacks_memory && !budget.can_free_elsewhere(CoreUsage::default()) {
         let used = budget.used_bytes();
         reasons.push(format!(

@@ -186,7 +186,8 @@ impl ServerConnection {
         Ok(Self::new(OwnedFd::from(plaintext).into(), peer))
     }
 
-    /// Wraps a loopback connection to a core of this node. It has no timeout.
+    /// Wraps a *loopback* connection: an in-process socket pair to a core of this node. It has no
+    /// timeout.
     pub(crate) fn loopback(stream: UnixStream) -> Self {
         Self::new(OwnedFd::from(stream).into(), PeerAddr::Internal { holds_locks: false })
     }
@@ -210,6 +211,7 @@ impl ServerConnection {
 
     /// Authenticates as a replica does.
     pub(crate) fn authenticate(&mut self, config: &Config) -> Result<(), ConnectionError> {
+        // `masteruser` and `masterauth`. A cluster node may fall back to `requirepass`.
         let [user, password] = config.node_credentials();
         if !password.is_empty() {
             self.send_auth(&[user, password][usize::from(user.is_empty())..])?;

@@ -150,12 +150,13 @@ pub(crate) struct CommandPipeline {
     replies: Arc<SharedReplies>,
     /// How long the peer may be silent while replies are outstanding.
     timeout: Duration,
+    /// State for replaying another server's commands, which the submodule `replay` implements.
     replay: ReplayState,
 }
 
 impl CommandPipeline {
-    /// Opens a pipeline to a core. With `skips_unknown`, [`Self::replay`] skips commands that the
-    /// node does not know.
+    /// Opens a pipeline to a core of this node, over an in-process socket pair. With
+    /// `skips_unknown`, [`Self::replay`] skips commands that the node does not know.
     pub(crate) fn open(
         listeners: &LoopbackListeners,
         core: usize,

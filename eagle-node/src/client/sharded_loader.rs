@@ -1,5 +1,6 @@
-//! [`ShardedLoader`] sends each command over the [pipeline](crate::client::pipeline) of the core
-//! that owns its keys, and checks that all succeed.
+//! [`ShardedLoader`] spreads commands by their key's slot over one
+//! [pipeline](crate::client::pipeline) (a pipelined client connection) per core, and checks that
+//! all succeed.
 //!
 //! ```text
 //!   thread ─▶ batcher: one batch per core ─┐
@@ -30,7 +31,8 @@ pub(crate) struct ShardedLoader {
 }
 
 impl ShardedLoader {
-    /// Opens a pipeline to each core.
+    /// Opens an in-process pipeline to each core. With `skips_unknown`, replayed commands that this
+    /// node lacks are skipped.
     pub(crate) fn open(
         listeners: &LoopbackListeners,
         skips_unknown: bool,

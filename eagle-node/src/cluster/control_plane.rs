@@ -10,6 +10,11 @@
 //! The *host* is the code that drives this state machine: the cluster thread, or the simulator. It
 //! processes ready batches (pending I/O, as in raft-rs) one at a time, then takes the actions. It
 //! publishes the view before it tells a client that its change was applied.
+//!
+//! The *topology* is the state that Raft replicates: nodes, slots and roles. A *group* is a primary
+//! with its replicas. A node's *incarnation* is an ID of its data that changes whenever
+//! acknowledged writes may be lost. A *lease* is a primary's time-limited right to serve. A *tick*
+//! is 100 ms.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -158,6 +163,7 @@ pub struct ControlPlane {
     addresses: BTreeMap<u64, NodeAddress>,
     /// The addresses last seen in the topology.
     topology_addresses: BTreeMap<u64, NodeAddress>,
+    /// Which members are only reachable through another one.
     routes: RouteTable,
     /// Checksums of the Raft messages received since the last tick.
     seen_messages: BTreeSet<u32>,
@@ -184,8 +190,11 @@ pub struct ControlPlane {
     /// A write has failed, so the state on disk is unknown until a restart.
     is_stopped: bool,
     pub(super) rng: fastrand::Rng,
+    /// Chooses new primaries for groups, while this node is the Raft leader.
     pub(super) elections: ElectionState,
+    /// The startup check of whether the node's *pools* (the shards' log files) are stale.
     pub(super) pool_check: PoolCheck,
+    /// The state of replacing a *predecessor*: a lost member that had this node's address.
     pub(super) replacement: ReplacementState,
     pub(super) actions: Vec<ControlAction>,
     last_request_id: u64,

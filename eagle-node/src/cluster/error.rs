@@ -1,4 +1,7 @@
 //! The errors of cluster changes, and of the state that a node stores.
+//!
+//! A cluster change is proposed as a Raft *entry*, and applied to the *topology*: the nodes, slots
+//! and roles on which all nodes agree.
 
 use std::{fmt, io, path::PathBuf};
 

@@ -18,6 +18,10 @@
 //!
 //! A forgotten node stays in the Raft group until the others have removed it, because they may need
 //! its vote for that. Then it bootstraps a single-node cluster again.
+//!
+//! These are methods of `ControlPlane`, the I/O-free state machine through which nodes agree on the
+//! *topology*: nodes, slots and roles. A *group* is a primary with its replicas. A *local write*
+//! persists a change that does not come from Raft, such as a new identity. A *tick* is 100 ms.
 
 use std::{collections::VecDeque, net::IpAddr};
 
@@ -78,10 +82,14 @@ impl JoinState {
 /// The purpose of a request to another node.
 #[derive(Clone, Debug)]
 pub(super) enum RequestPurpose {
+    /// `CLUSTER MEET`: asks the node at this address to identify itself.
     Meet(ProposalWaiter, NodeAddress),
     Join,
+    /// Asks a node that is alone to join this cluster.
     Invite(ProposalWaiter, NodeId),
+    /// Asks whether this node is still a member.
     Membership,
+    /// Asks a seed node (`cluster-join`) to identify itself.
     Discover {
         at: NodeAddress,
         is_first_seed: bool,
@@ -377,7 +385,8 @@ impl ControlPlane {
         self.notify_waiter(waiter, Err(error));
     }
 
-    /// Leaves the cluster, or drops the slots of a single-node cluster.
+    /// Leaves the cluster, or drops the slots of a single-node cluster. With `is_hard` (`CLUSTER
+    /// RESET HARD`), the node also gets a new ID.
     pub(super) fn start_leave(&mut self, waiter: ProposalWaiter, is_hard: bool) {
         let is_cut_off =
             self.raft_member.stop_reason().is_some() || self.leaderless_ticks() > LEADERLESS_TICKS;

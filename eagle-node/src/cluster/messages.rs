@@ -2,6 +2,9 @@
 //!
 //! The serialized names of variants and fields are shared between releases: add new ones, but never
 //! change one.
+//!
+//! The *topology* is the state that Raft replicates: nodes, slots and roles. A *group* is a primary
+//! with its replicas.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -97,7 +100,7 @@ pub enum ClusterRequest {
     HandOverPrimary {
         /// The replica.
         node: NodeId,
-        /// The epoch at which the receiving primary was elected.
+        /// The config epoch at which the receiving primary was elected.
         #[serde(rename = "since")]
         primary_epoch: u64,
     },
@@ -131,7 +134,8 @@ pub enum ClusterResponse {
         is_member: bool,
         /// The log index at which this holds.
         index: u64,
-        /// The latest generation of that node's data directory that the responder has seen.
+        /// The latest generation (a counter that grows with writes) of that node's data directory
+        /// that the responder has seen.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         watermark: Option<GenerationWatermark>,
     },

@@ -38,8 +38,10 @@ impl StoredClusterState {
         // uncommitted entries count too.
         persisted.hard_state.commit =
             persisted.entries.last().map_or(persisted.hard_state.commit, |entry| entry.index);
+        // The 0 is the ID of this start, which only matters for messages.
         let mut member = RaftMember::new(identity.id.raft_id(), persisted, tuning, 0)?;
-        // Nothing is written or sent.
+        // Nothing is written or sent. Applies the log, by reporting each pending write as
+        // persisted.
         while member.next_ready().is_some() {
             member.on_persisted();
         }
@@ -85,7 +87,8 @@ impl StoredClusterState {
         let (Some(node), Some(group)) = (known.node(id), known.group_of(id)) else {
             return Err(ClusterRecoveryError::Forgotten);
         };
-        // If the primary is lost, its slots go to the replica.
+        // A group is a primary with its replicas. If the primary is lost, its slots go to the
+        // replica.
         let (mut topology, slots) = (Topology::default(), known.slots_of(group.primary));
         let entry =
             TopologyEntry::NodeJoin { node: node.clone(), group: group.id, slots: slots.clone() };

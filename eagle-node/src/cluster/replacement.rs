@@ -8,6 +8,10 @@
 //! The node keeps its new ID, because the old node's votes and log are lost. It only replaces a
 //! node whose keys other nodes have. Otherwise it waits, because the volume may just not be
 //! mounted.
+//!
+//! `Replicate` and `NodeForget` are entries that change the topology (the cluster's nodes, slots
+//! and roles, replicated by Raft). A *group* is a primary with its replicas. The *in-sync* members
+//! of a group are those that have all acknowledged writes. A *tick* is 100 ms.
 
 use super::{
     control_plane::{ControlPlane, ProposalWaiter},

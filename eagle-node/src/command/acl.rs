@@ -242,7 +242,7 @@ fn dryrun(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     }
     let user_has_no = [b"User ", user.name(), b" has no permissions to "].concat();
     match user.check(row, args, call.session.db, core.shard().catalog()) {
-        // Redis checks options only when the command runs.
+        // Redis checks options that read other keys, such as `SORT BY`, only when the command runs.
         Ok(()) | Err(AclDenial::Option(_)) => call.reply.ok(),
         Err(AclDenial::Command) => {
             call.reply.bulk_parts(&[
@@ -308,6 +308,7 @@ fn deluser_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcom
         Ok::<_, std::convert::Infallible>(Config { acl: acl.into(), ..current.clone() })
     });
     match changed {
+        // The number reaches `deluser_merge` as `merge_arg`.
         Ok(()) => Ok(StartOutcome::FanOutWith(deleted.get() as i64)),
         Err(never) => match never {},
     }

@@ -98,12 +98,14 @@ fn publish_message(
     let cores = core.subscriber_cores().to_vec();
     let is_in_order = !call.session.awaits_replies() && !call.session.is_subscriber();
     let is_local = cores.is_empty() || is_in_order && cores == [core.id()];
+    // `has_credit` is flow control: only so many requests may be in flight to a core.
     if !is_local && !cores.iter().all(|to| core.has_credit(*to, call.session)) {
         return Ok(StartOutcome::RetryLater);
     }
     let (channel, message) = (&call.args[1], &call.args[2]);
     if !core.config().cluster.is_enabled {
-        // In a cluster, other nodes receive the message by a different path.
+        // In a cluster, other nodes receive the message by a different path. Otherwise it is sent
+        // to replicas, as part of the client's transaction if there is one.
         let args = [call.spec.name.as_bytes(), channel, message];
         let transaction = call.session.keys_are_locked().then_some(call.session.conn);
         core.propagate_command(transaction, &args);
@@ -202,6 +204,7 @@ fn psubscribe(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 }
 
 fn ssubscribe(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
+    // That is, in a transaction or script.
     if call.session.keys_are_locked() {
         return Err(Error::Message("ERR SSUBSCRIBE isn't allowed for a DENY BLOCKING client"));
     }

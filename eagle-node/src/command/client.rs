@@ -111,6 +111,8 @@ fn help(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     Ok(())
 }
 
+/// `CLIENT DURABILITY`: overrides, for this connection, whether replies wait for a sync of the
+/// *pools* (the shards' log files).
 fn durability(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     const NO_POOL: &str = "ERR nothing is kept without a pool, so no reply can promise it";
     let arg = &call.args[2];

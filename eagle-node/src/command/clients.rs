@@ -138,6 +138,7 @@ impl<'a> ClientFilter<'a> {
         all.parse_options(args, acl, (1, "ERR client-id should be greater than 0"))
     }
 
+    /// `ids` is the lowest valid client ID, and the error for an invalid one.
     fn parse_options(
         mut self,
         args: Args<'a>,
@@ -245,6 +246,7 @@ fn list_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     let is_match = |session: &&Session| {
         filter.matches(session, is_origin_core && session.conn == call.conn, call.now)
     };
+    // A pseudo-session for the link to this node's primary. Only the first core has one.
     let primary = core.describe_primary_link(call.now);
     let shown = core.sessions().chain(&primary).filter(is_match);
     let lines = shown.map(|session| (session.id, client_info(session, call.now))).collect();
@@ -285,6 +287,7 @@ fn kill_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     let primary = core.describe_primary_link(call.now).filter(|link| is_match(&link));
     let links = primary.is_some_and(|link| core.shared().primary_link.kill_connection(link.id));
     let count = killed.len() as u64 + u64::from(links);
+    // The core reports this as `Killed(count)` once the victims have no write in progress.
     CoreReport { core: core.id(), payload: ReportPayload::WhenKilled { count, victims: killed } }
 }
 

@@ -74,6 +74,7 @@ fn set_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, E
         return Err(Error::Syntax);
     }
     let pairs: Vec<(&[u8], &[u8])> = args.chunks_exact(2).map(|pair| (pair[0], pair[1])).collect();
+    // Some directives must first take effect outside the cores, which may fail.
     if Config::needs_runtime(&pairs) {
         let pairs = call.args.iter().skip(2).collect();
         let configure = ConfigSetArgs { pairs, is_local: call.session.peer.is_local() };

@@ -25,6 +25,7 @@ pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
     ("echo", NodeHandler::Local(echo)),
     ("hello", NodeHandler::Local(hello)),
     ("ping", NodeHandler::Local(ping)),
+    // `LocalUnqueued` runs at once between `MULTI` and `EXEC`, instead of being queued.
     ("quit", NodeHandler::LocalUnqueued(quit)),
     ("reset", NodeHandler::LocalUnqueued(reset)),
     ("select", NodeHandler::Local(select)),
@@ -72,6 +73,7 @@ fn reset(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     session.options.no_touch = false;
     session.options.reads_replicas = false;
     session.set_import_source(false);
+    // The field lists of `HIMPORT PREPARE`.
     session.fieldsets.clear();
     core.remove_monitor(session);
     session.options.durability = None;

@@ -101,7 +101,7 @@ enum DebugTask<'a> {
     ValueDigests,
     /// Describes a key's value.
     Object,
-    /// Rebuilds the index.
+    /// Rebuilds each shard's hash index from its log of records.
     Reload,
     /// Rewrites the configuration file with every directive.
     RewriteFile,
@@ -196,6 +196,7 @@ fn begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error
 
 /// Fans out at a point where no transaction or script is in progress.
 fn fan_out_atomically(session: &Session) -> StartOutcome {
+    // `LockAllAndRestart` locks all keys and calls this again, with `keys_are_locked` true.
     if session.keys_are_locked() { StartOutcome::FanOut } else { StartOutcome::LockAllAndRestart }
 }
 
@@ -336,7 +337,8 @@ fn per_core(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
             ReportPayload::Done
         }
         DebugTask::Populate(keys) => match keys.create_keys(core, call) {
-            // The reply promises the same durability as a reply to SET.
+            // The reply promises the same durability as a reply to SET. The core reports once its
+            // writes are synced, without a deadline.
             Ok(()) => core.report_synced_in_window(0..u64::MAX),
             Err(error) => {
                 let mut line = String::new();

@@ -176,6 +176,7 @@ fn restore(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Err
 
 /// Changes and persists the libraries in a background job; all cores then reload them.
 fn begin_change(session: &Session, make_change: impl FnOnce() -> LibraryChange) -> StartOutcome {
+    // `LockAllAndRestart` locks all keys and calls this again, with `keys_are_locked` true.
     if session.keys_are_locked() {
         StartOutcome::BackgroundJob(JobTask::ChangeLibraries(make_change()), log_changed)
     } else {
@@ -192,6 +193,7 @@ fn log_changed(_: &Config, args: Args<'_>) {
 
 fn reload_libraries(core: &mut Core, _: &CoreCall<'_>) -> CoreReport {
     core.refresh_libraries();
+    // One core sends all libraries to the replicas. `None`: not as part of a transaction.
     if core.id() == CoreId(0) {
         let payload = core.scripts().libraries.dump();
         core.propagate_command(None, &[b"FUNCTION", b"RESTORE", &payload, b"FLUSH"]);
@@ -281,7 +283,8 @@ pub(super) fn kill_merge(
         ReportPayload::ScriptKilled(found) => found,
         _ => None,
     });
-    // The command succeeds if any core killed a script.
+    // The results are ordered from best to worst, so the command succeeds if any core killed a
+    // script.
     match found.min() {
         Some(ended) => match ended.error_line() {
             None => reply.ok(),

@@ -164,6 +164,7 @@ fn merge_reports(reports: Vec<CoreReport>) -> Option<HotKeyReport> {
     });
     let mut merged = *parts.next()?;
     for part in parts {
+        // The costs of all commands, of those on the selected slots, and of the sampled ones.
         merged.all_total.add(part.all_total);
         merged.selected_total.add(part.selected_total);
         merged.sampled_total.add(part.sampled_total);

@@ -70,6 +70,7 @@ fn begin(_: &mut Core, _: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
 }
 
 pub(super) fn per_core(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
+    // Brings `rdb_changes_since_last_save` up to date.
     core.publish_write_count();
     CoreReport {
         core: core.id(),

@@ -3,6 +3,10 @@
 //! Fields that apply to EagleDB have real values. The others (forks, migration) show the values of
 //! an idle Redis, because tools read them. A command's duration is an average over the commands of
 //! its event loop turn ([`crate::core::metrics::stats`]).
+//!
+//! Each shard stores its records in a *log*, whose file is the *pool*. A *commit* closes a batch of
+//! changes, to be persisted. *Scrubbing* verifies checksums in the background. The `stats::`
+//! constants are rows that give a field's name and getter.
 
 use std::{fmt::Write as _, sync::atomic::Ordering};
 
@@ -139,6 +143,7 @@ fn clients(node: &InfoContext<'_>, text: &mut String) {
     write_field(text, "client_recent_max_input_buffer", metrics.query_bytes_max);
     write_field(text, "client_recent_max_output_buffer", metrics.unsent_bytes_max);
     write_field(text, "blocked_clients", metrics.blocked_clients);
+    // `tracking_counts` has the tracked keys, the (key, client) pairs and the clients.
     write_field(text, "tracking_clients", metrics.tracking_counts[2]);
     write_field(text, "pubsub_clients", metrics.subscribers);
     write_field(text, "watching_clients", metrics.watching_clients.len());
@@ -323,6 +328,7 @@ fn pool_lines(node: &InfoContext<'_>, text: &mut String) {
     write_stat(text, metrics, &stats::GROWTHS_FAILED);
     write_stat(text, metrics, &stats::POOL_BYTES);
     write_field(text, "eagle_pool_allocated_bytes", metrics.pool_allocated_bytes);
+    // Space returned to the file system by punching holes.
     write_field(text, "eagle_punched_bytes", storage.punched_bytes);
     write_stat(text, metrics, &stats::RECOVERY_RECORDS);
     write_stat(text, metrics, &stats::RECOVERY_BYTES);
@@ -436,10 +442,12 @@ fn io_stats(node: &InfoContext<'_>, text: &mut String) {
         );
     }
     write_stat(text, metrics, &stats::REQUESTS_SERVED);
+    // Event loop turns that another core's thread ran, so that this one could stay asleep.
     write_stat(text, metrics, &stats::LENT_TURNS);
     write_stat(text, metrics, &stats::DIRECT_TRANSACTIONS);
     write_stat(text, metrics, &stats::COMPACTED_RECORDS);
     write_stat(text, metrics, &stats::COMPACTED_BYTES);
+    // A *patch* is a record of recent changes to a value, which saves rewriting all of it.
     write_field(text, "patches_written", metrics.shard.patches);
     write_field(text, "patches_folded", metrics.shard.merged_patches);
 }

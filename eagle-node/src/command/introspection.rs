@@ -1,4 +1,5 @@
-//! The COMMAND command: describes the command table to clients.
+//! The COMMAND command: describes the command table to clients. A *row* of the table is a command
+//! or subcommand. `rows` yields the top-level ones, and `all_rows` the subcommands too.
 
 use eagle_shard::{
     command::{args::is_keyword, describe},
@@ -130,7 +131,7 @@ fn matches(pattern: &[u8], row: &CommandRow) -> bool {
 }
 
 /// Looks up the command that starts at the third argument. Fails unless it has keys and a valid
-/// argument count.
+/// argument count. `AFTER_NUMKEYS` marks a range of keys that is preceded by their number.
 fn command_with_keys(call: &NodeCall<'_>) -> Result<&'static CommandRow, Error> {
     let args = call.args.from(2);
     match find(args) {

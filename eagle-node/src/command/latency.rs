@@ -135,6 +135,7 @@ fn reset_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     let mut cleared = LatencyEvents::default();
     for event in requested_events(call) {
         if core.latency_events_mut().reset(event).is_some() {
+            // A placeholder sample, so that the merge counts this event.
             cleared.record(event, 0, 0);
         }
     }
@@ -359,6 +360,7 @@ fn collect_advice(core: &Core, all: &[(LatencyEvent, LatencySeries)]) -> Vec<Str
                 .to_owned(),
         );
     }
+    // Writes and syncs of the *pools*, the shards' log files.
     if has_any(&[LatencyEvent::Commit, LatencyEvent::Sync]) {
         advice.push(
             "The disk of the pools takes long. Replies wait for a sync with 'sync always' only: \

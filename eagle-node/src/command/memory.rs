@@ -88,6 +88,7 @@ pub(super) struct MemoryFootprint {
 impl MemoryFootprint {
     /// Computes the breakdown from the shards' usage and the memory of connections.
     pub(super) fn new(usage: &ShardUsage, clients_bytes: u64) -> Self {
+        // `other_bytes` is the in-memory tables of collections and large strings.
         let overhead = (usage.index_bytes + usage.other_bytes) as u64 + clients_bytes;
         let active = usage.log_bytes + overhead;
         Self {

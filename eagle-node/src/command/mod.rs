@@ -78,8 +78,8 @@ const HANDLERS: [&[(&str, NodeHandler)]; 24] = [
     wait::HANDLERS,
 ];
 
-/// The handler of each command, by [`table::CommandRow::index`]. `None` for commands that only
-/// shards execute.
+/// The handler of each command (a *row* of the table), by [`table::CommandRow::index`]. `None` for
+/// commands that only shards execute.
 ///
 /// # Panics
 /// If a node-level command has no handler.
@@ -91,6 +91,7 @@ pub fn handlers() -> &'static [Option<NodeHandler>] {
         };
         let mut all = vec![None; table::row_count()];
         for row in table::all_rows() {
+            // `HIMPORT SET` runs on a shard, but has a handler too, which adds the field names.
             let found = run(row.spec.name);
             assert_eq!(
                 matches!(row.spec.run, CommandRunner::Node)

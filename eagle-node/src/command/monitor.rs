@@ -14,12 +14,14 @@ pub(super) const HANDLERS: &[(&str, NodeHandler)] =
 
 /// A client that is already monitoring gets no reply, as in Redis.
 fn begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+    // That is, in a transaction or script.
     if call.session.keys_are_locked() {
         return Err(Error::Message("ERR MONITOR isn't allowed for DENY BLOCKING client"));
     }
     Ok(if core.add_monitor(call.session) { StartOutcome::FanOut } else { StartOutcome::Replied })
 }
 
+/// Each core learns which cores have monitors, and so where to send its commands.
 fn per_core(core: &mut Core, _: &CoreCall<'_>) -> CoreReport {
     core.refresh_monitor_cores();
     CoreReport { core: core.id(), payload: ReportPayload::Done }

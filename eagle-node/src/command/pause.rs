@@ -49,6 +49,7 @@ fn pause_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome,
 fn pause_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     let (scope, ms) = parse(call.args).expect("validated before the fan-out");
     core.pause(PausePurpose::Client, scope, ms, call.now);
+    // The core reports once its writes in progress have finished, or reports `ScriptBusy`.
     CoreReport { core: core.id(), payload: ReportPayload::WhenQuiescent }
 }
 

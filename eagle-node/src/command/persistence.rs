@@ -3,7 +3,8 @@
 //! `SAVE` blocks only the client that sent it.
 //!
 //! The pools (the shards' log files) play the role of Redis' append-only file. BGREWRITEAOF
-//! compacts them now and writes a checkpoint, so that the next startup has little to replay.
+//! compacts them now and writes a checkpoint (a copy of the index), so that the next startup has
+//! little to replay.
 
 use eagle_shard::{command::args::is_keyword, error::Error};
 
@@ -54,6 +55,8 @@ fn bgsave(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Erro
         call.reply.simple("Background saving scheduled");
         return Ok(StartOutcome::Replied);
     }
+    // The client waits only until the snapshot has started. The snapshot code writes the reply, so
+    // `per_core` and `merge` have nothing to do.
     Ok(StartOutcome::Snapshot(AfterSnapshot::NoAction))
 }
 

@@ -24,6 +24,7 @@ pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
             merge: attach_after_promotion,
         },
     ),
+    // `LocalUnqueued` runs at once between `MULTI` and `EXEC`, instead of being queued.
     ("replconf", NodeHandler::LocalUnqueued(replconf)),
     ("sync", NodeHandler::Local(|core, call| attach_replica(core, call, None))),
 ];
@@ -55,6 +56,7 @@ fn promote(core: &Core, args: Args<'_>) -> Result<StartOutcome, Error> {
         "ERR PSYNC FAILOVER replid must match my replid."
     } else {
         parse_psync_position(args)?;
+        // As `REPLICAOF NO ONE`, and the job waits until that is in effect.
         let task = JobTask::ReplicaOf { primary: String::new(), is_deferred: false };
         return Ok(StartOutcome::BackgroundJob(task, |_, _| {
             tracing::info!("promoted to primary by FAILOVER");
@@ -73,7 +75,8 @@ fn attach_after_promotion(
     core.attach_replica_session(call.conn, parse_psync_position(call.args).ok());
 }
 
-/// If the replica is a cluster node, checks that the topology has this node as its primary.
+/// If the replica is a cluster node, checks that this node is the primary of its group (a primary
+/// with its replicas), elected at the config epoch that the replica has sent.
 fn is_primary_of_caller(core: &mut Core, call: &mut NodeCall<'_>) -> bool {
     let ReplicaHandshake { node, primary_epoch, .. } = call.session.handshake().clone();
     let Some(node) = node else { return true };
@@ -107,6 +110,8 @@ fn attach_replica(
     Ok(())
 }
 
+/// Besides Redis' options: `eagle-node` gives a cluster node's ID and the config epoch at which its
+/// primary was elected, and `eagle-slots` limits the snapshot to the slots of a migration.
 fn replconf(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     let args: Vec<&[u8]> = call.args.iter().skip(1).collect();
     if args.len() % 2 == 1 {

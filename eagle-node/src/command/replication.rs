@@ -1,5 +1,8 @@
 //! REPLICAOF, FAILOVER, ROLE and MIGRATE. Background threads, not cores, talk to the other server
 //! ([`crate::client`]).
+//!
+//! A `BackgroundJob` runs its task off the core, and logs it with the given function. Then each
+//! core runs `per_core`.
 
 use std::time::Duration;
 
@@ -40,6 +43,7 @@ fn replicaof(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, E
     if core.shared().primary_link.failover.is_active() {
         return Err(Error::Message("ERR REPLICAOF not allowed while failing over."));
     }
+    // In a transaction the job does not wait for the change, which may need the locked keys.
     let is_deferred = call.session.holds_transaction_locks();
     let (host, port) = (&call.args[1], &call.args[2]);
     if is_keyword(host, "NO") && is_keyword(port, "ONE") {
@@ -174,6 +178,7 @@ fn role(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 }
 
 fn migrate(_: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+    // The core locks the keys and calls this again. After the job it deletes those in `migrated`.
     if !call.session.keys_are_locked() {
         return Ok(StartOutcome::LockKeysAndRestart);
     }

@@ -73,7 +73,8 @@ fn flush(_: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
         (3, Some(arg)) if is_keyword(arg, "ASYNC") || is_keyword(arg, "SYNC") => {}
         _ => return Err(Error::Message("ERR SCRIPT FLUSH only support SYNC|ASYNC option")),
     }
-    // Locks all keys, so that no script disappears in the middle of a transaction.
+    // Locks all keys and then runs again, so that no script disappears in the middle of a
+    // transaction.
     Ok(if call.session.keys_are_locked() {
         StartOutcome::FanOut
     } else {
@@ -91,13 +92,14 @@ fn load(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error>
         reply_error(core, call, format!("ERR {error}").as_bytes());
         return Ok(StartOutcome::Replied);
     }
+    // Internal sessions, such as the replication link, are not limited.
     if !call.session.is_internal() && !core.scripts().can_load(&call.args[2]) {
         return Err(Error::Message(
             "OOM loaded scripts would take more than half of 'maxmemory-clients'. Use SCRIPT FLUSH",
         ));
     }
     // Cached at once, so that it counts towards the limit for the next client in this event loop
-    // turn.
+    // turn. `true` pins it: it is not evicted, and stays until `SCRIPT FLUSH`.
     core.scripts().insert(&call.args[2], true);
     Ok(StartOutcome::FanOut)
 }

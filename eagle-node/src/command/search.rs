@@ -10,6 +10,11 @@
 //!
 //! In a cluster, the nodes agree on the definitions as they do on slots, so every node has them,
 //! including one that joins later. That path locks no keys.
+//!
+//! `LockAllAndRestart` locks all keys and calls the handler again, with `keys_are_locked` true. An
+//! *internal* session is one of the node's own threads, which applies a primary's stream, an import
+//! or another node's request. `NO_CLIENT` is the connection of work that the node starts itself,
+//! such as dropping a temporary index.
 
 use eagle_resp::{Args, Protocol, Reply};
 use eagle_shard::{
@@ -66,6 +71,7 @@ fn begin_change(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome
     }
     let is_locked = call.session.keys_are_locked();
     if !is_locked && !call.session.is_internal() {
+        // Checks `maxmemory`.
         core.admit_command(call.spec)?;
     }
     match core.cluster().is_some() {
@@ -142,6 +148,8 @@ fn begin_drop(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, 
         return Err(Error::Message("ERR Unknown argument"));
     }
     // Outside database 0 the command is rejected before anything is deleted.
+    // `has_dropped_documents` starts the deletion if it returns false, and the command is retried
+    // afterwards.
     let deletes_locally = core.cluster().is_some() == is_internal && call.session.db.0 == 0;
     if deletes_locally
         && !is_locked
@@ -167,12 +175,14 @@ fn log_changed(_: &Config, args: Args<'_>) {
 }
 
 fn reload_definitions(core: &mut Core, _: &CoreCall<'_>) -> CoreReport {
+    // `false`: this is not the core's startup.
     core.refresh_index_definitions(false);
     CoreReport { core: core.id(), payload: ReportPayload::Done }
 }
 
 /// With the option `DD`, also deletes the documents of the index.
 fn drop_index(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
+    // The core's own requests for one batch of deletions arrive here too.
     if let Some(payload) = core.run_drop_slice(call) {
         return CoreReport { core: core.id(), payload };
     }
@@ -197,6 +207,7 @@ fn propagate(core: &mut Core, call: &MergeCall<'_>) {
     let len = if matches!(call.spec.indexes, IndexAccess::Dropped) { 2 } else { call.args.len() };
     let parts = std::iter::once(name.as_bytes()).chain(call.args.iter().take(len).skip(1));
     let transaction = Some(call.conn).filter(|conn| *conn != NO_CLIENT);
+    // Loading a snapshot combines many `FT.SYNUPDATE` commands, which replicas get one by one.
     let split = IndexCatalog::split_synonym_batch(call.args);
     for command in split.unwrap_or_else(|| vec![parts.collect()]) {
         core.propagate_index_definition(transaction, &command);

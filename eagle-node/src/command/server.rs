@@ -68,10 +68,12 @@ fn shutdown(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Er
         return Err(Error::Message("ERR Errors trying to SHUTDOWN. Check logs."));
     }
     if save || !no_save && !core.config().save.is_empty() {
+        // All shards take a snapshot, and then the node shuts down.
         return Ok(StartOutcome::Snapshot(AfterSnapshot::ShutDown(mode)));
     }
     // All acknowledged writes are in the log files, which are always synced on shutdown.
     tracing::warn!("ending: a client asked for SHUTDOWN");
+    // The client gets an error if the shutdown is aborted.
     core.record_shutdown_requester(call.session, mode);
     core.begin_shutdown(mode);
     Ok(StartOutcome::Replied)

@@ -133,6 +133,7 @@ fn get(core: &mut Core, call: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &
         reply.array(6);
         reply.integer(entry.id as i64);
         reply.integer(entry.unix_s as i64);
+        // Microseconds or bytes, depending on the log.
         reply.integer(entry.amount as i64);
         reply.array(entry.args.len());
         entry.args.iter().for_each(|arg| reply.bulk(arg));

@@ -154,6 +154,7 @@ fn begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error
     }
     let is_broadcast = options.tracking.mode == TrackingMode::Broadcast;
     if is_broadcast && current.is_none() {
+        // Tells all cores that this one has gained a `BCAST` client; `false` takes that back.
         core.announce_bcast_client(true);
     }
     if options.redirect.is_none() {
@@ -181,6 +182,7 @@ fn per_core(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     let target_id = TrackingOptions::parse(call.args).ok().and_then(|target_id| target_id.redirect);
     let found =
         core.sessions().find(|session| Some(session.id) == target_id).map(|session| session.conn);
+    // The core that has the redirect target reports its connection ID, as two numbers.
     let target = found.map(|conn| vec![u64::from(conn.index), u64::from(conn.generation)]);
     CoreReport {
         core: core.id(),
@@ -201,6 +203,7 @@ fn merge(core: &mut Core, call: &MergeCall<'_>, reports: Vec<CoreReport>, reply:
     });
     let is_broadcast = tracking.mode == TrackingMode::Broadcast;
     tracking.redirect = target.map(|target| (id, target));
+    // False if the client has disconnected meanwhile.
     let is_done = core.update_session(call.conn, |core, session| {
         let is_new = session.tracking.is_none();
         if target.is_some() {

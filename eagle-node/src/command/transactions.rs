@@ -8,6 +8,7 @@ use crate::core::{
 };
 
 pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
+    // `LocalUnqueued` runs at once between `MULTI` and `EXEC`, instead of being queued.
     ("discard", NodeHandler::LocalUnqueued(discard)),
     ("exec", NodeHandler::Transaction),
     ("multi", NodeHandler::Local(multi)),
@@ -36,6 +37,7 @@ fn watch(_: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     Ok(StartOutcome::FanOut)
 }
 
+/// Each core watches those keys that it owns, for the client with this core and connection.
 fn watch_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     for key in call.args.from(1) {
         core.watch_key((call.from, call.conn), call.db, key, call.now);

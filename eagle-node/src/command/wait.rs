@@ -8,7 +8,9 @@
 //! The command fans out to all cores, because any of them may hold the connection's writes. For
 //! `WAITAOF`, each core starts a sync at once and reports when its earlier writes are durable,
 //! within a window `earliest..latest` of monotonic time. The thread that serves replicas counts
-//! their acknowledgements ([`crate::shared::replication::acks`]). No core blocks.
+//! their acknowledgements ([`crate::shared::replication::acks`]). No core blocks. The flag of
+//! `AckCounter::new`, `acked_replica_count` and `reply_with_ack_count` is whether replicas must
+//! also have synced the writes to disk.
 //!
 //! Errors and the order of checks follow Redis 7.2 (`src/replication.c: waitCommand,
 //! waitaofCommand`).
@@ -72,6 +74,7 @@ fn wait_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, 
     let replicas = args::integer(&call.args[1])?;
     let ms = parse_timeout(&call.args[2])?;
     let (conn, replicas) = (call.session.conn, usize::try_from(replicas).unwrap_or(0));
+    // In a transaction or script (`keys_are_locked`) it replies at once, as in Redis.
     if replicas > 0 && !call.session.keys_are_locked() {
         core.start_ack_wait(
             conn,
@@ -139,6 +142,8 @@ fn waitaof_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcom
         return Ok(StartOutcome::Replied);
     }
     if options.replicas > 0 {
+        // Without a local sync to wait for, the cores report when enough replicas have
+        // acknowledged, so the last argument of `start_ack_wait` asks to notify them.
         let acks = AckCounter::new(options.replicas, true);
         core.start_ack_wait(
             conn,

@@ -13,7 +13,9 @@ use eagle_shard::EvictAbility;
 
 /// The minimum interval between two requests to all cores to evict, in microseconds.
 const RECLAIM_EVERY_US: u64 = 2_000;
-/// The eviction levels that cores can report, from most to least.
+/// The eviction levels that cores can report, from most to least. A core can evict now and has
+/// enough memory in use to do so for other cores (`Surplus`), can evict now (`Now`), or has keys
+/// that it cannot evict yet (`Later`).
 const EVICT_LEVELS: [EvictAbility; 3] =
     [EvictAbility::Surplus, EvictAbility::Now, EvictAbility::Later];
 
@@ -33,7 +35,7 @@ pub struct NodeMemoryBudget {
     evictors: [AtomicU32; 3],
     /// When all cores were last asked to evict, in monotonic microseconds.
     reclaimed_us: AtomicU64,
-    /// The number of cores that are freeing flushed data.
+    /// The number of cores that are freeing the data of `FLUSHDB` or `FLUSHALL` in the background.
     cores_freeing_flushed: AtomicU32,
     /// Keys evicted.
     evicted: AtomicU64,

@@ -19,6 +19,7 @@ use crate::origin::CoreId;
 /// Maps keys to shards.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyColocation {
+    /// How slots are assigned to shards: round robin, singly or in blocks.
     slot_map: SlotMap,
     shards: u16,
     /// Each pattern, split at its stars.

@@ -1,6 +1,8 @@
 //! The memory that the commands of all cores hold outside their clients' buffers.
 //!
-//! `core::connection::command_memory` defines the limits.
+//! `core::connection::command_memory` defines the limits. An *offloaded* command runs on a worker
+//! thread instead of its core. A `MemoryCounter` is an atomic byte count, and a `MemoryReservation`
+//! is a share of it that is returned on drop.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -11,8 +13,8 @@ use eagle_shard::memory::reservation::{MemoryCounter, MemoryReservation};
 pub struct CommandMemory {
     /// Large replies and parts of replies that have not reached their session yet.
     pub responses: MemoryCounter,
-    /// The subset of those responses that is in messages. Their receivers consume it without
-    /// waiting.
+    /// The subset of those responses that is in messages between cores. Their receivers consume it
+    /// without waiting.
     pub in_messages: MemoryCounter,
     /// Values that commands have fetched from other shards (`SUNION`, `SORT`).
     pub fetched: MemoryCounter,
@@ -25,7 +27,7 @@ pub struct CommandMemory {
     pub searches: MemoryCounter,
     /// Lets one search continue although that memory is used up.
     pub search_overdraft: OverdraftPermit,
-    /// Rows of open cursors.
+    /// Result rows of open search cursors (`FT.CURSOR`).
     pub cursors: MemoryCounter,
     /// Arguments of queued or running offloaded commands.
     pub offload_arguments: MemoryCounter,
@@ -86,6 +88,7 @@ impl OverdraftPermit {
     /// Tries to acquire the permit, which is held until the result is dropped. See
     /// [`OldestFirst::poll`].
     pub fn poll(&self, start_us: u64) -> Option<MemoryReservation> {
+        // Reserves 1 with a limit of 1, so the counter acts as a lock.
         self.order.poll(start_us, || self.holders.try_reserve(1, 1))
     }
 

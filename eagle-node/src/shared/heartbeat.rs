@@ -6,8 +6,8 @@
 //! two, records here which cores are stuck. A tick costs one store, to a cache line that only its
 //! core writes.
 //!
-//! With each tick, a core also reports any fault that prevents it from serving, for the control
-//! plane.
+//! With each tick, a core also reports any fault that prevents it from serving, so that a cluster
+//! can fail over.
 
 use std::{
     fmt,
@@ -23,7 +23,8 @@ pub enum ServiceFault {
     Loading = 1,
     /// A pool has reached `pool-size-max`.
     PoolLimit,
-    /// The node cannot reach its cluster's leader, or gets no lease from it.
+    /// The node cannot reach its cluster's leader, or gets no lease (the time-limited right to
+    /// serve as a primary) from it.
     NoLeader,
     /// The disk has no space for a pool.
     DiskFull,
@@ -125,7 +126,7 @@ impl CoreHeartbeats {
         ServiceFault::ALL.into_iter().find(|fault| *fault as u8 == worst)
     }
 
-    /// Records whether a core is stalled, or was just now.
+    /// Records whether any core is *stalled* (has missed several ticks), or was just now.
     pub(crate) fn set_stalled(&self, is_stalled: bool) {
         self.stalled.store(is_stalled, Ordering::Relaxed);
     }
@@ -144,7 +145,8 @@ impl CoreHeartbeats {
         }
     }
 
-    /// Records whether a core's thread is waiting for another thread that has borrowed the core.
+    /// Records whether a core's thread is waiting for another thread that has *borrowed* the core:
+    /// that thread runs the core's event loop once, to save a wake-up.
     pub(crate) fn set_borrowed(&self, core: CoreId, is_borrowed: bool) {
         if let Some(borrowed) = self.borrowed.get(core.index()) {
             borrowed.store(is_borrowed, Ordering::Relaxed);

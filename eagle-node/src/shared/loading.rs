@@ -34,12 +34,14 @@ struct CoreProgress {
     transactions: OnceLock<FoundTransactions>,
 }
 
-/// The transactions that a core has found at the end of its pool.
+/// The cross-shard transactions that a core has found at the end of its pool. After a crash the
+/// cores compare them, to decide which ones are complete.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FoundTransactions {
-    /// According to the pool, the transactions of lower epochs are stable (durable on all shards).
+    /// According to the pool, the transactions of lower epochs (rounds in which all shards sync)
+    /// are stable (durable on all shards).
     pub stable_epoch: u64,
-    /// The markers of the other transactions.
+    /// The log records that mark the steps of the other transactions.
     pub marks: Vec<TransactionMark>,
 }
 

@@ -1,6 +1,7 @@
 //! The state that a node's cores share: the published configuration, libraries and index
 //! definitions; the memory budgets; counters; and the state of loading, snapshots, replication and
-//! the cluster.
+//! the cluster. A *core* is the thread that serves a shard, and the *runtime* is the layer that
+//! does its I/O. `RcuCell` is a read-copy-update cell.
 
 pub mod budget;
 pub mod client_memory;
@@ -59,6 +60,7 @@ pub struct SharedState {
     config_version: AtomicU64,
     client_ids: AtomicU64,
     denial_ids: AtomicU64,
+    /// The next entry IDs of the command logs: slow commands, large requests and large replies.
     log_ids: [AtomicU64; 3],
     client_count: AtomicUsize,
     /// 40 hexadecimal digits, new with each start: `run_id` in `INFO`.
@@ -78,8 +80,8 @@ pub struct SharedState {
     used_memory_peak: AtomicU64,
     /// The replication ID, by which replicas resume.
     pub replication_id: SharedReplicationId,
-    /// The fixed memory of the process, in bytes: program, rings and input buffers. Set by the
-    /// runtime.
+    /// The fixed memory of the process, in bytes: program, io_uring rings and input buffers. Set by
+    /// the runtime.
     pub program_bytes: AtomicU64,
     /// The cores' memory usage against `maxmemory`.
     pub budget: NodeMemoryBudget,
@@ -115,7 +117,7 @@ pub struct SharedState {
     pub libraries: RcuCell<Arc<LibrarySet>>,
     /// The file that persists them, if any.
     pub libraries_file: Option<PathBuf>,
-    /// The index definitions.
+    /// The search index definitions.
     pub index_definitions: RcuCell<Arc<IndexCatalog>>,
     /// The file that persists them, if any.
     pub index_definitions_file: Option<PathBuf>,

@@ -31,7 +31,8 @@ impl<T: Send + Sync + 'static> RcuCell<T> {
         Self { value: Atomic::new(value) }
     }
 
-    /// Loads the current value. Hold the guard briefly: within a turn, never across a sleep.
+    /// Loads the current value. Hold the guard briefly: within an event loop turn, never across a
+    /// sleep.
     pub fn load(&self) -> RcuGuard<'_, T> {
         let guard = epoch::pin();
         let value = self.value.load(Ordering::Acquire, &guard).as_raw();

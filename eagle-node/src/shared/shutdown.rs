@@ -1,5 +1,5 @@
-//! The state by which the cores pause writes and drain together: for a shutdown, a handover or
-//! `FAILOVER`.
+//! The state by which the cores pause writes and drain together: for a shutdown, a *handover*
+//! (`CLUSTER FAILOVER`, or a primary's shutdown in a cluster) or `FAILOVER`.
 
 use std::sync::{
     Arc,
@@ -45,7 +45,7 @@ impl CorePause {
 pub(crate) struct ShutdownState {
     /// Before shutdown, until the replicas have caught up.
     pub(crate) for_shutdown: CorePause,
-    /// Until a replica of the group has taken over.
+    /// Until one of this cluster node's replicas has taken over.
     pub(crate) for_handover: CorePause,
     /// During `FAILOVER`.
     pub(crate) for_failover: CorePause,

@@ -29,10 +29,10 @@ pub struct SnapshotState {
     is_shutting_down: AtomicBool,
     /// The snapshot in progress is the final one.
     is_writing_final: AtomicBool,
-    /// The ID for which cores must pause writes, because only the final snapshot will remain. 0 for
-    /// none.
+    /// The *pause holder*: an ID of the client connection (or `NODE_HOLDER`) that wants the final
+    /// snapshot. Cores pause writes for it, because only that snapshot will remain. 0 for none.
     pause_holder: AtomicU64,
-    /// How many cores have paused and are quiescent.
+    /// How many cores have paused and are *quiescent*: no write is in progress.
     quiescent_cores: AtomicU16,
     /// The number of the snapshot that was aborted.
     aborted: AtomicU64,
@@ -50,7 +50,8 @@ pub struct SnapshotState {
     pub keys_total: AtomicU64,
     /// Bytes of the last successful snapshot's file.
     pub bytes: AtomicU64,
-    /// The peak bytes that shards pinned for the snapshot in progress, and for the previous one.
+    /// The peak bytes of old records that shards *pinned* (kept from being freed) for the snapshot
+    /// in progress, and for the previous one.
     pinned_peak: AtomicU64,
     last_pinned_peak: AtomicU64,
     /// How many writes clients have made.

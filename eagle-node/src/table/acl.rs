@@ -1,4 +1,7 @@
 //! Command metadata of ACL.
+//!
+//! `syntax` is the argument grammar for `COMMAND DOCS`: `{name: ...}` and `[name: ...]` are named
+//! groups, and `word:type` gives a type. `secret_args` are redacted in logs.
 
 use eagle_shard::spec::{CommandFlags, CommandGroup, CommandRunner, CommandSpec, SecretArgs};
 

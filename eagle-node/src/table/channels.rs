@@ -1,4 +1,7 @@
 //! Command metadata of pub/sub: SUBSCRIBE, PUBLISH, PUBSUB, ...
+//!
+//! `channels` says which arguments ACL checks as channels. `shard_channels` are those that map to
+//! slots as keys do: `KeySpec::one` takes an index, and `KeySpec::rest` a first index and a step.
 
 use eagle_shard::spec::{
     ChannelArgs, CommandFlags, CommandGroup, CommandRunner, CommandSpec, KeyFlags, KeySpec,

@@ -1,4 +1,7 @@
 //! Command metadata of CLIENT.
+//!
+//! `syntax` is the argument grammar for `COMMAND DOCS`: `{name: ...}` is a named group, `:type`
+//! gives a type, and `@` the version that added an argument.
 
 use eagle_shard::spec::{
     AclCategories, CommandFlags, CommandGroup, CommandRunner, CommandSpec, CommandTraits,
@@ -14,6 +17,7 @@ pub(crate) const CLIENT: CommandSpec = CommandSpec {
     categories: AclCategories::CONNECTION,
     group: CommandGroup::Connection,
     complexity: "O(1)",
+    // These commands do not reset the flag that `CLIENT CACHING` sets for the next command.
     traits: CommandTraits::KEEPS_CACHING,
     ..CommandSpec::BLANK
 };

@@ -1,4 +1,7 @@
 //! Command metadata of CLUSTER, CLUSTERSCAN, ASKING, READONLY and READWRITE.
+//!
+//! `syntax` is the argument grammar for `COMMAND DOCS`: `{name: ...}` is a named group, `:type`
+//! gives a type, and `@` the version that added an argument.
 
 use eagle_shard::spec::{
     AclCategories, CommandFlags, CommandGroup, CommandRunner, CommandSpec, DeprecationInfo,
@@ -69,6 +72,7 @@ pub(crate) const SPECS: &[CommandSpec] = &[
         syntax: "cursor [MATCH pattern] [COUNT count:integer] [TYPE type] [SLOT slot:integer]",
         arity: -2,
         flags: CommandFlags::READONLY,
+        // The cursor has a hash tag, so it maps to a slot as a shard channel does.
         shard_channels: &[KeySpec::one(1, KeyFlags::NOT_KEY)],
         group: CommandGroup::Cluster,
         tips: &["nondeterministic_output", "request_policy:special", "response_policy:special"],
@@ -348,6 +352,7 @@ const SUBCOMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "cluster|syncslots",
         arity: -5,
+        // Marked as `syscmd` in `COMMAND DOCS`.
         is_internal: true,
         since: "9.0.0",
         complexity: "Depends on subcommand.",

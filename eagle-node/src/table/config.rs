@@ -68,6 +68,7 @@ pub(crate) const SUBCOMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "config|set",
+        // The values of directives that hold passwords are redacted in logs.
         secret_args: SecretArgs::Settings,
         syntax: "{data: parameter value}...",
         arity: -4,

@@ -1,4 +1,7 @@
 //! Command metadata of the connection commands: AUTH, HELLO, PING, ...
+//!
+//! `syntax` is the argument grammar for `COMMAND DOCS`: `{name: ...}` is a named group, `:type`
+//! gives a type, and `@` the version that added an argument. `secret_args` are redacted in logs.
 
 use eagle_shard::spec::{
     AclCategories, CommandFlags, CommandGroup, CommandSpec, DatabaseAccess, DeprecationInfo,
@@ -44,6 +47,7 @@ pub(crate) const SPECS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "hello",
+        // Options start at index 2, and the two arguments after `AUTH` are secret.
         secret_args: SecretArgs::AfterOptions { first: 2, options: &[("AUTH", 2)] },
         syntax: "[arguments: protover:integer [AUTH {auth: username password}] [SETNAME \
                  clientname]]",
@@ -93,6 +97,7 @@ pub(crate) const SPECS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "select",
+        // For ACL checks: argument 1 names a database.
         databases: DatabaseAccess::Named(&[1]),
         cluster_check: Some(|args| {
             let index = eagle_resp::number::parse_i64(&args[1])?;

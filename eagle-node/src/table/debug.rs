@@ -13,6 +13,7 @@ pub(crate) const SPECS: &[CommandSpec] = &[CommandSpec {
     since: "1.0.0",
     complexity: "Depends on subcommand.",
     summary: "A container for debugging commands.",
+    // Marked as `syscmd` in `COMMAND DOCS`.
     is_internal: true,
     ..CommandSpec::BLANK
 }];

@@ -1,4 +1,7 @@
 //! Command metadata of HIMPORT.
+//!
+//! A *fieldset* is a named list of field names that a connection prepares once, to create many
+//! hashes from values alone.
 
 use eagle_shard::{
     command::hash::import::set,
@@ -54,7 +57,9 @@ pub(crate) const SPECS: &[CommandSpec] = &[CommandSpec {
             arity: -5,
             flags: CommandFlags::WRITE_DENYOOM,
             keys: &[KeySpec::one(2, KeyFlags::OW_UPDATE)],
+            // It runs on the shard that owns its one key.
             route: CommandRoute::Keys(MultiKeyPlan::Single),
+            // Replicas do not have the fieldset, so they get the key's new value.
             repl_effect: ReplEffect::ChangedKeys,
             complexity: "O(N) where N is the number of fields in the fieldset.",
             summary: "Creates a fieldset-based hash from values supplied in the order matching a \

@@ -1,4 +1,7 @@
 //! Command metadata of HOTKEYS.
+//!
+//! `syntax` is the argument grammar for `COMMAND DOCS`: `{name: ...}` and `[name: ...]` are named
+//! groups, and `word:type` gives a type.
 
 use eagle_shard::spec::{CommandFlags, CommandGroup, CommandRunner, CommandSpec};
 

@@ -63,6 +63,7 @@ pub(crate) const SPECS: &[CommandSpec] = &[CommandSpec {
             arity: -3,
             flags: CommandFlags::READONLY,
             keys: &[KeySpec::one(2, KeyFlags::RO)],
+            // Unlike the others, it runs on the shard that owns its one key.
             route: CommandRoute::Keys(MultiKeyPlan::Single),
             complexity: "O(N) where N is the number of samples.",
             summary: "Estimates the memory usage of a key.",

@@ -1,4 +1,7 @@
 //! Command metadata of REPLICAOF, FAILOVER, ROLE, MIGRATE and PSYNC, which involve other servers.
+//!
+//! `syntax` is the argument grammar for `COMMAND DOCS`: `{name: ...}` is a named group, `:type`
+//! gives a type, and `@` the version that added an argument.
 
 use eagle_shard::spec::{
     AclCategories, CommandFlags, CommandGroup, CommandSpec, CommandTraits, DeprecationInfo,
@@ -42,7 +45,9 @@ pub(crate) const SPECS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "migrate",
+        // It runs here even if its slot is being migrated or imported.
         traits: CommandTraits::MOVES_KEYS,
+        // Redacted in logs: options start at index 6, each with this many secret arguments.
         secret_args: SecretArgs::AfterOptions { first: 6, options: &[("AUTH", 1), ("AUTH2", 2)] },
         syntax: "host port:integer key destination-db timeout:integer [COPY@3.0.0] [REPLACE@3.0.0] \
                  [authentication: AUTH@4.0.7 auth:string | AUTH2@6.0.0 {auth2: username password}] \
@@ -51,6 +56,7 @@ pub(crate) const SPECS: &[CommandSpec] = &[
         flags: CommandFlags::WRITE.union(CommandFlags::MOVABLEKEYS),
         categories: AclCategories::KEYSPACE.union(AclCategories::DANGEROUS),
         group: CommandGroup::Generic,
+        // The key at index 3 or, if that is empty, all arguments after `KEYS`.
         keys: &[KeySpec::migrate(3, KeyFlags::RW.union(KeyFlags::ACCESS).union(KeyFlags::DELETE))],
         tips: &["nondeterministic_output"],
         since: "2.6.0",
@@ -84,6 +90,7 @@ pub(crate) const SPECS: &[CommandSpec] = &[
             .union(CommandFlags::ALLOW_BUSY),
         since: "3.0.0",
         summary: "An internal command for configuring the replication stream.",
+        // Marked as `syscmd` in `COMMAND DOCS`.
         is_internal: true,
         ..SERVER
     },

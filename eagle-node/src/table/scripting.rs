@@ -19,6 +19,7 @@ const EVAL: CommandSpec = CommandSpec {
         .union(CommandFlags::SKIP_MONITOR)
         .union(CommandFlags::NO_MANDATORY_KEYS)
         .union(CommandFlags::MOVABLEKEYS),
+    // The keys start at index 3 with a step of 1, and the argument before them is their number.
     keys: &[KeySpec::counted(3, 1, KeyFlags::RW_ACCESS_UPDATE)],
     complexity: "Depends on the script that is executed.",
     ..SCRIPTING

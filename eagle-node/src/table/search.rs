@@ -1,5 +1,8 @@
 //! Command metadata of the commands that change indexes: FT.CREATE, FT.ALIASADD, ... The read
 //! commands are in the shards' table.
+//!
+//! `indexes` says which indexes a command uses, for ACL checks of the keys that they cover: the one
+//! that it creates or drops, or those named by its first argument or at the given positions.
 
 use eagle_shard::spec::{
     AclCategories, CommandFlags, CommandGroup, CommandRunner, CommandSpec, IndexAccess,

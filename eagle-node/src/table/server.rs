@@ -1,4 +1,7 @@
 //! Command metadata of INFO, SHUTDOWN and other server commands.
+//!
+//! `syntax` is the argument grammar for `COMMAND DOCS`: `{name: ...}` is a named group, `:type`
+//! gives a type, and `@` the version that added an argument.
 
 use eagle_shard::spec::{AclCategories, CommandFlags, CommandGroup, CommandSpec};
 

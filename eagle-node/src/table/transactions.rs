@@ -29,6 +29,7 @@ pub(crate) const SPECS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "exec",
+        // `MONITOR` shows it after the commands that it runs.
         traits: CommandTraits::MONITOR_LAST,
         arity: 1,
         flags: CommandFlags::NOSCRIPT
@@ -61,6 +62,7 @@ pub(crate) const SPECS: &[CommandSpec] = &[
         syntax: "key...",
         arity: -2,
         flags: ALWAYS_ALLOWED.union(CommandFlags::NO_MULTI),
+        // All arguments from index 1 on, with a step of 1.
         keys: &[KeySpec::rest(1, 1, KeyFlags::RO)],
         since: "2.2.0",
         complexity: "O(1) for every key.",

@@ -1,4 +1,10 @@
-//! Applies entries to the topology.
+//! Applies entries of the cluster's Raft log to the topology: the nodes, slots and roles on which
+//! all nodes agree.
+//!
+//! A *group* is a primary with its replicas. Its *epoch* is Redis Cluster's config epoch, and
+//! `self.slots` maps each slot to the number of its group. A *key migration* moves a slot key by
+//! key (`CLUSTER SETSLOT`). Other migrations are atomic: they run in *attempts*, and may leave
+//! *leftover* keys on a node that does not own them.
 
 use super::{
     GroupId, KeyMigration, NodeId, RECENT_RESULTS_MAX, ReplicaGroup, SlotNumber, SlotSet, Topology,
@@ -17,6 +23,7 @@ impl Topology {
             return rejection.clone().map_or(Ok(()), Err);
         }
         let result = self.apply_entry(&proposal.entry);
+        // Drops atomic migrations whose slots have changed owner, or whose groups are gone.
         self.prune_migrations();
         for (number, group) in self.groups.iter_mut().filter(|(_, group)| group.never_owned_slots) {
             group.never_owned_slots = !self.slots.has_any(*number);
@@ -121,6 +128,7 @@ impl Topology {
         let known = self.nodes.get_mut(&node.id).ok_or(TopologyError::UnknownNode(node.id))?;
         let has_new_incarnation = known.incarnation != node.incarnation;
         *known = node.clone();
+        // The node may have lost acknowledged writes, and keys that were migrated to it.
         if has_new_incarnation {
             self.remove_from_in_sync(node.id);
             self.invalidate_attempts(node.id);
@@ -211,6 +219,7 @@ impl Topology {
         Ok(())
     }
 
+    /// Sets the epoch of a primary's group. `None`: one above all others.
     pub(super) fn set_epoch(
         &mut self,
         node: NodeId,

@@ -1,5 +1,8 @@
 //! Plans an even distribution of a cluster's slots over its primaries, with as few migrations as
 //! possible.
+//!
+//! A *group* is a primary with its replicas. The topology is the cluster's agreed state, and a
+//! `TopologyEntry` is a change to it.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -98,6 +101,7 @@ impl Topology {
     pub fn plan_for_new_node(&self, node: NodeId) -> Option<TopologyEntry> {
         let own =
             self.group_of(node).filter(|group| group.never_owned_slots && group.primary == node)?;
+        // A node with the address of a lost member replaces that one instead.
         if self.predecessor_of(self.node(node)?).is_some() {
             return None;
         }
@@ -109,6 +113,7 @@ impl Topology {
         }
         let serving = || self.groups().filter(|group| self.has_slots(group.id));
         let most = serving().map(|group| group.replicas.len()).max()?;
+        // `count_colocated` counts the group's members in the node's zone and on its host.
         let fewest = serving()
             .min_by_key(|group| (group.replicas.len(), self.count_colocated(node, group)))?;
         if fewest.replicas.len() < most && own.replicas.is_empty() {

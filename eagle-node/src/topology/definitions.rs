@@ -1,4 +1,5 @@
-//! Search index definitions, which are the same on all nodes. They are stored as the commands that
+//! Search index definitions, which are the same on all nodes because they are part of the topology
+//! (the cluster's nodes, slots and roles, replicated by Raft). They are stored as the commands that
 //! create them, which only the shards interpret.
 
 use std::{
@@ -11,8 +12,8 @@ use serde::{Deserialize, Serialize};
 
 use super::TopologyError;
 
-/// Maximum size of all definitions as JSON. A log entry carries all of them, as does a topology
-/// snapshot, and neither can be sent if it exceeds a 16 MiB frame.
+/// Maximum size of all definitions as JSON. A Raft log entry carries all of them, as does a
+/// topology snapshot, and neither can be sent if it exceeds a 16 MiB frame of the cluster bus.
 const ENCODED_BYTES_MAX: usize = 14 << 20;
 
 /// The commands that create all definitions.

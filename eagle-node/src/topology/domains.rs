@@ -2,6 +2,9 @@
 //!
 //! Nothing here is part of [`Topology::apply`], because an older release drops a node's zone and
 //! must still compute the same members, slots and primaries.
+//!
+//! A *group* is a primary with its replicas. The *voters* are the nodes that vote in the cluster's
+//! Raft group.
 
 use std::{fmt, net::IpAddr};
 

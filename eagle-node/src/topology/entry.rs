@@ -1,4 +1,9 @@
 //! The entries of the cluster's Raft log, and the reasons why one may be rejected.
+//!
+//! Each entry changes the *topology*: the nodes, slots and roles on which all nodes agree. A
+//! *group* is a primary with its replicas. The *in-sync* members of a group are those that have all
+//! acknowledged writes. An *epoch* is Redis Cluster's config epoch. A *lease* is a primary's
+//! time-limited right to serve.
 
 use std::fmt;
 
@@ -174,7 +179,8 @@ pub enum TopologyEntry {
     LeftoversDeleted {
         /// The group.
         group: GroupId,
-        /// See [`super::Topology::leftover_slots_of`].
+        /// The topology version at which the group last gained leftover slots. The entry is
+        /// rejected if that has changed. See [`super::Topology::leftover_slots_of`].
         #[serde(rename = "mark")]
         leftovers_version: u64,
         /// The slots.

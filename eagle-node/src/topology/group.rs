@@ -1,7 +1,8 @@
 //! A group: a primary and its replicas. Redis Cluster calls this a shard, but here a shard belongs
 //! to a core.
 //!
-//! Invariants: each node is in exactly one group, and some member of each group is in sync.
+//! Invariants: each node is in exactly one group, and some member of each group is *in sync*: it
+//! has all acknowledged writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,5 @@
-//! IDs of nodes, groups and migrations: 40 hexadecimal digits, as in Redis Cluster.
+//! IDs of nodes, groups (each a primary with its replicas) and slot migrations: 40 hexadecimal
+//! digits, as in Redis Cluster.
 
 use std::{fmt, str::FromStr};
 

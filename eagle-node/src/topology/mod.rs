@@ -51,7 +51,7 @@ const RECENT_RESULTS_MAX: usize = 1024;
 pub struct Topology {
     /// Grows with each change.
     version: u64,
-    /// The highest epoch that any group has had: `cluster_current_epoch`.
+    /// The highest config epoch that any group has had: `cluster_current_epoch`.
     epoch: u64,
     nodes: BTreeMap<NodeId, TopologyNode>,
     /// Indexed by group number. Numbers are never reused.
@@ -111,8 +111,8 @@ pub struct NodeEndpoints {
     /// [`SlotMap::Blocks`] assigns to it.
     #[serde(default)]
     pub shard_ports: Vec<u16>,
-    /// The node's `cluster-node-timeout`. None of its leases is longer than half of this. 0 from an
-    /// older release.
+    /// The node's `cluster-node-timeout`. None of its leases (time-limited rights to serve as a
+    /// primary) is longer than half of this. 0 from an older release.
     #[serde(default, skip_serializing_if = "group::is_zero")]
     pub node_timeout_ms: u64,
 }
@@ -202,8 +202,8 @@ impl Topology {
             || group.is_some_and(|group| self.migrations().any(|of| of.target == group.id))
     }
 
-    /// Whether a node is new, and is about to become a replica in place of its predecessor. Keys
-    /// that migrated to it would be dropped then.
+    /// Whether a node is new, and is about to become a replica in place of its *predecessor*, a
+    /// lost member with the same addresses. Keys that migrated to it would be dropped then.
     #[must_use]
     pub fn is_replacing_lost_node(&self, node: NodeId) -> bool {
         let is_new = |group: &ReplicaGroup| group.never_owned_slots && group.replicas.is_empty();

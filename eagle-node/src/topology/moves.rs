@@ -1,5 +1,5 @@
-//! The replicated state of atomic slot migrations between groups. The data itself is moved by the
-//! threads of `cluster::migration`.
+//! The replicated state of atomic slot migrations between groups (each a primary with its
+//! replicas). The data itself is moved by the threads of `cluster::migration`.
 //!
 //! ```text
 //!   start ─▶ attempt ─▶ the target gets the keys ──┬─▶ commit: the target owns the slots
@@ -7,9 +7,10 @@
 //!               └──── another attempt ◀────────────┴─▶ cancel: they stay
 //! ```
 //!
-//! An attempt records the election epochs of both groups' primaries. Its commit is rejected if
-//! another attempt has started, if either group has since elected a primary, or if a node has lost
-//! its data. So both sides know the outcome as soon as they see a later entry.
+//! An attempt records the *election epochs* of both groups: the config epochs at which their
+//! primaries were elected. Its commit is rejected if another attempt has started, if either group
+//! has since elected a primary, or if a node has lost its data. So both sides know the outcome as
+//! soon as they see a later entry.
 //!
 //! Invariants: a slot is in at most one migration. A group that may have leftover keys of a slot
 //! that it does not own is recorded as such until it has deleted them. Until then it cannot get the
@@ -209,6 +210,7 @@ impl Topology {
         slots.iter().for_each(|slot| self.slots.set(slot, Some(target)));
         self.slot_migrations.remove_leftovers(into, &slots);
         self.slot_migrations.add_leftovers(source, &slots, self.version + 1);
+        // Gives the target a config epoch above all others.
         self.set_epoch(primary, None)
     }
 
@@ -222,6 +224,8 @@ impl Topology {
         }
     }
 
+    /// Records that a group has deleted leftover keys, unless it has gained more since
+    /// `added_version`.
     pub(super) fn mark_cleaned(
         &mut self,
         group: GroupId,

@@ -1,5 +1,9 @@
-//! Applies entries about replication: which nodes are replicas, which are in sync, and which is the
-//! primary.
+//! Applies the cluster's Raft entries about replication: which nodes are replicas, which are in
+//! sync, and which is the primary.
+//!
+//! A *group* is a primary with its replicas. The *in-sync* members of a group are those that have
+//! all acknowledged writes. A group's `primary_epoch` is the config epoch at which its primary was
+//! elected, so it identifies that election.
 
 use super::{KeyMigration, NodeId, Topology, TopologyError};
 
@@ -58,7 +62,9 @@ impl Topology {
         }
     }
 
-    /// Adds a replica to the in-sync set or removes it, at the primary's request.
+    /// Adds a replica to the in-sync set or removes it, at the primary's request. The request is
+    /// rejected as outdated if, since it was made, the replica has rejoined (`joined_version`), its
+    /// data has changed (`incarnation`), or there was an election.
     pub(super) fn set_in_sync(
         &mut self,
         (node, joined_version): (NodeId, u64),
@@ -85,7 +91,8 @@ impl Topology {
     }
 
     /// Makes a member the primary of its group, or re-elects the primary at a new epoch. With
-    /// `is_forced` it may lack acknowledged writes.
+    /// `is_forced` it may lack acknowledged writes. `have_leases_ended`: no earlier primary can
+    /// still be serving.
     pub(super) fn elect_primary(
         &mut self,
         node: NodeId,

@@ -92,7 +92,7 @@ impl fmt::Display for SlotSet {
     }
 }
 
-/// The number of the group that owns each slot.
+/// The number of the group (a primary with its replicas) that owns each slot.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Vec<(u16, SlotSet)>", into = "Vec<(u16, SlotSet)>")]
 pub(super) struct SlotOwners(Box<[u16]>);

@@ -33,7 +33,8 @@ const TOLERATED_IF_SKIPPING: [(&str, &str); 4] = [
     ("RESTORE-ASKING", "ERR Bad data format"),
 ];
 
-/// A pipeline's state for replaying commands.
+/// The state for replaying commands over a pipeline, which is a client connection to a core of this
+/// node. It numbers its requests from 1, and `tolerated_errors` lists those that may fail.
 #[derive(Debug)]
 pub(super) struct ReplayState {
     skips_unknown: bool,
@@ -56,6 +57,7 @@ impl CommandPipeline {
     pub(crate) fn replay(&mut self, request: &[u8]) -> Result<(), PipelineError> {
         let argv = split_args(request);
         let Some(name) = argv.first().copied() else { return Ok(()) };
+        // Redis Search replicates changes of indexes under internal command names.
         if let Some(command) = search_commands::translate(&argv)
             && (command.definitions.refused.is_empty() || self.replay.skips_unknown)
         {
@@ -93,7 +95,8 @@ impl CommandPipeline {
         if needs_transaction { self.send(&encode(&[b"EXEC"])) } else { Ok(()) }
     }
 
-    /// With `skip-unknown`, an index that is refused is skipped, and so are its later changes.
+    /// With `skip-unknown`, an index that is *refused* (EagleDB cannot create it) is skipped, and
+    /// so are its later changes.
     fn replay_search_command(
         &mut self,
         name: &[u8],

@@ -9,6 +9,7 @@ use eagle_shard::{command::args::is_keyword, rdb::SearchDefinitions, search::Ind
 /// A replicated search command, in the terms of EagleDB.
 #[derive(Debug)]
 pub(super) struct SearchCommand {
+    /// The equivalent commands, and the indexes that EagleDB cannot create (`refused`).
     pub(super) definitions: SearchDefinitions,
     /// The start of the error that means that there was nothing to do.
     pub(super) tolerated_error: Option<&'static str>,
@@ -40,6 +41,7 @@ pub(super) fn translate(argv: &[&[u8]]) -> Option<SearchCommand> {
             arguments = &dropped[..1 + usize::from(deletes)];
             ("ft.dropindex", Some(UNKNOWN_INDEX))
         }
+        // Carries one index in the serialized form of Redis Search.
         b"_restoreifnx" => {
             let [_, version, data] = arguments else { return None };
             let definitions = SearchDefinitions::from_serialized_index(parse_u64(version)?, data)?;

@@ -51,13 +51,14 @@ pub(crate) const NEEDS_SECRET_MESSAGE: &str = "cluster-secret is empty, so nodes
 /// The options for connections to other nodes.
 #[derive(Clone)]
 pub(crate) struct BusOptions {
-    /// This node's ID, or `None` for `eagle-node cluster`.
+    /// This node's ID, or `None` for the command-line tool `eagle-node cluster`.
     pub(crate) node_id: SharedNodeId,
     /// The cluster secret.
     pub(crate) secret: Arc<[u8]>,
     /// Whether an empty secret is also accepted for other hosts.
     pub(crate) allows_empty_secret: Arc<AtomicBool>,
-    /// The actual addresses of other nodes.
+    /// The *actual* addresses of other nodes: where their connections come from, which may differ
+    /// from the addresses that they announce.
     pub(crate) addresses: AddressBook,
     /// Set if nodes use TLS.
     pub(crate) tls: Option<BusTls>,
@@ -229,6 +230,7 @@ impl BusOptions {
         };
         let mut connection = self.connect(at).await.map_err(|error| rpc_error(false, error))?;
         let response = timeout(RESPONSE_TIMEOUT, async {
+            // The cluster ID is 0, because requests may cross clusters.
             let frame = BusFrame::Request(request).encode(0);
             write_frame(&mut connection.socket, &frame, &self.traffic).await?;
             read_frame(&mut connection.socket, &self.traffic).await

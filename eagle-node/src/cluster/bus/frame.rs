@@ -9,8 +9,8 @@
 //!   payload
 //! ```
 //!
-//! A link can outlive the membership of its two nodes, so each frame carries its cluster ID. Frames
-//! of another cluster change nothing.
+//! A link can outlive the membership of its two nodes, so Raft and heartbeat frames carry the
+//! sender's cluster ID, which the receiver checks. It is 0 in other frames.
 
 use std::fmt;
 
@@ -26,7 +26,8 @@ use crate::{
 
 /// Size of the header.
 pub const HEADER_BYTES: usize = 17;
-/// Maximum payload size. The largest payload is a topology snapshot, at a few kilobytes per node.
+/// Maximum payload size. The largest payload is a Raft snapshot of the cluster's topology, at a few
+/// kilobytes per node.
 pub const PAYLOAD_BYTES_MAX: u32 = 16 << 20;
 /// Maximum size of a publish or search payload. A client may send as much in one request.
 pub const CLIENT_DATA_BYTES_MAX: u32 = 1 << 30;
@@ -37,8 +38,8 @@ const HOST_BYTES_MAX: usize = 255;
 /// The prefix of each command in a [`BusFrame::Publish`].
 const PUBLISH_PREFIX: &[u8] = b"*3\r\n$7\r\nPUBLISH\r\n";
 
-/// The encoded command names allowed in a [`BusFrame::Search`]. The second deletes the documents of
-/// an index.
+/// The encoded command names allowed in a [`BusFrame::Search`]. The first is the internal command
+/// that runs part of a search on a node. The second deletes the documents of an index.
 const SEARCH_COMMANDS: [&[u8]; 2] = [b"$7\r\n#search\r\n", b"$12\r\nft.dropindex\r\n"];
 
 /// A decoded frame.
@@ -58,7 +59,8 @@ pub enum BusFrame {
         from: NodeAddress,
         /// The port on which it listens. 0 from an older release.
         port: u16,
-        /// The sender's status in its replication group.
+        /// What elections need to know of the sender, such as its replication offset and health.
+        /// `None` unless it is a replica or has some.
         status: Option<NodeStatus>,
     },
     /// A request. The response comes on the same connection.

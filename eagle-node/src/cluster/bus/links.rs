@@ -74,6 +74,7 @@ impl BusLinks {
         }
         let (queue, status) = &self.links[to];
         let (bytes, unsent) = (frame.len() as u64, status.unsent_bytes.load(Ordering::Relaxed));
+        // True if the queue is empty, or stays within `QUEUED_BYTES_MAX`.
         if can_enqueue(bytes, unsent) {
             status.unsent_bytes.fetch_add(bytes, Ordering::Relaxed);
             if unsent < QUEUED_BYTES_MAX / 2 {
@@ -113,6 +114,7 @@ impl BusLinks {
     }
 }
 
+/// The task that owns the connection to one node.
 struct BusLink {
     to: NodeAddress,
     bus: BusOptions,
@@ -132,8 +134,8 @@ impl BusLink {
                     (delay, was_reached) = (RECONNECT_DELAYS[0], true);
                     self.status.since_unix_ms.store(unix_ms(), Ordering::Relaxed);
                     self.status.is_up.store(true, Ordering::Release);
-                    // The control plane may be busy. It then learns the address from another
-                    // connection.
+                    // Tells the control plane (which runs Raft) at which IP address other nodes see
+                    // this one. If it is busy, it learns that from another connection.
                     let _ = self
                         .events
                         .try_send(ControlEvent::LocalAddress(connection.endpoints.0.ip()));

@@ -1,5 +1,6 @@
 //! The cluster port: accepts connections from other nodes, and passes their frames to the control
-//! plane.
+//! plane (the state machine through which nodes agree on the topology, by Raft). Published messages
+//! and searches go straight to a core instead, over a `CoreLink`.
 
 use std::{io, net::TcpListener, sync::Arc, time::Duration};
 
@@ -128,6 +129,8 @@ async fn serve(
                 if from.host.is_empty() {
                     from.host = remote.ip().to_string();
                 }
+                // The node may only be reachable where it connects from, not at the address that it
+                // announces.
                 bus.addresses.record(from.clone(), remote.ip(), port);
                 ControlEvent::Heartbeat { cluster, node, from, node_status: status }
             }

@@ -1,8 +1,9 @@
 //! Relays Pub/Sub messages to all other nodes, and from them to a local core. Search requests from
 //! other nodes take the same path.
 //!
-//! The relay has its own links, so a flood of published messages delays no Raft message, and a node
-//! of an older release keeps receiving Raft messages.
+//! The relay has its own links, so a flood of published messages delays no Raft message, and an
+//! older release, which closes a link on a frame of unknown kind, keeps receiving Raft messages.
+//! `LoopbackListeners` opens in-process client connections to this node's own cores.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -23,7 +24,8 @@ use crate::{
     topology::NodeId,
 };
 
-/// How long a request waits for this node to learn the requester's topology version.
+/// How long a request waits for this node to learn the requester's version of the topology (the
+/// cluster's nodes, slots and roles, replicated by Raft).
 const TOPOLOGY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval between checks of the topology.
 const TOPOLOGY_POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -49,10 +51,12 @@ pub(crate) async fn broadcast_published(
                 &[]
             });
         }
+        // The cluster ID is 0: the receiver checks the sender's node ID instead.
         let frame = Bytes::from(BusFrame::Publish(commands).encode(0));
         for address in &others {
             links.send(address, frame.clone());
         }
+        // Frees the space that the core reserved in the bounded queue.
         shared.cluster.traffic.unqueue(bytes);
     }
 }
@@ -92,6 +96,7 @@ impl CoreLink {
         let shared = &self.inbound.shared;
         let is_member =
             shared.cluster.view().is_some_and(|view| view.topology.node(from).is_some());
+        // Any core can publish to the others, so this picks one that has subscribers.
         let (_, listening) = shared.subscribers.cores();
         let Some(core) = listening.first().filter(|_| is_member) else { return };
         if self.publish_stream.is_none() {

@@ -69,7 +69,9 @@ impl std::error::Error for NodeQueryError {}
 /// Called when all nodes have responded, or with the error of one that has not.
 pub(crate) type SearchCallback = Box<dyn FnOnce(Result<(), NodeQueryError>) + Send>;
 
-/// The requests of one search, and its callback.
+/// The requests of one search, and its callback. A node answers once it knows their version of the
+/// cluster's topology, so that all nodes have the same index definitions. An empty request only
+/// waits for that.
 pub(crate) struct PendingSearch {
     pub(crate) requests: NodeRequests,
     pub(crate) on_result: SearchCallback,
@@ -129,6 +131,7 @@ impl SearchClient {
         }
         let address = view.as_ref().and_then(|view| view.topology.node(node)).map(bus_address_of);
         let Some(address) = address else { return Err(NodeQueryError::NodeLeft(node)) };
+        // The cluster ID is 0: the receiver checks the sender's node ID instead.
         let frame = BusFrame::Search { topology, request }.encode(0);
         match timeout(time_limit, self.exchange(&address, &frame)).await {
             Ok(Ok(response)) => Ok(response),

@@ -1,4 +1,5 @@
-//! Performs the actions that the control plane asks for: requests to other nodes, and responses.
+//! Performs the actions that the control plane (the cluster's I/O-free state machine) asks for:
+//! requests to other nodes, and responses.
 
 use std::thread;
 
@@ -8,6 +9,7 @@ use crate::cluster::{ClusterChangeError, ClusterResponse, ControlAction};
 impl ClusterThread {
     pub(super) fn perform_action(&mut self, action: ControlAction) {
         match action {
+            // Another member's Raft message, which may not reach its receiver directly.
             ControlAction::Forward(to, message) => self.send_raft_messages(vec![(to, message)]),
             ControlAction::SendRequest { request_id, address, request } => {
                 let (bus, events) = (self.bus.clone(), self.events.clone());
@@ -34,6 +36,8 @@ impl ClusterThread {
                 let (handover, reply) =
                     (self.handover.clone(), self.pending_requests.remove(&waiter_id));
                 let work = move || {
+                    // Makes that replica the primary. `false`: gives up if writes in progress do
+                    // not finish in time.
                     let result = handover.hand_over(Some(to), false);
                     let response = result.map_or_else(
                         |error| ClusterResponse::Rejected(error.to_string()),

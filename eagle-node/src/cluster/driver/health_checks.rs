@@ -1,5 +1,9 @@
 //! Checks that the cluster thread runs on each tick, and logs when they change: whether this node
 //! can serve, and whether one host or zone has a majority of the voters.
+//!
+//! A *tick* is 100 ms. A *group* is a primary with its replicas. A primary serves only while it has
+//! a *lease*, a time-limited grant from the Raft leader. The *voters* are the nodes that vote in
+//! Raft.
 
 use crate::{
     cluster::{ControlPlane, HealthMonitor, ServiceHealth},
@@ -17,7 +21,8 @@ const CONCENTRATION_TICKS_MIN: u64 = 50;
 #[derive(Debug, Default)]
 pub(super) struct HealthChecks {
     monitor: HealthMonitor,
-    /// The last published lease, and the ticks since it changed.
+    /// When the current lease was requested, in monotonic microseconds, and the ticks since it
+    /// changed.
     lease: (u64, u64),
     /// The current concentration of voters, and the ticks since it began.
     concentration: (Option<VoterConcentration>, u64),
@@ -48,6 +53,7 @@ impl HealthChecks {
                 shared.loading.is_loading().then_some(ServiceFault::Loading)
             };
         let was_failing = self.health() == ServiceHealth::Failing;
+        // Adds the cores' faults. The node is `Failing` once it could not serve for `timeout`.
         let fault = self.monitor.tick(&shared.heartbeat, fault, is_primary, timeout);
         match (was_failing, self.health() == ServiceHealth::Failing, fault) {
             _ if group.is_none() => {}

@@ -10,6 +10,11 @@
 //! Invariant: a frame that acknowledges a write is sent only after that write is durable. If a
 //! write fails, the thread retries it and does nothing else, so the other nodes consider this one
 //! down. After a failed sync, that lasts until the node restarts ([`super::raft::store_file`]).
+//!
+//! The *control plane* is the I/O-free state machine through which nodes agree, by Raft, on the
+//! *topology*: nodes, slots and roles. A *ready batch* is its pending I/O, as in raft-rs. A *group*
+//! is a primary with its replicas. A *lease* is a primary's time-limited right to serve. A node's
+//! *incarnation* is an ID of its data.
 
 mod actions;
 mod health_checks;
@@ -134,7 +139,7 @@ pub(super) enum ControlEvent {
     },
     /// This node's local address on a connection with another node.
     LocalAddress(IpAddr),
-    /// Attaches the node's replica controller.
+    /// Attaches the node's replica controller, which makes it a primary or a replica.
     AttachReplica(Arc<ReplicaController>),
     /// This node has a proposal as the primary of its group.
     Proposal,
@@ -155,6 +160,7 @@ pub(crate) struct ClusterHandle {
     events: Sender<ControlEvent>,
     publish_sender: PublishSender,
     searches: UnboundedSender<PendingSearch>,
+    /// Hands the primary's role over to a replica.
     handover: PrimaryHandover,
     thread: Mutex<Option<JoinHandle<()>>>,
     /// Records how far the pools (the shards' log files) are written. `None` if the node has none.
@@ -344,6 +350,7 @@ struct ClusterThread {
     /// During shutdown: a sender that is dropped once leadership is transferred, and whether
     /// another node could lead.
     shutdown: Option<(mpsc::Sender<()>, bool)>,
+    /// Detects when the topology changes this node's role.
     roles: RoleTracker,
     /// Applies role changes. `None` until it has started.
     replica_controller: Option<Arc<ReplicaController>>,
@@ -390,6 +397,7 @@ impl ClusterThread {
         if is_changed {
             let (version, config) = self.shared.config();
             self.config_version = version;
+            // The incarnation, here 0, is ignored.
             self.control_plane.set_local_node(local_node_of(&config, self.port, 0));
             self.update_empty_secret_policy(&config);
         }
@@ -635,7 +643,8 @@ impl ClusterThread {
         .collect()
     }
 
-    /// Publishes the view if it has changed. A node that is not taking part reports no leader.
+    /// Publishes the view if it has changed. Unless `is_active`, it reports no leader, because the
+    /// node is not taking part in Raft.
     fn publish_view(&mut self, is_active: bool) {
         let mut view = self.control_plane.view();
         view.raft.leader = view.raft.leader.filter(|_| is_active);

@@ -1,5 +1,8 @@
 //! Connects the control plane's startup check for stale pools (the shards' log files) with the
 //! recorder that tracks how far they are written.
+//!
+//! Each node remembers a *watermark* for each other node: the highest *generation* (a counter that
+//! grows with writes) seen of that node's data directory. It reveals a restored backup.
 
 use super::ClusterThread;
 use crate::{
@@ -33,6 +36,7 @@ impl ClusterThread {
         let Some(report) = report else { return };
         let (loading, link) = (&self.shared.loading, self.shared.primary_link.status());
         let has_stored = loading.keys() > 0 && !report.are_disabled;
+        // The node has loaded no keys, and has never synced from a primary.
         let are_empty =
             !loading.is_loading() && !has_stored && link.full_syncs + link.partial_resyncs == 0;
         self.control_plane.report_pools(PoolReport { are_empty, ..report });

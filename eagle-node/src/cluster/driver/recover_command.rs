@@ -1,5 +1,8 @@
 //! `eagle-node cluster recover`: rewrites a stopped node's cluster state file, after checking the
 //! other voters.
+//!
+//! This is for a cluster that has lost a majority of its Raft voters for good. The file holds the
+//! node's identity and Raft log.
 
 use std::path::Path;
 

@@ -78,7 +78,7 @@ pub(super) fn parse_node_address(entry: &str) -> Option<NodeAddress> {
     (!host.is_empty()).then_some(NodeAddress { host, port })
 }
 
-/// This node's addresses according to the configuration.
+/// This node's addresses according to the configuration. `incarnation` is the ID of its data.
 pub(super) fn local_node_of(config: &Config, bus_port: u16, incarnation: u64) -> LocalNode {
     let announce_config = &config.cluster.announced;
     let or = |announced: u16, own: u16| if announced == 0 { own } else { announced };
@@ -99,7 +99,8 @@ pub(super) fn local_node_of(config: &Config, bus_port: u16, incarnation: u64) ->
     LocalNode { incarnation, addresses, learns_host: announce_config.ip.is_empty() }
 }
 
-/// Opens the node's cluster state file. A new file gets a single-node cluster.
+/// Opens the node's cluster state file, which holds its identity and Raft log. A new file gets a
+/// single-node cluster.
 pub(super) fn open_store(
     config: &Config,
     local: &LocalNode,
@@ -108,6 +109,7 @@ pub(super) fn open_store(
     if let Some(persisted) = persisted {
         return Ok((store, persisted));
     }
+    // `None`: with a new random node ID.
     let (identity, persisted) = bootstrap(None, local, &mut fastrand::Rng::new());
     let (identity, new_log) = (Some(identity), Some(persisted));
     let write = StateWrite { identity, new_log, ..StateWrite::default() };

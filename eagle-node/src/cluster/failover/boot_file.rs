@@ -17,6 +17,7 @@ const UNKNOWN_BOOT_ID: &str = "-";
 #[derive(Debug)]
 pub(super) struct BootRecord {
     boot_id: String,
+    /// The incarnation XOR the first pool's ID, so that other pools get another incarnation.
     pub(super) salt: u64,
     pub(super) is_clean_shutdown: bool,
 }

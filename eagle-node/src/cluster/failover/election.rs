@@ -16,6 +16,10 @@
 //! - A replica with `cluster-replica-no-failover` is never elected here.
 //! - After `CLUSTER FAILOVER` the old primary may still hold its lease. Another election within
 //!   `cluster-node-timeout` records this again, so the next primary also waits for that lease.
+//!
+//! A *group* is a primary with its replicas. A group's `primary_epoch` is the config epoch at which
+//! its primary was elected, so it identifies that election. A *lease* is a primary's time-limited
+//! right to serve. A *tick* is 100 ms.
 
 use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 
@@ -187,6 +191,7 @@ impl ControlPlane {
     /// Records the status that a node has reported.
     pub fn record_status(&mut self, node: NodeId, status: NodeStatus) {
         self.elections.record_last_heard(node, self.now_tick);
+        // Remembers the highest generation seen of that node, to detect a restored backup later.
         self.raise_watermark(node, status);
         self.elections.statuses.insert(node, status);
         if status.health == ServiceHealth::Failing {
@@ -221,6 +226,7 @@ impl ControlPlane {
             self.elections.leader_since = None;
         }
         self.raft_member.set_lease_ms_max(timeout.saturating_mul(TICK_MS) / 2);
+        // Advances the startup check of whether this node's stored data is stale.
         self.check_pools(status.is_some_and(|status| status.awaits_election));
         if let Some(status) = status {
             self.record_status(me, status);
@@ -272,7 +278,8 @@ impl ControlPlane {
         Some(self.with_pool_state(group, status))
     }
 
-    /// See [`crate::cluster::RaftMember::last_lease_tick`].
+    /// The tick of the last granted lease request. See
+    /// [`crate::cluster::RaftMember::last_lease_tick`].
     pub fn last_lease_tick(&mut self) -> Option<u64> {
         self.raft_member.last_lease_tick()
     }
@@ -369,6 +376,7 @@ impl ControlPlane {
         proposed.iter().for_each(|(_, proposal)| self.propose_once(proposal));
     }
 
+    /// Whether the primary has been silent beyond its lease, has restarted, or has lost data.
     fn needs_primary(&self, group: &ReplicaGroup, leader_since: u64) -> bool {
         let (primary, elections) = (group.primary, &self.elections);
         let last_heard =

@@ -7,6 +7,10 @@
 //! ```
 //!
 //! It is triggered by `CLUSTER FAILOVER`, and by shutdown.
+//!
+//! A *group* is a primary with its replicas. The *in-sync* members of a group are those that have
+//! all acknowledged writes. A core is *quiescent* once it has paused writes and has none in
+//! progress.
 
 use std::{
     fmt,
@@ -69,6 +73,7 @@ pub(crate) struct PrimaryHandover {
     shared: Arc<SharedState>,
     shutdown: Arc<ShutdownState>,
     waker: CoreWaker,
+    /// The queue of the cluster thread, which proposes changes through Raft.
     events: Sender<ControlEvent>,
     /// Locked during a failover.
     in_progress: Arc<Mutex<()>>,
@@ -167,6 +172,7 @@ impl PrimaryHandover {
         let Some((node, primary_epoch)) = candidate else {
             return Err(HandoverError::NoReplica);
         };
+        // This primary's lease (its time-limited right to serve) may still be valid.
         self.elect(TopologyEntry::ElectPrimary {
             node,
             primary_epoch,

@@ -1,5 +1,5 @@
 //! Health monitoring: a node checks whether it can serve, and reports that in each heartbeat.
-//! Heartbeats alone only prove that the control plane thread is running.
+//! Heartbeats alone only prove that the thread that runs Raft is running. A *tick* is 100 ms.
 //!
 //! ```text
 //!  Healthy ── a fault ──▶ Degraded ── for cluster-node-timeout ──▶ Failing
@@ -8,9 +8,9 @@
 //! ```
 //!
 //! The leader replaces a failing primary only with a healthy replica ([`super::election`]), so a
-//! fault shared by the whole group causes no failover. A demoted node stays degraded for a
-//! hold-down period after its fault, twice as long each time. This keeps the role from flapping
-//! when the fault follows the primary, such as a slow command that a client repeats.
+//! fault shared by a primary and all its replicas causes no failover. A demoted node stays degraded
+//! for a hold-down period after its fault, twice as long each time. This keeps the role from
+//! flapping when the fault follows the primary, such as a slow command that a client repeats.
 //!
 //! A script yields to its core, which keeps ticking, so a long-running script is not a fault.
 
@@ -92,6 +92,7 @@ impl HealthMonitor {
             if is_stalled { CATCH_UP_TICKS } else { self.catch_up_ticks.saturating_sub(1) };
         heartbeat.set_stalled(self.catch_up_ticks > 0);
 
+        // Not for loading or a configured limit, where a replica would do no better.
         let stops_service = reported.is_some_and(ServiceFault::requires_failover);
         self.faulty_ticks = if stops_service { self.faulty_ticks + 1 } else { 0 };
         self.faultless_ticks = if fault.is_none() { self.faultless_ticks + 1 } else { 0 };

@@ -27,7 +27,7 @@ pub fn successor(of: u64, random: u64) -> u64 {
     lineage | (((step(of) + 1) % STEPS) << STEP_SHIFT) | (random & RANDOM_MASK)
 }
 
-/// A new incarnation for stale pools.
+/// A new incarnation for stale pools, of another lineage than `to`.
 #[must_use]
 pub fn new_lineage(to: u64, random: u64) -> u64 {
     to ^ (random | (1 << LINEAGE_SHIFT))

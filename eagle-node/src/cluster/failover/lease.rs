@@ -1,5 +1,6 @@
-//! Primary leases. A primary asks the Raft leader whether it is still the primary of its group, and
-//! may serve for the granted duration, counted from when it sent the request.
+//! Primary leases. A primary asks the Raft leader whether it is still the primary of its group (a
+//! primary with its replicas), and may serve for the granted duration, counted from when it sent
+//! the request.
 //!
 //! The request is a Raft ReadIndex, whose context comes back with the response:
 //!
@@ -8,8 +9,8 @@
 //! ```
 //!
 //! The leader grants half of its `cluster-node-timeout`, and at most half of the timeout that the
-//! primary has announced in the topology, so a later leader knows how long it must wait. Older
-//! releases write no serial and append nothing.
+//! primary has announced in the topology (the state that Raft replicates), so a later leader knows
+//! how long it must wait. Older releases write no serial and append nothing.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -26,7 +27,7 @@ pub(crate) fn ticks_to_outlast(lease_ms: u64) -> u64 {
 /// A lease request, as encoded in the ReadIndex context.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LeaseRequest {
-    /// Distinguishes this start of the member from others.
+    /// Distinguishes this start of the Raft member (a node's process) from others.
     pub(crate) start_id: u64,
     pub(crate) tick: u64,
     /// Distinguishes requests within one tick.

@@ -1,5 +1,5 @@
-//! Failover: elections, leases, the orderly handover, and the checks that keep a node with stale
-//! data from becoming primary.
+//! Failover: elections, leases (a primary's time-limited right to serve), the orderly handover, and
+//! the checks that keep a node with stale data from becoming primary.
 
 mod boot_file;
 pub(super) mod election;

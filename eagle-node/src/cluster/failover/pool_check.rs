@@ -16,6 +16,10 @@
 //! The topology keeps the last in-sync node whatever its incarnation, as older releases do, so that
 //! node does not announce a stale incarnation. No leader elects a node whose incarnation differs
 //! from the announced one.
+//!
+//! A *group* is a primary with its replicas. The *in-sync* members of a group are those that have
+//! all acknowledged writes. The *topology* is the state that Raft replicates, and the *host* is the
+//! thread that does the I/O. A *tick* is 100 ms.
 
 use std::collections::BTreeMap;
 
@@ -58,7 +62,7 @@ pub struct PoolReport {
     pub are_rolled_back: bool,
     /// The node has started without stored keys, and has not replicated any since.
     pub are_empty: bool,
-    /// The node has `pool none`, so each start is meant to be empty.
+    /// The node has `pool none` (no persistence), so each start is meant to be empty.
     pub are_disabled: bool,
 }
 
@@ -185,6 +189,7 @@ impl ControlPlane {
             }
             false => self.recent_status(node).is_some_and(|status| status.has_no_keys),
         };
+        // A power loss alone does not make an incarnation stale; new or older pools do.
         incarnation::is_stale(self.local_node.incarnation, known)
             && group.in_sync.iter().all(|node| *node == me)
             && !self.pool_check.is_stale_accepted
@@ -304,6 +309,7 @@ impl ControlPlane {
             tracing::warn!("This folder is an older copy: other nodes know of later writes to it");
         }
         if is_old_directory || report.are_rolled_back {
+            // A new lineage marks the pools as stale.
             self.local_node.incarnation =
                 incarnation::new_lineage(self.local_node.incarnation, self.rng.u64(..));
         }

@@ -1,7 +1,8 @@
 //! The file `eagle.position` of a cluster node: identifies its pools (the shards' log files), and
 //! records how far each was written and synced. At startup the pools are compared with it, to
-//! detect whether they may have lost writes. That determines their incarnation
-//! ([`crate::cluster::failover::incarnation`]).
+//! detect whether they may have lost writes. That determines their *incarnation*, an ID of the
+//! data. A *successor* is a new incarnation of pools that lack at most unsynced writes, and stale
+//! pools get a new *lineage* ([`crate::cluster::failover::incarnation`]).
 //!
 //! | a start finds | incarnation |
 //! | --- | --- |
@@ -84,7 +85,8 @@ impl PoolsAtStartup {
     }
 }
 
-/// The record of one pool. A log tail is a sequence number and a version.
+/// The record of one pool. A position in its log is the sequence number of the last extent (unit of
+/// allocation), and the version (number in the order of appends) of the last record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct PoolRecord {
     file: FileId,
@@ -97,7 +99,8 @@ struct PoolRecord {
 struct PositionRecord {
     generation: u64,
     pool_id: u64,
-    /// The ctime of `eagle.boot`, which no copy can preserve.
+    /// The ctime of `eagle.boot`, which no copy can preserve. That file (`BootRecord`) stores the
+    /// incarnation, the kernel's boot ID, and whether the shutdown was clean.
     boot_changed: FileTime,
     pools: Vec<PoolRecord>,
     watermarks: BTreeMap<NodeId, GenerationWatermark>,
@@ -144,6 +147,7 @@ fn find_incarnation(
     let Some(boot) = BootRecord::read(dir) else {
         return incarnation::successor(found.pool_id, entropy());
     };
+    // The previous incarnation, which is stored XORed with the pool ID.
     let before = found.pool_id ^ boot.salt;
     // An older release keeps no record.
     let is_recorded = record.pool_id == found.pool_id;
@@ -232,7 +236,8 @@ impl PositionFile {
     }
 }
 
-/// The control plane's result of checking the pools.
+/// The result of the check by the control plane (which runs Raft), after it has asked the other
+/// nodes for their watermarks.
 #[derive(Clone, Debug)]
 struct CheckedPools {
     incarnation: u64,

@@ -1,6 +1,10 @@
 //! Deletes keys of slots that other nodes own: they arrive before their slots do, or stay behind
 //! after a migration. They are deleted once no earlier request can still give this node their
 //! slots.
+//!
+//! The topology (the cluster's nodes, slots and roles, replicated by Raft) lists these *leftover*
+//! slots for each group (a primary with its replicas). A migration is retried as a new *attempt*.
+//! `LoopbackListeners` opens in-process client connections to this node's own cores.
 
 use std::{
     sync::{Arc, PoisonError},
@@ -24,7 +28,7 @@ use crate::{
 /// The number of keys deleted per command.
 const DELETE_BATCH_KEYS: &[u8] = b"256";
 
-/// The migration with this ID, if `number` is its current attempt.
+/// The migration with this ID, if `attempt_number` is its current attempt.
 fn find_attempt(
     view: &ClusterView,
     id: MigrationId,
@@ -155,7 +159,8 @@ impl SlotMigrator {
             migrations.iter().filter(is_current).cloned().collect()
         };
         self.shared.cluster.update_incoming_migrations(rest);
-        // Commands already received from them are applied first.
+        // Commands already received from them are applied first. `false`: unknown commands are not
+        // skipped.
         Ok(ShardedLoader::open(&self.listeners, false)?.wait_for_earlier_writes()?)
     }
 
@@ -165,6 +170,7 @@ impl SlotMigrator {
         let mut local = ServerConnection::loopback(self.listeners.connect(0).map_err(failed)?);
         let slots = slots.to_string();
         loop {
+            // An internal subcommand that lists a batch of the keys in these slots.
             let argv =
                 [b"CLUSTER", &b"SYNCSLOTS"[..], b"LIST", DELETE_BATCH_KEYS, slots.as_bytes()];
             let reply = local.call(&argv).map_err(failed)?;

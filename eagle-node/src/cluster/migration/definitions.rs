@@ -2,7 +2,8 @@
 //! well as the keys.
 //!
 //! As in Redis, each primary has its own libraries, so the source sends them to the target. Index
-//! definitions are the same on all nodes, because they are in the topology.
+//! definitions are the same on all nodes, because they are in the topology (the cluster's nodes,
+//! slots and roles, replicated by Raft).
 
 use std::sync::Arc;
 

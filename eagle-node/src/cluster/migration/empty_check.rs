@@ -7,6 +7,9 @@
 //!
 //! Clients can still write between the count and the change, so the slot is first marked as
 //! migrating. From then on, a key that is not here belongs to the other node.
+//!
+//! The *topology* is the cluster's agreed state, and `propose` changes it through Raft.
+//! `LoopbackListeners` opens in-process client connections to this node's own cores.
 
 use eagle_resp::RespValue;
 use eagle_shard::slot::SlotId;
@@ -21,7 +24,7 @@ use crate::{
 };
 
 /// Applies `proposal` through `propose` if the given slot has no keys here or, without a slot, if
-/// the node has none.
+/// the node has none. `slot` comes with its new owner.
 ///
 /// # Errors
 /// Returns `not_empty_error` if there are keys, or the error from `propose`.

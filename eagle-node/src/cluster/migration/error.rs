@@ -1,4 +1,6 @@
 //! The errors of slot migration, and of the `MIGRATE` command.
+//!
+//! A *loopback* connection is an in-process client connection to one of this node's own cores.
 
 use std::{fmt, io, sync::Arc};
 
@@ -17,7 +19,7 @@ use crate::{
 #[derive(Debug)]
 pub(crate) enum MigrationError {
     NoCluster,
-    /// This node is no longer the primary of the source group.
+    /// This node is no longer the source's primary.
     SourceNotPrimary,
     UnknownTarget,
     /// The target rejected a `CLUSTER SYNCSLOTS` subcommand.
@@ -33,6 +35,7 @@ pub(crate) enum MigrationError {
     SnapshotRejected {
         reply: String,
     },
+    /// The file of the snapshot is no longer available.
     SnapshotGone,
     /// The snapshot was not sent.
     Snapshot(ImportError),
@@ -48,6 +51,7 @@ pub(crate) enum MigrationError {
     CrossSlotCommand {
         name: String,
     },
+    /// A client has flushed all keys during the migration.
     Flushed,
     UnknownMigration,
     TargetNotPrimary,
@@ -59,7 +63,8 @@ pub(crate) enum MigrationError {
     /// A command got this error reply, because this node lacks a password or a permission.
     AccessDenied(String),
     UnexpectedReply(RespValue),
-    /// The connections of interrupted migrations were not fenced.
+    /// The connections of earlier, failed `MIGRATE` commands were not *fenced*: the target was not
+    /// told to reject them.
     Fence(MigrateCommandError),
     Proposal(ClusterChangeError),
     Connection(ConnectionError),

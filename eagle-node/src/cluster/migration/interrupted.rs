@@ -5,7 +5,9 @@
 //!   fence old connections ─▶ find keys on both nodes ─▶ MIGRATE REPLACE them ─▶ resume writes
 //! ```
 //!
-//! Clients have only seen the source's copy of such a key, so it replaces the target's.
+//! A slot is *interrupted* if a failed `MIGRATE` may have left keys on both nodes. Clients have
+//! only seen the source's copy of such a key, so it replaces the target's. To *fence* is to make
+//! the target reject earlier connections, on which a late `RESTORE` could arrive.
 
 use std::{io, thread};
 
@@ -42,6 +44,7 @@ impl SlotMigrator {
             thread::sleep(POLL_INTERVAL);
             let mut has_failed = false;
             for slot in migrations.interrupted() {
+                // Counts interruptions. `resume` does nothing if there is another one meanwhile.
                 let generation = migrations.generation();
                 let Some(view) = self.view_if_primary() else { break };
                 let number = slot.get();
@@ -81,6 +84,7 @@ impl SlotMigrator {
         let (mut target, credentials) = self.connect_to(view, node)?;
         fence_old_connections(&mut target, &self.shared, RETRY_DELAY)
             .map_err(MigrationError::Fence)?;
+        // An in-process client connection to this node's core 0.
         let mut local = ServerConnection::loopback(self.listeners.connect(0)?);
         let (number, all) = (slot.get().to_string(), u32::MAX.to_string());
         let listed =

@@ -121,13 +121,16 @@ pub(crate) fn migrate(
     if !options.keeps_source {
         moved.get_or_init(|| restored.into_iter().collect());
         if let (Err(_), Some(view)) = (&rejection, shared.cluster.view()) {
+            // After an I/O error keys may be on both nodes, so writes to the slot are refused until
+            // that is repaired.
             shared.cluster.migrations.key_migrations.interrupt(&view, SlotId::of(first));
         }
     }
     rejection.map_err(|error| MigrateCommandError::from_io(&error))?.map_or(Ok(true), Err)
 }
 
-/// Dumps the keys that exist.
+/// Dumps the keys that exist, over an in-process connection to core 0 that may use the keys which
+/// the client's command has locked.
 fn dump_keys<'k>(
     listeners: &LoopbackListeners,
     database: u16,
@@ -208,8 +211,8 @@ fn may_be_member(shared: &SharedState, port: u16) -> bool {
 }
 
 /// Identifies this node to the target as the source of keys on this connection. From then on the
-/// target rejects the connections of interrupted migrations
-/// ([`crate::shared::cluster::migration::keys`]).
+/// target rejects this node's connections from before a failed `MIGRATE`, a restart or an election,
+/// on which a late `RESTORE` could arrive ([`crate::shared::cluster::migration::keys`]).
 ///
 /// # Errors
 /// The error reply, if the target does not respond or does not know this node as a primary.

@@ -7,8 +7,9 @@
 //!           old keys
 //! ```
 //!
-//! Migrations are recorded in the topology ([`crate::topology::SlotMigration`]), so any node can
-//! request one, and it resumes after a failure of either side.
+//! Migrations are recorded in the topology, the cluster state that Raft replicates
+//! ([`crate::topology::SlotMigration`]), so any node can request one, and it resumes after a
+//! failure of either side.
 //!
 //! - The target acknowledges a command as it does for clients: once it is as durable as configured
 //!   and its in-sync replicas have it.
@@ -61,9 +62,11 @@ pub type ProposeFn = Box<dyn Fn(TopologyEntry) -> Result<(), ClusterChangeError>
 
 /// Migrates slots from this node to others, and from others to this node.
 pub struct SlotMigrator {
+    /// Opens in-process client connections to this node's own cores.
     listeners: Arc<LoopbackListeners>,
     shared: Arc<SharedState>,
     tls_connect: TlsConnectFn,
+    /// Sends a message to the thread that keeps the replication backlog.
     relay: RelayFn,
     propose: ProposeFn,
     /// Lowers the priority of the calling thread.
@@ -105,6 +108,7 @@ impl SlotMigrator {
         for (name, work) in [
             ("migration", run_outgoing_migrations),
             ("slot-cleanup", Self::run_cleanup),
+            // Repairs slots in which a failed `MIGRATE` may have left keys on both nodes.
             ("interrupted", Self::recover_interrupted_slots),
         ] {
             let migrator = Arc::clone(&migrator);
@@ -113,7 +117,7 @@ impl SlotMigrator {
         Ok(migrator)
     }
 
-    /// The current view, if this node is the primary of its group.
+    /// The current view, if this node is the primary of its group (a primary with its replicas).
     fn view_if_primary(&self) -> Option<Arc<ClusterView>> {
         let view = self.shared.cluster.view().filter(|view| view.raft.leader.is_some())?;
         let group = view.topology.group_of(view.me)?;

@@ -1,8 +1,9 @@
 //! Automatic rebalancing (`cluster-rebalance auto`): a node that has just joined takes its share of
 //! the slots, or becomes a replica.
 //!
-//! It acts once the topology has been stable for a while. If another node is faster, the change is
-//! rejected and this node retries later.
+//! It acts once the topology (the cluster's nodes, slots and roles, replicated by Raft) has been
+//! stable for a while. If another node is faster, the change is rejected and this node retries
+//! later.
 
 use std::time::{Duration, Instant};
 
@@ -52,6 +53,7 @@ impl SlotMigrator {
         if !stability.is_stable(&view) {
             return;
         }
+        // Either slot migrations to this node, or an entry that makes it a replica.
         let Some(planned) = view.topology.plan_for_new_node(view.me) else { return };
         if let TopologyEntry::Replicate { primary, .. } = planned
             && view.topology.has_better_replica_candidate(view.me, primary)
@@ -75,6 +77,7 @@ impl SlotMigrator {
             _ => Ok(()),
         };
         let proposal = ClusterChange::Propose(planned);
+        // Proposes it only if this node has no keys. `None`: in any slot.
         match change_if_empty(&self.listeners, &self.shared, (None, HAS_KEYS), &proposal, change) {
             Ok(()) => tracing::info!("This node is new in its cluster, and {description}"),
             Err(reason) => tracing::info!(

@@ -5,6 +5,10 @@
 //!   cores ─▶ snapshot of these slots ─────────────────────────▶ file ─▶ target
 //!   cores ─▶ the whole stream ─▶ thread: commands of these slots ─▶ file ─▶ target
 //! ```
+//!
+//! That thread keeps the backlog and serves replicas, and `relay` sends it a message.
+//! `LoopbackListeners` opens in-process client connections to this node's own cores. A
+//! `ShardedLoader` holds the pipelined connections to the target.
 
 use std::{
     fs::File,
@@ -181,6 +185,7 @@ fn request_snapshot(
     let reply = connection.call_for_line(&[b"CLIENT", b"ID"])?;
     let client = reply.strip_prefix(':').and_then(|client| client.parse().ok());
     let client = client.ok_or_else(|| unexpected(&reply))?;
+    // `eagle-slots` limits the snapshot to these slots. Version 9 gets expiring hash fields.
     for pair in [["capa", "psync2"], ["version", "9.0.0"], ["eagle-slots", &slots.to_string()]] {
         let reply =
             connection.call_for_line(&[b"REPLCONF", pair[0].as_bytes(), pair[1].as_bytes()])?;

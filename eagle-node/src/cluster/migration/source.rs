@@ -1,4 +1,9 @@
 //! The source side of a slot migration: one attempt to hand slots to the target.
+//!
+//! The attempt and its commit are entries in the topology (the cluster's nodes, slots and roles,
+//! replicated by Raft). The target gets `CLUSTER SYNCSLOTS` subcommands: `TAKE` prepares it, `FEED`
+//! marks a connection as carrying the keys, `READY` confirms that it has them all, and `HAVE` waits
+//! until it knows the outcome.
 
 use std::{
     fs::File,
@@ -53,8 +58,11 @@ struct OutgoingMigration<'m> {
     migration: &'m SlotMigration,
     attempt_id: u64,
     target: ServerConnection,
+    /// Pipelined connections to the target.
     loader: ShardedLoader,
+    /// In-process connections to this node's own cores, to wait for their writes.
     local_loader: ShardedLoader,
+    /// The writes to the slots since the snapshot.
     slot_stream: SlotStream,
     /// The target's primary.
     target_node: NodeId,
@@ -102,6 +110,7 @@ impl SlotMigrator {
         wait_until_durable(&mut target)?;
         // From here on, clients wait while the target responds.
         target.timeout = HANDOVER_TIMEOUT;
+        // `false`: unknown commands are not skipped.
         let local_loader = ShardedLoader::open(&self.listeners, false)?;
         let libraries = Arc::default();
         OutgoingMigration {
@@ -294,6 +303,7 @@ impl OutgoingMigration<'_> {
             let _ = send_syncslots(&mut self.target, b"HAVE", (self.migration, self.attempt_id));
         }
         self.migrator.shared.cluster.freeze_slots(None);
+        // Wakes the cores, so that they release the waiting clients.
         let woken = self.local_loader.ping_all_cores();
         let paused_ms = started.elapsed().as_millis() as u64;
         self.migrator.update_status(self.migration.id, |status| status.frozen_ms += paused_ms);
@@ -320,6 +330,7 @@ impl OutgoingMigration<'_> {
         }
         // No client changes the libraries while the slots are paused.
         self.migrator.send_libraries(self.target_node, &mut self.libraries)?;
+        // Asks the replication thread where the stream of all writes ends.
         let end = query_relay(&self.migrator.relay, BacklogMessage::EndOffset)
             .ok_or(MigrationError::ShuttingDown)?;
         if !self.slot_stream.wait_for_offset(end, deadline) {

@@ -7,6 +7,9 @@
 //!
 //! On startup the member loads the snapshot and reapplies the committed entries after it, so the
 //! applied state need not be stored separately.
+//!
+//! The types are those of raft-rs. The state that Raft replicates is the *topology*: the cluster's
+//! nodes, slots and roles.
 
 use std::sync::Arc;
 

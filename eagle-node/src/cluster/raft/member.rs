@@ -16,6 +16,10 @@
 //!   member serves nothing ([`RaftMember::is_caught_up`]).
 //! - A member whose log is an old copy does not vote until the leader has sent it a snapshot.
 //! - A member that cannot decode an entry stops. It resumes after an upgrade to a release that can.
+//!
+//! The replicated state is the *topology*: the cluster's nodes, slots and roles. A *lease* is a
+//! primary's time-limited right to serve. It is requested as a ReadIndex, and the leader adds the
+//! duration to the request's context.
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
@@ -81,6 +85,7 @@ pub struct PersistOutcome {
 /// they would never find each other again.
 fn changes_membership(entries: &[Entry]) -> bool {
     let has = |data: &[u8], name: &[u8]| data.windows(name.len()).any(|part| part == name);
+    // The serialized names of the entries that make a replica, elect a primary and set an address.
     let names = [&b"{\"Replicate\":"[..], b"{\"Lead\":", b"{\"NodeAddress\":"];
     let changes_node = |data: &[u8]| names.iter().any(|name| has(data, name));
     entries
@@ -108,6 +113,7 @@ pub struct RaftMember {
     lease_responses: Vec<(u64, u64, Option<u64>)>,
     /// Number of lease requests sent.
     lease_requests: u64,
+    /// As the leader: the last lease request of each member, and the longest lease to grant.
     grants: LeaseGrants,
     /// The member has acknowledged entries up to this index. Its log may be an old copy that lacks
     /// some.
@@ -639,6 +645,7 @@ impl RaftMember {
         let nodes = self.topology().nodes();
         let members =
             nodes.map(|node| (node.id.raft_id(), node.addresses.failure_domain())).collect();
+        // The next step towards 1, 3 or 5 voters that are spread over zones and hosts.
         match voters::next(self.conf_state(), &members, raft.id, health) {
             voters::VoterStep::None => {}
             // If it gets lost, a later tick proposes it again.

@@ -39,6 +39,7 @@ pub(crate) struct ClusterStore {
 }
 
 fn open(path: &Path, has_sync_failed: &Arc<AtomicBool>) -> Result<Database, StoreError> {
+    // A plain file that sets `has_sync_failed` when a sync fails.
     let backend = StoreBackend::open(path, has_sync_failed)
         .map_err(|error| StoreError::Open(path.to_path_buf(), error))?;
     let mut builder = Database::builder();

@@ -1,5 +1,5 @@
 //! Chooses the Raft voters. The leader changes the Raft configuration step by step until it matches
-//! the topology.
+//! the topology (the cluster's agreed list of nodes).
 //!
 //! | nodes | voters |
 //! | --- | --- |
@@ -24,7 +24,7 @@ use raft::eraftpb::{
 
 use crate::topology::FailureDomain;
 
-/// The failure domain of each node in the topology, by Raft ID.
+/// The failure domain (zone and host) of each node in the topology, by Raft ID.
 type MemberDomains<'t> = BTreeMap<u64, FailureDomain<'t>>;
 
 /// A member's state as the leader sees it.

@@ -1,5 +1,10 @@
 //! The CLUSTER subcommands that change the topology. The control plane replicates the change
 //! through Raft, and the reply is sent once it is applied on this node.
+//!
+//! The *topology* is the cluster's nodes, slots and roles. A *group* is a primary with its
+//! replicas. A `BackgroundJob` runs its task off the core, and logs it with the given function.
+//! Then each core runs `per_core`. `ClusterIfEmpty` makes its change only if the node, or the given
+//! slot, has no keys.
 
 use std::collections::BTreeMap;
 
@@ -325,6 +330,7 @@ fn set_slot(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Er
     if !is_primary(other) {
         return Err(Error::Message("ERR Target node is not a master"));
     }
+    // The target is about to become a replica in place of a lost node, and would drop the keys.
     if view.topology.is_replacing_lost_node(if is_migrating { other } else { me }) {
         return Err(Error::Message(super::TARGET_IS_REPLACING));
     }
@@ -431,6 +437,7 @@ fn failover(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Er
             log_change,
         ));
     }
+    // The old primary may still hold its lease (its time-limited right to serve).
     Ok(propose(TopologyEntry::ElectPrimary {
         node: view.me,
         primary_epoch: group.primary_epoch,

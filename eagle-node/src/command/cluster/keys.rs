@@ -51,6 +51,7 @@ fn count(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error
 
 /// Runs the command on the slot's core, at a point where no transaction or script is in progress.
 fn send_to_owner(core: &Core, session: &Session, slot: SlotId) -> StartOutcome {
+    // `LockAllAndRestart` locks all keys and calls this again, with `keys_are_locked` true.
     if session.keys_are_locked() {
         StartOutcome::FanOutTo(vec![core.core_of_slot(slot)])
     } else {

@@ -7,6 +7,10 @@
 //!  MIGRATION IMPORT at the ────┴─▶ a Raft entry ─▶ the source's migration thread
 //!  target
 //! ```
+//!
+//! The *topology* is the cluster state that Raft replicates. `key_migrations` are those of `CLUSTER
+//! SETSLOT`. A `BackgroundJob` runs its task off the core, and logs it with the given function.
+//! Then each core runs `per_core`.
 
 use std::sync::Arc;
 
@@ -378,6 +382,7 @@ fn merge_migration(
     reply: &mut Reply<'_>,
 ) {
     if !is_keyword(&call.args[2], "IMPORT") {
+        // The result of the background job.
         return reply.integer(call.merge_arg);
     }
     let slots = parse_ranges(call.args, 3).ok().map(|(slots, _)| slots);
@@ -394,6 +399,9 @@ fn merge_migration(
     reply.bulk(id.map(|id| id.to_string()).unwrap_or_default().as_bytes());
 }
 
+/// For one attempt at a migration, `TAKE` prepares this node as the target, `FEED` marks this
+/// connection as carrying the keys, `READY` confirms that all have arrived, and `HAVE` waits until
+/// the migration has ended. `LIST` lets the node's own threads list keys of slots.
 fn begin_syncslots(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     const MIGRATION_ENDED: Error =
         Error::Message("ERR This move of slots has ended, or keys were removed");
@@ -434,8 +442,9 @@ fn begin_syncslots(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutc
     }
 }
 
-/// `CLUSTER SYNCSLOTS SOURCE node since generation`: the named node's `MIGRATE` sends keys over
-/// this connection ([`crate::shared::cluster::migration::keys`]).
+/// `CLUSTER SYNCSLOTS SOURCE node since generation`: `since` is the config epoch of the source's
+/// election, and connections of its other generations are refused from now on. The named node's
+/// `MIGRATE` sends keys over this connection ([`crate::shared::cluster::migration::keys`]).
 fn admit_source(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     const GENERATION_BYTES_MAX: usize = 64;
     let (view, _) = require_cluster_view(core)?;

@@ -1,9 +1,9 @@
 //! The CLUSTER command, and the cluster flags of a connection (ASKING, READONLY, READWRITE).
 //!
-//! `show` replies from the published topology, `change` proposes changes to the control plane, and
-//! `migration` starts and cancels slot migrations. `keys` and `scan` inspect the keys of slots.
-//! Without `cluster-enabled` all are rejected, as in a standalone Redis: tools rely on that error
-//! to proceed.
+//! `show` replies from the topology (the cluster's nodes, slots and roles, replicated by Raft),
+//! `change` proposes changes to it, and `migration` starts and cancels slot migrations. `keys` and
+//! `scan` inspect the keys of slots. Without `cluster-enabled` all are rejected, as in a standalone
+//! Redis: tools rely on that error to proceed.
 
 mod change;
 mod error;
@@ -33,6 +33,7 @@ use crate::{
 pub(crate) use self::show::info_text;
 
 pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
+    // `Local` runs on the client's core. `LocalUnqueued` does too, and is not queued by `MULTI`.
     ("asking", NodeHandler::LocalUnqueued(asking)),
     ("cluster|addslots", change::ADD_SLOTS),
     ("cluster|addslotsrange", change::ADD_SLOTS),
@@ -129,6 +130,7 @@ fn set_replica_reads(
     call: &mut NodeCall<'_>,
     is_enabled: bool,
 ) -> Result<(), Error> {
+    // Outside a cluster they are allowed after `CLIENT CAPA redirect`.
     if !core.config().cluster.is_enabled && !call.session.accepts_redirects() {
         return Err(CLUSTER_DISABLED);
     }

@@ -148,11 +148,13 @@ impl ScanPosition {
         let end = own.ranges().find(|range| range.contains(&first.get())).map(|range| *range.end());
         let end = end.filter(|end| end - first.get() >= RANGE_SLOTS_MIN);
         let last = end.and_then(SlotId::new).unwrap_or(first);
+        // The node's part is odd, and differs between nodes and restarts.
         let fingerprint = core.node_scan_fingerprint() + 2 * u64::from(last.get() - first.get());
         let cursor = if request.fingerprint == fingerprint { request.cursor } else { 0 };
         if first == last {
             return Self { first, last, fingerprint, core: core.core_of_slot(first), cursor };
         }
+        // The low `CURSOR_BITS` are the shard's own cursor, and the rest is the shard's number.
         let shard = u16::try_from(cursor >> CURSOR_BITS).ok().filter(|shard| *shard < core.cores());
         let cursor = shard.map_or(0, |_| cursor & ((1 << CURSOR_BITS) - 1));
         Self { first, last, fingerprint, core: CoreId(shard.unwrap_or(0)), cursor }

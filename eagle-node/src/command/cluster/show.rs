@@ -1,5 +1,8 @@
 //! The CLUSTER subcommands that describe the cluster: nodes, their slots and addresses, and the
 //! links to them.
+//!
+//! They read this node's copy of the topology (the cluster's nodes, slots and roles, replicated by
+//! Raft). A *group* is a primary with its replicas. Redis Cluster calls that a shard.
 
 use std::{fmt::Write as _, sync::atomic::Ordering};
 
@@ -172,6 +175,7 @@ pub(super) fn slots(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Erro
     let mut ranges: Vec<(u16, u16, u16, &TopologyNode)> = Vec::new();
     for node in view.topology.nodes() {
         for slot in view.topology.slots_of(node.id).iter() {
+            // A node may have a port for each core, so its slots can have different ports.
             let port = node.addresses.port_of(slot, uses_tls);
             match ranges.last_mut() {
                 Some((_, last, range_port, owner))

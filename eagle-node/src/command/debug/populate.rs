@@ -57,6 +57,7 @@ impl<'a> PopulateArgs<'a> {
                 value.resize(self.value_len, 0);
             }
             let args: OwnedArgs = [&b"SET"[..], &key, &value, b"NX"].into_iter().collect();
+            // Executes the command on this core's shard, and drops its reply.
             core.write_internal(args.as_args(), call.db, call.now)?;
         }
         Ok(())

@@ -6,6 +6,10 @@
 //! they are derived from the text of `INFO`.
 //!
 //! Each output writes rates, percentiles, text and process-wide values itself.
+//!
+//! Each shard stores its records in a *log*, whose unit of allocation is an *extent* and whose file
+//! is the *pool*. A *commit* closes a batch of changes, to be persisted. *Scrubbing* verifies
+//! checksums in the background. A *turn* is one iteration of a core's event loop.
 
 use crate::{core::metrics::stats::StatsSnapshot, shared::replication::primary_link::LinkStatus};
 

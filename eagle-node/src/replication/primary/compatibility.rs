@@ -7,8 +7,10 @@
 //!                                                     └─▶ probe the replica, once ─▶ sent or rejected
 //! ```
 //!
-//! The check reads the backlog ahead of what the link sends, so it also covers partial resyncs and
-//! relayed streams, and costs nothing without such a replica.
+//! To *probe* is to connect to the replica as a client, and ask for its modules and number of
+//! databases. The check reads the backlog ahead of what the link sends, so it also covers partial
+//! resyncs and streams that this node relays from its own primary, and costs nothing without such a
+//! replica.
 
 use std::{
     fmt,

@@ -1,5 +1,9 @@
 //! Full syncs: which replica gets which snapshot, which is rejected, and when the next snapshot is
 //! taken. A snapshot's *cut* is its point in time, and fixes its offset in the stream.
+//!
+//! These are methods of `ReplicationSource`, the thread that keeps the backlog and serves replicas.
+//! A `ReplicaLink` may also be a slot migration, which wants only some slots. A *legacy* replica
+//! (`NO_FIELD_EXPIRY`) may not know expiring hash fields.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -71,7 +75,8 @@ pub(super) struct FullSyncLimits {
     backoff_end: Instant,
     /// The back-off after the next failure.
     backoff: Duration,
-    /// A replica is waiting for that back-off to end, or for its probe.
+    /// A replica is waiting for that back-off to end, or for its *probe*: a query of which modules
+    /// it has.
     pub(super) has_deferred_replica: bool,
 }
 
@@ -177,7 +182,8 @@ impl ReplicationSource {
         limits.has_deferred_replica = false;
         for link in self.links.iter_mut().filter(is_waiting) {
             if link.sync_request.handshake.node.is_some_and(|node| !in_sync.may_full_sync(node)) {
-                // It keeps its data until it has left the in-sync set.
+                // A cluster node keeps its data until it has left the in-sync set, the nodes that
+                // are known to have all acknowledged writes.
                 continue;
             }
             let state = &self.full_sync;

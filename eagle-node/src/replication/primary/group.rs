@@ -6,6 +6,10 @@
 //!    ▲                                                                    │
 //!    └────── replies are sent ◀── wake-up ◀── the number is published ◀───┘
 //! ```
+//!
+//! A *group* is a primary with its replicas. The *in-sync* members of a group are those that have
+//! all acknowledged writes. An election is identified by its config *epoch*. These are methods of
+//! `ReplicationSource`, the thread that keeps the backlog and serves replicas.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -26,7 +30,7 @@ pub(super) struct GroupState {
     /// Batches whose replies the cores are holding, and the stream offset after each.
     pending_batches: VecDeque<(u64, StreamBatchId)>,
     /// Counts the announcements that replies must wait for replicas. `gated_cores` have seen the
-    /// last.
+    /// last, so they hold their replies.
     gate_generation: u64,
     gated_cores: BTreeSet<CoreId>,
     started: Instant,
@@ -94,6 +98,7 @@ impl ReplicationSource {
         });
         let before = group_state.in_sync.elected_epoch();
         group_state.in_sync.load_topology(&view.topology, view.me, initial_offset, now_ms);
+        // The node's log files may be stale, or are not checked yet.
         group_state.in_sync.set_data_unverified(view.raft.pool_state != PoolState::Current);
         let epoch = group_state.in_sync.elected_epoch();
         if epoch != before {
@@ -171,6 +176,7 @@ impl ReplicationSource {
         let (_, config) = self.shared.config();
         let (group_state, mut is_confirmed) = (&mut self.group_state, false);
         let min_replicas = config.replica.min_replicas as usize;
+        // An earlier primary may serve for this long after it last renewed its lease.
         group_state.in_sync.extend_lease_ms(config.failover_timeout_ms() / 2);
         // A client that gets its reply without a replica must not see that replica as in sync in
         // INFO. A client that does see it gone must get NOREPLICAS, and not a withheld reply.
@@ -183,6 +189,8 @@ impl ReplicationSource {
             if let Some(epoch) = epoch.filter(|_| is_new)
                 && group_state.in_sync.is_sole_primary(now_ms)
             {
+                // The replicas have caught up and the previous primary has stopped, so cores may
+                // serve.
                 self.shared.cluster.confirm_election(epoch);
                 is_confirmed = true;
             }
@@ -202,6 +210,7 @@ impl ReplicationSource {
         }
         let is_gated = group_state.gated_cores.len() >= self.shared.replicas.cores()
             || !config.cluster.waits_for_replicas;
+        // A change of the in-sync set, which the cluster must agree on through Raft.
         let proposal = group_state.in_sync.next_proposal(end, is_gated, now_ms);
         let pending = self.shared.cluster.proposal();
         if pending.as_ref().map(|pending| pending.request_id)

@@ -17,6 +17,11 @@
 //!   it, however many elections follow.
 //!
 //! This module has no clock and no I/O. A model of these rules was checked for every interleaving.
+//!
+//! A *group* is a primary with its replicas. Its *in-sync set* is the members that have all
+//! acknowledged writes, as recorded in the topology (the cluster's nodes, slots and roles,
+//! replicated by Raft). An election is identified by its config *epoch*. A *lease* is a primary's
+//! time-limited right to serve.
 
 use std::collections::BTreeMap;
 
@@ -76,7 +81,8 @@ pub(super) struct InSyncSet {
     group: Option<(NodeId, ReplicaGroup)>,
     incarnations: BTreeMap<NodeId, u64>,
     replicas: BTreeMap<NodeId, ReplicaProgress>,
-    /// Replies already wait for this replica. It is proposed once it has caught up.
+    /// Replies already wait for this replica. It is proposed once it has caught up, which it must
+    /// by the time given, in milliseconds.
     joining: Option<(NodeId, u64)>,
     proposed_change: Option<InSyncProposal>,
     /// Everything up to this offset may have been acknowledged.
@@ -285,9 +291,9 @@ impl InSyncSet {
             && !self.awaited_replicas().any(|other| other == node)
     }
 
-    /// The change to propose to the control plane, until it is decided. `is_gated` means that no
-    /// core sends a reply before this module allows it. A restarted node proposes nothing until it
-    /// is elected, because it may have lost writes that the others have.
+    /// The change to propose to the cluster, until it is decided. `is_gated` means that no core
+    /// sends a reply before this module allows it. A restarted node proposes nothing until it is
+    /// elected, because it may have lost writes that the others have.
     pub(super) fn next_proposal(
         &mut self,
         end: u64,

@@ -6,6 +6,10 @@
 //!     │                               └────▶ no usable RDB ─▶ rejected                   ▲
 //!     └──────────────────────────── partial resync ──────────────────────────────────────┘
 //! ```
+//!
+//! Shards are *cut* when they fix the point in time of a snapshot. `SyncRequest` holds what the
+//! replica sent: its `REPLCONF` options (`handshake`) and its `PSYNC` position, which is `None` for
+//! `SYNC`.
 
 use std::{
     fs::File,
@@ -54,7 +58,7 @@ impl SyncRdb {
 }
 
 /// The unnamed file of an RDB. Closing it frees its pages and blocks, which takes long for
-/// gigabytes. A group's replies wait for this thread, so another thread closes it.
+/// gigabytes. In a cluster, replies to clients wait for this thread, so another thread closes it.
 #[derive(Debug)]
 struct SyncRdbFile {
     file: Option<File>,
@@ -121,7 +125,8 @@ pub(super) struct ReplicaLink {
     preamble: Vec<u8>,
     /// The RDB for a slot migration, whose thread reads the file directly instead of receiving it.
     local_rdb: Option<SyncRdb>,
-    /// `None` if it supports all data.
+    /// Checks that it has the modules and databases that the data needs. `None` if it supports all
+    /// data.
     pub(super) compatibility: Option<CompatibilityCheck>,
     /// The reason why it is rejected.
     rejection: String,

@@ -151,6 +151,7 @@ pub struct ReplicationSource {
     now: Instant,
     shared: Arc<SharedState>,
     wake_cores: WakeCoresFn,
+    /// Merges the cores' effects into one stream, and buffers transactions until they end.
     merger: StreamMerger,
     backlog: Backlog,
     /// The offset after the last command in the stream.
@@ -166,6 +167,7 @@ pub struct ReplicationSource {
     is_relayed: bool,
     links: Vec<ReplicaLink>,
     full_sync: FullSyncState,
+    /// Back-offs that keep replicas from causing one useless snapshot after another.
     limits: FullSyncLimits,
     /// Starts TLS when probing replicas for their modules. `None` if there is no network.
     tls_connect: Option<TlsConnectFn>,
@@ -179,7 +181,8 @@ pub struct ReplicationSource {
     /// A replica may reconnect for a partial resync.
     may_resync: bool,
     buffer: Vec<u8>,
-    /// The replicas of this node's group, in a cluster.
+    /// In a cluster: this node's replicas, and which are *in sync* (have all acknowledged writes).
+    /// Replies wait for those.
     group_state: GroupState,
     /// The slots of the next snapshot for a slot migration.
     next_snapshot_slots: SlotSet,
@@ -298,6 +301,7 @@ impl ReplicationSource {
     /// Adds a batch of a core's events to the stream.
     fn append_batch(&mut self, batch: &StreamBatch) {
         let (mut start, before) = (0, self.backlog.end());
+        // A *legacy* replica may not know expiring hash fields, so transactions are split for it.
         let has_legacy_replica =
             self.links.iter().any(|link| link.rdb_format == SyncFormats::NO_FIELD_EXPIRY);
         for (event, end) in &batch.events {
@@ -352,6 +356,7 @@ impl ReplicationSource {
             self.publish_caught_up();
         }
         self.publish_offset(batch.bytes.len());
+        // The core holds the replies of this batch until the in-sync replicas have it.
         if let Some(batch_id) = batch.batch_id {
             self.add_pending_batch(batch_id);
         }
@@ -370,7 +375,7 @@ impl ReplicationSource {
         self.shared.replicas.unqueue(bytes as u64, self.backlog.end(), self.last_command_offset);
     }
 
-    /// Publishes how many replicas are caught up, for shutdown.
+    /// Publishes how many replicas have applied all commands, for shutdown.
     fn publish_caught_up(&self) {
         let (mut count, mut caught_up) = (0, 0);
         for link in self.links.iter().filter(|link| link.can_resync()) {

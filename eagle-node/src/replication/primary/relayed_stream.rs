@@ -12,6 +12,10 @@
 //! This lets the old primary's replicas partially resync from this node. If a replica of a replica
 //! needs a full sync, the stream switches to the writes of this node's own cores, with a new
 //! replication ID.
+//!
+//! These are methods of `ReplicationSource`, the thread that keeps the backlog and serves replicas.
+//! `is_active` means that it has a stream, and `is_relayed` that the stream is its primary's. A
+//! *cut* is the point in time of a full sync's snapshot.
 
 use super::{Backlog, ReplicaLink, ReplicaState, ReplicationSource, StreamMerger};
 use crate::{
@@ -49,15 +53,18 @@ impl ReplicationSource {
                 let _ = reply_to.send(self.link_of(client).and_then(ReplicaLink::take_rdb_file));
             }
         }
+        // 0: no bytes queued by the cores were consumed.
         self.publish_offset(0);
         self.publish_info();
     }
 
     /// The addresses of the replicas that have acknowledged all writes, and could be promoted.
     fn synced_replicas(&self) -> Vec<(String, u16)> {
+        // No transaction is half propagated, and no change was dropped from a full queue.
         let is_complete =
             self.merger.buffered_bytes() == 0 && !self.shared.replicas.has_overflowed();
         let is_synced = |link: &&ReplicaLink| {
+            // `false`: applied is enough, it need not be synced to disk.
             is_complete && link.can_resync() && link.has_acked(self.last_command_offset, false)
         };
         let address =

@@ -2,8 +2,8 @@
 //!
 //! After a clean restart a node can do a partial resync if the backlog has everything written
 //! meanwhile. Under load that is far more than the default `repl-backlog-size`. So a cluster node's
-//! backlog grows while a member of its group is out of sync, and shrinks when all are back.
-//! Replicas do the same, because one of them may be the primary by then.
+//! backlog grows while a member of its group (a primary with its replicas) is out of sync, and
+//! shrinks when all are back. Replicas do the same, because one of them may be the primary by then.
 
 use super::{ReplicaState, ReplicationSource};
 use crate::config::Config;
@@ -35,6 +35,7 @@ impl ReplicationSource {
         let members = self.links.iter().filter(|link| {
             link.sync_request.handshake.node.is_some() && matches!(link.state, ReplicaState::Online)
         });
+        // Index 0 is the applied offset, and 1 the offset synced to disk.
         let first = members.filter_map(|link| link.acked_offsets[0]).min()?;
         Some(first.max(self.backlog.end().saturating_sub(self.extended_limit_bytes(config))))
     }

@@ -20,7 +20,7 @@ const MAGIC: &str = "eagledb 1";
 /// The data's position in the replication stream, and the backlog before it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SavedBacklog {
-    /// The position of the data.
+    /// The position of the data: its replication ID, offsets and selected database.
     pub position: ReplPosition,
     /// The previous replication ID, and the offset at which it ended.
     pub previous_id: Option<(Arc<str>, u64)>,
@@ -62,6 +62,7 @@ impl SavedBacklog {
 impl ReplicationSource {
     /// The state to save, if the stream matches the data.
     pub(super) fn save_backlog(&mut self) -> Option<SavedBacklog> {
+        // No transaction is half propagated, and no change was dropped from a full queue.
         let is_complete =
             self.merger.buffered_bytes() == 0 && !self.shared.replicas.take_overflow();
         if !self.is_active || !is_complete {
@@ -83,12 +84,14 @@ impl ReplicationSource {
         self.shared.replication_id.set(&ReplicationId { id: position.id, previous: previous_id });
         self.backlog = Backlog::starting_at(start);
         self.backlog.append(&bytes);
+        // Starts as a replica's stream, which is relayed from a primary and not fed by the cores.
         (self.is_active, self.is_relayed) = (true, true);
         (self.last_command_offset, self.last_write_offset, self.selected_db) =
             (position.last_write, position.last_write, position.db);
         if self.shared.config().1.replica.primary.is_empty() {
             self.become_primary();
         }
+        // 0: no bytes queued by the cores were consumed.
         self.publish_offset(0);
         self.publish_info();
     }

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use super::link::ReplicaLink;
 use crate::shared::replication::acks::AckCounter;
 
-/// The pending requests.
+/// The pending requests. An `AckCounter` is shared with the core of the waiting client, and knows
+/// how many replicas that needs.
 #[derive(Debug, Default)]
 pub(super) struct WaitRequests {
     /// Each request, with the offset after its client's writes.

@@ -9,6 +9,10 @@
 //! A transaction is sent to the cores only when it is complete, so the data never reflects a
 //! partial one and always has a single offset in the stream. A transaction that the primary has
 //! split for older replicas ([`SPLIT_MULTI_BEGIN`]) is reassembled.
+//!
+//! The pipeline is an in-process client connection to core 0, which routes the commands as for any
+//! client. `relay` sends a `BacklogMessage` to the thread that keeps this node's backlog and serves
+//! its replicas.
 
 use std::{collections::VecDeque, ops::Range, sync::Arc};
 
@@ -44,7 +48,8 @@ struct PartialTransaction {
 
 /// The primary's stream, and how much of it has been applied.
 pub(super) struct PrimaryStream {
-    /// The position after the complete commands and transactions received.
+    /// The position after the complete commands and transactions received. Only PINGs and Pub/Sub
+    /// messages lie between its `last_write` and its `end`.
     position: ReplPosition,
     /// Applies the commands, and remembers the selected database.
     pipeline: CommandPipeline,
@@ -67,7 +72,7 @@ pub(super) struct PrimaryStream {
 
 impl PrimaryStream {
     /// Opens the stream at the local data's position. With persistence, everything before `synced`
-    /// is synced to disk.
+    /// is synced to disk. With `skips_unknown`, commands that this node lacks are skipped.
     pub(super) fn open(
         position: ReplPosition,
         listeners: &LoopbackListeners,

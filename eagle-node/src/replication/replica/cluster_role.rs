@@ -1,8 +1,12 @@
-//! The node's role: the topology decides whether it is a primary, or which primary it replicates.
+//! The node's role: the topology (the cluster's nodes, slots and roles, replicated by Raft) decides
+//! whether it is a primary, or which primary it replicates.
 //!
 //! ```text
 //!   topology ─▶ role ─ changed? ─▶ the caller deletes another group's keys, and replicates
 //! ```
+//!
+//! A *group* is a primary with its replicas. A group's `primary_epoch` is the config epoch at which
+//! its primary was elected, so it identifies that election.
 
 use std::convert::Infallible;
 
@@ -57,8 +61,8 @@ impl RoleTracker {
     /// The state at startup. Another node of the group may have become the primary meanwhile, so
     /// the node neither serves, replicates nor changes data until its topology is current.
     ///
-    /// A replica holds a copy of a group's data. If it `has_left` that group or replicates another
-    /// one, that data must still be deleted.
+    /// A replica holds a copy of a group's data. If it `has_left` that group (`synced_group`) or
+    /// replicates another one, that data must still be deleted.
     pub fn at_start(shared: &SharedState, synced_group: Option<GroupId>, has_left: bool) -> Self {
         let Some(view) = shared.cluster.view() else { return Self::default() };
         let mut last_role = GroupRole::from_view(&view, &shared.config().1);

@@ -17,6 +17,7 @@ pub(crate) enum LinkError {
     Connection(ConnectionError),
     /// A client closed the link with `CLIENT KILL`.
     Killed,
+    /// The primary sent this reply to `PSYNC`.
     SyncRejected {
         reply: String,
     },
@@ -39,7 +40,7 @@ pub(crate) enum LinkError {
     },
     /// The RDB was not loaded.
     Import(ImportError),
-    /// The thread that buffers the stream has failed.
+    /// The thread that buffers the stream on disk during a full sync has failed.
     SpoolLost,
     InvalidStream(InvalidRequest),
     /// A command was not applied here.

@@ -11,6 +11,9 @@
 //! writes at once. If the reply to `PSYNC` is lost, the target may be a primary: the link retries,
 //! and only the operator can abort.
 //!
+//! `RoleSwitcher` is the thread that makes all role changes. Its `relay` sends a `BacklogMessage`
+//! to the thread that keeps this node's backlog and serves its replicas.
+//!
 //! From: `failoverCommand` and `updateFailoverStatus` of Redis 7.2.
 
 use std::time::{Duration, Instant};
@@ -105,7 +108,8 @@ impl RoleSwitcher {
     }
 
     fn wait_for_sync(&mut self, failover: &mut ActiveFailover) {
-        // Cores that still count as paused from the last failover may be executing writes.
+        // Cores that still count as paused from the last failover may be executing writes, so the
+        // pause starts only once none counts.
         if !failover.is_pausing && !self.pause.has_paused(1) {
             failover.is_pausing = true;
             self.pause_writes(true);
@@ -165,6 +169,7 @@ impl RoleSwitcher {
 
     /// Makes this server a primary, and waits until each core knows that.
     fn promote_on_all_cores(&mut self) -> Result<(), Box<dyn std::error::Error>> {
+        // The empty address means no primary. The loader has an in-process connection to each core.
         self.replicate_from("")?;
         Ok(ShardedLoader::open(&self.listeners, false)?.ping_all_cores()?)
     }

@@ -1,7 +1,8 @@
 //! Tracks how much of the primary's stream is synced to disk here (`REPLCONF ACK ... FACK`). The
 //! primary's clients wait for that with `WAITAOF`.
 //!
-//! A separate pipeline queries the cores, so no command of the stream waits for a sync.
+//! A separate pipeline (an in-process client connection) sends `WAITAOF` to the cores, so no
+//! command of the stream waits for a sync.
 
 use std::time::{Duration, Instant};
 
@@ -14,7 +15,7 @@ use crate::{
 };
 use eagle_resp::encode;
 
-/// The sync interval, unless every commit is synced.
+/// The sync interval, unless every write is synced (`SyncMode::Always`).
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The synced offset, as reported by the cores.
@@ -36,6 +37,7 @@ impl FsyncTracker {
         listeners: &LoopbackListeners,
         synced_offset: u64,
     ) -> Result<Self, PipelineError> {
+        // To core 0. `false`: unknown commands are not skipped.
         let pipeline = CommandPipeline::open(listeners, 0, false)?;
         Ok(Self {
             pipeline,

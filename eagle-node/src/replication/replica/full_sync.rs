@@ -4,6 +4,9 @@
 //! ```text
 //!  $1234    that many bytes       $EOF:<40 bytes>    up to the same 40 bytes
 //! ```
+//!
+//! A `ShardedLoader` sends commands over an in-process client connection to each core. Its flag
+//! says whether unknown commands are skipped.
 
 use std::{fs::File, io::Write, path::Path};
 
@@ -32,7 +35,7 @@ pub(super) fn full_sync(
     let (config, shared) = (link.shared.config().1, link.shared.clone());
     tracing::info!("Copying the data of {}", link.primary);
     let (file, bytes) = receive(link, connection, &config.dir)?;
-    // Nothing has been applied yet.
+    // Nothing has been applied yet, so it acknowledges offset 0.
     let spool = StreamSpool::start(connection, &shared, (0, offset))?;
     let (databases, skips_unknown) = (config.databases, config.import.skips_unknown);
     let verifier = RdbVerifier { databases, skips_unknown };
@@ -43,6 +46,7 @@ pub(super) fn full_sync(
     let dir = Path::new(&config.dir);
     let text = format!("{FULL_SYNC_MARKER}{}", link.primary);
     if has_persistence {
+        // A start that finds this marker file treats the stored data as incomplete.
         write_import_marker(dir, &text)?;
     }
     shared.loading.begin_import(bytes, unix_ms());
@@ -176,8 +180,10 @@ impl RdbItemSink for RdbVerifier {
                 return Err(LinkError::MissingDatabase { number });
             }
             RdbItem::Module(name) => format!("module {name}"),
+            // Search indexes that EagleDB cannot create.
             RdbItem::Search(found) if !found.refused.is_empty() => found.refused.join(", "),
             RdbItem::Key(key) => match key.value {
+                // A large value is parsed as a series of commands, which are discarded here.
                 KeyContent::Large => return snapshot.emit_commands(&mut |_| Ok(())),
                 KeyContent::Unsupported(type_name) => type_name,
                 KeyContent::Payload(_) | KeyContent::Empty => return Ok(()),

@@ -1,5 +1,5 @@
-//! The file `eagle.group`, in which a cluster replica records the group whose data it holds. If it
-//! is no longer in that group at startup, the data is deleted.
+//! The file `eagle.group`, in which a cluster replica records the group (a primary with its
+//! replicas) whose data it holds. If it is no longer in that group at startup, the data is deleted.
 
 use std::{fs, io, path::Path};
 

@@ -5,8 +5,10 @@
 //!                                            └─ +CONTINUE ────────────────┘
 //! ```
 //!
-//! The link is a thread. It sends each command to the core that owns its keys, as a client would,
-//! over in-process connections (`LoopbackListeners`) that a `ShardedLoader` pipelines.
+//! The link is a thread. It applies commands as a client would, over in-process connections
+//! (`LoopbackListeners`): the stream over one, and a snapshot over one to each core
+//! (`ShardedLoader`). `relay` sends a `BacklogMessage` to the thread that keeps this node's backlog
+//! and serves its replicas.
 //!
 //! A full sync costs the primary a snapshot, so the link backs off exponentially after a failed
 //! full sync, and after a command that could not be applied.
@@ -94,6 +96,7 @@ pub(super) struct PrimaryLink {
     pub(super) socket: OpenSocket,
     /// The replication stream that the local data belongs to. `None` if a full sync is needed.
     stream: Option<PrimaryStream>,
+    /// During `FAILOVER`: whether the new primary must still be asked to promote itself.
     promotion: TargetPromotionState,
     /// The kind of failure that the end of the current connection would count as.
     failure: Option<SyncFailure>,
@@ -133,7 +136,7 @@ impl PrimaryLink {
         }
     }
 
-    /// Whether the primary is that of this node's cluster group, and so waits for acknowledgements.
+    /// Whether the primary is that of this cluster node, and so waits for acknowledgements.
     fn is_cluster_member(&self) -> bool {
         self.shared.cluster.view().is_some()
     }
@@ -228,6 +231,7 @@ impl PrimaryLink {
     /// Determines the replication ID and offset of the local data, after client writes from before
     /// the demotion have finished.
     fn restore_position(&mut self) -> Result<(), PipelineError> {
+        // `false`: unknown commands are not skipped.
         let mut loader = ShardedLoader::open(&self.listeners, false)?;
         loader.ping_all_cores()?;
         loader.wait_for_earlier_writes()?;
@@ -249,6 +253,7 @@ impl PrimaryLink {
         let options = (config.import.skips_unknown, synced);
         let mut stream =
             PrimaryStream::open(position, &self.listeners, options, self.relay.clone())?;
+        // In a cluster, the primary's replies wait for this replica's acknowledgements.
         stream.is_synchronous = self.is_cluster_member();
         Ok(stream)
     }
@@ -329,7 +334,8 @@ impl PrimaryLink {
         if let Some(stream) = &self.stream {
             let info = connection.request_info("replication")?;
             id = stream.replication_id();
-            // The target's history will branch at its current offset. It may lack the last PINGs.
+            // The failover target's history will branch at its current offset. It may lack the last
+            // PINGs.
             let target_offset = (before != TargetPromotionState::NotNeeded)
                 .then(|| info.number("slave_repl_offset").unwrap_or(0));
             at = stream.resume_offset(branch_offset(&info, &id).or(target_offset));
@@ -380,6 +386,7 @@ impl PrimaryLink {
         loop {
             let (mut file, bytes) = spool.finish()?;
             let applied = self.applied_offset();
+            // The new spool acknowledges `applied`, and also reports its progress from there.
             let next = if bytes > LAST_SPOOL_BYTES {
                 Some(StreamSpool::start(connection, &self.shared, (applied, applied))?)
             } else {

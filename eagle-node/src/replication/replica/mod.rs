@@ -14,6 +14,10 @@
 //! - After a change of primary, the replica tries a partial resync from the same offset
 //!   ([`relay`]).
 //!
+//! In a cluster, a *group* is a primary with its replicas. `LoopbackListeners` opens in-process
+//! client connections to this node's own cores, through which commands are applied. `relay` sends a
+//! `BacklogMessage` to the thread that keeps this node's backlog and serves its replicas.
+//!
 //! From: `replication.c` of Redis 7.2.
 
 mod apply;

@@ -54,7 +54,8 @@ pub enum BacklogMessage {
     SyncedReplicas(Sender<Vec<(String, u16)>>),
     /// Asks the replicas to acknowledge their offsets now.
     RequestAcks,
-    /// Responds with the snapshot file that was written for this client.
+    /// Responds with the snapshot file that was written for the client with this ID. A slot
+    /// migration reads it directly.
     SnapshotFile(u64, Sender<Option<File>>),
 }
 

@@ -9,6 +9,11 @@
 //! ```
 //!
 //! So every client write is in the stream, after everything that the old primary sent.
+//!
+//! `relay` sends a `BacklogMessage` to the thread that keeps this node's backlog and serves its
+//! replicas. A `ShardedLoader` is an in-process client connection to each core. In a cluster, a
+//! *group* is a primary with its replicas, and its *in-sync set* is the members for which writes
+//! wait.
 
 use std::{
     convert::Infallible,
@@ -173,6 +178,7 @@ impl RoleSwitcher {
     /// Ends the link and deletes all data.
     fn delete_all_data(&mut self) {
         self.end_link();
+        // Discards the backlog, which no longer matches the data.
         (self.relay)(BacklogMessage::Invalidate);
         self.shared.primary_link.mark_no_data();
         while self.shared.loading.is_loading() && !self.listeners.is_closed() {
@@ -180,7 +186,7 @@ impl RoleSwitcher {
         }
         let config = self.shared.config().1;
         let (has_persistence, dir) = (config.pool != PoolMode::None, Path::new(&config.dir));
-        // After a crash the next start deletes the rest.
+        // After a crash the next start finds this marker file, and deletes the rest.
         let marked = if has_persistence {
             write_import_marker(dir, &format!("{FULL_SYNC_MARKER}another group"))
         } else {

@@ -86,6 +86,7 @@ fn read(config: &Config) -> io::Result<Option<SavedRole>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         text => serde_json::from_slice(&text?)?,
     };
+    // `PoolMode::None` means no persistence.
     Ok((config.pool != PoolMode::None || saved.port == config.port).then_some(saved))
 }
 
@@ -110,6 +111,7 @@ pub(crate) fn save_role(shared: &SharedState) {
 
 fn write(config: &Config) -> io::Result<()> {
     let (replica, path) = (&config.replica, path_in(config));
+    // `pending_primary` is a change of role that is requested and not yet in effect.
     let replicaof = replica.pending_primary.as_ref().unwrap_or(&replica.primary).clone();
     if replicaof == replica.configured_primary {
         return if matches!(read(config), Ok(None)) { Ok(()) } else { remove(&path) };

@@ -24,7 +24,7 @@ use eagle_resp::encode;
 /// How often an acknowledgement is sent to the primary.
 const ACK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A thread that reads the link into a file.
+/// A thread that reads the link to the primary into a file, the *spool*.
 pub(super) struct StreamSpool {
     thread: Option<JoinHandle<io::Result<(File, u64)>>>,
     stop_flag: Arc<AtomicBool>,

@@ -6,6 +6,9 @@
 //!  target   incoming migrations: receiving ─▶ ready: nothing removes the keys until that is decided
 //!                                         └─▶ flushed: a client has removed some of them
 //! ```
+//!
+//! A *group* is a primary with its replicas. `RcuCell` is a read-copy-update cell, and
+//! `ClusterView` is the cluster's topology as this node knows it.
 
 pub mod key_moves;
 pub mod keys;
@@ -30,7 +33,8 @@ use crate::{
 /// The number of finished migrations that are still listed.
 const FINISHED_LOG_MAX: usize = 1000;
 
-/// A migration of slots from another node to this one.
+/// A migration of slots from another node to this one. A failed migration is retried as a new
+/// *attempt*.
 #[derive(Debug)]
 pub struct IncomingMigration {
     /// The migration's ID.
@@ -206,7 +210,7 @@ impl SlotMigrations {
         let _: Result<(), Infallible> = self.statuses.update(changed);
     }
 
-    /// Brings the log up to date with the topology.
+    /// Brings the list of statuses (the *log*) up to date with the topology.
     pub fn sync_with_topology(&self, view: &ClusterView, unix_ms: u64) {
         let is_outdated = |log: &[MigrationStatus]| {
             let is_logged = |id| log.iter().any(|status_entry| status_entry.id == id);

@@ -1,5 +1,9 @@
 //! The node's view of its cluster. The control plane (the thread that runs Raft) publishes it, and
 //! cores, commands and metrics read it.
+//!
+//! A *group* is a primary with its replicas. The *in-sync* members of a group are those that have
+//! all acknowledged writes. A primary serves only while it has a *lease*, a time-limited grant from
+//! the Raft leader. An election is identified by its config *epoch*.
 
 pub mod migration;
 pub mod pool_positions;

@@ -8,7 +8,8 @@ use eagle_pmem::{LogTail, RecoveredTail};
 
 use crate::origin::CoreId;
 
-/// The position that a core publishes for its pool.
+/// The position that a core publishes for its pool. A `LogTail` identifies the last record up to
+/// some point.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PoolPosition {
     /// Where the log ended at startup.

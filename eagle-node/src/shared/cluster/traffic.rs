@@ -2,8 +2,8 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The maximum bytes queued for the cluster thread, or for a node that does not read. Redis
-/// disconnects a pub/sub client at half of that.
+/// The maximum bytes queued for the cluster thread (which does the I/O between nodes), or for a
+/// node that does not read. Redis disconnects a pub/sub client at half of that.
 pub const QUEUED_BYTES_MAX: u64 = 64 << 20;
 
 /// The kind of a message between nodes. The discriminants are part of the wire format.

@@ -13,8 +13,8 @@ use crate::{origin::PeerAddr, shared::published::RcuCell};
 #[derive(Debug)]
 pub struct PrimaryLinkState {
     is_up: AtomicBool,
-    /// When the link retries after a divergence or a failed full sync, in Unix milliseconds; 0 if
-    /// it is not backing off.
+    /// When the link retries after a *divergence* (a replicated command that could not be applied)
+    /// or a failed full sync, in Unix milliseconds; 0 if it is not backing off.
     retry_unix_ms: AtomicU64,
     /// Clients have changed data here since the full sync.
     has_local_writes: AtomicBool,

@@ -5,6 +5,10 @@
 //!  a replica needs a full sync ─▶ it is requested ─▶ core 0 starts a snapshot ─▶ its number is published
 //!  each core cuts for that number ─▶ from then on it propagates its changes
 //! ```
+//!
+//! A snapshot's *cut* is the point in time that each shard fixes for it. In a cluster, a *group* is
+//! a primary with its replicas, and replies wait until its *in-sync* replicas (those that have all
+//! acknowledged writes) have the write.
 
 use std::sync::{
     Arc,
@@ -81,6 +85,7 @@ pub struct StreamStatus {
 /// The replica state that all threads share.
 #[derive(Debug)]
 pub struct ReplicaRegistry {
+    /// Cores send their changes to the replication thread.
     is_streaming: AtomicBool,
     /// Cores propagate their changes without waiting for a snapshot's *cut* (its point in time).
     streams_without_cut: AtomicBool,
@@ -97,6 +102,7 @@ pub struct ReplicaRegistry {
     last_command_offset: AtomicU64,
     /// How often waiting clients have got enough acknowledgements.
     satisfied_waits: AtomicU64,
+    /// Changes were lost, so replicas need a full sync.
     has_overflowed: AtomicBool,
     /// A full sync was refused recently and this was logged, so further ones are not.
     pub has_logged_refusal: AtomicBool,
@@ -106,9 +112,10 @@ pub struct ReplicaRegistry {
     /// stream.
     acking_replicas: AtomicUsize,
     caught_up_count: AtomicUsize,
-    /// The generation in which cores started to hold replies back for replicas; 0 if they do not.
+    /// A new number each time that cores are told to hold replies back for replicas; 0 if they need
+    /// not. Cores echo it, to confirm that they have seen it.
     generation: AtomicU64,
-    /// For each core, the last replication batch that all in-sync replicas have.
+    /// For each core, the last of its numbered batches of writes that all in-sync replicas have.
     acked_batch: Box<[AtomicU64]>,
     in_sync_count: AtomicUsize,
     list: RcuCell<Arc<(StreamStatus, Vec<ReplicaStatus>)>>,
@@ -218,8 +225,8 @@ impl ReplicaRegistry {
         self.streams_without_cut.load(Ordering::Acquire)
     }
 
-    /// Makes cores propagate their changes from their next turn on, or only after the next cut.
-    /// Data that does not change meanwhile needs no full sync.
+    /// Makes cores propagate their changes from their next event loop turn on, or only after the
+    /// next cut. Data that does not change meanwhile needs no full sync.
     pub fn set_streams_without_cut(&self, without_cut: bool) {
         self.streams_without_cut.store(without_cut, Ordering::Release);
         if without_cut {

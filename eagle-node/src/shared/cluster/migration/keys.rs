@@ -7,6 +7,9 @@
 //!
 //! The `RESTORE` of an interrupted `MIGRATE` may also arrive late, and overwrite newer writes. So
 //! the source sends its *generation* on each connection, and the target refuses older connections.
+//!
+//! A *group* is a primary with its replicas. A group's `primary_epoch` is the config epoch at which
+//! its primary was elected, so it identifies that election.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -124,7 +127,8 @@ impl KeyMigrations {
     }
 
     /// Registers a source's connection. Its connections of other generations are refused from now
-    /// on.
+    /// on. `generation` is an opaque value that differs after each interruption or restart of the
+    /// source.
     pub fn admit_source(
         &self,
         node: NodeId,
