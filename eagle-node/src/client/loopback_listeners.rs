@@ -86,6 +86,8 @@ impl LoopbackListeners {
 
 impl std::fmt::Debug for LoopbackListeners {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.debug_struct("Doors").field("cores", &self.cores.len()).finish_non_exhaustive()
+        out.debug_struct("LoopbackListeners")
+            .field("cores", &self.cores.len())
+            .finish_non_exhaustive()
     }
 }

@@ -36,7 +36,8 @@ fn time(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 /// sees the connection close.
 ///
 /// As in Redis, a snapshot is taken first with SAVE, or if save points are configured and NOSAVE is
-/// not given. The node then waits for its replicas, unless `NOW` is given.
+/// not given. The node then waits for its replicas, unless `NOW` is given. With `FORCE` it
+/// exits even if the snapshot fails.
 fn shutdown(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     let (mut save, mut no_save, mut force, mut abort) = (false, false, false, false);
     let mut mode = ShutdownMode::Orderly;
@@ -64,12 +65,13 @@ fn shutdown(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Er
     if !no_save && core.has_busy_scripts() {
         return Err(core.busy_script_error());
     }
-    if save && core.has_storage_failed() {
+    if save && !force && core.has_storage_failed() {
         return Err(Error::Message("ERR Errors trying to SHUTDOWN. Check logs."));
     }
-    if save || !no_save && !core.config().save.is_empty() {
+    let wants_snapshot = save || !no_save && !core.config().save.is_empty();
+    if wants_snapshot && !(force && core.has_storage_failed()) {
         // All shards take a snapshot, and then the node shuts down.
-        return Ok(StartOutcome::Snapshot(AfterSnapshot::ShutDown(mode)));
+        return Ok(StartOutcome::Snapshot(AfterSnapshot::ShutDown { mode, is_forced: force }));
     }
     // All acknowledged writes are in the log files, which are always synced on shutdown.
     tracing::warn!("ending: a client asked for SHUTDOWN");

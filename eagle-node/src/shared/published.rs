@@ -89,7 +89,7 @@ impl<T> Drop for RcuCell<T> {
 
 impl<T: fmt::Debug + Send + Sync + 'static> fmt::Debug for RcuCell<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Published").field(&*self.load()).finish()
+        f.debug_tuple("RcuCell").field(&*self.load()).finish()
     }
 }
 

@@ -178,7 +178,7 @@ pub struct FrozenShard(Shard);
 
 impl std::fmt::Debug for FrozenShard {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Frozen").finish_non_exhaustive()
+        f.debug_struct("FrozenShard").finish_non_exhaustive()
     }
 }
 

@@ -328,3 +328,15 @@ fn nothing_changes_between_a_write_pause_and_shutdown() {
         });
     }
 }
+
+#[test]
+fn only_force_exits_when_the_final_snapshot_fails() {
+    // A file is in the place of the directory for snapshots.
+    let mut server = ServerProcess::eagledb(&["--shards", "2"]);
+    std::fs::write(server.dir().join("snapshots"), "").expect("a file");
+    let mut client = RawClient::connect(server.address());
+    let refused = RespValue::Error(b"ERR Errors trying to SHUTDOWN. Check logs.".to_vec());
+    assert_eq!(client.call(&["SHUTDOWN", "SAVE"]), refused);
+    client.send(&[b"SHUTDOWN", b"SAVE", b"FORCE"]);
+    assert!(server.wait(Duration::from_secs(60)).expect("it exits").success(), "{}", server.log());
+}

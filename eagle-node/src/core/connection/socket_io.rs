@@ -58,7 +58,7 @@ pub(crate) struct DirectSender<'a> {
 
 impl std::fmt::Debug for DirectSender<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Sending").field("conn", &self.conn).finish_non_exhaustive()
+        f.debug_struct("DirectSender").field("conn", &self.conn).finish_non_exhaustive()
     }
 }
 

@@ -69,8 +69,8 @@ pub enum AfterSnapshot {
     NoAction,
     /// Reply to the client.
     Reply,
-    /// Shut the node down in this mode.
-    ShutDown(ShutdownMode),
+    /// Shut the node down in this mode. With `is_forced`, also if the snapshot fails.
+    ShutDown { mode: ShutdownMode, is_forced: bool },
 }
 
 /// A snapshot that a command takes.
@@ -94,7 +94,7 @@ impl Core {
             return self.reject_command(session, row, self.busy_script_error());
         }
         let (snapshots, is_final) =
-            (&self.shared.snapshots, matches!(after, AfterSnapshot::ShutDown(_)));
+            (&self.shared.snapshots, matches!(after, AfterSnapshot::ShutDown { .. }));
         if is_final && self.shard.config().is_memory_only {
             snapshots.pause_writes(self.pause_holder_id(session.conn));
         }
@@ -151,7 +151,7 @@ impl Core {
             let Some(number) = is_due.then(|| snapshots.begin(now.unix.0)).flatten() else {
                 return;
             };
-            let after = AfterSnapshot::ShutDown(ShutdownMode::Orderly);
+            let after = AfterSnapshot::ShutDown { mode: ShutdownMode::Orderly, is_forced: false };
             let is_final = snapshots.take_final();
             if is_final {
                 snapshots.begin_final();
@@ -283,8 +283,12 @@ impl Core {
         let mut reply = Vec::new();
         let mut writer = Reply::new(&mut reply, fan_out.meta.protocol);
         match (is_saved, after) {
-            (true, AfterSnapshot::ShutDown(mode)) => {
-                tracing::warn!("shutting down: the final snapshot is on disk");
+            (_, AfterSnapshot::ShutDown { mode, is_forced }) if is_saved || is_forced => {
+                if is_saved {
+                    tracing::warn!("shutting down: the final snapshot is on disk");
+                } else {
+                    tracing::warn!("Error trying to save the DB. Exit anyway.");
+                }
                 if self.shared.snapshots.pause_holder().is_some() {
                     // Writes stay paused, whether or not the client waits for the shutdown.
                     self.shared.snapshots.pause_writes(SnapshotState::NODE_HOLDER);
@@ -293,7 +297,7 @@ impl Core {
                 self.begin_shutdown(mode);
             }
             (true, _) => writer.ok(),
-            (false, AfterSnapshot::ShutDown(_)) => {
+            (false, AfterSnapshot::ShutDown { .. }) => {
                 tracing::warn!("Error trying to save the DB, can't exit.");
                 let holder = match fan_out.conn {
                     NO_CLIENT => SnapshotState::NODE_HOLDER,

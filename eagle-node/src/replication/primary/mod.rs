@@ -191,7 +191,9 @@ pub struct ReplicationSource {
 impl std::fmt::Debug for ReplicationSource {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let group_state = &self.group_state;
-        out.debug_struct("Replicas").field("members", group_state).finish_non_exhaustive()
+        out.debug_struct("ReplicationSource")
+            .field("group_state", group_state)
+            .finish_non_exhaustive()
     }
 }
 

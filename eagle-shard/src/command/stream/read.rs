@@ -148,6 +148,12 @@ pub(super) struct XreadRequest<'a> {
     pub(super) keys: Range<usize>,
 }
 
+/// Parses the value of `MAXCOUNT` or `MAXSIZE`.
+fn parse_limit(text: &[u8]) -> Result<usize, Error> {
+    let number = number::parse_i64(text).and_then(|number| usize::try_from(number).ok());
+    number.filter(|number| *number > 0).ok_or(BAD_LIMIT)
+}
+
 impl<'a> XreadRequest<'a> {
     /// Parses either `XREADGROUP` or `XREAD`.
     pub(super) fn parse_either(args: Args<'a>) -> Result<Self, Error> {
@@ -159,10 +165,6 @@ impl<'a> XreadRequest<'a> {
         let (mut count, mut block, mut group_and_consumer, mut no_ack) = (0, None, None, false);
         let (mut claim_idle_ms, mut budget) = (None, ReplyBudget::UNLIMITED);
         let mut budget_args = [None; 2];
-        let positive = |text: &[u8]| {
-            let number = number::parse_i64(text).and_then(|number| usize::try_from(number).ok());
-            number.filter(|number| *number > 0).ok_or(BAD_LIMIT)
-        };
         while let Some(option) = args.get(at) {
             at += match (args.get(at + 1), args.get(at + 2)) {
                 (Some(ms), _) if is_keyword(option, "BLOCK") => {
@@ -175,11 +177,11 @@ impl<'a> XreadRequest<'a> {
                     2
                 }
                 (Some(text), _) if is_keyword(option, "MAXCOUNT") => {
-                    (budget.entries, budget_args[0]) = (positive(text)?, Some(at + 1));
+                    (budget.entries, budget_args[0]) = (parse_limit(text)?, Some(at + 1));
                     2
                 }
                 (Some(text), _) if is_keyword(option, "MAXSIZE") => {
-                    (budget.bytes, budget_args[1]) = (positive(text)?, Some(at + 1));
+                    (budget.bytes, budget_args[1]) = (parse_limit(text)?, Some(at + 1));
                     2
                 }
                 (Some(_), _) if is_keyword(option, "CLAIM") && !has_group => {
