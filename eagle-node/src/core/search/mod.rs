@@ -17,6 +17,8 @@ pub(super) mod consistency;
 pub(super) mod drop_index;
 mod memory;
 mod remote;
+#[cfg(test)]
+mod tests;
 
 use std::sync::{Arc, OnceLock};
 
