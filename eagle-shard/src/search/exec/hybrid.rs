@@ -73,6 +73,11 @@ impl HybridSearch {
         };
         let mut options = HybridOptions::parse(&mut arguments, catalog.search_settings())?;
         let has_load = options.aggregate.loads_all || !options.aggregate.load_fields.is_empty();
+        let scores = [text.score_name, vector.score_name, options.score_name, Some(SCORE_PROPERTY)];
+        let scores = scores.into_iter().flatten().map(<[u8]>::to_vec).collect();
+        // Only the check of the stages applies: the rows do not come from an aggregation.
+        let rows_max = catalog.search_settings().aggregate_results_max();
+        options.aggregate.clone().resolve(definition, scores, rows_max)?;
         options.aggregate.load_referenced_fields();
         let loaded = &options.aggregate.load_fields;
         let names_of = |property: &[u8], default: Option<&[u8]>| -> Vec<Vec<u8>> {

@@ -258,6 +258,7 @@ fn hybrid_search_obeys_its_options() {
         ("COMBINE RRF 2 WINDOW 0", "Invalid value for WINDOW"),
         ("DIALECT 1", "DIALECT 1 is not supported"),
         ("WITHCURSOR", "Unknown argument"),
+        ("SORTBY 1 @nosuch", "nosuch"),
     ] {
         let reply = fixture.run(&format!("FT.HYBRID i SEARCH straw VSIM @v aa {options}"));
         assert!(reply.starts_with("-ERR") && reply.contains(error), "{options}: {reply}");
