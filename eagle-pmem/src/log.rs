@@ -56,7 +56,7 @@ pub use recover::{
 pub use scrub::{ScrubCursor, ScrubResult};
 pub(crate) use sequence_mark::SequenceMark;
 pub use state::{LogState, StaleExtents};
-pub use tail::{LogTail, RecoveredTail};
+pub use tail::{LogMark, LogTail, RecoveredTail};
 pub use transaction::mark_bytes_max;
 
 use crate::checksum::{ExtentSeed, RecordHasher};

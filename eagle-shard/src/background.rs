@@ -2,10 +2,10 @@
 //!
 //! In this order, until the budget is spent: count flushed records as dead; remove expired keys;
 //! continue a checkpoint; near the memory limit, free space ahead of writers; compact dead space
-//! down to its bound (and, beyond the budget, in step with appends); build search indexes, link
-//! vectors and free dropped indexes; age the keys' LRU/LFU access stamps; return the memory of free
-//! extents to the OS (all of it when the shard is idle). A slice of 100 records takes about 10 to
-//! 50 us.
+//! down to its bound (and, beyond the budget, in step with appends); save and build search
+//! indexes, link vectors and free dropped indexes; age the keys' LRU/LFU access stamps; return the
+//! memory of free extents to the OS (all of it when the shard is idle). A slice of 100 records
+//! takes about 10 to 50 us.
 //!
 //! A shard's data are *records* in an append-only log, which is allocated in fixed-size *extents*.
 //! A record is *dead* once it is replaced or deleted, and compaction reclaims its space. A
@@ -88,6 +88,7 @@ impl Shard {
             self.shrink_empty_shard();
             self.log.start_memory_purge();
         }
+        left = left.saturating_sub(self.continue_index_save(left));
         left = left.saturating_sub(self.build_indexes(left));
         left = left.saturating_sub(self.insert_pending_vectors(left));
         left = left.saturating_sub(self.free_dropped_indexes(left));
@@ -100,7 +101,8 @@ impl Shard {
             || has_more
             || is_behind
             || self.checkpoint_has_more()
-            || self.is_building_indexes() && self.replay.is_none()
+            || self.index_save_has_more()
+            || self.has_build_work() && self.replay.is_none()
             || self.has_graph_work()
             || self.has_dropped_indexes();
         WorkProgress { records: budget.records - left, has_more_work }

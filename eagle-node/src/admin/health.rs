@@ -42,6 +42,7 @@ pub(super) fn health(view: Option<&AdminView>) -> Value {
         }
         if let Some(total) = view.total_metrics() {
             append(&mut health, data_json(view, &total));
+            append(&mut health, indexes_json(view, &total));
         }
     }
     health
@@ -51,6 +52,25 @@ fn append(to: &mut Value, from: Value) {
     if let (Value::Object(to), Value::Object(from)) = (to, from) {
         to.extend(from);
     }
+}
+
+fn indexes_json(view: &AdminView, total: &StatsSnapshot) -> Value {
+    let index = |index: &eagle_shard::search::IndexSummary| {
+        let scanned = index.scanned_keys as f64 / index.keys.max(1) as f64;
+        json!({
+            "name": String::from_utf8_lossy(&index.name),
+            "documents": index.documents,
+            "bytes": index.bytes,
+            "is_building": index.is_building,
+            "built_percent": if index.is_building { round_to_tenths(100.0 * scanned) } else { 100.0 },
+            "vectors_to_link": index.pending_vectors,
+            "failed": index.failures,
+        })
+    };
+    json!({
+        "indexes": total.indexes.iter().map(index).collect::<Vec<_>>(),
+        "index_count": view.shared.index_definitions.load().names().len(),
+    })
 }
 
 fn node_json(view: &AdminView) -> Value {

@@ -155,6 +155,13 @@ pub enum StorageOp {
 pub enum CheckpointOp {
     /// Create the file, under a temporary name.
     Begin,
+    /// The same for the file of the search indexes, if the disk has room for about this many bytes.
+    BeginIndexes {
+        /// Its expected size.
+        bytes: u64,
+    },
+    /// Remove the file of the search indexes.
+    RemoveIndexes,
     /// Append these bytes.
     Write(Vec<u8>),
     /// Sync the file, and then durably replace the previous checkpoint with it.

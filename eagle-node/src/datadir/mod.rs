@@ -1,5 +1,5 @@
 //! The files in the data directory: pools (one log file per shard), snapshots, function libraries,
-//! index definitions and the saved replication backlog.
+//! index definitions, saved search indexes and the saved replication backlog.
 //!
 //! The files that record a node's role and its membership in a cluster belong to
 //! [`crate::replication`] and [`crate::cluster`].
@@ -10,5 +10,6 @@ pub(crate) mod index_definitions;
 pub(crate) mod pool_dirs;
 pub(crate) mod pools;
 mod reshard;
+pub(crate) mod search_indexes;
 pub(crate) mod snapshot;
 pub(crate) mod transactions;

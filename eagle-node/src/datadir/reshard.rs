@@ -29,6 +29,7 @@ use eagle_shard::{
 
 use super::{
     pools::{checkpoint_path, file_error, pool_error},
+    search_indexes::index_path,
     transactions::UnresolvedTransactions,
 };
 use crate::{os::start_error::StartError, shared::colocation::KeyColocation};
@@ -276,6 +277,7 @@ fn install_new_pools(dir: &Path, lines: Vec<PathBuf>) -> Result<(), StartError> 
         let from = temp_path(path);
         if from.exists() {
             remove(&checkpoint_path(path))?;
+            remove(&index_path(path))?;
             fs::rename(&from, path).map_err(|error| file_error(path, &error))?;
             sync_parent(path)?;
         }
@@ -285,6 +287,7 @@ fn install_new_pools(dir: &Path, lines: Vec<PathBuf>) -> Result<(), StartError> 
         lines.iter().filter_map(|line| line.strip_prefix('-')).filter(|path| !new.contains(path))
     {
         remove(&checkpoint_path(Path::new(path)))?;
+        remove(&index_path(Path::new(path)))?;
         remove(Path::new(path))?;
         sync_parent(Path::new(path))?;
     }

@@ -1,5 +1,6 @@
 //! Writes the file of an online checkpoint (a copy of a shard's index, which shortens the next
-//! start) through the core's ring: creates it, writes it, and renames it into place.
+//! start) through the core's ring: creates it, writes it, and renames it into place. The file of
+//! the search indexes is written in the same way, but never at the same time.
 //!
 //! ```text
 //!   begin ─▶ create shard-NN.checkpoint.new    finish ─▶ fdatasync ─▶ rename ─▶ sync the directory
@@ -23,7 +24,10 @@ use std::{
 };
 
 use super::ring::Ring;
-use crate::core::event::CheckpointOp;
+use crate::{
+    core::event::CheckpointOp,
+    datadir::{pools::checkpoint_path, search_indexes},
+};
 
 /// The tag of its operations, above those of [`super::storage`].
 pub(super) const CHECKPOINT_TAG: u32 = 3 << 24;
@@ -33,9 +37,10 @@ const WRITE_BYTES_MAX: usize = 1 << 30;
 
 /// The writer of a core's checkpoint files.
 pub(crate) struct CheckpointFile {
-    /// The temporary path and the final path.
-    temp_path: CString,
-    final_path: CString,
+    /// The temporary path and the final path, of the checkpoint and of the search indexes.
+    paths: [[CString; 2]; 2],
+    /// The current file is that of the search indexes.
+    is_indexes: bool,
     directory: File,
     file: Option<OwnedFd>,
     /// The file's length.
@@ -53,10 +58,13 @@ enum CheckpointStep {
     Renaming,
     SyncingDirectory,
     Removing,
+    RemovingFinal,
+    /// The disk has too little room. Removing an unfinished file completes the action.
+    Refusing,
 }
 
 impl CheckpointFile {
-    /// Creates a writer for the checkpoint at `path`.
+    /// Creates a writer for the checkpoint of the pool at `path`.
     ///
     /// # Errors
     /// Its directory cannot be opened, or its name contains a NUL byte.
@@ -67,9 +75,15 @@ impl CheckpointFile {
             .parent()
             .filter(|directory| !directory.as_os_str().is_empty())
             .unwrap_or(Path::new("."));
+        let checkpoint = checkpoint_path(path);
+        let indexes =
+            [search_indexes::unfinished_index_path(path), search_indexes::index_path(path)];
         Ok(Self {
-            temp_path: name(&eagle_pmem::unfinished_checkpoint(path))?,
-            final_path: name(path)?,
+            paths: [
+                [name(&eagle_pmem::unfinished_checkpoint(&checkpoint))?, name(&checkpoint)?],
+                [name(&indexes[0])?, name(&indexes[1])?],
+            ],
+            is_indexes: false,
             directory: File::open(directory)?,
             file: None,
             len: 0,
@@ -81,9 +95,22 @@ impl CheckpointFile {
     /// Starts an action. No other may be in flight.
     pub(crate) fn start(&mut self, action: CheckpointOp, ring: &mut Ring) {
         assert!(self.step.is_none(), "a core has one action in flight at a time");
+        match action {
+            CheckpointOp::Begin => self.is_indexes = false,
+            CheckpointOp::BeginIndexes { .. } | CheckpointOp::RemoveIndexes => {
+                self.is_indexes = true;
+            }
+            _ => {}
+        }
         self.step(
             match action {
-                CheckpointOp::Begin => CheckpointStep::Creating,
+                CheckpointOp::BeginIndexes { bytes }
+                    if !search_indexes::has_room(&self.directory, bytes) =>
+                {
+                    CheckpointStep::Refusing
+                }
+                CheckpointOp::Begin | CheckpointOp::BeginIndexes { .. } => CheckpointStep::Creating,
+                CheckpointOp::RemoveIndexes => CheckpointStep::RemovingFinal,
                 CheckpointOp::Write(bytes) => CheckpointStep::Writing(bytes, 0),
                 CheckpointOp::Finish => CheckpointStep::Syncing,
                 CheckpointOp::Drop => CheckpointStep::Removing,
@@ -118,7 +145,8 @@ impl CheckpointFile {
                 self.file = None;
                 return self.finish(Ok(()));
             }
-            (CheckpointStep::Removing, _) => {
+            (CheckpointStep::Refusing, _) => return self.finish(Err(libc::ENOSPC)),
+            (CheckpointStep::Removing | CheckpointStep::RemovingFinal, _) => {
                 self.file = None;
                 return self.finish(Ok(()));
             }
@@ -144,10 +172,11 @@ impl CheckpointFile {
     fn step(&mut self, step: CheckpointStep, ring: &mut Ring) {
         let step = self.step.insert(step);
         let file = || self.file.as_ref().map_or(-1, AsRawFd::as_raw_fd);
+        let [temp_path, final_path] = &self.paths[usize::from(self.is_indexes)];
         match step {
             // SAFETY: the path is this struct's own memory, which stays in place until the
             // completion.
-            CheckpointStep::Creating => unsafe { ring.create(CHECKPOINT_TAG, &self.temp_path) },
+            CheckpointStep::Creating => unsafe { ring.create(CHECKPOINT_TAG, temp_path) },
             CheckpointStep::Writing(bytes, at) => {
                 let rest = &bytes[*at..];
                 let len = rest.len().min(WRITE_BYTES_MAX) as u32;
@@ -159,13 +188,17 @@ impl CheckpointFile {
             CheckpointStep::Syncing => ring.sync(CHECKPOINT_TAG, file()),
             // SAFETY: as for creating the file.
             CheckpointStep::Renaming => unsafe {
-                ring.rename(CHECKPOINT_TAG, &self.temp_path, &self.final_path);
+                ring.rename(CHECKPOINT_TAG, temp_path, final_path);
             },
             CheckpointStep::SyncingDirectory => {
                 ring.sync(CHECKPOINT_TAG, self.directory.as_raw_fd());
             }
             // SAFETY: as for creating the file.
-            CheckpointStep::Removing => unsafe { ring.remove(CHECKPOINT_TAG, &self.temp_path) },
+            CheckpointStep::Removing | CheckpointStep::Refusing => unsafe {
+                ring.remove(CHECKPOINT_TAG, temp_path);
+            },
+            // SAFETY: as for creating the file.
+            CheckpointStep::RemovingFinal => unsafe { ring.remove(CHECKPOINT_TAG, final_path) },
         }
     }
 }

@@ -21,7 +21,10 @@ use crate::{
     client::LoopbackListener,
     cluster::driver::PublishSender,
     core::{Core, CoreConfig, durability::commit_gate::CommitMode, rpc::message::PeerMessage},
-    datadir::pools::{self, Pool},
+    datadir::{
+        pools::{self, Pool},
+        search_indexes,
+    },
     os::{
         cpus::{self, CpuNumber, CpuPlacement},
         device::BlockDevice,
@@ -106,7 +109,7 @@ impl CoreThreadArgs {
         let file = file.map_err(|error| core_error(error.to_string()))?;
         let checkpoint = shard
             .pool_file()
-            .map(|file| CheckpointFile::new(&pools::checkpoint_path(file.path())))
+            .map(|file| CheckpointFile::new(file.path()))
             .transpose()
             .map_err(|error| core_error(error.to_string()))?;
         // On persistent memory, or without a pool, a batch of writes (a *commit*) needs no I/O.
@@ -114,9 +117,11 @@ impl CoreThreadArgs {
         let commits_immediately = shard.commits_immediately();
         let commit = if commits_immediately { CommitMode::Immediate } else { CommitMode::Reported };
         log_pool(id.0, &shard);
-        let core = Core::with_shard(&CoreConfig { commit, ..config }, shared, shard);
+        let mut core = Core::with_shard(&CoreConfig { commit, ..config }, shared, shard);
+        search_indexes::restore(core.shard_mut(), id.0, handles.shared.config().1.accept_damage);
         let loaded = notifier(sender, |()| MainEvent::Loaded);
         let pool = file.zip(growth_file).zip(checkpoint);
+        let node = handles.shared.clone();
         let persisted_cores = handles.shutdown.persisted_cores.clone();
         let parts = CoreLoopParts {
             core,
@@ -134,11 +139,13 @@ impl CoreThreadArgs {
         let serving = || {
             let _ = sender.send(MainEvent::Serving(id, threads::current_id()));
         };
-        let core = core_loop::run(parts, serving).map_err(|error| core_error(error.to_string()))?;
+        let mut core =
+            core_loop::run(parts, serving).map_err(|error| core_error(error.to_string()))?;
         // All data is written and synced, so a checkpoint makes the next start fast.
         if core.is_storage_settled() && !core.has_storage_failed() && !core.is_recovering() {
             pools::write_checkpoint(core.shard());
             persisted_cores.fetch_add(1, Ordering::AcqRel);
+            search_indexes::save_at_shutdown(core.shard_mut(), node.config().1.shutdown_timeout_s);
         }
         Ok(core)
     }

@@ -42,6 +42,7 @@ use serde::Serialize;
 use crate::{
     datadir::{
         pools::{boot_id, checkpoint_path, find_in_dirs, lock_shared},
+        search_indexes::index_path,
         transactions::{UnresolvedTransactions, read_only_config},
     },
     os::start_error::StartError,
@@ -120,6 +121,8 @@ struct PoolContents {
     keys: u64,
     keys_lost: u64,
     checkpoint: CheckpointState,
+    /// The saved search indexes. Those of another pool or release count as none.
+    search_indexes: CheckpointState,
     /// Bytes that a killed process has left in the stage file, which buffers commits for the pool.
     /// The next start writes them first. The other numbers exclude them.
     staged_bytes: u64,
@@ -227,8 +230,9 @@ fn check_pool(path: &Path, transactions: &mut UnresolvedTransactions) -> PoolChe
     let name = path.display().to_string();
     match contents(path, transactions) {
         Ok((contents, None)) => {
-            let is_usable =
-                matches!(contents.checkpoint, CheckpointState::None | CheckpointState::Sound);
+            let is_usable = [contents.checkpoint, contents.search_indexes]
+                .iter()
+                .all(|state| matches!(state, CheckpointState::None | CheckpointState::Sound));
             let is_sound =
                 contents.damage.is_empty() && contents.superblocks_damaged == 0 && is_usable;
             let condition = if is_sound { PoolCondition::Sound } else { PoolCondition::Damaged };
@@ -288,6 +292,7 @@ fn contents(
         keys: shard.usage().keys as u64,
         keys_lost: shard.keys_lost(),
         checkpoint,
+        search_indexes: check_search_indexes(path, superblock.pool_id),
         staged_bytes,
         damage: damaged_ranges(report),
     };
@@ -299,6 +304,15 @@ fn load(shard: &mut Shard) -> Result<(), ReplayError> {
         shard.continue_loading(UnixMs(0), RECORDS_PER_LOAD_CALL)?;
     }
     shard.continue_loading(UnixMs(0), 1)
+}
+
+fn check_search_indexes(pool: &Path, pool_id: u64) -> CheckpointState {
+    let file = std::fs::File::open(index_path(pool)).ok();
+    match file.and_then(|file| eagle_shard::search::verify_index_file(file, pool_id)) {
+        None => CheckpointState::None,
+        Some(true) => CheckpointState::Sound,
+        Some(false) => CheckpointState::Damaged,
+    }
 }
 
 /// Checks a pool's checkpoint against the shard that was loaded without it.
@@ -443,6 +457,10 @@ fn write_contents(contents: &PoolContents, text: &mut String) {
     );
     let _ = writeln!(text, "  keys: {}, and {} lost", contents.keys, contents.keys_lost);
     let _ = writeln!(text, "  checkpoint: {}", format!("{:?}", contents.checkpoint).to_lowercase());
+    if contents.search_indexes != CheckpointState::None {
+        let state = format!("{:?}", contents.search_indexes).to_lowercase();
+        let _ = writeln!(text, "  search indexes: {state}");
+    }
     if contents.staged_bytes > 0 {
         let _ = writeln!(
             text,

@@ -201,8 +201,8 @@ fn operation_sections(page: &mut Roff) {
         ("/etc/eagledb/eagledb.conf", "the configuration of the packaged service"),
         (
             "/var/lib/eagledb/shard-NN.pool",
-            "its data: a pool for each shard. A missing shard-NN.checkpoint only makes the next \
-             start slower",
+            "its data: a pool for each shard. A missing shard-NN.checkpoint or shard-NN.search \
+             only makes the next start slower",
         ),
     ] {
         page.control("TP", []);

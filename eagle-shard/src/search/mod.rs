@@ -42,5 +42,7 @@ pub use exec::memory::SearchMemory;
 pub use exec::participants::{ReceivedResponse, SearchTargets, ShardAddress};
 pub use exec::shard_request::{ParsedSearch, ShardRequest};
 pub(crate) use index::shard_indexes::{DirtyKeys, LocalIndexes};
+pub use index::summary::IndexSummary;
+pub use persistence::{file::verify_index_file, restore::IndexLoader, save::UnsavedIndexes};
 pub use schema::catalog::IndexCatalog;
 pub use schema::key_access::IndexKeyAccess;

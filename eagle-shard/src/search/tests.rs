@@ -34,15 +34,15 @@ fn words(line: &str) -> OwnedArgs {
 }
 
 /// A shard with index definitions, and a clock.
-struct SearchFixture {
-    shard: Shard,
+pub(super) struct SearchFixture {
+    pub(super) shard: Shard,
     commands: SpecLookup,
     now: u64,
 }
 
 impl SearchFixture {
     /// A shard that has executed these commands, including index definitions.
-    fn new(lines: &[&str]) -> Self {
+    pub(super) fn new(lines: &[&str]) -> Self {
         let config = ShardConfig { extent_size: 256 << 10, ..ShardConfig::default() };
         let (shard, commands) = (Shard::new(config).unwrap(), SpecLookup::new(all_commands()));
         let mut fixture = Self { shard, commands, now: 1_000_000 };
@@ -73,7 +73,7 @@ impl SearchFixture {
     }
 
     /// Executes a line, and returns the reply.
-    fn run(&mut self, line: &str) -> String {
+    pub(super) fn run(&mut self, line: &str) -> String {
         if ["ft.create", "ft.alter", "ft.synupdate", "ft.aliasadd", "ft.dictadd", "ft.config"]
             .iter()
             .any(|name| line.starts_with(name))

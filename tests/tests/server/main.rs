@@ -39,6 +39,7 @@ mod scrub;
 mod search;
 mod search_import;
 mod search_limits;
+mod search_restart;
 mod shared_blocks;
 mod shutdown;
 mod storage;

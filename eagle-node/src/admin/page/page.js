@@ -64,6 +64,7 @@ function show(h) {
   showNow(h, samples[0]);
   showCluster(h.cluster);
   showCores(h.cores);
+  showIndexes(h.indexes, h.index_count);
   showCommands(h.commands);
   showPool(h, h.pool);
   showDetails(h, h.memory);
@@ -169,6 +170,18 @@ function showCores(cores) {
     core.core, busy(core), count(core.commands_per_s), count(core.connections), count(core.keys),
     bytes(core.memory_bytes), p99(core.request_wait_us), count(core.questions_served),
     count(core.questions_in_flight), p99(core.message_wait_us), state(core),
+  ]));
+}
+
+function showIndexes(indexes, all) {
+  $("search").hidden = !indexes.length;
+  text("search-sub", all > indexes.length ? "the first " + indexes.length + " of " + all : "");
+  const progress = ({ is_building: isBuilding, built_percent: part }) =>
+    isBuilding ? { text: Math.floor(part) + " %", className: "meter", part } : "ready";
+  const head = ["name", "documents", "size", "build", "vectors to link", "failures"];
+  table("indexes", head, indexes.map(one => [
+    one.name, count(one.documents), bytes(one.bytes), progress(one), count(one.vectors_to_link),
+    { text: count(one.failed), className: one.failed ? "bad" : "" },
   ]));
 }
 

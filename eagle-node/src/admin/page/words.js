@@ -23,6 +23,10 @@ const WORDS = {
     + "Check the disk, then restart the server. no space: free disk space, or delete keys.",
   "failed": "Calls that ended in an error.",
   "rejected": "Requests rejected before execution: syntax, password, permissions or memory.",
+  "search": "The indexes of FT.CREATE, with the documents of this node.",
+  "build": "How many of the existing keys the index has read. Searches wait until it is ready.",
+  "vectors to link": "Vectors that are not in the HNSW graph yet. Searches compare each of them.",
+  "failures": "How often a document was left out because a field had an invalid value.",
   "cluster": "The nodes that share the data. Each key belongs to one of 16384 slots.",
   "role": "A primary accepts writes. An in-sync replica has every acknowledged write, and "
     + "can take over.",

@@ -47,6 +47,8 @@ pub(crate) struct Checkpointer {
     retry_at_us: u64,
     /// Whether a client has requested a checkpoint.
     is_requested: bool,
+    /// Whether the next one is due before `checkpoint-bytes` have been appended.
+    is_early: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -74,7 +76,12 @@ impl Checkpointer {
         self.is_requested = true;
     }
 
-    fn submit(&mut self, action: CheckpointOp, actions: &mut CoreActions) {
+    /// Makes a checkpoint due as soon as the appended bytes reach the size of the index.
+    pub(super) fn request_early(&mut self) {
+        self.is_early = true;
+    }
+
+    pub(super) fn submit(&mut self, action: CheckpointOp, actions: &mut CoreActions) {
         self.in_flight = true;
         actions.checkpoint.push(action);
     }
@@ -90,6 +97,9 @@ impl DurabilityState {
         if self.checkpointer.in_flight || self.recovery != RecoveryPhase::Open {
             return;
         }
+        if self.index_saver.is_active() {
+            return self.advance_index_save(context, actions);
+        }
         match self.checkpointer.stage {
             CheckpointStage::Idle => {
                 if self.is_checkpoint_due(context) {
@@ -97,7 +107,9 @@ impl DurabilityState {
                     *context.background_due = true;
                     (self.checkpointer.stage, self.checkpointer.bytes) =
                         (CheckpointStage::Requested, 0);
-                    self.checkpointer.is_requested = false;
+                    (self.checkpointer.is_requested, self.checkpointer.is_early) = (false, false);
+                } else {
+                    self.start_index_save(context, actions);
                 }
             }
             CheckpointStage::Requested
@@ -126,7 +138,7 @@ impl DurabilityState {
         let read = if state.last_cut.is_none() { context.shard.recovery_report().bytes } else { 0 };
         let appended = appended + read;
         let has_enough_appended = bytes_min > 0
-            && appended >= bytes_min
+            && (appended >= bytes_min || state.is_early && appended > 0)
             && appended >= context.shard.usage().index_bytes as u64;
         (has_enough_appended || state.is_requested && appended > 0)
             && !context.draining
@@ -164,8 +176,11 @@ impl DurabilityState {
         context: &mut DurabilityContext<'_>,
         result: Result<(), i32>,
     ) {
+        self.checkpointer.in_flight = false;
+        if self.index_saver.is_active() {
+            return self.on_index_file_io(context, result);
+        }
         let state = &mut self.checkpointer;
-        state.in_flight = false;
         match (state.stage, result) {
             (CheckpointStage::Aborting, _) => state.stage = CheckpointStage::Idle,
             (CheckpointStage::Finishing, Ok(())) => {

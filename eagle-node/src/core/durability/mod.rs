@@ -4,6 +4,7 @@
 pub(crate) mod checkpoint;
 pub mod commit_gate;
 pub(crate) mod driver;
+mod index_saver;
 mod position;
 pub(crate) mod recovery;
 pub(crate) mod scrub;
@@ -14,6 +15,7 @@ use eagle_shard::shard::Shard;
 use self::{
     checkpoint::Checkpointer,
     commit_gate::{CommitGate, CommitMode, DurableWatermarks},
+    index_saver::IndexSaver,
     position::PositionTracker,
     recovery::RecoveryPhase,
     scrub::Scrubber,
@@ -34,6 +36,8 @@ pub(crate) struct DurabilityState {
     pub storage: StorageOperations,
     /// The checkpoint in progress.
     pub checkpointer: Checkpointer,
+    /// The save of the search indexes in progress.
+    pub index_saver: IndexSaver,
     /// The scrubber, which detects corruption.
     pub scrubber: Scrubber,
     /// Whether acknowledged writes survive the process.
@@ -86,6 +90,7 @@ impl DurabilityState {
             gate: CommitGate::new(commit, position),
             storage: StorageOperations::new(position),
             checkpointer: Checkpointer::default(),
+            index_saver: IndexSaver::default(),
             scrubber: Scrubber::default(),
             is_durable: commit == CommitMode::Reported || shard.pool_file().is_some(),
             sync_mode,

@@ -187,6 +187,11 @@ impl StorageOperations {
         self.writing.as_ref().map_or(watermarks.written, |writing| writing.position)
     }
 
+    /// Whether the last write or growth failed for lack of disk space.
+    pub(super) fn lacks_disk_space(&self) -> bool {
+        self.cannot_grow || self.is_disk_full
+    }
+
     /// Whether no operation is in flight.
     fn is_idle(&self) -> bool {
         self.writing.is_none() && self.syncing.is_none() && !self.is_growing && !self.is_punching
@@ -639,9 +644,7 @@ impl DurabilityState {
     /// Whether the pool file failed to grow last time or has reached its limit. Writes that need
     /// space are then refused.
     pub(crate) fn lacks_storage_space(&self, shard: &Shard) -> bool {
-        self.storage.cannot_grow
-            || self.storage.is_disk_full
-            || self.is_durable && shard.is_log_full()
+        self.storage.lacks_disk_space() || self.is_durable && shard.is_log_full()
     }
 
     /// The fault that prevents storage from accepting writes, if any.

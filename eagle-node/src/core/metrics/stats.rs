@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use ahash::AHashSet;
 use eagle_shard::{
     ScrubStats,
+    search::IndexSummary,
     shard::{ShardStats, ShardUsage},
 };
 
@@ -345,6 +346,8 @@ pub struct StatsSnapshot {
     pub usage: ShardUsage,
     /// Keys by database.
     pub databases: Vec<DatabaseStats>,
+    /// The search indexes.
+    pub indexes: Vec<IndexSummary>,
     /// Open connections.
     pub clients: u64,
     /// How many of them are blocked.
@@ -476,6 +479,7 @@ impl StatsSnapshot {
             *rate += addend;
         }
         add_shard(&mut self.shard, &other.shard);
+        IndexSummary::add_all(&mut self.indexes, &other.indexes);
         add_usage(&mut self.usage, &other.usage);
         let databases = self.databases.len().max(other.databases.len());
         self.databases.resize_with(databases, DatabaseStats::default);

@@ -28,6 +28,7 @@ impl Core {
             shard: self.shard().stats,
             usage: self.shard().usage(),
             databases: database_stats_list(&self.shard, now),
+            indexes: self.shard.index_summaries(),
             clients: self.open_connections() as u64,
             blocked_clients: self.blocked_clients(),
             subscribers: self.ongoing.channels.subscriber_count,

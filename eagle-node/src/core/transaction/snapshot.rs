@@ -266,6 +266,7 @@ impl Core {
     /// checkpoint.
     pub fn request_log_rewrite(&mut self) {
         self.durability.checkpointer.request();
+        self.durability.index_saver.request();
         self.shard.start_memory_purge();
     }
 

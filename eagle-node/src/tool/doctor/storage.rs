@@ -14,7 +14,7 @@ use eagle_pmem::probe_write_back;
 use super::DoctorFinding;
 use crate::{
     config::{Config, PoolMode},
-    datadir::pool_dirs,
+    datadir::{pool_dirs, search_indexes},
     os::{cpus::CpuPlacement, device::BlockDevice, start_error::StartError},
     server::preflight::is_writable,
 };
@@ -102,6 +102,10 @@ fn check_directory(mode: PoolMode, directory: &Path) -> DoctorFinding {
             found,
             "free some space, or bound the pools with --pool-size-max",
         );
+    }
+    if free < search_indexes::bytes_to_save_again(directory) {
+        let found = format!("'{shown}': {} MiB are too few to save the search indexes", free >> 20);
+        return DoctorFinding::advice(CHECK, found, "free some space, or starts take longer");
     }
     let name = if device.name.is_empty() { "no block device of its own" } else { &device.name };
     DoctorFinding::good(CHECK, format!("'{shown}': on {name}, {} MiB free", free >> 20))

@@ -176,6 +176,7 @@ impl Shard {
             return vec![b'.'];
         }
         if request.needs_built_indexes() && self.is_building_indexes() {
+            self.search.receive_loaded_indexes(true);
             self.build_indexes(BUILD_STEP_BUDGET);
             return vec![b'.'];
         }

@@ -39,6 +39,7 @@ mod persist;
 pub(super) mod posting_block;
 pub(super) mod posting_list;
 pub(super) mod shard_indexes;
+pub(super) mod summary;
 mod term_dictionary;
 pub(super) mod term_vector;
 pub(super) mod text_indexing;

@@ -21,6 +21,11 @@ use crate::{
     search::{
         aggregate::cursor::AggregateCursor,
         exec::{memory::SearchMemory, shard_search::SearchTask},
+        persistence::{
+            file::fingerprint,
+            restore::{IndexRestore, LoaderHandle},
+            save::IndexSave,
+        },
         schema::{FieldSchema, IndexDefinition, catalog::IndexCatalog},
     },
     shard::Shard,
@@ -28,10 +33,12 @@ use crate::{
 };
 
 /// The database whose keys are indexed.
-const INDEXED_DB: DbId = DbId(0);
+pub(crate) const INDEXED_DB: DbId = DbId(0);
 
 /// The maximum budget of one step of HNSW graph insertion, in records: 20 to 50 us.
 const GRAPH_STEP_RECORDS: usize = 100;
+/// The budget cost of indexing a document, which takes longer than finding it.
+pub(crate) const RECORDS_PER_DOCUMENT: usize = 4;
 /// The number of documents that can be freed in the time of one record.
 const DOCUMENTS_PER_RECORD: usize = 4;
 /// How long a search task waits for its coordinator, in milliseconds.
@@ -88,11 +95,35 @@ pub(crate) struct LocalIndex {
     pub(crate) scanned_keys: u64,
     /// When it was last searched or got a document.
     pub(crate) last_used: UnixMs,
+    /// It has scanned the existing keys, unlike a new index with `SKIPINITIALSCAN`.
+    pub(crate) has_scanned: bool,
+    /// It comes from a file, and is not up to date yet. It then has a `build` too.
+    pub(crate) restore: Option<Box<IndexRestore>>,
+    /// About how many documents a restart would index again.
+    pub(crate) unsaved_docs: u64,
 }
 
 impl LocalIndex {
     fn new(definition: Arc<IndexDefinition>, now: UnixMs) -> Self {
-        Self { index: DocumentIndex::new(definition), build: None, scanned_keys: 0, last_used: now }
+        Self {
+            index: DocumentIndex::new(definition),
+            build: None,
+            scanned_keys: 0,
+            last_used: now,
+            has_scanned: false,
+            restore: None,
+            unsaved_docs: 0,
+        }
+    }
+
+    /// Records that the saved index is of no use.
+    pub(crate) fn mark_unsaved(&mut self) {
+        self.unsaved_docs = u64::from(u32::MAX);
+    }
+
+    /// Whether it is empty until the loader delivers it.
+    fn is_loading(&self) -> bool {
+        self.restore.as_ref().is_some_and(|restore| !restore.is_loaded)
     }
 
     /// Whether it is temporary, and has been unused for too long.
@@ -105,6 +136,7 @@ impl LocalIndex {
     /// Starts indexing the existing keys.
     fn build(&mut self) {
         (self.build, self.scanned_keys) = (Some(DashCursor::START), 0);
+        self.restore.iter_mut().for_each(|restore| restore.needs_scan = true);
     }
 }
 
@@ -114,7 +146,13 @@ pub(crate) struct LocalIndexes {
     pub(crate) catalog: Arc<IndexCatalog>,
     pub(crate) indexes: Vec<LocalIndex>,
     /// Dropped indexes whose memory is not freed yet.
-    dropped: Vec<DocumentIndex>,
+    pub(crate) dropped: Vec<DocumentIndex>,
+    pub(crate) loader: Option<LoaderHandle>,
+    pub(crate) save: Option<Box<IndexSave>>,
+    /// A file with indexes was loaded or written.
+    pub(crate) has_file: bool,
+    /// How often a key was indexed.
+    pub(crate) indexed_keys: u64,
     pub(crate) tasks: Vec<SearchTask>,
     pub(crate) cursors: Vec<AggregateCursor>,
     pub(crate) memory: SearchMemory,
@@ -135,8 +173,14 @@ impl LocalIndexes {
 
     /// The running searches.
     fn active_searches(&self) -> ActiveSearches {
+        let save = self.save.as_ref().filter(|save| save.is_incomplete());
         ActiveSearches {
-            oldest_id: self.tasks.iter().map(|task| task.id).min(),
+            oldest_id: self
+                .tasks
+                .iter()
+                .map(|task| task.id)
+                .chain(save.map(|save| save.search_id))
+                .min(),
             last_id: self.last_id,
         }
     }
@@ -145,9 +189,11 @@ impl LocalIndexes {
     fn reset_indexes(&mut self, rebuild: bool, now: UnixMs) {
         // Tasks hold doc IDs of the old indexes.
         self.tasks.clear();
+        self.save = None;
         for local in &mut self.indexes {
             let new = LocalIndex::new(Arc::clone(&local.index.definition), now);
             self.dropped.push(std::mem::replace(local, new).index);
+            local.has_scanned = !rebuild;
             if rebuild {
                 local.build();
             }
@@ -161,12 +207,19 @@ impl LocalIndexes {
 
     fn apply_catalog(&mut self, catalog: &Arc<IndexCatalog>, is_startup: bool, now: UnixMs) {
         let mut old = std::mem::take(&mut self.indexes);
+        self.save = None;
         for definition in catalog.definitions() {
             let is_match = |local: &LocalIndex| local.index.definition.id == definition.id;
             match old.iter().position(is_match) {
                 Some(at) => {
                     let mut local = old.swap_remove(at);
-                    let known = &local.index.definition;
+                    let known = Arc::clone(&local.index.definition);
+                    if !Arc::ptr_eq(&known, definition)
+                        && fingerprint(&known) != fingerprint(definition)
+                    {
+                        local.mark_unsaved();
+                        local.has_scanned = false;
+                    }
                     if known.attributes.len() < definition.scanned_attributes
                         || known.synonyms_version < definition.synonyms_version
                     {
@@ -192,15 +245,23 @@ impl LocalIndexes {
     }
 
     /// Reindexes a key in the indexes at these positions.
-    fn reindex_key(&mut self, shard: &Shard, key: &[u8], positions: Range<usize>) {
+    pub(crate) fn reindex_key(&mut self, shard: &Shard, key: &[u8], positions: Range<usize>) {
         let source = shard.document_source(key);
         let expires_at = source.as_ref().and_then(|_| shard.document_expiry(key));
         let active_searches = self.active_searches();
-        for LocalIndex { index, last_used, .. } in &mut self.indexes[positions] {
+        for at in positions {
+            let LocalIndex { index, last_used, restore, unsaved_docs, .. } = &mut self.indexes[at];
             if !index.definition.covers_key(key) {
                 continue;
             }
             *last_used = shard.now;
+            if let Some(restore) = restore.as_mut().filter(|restore| !restore.is_loaded) {
+                restore.add_key(key);
+                continue;
+            }
+            let mut save = self.save.as_mut().filter(|save| save.is_writing(at));
+            save.iter_mut().for_each(|save| save.record_change(index.doc_id(key)));
+            let len = index.len();
             index.set_active_searches(active_searches);
             match &source {
                 Some(source) if source.is_json() == index.definition.is_json => {
@@ -210,6 +271,11 @@ impl LocalIndexes {
                     index.index_document(key, shard.now, expires_at, &fields);
                 }
                 _ => index.remove(key),
+            }
+            save.iter_mut().for_each(|save| save.record_change(index.doc_id(key)));
+            // A key of another type changes nothing, unless it replaces a document.
+            if source.is_some() || index.len() != len {
+                (*unsaved_docs, self.indexed_keys) = (*unsaved_docs + 1, self.indexed_keys + 1);
             }
         }
     }
@@ -310,6 +376,11 @@ impl Shard {
             let keys = search.indexes[at].index.take_expired(now, count - done);
             keys.iter().for_each(|key| search.reindex_key(self, key, at..at + 1));
             done += keys.len();
+            if let Some(save) = search.save.as_mut().filter(|save| save.is_writing(at))
+                && keys.iter().any(|key| search.indexes[at].index.doc_id(key).is_some())
+            {
+                save.record_unlogged_change();
+            }
         }
         self.search = search;
         done >= count
@@ -343,9 +414,18 @@ impl Shard {
         self.search.indexes.iter().any(|local| local.build.is_some())
     }
 
+    /// Whether background work can continue a build.
+    pub(crate) fn has_build_work(&self) -> bool {
+        self.search.indexes.iter().any(|local| local.build.is_some() && !local.is_loading())
+    }
+
     /// Continues building indexes for about `records` records. Returns the budget used.
     pub(crate) fn build_indexes(&mut self, records: usize) -> usize {
-        if !self.is_building_indexes() || self.replay.is_some() {
+        if self.replay.is_some() {
+            return 0;
+        }
+        self.search.receive_loaded_indexes(false);
+        if !self.is_building_indexes() {
             return 0;
         }
         let mut search = std::mem::take(&mut self.search);
@@ -354,9 +434,11 @@ impl Shard {
             if search.indexes[at].build.is_some() {
                 search.indexes[at].last_used = self.now;
             }
+            done += self.catch_up_index(&mut search, at, records.saturating_sub(done));
             while done < records
-                && let LocalIndex { index, build: Some(cursor), scanned_keys, .. } =
-                    &mut search.indexes[at]
+                && let LocalIndex {
+                    index, build: Some(cursor), scanned_keys, restore: None, ..
+                } = &mut search.indexes[at]
             {
                 let definition = &index.definition;
                 let next = self.scan(INDEXED_DB, *cursor, self.now, |key, kind| {
@@ -367,8 +449,8 @@ impl Shard {
                         keys.push(Box::<[u8]>::from(key));
                     }
                 });
-                // Tokenizing a document takes longer than finding it.
-                done += 1 + 4 * keys.len();
+                done += 1 + RECORDS_PER_DOCUMENT * keys.len();
+                search.indexes[at].has_scanned |= next == DashCursor::START;
                 search.indexes[at].build = Some(next).filter(|next| *next != DashCursor::START);
                 keys.drain(..).for_each(|key| search.reindex_key(self, &key, at..at + 1));
             }
@@ -379,16 +461,22 @@ impl Shard {
 
     /// Whether any HNSW graph has pending work.
     pub(crate) fn has_graph_work(&self) -> bool {
-        self.search.indexes.iter().any(|local| local.index.has_graph_work())
+        (0..self.search.indexes.len()).any(|at| self.can_maintain_graph(at))
+    }
+
+    /// Whether the index at a position has graph work. Its links must not change during a save.
+    fn can_maintain_graph(&self, at: usize) -> bool {
+        self.search.indexes[at].index.has_graph_work()
+            && !self.search.save.as_ref().is_some_and(|save| save.is_writing(at))
     }
 
     /// Inserts vectors into their graphs within a budget of about `records` records. Returns the
     /// budget used.
     pub(crate) fn insert_pending_vectors(&mut self, records: usize) -> usize {
         let (wanted, mut done) = (records.min(GRAPH_STEP_RECORDS) * WORK_PER_RECORD, 0);
-        for LocalIndex { index, .. } in &mut self.search.indexes {
-            if done < wanted && index.has_graph_work() {
-                done += index.insert_pending_vectors(wanted - done);
+        for at in 0..self.search.indexes.len() {
+            if done < wanted && self.can_maintain_graph(at) {
+                done += self.search.indexes[at].index.insert_pending_vectors(wanted - done);
             }
         }
         done / WORK_PER_RECORD
@@ -431,7 +519,12 @@ impl Shard {
     #[must_use]
     pub fn indexed_keys(&mut self, name: &[u8], count: usize) -> (Vec<Box<[u8]>>, bool) {
         self.index_dirty_keys();
-        if self.build_indexes(count.saturating_mul(2)) > 0 || self.reindex_expired(count) {
+        self.search.receive_loaded_indexes(true);
+        let has_built = self.build_indexes(count.saturating_mul(2)) > 0;
+        if has_built
+            || self.is_building_indexes() && self.replay.is_none()
+            || self.reindex_expired(count)
+        {
             return (Vec::new(), true);
         }
         let Some(id) = self.search.catalog.find(name).map(|definition| definition.id) else {

@@ -462,6 +462,13 @@ impl IndexDefinition {
         self.expands_stems && scope.is_none_or(|scope| scope.iter().any(has))
     }
 
+    /// Whether any vector attribute has an HNSW graph.
+    pub(super) fn has_graph(&self) -> bool {
+        let has =
+            |kind: &FieldType| matches!(kind, FieldType::Vector(params) if params.has_graph());
+        self.attributes.iter().any(|attribute| has(&attribute.kind))
+    }
+
     /// Whether any text attribute uses phonetic matching.
     pub(super) fn has_phonetics(&self) -> bool {
         self.has_phonetics_in(None)

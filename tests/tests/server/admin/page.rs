@@ -126,9 +126,26 @@ fn everything_fits_into_its_card() {
     // At laptop and phone widths, with this node's stats and with the largest.
     let Some(browser) = optional_path("EAGLE_CHROMIUM", "browser") else { return };
     let (node, admin) = node(&["--shards", "2"]);
-    send_traffic(&mut RawClient::connect(node.address()));
+    let mut conn = RawClient::connect(node.address());
+    send_traffic(&mut conn);
+    conn.call(&[
+        "FT.CREATE",
+        &"long:name".repeat(30),
+        "PREFIX",
+        "1",
+        "doc",
+        "SCHEMA",
+        "n",
+        "NUMERIC",
+    ]);
+    conn.call(&["HSET", "doc1", "n", "1"]);
+    conn.call(&["HSET", "doc2", "n", "none"]);
     let json = |path: &str| serde_json::from_str::<Value>(&get(admin, path).body).expect("JSON");
     wait_until("the history begins", || json("/history")["unix_ms"] != serde_json::json!([]));
+    wait_until("the index is listed", || {
+        let index = &json("/health")["indexes"][0];
+        index["documents"] == 1 && index["failed"] != 0 && index["built_percent"] == 100.0
+    });
     let (health, history) = (json("/health"), json("/history"));
     let (mut large, mut busy) = (health.clone(), history.clone());
     enlarge(&mut large);

@@ -1,0 +1,305 @@
+//! Restores the search indexes of a shard at a start.
+//!
+//! Another thread loads the file, so the shard serves other commands meanwhile. Searches wait, as
+//! for any build. A loaded index then catches up, in slices:
+//!
+//! 1. The keys that were written after the file's mark are indexed again.
+//! 2. If keys were removed without a record of their names, each document's key is looked up.
+//! 3. If the log no longer has all records after the mark, all keys are scanned. Fields with an
+//!    unchanged hash are not indexed again, so even then no vector is linked again.
+
+use std::{
+    collections::HashSet,
+    io::{Read, Seek},
+    sync::{
+        Arc,
+        mpsc::{self, Receiver, RecvTimeoutError, Sender},
+    },
+    time::Duration,
+};
+
+use eagle_pmem::{CollectionId, LogMark, RecordKind};
+
+use super::{
+    codec::Persistent,
+    file::{FileReader, IndexFooter, fingerprint},
+};
+use crate::{
+    keyspace::offset_of,
+    persistence::tombstones::SHARED_TAG,
+    search::{
+        index::{
+            DocumentIndex,
+            shard_indexes::{INDEXED_DB, LocalIndex, LocalIndexes, RECORDS_PER_DOCUMENT},
+        },
+        schema::IndexDefinition,
+    },
+    shard::Shard,
+    value::{DOCUMENT, HASH, ValueType},
+};
+
+/// The most keys that are remembered for an index, and the most records of the log's tail that are
+/// read. Beyond either, all documents are compared instead.
+const KEYS_MAX: usize = 1 << 20;
+const TAIL_RECORDS_MAX: usize = 4 << 20;
+/// How long a step of a waiting search blocks for the loader: as long as a step of a build takes.
+/// Otherwise the search would spin, and take the CPU from the loader.
+const LOADER_WAIT: Duration = Duration::from_micros(250);
+
+/// What remains to be done for an index that is being restored.
+#[derive(Debug, Default)]
+pub(crate) struct IndexRestore {
+    /// The loader has delivered it.
+    pub(crate) is_loaded: bool,
+    /// The keys to index again.
+    keys: Vec<Box<[u8]>>,
+    /// The next document whose key must be looked up.
+    next_lookup: Option<u32>,
+    /// All keys must be scanned.
+    pub(crate) needs_scan: bool,
+}
+
+impl IndexRestore {
+    /// Records a key that the saved index may not reflect.
+    pub(crate) fn add_key(&mut self, key: &[u8]) {
+        if self.keys.len() >= KEYS_MAX {
+            self.compare_all();
+        } else if !self.compares_all() && self.keys.last().is_none_or(|last| **last != *key) {
+            self.keys.push(key.into());
+        }
+    }
+
+    fn compare_all(&mut self) {
+        (self.next_lookup, self.needs_scan) = (Some(0), true);
+    }
+
+    fn compares_all(&self) -> bool {
+        self.needs_scan && self.next_lookup.is_some()
+    }
+}
+
+/// The shard's side of a load in progress.
+#[derive(Debug)]
+pub(crate) struct LoaderHandle {
+    /// The file's mark, until the log's tail has been read.
+    mark: Option<LogMark>,
+    loaded: Receiver<DocumentIndex>,
+}
+
+/// Loads saved indexes, and hands them to their shard. If it fails or is dropped, the shard builds
+/// them.
+#[derive(Debug)]
+pub struct IndexLoader<R> {
+    reader: FileReader<R>,
+    /// For each index in the file, its definition if that is still current.
+    indexes: Vec<(Option<Arc<IndexDefinition>>, IndexFooter)>,
+    loaded: Sender<DocumentIndex>,
+}
+
+impl<R: Read + Seek> IndexLoader<R> {
+    /// Reads the whole file. Returns the number of documents, or `None` if it is damaged.
+    #[must_use]
+    pub fn run(mut self) -> Option<u64> {
+        let new = |(definition, _): &(Option<Arc<IndexDefinition>>, _)| {
+            definition.clone().map(DocumentIndex::new)
+        };
+        let mut loading: Vec<Option<DocumentIndex>> = self.indexes.iter().map(new).collect();
+        self.reader.read_chunks(|at, mut chunk| match loading.get_mut(at)? {
+            Some(index) => index.load_chunk(&mut chunk, &self.indexes[at].1.changed),
+            None => Some(()),
+        })?;
+        let mut documents = 0;
+        for (index, (_, footer)) in loading.into_iter().zip(&self.indexes) {
+            let Some(mut index) = index else { continue };
+            index.finish_load(&footer.changed)?;
+            documents += index.len();
+            // The shard may no longer want it.
+            let _ = self.loaded.send(index);
+        }
+        Some(documents)
+    }
+}
+
+impl LocalIndexes {
+    fn restores(&mut self) -> impl Iterator<Item = (&IndexDefinition, &mut IndexRestore)> {
+        self.indexes
+            .iter_mut()
+            .filter_map(|local| Some((&*local.index.definition, local.restore.as_deref_mut()?)))
+    }
+
+    fn add_restored_key(&mut self, key: &[u8]) {
+        let covering = self.restores().filter(|(definition, _)| definition.covers_key(key));
+        covering.for_each(|(_, restore)| restore.add_key(key));
+    }
+
+    /// Takes the indexes that the loader has finished. Once it has ended, the others are built.
+    pub(crate) fn receive_loaded_indexes(&mut self, may_wait: bool) {
+        let mut wait = if may_wait { LOADER_WAIT } else { Duration::ZERO };
+        while let Some(loader) = self.loader.as_ref().filter(|loader| loader.mark.is_none()) {
+            match loader.loaded.recv_timeout(std::mem::take(&mut wait)) {
+                Ok(index) => self.install(index),
+                Err(RecvTimeoutError::Timeout) => return,
+                Err(RecvTimeoutError::Disconnected) => {
+                    self.loader = None;
+                    for local in &mut self.indexes {
+                        local.restore.take_if(|restore| !restore.is_loaded);
+                    }
+                }
+            }
+        }
+    }
+
+    fn install(&mut self, mut index: DocumentIndex) {
+        let Some(LocalIndex { index: own, restore: Some(restore), unsaved_docs, .. }) =
+            self.find(index.definition.id)
+        else {
+            return self.dropped.push(index);
+        };
+        index.update_definition(Arc::clone(&own.definition));
+        *unsaved_docs += index.pending_vector_count();
+        (*own, restore.is_loaded) = (index, true);
+    }
+}
+
+impl Shard {
+    /// Prepares to restore the indexes that a file has for the current definitions. Call it before
+    /// the log is replayed. `None` if the file is of no use.
+    pub fn restore_indexes<R: Read + Seek>(&mut self, file: R) -> Option<IndexLoader<R>> {
+        let (reader, contents) = FileReader::open(file)?;
+        let (header, footers) =
+            contents.filter(|(header, _)| header.pool_id == self.config.pool_id)?;
+        let mut indexes: Vec<_> = footers.into_iter().map(|footer| (None, footer)).collect();
+        for local in &mut self.search.indexes {
+            let own = fingerprint(&local.index.definition);
+            let Some(at) = header.fingerprints.iter().position(|saved| *saved == own) else {
+                continue;
+            };
+            indexes[at].0 = Some(Arc::clone(&local.index.definition));
+            let restore = local.restore.insert(Box::default());
+            if indexes[at].1.needs_comparison || self.replay.is_none() {
+                restore.compare_all();
+            }
+        }
+        self.search.restores().next()?;
+        let (sender, loaded) = mpsc::channel();
+        let mark = self.replay.as_ref().map(|_| header.mark);
+        self.search.loader = Some(LoaderHandle { mark, loaded });
+        self.search.has_file = true;
+        Some(IndexLoader { reader, indexes, loaded: sender })
+    }
+
+    /// Makes the indexes that are being restored compare all their documents with the keys.
+    pub fn distrust_saved_indexes(&mut self) {
+        self.search.restores().for_each(|(_, restore)| restore.compare_all());
+    }
+
+    /// Finds the keys that were written after the indexes were saved. Called at the end of the
+    /// replay, before compaction can drop any record.
+    pub(crate) fn read_tail_for_indexes(&mut self) {
+        let Some(mark) = self.search.loader.as_mut().and_then(|loader| loader.mark.take()) else {
+            return;
+        };
+        if self.collect_tail_keys(&mark).is_none() {
+            self.distrust_saved_indexes();
+        }
+    }
+
+    /// `None` if the log does not tell all changed keys.
+    fn collect_tail_keys(&mut self, mark: &LogMark) -> Option<()> {
+        let (search, log, mut records) = (&mut self.search, &self.log, 0);
+        let database = &self.databases[usize::from(INDEXED_DB.0)];
+        // The parts of large values do not have their key.
+        let (mut changed_values, mut known_values) = (HashSet::new(), HashSet::new());
+        for mut walk in log.walks_since(mark)? {
+            while let Some(found) = log.walk_next(&mut walk) {
+                let (record, is_tombstone) =
+                    (found.record, found.record.kind() == RecordKind::Tombstone);
+                records = Some(records + 1).filter(|records| *records <= TAIL_RECORDS_MAX)?;
+                let is_indexed = record.db() == database.stored_db;
+                if is_tombstone && record.tag() == SHARED_TAG {
+                    let restores = search.restores().filter(|_| is_indexed);
+                    restores.for_each(|(_, restore)| restore.next_lookup = Some(0));
+                    continue;
+                }
+                match if is_tombstone {
+                    RecordKind::from_byte(record.tag())?
+                } else {
+                    record.kind()
+                } {
+                    RecordKind::String | RecordKind::Packed | RecordKind::Head if is_indexed => {
+                        search.add_restored_key(record.key());
+                        known_values.extend(record.id().filter(|_| !is_tombstone));
+                    }
+                    RecordKind::Element
+                    | RecordKind::Patch
+                    | RecordKind::Chunk
+                    | RecordKind::Trim => {
+                        changed_values.insert(record.id()?);
+                    }
+                    RecordKind::Flush if is_indexed => return None,
+                    RecordKind::Swap => return None,
+                    _ => {}
+                }
+            }
+        }
+        changed_values.retain(|id: &CollectionId| !known_values.contains(id));
+        if changed_values.is_empty() {
+            return Some(());
+        }
+        let entries = database.key_index.iter().map(|(_, entry)| entry);
+        for entry in entries.filter(|entry| entry.tag() != ValueType::String.tag()) {
+            let head = log.read(offset_of(entry));
+            if head.id().is_some_and(|id| changed_values.contains(&id)) {
+                search.add_restored_key(head.key());
+            }
+        }
+        Some(())
+    }
+
+    /// Continues to bring the loaded index at a position up to date, for about `records` records.
+    /// Returns the budget used.
+    pub(crate) fn catch_up_index(
+        &self,
+        search: &mut LocalIndexes,
+        at: usize,
+        records: usize,
+    ) -> usize {
+        let mut done = 0;
+        while done < records {
+            let local = &mut search.indexes[at];
+            let Some(restore) = local.restore.as_mut().filter(|restore| restore.is_loaded) else {
+                break;
+            };
+            done += 1;
+            let key = if let Some(key) = restore.keys.pop() {
+                key
+            } else if let Some(doc_id) = restore.next_lookup {
+                let ids = local.index.doc_ids_used();
+                restore.next_lookup = Some(doc_id + 1).filter(|next| (*next as usize) < ids);
+                let is_json = local.index.definition.is_json;
+                match local.index.key(doc_id).filter(|key| !self.has_document(key, is_json)) {
+                    Some(key) => key.into(),
+                    None => continue,
+                }
+            } else {
+                if restore.needs_scan {
+                    // The scan counts them again.
+                    local.index.indexing_failures = 0;
+                } else {
+                    (local.build, local.has_scanned) = (None, true);
+                }
+                local.restore = None;
+                break;
+            };
+            search.reindex_key(self, &key, at..at + 1);
+            done += RECORDS_PER_DOCUMENT;
+        }
+        done
+    }
+
+    fn has_document(&self, key: &[u8], is_json: bool) -> bool {
+        let wanted = if is_json { DOCUMENT.name } else { HASH.name };
+        let found = self.find_visible(INDEXED_DB, self.key(key), self.now);
+        found.is_some_and(|found| found.value_type().type_name() == wanted)
+    }
+}

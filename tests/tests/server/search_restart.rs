@@ -1,0 +1,282 @@
+//! Tests that saved search indexes give the results of newly built ones, after any kind of restart
+//! and whatever happened to their files.
+
+use std::{fs, path::PathBuf, thread, time::Duration};
+
+use eagle_resp::RespValue;
+use eagle_tests::{
+    cluster::{CLUSTER_TIMEOUT, TestCluster, text},
+    process::{ServerProcess, eagledb_path, run_eagledb},
+    raw_client::RawClient,
+    seeds,
+};
+
+const SCHEMAS: [(&str, &str); 2] = [
+    (
+        "hashes",
+        "PREFIX 1 h: SCHEMA t TEXT g TAG n NUMERIC v VECTOR HNSW 6 TYPE UINT8 DIM 2 DISTANCE_METRIC L2",
+    ),
+    ("documents", "ON JSON PREFIX 1 j: SCHEMA $.t AS t TEXT $.g[*] AS g TAG $.n AS n NUMERIC"),
+];
+const KEYS: u32 = 600;
+
+/// A server whose directory outlives its restarts.
+struct Node {
+    process: ServerProcess,
+    conn: RawClient,
+    shards: usize,
+    rng: fastrand::Rng,
+}
+
+impl Node {
+    fn new(seed: u64, shards: usize) -> Self {
+        let process = ServerProcess::eagledb(&["--pool", "file", "--shards", &shards.to_string()]);
+        let (conn, rng) = (RawClient::connect(process.address()), fastrand::Rng::with_seed(seed));
+        let mut node = Self { process, conn, shards, rng };
+        node.create_indexes();
+        node.write(2 * KEYS);
+        node
+    }
+
+    fn create_indexes(&mut self) {
+        for (name, schema) in SCHEMAS {
+            assert_eq!(text(&self.call(&format!("FT.CREATE {name} {schema}"))), "OK");
+        }
+    }
+
+    /// `^` stands for a space within an argument.
+    fn send(&mut self, line: &str) {
+        let words: Vec<String> = line.split(' ').map(|word| word.replace('^', " ")).collect();
+        self.conn.send(&words.iter().map(String::as_bytes).collect::<Vec<_>>());
+    }
+
+    fn call(&mut self, line: &str) -> RespValue {
+        self.send(line);
+        self.conn.reply().expect("a reply")
+    }
+
+    /// Writes small and large values, whole and in parts.
+    fn write(&mut self, count: u32) {
+        for _ in 0..count {
+            let [key, other, a, b] = [KEYS, KEYS, 9, 90].map(|count| self.rng.u32(..count));
+            let long = "x^".repeat(if key % 4 == 0 { 700 } else { 1 });
+            let line = match self.rng.u8(..16) {
+                0 => format!("DEL h:{key} j:{other}"),
+                1 => format!("HDEL h:{key} {}", ["t", "g", "n", "v"][a as usize % 4]),
+                2 => format!("HINCRBY h:{key} n {a}"),
+                3 => format!("RENAME h:{key} h:{other}"),
+                4 => format!("SET h:{key} text"),
+                5 => format!("PEXPIRE h:{key} {}", 1 + a),
+                6 => format!("HPEXPIRE h:{key} {} FIELDS 1 g", 1 + a),
+                7 => format!("JSON.ARRAPPEND j:{key} $.g \"a{a}\""),
+                8 => format!("JSON.NUMINCRBY j:{key} $.n {a}"),
+                9..12 => format!(
+                    r#"JSON.SET j:{key} $ {{"t":"w{a}^w{b}","g":["a{a}"],"n":{b},"x":"{long}{long}"}}"#
+                ),
+                _ => format!("HSET h:{key} t w{a}^w{b} g a{a} n {b} v {b:02} x {long}"),
+            };
+            self.send(&line);
+        }
+        (0..count).for_each(|_| drop(self.conn.reply().expect("a reply")));
+    }
+
+    /// Saves the indexes while this many writes arrive.
+    fn save(&mut self, writes: u32) {
+        let saves = |node: &Self, core| {
+            node.process.log().matches(&format!("Core {core} saved its search")).count()
+        };
+        let before: Vec<usize> = (0..self.shards).map(|core| saves(self, core)).collect();
+        self.send("BGREWRITEAOF");
+        self.write(writes);
+        self.conn.reply().expect("a reply");
+        while (0..self.shards).any(|core| saves(self, core) == before[core]) {
+            assert!(
+                self.process.wait(Duration::from_millis(20)).is_none(),
+                "{}",
+                self.process.log()
+            );
+        }
+    }
+
+    fn stop(&mut self, signal: &str) {
+        self.process.signal(signal);
+        self.process.wait(CLUSTER_TIMEOUT).expect("it ends");
+    }
+
+    fn start(&mut self) {
+        let options = ["--pool", "file", "--shards", &self.shards.to_string()];
+        self.process =
+            ServerProcess::start_in(&eagledb_path(), &self.process.dir_handle(), &options);
+        self.conn = RawClient::connect(self.process.address());
+    }
+
+    fn file(&self) -> PathBuf {
+        self.process.dir().join("shard-00.search")
+    }
+
+    /// Compares the indexes with new ones.
+    fn check(&mut self, what: &str) {
+        // All expiries have passed then.
+        thread::sleep(Duration::from_millis(15));
+        for (name, schema) in SCHEMAS {
+            assert_eq!(text(&self.call(&format!("FT.CREATE new {schema}"))), "OK");
+            let nearest = "@v:[VECTOR_RANGE^1^$v] PARAMS 2 v 44";
+            let queries = ["*", "w3", "w1*", "@g:{a2|a5}", "-@g:{a1}", "@n:[10^30]", nearest];
+            for query in &queries[..if name == "hashes" { 7 } else { 6 }] {
+                let [saved, new] = [name, "new"].map(|index| {
+                    let options = "DIALECT 2 TIMEOUT 0 NOCONTENT LIMIT 0 9999";
+                    let reply = self.call(&format!("FT.SEARCH {index} {query} {options}"));
+                    let RespValue::Array(keys) = reply else { panic!("{reply:?}") };
+                    let mut keys: Vec<String> = keys[1..].iter().map(text).collect();
+                    keys.sort();
+                    keys
+                });
+                assert_eq!(saved, new, "{what}: {name} {query}\n{}", self.process.log());
+            }
+            self.call("FT.DROPINDEX new");
+        }
+    }
+
+    /// The number of keys that core 0 had to index again at this start.
+    fn reindexed_keys(&mut self) -> u32 {
+        const LINE: &str = "Core 0 has its search indexes ready, after reading ";
+        loop {
+            let log = self.process.log();
+            let this_start = log.rsplit("just started").next().unwrap_or_default();
+            if let Some((_, rest)) = this_start.split_once(LINE)
+                && let Some((count, _)) = rest.split_once(' ')
+            {
+                return count.parse().expect("a number");
+            }
+            assert!(self.process.wait(Duration::from_millis(20)).is_none(), "{log}");
+        }
+    }
+}
+
+#[test]
+fn a_restart_indexes_only_the_tail_of_the_log() {
+    // Nothing after a clean stop, and after a crash at most the keys written since the save.
+    let mut node = Node::new(1, 1);
+    node.check("at first");
+    node.stop("TERM");
+    node.start();
+    assert_eq!(node.reindexed_keys(), 0);
+    node.check("after SIGTERM");
+    node.save(0);
+    for line in ["HSET h:4 g a2", "HSET h:8 n 20", "DEL h:1 j:2", "HDEL h:12 t", "SET other 1"] {
+        node.call(line);
+    }
+    node.stop("KILL");
+    node.start();
+    assert!(node.reindexed_keys() <= 5, "{}", node.process.log());
+    node.check("after SIGKILL");
+}
+
+#[test]
+fn indexes_are_saved_without_a_request() {
+    // Once a build has ended. Dropping the last index removes the file.
+    let mut node = Node::new(2, 1);
+    node.write(2 * KEYS);
+    assert!(node.process.wait_for_log("Core 0 saved its search indexes"), "{}", node.process.log());
+    node.call("FLUSHALL");
+    while node.file().exists() {
+        assert!(node.process.wait(Duration::from_millis(20)).is_none());
+    }
+}
+
+#[test]
+fn random_writes_and_restarts_leave_the_indexes_right() {
+    // Writes arrive during a save, after it, and while the indexes are being loaded.
+    for seed in seeds(0..1) {
+        let mut node = Node::new(seed, 2);
+        for round in 0..7 {
+            node.save(200);
+            match round {
+                2 => {
+                    node.call("FLUSHALL");
+                    node.create_indexes();
+                }
+                3 => node.shards = 3,
+                4 => drop([node.call("SWAPDB 0 1"), node.call("HSET h:1 t w3")]),
+                _ => {}
+            }
+            node.write(200);
+            node.stop(if round == 1 { "TERM" } else { "KILL" });
+            node.start();
+            node.write(50);
+            if round == 5 {
+                node.stop("KILL");
+                node.start();
+            }
+            node.check(&format!("EAGLE_SEED={seed}, round {round}"));
+        }
+    }
+}
+
+#[test]
+fn a_wrong_file_only_makes_the_start_slower() {
+    // An outdated one, a damaged one, one of another pool, and one that is newer than its pool.
+    let (mut node, mut other) = (Node::new(3, 1), Node::new(4, 1));
+    node.stop("TERM");
+    other.stop("TERM");
+    let read =
+        |node: &Node, extension| fs::read(node.file().with_extension(extension)).expect("a file");
+    let (outdated, old_pool) = (read(&node, "search"), read(&node, "pool"));
+    node.start();
+    node.write(KEYS);
+    node.stop("TERM");
+    let (newer, mut damaged) = (read(&node, "search"), read(&node, "search"));
+    damaged[newer.len() / 2] ^= 4;
+    let cases = [("outdated", outdated), ("damaged", damaged), ("foreign", read(&other, "search"))];
+    for (what, bytes) in cases.into_iter().chain([("newer", newer)]) {
+        fs::write(node.file(), bytes).expect("a file");
+        if what == "newer" {
+            fs::write(node.file().with_extension("pool"), &old_pool).expect("a pool");
+            fs::remove_file(node.file().with_extension("checkpoint")).expect("a checkpoint");
+        }
+        let (code, report) =
+            run_eagledb(&["check", "--dir", &node.process.dir().to_string_lossy()]);
+        let is_reported = code == 1 && report.contains("search indexes: damaged");
+        assert_eq!(is_reported, what == "damaged", "{what}: {report}");
+        node.start();
+        node.check(what);
+        node.stop("TERM");
+    }
+}
+
+#[test]
+fn a_changed_definition_and_a_full_sync_outdate_the_file() {
+    // Each is followed by a crash.
+    let (mut node, primary) = (Node::new(5, 1), Node::new(6, 2));
+    node.save(0);
+    node.call("FT.DROPINDEX hashes");
+    node.call("FT.CREATE hashes PREFIX 1 h: SCHEMA x TEXT");
+    node.stop("KILL");
+    node.start();
+    assert_ne!(
+        node.call("FT.SEARCH hashes x LIMIT 0 0"),
+        RespValue::Array(vec![RespValue::Integer(0)])
+    );
+    node.call("FT.DROPINDEX hashes");
+    node.call(&format!("FT.CREATE hashes {}", SCHEMAS[0].1));
+    node.save(0);
+    node.call(&format!("REPLICAOF 127.0.0.1 {}", primary.process.port()));
+    assert!(node.process.wait_for_log("Copied "), "{}", node.process.log());
+    node.call("REPLICAOF NO ONE");
+    node.stop("KILL");
+    node.start();
+    node.check("after a full sync");
+}
+
+#[test]
+fn a_cluster_node_loads_its_saved_indexes() {
+    // Its definitions come from the topology. The key belongs to the first node.
+    let mut cluster = TestCluster::start(3, &["--shards", "1", "--pool", "file"]);
+    cluster.create(3);
+    let mut conn = cluster.connect(0);
+    assert_eq!(text(&conn.call(&["FT.CREATE", "i", "SCHEMA", "t", "TEXT"])), "OK");
+    conn.call(&["HSET", "b", "t", "sea"]);
+    cluster.nodes[0].restart("TERM");
+    let process = &cluster.nodes[0].process;
+    assert!(process.wait_for_log("loaded its search indexes: 1 documents"), "{}", process.log());
+}
