@@ -27,7 +27,7 @@ use std::{
 };
 
 use eagle_shard::rdb::snapshot::{
-    RdbError, RdbItem, RdbParser,
+    RdbError, RdbErrorKind, RdbItem, RdbParser,
     parts::{KeyBatch, PartChecksum, split_into_parts},
 };
 
@@ -96,6 +96,25 @@ pub(crate) fn read<T: RdbItemSink>(
     }
 }
 
+/// Starts as many of the readers as the system allows. They share their work, so one is enough.
+fn spawn_readers<'scope, R: Send + 'scope>(
+    scope: &'scope thread::Scope<'scope, '_>,
+    readers: impl Iterator<Item = impl FnOnce() -> R + Send + 'scope>,
+) -> Result<Vec<thread::ScopedJoinHandle<'scope, R>>, RdbError> {
+    let mut threads = Vec::new();
+    for reader in readers {
+        match thread::Builder::new().spawn_scoped(scope, reader) {
+            Ok(thread) => threads.push(thread),
+            Err(_) if !threads.is_empty() => break,
+            Err(error) => {
+                let reason = RdbErrorKind::Unreadable(format!("no thread can start: {error}"));
+                return Err(RdbError { offset: 0, reason });
+            }
+        }
+    }
+    Ok(threads)
+}
+
 /// Reads a file without parts.
 fn read_plain<T: RdbItemSink>(
     file: &File,
@@ -109,8 +128,8 @@ fn read_plain<T: RdbItemSink>(
     let (keys, receiver) = mpsc::sync_channel(2 * helpers.len());
     let (receiver, has_failed) = (&Mutex::new(receiver), &AtomicBool::new(false));
     thread::scope(|scope| {
-        let spawn = |sink| scope.spawn(move || read_keys(file, receiver, has_failed, sink));
-        let threads: Vec<_> = helpers.iter_mut().map(spawn).collect();
+        let read = |sink| move || read_keys(file, receiver, has_failed, sink);
+        let threads = spawn_readers(scope, helpers.iter_mut().map(read))?;
         let read = find_keys(&mut snapshot, first, &keys, has_failed, on_progress);
         drop(keys);
         let results = threads.into_iter().map(|thread| thread.join());
@@ -222,10 +241,8 @@ fn read_parts<T: RdbItemSink>(
     let (mut checksums, mut failure) = (vec![(0, first)], None);
     let queue = &PartQueue { next: AtomicUsize::new(1), ..PartQueue::default() };
     thread::scope(|scope| {
-        let spawn =
-            |sink| scope.spawn(move || read_queued_parts(file, parts, queue, sink, on_progress));
-        let threads: Vec<_> = sinks.iter_mut().map(spawn).collect();
-        for thread in threads {
+        let read = |sink| move || read_queued_parts(file, parts, queue, sink, on_progress);
+        for thread in spawn_readers(scope, sinks.iter_mut().map(read))? {
             match thread.join().expect("a reading thread does not panic") {
                 Ok(read) => checksums.extend(read),
                 Err(error) => {
@@ -237,7 +254,8 @@ fn read_parts<T: RdbItemSink>(
                 }
             }
         }
-    });
+        Ok::<_, RdbError>(())
+    })?;
     if let Some((_, error)) = failure {
         return Err(error);
     }
