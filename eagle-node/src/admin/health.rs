@@ -57,12 +57,13 @@ fn append(to: &mut Value, from: Value) {
 fn indexes_json(view: &AdminView, total: &StatsSnapshot) -> Value {
     let index = |index: &eagle_shard::search::IndexSummary| {
         let scanned = index.scanned_keys as f64 / index.keys.max(1) as f64;
+        let built = if index.is_building { scanned } else { 1.0 };
         json!({
             "name": String::from_utf8_lossy(&index.name),
             "documents": index.documents,
             "bytes": index.bytes,
             "is_building": index.is_building,
-            "built_percent": if index.is_building { round_to_tenths(100.0 * scanned) } else { 100.0 },
+            "built_percent": round_to_tenths(100.0 * built),
             "vectors_to_link": index.pending_vectors,
             "failed": index.failures,
         })

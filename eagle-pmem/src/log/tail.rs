@@ -109,10 +109,12 @@ impl Log {
         Some(u64::from(crc32fast::hash(self.mapping.bytes(start..end))))
     }
 
-    /// Right after a recovery: walks that show every key or element that was written or deleted
-    /// after a durable mark, and perhaps others. The versions that they report are meaningless.
+    /// Walks that show every key or element that was written or deleted after a durable mark, and
+    /// perhaps others. The versions that they report are meaningless. `is_just_recovered` means
+    /// that no extent was opened since the recovery.
+    ///
     /// `None` if the log has another history, or if compaction may have dropped a tombstone.
-    pub fn walks_since(&self, mark: &LogMark) -> Option<Vec<ExtentWalk>> {
+    pub fn walks_since(&self, mark: &LogMark, is_just_recovered: bool) -> Option<Vec<ExtentWalk>> {
         let (&[[next_sequence, count, checksum], anchor, appended, compacted], []) =
             mark.0.as_chunks()
         else {
@@ -123,7 +125,7 @@ impl Log {
         }
         let newer = || self.extents.iter().filter(|(_, extent)| extent.sequence >= next_sequence);
         let opened = (self.recovered_tail.sequence_max + 1).saturating_sub(next_sequence);
-        let has_all_newer = newer().count() as u64 == opened;
+        let has_all_newer = is_just_recovered && newer().count() as u64 == opened;
         // Otherwise all new tombstones are still needed, and compaction has kept them.
         let has_all_older = (self.extents.iter().count() - newer().count()) as u64 == count;
         if !has_all_newer && !has_all_older {

@@ -59,7 +59,7 @@ impl Node {
     fn write(&mut self, count: u32) {
         for _ in 0..count {
             let [key, other, a, b] = [KEYS, KEYS, 9, 90].map(|count| self.rng.u32(..count));
-            let long = "x^".repeat(if key % 4 == 0 { 700 } else { 1 });
+            let long = "x^".repeat(if key % 4 == 0 { 1400 } else { 1 });
             let line = match self.rng.u8(..16) {
                 0 => format!("DEL h:{key} j:{other}"),
                 1 => format!("HDEL h:{key} {}", ["t", "g", "n", "v"][a as usize % 4]),
@@ -71,7 +71,7 @@ impl Node {
                 7 => format!("JSON.ARRAPPEND j:{key} $.g \"a{a}\""),
                 8 => format!("JSON.NUMINCRBY j:{key} $.n {a}"),
                 9..12 => format!(
-                    r#"JSON.SET j:{key} $ {{"t":"w{a}^w{b}","g":["a{a}"],"n":{b},"x":"{long}{long}"}}"#
+                    r#"JSON.SET j:{key} $ {{"t":"w{a}^w{b}","g":["a{a}"],"n":{b},"x":"{long}"}}"#
                 ),
                 _ => format!("HSET h:{key} t w{a}^w{b} g a{a} n {b} v {b:02} x {long}"),
             };
@@ -278,5 +278,7 @@ fn a_cluster_node_loads_its_saved_indexes() {
     conn.call(&["HSET", "b", "t", "sea"]);
     cluster.nodes[0].restart("TERM");
     let process = &cluster.nodes[0].process;
-    assert!(process.wait_for_log("loaded its search indexes: 1 documents"), "{}", process.log());
+    for line in ["loaded its search indexes: 1 documents", "ready, after reading 0 keys"] {
+        assert!(process.wait_for_log(line), "{}", process.log());
+    }
 }

@@ -42,7 +42,7 @@ pub(crate) struct IndexSaver {
     next_poll_us: u64,
     /// How often a key was indexed, at the last poll.
     indexed_keys: u64,
-    /// The indexes that existed at the start have been loaded or built.
+    /// The first indexes have been loaded or built.
     is_ready: bool,
     /// The start and end of the last save.
     start_us: u64,
@@ -91,7 +91,7 @@ impl DurabilityState {
         state.next_poll_us = now + POLL_US;
         let unsaved = context.shard.unsaved_indexes().filter(|_| !self.storage.lacks_disk_space());
         let Some(unsaved) = unsaved else {
-            (state.is_requested, state.is_ready) = (false, true);
+            state.is_requested = false;
             if context.shard.has_index_file() {
                 context.shard.forget_index_file();
                 state.stage = SaveStage::Removing;

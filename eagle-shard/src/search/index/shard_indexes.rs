@@ -23,7 +23,7 @@ use crate::{
         exec::{memory::SearchMemory, shard_search::SearchTask},
         persistence::{
             file::fingerprint,
-            restore::{IndexRestore, LoaderHandle},
+            restore::{IndexRestore, LoaderHandle, SavedFile},
             save::IndexSave,
         },
         schema::{FieldSchema, IndexDefinition, catalog::IndexCatalog},
@@ -147,6 +147,7 @@ pub(crate) struct LocalIndexes {
     pub(crate) indexes: Vec<LocalIndex>,
     /// Dropped indexes whose memory is not freed yet.
     pub(crate) dropped: Vec<DocumentIndex>,
+    pub(crate) saved_file: Option<SavedFile>,
     pub(crate) loader: Option<LoaderHandle>,
     pub(crate) save: Option<Box<IndexSave>>,
     /// A file with indexes was loaded or written.
@@ -160,7 +161,7 @@ pub(crate) struct LocalIndexes {
     pub(crate) last_id: u64,
     was_flushed: bool,
     /// Definitions survive a flush, because other nodes have keys too.
-    keeps_definitions_on_flush: bool,
+    pub(crate) keeps_definitions_on_flush: bool,
     /// Temporary indexes do not become idle: see [`Shard::suspend_idle_timers`].
     are_idle_timers_suspended: bool,
 }
@@ -326,6 +327,7 @@ impl Shard {
             dirty.prefixes.extend(definition.prefixes.iter().map(|prefix| prefix[..].into()));
         }
         self.changes.set_indexed(!catalog.is_empty());
+        self.attach_saved_indexes();
     }
 
     /// Indexes all changed keys at the end of an event loop iteration. Returns whether a flush has

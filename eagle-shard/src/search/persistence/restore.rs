@@ -86,30 +86,40 @@ pub(crate) struct LoaderHandle {
     loaded: Receiver<DocumentIndex>,
 }
 
+/// A file whose loader waits for the definitions. A cluster node learns them after its start.
+#[derive(Debug)]
+pub(crate) struct SavedFile {
+    /// The fingerprint of each index, and whether it must be compared with all keys.
+    indexes: Vec<(u64, bool)>,
+    definitions: Sender<Vec<Option<Arc<IndexDefinition>>>>,
+    loader: LoaderHandle,
+}
+
 /// Loads saved indexes, and hands them to their shard. If it fails or is dropped, the shard builds
 /// them.
 #[derive(Debug)]
 pub struct IndexLoader<R> {
     reader: FileReader<R>,
+    footers: Vec<IndexFooter>,
     /// For each index in the file, its definition if that is still current.
-    indexes: Vec<(Option<Arc<IndexDefinition>>, IndexFooter)>,
+    definitions: Receiver<Vec<Option<Arc<IndexDefinition>>>>,
     loaded: Sender<DocumentIndex>,
 }
 
 impl<R: Read + Seek> IndexLoader<R> {
-    /// Reads the whole file. Returns the number of documents, or `None` if it is damaged.
+    /// Waits for the definitions, and reads the whole file. Returns the number of documents, or
+    /// `None` if it is damaged.
     #[must_use]
     pub fn run(mut self) -> Option<u64> {
-        let new = |(definition, _): &(Option<Arc<IndexDefinition>>, _)| {
-            definition.clone().map(DocumentIndex::new)
-        };
-        let mut loading: Vec<Option<DocumentIndex>> = self.indexes.iter().map(new).collect();
+        let Ok(definitions) = self.definitions.recv() else { return Some(0) };
+        let new = |definition: Option<_>| definition.map(DocumentIndex::new);
+        let mut loading: Vec<Option<DocumentIndex>> = definitions.into_iter().map(new).collect();
         self.reader.read_chunks(|at, mut chunk| match loading.get_mut(at)? {
-            Some(index) => index.load_chunk(&mut chunk, &self.indexes[at].1.changed),
+            Some(index) => index.load_chunk(&mut chunk, &self.footers[at].changed),
             None => Some(()),
         })?;
         let mut documents = 0;
-        for (index, (_, footer)) in loading.into_iter().zip(&self.indexes) {
+        for (index, footer) in loading.into_iter().zip(&self.footers) {
             let Some(mut index) = index else { continue };
             index.finish_load(&footer.changed)?;
             documents += index.len();
@@ -168,49 +178,72 @@ impl Shard {
         let (reader, contents) = FileReader::open(file)?;
         let (header, footers) =
             contents.filter(|(header, _)| header.pool_id == self.config.pool_id)?;
-        let mut indexes: Vec<_> = footers.into_iter().map(|footer| (None, footer)).collect();
-        for local in &mut self.search.indexes {
+        let ((sender, loaded), (wanted, definitions)) = (mpsc::channel(), mpsc::channel());
+        // A log that is not recoverable overwrites its records.
+        let compares = |footer: &IndexFooter| footer.needs_comparison || self.config.is_memory_only;
+        self.search.saved_file = Some(SavedFile {
+            indexes: header.fingerprints.into_iter().zip(footers.iter().map(compares)).collect(),
+            definitions: wanted,
+            loader: LoaderHandle { mark: Some(header.mark), loaded },
+        });
+        self.attach_saved_indexes();
+        let is_of_use = self.search.saved_file.is_some() || self.search.loader.is_some();
+        is_of_use.then_some(IndexLoader { reader, footers, definitions, loaded: sender })
+    }
+
+    /// Lets the loader start, unless this is a cluster node that has no definitions yet.
+    pub(crate) fn attach_saved_indexes(&mut self) {
+        let search = &mut self.search;
+        let waits = search.keeps_definitions_on_flush && search.indexes.is_empty();
+        let Some(file) = search.saved_file.take_if(|_| !waits) else { return };
+        let mut definitions = vec![None; file.indexes.len()];
+        for local in search.indexes.iter_mut().filter(|local| local.build.is_some()) {
             let own = fingerprint(&local.index.definition);
-            let Some(at) = header.fingerprints.iter().position(|saved| *saved == own) else {
+            let Some(at) = file.indexes.iter().position(|(saved, _)| *saved == own) else {
                 continue;
             };
-            indexes[at].0 = Some(Arc::clone(&local.index.definition));
+            definitions[at] = Some(Arc::clone(&local.index.definition));
             let restore = local.restore.insert(Box::default());
-            if indexes[at].1.needs_comparison || self.replay.is_none() {
+            if file.indexes[at].1 {
                 restore.compare_all();
             }
         }
-        self.search.restores().next()?;
-        let (sender, loaded) = mpsc::channel();
-        let mark = self.replay.as_ref().map(|_| header.mark);
-        self.search.loader = Some(LoaderHandle { mark, loaded });
-        self.search.has_file = true;
-        Some(IndexLoader { reader, indexes, loaded: sender })
+        if definitions.iter().all(Option::is_none) {
+            return;
+        }
+        // If the loader is gone, the indexes are built.
+        let _ = file.definitions.send(definitions);
+        (search.loader, search.has_file) = (Some(file.loader), true);
+        if self.replay.is_none() {
+            self.read_tail_for_indexes(false);
+        }
     }
 
     /// Makes the indexes that are being restored compare all their documents with the keys.
     pub fn distrust_saved_indexes(&mut self) {
+        let waiting = self.search.saved_file.iter_mut().flat_map(|file| &mut file.indexes);
+        waiting.for_each(|(_, needs_comparison)| *needs_comparison = true);
         self.search.restores().for_each(|(_, restore)| restore.compare_all());
     }
 
-    /// Finds the keys that were written after the indexes were saved. Called at the end of the
-    /// replay, before compaction can drop any record.
-    pub(crate) fn read_tail_for_indexes(&mut self) {
+    /// Finds the keys that were written after the indexes were saved. That works best at the end
+    /// of the replay, before compaction can drop any record.
+    pub(crate) fn read_tail_for_indexes(&mut self, is_just_recovered: bool) {
         let Some(mark) = self.search.loader.as_mut().and_then(|loader| loader.mark.take()) else {
             return;
         };
-        if self.collect_tail_keys(&mark).is_none() {
+        if self.collect_tail_keys(&mark, is_just_recovered).is_none() {
             self.distrust_saved_indexes();
         }
     }
 
     /// `None` if the log does not tell all changed keys.
-    fn collect_tail_keys(&mut self, mark: &LogMark) -> Option<()> {
+    fn collect_tail_keys(&mut self, mark: &LogMark, is_just_recovered: bool) -> Option<()> {
         let (search, log, mut records) = (&mut self.search, &self.log, 0);
         let database = &self.databases[usize::from(INDEXED_DB.0)];
         // The parts of large values do not have their key.
         let (mut changed_values, mut known_values) = (HashSet::new(), HashSet::new());
-        for mut walk in log.walks_since(mark)? {
+        for mut walk in log.walks_since(mark, is_just_recovered)? {
             while let Some(found) = log.walk_next(&mut walk) {
                 let (record, is_tombstone) =
                     (found.record, found.record.kind() == RecordKind::Tombstone);
