@@ -13,9 +13,9 @@
 //! - A request that waited for locks or space is admitted when it is dequeued.
 //! - As in Redis, `maxmemory` neither delays nor refuses a transaction that has started. The next
 //!   writers compensate for the excess.
-//! - A write is only refused if the shortage cannot resolve itself. Locked keys, a pause, a sync, a
-//!   transaction that a crash could still roll back, a snapshot and evictable keys on other shards
-//!   make it wait instead (`core::blocked::space`).
+//! - A write is only refused if the shortage cannot resolve itself. Locked keys, a client pause, a
+//!   pending fsync, a transaction that a crash could still roll back, a snapshot and evictable keys
+//!   on other shards make it wait instead (`core::blocked::space`).
 
 use eagle_resp::Args;
 use eagle_shard::{
@@ -31,7 +31,8 @@ use crate::{
 };
 
 impl Core {
-    /// Frees space for a write of about `bytes` on this core's shard.
+    /// Frees space for a write of about `bytes` on this core's shard. Its *headroom* is the memory
+    /// that the node may still use.
     ///
     /// # Errors
     /// The node exceeds `maxmemory`, and no shard can free anything, now or later.
@@ -46,6 +47,7 @@ impl Core {
         if self.shard.can_admit_now() {
             return Ok(());
         }
+        // The shard must not evict locked keys while it frees space.
         self.protect_locked_keys();
         let admitted = self.shard.admit_write(bytes);
         self.request_remote_eviction();

@@ -79,7 +79,8 @@ pub enum StartOutcome {
     FanOut,
     /// All cores report, and the merge receives this value.
     FanOutWith(i64),
-    /// Only these cores report, and the connection continues meanwhile.
+    /// Only these cores report. Unlike with `FanOut`, the connection's later requests may run
+    /// meanwhile.
     FanOutTo(Vec<CoreId>),
     /// Too many requests are in flight to one of the cores. The command is retried later.
     RetryLater,
@@ -237,7 +238,8 @@ pub enum ReportPayload {
     CommandLog(Vec<slowlog::CommandLogEntry>),
     /// Its part of `HOTKEYS`, if requested.
     HotKeys(Option<Box<hot_keys::HotKeyReport>>),
-    /// Whether the slots may have more keys, and a batch of them: for `CLUSTER SYNCSLOTS`.
+    /// Whether the slots may have more keys (non-zero if so), and a batch of them: for
+    /// `CLUSTER SYNCSLOTS`.
     SlotKeys(Result<(u64, Vec<Vec<u8>>), Error>),
     /// Its latency events: for `LATENCY`.
     LatencyEvents(Box<LatencyEvents>),
@@ -261,7 +263,7 @@ pub enum ReportPayload {
     WhenQuiescent,
     /// [`Self::Synced`] follows: for `WAITAOF`.
     WhenSynced {
-        /// When this position is durable.
+        /// When the shard's log is durable up to this position.
         durable_position: DurablePosition,
         /// The earliest and latest time to report, in monotonic microseconds.
         report_window_us: Range<u64>,

@@ -6,7 +6,9 @@
 //! command or for flow control credit. Requests that were decoded beyond that point are decoded
 //! again later.
 //!
-//! After the `checks`, a data command goes to `route` and a node command to `node_command`.
+//! After the `checks`, a data command goes to `route` and a node command to `node_command`. A *node
+//! command* is one that no shard executes, such as `INFO`. A *turn* is one iteration of the event
+//! loop, and *credit* limits the requests in flight to another core.
 
 pub(crate) mod checks;
 pub(crate) mod context;
@@ -88,7 +90,7 @@ pub fn protected_mode_error(config: &Config, peer: &PeerAddr) -> Option<&'static
 }
 
 impl CoreStats {
-    /// Counts a command that was started.
+    /// Counts a command that was started. `is_locked`: it is part of a transaction or script.
     #[inline]
     fn count_command(&mut self, session: &mut Session, row: &'static CommandRow, is_locked: bool) {
         session.activity.last_command = Some(row.spec);
@@ -113,7 +115,8 @@ impl Core {
         let spare = &mut self.sessions.spare_buffers;
         session.replies.supply_buffer(|| spare.pop().unwrap_or_default());
         let mut requests = std::mem::take(&mut self.request_batch);
-        // A direct transaction is short, and would have to take its locks at the end of a quota.
+        // A *direct* transaction, which holds other cores instead of locking keys, is short, and
+        // would have to take its locks at the end of a quota.
         let quota = match self.hold.in_transaction() {
             true => usize::MAX,
             false => self.sessions.scheduler.command_quota(now),
@@ -389,6 +392,7 @@ impl Core {
         args: Args<'_>,
         now: TurnTime,
     ) -> DispatchFlow {
+        // This thread may have to release the other cores that it holds.
         if self.hold.is_holding() || self.hold.in_transaction() {
             hold::direct::before_command(self, session, row, now);
         }
@@ -430,8 +434,8 @@ impl Core {
         flow
     }
 
-    /// Whether a command has to wait for something earlier: an unsent batch of multi-shard
-    /// commands, the end of a pause, or pending replies.
+    /// Whether a command has to wait for something earlier: an unsent batch of multi-shard commands
+    /// that lock their keys together, the end of a pause, or pending replies.
     #[inline]
     fn waits_for_earlier_work(&mut self, session: &mut Session, row: &'static CommandRow) -> bool {
         if let Some(batch) = &self.ongoing.sharded_batch

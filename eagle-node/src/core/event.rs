@@ -105,7 +105,7 @@ pub enum CoreEvent<'a> {
     /// A background job from [`CoreActions::jobs`] has finished. It took effect completely or not
     /// at all.
     JobDone {
-        /// The index of the command (its fan-out state) that waits for the job.
+        /// The command that waits for the job, as an index into the core's table of such commands.
         fan_out: u32,
         /// The value for the command's merge step, or the error line for the client.
         result: Result<i64, String>,
@@ -149,8 +149,8 @@ pub enum StorageOp {
     Punch(Vec<Range<u64>>),
 }
 
-/// An operation on a checkpoint file. At most one is in flight, and it completes with an
-/// [`CoreEvent::CheckpointDone`].
+/// An operation on a checkpoint file: a copy of the shard's index, which shortens recovery. At most
+/// one is in flight, and it completes with an [`CoreEvent::CheckpointDone`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CheckpointOp {
     /// Create the file, under a temporary name.
@@ -200,8 +200,8 @@ pub struct CoreActions {
     pub pause_reading: Vec<ConnId>,
     /// Connections to resume reading from.
     pub resume_reading: Vec<ConnId>,
-    /// Messages to other cores, at most one per core and turn. If a ring is full, the message is
-    /// returned to [`super::Core::requeue_message`].
+    /// Messages to other cores, at most one per core and turn. If the queue to that core is full,
+    /// the message is returned to [`super::Core::requeue_message`].
     pub messages: Vec<(CoreId, Box<PeerMessage>)>,
     /// Background jobs to run for clients. Each completes with an [`CoreEvent::JobDone`].
     pub jobs: Vec<BackgroundJob>,
@@ -223,8 +223,8 @@ pub struct CoreActions {
     /// Connections that have become replica links. The replication thread writes to them, and the
     /// core continues to read.
     pub attach_replicas: Vec<SyncRequest>,
-    /// Whole pages of the pool to read from storage with direct I/O. At most one read is in flight,
-    /// and it completes with an [`CoreEvent::ScrubReadDone`].
+    /// Whole pages of the pool to read from storage with direct I/O, to check them for corruption.
+    /// At most one read is in flight, and it completes with an [`CoreEvent::ScrubReadDone`].
     pub scrub_reads: Vec<Range<u64>>,
     /// A fatal error: the node must exit immediately.
     pub fatal_error: Option<String>,
@@ -233,8 +233,9 @@ pub struct CoreActions {
 }
 
 impl CoreActions {
-    /// Whether there are actions that only the core's own thread can perform. A borrowing thread
-    /// can only post messages and flush the replication stream ([`super::lending`]).
+    /// Whether there are actions that only the core's own thread can perform. Another thread that
+    /// runs the core while this one sleeps can only post messages and flush the replication stream
+    /// ([`super::lending`]).
     #[must_use]
     pub fn need_own_thread(&self) -> bool {
         let Self {

@@ -5,6 +5,10 @@
 //!  a command's `begin` ─▶ BackgroundJob ─▶ the core's actions ─▶ the process runs it
 //!  all cores report ◀─ the command logs it ◀─ a completion event ◀─┘
 //! ```
+//!
+//! The waiting command is a *fan-out*: an entry in the core's table of commands that await a job or
+//! other cores. To *report*, each core runs its part of the command and responds to the client's
+//! core.
 
 use std::sync::{Arc, OnceLock};
 
@@ -53,11 +57,11 @@ pub enum JobTask {
     LoadUsers,
     /// Change the function libraries, and persist them.
     ChangeLibraries(LibraryChange),
-    /// Change the index definitions with a command, and persist them.
+    /// Change the definitions of search indexes with a command, and persist them.
     ChangeIndexDefinitions(OwnedArgs),
     /// Persist the index definitions after a flush has changed them.
     StoreIndexDefinitions,
-    /// Run a slow, offloaded command.
+    /// Run a slow command on a large JSON document.
     Offload(Arc<OffloadJob>),
     /// Send search requests to other cluster nodes.
     QueryNodes(NodeRequests),
@@ -181,6 +185,7 @@ impl Core {
             JobTask::Migrate { migrated, .. } => FanOutKind::Migrate(Arc::clone(migrated)),
             _ => FanOutKind::BackgroundJob(log_job),
         };
+        // It awaits one response, and the session runs nothing else meanwhile.
         let fan_out = self.begin_fan_out(session, &context, kind, 1, true);
         self.ongoing.jobs.push(BackgroundJob { fan_out, task });
         DispatchFlow::Stop

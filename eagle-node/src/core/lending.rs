@@ -9,10 +9,10 @@
 //! Waking a thread costs more than ten small commands, so the requesting thread runs the core
 //! instead.
 //!
-//! The whole core is lent, not just its shard, because locks, blocked clients, the commit gate and
-//! the replication stream belong to the shard as much as its keys do. So a borrowed turn is an
-//! ordinary turn of the event loop, also with persistence and replicas, and transactions need not
-//! know about lending.
+//! The whole core is lent, not just its shard, because locks, blocked clients, the commit gate
+//! (which holds replies until they are durable) and the replication stream belong to the shard as
+//! much as its keys do. So a borrowed *turn* is an ordinary iteration of the event loop, also with
+//! persistence and replicas, and transactions need not know about lending.
 //!
 //! Invariant: a borrower never starts requests of the lender's clients or runs their scripts. Those
 //! are left to the lender's own thread, like timers, sockets and files. `runtime::lending` passes
@@ -76,7 +76,8 @@ impl PeerRequest {
 }
 
 impl Core {
-    /// Whether another thread may call [`Self::serve_as_borrower`] now.
+    /// Whether another thread may call [`Self::serve_as_borrower`] now. It may not during shutdown
+    /// (`draining`), or while replies *linger* to be sent with later ones.
     #[must_use]
     pub fn may_be_lent(&self) -> bool {
         // A borrower that unlocks keys serves the requests that wait for them.

@@ -1,8 +1,9 @@
 //! A core's memory accounting, and its part in enforcing the node's `maxmemory`.
 //!
 //! While there is a limit, a core publishes its usage to the node's budget at the end of each event
-//! loop turn, and gives its shard the remaining headroom. Because the core may have slept, it
-//! rereads the budget before a turn's first allocating command, and before background eviction.
+//! loop turn, and gives its shard the *headroom*: the memory that the node may still use. Because
+//! the core may have slept, it rereads the budget before a turn's first allocating command, and
+//! before background eviction.
 //!
 //! The program's own memory also counts, up to 1% of the limit. Unexecuted requests and unread
 //! replies do not: they have a separate limit ([`crate::core::connection::client_eviction`]), so no
@@ -96,6 +97,7 @@ impl Core {
         if self.config.memory_limit() == 0 {
             return self.shard.set_memory_budget(None);
         }
+        // Without locks, no key needs protection from eviction.
         if self.ongoing.locks.is_empty() {
             self.shard.unprotect_keys();
         }
@@ -105,7 +107,7 @@ impl Core {
             bytes: self.shard.memory_bytes() + self.sessions.sessions_bytes(),
             pending_free_bytes: self.shard.bytes_freed_by_sync(),
             can_free: self.shard.can_free_memory(),
-            // A draining core does no background work.
+            // During shutdown, a core does no background work.
             evict_ability: match self.draining {
                 true => reclaimable.min(EvictAbility::Later),
                 false => reclaimable,
@@ -118,7 +120,8 @@ impl Core {
                 .replace(std::mem::replace(&mut self.metrics.memory.published, usage), usage);
         }
         let budget = &self.shared.budget;
-        // Exclude this shard's pending frees, which the shard itself knows best.
+        // Pending frees are log space that the next sync releases. Exclude this shard's, which the
+        // shard itself knows best.
         let free_bytes =
             limit as i64 - budget.used_bytes() as i64 + budget.pending_free_elsewhere(usage) as i64;
         let (others_can_free, is_sweeping) =

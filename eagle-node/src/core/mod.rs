@@ -1,6 +1,6 @@
 //! A core is all the state of one pinned thread: its shard, its client sessions, and its requests
 //! to and from other cores. It is a pure state machine that takes events and returns actions (see
-//! [`event`]).
+//! [`event`]). To *commit* is to close the turn's log records into a batch, which is then written.
 //!
 //! ```text
 //!  Received ─▶ decode a batch ─▶ prefetch ─▶ dispatch each ─┬─ own shard ──────▶ Shard::execute ─▶ ReplyQueue
@@ -143,6 +143,7 @@ pub struct Core {
     shard: Shard,
     hash_seed: u64,
     slot_map: SlotMap,
+    /// Maps keys to shards.
     colocation: KeyColocation,
     sessions: SessionTable,
     peers: PeerLinks,
@@ -160,9 +161,11 @@ pub struct Core {
     active_expiry: bool,
     /// Periodic work is disabled (`DEBUG PAUSE-CRON`).
     is_cron_paused: bool,
+    /// The node is shutting down: the core starts no new requests.
     draining: bool,
     /// Another core's thread is running this turn ([`lending`]).
     is_on_borrower_thread: bool,
+    /// The other cores that this thread has acquired, to run transactions without key locks.
     hold: hold::HoldState,
     background_due: bool,
     /// Buffers that are reused for each batch.
@@ -341,9 +344,11 @@ impl Core {
 
     /// Commits the turn's writes, and flushes replies, messages and the replication stream.
     fn commit_and_flush(&mut self, now: TurnTime, actions: &mut CoreActions) {
+        // An epoch is a round in which the cores agree on which transactions are synced everywhere.
         self.advance_epoch(now);
         self.drain_local_messages(now);
         self.commit(now, actions);
+        // Updates the search indexes. True if a flush has dropped them.
         if self.shard.index_at_turn_end() {
             self.publish_flushed_definitions();
         }

@@ -13,6 +13,9 @@
 //! A command leaves the queue when its core has a free permit and there is memory for its copy
 //! (`core::connection::command_memory`). A reader that finishes passes its permit and its copy to a
 //! queued reader of the same value.
+//!
+//! Each command is a *fan-out*: an entry in the core's table of commands in progress, identified by
+//! `index`. Its response is *gated* (held back) until the log is durable up to its position.
 
 use std::{
     collections::VecDeque,
@@ -358,6 +361,7 @@ impl Core {
         let stage = match stage {
             OffloadStage::Refused => return self.fail_offloaded(index, request, QUEUE_FULL, now),
             OffloadStage::Copying(mut command) => {
+                // False once the copy is complete.
                 if !self.shard.copy_offload_slice(&mut command) {
                     self.ongoing.offer_copy(&mut request, &mut command, now);
                     let job = OffloadJob::new(command);
@@ -373,6 +377,7 @@ impl Core {
             OffloadStage::Writing(mut result) => {
                 let may_wait = self.ongoing.write_stall.may_wait();
                 match self.shard.write_offload_slice(&mut result, may_wait) {
+                    // `true`: more slices follow.
                     Ok(true) => {}
                     Ok(false) => return self.finish_offload(index, request, result, now),
                     Err(_) if self.waits_for_space(now) => {

@@ -33,7 +33,7 @@ use crate::{
 /// The work in progress of a core.
 #[derive(Debug, Default)]
 pub(crate) struct OngoingWork {
-    /// An unused temporary index is being dropped, under a lock on all keys of this core.
+    /// An unused `TEMPORARY` search index is being dropped, under a lock on all keys of this core.
     pub(crate) is_dropping_idle_index: bool,
     /// Fan-outs: commands that wait for responses from other cores or for a job.
     pub fan_outs: FanOutTable,
@@ -41,17 +41,18 @@ pub(crate) struct OngoingWork {
     pub parked: ParkedTable,
     /// When to retry the commands that wait for memory, in monotonic microseconds.
     pub memory_retry_us: Option<u64>,
-    /// Offloaded commands that have not started.
+    /// Offloaded commands (slow ones that run on a thread pool) that have not started.
     pub offloads: OffloadQueue,
     /// Buffers of finished offloaded commands, to be freed incrementally.
     pub offload_garbage: Vec<Vec<u8>>,
     /// Arguments of an offloaded command that are still in the current input buffer.
     pub offload_args_in_input: Option<OffloadArgsInInput>,
-    /// Finished commands, whose replies are passed to their sessions at the end of the turn.
+    /// Finished commands, whose replies are passed to their sessions at the end of the event loop
+    /// turn.
     pub finished_fan_outs: Vec<FinishedFanOut>,
     /// The lock table of this core's shard.
     pub locks: LockTable,
-    /// The keys that busy scripts have locked.
+    /// The keys locked by scripts that have exceeded `busy-reply-threshold`.
     pub busy_script_keys: BusyKeys,
     /// Commands of the current batch that will lock their keys together.
     pub sharded_batch: Option<ShardedBatch>,
@@ -59,7 +60,7 @@ pub(crate) struct OngoingWork {
     pub pause: PauseState,
     /// `CLIENT KILL`s that wait for the writes of their victims.
     pub pending_kills: PendingKills,
-    /// The state of writers that wait for pool space or memory.
+    /// The state of writers that wait for space in the log file, or for memory.
     pub write_stall: WriteStall,
     /// Delayed replies.
     pub delayed_replies: DelayedReplies,

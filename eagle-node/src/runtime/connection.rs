@@ -10,8 +10,10 @@
 //! ```
 //!
 //! Invariants: `send_buffer` neither changes nor moves while a send is in flight, nor does
-//! `receive_buffer` during a receive. The descriptor is closed and the slot reused only
-//! after the last completion, and with a new generation.
+//! `receive_buffer` during a receive. The descriptor is closed and the slot reused only after the
+//! last completion, and with a new generation. A *lingering* connection has had its last reply, and
+//! discards input so that the client can still read it. A *multishot* receive stays armed, and
+//! completes for each chunk of input.
 
 use std::{
     io,
@@ -93,7 +95,7 @@ impl ClientSocket {
         }
     }
 
-    /// The descriptor, for ring operations.
+    /// The descriptor, for operations of the ring, the core's queue of asynchronous I/O.
     pub(super) fn fd(&self) -> BorrowedFd<'_> {
         self.socket.as_fd()
     }

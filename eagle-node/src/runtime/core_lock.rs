@@ -1,5 +1,6 @@
 //! The locks that decide which thread runs a core. Each has a FIFO queue, and passes directly to
-//! the first waiter, so an owner gets a turn between any two holders.
+//! the first waiter, so a core's own thread gets a *turn* (an event loop iteration) between any two
+//! other threads that run transactions on it.
 //!
 //! - A thread joins the queues of all cores that it needs in one step. So all queues agree on the
 //!   order of any two waiters, and there is no deadlock, provided that a waiter has no lock yet.

@@ -1,6 +1,6 @@
 //! The event loop of one core, on a pinned thread: turns its ring's completions into events and
 //! performs the core's actions. It makes no decisions about data. A *turn* is one iteration of the
-//! loop.
+//! loop, and the *ring* is its queue of asynchronous I/O, on io_uring or epoll.
 //!
 //! ```text
 //!   a turn:   completions, closed connections, messages, the tick
@@ -105,8 +105,8 @@ pub(crate) struct CoreLoopParts {
     pub(crate) request_shutdown: Box<dyn Fn(ShutdownMode)>,
     /// Called when the core has finished loading.
     pub(crate) on_loaded: Box<dyn Fn()>,
-    /// Its pool (log) file, a second handle to that file, and its checkpoint writer, if it has a
-    /// pool.
+    /// Its pool (log) file, a second handle to that file, and the writer of its checkpoints (copies
+    /// of the index), if it has a pool.
     pub(crate) pool: Option<(OwnedFd, File, CheckpointFile)>,
     /// Submits one of the core's background jobs.
     pub(crate) submit_job: Box<dyn Fn(SubmittedJob)>,
@@ -182,7 +182,7 @@ struct CoreLoop {
     handshakes: VecDeque<ConnId>,
     /// TLS connections and their handshake deadlines, in order.
     handshake_deadlines: VecDeque<(ConnId, u64)>,
-    /// Lingering connections and their deadlines, in order.
+    /// Connections that only discard input until they close, and their deadlines, in order.
     lingering: VecDeque<(ConnId, u64)>,
     /// Rate-limits the logging of failed TLS clients.
     tls_errors: tls_io::TlsErrorLog,
@@ -300,6 +300,7 @@ impl CoreLoop {
             }
             self.wait_for_work(now, worked);
         }
+        // The other cores must not wait for this one in their rounds of syncing transactions.
         self.core.leave_epochs();
         Ok(())
     }
@@ -393,6 +394,7 @@ impl CoreLoop {
                 !matches!(completion, RingCompletion::Send { .. } | RingCompletion::Wakeup);
             match completion {
                 RingCompletion::Receive { tag, result, input, more } => {
+                    // A cluster primary only serves while its lease lasts.
                     if self.core.has_lease() {
                         // The thread may have been descheduled since the turn began.
                         self.core.check_lease(self.handles.clock.mono_us());

@@ -1,7 +1,7 @@
 //! Passes cores between threads. A thread offers its core between any two *turns* (event loop
-//! iterations). Another thread may then hold it for direct transactions ([`crate::core::hold`]),
-//! or, while the owner sleeps, borrow it to run one turn for its own message, which saves a wake-up
-//! ([`crate::core::lending`]).
+//! iterations). Another thread may then *hold* it for direct transactions, which call its shard
+//! instead of locking keys ([`crate::core::hold`]), or, while the owner sleeps, borrow it to run
+//! one turn for its own message, which saves a wake-up ([`crate::core::lending`]).
 //!
 //! ```text
 //!   owner      offers ─▶ submits, sleeps in its ring, or yields ──────▶ reclaims ─▶ runs a turn
@@ -9,9 +9,10 @@
 //!   holder                    try_lock, or lock between turns ─▶ transactions ─▶ unlock
 //! ```
 //!
-//! A borrower never waits. If a core is not offered, or another thread has it, the message goes
-//! through the mesh, the ordinary queues between cores. An owner waits for one turn of each thread
-//! that is ahead of it ([`super::core_lock`]).
+//! The *ring* is a thread's queue of asynchronous I/O. A borrower never waits. If a core is not
+//! offered, or another thread has it, the message goes through the mesh, the ordinary queues
+//! between cores. An owner waits for one turn of each thread that is ahead of it
+//! ([`super::core_lock`]).
 //!
 //! Only threads on the same NUMA node run each other's cores, because a page is allocated on the
 //! node of the thread that first writes it.

@@ -12,6 +12,9 @@
 //! | `core_lock` | the locks that decide which thread runs a core |
 //! | `handles` | the node-wide handles that each core's thread gets |
 //! | `stats_request` | requests for a core's statistics |
+//!
+//! The *pool* is the shard's log file, and a *checkpoint* is a copy of its index, which shortens
+//! recovery.
 
 pub(crate) mod checkpoint;
 mod connection;

@@ -46,7 +46,8 @@ pub(super) const INPUT_BUFFER_COUNT: u16 = 256;
 pub(super) const INPUT_BUFFER_BYTES: usize = 16 << 10;
 /// The total size of a ring's buffers, which become resident as input arrives.
 pub(crate) const INPUT_TOTAL_BYTES: u64 = INPUT_BUFFER_COUNT as u64 * INPUT_BUFFER_STRIDE as u64;
-/// The bits of a connection's generation that its operations carry.
+/// The bits of a connection's *generation* (which counts the reuses of its index) that its
+/// operations carry.
 const GENERATION_MASK: u32 = (1 << 24) - 1;
 
 /// How the cores perform their I/O.

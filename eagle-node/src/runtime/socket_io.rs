@@ -1,5 +1,5 @@
-//! The sockets that a core may read and write directly, bypassing its ring: see
-//! [`crate::core::connection::socket_io`].
+//! The sockets that a core may read and write directly, bypassing its ring (the queue of
+//! asynchronous I/O): see [`crate::core::connection::socket_io`].
 //!
 //! The core and the runtime share one thread, but each owns its own state. So both hold this table,
 //! and its lock is never contended.

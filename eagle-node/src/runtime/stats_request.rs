@@ -12,7 +12,8 @@ use crate::{
     origin::{CoreId, TurnTime},
 };
 
-/// A core's end of stats collection. The core polls it on each tick.
+/// A core's end of stats collection. The core polls it ten times a second. Each request starts a
+/// new *round*.
 #[derive(Debug)]
 pub(crate) struct StatsReporter {
     pub(crate) requested_round: Arc<AtomicU64>,

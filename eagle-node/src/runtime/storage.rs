@@ -1,4 +1,5 @@
-//! [`PoolIo`] performs a core's I/O on its pool file, through the core's own ring.
+//! [`PoolIo`] performs a core's I/O on its *pool* (the shard's log file), through the core's own
+//! *ring* (its queue of asynchronous I/O). A *commit* is a batch of log records.
 //!
 //! ```text
 //!   Write  ─▶ one write per range ─(linked)─▶ fdatasync        Grow  ─▶ fallocate ─▶ write zeros ─▶ fdatasync
@@ -18,7 +19,8 @@
 //! fdatasync, 101 and 48; 182 and 76. Direct with `RWF_DSYNC`, 84 and 18; 123 and 28. A write whose
 //! sync is not awaited is a copy into the page cache: 9 and 10; 18 and 23, against 50 and 20; 89
 //! and 29 for a direct one. Large writes are always direct, because they hold commits that are
-//! already in the stage file, and whose replies were already sent.
+//! already in the *stage* (a buffer file that survives a process crash), and whose replies were
+//! already sent.
 //!
 //! Nothing blocks: each operation ends with a completion, and each request with an event once all
 //! of it is done. A short write is completed before it is reported. An error is reported and never
@@ -78,7 +80,8 @@ const EXTENT_BYTES_MAX: u64 = 1 << 20;
 /// Disk space that a growth for writes leaves free, for the deletes and compaction of all pools on
 /// that disk. Each start needs new extents, and only frees the old ones after a sync.
 const WRITE_RESERVE_BYTES: u64 = 8 << 20;
-/// Disk space that a growth for deletes or compaction leaves free, for headers and markers.
+/// Disk space that a growth for deletes or compaction leaves free, for headers and transaction
+/// markers.
 const DELETE_RESERVE_BYTES: u64 = 128 << 10;
 /// Bytes of zeros written at once: few enough not to delay a commit.
 const ZERO_CHUNK_BYTES: usize = 256 << 10;

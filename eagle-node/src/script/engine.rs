@@ -117,7 +117,7 @@ struct EngineSignals {
     json: Rc<Cell<json::CjsonSettings>>,
 }
 
-/// The functions of `prelude.lua`.
+/// The functions of `prelude.lua`, the Lua code that builds the scripts' environment.
 #[derive(Clone)]
 struct PreludeFunctions {
     run_script: Function,
@@ -497,6 +497,7 @@ fn fiber_main(
     signals: &EngineSignals,
     first: ResumeInput,
 ) {
+    // `false`: the error is not counted in the stats yet.
     let stopped = |line: &'static str| errors::error_line(line.as_bytes().to_vec(), false);
     let stop_line = Cell::new(None);
     let suspend_for_call = |args| {
@@ -582,6 +583,7 @@ fn natives(lua: &Lua, signals: &Rc<EngineSignals>) -> mlua::Result<Table> {
         }
         Ok(sha1_hex(&text(&values).unwrap_or_default()))
     };
+    // The name of the pseudo-command behind `redis.acl_check_cmd`.
     natives.set("check", lua.create_string(ACL_CHECK_COMMAND)?)?;
     natives.set("sha1hex", lua.create_function(sha1hex)?)?;
     natives.set("log", lua.create_function(log)?)?;

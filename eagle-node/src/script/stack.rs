@@ -108,6 +108,7 @@ unsafe extern "C-unwind" fn call(state: *mut lua_State) -> c_int {
         };
         ffi::lua_pop(state, 1);
         let args = collect_args(state, bridge.buffers.args.take());
+        // `redis.acl_check_cmd` calls a pseudo-command, which does not count as a command.
         let names_command =
             |args: &OwnedArgs| args.as_args().get(0).is_some_and(|name| name != ACL_CHECK_COMMAND);
         let is_command = args.as_ref().is_ok_and(names_command);

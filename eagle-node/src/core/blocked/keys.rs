@@ -71,7 +71,7 @@ impl BlockedClient {
         self.request.meta.spec.group == CommandGroup::Stream
     }
 
-    /// Whether it may wait for several list items (`BLMOVEM`).
+    /// Whether it may wait for several list items (`BLMOVEM`, a `BLMOVE` with a count).
     pub(crate) fn waits_for_many_items(&self) -> bool {
         let spec = self.request.meta.spec;
         spec.route == CommandRoute::Keys(MultiKeyPlan::BlockingMove) && !moves_one_item(spec)
@@ -111,6 +111,7 @@ pub(crate) struct BlockedClients {
     /// How many of them use `CLAIM`.
     claimers: usize,
     queues: AHashMap<DbId, AHashMap<Box<[u8]>, KeyQueue>>,
+    /// Deadlines and waiter IDs.
     by_deadline: BTreeSet<(u64, u64)>,
     /// By waiter ID: when a pending entry becomes claimable, in monotonic microseconds.
     claimable_us: BTreeMap<u64, u64>,

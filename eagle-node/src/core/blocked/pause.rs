@@ -12,10 +12,11 @@
 //! commands of clients that have disconnected. No command is suspended halfway, so reads continue.
 //! Expired keys are hidden but not removed.
 //!
-//! A pause ends at its timeout, which the core checks each turn (about ten times a second when
-//! idle), by `CLIENT UNPAUSE`, or at shutdown. No command is lost, except those of clients that
-//! have disconnected ([`crate::core::blocked::unblock`]). At shutdown, clients stopped by `CLIENT
-//! PAUSE` are closed without a reply.
+//! A pause ends at its timeout, which the core checks in each *turn* of its event loop (about ten
+//! times a second when idle), by `CLIENT UNPAUSE`, or at shutdown. No command is lost, except those
+//! of clients that have disconnected ([`crate::core::blocked::unblock`]). At shutdown, clients
+//! stopped by `CLIENT PAUSE` are closed without a reply. A core is `draining` while the node shuts
+//! down.
 //!
 //! As in Redis 7.2 (`src/networking.c: pauseActions`), a second pause with the same purpose can
 //! extend or widen the first, but never shorten or narrow it. `ALL` stops everything, including
@@ -254,7 +255,8 @@ impl Core {
             && self.sessions.all.iter().flatten().any(|session| is_busy(session))
     }
 
-    /// Ends a client pause on all cores, after it has failed on one of them.
+    /// Ends a client pause on all cores, after it has failed on one of them. It runs
+    /// `CLIENT UNPAUSE` as a *fan-out* (a command that awaits other cores) without a client.
     pub(crate) fn abort_pause(&mut self) {
         let args = OwnedArgs::default();
         let spec = table::spec_by_name("client|unpause");
@@ -344,7 +346,7 @@ impl Core {
 
     /// Resumes the paused clients. Those that another pause covers stop again.
     pub(crate) fn resume_paused_clients(&mut self) {
-        // They are only added to the backlog, so the time does not matter.
+        // They are only queued to run later, so the time does not matter.
         self.wake_parked(WakeOn::PauseEnds, TurnTime::default());
     }
 
@@ -405,6 +407,7 @@ impl Core {
         self.ongoing.pause.is_shutting_down = true;
         for parked in self.ongoing.parked.take(WakeOn::PauseEnds) {
             if let ParkedEntry::Client(conn, _) = parked {
+                // `true`: its earlier replies are sent first.
                 self.kill_client(conn, true);
             }
         }
@@ -420,6 +423,7 @@ impl Core {
             let (spec, args) = (table::spec_by_name("shutdown"), OwnedArgs::default());
             let context =
                 internal_request_context(spec, args.as_args(), session.db, session.protocol);
+            // It awaits no responses, and only keeps a place for the error reply.
             let fan_out = self.begin_fan_out(session, &context, FanOutKind::Reports, 0, false);
             self.ongoing.parked.add_command(WakeOn::Shutdown, fan_out);
         } else {

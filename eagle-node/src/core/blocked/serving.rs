@@ -17,7 +17,8 @@
 //! - Serving terminates: only a change makes a key ready, and a client that has changed something
 //!   is no longer blocked.
 //!
-//! A blocked client has no request in flight, so it uses no flow control credit between cores.
+//! A blocked client has no request in flight, so it uses no flow control credit between cores. A
+//! reply is *gated* (held back) until the log is durable up to its `DurablePosition`.
 
 use std::sync::Arc;
 
@@ -85,7 +86,8 @@ impl WakeReason {
 
 impl OngoingWork {
     /// Whether there are ready keys that may be served now. Nothing is served once a pause is
-    /// acknowledged. The writes of an open atomic group only become visible when the group ends.
+    /// acknowledged. The writes of an open *atomic group* (those of a transaction in one event loop
+    /// iteration) only become visible when the group ends.
     #[inline]
     pub(crate) fn can_serve_blocked(&self) -> bool {
         self.blocked_clients.has_ready_keys()
@@ -98,6 +100,7 @@ impl BlockedClients {
     /// Handles a change that may make a key ready.
     #[cold]
     pub(crate) fn signal_key_change(&mut self, shard: &Shard, change: KeyChange<'_>) {
+        // At time 0, no key counts as expired.
         let kind = |db, key: &[u8]| shard.type_of(db, shard.key(key), UnixMs(0));
         self.signal_change(change, kind);
     }
@@ -137,6 +140,7 @@ impl Core {
         );
         let claims = waiter.uses_claim();
         self.ongoing.blocked_clients.add(waiter);
+        // The shard only reports the key changes that some client needs.
         if is_first || claims {
             self.update_change_filter();
         }
@@ -232,6 +236,7 @@ impl Core {
         let start_ns = self.metrics.timing.start_nested();
         let (mut reply, client) = (Vec::new(), (waiter.client_core, waiter.request.conn));
         let timer = self.metrics.call_times.start_request_timer(&waiter.request, args);
+        // It is outside a transaction, and may be refused for lack of memory.
         let done = self.execute(CommandCaller::new(client, false), &context, true, &mut reply);
         self.end_request_timer(waiter.client_core, &waiter.request, args, timer);
         if let Some(ns) = self.metrics.timing.end_nested(start_ns, reply.len()) {

@@ -29,8 +29,8 @@ use crate::{
 
 /// Maximum stall for pool space, in microseconds. Writers are then refused.
 const SPACE_WAIT_US_MAX: u64 = 10_000_000;
-/// The maximum for a cache, where eviction is certain to free space unless the disk or a
-/// transaction hangs.
+/// The maximum for a cache (a shard that can evict keys), where eviction is certain to free space
+/// unless the disk or a transaction hangs.
 const CACHE_WAIT_US_MAX: u64 = 60_000_000;
 /// The maximum while a delete is among the stalled writes.
 const DELETE_WAIT_US_MAX: u64 = 3_000_000;
@@ -49,7 +49,7 @@ pub(crate) struct WriteStall {
     since_us: Option<u64>,
     /// The last stall freed no space, and no writer has had to wait since.
     was_futile: bool,
-    /// The stall for memory has timed out, so writers proceed in this turn.
+    /// The stall for memory has timed out, so writers proceed in this event loop turn.
     has_timed_out: bool,
     /// The time of the next poll during a stall.
     poll_us: u64,
@@ -67,7 +67,7 @@ impl WriteStall {
         !self.was_futile
     }
 
-    /// When the core needs a turn, in monotonic microseconds.
+    /// When the core must next check the stall, in monotonic microseconds.
     pub(crate) fn next_poll_us(&self) -> Option<u64> {
         self.since_us.map(|_| self.poll_us)
     }
@@ -150,6 +150,7 @@ impl Core {
         if waits && self.ongoing.write_stall.since_us.is_none() {
             let space = &mut self.ongoing.write_stall;
             (space.since_us, space.poll_us) = (Some(now.mono_us), now.mono_us);
+            // `false`: a shared lock, which only stops writers.
             self.ongoing.locks.lock_all_keys(false);
             self.shard.set_writers_waiting(true);
         }
@@ -159,6 +160,7 @@ impl Core {
     /// Starts a stall when space is nearly exhausted. Ends it when there is space again, or none
     /// can be freed.
     pub(crate) fn update_write_stall(&mut self, now: TurnTime) {
+        // No space is freed during shutdown, or while the log cannot be written.
         let is_stuck = self.draining || self.storage_error().is_some();
         self.ongoing.write_stall.has_timed_out = false;
         let Some(since_us) = self.ongoing.write_stall.since_us else {

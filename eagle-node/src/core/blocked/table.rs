@@ -2,6 +2,8 @@
 //! wakes them.
 //!
 //! Clients that are blocked on keys are not here: the keys' shard queues them ([`super::keys`]).
+//!
+//! A *turn* is one iteration of the event loop. A *tick* is its timer, about ten times a second.
 
 use crate::{
     core::{

@@ -8,6 +8,9 @@
 //!
 //! A reply that waits for replicas ends with the replica count, which is appended when the reply is
 //! sent.
+//!
+//! Such commands run on all cores, each of which sends a *report* to the client's core. A
+//! `FinishedFanOut` is the merged reply with its connection.
 
 use std::sync::Arc;
 
@@ -71,7 +74,7 @@ pub(crate) struct DelayedReplies {
     waiting: Vec<AckWaiter>,
     /// The earliest deadline, in monotonic microseconds.
     first_deadline_us: u64,
-    /// The last seen value of the shared counter of satisfied waits.
+    /// The last seen value of the node-wide counter of waits that have got enough acknowledgements.
     seen_satisfied: u64,
 }
 
@@ -109,7 +112,7 @@ impl DelayedReplies {
 
 impl Core {
     /// Starts counting the replicas that acknowledge a client's writes. With `delays_reports`, the
-    /// cores are notified when there are enough.
+    /// cores withhold their reports until they are notified that there are enough.
     pub fn start_ack_wait(
         &mut self,
         conn: ConnId,

@@ -58,6 +58,7 @@ impl Session {
 
     /// Whether it is in a blocking command, which may or may not have blocked yet.
     pub(crate) fn is_in_blocking_command(&self) -> bool {
+        // At a barrier, a session waits for its current command to finish.
         self.stop_reason == StopReason::Barrier
             && self
                 .activity
@@ -184,6 +185,7 @@ impl Core {
             }
             return self.ongoing.finished_fan_outs.push(finished);
         }
+        // Otherwise the command still awaits other cores, and replies once they have responded.
         if let Some((_, fan_out)) = self
             .ongoing
             .fan_outs
@@ -215,7 +217,8 @@ impl Core {
         }
     }
 
-    /// Cancels the waits of a connection on core `from`, and makes its delayed reports due.
+    /// Cancels the waits of a connection on core `from`, and makes its delayed reports (responses
+    /// to `WAITAOF` that wait for a sync) due.
     pub(crate) fn handle_stop_waiting(&mut self, from: CoreId, conn: ConnId, now: TurnTime) {
         for delayed in self
             .peers

@@ -6,7 +6,9 @@
 //! ```
 //!
 //! A client that gets `ASK` writes the key on the target. If the source's deletion were lost in a
-//! failover after that, the old value would hide this write.
+//! failover after that, the old value would hide this write. Replies therefore wait until the
+//! in-sync replicas have acknowledged a numbered *batch* of the core's replication stream. The
+//! *replica gate* tracks which keys have unacknowledged changes.
 
 use std::sync::{Arc, OnceLock};
 
@@ -39,7 +41,8 @@ pub type MigratedKeys = Arc<OnceLock<OwnedArgs>>;
 
 impl Core {
     /// Deletes the migrated keys when the `MIGRATE` job ends. This is part of the client's
-    /// transaction, so the log and replicas get it in order with the client's other writes.
+    /// transaction, so the log and replicas get it in order with the client's other writes. `index`
+    /// identifies the command among those that await a job or other cores (fan-outs).
     pub(crate) fn delete_migrated(
         &mut self,
         index: u32,
@@ -165,7 +168,8 @@ pub(crate) fn writes_interrupted_slot(
     (spec.writes() || is_script) && shared.cluster.migrations.key_migrations.is_interrupted(slot)
 }
 
-/// Whether a command is a `MIGRATE` that must wait for a search. If so, stops its session.
+/// Whether a command is a `MIGRATE` that must wait for a cluster-wide search, which is repeated
+/// whenever keys move. If so, stops its session.
 pub(super) fn waits_for_search(
     core: &mut Core,
     session: &mut Session,

@@ -14,6 +14,9 @@
 //! the other node ([`super::key_migration`]).
 //!
 //! Based on `getNodeByQuery` in `cluster.c` of Redis 7.2.
+//!
+//! A *group* is a primary with its replicas. Raft decides the topology, and the Raft leader grants
+//! each primary with replicas a *lease*: a time during which no other primary is elected.
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
@@ -233,6 +236,7 @@ impl SlotView {
                 self.primary_since_us = None;
                 u64::MAX
             }
+            // No lease was requested yet, and no election has taken place.
             Some((0, 0)) => {
                 *self.primary_since_us.get_or_insert(self.refreshed_us) + lease_duration_us
             }
@@ -242,7 +246,8 @@ impl SlotView {
         };
     }
 
-    /// Recomputes which slots are served.
+    /// Recomputes which slots are served. `confirmed_epoch` is the election epoch in which this
+    /// node is confirmed to serve.
     fn recompute_served_slots(&mut self, config: &Config, confirmed_epoch: u64) {
         self.served_slots.fill(0);
         self.replicated_slots.fill(0);

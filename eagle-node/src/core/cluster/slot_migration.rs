@@ -58,7 +58,8 @@ impl MigrationView {
 }
 
 impl Core {
-    /// Makes the shard hide the keys of slots that its group no longer owns.
+    /// Makes the shard hide the keys of slots that its replication group (a primary and its
+    /// replicas) no longer owns.
     pub(crate) fn hide_foreign_keys(&mut self) {
         let Some(slots) = &mut self.slot_view else { return };
         if let Some(view) = slots.view().cloned() {
@@ -73,6 +74,7 @@ impl Core {
             let bits = (!foreign.is_empty()).then(|| Arc::new(foreign.iter().collect()));
             let before = std::mem::replace(&mut slots.migrations.foreign_slots, foreign);
             let lost = slots.migrations.foreign_slots.without(&before);
+            // A cluster-wide search that is in progress must be repeated.
             self.shared.cluster.migrations.key_moves.record();
             self.shard.set_foreign_slots(bits);
             if !lost.is_empty() {
@@ -118,7 +120,7 @@ impl Core {
         }
         match key {
             Some(key) => self.is_slot_frozen(key.slot),
-            // It may use any key.
+            // A flush or a script may use any key.
             None => is_flush(row.spec) || row.spec.group == CommandGroup::Scripting,
         }
     }
@@ -135,6 +137,7 @@ impl Core {
         let slots = self.slot_view.as_ref().filter(|_| is_flush(spec) && !session.is_internal())?;
         let view = slots.view()?;
         let group = view.topology.group_of(view.me)?.id;
+        // Marks the imported keys as flushed, unless this node may already own them.
         let may_flush = |incoming: &Arc<IncomingMigration>| incoming.try_flush();
         let is_importing = view.topology.migrations().any(|migration| {
             let is_match = |incoming: &&Arc<IncomingMigration>| {

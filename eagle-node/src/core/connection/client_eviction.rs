@@ -6,11 +6,12 @@
 //! memory does not count towards that. If neither is set, it is half of the machine's memory. In
 //! these cases only clients with large buffers are disconnected.
 //!
-//! A core checks the limit at the end of each turn, after each large reply, and ten times a second
-//! when idle. It evicts its clients in the highest size class that exists on any core
-//! ([`crate::shared::client_memory`]), largest first. If it has none in that class, the core that
-//! does evicts them. `CLIENT NO-EVICT` protects a client, but its memory still counts. Based on
-//! Redis 7.2, `src/networking.c` (`evictClients`, `getClientEvictionLimit`).
+//! A core checks the limit at the end of each event loop turn, after each large reply, and ten
+//! times a second when idle. It evicts its clients in the highest *size class* (range of memory
+//! usage) that exists on any core ([`crate::shared::client_memory`]), largest first. If it has none
+//! in that class, the core that does evicts them. `CLIENT NO-EVICT` protects a client, but its
+//! memory still counts. Based on Redis 7.2, `src/networking.c` (`evictClients`,
+//! `getClientEvictionLimit`).
 
 use super::{CloseState, Session, command_memory::LARGE_BUFFER_BYTES};
 use crate::{
@@ -145,6 +146,7 @@ impl Core {
         local.publish(shared);
         let is_configured =
             self.config.maxmemory_clients != 0 && self.config.client_memory_limit() > 0;
+        // Class 0 has the smallest clients, which only a configured limit evicts.
         let min_class = u8::from(!is_configured);
         while self.shared.client_memory.exceeds(limit)
             && let Some(top) = self.shared.client_memory.top_class().filter(|top| *top >= min_class)

@@ -17,6 +17,11 @@
 //!
 //! Responses below [`LARGE_BUFFER_BYTES`] are not counted, so that ordinary commands write to no
 //! shared counter. Flow control between cores bounds their number.
+//!
+//! A multi-shard command sends *steps* (internal requests) to its shards, and does long work in
+//! bounded *slices*. `index` identifies a *fan-out*, the state of a command that awaits other cores
+//! or a background job. An *offloaded* command runs on a thread pool. Cursors are those of
+//! `FT.AGGREGATE`.
 
 use eagle_resp::Args;
 use eagle_shard::{
@@ -112,7 +117,8 @@ impl Core {
     }
 
     /// Whether large responses have reached their limit and this command's may be truncated.
-    /// Transactions, scripts and replayed commands must run to completion.
+    /// Transactions and scripts (which have a `transaction_time`), and commands replayed from
+    /// another server, must run to completion.
     #[inline]
     fn has_too_many_responses(&self, meta: &RequestMeta) -> bool {
         self.shared.command_memory.responses.bytes() >= self.client_memory_limit()

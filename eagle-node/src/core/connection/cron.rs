@@ -1,9 +1,9 @@
 //! The clients cron: per-session housekeeping that sends replies, enforces limits and closes
 //! connections.
 //!
-//! Sessions that had activity in a turn are flushed once at its end. Idle time is checked
-//! incrementally: each tick scans a tenth of the table, so every client is checked about once a
-//! second.
+//! Sessions that had activity in a *turn* (one iteration of the event loop) are flushed once at its
+//! end. Idle time is checked incrementally: each *tick* (ten a second) scans a tenth of the table,
+//! so every client is checked about once a second.
 
 use std::collections::VecDeque;
 
@@ -144,8 +144,8 @@ impl Core {
         self.sessions.scheduler.end_turn(self.sessions.backlog.len(), now);
     }
 
-    /// Marks the sessions whose replies can now be sent: those that waited for a commit, and those
-    /// that were held back long enough.
+    /// Marks the sessions whose replies can now be sent: those that waited until the log was
+    /// durable up to `watermarks`, and those that were held back long enough.
     fn mark_due_sessions(&mut self, watermarks: DurableWatermarks, now: TurnTime) {
         let waits = self.durability.gate.may_hold_replies()
             || !self.sessions.awaiting_durability.is_empty();
@@ -181,6 +181,7 @@ impl Core {
         self.durability.gate.replicas.request_heartbeat();
         self.expire_replica_local_keys(now);
         self.begin_due_snapshot(now);
+        // Drops a `TEMPORARY` search index that is no longer used.
         self.drop_idle_index(now);
         self.wake_parked(WakeOn::NextTick, now);
         let sessions_to_scan =

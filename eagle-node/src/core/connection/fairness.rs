@@ -6,8 +6,9 @@
 //! *interactive*, which means that they send only a few requests at a time. Then:
 //!
 //! - Turns are short: a pipeline gets [`QUOTA_COMMANDS_CROWDED`] commands.
-//! - Interactive clients come first. A turn that has served one skips the backlogged pipelines.
-//!   These run in the next turn regardless, so that many small requests cannot starve them.
+//! - Interactive clients come first. A turn that has served one skips the *backlog*, the pipelines
+//!   with unexecuted requests. These run in the next turn regardless, so that many small requests
+//!   cannot starve them.
 //! - Replies to a pipeline are briefly held back for later ones (`linger` in
 //!   [`crate::core::connection::cron`]). A send costs as much as ten commands, and short turns
 //!   would need many.
@@ -164,7 +165,8 @@ impl Core {
 }
 
 impl Session {
-    /// The maximum requests per batch. The core checks the quota between batches.
+    /// The maximum requests per batch (those that are decoded and executed together). The core
+    /// checks the quota between batches.
     #[inline]
     pub(crate) fn batch_max(&self) -> usize {
         if self.incoming_migration.is_some() {

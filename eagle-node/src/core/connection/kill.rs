@@ -17,7 +17,8 @@ use crate::{
 /// How long a kill waits at most. A write whose disk has failed never gets its response.
 const WAIT_MAX_US: u64 = 10_000_000;
 
-/// A `CLIENT KILL` that this core has yet to report on.
+/// A `CLIENT KILL` that this core has yet to report on. Each core kills its own clients, and
+/// reports their number to the killer's core.
 #[derive(Debug)]
 struct PendingKill {
     request: ReportRequest,
@@ -75,6 +76,7 @@ impl Core {
         kill.writers.retain(|conn| {
             self.sessions.get_mut(*conn).is_some_and(|session| has_writes_in_progress(session))
         });
+        // During shutdown (`draining`) it does not wait.
         if !kill.writers.is_empty() && now.mono_us < kill.deadline_us && !self.draining {
             return self.ongoing.pending_kills.0.push(kill);
         }

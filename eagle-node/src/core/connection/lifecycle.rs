@@ -1,4 +1,8 @@
 //! Connection lifecycle events on a core: accept, send completion, end of input and disconnect.
+//!
+//! An *internal* session belongs to one of the node's own threads, and does not count as a client.
+//! A session that is *marked for flush* has its replies sent and its limits checked at the end of
+//! the event loop iteration.
 
 use eagle_resp::{Protocol, Reply};
 
@@ -39,6 +43,7 @@ impl Core {
             self.sessions.all[index] = Some(session);
             return self.sessions.mark_for_flush(conn);
         }
+        // In cluster mode, each shard may have a port of its own.
         if self.slot_view.is_some() {
             let port = match &session.peer {
                 PeerAddr::Tcp { local, .. } => local.port(),
@@ -80,6 +85,7 @@ impl Core {
         if let Some(mut session) = self.sessions.take(conn) {
             self.metrics.memory.remove(&session);
             self.abandon_transaction(&mut session);
+            // A long string of an incomplete request may already be in the log.
             self.drop_streamed_value(&mut session);
             self.unsubscribe_all(&mut session);
             self.disable_tracking(&mut session);

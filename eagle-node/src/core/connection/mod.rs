@@ -63,7 +63,7 @@ pub enum StopReason {
     AwaitsCredit,
     /// Too many replies are queued after one that is pending from another core.
     AwaitsReplies,
-    /// Its transaction waits to hold other cores ([`crate::core::hold`]).
+    /// Its transaction waits for exclusive use of other cores ([`crate::core::hold`]).
     AwaitsCores,
     /// Commands are paused.
     Paused,
@@ -124,11 +124,11 @@ pub struct Session {
     pub(crate) access: AccessState,
     /// Its routing state, in cluster mode.
     pub(super) routing: Option<ClusterRouting>,
-    /// The slot check of the current command.
+    /// How the current command is checked against the cluster slots that this node serves.
     pub(super) slot_check: SlotCheck,
     /// The modes that the client has enabled.
     pub options: ClientOptions,
-    /// Its fieldsets for `HIMPORT SET`.
+    /// Its fieldsets (named lists of hash fields) for `HIMPORT SET`.
     pub(crate) fieldsets: FieldsetTable,
     /// Its command is blocked (`BLPOP`, `WAIT`).
     pub(super) is_command_blocked: bool,
@@ -162,7 +162,7 @@ pub struct Session {
     pub(super) close_state: CloseState,
     /// The state of its socket.
     pub(super) socket: SocketState,
-    /// The documents of the index that it is dropping are deleted, except for the last batch.
+    /// Its `FT.DROPINDEX ... DD` has deleted the documents, except for the last batch.
     pub(super) has_dropped_documents: bool,
     /// What it has used of its quota for this turn.
     pub(super) turn: TurnUsage,

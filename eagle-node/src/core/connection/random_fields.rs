@@ -8,7 +8,8 @@
 
 use eagle_resp::{Args, OwnedArgs, Protocol, Reply, number::parse_i64, value::array_header};
 
-/// Fields per slice: about 50 us for a large hash, under a millisecond for a packed one.
+/// Fields per slice: about 50 us for a large hash, under a millisecond for a small one in the
+/// packed encoding.
 const SLICE_FIELDS: u64 = 1024;
 
 /// The progress of such a command.

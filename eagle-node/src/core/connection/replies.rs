@@ -10,9 +10,10 @@
 //! ```
 //!
 //! While no reply is pending, replies are encoded directly into `out`. When the oldest pending
-//! reply arrives, it is appended to `out`, followed by the ready ones after it. A reply that needs
-//! a commit is preceded by a gate, unless the last gate already covers it. The first closed gate
-//! limits what may be sent.
+//! reply arrives, it is appended to `out`, followed by the ready ones after it. A reply whose data
+//! is not durable yet (it needs a *commit*) is preceded by a *gate*, unless the last gate already
+//! covers it. A gate opens when the *watermarks*, how far the log is written, synced and
+//! replicated, reach its position. The first closed gate limits what may be sent.
 //!
 //! Many large replies are not collected in one buffer, which would be reallocated as it grows. A
 //! full buffer is moved to `full` and sent first.
@@ -50,7 +51,7 @@ pub enum MuteMode {
 
 #[derive(Debug)]
 enum ReplySlot {
-    /// Another core or a fan-out will fill it. A muted slot stays empty.
+    /// Another core or a multi-core command (a fan-out) will fill it. A muted slot stays empty.
     Pending { is_muted: bool, has_effect: bool, writes: bool },
     /// Its reply is in `parked` and waits for this position.
     Ready { start: usize, end: usize, gate: Option<DurablePosition> },

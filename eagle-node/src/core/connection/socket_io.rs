@@ -1,4 +1,4 @@
-//! Direct socket I/O in the middle of a turn, for long strings.
+//! Direct socket I/O in the middle of an event loop turn, for long strings.
 //!
 //! All other bytes enter a core through events and leave through actions, and are copied on the
 //! way. A long string is received directly into the shard's log (`dispatch::streamed_value`)
@@ -28,7 +28,7 @@ use crate::{
 
 /// A session waits for its socket once it has this many unsent bytes.
 const UNSENT_BYTES_MAX: usize = 64 << 10;
-/// A tick ends that wait after this many microseconds.
+/// The periodic timer ends that wait after this many microseconds.
 const WAIT_US_MAX: u64 = 100_000;
 
 /// The sockets of a core's connections.
@@ -102,7 +102,7 @@ impl Core {
     }
 
     /// Whether this command's reply may be sent during execution: it may contain a long string, all
-    /// earlier replies can be sent too, and it needs no commit.
+    /// earlier replies can be sent too, and it need not wait for the log to become durable.
     #[inline]
     pub(crate) fn can_send_directly(
         &self,
@@ -113,7 +113,7 @@ impl Core {
             && self.shard.has_large_strings()
             && self.socket_io.is_some()
             && !session.keys_are_locked()
-            // The events of held cores must be posted before replies.
+            // The keyspace events of other cores that this thread holds must precede replies.
             && !self.hold.is_holding()
             && session.replies.can_send_directly()
             // The replication stream must be flushed before replies.

@@ -94,7 +94,7 @@ pub(crate) struct SessionAccounting {
     pub accounted_memory: usize,
     /// Its contribution to the limit on total client memory.
     pub memory_usage: SessionUsage,
-    /// Memory that all cores hold for its command while it is stopped at a barrier.
+    /// Memory that all cores hold for its command while it waits for that command to finish.
     pub barrier_bytes: usize,
 }
 
@@ -109,7 +109,7 @@ pub(crate) struct SocketState {
     pub counts_as_client: bool,
 }
 
-/// What a session has used of its quota for the turn.
+/// What a session has used of its quota for the turn (one iteration of the event loop).
 #[derive(Debug, Default)]
 pub(crate) struct TurnUsage {
     /// Commands executed this turn.

@@ -21,7 +21,7 @@ pub(crate) struct SessionTable {
     pub open_count: usize,
     /// How many of them are blocked.
     pub blocked_count: usize,
-    /// Sessions with activity in this turn, to be flushed at its end.
+    /// Sessions with activity in this event loop turn, to be flushed at its end.
     pub to_flush: Vec<ConnId>,
     /// Sessions whose replies are held back for later ones, sorted by deadline (monotonic
     /// microseconds).

@@ -1,4 +1,7 @@
 //! The checks before a command is executed, and their error replies.
+//!
+//! An *internal* session replays commands for one of the node's own threads. A session's
+//! `keys_are_locked` while it runs a transaction or script.
 
 use eagle_resp::{Args, Reply};
 use eagle_shard::{
@@ -46,6 +49,7 @@ impl Core {
         {
             return Some(flow);
         }
+        // The remaining checks only apply in cluster mode.
         self.slot_view.as_ref()?;
         if self.is_migration_source_fenced(session) {
             let error = Error::Message("TRYAGAIN The source has given up this MIGRATE");
@@ -142,7 +146,8 @@ impl Core {
     }
 
     /// The error reply for a command that has waited and may no longer run. Permissions, slots or
-    /// the server's role may have changed since it started.
+    /// the server's role may have changed since it started. `index` identifies its *fan-out*, the
+    /// state of a command that awaits other cores or a background job.
     pub(crate) fn recheck_command(&mut self, index: u32, now: TurnTime) -> Option<Vec<u8>> {
         let fan_out = &self.ongoing.fan_outs[index as usize];
         let (conn, meta, args) = (fan_out.conn, fan_out.meta, fan_out.args.clone());
@@ -169,8 +174,8 @@ impl Core {
         Some(reply)
     }
 
-    /// Whether a client may continue a command that takes several turns. The index name may refer
-    /// to other keys by now.
+    /// Whether a client may continue a command that takes several event loop turns. The name of a
+    /// search index may refer to other keys by now.
     pub(crate) fn is_still_allowed(&self, client: ConnId, index: u32) -> bool {
         let fan_out = &self.ongoing.fan_outs[index as usize];
         let (meta, args) = (fan_out.meta, fan_out.args.as_args());

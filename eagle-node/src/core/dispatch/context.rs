@@ -32,7 +32,7 @@ pub(crate) enum DispatchFlow {
     Stop,
     /// Stop: this request is restarted once its keys are locked.
     Restart,
-    /// Stop for this turn: the replies have used up the connection's quota.
+    /// Stop for this event loop turn: the replies have used up the connection's quota.
     QuotaExhausted,
     /// Stop: this request was not started.
     Wait,
@@ -65,7 +65,7 @@ pub struct RequestMeta {
     pub in_transaction: bool,
     /// When its transaction or script started, or 0. Keys do not expire while that runs.
     pub transaction_time: UnixMs,
-    /// How durable the reply must be.
+    /// How durable the data that the reply exposes must be before it is sent.
     pub durability: DurabilityLevel,
     /// Whether the core that owns the keys checks that the node serves their slot.
     pub slot_check: SlotCheck,
@@ -86,7 +86,7 @@ impl RequestMeta {
         }
     }
 
-    /// The metadata of a keyless command whose reply waits for no commit.
+    /// The metadata of a keyless command with default settings, for internal use.
     pub(crate) fn plain(spec: &'static CommandSpec, db: DbId, protocol: Protocol) -> Self {
         Self {
             spec,

@@ -1,5 +1,9 @@
 //! Executes a command on the core's own shard, and determines how far the log must be durable
 //! before its reply is sent.
+//!
+//! The commit *gate* holds replies back until then. It tracks the *dirty* keys, whose writes are
+//! not durable yet, and in a cluster the numbered batches of the replication stream that replicas
+//! have acknowledged. *Admission* frees memory for a write, or refuses it.
 
 use eagle_pmem::LogPosition;
 use eagle_resp::{Reply, ReplySink};
@@ -148,7 +152,7 @@ impl Core {
         self.admit_and_execute(caller, context, refusable, out, None)
     }
 
-    /// The same for the request of a search coordinator, which needs no admission.
+    /// The same for a request from the core that coordinates a search, which needs no admission.
     pub(crate) fn execute_search(
         &mut self,
         caller: CommandCaller,
@@ -180,6 +184,7 @@ impl Core {
     ) -> Result<ExecOutcome, NoReply> {
         let writes = context.meta.spec.writes();
         self.ongoing.keyspace_events.current_client = caller.client;
+        // Measures the load from commands outside transactions.
         self.hold.load.commands += u64::from(refusable);
         if let Some(reason) = self.storage_error()
             && (writes || self.read_durable_position(context).is_some())
@@ -224,6 +229,7 @@ impl Core {
         call.reply.sink = sink.map(|sink| sink as &mut dyn ReplySink);
         let reply_start = call.reply.out.len();
         let options = self.exec_options(context, refusable);
+        // `Some` if its log records are part of a two-phase commit.
         let transaction = self.begin_command(caller.client, context.meta.spec);
         if let Some(client) = caller.client.filter(|_| caller.in_transaction)
             && context.meta.spec.writes()

@@ -1,4 +1,7 @@
 //! Dispatch of `HIMPORT SET` to the shard that executes it.
+//!
+//! `HIMPORT SET key fieldset value ...` stores a hash. A *fieldset* is a named list of fields that
+//! the connection has prepared with `HIMPORT PREPARE`.
 
 use eagle_resp::OwnedArgs;
 use eagle_shard::error::Error;

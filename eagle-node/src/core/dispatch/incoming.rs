@@ -1,4 +1,8 @@
 //! Handles received bytes: executes requests now, or buffers them in the session's input.
+//!
+//! A session with unexecuted requests joins the *backlog*, and continues in a later *turn* (event
+//! loop iteration). A long string argument is *streamed* to the shard's log as it arrives. A core
+//! is `draining` while the node shuts down.
 
 use super::Core;
 use crate::{
@@ -82,6 +86,7 @@ impl Core {
                 }
             } else if session.input.is_empty() && session.is_runnable() {
                 let progress = self.run_requests(&mut session, bytes, 0, now);
+                // A command that continues on another thread takes over its arguments.
                 if let Some(args_in_input) = self.ongoing.offload_args_in_input.take() {
                     self.ongoing.fan_outs.transfer_input(
                         args_in_input,
@@ -140,6 +145,7 @@ impl Core {
         self.metrics.stats.count_input(&mut session, bytes, now);
         if session.close_state == CloseState::Open {
             session.input.finish_receive(buffer, bytes);
+            // `true`: it may also read from the socket, straight into the log.
             let extra_bytes_received = self.pump_streamed_value(&mut session, true);
             self.metrics.stats.count_input(&mut session, extra_bytes_received, now);
             let is_complete = !session.input.needs_more_than(0);

@@ -29,6 +29,7 @@ impl Core {
         let meta = RequestMeta { first_key, ..RequestMeta::plain(spec, db, Protocol::Resp2) };
         let context =
             RequestContext { meta, args, reply_bytes_max: self.sessions.output_limit.bytes(), now };
+        // `false`: it is not refused for lack of memory, which was checked above.
         let _ = self.execute(CommandCaller::NODE, &context, false, &mut Vec::new());
         Ok(())
     }

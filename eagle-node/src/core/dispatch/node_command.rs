@@ -1,5 +1,8 @@
 //! Dispatch of node commands: connection and server commands, whose handlers run on the client's
 //! core.
+//!
+//! A handler that must also run on the other cores *fans out*: each of them sends a *report*, and
+//! the client's core merges those into the reply.
 
 use eagle_resp::{Args, Reply};
 use eagle_shard::spec::CommandFlags;
@@ -84,8 +87,10 @@ impl Core {
                 });
                 DispatchFlow::Next
             }
+            // 0: no value for the merge step.
             StartOutcome::FanOut => self.start_reports(session, row, args, 0),
             StartOutcome::FanOutTo(cores) => self.start_reports_from(session, row, args, &cores),
+            // Too many requests to another core are in flight.
             StartOutcome::RetryLater => {
                 session.stop_reason = StopReason::AwaitsCredit;
                 DispatchFlow::Wait
@@ -93,6 +98,7 @@ impl Core {
             StartOutcome::FanOutWith(merge_arg) => {
                 self.start_reports(session, row, args, merge_arg)
             }
+            // `true`, here and below: the command may write.
             StartOutcome::LockKeysAndRestart => {
                 self.run_as_transaction(session, row, args, (KeyScope::Declared, true), now)
             }

@@ -1,5 +1,10 @@
 //! Routing of data commands: to the one shard that owns their keys, or to a fan-out or coordinator
 //! if they need several shards or steps.
+//!
+//! A *fan-out* sends requests to several cores and merges their responses. The *coordinator* locks
+//! the keys, and runs a command in steps, as its `MultiKeyPlan` says. A *direct transaction* holds
+//! the other cores that it needs and calls their shards itself, instead of locking keys by
+//! messages. *Credit* limits the requests in flight to another core.
 
 use eagle_shard::{
     command::stream::wait,
@@ -73,6 +78,8 @@ impl Core {
         waits: bool,
     ) -> DispatchFlow {
         match context.meta.spec.route {
+            // `HRANDFIELD` and similar commands with a large count run over several event loop
+            // turns.
             CommandRoute::Keys(MultiKeyPlan::RandomFields)
                 if random_fields::sliced_count(context.args).is_some() =>
             {
@@ -83,6 +90,7 @@ impl Core {
             {
                 self.start_multi_step(session, context, MultiKeyPlan::Copy)
             }
+            // `SORT` with a pattern reads keys that are not in its arguments.
             CommandRoute::Keys(MultiKeyPlan::Fetch)
                 if context.meta.spec.key_pattern_option(context.args).is_some() =>
             {

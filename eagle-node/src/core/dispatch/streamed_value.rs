@@ -1,5 +1,6 @@
 //! Streams long string arguments to the shard's log as they arrive, instead of buffering them in
-//! the session's input. The log stores such a string in chunks.
+//! the session's input. The log stores such a string in chunks of 64 KiB, and a head record that
+//! completes it.
 //!
 //! ```text
 //!  SET key $1048576 ┬ first chunk ──▶ input ───────────────────────────┐
@@ -81,8 +82,8 @@ impl Core {
     }
 
     /// Consumes these bytes if they are only the start of a request with a long string. That
-    /// executes nothing, so it need not wait for the next turn, by which time more would be
-    /// buffered.
+    /// executes nothing, so it need not wait for the next event loop turn, by which time more would
+    /// be buffered.
     pub(super) fn try_stream_to_log(&mut self, session: &mut Session, bytes: &mut [u8]) -> bool {
         if !session.input.is_empty() || bytes.len() < RECEIVED_BYTES_MIN || bytes[0] != b'*' {
             return false;
@@ -140,7 +141,7 @@ impl Core {
     }
 
     /// Whether the session's next command would run immediately, and nothing else needs its
-    /// arguments.
+    /// arguments. The log file (the pool) must not be low on space.
     fn can_stream_values(&self, session: &Session) -> bool {
         session.is_authenticated()
             && !session.is_internal()

@@ -16,7 +16,8 @@
 //! replay of about 0.3 s.
 //!
 //! A checkpoint never delays or fails a command. After an error, the core logs it, removes the
-//! file, and retries later. The previous checkpoint stays valid.
+//! file, and retries later. The previous checkpoint stays valid. A core is `draining` while the
+//! node shuts down. The `gate` knows how far the log is synced.
 
 use eagle_pmem::LogPosition;
 
@@ -153,6 +154,8 @@ impl DurabilityState {
             return state.submit(CheckpointOp::Drop, actions);
         };
         let is_complete = context.shard.is_checkpoint_complete();
+        // The checkpoint may only replace the previous one once no crash can lose or roll back a
+        // record before the cut.
         if waiting >= WRITE_BYTES_MIN || is_complete && waiting > 0 {
             let bytes = context.shard.take_checkpoint_bytes();
             state.bytes += bytes.len() as u64;

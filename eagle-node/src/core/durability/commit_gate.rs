@@ -8,8 +8,9 @@
 //! ```
 //!
 //! There are two levels of durability ([`DurabilityLevel`]): *written* bytes survive a process
-//! crash, and *synced* bytes survive a power loss. One commit and one sync are in flight at a time.
-//! Later writes join the next one (group commit).
+//! crash, and *synced* bytes survive a power loss. A *commit* closes the records since the last one
+//! into a batch, and writes it. One commit and one sync are in flight at a time. Later writes join
+//! the next one (group commit).
 //!
 //! The reply to a write waits for the position after its records, at the level that its connection
 //! requires. A read also waits if it exposes a write below that level, including a deletion. Small
@@ -18,8 +19,8 @@
 //!
 //! A transaction's writes do not count as synced until it is *stable*, which means that no crash
 //! can roll it back. Other clients can see them after the unlock, although another shard may not
-//! have synced its part. The core learns which transactions are stable at the end of an epoch
-//! (`core::transaction::epoch`).
+//! have synced its part. The core learns which transactions are stable at the end of an *epoch*, a
+//! periodic round in which all cores sync their logs (`core::transaction::epoch`).
 //!
 //! In a cluster, replies also wait until all in-sync replicas have the data that they expose
 //! ([`crate::core::replication::replica_gate`]).
@@ -64,7 +65,8 @@ pub struct DurablePosition {
     pub position: LogPosition,
     /// The required level.
     pub level: DurabilityLevel,
-    /// The replication batch that all in-sync replicas must have; 0 for none.
+    /// The numbered batch of the replication stream that all in-sync replicas must have; 0 for
+    /// none.
     pub replica_batch: u64,
 }
 

@@ -1,5 +1,9 @@
 //! The core's entry points into its durability layer. Each passes the parts of the core that the
 //! layer needs.
+//!
+//! To *commit* is to close the log records of a *turn* (one iteration of the event loop) into a
+//! batch, which is then written. The *pool* is the shard's log file, a *checkpoint* is a copy of
+//! its index that shortens recovery, and the *scrubber* rereads the file to find corruption.
 
 use crate::{
     core::{
@@ -35,6 +39,7 @@ impl Core {
     pub(crate) fn commit(&mut self, now: TurnTime, actions: &mut CoreActions) {
         let (durability, mut context) = self.split_durability(now);
         durability.commit(&mut context, actions);
+        // Other threads may need to know how far the log is written and synced.
         if self.shared.pool_positions.is_enabled() {
             self.publish_pool_position();
         }
@@ -96,13 +101,14 @@ impl Core {
         self.durability.is_recovering()
     }
 
-    /// Finishes the shard's background work after all cores have drained, so that the next startup
-    /// finds a complete pool.
+    /// Finishes the shard's background work after all cores have served their last requests, so
+    /// that the next startup finds a complete pool.
     pub fn prepare_shutdown(&mut self) {
         self.durability.prepare_shutdown(&mut self.shard);
     }
 
-    /// Whether no storage operation is in flight, and everything is as durable as it can be.
+    /// Whether no storage operation is in flight, and everything is as durable as it can be. A
+    /// transaction is *stable* once no crash can roll it back.
     #[must_use]
     pub fn is_storage_settled(&self) -> bool {
         self.durability.is_settled(&self.shard) && self.are_transactions_stable()

@@ -34,7 +34,7 @@ pub(crate) struct DurabilityState {
     pub gate: CommitGate,
     /// The storage operations in progress.
     pub storage: StorageOperations,
-    /// The checkpoint in progress.
+    /// The checkpoint (a copy of the shard's index, which shortens recovery) in progress.
     pub checkpointer: Checkpointer,
     /// The save of the search indexes in progress.
     pub index_saver: IndexSaver,
@@ -42,7 +42,7 @@ pub(crate) struct DurabilityState {
     pub scrubber: Scrubber,
     /// Whether acknowledged writes survive the process.
     pub is_durable: bool,
-    /// When commits are synced, as configured.
+    /// When commits (batches of log records) are synced, as configured.
     pub sync_mode: SyncMode,
     /// The progress of recovery after startup.
     pub recovery: RecoveryPhase,
@@ -50,7 +50,7 @@ pub(crate) struct DurabilityState {
     pub is_node_loading: bool,
     /// The position up to which responses and replies have passed the commit gate.
     pub flushed_watermarks: DurableWatermarks,
-    /// The pool's log position, for the next startup.
+    /// Tracks up to where the pool is written and synced.
     pub tail_tracker: PositionTracker,
 }
 
@@ -64,8 +64,8 @@ pub(crate) struct DurabilityContext<'a> {
     pub config: &'a Config,
     /// The loading progress of all cores.
     pub loading: &'a LoadingProgress,
-    /// The epochs, which determine which transactions are stable: synced on all their shards, so
-    /// that no crash rolls them back.
+    /// The epochs: rounds in which all cores sync their logs. They determine which transactions are
+    /// stable: synced on all their shards, so that no crash rolls them back.
     pub epochs: &'a EpochTracker,
     /// Records latency events.
     pub metrics: &'a mut CoreMetrics,

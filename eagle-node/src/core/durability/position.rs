@@ -1,5 +1,8 @@
 //! Tracks up to where a core's log file (its pool) is written and synced, and publishes both tails
 //! ([`crate::shared::cluster::pool_positions`]).
+//!
+//! A *tail* identifies the last record up to some log position. With it, the next startup detects
+//! an outdated copy of the pool.
 
 use eagle_pmem::{LogPosition, LogTail};
 
@@ -14,7 +17,8 @@ struct DurableTail {
 }
 
 impl DurableTail {
-    /// Returns whether the tail has moved.
+    /// Returns whether the tail has moved. The log is durable up to `reached`, and `end` is its
+    /// current end.
     fn advance(&mut self, reached: LogPosition, end: Option<(LogPosition, LogTail)>) -> bool {
         let is_reached = |(position, _): &(LogPosition, LogTail)| *position <= reached;
         let Some((_, tail)) = end.filter(is_reached).or(self.pending.filter(is_reached)) else {

@@ -8,7 +8,8 @@
 //!
 //! The bytes that were read may never have been synced, and the decisions of recovery (such as
 //! truncating a torn tail) must not differ next time. So before a core serves, it commits and syncs
-//! until its shard has nothing more to write.
+//! until its shard has nothing more to write. To *commit* is to close the new records into a batch,
+//! which is then written. An *extent* is the log's unit of allocation.
 
 use eagle_pmem::TransactionMark;
 use eagle_shard::{ReplayError, call::DbId, persistence::recovery, shard::Shard};
@@ -97,7 +98,7 @@ impl DurabilityState {
         if is_fully_read(context.shard) {
             self.recovery = RecoveryPhase::Committing;
             while !self.gate.commits_need_file_io() && context.shard.load_progress().is_some() {
-                // Without a commit gate, each commit is durable at once.
+                // Without file I/O, each commit is durable at once.
                 let position = context.shard.commit().position;
                 self.gate.begin_commit(position, position);
             }
@@ -161,7 +162,9 @@ impl DurabilityState {
 }
 
 /// Resolves which transactions at the ends of all logs are committed. Returns false until every
-/// core has scanned its own log.
+/// core has scanned its own log. Each transaction has left *marks* in the logs of its shards. Those
+/// of an *epoch* (a round in which all cores sync) below `stable_epoch` are known to be durable on
+/// all shards. A *verdict* is the outcome for one shard.
 fn resolve_transactions(context: &mut DurabilityContext<'_>) -> bool {
     let shard = &*context.shard;
     let found = || FoundTransactions {

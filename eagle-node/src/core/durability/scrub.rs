@@ -45,6 +45,7 @@ impl DurabilityState {
         let (state, rate) =
             (&mut self.scrubber, u64::from(context.config.scrub_mb_per_second) << 20);
         let may_start = state.is_idle() && rate > 0 && context.now.mono_us >= state.next_read_us;
+        // Not during recovery or shutdown.
         if !may_start || self.recovery != RecoveryPhase::Open || context.draining {
             return;
         }

@@ -1,8 +1,8 @@
 //! Schedules the writes, syncs and growth of a core's pool file, which holds its shard's log.
 //!
-//! A *commit* closes the records of a turn into one batch. It does no I/O: the batch is then staged
-//! or written, and later synced. The watermark `written` counts staged bytes too, since both
-//! survive a process crash.
+//! A *commit* closes the records of an event loop turn into one batch. It does no I/O: the batch is
+//! then staged or written, and later synced. The watermark `written` counts staged bytes too, since
+//! both survive a process crash.
 //!
 //! ```text
 //!  sync      end of turn                         write completes         sync completes
@@ -66,7 +66,7 @@ const WRITE_EVERY_US: u64 = 1_000_000;
 const WRITE_RETRY_US: u64 = 100_000;
 /// The delay before retrying a failed growth.
 const GROW_RETRY_US: u64 = 1_000_000;
-/// The same while no space is kept back for deletes.
+/// The same while the space that is reserved for deletes is used up.
 const GROW_RETRY_URGENT_US: u64 = 50_000;
 /// A write or sync that replies wait for is reported as hung after this long.
 const HUNG_AFTER_US: u64 = 500_000;
@@ -214,7 +214,8 @@ impl DurabilityState {
         }
     }
 
-    /// Commits the turn's writes, and starts any other storage work that is due.
+    /// Commits the turn's writes, and starts any other storage work that is due. Without file I/O
+    /// (persistent memory, or no persistence), a commit is complete at once.
     pub(crate) fn commit(
         &mut self,
         context: &mut DurabilityContext<'_>,
@@ -258,6 +259,8 @@ impl DurabilityState {
     /// Commits the turn's writes, to the stage if that is sufficient.
     fn commit_turn(&mut self, context: &mut DurabilityContext<'_>) {
         let watermarks = self.gate.storage_watermarks();
+        // The next commit may stop short of the end of the log, while the header of an oversized
+        // record is not synced.
         if !self.gate.can_commit() || context.shard.next_commit_position() == watermarks.written {
             return;
         }
@@ -281,6 +284,7 @@ impl DurabilityState {
 
     /// Writes the committed bytes if a write is due, with a linked sync if that is due too.
     fn begin_write(&mut self, context: &mut DurabilityContext<'_>, actions: &mut CoreActions) {
+        // A commit that was not staged stays open in the gate until it is written.
         let is_awaited = !self.gate.can_commit();
         self.retry_write(context, actions);
         let storage = &self.storage;
@@ -552,6 +556,7 @@ impl DurabilityState {
                 }
                 Err(error) => error.to_string(),
             },
+            // The next attempt is smaller, and may succeed at once.
             Err(_) if context.shard.on_growth_failed() => return,
             Err(code) => os_error(code).to_string(),
         };

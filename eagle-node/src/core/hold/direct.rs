@@ -1,5 +1,6 @@
-//! Direct transactions: a script, an `EXEC` or a multi-shard command that calls the shards of held
-//! cores. Nothing else runs on them meanwhile, so it locks no keys.
+//! Direct transactions: a script, an `EXEC` or a multi-shard command that calls the shards of
+//! *held* cores, which the thread of the client's core (`home`) has acquired. Nothing else runs on
+//! them meanwhile, so it locks no keys.
 //!
 //! ```text
 //!  begin ─▶ calls ─▶ Prepare on each shard that wrote ─▶ stage each ─▶ Commit on each ─▶ reply
@@ -14,6 +15,10 @@
 //!
 //! A transaction that cannot finish at once takes its locks ([`take_locks`]). They are free,
 //! because they were when it began. From then on it is an ordinary transaction.
+//!
+//! The *stage* is a buffer before the log file that survives a process crash. A *group* of log
+//! records is recovered as a whole, and may end with a *marker* such as `Prepare`. The *pool* is
+//! the log file, and the *commit gate* holds replies back until their data is durable.
 
 use eagle_pmem::{TransactionId, TransactionMark, TransactionStep};
 use eagle_resp::{Args, OwnedArgs};
@@ -427,8 +432,8 @@ pub(crate) fn inspect(home: &mut Core, id: CoreId) -> &Core {
     core_at(home, id)
 }
 
-/// Ends the open groups, with this marker on the shards that have written. Returns those shards,
-/// and the transaction's ID if `step` has given a marker for them.
+/// Ends the open groups, with the marker from `step` on the shards that have written. Returns those
+/// shards, and the transaction's ID if `step` has given a marker for them.
 fn end_groups(
     home: &mut Core,
     step: impl FnOnce(CoreSet) -> Option<TransactionStep>,
@@ -516,6 +521,7 @@ fn finish(home: &mut Core, now: TurnTime) {
 /// Turns the direct transaction into an ordinary one that has locked its keys and begun to write.
 pub(crate) fn take_locks(home: &mut Core, mut locks: LockedKeys) -> LockedKeys {
     let DirectTransaction { conn, writes, cores, prepared, .. } = *current(home);
+    // `PieceEnd` tells recovery that more records of the transaction follow.
     let (writers, id) = match prepared {
         Some((id, writers)) => (writers, Some(id)),
         None => end_groups(home, |_| Some(TransactionStep::PieceEnd)),

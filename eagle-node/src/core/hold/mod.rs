@@ -1,6 +1,6 @@
 //! Holding cores: a thread acquires the cores that a script, an `EXEC` or a multi-shard command
-//! needs, and calls their shards directly ([`direct`]). That saves the messages, turns and wake-ups
-//! of locking keys on each shard.
+//! needs, and calls their shards directly ([`direct`]). That saves the messages, *turns* (event
+//! loop iterations) and wake-ups of locking keys on each shard.
 //!
 //! ```text
 //!  try to acquire ─┬─▶ direct transactions ─▶ flush the stream ─▶ end the cores' turns ─▶ release ─▶ replies
@@ -20,7 +20,7 @@
 //! - The events of a held core are posted before the holder's replies are sent.
 //! - A transaction's time is not before the last time that any of its cores has seen.
 //!
-//! `runtime::lending` passes cores between threads.
+//! `home` is the holder's own core. `runtime::lending` passes cores between threads.
 
 pub(crate) mod direct;
 pub(crate) mod policy;
@@ -164,7 +164,8 @@ impl HoldState {
     }
 }
 
-/// Resumes sessions ahead of the backlog, whose commands might release the cores again.
+/// Resumes sessions ahead of the backlog (other sessions with unexecuted requests), whose commands
+/// might release the cores again.
 fn resume_first(sessions: &mut SessionTable, waiting: &mut Vec<ConnId>) {
     let before = sessions.backlog.len();
     waiting.drain(..).for_each(|conn| sessions.resume_session(conn, StopReason::AwaitsCores));

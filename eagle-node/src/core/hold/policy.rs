@@ -1,6 +1,8 @@
 //! When a transaction holds cores, and when it locks its keys instead.
 //!
-//! A hold costs far less CPU time than locks, but the held cores serve nobody else meanwhile.
+//! To *hold* other cores is to acquire them and call their shards from the thread of the client's
+//! core (`home`). Such a transaction is *direct*. A hold costs far less CPU time than locks, but
+//! the held cores serve nobody else meanwhile.
 //!
 //! | situation | choice |
 //! | --- | --- |
@@ -34,8 +36,8 @@ const RETRY_US_MIN: u64 = 50;
 const QUEUEING_US: u64 = 250_000;
 /// The interval over which a core's load is measured, in microseconds.
 const LOAD_WINDOW_US: u64 = 10_000;
-/// A core is busy if it executes a command on a single key at least this often, in microseconds,
-/// or spends half of its time in turns.
+/// A core is busy if it executes a command on a single key at least this often, in microseconds, or
+/// spends half of its time in turns (event loop iterations that do work).
 const BUSY_COMMAND_EVERY_US: u64 = 20;
 /// It must also execute this many of them per transaction that it starts.
 const BUSY_COMMANDS_PER_TRANSACTION: u64 = 4;
@@ -129,7 +131,8 @@ pub(super) fn retry_time(shared: &SharedHoldPolicy, since_us: u64, now: TurnTime
     Some(now.mono_us + (waited_us / 4).max(RETRY_US_MIN))
 }
 
-/// Whether a session's next transaction may be direct, as far as its own core can know.
+/// Whether a session's next transaction may be direct, as far as its own core can know. It never is
+/// in cluster mode (`slot_view`).
 pub(crate) fn may_run_directly(home: &Core, session: &Session) -> bool {
     home.hold.access.is_some()
         && home.config.lends_cores

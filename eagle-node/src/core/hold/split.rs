@@ -1,5 +1,9 @@
 //! Direct execution of the commands that are split across shards by key: `MSET`, `MGET`, `DEL`,
 //! `EXISTS`. `transaction::per_shard` runs them with locks.
+//!
+//! A *direct transaction* holds the other cores that it needs and calls their shards itself,
+//! instead of locking keys by messages. `home` is the client's core, and the *footprint* is what
+//! the command would lock and write. A command is *nested* if it runs within such a transaction.
 
 use eagle_resp::ArgRange;
 use eagle_shard::{memory::free_space::WriteSize, spec::ReplyMerge};

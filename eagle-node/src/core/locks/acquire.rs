@@ -10,8 +10,12 @@
 //! A blocked client that is being served ([`crate::core::blocked::serving`]) already holds locks on
 //! some shards. Its command retains these, and try-locks the other shards.
 //!
-//! If a busy script holds a key, that shard refuses, and the command locks nothing
-//! ([`crate::core::transaction::busy_script`]).
+//! If a *busy* script (one that has exceeded `busy-reply-threshold`) holds a key, that shard
+//! refuses, and the command locks nothing ([`crate::core::transaction::busy_script`]).
+//!
+//! `index` identifies the command's *fan-out*, its entry in the table of commands that await other
+//! cores. Each request to a shard is a numbered *part* of it. The flag that is passed with a
+//! request's kind says whether an enclosing transaction already holds the locks.
 
 use eagle_resp::{Args, OwnedArgs, Protocol};
 use eagle_shard::{call::DbId, dash::HashedKey, memory::free_space::WriteSize, spec::CommandSpec};
@@ -64,7 +68,7 @@ pub(crate) struct LockedKeys {
     pub(crate) is_redirect: bool,
     /// The error is due to a busy script. Only the shards remaining in the list are locked.
     pub(crate) is_refused_as_busy: bool,
-    /// A key, and the slot check that its shard performs once the keys are locked.
+    /// A key whose shard checks, once the keys are locked, that this cluster node serves its slot.
     slot_check_key: Option<(HashedKey, SlotCheck)>,
     /// The estimated writes on each shard, which reserves space for them.
     pub(crate) write_estimates: Vec<(CoreId, WriteSize)>,

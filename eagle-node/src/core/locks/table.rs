@@ -64,6 +64,7 @@ impl LockWaiter {
 pub struct LockTable {
     /// Whether any key is locked, or any request waits.
     is_in_use: bool,
+    /// By key hash: the number of readers, or `EXCLUSIVE`.
     locked: AHashMap<u64, u32>,
     /// How many keys have an exclusive lock.
     exclusive_count: usize,
@@ -156,8 +157,8 @@ impl LockTable {
         self.waiting.values().map(|waiting| &waiting.request)
     }
 
-    /// Queues a request. One that was just dequeued but found no space retains its ticket, so that
-    /// its client's later requests do not overtake it.
+    /// Queues a request. One that was just dequeued but found no space in the shard's log retains
+    /// its ticket, so that its client's later requests do not overtake it.
     pub fn enqueue(&mut self, waiting: LockWaiter) {
         self.last_ticket += 1;
         let requeued = self.just_dequeued.take_if(|(_, client)| *client == waiting.client());
@@ -260,7 +261,8 @@ impl LockTable {
         cancelled.into_iter().map(|ticket| self.remove_waiter(ticket)).collect()
     }
 
-    /// Removes the requests that wait for keys of busy scripts.
+    /// Removes the requests that wait for keys of scripts that have exceeded
+    /// `busy-reply-threshold`.
     pub(crate) fn cancel_busy_waiters(&mut self, busy: &BusyKeys) -> Vec<LockWaiter> {
         let is_blocked = |waiting: &LockWaiter| {
             busy.would_block(

@@ -8,7 +8,8 @@
 //! | script, `EXEC` | from its start to its end, with the commands that it runs, as in Redis |
 //!
 //! Reading the clock twice would make a pipelined `GET` a fifth slower, which is why such commands
-//! are sampled. Waiting for locks, a commit or a key does not count.
+//! are sampled. Waiting for locks, the disk or a key does not count. The *coordinator* is the
+//! client's core. A *fan-out* is its state of a command that awaits other cores.
 
 use eagle_resp::Args;
 use eagle_shard::spec::{CommandFlags, CommandRunner, CommandSpec, TimeClass};
@@ -263,8 +264,8 @@ impl Core {
         }
     }
 
-    /// Ends that measurement. The time of a fan-out part is sent to the fan-out's core before the
-    /// response.
+    /// Ends the measurement from `start_request_timer`. The time of a fan-out part is sent to the
+    /// fan-out's core before the response.
     #[inline]
     pub(crate) fn end_request_timer(
         &mut self,

@@ -11,7 +11,7 @@
 //! cost may be underreported, but never overreported.
 //!
 //! The status page also shows the largest keys. While it does, each core scans some more keys on
-//! each tick.
+//! each *tick*, ten times a second.
 
 use ahash::AHashMap;
 use eagle_resp::Args;
@@ -241,6 +241,7 @@ pub struct LargeKey {
 /// Repeatedly scans all keys, and remembers the largest.
 #[derive(Clone, Debug, Default)]
 struct LargestKeyScan {
+    /// The database, and the position in its hash index.
     cursor: (DbId, Option<DashCursor>),
     /// The results of the current pass.
     current: Vec<LargeKey>,
@@ -370,7 +371,7 @@ impl CoreMetrics {
         }))
     }
 
-    /// Reconfigures the timing samples: tracking needs one per command.
+    /// Reconfigures how often the clock is read: tracking needs the time of each command.
     fn reconfigure_timing(&mut self, config: &Config) {
         self.timing.configure(config, self.hot_keys.is_on());
     }

@@ -21,10 +21,11 @@ pub enum LatencyEvent {
     ExpireCycle,
     /// Key eviction for `maxmemory`, during a command or a slice of background work.
     EvictionCycle,
-    /// Any other slice of background work: compaction, checkpoints, the scrub. EagleDB only.
+    /// Any other slice of background work: compaction, checkpoints, checksum scrubbing. EagleDB
+    /// only.
     Background,
-    /// A commit, from its start until the replies that wait for it can be sent. The core continues
-    /// meanwhile. EagleDB only.
+    /// A commit (the write of a batch of log records), from its start until the replies that wait
+    /// for it can be sent. The core continues meanwhile. EagleDB only.
     Commit,
     /// A sync, measured likewise. EagleDB only.
     Sync,

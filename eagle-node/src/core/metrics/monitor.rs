@@ -6,9 +6,10 @@
 //!                                                           └─▶ PeerMessage::lines ─▶ another core's monitor clients
 //! ```
 //!
-//! While there is no monitor client, the cost per command is one flag check. A connection's lines
-//! are in the order in which its commands take effect: a script precedes its calls, and `EXEC`
-//! follows the requests that it runs. Lines from different cores are interleaved as they arrive.
+//! While there is no monitor client, the cost per command is one flag check. A *turn* is one
+//! iteration of the event loop. A connection's lines are in the order in which its commands take
+//! effect: a script precedes its calls, and `EXEC` follows the requests that it runs. Lines from
+//! different cores are interleaved as they arrive.
 //!
 //! A client that does not read is closed at `client-output-buffer-limit pubsub`, like other clients
 //! that receive push messages (`normal` is unlimited by default). If more than `LINES_BYTES_MAX` is

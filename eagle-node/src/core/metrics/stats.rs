@@ -97,7 +97,8 @@ pub struct CoreStats {
     pub all_shards_locks: u64,
     /// Turns that another core's thread ran, so that this one could stay asleep.
     pub lent_turns: u64,
-    /// Scripts, transactions and multi-shard commands that ran on held cores, without locks.
+    /// Scripts, transactions and multi-shard commands that called the shards of other cores from
+    /// their own thread, without key locks.
     pub direct_transactions: u64,
     /// Indexed by [`CommandRow::index`].
     commands: Vec<CommandStats>,
@@ -359,7 +360,7 @@ pub struct StatsSnapshot {
     /// The clients of any core that watch them.
     pub watching_clients: AHashSet<(CoreId, ConnId)>,
     /// The distinct channels, patterns, shard channels and tracking prefixes in use on any core,
-    /// among those that this core counts.
+    /// among those that this core counts. Each name is counted by the core that it hashes to.
     pub subscription_counts: [u64; 4],
     /// The number of tracked keys, of (key, client) pairs, and of tracking clients.
     pub tracking_counts: [u64; 3],
@@ -400,7 +401,7 @@ pub struct StatsSnapshot {
     pub lacks_memory: bool,
     /// The results of loading its pool.
     pub recovery: RecoveryStats,
-    /// The scrubber's counters.
+    /// The counters of the scrubber, which rereads the log to find corruption.
     pub scrub: ScrubStats,
     /// Commands in its slow log.
     pub slowlog_len: u64,
@@ -434,7 +435,7 @@ pub struct RecoveryStats {
     pub records: u64,
     /// Their size in bytes.
     pub bytes: u64,
-    /// Bytes of a torn tail that were dropped.
+    /// Bytes of an unfinished write at the end of the log that were dropped.
     pub torn_bytes: u64,
     /// The number of damaged regions.
     pub damaged: u64,

@@ -3,6 +3,9 @@
 //!
 //! Collecting it takes a few tens of microseconds regardless of the number of keys and connections,
 //! because nothing is scanned.
+//!
+//! The *pool* is the shard's log file, an *extent* is the log's unit of allocation, and the
+//! *scrubber* rereads the log to find corruption.
 
 use eagle_pmem::{PersistenceDomain, PoolFile};
 use eagle_shard::{call::DbId, shard::Shard};

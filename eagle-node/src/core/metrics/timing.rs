@@ -21,10 +21,10 @@
 //! the most bytes. Only a stall of the core (a page fault, preemption) makes a sample of such
 //! commands slow. So the resolution is one microsecond without pipelining, and about ten with it.
 //!
-//! A multi-core command is slow if one of its parts is, and its time is the sum of the slow parts.
-//! Waiting for other cores, locks, a commit or a later turn does not count. The time to serve a
-//! blocked client (`BLPOP`) is attributed to its own command, not to the one that made the key
-//! ready.
+//! A multi-core command (a *fan-out*) is slow if one of its parts is, and its time is the sum of
+//! the slow parts. Waiting for other cores, locks, the disk or a later *turn* (event loop
+//! iteration) does not count. The time to serve a blocked client (`BLPOP`) is attributed to its own
+//! command, not to the one that made the key ready.
 //!
 //! The same comparison checks the request and reply bytes at the end of a sample, for the large
 //! requests and replies of `COMMANDLOG`. During hot key tracking (`HOTKEYS`), every command ends a

@@ -16,7 +16,7 @@ use crate::core::{Core, connection::Session, event::CoreActions};
 
 impl Core {
     /// Forwards a client's message to the other cluster nodes. A message from an internal session
-    /// came from another node, and is not forwarded.
+    /// (that of the cluster thread) came from another node, and is not forwarded.
     pub(crate) fn broadcast_to_cluster(
         &mut self,
         session: &Session,
@@ -31,12 +31,13 @@ impl Core {
         encode_into(out, [b"PUBLISH", channel, message]);
     }
 
-    /// Flushes the messages that clients have published in this turn.
+    /// Flushes the messages that clients have published in this event loop turn.
     pub(crate) fn flush_cluster_broadcast(&mut self, actions: &mut CoreActions) {
         if self.ongoing.cluster_broadcast.is_empty() {
             return;
         }
         let bytes = std::mem::take(&mut self.ongoing.cluster_broadcast);
+        // They are dropped if too many bytes already wait for the cluster thread.
         if self.shared.cluster.traffic.queue(bytes.len() as u64) {
             actions.cluster_broadcast.push(bytes);
         }

@@ -9,8 +9,9 @@
 //!
 //! **Order.** If a client writes a key, gets its reply and writes another key, subscribers receive
 //! the two events in that order, even if the keys are on different cores. Events get sequence
-//! numbers from one shared counter. A core that receives an event reads the counter, waits one turn
-//! for the events of all other cores, and then publishes those with lower numbers.
+//! numbers from one shared counter. A core that receives an event reads the counter, waits one
+//! *turn* (event loop iteration) for the events of all other cores, and then publishes those with
+//! lower numbers.
 //!
 //! Nothing here waits for a client. While no client needs changes, the shards report none.
 
@@ -107,7 +108,9 @@ impl Core {
         }
     }
 
-    /// Tells the shard to report only the classes of changes that are needed now.
+    /// Tells the shard to report only the classes of changes that are needed now. `CHANGE` is any
+    /// modification that clients can see, and `INTERNAL` one that Redis does not signal, such as to
+    /// a stream's pending entries.
     pub(crate) fn update_change_filter(&mut self) {
         let keyspace_events = &self.ongoing.keyspace_events;
         let mut wanted = keyspace_events.notify_flags.classes();

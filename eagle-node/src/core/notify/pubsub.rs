@@ -202,6 +202,7 @@ impl Core {
                 self.shared.keyspace_subscribers.update(self.id, |count| count + 1);
             }
         }
+        // The core that the name hashes to counts the distinct names of all cores.
         if is_first {
             self.report_name_use(kind as u8, &name, true);
         }
@@ -265,6 +266,7 @@ impl Core {
             clients.flat_map(|(_, (_, clients))| clients.iter().copied()).collect();
         for conn in clients {
             self.metrics.stats.closed_by_output_limit += 1;
+            // `false`: at once, without its unsent replies.
             self.kill_client(conn, false);
         }
     }

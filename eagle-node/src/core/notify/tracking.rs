@@ -10,7 +10,7 @@
 //! is queued after the client's pending replies, so it never arrives before the stale value.
 //!
 //! With `BCAST`, no keys are recorded. Cores with such clients receive all changed keys, and once
-//! per turn send each client those that match its prefixes.
+//! per *turn* (event loop iteration) send each client those that match its prefixes.
 //!
 //! Based on `tracking.c` of Redis 7.2. As there, keys are tracked regardless of their database.
 
@@ -202,7 +202,7 @@ impl SessionTable {
 
 impl Core {
     /// Enables tracking for a client, or changes its settings. A `BCAST` client must already have
-    /// been announced.
+    /// been announced. See `announce_bcast_client`.
     pub(crate) fn enable_tracking(&mut self, session: &mut Session, mut tracking: ClientTracking) {
         let before = session.tracking.take().unwrap_or_default();
         let mut prefixes = before.prefixes;
@@ -217,6 +217,7 @@ impl Core {
             prefixes.iter().map(|prefix| size_of_val(prefix) + prefix.len()).sum();
         tracking.prefixes = prefixes;
         session.tracking = Some(Box::new(tracking));
+        // The change filter makes the shard report key changes only while a client needs them.
         self.ongoing.tracking.clients.insert(session.conn);
         self.update_change_filter();
     }

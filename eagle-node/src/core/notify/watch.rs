@@ -114,7 +114,8 @@ impl WatchedKeys {
         }
     }
 
-    /// Marks the watches in these slots as dirty, because their new owner may change the keys.
+    /// Marks the watches in these cluster slots as dirty, because the node that now owns them may
+    /// change the keys.
     pub(crate) fn touch_slots(&mut self, slots: &SlotBits) {
         let watched = self.by_key.iter_mut();
         let lost = watched.filter(|(key, _)| slots.contains(SlotId::of(key)));
@@ -190,6 +191,7 @@ impl Core {
             existed,
             is_dirty: false,
         });
+        // The change filter makes the shard report key changes only while a client needs them.
         watched.by_client.entry(client).or_default().push(key.into());
         self.update_change_filter();
     }

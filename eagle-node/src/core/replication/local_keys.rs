@@ -23,7 +23,7 @@ use crate::{
     origin::TurnTime,
 };
 
-/// The maximum keys removed per tick: about a millisecond of work.
+/// The maximum keys removed per tick of the periodic timer: about a millisecond of work.
 const REMOVED_MAX: usize = 1000;
 
 /// The locally written keys, ordered by expiry (Unix milliseconds).
@@ -85,6 +85,7 @@ impl Core {
             };
             let context =
                 RequestContext { meta, args: args.as_args(), reply_bytes_max: usize::MAX, now };
+            // `false`: it cannot be refused for lack of memory.
             let _ = self.execute(CommandCaller::NODE, &context, false, &mut Vec::new());
         }
         self.ongoing.replica_local_keys.0.extend(locked);

@@ -6,8 +6,8 @@
 //! ```
 //!
 //! - `eagle_shard::command::effect` defines the commands that replicas execute for each change.
-//! - The stream is flushed before the turn's messages and replies. So if a change here causes a
-//!   change on another core, replicas get them in that order.
+//! - The stream is flushed before the messages and replies of each *turn* (event loop iteration).
+//!   So if a change here causes a change on another core, replicas get them in that order.
 //! - A multi-step command, an `EXEC` or a script propagates its changes as one transaction. The
 //!   thread buffers them until the coordinating core sends [`StreamEvent::TransactionEnd`], before
 //!   the unlock.
@@ -57,7 +57,8 @@ pub struct StreamBatchId {
     pub core: CoreId,
     /// Increases with each batch of the core.
     pub number: u64,
-    /// The generation of the core's replica gate.
+    /// The generation of the core's *replica gate*, which makes replies wait for replicas. It
+    /// identifies the period for which the gate was enabled.
     pub generation: u64,
 }
 
@@ -289,7 +290,7 @@ impl Core {
     }
 
     /// Propagates a finished multi-step command as a whole, since no single shard has seen all of
-    /// it.
+    /// it. `steps` is its plan, or `None` for a command on all shards, such as `FLUSHALL`.
     pub(crate) fn propagate_multi_step(
         &mut self,
         steps: Option<MultiKeyPlan>,
@@ -387,6 +388,7 @@ impl Core {
         if !has_events && batch_id.is_none() {
             return;
         }
+        // False if too many bytes already wait for the replication thread.
         if self.shared.replicas.queue(pending.bytes.len() as u64) {
             actions.replication_batches.push(std::mem::take(pending));
         } else {
@@ -404,7 +406,8 @@ impl Core {
         self.slot_view.is_some() && !self.config.replica.primary.is_empty()
     }
 
-    /// Refreshes whether replies wait for replicas, and which batch those have acknowledged.
+    /// Refreshes whether replies wait for replicas, and which batch those have acknowledged. They
+    /// only do in cluster mode (`slot_view`).
     #[inline]
     pub(crate) fn refresh_replica_gate(&mut self) {
         if self.slot_view.is_some() {

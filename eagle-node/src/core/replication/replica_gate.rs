@@ -17,12 +17,15 @@ use crate::core::durability::commit_gate::KeyFilter;
 /// A core's acknowledged replication batches, and the keys changed since. See the [module](self).
 #[derive(Debug)]
 pub struct ReplicaGate {
-    /// The replication thread's generation in which replies started to wait; 0 if they do not wait.
+    /// Identifies the period in which replies wait for replicas, as the replication thread counts
+    /// it; 0 if they do not wait.
     generation: u64,
     sent_batch: u64,
     acked_batch: u64,
     /// A batch must be flushed, even if nothing has changed.
     is_batch_due: bool,
+    /// Bloom filters of changed keys: `current` for the batches up to `current_until`, and `next`
+    /// for later ones.
     next: KeyFilter,
     current: KeyFilter,
     current_until: u64,

@@ -1,9 +1,9 @@
 //! One-way events between cores: key changes, and changes in their clients' subscriptions.
 //!
-//! They travel in the turn's [message](super::message::PeerMessage) and are handled before its
-//! requests. They have no response, so nothing waits for them. If a core does not consume them,
-//! they are dropped beyond `EVENTS_BYTES_MAX`. The core then learns that some are missing, and so
-//! do its clients.
+//! They travel in the event loop turn's [message](super::message::PeerMessage) and are handled
+//! before its requests. They have no response, so nothing waits for them. If a core does not
+//! consume them, they are dropped beyond `EVENTS_BYTES_MAX`. The core then learns that some are
+//! missing, and so do its clients.
 
 use std::ops::Range;
 
@@ -35,7 +35,7 @@ pub(crate) enum PeerEvent {
     /// This client's redirect target has disconnected.
     RedirectBroken(ConnId),
     /// Clients started or stopped using a channel, pattern or prefix that the receiving core
-    /// counts.
+    /// counts. Each name is counted by the core that it hashes to.
     NameUse { kind: u8, is_added: bool },
 }
 

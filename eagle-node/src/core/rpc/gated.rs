@@ -1,8 +1,10 @@
 //! Responses and reports that are held back until the data that they expose is durable.
 //!
-//! A response waits for the same durable position as a reply would. One that needs a commit is held
-//! here while others overtake it; the client's reply queue restores the order. A report on whether
-//! something is durable is held likewise, but only until its client's timeout.
+//! A response to another core's request waits for the same *durable position* as a reply would: how
+//! far the log must be written, synced or replicated. The commit gate's *watermarks* are how far it
+//! is. A response that must wait is held here while others overtake it; the client's reply queue
+//! restores the order. A *report* (a core's part of `WAITAOF`) on whether something is durable is
+//! held likewise, but only until its client's timeout.
 
 use std::ops::Range;
 
@@ -79,6 +81,7 @@ impl Core {
                 let gated =
                     self.peers.gated_responses[queue].pop_front().expect("the front was checked");
                 self.peers.release_gated(&gated);
+                // Without a size, it is the reply to a client that was blocked on a key.
                 let Some(request_bytes) = gated.request_bytes else {
                     self.send_unblocked(
                         gated.to,
@@ -88,6 +91,7 @@ impl Core {
                     );
                     continue;
                 };
+                // Only a command that ran on another thread replies in pieces.
                 if !gated.pieces.is_empty() {
                     let outcome = RequestOutcome::Pieces(gated.pieces);
                     self.respond_after_offload(gated.to, gated.request_id, outcome);
@@ -144,7 +148,8 @@ impl Core {
         ReportPayload::WhenSynced { durable_position, report_window_us: window_us }
     }
 
-    /// Handles a failed commit. The replies and responses that wait for it must never be sent.
+    /// Handles a failed write or sync of the log. The replies and responses that wait for it must
+    /// never be sent.
     pub(crate) fn on_commit_failed(&mut self) {
         self.durability.gate.fail();
         self.drop_undurable_replies();

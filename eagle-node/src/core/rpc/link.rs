@@ -22,7 +22,7 @@ pub(crate) const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
 /// A core's side of its link to another core.
 #[derive(Debug)]
 pub(crate) struct PeerLink {
-    /// The messages to send at the end of the turn.
+    /// The messages to send at the end of the event loop turn.
     pub outbox: PeerOutbox,
     /// Requests without a response yet.
     pub outstanding: u32,
@@ -30,7 +30,8 @@ pub(crate) struct PeerLink {
     pub outstanding_bytes: usize,
     /// Connections that wait for credit: until fewer requests are in flight.
     pub credit_waiters: VecDeque<ConnId>,
-    /// The unlock requests that this core has sent to the other, and has served for it.
+    /// The unlock requests that this core has sent to the other, and has served for it. Comparing
+    /// them shows whether one is still in flight.
     pub unlocks_sent: UnlockCounts,
     pub unlocks_served: UnlockCounts,
 }
@@ -92,7 +93,7 @@ impl UnservedMessage {
     }
 }
 
-/// A response that waits until it is durable.
+/// A response that waits until the log is durable up to `durable_position`.
 #[derive(Debug)]
 pub(crate) struct GatedResponse {
     pub to: CoreId,
@@ -101,7 +102,7 @@ pub(crate) struct GatedResponse {
     /// blocked.
     pub request_bytes: Option<usize>,
     pub durable_position: DurablePosition,
-    /// See [`super::message::RequestOutcome::Unreplicated`].
+    /// The in-sync replicas may lack the data that it exposes.
     pub is_unreplicated: bool,
     pub bytes: Vec<u8>,
     /// If not empty, the response in pieces, instead of `bytes`.
@@ -116,7 +117,8 @@ impl GatedResponse {
     }
 }
 
-/// A report on whether a position is durable. It is due once that is so, or at its deadline.
+/// A core's part of `WAITAOF`: a report on whether a log position is durable. It is due once that
+/// is so, or at its deadline.
 #[derive(Debug)]
 pub(crate) struct DelayedReport {
     pub to: CoreId,
@@ -138,8 +140,9 @@ pub(crate) struct PeerLinks {
     pub unserved_messages: VecDeque<UnservedMessage>,
     /// The maximum requests of ordinary commands in flight to one other core.
     pub credit: u32,
-    /// One queue per durability level for responses that only wait for storage, then the same for
-    /// those that also wait for replicas. A hung replica must not delay the others.
+    /// One queue per durability level (written, synced) for responses that only wait for storage,
+    /// then the same for those that also wait for replicas. A hung replica must not delay the
+    /// others.
     pub gated_responses: [VecDeque<GatedResponse>; 4],
     /// The total bytes ever added to these queues (wraps).
     pub gated_bytes: usize,

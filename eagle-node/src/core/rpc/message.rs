@@ -11,8 +11,8 @@
 //! ```
 //!
 //! Requests between two cores arrive in the order in which they were sent. Responses may arrive in
-//! any order, because some wait for a commit, and are matched by request ID. The receiving core
-//! reuses the message's buffers.
+//! any order, because some wait until their data is durable, and are matched by request ID. The
+//! receiving core reuses the message's buffers.
 
 use std::sync::Arc;
 
@@ -42,7 +42,7 @@ pub enum RequestId {
     },
     /// One shard's part of a command that was fanned out to several.
     FanOut {
-        /// The index in the sending core's fan-out table.
+        /// The index in the sending core's table of such commands (fan-outs).
         fan_out: u32,
         /// The index of the part.
         part: u32,
@@ -74,8 +74,8 @@ pub enum RequestKind {
     TryLockAndRun,
     /// Like [`Self::TryLockAndRun`], for a command that reads the whole shard.
     TryLockAllAndRun,
-    /// The connection runs a busy script that holds the keys in the arguments
-    /// (`core::transaction::busy_script`). No response.
+    /// The connection runs a busy script (past `busy-reply-threshold`) that holds the keys in the
+    /// arguments (`core::transaction::busy_script`). No response.
     ScriptBusy,
     /// Like [`Self::ScriptBusy`], for a script that has locked all keys of the shard. No response.
     ScriptBusyAll,
@@ -187,7 +187,7 @@ pub struct PeerRequest {
     pub first_arg: u32,
     /// The number of arguments.
     pub argc: u32,
-    /// The request of a search coordinator, which takes the place of arguments.
+    /// The request of the core that coordinates a search, which takes the place of arguments.
     pub search: Option<Arc<SearchPart>>,
 }
 
@@ -207,14 +207,14 @@ pub enum RequestOutcome {
     },
     /// A long reply, in pieces that are sent without copying.
     Pieces(Vec<Vec<u8>>),
-    /// The command was offloaded, and its reply follows later. Other requests may be sent
+    /// The command runs on a thread pool, and its reply follows later. Other requests may be sent
     /// meanwhile.
     Offloaded,
     /// The data that the reply exposes could not be made durable, so it must never be sent.
     Failed,
     /// The reply exceeds its client's output limit (`core::connection::output_limit`).
     Truncated,
-    /// A core's report for a node command.
+    /// A core's part of the reply to a command that no shard executes.
     Report(Box<CoreReport>),
 }
 

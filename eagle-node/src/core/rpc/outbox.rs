@@ -97,12 +97,13 @@ impl PeerOutbox {
         self.growing.slowlog_parts.push(part);
     }
 
-    /// Holds a reservation until the current message has been received.
+    /// Holds a memory reservation until the current message has been received.
     pub(crate) fn add_reservation(&mut self, reservation: MemoryReservation) {
         self.growing.reservations.push(reservation);
     }
 
-    /// Adds the time of a fan-out's part. Its response must be added afterwards.
+    /// Adds the time of this core's part of a multi-core command (a fan-out). Its response must be
+    /// added afterwards.
     pub(crate) fn add_part_time(&mut self, fan_out: u32, ns: u64) {
         self.growing.part_times.push((fan_out, ns));
     }

@@ -1,14 +1,15 @@
 //! How a core sends requests to other cores, and handles their responses.
 //!
 //! Requests and responses for another core collect in its [`outbox`](super::outbox) and are sent as
-//! one message at the end of the turn.
+//! one message at the end of the *turn* (event loop iteration).
 //!
 //! **Credit.** A request of an ordinary command takes one of the sender's credits for that core,
 //! and the response returns it. Without credit, only that connection stops before the command. A
 //! transaction needs no credit, because the requests that used it up may be waiting for the
 //! transaction's locks. So the requests in flight between two cores are bounded in number and
-//! bytes, and no core ever blocks. If a ring is full, the message stays in the outbox until the
-//! next turn. A core's requests to itself are bounded likewise, because they may wait for locks.
+//! bytes, and no core ever blocks. If the *ring*, the queue to the other core, is full, the message
+//! stays in the outbox until the next turn. A core's requests to itself are bounded likewise,
+//! because they may wait for locks.
 
 use crate::{
     core::{
@@ -55,6 +56,7 @@ impl Core {
         if matches!(kind, RequestKind::RunLockedPart | RequestKind::RunLockedStep)
             && context.meta.spec.writes()
         {
+            // The shard joins the transaction's two-phase commit.
             self.enlist_shard(to, conn);
         }
         let link = &mut self.peers.links[to.index()];
@@ -102,8 +104,9 @@ impl Core {
         bytes: &[u8],
         now: TurnTime,
     ) {
-        // The other core flushed its changes before this response, so this core's next
-        // replication batch comes after them.
+        // If the reply exposes data that replicas may lack, it waits for them. The other core
+        // flushed its changes before this response, so this core's next replication batch comes
+        // after them.
         let is_unreplicated = matches!(outcome, RequestOutcome::Unreplicated { .. });
         let replicated =
             if is_unreplicated { self.durability.gate.replicas.require_batch() } else { 0 };
@@ -140,6 +143,7 @@ impl Core {
                 self.sessions.mark_for_flush(conn);
                 self.enforce_client_memory_limit(conn, unsent);
             }
+            // Its data cannot be made durable. The connection closes at once.
             RequestOutcome::Failed => self.kill_client(conn, false),
             RequestOutcome::Truncated => {
                 self.sessions.output_limit.disconnect(session, &mut self.metrics.stats);

@@ -1,8 +1,12 @@
 //! How a core serves the requests of other cores ([`send`](super::send) is the other side).
 //!
 //! A core's requests to itself (its own parts of a fan-out) take the same path, but are served in
-//! the same turn. A response that must wait for a commit is held in
+//! the same turn. A response that must wait until its data is durable is held in
 //! [`gated`](super::gated).
+//!
+//! A *turn* is one iteration of the event loop. A *fan-out* is the state of a command that awaits
+//! other cores or a background job. An *offloaded* command runs on a thread pool, and a *stalled*
+//! one waits for memory or log space. A *busy* script has exceeded `busy-reply-threshold`.
 
 use eagle_resp::{Args, Reply};
 
@@ -247,8 +251,10 @@ impl Core {
                 self.ongoing.transactions.begin_participant(from, request.conn, args);
             }
             RequestKind::Prepare => self.respond_prepared(from, request, args),
+            // Another shard has failed in a common transaction, so this one stops writing too.
             RequestKind::Abort => self.on_commit_failed(),
             RequestKind::StopWaiting => self.handle_stop_waiting(from, request.conn, now),
+            // `false`: it may be evicted, like any script from `EVAL`.
             RequestKind::CacheScript => self.ongoing.scripts.insert(&args[0], false),
             // The budget is checked at the end of each turn anyway.
             RequestKind::ReclaimMemory => {}

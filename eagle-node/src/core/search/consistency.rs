@@ -14,6 +14,9 @@
 //! A source counts a move while the keys are locked, which a search waits for, and a target counts
 //! it before it restores them. So no clocks are compared. A node of an earlier release sends no
 //! state, and is not checked.
+//!
+//! The *coordinator* is the node that the client has sent the search to. The *placement* is a
+//! fingerprint of which primaries have the documents.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -40,8 +43,8 @@ pub(crate) struct DataPlacement {
     computed_for: Option<(NodeId, u64)>,
     /// The primaries that own or import slots.
     pub(super) primaries: Vec<NodeId>,
-    /// Covers these primaries, their elections, and the slots whose keys they hide. `CLUSTER
-    /// SETSLOT` rarely changes it.
+    /// Covers these primaries, their elections, and the slots that they have lost but still store
+    /// keys of. `CLUSTER SETSLOT` rarely changes it.
     fingerprint: u64,
     /// The last count of key moves that each node has reported. It starts at 0.
     key_moves: Arc<BTreeMap<NodeId, u64>>,

@@ -1,4 +1,4 @@
-//! Deletes an index's documents in small batches (*slices*) when the index is dropped.
+//! Deletes a search index's documents in small batches (*slices*) when the index is dropped.
 //!
 //! ```text
 //!  FT.DROPINDEX i DD ─▶ each core deletes some documents ─┬▶ all keys are locked, the last ones deleted, the index dropped
@@ -12,6 +12,9 @@
 //! `TEMPORARY` indexes are dropped the same way once no core has used them for long enough. In a
 //! cluster they are never dropped, because a node does not know how others use them. For the same
 //! reason, their idle time on a replica starts when it becomes a primary.
+//!
+//! The drop is a *fan-out*, a command that awaits a *report* from each core, and `index` identifies
+//! it. The search index is given by `name`. `NO_CLIENT` stands for the node itself.
 
 use eagle_resp::{Args, OwnedArgs, Protocol};
 use eagle_shard::call::DbId;
@@ -146,6 +149,7 @@ impl Core {
         self.ongoing.fan_outs.remove(index as usize);
         if let Some(session) = find_session(&mut self.sessions.all, client) {
             session.has_dropped_documents = true;
+            // The command that started the deletion has stopped its session with this reason.
             self.resume_session(client, StopReason::AwaitsCredit);
         } else if client == NO_CLIENT && !is_usage_query && can_drop {
             self.drop_definition([&b"ft.dropindex"[..], &name, b"DD"].into_iter().collect());

@@ -1,5 +1,5 @@
-//! Memory admission for searches, on the client's core: before each round, a search proceeds, waits
-//! or fails.
+//! Memory admission for searches, on the client's core: before each round of requests to the
+//! shards, a search proceeds, waits or fails.
 //!
 //! While total search memory is low, no search waits. Beyond that, long or large searches run one
 //! at a time, so that one finishes and releases its memory: it holds the *overdraft*, the right to

@@ -12,6 +12,10 @@
 //! A search locks nothing, so writers never wait for it. Each shard starts once no transaction
 //! holds its keys. A long search runs in several rounds, and the cores serve other clients in
 //! between. In a cluster, it is repeated if keys move meanwhile ([`consistency`]).
+//!
+//! A search in progress is a *fan-out*, a command that awaits other cores. `index` identifies that,
+//! not a search index, and `parts` are the responses to it. The *catalog* holds the index
+//! definitions. *Credit* limits the requests in flight to another core.
 
 pub(super) mod consistency;
 pub(super) mod drop_index;
@@ -259,6 +263,7 @@ impl Core {
             }
         };
         let plan = FanOutKind::Search(search);
+        // `true`: the session runs nothing else until the reply.
         let fan_out = self.begin_fan_out(session, &context, plan, requests.len(), true);
         self.send_search_requests(fan_out, requests, context.now);
         DispatchFlow::Stop
@@ -553,7 +558,8 @@ impl Core {
         }
     }
 
-    /// Loads the currently published index definitions.
+    /// Loads the currently published index definitions. At startup (`is_start`), all keys are
+    /// indexed even with `SKIPINITIALSCAN`.
     pub(crate) fn refresh_index_definitions(&mut self, is_start: bool) {
         let catalog =
             self.shared.index_definitions.load().with_overrides(&self.config.search_settings);

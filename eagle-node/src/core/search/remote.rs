@@ -6,7 +6,9 @@
 //! ```
 //!
 //! Earlier releases take any `cores` that is no number for all cores, and ignore the unpaired last
-//! element. So both carry what only later releases understand.
+//! element. So both can carry what only later releases understand: the options of
+//! `CoreSelector::All`, and the node's state, which shows whether keys have moved during the
+//! search. `parts` has one encoded response for each of the `targets`.
 
 use std::fmt::{self, Display, Formatter};
 
@@ -24,8 +26,8 @@ use crate::{
 pub(super) enum CoreSelector {
     /// `3`
     One(u64),
-    /// `*/20`: all cores. The coordinator merges partial aggregations, and asks to pause migrations
-    /// for this many milliseconds.
+    /// `*/20`: all cores. The requesting node merges partial aggregations, and asks to pause
+    /// migrations for this many milliseconds.
     All { pause_ms: u64 },
     /// `*`: all cores, from an earlier release.
     AllPlain,

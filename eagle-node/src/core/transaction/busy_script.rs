@@ -51,6 +51,7 @@ pub(crate) struct BusyScriptGuard {
 impl BusyScriptGuard {
     fn new(shared: &Arc<SharedState>, locks_all: bool, is_function: bool) -> Self {
         shared.busy_functions.fetch_add(usize::from(is_function), Ordering::Relaxed);
+        // Index 1 counts the scripts that have locked all keys.
         shared.busy_scripts[usize::from(locks_all)].fetch_add(1, Ordering::Relaxed);
         Self { shared: Arc::clone(shared), locks_all, is_function }
     }
@@ -181,7 +182,7 @@ impl Core {
         self.serve_lock_waiters(context.now);
     }
 
-    /// Detects scripts that have become busy.
+    /// Detects scripts that have become busy. Runs on each tick of the periodic timer.
     pub(crate) fn detect_busy_scripts(&mut self, now: TurnTime) {
         let threshold_us = self.config.busy_reply_threshold_ms.saturating_mul(1000);
         let mut found: Vec<ConnId> = Vec::new();

@@ -10,14 +10,15 @@
 //!   logs of all shards decide the outcome
 //!   ([`eagle_shard::persistence::recovery::decide_transactions`]).
 //! - A shard tags the records of each command with a transaction marker
-//!   ([`eagle_pmem::TransactionMark`]). Its last marker is the *prepare* record, which lists all
-//!   shards that have written.
+//!   ([`eagle_pmem::TransactionMark`]). `PieceEnd` says that more records follow. Its last marker
+//!   is the *prepare* record, which lists all shards that have written.
 //! - The reply is sent once each shard has reported its prepare record as durable as the connection
 //!   requires. Only then does the coordinator unlock the keys. So no client sees a transaction that
 //!   a server crash can roll back. A power loss can, but only if the client did not wait for a
 //!   sync.
-//! - This core's writes for one client in one event loop turn form one *atomic group* of records. A
-//!   transaction that fits in one group needs no markers and no further messages.
+//! - This core's writes for one client in one event loop turn form one *atomic group* of records.
+//!   Recovery applies a group entirely or not at all. A transaction that fits in one group needs no
+//!   markers and no further messages.
 //! - If a shard can no longer write, a transaction may remain undecided. Its keys stay locked until
 //!   the restart.
 //!
@@ -92,7 +93,8 @@ pub(crate) struct TransactionTable {
     last_number: u32,
     /// Whether an atomic group is open.
     in_atomic_group: bool,
-    /// A direct transaction is writing, so no key may be evicted, as if all were locked.
+    /// A *direct* transaction (one that holds its cores instead of locking keys) is writing, so no
+    /// key may be evicted, as if all were locked.
     pub(crate) protects_all_keys: bool,
 }
 
@@ -113,7 +115,8 @@ impl TransactionTable {
         self.in_atomic_group
     }
 
-    /// The lowest epoch of the transactions that this core coordinates.
+    /// The lowest *epoch* (round in which all cores sync their logs) of the transactions that this
+    /// core coordinates.
     pub(crate) fn oldest_epoch(&self) -> Option<u64> {
         self.coordinated.values().map(|coordinated| u64::from(coordinated.id.epoch)).min()
     }
@@ -213,8 +216,9 @@ impl Core {
         }
     }
 
-    /// Sends `Prepare` to the shards that write, once a fan-out's transaction has sent all its
-    /// writes. The fan-out also awaits their responses.
+    /// Sends `Prepare` to the shards that write, once a transaction has sent all its writes. Its
+    /// *fan-out* (the state of a command that awaits other cores), at `index`, also awaits their
+    /// responses.
     pub(crate) fn prepare_transaction(&mut self, index: u32) {
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
         let (conn, level) = (fan_out.conn, fan_out.meta.durability);
@@ -318,7 +322,8 @@ impl Core {
     }
 
     /// Commits this shard's part when a connection unlocks some or all keys. From now on, others
-    /// can see the transaction's writes.
+    /// can see the transaction's writes. The `gate` holds back replies until the keys that they
+    /// expose are durable.
     pub(crate) fn commit_participant(
         &mut self,
         (from, conn): (CoreId, ConnId),

@@ -20,6 +20,9 @@
 //!
 //! Parts are not an async function because they take a single step. Their prepare travels in the
 //! same message as the writes, and a function would cost each `MSET` an extra round trip.
+//!
+//! Between its steps, a transaction is stored in its *fan-out*, the entry at `index` in the core's
+//! table of commands that await other cores.
 
 pub(crate) mod all_shards;
 mod blocking;
@@ -101,6 +104,7 @@ impl FanOutTable {
 
     fn take_transaction(&mut self, index: u32) -> Box<TransactionState> {
         let kind = &mut self[index as usize].kind;
+        // `Reports` is only a placeholder until the transaction is stored again.
         match std::mem::replace(kind, FanOutKind::Reports) {
             FanOutKind::Coordinated(state) => state,
             other => unreachable!("it is a transaction: {other:?}"),

@@ -59,7 +59,8 @@ impl Core {
         let (id, number) = (self.id, self.shared.epochs.current());
         let epoch = &mut self.ongoing.epoch;
         if number > epoch.number {
-            // The transactions that have released their locks are stable when this epoch ends.
+            // The transactions that have released their locks are stable when this epoch ends. The
+            // gate holds back the replies that need that.
             self.durability.gate.begin_epoch();
             let oldest = self
                 .ongoing
@@ -97,7 +98,8 @@ impl Core {
         }
     }
 
-    /// Requests an epoch if any transaction is unstable.
+    /// Requests an epoch if any transaction is unstable. It is urgent if a shutdown (`draining`), a
+    /// reply or a writer that needs space waits for it, but not if space could merely be freed.
     fn request_epoch(&mut self) {
         if !self.shard.has_unstable_transactions() {
             return;

@@ -5,6 +5,11 @@
 //! connection resumes after a command that is split across shards. After a multi-step command
 //! ([`crate::core::transaction::coordinator`]) or a *node command* (one that no shard executes,
 //! such as `INFO`), it resumes when the command has finished.
+//!
+//! The *coordinator* is the client's core. A *report* is a core's response to a node command.
+//! *Credit* limits the requests in flight to another core. A *turn* is one iteration of the event
+//! loop. A *durable position* is how far the log must be written, synced or replicated before a
+//! reply is sent.
 
 use std::ops::{Deref, DerefMut};
 
@@ -187,6 +192,7 @@ pub(crate) struct FinishedFanOut {
     /// It lists or counts the keys of a slot. If there are none, a tool assigns the slot to another
     /// node.
     lists_slot_keys: bool,
+    /// It drops an unused `TEMPORARY` search index, under a lock on all keys.
     drops_idle_index: bool,
 }
 
@@ -215,7 +221,8 @@ impl FinishedFanOut {
 }
 
 impl Core {
-    /// Registers a fan-out with `parts` responses, and reserves its reply slot.
+    /// Registers a fan-out with `parts` responses, and reserves its reply slot. If it `is_barrier`,
+    /// the session runs nothing else until it has finished. Returns its index.
     pub(crate) fn begin_fan_out(
         &mut self,
         session: &mut Session,
@@ -517,6 +524,7 @@ impl Core {
 
     /// Passes a fan-out's reply to its session.
     pub(crate) fn deliver_fan_out_reply(&mut self, finished: &FinishedFanOut, now: TurnTime) {
+        // The batch of the replication stream that replicas must acknowledge first; 0 for none.
         let replicated = match finished {
             FinishedFanOut { writes: true, .. } => self.durability.gate.replicas.require_batch(),
             FinishedFanOut { lists_slot_keys: true, .. } => self.batch_with_deletions(),

@@ -45,6 +45,7 @@ pub(crate) fn uses_only_keys(
     if used.peek().is_none() {
         return uses_no_key(spec);
     }
+    // Such an option (`SORT ... BY`) reads keys that no argument names.
     spec.key_pattern_option(args).is_none() && used.all(|index| is_declared(&args[index]))
 }
 
@@ -286,7 +287,8 @@ impl<'o, 't> KeyAnalyzer<'o, 't> {
             && !self.outline.name(at).is_some_and(|name| self.variables.contains_key(name))
     }
 
-    /// Whether the value assigned to a variable is a key.
+    /// Whether the value assigned to a variable is a key. A binding holds the token position of the
+    /// value, or of the iterator expression.
     fn is_assigned_key(&self, assigned: BindingKind) -> bool {
         match assigned {
             BindingKind::Value(at) => {
@@ -318,7 +320,7 @@ impl<'o, 't> KeyAnalyzer<'o, 't> {
         if literals[0].is_none() {
             return false;
         }
-        // The last argument may expand to a list of any length.
+        // The last argument may expand to a list of any length. The token `@` stands for `...`.
         let is_list = match &self.outline.tokens()[arguments[arguments.len() - 1].clone()] {
             [one] => *one == LuaToken::Punct(b'@'),
             [.., _, LuaToken::Punct(b')' | b'}')] => true,

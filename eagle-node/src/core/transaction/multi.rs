@@ -14,6 +14,12 @@
 //! either all are present or none. The reply is sent once they are durable on all shards.
 //!
 //! Based on `multi.c` of Redis 7.2.
+//!
+//! A *fan-out* is the state of a command that awaits other cores or a background job. A *direct
+//! transaction* holds the other cores that it needs and calls their shards itself, instead of
+//! locking keys by messages. An *atomic group* is a run of log records that recovery applies as a
+//! whole. A *durable position* is how far the log must be written, synced or replicated before a
+//! reply is sent.
 
 pub(crate) mod direct;
 mod session;
@@ -88,7 +94,7 @@ pub(crate) struct MultiState {
     locks_all: bool,
     /// Unless it locks all keys, it locks the shard that owns this hash tag slot.
     hash_tag_slot: Option<SlotId>,
-    /// One of its commands that writes.
+    /// One of its commands that writes. `DEL` stands in for a script that may write.
     write_command: Option<&'static CommandSpec>,
     /// One of its commands that writes nothing, but is paused with the writes (`PUBLISH`).
     replicating_command: Option<&'static CommandSpec>,
@@ -612,7 +618,8 @@ impl Core {
         }
     }
 
-    /// Notifies the shards on which a connection's script holds locks that it is busy.
+    /// Notifies the shards on which a connection's script holds locks that it is *busy*: it has
+    /// exceeded `busy-reply-threshold`.
     pub(crate) fn announce_busy_script(&mut self, conn: ConnId, now: TurnTime) {
         let session = self.sessions.get_mut(conn);
         let locks = session.and_then(|session| session.transaction.as_mut()?.locks.take());

@@ -13,6 +13,11 @@
 //! write. So a pipeline waits once per 32 commands. Their writes form one transaction
 //! ([`crate::core::transaction::commit`]). Without persistence, the connection resumes as soon as
 //! the shards' parts are sent, because they run first on each shard.
+//!
+//! Each command is a *fan-out*, an entry in the core's table of commands that await other cores,
+//! and so is their batch. `index` identifies one of them. The flag that is passed with a request's
+//! kind says whether an enclosing transaction holds the locks. *Credit* limits the requests in
+//! flight to another core.
 
 use eagle_resp::{ArgRange, OwnedArgs, Reply};
 use eagle_shard::{

@@ -9,6 +9,10 @@
 //! A call runs like any other command. Meanwhile the session has a separate reply queue for the
 //! script, and the client's queue is set aside (`ScriptRun::client_replies`). The core does other
 //! work while the script awaits a reply.
+//!
+//! A script may also run without locks: on its own shard if nothing is locked there, or *directly*,
+//! by holding the other cores and calling their shards. An *atomic group* is a run of log records
+//! that recovery applies as a whole.
 
 mod calls;
 mod direct;
@@ -135,7 +139,8 @@ pub(crate) struct ScriptRun {
     /// The slot of its keys, if it may use no other.
     slot: Option<SlotId>,
     allows_cross_slot: bool,
-    /// The durable position that the script's reply inherits from the replies to its calls.
+    /// How far the log must be durable before its reply is sent, inherited from the replies to its
+    /// calls.
     durable_position: Option<DurablePosition>,
     /// A call that could not start yet.
     pending_call: Option<OwnedArgs>,
@@ -219,6 +224,7 @@ impl Core {
         if self.ongoing.scripts.contains(&sha1_hex(source)) {
             return;
         }
+        // `false`: it may be evicted, unlike one from `SCRIPT LOAD`.
         self.ongoing.scripts.insert(source, false);
         let mut args = OwnedArgs::default();
         args.push(source);

@@ -66,7 +66,7 @@ pub(crate) struct ScriptCache {
     engines_in_use: usize,
     /// The clients whose scripts are running.
     pub(crate) running: Vec<ConnId>,
-    /// The clients whose scripts have yielded, and resume at the end of the next turn.
+    /// The clients whose scripts have yielded, and resume at the end of the next event loop turn.
     pub(crate) yielded: Vec<ConnId>,
 }
 

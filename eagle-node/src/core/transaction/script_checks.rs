@@ -3,7 +3,8 @@
 //! at each call.
 //!
 //! Replicas are counted once, when the script or its transaction starts, so losing a replica does
-//! not stop it halfway.
+//! not stop it halfway. An *internal* session, which loads data or applies the primary's stream, is
+//! never refused.
 //!
 //! Based on `scriptPrepareForRun` and `scriptCall` of Redis 7.2.
 

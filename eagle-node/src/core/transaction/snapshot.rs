@@ -10,11 +10,15 @@
 //! All keys are locked as for `FLUSHALL` ([`crate::core::transaction::coordinator`]), so on every
 //! shard the cut falls entirely before or after each command and transaction.
 //!
-//! While a script is busy, clients' snapshot commands are refused. An automatic snapshot starts
-//! once the script has finished.
+//! While a script is past `busy-reply-threshold`, clients' snapshot commands are refused. An
+//! automatic snapshot starts once the script has finished.
 //!
 //! The final snapshot of a node without persistence is the only copy of its data. So writes are
 //! paused from before it starts until the node exits ([`crate::core::blocked::pause`]).
+//!
+//! `#cut` is the internal command that makes the cut. The command that takes a snapshot is a
+//! *fan-out*, a command that awaits other cores, and `index` identifies it. A core is `draining`
+//! while the node shuts down.
 
 use eagle_resp::{Args, OwnedArgs, Protocol, Reply};
 use eagle_shard::{SnapshotCut, call::DbId, error::Error, spec::CommandSpec};
@@ -98,6 +102,7 @@ impl Core {
         if is_final && self.shard.config().is_memory_only {
             snapshots.pause_writes(self.pause_holder_id(session.conn));
         }
+        // A final snapshot waits until paused writes have finished on all cores.
         let may_start = !is_final || snapshots.can_be_final(self.cores);
         let Some(number) = may_start.then(|| snapshots.begin(now.unix.0)).flatten() else {
             if is_final {
@@ -226,7 +231,8 @@ impl Core {
         self.background_due = true;
     }
 
-    /// The node-wide ID of a local client that has requested a final snapshot.
+    /// The node-wide ID of a local client that has requested a final snapshot, and so *holds* the
+    /// write pause.
     fn pause_holder_id(&self, conn: ConnId) -> u64 {
         let generation = u64::from(conn.generation) & 0xffff;
         (u64::from(self.id.0) + 1) << 48 | generation << 32 | u64::from(conn.index)
@@ -263,7 +269,7 @@ impl Core {
     }
 
     /// Requests a background compaction of the shard's log, as far as that is worthwhile, and a
-    /// checkpoint.
+    /// checkpoint (a copy of its index, which shortens recovery).
     pub fn request_log_rewrite(&mut self) {
         self.durability.checkpointer.request();
         self.durability.index_saver.request();

@@ -1,4 +1,7 @@
 //! The core loop's listeners, and the setup of accepted connections.
+//!
+//! An accept is *armed* in the ring (the core's queue of asynchronous I/O) and completes once per
+//! connection. `more` says that it stays armed.
 
 use std::{
     io,
@@ -83,7 +86,8 @@ impl CoreLoop {
         }
     }
 
-    /// Accepts pending connections from the node's own threads.
+    /// Accepts pending connections from the node's own threads. `holds_locks`: the thread works for
+    /// a command that has already locked its keys.
     pub(super) fn accept_loopback(&mut self, now: TurnTime) {
         while let Ok((socket, holds_locks)) = self.loopback.try_recv() {
             if self.is_draining {

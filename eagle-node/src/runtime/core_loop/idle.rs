@@ -10,6 +10,10 @@
 //! time slice of several milliseconds on each `sched_yield`, whereas the scheduler runs a sleeper
 //! as soon as it wakes. So after a slow `sched_yield` the core sleeps instead of spinning, for a
 //! few seconds.
+//!
+//! The *ring* is the core's queue of asynchronous I/O, and a *turn* is one iteration of the loop.
+//! Between turns a thread *offers* its core: other threads may *hold* it for their transactions,
+//! or, while it is idle, *borrow* it to serve their messages.
 
 use std::{thread, time::Duration};
 
@@ -21,7 +25,8 @@ use crate::{
     shared::holds::CoreSet,
 };
 
-/// How long the loop spins for a commit to finish, in microseconds, if spinning is enabled.
+/// How long the loop spins for a commit (a write or sync of the log) to finish, in microseconds, if
+/// spinning is enabled.
 const SPIN_COMMIT_US: u64 = 250;
 /// A `sched_yield` of at least this many microseconds means that a busy process had the CPU. It is
 /// less than a scheduler time slice, and more than a client needs to send its next request.
@@ -81,6 +86,7 @@ impl CoreLoop {
         } else if work_left {
             self.offer_while((false, CoreSet::default()), Ring::submit);
         } else if self.core.has_lingering_replies() {
+            // Replies are briefly held back, to be sent together with later ones.
             self.sleep(Duration::from_micros(LINGER_US));
         } else if self.spin_policy.should_spin(now.mono_us, self.spin_us()) {
             self.spin();
@@ -152,8 +158,8 @@ impl CoreLoop {
         self.offer_while((is_open, CoreSet::default()), wait);
     }
 
-    /// Offers the core between two turns. The arguments and the result are those of
-    /// [`CoreLender::lend`](crate::runtime::lending::CoreLender::lend).
+    /// Offers the core between two turns. `terms` says whether it may also be borrowed, and which
+    /// other cores to acquire afterwards. Returns false if it has not got those.
     fn offer_while(&mut self, terms: (bool, CoreSet), wait: impl FnOnce(&mut Ring)) -> bool {
         let mut is_acquired = true;
         if self.handles.cores > 1 {

@@ -36,7 +36,7 @@ impl CoreLoop {
         self.pending_jobs < before
     }
 
-    /// Submits a job. Its result arrives in a later turn.
+    /// Submits a job. Its result arrives in a later iteration of the loop.
     pub(super) fn send_job(&mut self, job: BackgroundJob) {
         self.pending_jobs += 1;
         (self.submit_job)(SubmittedJob { job, reply_to: self.job_results.0.clone() });

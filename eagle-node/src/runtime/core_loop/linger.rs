@@ -36,7 +36,8 @@ impl CoreLoop {
         }
     }
 
-    /// Discards input received from a lingering connection.
+    /// Discards input received from a lingering connection. `more`: the receive stays armed.
+    /// `ENOBUFS` means that the core had no free input buffer.
     pub(super) fn discard_input(
         &mut self,
         conn: ConnId,

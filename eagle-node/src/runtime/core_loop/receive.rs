@@ -2,6 +2,10 @@
 //!
 //! The latter is for the rest of a large request. It saves a copy, and most of the event loop
 //! iterations.
+//!
+//! The *ring* is the core's queue of asynchronous I/O. A receive is *armed* in it, and a completion
+//! with `more` leaves it armed. A connection with `linger_bytes_left` is closing, and only discards
+//! input. A *turn* is one event loop iteration.
 
 use std::mem;
 
@@ -40,6 +44,7 @@ impl CoreLoop {
         let is_open = !connection.closing;
         connection.is_throttled &= !matches!(result, Ok(bytes) if bytes < ring::INPUT_BUFFER_BYTES);
         match result {
+            // The core learns of the end after the TLS input that is still queued.
             Ok(0) if is_open && connection.tls.as_mut().is_some_and(|tls| tls.defer_eof()) => {
                 connection.has_eof = true;
             }

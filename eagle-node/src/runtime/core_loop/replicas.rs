@@ -13,7 +13,7 @@ use crate::{
 };
 
 impl CoreLoop {
-    /// Propagates this turn's writes before anything else from the turn is sent.
+    /// Propagates the writes of this event loop iteration, before anything else from it is sent.
     pub(super) fn propagate_to_replicas(&mut self) {
         lending::propagate_to_replicas(&mut self.actions, &self.handles);
         self.pending_replicas.append(&mut self.actions.attach_replicas);

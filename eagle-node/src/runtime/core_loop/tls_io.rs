@@ -11,7 +11,8 @@ use crate::{
     os::tls::TlsSession,
 };
 
-/// The approximate time per turn for handshakes, in microseconds. At least one makes progress.
+/// The approximate time per turn (event loop iteration) for handshakes, in microseconds. At least
+/// one makes progress.
 const HANDSHAKE_BUDGET_US: u64 = 500;
 /// The handshake timeout, in microseconds.
 pub(super) const HANDSHAKE_TIMEOUT_US: u64 = 30_000_000;
@@ -119,7 +120,7 @@ impl CoreLoop {
     }
 
     /// Passes decrypted input and any end of stream to the core, or closes the connection on a TLS
-    /// error.
+    /// error. `Ok(true)` is the end of the stream.
     pub(super) fn on_decrypted(&mut self, conn: ConnId, result: io::Result<bool>, now: TurnTime) {
         if !self.plaintext.is_empty() {
             let bytes = &mut self.plaintext[..];
@@ -147,8 +148,8 @@ impl CoreLoop {
         self.tls_ready_to_send.push(conn);
     }
 
-    /// Fills a connection's send buffer with the core's released output and any TLS records.
-    /// Returns false if there is nothing to send.
+    /// Fills a connection's send buffer with the replies that the core may send, and any TLS
+    /// records. Returns false if there is nothing to send.
     pub(super) fn fill_send_buffer(&mut self, conn: ConnId) -> bool {
         let Some(connection) = self.connections.get(conn) else { return false };
         let Some(tls) = &mut connection.tls else {

@@ -1,4 +1,5 @@
-//! The memory into which a ring receives input, and the anonymous mappings that hold it.
+//! The memory into which a *ring* (a core's queue of asynchronous I/O) receives input, and the
+//! anonymous mappings that hold it.
 
 use std::{
     io,

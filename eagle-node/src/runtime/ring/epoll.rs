@@ -1,5 +1,6 @@
-//! The epoll backend of a [`super::Ring`], for systems without a usable io_uring. It makes the
-//! system calls that the kernel would make for a ring, and queues the same completions.
+//! The epoll backend of a [`super::Ring`] (a core's queue of asynchronous I/O), for systems without
+//! a usable io_uring. It makes the system calls that the kernel would make for a ring, and queues
+//! the same completions.
 //!
 //! ```text
 //!   submit, wait:   queued socket operations ─▶ send, epoll_ctl ───────────┐
@@ -160,8 +161,8 @@ impl EpollBackend {
 
     pub(super) fn wait(&mut self, timeout: Duration) {
         self.start_queued();
-        // Sends usually complete at once, and the turn that handles them ends here again. So one
-        // poll serves both turns.
+        // Sends usually complete at once, and the event loop turn that handles them ends here
+        // again. So one poll serves both turns.
         let has_completions = !self.completions.is_empty();
         self.has_skipped_poll = has_completions && !self.has_skipped_poll;
         if self.has_skipped_poll {

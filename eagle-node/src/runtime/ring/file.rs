@@ -1,4 +1,5 @@
-//! The file operations of a [`Ring`], for a shard's log file and its checkpoints.
+//! The file operations of a [`Ring`] (a core's queue of asynchronous I/O), for a shard's log file
+//! and its checkpoints.
 //!
 //! Each operation ends with a [`super::RingCompletion::Storage`] that carries its number. The
 //! caller must keep its memory in place until then. Only linked operations are ordered.
@@ -146,7 +147,7 @@ impl Ring {
     /// # Safety
     /// The memory must be mapped until the completion.
     pub(in crate::runtime) unsafe fn populate(&mut self, operation: u32, bytes: (*const u8, u32)) {
-        // `madvise` starts at a page of the system, which may be larger than those of a pool.
+        // `madvise` starts at a page of the system, which may be larger than those of the log file.
         let lead = bytes.0.addr() % rustix::param::page_size();
         let bytes = (bytes.0.wrapping_sub(lead), bytes.1 + lead as u32);
         self.queue_file_op(operation, FileOp::Populate { bytes });

@@ -1,6 +1,7 @@
-//! The io_uring backend of a [`super::Ring`]. A turn's operations are submitted in a single system
-//! call, and input lands in a ring of provided buffers. With `COOP_TASKRUN` the kernel does its
-//! work when the core enters it anyway, so a busy core is never interrupted.
+//! The io_uring backend of a [`super::Ring`]. The operations of a *turn* (event loop iteration) are
+//! submitted in a single system call, and input lands in a ring of provided buffers. With
+//! `COOP_TASKRUN` the kernel does its work when the core enters it anyway, so a busy core is never
+//! interrupted.
 //!
 //! A core sleeps by waiting in its ring, so that the completion itself wakes it. Nothing may come
 //! between them: an eventfd signalled by a ring with `DEFER_TASKRUN`, for instance, is only written
@@ -391,8 +392,8 @@ impl ProvidedBuffers {
         let entries =
             AnonMapping::new(usize::from(INPUT_BUFFER_COUNT) * size_of::<BufRingEntry>())?;
         let memory = InputMemory::new()?;
-        // SAFETY: `entries` is page-aligned, has BUFFERS entries, and lives as long as the ring
-        // that it is registered with.
+        // SAFETY: `entries` is page-aligned, has `INPUT_BUFFER_COUNT` entries, and lives as long as
+        // the ring that it is registered with.
         unsafe {
             ring.submitter().register_buf_ring_with_flags(
                 entries.start.as_ptr() as u64,
@@ -408,9 +409,9 @@ impl ProvidedBuffers {
 
     fn put(&mut self, buffer: u16) {
         let base: *mut BufRingEntry = self.entries.start.as_ptr().cast();
-        // SAFETY: the index is below BUFFERS, so the entry is within `entries`; the kernel does not
-        // read it before the tail passes it. The tail shares the first entry's reserved half-word,
-        // which entries' setters leave alone.
+        // SAFETY: the index is below `INPUT_BUFFER_COUNT`, so the entry is within `entries`; the
+        // kernel does not read it before the tail passes it. The tail shares the first entry's
+        // reserved half-word, which entries' setters leave alone.
         unsafe {
             let entry = &mut *base.add(usize::from(self.tail & (INPUT_BUFFER_COUNT - 1)));
             entry.set_addr(self.memory.start_of(buffer) as u64);

@@ -22,8 +22,8 @@ use std::{
 
 use super::super::ring::{AnonMapping, Ring};
 
-/// The alignment of direct writes, in the file and in memory. A commit's ranges are whole pages of
-/// this size.
+/// The alignment of direct writes, in the file and in memory. The ranges of a commit (a batch of
+/// log records) are whole pages of this size.
 pub(super) const ALIGN: usize = 4096;
 /// Maximum number of pieces (contiguous ranges of a write) in flight at once.
 pub(super) const PIECES_MAX: usize = 4;

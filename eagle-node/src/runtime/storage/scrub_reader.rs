@@ -6,9 +6,9 @@
 //!         └▶ without O_DIRECT: drop its unmapped pages from the cache, then read ─┘
 //! ```
 //!
-//! Kernel threads fault the memory in, because an extent that has not been read since startup is
-//! only in the file. Otherwise the comparison would wait for the disk, and kill the process if the
-//! extent is unreadable.
+//! Kernel threads fault the memory in, because an *extent* (the log's unit of allocation) that has
+//! not been read since startup is only in the file. Otherwise the comparison would wait for the
+//! disk, and kill the process if the extent is unreadable.
 //!
 //! Invariant: only the kernel uses the buffer while a read is in flight. The owner must not drop
 //! this unless [`ScrubReader::is_idle`] ([`super::PoolIo::is_idle`]).

@@ -170,6 +170,7 @@ pub(super) fn library(lua: &Lua, settings: &Rc<Cell<CjsonSettings>>) -> Result<T
         }
         let text = args.text(1)?;
         let text = text.as_bytes();
+        // Small values bypass Lua's memory limit, which is faster.
         create_values(lua, text.len(), || read::decode(lua, &text, &used.get()))
     })?;
     cjson.set("encode", encode)?;

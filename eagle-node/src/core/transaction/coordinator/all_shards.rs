@@ -12,6 +12,10 @@
 //! A `SCAN` continues on the following shards until it has examined `COUNT` keys. So, as in Redis,
 //! a single call returns a small database. In a large database most calls use only one shard. A
 //! client's cursor is the shard's cursor times the number of cores, plus the shard index.
+//!
+//! A *fan-out* is the state of a command that awaits other cores or a background job. `index`
+//! identifies it. It is *nested* if an `EXEC` or a script holds its locks. *Credit* limits the
+//! requests in flight to another core.
 
 use eagle_resp::{Args, OwnedArgs, Protocol, Reply};
 use eagle_shard::{
@@ -180,6 +184,7 @@ impl Core {
         }
         let is_nested = session.keys_are_locked();
         let fan_out_kind = FanOutKind::Scan { is_nested };
+        // It awaits one response, and the session runs nothing else meanwhile.
         let fan_out = self.begin_fan_out(session, &context, fan_out_kind, 1, true);
         let meta = RequestMeta { spec: &data::SHARD_SCAN, ..context.meta };
         let args = shard_scan_args(shard, context.args, self.cores);

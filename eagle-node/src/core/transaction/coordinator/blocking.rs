@@ -11,6 +11,10 @@
 //!
 //! Before a command is retried, it is checked again: its user may have lost the permission, and
 //! memory may be short. Based on `unblockClientOnKey` of Redis 7.2.
+//!
+//! `index` identifies the command's *fan-out*, its entry in the table of commands that await other
+//! cores. A *multi-step* command locks its keys on several shards, and then sends requests to them.
+//! A response of `WOULD_BLOCK` means that a shard has not locked its keys.
 
 use eagle_resp::{Args, OwnedArgs, Reply};
 use eagle_shard::{
@@ -52,6 +56,7 @@ impl Core {
         owner: CoreId,
     ) -> DispatchFlow {
         let fan_out_kind = FanOutKind::Blocking { since_us: context.now.mono_us };
+        // It awaits one response, and the session runs nothing else meanwhile.
         let fan_out = self.begin_fan_out(session, context, fan_out_kind, 1, true);
         self.send_request(
             owner,
@@ -101,7 +106,8 @@ impl Core {
                     if deadline_us == u64::MAX { 0 } else { remaining_us.div_ceil(1000).max(1) };
                 (context.meta.spec, wait::command_for_keys(context.args, &indices, remaining_ms))
             } else if let Some(source) = source.filter(|_| !moves_one_item(context.meta.spec)) {
-                // The command may need the list to have several items.
+                // `BLMOVEM` may need the list to have several items. The source takes the place of
+                // the destination, and the remaining time that of the timeout.
                 let command_args = context.args.iter().enumerate().map(|(at, arg)| match at {
                     2 => source,
                     5 => seconds.as_bytes(),
@@ -261,8 +267,8 @@ impl Core {
         self.advance_transaction(index, now);
     }
 
-    /// Handles a retry that runs into a busy script. The client is not refused for that, but
-    /// retried at the next tick.
+    /// Handles a retry that runs into a script past `busy-reply-threshold`. The client is not
+    /// refused for that, but retried at the next tick.
     pub(super) fn stay_blocked(
         &mut self,
         index: u32,

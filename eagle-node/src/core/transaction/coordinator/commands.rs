@@ -1,6 +1,9 @@
 //! The implementations of commands whose keys are on several shards, as async functions that send
 //! requests to those shards. All their keys stay locked meanwhile, so they are atomic. Long
 //! operations run in *slices* of bounded size, between which the cores serve other clients.
+//!
+//! The specs in `data` are internal commands that only cores send to shards. An error response ends
+//! the function, and becomes the reply.
 
 use std::rc::Rc;
 
@@ -29,7 +32,7 @@ use crate::{
     table,
 };
 
-/// Runs a command.
+/// Runs a command. Without a plan, it runs on all shards.
 pub(super) async fn run(command: Rc<StepContext>) -> StepsOutcome {
     let command = &*command;
     match command.plan {

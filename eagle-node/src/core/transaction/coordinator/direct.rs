@@ -1,5 +1,10 @@
 //! A multi-step command as a direct transaction, or within one ([`crate::core::hold::direct`]). Its
 //! async function gets each response at once.
+//!
+//! A *multi-step* command, such as `SMOVE`, is an async function that sends requests (*steps*) to
+//! the shards of its keys. A *direct transaction* holds the other cores that it needs and calls
+//! their shards itself, instead of locking keys by messages. `home` is the client's core, and the
+//! *footprint* is what the command would lock and write.
 
 use eagle_shard::{call::DbId, error::POOL_FULL, spec::MultiKeyPlan};
 
@@ -20,7 +25,8 @@ use crate::core::{
 };
 
 /// Runs an admitted multi-step command directly. `None` if it needs locks; a direct transaction
-/// that it is part of has then taken them.
+/// that it is part of has then taken them. `destination` is the destination's database, and whether
+/// it may be overwritten.
 pub(super) fn run(
     home: &mut Core,
     session: &mut Session,
@@ -54,7 +60,8 @@ pub(super) fn run(
         HoldOutcome::UsesLocks => return None,
     }
     let (reply, position) = run_steps(home, context, plan, destination);
-    // A value that did not fit has changed nothing. With locks the command waits for evictions.
+    // A value that did not fit in the log file (the pool) has changed nothing. With locks the
+    // command waits for evictions.
     let may_retry =
         reply.strip_prefix(b"-").is_some_and(|line| line.starts_with(POOL_FULL.as_bytes()))
             && plan == MultiKeyPlan::MoveItem

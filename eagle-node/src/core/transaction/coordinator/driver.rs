@@ -1,6 +1,6 @@
 //! Drives the async function of a multi-shard command ([`super::commands`]), which sends requests
-//! to shards and awaits their responses. The coordinator polls it whenever all responses have
-//! arrived, so it needs no executor, clock or thread.
+//! to shards and awaits their responses. The coordinator (the client's core) polls it whenever all
+//! responses have arrived, so it needs no executor, clock or thread.
 //!
 //! The function owns its data. If a shard responds with an error, that becomes the reply, and the
 //! function is dropped.
@@ -59,7 +59,7 @@ pub(super) enum StepsOutcome {
 /// The context of a multi-shard command whose keys are locked on all its shards.
 #[derive(Debug)]
 pub(super) struct StepContext {
-    /// `None`: it runs on all shards.
+    /// Which multi-key algorithm it uses. `None`: it runs on all shards.
     pub plan: Option<MultiKeyPlan>,
     pub meta: RequestMeta,
     pub args: OwnedArgs,

@@ -8,6 +8,11 @@
 //!                      │ └─ responses
 //!                      └──▶ requests to shards. No data? Unlock, and block the client
 //! ```
+//!
+//! The *coordinator* is the client's core. `index` identifies the command's *fan-out*, its entry in
+//! the table of commands that await other cores. A *plan* names its algorithm: `Fetch` reads values
+//! from other shards (`LCS`), and `FetchDerived` also those of keys that no argument names
+//! (`SORT`).
 
 use eagle_resp::{OwnedArgs, Protocol, Reply};
 use eagle_shard::{
@@ -63,7 +68,7 @@ pub(crate) struct MultiStepCommand {
     pub(super) fetch_waits_since_us: Option<u64>,
     /// Allows it to fetch its values although other commands have used up the memory for that.
     pub(super) fetch_overdraft: Option<MemoryReservation>,
-    /// It is a flush, after which the index definitions are persisted.
+    /// It is a flush, after which the definitions of the search indexes are persisted.
     pub(super) stores_index_definitions: bool,
     /// Its reply, once it has run.
     pub(super) reply: Vec<u8>,
@@ -130,6 +135,7 @@ impl Core {
         if let Err(error) = self.admit_command(context.meta.spec) {
             return self.reject_started_command(session, table::row(context.meta.spec), error);
         }
+        // Holding the other cores and calling their shards is cheaper than locks, if possible.
         if let Some(flow) = super::direct::run(self, session, &context, plan, target) {
             return flow;
         }
@@ -182,6 +188,7 @@ impl Core {
     ) -> DispatchFlow {
         let state =
             multi_step.into_transaction(context.meta.spec, locks, session.keys_are_locked());
+        // It awaits no response yet, and the session runs nothing else meanwhile.
         let fan_out = self.begin_fan_out(session, context, FanOutKind::Coordinated(state), 0, true);
         self.advance_transaction(fan_out, context.now);
         DispatchFlow::Stop
@@ -206,6 +213,7 @@ impl Core {
         now: TurnTime,
     ) {
         let FanOut { conn, meta, failure, .. } = self.ongoing.fan_outs[index as usize];
+        // An automatic snapshot is retried until the long-running script has ended.
         if state.locks.is_refused_as_busy && conn == NO_CLIENT {
             self.release_locks(&state.locks, conn, now);
             state.locks = LockedKeys::all_keys(meta.spec, self.cores);

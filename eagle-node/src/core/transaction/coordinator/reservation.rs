@@ -1,5 +1,5 @@
-//! The log space that a multi-step command reserves along with its locks
-//! ([`crate::core::admission`]).
+//! The log space that a multi-step command (one that sends requests to several shards, such as
+//! `RENAME`) reserves along with its locks ([`crate::core::admission`]).
 //!
 //! The size of a copied or computed value is only known once its sources are locked. If it does not
 //! fit in the pool (log file) of a shard that may evict, the command has changed nothing. It
@@ -30,6 +30,7 @@ impl Core {
             return Vec::new();
         }
         let owner = |index| self.owning_core(&self.key_at(args, index));
+        // The index of the argument that is the destination key.
         let destination = match plan {
             MultiKeyPlan::SetAll | MultiKeyPlan::TwoPhase | MultiKeyPlan::MoveMember => {
                 let owners = spec.key_indices(args).map(owner);
@@ -45,7 +46,8 @@ impl Core {
         destination.map(|index| (owner(index), WriteSize::estimate(args))).into_iter().collect()
     }
 
-    /// Unlocks the keys of such a command, and locks them again with a larger reservation.
+    /// Unlocks the keys of a command whose value did not fit, and locks them again with a larger
+    /// reservation. `index` identifies it in the table of commands that await other cores.
     pub(super) fn retry_with_more_space(
         &mut self,
         index: u32,

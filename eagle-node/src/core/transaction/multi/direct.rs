@@ -1,5 +1,9 @@
 //! `EXEC` as a direct transaction ([`crate::core::hold::direct`]), and the session state of a
 //! direct transaction that continues with locks.
+//!
+//! A *direct transaction* holds the other cores that it needs and calls their shards itself,
+//! instead of locking keys by messages. `home` is the client's core, and the *footprint* is what
+//! the transaction would lock and write. If it cannot finish at once, it takes those locks.
 
 use eagle_resp::{Args, Protocol, Reply};
 use eagle_shard::spec::CommandSpec;
@@ -88,6 +92,7 @@ fn run_exec(
         Reply::new(out, Protocol::Resp2).array(count);
         None
     };
+    // The reply is withheld until the other shards have written their changes.
     if footprint.writes_other_logs(home) {
         let mut header = Vec::new();
         write_header(&mut header);

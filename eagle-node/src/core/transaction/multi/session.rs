@@ -75,7 +75,8 @@ impl Session {
             })
     }
 
-    /// Whether its transaction has run, and waits until all shards have prepared.
+    /// Whether its transaction has run, and waits until all shards have *prepared*: made their
+    /// parts of its two-phase commit durable.
     #[inline]
     pub(crate) fn is_preparing(&self) -> bool {
         self.transaction.as_ref().is_some_and(|multi| multi.stage == ExecStage::Preparing)

@@ -140,9 +140,11 @@ impl Core {
         let slot = SlotId::of(keys.first()?);
         let declared = script.command.as_args();
         if !keys.iter().all(|key| declared.iter().skip(3).any(|known| known == *key)) {
+            // A slot is frozen while a migration changes its owner.
             match self.redirect_for_keys(spec, &keys, slot_check) {
                 None if self.knows_slot_keys(slot, slot_check) && !self.is_slot_frozen(slot) => {}
-                // A lease that expires in the middle of a script must not leave it half done.
+                // If this primary's lease (its right to serve) expires in the middle of a script,
+                // that must not leave it half done.
                 Some(SlotRedirect::ClusterDown | SlotRedirect::ReadOnly)
                     if script.has_written
                         && script.slot == Some(slot)
@@ -194,7 +196,8 @@ impl Core {
     }
 }
 
-/// Takes the reply to a script's call, if it has arrived.
+/// Takes the reply to a script's call, if it has arrived. The script's own reply inherits its
+/// *durable position*: how far the log must be written, synced or replicated before it is sent.
 pub(super) fn take_reply(session: &mut Session) -> Option<Vec<u8>> {
     if session.replies.has_pending() {
         return None;

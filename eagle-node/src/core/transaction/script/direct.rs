@@ -1,4 +1,8 @@
 //! A script as a direct transaction ([`crate::core::hold::direct`]).
+//!
+//! A *direct transaction* holds the other cores that it needs and calls their shards itself,
+//! instead of locking keys by messages. `home` is the client's core, and the *footprint* is what
+//! the script would lock and write. A script that cannot finish at once takes those locks.
 
 use eagle_resp::Args;
 use eagle_shard::memory::free_space::WriteSize;
@@ -19,7 +23,8 @@ use crate::{
     table::CommandRow,
 };
 
-/// Runs a script that declares `key_count` keys directly. `None` if it must lock them.
+/// Runs a script that declares `key_count` keys directly. `None` if it must lock them. `script` has
+/// its declared flags, and whether the command is read-only (`EVAL_RO`).
 pub(super) fn run(
     home: &mut Core,
     session: &mut Session,
@@ -28,6 +33,7 @@ pub(super) fn run(
     (key_count, scope): (usize, KeyScope),
     now: TurnTime,
 ) -> Option<DispatchFlow> {
+    // With locks, such a script would run in parallel with others.
     let is_parallel = scope != KeyScope::All;
     if !policy::may_run_directly(home, session)
         || is_parallel
@@ -46,6 +52,7 @@ pub(super) fn run(
         HoldOutcome::Waits => return Some(DispatchFlow::Wait),
         HoldOutcome::UsesLocks => return None,
     }
+    // An empty reply before its own holds that back until the other shards have written.
     let withheld_slot = footprint.writes_other_logs(home).then(|| session.replies.reserve_slot());
     direct::current(home).withheld_slot = withheld_slot;
     let start = is_parallel.then(|| (home.metrics.timing.now_ns(), session.activity.commands));

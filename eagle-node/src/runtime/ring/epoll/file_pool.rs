@@ -1,10 +1,11 @@
 //! The thread pool that performs a core's file operations for the epoll backend, so that the core
 //! never waits for a disk.
 //!
-//! One thread runs the operations of a *job* in order. A job is a chain of linked operations,
-//! consecutive buffered writes to one file, which would only contend for its lock, or a single
-//! operation. Jobs run in parallel: a thread is added when a job finds none idle, up to a limit, so
-//! that a commit does not queue behind a checkpoint or the scrub.
+//! One thread runs the operations of a *job* in order. A job is a chain of *linked* operations
+//! (each runs only if the previous one has succeeded in full), consecutive buffered writes to one
+//! file, which would only contend for its lock, or a single operation. Jobs run in parallel: a
+//! thread is added when a job finds none idle, up to a limit, so that a write of the log does not
+//! queue behind background writes or reads.
 //!
 //! The mutex is never held during a system call.
 

@@ -2,11 +2,13 @@
 //! socket is ready.
 //!
 //! Sockets are level-triggered, so one `recv` per event is enough, and whatever is left shows up in
-//! the next turn, after the other connections. Client sockets stay blocking, because other threads
-//! use duplicates of some; each call passes `MSG_DONTWAIT` instead.
+//! the next *turn* (event loop iteration), after the other connections. Client sockets stay
+//! blocking, because other threads use duplicates of some; each call passes `MSG_DONTWAIT` instead.
 //!
 //! Invariant: a socket is registered for exactly the operations that wait for it, and not at all if
 //! there are none. Closing a descriptor would not remove it while a duplicate exists.
+//!
+//! As in io_uring, a *multishot* operation completes repeatedly, and `more` says that it continues.
 
 use std::{
     io,
