@@ -14,7 +14,7 @@ use crate::{config::rewrite::replace_file, replication::primary::SavedBacklog};
 
 const FILE_NAME: &str = "eagle.place";
 
-/// The modification times of these pools, as a line.
+/// The modification times of these pools (shard number and path), as a line.
 fn modification_times(pools: &[(u16, PathBuf)]) -> io::Result<Vec<u8>> {
     let mut line = Vec::new();
     for (_, path) in pools {

@@ -1,7 +1,8 @@
 //! Persists function libraries in `eagle.functions`, in the node's directory.
 //!
 //! The file holds the payload of `FUNCTION DUMP`, with its checksum. Each change rewrites it in a
-//! background job, before any core applies the change. A node without persistence has no such file.
+//! background job, before any core (the thread of a shard) applies the change. A node without
+//! persistence has no such file.
 
 use std::{fmt, fs, io, path::Path, sync::Arc};
 

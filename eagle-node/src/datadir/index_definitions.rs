@@ -1,10 +1,13 @@
 //! Persists search index definitions in `eagle.search`, in the node's directory.
 //!
-//! Each change rewrites the file in a background job, before any core applies it. A node without
-//! persistence has no such file.
+//! Each change rewrites the file in a background job, before any core (the thread of a shard)
+//! applies it. A node without persistence has no such file.
 //!
-//! In a cluster the definitions are part of the topology. There the file only has what the node
-//! defined as a standalone server, which it proposes to a cluster without definitions.
+//! In a cluster the definitions are part of the *topology*, the cluster state that Raft replicates.
+//! There the file only has what the node defined as a standalone server, which it proposes to a
+//! cluster without definitions.
+//!
+//! The *catalog* holds all definitions of a node, as an immutable value that each change replaces.
 
 use std::{
     convert::Infallible,
@@ -121,6 +124,7 @@ pub(crate) fn change_in_cluster(
     for _ in 0..ATTEMPTS_MAX {
         let view = shared.cluster.view().ok_or(DefinitionChangeError::ClusterDown)?;
         let current_definitions = view.topology.definitions();
+        // Brings the local catalog up to the definitions in the topology.
         shared.adopt_index_definitions();
         let (after, number) = shared
             .index_definitions
@@ -144,6 +148,7 @@ pub(crate) fn change_in_cluster(
         let view = shared.cluster.view().ok_or(DefinitionChangeError::ClusterDown)?;
         shared.adopt_index_definitions();
         let others = view.topology.nodes().map(|node| node.id).filter(|node| *node != view.me);
+        // An empty request is answered once the node knows this version of the topology.
         let others = others.map(|node| (node, OwnedArgs::default())).collect();
         if let Err(reason) =
             query_nodes(cluster, others, view.topology.version(), PROPAGATION_TIMEOUT_MS)
@@ -155,7 +160,8 @@ pub(crate) fn change_in_cluster(
     Err(ClusterChangeError::from(TopologyError::DefinitionsChanged).into())
 }
 
-/// Sends requests to nodes, and waits for their responses.
+/// Sends requests to nodes, and waits for their responses. A node responds once it knows
+/// `topology_version`.
 fn query_nodes(
     cluster: &ClusterHandle,
     requests: Vec<(NodeId, OwnedArgs)>,

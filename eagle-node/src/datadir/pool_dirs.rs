@@ -1,9 +1,9 @@
 //! Chooses the directory of each shard's pool (its log file): the node's directory, or one of
 //! `pool-dirs`.
 //!
-//! A new pool goes to a directory whose device is attached to the NUMA node of its shard's core,
-//! round-robin if there are several, and round-robin over all directories if there is none. A pool
-//! is found in any of the directories, so `pool-dirs` may be reordered or extended.
+//! A new pool goes to a directory whose device is attached to the NUMA node of its shard's core
+//! (thread), round-robin if there are several, and round-robin over all directories if there is
+//! none. A pool is found in any of the directories, so `pool-dirs` may be reordered or extended.
 
 use std::path::{Path, PathBuf};
 

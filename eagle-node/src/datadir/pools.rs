@@ -20,6 +20,11 @@
 //! Each pool's superblock records the node's number of shards and the key hash seed. Pools are only
 //! opened if they agree with each other, with their file names and with the requested number of
 //! shards.
+//!
+//! A *commit* closes a shard's latest log records as one batch. The *stage* is a shared-memory file
+//! in which a commit survives a process crash until it is written to the pool. An *extent* is the
+//! log's unit of allocation. A *group* is a primary with its replicas. A *core* is the thread of a
+//! shard. *Colocation patterns* keep matching keys on one shard.
 
 use std::{
     ffi::OsString,
@@ -68,7 +73,8 @@ pub(crate) struct PoolSet {
     existing_pools: Vec<(u16, PathBuf)>,
     /// The replication state saved by the last process.
     pub(crate) saved_backlog: Option<SavedBacklog>,
-    /// The pools as they were before this process changed any.
+    /// The pools as they were before this process changed any, for comparison with
+    /// `eagle.position`.
     pub(crate) at_startup: Option<PoolsAtStartup>,
 }
 
@@ -76,7 +82,7 @@ pub(crate) struct PoolSet {
 pub(crate) struct Pool {
     /// The pool's file.
     pub(crate) file: PoolFile,
-    /// A second handle to the same file.
+    /// A second handle to the same file, for allocating space and punching holes.
     pub(crate) growth_file: File,
 }
 
@@ -95,6 +101,7 @@ impl Pool {
         let checkpoint = MappedCheckpoint::open(&path, self.file.superblock().pool_id)?;
         let mut shard = Shard::with_pool(config, self.file, checkpoint.as_ref(), accept_damage)?;
         drop(checkpoint);
+        // A commit that is durable at once, as on persistent memory, needs no stage.
         if let Some(pool) = shard.pool_file().filter(|_| !shard.commits_immediately()) {
             match Stage::create(pool, boot_id()) {
                 Ok(Some(stage)) => shard.set_stage(stage),
@@ -123,7 +130,8 @@ impl Pool {
 }
 
 /// Writes a checkpoint of a shard that was shut down cleanly, with all data durable. Does nothing
-/// without persistence. A missing checkpoint only makes the next start slower.
+/// without persistence, or while a crash could still roll back a cross-shard transaction (it is
+/// *unstable*). A missing checkpoint only makes the next start slower.
 pub(crate) fn write_checkpoint(shard: &Shard) {
     let Some(pool) =
         shard.pool_file().filter(|_| shard.can_checkpoint() && !shard.has_unstable_transactions())

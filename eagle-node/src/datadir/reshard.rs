@@ -12,6 +12,9 @@
 //!
 //! All of this runs on the main thread with blocking I/O, and no client is served until it is done.
 //! It reads and writes all data once, and needs as much free space as the data takes.
+//!
+//! A *commit* closes a shard's latest log records as one batch, and names the ranges of the pool to
+//! write. A *checkpoint* is a saved copy of a shard's key index, which shortens loading.
 
 use std::{
     fs::{self, File},
@@ -141,6 +144,7 @@ impl ReshardJob<'_> {
         let pool =
             PoolFile::create(&path, &superblock).map_err(|error| pool_error(&path, &error))?;
         let config = ShardConfig { index: shard, shard_count: shards, ..self.config.clone() };
+        // No checkpoint. `true` accepts damage, which a new pool cannot have.
         let shard = Shard::with_pool(&config, pool, None, true)
             .map_err(|error| pool_error(&path, &error))?;
         let file =
@@ -165,6 +169,7 @@ impl ReshardJob<'_> {
         let mut shard =
             Shard::with_pool(&self.config, pool, checkpoint.as_ref(), self.accept_damage)
                 .map_err(|error| pool_error(path, &error))?;
+        // Tells the shard which of its cross-shard transactions have committed.
         transactions.resolve(number, &mut shard);
         while shard.load_progress().is_some_and(|loading| loading.bytes_done < loading.bytes_total)
         {
@@ -180,6 +185,7 @@ impl ReshardJob<'_> {
             shard.try_for_each_key(db, |key, found| {
                 let to = self.colocation.shard_of(key, shard.key(key).hashed.slot).index();
                 let target = &mut targets[to].shard;
+                // A large value is copied in several slices. `true` replaces an existing key.
                 let mut next = Some(ExportCursor::START);
                 while let Some(cursor) = next {
                     let exported = shard.export(found, cursor);
@@ -217,7 +223,7 @@ fn commit_all(pools: &mut [TargetPool], paths: &[PathBuf]) -> Result<(), StartEr
 }
 
 impl TargetPool {
-    /// Makes the shard ready as a core does: loads, commits and syncs it.
+    /// Makes the shard ready as its thread would at startup: loads, commits and syncs it.
     fn open(&mut self) -> std::io::Result<()> {
         while self.shard.load_progress().is_some() {
             self.shard

@@ -1,6 +1,6 @@
-//! The snapshot thread, which writes RDB files so that no core waits for the disk. Each core sends
-//! it a *part*: a *cut* (its shard's log position at the snapshot's point in time) and a copy of
-//! its key index.
+//! The snapshot thread, which writes RDB files so that no *core* (the thread of a shard) waits for
+//! the disk. Each core sends it a *part*: a *cut* (its shard's log position at the snapshot's point
+//! in time) and a copy of its key index.
 //!
 //! ```text
 //!   core 0 ─▶ cut, index ─┐                                                 dump.rdb.new
@@ -12,8 +12,9 @@
 //! snapshot. `dump.rdb` is always the newest. If more are kept, the older ones are next to it,
 //! named by when they were taken: `dump-20260131T235959Z.rdb`.
 //!
-//! Invariant: a shard's old records are only retained until its part is written, or until the shard
-//! needs the space. In that case the snapshot fails, and writes continue.
+//! The values are read from the shards' logs, whose files are called *pools*. Invariant: a shard's
+//! old records are only retained until its part is written, or until the shard needs the space. In
+//! that case the snapshot fails, and writes continue.
 
 use std::{
     collections::VecDeque,
@@ -106,10 +107,13 @@ struct CoreParts {
 struct FrozenShards {
     shards: VecDeque<FrozenShard>,
     positions: Vec<ShardCut>,
+    /// A shard sets its signal (*recalls* it) when it needs the space of its old records.
     abort_signals: Vec<RecallSignal>,
+    /// Each database with its number of keys, and how many of these expire.
     db_sizes: Vec<(DbId, u64, u64)>,
     taken_at: UnixMs,
     memory_bytes: u64,
+    /// The definitions of the search indexes.
     catalog: Arc<IndexCatalog>,
 }
 
@@ -240,6 +244,8 @@ impl SnapshotWriter {
         } else {
             cuts.required_features()
         };
+        // Each file: the kinds of replicas that it serves, and its format. `Plain` has no expiry
+        // times of hash fields, so all servers can read it. `SLOTS` is for a slot migration.
         let mut formats: Vec<(SyncFormats, RdbFormat)> = Vec::new();
         if !with_keys.is_empty() && !cuts.has_field_expiry() {
             formats.push((SyncFormats::WITH_KEYS, RdbFormat::Plain));
@@ -357,6 +363,7 @@ impl SnapshotWriter {
         done.map_err(|error| with_path(&error, "write", &final_path))
     }
 
+    /// Writes an RDB file, and syncs it if `is_durable`. Returns its number of keys and bytes.
     fn write_file(
         &self,
         snapshot_id: u64,

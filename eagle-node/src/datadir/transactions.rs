@@ -1,6 +1,8 @@
 //! Resolves cross-shard transactions in pools (the shards' log files) that are opened one at a
 //! time, by a tool or for resharding. Which ones committed is decided across all of the node's
 //! pools, as at startup.
+//!
+//! Each transaction has an *epoch*, a number that increases periodically.
 
 use std::path::PathBuf;
 
@@ -41,6 +43,7 @@ impl UnresolvedTransactions {
             let pool = PoolFile::open_read_only(path)?;
             let superblock = *pool.superblock();
             found.markers.resize_with(found.markers.len().max(superblock.shards.into()), Vec::new);
+            // No checkpoint (a saved key index), and `true` accepts damage in the pool.
             let shard = Shard::with_pool(&read_only_config(&pool), pool, None, true)?;
             found.stable_epoch = found.stable_epoch.max(shard.stable_epoch());
             found.markers[usize::from(superblock.shard)] = shard.transaction_markers();

@@ -230,7 +230,8 @@ impl Display for VectorParamsError {
     }
 }
 
-/// A name or setting that the catalog lacks, has already, or rejects.
+/// A name or setting that the catalog (the node's index definitions and settings) lacks, has
+/// already, or rejects.
 #[derive(Debug)]
 pub(crate) enum CatalogError {
     InvalidAliasTarget,
@@ -628,7 +629,8 @@ pub(crate) enum ExecutionError {
         max: usize,
     },
     TimedOut,
-    /// The shard has dropped the task, because its coordinator did not continue it.
+    /// The shard has dropped its part of a search, such as when its next step was not requested in
+    /// time.
     UnknownTask,
     IndexDropped,
     UnknownField,

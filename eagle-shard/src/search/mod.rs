@@ -21,6 +21,9 @@
 //! the documents.
 //!
 //! Based on the RediSearch command reference and query language.
+//!
+//! A *core* is a thread that serves clients and owns one shard. A *turn* is one iteration of its
+//! event loop.
 
 mod aggregate;
 mod error;

@@ -1,5 +1,5 @@
-//! `FT.AGGREGATE` cursors. Their remaining rows are kept on the shard of the client's core, which
-//! the cursor ID encodes.
+//! `FT.AGGREGATE` cursors. Their remaining rows are kept on the shard of the client's core (the
+//! thread that serves its connection), which the cursor ID encodes.
 //!
 //! A cursor outlives its connection, because clients read it through a connection pool. It ends
 //! when it is exhausted or deleted, when it is idle for too long, or when its index is dropped.

@@ -1,8 +1,9 @@
 //! Parses and evaluates the expressions of `APPLY` and `FILTER`: `@price * 2`, `startswith(@name,
 //! 'a') && !exists(@end)`.
 //!
-//! In an aggregation, a missing property or an operand of the wrong type is an error, as in Redis.
-//! The `FILTER` of an index has no client to tell, so there both are null.
+//! A *property* is a named value of a row, written `@name`. In an aggregation, a missing property
+//! or an operand of the wrong type is an error, as in Redis. The `FILTER` of an index has no client
+//! to tell, so there both are null.
 
 use std::{cell::Cell, cmp::Ordering, sync::Arc};
 

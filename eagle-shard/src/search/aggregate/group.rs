@@ -1,5 +1,5 @@
-//! `GROUPBY`: a hash table of groups, each with the states of its reducers. Groups stay in the
-//! order of their first rows.
+//! `GROUPBY`: a hash table of groups, each with the states of its *reducers* (the `REDUCE`
+//! functions, such as `SUM`). Groups stay in the order of their first rows.
 //!
 //! A row whose key is a list joins one group for each element. With several lists, it joins one for
 //! each combination.
@@ -20,12 +20,14 @@ use crate::search::{
 /// The maximum number of groups that the combinations of a row's lists may add.
 const COMBINATIONS_MAX: usize = 1 << 16;
 
-/// The values of a numeric field by doc ID. NaN, or the end of the slice, means none.
+/// The values of a numeric field by doc ID (a document's number in its index). NaN, or the end of
+/// the slice, means none.
 pub(super) type NumberColumn<'a> = &'a [f64];
 
 /// The groups of one `GROUPBY`.
 #[derive(Debug)]
 pub(super) struct GroupTable {
+    /// The names of the row values that form the key of a group.
     pub(super) by: Vec<Vec<u8>>,
     pub(super) reducers: Vec<GroupReducer>,
     /// The number of each group, by its encoded key values.
@@ -192,7 +194,7 @@ impl GroupTable {
         (keys, std::mem::take(&mut self.states).into_iter())
     }
 
-    /// Takes the groups, and writes them for [`Self::merge`].
+    /// Takes a shard's groups, and writes them for [`Self::merge`] into the table for all shards.
     pub(super) fn write_partial(&mut self, wire: &mut WireWriter) {
         let (keys, mut states) = self.take_groups();
         wire.number(keys.len() as u64);

@@ -1,8 +1,11 @@
-//! A shard's part of `FT.AGGREGATE`: builds the rows of matching documents, and runs a partial
-//! pipeline over them.
+//! A shard's part of `FT.AGGREGATE`: builds the rows of matching documents, and runs a *partial
+//! pipeline* over them: the stages up to the first `GROUPBY`, `SORTBY` or `LIMIT`. The
+//! *coordinator* merges the shards' results, and runs the rest.
 //!
-//! Numbers and `SORTABLE` texts come from the columns of the index, so most groupings and sorts
-//! read no document. Each slice of a search has its own pipeline, whose result is sent at once.
+//! A *property* is a named value of a row, and an *attribute* is an indexed field. Numbers and
+//! `SORTABLE` texts come from the *columns* of the index (arrays by document number), so most
+//! groupings and sorts read no document. Each *slice* (bounded step) of a search has its own
+//! pipeline, whose result is sent at once.
 
 use std::collections::BTreeSet;
 
@@ -45,7 +48,7 @@ enum ValueSource<'a> {
         path: &'a [u8],
         is_number: bool,
     },
-    /// The JSON array of all values of this path, as from dialect 3 on.
+    /// The JSON array of all values of this path, as from `DIALECT 3` on.
     JsonArray(&'a [u8]),
 }
 

@@ -15,6 +15,9 @@
 //! | `expression`, `function`, `datetime` | `APPLY` and `FILTER` |
 //! | `row`, `row_value` | rows and their values |
 //! | `cursor` | the rows that `FT.CURSOR READ` returns later |
+//!
+//! A *stage* is one `APPLY`, `FILTER`, `GROUPBY`, `SORTBY` or `LIMIT`. The *coordinator* runs the
+//! command for the client. A *property* is a named value of a row.
 
 pub(super) mod cursor;
 mod datetime;

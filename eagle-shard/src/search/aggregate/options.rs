@@ -1,6 +1,8 @@
 //! The options of `FT.AGGREGATE`, and the check that each property of its stages exists.
 //!
-//! A stage may read a field of the schema without `LOAD`. Any other field must be loaded.
+//! A *stage* is one `APPLY`, `FILTER`, `GROUPBY`, `SORTBY` or `LIMIT`, and a *property* is a named
+//! value of a row. A stage may read a field of the schema without `LOAD`. Any other field must be
+//! loaded.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -39,11 +41,12 @@ pub(crate) struct AggregateOptions {
     load_positions: Vec<usize>,
     /// The position of each property in the rows of the reply: that of its first mention.
     reply_positions: BTreeMap<Vec<u8>, usize>,
-    /// The properties that the query yields: its named distances, and the score.
+    /// The properties that the query yields: its named vector distances, and the score.
     pub(super) computed: Vec<Vec<u8>>,
     /// The maximum number of rows of the reply.
     pub(crate) rows_max: usize,
-    /// The coordinator is an older release, which takes no partial results.
+    /// Shards send their rows without running any stage, because the node that merges them runs an
+    /// older release.
     pub(crate) sends_input_rows: bool,
 }
 

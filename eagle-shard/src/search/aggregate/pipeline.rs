@@ -4,8 +4,10 @@
 //!  row ─▶ APPLY ─▶ FILTER ─▶ GROUPBY ═▶ SORTBY, LIMIT ═▶ reply       ═▶ at the end
 //! ```
 //!
-//! A shard runs a *partial* pipeline, which ends with the first step that buffers. The
-//! coordinator's pipeline merges the contents of that step.
+//! A shard runs a *partial* pipeline, which ends with the first step that buffers. The pipeline of
+//! the *coordinator*, which runs the command for the client, merges the contents of that step from
+//! all shards. A *stage* is a clause as the request has it, and a *step* executes one or more
+//! stages.
 
 use super::{expression::RowExpression, group::GroupTable, sort::TopRows, stage::execution_order};
 pub(crate) use super::{
@@ -93,6 +95,8 @@ impl AggregatePipeline {
         let mut steps = Self::with_seed(first_segment.unwrap_or_default(), bytes_max, seed).steps;
         steps.truncate(steps.iter().take_while(|step| !step.buffers()).count() + 1);
         if let Some(PipelineStep::Top(top)) = steps.last_mut() {
+            // It keeps the rows before the offset too, because those of other shards may precede
+            // them.
             top.make_partial();
         }
         Self::of_steps(steps, bytes_max)

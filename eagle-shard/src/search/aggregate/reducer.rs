@@ -1,7 +1,7 @@
 //! Reducers, which aggregate a group of rows into one value: `REDUCE SUM 1 @price AS total`.
 //!
-//! The state of each can be merged with that of another shard. `COUNT_DISTINCTISH` and `QUANTILE`
-//! are exact.
+//! A *property* is a named value of a row. The state of each reducer can be merged with that of
+//! another shard. `COUNT_DISTINCTISH` and `QUANTILE` are exact.
 
 use ahash::AHashMap;
 
@@ -153,8 +153,8 @@ impl ReducerState {
         }
     }
 
-    /// Adds a document with this value in a column, which is NaN if it has none. Returns the growth
-    /// of [`Self::bytes`].
+    /// Adds a document by its value in a numeric field, or NaN if it has none, without building a
+    /// row. Returns the growth of [`Self::bytes`].
     #[inline]
     pub(super) fn add_column_value(&mut self, number: f64) -> usize {
         match self {

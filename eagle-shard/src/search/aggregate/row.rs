@@ -1,4 +1,4 @@
-//! A row of a result: named values, in the order of the reply.
+//! A row of a result: named values (*properties*), in the order of the reply.
 
 use super::row_value::RowValue;
 use crate::search::exec::encoding::{WireReader, WireWriter};

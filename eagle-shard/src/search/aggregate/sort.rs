@@ -11,6 +11,7 @@ const DEFAULT_SORT_LIMIT: usize = 10;
 /// The first rows in an order.
 #[derive(Debug, Default)]
 pub(super) struct TopRows {
+    /// The names of the values to sort by, each with whether the order is descending.
     pub(super) keys: Vec<SortKey>,
     /// The number of rows to skip. Without sort keys, those that are still to be skipped.
     pub(super) offset: usize,

@@ -1,4 +1,6 @@
 //! The stages of `FT.AGGREGATE`, as they are written in a request.
+//!
+//! They transform rows, whose named values are called *properties*.
 
 use std::collections::BTreeSet;
 

@@ -13,6 +13,10 @@
 //!
 //! The coordinator does no I/O: its owner delivers the requests and responses ([`SearchStep`]). For
 //! a single shard, [`search_single_shard`] does that.
+//!
+//! A *core* is a thread that owns one shard. A *round* is one set of requests with their responses.
+//! A *task* is a shard's part of a search, and each response has one *slice*, the result of a
+//! bounded step of it.
 
 use std::sync::Arc;
 
@@ -87,7 +91,7 @@ pub struct SearchCoordinator {
     /// Its results are not wanted.
     is_abandoned: bool,
     rounds: usize,
-    /// The hybrid search that the current search is part of.
+    /// The `FT.HYBRID` search that the current search is part of.
     hybrid: Option<Box<HybridSearch>>,
     /// The memory of the tags so far, or of the finished queries of a hybrid search.
     retained_bytes: usize,
@@ -210,6 +214,8 @@ impl SearchCoordinator {
             SearchKind::NextRows | SearchKind::DeleteCursor => {
                 let id = parse_u64(arg(3)?).ok_or(OptionError::InvalidCursorId)?;
                 let cores = u64::from(self.targets.cores);
+                // A client's cursor ID is the ID on its shard times `cores`, plus that shard's
+                // core.
                 let to = ShardAddress::local((id % cores) as u16);
                 let (index, cursor) = (arg(2)?.to_vec(), id / cores);
                 let mut options = ArgReader::new(args, 4);
@@ -599,7 +605,8 @@ impl SearchState {
         (task_id > 0).then_some(task_id)
     }
 
-    /// Merges a slice of a partial aggregation. Returns the request for the next one.
+    /// Merges a slice of a partial aggregation, for which the shard has run the first stages.
+    /// Returns the request for the next one.
     fn merge_partial(
         &mut self,
         from: ShardAddress,

@@ -1,7 +1,7 @@
 //! The binary encoding of search messages between shards: numbers take 8 bytes, and texts are
 //! length-prefixed.
 //!
-//! Stored definitions use this encoding too.
+//! Stored index definitions use this encoding too.
 
 use crate::search::aggregate::row_value::RowValue;
 
@@ -10,6 +10,7 @@ use crate::search::aggregate::row_value::RowValue;
 pub(crate) struct WireWriter(pub(crate) Vec<u8>);
 
 impl WireWriter {
+    /// Starts a message with the byte that tells its kind.
     pub(crate) fn with_tag(kind: u8) -> Self {
         Self(vec![kind])
     }

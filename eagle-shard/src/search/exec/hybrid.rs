@@ -6,6 +6,9 @@
 //! ```
 //!
 //! Based on the RediSearch reference of `FT.HYBRID`.
+//!
+//! A result is a *row* of named values, its *properties*. A *stage* is a `GROUPBY`, `APPLY`,
+//! `FILTER`, `SORTBY` or `LIMIT`. An *attribute* is an indexed field.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -190,7 +193,7 @@ impl HybridSearch {
     }
 }
 
-/// The distance of a vector result, from a KNN or a range query.
+/// The distance of a vector result. A range query is sorted by it, so there it is the sort key.
 fn distance(found: &FoundDocument) -> f64 {
     found.rank.sort_key.number().unwrap_or(found.rank.distance)
 }

@@ -5,6 +5,9 @@
 //!  VSIM @field vector [KNN 2 K 10 | RANGE 2 RADIUS 0.5] [FILTER query] [YIELD_SCORE_AS name]
 //!  [COMBINE RRF | LINEAR ...] [YIELD_SCORE_AS name] [LOAD ...] [stages] [PARAMS ...]
 //! ```
+//!
+//! The *stages* are those of `FT.AGGREGATE`, such as `GROUPBY` and `APPLY`. A *counted* list of
+//! options starts with its number of arguments.
 
 use eagle_resp::{OwnedArgs, parse_f64};
 
@@ -64,6 +67,7 @@ pub(super) struct VectorClause<'a> {
 /// The options after both queries.
 pub(super) struct HybridOptions<'a> {
     pub(super) fusion: FusionMethod,
+    /// `WINDOW`: the number of results per query that are fused.
     window: usize,
     /// The property name of the fused score.
     pub(super) score_name: Option<&'a [u8]>,

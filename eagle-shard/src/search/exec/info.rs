@@ -1,5 +1,8 @@
 //! The reply of `FT.INFO`. Some clients read parts of it by position: the type and prefixes of an
 //! index, and the type of each field.
+//!
+//! An *attribute* is an indexed field. `IndexStats` has the sums over all shards. Statistics that
+//! EagleDB does not keep are constants.
 
 use eagle_resp::{Protocol, Reply};
 
@@ -60,6 +63,7 @@ pub(super) fn write_info(definition: &IndexDefinition, stats: &IndexStats, reply
         write_integer(name, value, reply);
         pairs += 1;
     }
+    // The keys that the scan of existing keys has covered, and all keys.
     let [done, keys] = stats.progress;
     for (name, value) in [
         ("inverted_sz_mb", texts as f64 / MEGABYTE),

@@ -7,7 +7,13 @@
 //! | the first by a sortable field | compares the column with the worst result so far |
 //!
 //! Otherwise each candidate is tested. So is each one that has changed since the candidates were
-//! computed, because a search runs in several slices.
+//! computed, because a search runs in several *slices*, steps of bounded work between which other
+//! commands run.
+//!
+//! The *candidates* are a set of doc IDs (document numbers) that contains all matches. They are
+//! *exact* if all of them match. A *word* is a 64-bit mask of the doc IDs from `base` on. An
+//! *attribute* is an indexed field, identified by its position in the schema. A *streaming* search
+//! is an `FT.AGGREGATE` without `KNN`, which returns its matches as they are found.
 
 use super::{
     shard_search::{DOC_READ_WORK, HitRank, RankOrder, WORK_PER_SLICE},
@@ -86,7 +92,8 @@ impl SearchRequest {
     }
 }
 
-/// Adds the documents that have changed since the patterns were expanded.
+/// Adds the documents that have changed since the query's patterns, such as `sea*`, were expanded
+/// to terms.
 fn add_changed(candidates: &mut Candidates, change_count: u64, index: &DocumentIndex) {
     let Some(changed) = index.docs_changed_since(change_count) else {
         candidates.documents = DocSet::Dense(index.docs.live.clone());
@@ -158,6 +165,7 @@ impl MatchScan {
     fn catch_up(&mut self, ScanContext { shard, index, .. }: ScanContext<'_>) {
         let count = std::mem::replace(&mut self.change_count, index.doc_change_count());
         let Candidates { documents, is_exact } = &mut self.candidates;
+        // Keys in foreign slots are stored here but belong to another shard, and must not match.
         *is_exact &= shard.foreign_slots.is_none();
         if !*is_exact || count == self.change_count {
             return;

@@ -8,7 +8,7 @@ use crate::{memory::reservation::MemoryCounter, shard::Shard};
 pub struct SearchMemory {
     /// Results of searches in progress.
     pub searches: MemoryCounter,
-    /// Rows of open cursors.
+    /// Rows of open `FT.AGGREGATE` cursors.
     pub cursors: MemoryCounter,
     /// Bytes that one search may take. All cursors together may take half as much.
     pub limit: usize,

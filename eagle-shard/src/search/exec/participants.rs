@@ -1,4 +1,7 @@
 //! The shards that a search coordinator queries, on this node and on others.
+//!
+//! The *coordinator* runs a search for a client, and merges the shards' responses. A *core* is a
+//! thread that owns one shard. A *round* is one set of requests with their responses.
 
 /// The address of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,5 +1,8 @@
 //! The fields of a result of `FT.SEARCH`: what `RETURN` selects or the whole document, in the order
-//! of Redis, and with snippets.
+//! of Redis, and with *snippets* (the results of `HIGHLIGHT` and `SUMMARIZE`).
+//!
+//! An *attribute* is an indexed field. Its name in queries may differ from its path in the
+//! document.
 
 use std::borrow::Cow;
 
@@ -21,12 +24,12 @@ pub(super) struct ResultReader<'a> {
     /// The terms to highlight and to summarize around, if the request has snippets.
     pub(super) terms: Option<&'a HighlightTerms>,
     /// A request may name a large field any number of times. Beyond this many bytes no more are
-    /// read, and the task fails.
+    /// read, and the search fails.
     pub(super) bytes_max: usize,
 }
 
 impl ResultReader<'_> {
-    /// The fields to return. `distances` are those that the query yields.
+    /// The fields to return. `distances` are the named vector distances that the query yields.
     pub(super) fn fields(&self, options: &ResultOptions, distances: ResultRow) -> ResultRow {
         if !options.has_content {
             return ResultRow::default();
@@ -66,6 +69,7 @@ impl ResultReader<'_> {
         let leading = row.0.len();
         let hidden =
             [&definition.language_field, &definition.score_field, &definition.payload_field];
+        // From `DIALECT 3` on, a JSON path gives the array of all its values.
         let wraps_root = self.document.is_json() && self.request.returns_all_values();
         self.document.for_each_field(|field, text| {
             let is_hidden = hidden.iter().any(|name| name.as_deref() == Some(field));

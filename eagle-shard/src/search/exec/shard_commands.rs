@@ -1,4 +1,9 @@
-//! Handlers of the search commands that only read the catalog, and of `#search`.
+//! Handlers of the search commands that only read the catalog, and of `#search`, the internal
+//! command by which a search coordinator on another node sends a request to a shard.
+//!
+//! The *catalog* is the node's set of index definitions, aliases, dictionaries and settings. The
+//! handlers call `index_dirty_keys` first, which applies pending key changes to the indexes,
+//! because a pending flush also drops definitions.
 
 use eagle_resp::{OwnedArgs, Protocol};
 
@@ -45,6 +50,7 @@ pub(crate) fn aliases(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Erro
 fn explain_query(shard: &mut Shard, call: &mut Call<'_>) -> Result<Option<String>, Error> {
     shard.index_dirty_keys();
     let args: OwnedArgs = call.args.iter().collect();
+    // `false`: as `FT.SEARCH`, not `FT.AGGREGATE`.
     Ok(match SearchRequest::parse(args.as_args(), false, shard.catalog()) {
         Ok(request) => Some(request.query.explain(&request.definition)),
         Err(error) => {

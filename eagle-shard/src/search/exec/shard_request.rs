@@ -16,6 +16,11 @@
 //! | `forget index cursor` | `DeleteCursor` | nothing |
 //!
 //! Nodes of different releases exchange these commands, so the encoding must not change.
+//!
+//! The *coordinator* runs a search for a client. A *task* is a shard's part of it, and runs in
+//! *slices*, steps of bounded work. *Term statistics* are the document counts that scoring needs
+//! from all shards. The *catalog* is the node's set of index definitions, aliases, dictionaries and
+//! settings.
 
 use std::sync::Arc;
 
@@ -68,6 +73,7 @@ impl ParsedSearch {
         Ok(parsed.request)
     }
 
+    /// Makes shards send the rows of an aggregation without running any of its stages.
     fn send_input_rows(&mut self) {
         if let RequestOutput::Rows(rows) = &mut Arc::make_mut(&mut self.request).output {
             rows.sends_input_rows = true;

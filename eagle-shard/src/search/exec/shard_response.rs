@@ -2,6 +2,10 @@
 //!
 //! A response starts with one byte: `!` before an error line, `.` if an index must catch up first,
 //! `+` before a slice of a partial aggregation, or `=` before any other result.
+//!
+//! The *coordinator* runs a search for a client. A *task* is a shard's part of it, and runs in
+//! *slices*, steps of bounded work. In a *partial aggregation*, the shard runs the first stages of
+//! an `FT.AGGREGATE` itself. Cursors are those of `FT.AGGREGATE`.
 
 use std::sync::Arc;
 
@@ -68,8 +72,10 @@ pub(super) fn encode_error(error: &SearchError) -> Vec<u8> {
 #[derive(Clone, Debug, Default)]
 pub(super) struct IndexStats {
     pub(super) documents: u64,
+    /// The number of doc IDs that were ever allocated.
     pub(super) doc_ids: u64,
     pub(super) terms: u64,
+    /// `num_records` of `FT.INFO`: the tokens of all texts, plus the distinct tags.
     pub(super) records: u64,
     pub(super) bytes: u64,
     pub(super) failures: u64,
@@ -248,6 +254,7 @@ impl Shard {
         Ok(self.search.tasks.swap_remove(at))
     }
 
+    /// Runs a slice, and keeps the task if it has more. `is_last` ends it early, after a timeout.
     fn run_search_slice(
         &mut self,
         mut task: SearchTask,
@@ -365,6 +372,7 @@ impl Shard {
         terms: Args<'_>,
     ) -> Result<WireWriter, SearchError> {
         let LocalIndex { index, .. } = self.local_index(name)?;
+        // Stems and other derived terms sort before `FIRST_PLAIN_TERM`, and are not suggested.
         let count = TERM_PAIRS_PER_RESPONSE.div_ceil(terms.len().max(1));
         let batch: Vec<(&[u8], u32)> =
             index.terms.terms_from(from.max(FIRST_PLAIN_TERM)).take(count + 1).collect();
@@ -372,6 +380,7 @@ impl Shard {
         let mut wire = WireWriter::with_tag(b'=');
         wire.text(next).number(if from.is_empty() { index.len() } else { 0 });
         for term in terms {
+            // The scope is the fields that the query restricts the term to.
             let (term, scope) = split_scoped_term(term);
             let term = String::from_utf8_lossy(term);
             wire.byte(u8::from(index.terms.term_id(term.as_bytes()).is_some()));

@@ -11,6 +11,10 @@
 //!
 //! Documents may change between slices, so each result is matched again when its fields are loaded.
 //! A document that matches throughout is always found.
+//!
+//! The *coordinator* runs the search for the client, and merges the shards' results. *Expansion*
+//! finds the terms that match patterns such as `sea*`. The *scan* goes through the *candidates*, a
+//! superset of the matches. A *hit* is a match whose fields are not loaded yet.
 
 use std::{cmp::Ordering, sync::Arc};
 

@@ -1,5 +1,8 @@
 //! `FT.SPELLCHECK`: finds the query terms that are in no document, and suggests similar indexed
 //! terms.
+//!
+//! A term's *scope* is the *attributes* (indexed fields, by position in the schema) that the query
+//! restricts it to.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -71,6 +74,7 @@ pub(super) fn scoped_doc_freq(index: &DocumentIndex, term_id: u32, scope: Option
     let postings = index.terms.postings(term_id);
     let Some(scope) = scope else { return postings.len() };
     let fields = index.text_fields.iter().filter(|field| scope.contains(&field.at));
+    // A posting has a bit for each text field with the term. The 8th and later ones share a bit.
     let mask = fields.fold(0, |mask, field| mask | field.bit);
     let has_term = |doc_id| {
         let mut texts = index.texts(doc_id);
@@ -135,6 +139,7 @@ impl SpellCheck {
                 return Err(ArgumentError::Unknown { argument: term.to_vec() }.into());
             }
         }
+        // `false`: as `FT.SEARCH`, not `FT.AGGREGATE`.
         let mut terms = SearchRequest::parse(search.as_args(), false, catalog)?.query.terms();
         let excluded = excluded.iter().filter_map(|name| catalog.dictionary(name)).flatten();
         let excluded: BTreeSet<Vec<u8>> = excluded.map(|word| fold_case(word)).collect();

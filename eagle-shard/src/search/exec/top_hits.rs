@@ -2,6 +2,9 @@
 //!
 //! Hits are appended to a list, which is cut to the best whenever it has grown by half. The worst
 //! one that remains is the threshold for all later documents.
+//!
+//! A document is identified by its *doc ID*. A *word* is a 64-bit mask of the doc IDs from `base`
+//! on. Of two equal hits, the one that was indexed first wins, and then the lower key.
 
 use std::cmp::Ordering;
 
@@ -104,7 +107,8 @@ impl TopHits {
         })
     }
 
-    /// The documents of a word that may be among the best by the sort key of a field.
+    /// The documents of a word that may be among the best by the sort key of the field at position
+    /// `at` in the schema.
     #[inline]
     pub(super) fn filter_by_column(
         &self,

@@ -1,4 +1,5 @@
-//! A column of byte strings by ID, such as keys or term vectors, at about 2 bytes of overhead each.
+//! A column of byte strings by ID, such as document keys or terms, at about 2 bytes of overhead
+//! each.
 //!
 //! ```text
 //!  page of 64 IDs:  ends [3, 3, 8, ...]   data "seaeagle..."

@@ -1,5 +1,6 @@
-//! Sets of doc IDs. Doc IDs are dense, so a large set is a plain bitmap, and a small one a sorted
-//! list. Queries combine and count them 64 documents at a time.
+//! Sets of doc IDs (the numbers of documents within one index). Doc IDs are dense, so a large set
+//! is a plain bitmap, and a small one a sorted list. Queries combine and count them 64 documents at
+//! a time.
 
 use std::ops::Range;
 

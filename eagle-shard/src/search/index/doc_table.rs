@@ -23,20 +23,23 @@ const EXPIRY_BYTES: usize = 50;
 pub(crate) struct DocTable {
     pub(crate) live: DocBitmap,
     keys: ByteColumn,
+    /// The doc IDs, hashed by their keys.
     ids: HashTable<u32>,
     free_ids: Vec<u32>,
-    /// When each was first indexed, in Unix milliseconds. Ties are broken in favor of older ones.
+    /// When each was first indexed, in Unix milliseconds. Ties between search results are broken in
+    /// favor of older ones.
     indexed_at: Vec<u64>,
     /// A lower bound for `indexed_at` of each 64 documents.
     oldest: Vec<u64>,
     token_counts: Vec<u32>,
-    /// The lengths from which the score bounds of posting blocks are computed. None exceeds the
-    /// token count.
+    /// A lower bound for each token count. Posting lists compute their upper bounds for scores from
+    /// it, so they stay valid while a document's length changes a little.
     pub(super) len_bounds: Vec<u16>,
     /// The sum of the token counts.
     total_tokens: u64,
     default_score: f64,
-    /// It ends with the last document that ever had another score than the default.
+    /// Each document's own score, from `SCORE_FIELD`. It ends with the last document that ever had
+    /// another score than the default.
     scores: Vec<f64>,
     /// The lowest and the highest score that any document ever had, or the default.
     score_range: [f64; 2],

@@ -1,7 +1,7 @@
 //! Reads the fields of an indexed key, which is a hash or a JSON document.
 //!
-//! A JSON path may match several values, and arrays. An attribute indexes all of them. Results
-//! return the first, or from dialect 3 on all.
+//! A JSON path may match several values, and arrays. An *attribute* (an indexed field) indexes all
+//! of them. Search results return the first, or all with `DIALECT 3` or higher.
 
 use std::borrow::Cow;
 
@@ -50,12 +50,14 @@ impl DocumentSource<'_> {
         !matches!(self, Self::Hash(_))
     }
 
-    /// The part of the JSON document that this path needs.
+    /// The part of the JSON document that this path needs. For a large one, that is the subtree at
+    /// the path's static prefix: its leading steps that each select at most one value.
     fn document(&self, path: &JsonPath) -> Option<Cow<'_, JsonDocument>> {
         match self {
             Self::Hash(_) => None,
             Self::Json(document) => Some(Cow::Borrowed(document)),
             Self::LargeJson(shard, found) => {
+                // The pair limits the tokens and bytes to read, here not at all.
                 let node =
                     shard.document_subtree(*found, path.static_prefix(), (usize::MAX, usize::MAX));
                 node.ok()?.map(Cow::Owned)
@@ -108,7 +110,8 @@ impl DocumentSource<'_> {
     }
 
     /// The value of a field for indexing, encoded as it would be in a hash. Several values are
-    /// joined by [`NUMBER_SEPARATOR`] or the separator of tags, and vectors are concatenated.
+    /// joined by [`NUMBER_SEPARATOR`] (a NUL byte, also used for texts) or the separator of tags,
+    /// and vectors are concatenated.
     pub(crate) fn indexed_value(
         &self,
         path: &[u8],

@@ -10,6 +10,9 @@
 //! | `VECTOR` | the vectors of each document |
 //!
 //! A hash of each value detects changes. Non-numeric `SORTABLE` fields also store a sort key.
+//!
+//! A *doc ID* is a document's number within one index on one shard. A *term vector* lists the terms
+//! of a text with their positions. `attribute` is the field's entry in the schema.
 
 use eagle_resp::parse_f64;
 
@@ -116,7 +119,8 @@ impl ParsedField {
     }
 }
 
-/// Replaces the tags of a document.
+/// Replaces the tags of a document. The empty slices stand for document lengths, which only the
+/// scores of texts need.
 fn put_tags(inverted: &mut InvertedIndex, column: &mut ByteColumn, doc_id: u32, tags: &[Vec<u8>]) {
     let mut new: Vec<u32> = tags.iter().map(|tag| inverted.intern(tag)).collect();
     new.sort_unstable();
@@ -187,7 +191,7 @@ impl FieldIndex {
         }
     }
 
-    /// Replaces the value of a document. Texts are handled by the document index.
+    /// Replaces the value of a document. Texts are skipped: they go through `put_text`.
     pub(super) fn put(&mut self, doc_id: u32, value: Option<ParsedField>) {
         match (&mut self.values, value) {
             (FieldValues::Text(_), _) => {}

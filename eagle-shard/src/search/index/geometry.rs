@@ -36,6 +36,7 @@ const RELATIONS: [(&str, ShapeRelation); 4] = [
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct GeoShape {
     rings: Box<[ShapeRing]>,
+    /// The coordinates are Cartesian (`FLAT`), not on the sphere.
     is_flat: bool,
 }
 

@@ -4,6 +4,9 @@
 //! A search holds term IDs and runs in several steps while documents change. So an ID is reused
 //! only when no running search can hold it, and searches can find the terms added since they
 //! started.
+//!
+//! A *posting* records that a term occurs in a document, and how often. The index is saved in
+//! *chunks*, pieces of bounded size between which documents may change.
 
 use std::collections::VecDeque;
 
@@ -74,7 +77,8 @@ impl InvertedIndex {
         term_id
     }
 
-    /// Adds or replaces a posting. `lens` has a lower bound for the length of each document.
+    /// Adds or replaces a posting. `lens` has a lower bound for the length of each document, by doc
+    /// ID. The list computes upper bounds for scores from it.
     pub(super) fn set_posting(&mut self, term_id: u32, posting: Posting, lens: &[u16]) {
         self.update(term_id, posting.doc_id, Some(posting), lens);
     }

@@ -26,6 +26,8 @@
 //! | `varint` | variable-length integers |
 //!
 //! A document keeps its ID while it changes, and the IDs of removed documents are reused.
+//!
+//! An *attribute* is an indexed field. `at` is its position in the schema.
 
 mod byte_column;
 pub(super) mod doc_set;
@@ -94,7 +96,7 @@ struct DocChanges {
     has_searches: bool,
 }
 
-/// Returns the value of a field, converted for an attribute.
+/// Returns the value at a field name or JSON path, converted for indexing if an attribute is given.
 pub(super) type FieldGetter<'v> = dyn Fn(&[u8], Option<&FieldSchema>) -> Option<Cow<'v, [u8]>> + 'v;
 
 /// The new state of a field of a document.
@@ -351,7 +353,7 @@ impl DocumentIndex {
         vectors.filter(|vectors| vectors.has_work()).map(VectorIndex::pending_count).sum()
     }
 
-    /// The approximate memory of the vector indexes.
+    /// The approximate memory of the vector indexes, with or without a graph.
     pub(super) fn graph_bytes(&self) -> usize {
         self.fields.iter().filter_map(FieldIndex::vectors).map(VectorIndex::bytes).sum()
     }

@@ -1,11 +1,13 @@
-//! Saves a document index in chunks, and loads it.
+//! Saves one shard's part of a search index, and loads it. It is saved in *chunks*, pieces of
+//! bounded size between which documents may change.
 //!
 //! ```text
 //!  documents, each with its field values ─▶ text terms ─▶ the tags or vectors of each field
 //! ```
 //!
-//! Term vectors and posting blocks are written as they are in memory. Loading skips the documents
-//! that changed during the save, and their postings.
+//! Term vectors (the terms of each text, with their positions) and posting lists are written as
+//! they are in memory. Loading skips the documents that changed during the save (`changed`, by doc
+//! ID), and their postings.
 
 use roaring::RoaringBitmap;
 
@@ -69,6 +71,7 @@ impl DocumentIndex {
         Some(())
     }
 
+    /// Writes how many documents could not be indexed, and the key and field of the last one.
     fn save_failures(&self, out: &mut Encoder) {
         out.varint(self.indexing_failures);
         if let Some((key, at)) = &self.last_failure {
@@ -132,6 +135,7 @@ impl Persistent for DocumentIndex {
             DOCUMENTS => self.load_documents(input, changed),
             TERMS => self.terms.load_chunk(input, live, &self.docs.len_bounds),
             FIELD => match &mut self.fields.get_mut(input.varint()? as usize)?.values {
+                // Only the scores of texts need document lengths.
                 FieldValues::Tag(tags, _) => tags.load_chunk(input, live, &[]),
                 FieldValues::Vector(vectors) => vectors.load_chunk(input, changed),
                 _ => Some(()),

@@ -8,6 +8,9 @@
 //!
 //! Columns of fixed width allow random access, and most changes in place. A change that does not
 //! fit the block's layout encodes it anew.
+//!
+//! A posting's *rank* is its position in the block. `lens` has a lower bound for the length of each
+//! document, by doc ID.
 
 use std::ops::Range;
 
@@ -65,6 +68,7 @@ pub(crate) struct PostingBlock {
     common_freq: u8,
     /// Likewise, their field mask.
     common_fields: u8,
+    /// The changes since it was encoded that may have left `bound` higher than necessary.
     stale_changes: u8,
 }
 

@@ -3,6 +3,10 @@
 //! Most terms are rare. Their lists are a few bytes of variable-length differences, often within
 //! the list's own 24 bytes. Longer lists are blocks ([`PostingBlock`]). Both change in place, so
 //! there are no segments to merge and no deleted documents to skip.
+//!
+//! A *posting* has a doc ID, the term's frequency in that document, and a *field mask* of the text
+//! fields that contain it. Each block has an `ImpactBound`, from which an upper bound for its
+//! scores follows.
 
 use std::ops::Range;
 
@@ -312,8 +316,8 @@ impl PostingList {
         self.for_each(&(0..u32::MAX), |_| true, insert);
     }
 
-    /// Writes the postings from doc ID `from` on, until the chunk is full. Returns the doc ID from
-    /// which more remain.
+    /// Writes the postings from doc ID `from` on, until `out` is full. Documents may change before
+    /// the next such *chunk*. Returns the doc ID from which more remain.
     pub(super) fn save(&self, from: u32, out: &mut Encoder) -> Option<u32> {
         out.varint(from.into());
         let list = match self.short_bytes() {

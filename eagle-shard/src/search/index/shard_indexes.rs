@@ -10,6 +10,10 @@
 //!
 //! Existing keys are indexed in small steps, whose budgets count *records*: the time to process one
 //! log record. A search helps with that build, and waits until it is done.
+//!
+//! The *catalog* is the node's set of index definitions, aliases, dictionaries and settings. A
+//! *turn* is one iteration of the event loop. A *task* is this shard's part of a running search. A
+//! *temporary* index is one created with `TEMPORARY`.
 
 use std::{ops::Range, sync::Arc};
 
@@ -61,6 +65,7 @@ pub(crate) struct DirtyKeys {
 impl DirtyKeys {
     /// Records the key of a change, if it is indexed.
     pub(crate) fn record_change(&mut self, db: DbId, key: &[u8], event: KeyEvent) {
+        // A key miss changes nothing. A `FIELD` event names an expired hash field, not a key.
         if db != INDEXED_DB || event.class.intersects(EventClass::MISS | EventClass::FIELD) {
             return;
         }
@@ -89,7 +94,7 @@ impl DirtyKeys {
 #[derive(Debug)]
 pub(crate) struct LocalIndex {
     pub(crate) index: DocumentIndex,
-    /// The scan cursor of a build in progress.
+    /// The cursor of the keyspace scan, while existing keys are being indexed.
     pub(crate) build: Option<DashCursor>,
     /// The number of keys scanned since the build started.
     pub(crate) scanned_keys: u64,
@@ -186,7 +191,8 @@ impl LocalIndexes {
         }
     }
 
-    /// Replaces every index with an empty one, after a flush or a swap.
+    /// Replaces every index with an empty one, after a flush or a swap. With `rebuild`, it then
+    /// indexes the existing keys.
     fn reset_indexes(&mut self, rebuild: bool, now: UnixMs) {
         // Tasks hold doc IDs of the old indexes.
         self.tasks.clear();
@@ -221,6 +227,7 @@ impl LocalIndexes {
                         local.mark_unsaved();
                         local.has_scanned = false;
                     }
+                    // `FT.ALTER` or `FT.SYNUPDATE` without `SKIPINITIALSCAN` needs a new scan.
                     if known.attributes.len() < definition.scanned_attributes
                         || known.synonyms_version < definition.synonyms_version
                     {
@@ -421,7 +428,8 @@ impl Shard {
         self.search.indexes.iter().any(|local| local.build.is_some() && !local.is_loading())
     }
 
-    /// Continues building indexes for about `records` records. Returns the budget used.
+    /// Continues building indexes for about `records` records, unless the shard is still replaying
+    /// its log. Returns the budget used.
     pub(crate) fn build_indexes(&mut self, records: usize) -> usize {
         if self.replay.is_some() {
             return 0;

@@ -17,9 +17,10 @@ const TERMS_PER_SKIP: usize = 32;
 /// A view of an encoded term vector.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TermVector<'v> {
-    /// The number of tokens in the text, not counting stems.
+    /// The number of tokens in the text, not counting the stems that are indexed with them.
     pub(crate) token_count: u32,
-    /// The position of the last token. Gaps between array elements make it exceed the count.
+    /// The position of the last token. Gaps between the elements of a JSON array make it exceed the
+    /// count.
     pub(crate) last_position: u32,
     /// The frequency of the most frequent term.
     pub(crate) max_term_freq: u32,

@@ -1,8 +1,10 @@
-//! Indexes the texts of a document: tokenizes them into term vectors, and updates the posting lists
-//! of their old and new terms.
+//! Indexes the texts of a document: tokenizes them into *term vectors* (the terms of a text, with
+//! their positions), and updates the posting lists of their old and new terms.
 //!
 //! Invariants: the posting list of a term has exactly the documents that contain it in any text
-//! field, and each block's bound holds for the current lengths of its documents.
+//! field, and the upper bound for scores that each block of that list stores holds for the current
+//! lengths of its documents. That bound is computed from `len_bounds`, a lower bound for each
+//! document's length.
 
 use super::{
     DocumentIndex,
@@ -67,6 +69,7 @@ pub(super) fn analyze(
 ) -> Vec<u8> {
     let FieldType::Text { stems, phonetic, .. } = &attribute.kind else { return Vec::new() };
     let (mut found, mut position, mut token_count) = (Vec::with_capacity(64), 0_u32, 0);
+    // The elements of a JSON array arrive joined by `NUMBER_SEPARATOR`.
     for element in text.split(|char| definition.is_json && char == char::from(NUMBER_SEPARATOR)) {
         if element.is_empty() && attribute.indexes_empty {
             found.push((terms.intern(b""), position));
@@ -158,7 +161,7 @@ impl DocumentIndex {
     }
 
     /// Sets the length of a document. Returns whether it has fallen below its bound, so that all
-    /// its postings must be set again.
+    /// its postings must be set again. `is_partial`: some of its texts have not changed.
     fn set_len(&mut self, doc_id: u32, len: u32, is_partial: bool) -> bool {
         self.docs.set_token_count(doc_id, len);
         let len = u16::try_from(len).unwrap_or(u16::MAX);

@@ -43,7 +43,7 @@ pub(crate) struct KnnClause {
 }
 
 impl KnnClause {
-    /// Sets an option, such as `EF_RUNTIME`, or an attribute.
+    /// Sets an option, such as `EF_RUNTIME`, or a query attribute, such as `$yield_distance_as`.
     pub(crate) fn set_option(&mut self, option: &[u8], value: &[u8]) -> Result<(), QueryError> {
         let invalid =
             || QueryError::InvalidKnnOption { option: option.to_vec(), value: value.to_vec() };
@@ -198,7 +198,8 @@ impl QueryClause {
         }
     }
 
-    /// Sets an attribute of a clause, such as `$weight`.
+    /// Sets a query attribute of a clause, such as `$weight`. It is unrelated to those of the
+    /// schema.
     pub(crate) fn set_attribute(&mut self, name: &str, value: &[u8]) -> Result<(), QueryError> {
         let invalid =
             || QueryError::InvalidAttributeValue { name: name.to_owned(), value: value.to_vec() };

@@ -1,4 +1,8 @@
 //! The output of `FT.EXPLAIN`: the syntax tree of a query, in the format of Redis.
+//!
+//! An `attribute` is an indexed field, by its position in the schema, and a `scope` lists those
+//! that a term is restricted to. The attributes of a clause are something else: its options, such
+//! as `$weight`.
 
 use super::ast::{
     ClauseKind, ClauseNotation, FieldScope, QueryClause, SearchQuery, TermPattern, TermProximity,

@@ -25,7 +25,7 @@ pub(crate) enum FuzzyStep {
     Accepted,
     /// It is too far from the word, but the next term may not be.
     Rejected,
-    /// No term before the one that was written matches.
+    /// It does not match, nor does any later term before the text that `step` has put in `next`.
     SkipAhead,
     /// No later term matches.
     End,
@@ -45,6 +45,7 @@ impl FuzzyAutomaton {
         if word.chars().count() > *WORD_CHARS_MAX.get(edits_max)? {
             return None;
         }
+        // `false`: a transposition counts as two edits.
         let new = || LevenshteinAutomatonBuilder::new(edits_max as u8, false);
         let dfa = BUILDERS[edits_max].get_or_init(new).build_dfa(word);
         Some(Self { live_bytes: vec![None; dfa.num_states()], dfa, path: Vec::new() })

@@ -17,7 +17,11 @@
 //! | `scoring` | the scorers |
 //! | `pruning` | skips documents by upper bounds for their scores |
 //!
-//! `matches` and `score` define the results. The other two only save calls of them.
+//! `matches` and `score` define the results. `candidates` and `ScorePruner` only save calls of
+//! them.
+//!
+//! A *pattern* is a prefix, suffix, infix, wildcard or fuzzy term, and its *expansion* finds the
+//! terms that match it. A *scope* lists the text fields that a term is restricted to.
 
 mod alternatives;
 mod candidates;
@@ -93,6 +97,7 @@ struct MatchNode {
     has_shapes: bool,
 }
 
+/// A compiled clause. A leading `usize` is the position of a field in the schema.
 #[derive(Debug)]
 enum MatchKind {
     All,
@@ -137,7 +142,7 @@ struct TagSet {
     posting_count: u64,
 }
 
-/// Selects the postings of some text fields.
+/// Selects the postings of some text fields. A posting has a bit for each field with the term.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ScopeMask {
     pub(super) bits: u8,

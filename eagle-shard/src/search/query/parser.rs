@@ -9,7 +9,7 @@
 //!          | @a:[VECTOR_RANGE 0.2 $vector] | @a:[WITHIN $shape]
 //! ```
 //!
-//! `$name` stands for a parameter. `\` escapes the next character.
+//! `$name` stands for a parameter from `PARAMS`. `\` escapes the next character.
 //!
 //! It is an operator-precedence parser with an explicit stack, so deep nesting needs no recursion.
 //! Dialect 1 has other precedences than the later ones ([`PendingOperator::ends_before`]), and
@@ -20,6 +20,10 @@
 //! | `scanner` | characters, names, values and parameters |
 //! | `terms` | the operands that match texts |
 //! | `filters` | the operands that start with `@`, and `KNN` |
+//!
+//! The *dialect* is the syntax version that `DIALECT` selects. A *scope* lists the schema
+//! attributes (indexed fields) that terms are restricted to. The attributes of a clause are
+//! something else: its options in `=> {...}`.
 
 mod filters;
 mod scanner;

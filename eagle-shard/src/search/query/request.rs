@@ -1,6 +1,8 @@
 //! Parses an `FT.SEARCH` or `FT.AGGREGATE` request with all its options.
 //!
-//! The coordinator parses it, and so does each shard.
+//! The *coordinator*, which runs the search for the client, parses it. So do the shards of other
+//! nodes, and a shard whose *catalog* (index definitions and settings) differs. An *attribute* is
+//! an indexed field. *Snippets* are the results of `HIGHLIGHT` and `SUMMARIZE`.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -86,7 +88,8 @@ struct CommonOptions<'a> {
     timeout_ms: Option<u64>,
     language: Option<TextLanguage>,
     dialect: Option<u8>,
-    /// `None` means all kinds of variants.
+    /// `EXPANDER`. `None` means all kinds of variants of a term: stems, phonetic codes and
+    /// synonyms.
     expander: Option<TermExpander>,
 }
 

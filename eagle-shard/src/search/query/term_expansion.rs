@@ -5,6 +5,10 @@
 //! it. For all other patterns every term is tested. This runs in steps of bounded work. Invariant:
 //! after [`TermExpansion::catch_up`], all current matching terms are known, as far as the scan has
 //! come.
+//!
+//! Documents may change between two steps. The index's *change counts*, of terms and of documents,
+//! tell what has changed since. Stems and other derived terms sort before `FIRST_PLAIN_TERM`, and
+//! match no pattern.
 
 use std::sync::Arc;
 
@@ -45,7 +49,8 @@ pub(crate) struct ExpandedTerms {
     change_count: u64,
 }
 
-/// The inverted index that a pattern is expanded in: that of a tag attribute, or `None` for text.
+/// The inverted index that a pattern is expanded in: that of the tag field at this position in the
+/// schema, or `None` for text.
 pub(super) type TermSource = Option<usize>;
 
 /// A pattern, and where it is searched.

@@ -1,7 +1,11 @@
 //! The catalog: all index definitions of a node, with their aliases and the spellcheck
-//! dictionaries. It is an immutable value that all cores share, and each change creates a new one.
+//! dictionaries. It is an immutable value that all cores (the threads of the shards) share, and
+//! each change creates a new one.
 //!
 //! It is stored, and written to snapshots, as the commands that recreate it.
+//!
+//! An *attribute* is an indexed field. A *dry run* indexes sample documents with a definition,
+//! before it is stored.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -290,6 +294,7 @@ impl IndexCatalog {
     fn add_synonyms(&mut self, arguments: &mut ArgReader<'_>) -> Result<i64, SearchError> {
         let definition = self.definition_mut(arguments.value("an index")?)?;
         let group = arguments.value("a group")?;
+        // A reserved group name marks many synonyms in one command, as when a snapshot is loaded.
         if group == synonym_batch::BATCH_GROUP {
             while let Some(group) = arguments.next() {
                 let reindexes = arguments.value("a flag")? == synonym_batch::REINDEXES;

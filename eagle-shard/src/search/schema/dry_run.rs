@@ -28,6 +28,7 @@ pub(super) fn dry_run_definition(definition: &IndexDefinition) -> Result<(), Sea
     let stored = definition.reparse().ok_or(SchemaError::NotStorable)?;
     // The filter may reject the samples before any field index has seen them.
     let unfiltered = stored.unfiltered();
+    // The closures supply the fields of a document: first a sample for each, then none.
     for definition in [stored, unfiltered] {
         let mut index = DocumentIndex::new(Arc::new(definition));
         index.index_document(KEY, UnixMs(0), None, &|_, attribute| {

@@ -29,6 +29,8 @@ impl IndexCatalog {
     #[must_use]
     pub fn key_access(&self, indexes: IndexAccess, args: Args<'_>) -> IndexKeyAccess {
         let mut key_access = IndexKeyAccess::default();
+        // The positions of the arguments that name an index. `Dropped` is `FT.DROPINDEX`, whose
+        // `DD` deletes the documents, and `Created` is `FT.CREATE`.
         let positions = match indexes {
             IndexAccess::None => &[],
             IndexAccess::Named(positions) => positions,

@@ -1,5 +1,5 @@
-//! The settings of `FT.CONFIG`. They are part of the catalog, so they are stored and replicated.
-//! A node's `search-*` directives override them on that node.
+//! The settings of `FT.CONFIG`. They are part of the *catalog* (the node's index definitions), so
+//! they are stored and replicated. A node's `search-*` directives override them on that node.
 
 use std::collections::BTreeMap;
 

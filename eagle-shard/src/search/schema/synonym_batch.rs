@@ -1,9 +1,10 @@
 //! Combines many `FT.SYNUPDATE` commands into one, for loading a snapshot.
 //!
-//! Each command copies and stores the whole catalog, so one for each synonym would take quadratic
-//! time. A batch is an `FT.SYNUPDATE` for a reserved group, followed by three arguments for each
-//! synonym: its group, whether it applies to existing documents, and the word. Batches are never
-//! stored or propagated, because earlier releases would take them for words.
+//! Each command copies and stores the whole *catalog* (all index definitions of the node), so one
+//! for each synonym would take quadratic time. A batch is an `FT.SYNUPDATE` for a reserved group,
+//! followed by three arguments for each synonym: its group, whether it applies to existing
+//! documents, and the word. Batches are never stored or propagated, because earlier releases would
+//! take them for words.
 
 use eagle_resp::{Args, OwnedArgs};
 

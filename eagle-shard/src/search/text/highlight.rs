@@ -100,8 +100,8 @@ impl SnippetOptions {
         summarized.chain(highlighted).flatten()
     }
 
-    /// Highlights and summarizes the value of a `TEXT` attribute that is returned under `name`.
-    /// `None` if it stays as it is.
+    /// Highlights and summarizes the value of a `TEXT` attribute (an indexed field) that is
+    /// returned under `name`. `None` if it stays as it is.
     pub(crate) fn render(
         &self,
         attribute: &FieldSchema,

@@ -2,6 +2,10 @@
 //!
 //! The tokens are tested against the query, so the index needs no offsets. As in Redis, a term is
 //! marked in every text of the document, whichever field it was searched in.
+//!
+//! A *pattern* is a prefix, suffix, infix, wildcard or fuzzy term. Stems, phonetic codes and
+//! synonym groups are index terms too, marked by a prefix byte. An *attribute* is an indexed field,
+//! and a `scope` lists those that a term is restricted to.
 
 use std::sync::Arc;
 
@@ -16,7 +20,8 @@ use crate::search::{
     schema::{FieldSchema, FieldType, IndexDefinition},
 };
 
-/// The maximum number of patterns in a query with snippets. Each is tested against every token.
+/// The maximum number of patterns in a query with `HIGHLIGHT` or `SUMMARIZE`. Each is tested
+/// against every token.
 pub(crate) const PATTERNS_MAX: usize = 256;
 
 /// The terms and patterns of a query that a document can contain.

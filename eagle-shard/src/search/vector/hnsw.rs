@@ -12,6 +12,10 @@
 //! A deleted node stays as a *waypoint*, which searches traverse but do not return, until the links
 //! around it are repaired ([`GraphRepair`]). Invariant: every link leads to a node that still has
 //! its vector.
+//!
+//! A *node* is one vector, and `VectorIndex` stores the nodes and their links. A node is *live* if
+//! it stands for any document. A *duplicate* is a node that is almost equal to a linked one: it
+//! gets no links, and is found through that node.
 
 use std::{
     cmp::{Ordering, Reverse},
@@ -282,6 +286,8 @@ impl NodeInsertion {
                     if take(&mut self.may_be_duplicate) && vectors.try_add_duplicate(node, &found) {
                         return None;
                     }
+                    // `links_max(1)` is `M`, the limit of layer 1. A new node gets no more links in
+                    // any layer.
                     let selection = NeighborSelection::new(found, vectors.links_max(1));
                     self.stage = LinkStage::Select(layer, selection);
                 }

@@ -1,4 +1,5 @@
-//! The vector index of one field: vectors by doc ID and, for `HNSW`, their graph.
+//! The vector index of one field: vectors by doc ID (a document's number in its index) and, for
+//! `HNSW`, their graph.
 //!
 //! ```text
 //!  HSET ─▶ pending ─▶ linked ─▶ deleted ─▶ free          ─▶ in the background, in small steps
@@ -88,6 +89,7 @@ struct Duplicates {
 pub(crate) struct VectorIndex {
     params: VectorParams,
     nodes: Vec<Vec<VectorNode>>,
+    /// The vectors at one byte per dimension (*codes*), for approximate distances in the graph.
     quantized: Option<QuantizedVectors>,
     free: Vec<u32>,
     /// The first node of each document.
@@ -108,6 +110,7 @@ pub(crate) struct VectorIndex {
     /// Nodes that were deleted since the last repair started.
     deleted: Vec<u32>,
     insertion: Option<NodeInsertion>,
+    /// A *repair* is a pass over all nodes that replaces their links to deleted nodes.
     repair: Option<GraphRepair>,
     /// The number of nodes to repair before the next insertion.
     repair_quota: usize,

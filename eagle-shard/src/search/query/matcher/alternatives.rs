@@ -1,5 +1,6 @@
-//! The alternatives of a union. A long union has an index from terms and tags to the alternatives
-//! that need them, so a document is tested in time proportional to its own length.
+//! The alternatives of a union in a search query: `a | b | c`. A long union has an index from terms
+//! and tags to the alternatives that need them, so a document is tested in time proportional to its
+//! own length.
 
 use std::slice;
 
@@ -15,7 +16,7 @@ const UNINDEXED_MAX: usize = 8;
 /// The cost of looking up the terms of a document, in work units (comparisons of numbers).
 const LOOKUP_WORK: usize = 200;
 
-/// A term or a tag.
+/// A term or a tag: `None` for a text term or else the position of the tag field, and its ID.
 type TermKey = (TermSource, u32);
 
 /// The clauses of a union.
@@ -59,6 +60,7 @@ fn required_keys(node: &MatchNode) -> Option<Vec<TermKey>> {
         MatchKind::Phrase(parts) => parts.iter().min_by_key(|set| set.posting_count).map(of_terms),
         MatchKind::Tags(at, tags) => Some(tags.ids.iter().map(|tag| (Some(*at), *tag)).collect()),
         MatchKind::And(nodes, _) => {
+            // `estimate` is an upper bound for the number of matches.
             let mut rarest_first: Vec<&MatchNode> = nodes.iter().collect();
             rarest_first.sort_by_key(|node| node.estimate);
             rarest_first.into_iter().find_map(required_keys)

@@ -3,6 +3,11 @@
 //! Terms, tags and numeric ranges give exactly their matches, so a query of these is counted
 //! without testing a document. Positions, distances and shapes give a superset. So do clauses for
 //! which the budget does not suffice, because this step cannot be interrupted.
+//!
+//! A *doc ID* is a document's number in its index. A `MatchNode` is a compiled clause: `estimate`
+//! bounds its number of matches, `cost` is that of testing one document, and `at` is the position
+//! of its field in the schema. A numeric field has its values both in a sorted *tree* and in a
+//! *column* by doc ID.
 
 use super::{MatchKind, MatchNode, QueryMatcher, TermSet};
 use crate::search::index::{
@@ -187,6 +192,7 @@ impl SetEvaluator<'_> {
                 let Some(inverted) = self.index.tag_index(*at) else { return true };
                 let lists = tags.literal_ids.iter().map(|tag| inverted.postings(*tag));
                 lists.for_each(|list| list.add_to(set, ALL_FIELDS));
+                // The documents of tag patterns, such as `sea*`, were collected earlier.
                 tags.expanded.iter().for_each(|documents| set.insert_all(documents));
                 true
             }
@@ -194,6 +200,8 @@ impl SetEvaluator<'_> {
         }
     }
 
+    /// Adds the documents with any of the terms. Returns whether they all match. They may not if
+    /// the terms are restricted to fields that share their bit in postings with other fields.
     fn add_terms(&self, terms: &TermSet, set: &mut DocSetBuilder) -> bool {
         match &terms.documents {
             Some(documents) => set.insert_all(documents),

@@ -1,5 +1,9 @@
 //! Compiles a query for one index: resolves its terms and tags to IDs, and estimates the cost and
 //! the number of matches of each clause.
+//!
+//! A *pattern* is a prefix, suffix, infix, wildcard or fuzzy term. `expansion` has the terms that
+//! match each one. An *attribute* is an indexed field, identified by its position in the schema. A
+//! *scope* lists those that a term is restricted to, and its *mask* selects their postings.
 
 use std::sync::Arc;
 
@@ -142,7 +146,9 @@ impl QueryCompiler<'_> {
     /// The terms that match a pattern.
     fn expanded(&self, pattern: &TermPattern, scope: &FieldScope) -> TermSet {
         let mut set = self.term_set(&[], scope);
+        // `None` selects text terms, not the tags of an attribute.
         let Some(terms) = self.expansion.terms(None, set.mask.bits, pattern) else { return set };
+        // The IDF of a term that is in one of two documents.
         let common_idf = self.skips_term_weights.then(|| self.scorer.idf(2.0, 1.0));
         let with_idf = |term_id: &u32| match common_idf {
             Some(idf) => (*term_id, idf),

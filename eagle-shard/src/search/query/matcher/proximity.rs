@@ -2,6 +2,11 @@
 //!
 //! If all terms are restricted to the same fields, they must be close within one of these.
 //! Otherwise the texts of a document are treated as concatenated.
+//!
+//! A `MatchNode` is a compiled clause. A `TermSet` is the terms of which any may occur, such as a
+//! word and its stem, and its `scope` is the fields that they are restricted to. A `TermVector` has
+//! the terms of one text with their positions. An *attribute* is an indexed field, identified by
+//! its position in the schema.
 
 use smallvec::SmallVec;
 

@@ -12,6 +12,10 @@
 //! A heap of the terms' next documents gives those that occur in a window, so a long union takes
 //! time in proportion to its postings. Bounds only decide what is skipped: all scores come from
 //! [`DocScorer`].
+//!
+//! A *block* is up to 128 postings of a term, with an `ImpactBound`: their highest frequency and
+//! their least document length per occurrence. `FREQ_SATURATED` stands for any frequency from 255
+//! on. A document's *own score* comes from `SCORE_FIELD`, and multiplies the sum.
 
 use std::{
     cmp::Reverse,
@@ -180,6 +184,7 @@ impl LinearBound {
                     self.base > base && !matches!(node.kind, MatchKind::And(..));
             }
             MatchKind::All => self.base += weight,
+            // Some scorers add a constant for each numeric, tag or other filter that matches.
             _ if scorer.counts_filters() => self.base += weight,
             _ => {}
         }

@@ -1,5 +1,9 @@
 //! The score of a matching document. The scorers are those of RediSearch: `BM25STD`, `TFIDF` and
 //! their variants.
+//!
+//! A `MatchNode` is a compiled clause. A `TermSet` is the term IDs of which any may occur, each
+//! with its IDF, and its `scope` is the fields that they are restricted to. A document's *own
+//! score* comes from `SCORE_FIELD`.
 
 use std::cell::Cell;
 
@@ -178,6 +182,7 @@ impl<'m> DocScorer<'m> {
             MatchKind::Terms(terms) => self.terms_score(terms),
             MatchKind::Phrase(parts) => parts.iter().map(|terms| self.terms_score(terms)).sum(),
             MatchKind::And(nodes, _) => nodes.iter().map(|node| self.node_score(node)).sum(),
+            // An indexed union selects its `possible` alternatives by the document's terms.
             MatchKind::Or(alternatives) => {
                 self.has_read_document
                     .set(self.has_read_document.get() || alternatives.is_indexed());

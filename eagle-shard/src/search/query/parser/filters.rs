@@ -1,5 +1,9 @@
 //! The parts of a query that name a field: scopes, tags, numeric and geographic ranges, shapes,
 //! vector ranges and `KNN`.
+//!
+//! An *attribute* is an indexed field, identified by its position in the schema. A *scope*
+//! (`@a|b:`) restricts the following terms to some text fields. The *dialect* is the syntax version
+//! that `DIALECT` selects.
 
 use std::sync::Arc;
 
@@ -343,6 +347,7 @@ impl<'a> QueryParser<'a> {
             let option = self.value(b"]")?;
             knn.set_option(&option, &self.value(b"]")?)?;
         }
+        // Here `attributes` parses the options in `{$name: value; ...}`.
         if self.accept("=>") {
             self.attributes(|name, value| match name {
                 "weight" => filter.set_attribute(name, value),

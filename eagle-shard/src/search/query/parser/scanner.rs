@@ -1,6 +1,10 @@
 //! The lexical level of the query parser: characters, words, values and parameters.
 //!
 //! Words are split and case-folded by the rules of the tokenizer, so that a text finds itself.
+//!
+//! A *parameter* is a `$name` whose value is in `PARAMS`. The *dialect* is the syntax version that
+//! `DIALECT` selects. A query that names none and fails in dialect 1 may be parsed again in dialect
+//! 2.
 
 use super::{QueryParser, TokenKind};
 use crate::search::{

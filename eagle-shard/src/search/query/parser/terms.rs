@@ -1,4 +1,8 @@
 //! The operands of a query that match texts: words, phrases, affixes, wildcards and fuzzy terms.
+//!
+//! An *affix* is a prefix, suffix or infix. The *scope* lists the *attributes* (indexed fields)
+//! that terms are restricted to. The *dialect* is the syntax version that `DIALECT` selects. A
+//! `Subtree` is a parsed clause, or empty for a stop word.
 
 use super::{
     QueryParser, Subtree, TokenKind,
@@ -77,6 +81,7 @@ impl<'a> QueryParser<'a> {
                 break;
             }
             self.count_terms(1)?;
+            // With a proximity (`SLOP`, `INORDER`), `joined` makes an intersection.
             words = words.joined(self.word(next), Some(self.ctx.proximity));
             count += 1;
         }
@@ -95,6 +100,7 @@ impl<'a> QueryParser<'a> {
         Subtree::new(Some(QueryClause::any_of(clauses.collect())))
     }
 
+    /// A `Term` also matches by its stem, phonetic code and synonyms. `VERBATIM` prevents that.
     fn word_clause(&self, word: String) -> QueryClause {
         self.pattern_clause(match self.ctx.is_verbatim {
             true => TermPattern::Exact(word.into_bytes()),

@@ -1,7 +1,12 @@
-//! Saves and loads a vector index: its nodes in order, each with its vector, code and links.
+//! Saves and loads a vector index: its nodes in order, each with its vector, its *code* (the
+//! quantized vector, relative to a common origin) and its HNSW links. It is saved in *chunks*,
+//! between which documents may change. `changed` has the IDs of those documents.
 //!
 //! Invariant: the graph is not maintained during a save. So no link changes, and a node changes
 //! only with its document, which loading then removes as a write would.
+//!
+//! A *node* is one vector of a document. It is *pending* until it is inserted into the graph. A
+//! *duplicate* has no links, and is found through an almost equal node, its *representative*.
 
 use roaring::RoaringBitmap;
 
@@ -75,7 +80,8 @@ impl Persistent for VectorIndex {
                 continue;
             }
             self.delete_if_unused(node);
-            // An interrupted repair may have isolated it.
+            // An interrupted removal of links to deleted nodes may have isolated it. `relink` makes
+            // it pending again.
             let is_isolated = self.links(node, 0).is_empty() && self.entry_point != Some(node);
             if is_isolated && self.is_live(node) {
                 self.relink(node);

@@ -1,5 +1,9 @@
 //! The search of an HNSW graph, in slices. It narrows a query's candidates down to the documents
 //! near the target. The caller ranks those by their exact distances.
+//!
+//! A *node* is one vector of a document. It is *pending* until it is *linked*: inserted into the
+//! graph. Almost equal vectors share one linked node, as its *duplicates*. `ef` is the number of
+//! nearest nodes that a search keeps. Work is counted in *work units* (comparisons of numbers).
 
 use std::cell::{Cell, RefCell};
 
@@ -61,6 +65,7 @@ pub(crate) struct HnswSearch {
     /// Nodes with so many duplicates that the filter was not tried on all. They do not count
     /// towards `ef`.
     undecided: Vec<u32>,
+    /// That of the index at the start. It changes when nodes are freed, and the search restarts.
     generation: u64,
     /// The number of distances computed so far.
     compared: usize,
@@ -89,6 +94,7 @@ impl VectorIndex {
         candidates: &RoaringBitmap,
     ) -> Option<HnswSearch> {
         let entry = self.entry_point?;
+        // `hnsw[2]` is the field's `EF_RUNTIME`.
         let ef_runtime = target.ef.unwrap_or(self.params.hnsw[2] as usize);
         // Quantization may misorder the last of the nearest, so a few more are compared exactly.
         let more = if self.quantized.is_some() { 2 + target.count / 4 } else { 0 };
@@ -96,7 +102,8 @@ impl VectorIndex {
         let pending = candidates & &self.pending_docs;
         let linked = (candidates.len() - pending.len()) as usize;
         let all = self.doc_count.max(1);
-        // A search visits several nodes per result, and more if the filter is selective.
+        // A search visits about `M` (`links_max(1)`) nodes per result, and more if the filter is
+        // selective.
         let expected = ef.saturating_mul(self.links_max(1)).saturating_mul(all / linked.max(1));
         let vectors = linked.saturating_mul((self.vector_count / all).max(1));
         if vectors <= expected.max(GRAPH_VECTORS_MIN as usize) {
