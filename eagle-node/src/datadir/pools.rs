@@ -7,6 +7,7 @@
 //!   DIR/shard-00.checkpoint   a snapshot of its index, so the next start need not replay earlier
 //!                        records; with the suffix '.new', an unfinished one
 //!   DIR/shard-00.stage   commits that are not yet in the pool; a start writes them first
+//!   DIR/shard-00.search  its saved search indexes
 //!   DIR/eagle.functions  function libraries
 //!   DIR/eagle.search     search index definitions
 //!   DIR/eagle.place      after a clean shutdown, the replication ID, offset and backlog

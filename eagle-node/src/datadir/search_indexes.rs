@@ -1,5 +1,5 @@
-//! `shard-NN.search`: the saved search indexes of a shard, next to its pool. Like a checkpoint it
-//! only shortens a start, so no failure here is fatal.
+//! `shard-NN.search`: the saved search indexes of a shard, next to its *pool* (its log file). Like
+//! a *checkpoint* (a saved key index) it only shortens a start, so no failure here is fatal.
 
 use std::{
     fs::{self, File},
@@ -40,13 +40,15 @@ pub(crate) fn bytes_to_save_again(directory: &Path) -> u64 {
 }
 
 /// Starts to load the saved indexes of a shard that has not replayed its log yet. A file that is of
-/// no use is removed.
+/// no use is removed. `core` is the shard's number, and `accept_damage` lets the replay accept a
+/// damaged log.
 pub(crate) fn restore(shard: &mut Shard, core: u16, accept_damage: bool) {
     let Some(pool) = shard.pool_file().map(|pool| pool.path().to_owned()) else { return };
     let _ = fs::remove_file(unfinished_index_path(&pool));
     let path = index_path(&pool);
     let Ok(file) = File::open(&path) else { return };
     let Some(loader) = shard.restore_indexes(file) else {
+        // It is `Some` if the shard has any index.
         if shard.unsaved_indexes().is_some() {
             tracing::info!(
                 "{} is damaged, or of other indexes or another release. The indexes are built again",
@@ -86,6 +88,8 @@ pub(crate) fn save_at_shutdown(shard: &mut Shard, timeout_s: u32) {
         let _ = fs::remove_file(path);
         return;
     };
+    // `work_us` estimates the indexing that a restart would repeat. A transaction is *unstable*
+    // while a crash could still roll it back.
     let is_due = unsaved.work_us > 0 || unsaved.bytes <= ALWAYS_SAVED_BYTES;
     if !is_due || shard.has_unstable_transactions() || !shard.start_index_save() {
         return;

@@ -182,6 +182,7 @@ impl Shard {
             return vec![b'.'];
         }
         if request.needs_built_indexes() && self.is_building_indexes() {
+            // `true`: it may wait briefly for the thread that loads saved indexes.
             self.search.receive_loaded_indexes(true);
             self.build_indexes(BUILD_STEP_BUDGET);
             return vec![b'.'];

@@ -121,12 +121,12 @@ impl LocalIndex {
         }
     }
 
-    /// Records that the saved index is of no use.
+    /// Records that the index's copy in the file is of no use.
     pub(crate) fn mark_unsaved(&mut self) {
         self.unsaved_docs = u64::from(u32::MAX);
     }
 
-    /// Whether it is empty until the loader delivers it.
+    /// Whether it is empty until the thread that loads the saved indexes delivers it.
     fn is_loading(&self) -> bool {
         self.restore.as_ref().is_some_and(|restore| !restore.is_loaded)
     }
@@ -152,7 +152,9 @@ pub(crate) struct LocalIndexes {
     pub(crate) indexes: Vec<LocalIndex>,
     /// Dropped indexes whose memory is not freed yet.
     pub(crate) dropped: Vec<DocumentIndex>,
+    /// A file with saved indexes, until the definitions are known and its loading can start.
     pub(crate) saved_file: Option<SavedFile>,
+    /// The thread that loads that file.
     pub(crate) loader: Option<LoaderHandle>,
     pub(crate) save: Option<Box<IndexSave>>,
     /// A file with indexes was loaded or written.

@@ -17,13 +17,13 @@ pub struct IndexSummary {
     pub bytes: u64,
     /// How often a document was left out because of an invalid field.
     pub failures: u64,
-    /// The vectors that are not in a graph yet.
+    /// The vectors that are not in an HNSW graph yet.
     pub pending_vectors: u64,
     /// Whether it is being loaded or built.
     pub is_building: bool,
     /// The keys of the database.
     pub keys: u64,
-    /// Those of them that its build has passed.
+    /// Those of them that its *build*, the scan that indexes existing keys, has passed.
     pub scanned_keys: u64,
 }
 

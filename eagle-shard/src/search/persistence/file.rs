@@ -5,8 +5,9 @@
 //!  block:  ├ length 4 ┼ tag 4 ┼ checksum 8 ┼ payload ┤
 //! ```
 //!
-//! A chunk's tag is the position of its index in the header. Its checksum is seeded with the
-//! header's and with its own offset, so it is valid only in its place.
+//! A *chunk* is a piece of one index, of bounded size. Its tag is the position of its index in the
+//! header. Its checksum is seeded with the header's and with its own offset, so it is valid only in
+//! its place.
 
 use std::io::{BufReader, Read, Seek, SeekFrom};
 
@@ -29,8 +30,9 @@ const READ_BUFFER_BYTES: usize = 128 << 10;
 /// What is known when a save starts.
 #[derive(Debug)]
 pub(super) struct FileHeader {
+    /// The ID of the shard's *pool*, its log file.
     pub(super) pool_id: u64,
-    /// The indexes reflect all records before it.
+    /// A point in the shard's log. The indexes reflect all records before it.
     pub(super) mark: LogMark,
     /// The [`fingerprint`] of each index.
     pub(super) fingerprints: Vec<u64>,
@@ -41,7 +43,8 @@ pub(super) struct FileHeader {
 pub(super) struct IndexFooter {
     /// The documents that changed meanwhile.
     pub(super) changed: RoaringBitmap,
-    /// It may differ from the keys in ways that the log does not show.
+    /// It may differ from the keys in ways that the log does not show, so a restart must compare
+    /// all its documents with the keys.
     pub(super) needs_comparison: bool,
 }
 

@@ -15,6 +15,9 @@
 //!
 //! Invariant: the file is only a cache. Whether it is missing, damaged, outdated or of another
 //! pool, the indexes end up equal to the keys.
+//!
+//! A *mark* is a point in the shard's log, and the *tail* is the records after it. A *chunk* is a
+//! piece of an index of bounded size. A *pool* is a shard's log file.
 
 pub(super) mod codec;
 pub(super) mod file;

@@ -1,12 +1,17 @@
 //! Restores the search indexes of a shard at a start.
 //!
 //! Another thread loads the file, so the shard serves other commands meanwhile. Searches wait, as
-//! for any build. A loaded index then catches up, in slices:
+//! for any *build* (the scan that indexes existing keys). A loaded index then catches up, in
+//! slices:
 //!
 //! 1. The keys that were written after the file's mark are indexed again.
 //! 2. If keys were removed without a record of their names, each document's key is looked up.
 //! 3. If the log no longer has all records after the mark, all keys are scanned. Fields with an
 //!    unchanged hash are not indexed again, so even then no vector is linked again.
+//!
+//! The *mark* is the point in the shard's log at which the save began, and the *tail* is the
+//! records after it. A *fingerprint* is a hash of an index definition. To *link* a vector is to
+//! insert it into its HNSW graph. Budgets count *records*: the time to process one log record.
 
 use std::{
     collections::HashSet,
@@ -179,7 +184,7 @@ impl Shard {
         let (header, footers) =
             contents.filter(|(header, _)| header.pool_id == self.config.pool_id)?;
         let ((sender, loaded), (wanted, definitions)) = (mpsc::channel(), mpsc::channel());
-        // A log that is not recoverable overwrites its records.
+        // A memory-only log overwrites its records, so its tail does not show all changes.
         let compares = |footer: &IndexFooter| footer.needs_comparison || self.config.is_memory_only;
         self.search.saved_file = Some(SavedFile {
             indexes: header.fingerprints.into_iter().zip(footers.iter().map(compares)).collect(),
@@ -194,6 +199,7 @@ impl Shard {
     /// Lets the loader start, unless this is a cluster node that has no definitions yet.
     pub(crate) fn attach_saved_indexes(&mut self) {
         let search = &mut self.search;
+        // Only cluster nodes keep their definitions on a flush.
         let waits = search.keeps_definitions_on_flush && search.indexes.is_empty();
         let Some(file) = search.saved_file.take_if(|_| !waits) else { return };
         let mut definitions = vec![None; file.indexes.len()];
@@ -215,6 +221,7 @@ impl Shard {
         let _ = file.definitions.send(definitions);
         (search.loader, search.has_file) = (Some(file.loader), true);
         if self.replay.is_none() {
+            // `false`: the replay ended earlier, so the log may have grown since.
             self.read_tail_for_indexes(false);
         }
     }
@@ -249,6 +256,8 @@ impl Shard {
                     (found.record, found.record.kind() == RecordKind::Tombstone);
                 records = Some(records + 1).filter(|records| *records <= TAIL_RECORDS_MAX)?;
                 let is_indexed = record.db() == database.stored_db;
+                // A shared tombstone removes several keys without naming them. The tag of any other
+                // tombstone is the kind of the record that it deletes.
                 if is_tombstone && record.tag() == SHARED_TAG {
                     let restores = search.restores().filter(|_| is_indexed);
                     restores.for_each(|(_, restore)| restore.next_lookup = Some(0));
@@ -259,10 +268,12 @@ impl Shard {
                 } else {
                     record.kind()
                 } {
+                    // These have a key: a string, a small collection, or a large value's *head*.
                     RecordKind::String | RecordKind::Packed | RecordKind::Head if is_indexed => {
                         search.add_restored_key(record.key());
                         known_values.extend(record.id().filter(|_| !is_tombstone));
                     }
+                    // These are parts of a value or changes to it, matched here by the value's ID.
                     RecordKind::Element
                     | RecordKind::Patch
                     | RecordKind::Chunk

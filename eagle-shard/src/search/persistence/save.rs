@@ -1,8 +1,13 @@
 //! Writes the search indexes of a shard in slices of background work, one index after the other.
 //!
-//! Documents may change meanwhile, but definitions may not: a change of the catalog, a flush and a
+//! Documents may change meanwhile, but definitions may not: a change of a definition, a flush and a
 //! swap abort the save. The file is valid once the log is durable up to the position at which it
 //! was complete, because it may reflect any write up to there.
+//!
+//! A *chunk* is a piece of an index of bounded size. Budgets count *records*: the time to process
+//! one log record. To *link* a vector is to insert it into its HNSW graph. A *build* is the scan
+//! that indexes existing keys. The file's header has a *mark*, the point in the log at which the
+//! save began, and a *fingerprint* (hash) of each definition.
 
 use eagle_pmem::LogPosition;
 
@@ -124,7 +129,8 @@ impl Shard {
     }
 
     /// Starts a save, which background work continues. Returns false if there is no index, or if an
-    /// operation is half done.
+    /// operation is half done: the log's replay, the loading of saved indexes, or a write in
+    /// several parts.
     pub fn start_index_save(&mut self) -> bool {
         self.index_dirty_keys();
         let (search, pool_id) = (&mut self.search, self.config.pool_id);
