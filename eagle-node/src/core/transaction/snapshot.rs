@@ -73,8 +73,13 @@ pub enum AfterSnapshot {
     NoAction,
     /// Reply to the client.
     Reply,
-    /// Shut the node down in this mode. With `is_forced`, also if the snapshot fails.
-    ShutDown { mode: ShutdownMode, is_forced: bool },
+    /// Shut the node down.
+    ShutDown {
+        /// Whether the shutdown waits for replicas.
+        mode: ShutdownMode,
+        /// The node also exits if the snapshot fails.
+        is_forced: bool,
+    },
 }
 
 /// A snapshot that a command takes.

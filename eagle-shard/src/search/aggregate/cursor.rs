@@ -46,7 +46,8 @@ impl AggregateCursor {
         wire.byte(u8::from(count < self.rows.len())).number(count as u64);
         let start = wire.0.len();
         self.rows.drain(..count).for_each(|row| wire.0.extend_from_slice(&row));
-        self.memory.resize(self.memory.bytes() - (wire.0.len() - start));
+        let freed = wire.0.len() - start + count * ROW_OVERHEAD_BYTES;
+        self.memory.resize(self.memory.bytes() - freed);
         wire.byte(u8::from(self.timed_out));
     }
 

@@ -5,7 +5,7 @@
 
 use std::borrow::Cow;
 
-use super::field_index::NUMBER_SEPARATOR;
+use super::field_index::VALUE_SEPARATOR;
 use crate::{
     keyspace::FoundKey,
     search::{
@@ -110,7 +110,7 @@ impl DocumentSource<'_> {
     }
 
     /// The value of a field for indexing, encoded as it would be in a hash. Several values are
-    /// joined by [`NUMBER_SEPARATOR`] (a NUL byte, also used for texts) or the separator of tags,
+    /// joined by [`VALUE_SEPARATOR`] (a NUL byte, also used for texts) or the separator of tags,
     /// and vectors are concatenated.
     pub(crate) fn indexed_value(
         &self,
@@ -142,7 +142,7 @@ impl DocumentSource<'_> {
         }
         let separator = match kind {
             Some(FieldType::Tag { separator, .. }) => *separator,
-            Some(_) => NUMBER_SEPARATOR,
+            Some(_) => VALUE_SEPARATOR,
             None => b',',
         };
         let texts: Vec<Vec<u8>> = nodes.into_iter().map(text_of).collect();

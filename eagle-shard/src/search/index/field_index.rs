@@ -34,7 +34,7 @@ use crate::search::{
 };
 
 /// Separates the values of a multi-valued numeric, text or geo field of a JSON document.
-pub(crate) const NUMBER_SEPARATOR: u8 = 0;
+pub(crate) const VALUE_SEPARATOR: u8 = 0;
 /// The value of a field of a JSON document that has the wrong type.
 const WRONG_JSON_TYPE: &[u8] = &[0xff];
 
@@ -89,7 +89,7 @@ fn shape_bytes(shape: Option<&GeoShape>) -> usize {
 impl ParsedField {
     /// Parses the value of a field. `None` if it is invalid for the field's type.
     pub(crate) fn parse(attribute: &FieldSchema, value: &[u8], is_json: bool) -> Option<Self> {
-        let elements = value.split(|byte| is_json && *byte == NUMBER_SEPARATOR);
+        let elements = value.split(|byte| is_json && *byte == VALUE_SEPARATOR);
         match &attribute.kind {
             FieldType::Vector(params) => params.decode_all(value).map(Self::Vector),
             _ if is_json && value == WRONG_JSON_TYPE => None,
@@ -107,8 +107,7 @@ impl ParsedField {
                 Some(Self::Tags(if attribute.is_indexed { tags.collect() } else { Vec::new() }))
             }
             FieldType::Numeric => {
-                let numbers = value.split(|byte| *byte == NUMBER_SEPARATOR);
-                let numbers = numbers.map(|number| parse_f64(number.trim_ascii()));
+                let numbers = elements.map(|number| parse_f64(number.trim_ascii()));
                 numbers.collect::<Option<_>>().map(Self::Numeric)
             }
             FieldType::Geo => {

@@ -53,7 +53,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use self::{
     doc_table::DocTable,
-    field_index::{FieldIndex, FieldValues, NUMBER_SEPARATOR, ParsedField},
+    field_index::{FieldIndex, FieldValues, ParsedField, VALUE_SEPARATOR},
     inverted_index::{ActiveSearches, InvertedIndex},
     text_indexing::{TextField, analyze, text_fields},
 };
@@ -210,7 +210,7 @@ impl DocumentIndex {
         let (definition, mut texts) = (&*self.definition, Vec::new());
         for FieldChange { at, hash, value, parsed } in changes {
             let attribute = &definition.attributes[at];
-            let is_separator = |byte: &u8| definition.is_json && *byte == NUMBER_SEPARATOR;
+            let is_separator = |byte: &u8| definition.is_json && *byte == VALUE_SEPARATOR;
             let first_value = value.as_deref().and_then(|value| value.split(is_separator).next());
             self.fields[at].set_metadata(attribute, doc_id, hash, first_value.unwrap_or_default());
             match parsed {

@@ -8,7 +8,7 @@
 
 use super::{
     DocumentIndex,
-    field_index::NUMBER_SEPARATOR,
+    field_index::VALUE_SEPARATOR,
     inverted_index::InvertedIndex,
     posting_block::{FREQ_SATURATED, Posting},
     term_vector::TermVector,
@@ -69,8 +69,8 @@ pub(super) fn analyze(
 ) -> Vec<u8> {
     let FieldType::Text { stems, phonetic, .. } = &attribute.kind else { return Vec::new() };
     let (mut found, mut position, mut token_count) = (Vec::with_capacity(64), 0_u32, 0);
-    // The elements of a JSON array arrive joined by `NUMBER_SEPARATOR`.
-    for element in text.split(|char| definition.is_json && char == char::from(NUMBER_SEPARATOR)) {
+    // The elements of a JSON array arrive joined by `VALUE_SEPARATOR`.
+    for element in text.split(|char| definition.is_json && char == char::from(VALUE_SEPARATOR)) {
         if element.is_empty() && attribute.indexes_empty {
             found.push((terms.intern(b""), position));
         }
