@@ -153,7 +153,7 @@ struct CoreLoop {
     /// This turn's messages that this thread will serve itself, on borrowed cores.
     inline_messages: Vec<(CoreId, Box<PeerMessage>)>,
     /// It borrowed a core in the last turn, so responses are waiting.
-    has_borrowed_core: bool,
+    has_responses_from_borrowed_core: bool,
     request_shutdown: Box<dyn Fn(ShutdownMode)>,
     on_loaded: Box<dyn Fn()>,
     /// The core is not serving yet.
@@ -226,7 +226,7 @@ impl CoreLoop {
             mesh: parts.mesh,
             lender: parts.lender,
             inline_messages: Vec::new(),
-            has_borrowed_core: false,
+            has_responses_from_borrowed_core: false,
             request_shutdown: parts.request_shutdown,
             on_loaded: parts.on_loaded,
             is_recovering,
@@ -514,7 +514,7 @@ impl CoreLoop {
             }
         }
         // Responses that this thread produced itself are no sign that more work is coming.
-        self.has_new_work |= any && !self.has_borrowed_core;
+        self.has_new_work |= any && !self.has_responses_from_borrowed_core;
         any
     }
 
@@ -630,7 +630,7 @@ impl CoreLoop {
     /// Posts messages. Cheap ones for sleeping cores are served on this thread, while the other
     /// cores work.
     fn post_messages(&mut self, now: TurnTime) {
-        (self.is_peer_queue_full, self.has_borrowed_core) = (false, false);
+        (self.is_peer_queue_full, self.has_responses_from_borrowed_core) = (false, false);
         if self.actions.messages.is_empty() {
             return;
         }
@@ -646,7 +646,7 @@ impl CoreLoop {
         self.mesh.wake_receivers();
         for (to, message) in inline_messages.drain(..) {
             match self.lender.borrow_and_serve(to, message, &mut self.mesh, &self.handles) {
-                Ok(()) => self.has_borrowed_core = true,
+                Ok(()) => self.has_responses_from_borrowed_core = true,
                 Err(message) => self.post_to(to, message),
             }
         }

@@ -4,7 +4,8 @@
 //! A *group* is a primary with its replicas. Its *epoch* is Redis Cluster's config epoch, and
 //! `self.slots` maps each slot to the number of its group. A *key migration* moves a slot key by
 //! key (`CLUSTER SETSLOT`). Other migrations are atomic: they run in *attempts*, and may leave
-//! *leftover* keys on a node that does not own them.
+//! *leftover* keys on a node that does not own them. The *definitions* are the commands that create
+//! the search indexes of all nodes.
 
 use super::{
     GroupId, KeyMigration, NodeId, RECENT_RESULTS_MAX, ReplicaGroup, SlotNumber, SlotSet, Topology,

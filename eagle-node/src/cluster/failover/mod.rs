@@ -1,5 +1,8 @@
 //! Failover: elections, leases (a primary's time-limited right to serve), the orderly handover, and
 //! the checks that keep a node with stale data from becoming primary.
+//!
+//! `pool_check` verifies that the *pools* (the shards' log files) are current. A node's
+//! *incarnation* identifies its data, and changes when it may have lost writes.
 
 mod boot_file;
 pub(super) mod election;

@@ -75,7 +75,7 @@ impl CoreLoop {
             return self.acquire_cores(wanted);
         }
         let work_left = self.core.has_work()
-            || self.has_borrowed_core
+            || self.has_responses_from_borrowed_core
             || self.core.is_loading()
             || self.connections.has_closed()
             || !self.handshakes.is_empty()
@@ -172,7 +172,8 @@ impl CoreLoop {
         }
         self.mesh.mark_awake();
         if self.actions.need_own_thread() {
-            // Another thread has left actions behind. The next turn relies on their start.
+            // Only this thread can use the ring, so another that ran this core has left its I/O
+            // requests (actions) queued. The next turn assumes that they are in flight.
             self.perform_actions(self.handles.clock.now());
         }
         is_acquired
