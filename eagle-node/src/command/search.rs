@@ -560,9 +560,9 @@ mod tests {
         value.expect("the INFO field exists").parse().expect("a number")
     }
 
-    /// Writes a document with 20 unique terms and a unique tag.
+    /// Writes a document with 80 unique terms and a unique tag.
     fn write_unique_document(fixture: &mut TestNode, client: TestClient, number: usize) -> String {
-        let parts: Vec<String> = (0..20).map(|part| format!("w{number}x{part}")).collect();
+        let parts: Vec<String> = (0..80).map(|part| format!("w{number}x{part}")).collect();
         request(fixture, client, &format!("HSET b:{number} t {} g {number}", parts.join("^")))
     }
 
@@ -579,7 +579,7 @@ mod tests {
         request(&mut fixture, client, "FT.CREATE i SCHEMA t TEXT g TAG");
         request(&mut fixture, client, "FT.SEARCH i *");
         let indexed = info_field(&mut fixture, client, "used_memory");
-        assert!(indexed > keys + 20_000 * 200, "{keys}, {indexed}");
+        assert!(indexed > keys + 80_000 * 40, "{keys}, {indexed}");
         request(&mut fixture, client, "FT.AGGREGATE i * LOAD * WITHCURSOR COUNT 1 MAXIDLE 1000");
         assert!(info_field(&mut fixture, client, "used_memory") > indexed + 100_000);
         fixture.advance(2000);

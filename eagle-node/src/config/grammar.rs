@@ -104,6 +104,8 @@ const NOT_IN_NODE_NAMES: &[u8] = b"!#$%&()*+;<>?@[]^{|}~";
 
 const SHUTDOWN_OPTIONS: &[&str] =
     &["default", "save", "nosave", "now", "force", "safe", "failover"];
+/// The error names only these, as Redis does. The other two are Valkey's.
+const REDIS_SHUTDOWN_OPTIONS: &[&str] = SHUTDOWN_OPTIONS.split_at(5).0;
 
 const SLOT_STATS: &[&str] = &["no", "yes", "cpu", "net", "mem"];
 
@@ -287,10 +289,10 @@ fn parse_shutdown_options(words: &[&str]) -> Result<String, DirectiveError> {
     let mut chosen = [false; SHUTDOWN_OPTIONS.len()];
     for word in words {
         let index = SHUTDOWN_OPTIONS.iter().position(|option| option.eq_ignore_ascii_case(word));
-        chosen[index.ok_or(DirectiveError::NotOneOf(SHUTDOWN_OPTIONS))?] = true;
+        chosen[index.ok_or(DirectiveError::NotOneOf(REDIS_SHUTDOWN_OPTIONS))?] = true;
     }
     if words.is_empty() {
-        return Err(DirectiveError::NotOneOf(SHUTDOWN_OPTIONS));
+        return Err(DirectiveError::NotOneOf(REDIS_SHUTDOWN_OPTIONS));
     }
     if chosen[1] && chosen[2] {
         return Err(DirectiveError::CustomSyntax(
@@ -419,8 +421,7 @@ mod tests {
             (
                 CustomSyntax::ShutdownOptions,
                 "",
-                "argument(s) must be one of the following: default, save, nosave, now, force, \
-                 safe, failover",
+                "argument(s) must be one of the following: default, save, nosave, now, force",
             ),
             (
                 CustomSyntax::ShutdownOptions,

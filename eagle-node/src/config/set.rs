@@ -11,7 +11,6 @@ use eagle_shard::glob;
 use super::{
     Config,
     format::DirectiveError,
-    hints,
     table::{self, ConfigField, DirectiveSpec, TABLE},
 };
 
@@ -56,11 +55,7 @@ impl fmt::Display for ConfigSetError {
         match self {
             Self::Unknown(name) => {
                 let name = String::from_utf8_lossy(name);
-                write!(f, "Unknown option or number of arguments for CONFIG SET - '{name}'")?;
-                match hints::closest(&name, hints::table_names()) {
-                    Some(known) => write!(f, ". Did you mean '{known}'?"),
-                    None => Ok(()),
-                }
+                write!(f, "Unknown option or number of arguments for CONFIG SET - '{name}'")
             }
             Self::Rejected(name, failure) => {
                 let name = String::from_utf8_lossy(name);
@@ -264,16 +259,6 @@ mod tests {
         ] {
             assert_eq!(set(pairs).unwrap_err(), message);
         }
-    }
-
-    #[test]
-    fn a_suggestion_follows_the_error_of_redis() {
-        // Clients that match the start of the error still recognize it.
-        assert_eq!(
-            set(&[("max-memory", "1")]).unwrap_err(),
-            "Unknown option or number of arguments for CONFIG SET - 'max-memory'. Did you mean \
-             'maxmemory'?"
-        );
     }
 
     #[test]

@@ -103,7 +103,8 @@ const SERVER_SPECIFIC: &[(&[&str], &str)] = &[
 ];
 
 /// Directives for which Valkey 9 takes other values than Redis does.
-const VALKEY_SPECIFIC: [&str; 4] = [
+const VALKEY_SPECIFIC: [&str; 5] = [
+    "cluster-slot-stats-enabled",
     "io-threads",
     "shutdown-on-sigint",
     "shutdown-on-sigterm",
