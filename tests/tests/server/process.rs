@@ -133,7 +133,7 @@ fn startup_errors_name_the_directive_its_line_and_the_remedy() {
         (
             format!("{here}maxclients none\n"),
             "line 3: 'maxclients': ",
-            "argument couldn't be parsed into an integer",
+            "argument couldn't be parsed into an integer; for example: maxclients 10000",
         ),
     ] {
         std::fs::write(&file, &text).expect("written");

@@ -276,6 +276,9 @@ fn a_cluster_node_loads_its_saved_indexes() {
     let mut conn = cluster.connect(0);
     assert_eq!(text(&conn.call(&["FT.CREATE", "i", "SCHEMA", "t", "TEXT"])), "OK");
     conn.call(&["HSET", "b", "t", "sea"]);
+    // A search waits for the initial scan. An index saved before its end is scanned again.
+    let found = conn.call(&["FT.SEARCH", "i", "sea", "LIMIT", "0", "0"]);
+    assert_eq!(found, RespValue::Array(vec![RespValue::Integer(1)]));
     cluster.nodes[0].restart("TERM");
     let process = &cluster.nodes[0].process;
     for line in ["loaded its search indexes: 1 documents", "ready, after reading 0 keys"] {
