@@ -69,9 +69,14 @@ fn total_memory() -> Option<u64> {
 fn resident_bytes() -> Option<u64> {
     let text = fs::read_to_string("/proc/self/statm").ok()?;
     let pages: u64 = text.split(' ').nth(1)?.parse().ok()?;
+    Some(pages * page_bytes() as u64)
+}
+
+/// The size of a page of memory. `rustix` would read the kernel's auxiliary vector, which crashes
+/// under Valgrind.
+pub(crate) fn page_bytes() -> usize {
     // SAFETY: sysconf has no preconditions.
-    let page = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
-    Some(pages * u64::try_from(page).ok()?)
+    usize::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).expect("there is a page size")
 }
 
 #[cfg(test)]

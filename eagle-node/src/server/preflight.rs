@@ -141,7 +141,7 @@ fn locked_bytes_on(kernel: (u32, u32), cores: u16) -> u64 {
 /// What a core locks in addition with pages above 4 KiB, to which each of its mappings is rounded.
 fn page_rounding_bytes() -> u64 {
     const MAPPINGS: u64 = 12;
-    MAPPINGS * (rustix::param::page_size() as u64 - 4096)
+    MAPPINGS * (crate::os::host::page_bytes() as u64 - 4096)
 }
 
 /// Checks that this process may use io_uring, and that all cores' rings fit into the limit of

@@ -138,23 +138,34 @@ fn a_change_to_a_watched_key_on_a_held_core_aborts_exec() {
 fn blocked_clients_are_served_between_direct_transactions() {
     // The first item is gone before its transaction ends. The blocked client gets the second,
     // although the next transaction of the pipeline asks for it.
-    let mut sim = holding(SimNode::with_stages(params(4), Config::default()));
-    let ([pusher, blocked], [_, b, list]) =
-        ([0, 1].map(|core| sim.connect(core)), keys_by_core(&sim, "k"));
-    send(&mut sim, blocked, &[&["BLPOP", &list, "0"]]);
-    sim.run_until(200, |_| false);
-    let requests: [&[&str]; 6] = [
-        &["MULTI"],
-        &["RPUSH", &list, "first", "second"],
-        &["LPOP", &list],
-        &["SET", &b, "1"],
-        &["EXEC"],
-        &["EXISTS", &list, &b],
-    ];
-    send(&mut sim, pusher, &requests);
-    assert!(sim.run_until(2000, |sim| received(sim, blocked).ends_with("second\r\n")));
-    assert!(sim.run_until(2000, |sim| received(sim, pusher).ends_with("+OK\r\n:1\r\n")));
-    assert_eq!(direct_count(&sim), 2);
+    // Several seeds, because the end of a turn between the two transactions also serves it.
+    for seed in 0..16 {
+        let mut sim = holding(SimNode::with_stages(params(seed), Config::default()));
+        let ([pusher, blocked], keys) =
+            ([0, 1].map(|core| sim.connect(core)), keys_by_core(&sim, "k"));
+        // The list is on the pusher's core, or on a held one.
+        let (list, other) = (&keys[seed as usize % 2 * 2], &keys[1]);
+        send(&mut sim, blocked, &[&["BLPOP", list, "0"]]);
+        sim.run_until(200, |_| false);
+        let requests: [&[&str]; 6] = [
+            &["MULTI"],
+            &["RPUSH", list, "first", "second"],
+            &["LPOP", list],
+            &["SET", other, "1"],
+            &["EXEC"],
+            &["EXISTS", list, other],
+        ];
+        send(&mut sim, pusher, &requests);
+        assert!(
+            sim.run_until(2000, |sim| received(sim, blocked).ends_with("second\r\n")),
+            "{seed}"
+        );
+        assert!(
+            sim.run_until(2000, |sim| received(sim, pusher).ends_with("+OK\r\n:1\r\n")),
+            "{seed}"
+        );
+        assert_eq!(direct_count(&sim), 2, "{seed}");
+    }
 }
 
 /// A request that gives all keys one value: directly, or with locks from some point on.

@@ -148,7 +148,7 @@ impl Ring {
     /// The memory must be mapped until the completion.
     pub(in crate::runtime) unsafe fn populate(&mut self, operation: u32, bytes: (*const u8, u32)) {
         // `madvise` starts at a page of the system, which may be larger than those of the log file.
-        let lead = bytes.0.addr() % rustix::param::page_size();
+        let lead = bytes.0.addr() % crate::os::host::page_bytes();
         let bytes = (bytes.0.wrapping_sub(lead), bytes.1 + lead as u32);
         self.queue_file_op(operation, FileOp::Populate { bytes });
     }
