@@ -1,5 +1,5 @@
 //! Holding cores: a thread acquires the cores that a script, an `EXEC` or a multi-shard command
-//! needs, and calls their shards directly ([`direct`]). That saves the messages, *turns* (event
+//! needs, and calls their shards directly (`direct`). That saves the messages, *turns* (event
 //! loop iterations) and wake-ups of locking keys on each shard.
 //!
 //! ```text
@@ -10,7 +10,7 @@
 //!
 //! A thread keeps the cores for further transactions until its turn ends, or until it has other
 //! work that may take long. Between two transactions, a held core is in the state of any core in
-//! the middle of a turn. [`policy`] decides when the lock table is the better choice.
+//! the middle of a turn. `policy` decides when the lock table is the better choice.
 //!
 //! Invariants:
 //! - Within a turn a thread only tries to acquire a core. It waits between turns, when it has
