@@ -87,7 +87,11 @@ fn strings_with_small_changes_match_a_vector() {
         ..ShardConfig::default()
     });
     let mut models = NAMES.map(|_| Vec::new());
-    for step in 0..12_000 {
+    // Some seeds need more steps to reach all paths often enough.
+    for step in 0..48_000 {
+        if step >= 12_000 && has_covered_patches(&shard) {
+            break;
+        }
         let (one, other) = (rng.usize(0..NAMES.len()), rng.usize(0..NAMES.len()));
         let (key, other_key) = (shard.key(NAMES[one]), shard.key(NAMES[other]));
         let (old, len) = (shard.find(DB, key, NOW), models[one].len());
@@ -154,9 +158,11 @@ fn strings_with_small_changes_match_a_vector() {
         }
     }
     shard.check().unwrap();
-    let stats = shard.stats;
-    assert!(
-        stats.patches > 3000 && stats.merged_patches > 30 && stats.moved_records > 500,
-        "{stats:?}"
-    );
+    assert!(has_covered_patches(&shard), "{:?}", shard.stats);
+}
+
+/// Whether a shard has often written patches, merged them, and moved records.
+fn has_covered_patches(shard: &Shard) -> bool {
+    let stats = &shard.stats;
+    stats.patches > 3000 && stats.merged_patches > 30 && stats.moved_records > 500
 }
