@@ -24,7 +24,7 @@ const OTHER_DEFAULTS: [(&str, &str); 5] = [
 ];
 
 /// Directives that reject an invalid value differently from Redis 7.0, and why.
-const OTHER_ERRORS: [(&str, &str); 9] = [
+const OTHER_ERRORS: [(&str, &str); 7] = [
     ("cluster-link-sendbuf-limit", "2^64 and more are too much, not the number that is left over"),
     ("loglevel", "Redis 7.2 knows `nothing`"),
     ("maxmemory", "2^64 and more are too much, not the number that is left over"),
@@ -32,8 +32,6 @@ const OTHER_ERRORS: [(&str, &str); 9] = [
     ("maxmemory-policy", "Redis 8 knows policies by the last change (`lrm`)"),
     ("maxmemory-samples", "at most 64, as in Redis 7.2"),
     ("repl-diskless-load", "Redis 8 and Valkey 9 know more policies"),
-    ("shutdown-on-sigint", "Valkey 9 knows `safe` and `failover`"),
-    ("shutdown-on-sigterm", "Valkey 9 knows `safe` and `failover`"),
 ];
 
 /// Parts of our error messages for features that are not supported yet.
