@@ -212,6 +212,21 @@ fn a_client_pops_nothing_after_losing_key_permission() {
 }
 
 #[test]
+fn a_client_that_blocks_after_its_input_has_ended_is_disconnected() {
+    // The command waits behind one that needs the other core, so the end of the input comes first.
+    for request in ["BLPOP a 0", "BLPOP b 0", "BLPOP a b 0"] {
+        let mut fixture = TestNode::new(2, Config::default());
+        let client = fixture.connect(1);
+        fixture.call_nowait(client, "RENAMENX a b");
+        fixture.call_nowait(client, request);
+        fixture.close_input(client);
+        assert!(!fixture.is_closed(client), "{request} has blocked");
+        (0..20).for_each(|_| fixture.tick());
+        assert!(fixture.is_closed(client), "{request}");
+    }
+}
+
+#[test]
 fn nothing_is_popped_for_a_killed_client() {
     // The item remains, whether the client blocked on keys of one core or of two.
     for request in ["BLPOP a 0", "BLPOP b 0", "BLPOP a b 0"] {

@@ -214,6 +214,13 @@ impl Core {
             {
                 session.close_state = CloseState::Closed;
                 actions.close.push(session.conn);
+            } else if session.socket.is_eof
+                && session.is_command_blocked
+                && session.close_state == CloseState::Open
+            {
+                // Its input ended while the blocking command still waited for its turn.
+                let conn = session.conn;
+                self.unblock_on_eof(conn);
             }
         }
     }
