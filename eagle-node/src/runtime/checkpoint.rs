@@ -39,7 +39,7 @@ const WRITE_BYTES_MAX: usize = 1 << 30;
 pub(crate) struct CheckpointFile {
     /// The temporary path and the final path, of the checkpoint and of the search indexes.
     paths: [[CString; 2]; 2],
-    /// The current file is that of the search indexes.
+    /// The current file holds the search indexes.
     is_indexes: bool,
     directory: File,
     file: Option<OwnedFd>,

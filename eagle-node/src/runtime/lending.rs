@@ -203,8 +203,8 @@ impl CoreLender {
         guard.reclaim(wanted)
     }
 
-    /// Frees the core's lock for good, because its thread runs no more turns. Those who wait for it
-    /// find no loan.
+    /// Frees the core's lock permanently, because its thread runs no more turns. Threads that wait
+    /// for the lock cannot borrow the core.
     pub(super) fn close(&mut self) {
         if !std::mem::replace(&mut self.is_closed, true) {
             self.locks.unlock(self.id);

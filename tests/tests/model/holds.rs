@@ -82,7 +82,7 @@ fn direct_transactions_send_no_requests() {
 
 #[test]
 fn unwritten_parts_delay_the_reply_and_lock_only_their_keys() {
-    // Without a stage each part needs a write, and that of the last shard hangs.
+    // Without a stage each part needs a write. The last shard's write hangs.
     let script = "redis.call('SET', KEYS[1], 1) return redis.call('SET', KEYS[2], 1)";
     for kind in 0..4 {
         let mut sim = holding(SimNode::with_config(params(2), Config::default()));

@@ -15,8 +15,8 @@ use eagle_resp::encode_into;
 use crate::core::{Core, connection::Session, event::CoreActions};
 
 impl Core {
-    /// Forwards a client's message to the other cluster nodes. A message from an internal session
-    /// (that of the cluster thread) came from another node, and is not forwarded.
+    /// Forwards a client's message to the other cluster nodes. The cluster thread delivers the
+    /// messages of other nodes through an internal session. Those are not forwarded again.
     pub(crate) fn broadcast_to_cluster(
         &mut self,
         session: &Session,

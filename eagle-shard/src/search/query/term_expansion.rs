@@ -49,8 +49,8 @@ pub(crate) struct ExpandedTerms {
     change_count: u64,
 }
 
-/// The inverted index that a pattern is expanded in: that of the tag field at this position in the
-/// schema, or `None` for text.
+/// Selects the inverted index in which a pattern is expanded. A number is the position of a tag
+/// field in the schema. `None` selects the index of all text fields.
 pub(super) type TermSource = Option<usize>;
 
 /// A pattern, and where it is searched.

@@ -106,8 +106,8 @@ impl Core {
                     if deadline_us == u64::MAX { 0 } else { remaining_us.div_ceil(1000).max(1) };
                 (context.meta.spec, wait::command_for_keys(context.args, &indices, remaining_ms))
             } else if let Some(source) = source.filter(|_| !moves_one_item(context.meta.spec)) {
-                // `BLMOVEM` may need the list to have several items. The source takes the place of
-                // the destination, and the remaining time that of the timeout.
+                // `BLMOVEM` may need the list to have several items. The source replaces the
+                // destination. The remaining time replaces the timeout.
                 let command_args = context.args.iter().enumerate().map(|(at, arg)| match at {
                     2 => source,
                     5 => seconds.as_bytes(),

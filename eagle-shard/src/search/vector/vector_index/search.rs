@@ -129,7 +129,7 @@ impl VectorIndex {
 
     fn restart_at_entry(&self, search: &mut HnswSearch, target: &HnswTarget<'_>, entry: u32) {
         let layer = self.layer_count(entry).max(1) - 1;
-        // The search of the lowest layer starts where that of the layer above has ended.
+        // The best node of the layer above is the entry point of the lowest layer.
         search.layer_search = LayerSearch::new(layer.max(1), 1);
         let distance = self.distance_to(target, &search.quantized_target, entry);
         search.layer_search.add_entry_point(NodeDistance { distance, node: entry }, true);
