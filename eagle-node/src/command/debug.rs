@@ -33,11 +33,14 @@ use crate::{
             reply_error, reply_help as write_help, reply_subcommand_arity_error,
         },
         connection::Session,
+        moves,
     },
     origin::CoreId,
     shared::faults::StorageFault,
 };
 
+/// How long `MOVE-CLIENT` tries, in microseconds.
+const MOVE_US_MAX: u64 = 1_000_000;
 /// The longest sleep, in milliseconds: about 30 years.
 const SLEEP_MS_MAX: f64 = 1e12;
 
@@ -60,6 +63,8 @@ const HELP: &[&str] = &[
     "    unit tests to simulate Redis errors.",
     "LOG <message>",
     "    Write <message> to the server log.",
+    "MOVE-CLIENT <id> <core>",
+    "    Move a client to another core, if that becomes possible within a second.",
     "OBJECT <key>",
     "    Show low level info about `key` and associated value.",
     "PAUSE-CRON <0|1>",
@@ -113,6 +118,8 @@ enum DebugTask<'a> {
     Populate(PopulateArgs<'a>),
     /// Sleeps for this many milliseconds.
     Sleep(u64),
+    /// Moves the client with this ID to a core.
+    MoveClient(i64, i64),
 }
 
 impl<'a> DebugTask<'a> {
@@ -132,6 +139,9 @@ impl<'a> DebugTask<'a> {
             }
             3..=5 if is_keyword(name, "POPULATE") => {
                 Some(Self::Populate(PopulateArgs::parse(args)?))
+            }
+            4 if is_keyword(name, "MOVE-CLIENT") => {
+                Some(Self::MoveClient(args::integer(&args[2])?, args::integer(&args[3])?))
             }
             2 if is_keyword(name, "CONFIG-REWRITE-FORCE-ALL") => Some(Self::RewriteFile),
             3 if is_keyword(name, "SLEEP") => {
@@ -186,6 +196,9 @@ fn begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error
                 return Err(Error::Message(NO_FILE));
             }
             Ok(fan_out_atomically(call.session))
+        }
+        Some(DebugTask::MoveClient(_, to)) if !(0..core.cores().into()).contains(&to) => {
+            Err(Error::Message("ERR no such core"))
         }
         Some(DebugTask::Digest) => Ok(fan_out_atomically(call.session)),
         Some(DebugTask::RewriteFile) => config::rewrite(core, true),
@@ -328,6 +341,14 @@ fn per_core(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
             ReportPayload::Done
         }
         DebugTask::RewriteFile => ReportPayload::Done,
+        DebugTask::MoveClient(id, to) => {
+            let found = core.sessions().find(|session| session.id as i64 == id);
+            let Some(conn) = found.map(|session| session.conn) else {
+                return CoreReport { core: core.id(), payload: ReportPayload::Done };
+            };
+            moves::force(core, conn, CoreId(to as u16), now.mono_us + MOVE_US_MAX);
+            ReportPayload::Counts(vec![1])
+        }
         DebugTask::ActiveExpire(on) => {
             core.set_active_expiry(on);
             ReportPayload::Done
@@ -426,6 +447,12 @@ fn merge(
             match error {
                 Some((_, line)) => reply_merge_error(core, call, &line, reply),
                 None => reply.ok(),
+            }
+        }
+        DebugTask::MoveClient(..) => {
+            match reports.iter().all(|report| matches!(report.payload, ReportPayload::Done)) {
+                true => reply_merge_error(core, call, "ERR No such client", reply),
+                false => reply.ok(),
             }
         }
         DebugTask::Reload

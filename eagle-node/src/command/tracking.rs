@@ -17,6 +17,7 @@ use crate::{
             reply_error,
         },
         connection::Session,
+        moves,
         notify::tracking::{ClientTracking, TrackingMode},
     },
     origin::ConnId,
@@ -182,6 +183,7 @@ fn per_core(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     let target_id = TrackingOptions::parse(call.args).ok().and_then(|target_id| target_id.redirect);
     let found =
         core.sessions().find(|session| Some(session.id) == target_id).map(|session| session.conn);
+    found.into_iter().for_each(|conn| moves::mark_redirect_target(core, conn));
     // The core that has the redirect target reports its connection ID, as two numbers.
     let target = found.map(|conn| vec![u64::from(conn.index), u64::from(conn.generation)]);
     CoreReport {
@@ -202,7 +204,7 @@ fn merge(core: &mut Core, call: &MergeCall<'_>, reports: Vec<CoreReport>, reply:
         _ => None,
     });
     let is_broadcast = tracking.mode == TrackingMode::Broadcast;
-    tracking.redirect = target.map(|target| (id, target));
+    tracking.redirect = target.map(|target| (id, moves::pins::first_address(core, target)));
     // False if the client has disconnected meanwhile.
     let is_done = core.update_session(call.conn, |core, session| {
         let is_new = session.tracking.is_none();

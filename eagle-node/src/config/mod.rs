@@ -107,6 +107,8 @@ pub struct Config {
     pub spin_us: u32,
     /// Whether other threads may run a sleeping core to serve short requests.
     pub lends_cores: bool,
+    /// Whether connections move to the cores that suit their requests.
+    pub moves_connections: bool,
     /// Number of databases.
     pub databases: u16,
     /// Maximum number of connections.
@@ -503,6 +505,7 @@ fn blank_config() -> Config {
         io_backend: IoBackendChoice::Auto,
         spin_us: 0,
         lends_cores: false,
+        moves_connections: false,
         databases: 0,
         maxclients: 0,
         timeout: 0,

@@ -10,8 +10,8 @@ use std::{ops::Range, sync::Arc};
 use super::replication::session::SyncRequest;
 use crate::{
     core::{
-        blocked::pause::PausePurpose, jobs::BackgroundJob, replication::StreamBatch,
-        rpc::message::PeerMessage, transaction::snapshot::SnapshotPart,
+        blocked::pause::PausePurpose, jobs::BackgroundJob, moves::MovedSocket,
+        replication::StreamBatch, rpc::message::PeerMessage, transaction::snapshot::SnapshotPart,
     },
     origin::{ConnId, CoreId, PeerAddr},
     shared::replication::acks::AckCounter,
@@ -200,6 +200,12 @@ pub struct CoreActions {
     pub pause_reading: Vec<ConnId>,
     /// Connections to resume reading from.
     pub resume_reading: Vec<ConnId>,
+    /// Connections that have moved here, with their sockets. Each uses up a reserved ID. They
+    /// precede all other actions on connections.
+    pub move_in: Vec<(ConnId, MovedSocket)>,
+    /// Connections that are ready to leave by [`super::moves::depart`]. They follow all other
+    /// actions.
+    pub move_out: Vec<ConnId>,
     /// Messages to other cores, at most one per core and turn. If the queue to that core is full,
     /// the message is returned to [`super::Core::requeue_message`].
     pub messages: Vec<(CoreId, Box<PeerMessage>)>,
@@ -247,6 +253,8 @@ impl CoreActions {
             lingering_close,
             pause_reading,
             resume_reading,
+            move_in,
+            move_out,
             jobs,
             reload_listeners,
             storage,
@@ -262,7 +270,9 @@ impl CoreActions {
             + close.len()
             + lingering_close.len()
             + pause_reading.len()
-            + resume_reading.len();
+            + resume_reading.len()
+            + move_in.len()
+            + move_out.len();
         let for_files = storage.len() + checkpoint.len() + snapshot.len() + scrub_reads.len();
         let for_threads = jobs.len() + cluster_broadcast.len() + attach_replicas.len();
         for_clients + for_files + for_threads > 0

@@ -35,6 +35,7 @@ pub mod lending;
 pub mod locks;
 pub(crate) mod memory_limit;
 pub mod metrics;
+pub mod moves;
 pub mod notify;
 pub mod offload;
 pub mod ongoing;
@@ -302,6 +303,7 @@ impl Core {
             }
             CoreEvent::Drain => {
                 self.draining = true;
+                moves::stop(self);
                 self.reply_to_shutdowns(true);
                 self.drop_paused_commands();
                 self.expire_blocked_clients(u64::MAX);
@@ -358,6 +360,7 @@ impl Core {
         self.report_finished_kills(now);
         self.flush_monitor_lines();
         self.flush_notifications();
+        moves::end_turn(self, now, actions);
         self.flush_marked_sessions(now, actions);
         self.end_turn_memory_accounting(now);
         self.poll_snapshot(now, actions);
@@ -463,6 +466,7 @@ impl Core {
             ongoing.delayed_replies.next_deadline_us(),
             ongoing.write_stall.next_poll_us(),
             self.hold.retry_us,
+            self.sessions.moves.poll_us,
         ];
         timers.into_iter().flatten().chain(ongoing.memory_retry_us).min()
     }
@@ -480,6 +484,7 @@ impl Core {
         self.draining
             && self.sessions.backlog.is_empty()
             && !self.hold.has_waiters()
+            && self.sessions.moves.is_idle()
             && self.peers.is_idle()
             && self.ongoing.is_idle()
             && self.sessions.all.iter().flatten().all(|session| {

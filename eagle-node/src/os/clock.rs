@@ -43,10 +43,19 @@ impl NodeClock {
 
 /// Microseconds since boot, including time spent suspended.
 fn boot_us() -> u64 {
+    read_clock_us(libc::CLOCK_BOOTTIME)
+}
+
+/// The CPU time of this thread, in microseconds. It takes a system call.
+pub(crate) fn thread_cpu_us() -> u64 {
+    read_clock_us(libc::CLOCK_THREAD_CPUTIME_ID)
+}
+
+fn read_clock_us(clock: libc::clockid_t) -> u64 {
     let mut time = MaybeUninit::<libc::timespec>::uninit();
     // SAFETY: the pointer is valid for the kernel to write the time.
-    let result = unsafe { libc::clock_gettime(libc::CLOCK_BOOTTIME, time.as_mut_ptr()) };
-    assert_eq!(result, 0, "Linux has this clock since 2.6.39");
+    let result = unsafe { libc::clock_gettime(clock, time.as_mut_ptr()) };
+    assert_eq!(result, 0, "Linux has these clocks since 2.6.39");
     // SAFETY: the call has succeeded.
     let time = unsafe { time.assume_init() };
     time.tv_sec as u64 * 1_000_000 + time.tv_nsec as u64 / 1000

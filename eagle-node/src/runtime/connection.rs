@@ -124,6 +124,16 @@ impl ClientSocket {
         self.tls.as_ref().is_some_and(|tls| tls.is_handshaking())
     }
 
+    /// Whether it can move to another thread: no operation is in flight, and no input or output is
+    /// queued outside its TLS session.
+    pub(super) fn can_detach(&self) -> bool {
+        self.receive_state == ReceiveState::Off
+            && !self.sending
+            && self.send_buffer.is_empty()
+            && !(self.closing || self.has_eof)
+            && self.tls.as_ref().is_none_or(|tls| !tls.must_queue_input())
+    }
+
     /// The part of the output for the next send.
     pub(super) fn next_send_chunk(&self) -> &[u8] {
         let rest = &self.send_buffer[self.sent_bytes..];
@@ -159,6 +169,18 @@ impl ClientSocket {
     /// Whether the last completion has arrived, so that the kernel no longer references it.
     fn is_finished(&self) -> bool {
         self.closing && !self.sending && self.receive_state == ReceiveState::Off
+    }
+}
+
+/// A socket on its way to another thread.
+pub(super) struct DetachedSocket {
+    socket: OwnedFd,
+    tls: Option<Box<TlsSession>>,
+}
+
+impl DetachedSocket {
+    pub(super) fn is_tls(&self) -> bool {
+        self.tls.is_some()
     }
 }
 
@@ -198,14 +220,48 @@ struct ConnectionSlot {
 impl ConnectionTable {
     /// Assigns a slot to a socket.
     pub(super) fn insert(&mut self, socket: OwnedFd, tls: Option<Box<TlsSession>>) -> ConnId {
+        let conn = self.reserve_slot();
+        self.attach(conn, DetachedSocket { socket, tls });
+        conn
+    }
+
+    /// Sets an empty slot aside.
+    pub(super) fn reserve_slot(&mut self) -> ConnId {
         let index = self.free_slots.pop().unwrap_or_else(|| {
             self.slots.push(ConnectionSlot::default());
             u32::try_from(self.slots.len() - 1).expect("fewer descriptors than that")
         });
-        let slot = &mut self.slots[index as usize];
-        debug_assert!(slot.connection.is_none());
+        ConnId { index, generation: self.slots[index as usize].generation }
+    }
+
+    /// Sets `count` slots aside, and leaves as many before them free. So the core's table stays
+    /// short while it has few connections.
+    pub(super) fn reserve_high_slots(&mut self, count: usize) -> Vec<ConnId> {
+        let mut slots: Vec<ConnId> = (0..2 * count).map(|_| self.reserve_slot()).collect();
+        self.free_slots.extend(slots.drain(..count).rev().map(|conn| conn.index));
+        slots.reverse();
+        slots
+    }
+
+    /// Puts a socket into a reserved slot.
+    pub(super) fn attach(&mut self, conn: ConnId, DetachedSocket { socket, tls }: DetachedSocket) {
+        let slot = &mut self.slots[conn.index as usize];
+        debug_assert!(slot.connection.is_none() && slot.generation == conn.generation);
         slot.connection = Some(ClientSocket::new(socket, tls));
-        ConnId { index, generation: slot.generation }
+    }
+
+    /// Takes out a connection that [can be detached](ClientSocket::can_detach), and frees its slot.
+    pub(super) fn detach(&mut self, conn: ConnId) -> DetachedSocket {
+        self.revoke_direct_io(conn);
+        let connection = self.slots[conn.index as usize].connection.take();
+        let ClientSocket { socket, tls, .. } = connection.expect("it can be detached");
+        self.free_slot(conn);
+        DetachedSocket { socket, tls }
+    }
+
+    fn free_slot(&mut self, conn: ConnId) {
+        self.slots[conn.index as usize].generation = conn.generation.wrapping_add(1);
+        self.free_slots.push(conn.index);
     }
 
     /// Lets the core use a connection's socket directly during a turn. The connection must not use
@@ -287,9 +343,7 @@ impl ConnectionTable {
     pub(crate) fn take_closed(&mut self, is_needed: impl Fn(ConnId) -> bool) -> Option<ConnId> {
         let at = self.closed.iter().rposition(|conn| !is_needed(*conn))?;
         let conn = self.closed.swap_remove(at);
-        let slot = &mut self.slots[conn.index as usize];
-        slot.generation = slot.generation.wrapping_add(1);
-        self.free_slots.push(conn.index);
+        self.free_slot(conn);
         Some(conn)
     }
 

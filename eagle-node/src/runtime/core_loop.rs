@@ -26,6 +26,7 @@ mod accept;
 mod idle;
 pub(crate) mod jobs;
 mod linger;
+mod moves;
 mod receive;
 mod replicas;
 mod tls_io;
@@ -52,6 +53,7 @@ use self::{
     accept::ListenerState,
     idle::SpinPolicy,
     jobs::{JobResult, SubmittedJob},
+    moves::LoadMeter,
 };
 use super::{
     checkpoint::{CHECKPOINT_TAG, CheckpointFile},
@@ -194,6 +196,7 @@ struct CoreLoop {
     awaiting_buffer: VecDeque<ConnId>,
     next_tick_us: u64,
     spin_policy: SpinPolicy,
+    load: LoadMeter,
     /// Something other than a send completion arrived in this turn.
     has_new_work: bool,
     /// The queue to another core was full.
@@ -252,6 +255,7 @@ impl CoreLoop {
             awaiting_buffer: VecDeque::new(),
             next_tick_us: 0,
             spin_policy: SpinPolicy::default(),
+            load: LoadMeter::default(),
             has_new_work: false,
             is_peer_queue_full: false,
             must_arm_wakeup: true,
@@ -262,6 +266,7 @@ impl CoreLoop {
         core_loop.core.set_socket_io(Some(Box::new(core_loop.connections.direct_sockets())));
         let access = core_loop.lender.access(core_loop.mesh.waker(), core_loop.handles.clone());
         hold::set_access(&mut core_loop.core, Some(access));
+        core_loop.enable_moves();
         core_loop.refresh_listeners();
         Ok(core_loop)
     }
@@ -298,6 +303,7 @@ impl CoreLoop {
                 let turn_us = self.handles.clock.mono_us().saturating_sub(now.mono_us);
                 self.core.stats_mut().record_turn(1000 * turn_us);
             }
+            self.report_load(now);
             self.wait_for_work(now, worked);
         }
         // The other cores must not wait for this one in their rounds of syncing transactions.
@@ -573,6 +579,7 @@ impl CoreLoop {
         }
         self.post_messages(now);
         let mut actions = mem::take(&mut self.actions);
+        actions.move_in.drain(..).for_each(|(conn, socket)| self.move_in(conn, socket));
         actions.close.drain(..).for_each(|conn| self.connections.close(conn));
         actions.lingering_close.drain(..).for_each(|conn| self.start_lingering(conn, now));
         actions.pause_reading.drain(..).for_each(|conn| self.pause_input(conn));
@@ -604,6 +611,9 @@ impl CoreLoop {
         self.partial_sends.clear();
         for conn in mem::take(&mut self.tls_ready_to_send) {
             self.send(conn);
+        }
+        while let Some(conn) = self.actions.move_out.pop() {
+            self.move_out(conn, now);
         }
         self.rearm_awaiting_buffer();
         self.arm_listeners();

@@ -15,6 +15,7 @@ pub mod holds;
 pub mod intrusions;
 pub mod loading;
 pub mod login_limiter;
+pub mod moves;
 pub mod published;
 pub mod replication;
 pub(crate) mod shutdown;
@@ -97,6 +98,8 @@ pub struct SharedState {
     pub heartbeat: CoreHeartbeats,
     /// Decides with each core's own policy whether a transaction holds cores.
     pub holds: holds::SharedHoldPolicy,
+    /// The connections that move between cores.
+    pub moves: moves::ConnectionMoves,
     /// Storage faults injected by tests.
     pub faults: FaultInjector,
     /// The memory of all clients.
@@ -213,6 +216,7 @@ impl SharedState {
             primary_link: PrimaryLinkState::default(),
             heartbeat: CoreHeartbeats::default(),
             holds: holds::SharedHoldPolicy::default(),
+            moves: moves::ConnectionMoves::default(),
             faults: FaultInjector::default(),
             client_memory: ClientMemory::default(),
             command_memory: CommandMemory::default(),

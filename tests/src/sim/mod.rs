@@ -17,8 +17,10 @@ pub mod group;
 mod holding;
 mod lending;
 pub mod link;
+mod moving;
 mod pools;
 pub mod process;
+mod sockets;
 
 use std::{
     cell::Cell,
@@ -159,6 +161,8 @@ pub struct SimNode {
     lending: lending::SleepModel,
     /// Decides whether a core can be held ([`holding`]).
     holding: holding::HoldModel,
+    /// Moves connections between cores ([`moving`]).
+    moving: moving::MoveModel,
     links: HashMap<(usize, usize), MessageQueue>,
     storage: Vec<Vec<PendingIo>>,
     files: Vec<SimFile>,
@@ -286,6 +290,7 @@ impl SimNode {
             turn: 0,
             rng: fastrand::Rng::with_seed(params.seed),
             lending: lending::SleepModel::from_seed(params.seed),
+            moving: moving::MoveModel::default(),
             links: HashMap::new(),
             storage: (0..count).map(|_| Vec::new()).collect(),
             files,
@@ -367,8 +372,11 @@ impl SimNode {
     }
 
     /// Delivers a client's bytes immediately, in one piece.
-    pub fn deliver(&mut self, (core, conn): (usize, ConnId), bytes: &[u8]) {
-        let now = self.now();
+    pub fn deliver(&mut self, at: (usize, ConnId), bytes: &[u8]) {
+        let (now, (core, conn)) = (self.now(), self.moving.address(at));
+        if self.moving.is_in_transit((core, conn)) {
+            return self.send(at, bytes);
+        }
         let event = CoreEvent::Received { conn, bytes: &mut bytes.to_vec() };
         self.cores[core].step(event, now, &mut self.actions);
     }
@@ -376,9 +384,9 @@ impl SimNode {
     /// Delivers a client's bytes immediately, and ends the core's turn.
     pub fn deliver_in_turn(&mut self, at: (usize, ConnId), bytes: &[u8]) {
         self.deliver(at, bytes);
-        let now = self.now();
-        self.cores[at.0].end_turn(now, &mut self.actions);
-        self.execute_actions(at.0);
+        let (now, core) = (self.now(), self.core_of(at));
+        self.cores[core].end_turn(now, &mut self.actions);
+        self.execute_actions(core);
     }
 
     /// Stops a client from reading, so that its replies stay in flight.
@@ -397,9 +405,9 @@ impl SimNode {
             .expect("it has stopped");
         let bytes = bytes.min(*unread);
         *unread -= bytes;
-        let now = self.now();
+        let (now, (core, conn)) = (self.now(), self.moving.address(at));
         if bytes > 0 {
-            self.cores[at.0].step(CoreEvent::Sent { conn: at.1, bytes }, now, &mut self.actions);
+            self.cores[core].step(CoreEvent::Sent { conn, bytes }, now, &mut self.actions);
         }
     }
 
@@ -499,7 +507,9 @@ impl SimNode {
             };
             let images = (0..self.cores.len()).map(image).collect();
             let params = SimParams { seed: rng.u64(..), ..self.params.clone() };
+            let move_interval = self.moving.interval();
             *self = Self::open(params, config.clone(), images);
+            move_interval.into_iter().for_each(|interval| self.enable_moves(interval));
             let turns = if rng.u8(..4) == 0 { rng.u64(..200) } else { RECOVERY_TURNS_MAX };
             let is_open =
                 self.run_until(turns, |sim| sim.cores.iter().all(|core| !core.is_recovering()));
@@ -524,6 +534,7 @@ impl SimNode {
         // Some turns take so long that the rest of their work is deferred to the next turn.
         let pace_ns = if self.rng.u8(0..4) == 0 { self.rng.u64(0..PACE_NS_MAX) } else { 0 };
         STOPWATCH.set((STOPWATCH.get().0, pace_ns));
+        self.start_random_move(core);
         self.begin_holding(core);
         self.deliver_messages(core);
         self.deliver_bytes(core);
@@ -568,19 +579,6 @@ impl SimNode {
         self.turn + self.rng.u64(0..=self.params.delay_max)
     }
 
-    /// Notifies cores of dropped connections, unless a transaction still needs them.
-    fn report_disconnects(&mut self) {
-        let now = self.now();
-        let (cores, actions) = (&mut self.cores, &mut self.actions);
-        self.dropped.retain(|(core, conn)| {
-            let is_needed = cores[*core].needs_connection(*conn);
-            if !is_needed {
-                cores[*core].step(CoreEvent::Disconnected { conn: *conn }, now, actions);
-            }
-            is_needed
-        });
-    }
-
     fn deliver_messages(&mut self, core: usize) {
         let now = self.now();
         for from in 0..self.cores.len() {
@@ -591,35 +589,6 @@ impl SimNode {
                 let (_, message) = link.pop_front().expect("the queue is not empty");
                 let event = CoreEvent::Message { from: CoreId(from as u16), message };
                 self.cores[core].step(event, now, &mut self.actions);
-            }
-        }
-    }
-
-    fn deliver_bytes(&mut self, core: usize) {
-        let now = self.now();
-        let mut waiting: Vec<ConnId> = self
-            .connections
-            .iter()
-            .filter(|((at, _), connection)| {
-                *at == core && !connection.pending.is_empty() && !connection.paused
-            })
-            .map(|((_, conn), _)| *conn)
-            .collect();
-        waiting.sort_unstable();
-        for conn in waiting {
-            let connection = self.connections.get_mut(&(core, conn)).expect("listed");
-            let len_max = connection.pending.len().min(if self.rng.bool() { 7 } else { 4096 });
-            let count = self.rng.usize(0..=len_max);
-            let mut bytes: Vec<u8> = connection.pending.drain(..count).collect();
-            if self.cores[core].has_lease() {
-                self.cores[core].check_lease(now.mono_us + 1000 * self.stopped_ms);
-            }
-            if !bytes.is_empty() && !connection.closed {
-                self.cores[core].step(
-                    CoreEvent::Received { conn, bytes: &mut bytes },
-                    now,
-                    &mut self.actions,
-                );
             }
         }
     }
@@ -737,38 +706,7 @@ impl SimNode {
             self.reads[core] = Some((range, self.turn + self.params.delay_max));
         }
         self.fatal_error = self.fatal_error.take().or(actions.fatal_error.take());
-        for conn in actions.send.drain(..) {
-            let mut bytes = Vec::new();
-            if self.cores[core].take_output(conn, &mut bytes) {
-                let count = bytes.len();
-                let connection = self.connections.get_mut(&(core, conn)).expect("connected");
-                connection.received.extend(bytes);
-                if let Some(unread) = &mut connection.unread {
-                    *unread += count;
-                    continue;
-                }
-                let now = self.now();
-                self.cores[core].step(
-                    CoreEvent::Sent { conn, bytes: count },
-                    now,
-                    &mut self.actions,
-                );
-            }
-        }
-        for conn in actions.pause_reading.drain(..) {
-            self.connections.get_mut(&(core, conn)).expect("connected").paused = true;
-        }
-        for conn in actions.resume_reading.drain(..) {
-            self.connections.get_mut(&(core, conn)).expect("connected").paused = false;
-        }
-        for conn in actions.close.drain(..).chain(actions.lingering_close.drain(..)) {
-            let connection = self.connections.get_mut(&(core, conn)).expect("connected");
-            if std::mem::replace(&mut connection.closed, true) {
-                continue;
-            }
-            let now = self.now();
-            self.cores[core].step(CoreEvent::Disconnected { conn }, now, &mut self.actions);
-        }
+        self.execute_socket_actions(core, &mut actions);
     }
 }
 

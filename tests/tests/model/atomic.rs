@@ -79,6 +79,7 @@ fn nobody_sees_a_part_of_a_command() {
         nodes += 1;
         let mut sim = SimNode::new(SimParams::random(seed));
         let cores = sim.cores.len();
+        sim.enable_moves_by_seed();
         let writers: Vec<_> = (0..3).map(|client| sim.connect(client % cores)).collect();
         let readers: Vec<_> = (0..3).map(|client| sim.connect(client % cores)).collect();
         let mut requests = vec![Vec::new(); readers.len()];
@@ -167,6 +168,7 @@ fn nobody_sees_a_part_of_a_script_that_locks_one_shard() {
             Config { script_keys_share_tag: true, colocated_patterns, ..Config::default() };
         let params = SimParams::random(seed);
         let mut sim = SimNode::with_config(params.clone(), config.clone());
+        sim.enable_moves_by_seed();
         let clients: Vec<_> = (0..5).map(|client| sim.connect(client % sim.cores.len())).collect();
         let mut rng = fastrand::Rng::with_seed(seed);
         for _ in 0..120 {
@@ -247,6 +249,7 @@ fn transactions_and_scripts_wait_for_earlier_commands() {
     for seed in seeds(0..20) {
         let mut sim = SimNode::new(SimParams::random(seed));
         let cores = sim.cores.len();
+        sim.enable_moves_by_seed();
         let clients: Vec<_> = (0..4).map(|client| sim.connect(client % cores)).collect();
         for round in 0..20 {
             for at in &clients {

@@ -332,11 +332,12 @@ impl HistoryRecorder {
         let any = SimParams::random(seed);
         let cores = if rng.u8(..4) == 0 { 1 } else { any.cores };
         let params = SimParams { cores, is_durable: crash.is_some(), ..any };
-        let sim = if rng.bool() {
+        let mut sim = if rng.bool() {
             SimNode::with_stages(params, config.clone())
         } else {
             SimNode::with_config(params, config.clone())
         };
+        sim.enable_moves_by_seed();
         let (clients, in_flight) = (Vec::new(), Vec::new());
         let history = Vec::new();
         let mut recorder =

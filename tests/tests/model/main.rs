@@ -13,6 +13,7 @@ mod effects;
 mod failover;
 mod holds;
 mod linearizability;
+mod moves;
 mod pairs;
 mod parsers;
 mod planted;

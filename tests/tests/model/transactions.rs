@@ -113,11 +113,12 @@ impl TransactionFixture {
             is_durable: true,
             delay_max: rng.u64(0..=12),
         };
-        let sim = if rng.bool() {
+        let mut sim = if rng.bool() {
             SimNode::with_stages(params, config.clone())
         } else {
             SimNode::with_config(params, config.clone())
         };
+        sim.enable_moves_by_seed();
         let acknowledged = AckedState::default();
         let mut fixture = Self {
             sim,

@@ -27,6 +27,7 @@ mod logs;
 mod lua_safety;
 mod manual;
 mod migration;
+mod moves;
 mod operation;
 mod partitions;
 mod process;

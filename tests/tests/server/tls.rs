@@ -33,13 +33,13 @@ use tempfile::TempDir;
 type TlsStream = StreamOwned<ClientConnection, TcpStream>;
 
 /// A certificate authority, and the directory with its certificate and those that it has signed.
-struct TestAuthority {
+pub(crate) struct TestAuthority {
     dir: TempDir,
     issuer: Issuer<'static, KeyPair>,
 }
 
 impl TestAuthority {
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let dir = TempDir::new().expect("a temporary directory");
         let key = KeyPair::generate().expect("a key");
         let mut params = CertificateParams::new(Vec::new()).expect("no names");
@@ -52,7 +52,7 @@ impl TestAuthority {
         Self { dir, issuer: Issuer::new(params, key) }
     }
 
-    fn path(&self, name: &str) -> String {
+    pub(crate) fn path(&self, name: &str) -> String {
         self.dir.path().join(name).display().to_string()
     }
 
@@ -80,7 +80,7 @@ impl TestAuthority {
     }
 
     /// Starts a server with the certificate `server`. Returns it and its TLS port.
-    fn server(&self, arguments: &[&str]) -> (ServerProcess, u16) {
+    pub(crate) fn server(&self, arguments: &[&str]) -> (ServerProcess, u16) {
         self.sign("server", ExtendedKeyUsagePurpose::ServerAuth);
         let port = free_port();
         let files = [self.path("server.crt"), self.path("server.key"), self.path("ca.crt")];
@@ -93,7 +93,7 @@ impl TestAuthority {
     }
 
     /// A client configuration that trusts this authority, with an optional named certificate.
-    fn client(&self, certificate: Option<&str>) -> Arc<ClientConfig> {
+    pub(crate) fn client(&self, certificate: Option<&str>) -> Arc<ClientConfig> {
         let mut roots = RootCertStore::empty();
         for root in self.certificates("ca") {
             roots.add(root).expect("an authority");
@@ -111,7 +111,7 @@ impl TestAuthority {
     }
 }
 
-fn connect(port: u16, config: &Arc<ClientConfig>) -> TlsStream {
+pub(crate) fn connect(port: u16, config: &Arc<ClientConfig>) -> TlsStream {
     let socket = TcpStream::connect(("127.0.0.1", port)).expect("listening");
     socket.set_read_timeout(Some(Duration::from_secs(60))).expect("a socket");
     let name = ServerName::try_from("localhost").expect("a name");

@@ -275,6 +275,9 @@ stat_table! {
     DIRECT_TRANSACTIONS = stat(|s| s.stats.direct_transactions).info("direct_transactions")
         .core_counter("eagle_direct_transactions_total",
             "Scripts, transactions and multi-shard commands that ran without locks.");
+    MOVED_CONNECTIONS = stat(|s| s.stats.moved_connections).info("moved_connections")
+        .core_counter("eagle_moved_connections_total",
+            "Connections that moved from this core to another.");
     TURNS = stat(|s| s.stats.turns).info("eventloop_cycles")
         .core_counter("eagle_core_turns_total", "Turns of the event loop that did any work.");
 

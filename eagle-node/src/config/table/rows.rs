@@ -169,6 +169,12 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         .long("If a command needs a shard whose core sleeps, the core of the client executes that \
                part itself. This saves CPU time and shortens replies. With 'no', each core is \
                woken for its own shard, and no core holds others for a transaction."),
+    live("move-connections", ValueFormat::Flag, "yes",
+        ConfigField::Flag(|c| &mut c.moves_connections),
+        "move connections to the cores that suit their requests")
+        .long("A connection that mostly uses one shard moves to the core of that shard. \
+               Connections that mostly use several shards at once gather on one core. With 'no', \
+               each connection stays on its core."),
     fixed("databases", ValueFormat::Integer(1, 65535), "16", ConfigField::U16(|c| &mut c.databases),
         "number of databases")
         .long("The number of databases that SELECT can choose."),

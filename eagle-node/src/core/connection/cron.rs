@@ -320,11 +320,15 @@ fn insert_by_deadline(lingering: &mut VecDeque<(ConnId, u64)>, conn: ConnId, unt
 }
 
 /// Pauses or resumes reading, depending on the pending input. A single incomplete request does not
-/// count, because the rest of it must be read.
+/// count, because the rest of it must be read. A session that moves to another core reads nothing.
 fn apply_backpressure(session: &mut Session, pending_max: usize, actions: &mut CoreActions) {
     let pending = session.query_bytes();
     let stuck = session.lists.is_backlogged || session.stop_reason != StopReason::None;
-    if !session.socket.is_read_paused && stuck && pending > pending_max {
+    if session.stop_reason == StopReason::Leaving {
+        if !std::mem::replace(&mut session.socket.is_read_paused, true) {
+            actions.pause_reading.push(session.conn);
+        }
+    } else if !session.socket.is_read_paused && stuck && pending > pending_max {
         session.socket.is_read_paused = true;
         actions.pause_reading.push(session.conn);
     } else if session.socket.is_read_paused && (!stuck || pending < pending_max / 2) {

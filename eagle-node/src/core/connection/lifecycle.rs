@@ -8,7 +8,7 @@ use eagle_resp::{Protocol, Reply};
 
 use super::{Session, StopReason};
 use crate::{
-    core::{Core, connection::table::SessionTable, dispatch},
+    core::{Core, connection::table::SessionTable, dispatch, moves},
     origin::{ConnId, PeerAddr, TurnTime},
 };
 
@@ -90,6 +90,7 @@ impl Core {
             self.unsubscribe_all(&mut session);
             self.disable_tracking(&mut session);
             self.unblock_on_disconnect(&session);
+            moves::on_disconnected(self, &session);
             if session.is_replica() {
                 self.ongoing.replication.report_replica_disconnect(session.id);
             }

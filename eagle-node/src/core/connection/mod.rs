@@ -45,6 +45,7 @@ use super::{
 use crate::{
     acl::{Acl, AclUser},
     core::{
+        moves::placement::ConnectionPlacement,
         notify::{pubsub::ClientSubscriptions, tracking::ClientTracking, watch::WatchSet},
         transaction::{multi::MultiState, script::ScriptRun},
     },
@@ -71,6 +72,10 @@ pub enum StopReason {
     AwaitsSnapshot,
     /// The socket buffer is full after sending a long string ([`socket_io`]).
     SocketFull,
+    /// It is about to move to another core ([`crate::core::moves`]).
+    Leaving,
+    /// It has moved here, and waits for the earlier requests from its previous core.
+    Arriving,
 }
 
 /// Whether and how a session is closing.
@@ -99,9 +104,10 @@ pub(super) struct ClusterRouting {
     asking_command: Option<u64>,
 }
 
-/// The state of one connection.
+/// The state of one connection. A running script ties it to its thread, so it travels to another
+/// core as a `Session<()>`.
 #[derive(Debug)]
-pub struct Session {
+pub struct Session<Script = Option<Box<ScriptRun>>> {
     /// Its connection ID on this core.
     pub conn: ConnId,
     /// The core that owns the session. Shown as `core` in `CLIENT LIST`, an EagleDB extension.
@@ -135,7 +141,7 @@ pub struct Session {
     /// Its transaction, from `MULTI` on.
     pub(super) transaction: Option<Box<MultiState>>,
     /// The script that it runs.
-    pub(super) script: Option<Box<ScriptRun>>,
+    pub(super) script: Script,
     /// The incoming slot migration whose keys it delivers.
     pub(super) incoming_migration: Option<Arc<IncomingMigration>>,
     /// Identifies the node whose `MIGRATE` sends keys over this connection.
@@ -148,6 +154,10 @@ pub struct Session {
     pub(crate) subscriptions: Option<Box<ClientSubscriptions>>,
     /// Keys that it watches.
     pub watched_keys: WatchSet,
+    /// Tracking tables or redirects refer to it, so its moves are published.
+    pub(super) is_addressed: bool,
+    /// Decides on which core it belongs.
+    pub(super) placement: ConnectionPlacement,
     /// Its age and traffic.
     pub activity: SessionActivity,
     /// The timers of its unsent replies.
@@ -173,6 +183,22 @@ pub struct Session {
     /// The long string of a partial request, if it is being streamed to the log.
     pub(super) value_streamed_to_log: Option<Box<StreamedValue>>,
     pub(super) replies: ReplyQueue,
+}
+
+impl<Script> Session<Script> {
+    /// Replaces its script.
+    pub(super) fn with_script<Other>(self, script: Other) -> Session<Other> {
+        macro_rules! with_fields {
+            ($($field:ident)*) => { Session { script, $($field: self.$field),* } };
+        }
+        with_fields!(
+            conn core id peer fd identity db protocol user access routing slot_check options
+            fieldsets is_command_blocked transaction incoming_migration fencing_token tracking
+            replica_handshake subscriptions watched_keys is_addressed placement activity
+            output_timers accounting search_memory stop_reason conflict_since_us close_state socket
+            has_dropped_documents turn lists decoder input value_streamed_to_log replies
+        )
+    }
 }
 
 impl Session {
@@ -209,6 +235,8 @@ impl Session {
             subscriptions: None,
             tracking: None,
             watched_keys: WatchSet::default(),
+            is_addressed: false,
+            placement: ConnectionPlacement::default(),
             activity: SessionActivity {
                 created_us: now.mono_us,
                 active_us: now.mono_us,
@@ -472,7 +500,7 @@ impl Session {
 
     /// Bytes of all the names stored for it, such as channels and watched keys. The client controls
     /// how many there are.
-    fn names_bytes(&self) -> usize {
+    pub(super) fn names_bytes(&self) -> usize {
         let subscriptions_bytes = self.subscriptions.as_ref().map_or(0, |names| names.bytes());
         let tracking_bytes = self.tracking.as_ref().map_or(0, |tracking| tracking.prefix_bytes);
         let own = self.identity.name.capacity()

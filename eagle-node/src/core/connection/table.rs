@@ -4,7 +4,10 @@ use std::collections::{BTreeMap, VecDeque};
 
 use super::{CloseState, Session, client_eviction, idle::IdleTracker};
 use crate::{
-    core::connection::{cron::BufferSizes, fairness::FairScheduler, output_limit::ReplyLimit},
+    core::{
+        connection::{cron::BufferSizes, fairness::FairScheduler, output_limit::ReplyLimit},
+        moves::MoveState,
+    },
     origin::ConnId,
 };
 
@@ -44,6 +47,8 @@ pub(crate) struct SessionTable {
     pub idle_tracker: IdleTracker,
     /// The largest buffers in the current and the previous pass of the clients cron.
     pub largest_buffers: [BufferSizes; 2],
+    /// The sessions that leave for other cores, or arrive from them.
+    pub moves: MoveState,
     /// Spare output buffers, shared by all connections.
     pub spare_buffers: Vec<Vec<u8>>,
 }
@@ -66,6 +71,7 @@ impl SessionTable {
             sweep_cursor: 0,
             idle_tracker: IdleTracker::default(),
             largest_buffers: Default::default(),
+            moves: MoveState::default(),
             spare_buffers: Vec::new(),
         }
     }

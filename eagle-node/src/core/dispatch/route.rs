@@ -17,6 +17,7 @@ use crate::{
         Core,
         connection::{Session, StopReason, random_fields},
         hold,
+        moves::steering,
         rpc::message::{RequestId, RequestKind},
     },
     origin::CoreId,
@@ -77,6 +78,9 @@ impl Core {
         owner: CoreId,
         waits: bool,
     ) -> DispatchFlow {
+        if steering::observe_command(self, session, &context, owner) {
+            return DispatchFlow::Wait;
+        }
         match context.meta.spec.route {
             // `HRANDFIELD` and similar commands with a large count run over several event loop
             // turns.

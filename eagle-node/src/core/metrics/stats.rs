@@ -100,6 +100,8 @@ pub struct CoreStats {
     /// Scripts, transactions and multi-shard commands that called the shards of other cores from
     /// their own thread, without key locks.
     pub direct_transactions: u64,
+    /// Connections that have moved from this core to another.
+    pub moved_connections: u64,
     /// Indexed by [`CommandRow::index`].
     commands: Vec<CommandStats>,
     /// The latency of each command, if tracked. Indexed by [`CommandRow::index`].
@@ -134,6 +136,7 @@ impl Default for CoreStats {
             all_shards_locks: 0,
             lent_turns: 0,
             direct_transactions: 0,
+            moved_connections: 0,
             commands: vec![CommandStats::default(); table::row_count()],
             latencies: vec![None; table::row_count()],
             tracks_latency: true,
@@ -166,6 +169,7 @@ impl CoreStats {
         self.all_shards_locks += other.all_shards_locks;
         self.lent_turns += other.lent_turns;
         self.direct_transactions += other.direct_transactions;
+        self.moved_connections += other.moved_connections;
         for (command, addend) in self.commands.iter_mut().zip(&other.commands) {
             command.add(*addend);
         }

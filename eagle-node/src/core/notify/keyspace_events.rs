@@ -26,6 +26,7 @@ use crate::{
     config::NotifyFlags,
     core::{
         Core,
+        moves::pins,
         notify::pubsub::SubscriptionKind,
         rpc::events::{ClientId, PeerEvent, PeerEvents},
     },
@@ -101,11 +102,15 @@ impl KeyspaceEvents {
 impl Core {
     /// The outgoing events for a core.
     pub(crate) fn events_for(&mut self, core: CoreId) -> &mut PeerEvents {
-        if core == self.id {
+        let events = if core == self.id {
             &mut self.ongoing.keyspace_events.local_events
         } else {
             self.peers.links[core.index()].outbox.events()
+        };
+        if events.pin.is_none() {
+            events.pin.clone_from(&self.sessions.moves.turn_pin);
         }
+        events
     }
 
     /// Tells the shard to report only the classes of changes that are needed now. `CHANGE` is any
@@ -148,9 +153,12 @@ impl Core {
     pub(crate) fn notify_changes(&mut self) {
         let mut changes = std::mem::take(&mut self.ongoing.keyspace_events.changes);
         self.shard.take_changes(&mut changes);
-        self.refresh_bcast_cores();
-        self.ongoing.keyspace_events.subscriber_cores.refresh(&self.shared.keyspace_subscribers);
         let published = self.ongoing.keyspace_events.notify_flags.classes();
+        if refresh_listener_cores(self) {
+            // A listener may have moved just before the pin.
+            pins::pin_listeners(self);
+            refresh_listener_cores(self);
+        }
         for change in changes.iter() {
             if !self.ongoing.blocked_clients.is_empty() && change.event.class != EventClass::SUBKEYS
             {
@@ -187,6 +195,10 @@ impl Core {
 
     /// Handles events from another core or from this one.
     pub(crate) fn handle_peer_events(&mut self, from: CoreId, events: &PeerEvents) {
+        if events.pin.is_some() {
+            // Some are only delivered at the end of a turn.
+            pins::pin_listeners(self);
+        }
         for (event, db, key) in events.iter() {
             match event {
                 PeerEvent::Keyspace { sequence, event: name }
@@ -311,6 +323,15 @@ impl Core {
         let owner = self.owning_core(&self.hash_key(name));
         self.events_for(owner).add(PeerEvent::NameUse { kind, is_added }, DbId(0), name);
     }
+}
+
+/// Refreshes the sets of cores that receive key changes. Returns whether there are any.
+fn refresh_listener_cores(core: &mut Core) -> bool {
+    core.refresh_bcast_cores();
+    let events = &mut core.ongoing.keyspace_events;
+    events.subscriber_cores.refresh(&core.shared.keyspace_subscribers);
+    !events.bcast_cores.cores().is_empty()
+        || !events.subscriber_cores.cores().is_empty() && !events.notify_flags.classes().is_empty()
 }
 
 /// Whether another node owns the changed key's slot, and therefore publishes its events. The

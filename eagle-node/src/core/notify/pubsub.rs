@@ -14,7 +14,7 @@ use eagle_shard::{glob, slot::SlotId};
 use smallvec::SmallVec;
 
 use crate::{
-    core::{Core, connection::Session},
+    core::{Core, connection::Session, moves::pins},
     origin::{ConnId, CoreId},
     shared::subscribers::SubscriberCores,
 };
@@ -248,9 +248,14 @@ impl Core {
         }
     }
 
-    /// The cores with subscribers.
+    /// The cores with subscribers, which stay there until the end of the turn.
     pub(crate) fn subscriber_cores(&mut self) -> &[CoreId] {
         self.ongoing.channels.subscriber_cores.refresh(&self.shared.subscribers);
+        if !self.ongoing.channels.subscriber_cores.cores().is_empty() {
+            // A subscriber may have moved just before the pin.
+            pins::pin_listeners(self);
+            self.ongoing.channels.subscriber_cores.refresh(&self.shared.subscribers);
+        }
         self.ongoing.channels.subscriber_cores.cores()
     }
 

@@ -35,6 +35,7 @@ use crate::{
         Core,
         connection::{Session, table::SessionTable},
         dispatch::context::RequestContext,
+        moves::pins,
         notify::keyspace_events::PREFIX_KIND,
         rpc::events::{ClientId, PeerEvent},
     },
@@ -73,8 +74,8 @@ pub(crate) struct ClientTracking {
     pub(crate) mode: TrackingMode,
     /// It gets no invalidations for its own changes (`NOLOOP`).
     pub(crate) skips_own_changes: bool,
-    /// The client that receives the invalidations instead (`REDIRECT`): its ID, core and
-    /// connection.
+    /// The client that receives the invalidations instead (`REDIRECT`): its ID, and its first
+    /// address ([`pins`]).
     pub(crate) redirect: Option<(u64, ClientId)>,
     /// That client has disconnected.
     pub(crate) is_redirect_broken: bool,
@@ -262,6 +263,7 @@ impl Core {
         if !context.meta.spec.flags.contains(CommandFlags::READONLY) {
             return;
         }
+        let client = pins::first_address(self, client);
         let was_empty = self.ongoing.tracking.is_empty();
         let tracked = &mut self.ongoing.tracking;
         for index in context.meta.spec.key_indices(context.args) {
@@ -349,8 +351,9 @@ impl Core {
     ) {
         self.ongoing.tracking.items -= clients.len() as u64;
         self.ongoing.tracking.bytes -= key.len() + KEY_OVERHEAD_BYTES + size_of_val(clients);
-        for (core, conn) in clients {
-            self.events_for(*core).add(PeerEvent::Invalidate(*conn, writer), DbId(0), key);
+        for client in clients {
+            let (core, conn) = pins::locate(self, *client);
+            self.events_for(core).add(PeerEvent::Invalidate(conn, writer), DbId(0), key);
         }
     }
 
@@ -380,7 +383,8 @@ impl Core {
         let Some(session) = self.sessions.get_mut(conn) else { return };
         match session.tracking.as_ref().map(|tracking| tracking.redirect) {
             None => {}
-            Some(Some((_, (core, to)))) => {
+            Some(Some((_, target))) => {
+                let (core, to) = pins::locate(self, target);
                 self.events_for(core).add(
                     PeerEvent::RedirectedInvalidation(to, conn),
                     DbId(0),

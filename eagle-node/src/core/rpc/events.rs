@@ -9,7 +9,10 @@ use std::ops::Range;
 
 use eagle_shard::call::DbId;
 
-use crate::origin::{ConnId, CoreId};
+use crate::{
+    origin::{ConnId, CoreId},
+    shared::moves::MovePin,
+};
 
 /// The maximum bytes of events queued for a core.
 const EVENTS_BYTES_MAX: usize = 64 << 20;
@@ -46,6 +49,8 @@ pub struct PeerEvents {
     bytes: Vec<u8>,
     /// Some events were dropped, because there were too many.
     pub(crate) has_overflowed: bool,
+    /// Keeps the clients for which they are meant on their cores.
+    pub(crate) pin: Option<MovePin>,
 }
 
 impl PeerEvents {
@@ -72,6 +77,7 @@ impl PeerEvents {
     /// Adds later events.
     pub(crate) fn append(&mut self, later: &mut Self) {
         self.has_overflowed |= later.has_overflowed;
+        self.pin = self.pin.take().or(later.pin.take());
         later.iter().for_each(|(event, db, key)| self.add(event, db, key));
         *later = Self::default();
     }

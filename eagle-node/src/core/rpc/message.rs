@@ -98,6 +98,8 @@ pub enum RequestKind {
     Unwatch,
     /// Check the memory budget, and evict if memory is short. No response.
     ReclaimMemory,
+    /// Resume the connection, which has moved to the receiving core. No response.
+    ResumeMoved,
     /// Cache the script in the first argument. No response.
     CacheScript,
     /// Run this core's part of a command that no shard executes, such as `INFO`.
@@ -163,6 +165,7 @@ impl RequestKind {
                 | Self::Abort
                 | Self::StopWaiting
                 | Self::ReclaimMemory
+                | Self::ResumeMoved
                 | Self::CacheScript
                 | Self::Unwatch
                 | Self::BlockOnKeys

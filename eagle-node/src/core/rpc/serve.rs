@@ -22,6 +22,7 @@ use crate::{
         },
         durability::commit_gate::DurablePosition,
         locks::table::{KeyHashes, LockWaiter},
+        moves,
         rpc::{
             link::{DelayedReport, PeerLinks, UnservedMessage},
             message::{
@@ -109,6 +110,7 @@ impl Core {
         if self.slot_view.is_some() {
             self.update_cluster_view(now);
         }
+        moves::adopt_arrivals(self);
         if message.posted_us > 0 {
             self.metrics
                 .stats
@@ -258,6 +260,7 @@ impl Core {
             RequestKind::CacheScript => self.ongoing.scripts.insert(&args[0], false),
             // The budget is checked at the end of each turn anyway.
             RequestKind::ReclaimMemory => {}
+            RequestKind::ResumeMoved => moves::resume(self, request.conn),
             RequestKind::Unwatch => self.unwatch_local((from, request.conn)),
             RequestKind::BlockOnKeys => self.block_on_keys(from, request, &context),
             RequestKind::BlockingEnded => self.on_blocking_ended(request.request_id, args, now),

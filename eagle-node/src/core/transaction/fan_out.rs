@@ -34,6 +34,7 @@ use crate::{
         dispatch::context::{DispatchFlow, RequestContext, RequestMeta, copy_args},
         durability::commit_gate::DurablePosition,
         jobs::JobLogger,
+        moves::pins,
         offload::OffloadState,
         rpc::message::{RequestId, RequestKind, RequestOutcome},
         search::SearchFanOut,
@@ -43,6 +44,7 @@ use crate::{
         },
     },
     origin::{ConnId, CoreId, TurnTime},
+    shared::moves::MovePin,
     table::{self, CommandRow},
 };
 
@@ -131,6 +133,8 @@ pub(crate) struct FanOut {
     pub call_ns: Option<u64>,
     /// The transaction that holds the locks for this fan-out, and waits for its responses.
     pub lock_holder: Option<u32>,
+    /// Keeps the clients that it concerns on their cores.
+    pub _move_pin: Option<MovePin>,
 }
 
 impl FanOut {
@@ -155,6 +159,7 @@ impl FanOut {
             slow_ns: None,
             call_ns: None,
             lock_holder: None,
+            _move_pin: None,
         }
     }
 
@@ -246,6 +251,7 @@ impl Core {
             pending_responses: parts as u32,
             responses: vec![Vec::new(); parts],
             is_barrier,
+            _move_pin: pins::for_fan_out(self, meta.spec, matches!(kind, FanOutKind::Reports)),
             // A fan-out without arguments only locks the keys of a transaction.
             call_ns: (!context.args.is_empty()).then_some(0),
             ..FanOut::new(session.conn, meta, copy_args(context.args), kind)

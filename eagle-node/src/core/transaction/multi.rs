@@ -43,6 +43,7 @@ use crate::{
         durability::commit_gate::DurablePosition,
         locks::acquire::{LockedKeys, sum_by_shard},
         metrics::{CoreMetrics, call_times::CallTimer, stats::CoreStats},
+        moves::steering,
         transaction::{
             commit::PrepareOutcome,
             coordinator::{TransactionState, TransactionWork},
@@ -276,10 +277,15 @@ impl Core {
             session.stop_reason = StopReason::AwaitsReplies;
             return DispatchFlow::Wait;
         }
+        let keys = transaction.keys.as_args().iter();
+        let reach = steering::reach_of_transaction(self, transaction.key_scope(), keys);
         if self.ongoing.pause.mode().is_some()
             && let Some(spec) = transaction.write_command.or(transaction.replicating_command)
             && self.waits_for_pause(session, spec)
         {
+            return DispatchFlow::Wait;
+        }
+        if reach.is_some_and(|reach| steering::observe(self, session, reach, now)) {
             return DispatchFlow::Wait;
         }
         let transaction = session.transaction.take().expect("checked above");

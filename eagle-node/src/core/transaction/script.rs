@@ -41,6 +41,7 @@ use crate::{
         dispatch::context::{DispatchFlow, copy_args},
         durability::commit_gate::DurablePosition,
         metrics::call_times::CallTimer,
+        moves::steering,
         rpc::message::{RequestId, RequestKind},
         transaction::{
             busy_script::BusyScriptGuard,
@@ -99,7 +100,7 @@ pub enum ScriptSource {
 
 /// The state of a script that a session is running.
 #[derive(Debug)]
-pub(crate) struct ScriptRun {
+pub struct ScriptRun {
     engine: ScriptEngine,
     /// The interpreter's memory before the script started.
     engine_bytes_before: usize,
@@ -280,6 +281,11 @@ impl Core {
         }
         if !session.keys_are_locked() {
             let scope = self.script_key_scope(&job, args, key_count);
+            let keys = args.from(3).iter().take(key_count);
+            let reach = steering::reach_of_transaction(self, scope, keys);
+            if reach.is_some_and(|reach| steering::observe(self, session, reach, now)) {
+                return DispatchFlow::Wait;
+            }
             let writes = !is_read_only && !declared_flags.is_some_and(ScriptFlags::never_writes);
             if !self.can_run_without_locks(session, &args, key_count, scope) {
                 let script = (job, declared_flags, is_read_only);

@@ -89,7 +89,10 @@ impl CoreLoop {
             // Replies are briefly held back, to be sent together with later ones.
             self.sleep(Duration::from_micros(LINGER_US));
         } else if self.spin_policy.should_spin(now.mono_us, self.spin_us()) {
-            self.spin();
+            let ended_us = self.spin();
+            if !worked {
+                self.load.idle_spin_us += ended_us.saturating_sub(now.mono_us);
+            }
         } else {
             let until_us = self
                 .core
@@ -114,8 +117,8 @@ impl CoreLoop {
 
     /// Submits, and yields the CPU. Meanwhile other threads may borrow the core, to run their
     /// requests on it. Otherwise two cores woken by a script would keep each other awake with its
-    /// calls.
-    fn spin(&mut self) {
+    /// calls. Returns the monotonic time afterwards.
+    fn spin(&mut self) -> u64 {
         let (clock, mut started_us) = (self.handles.clock, 0);
         self.lend_while(|ring| {
             ring.submit();
@@ -124,6 +127,7 @@ impl CoreLoop {
         });
         let ended_us = clock.mono_us();
         self.spin_policy.record_yield(ended_us, ended_us.saturating_sub(started_us));
+        ended_us
     }
 
     /// Submits, and waits in the ring for a completion, a wake-up from another core, or the

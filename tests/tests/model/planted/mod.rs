@@ -5,11 +5,12 @@
 //!  the source ─▶ a copy, with each mutation behind a switch ─▶ one build ─▶ one run per mutation
 //! ```
 //!
-//! [`errors::MUTATIONS`], [`holds::MUTATIONS`] and [`replicas::MUTATIONS`] list the mutations. In
-//! the copy, `EAGLE_PLANTED` names the active one.
+//! [`errors::MUTATIONS`], [`holds::MUTATIONS`], [`moves::MUTATIONS`] and [`replicas::MUTATIONS`]
+//! list the mutations. In the copy, `EAGLE_PLANTED` names the active one.
 
 mod errors;
 mod holds;
+mod moves;
 mod replicas;
 
 use std::{
@@ -36,7 +37,11 @@ pub fn is_planted(name: &str) -> bool {
 const EXCLUDED_DIRS: [&str; 3] = [".git", "target", "data"];
 
 fn all_mutations() -> impl Iterator<Item = &'static SourceMutation> {
-    errors::MUTATIONS.iter().chain(holds::MUTATIONS).chain(replicas::MUTATIONS)
+    errors::MUTATIONS
+        .iter()
+        .chain(holds::MUTATIONS)
+        .chain(moves::MUTATIONS)
+        .chain(replicas::MUTATIONS)
 }
 
 fn workspace_root() -> &'static Path {

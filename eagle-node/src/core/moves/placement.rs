@@ -1,0 +1,283 @@
+//! The placement policy: on which core a connection belongs. It is pure; `super::steering` supplies
+//! its inputs.
+//!
+//! | most of a connection's requests | it goes to | unless |
+//! | --- | --- | --- |
+//! | use one shard | that shard's core | that thread is half busy, and busier than its own |
+//! | use several shards | the *gathering* core | that thread is half busy, and the node has enough CPUs to gain from more threads |
+//! | may use any key | the gathering core | |
+//! | use single keys of many shards | it stays | |
+//!
+//! Requests on several shards *hold* the other cores ([`crate::core::hold`]). That is cheapest if
+//! one thread makes all holds, because it keeps the cores from one request to the next.
+//!
+//! A saturated thread *sheds* the connections that placement has brought or kept there, to threads
+//! that are less than half as busy. It keeps those whose requests may use any key, because these
+//! run one at a time wherever they are.
+//!
+//! A connection does not flap: the thresholds for joining and shedding are far apart, and each
+//! move quadruples the time until the next.
+
+use std::cmp::Ordering;
+
+use crate::origin::CoreId;
+
+/// The requests in a connection's first window, and in its longest. Each window is twice as long
+/// as the one before, so a short-lived connection is placed early, and chance rarely moves another.
+const FIRST_WINDOW: u16 = 4;
+const WINDOW_MAX: u16 = 256;
+/// A shorter window shows no preference for a shard, and gathers only with 7/8 of its requests.
+const SIGNIFICANT_WINDOW: u16 = 32;
+/// A thread takes any connection below this load, in percent.
+const JOIN_LOAD: u8 = 50;
+/// The same for a connection that has been shed.
+const REJOIN_LOAD: u8 = 25;
+/// A thread sheds connections from this load on.
+pub const SATURATED_LOAD: u8 = 85;
+/// Requests on several shards cost up to three times as much CPU time when many threads make them.
+/// So spreading them gains nothing with fewer cores than this.
+const SPREAD_CORES_MIN: u16 = 4;
+/// The minimum time after a connection's first move and after any, in microseconds.
+const FIRST_PAUSE_US: u64 = 10_000;
+const PAUSE_US_MAX: u64 = 10_000_000;
+/// A connection that has stayed this long starts again with the first pause.
+const SETTLED_US: u64 = 60_000_000;
+
+/// The shards that a request needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RequestReach {
+    /// The shard of this core.
+    Shard(CoreId),
+    /// Some keys on several shards.
+    Several,
+    /// Any key of any shard.
+    AnyKey,
+}
+
+/// What a decision depends on besides the connection's own requests.
+pub trait NodeView {
+    /// The connection's core.
+    fn home(&self) -> CoreId;
+
+    /// The number of cores.
+    fn cores(&self) -> u16;
+
+    /// Whether each core has a CPU of its own. Otherwise spreading connections gains nothing.
+    fn has_own_cpus(&self) -> bool;
+
+    /// How busy a core's thread is, in percent.
+    fn load(&self, id: CoreId) -> u8;
+
+    /// The core on which connections gather. `None` if this connection cannot hold cores.
+    fn gathering_core(&self) -> Option<CoreId>;
+
+    /// A random core, if the connection's core may shed another connection now.
+    fn shed_candidate(&self) -> Option<CoreId>;
+}
+
+/// A decision to move a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MoveDecision {
+    /// Its new core.
+    pub to: CoreId,
+    /// It leaves because its thread is saturated.
+    pub is_shed: bool,
+}
+
+/// The requests of the current window.
+#[derive(Clone, Copy, Debug, Default)]
+struct RequestMix {
+    total: u16,
+    /// Those that need more than one shard, and those among them that may use any key.
+    several: u16,
+    any_key: u16,
+    /// The Boyer-Moore majority vote among single shards.
+    candidate: u16,
+    margin: u16,
+}
+
+impl RequestMix {
+    /// What most requests need, if there is a clear majority.
+    fn majority(self) -> Option<RequestReach> {
+        let is_significant = self.total >= SIGNIFICANT_WINDOW;
+        let eighths = if is_significant { 4 } else { 7 };
+        if 8 * self.several >= eighths * self.total {
+            let is_any_key = 2 * self.any_key >= self.several;
+            return Some(if is_any_key { RequestReach::AnyKey } else { RequestReach::Several });
+        }
+        let has_majority = is_significant && 4 * self.margin >= 3 * self.total;
+        has_majority.then_some(RequestReach::Shard(CoreId(self.candidate)))
+    }
+}
+
+/// The placement state of one connection.
+#[derive(Debug)]
+pub struct ConnectionPlacement {
+    mix: RequestMix,
+    window: u16,
+    /// Its recent moves.
+    moves: u8,
+    /// Its last move was a shed.
+    was_shed: bool,
+    /// It stays until then, in monotonic microseconds.
+    paused_until_us: u64,
+}
+
+impl Default for ConnectionPlacement {
+    fn default() -> Self {
+        let mix = RequestMix::default();
+        Self { mix, window: FIRST_WINDOW, moves: 0, was_shed: false, paused_until_us: 0 }
+    }
+}
+
+impl ConnectionPlacement {
+    /// Counts a request. Returns true if [`Self::decide`] is due.
+    #[inline]
+    pub fn record(&mut self, reach: RequestReach) -> bool {
+        let mix = &mut self.mix;
+        if mix.total >= self.window {
+            return true;
+        }
+        mix.total += 1;
+        if let RequestReach::Shard(CoreId(id)) = reach {
+            mix.candidate = if mix.margin == 0 { id } else { mix.candidate };
+            mix.margin = if mix.candidate == id { mix.margin + 1 } else { mix.margin - 1 };
+        } else {
+            mix.several += 1;
+            mix.any_key += u16::from(reach == RequestReach::AnyKey);
+        }
+        mix.total == self.window
+    }
+
+    /// Ends a window without a decision.
+    pub fn skip(&mut self) {
+        (self.mix, self.window) = (RequestMix::default(), (2 * self.window).min(WINDOW_MAX));
+    }
+
+    /// Ends a window, and decides whether the connection moves.
+    pub fn decide(&mut self, node: &impl NodeView, now_us: u64) -> Option<MoveDecision> {
+        let majority = self.mix.majority();
+        self.skip();
+        let decision = (now_us >= self.paused_until_us).then(|| self.choose(majority, node))??;
+        if now_us >= self.paused_until_us + SETTLED_US {
+            self.moves = 0;
+        }
+        self.paused_until_us = now_us + (FIRST_PAUSE_US << (2 * self.moves)).min(PAUSE_US_MAX);
+        (self.moves, self.was_shed) = ((self.moves + 1).min(8), decision.is_shed);
+        Some(decision)
+    }
+
+    fn choose(&self, majority: Option<RequestReach>, node: &impl NodeView) -> Option<MoveDecision> {
+        let (preferred, may_spread) = match majority {
+            Some(RequestReach::Shard(id)) => (Some(id), true),
+            Some(RequestReach::Several) => {
+                (node.gathering_core(), node.cores() >= SPREAD_CORES_MIN)
+            }
+            Some(RequestReach::AnyKey) => (node.gathering_core(), false),
+            None => (None, true),
+        };
+        let (home, may_spread) = (node.home(), may_spread && node.has_own_cpus());
+        match preferred {
+            Some(to) if to != home => (!may_spread || self.may_join(majority, to, node))
+                .then_some(MoveDecision { to, is_shed: false }),
+            None if self.moves == 0 => None,
+            _ if may_spread && node.load(home) >= SATURATED_LOAD => {
+                let to = node.shed_candidate().filter(|to| node.load(*to) < node.load(home) / 2)?;
+                Some(MoveDecision { to, is_shed: true })
+            }
+            _ => None,
+        }
+    }
+
+    fn may_join(&self, majority: Option<RequestReach>, to: CoreId, node: &impl NodeView) -> bool {
+        if self.was_shed {
+            return node.load(to) < REJOIN_LOAD;
+        }
+        // If all threads are busy, it still saves the messages for its keys.
+        let is_no_busier = match node.load(to).cmp(&node.load(node.home())) {
+            Ordering::Greater => node.load(node.home()) >= SATURATED_LOAD,
+            Ordering::Less | Ordering::Equal => true,
+        };
+        node.load(to) < JOIN_LOAD || is_no_busier && majority != Some(RequestReach::Several)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{RequestReach::*, *};
+
+    /// The connection is on core 1, connections gather on core 0, and shed ones go to the last.
+    struct FixedNode<'a>(&'a [u8]);
+
+    impl NodeView for FixedNode<'_> {
+        fn home(&self) -> CoreId {
+            CoreId(1)
+        }
+
+        fn cores(&self) -> u16 {
+            self.0.len() as u16
+        }
+
+        fn has_own_cpus(&self) -> bool {
+            true
+        }
+
+        fn load(&self, id: CoreId) -> u8 {
+            self.0[id.index()]
+        }
+
+        fn gathering_core(&self) -> Option<CoreId> {
+            Some(CoreId(0))
+        }
+
+        fn shed_candidate(&self) -> Option<CoreId> {
+            Some(CoreId(self.cores() - 1))
+        }
+    }
+
+    /// The moves among 100,000 requests, one every 100 us: each with its request number and core.
+    fn moves(loads: &[u8], mut next: impl FnMut() -> RequestReach) -> Vec<(u64, u16)> {
+        let mut placement = ConnectionPlacement::default();
+        let mut after = |number: u64| {
+            let is_due = placement.record(next());
+            let decision = is_due.then(|| placement.decide(&FixedNode(loads), 100 * number))??;
+            Some((number, decision.to.0))
+        };
+        (1..=100_000).filter_map(&mut after).collect()
+    }
+
+    #[test]
+    fn the_requests_and_the_loads_decide_on_a_move() {
+        // Each row has the loads, the requests, and the first move.
+        let cases: [(&[u8], _, _); 10] = [
+            (&[0, 0, 0, 0], Several, Some((4, 0))),
+            (&[0, 0, 0, 0], Shard(CoreId(2)), Some((60, 2))),
+            (&[0, 0, 0, 0], Shard(CoreId(1)), None),
+            (&[60, 70, 0, 0], Several, None),
+            (&[100, 0], Several, Some((4, 0))),
+            (&[100, 0, 0, 0], AnyKey, Some((4, 0))),
+            (&[0, 10, 60, 0], Shard(CoreId(2)), None),
+            (&[95, 90, 99, 95], Shard(CoreId(2)), Some((60, 2))),
+            (&[0, 90, 0, 0], Shard(CoreId(1)), Some((60, 3))),
+            (&[0, 90, 0, 50], Shard(CoreId(1)), None),
+        ];
+        for (loads, reach, first) in cases {
+            assert_eq!(moves(loads, || reach).first().copied(), first, "{loads:?} {reach:?}");
+        }
+    }
+
+    #[test]
+    fn scattered_requests_never_move_a_connection() {
+        // Not with only two shards, a tenth of multi-shard requests, or a saturated thread.
+        let mut rng = fastrand::Rng::with_seed(1);
+        let mut next = || if rng.u8(..10) == 0 { Several } else { Shard(CoreId(rng.u16(..2))) };
+        assert_eq!(moves(&[0, 0], &mut next), []);
+        assert_eq!(moves(&[0, 100, 0], &mut next), []);
+    }
+
+    #[test]
+    fn moves_become_rare_if_they_never_settle() {
+        // The connection stays on core 1 here, so each window asks for a move.
+        assert_eq!(moves(&[0, 0], || Several).len(), 6);
+    }
+}

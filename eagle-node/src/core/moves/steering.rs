@@ -1,0 +1,157 @@
+//! Feeds the placement policy with each connection's requests and each thread's load, and starts
+//! the moves that it decides on.
+
+use eagle_shard::spec::{CommandRoute, MultiKeyPlan};
+
+use super::placement::{NodeView, RequestReach, SATURATED_LOAD};
+use crate::{
+    core::{
+        Core, connection::Session, dispatch::context::RequestContext, hold,
+        transaction::key_analysis::KeyScope,
+    },
+    origin::{CoreId, TurnTime},
+};
+
+/// The load is a moving average over about this many microseconds.
+const LOAD_HORIZON_US: u64 = 40_000;
+/// A saturated thread sheds up to one in this many of its connections for each load report.
+const SHED_DIVISOR: usize = 16;
+
+/// Records that a core's thread was busy for `busy_us` of the last `elapsed_us` microseconds.
+pub fn report_load(core: &mut Core, busy_us: u64, elapsed_us: u64) {
+    let percent = (100 * busy_us / elapsed_us.max(1)).min(100);
+    let (before, weight) = (core.shared.moves.load(core.id), elapsed_us.min(LOAD_HORIZON_US));
+    let sum = percent * weight + u64::from(before) * (LOAD_HORIZON_US - weight);
+    let load = (sum / LOAD_HORIZON_US) as u8;
+    if load != before {
+        core.shared.moves.set_load(core.id, load);
+    }
+    // A single connection would only saturate another thread.
+    let others = core.sessions.open_count.saturating_sub(1);
+    core.sessions.moves.shed_budget =
+        if load >= SATURATED_LOAD { others.div_ceil(SHED_DIVISOR) } else { 0 };
+}
+
+/// Counts a data command whose first key belongs to `owner`. Returns true if the session has
+/// stopped, to run the command on another core.
+#[inline]
+pub(crate) fn observe_command(
+    core: &mut Core,
+    session: &mut Session,
+    context: &RequestContext<'_>,
+    owner: CoreId,
+) -> bool {
+    if !core.sessions.moves.is_enabled || context.meta.in_transaction {
+        return false;
+    }
+    let reach = match context.meta.spec.route {
+        CommandRoute::Keys(MultiKeyPlan::Single) => Some(RequestReach::Shard(owner)),
+        _ => reach_of_command(core, context, owner),
+    };
+    reach.is_some_and(|reach| observe(core, session, reach, context.now))
+}
+
+/// `None` if the command gains nothing on any core.
+fn reach_of_command(
+    core: &Core,
+    context: &RequestContext<'_>,
+    owner: CoreId,
+) -> Option<RequestReach> {
+    let (spec, args) = (context.meta.spec, context.args);
+    let may_hold = match spec.route {
+        CommandRoute::Split(_) => true,
+        CommandRoute::Keys(plan) => hold::direct::has_direct_steps(plan),
+        _ => return None,
+    };
+    let mut others = spec.key_indices(args).skip(1).filter_map(|index| args.get(index));
+    match others.all(|key| core.owning_core(&core.hash_key(key)) == owner) {
+        true => Some(RequestReach::Shard(owner)),
+        false => may_hold.then_some(RequestReach::Several),
+    }
+}
+
+/// The shards that a script or an `EXEC` with these declared keys needs. `None` if it has no keys,
+/// or connections never move.
+pub(crate) fn reach_of_transaction<'k>(
+    core: &Core,
+    scope: KeyScope,
+    keys: impl Iterator<Item = &'k [u8]>,
+) -> Option<RequestReach> {
+    let mut owners = keys.map(|key| core.owning_core(&core.hash_key(key)));
+    match scope {
+        _ if !core.sessions.moves.is_enabled => None,
+        KeyScope::All => Some(RequestReach::AnyKey),
+        KeyScope::HashTag(slot) => Some(RequestReach::Shard(core.colocation.shard_of_slot(slot))),
+        KeyScope::Declared => {
+            let first = owners.next()?;
+            let is_single = owners.all(|owner| owner == first);
+            Some(if is_single { RequestReach::Shard(first) } else { RequestReach::Several })
+        }
+    }
+}
+
+/// Counts a request before it starts. Returns true if the session has stopped, to run the request
+/// on another core.
+#[inline]
+pub(crate) fn observe(
+    core: &mut Core,
+    session: &mut Session,
+    reach: RequestReach,
+    now: TurnTime,
+) -> bool {
+    session.placement.record(reach) && end_window(core, session, now)
+}
+
+#[cold]
+fn end_window(core: &mut Core, session: &mut Session, now: TurnTime) -> bool {
+    if core.ongoing.sharded_batch.is_some() {
+        // The session's earlier commands have yet to be sent. The next request decides.
+        return false;
+    }
+    if !core.config.moves_connections
+        || !super::may_move(core, session)
+        || core.shared.moves.is_pinned(session.is_listener())
+    {
+        session.placement.skip();
+        return false;
+    }
+    let may_hold = hold::policy::may_run_directly(core, session);
+    let node = CoreView { random: CoreId(core.rng.u16(..core.cores)), core, may_hold };
+    let Some(decision) = session.placement.decide(&node, now.mono_us) else { return false };
+    core.sessions.moves.shed_budget -= usize::from(decision.is_shed);
+    super::start(core, session, decision.to, now);
+    true
+}
+
+/// The node as one of its cores sees it.
+struct CoreView<'a> {
+    core: &'a Core,
+    may_hold: bool,
+    random: CoreId,
+}
+
+impl NodeView for CoreView<'_> {
+    fn home(&self) -> CoreId {
+        self.core.id
+    }
+
+    fn cores(&self) -> u16 {
+        self.core.cores
+    }
+
+    fn has_own_cpus(&self) -> bool {
+        self.core.sessions.moves.has_own_cpus
+    }
+
+    fn load(&self, id: CoreId) -> u8 {
+        self.core.shared.moves.load(id)
+    }
+
+    fn gathering_core(&self) -> Option<CoreId> {
+        self.may_hold.then(|| self.core.shared.moves.gathering_core(self.core.id))
+    }
+
+    fn shed_candidate(&self) -> Option<CoreId> {
+        (self.core.sessions.moves.shed_budget > 0).then_some(self.random)
+    }
+}

@@ -1,0 +1,212 @@
+//! Tests moves of connections between cores in the simulator. The tests of linearizability and
+//! atomicity also move connections, with half of their seeds.
+
+use eagle_node::{config::Config, origin::ConnId};
+use eagle_resp::RespValue;
+use eagle_tests::{
+    raw_client::encode,
+    seeds,
+    sim::{SimNode, SimParams, client::ModelClient},
+};
+
+type ConnHandle = (usize, ConnId);
+
+/// A node that tries to move a random client every few turns.
+fn restless_node(seed: u64) -> SimNode {
+    let mut sim = SimNode::new(SimParams { delay_max: seed % 7, ..SimParams::random(seed) });
+    sim.enable_moves(2 + seed % 5);
+    sim
+}
+
+fn send(sim: &mut SimNode, at: ConnHandle, args: &[&str]) {
+    sim.send(at, &encode(&args.iter().map(|word| word.as_bytes()).collect::<Vec<_>>()));
+}
+
+fn received(sim: &SimNode, at: ConnHandle) -> String {
+    String::from_utf8_lossy(&sim.connection(at).received).into_owned()
+}
+
+/// The received lines that start with this prefix, without it.
+fn lines_with(sim: &SimNode, at: ConnHandle, prefix: &str) -> Vec<String> {
+    received(sim, at).lines().filter_map(|line| Some(line.strip_prefix(prefix)?.into())).collect()
+}
+
+fn text(reply: RespValue) -> String {
+    match reply {
+        RespValue::Bulk(bytes) => String::from_utf8(bytes).expect("text"),
+        RespValue::Integer(number) => number.to_string(),
+        other => panic!("{other:?}"),
+    }
+}
+
+fn idle(sim: &mut SimNode) {
+    let turns = sim.rng.u64(..30);
+    sim.run_until(turns, |_| false);
+}
+
+#[test]
+fn pipelines_keep_their_order_while_their_connections_move() {
+    // The next pipeline is sent before the last one has its replies.
+    for seed in seeds(0..12) {
+        let mut sim = restless_node(seed);
+        let mut clients: Vec<_> =
+            (0..3).map(|name| ModelClient::new(&mut sim, 0, name, 6)).collect();
+        for _ in 0..12 {
+            clients.iter_mut().for_each(|client| client.send_pipeline(&mut sim, 8));
+            sim.run_until(60, |_| false);
+        }
+        for _ in 0..2000 {
+            clients.iter_mut().for_each(|client| client.check_replies(&sim));
+            if clients.iter().all(ModelClient::is_idle) {
+                break;
+            }
+            sim.run_until(50, |_| false);
+        }
+        assert!(clients.iter().all(ModelClient::is_idle), "EAGLE_SEED={seed}: all are answered");
+        assert!(sim.move_count() > 0, "EAGLE_SEED={seed}");
+    }
+}
+
+#[test]
+fn moving_subscribers_get_each_message_once_and_in_order() {
+    // One has subscribed to a channel, one to a pattern, and one to keyspace events.
+    for seed in seeds(0..12) {
+        let mut sim = restless_node(seed);
+        let [publisher, channel, pattern, events] = [0, 0, 1, 1].map(|core| sim.connect(core));
+        sim.request(publisher, &["CONFIG", "SET", "notify-keyspace-events", "E$"]);
+        sim.request(channel, &["SUBSCRIBE", "news"]);
+        sim.request(pattern, &["PSUBSCRIBE", "n*"]);
+        sim.request(events, &["SUBSCRIBE", "__keyevent@0__:set"]);
+        let expected: Vec<String> = (0..60).map(|number| number.to_string()).collect();
+        for number in &expected {
+            let item = format!("item{number}");
+            let count = sim.request(publisher, &["PUBLISH", "news", &item]);
+            assert_eq!(count, RespValue::Integer(2), "EAGLE_SEED={seed}");
+            sim.request(publisher, &["SET", &item, "1"]);
+            // The simulator's queues are slower than real ones, so events wait for each other.
+            let has_event = |sim: &SimNode| received(sim, events).ends_with(&format!("{item}\r\n"));
+            assert!(sim.run_until(2000, has_event), "EAGLE_SEED={seed}: {item}");
+            idle(&mut sim);
+        }
+        sim.run_until(300, |_| false);
+        for at in [channel, pattern, events] {
+            assert_eq!(lines_with(&sim, at, "item"), expected, "EAGLE_SEED={seed}");
+        }
+        assert!(sim.move_count() > 10, "EAGLE_SEED={seed}: {} moves", sim.move_count());
+    }
+}
+
+#[test]
+fn moving_clients_get_each_invalidation_once() {
+    // Two read each key twice, and one of those redirects. Another tracks by prefix. Every fourth
+    // round flushes instead of writing the key.
+    for seed in seeds(0..12) {
+        let mut sim = restless_node(seed);
+        let [writer, own, bcast, redirecting, target] =
+            [0, 0, 1, 0, 1].map(|core| sim.connect(core));
+        for at in [own, bcast, target] {
+            sim.request(at, &["HELLO", "3"]);
+        }
+        let id = text(sim.request(target, &["CLIENT", "ID"]));
+        sim.request(own, &["CLIENT", "TRACKING", "ON"]);
+        sim.request(bcast, &["CLIENT", "TRACKING", "ON", "BCAST", "PREFIX", "key"]);
+        sim.request(redirecting, &["CLIENT", "TRACKING", "ON", "REDIRECT", &id]);
+        for round in 0..32 {
+            let key = format!("key{round}");
+            for at in [own, redirecting, own, redirecting] {
+                sim.request(at, &["GET", &key]);
+            }
+            [own, bcast, target].into_iter().for_each(|at| sim.clear_received(at));
+            let (write, keys): (&[&str], _) = match round % 4 {
+                3 => (&["FLUSHALL"], "_\r\n".to_owned()),
+                _ => (&["SET", &key, "1"], format!("*1\r\n${}\r\n{key}\r\n", key.len())),
+            };
+            sim.request(writer, write);
+            let expected = format!(">2\r\n$10\r\ninvalidate\r\n{keys}");
+            for at in [own, bcast, target] {
+                sim.run_until(2000, |sim| !received(sim, at).is_empty());
+                idle(&mut sim);
+                assert_eq!(received(&sim, at), expected, "EAGLE_SEED={seed}: round {round}");
+            }
+        }
+        assert!(sim.move_count() > 10, "EAGLE_SEED={seed}: {} moves", sim.move_count());
+    }
+}
+
+#[test]
+fn each_moving_client_is_listed_and_killed_once() {
+    // It keeps its ID, name and database. Its memory is no longer counted afterwards.
+    for seed in seeds(0..12) {
+        let mut sim = restless_node(seed);
+        let [admin, clients @ ..] = [0, 0, 1, 0, 1].map(|core| sim.connect(core));
+        for at in clients {
+            sim.request(at, &["CLIENT", "SETNAME", "moving"]);
+            sim.request(at, &["SELECT", "3"]);
+        }
+        for _ in 0..40 {
+            let list = text(sim.request(admin, &["CLIENT", "LIST"]));
+            let lines =
+                list.lines().filter(|line| line.contains("=moving ") && line.contains("db=3"));
+            let ids: Vec<&str> = lines.filter_map(|line| line.split(' ').next()).collect();
+            assert_eq!(ids, ["id=2", "id=3", "id=4", "id=5"], "EAGLE_SEED={seed}");
+            idle(&mut sim);
+        }
+        let killed = sim.request(admin, &["CLIENT", "KILL", "TYPE", "NORMAL"]);
+        assert_eq!(killed, RespValue::Integer(4), "EAGLE_SEED={seed}");
+        assert!(sim.move_count() > 10, "EAGLE_SEED={seed}: {} moves", sim.move_count());
+        sim.disconnect(admin);
+        let is_empty = |sim: &SimNode| {
+            sim.cores.iter().all(|core| core.open_connections() == 0 && core.clients_bytes() == 0)
+        };
+        assert!(sim.run_until(2000, is_empty), "EAGLE_SEED={seed}");
+    }
+}
+
+#[test]
+fn a_script_is_cached_on_the_core_that_its_client_moves_to() {
+    // `EVAL` tells the other cores without waiting for them. The links are slow.
+    for seed in seeds(0..6) {
+        let mut sim = SimNode::new(SimParams { delay_max: 40, ..SimParams::random(seed) });
+        sim.enable_moves(2);
+        let mut other = SimNode::new(SimParams { cores: 1, ..SimParams::random(seed) });
+        let (at, loader) = (sim.connect(0), other.connect(0));
+        for number in 0..40 {
+            let script = format!("return {number}");
+            let sha = text(other.request(loader, &["SCRIPT", "LOAD", &script]));
+            for args in [["EVAL", &script, "0"], ["EVALSHA", &sha, "0"]] {
+                assert_eq!(sim.request(at, &args), RespValue::Integer(number), "EAGLE_SEED={seed}");
+            }
+        }
+    }
+}
+
+#[test]
+fn connections_go_to_their_shard_or_gather_unless_moves_are_off() {
+    // Three clients use all shards at once, one uses one key, and one uses single keys everywhere.
+    for is_on in [true, false] {
+        let params =
+            SimParams { seed: 1, cores: 3, credit: 8, ring: 4, is_durable: false, delay_max: 1 };
+        let mut sim = SimNode::with_config(params, Config::default());
+        sim.set_holding(true);
+        sim.enable_moves(0);
+        let clients = [0, 1, 2, 0, 1].map(|core| sim.connect(core));
+        sim.request(
+            clients[0],
+            &["CONFIG", "SET", "move-connections", if is_on { "yes" } else { "no" }],
+        );
+        let keys = (0..).map(|number: u32| format!("key{number}"));
+        let hot = keys.clone().find(|key| sim.cores[2].owns_key(key.as_bytes())).expect("a key");
+        for key in keys.take(200) {
+            let mget = ["MGET", "a", "b", "c", "d", "e", "f", "g", "h"];
+            sim.request(clients[0], &["EVAL", "return redis.call('GET', ARGV[1])", "0", &key]);
+            sim.request(clients[1], &mget);
+            send(&mut sim, clients[2], &["MULTI"]);
+            send(&mut sim, clients[2], &mget);
+            send(&mut sim, clients[2], &["EXEC"]);
+            sim.request(clients[3], &["INCR", &hot]);
+            sim.request(clients[4], &["GET", &key]);
+        }
+        let (cores, moves) = (clients.map(|at| sim.core_of(at)), sim.move_count());
+        assert_eq!((cores, moves), if is_on { ([0, 0, 0, 2, 1], 3) } else { ([0, 1, 2, 0, 1], 0) });
+    }
+}
