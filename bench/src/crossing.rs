@@ -60,7 +60,9 @@ pub(crate) fn run(arguments: &CrossingArgs) -> Result<()> {
     let mut report = BenchReport::new("Commands that cross cores", arguments.setup.json.as_deref());
     let cores = arguments.setup.both_cores();
     process::pin_this_thread(&cores)?;
-    let server = BenchServer::start(&arguments.setup.eagledb(CORES)?, &cores)?;
+    let mut program = arguments.setup.eagledb(CORES)?;
+    program.arguments.extend(["--move-connections", "no"].map(String::from));
+    let server = BenchServer::start(&program, &cores)?;
     let (mut home, mut anywhere) = (
         connections_at_home(server.address, arguments.connections)?,
         LoadGenerator::connect(server.address, arguments.connections)?,
