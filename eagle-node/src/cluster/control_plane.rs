@@ -24,6 +24,7 @@ use std::{
 
 use super::{
     failover::{election::ElectionState, pool_check::PoolCheck},
+    formation::GroupFormation,
     raft::{
         log::{LogWrite, PersistedLog},
         member::{RaftMember, RaftTuning},
@@ -196,6 +197,8 @@ pub struct ControlPlane {
     pub(super) pool_check: PoolCheck,
     /// The state of replacing a *predecessor*: a lost member that had this node's address.
     pub(super) replacement: ReplacementState,
+    /// The progress towards a role in a failover group.
+    pub(super) formation: GroupFormation,
     pub(super) actions: Vec<ControlAction>,
     last_request_id: u64,
 }
@@ -294,6 +297,7 @@ impl ControlPlane {
             elections: ElectionState::default(),
             pool_check: PoolCheck::default(),
             replacement: ReplacementState::default(),
+            formation: GroupFormation::default(),
             actions: Vec::new(),
             last_request_id,
         })
@@ -323,6 +327,7 @@ impl ControlPlane {
         self.retry_proposals();
         self.announce_changes();
         self.replace_predecessor();
+        self.form_group();
         self.advance_join_state();
     }
 
@@ -418,7 +423,8 @@ impl ControlPlane {
                 self.start_meet(waiter, NodeAddress { host, port: bus_port });
             }
             ClusterChange::Reset { is_hard } => self.start_leave(waiter, is_hard),
-            ClusterChange::Handover => self.request_handover(waiter),
+            ClusterChange::Handover => self.request_handover(waiter, self.identity.id),
+            ClusterChange::GroupFailover => self.request_group_failover(waiter),
         }
     }
 
@@ -534,6 +540,7 @@ impl ControlPlane {
             lease_requested_us: 0,
             lease_duration_ms: self.lease_ms(),
             pool_state,
+            group_conflict: self.formation.conflict.clone(),
         };
         ClusterView { me: self.identity.id, topology, raft, links: BTreeMap::new() }
     }
@@ -599,7 +606,8 @@ impl ControlPlane {
         let RaftStatus { term, leader, voters, committed, applied, .. } = raft;
         let stop_reason = self.raft_member.stop_reason().map(str::to_owned);
         // The host fills in the link states.
-        let (node, unreachable, stale_reason) = (me, BTreeMap::new(), self.stale_reason());
+        let (node, unreachable) = (me, BTreeMap::new());
+        let stale_reason = self.stale_reason().or(raft.group_conflict);
         ClusterStatus {
             node,
             leader,

@@ -30,6 +30,10 @@ pub enum ClusterChangeError {
     JoinNotSeen(NodeId),
     /// The Raft member has stopped, with its [reason](super::RaftMember::stop_reason).
     Stopped(String),
+    /// The request is for a cluster, and the node is in a failover group.
+    InFailoverGroup,
+    /// No replica can take over without a loss.
+    NoReplicaInSync,
     /// Cluster mode is off.
     Disabled,
     /// The cluster thread has exited.
@@ -60,6 +64,10 @@ impl fmt::Display for ClusterChangeError {
             Self::Stopped(reason) => {
                 write!(f, "ERR This node takes no part in its cluster: {reason}")
             }
+            Self::InFailoverGroup => {
+                f.write_str("ERR The node is in a failover group, which has no slots")
+            }
+            Self::NoReplicaInSync => f.write_str("ERR No replica is in sync"),
             Self::Disabled => f.write_str("ERR This instance has cluster support disabled"),
             Self::ShuttingDown => f.write_str("ERR The node ends"),
         }

@@ -94,8 +94,10 @@ pub(super) enum RequestPurpose {
         at: NodeAddress,
         is_first_seed: bool,
     },
-    /// Asks the primary elected at this epoch to hand over to this node.
-    Handover(ProposalWaiter, u64),
+    /// The same in a failover group.
+    FindGroup(NodeAddress),
+    /// Asks the primary elected at this epoch to hand over to this replica.
+    Handover(ProposalWaiter, u64, NodeId),
     /// Asks another node for its watermark: the latest generation of this node's data directory
     /// that it has seen.
     Watermark(NodeId),
@@ -115,6 +117,11 @@ fn remember(request_ids: &mut VecDeque<u128>, request: u128) {
 }
 
 impl ControlPlane {
+    /// Whether the node has left a cluster, or was removed from one.
+    pub(super) fn has_left_cluster(&self) -> bool {
+        self.identity.has_left_cluster
+    }
+
     /// Handles a request from another node or from `eagle-node cluster`. `from` is the sender's
     /// address.
     pub fn on_request(&mut self, waiter_id: WaiterId, request: ClusterRequest, from: IpAddr) {
@@ -127,7 +134,13 @@ impl ControlPlane {
                 node: self.identity.id,
                 cluster: self.identity.cluster,
                 nodes: self.topology().nodes().count(),
+                group: self.group_identity(),
             },
+            ClusterRequest::Invite(_) | ClusterRequest::MigrateSlots(_)
+                if self.is_failover_group() =>
+            {
+                ClusterResponse::Rejected(ClusterChangeError::InFailoverGroup.to_string())
+            }
             ClusterRequest::Join(proposal)
                 if self.rejected_joins.contains(&proposal.request_id)
                     || self.may_reject_join(&proposal) =>
@@ -184,6 +197,13 @@ impl ControlPlane {
 
     /// Proposes to admit the node that has sent a join request from the address `from`.
     fn accept_join(&mut self, waiter_id: WaiterId, mut proposal: TopologyProposal, from: IpAddr) {
+        if let TopologyEntry::NodeJoin { node, .. } = &proposal.entry
+            && self.topology().node(node.id).is_none()
+            && let Some(reason) = self.join_mismatch(node)
+        {
+            let response = ClusterResponse::Rejected(reason);
+            return self.actions.push(ControlAction::Respond(waiter_id, response));
+        }
         if let TopologyEntry::NodeJoin { node, .. } = &mut proposal.entry
             && node.addresses.host.is_empty()
         {
@@ -231,7 +251,7 @@ impl ControlPlane {
             (RequestPurpose::Join, result) => self.on_join_response(result),
             (
                 RequestPurpose::Meet(waiter, at),
-                Ok(ClusterResponse::Identity { node, cluster, nodes }),
+                Ok(ClusterResponse::Identity { node, cluster, nodes, .. }),
             ) => {
                 self.continue_meet(waiter, at, node, cluster, nodes);
             }
@@ -259,7 +279,7 @@ impl ControlPlane {
             }
             (
                 RequestPurpose::Discover { at, is_first_seed },
-                Ok(ClusterResponse::Identity { cluster, nodes, .. }),
+                Ok(ClusterResponse::Identity { cluster, nodes, group: None, .. }),
             ) => {
                 // All nodes have the same seed list. Only its first node admits others while it is
                 // alone.
@@ -270,8 +290,9 @@ impl ControlPlane {
                     self.start_join(ProposalWaiter::Nobody, at);
                 }
             }
-            (RequestPurpose::Handover(waiter, since), result) => {
-                self.on_handover_response(waiter, since, result);
+            (RequestPurpose::FindGroup(at), result) => self.on_seed_response(&at, result.ok()),
+            (RequestPurpose::Handover(waiter, since, node), result) => {
+                self.on_handover_response(waiter, (node, since), result);
             }
             (
                 RequestPurpose::Watermark(from),
@@ -396,6 +417,9 @@ impl ControlPlane {
         if !is_cut_off && !is_joining && group.is_some_and(|group| !group.replicas.is_empty()) {
             return self.notify_waiter(waiter, Err(TopologyError::HasReplicas(me).into()));
         }
+        if self.is_failover_group() && !self.topology().slots_of(me).is_empty() {
+            return self.notify_waiter(waiter, Err(TopologyError::LastInSync(me).into()));
+        }
         if !is_cut_off && !is_joining && !self.is_single_node() {
             self.join_state = JoinState::Leaving { waiter, is_hard, started_at: self.now_tick };
             self.advance_join_state();
@@ -517,6 +541,7 @@ impl ControlPlane {
             {
                 self.check_membership();
             }
+            JoinState::Settled if self.is_failover_group() => {}
             JoinState::Settled => self.contact_seed_nodes(),
         }
     }

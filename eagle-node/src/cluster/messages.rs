@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
-use super::failover::pool_check::GenerationWatermark;
+use super::{failover::pool_check::GenerationWatermark, formation::GroupIdentity};
 use crate::topology::{NodeId, SlotMigration, Topology, TopologyProposal};
 
 /// A node's persistent identity.
@@ -118,6 +118,9 @@ pub enum ClusterResponse {
         cluster: u64,
         /// How many nodes the cluster has.
         nodes: usize,
+        /// Its failover group. `None` in a cluster.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        group: Option<GroupIdentity>,
     },
     /// The node is a member now.
     Joined {

@@ -5,6 +5,7 @@
 //! | --- | --- |
 //! | `control_plane` | one node's state machine: proposals, requests to peers, and ticks |
 //! | `membership` | joining and leaving a cluster |
+//! | `formation` | how the nodes of a failover group find each other and take their roles |
 //! | `replacement` | how an empty node replaces a lost one |
 //! | `recovery` | recovery from a permanent loss of the majority |
 //! | `messages` | the requests and responses between nodes |
@@ -23,6 +24,7 @@ pub(crate) mod control_plane;
 pub(crate) mod driver;
 mod error;
 pub mod failover;
+mod formation;
 pub(crate) mod membership;
 pub(crate) mod messages;
 pub mod migration;
@@ -42,6 +44,7 @@ pub use self::{
         lease::PrimaryLease,
         pool_check::{GenerationWatermark, PoolReport},
     },
+    formation::{FormationState, GroupIdentity},
     messages::{
         ClusterRequest, ClusterResponse, ClusterStatus, NodeAddress, NodeIdentity, PendingJoin,
     },

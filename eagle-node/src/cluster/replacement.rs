@@ -61,6 +61,8 @@ impl ControlPlane {
     pub(super) fn check_for_predecessor(&mut self, cluster: u64, node: NodeId, from: &NodeAddress) {
         if cluster == self.identity.cluster {
             self.replacement.silent_predecessor.take_if(|(predecessor, _)| *predecessor == node);
+        } else if self.is_failover_group() {
+            self.learn_seed(from);
         } else if self.now_tick >= self.replacement.retry_at
             && self.is_single_node()
             && self.is_unused()
@@ -107,7 +109,11 @@ impl ControlPlane {
             && matches!(self.join_state, JoinState::Settled)
             && is_replaceable(topology, lost);
         let Some(group) = topology.group_of(lost).filter(|_| is_due) else { return };
-        let entry = if group.contains(me) || self.is_unused() && group.primary == lost {
+        let entry = if group.contains(me)
+            || self.is_unused() && group.primary == lost
+            // There a node takes its role by itself, and a witness may replace a replica.
+            || self.is_failover_group()
+        {
             tracing::info!("This node takes the place of node {lost}, which had its address");
             TopologyEntry::NodeForget { node: lost }
         } else if self.is_unused() {

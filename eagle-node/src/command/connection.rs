@@ -193,11 +193,11 @@ fn hello(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     }
     call.session.protocol = protocol;
     call.reply.protocol = protocol;
-    write_hello_reply(call, core.config());
+    write_hello_reply(call, core.config(), super::replication::reported_primary(core).is_empty());
     Ok(())
 }
 
-fn write_hello_reply(call: &mut NodeCall<'_>, config: &Config) {
+fn write_hello_reply(call: &mut NodeCall<'_>, config: &Config, is_primary: bool) {
     let reply = &mut call.reply;
     reply.map(7);
     reply.bulk(b"server");
@@ -214,7 +214,7 @@ fn write_hello_reply(call: &mut NodeCall<'_>, config: &Config) {
     reply.bulk(b"mode");
     reply.bulk(if config.cluster.is_enabled { b"cluster" } else { b"standalone" });
     reply.bulk(b"role");
-    reply.bulk(if config.replica.primary.is_empty() { b"master" } else { b"replica" });
+    reply.bulk(if is_primary { b"master" } else { b"replica" });
     reply.bulk(b"modules");
     reply.array(0);
 }

@@ -454,7 +454,8 @@ fn io_stats(node: &InfoContext<'_>, text: &mut String) {
 }
 
 fn replication(node: &InfoContext<'_>, text: &mut String) {
-    match node.config.replica.primary.split_once(' ') {
+    let primary = node.shared.reported_primary(node.config, node.shared.cluster.group_service());
+    match primary.split_once(' ') {
         None => write_field(text, "role", "master"),
         Some((host, port)) => primary_link_lines(node, host, port, text),
     }
@@ -474,7 +475,7 @@ fn replication(node: &InfoContext<'_>, text: &mut String) {
             format!("ip={ip},port={port},state={state},offset={offset},lag={lag}"),
         );
     }
-    if node.config.cluster.is_enabled && node.config.replica.primary.is_empty() {
+    if node.config.cluster.has_control_plane() && primary.is_empty() {
         write_field(text, "eagle_replicas_in_sync", node.shared.replicas.in_sync_count());
     }
     write_field(text, "master_failover_state", node.shared.primary_link.failover.get().name());

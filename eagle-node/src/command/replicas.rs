@@ -5,14 +5,18 @@
 use eagle_resp::{Args, Reply, number, words};
 use eagle_shard::{command::args::is_keyword, error::Error};
 
-use crate::core::{
-    Core,
-    call::{
-        CoreReport, MergeCall, NodeCall, NodeHandler, StartOutcome, reload_config_on_core,
-        reply_error,
+use crate::{
+    core::{
+        Core,
+        call::{
+            CoreReport, MergeCall, NodeCall, NodeHandler, StartOutcome, reload_config_on_core,
+            reply_error,
+        },
+        cluster::failover_group,
+        jobs::JobTask,
+        replication::session::ReplicaHandshake,
     },
-    jobs::JobTask,
-    replication::session::ReplicaHandshake,
+    shared::cluster::failover_group::GroupService,
 };
 
 pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
@@ -50,6 +54,8 @@ fn promote(core: &Core, args: Args<'_>) -> Result<StartOutcome, Error> {
     let (shared, id) = (core.shared(), String::from_utf8_lossy(&args[1]));
     let line = if core.config().cluster.is_enabled {
         "ERR PSYNC FAILOVER not allowed in cluster mode."
+    } else if core.config().cluster.is_failover_group() {
+        "ERR PSYNC FAILOVER not allowed in a failover group."
     } else if core.config().replica.primary.is_empty() {
         "ERR PSYNC FAILOVER can't be sent to a master."
     } else if *shared.replication_id.get().id != *id && !shared.primary_link.replicates(&id) {
@@ -79,9 +85,13 @@ fn attach_after_promotion(
 /// with its replicas), elected at the config epoch that the replica has sent.
 fn is_primary_of_caller(core: &mut Core, call: &mut NodeCall<'_>) -> bool {
     let ReplicaHandshake { node, primary_epoch, .. } = call.session.handshake().clone();
-    let Some(node) = node else { return true };
+    let Some(node) = node else {
+        // Another server must not copy a witness, or an empty node that has no group yet.
+        let service = failover_group::service(core);
+        return !matches!(service, GroupService::AwaitingRole | GroupService::Unavailable);
+    };
     core.update_cluster_view(call.now);
-    core.cluster().is_some_and(|(view, _)| {
+    core.shared().cluster.view().is_some_and(|view| {
         let group = view.topology.group_of(view.me);
         group.is_some_and(|group| {
             group.primary == view.me && group.primary_epoch == primary_epoch && group.contains(node)

@@ -17,6 +17,7 @@ use crate::{
     core::{
         Core,
         call::{NodeCall, NodeHandler, StartOutcome, merge_ok, reload_config_on_core},
+        cluster::failover_group,
         jobs::JobTask,
     },
     shared::replication::{failover::FailoverRequest, replicas::ReplicaStatus},
@@ -40,6 +41,12 @@ pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
 ];
 
 fn replicaof(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+    if core.config().cluster.is_failover_group() {
+        return Err(Error::Message(
+            "ERR REPLICAOF not allowed in a failover group, which elects its primary. Send \
+             FAILOVER to the primary to change it.",
+        ));
+    }
     if core.shared().primary_link.failover.is_active() {
         return Err(Error::Message("ERR REPLICAOF not allowed while failing over."));
     }
@@ -92,6 +99,9 @@ fn failover(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Er
         ));
     }
     let request = parse_failover(call.args)?;
+    if core.config().cluster.is_failover_group() {
+        return hand_over_group(core, call, request);
+    }
     let replicas = core.shared().replicas.status();
     let is_target = |replica: &&ReplicaStatus| {
         let target = request.target.as_ref();
@@ -121,6 +131,27 @@ fn failover(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Er
     Err(Error::Message(line))
 }
 
+/// In a failover group, the reply is sent once the new primary serves.
+fn hand_over_group(
+    core: &Core,
+    call: &NodeCall<'_>,
+    request: FailoverRequest,
+) -> Result<StartOutcome, Error> {
+    if call.session.keys_are_locked() {
+        return Err(Error::Message("ERR In a failover group, no transaction starts a FAILOVER."));
+    }
+    if !reported_primary(core).is_empty() {
+        return Err(Error::Message("ERR FAILOVER is not valid when server is a replica."));
+    }
+    let task = JobTask::Failover { request: Some(request), is_deferred: false };
+    Ok(StartOutcome::BackgroundJob(task, |_, _| tracing::info!("a client made a FAILOVER")))
+}
+
+/// The host and port of the primary that this node reports. Empty if it is the primary.
+pub(super) fn reported_primary(core: &Core) -> String {
+    core.shared().reported_primary(core.config(), failover_group::service(core))
+}
+
 fn parse_failover(args: Args<'_>) -> Result<FailoverRequest, Error> {
     let (mut request, mut args) = (FailoverRequest::default(), args.iter().skip(1));
     while let Some(option) = args.next() {
@@ -144,9 +175,9 @@ fn parse_failover(args: Args<'_>) -> Result<FailoverRequest, Error> {
 }
 
 fn role(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
-    let config = core.config().clone();
+    let primary = reported_primary(core);
     let reply = &mut call.reply;
-    let Some((host, port)) = config.replica.primary.split_once(' ') else {
+    let Some((host, port)) = primary.split_once(' ') else {
         let replicas = core.shared().replicas.status();
         let online: Vec<_> =
             replicas.1.iter().filter(|replica| replica.state == "online").collect();

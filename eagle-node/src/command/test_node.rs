@@ -324,7 +324,9 @@ impl TestNode {
             ClusterChange::Meet { host, port, .. } => {
                 Err(format!("ERR nobody is at {host}:{port}"))
             }
-            ClusterChange::Reset { .. } | ClusterChange::Handover => Ok(()),
+            ClusterChange::Reset { .. }
+            | ClusterChange::Handover
+            | ClusterChange::GroupFailover => Ok(()),
         }
     }
 

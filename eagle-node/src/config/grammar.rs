@@ -26,6 +26,8 @@ pub enum CustomSyntax {
     NodeName,
     /// `cluster-zone`.
     Zone,
+    /// `failover-group`.
+    GroupName,
     /// `cluster-announce-client-ipv4`.
     Ipv4,
     /// `cluster-announce-client-ipv6`.
@@ -133,11 +135,16 @@ impl CustomSyntax {
                 ))
             }
             Self::NodeName => Ok(text.to_owned()),
-            Self::Zone if text.len() < 256 && text.bytes().all(|byte| byte.is_ascii_graphic()) => {
+            Self::Zone | Self::GroupName
+                if text.len() < 256 && text.bytes().all(|byte| byte.is_ascii_graphic()) =>
+            {
                 Ok(text.to_owned())
             }
             Self::Zone => Err(DirectiveError::CustomSyntax(
                 "A zone has up to 255 ASCII characters, and no blank",
+            )),
+            Self::GroupName => Err(DirectiveError::CustomSyntax(
+                "The name of a group has up to 255 ASCII characters, and no blank",
             )),
             Self::Ipv4 if text.is_empty() || text.parse::<std::net::Ipv4Addr>().is_ok() => {
                 Ok(text.to_owned())
@@ -183,7 +190,7 @@ impl CustomSyntax {
             Self::ShutdownOptions => "options of SHUTDOWN",
             Self::Title => "template",
             Self::Hostname => "host name",
-            Self::NodeName | Self::Zone => "name",
+            Self::NodeName | Self::Zone | Self::GroupName => "name",
             Self::Ipv4 => "IPv4 address",
             Self::Ipv6 => "IPv6 address",
             Self::Primary => "host port",
@@ -205,6 +212,7 @@ impl CustomSyntax {
             Self::Hostname => "node-1.example",
             Self::NodeName => "node-1",
             Self::Zone => "eu-west-1a",
+            Self::GroupName => "main",
             Self::Ipv4 => "192.0.2.1",
             Self::Ipv6 => "2001:db8::1",
             Self::Primary => "192.0.2.1 6379",

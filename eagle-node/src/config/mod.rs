@@ -321,7 +321,7 @@ impl Config {
     /// cluster without `masterauth`, these are the default user and `requirepass`.
     #[must_use]
     pub fn node_credentials(&self) -> [&[u8]; 2] {
-        match self.replica.password.is_empty() && self.cluster.is_enabled {
+        match self.replica.password.is_empty() && self.cluster.has_control_plane() {
             true => [b"", &self.requirepass.0],
             false => [self.replica.user.as_bytes(), self.replica.password.as_bytes()],
         }
@@ -380,7 +380,29 @@ impl Config {
                 "a node of a cluster follows no other server; remove one of the two",
             ));
         }
-        Ok(())
+        self.check_failover_group()
+    }
+
+    fn check_failover_group(&self) -> Result<(), (&'static str, &'static str)> {
+        let cluster = &self.cluster;
+        Err(match cluster.is_failover_group() {
+            false if cluster.is_witness => {
+                ("cluster-witness", "only a failover group has witnesses; set failover-group")
+            }
+            true if cluster.is_enabled => {
+                ("failover-group", "a node is in a cluster or in a group; remove cluster-enabled")
+            }
+            true if !self.replica.primary.is_empty() => {
+                ("replicaof", "a failover group elects its primary; remove one of the two")
+            }
+            true if cluster.first_shard_port > 0 => {
+                ("shard-ports", "only cluster clients use these ports, and a group has none")
+            }
+            true if !self.replica.is_read_only => {
+                ("replica-read-only", "a failover would lose what clients write on a replica")
+            }
+            _ => return Ok(()),
+        })
     }
 
     /// Milliseconds without contact after which a replication group's primary is replaced. Less

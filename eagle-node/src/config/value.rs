@@ -143,6 +143,28 @@ pub struct ClusterSettings {
     pub uses_tls: bool,
     /// The first of the per-shard client ports (`shard-ports`), 0 for none.
     pub first_shard_port: u16,
+    /// The name of the node's failover group, empty for none.
+    pub failover_group: String,
+    /// Whether the node only votes in its failover group, and holds no data.
+    pub is_witness: bool,
+    /// The port at which the node answers as a Sentinel, 0 for none.
+    pub sentinel_port: u16,
+}
+
+impl ClusterSettings {
+    /// Whether the node is in a failover group: a primary and its replicas that fail over like a
+    /// cluster, and look like standalone servers.
+    #[inline]
+    #[must_use]
+    pub fn is_failover_group(&self) -> bool {
+        !self.failover_group.is_empty()
+    }
+
+    /// Whether Raft decides the node's role, as it does in a cluster and in a failover group.
+    #[must_use]
+    pub fn has_control_plane(&self) -> bool {
+        self.is_enabled || self.is_failover_group()
+    }
 }
 
 /// Configured overrides for the addresses that a node advertises.

@@ -126,6 +126,7 @@ pub struct NodeRequests {
 
 /// A cluster change that a client requests. It completes when this node has applied it.
 #[derive(Clone, Debug)]
+#[expect(clippy::large_enum_variant, reason = "changes are rare, and none is stored")]
 pub enum ClusterChange {
     /// Change the topology.
     Propose(TopologyEntry),
@@ -145,6 +146,8 @@ pub enum ClusterChange {
     },
     /// Let this replica become its group's primary in an orderly handover.
     Handover,
+    /// Let any in-sync replica of the failover group become its primary in an orderly handover.
+    GroupFailover,
 }
 
 /// The directives of a `CONFIG SET`.

@@ -209,7 +209,8 @@ fn is_reserved_port(config: &Config, port: u16) -> bool {
     const SHARDS_MAX: u16 = 1024;
     let first = config.cluster.first_shard_port;
     [config.port, config.tls.port].contains(&port)
-        || config.cluster.is_enabled && driver::bus_port_of(config).is_ok_and(|of| of == port)
+        || config.cluster.has_control_plane()
+            && driver::bus_port_of(config).is_ok_and(|of| of == port)
         || first > 0 && (first..first.saturating_add(SHARDS_MAX)).contains(&port)
 }
 

@@ -134,9 +134,10 @@ fn run_blocking_job(
         JobTask::ReplicaOf { primary, is_deferred: false } => {
             context.replica_controller.replicate_from(primary)?;
         }
-        JobTask::Failover { request, is_deferred } => {
-            context.replica_controller.fail_over(request.clone(), *is_deferred)?;
-        }
+        JobTask::Failover { request, is_deferred } => match (&context.cluster, request) {
+            (Some(group), Some(request)) => group.fail_over(request)?,
+            _ => context.replica_controller.fail_over(request.clone(), *is_deferred)?,
+        },
         JobTask::Migrate { args: argv, database, migrated } => {
             let (loopback, args) = (&context.loopback, argv.as_args());
             let has_keys =
@@ -144,7 +145,8 @@ fn run_blocking_job(
             return Ok(i64::from(has_keys));
         }
         JobTask::ChangeIndexDefinitions(argv) => {
-            let Some(cluster) = &context.cluster else { return perform_file_job(task, shared) };
+            let cluster = context.cluster.as_ref().filter(|_| shared.config().1.cluster.is_enabled);
+            let Some(cluster) = cluster else { return perform_file_job(task, shared) };
             return Ok(index_definitions::change_in_cluster(shared, cluster, argv.as_args())?);
         }
         _ => return perform_file_job(task, shared),
@@ -257,7 +259,7 @@ fn perform_file_job(task: &JobTask, shared: &SharedState) -> Result<i64, JobErro
             if let Some(next) = config.replica.pending_primary.take() {
                 config.replica.primary = next;
             }
-            if config.cluster.is_enabled {
+            if config.cluster.has_control_plane() {
                 // The cluster determines the node's primary.
                 config.replica.primary.clear();
             }

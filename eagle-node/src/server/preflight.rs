@@ -47,7 +47,7 @@ pub(crate) const READ_ONLY_DIRECTORY: &str = "snapshots and changes of role cann
 
 /// Whether the server cannot run without writing to its directory.
 pub(crate) fn needs_writable_directory(config: &Config) -> bool {
-    config.pool != PoolMode::None || config.cluster.is_enabled
+    config.pool != PoolMode::None || config.cluster.has_control_plane()
 }
 
 /// Enters the working directory, and checks that it is writable.

@@ -65,7 +65,7 @@ impl ResourcePlan {
         shards: WantedShards,
         unstarted_threads: usize,
     ) -> Result<Self, StartError> {
-        let cluster_threads = if config.cluster.is_enabled { CLUSTER_THREADS } else { 0 };
+        let cluster_threads = if config.cluster.has_control_plane() { CLUSTER_THREADS } else { 0 };
         let demand = NodeDemand {
             choice: config.io_backend,
             shards,

@@ -219,7 +219,7 @@ pub(super) fn create_shared(
     // An *epoch* is a round in which the cores agree on which transactions are durable on all
     // shards.
     shared.epochs = EpochTracker::new(cores.into());
-    if pool_set.is_some() && shared.config().1.cluster.is_enabled {
+    if pool_set.is_some() && shared.config().1.cluster.has_control_plane() {
         shared.pool_positions = PoolPositions::new(cores);
     }
     if let Some(pool_set) = pool_set {
@@ -300,7 +300,8 @@ pub(super) fn start_migrator(
     repl_sender: &primary::ReplSender,
     cluster: Option<&Arc<ClusterHandle>>,
 ) -> io::Result<Option<Arc<SlotMigrator>>> {
-    let Some(cluster) = cluster.cloned() else { return Ok(None) };
+    let has_slots = shared.config().1.cluster.is_enabled;
+    let Some(cluster) = cluster.filter(|_| has_slots).cloned() else { return Ok(None) };
     let propose = Box::new(move |entry| cluster.submit_change(ClusterChange::Propose(entry)));
     let (loopback, shared) = (loopback.clone(), shared.clone());
     SlotMigrator::start(

@@ -186,6 +186,10 @@ impl NodeClient {
         if status.topology.nodes().count() == 1 {
             return Ok(("The node is alone already.\n".to_owned(), 0));
         }
+        let own = status.topology.node(status.node).map(|node| &node.addresses);
+        if !slots.is_empty() && own.is_some_and(|own| !own.failover_group.is_empty()) {
+            return Ok(("The node is the primary: send FAILOVER to it first.\n".to_owned(), 1));
+        }
         if !slots.is_empty() {
             return Ok((
                 format!("The node owns the slots {slots}: move them to other nodes first.\n"),
@@ -265,8 +269,13 @@ fn format_status(status: &ClusterStatus, is_json: bool) -> (String, u8) {
     let _ = writeln!(text, "term     {}", status.term);
     let _ =
         writeln!(text, "log      {} committed, {} applied here", status.committed, status.applied);
-    let _ =
-        writeln!(text, "slots    {} of 16384 have an owner", status.topology.assigned_slot_count());
+    let _ = match status.topology.node(status.node).map(|node| &*node.addresses.failover_group) {
+        None | Some("") => {
+            let assigned = status.topology.assigned_slot_count();
+            writeln!(text, "slots    {assigned} of 16384 have an owner")
+        }
+        Some(name) => writeln!(text, "group    {name}"),
+    };
     if let Some(reason) = &status.stop_reason {
         let _ = writeln!(text, "halted   {reason}");
     }
@@ -280,7 +289,7 @@ fn format_status(status: &ClusterStatus, is_json: bool) -> (String, u8) {
         let TopologyNode { id, addresses, .. } = node;
         let votes = if status.voters.contains(id) { "votes " } else { "learns" };
         let me = if *id == status.node { " (this node)" } else { "" };
-        let (host, port, slots) = (&addresses.host, addresses.port, status.topology.slots_of(*id));
+        let (host, port, slots) = (&addresses.host, addresses.port, slots_or_role(status, node));
         let reached = match status.unreachable.get(id) {
             None => String::new(),
             Some(None) => " not reached since this node started".to_owned(),
@@ -297,4 +306,19 @@ fn format_status(status: &ClusterStatus, is_json: bool) -> (String, u8) {
         let _ = writeln!(text, "{id}{name} {votes} {host}:{port}{zone}{me} {slots}{reached}");
     }
     (text, code)
+}
+
+/// A node's slots, or its role in a failover group.
+fn slots_or_role(status: &ClusterStatus, node: &TopologyNode) -> String {
+    if node.addresses.failover_group.is_empty() {
+        return status.topology.slots_of(node.id).to_string();
+    }
+    match status.topology.failover_group().filter(|group| group.contains(node.id)) {
+        Some(group) if group.primary == node.id => "primary",
+        Some(group) if group.in_sync.contains(&node.id) => "replica in sync",
+        Some(_) => "replica out of sync",
+        None if node.addresses.is_witness => "witness",
+        None => "without a role",
+    }
+    .to_owned()
 }

@@ -91,8 +91,8 @@ struct StoredGroup {
     never_owned_slots: bool,
 }
 
-pub(super) fn is_zero(number: &u64) -> bool {
-    *number == 0
+pub(super) fn is_zero<N: Copy + Into<u64>>(number: &N) -> bool {
+    (*number).into() == 0
 }
 
 impl From<ReplicaGroup> for StoredGroup {

@@ -115,6 +115,15 @@ pub struct NodeEndpoints {
     /// primary) is longer than half of this. 0 from an older release.
     #[serde(default, skip_serializing_if = "group::is_zero")]
     pub node_timeout_ms: u64,
+    /// `failover-group`, or empty in a cluster.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub failover_group: String,
+    /// `cluster-witness`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_witness: bool,
+    /// The port at which the node answers as a Sentinel, or 0.
+    #[serde(default, skip_serializing_if = "group::is_zero")]
+    pub sentinel_port: u16,
 }
 
 impl NodeEndpoints {
@@ -230,6 +239,13 @@ impl Topology {
     /// All groups.
     pub fn groups(&self) -> impl Iterator<Item = &ReplicaGroup> {
         self.groups.values()
+    }
+
+    /// The group that owns the first slot. In a failover group it owns all of them, and has all
+    /// nodes with data. `None` until a failover group has formed.
+    #[must_use]
+    pub fn failover_group(&self) -> Option<&ReplicaGroup> {
+        self.groups.get(&self.slots.of(SlotId::new(0)?)?)
     }
 
     /// The primary of the group that owns a slot.

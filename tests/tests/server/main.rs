@@ -18,6 +18,7 @@ mod command_stats;
 mod convergence;
 mod deployment;
 mod failover;
+mod failover_group;
 mod fields;
 mod functions;
 mod kill;

@@ -48,8 +48,7 @@ use tokio::{
 use self::{
     health_checks::HealthChecks,
     setup::{
-        local_node_of, open_store, parse_node_address, seed_nodes, unusable_state,
-        warn_of_no_secret,
+        check_stored_kind, local_node_of, open_control_plane, parse_node_address, warn_of_no_secret,
     },
 };
 pub(crate) use self::{
@@ -81,6 +80,7 @@ use crate::{
     shared::{
         SharedState,
         cluster::{ClusterView, NodeLink},
+        replication::failover::FailoverRequest,
         shutdown::ShutdownState,
     },
     topology::{NodeId, Topology, TopologyNode},
@@ -201,8 +201,8 @@ fn spawn_thread(
 }
 
 impl ClusterHandle {
-    /// Starts the control plane, if cluster mode is enabled. The first view is published when this
-    /// returns.
+    /// Starts the control plane, in a cluster or a failover group. The first view is published when
+    /// this returns.
     pub(crate) fn start(
         shared: &Arc<SharedState>,
         loopback: &Arc<LoopbackListeners>,
@@ -211,21 +211,17 @@ impl ClusterHandle {
         shutdown_handles: (&Arc<ShutdownState>, &CoreWaker),
     ) -> Result<Option<Self>, StartError> {
         let (config_version, config) = shared.config();
-        if !config.cluster.is_enabled {
+        if !config.cluster.has_control_plane() {
             return Ok(None);
         }
         let port = bus_port_of(&config)
             .map_err(|error| StartError::Cluster("cluster-port", error.to_string()))?;
         let incarnation = pool_report::initial_incarnation(position_recorder.as_deref());
-        let local = local_node_of(&config, port, incarnation);
-        let (store, (identity, persisted)) = open_store(&config, &local).map_err(unusable_state)?;
-        let (mut bus, has_left) =
-            (bus_options(&config, Some(identity.id))?, identity.has_left_cluster);
+        let (store, control_plane) = open_control_plane(&config, port, incarnation)?;
+        let has_left = control_plane.has_left_cluster();
+        let mut bus = bus_options(&config, Some(control_plane.id()))?;
         bus.traffic = Arc::clone(&shared.cluster.traffic);
-        let (listeners, seeds) = (listener::listen(&config, port)?, seed_nodes(&config)?);
-        let control_plane =
-            ControlPlane::new(identity, persisted, local, RAFT_TUNING, &seeds, fastrand::u64(..))
-                .map_err(unusable_state)?;
+        let listeners = listener::listen(&config, port)?;
         let (events, receiver) = channel(EVENT_QUEUE_LEN);
         let mut cluster_thread = ClusterThread {
             control_plane,
@@ -260,6 +256,7 @@ impl ClusterHandle {
         let runtime =
             tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(system)?;
         runtime.block_on(cluster_thread.process_ready());
+        check_stored_kind(&cluster_thread.control_plane, &config)?;
         cluster_thread.roles =
             RoleTracker::at_start(shared, read_synced_group(Path::new(&config.dir)), has_left);
         let inbound = InboundRelay { loopback: Arc::clone(loopback), shared: Arc::clone(shared) };
@@ -299,6 +296,12 @@ impl ClusterHandle {
             .blocking_send(ControlEvent::ClusterChange(change, on_result))
             .map_err(|_| ClusterChangeError::ShuttingDown)?;
         result_receiver.recv().map_err(|_| ClusterChangeError::ShuttingDown)?
+    }
+
+    /// Carries out a client's `FAILOVER` on the primary of a failover group.
+    pub(crate) fn fail_over(&self, request: &FailoverRequest) -> Result<(), ClusterChangeError> {
+        let result = self.handover.fail_over(request);
+        result.map_err(|error| ClusterChangeError::Refused(error.to_string()))
     }
 
     /// Hands over to a replica before shutdown. See [`PrimaryHandover::start_shutdown_handover`].
@@ -654,6 +657,7 @@ impl ClusterThread {
             let node_status = self.control_plane.status_of(node.id).unwrap_or_default();
             let link = NodeLink {
                 no_failover: node_status.no_failover,
+                replication_offset: node_status.replication_offset,
                 is_unhealthy: node_status.health != ServiceHealth::Healthy,
                 is_up: link_status
                     .is_some_and(|link_status| link_status.is_up.load(Ordering::Acquire)),
@@ -680,7 +684,7 @@ impl ClusterThread {
         if is_published {
             self.shared.cluster.publish(view.clone());
         }
-        if is_published && self.has_replicated_group() {
+        if is_published && (self.has_replicated_group() || self.control_plane.is_failover_group()) {
             // Clients may be waiting until this node serves, or knows where to redirect them.
             self.handover.wake_cores();
         }

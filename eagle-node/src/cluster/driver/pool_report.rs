@@ -39,6 +39,11 @@ impl ClusterThread {
         // The node has loaded no keys, and has never synced from a primary.
         let are_empty =
             !loading.is_loading() && !has_stored && link.full_syncs + link.partial_resyncs == 0;
+        if !loading.is_loading() {
+            let has_definitions = self.shared.libraries.load().iter().len() > 0
+                || !self.shared.index_definitions.load().is_empty();
+            self.control_plane.report_loaded_data(loading.keys() > 0 || has_definitions);
+        }
         self.control_plane.report_pools(PoolReport { are_empty, ..report });
         if let Some((positions, incarnation)) =
             self.position_recorder.as_ref().zip(self.control_plane.checked_incarnation())

@@ -8,9 +8,11 @@ use std::{
     sync::{Arc, atomic::AtomicBool},
 };
 
+use super::RAFT_TUNING;
 use crate::{
     cluster::{
-        LocalNode, NodeAddress, NodeIdentity, PersistedLog, StateWrite, StoreError, bootstrap,
+        ControlPlane, LocalNode, NodeAddress, NodeIdentity, PersistedLog, RaftTuning, StateWrite,
+        StoreError, bootstrap,
         bus::{
             address_book::AddressBook,
             connection::{BusOptions, BusTls, NEEDS_SECRET_MESSAGE, SharedNodeId},
@@ -95,13 +97,30 @@ pub(super) fn local_node_of(config: &Config, bus_port: u16, incarnation: u64) ->
             first => (first..).take(usize::from(config.shards)).collect(),
         },
         node_timeout_ms: config.failover_timeout_ms(),
+        failover_group: config.cluster.failover_group.clone(),
+        is_witness: config.cluster.is_witness,
+        sentinel_port: config.cluster.sentinel_port,
     };
     LocalNode { incarnation, addresses, learns_host: announce_config.ip.is_empty() }
 }
 
+/// Resumes the control plane from the node's cluster state file.
+pub(super) fn open_control_plane(
+    config: &Config,
+    bus_port: u16,
+    incarnation: u64,
+) -> Result<(ClusterStore, ControlPlane), StartError> {
+    let local = local_node_of(config, bus_port, incarnation);
+    let (store, (identity, persisted)) = open_store(config, &local).map_err(unusable_state)?;
+    let (tuning, seeds) = (raft_tuning(config), seed_nodes(config)?);
+    let control_plane =
+        ControlPlane::new(identity, persisted, local, tuning, &seeds, fastrand::u64(..));
+    Ok((store, control_plane.map_err(unusable_state)?))
+}
+
 /// Opens the node's cluster state file, which holds its identity and Raft log. A new file gets a
 /// single-node cluster.
-pub(super) fn open_store(
+fn open_store(
     config: &Config,
     local: &LocalNode,
 ) -> Result<(ClusterStore, (NodeIdentity, PersistedLog)), StoreError> {
@@ -117,13 +136,52 @@ pub(super) fn open_store(
     Ok((store, (write.identity.expect("set above"), write.new_log.expect("set above"))))
 }
 
+/// Raft's timeouts. In a failover group with a short `cluster-node-timeout`, an election starts
+/// after 0.5 to 1 second, so that a lost Raft leader delays a failover by less than a second.
+fn raft_tuning(config: &Config) -> RaftTuning {
+    const SHORT_TIMEOUT_MS: u64 = 5_000;
+    match config.cluster.is_failover_group() && config.failover_timeout_ms() < SHORT_TIMEOUT_MS {
+        true => RaftTuning { election_ticks: 5..10, ..RAFT_TUNING },
+        false => RAFT_TUNING,
+    }
+}
+
+/// Checks that the stored state is that of the configured kind of node.
+pub(super) fn check_stored_kind(
+    control_plane: &ControlPlane,
+    config: &Config,
+) -> Result<(), StartError> {
+    let (me, topology) = (control_plane.id(), control_plane.topology());
+    let Some(stored) = topology.node(me).map(|node| &node.addresses.failover_group) else {
+        return Ok(());
+    };
+    let file = &config.cluster.file;
+    if stored.is_empty() == config.cluster.is_failover_group() {
+        let kind = match &**stored {
+            "" => "a cluster".to_owned(),
+            name => format!("the failover group '{name}'"),
+        };
+        let text = format!(
+            "This directory belongs to a node of {kind}. Start it as that, or remove '{file}' to \
+             keep only its data."
+        );
+        return Err(StartError::Cluster("failover-group", text));
+    }
+    if config.cluster.is_witness && topology.failover_group().is_some_and(|of| of.contains(me)) {
+        let text = "This node holds the data of its group. A witness starts with an empty \
+                    directory.";
+        return Err(StartError::Cluster("cluster-witness", text.to_owned()));
+    }
+    Ok(())
+}
+
 /// The startup error for a cluster state file that cannot be used.
-pub(super) fn unusable_state(error: impl fmt::Display) -> StartError {
+fn unusable_state(error: impl fmt::Display) -> StartError {
     StartError::Cluster("cluster-config-file", format!("{error}."))
 }
 
 /// The seed nodes from `cluster-join`.
-pub(super) fn seed_nodes(config: &Config) -> Result<Vec<NodeAddress>, StartError> {
+fn seed_nodes(config: &Config) -> Result<Vec<NodeAddress>, StartError> {
     let nodes: Option<Vec<NodeAddress>> =
         config.cluster.seed_nodes.iter().map(|entry| parse_node_address(entry)).collect();
     nodes.ok_or_else(|| {

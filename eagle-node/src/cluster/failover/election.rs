@@ -11,6 +11,7 @@
 //!   for the leader's `cluster-node-timeout`, counted from the leader's own election at the
 //!   earliest, and not before a lease from an earlier leader must have ended. Once the leader has
 //!   proposed the failover, it drops the old primary's lease requests.
+//! - In a failover group, the silence before the leader's own election counts too.
 //! - A primary that reports that it cannot serve ([`super::health`]) is replaced by a healthy
 //!   replica. It may still hold its lease, and the new primary waits for that to end.
 //! - A replica with `cluster-replica-no-failover` is never elected here.
@@ -284,28 +285,40 @@ impl ControlPlane {
         self.raft_member.last_lease_tick()
     }
 
-    /// Starts a manual failover: asks the current primary to hand over to this replica.
-    pub(in crate::cluster) fn request_handover(&mut self, waiter: ProposalWaiter) {
-        let me = self.identity.id;
-        let group = self.topology().group_of(me).filter(|group| group.primary != me);
+    /// Asks the primary of the failover group to hand over to the best replica.
+    pub(in crate::cluster) fn request_group_failover(&mut self, waiter: ProposalWaiter) {
+        let replicas = self.topology().failover_group().cloned().map(|mut group| {
+            group.in_sync.remove(&group.primary);
+            group
+        });
+        match replicas.and_then(|group| self.best_candidate(&group)) {
+            Some(node) => self.request_handover(waiter, node),
+            None => self.notify_waiter(waiter, Err(ClusterChangeError::NoReplicaInSync)),
+        }
+    }
+
+    /// Starts a manual failover: asks the current primary to hand over to a replica.
+    pub(in crate::cluster) fn request_handover(&mut self, waiter: ProposalWaiter, node: NodeId) {
+        let group = self.topology().group_of(node).filter(|group| group.primary != node);
         let primary = group.and_then(|group| {
             Some((bus_address_of(self.topology().node(group.primary)?), group.primary_epoch))
         });
         match primary {
             Some((at, primary_epoch)) => {
-                let request = ClusterRequest::HandOverPrimary { node: me, primary_epoch };
-                self.send_request(at, request, RequestPurpose::Handover(waiter, primary_epoch));
+                let request = ClusterRequest::HandOverPrimary { node, primary_epoch };
+                let purpose = RequestPurpose::Handover(waiter, primary_epoch, node);
+                self.send_request(at, request, purpose);
             }
             None => self.notify_waiter(waiter, Err(TopologyError::Outdated.into())),
         }
     }
 
     /// If the primary does not respond, or its release does not know the request, proposes the
-    /// election of this node directly.
+    /// election of the replica directly.
     pub(in crate::cluster) fn on_handover_response(
         &mut self,
         waiter: ProposalWaiter,
-        primary_epoch: u64,
+        (node, primary_epoch): (NodeId, u64),
         result: Result<ClusterResponse, RpcError>,
     ) {
         match result {
@@ -314,7 +327,6 @@ impl ControlPlane {
                 self.notify_waiter(waiter, Err(ClusterChangeError::Refused(reply)));
             }
             _ => {
-                let node = self.identity.id;
                 let entry = TopologyEntry::ElectPrimary {
                     node,
                     primary_epoch,
@@ -379,11 +391,14 @@ impl ControlPlane {
     /// Whether the primary has been silent beyond its lease, has restarted, or has lost data.
     fn needs_primary(&self, group: &ReplicaGroup, leader_since: u64) -> bool {
         let (primary, elections) = (group.primary, &self.elections);
-        let last_heard =
-            elections.last_heard.get(&primary).copied().unwrap_or_default().max(leader_since);
         // A lease that this leader did not grant may be as long as the primary's announced bound.
         let bound_ms =
             self.topology().node(primary).map_or(0, |of| of.addresses.node_timeout_ms / 2);
+        let last_heard = match elections.last_heard.get(&primary) {
+            // That bound alone covers the leases of earlier leaders.
+            Some(last_heard) if self.is_failover_group() && bound_ms > 0 => *last_heard,
+            last_heard => last_heard.copied().unwrap_or_default().max(leader_since),
+        };
         let foreign_lease_start = elections
             .alone_in_sync_at
             .get(&group.id)

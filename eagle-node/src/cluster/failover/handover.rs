@@ -6,7 +6,8 @@
 //!        └─ resume writes ◀────┴─ timeout
 //! ```
 //!
-//! It is triggered by `CLUSTER FAILOVER`, and by shutdown.
+//! It is triggered by `CLUSTER FAILOVER`, and by shutdown. In a failover group it is also triggered
+//! by `FAILOVER`, and the old primary closes its clients' connections in place of `MOVED`.
 //!
 //! A *group* is a primary with its replicas. The *in-sync* members of a group are those that have
 //! all acknowledged writes. A core is *quiescent* once it has paused writes and has none in
@@ -28,7 +29,10 @@ use crate::{
     cluster::{ClusterChangeError, driver::ControlEvent},
     core::jobs::ClusterChange,
     os::ring_mesh::CoreWaker,
-    shared::{SharedState, cluster::ClusterView, shutdown::ShutdownState},
+    shared::{
+        SharedState, cluster::ClusterView, replication::failover::FailoverRequest,
+        shutdown::ShutdownState,
+    },
     topology::{NodeId, ReplicaGroup, TopologyEntry},
 };
 
@@ -49,6 +53,7 @@ pub(crate) enum HandoverError {
     InProgress,
     WritesTimedOut,
     NoReplica,
+    UnknownTarget,
     Election(ClusterChangeError),
 }
 
@@ -60,6 +65,9 @@ impl fmt::Display for HandoverError {
                 f.write_str("ERR Some writes take too long. Try again, or add FORCE")
             }
             Self::NoReplica => f.write_str("ERR No replica is in sync"),
+            Self::UnknownTarget => {
+                f.write_str("ERR FAILOVER target HOST and PORT is not a replica.")
+            }
             Self::Election(error) => error.fmt(f),
         }
     }
@@ -142,23 +150,55 @@ impl PrimaryHandover {
         to: Option<NodeId>,
         is_forced: bool,
     ) -> Result<(), HandoverError> {
+        self.hand_over_within(to, is_forced, QUIESCE_TIMEOUT)
+    }
+
+    /// Carries out a client's `FAILOVER` on the primary of a failover group.
+    pub(crate) fn fail_over(&self, request: &FailoverRequest) -> Result<(), HandoverError> {
+        let view = self.shared.cluster.view().ok_or(HandoverError::NoReplica)?;
+        let group = own_group_if_primary(&view).ok_or(HandoverError::NoReplica)?;
+        let find_replica = |(host, port): &(String, u16)| {
+            let replicas = group.replicas.keys().filter_map(|node| view.topology.node(*node));
+            let mut named = replicas.filter(|node| {
+                let at = &node.addresses;
+                [&at.host, &at.hostname].iter().any(|name| name.eq_ignore_ascii_case(host))
+                    && *port > 0
+                    && [at.port, at.tls_port].contains(port)
+            });
+            named.next_back().map(|node| node.id).ok_or(HandoverError::UnknownTarget)
+        };
+        let to = request.target.as_ref().map(find_replica).transpose()?;
+        // The group would have no primary until the election of a dead node has timed out.
+        if to.is_some_and(|to| view.links.get(&to).is_none_or(|link| !link.is_up)) {
+            return Err(HandoverError::NoReplica);
+        }
+        self.hand_over_within(to, request.is_forced, request.timeout.unwrap_or(QUIESCE_TIMEOUT))
+    }
+
+    /// Like [`Self::hand_over`], with a time limit for the writes in progress.
+    fn hand_over_within(
+        &self,
+        to: Option<NodeId>,
+        is_forced: bool,
+        timeout: Duration,
+    ) -> Result<(), HandoverError> {
         let Ok(_guard) = self.in_progress.try_lock() else {
             return Err(HandoverError::InProgress);
         };
         let _pause = WritePauseGuard::new(self);
         let started = Instant::now();
         while !self.shutdown.for_handover.are_all_quiescent(self.shared.replicas.cores()) {
-            if started.elapsed() >= QUIESCE_TIMEOUT && is_forced {
+            if started.elapsed() >= timeout && is_forced {
                 break;
             }
-            if started.elapsed() >= QUIESCE_TIMEOUT {
+            if started.elapsed() >= timeout {
                 return Err(HandoverError::WritesTimedOut);
             }
             thread::sleep(POLL_INTERVAL);
         }
         if !self.shared.config().1.cluster.waits_for_replicas {
             // No reply has waited for the replicas, so they may still lack acknowledged writes.
-            while !self.shared.replicas.are_all_caught_up() && started.elapsed() < QUIESCE_TIMEOUT {
+            while !self.shared.replicas.are_all_caught_up() && started.elapsed() < timeout {
                 thread::sleep(POLL_INTERVAL);
             }
         }

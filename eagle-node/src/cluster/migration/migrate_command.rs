@@ -112,7 +112,7 @@ pub(crate) fn migrate(
         dump_keys(listeners, database, &options.keys).map_err(MigrateCommandError::Loopback)?;
     let Some((first, ..)) = dumped.first() else { return Ok(false) };
     let mut target = connect(&options, &config, tls_connect)?;
-    if may_be_member(shared, options.port) {
+    if config.cluster.is_enabled && may_be_member(shared, options.port) {
         fence_old_connections(&mut target, shared, options.timeout)?;
     }
     let restore: &[u8] = if config.cluster.is_enabled { b"RESTORE-ASKING" } else { b"RESTORE" };
@@ -120,7 +120,8 @@ pub(crate) fn migrate(
     let rejection = restore_keys(&mut target, (restore, options.replaces), &dumped, &mut restored);
     if !options.keeps_source {
         moved.get_or_init(|| restored.into_iter().collect());
-        if let (Err(_), Some(view)) = (&rejection, shared.cluster.view()) {
+        let view = shared.cluster.view().filter(|_| config.cluster.is_enabled);
+        if let (Err(_), Some(view)) = (&rejection, view) {
             // After an I/O error keys may be on both nodes, so writes to the slot are refused until
             // that is repaired.
             shared.cluster.migrations.key_migrations.interrupt(&view, SlotId::of(first));

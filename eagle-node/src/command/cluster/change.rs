@@ -12,7 +12,8 @@ use eagle_resp::{Args, Reply, number};
 use eagle_shard::{command::args::is_keyword, error::Error, slot::SlotId};
 
 use super::{
-    INVALID_SLOT, error::SlotRequestError, node, parse_slot, require_cluster_view, unknown_node,
+    INVALID_SLOT, error::SlotRequestError, node, parse_slot, require_control_plane, require_slots,
+    unknown_node,
 };
 use crate::{
     config::Config,
@@ -109,7 +110,7 @@ fn slots(args: Args<'_>) -> Result<SlotSet, SlotRequestError> {
 }
 
 fn add_slots(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
-    let (view, _) = require_cluster_view(core)?;
+    let (view, _) = require_slots(core)?;
     let slots = match slots(call.args) {
         Ok(slots) => slots,
         Err(SlotRequestError::Fixed(error)) => return Err(error),
@@ -136,7 +137,7 @@ fn add_slots(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, E
 }
 
 fn delete_slots(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
-    let (view, _) = require_cluster_view(core)?;
+    let (view, _) = require_slots(core)?;
     let slots = match slots(call.args) {
         Ok(slots) => slots,
         Err(SlotRequestError::Fixed(error)) => return Err(error),
@@ -170,7 +171,7 @@ fn not_owner_error(slot: SlotId) -> String {
 }
 
 fn flush_slots(core: &mut Core, _: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
-    let (view, _) = require_cluster_view(core)?;
+    let (view, _) = require_slots(core)?;
     let slots = view.topology.slots_of(view.me);
     let entry = TopologyEntry::SlotAssign { slots, from: Some(view.me), to: None };
     let cluster_change = Box::new(ClusterChange::Propose(entry));
@@ -182,7 +183,7 @@ fn flush_slots(core: &mut Core, _: &mut NodeCall<'_>) -> Result<StartOutcome, Er
 }
 
 fn forget(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
-    let (view, _) = require_cluster_view(core)?;
+    let view = require_control_plane(core)?;
     match node(&view, &call.args[2]) {
         None => {
             // Tools send FORGET to every node, but the first call has already removed it
@@ -203,7 +204,7 @@ fn forget(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Erro
 
 fn meet(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     const BUS_OFFSET: i64 = 10_000;
-    require_cluster_view(core)?;
+    require_slots(core)?;
     let text = |at: usize| String::from_utf8_lossy(&call.args[at]).into_owned();
     let host = text(2);
     let Some(port) = number::parse_i64(&call.args[3]) else {
@@ -231,7 +232,7 @@ fn meet(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error>
 }
 
 fn reset(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
-    let (view, _) = require_cluster_view(core)?;
+    let (view, _) = require_slots(core)?;
     let is_hard = match call.args.get(2) {
         None => false,
         Some(arg) if is_keyword(arg, "SOFT") && call.args.len() == 3 => false,
@@ -254,7 +255,7 @@ fn reset(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error
 }
 
 fn set_epoch(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
-    let (view, _) = require_cluster_view(core)?;
+    let (view, _) = require_slots(core)?;
     let epoch = number::parse_i64(&call.args[2]).ok_or(Error::NotInteger)?;
     let Ok(epoch) = u64::try_from(epoch) else {
         return Ok(reject(core, call, &format!("ERR Invalid config epoch specified: {epoch}")));
@@ -269,7 +270,7 @@ fn set_epoch(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, E
 }
 
 fn bump_epoch(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
-    let (view, _) = require_cluster_view(core)?;
+    let (view, _) = require_slots(core)?;
     let epoch = epoch(&view);
     if epoch > 0 && epoch == view.topology.epoch() {
         call.reply.simple(&format!("STILL {epoch}"));
@@ -291,7 +292,7 @@ fn set_slot(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Er
     const INVALID: Error = Error::Message(
         "ERR Invalid CLUSTER SETSLOT action or number of arguments. Try CLUSTER HELP",
     );
-    let (view, _) = require_cluster_view(core)?;
+    let (view, _) = require_slots(core)?;
     let is_primary =
         |id: NodeId| view.topology.group_of(id).is_none_or(|group| group.primary == id);
     if !is_primary(view.me) {
@@ -382,7 +383,7 @@ fn assign_slot(
 fn replicate(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     const NOT_EMPTY: &str =
         "ERR To set a master the node must be empty and without assigned slots.";
-    let (view, _) = require_cluster_view(core)?;
+    let (view, _) = require_slots(core)?;
     let Some(new_primary) = node(&view, &call.args[2]) else {
         return Ok(reject(core, call, &unknown_node(&call.args[2])));
     };
@@ -415,7 +416,7 @@ fn replicate(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, E
 /// Promotes this replica. By default the current primary hands over; `FORCE` does not involve it.
 /// Only `TAKEOVER` can lose acknowledged writes.
 fn failover(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
-    let (view, _) = require_cluster_view(core)?;
+    let view = require_control_plane(core)?;
     let mode = call.args.get(2);
     let is_forced = mode.is_some_and(|arg| is_keyword(arg, "TAKEOVER"));
     let is_known = mode.is_none_or(|arg| is_forced || is_keyword(arg, "FORCE"));
@@ -448,7 +449,7 @@ fn failover(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Er
 
 /// The control plane stores each change before it is applied.
 pub(super) fn save(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
-    require_cluster_view(core)?;
+    require_slots(core)?;
     call.reply.ok();
     Ok(())
 }

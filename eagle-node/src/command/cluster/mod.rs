@@ -89,6 +89,26 @@ fn require_cluster_view(core: &Core) -> Result<(Arc<ClusterView>, bool), Error> 
     Ok((Arc::clone(cluster_view), is_up))
 }
 
+/// The same for the subcommands that a failover group has too.
+fn require_control_plane(core: &Core) -> Result<Arc<ClusterView>, Error> {
+    match core.config().cluster.is_failover_group() {
+        true => core.shared().cluster.view().ok_or(NOT_JOINED),
+        false => Ok(require_cluster_view(core)?.0),
+    }
+}
+
+/// The same for the subcommands that change slots or members, with an error that explains why a
+/// failover group refuses them.
+fn require_slots(core: &Core) -> Result<(Arc<ClusterView>, bool), Error> {
+    if core.config().cluster.is_failover_group() {
+        return Err(Error::Message(
+            "ERR This instance has cluster support disabled: a failover group has no slots, and \
+             finds its nodes by cluster-join",
+        ));
+    }
+    require_cluster_view(core)
+}
+
 /// Parses a node ID argument. `None` if the cluster has no such node.
 fn node(cluster_view: &ClusterView, name: &[u8]) -> Option<NodeId> {
     let id = std::str::from_utf8(name).ok()?.parse().ok()?;

@@ -47,7 +47,7 @@ fn addresses(view: &ClusterView, node: &TopologyNode, call: &NodeCall<'_>) -> No
 }
 
 pub(super) fn my_id(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
-    let (view, _) = require_cluster_view(core)?;
+    let view = super::require_control_plane(core)?;
     call.reply.bulk(view.me.to_string().as_bytes());
     Ok(())
 }

@@ -465,6 +465,17 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         ConfigField::Flag(|c| &mut c.cluster.is_enabled),
         "be a node of a cluster")
         .long("Be a node of a cluster. The nodes share the keys by 16384 slots."),
+    fixed("failover-group", ValueFormat::Custom(CustomSyntax::GroupName), "",
+        ConfigField::Text(|c| &mut c.cluster.failover_group),
+        "name of this node's failover group, \"\" for none")
+        .long("Be a node of the failover group with this name: a primary and its replicas that \
+               look like standalone servers, and fail over without losing a write. The nodes are \
+               those of cluster-join. \"\" is none."),
+    fixed("cluster-witness", ValueFormat::Flag, "no",
+        ConfigField::Flag(|c| &mut c.cluster.is_witness),
+        "vote in a failover group, and hold no data")
+        .long("Vote in the failover group, and hold no data. With a witness as its third node, a \
+               group needs only two copies of the data."),
     fixed("cluster-join", ValueFormat::Words, "", ConfigField::Words(|c| &mut c.cluster.seed_nodes),
         "nodes whose cluster a new node joins, each host:port")
         .long("The nodes whose cluster a new node joins when it starts: host:port, separated by \

@@ -120,7 +120,7 @@ impl Core {
     pub(crate) fn unblock_all_on_demotion(&mut self) {
         // The topology that names the new primary was published before the new role.
         self.refresh_cluster_view();
-        let is_clustered = self.slot_view.is_some();
+        let is_clustered = self.config.cluster.is_enabled;
         let is_redirected = |session: &Session| {
             is_clustered && session.activity.last_command.is_some_and(|spec| !spec.keys.is_empty())
         };

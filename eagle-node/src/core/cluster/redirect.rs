@@ -29,7 +29,10 @@ use eagle_shard::{
 };
 use smallvec::SmallVec;
 
-use super::slot_migration::MigrationView;
+use super::{
+    failover_group::{self, GroupGate, GroupInput},
+    slot_migration::MigrationView,
+};
 use crate::{
     config::{Config, EndpointType},
     core::{
@@ -158,10 +161,12 @@ pub(crate) struct SlotView {
     pending_promotion: Option<(u64, u64)>,
     /// The state of atomic slot migrations.
     pub(crate) migrations: MigrationView,
+    /// In a failover group, this decides which commands run, and slots are not checked.
+    pub(super) group_gate: Option<GroupGate>,
 }
 
 impl SlotView {
-    fn new() -> Self {
+    fn new(config: &Config) -> Self {
         Self {
             version: u64::MAX,
             view: None,
@@ -178,7 +183,15 @@ impl SlotView {
             served_epoch: None,
             pending_promotion: None,
             migrations: MigrationView::default(),
+            group_gate: config.cluster.is_failover_group().then(GroupGate::new),
         }
+    }
+
+    /// The gate of a failover group, and the facts that it depends on.
+    pub(super) fn group_state(&mut self) -> Option<(&mut GroupGate, GroupInput<'_>)> {
+        let Self { is_serving, lease_until_us, refreshed_us: now_us, .. } = *self;
+        let input = GroupInput { view: self.view.as_deref(), is_serving, lease_until_us, now_us };
+        Some((self.group_gate.as_mut()?, input))
     }
 
     pub(crate) fn view(&self) -> Option<&Arc<ClusterView>> {
@@ -270,6 +283,9 @@ impl SlotView {
         self.is_cluster_up = is_covered && self.has_recent_leader(config);
         let serves = has_role && self.refreshed_us <= self.lease_until_us;
         self.is_serving = serves && self.is_cluster_up;
+        if self.group_gate.is_some() {
+            return self.served_slots.fill(u64::MAX);
+        }
         let election_epoch =
             group.filter(|group| !group.replicas.is_empty()).map(|group| group.primary_epoch);
         if self.is_serving {
@@ -315,6 +331,9 @@ impl SlotView {
     }
 
     fn is_promotion_overdue(&self) -> bool {
+        if let Some(gate) = &self.group_gate {
+            return gate.is_overdue(self.lease_until_us, self.refreshed_us);
+        }
         self.pending_promotion.is_some_and(|(_, until_us)| self.refreshed_us > until_us)
     }
 }
@@ -337,10 +356,12 @@ pub(crate) fn endpoint(addresses: &NodeEndpoints, config: &Config) -> String {
 }
 
 impl Core {
-    /// Creates the slot view, if cluster mode is enabled.
+    /// Creates the slot view, in a cluster or a failover group.
     pub(crate) fn init_cluster_view(&mut self) {
-        self.slot_view = self.config.cluster.is_enabled.then(|| Box::new(SlotView::new()));
-        if self.slot_view.is_some() {
+        let settings = &self.config.cluster;
+        self.slot_view =
+            settings.has_control_plane().then(|| Box::new(SlotView::new(&self.config)));
+        if settings.is_enabled {
             self.shard.keep_definitions_on_flush();
         }
     }
@@ -352,9 +373,10 @@ impl Core {
         // again.
         let version = self.shared.cluster.version();
         let has_leader = slots.view.as_ref().is_some_and(|view| view.raft.leader.is_some());
-        slots.refreshed_us = now.mono_us;
+        // `check_lease` may have read the clock after the turn began.
+        slots.refreshed_us = slots.refreshed_us.max(now.mono_us);
         if has_leader {
-            slots.leader_seen_us = now.mono_us;
+            slots.leader_seen_us = slots.refreshed_us;
         }
         let is_view_current = version == slots.version && !slots.is_promotion_overdue();
         if is_view_current && (!slots.is_serving || slots.has_recent_leader(&self.config)) {
@@ -366,7 +388,8 @@ impl Core {
         let are_released = slots.migrations.refresh(&self.shared.cluster.migrations);
         let is_same = slots.install_view(self.shared.cluster.view());
         slots.renew_lease(&self.config);
-        if !is_same || !slots.is_serving || !slots.has_recent_leader(&self.config) {
+        let is_unchanged = is_same && slots.is_serving && slots.group_gate.is_none();
+        if !is_unchanged || !slots.has_recent_leader(&self.config) {
             self.update_served_slots();
         }
         if !is_same {
@@ -386,7 +409,10 @@ impl Core {
 
     /// Whether clients are waiting for this node to start serving as primary.
     pub(crate) fn is_promotion_pending(&self) -> bool {
-        self.slot_view.as_ref().is_some_and(|slots| slots.pending_promotion.is_some())
+        self.slot_view.as_ref().is_some_and(|slots| {
+            slots.pending_promotion.is_some()
+                || slots.group_gate.as_ref().is_some_and(GroupGate::is_waiting)
+        })
     }
 
     /// Whether this node serves under a lease that it must renew.
@@ -439,6 +465,9 @@ impl Core {
         if let Some(slots) = &mut self.slot_view {
             let was_awaited = slots.pending_promotion.is_some();
             slots.recompute_served_slots(&self.config, self.shared.cluster.confirmed_epoch());
+            if slots.group_gate.is_some() {
+                return failover_group::update_service(self);
+            }
             if let Some(view) = slots.view.as_ref().filter(|_| slots.is_serving) {
                 self.shared.cluster.migrations.key_migrations.begin_serving(view);
             }
@@ -458,18 +487,20 @@ impl Core {
         view.is_none_or(|view| view.topology.owner(slot) == Some(view.me))
     }
 
-    /// This core's view of the cluster, and whether the node serves keys.
+    /// This core's view of the cluster, and whether the node serves keys. `None` in a failover
+    /// group, whose nodes behave as standalone servers.
     #[must_use]
     pub fn cluster(&self) -> Option<(&Arc<ClusterView>, bool)> {
-        let slots = self.slot_view.as_ref()?;
+        let slots = self.slot_view.as_ref().filter(|slots| slots.group_gate.is_none())?;
         slots.view.as_ref().map(|view| (view, slots.is_serving))
     }
 
     /// Which key commands the cluster allows, as far as this core knows.
     pub(crate) fn cluster_availability(&self) -> ClusterAvailability {
         let Some(slots) = &self.slot_view else { return ClusterAvailability::Up };
-        let has_slots =
-            slots.view.as_ref().is_some_and(|view| view.topology.assigned_slot_count() > 0);
+        let has_slots = slots.view.as_ref().is_some_and(|view| {
+            view.topology.assigned_slot_count() > 0 && view.raft.group_conflict.is_none()
+        });
         match has_slots {
             true if slots.is_serving => ClusterAvailability::Up,
             true if self.config.cluster.reads_when_down => ClusterAvailability::ReadOnly,

@@ -14,7 +14,7 @@ use crate::{
     core::{
         Core,
         call::NodeHandler,
-        cluster::redirect::SlotCheck,
+        cluster::{failover_group, redirect::SlotCheck},
         connection::Session,
         dispatch::context::{DecodedRequest, DispatchFlow},
     },
@@ -43,6 +43,12 @@ impl Core {
         {
             return Some(self.reject_denied(session, row, args, denied, now));
         }
+        if self.config.cluster.is_failover_group()
+            && !session.is_internal()
+            && let Some(flow) = failover_group::check_command(self, session, row)
+        {
+            return Some(flow);
+        }
         if session.accepts_redirects()
             && !session.keys_are_locked()
             && let Some(flow) = self.redirect_to_primary(session, row)
@@ -50,7 +56,9 @@ impl Core {
             return Some(flow);
         }
         // The remaining checks only apply in cluster mode.
-        self.slot_view.as_ref()?;
+        if !self.config.cluster.is_enabled {
+            return None;
+        }
         if self.is_migration_source_fenced(session) {
             let error = Error::Message("TRYAGAIN The source has given up this MIGRATE");
             return Some(self.reject_command(session, row, error));
@@ -89,7 +97,7 @@ impl Core {
         let reads =
             row.spec.flags.contains(CommandFlags::READONLY) && !session.options.reads_replicas;
         let primary = &self.config.replica.primary;
-        if primary.is_empty() || self.slot_view.is_some() || !(writes || reads) {
+        if primary.is_empty() || self.config.cluster.is_enabled || !(writes || reads) {
             return None;
         }
         let line = format!("REDIRECT {}", primary.replace(' ', ":"));

@@ -200,7 +200,7 @@ impl Core {
         message: &PeerMessage,
         now: TurnTime,
     ) -> usize {
-        let (mut sampled, is_clustered) = (0, self.slot_view.is_some());
+        let (mut sampled, is_clustered) = (0, self.config.cluster.is_enabled);
         self.metrics.timing.start_batch(requests.len());
         for (index, request) in requests.iter().enumerate() {
             let args = message.args(request);

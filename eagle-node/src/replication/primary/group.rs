@@ -18,7 +18,11 @@ use std::{
 
 use super::{ReplicaLink, ReplicaState, ReplicationSource, in_sync::InSyncSet};
 use crate::{
-    core::replication::StreamBatchId, origin::CoreId, shared::cluster::PoolState, topology::NodeId,
+    core::replication::StreamBatchId,
+    import::files::unix_ms,
+    origin::CoreId,
+    shared::cluster::{ClusterView, PoolState},
+    topology::NodeId,
 };
 
 /// The replication thread's view of this node's group.
@@ -56,6 +60,15 @@ impl GroupState {
 /// The offset that a replica has acknowledged on this link.
 fn acked_offset(link: &ReplicaLink) -> Option<u64> {
     link.acked_offsets[0].filter(|_| matches!(link.state, ReplicaState::Online))
+}
+
+/// The nodes that have missed three heartbeats, such as a primary that has just been replaced. A
+/// new primary gives them no time to reconnect.
+fn silent_nodes(view: &ClusterView) -> impl Iterator<Item = NodeId> {
+    const SILENCE_MS: u64 = 900;
+    let silent = 1..unix_ms().saturating_sub(SILENCE_MS);
+    let links = view.links.iter();
+    links.filter(move |(_, link)| silent.contains(&link.last_seen_unix_ms)).map(|(node, _)| *node)
 }
 
 impl ReplicationSource {
@@ -104,6 +117,9 @@ impl ReplicationSource {
         if epoch != before {
             // The cores will send newer batch IDs.
             group_state.pending_batches.clear();
+            if self.shared.config().1.cluster.is_failover_group() {
+                silent_nodes(&view).for_each(|node| group_state.in_sync.set_leaving(node, true));
+            }
         }
         let announced = self.shared.replicas.generation();
         if epoch.is_some() && group_state.in_sync.has_replicas() {

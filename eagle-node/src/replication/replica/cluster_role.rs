@@ -12,7 +12,10 @@ use std::convert::Infallible;
 
 use crate::{
     config::Config,
-    shared::{SharedState, cluster::ClusterView},
+    shared::{
+        SharedState,
+        cluster::{ClusterView, failover_group::UNKNOWN_PRIMARY},
+    },
     topology::GroupId,
 };
 
@@ -53,9 +56,6 @@ pub struct RoleTracker {
     initial_election: Option<(GroupId, u64)>,
     awaits_election: bool,
 }
-
-/// A placeholder for the primary's address until the node knows the current topology.
-const UNKNOWN_PRIMARY: &str = "? 0";
 
 impl RoleTracker {
     /// The state at startup. Another node of the group may have become the primary meanwhile, so

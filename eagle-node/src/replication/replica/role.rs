@@ -91,9 +91,10 @@ impl RoleSwitcher {
         let is_same =
             config.replica.primary == primary && self.link.is_some() != primary.is_empty();
         // A client can cut a back-off short. A cluster repeats the role without intending that.
-        let retries = !config.cluster.is_enabled && self.shared.primary_link.is_backing_off();
+        let retries =
+            !config.cluster.has_control_plane() && self.shared.primary_link.is_backing_off();
         let keeps_link = is_same && !retries;
-        if config.replica.primary != primary && !config.cluster.is_enabled {
+        if config.replica.primary != primary && !config.cluster.has_control_plane() {
             // Save the role first, so that a restart cannot make a replica of a server that has
             // accepted writes.
             self.configure(|config| {

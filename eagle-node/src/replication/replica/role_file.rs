@@ -65,7 +65,7 @@ pub(crate) fn restore_role(config: &mut Config) -> Result<(), RoleFileError> {
     let path = path_in(config);
     let failed = |error| RoleFileError { path: path.clone(), error };
     let Some(saved) = read(config).map_err(failed)? else { return Ok(()) };
-    if config.cluster.is_enabled || saved.configured != config.replica.primary {
+    if config.cluster.has_control_plane() || saved.configured != config.replica.primary {
         tracing::info!("The configuration has changed, and replaces the role in {FILE_NAME}");
         return remove(&path).map_err(failed);
     }
@@ -101,7 +101,7 @@ pub(crate) fn save_role(shared: &SharedState) {
     static WRITER: Mutex<()> = Mutex::new(());
     let _one_at_a_time = WRITER.lock().unwrap_or_else(PoisonError::into_inner);
     let config = shared.config().1;
-    if !config.cluster.is_enabled
+    if !config.cluster.has_control_plane()
         && let Err(error) = write(&config)
     {
         let path = path_in(&config);

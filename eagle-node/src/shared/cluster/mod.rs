@@ -5,6 +5,7 @@
 //! all acknowledged writes. A primary serves only while it has a *lease*, a time-limited grant from
 //! the Raft leader. An election is identified by its config *epoch*.
 
+pub mod failover_group;
 pub mod migration;
 pub mod pool_positions;
 pub mod traffic;
@@ -14,7 +15,7 @@ use std::{
     convert::Infallible,
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicU8, AtomicU64, Ordering},
     },
 };
 
@@ -36,20 +37,24 @@ pub struct ClusterState {
     pub traffic: Arc<BusTraffic>,
     /// This node's pending proposal to the control plane, as its group's primary.
     proposal: RcuCell<Option<TopologyProposal>>,
-    proposal_waker: OnceLock<ProposalWaker>,
+    proposal_waker: OnceLock<Callback>,
     /// The epoch of the last election after which this node has confirmed that all its replicas are
     /// in sync.
     confirmed_epoch: AtomicU64,
     /// The state of atomic slot migrations.
     pub migrations: SlotMigrations,
+    /// A [`failover_group::GroupService`].
+    group_service: AtomicU8,
+    /// Called after each publication of a view.
+    observers: RcuCell<Vec<Arc<Callback>>>,
 }
 
-/// Wakes the control plane.
-struct ProposalWaker(Box<dyn Fn() + Send + Sync>);
+/// Wakes another thread.
+struct Callback(Box<dyn Fn() + Send + Sync>);
 
-impl std::fmt::Debug for ProposalWaker {
+impl std::fmt::Debug for Callback {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.write_str("ProposalWaker")
+        out.write_str("Callback")
     }
 }
 
@@ -87,6 +92,8 @@ pub struct RaftStatus {
     pub lease_duration_ms: Option<u64>,
     /// Whether the node's pools (the shards' log files) allow it to assume its role.
     pub pool_state: PoolState,
+    /// Why this node of a failover group serves nothing, if another node has other data.
+    pub group_conflict: Option<String>,
 }
 
 /// Whether a node's pools are up to date.
@@ -116,6 +123,8 @@ pub struct NodeLink {
     pub no_failover: bool,
     /// It reports a fault that would prevent it from serving as a primary.
     pub is_unhealthy: bool,
+    /// Its replication offset at its last heartbeat, if its group has replicas.
+    pub replication_offset: u64,
 }
 
 impl NodeLink {
@@ -138,7 +147,17 @@ impl Default for ClusterState {
         let (version, confirmed_epoch) = (AtomicU64::new(0), AtomicU64::new(0));
         let (traffic, migrations) = (Arc::default(), SlotMigrations::default());
         let proposal_waker = OnceLock::new();
-        Self { view, version, traffic, proposal, proposal_waker, confirmed_epoch, migrations }
+        Self {
+            view,
+            version,
+            traffic,
+            proposal,
+            proposal_waker,
+            confirmed_epoch,
+            migrations,
+            group_service: AtomicU8::new(0),
+            observers: RcuCell::new(Vec::new()),
+        }
     }
 }
 
@@ -202,7 +221,7 @@ impl ClusterState {
     /// Registers the callback that is invoked when the node makes a proposal.
     pub fn set_proposal_waker(&self, waker: impl Fn() + Send + Sync + 'static) {
         // A node has one control plane.
-        let _ = self.proposal_waker.set(ProposalWaker(Box::new(waker)));
+        let _ = self.proposal_waker.set(Callback(Box::new(waker)));
     }
 
     /// Replaces the view. Only the control plane calls it.
@@ -210,5 +229,14 @@ impl ClusterState {
         let view = Arc::new(view);
         let _: Result<(), Infallible> = self.view.update(|_| Ok(Some(view.clone())));
         self.version.fetch_add(1, Ordering::AcqRel);
+        let observers = self.observers.load().clone();
+        observers.iter().for_each(|observer| (observer.0)());
+    }
+
+    /// Registers a callback that the control plane invokes after each new view. It must not block.
+    pub fn on_change(&self, callback: impl Fn() + Send + Sync + 'static) {
+        let observer = Arc::new(Callback(Box::new(callback)));
+        let with_new = |all: &Vec<_>| Ok(all.iter().chain([&observer]).cloned().collect());
+        let _: Result<(), Infallible> = self.observers.update(with_new);
     }
 }

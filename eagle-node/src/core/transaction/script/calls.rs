@@ -61,7 +61,7 @@ impl Core {
         if let Some(line) = self.script_call_error(session, row.spec) {
             return refuse_call(&mut self.metrics.stats, Some(row), line);
         }
-        if self.slot_view.is_some()
+        if self.config.cluster.is_enabled
             && let Some(line) = self.script_slot_error(session, row.spec, args.as_args())
         {
             return refuse_call(&mut self.metrics.stats, Some(row), line);

@@ -1,0 +1,86 @@
+//! Planned and unplanned changes of a group's primary.
+
+use super::fixture::{Connection, LONG_TIMEOUT, SHORT_TIMEOUT, TestGroup, words};
+
+/// An idle client, a subscriber and a blocked client.
+fn waiting_clients(group: &TestGroup, node: usize) -> [Connection; 3] {
+    let [mut idle, mut subscriber, mut blocked] = [(); 3].map(|()| group.connect(node));
+    idle.text("PING");
+    subscriber.text("SUBSCRIBE news");
+    blocked.text("PING");
+    blocked.send(&[words("BLPOP jobs 0")]);
+    [idle, subscriber, blocked]
+}
+
+#[test]
+fn failover_hands_over_and_closes_the_clients_of_the_old_primary() {
+    // A client of another replica keeps its connection.
+    let group = TestGroup::formed(&LONG_TIMEOUT);
+    let mut clients = waiting_clients(&group, 0);
+    let mut replica_client = group.connect(1);
+    assert_eq!(replica_client.text("PING"), "PONG");
+    assert_eq!(group.call(0, "SET k before"), "OK");
+    let port = group.network.nodes[2].port();
+    group.wait_for_reply(0, &format!("FAILOVER TO 127.0.0.1 {port}"), "OK");
+    assert!(clients.iter_mut().all(Connection::is_closed_by_server));
+    assert_eq!(group.on_primary("GETSET k after"), (2, "before".to_owned()));
+    assert!(group.call(0, "SET k lost").starts_with("READONLY"));
+    group.wait_for_reply(0, "GET k", "after");
+    assert_eq!(replica_client.text("PING"), "PONG");
+}
+
+#[test]
+fn a_primary_without_a_majority_closes_its_clients_and_serves_nothing() {
+    // It cannot learn of a successor, so its clients would otherwise wait forever.
+    let group = TestGroup::formed(&SHORT_TIMEOUT);
+    let (primary, _) = group.on_primary("SET k v");
+    let mut clients = waiting_clients(&group, primary);
+    let others = || (0..3).filter(|node| *node != primary);
+    others().for_each(|node| group.signal(node, "STOP"));
+    group.wait_for_reply(primary, "ROLE", "slave");
+    // On a busy machine it may have been replaced before the others stopped.
+    if group.call(primary, "ROLE").starts_with("slave ? 0") {
+        assert!(clients.iter_mut().all(Connection::is_closed_by_server));
+        assert!(group.call(primary, "GET k").starts_with("MASTERDOWN"));
+        group.wait_for_reply(primary, "INFO replication", "role:slave");
+    }
+    assert!(group.call(primary, "SET k lost").starts_with("READONLY"));
+    others().for_each(|node| group.signal(node, "CONT"));
+    assert_eq!(group.on_primary("GET k").1, "v");
+}
+
+#[test]
+fn two_nodes_with_data_and_a_witness_survive_the_loss_of_the_primary() {
+    // The witness is the first of the list, which would otherwise make it the primary.
+    let mut group = TestGroup::new(&["--cluster-node-timeout", "3000"], None);
+    group.options[0].extend(words("--cluster-witness yes"));
+    (0..3).for_each(|node| group.start(node));
+    group.wait_for_voters();
+    assert_eq!(group.on_primary("SET k v").1, "OK");
+    assert!(group.call(0, "GET k").starts_with("MASTERDOWN This node is a witness"));
+    assert!(group.call(0, "ROLE").starts_with("slave"));
+
+    let primary = group.wait_for_replicas(1);
+    group.stop(primary, "KILL");
+    let (successor, value) = group.on_primary("GET k");
+    assert_eq!((successor != 0, &*value), (true, "v"));
+    assert!(!group.call(0, "INFO keyspace").contains("db0"));
+}
+
+#[test]
+fn an_empty_node_replaces_a_primary_that_has_lost_its_disk() {
+    // It is the first of the list, which must not make it found a new group.
+    let mut group = TestGroup::formed(&["--cluster-node-timeout", "3000"]);
+    assert_eq!(group.on_primary("SET k v").1, "OK");
+    let lost = group.wait_for_replicas(2);
+    let id = group.call(lost, "CLUSTER MYID");
+    group.stop(lost, "KILL");
+    group.lose_disk(lost);
+    group.start(lost);
+    assert_eq!(group.on_primary("GET k").1, "v");
+    group.wait_for_replicas(2);
+    group.wait_for_reply(lost, "GET k", "v");
+    group.wait_for("the old node is forgotten", || {
+        (!group.status(lost).contains(&id)).then_some(())
+    });
+}

@@ -1,0 +1,8 @@
+//! Tests of failover groups: a primary and its replicas that look like standalone servers.
+
+mod failover;
+mod fixture;
+mod forming;
+mod mixed;
+mod standalone;
+mod workload;
