@@ -31,6 +31,10 @@ pub use self::{
 /// The user of a connection until it authenticates as another.
 pub const DEFAULT_USER: &[u8] = b"default";
 
+/// The user as which the nodes of a cluster or group log in to each other. No other user can have
+/// its name, because it contains a space, and no change of the ACL affects it.
+pub const NODE_USER: &[u8] = b"cluster node";
+
 /// Why a rule cannot be applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RuleError {
@@ -85,6 +89,25 @@ pub enum SetUserError {
     UnmatchedParenthesis(Vec<u8>),
     /// This rule is invalid.
     Rule(Vec<u8>, RuleError),
+}
+
+impl SetUserError {
+    /// The error reply of `ACL SETUSER`.
+    #[must_use]
+    pub fn error_line(&self) -> Vec<u8> {
+        match self {
+            Self::InvalidName => b"ERR Usernames can't contain spaces or null characters".to_vec(),
+            Self::UnmatchedParenthesis(arg) => {
+                [b"ERR Unmatched parenthesis in acl selector starting at '", &arg[..], b"'."]
+                    .concat()
+            }
+            Self::Rule(rule, error) => {
+                let error = error.to_string();
+                [b"ERR Error in ACL SETUSER modifier '", &rule[..], b"': ", error.as_bytes()]
+                    .concat()
+            }
+        }
+    }
 }
 
 /// All users.
@@ -169,6 +192,30 @@ impl Acl {
             |name: &&&[u8]| **name != DEFAULT_USER && changed.users.remove(**name).is_some();
         let count = names.iter().filter(removed).count();
         (changed, count)
+    }
+
+    /// Gives a user the definition in a line of `ACL LIST`, or deletes it. A user that exists keeps
+    /// its connections.
+    ///
+    /// # Errors
+    /// The line is invalid here. The user is then disabled, rather than left with old permissions.
+    pub fn replace_user(
+        &mut self,
+        name: &[u8],
+        line: Option<&[u8]>,
+    ) -> Result<(), file::AclFileError> {
+        let Some(line) = line else {
+            self.users.retain(|known, _| known != name || known == DEFAULT_USER);
+            return Ok(());
+        };
+        let mut parsed = file::parse(line, "line", ChannelDefault::None);
+        let user = parsed.as_mut().ok().and_then(|acl| acl.users.remove(name));
+        let mut user = user.unwrap_or_else(|| AclUser::new(name, 0, ChannelDefault::None).into());
+        let user_id = self.user(name).map_or(self.next_user_id, |known| known.id());
+        self.next_user_id += u64::from(user_id == self.next_user_id);
+        Arc::make_mut(&mut user).set_id(user_id);
+        self.users.insert(name.to_vec(), user);
+        parsed.map(drop)
     }
 
     /// Returns a copy in which this is the default user's only password (`requirepass`). An empty

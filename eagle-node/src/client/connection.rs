@@ -211,6 +211,12 @@ impl ServerConnection {
 
     /// Authenticates as a replica does.
     pub(crate) fn authenticate(&mut self, config: &Config) -> Result<(), ConnectionError> {
+        if let Some(password) = config.cluster.node_password() {
+            self.send_auth(&[crate::acl::NODE_USER, password.as_bytes()])?;
+            if self.read_line()?.starts_with('+') {
+                return Ok(());
+            }
+        }
         // `masteruser` and `masterauth`. A cluster node may fall back to `requirepass`.
         let [user, password] = config.node_credentials();
         if !password.is_empty() {

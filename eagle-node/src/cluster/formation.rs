@@ -162,6 +162,11 @@ impl ControlPlane {
             let [own, other] = [own, other].map(|node| &node.failover_group);
             return Some(format!("ERR failover-group is '{own}' here, and '{other}' there"));
         }
+        if self.topology().has_shared_state() && !other.reads_shared_state() {
+            let reply = "ERR This cluster shares users or scripts. A new node needs \
+                         cluster-share-users or cluster-share-scripts too";
+            return Some(reply.to_owned());
+        }
         (self.is_failover_group() && self.topology().failover_group().is_none())
             .then(|| "ERR The failover group has not formed yet".to_owned())
     }

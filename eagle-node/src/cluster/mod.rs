@@ -8,6 +8,7 @@
 //! | `formation` | how the nodes of a failover group find each other and take their roles |
 //! | `replacement` | how an empty node replaces a lost one |
 //! | `recovery` | recovery from a permanent loss of the majority |
+//! | `sharing` | users and scripts that all nodes share |
 //! | `messages` | the requests and responses between nodes |
 //! | `error` | the errors of changes, and of the stored state |
 //! | `raft` | the Raft group: members, voters, the log and its store |
@@ -31,6 +32,7 @@ pub mod migration;
 mod raft;
 mod recovery;
 mod replacement;
+pub(crate) mod sharing;
 
 pub use self::{
     control_plane::{

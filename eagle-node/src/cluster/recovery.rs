@@ -94,6 +94,7 @@ impl StoredClusterState {
             TopologyEntry::NodeJoin { node: node.clone(), group: group.id, slots: slots.clone() };
         let proposal = TopologyProposal { request_id: rng.u128(..), entry };
         topology.apply(&proposal).expect("the first node joins");
+        topology.copy_shared_state(known);
         let (cluster, has_left_cluster) = (rng.u64(1..), self.identity.has_left_cluster);
         let identity =
             NodeIdentity { id, cluster, member_at_index: 1, pending_join: None, has_left_cluster };

@@ -2,7 +2,7 @@
 //!
 //! The core that receives a change applies it once to the published configuration. Each core then
 //! adopts it, and the reply is sent when all have. The ACL file is read and written by a background
-//! job, as for `CONFIG REWRITE`.
+//! job, as for `CONFIG REWRITE`. With `cluster-share-users`, a job makes each change for all nodes.
 
 use eagle_resp::{Args, Reply};
 use eagle_shard::{
@@ -24,7 +24,7 @@ use crate::{
             merge_ok, reload_config_on_core, reply_error, reply_help as write_help,
             reply_subcommand_arity_error,
         },
-        jobs::JobTask,
+        jobs::{JobTask, SharedChange},
     },
     table::{FoundCommand, find, rows},
 };
@@ -272,34 +272,34 @@ fn dryrun(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 fn setuser_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     let rules: Vec<&[u8]> = call.args.iter().skip(3).collect();
     let name = &call.args[2];
-    let changed = core.shared().change_config(|current| {
+    let with_user = |current: &Config| {
         let acl = current.acl.with_user(name, &rules, current.default_channel_access())?;
-        Ok(Config { acl: acl.into(), ..current.clone() })
-    });
-    let line = match changed {
-        Ok(()) => return Ok(StartOutcome::FanOut),
-        Err(SetUserError::InvalidName) => {
-            b"ERR Usernames can't contain spaces or null characters".to_vec()
-        }
-        Err(SetUserError::UnmatchedParenthesis(arg)) => {
-            [b"ERR Unmatched parenthesis in acl selector starting at '", &arg[..], b"'."].concat()
-        }
-        Err(SetUserError::Rule(rule, error)) => [
-            b"ERR Error in ACL SETUSER modifier '",
-            &rule[..],
-            b"': ",
-            error.to_string().as_bytes(),
-        ]
-        .concat(),
+        Ok::<_, SetUserError>(Config { acl: acl.into(), ..current.clone() })
     };
-    reply_error(core, call, &line);
-    Ok(StartOutcome::Replied)
+    let outcome = match core.config().cluster.shares_users() {
+        true => {
+            with_user(core.config()).map(|_| share(SharedChange::SetUser(call.args.from(2).into())))
+        }
+        false => core.shared().change_config(with_user).map(|()| StartOutcome::FanOut),
+    };
+    Ok(outcome.unwrap_or_else(|error| {
+        reply_error(core, call, &error.error_line());
+        StartOutcome::Replied
+    }))
+}
+
+/// Makes a change on all nodes of the cluster or group.
+pub(super) fn share(change: SharedChange) -> StartOutcome {
+    StartOutcome::BackgroundJob(JobTask::Share(change), |_, _| {})
 }
 
 fn deluser_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     let names: Vec<&[u8]> = call.args.iter().skip(2).collect();
     if names.contains(&DEFAULT_USER) {
         return Err(Error::Message("ERR The 'default' user cannot be removed"));
+    }
+    if core.config().cluster.shares_users() {
+        return Ok(share(SharedChange::DeleteUsers(call.args.from(2).into())));
     }
     let deleted = std::cell::Cell::new(0);
     let changed = core.shared().change_config(|current| {
@@ -322,7 +322,11 @@ fn load_begin(core: &mut Core, _: &mut NodeCall<'_>) -> Result<StartOutcome, Err
     if core.config().aclfile.is_empty() {
         return Err(Error::Message(NO_FILE));
     }
-    Ok(StartOutcome::BackgroundJob(JobTask::LoadUsers, log_loaded))
+    let task = match core.config().cluster.shares_users() {
+        true => JobTask::Share(SharedChange::LoadUsers),
+        false => JobTask::LoadUsers,
+    };
+    Ok(StartOutcome::BackgroundJob(task, log_loaded))
 }
 
 fn log_loaded(config: &Config, _: Args<'_>) {

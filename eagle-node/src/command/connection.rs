@@ -1,5 +1,7 @@
 //! Connection commands: authentication, protocol version, database selection, PING and QUIT.
 
+use std::sync::Arc;
+
 use super::channels::write_subscriber_pong;
 use eagle_resp::{Protocol, number};
 use eagle_shard::{
@@ -10,7 +12,7 @@ use eagle_shard::{
 
 use crate::{
     REDIS_VERSION,
-    acl::{DEFAULT_USER, log::DenialReason},
+    acl::{AclUser, DEFAULT_USER, NODE_USER, log::DenialReason},
     config::Config,
     core::{
         Core,
@@ -117,7 +119,13 @@ fn authenticate(
         core.count_denied(DenialReason::Auth);
         return Err(Error::Message(TOO_OFTEN));
     }
-    match config.acl.user(user) {
+    let node_password = (user == NODE_USER).then(|| config.cluster.node_password()).flatten();
+    let node_user = node_password.map(|password| {
+        let mut node_user = AclUser::unrestricted(user, u64::MAX);
+        node_user.set_password(password.as_bytes());
+        Arc::new(node_user)
+    });
+    match config.acl.user(user).or(node_user.as_ref()) {
         Some(known) if known.accepts_password(password) => {
             call.session.log_in(known);
             Ok(())

@@ -4,7 +4,10 @@
 use eagle_resp::Reply;
 use eagle_shard::{command::args::is_keyword, error::Error};
 
-use super::functions::{begin_fan_out, kill_each, kill_merge};
+use super::{
+    acl::share,
+    functions::{begin_fan_out, kill_each, kill_merge},
+};
 use crate::{
     core::{
         Core,
@@ -12,6 +15,8 @@ use crate::{
             CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome,
             merge_ok, reply_error, reply_help as write_help,
         },
+        cluster::shared_scripts,
+        jobs::SharedChange,
         transaction::script::ScriptSource,
     },
     script::sha1_hex,
@@ -67,7 +72,7 @@ fn show(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-fn flush(_: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+fn flush(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     match (call.args.len(), call.args.get(2)) {
         (2, _) => {}
         (3, Some(arg)) if is_keyword(arg, "ASYNC") || is_keyword(arg, "SYNC") => {}
@@ -75,15 +80,17 @@ fn flush(_: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     }
     // Locks all keys and then runs again, so that no script disappears in the middle of a
     // transaction.
-    Ok(if call.session.keys_are_locked() {
-        StartOutcome::FanOut
-    } else {
+    Ok(if !call.session.keys_are_locked() {
         StartOutcome::LockAllAndRestart
+    } else if core.config().cluster.shares_scripts() && !call.session.is_internal() {
+        share(SharedChange::FlushScripts)
+    } else {
+        StartOutcome::FanOut
     })
 }
 
 fn flush_each(core: &mut Core, _: &CoreCall<'_>) -> CoreReport {
-    core.scripts().clear();
+    shared_scripts::flush(core);
     CoreReport { core: core.id(), payload: ReportPayload::Done }
 }
 
@@ -97,6 +104,9 @@ fn load(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error>
         return Err(Error::Message(
             "OOM loaded scripts would take more than half of 'maxmemory-clients'. Use SCRIPT FLUSH",
         ));
+    }
+    if !call.session.is_internal() && shared_scripts::needs_sharing(core, &call.args[2]) {
+        return Ok(share(SharedChange::LoadScript(call.args[2].to_vec())));
     }
     // Cached at once, so that it counts towards the limit for the next client in this event loop
     // turn. `true` pins it: it is not evicted, and stays until `SCRIPT FLUSH`.

@@ -147,6 +147,10 @@ pub struct ClusterSettings {
     pub failover_group: String,
     /// Whether the node only votes in its failover group, and holds no data.
     pub is_witness: bool,
+    /// Whether all nodes have the same users: 0 in a failover group only, 1 yes, 2 no.
+    pub share_users: u8,
+    /// The same for scripts.
+    pub share_scripts: u8,
     /// The port at which the node answers as a Sentinel, 0 for none.
     pub sentinel_port: u16,
 }
@@ -164,6 +168,32 @@ impl ClusterSettings {
     #[must_use]
     pub fn has_control_plane(&self) -> bool {
         self.is_enabled || self.is_failover_group()
+    }
+
+    /// Whether a change of users applies to all nodes.
+    #[must_use]
+    pub fn shares_users(&self) -> bool {
+        self.shares(self.share_users)
+    }
+
+    /// Whether `SCRIPT LOAD` and `SCRIPT FLUSH` apply to all nodes.
+    #[must_use]
+    pub fn shares_scripts(&self) -> bool {
+        self.shares(self.share_scripts)
+    }
+
+    fn shares(&self, choice: u8) -> bool {
+        choice == 0 && self.is_failover_group() || choice == 1 && self.has_control_plane()
+    }
+
+    /// The password with which nodes that share users log in to each other as
+    /// [`crate::acl::NODE_USER`], so that no change of users locks a replica out. It is derived
+    /// from the secret. `None` without one.
+    #[must_use]
+    pub fn node_password(&self) -> Option<String> {
+        let text = [b"EagleDB node login ", &self.secret.0[..]].concat();
+        let is_used = self.shares_users() && !self.secret.0.is_empty();
+        is_used.then(|| crate::acl::password::PasswordHash::from_password(&text).to_string())
     }
 }
 

@@ -55,6 +55,8 @@ pub enum JobTask {
     SaveUsers,
     /// Load the ACL file.
     LoadUsers,
+    /// Change users or scripts on all nodes of the cluster or failover group.
+    Share(SharedChange),
     /// Change the function libraries, and persist them.
     ChangeLibraries(LibraryChange),
     /// Change the definitions of search indexes with a command, and persist them.
@@ -108,6 +110,21 @@ pub enum JobTask {
         /// The change.
         cluster_change: Box<ClusterChange>,
     },
+}
+
+/// A client's change of the users or scripts that all nodes share.
+#[derive(Clone, Debug)]
+pub enum SharedChange {
+    /// `ACL SETUSER`, with the name and the rules.
+    SetUser(OwnedArgs),
+    /// `ACL DELUSER`, with the names.
+    DeleteUsers(OwnedArgs),
+    /// `ACL LOAD`.
+    LoadUsers,
+    /// `SCRIPT LOAD`, with the source.
+    LoadScript(Vec<u8>),
+    /// `SCRIPT FLUSH`.
+    FlushScripts,
 }
 
 /// Requests to other nodes of the cluster.

@@ -7,6 +7,7 @@ use crate::{
         ClusterChangeError,
         bus::search::NodeQueryError,
         migration::error::{EmptyCheckError, MigrateCommandError, MigrationError},
+        sharing::SharingError,
     },
     config::set::ConfigSetError,
     datadir::{functions::LibraryChangeError, index_definitions::DefinitionChangeError},
@@ -32,6 +33,7 @@ pub(super) enum JobError {
     RoleChange(RoleChangeError),
     Libraries(LibraryChangeError),
     Definitions(DefinitionChangeError),
+    Sharing(SharingError),
 }
 
 impl fmt::Display for JobError {
@@ -54,6 +56,7 @@ impl fmt::Display for JobError {
             Self::RoleChange(error) => error.fmt(f),
             Self::Libraries(error) => error.fmt(f),
             Self::Definitions(error) => error.fmt(f),
+            Self::Sharing(error) => error.fmt(f),
         }
     }
 }

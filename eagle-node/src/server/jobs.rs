@@ -17,6 +17,7 @@ use crate::{
         ClusterChangeError,
         driver::ClusterHandle,
         migration::{SlotMigrator, empty_check::change_if_empty, migrate_command::migrate},
+        sharing,
     },
     config::{rewrite, users},
     core::{
@@ -110,6 +111,10 @@ fn run_blocking_job(
         JobTask::Cluster(changes) => {
             changes.iter().try_for_each(|change| change_cluster(context, shared, change))?;
             return Ok(changes.len() as i64);
+        }
+        JobTask::Share(change) => {
+            let cluster = context.cluster.as_ref().ok_or(JobError::NoCluster)?;
+            return sharing::share(shared, cluster, change).map_err(JobError::Sharing);
         }
         JobTask::ImportSlots { id, attempt } => {
             if let Some(migrator) = &context.migrator {
@@ -248,6 +253,7 @@ fn perform_file_job(task: &JobTask, shared: &SharedState) -> Result<i64, JobErro
         | JobTask::Migrate { .. }
         | JobTask::QueryNodes(_)
         | JobTask::Cluster(_)
+        | JobTask::Share(_)
         | JobTask::ImportSlots { .. }
         | JobTask::AwaitSlotMigration(_)
         | JobTask::ClusterIfEmpty { .. } => {

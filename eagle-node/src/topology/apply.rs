@@ -44,23 +44,10 @@ impl Topology {
             TopologyEntry::NodeForget { node } => self.forget_node(*node),
             TopologyEntry::SlotAssign { slots, from, to } => self.assign_slots(slots, *from, *to),
             TopologyEntry::SlotMigrating { slot, from, to } => {
-                self.check_nodes(*from, *to)?;
-                if self.owner(slot.0) != Some(*from) {
-                    return Err(TopologyError::NotOwner(slot.0.get()));
-                }
-                self.check_not_migrating([slot.0], None)?;
-                self.key_migrations.entry(slot.0.get()).or_default().migrating_to = Some(*to);
-                Ok(())
+                self.set_migrating(*slot, *from, *to)
             }
             TopologyEntry::SlotImporting { slot, importer, from } => {
-                self.check_nodes(*from, *importer)?;
-                if self.owner(slot.0) == Some(*importer) {
-                    return Err(TopologyError::SameNode);
-                }
-                self.check_not_migrating([slot.0], Some(*importer))?;
-                self.key_migrations.entry(slot.0.get()).or_default().importing =
-                    Some((*importer, *from));
-                Ok(())
+                self.set_importing(*slot, *from, *importer)
             }
             TopologyEntry::SlotStable { slot, node } => {
                 self.stop_key_migration(*slot, *node);
@@ -80,7 +67,16 @@ impl Topology {
                 *is_in_sync,
             ),
             TopologyEntry::SetDefinitions { base_version, commands } => {
-                self.definitions.replace(*base_version, commands)
+                let shared_bytes = self.shared_bytes();
+                self.definitions.replace(*base_version, commands, shared_bytes)
+            }
+            TopologyEntry::SetUsers { base_version, users, is_configured } => {
+                self.set_users(*base_version, users, *is_configured)
+            }
+            TopologyEntry::LoadScript { source, list_id } => self.load_script(source, *list_id),
+            TopologyEntry::FlushScripts { list_id } => {
+                self.flush_scripts(*list_id);
+                Ok(())
             }
             TopologyEntry::ElectPrimary { node, primary_epoch, is_forced, have_leases_ended } => {
                 self.elect_primary(*node, *primary_epoch, (*is_forced, *have_leases_ended))
@@ -99,6 +95,38 @@ impl Topology {
                 false => Err(TopologyError::Outdated),
             },
         }
+    }
+
+    /// Starts the owner's part in the key migration of a slot.
+    fn set_migrating(
+        &mut self,
+        slot: SlotNumber,
+        from: NodeId,
+        to: NodeId,
+    ) -> Result<(), TopologyError> {
+        self.check_nodes(from, to)?;
+        if self.owner(slot.0) != Some(from) {
+            return Err(TopologyError::NotOwner(slot.0.get()));
+        }
+        self.check_not_migrating([slot.0], None)?;
+        self.key_migrations.entry(slot.0.get()).or_default().migrating_to = Some(to);
+        Ok(())
+    }
+
+    /// Starts the importer's part.
+    fn set_importing(
+        &mut self,
+        slot: SlotNumber,
+        from: NodeId,
+        importer: NodeId,
+    ) -> Result<(), TopologyError> {
+        self.check_nodes(from, importer)?;
+        if self.owner(slot.0) == Some(importer) {
+            return Err(TopologyError::SameNode);
+        }
+        self.check_not_migrating([slot.0], Some(importer))?;
+        self.key_migrations.entry(slot.0.get()).or_default().importing = Some((importer, from));
+        Ok(())
     }
 
     /// Ends a node's part in the key migration of a slot.

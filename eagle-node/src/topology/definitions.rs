@@ -14,7 +14,7 @@ use super::TopologyError;
 
 /// Maximum size of all definitions as JSON. A Raft log entry carries all of them, as does a
 /// topology snapshot, and neither can be sent if it exceeds a 16 MiB frame of the cluster bus.
-const ENCODED_BYTES_MAX: usize = 14 << 20;
+pub(super) const ENCODED_BYTES_MAX: usize = 14 << 20;
 
 /// The commands that create all definitions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,6 +39,10 @@ impl fmt::Display for DefinitionsTooLarge {
 }
 
 impl std::error::Error for DefinitionsTooLarge {}
+
+fn encoded_bytes(commands: &[Vec<String>]) -> usize {
+    serde_json::to_vec(commands).map_or(usize::MAX, |json| json.len())
+}
 
 impl IndexDefinitions {
     /// Incremented by each change. 0 if there was none.
@@ -83,22 +87,32 @@ impl IndexDefinitions {
     /// # Errors
     /// The error reply for the client.
     pub fn check_size(&self, commands: &[Vec<String>]) -> Result<(), DefinitionsTooLarge> {
-        let size = |commands| serde_json::to_vec(commands).map_or(usize::MAX, |json| json.len());
-        let proposed = size(commands);
-        if proposed > ENCODED_BYTES_MAX && proposed > size(&self.commands) {
+        let proposed = encoded_bytes(commands);
+        if proposed > ENCODED_BYTES_MAX && proposed > self.encoded_bytes() {
             return Err(DefinitionsTooLarge);
         }
         Ok(())
     }
 
-    /// Replaces all definitions, if they are still the version that the proposer knew.
+    /// Their size as JSON, in bytes.
+    pub(super) fn encoded_bytes(&self) -> usize {
+        encoded_bytes(&self.commands)
+    }
+
+    /// Replaces all definitions, if they are still the version that the proposer knew. Shared users
+    /// and scripts take `shared_bytes` of the size limit.
     pub(super) fn replace(
         &mut self,
         base_version: u64,
         commands: &[Vec<String>],
+        shared_bytes: usize,
     ) -> Result<(), TopologyError> {
         if self.version != base_version {
             return Err(TopologyError::DefinitionsChanged);
+        }
+        let bytes_max = ENCODED_BYTES_MAX.saturating_sub(shared_bytes);
+        if shared_bytes > 0 && encoded_bytes(commands) > bytes_max.max(self.encoded_bytes()) {
+            return Err(TopologyError::TooLargeToShare);
         }
         *self = Self { version: base_version + 1, commands: commands.to_vec() };
         Ok(())
@@ -115,7 +129,7 @@ mod tests {
         let args: OwnedArgs = [&b"ft.create"[..], &[0, 127, 128, 255]].into_iter().collect();
         let commands = IndexDefinitions::encode_commands(std::slice::from_ref(&args));
         let mut definitions = IndexDefinitions::default();
-        assert_eq!(definitions.replace(0, &commands), Ok(()));
+        assert_eq!(definitions.replace(0, &commands, 0), Ok(()));
         assert_eq!(definitions.replace(0, &[]), Err(TopologyError::DefinitionsChanged));
         let stored = serde_json::to_string(&definitions).expect("text");
         let read: IndexDefinitions = serde_json::from_str(&stored).expect("what was written");

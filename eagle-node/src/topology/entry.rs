@@ -123,6 +123,28 @@ pub enum TopologyEntry {
         /// The commands that create all of them. Each character stands for a byte.
         commands: Vec<Vec<String>>,
     },
+    /// Shared users are defined or deleted. In this entry and the next, each character of a string
+    /// stands for a byte.
+    SetUsers {
+        /// The version of the users that the proposer knew.
+        base_version: u64,
+        /// Each user's name and its line in `ACL LIST`, or `None` to delete it.
+        users: Vec<(String, Option<String>)>,
+        /// See [`super::SharedUser::is_configured`].
+        is_configured: bool,
+    },
+    /// A script is shared.
+    LoadScript {
+        /// Its source.
+        source: String,
+        /// A random ID for the list of scripts, in case this is the first.
+        list_id: u64,
+    },
+    /// All shared scripts are removed.
+    FlushScripts {
+        /// A random ID for the new list.
+        list_id: u64,
+    },
     /// A node becomes the primary of its group.
     #[serde(rename = "Lead")]
     ElectPrimary {
@@ -250,6 +272,8 @@ pub enum TopologyError {
     /// The index definitions have changed since the proposer read them.
     #[serde(rename = "Redefined")]
     DefinitionsChanged,
+    /// The users, a script or the index definitions exceed their size limit.
+    TooLargeToShare,
 }
 
 impl fmt::Display for TopologyError {
@@ -275,6 +299,10 @@ impl fmt::Display for TopologyError {
             }
             Self::NotInSync(node) => write!(out, "ERR Node {node} is not in sync"),
             Self::Outdated => write!(out, "ERR The group has changed meanwhile: try again"),
+            Self::TooLargeToShare => out.write_str(
+                "ERR Too large to share between the nodes: the limits are 4 MB for users, 8 MB \
+                 for a script, and 14 MB with all indexes",
+            ),
             Self::DefinitionsChanged => {
                 write!(out, "ERR The indexes have changed meanwhile: try again")
             }

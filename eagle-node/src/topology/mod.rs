@@ -22,11 +22,12 @@ mod group;
 mod id;
 mod moves;
 mod replicas;
+mod sharing;
 mod slots;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use eagle_pmem::SlotMap;
 use eagle_shard::slot::{SLOT_COUNT, SlotId};
@@ -39,6 +40,7 @@ pub use self::{
     group::ReplicaGroup,
     id::{GroupId, MigrationId, NodeId},
     moves::{MigrationAttempt, SlotMigration},
+    sharing::{SharedScripts, SharedUser, SharedUsers, decode_bytes, encode_bytes},
     slots::SlotSet,
 };
 
@@ -66,6 +68,11 @@ pub struct Topology {
     /// The search index definitions.
     #[serde(default, skip_serializing_if = "IndexDefinitions::are_new")]
     definitions: IndexDefinitions,
+    /// The users and scripts that all nodes share.
+    #[serde(default, skip_serializing_if = "SharedUsers::are_new")]
+    users: Arc<SharedUsers>,
+    #[serde(default, skip_serializing_if = "SharedScripts::are_new")]
+    scripts: SharedScripts,
     /// Atomic slot migrations.
     #[serde(default, skip_serializing_if = "moves::SlotMoves::is_empty")]
     #[serde(rename = "moves")]
@@ -121,6 +128,9 @@ pub struct NodeEndpoints {
     /// `cluster-witness`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_witness: bool,
+    /// The node is configured to share users or scripts, so its release can read such entries.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub can_share: bool,
     /// The port at which the node answers as a Sentinel, or 0.
     #[serde(default, skip_serializing_if = "group::is_zero")]
     pub sentinel_port: u16,

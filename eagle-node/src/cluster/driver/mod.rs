@@ -66,6 +66,7 @@ use super::{
     },
     failover::{handover::PrimaryHandover, position_file::PositionRecorder},
     raft::store::ClusterStore,
+    sharing::UserSharing,
 };
 use crate::{
     client::LoopbackListeners,
@@ -83,7 +84,7 @@ use crate::{
         replication::failover::FailoverRequest,
         shutdown::ShutdownState,
     },
-    topology::{NodeId, Topology, TopologyNode},
+    topology::{NodeId, Topology, TopologyNode, TopologyProposal},
 };
 
 /// The tick interval, at which the leader also sends Raft heartbeats.
@@ -246,6 +247,8 @@ impl ClusterHandle {
             clock,
             lease: PrimaryLease::default(),
             checks: HealthChecks::default(),
+            users: UserSharing::default(),
+            offered_users: None,
         };
         let handover = cluster_thread.handover.clone();
         cluster_thread.start_pool_check();
@@ -361,6 +364,9 @@ struct ClusterThread {
     clock: NodeClock,
     lease: PrimaryLease,
     checks: HealthChecks,
+    users: UserSharing,
+    /// The last proposal to share this node's configured users.
+    offered_users: Option<TopologyProposal>,
 }
 
 pub(super) fn bus_address_of(node: &TopologyNode) -> NodeAddress {
@@ -436,6 +442,19 @@ impl ClusterThread {
         self.last_heard.retain(|node, _| topology.node(*node).is_some());
         self.update_empty_secret_policy(&self.shared.config().1);
         self.publish_view(true);
+        self.offer_configured_users();
+    }
+
+    /// Shares the users of this node's configuration. A proposal that was rejected is not repeated.
+    fn offer_configured_users(&mut self) {
+        let (view, (_, config)) = (self.shared.cluster.view(), self.shared.config());
+        let entry = view.and_then(|view| self.users.entry_for_configured(&view, &config));
+        let known = self.offered_users.take().filter(|known| Some(&known.entry) == entry.as_ref());
+        self.offered_users =
+            known.or(entry.map(|entry| TopologyProposal { request_id: fastrand::u128(..), entry }));
+        if let Some(proposal) = &self.offered_users {
+            self.control_plane.propose_once(proposal);
+        }
     }
 
     fn submit_pending_proposal(&mut self) {
@@ -650,6 +669,8 @@ impl ClusterThread {
     /// node is not taking part in Raft.
     fn publish_view(&mut self, is_active: bool) {
         let mut view = self.control_plane.view();
+        // The users come first, so that a new primary has them when it learns of its election.
+        self.users.adopt(&self.shared, &view.topology);
         view.raft.leader = view.raft.leader.filter(|_| is_active);
         view.raft.lease_requested_us = self.lease.renew(self.control_plane.last_lease_tick());
         for node in view.topology.nodes().filter(|node| node.id != view.me) {
@@ -679,12 +700,13 @@ impl ClusterThread {
                 && known.links.values().map(flags).eq(view.links.values().map(flags));
             !is_minor || self.ticks.is_multiple_of(HEARTBEAT_TICKS) && known.links != view.links
         };
+        let is_awaited = self.control_plane.is_failover_group() || view.topology.has_shared_state();
         let is_published = self.shared.cluster.view().is_none_or(is_new);
         // Cores must redirect clients to the new primary before they reject writes.
         if is_published {
             self.shared.cluster.publish(view.clone());
         }
-        if is_published && (self.has_replicated_group() || self.control_plane.is_failover_group()) {
+        if is_published && (self.has_replicated_group() || is_awaited) {
             // Clients may be waiting until this node serves, or knows where to redirect them.
             self.handover.wake_cores();
         }

@@ -99,6 +99,7 @@ pub(super) fn local_node_of(config: &Config, bus_port: u16, incarnation: u64) ->
         node_timeout_ms: config.failover_timeout_ms(),
         failover_group: config.cluster.failover_group.clone(),
         is_witness: config.cluster.is_witness,
+        can_share: config.cluster.shares_users() || config.cluster.shares_scripts(),
         sentinel_port: config.cluster.sentinel_port,
     };
     LocalNode { incarnation, addresses, learns_host: announce_config.ip.is_empty() }

@@ -17,6 +17,7 @@ use eagle_resp::RespValue;
 
 use super::{POLL_INTERVAL, SlotMigrator, error::MigrationError, slot_stream::SlotStream};
 use crate::{
+    acl::NODE_USER,
     client::{
         connection::ServerConnection, pipeline::CommandPipeline, sharded_loader::ShardedLoader,
     },
@@ -159,6 +160,11 @@ impl SlotMigrator {
         let mut target =
             ServerConnection::connect(&address, &config, self.tls_connect, Arc::default())?;
         target.stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
+        if let Some(password) = config.cluster.node_password()
+            && !matches!(target.log_in(&[NODE_USER, password.as_bytes()])?, RespValue::Error(_))
+        {
+            return Ok((target, Some([NODE_USER.to_vec(), password.into_bytes()])));
+        }
         let [user, password] = config.node_credentials();
         if password.is_empty() {
             return Ok((target, None));

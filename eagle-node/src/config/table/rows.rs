@@ -476,6 +476,18 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         "vote in a failover group, and hold no data")
         .long("Vote in the failover group, and hold no data. With a witness as its third node, a \
                group needs only two copies of the data."),
+    fixed("cluster-share-users", ValueFormat::Choice(&["auto", "yes", "no"]), "auto",
+        ConfigField::Choice(|c| &mut c.cluster.share_users),
+        "whether all nodes have the same users")
+        .long("With 'yes', ACL SETUSER, ACL DELUSER and ACL LOAD on any node apply to all nodes, \
+               and survive restarts. All nodes need the same value. 'auto' is 'yes' in a failover \
+               group, and 'no' in a cluster."),
+    fixed("cluster-share-scripts", ValueFormat::Choice(&["auto", "yes", "no"]), "auto",
+        ConfigField::Choice(|c| &mut c.cluster.share_scripts),
+        "whether all nodes have the same scripts")
+        .long("With 'yes', SCRIPT LOAD and SCRIPT FLUSH on any node apply to all nodes, and \
+               survive restarts. All nodes need the same value. 'auto' is 'yes' in a failover \
+               group, and 'no' in a cluster."),
     fixed("cluster-join", ValueFormat::Words, "", ConfigField::Words(|c| &mut c.cluster.seed_nodes),
         "nodes whose cluster a new node joins, each host:port")
         .long("The nodes whose cluster a new node joins when it starts: host:port, separated by \

@@ -162,6 +162,14 @@ fn close_clients(core: &mut Core, after_replies: bool) {
     }
 }
 
+/// Whether a client was executing a command, or moving between cores, while the others were closed.
+pub(crate) fn has_missed_demotion(core: &Core, session: &Session) -> bool {
+    let gate = core.slot_view.as_ref().and_then(|slots| slots.group_gate.as_ref());
+    gate.is_some_and(|gate| session.id < gate.first_current_client)
+        && !session.is_replica()
+        && !session.is_internal()
+}
+
 /// Checks whether this node may run a client's command now. Returns `Some` if it waits or is
 /// refused.
 #[inline]
@@ -185,8 +193,7 @@ fn check_without_lease(
 ) -> Option<DispatchFlow> {
     let gate = core.slot_view.as_ref()?.group_gate.as_ref()?;
     let (spec, service) = (row.spec, gate.service);
-    if session.id < gate.first_current_client && !session.is_replica() {
-        // It was executing a command while the others were closed.
+    if has_missed_demotion(core, session) {
         session.close_after_replies();
         return Some(DispatchFlow::Wait);
     }

@@ -4,4 +4,5 @@
 pub(crate) mod failover_group;
 pub mod key_migration;
 pub mod redirect;
+pub(crate) mod shared_scripts;
 pub(crate) mod slot_migration;

@@ -31,6 +31,7 @@ use smallvec::SmallVec;
 
 use super::{
     failover_group::{self, GroupGate, GroupInput},
+    shared_scripts::{self, AdoptedScripts},
     slot_migration::MigrationView,
 };
 use crate::{
@@ -163,6 +164,7 @@ pub(crate) struct SlotView {
     pub(crate) migrations: MigrationView,
     /// In a failover group, this decides which commands run, and slots are not checked.
     pub(super) group_gate: Option<GroupGate>,
+    pub(super) scripts: AdoptedScripts,
 }
 
 impl SlotView {
@@ -184,6 +186,7 @@ impl SlotView {
             pending_promotion: None,
             migrations: MigrationView::default(),
             group_gate: config.cluster.is_failover_group().then(GroupGate::new),
+            scripts: AdoptedScripts::default(),
         }
     }
 
@@ -394,6 +397,7 @@ impl Core {
         }
         if !is_same {
             self.adopt_cluster_index_definitions(is_first);
+            shared_scripts::adopt(self);
         }
         if are_released {
             self.resume_paused_clients();

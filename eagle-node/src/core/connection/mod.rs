@@ -43,7 +43,7 @@ use super::{
     replication::session::ReplicaHandshake,
 };
 use crate::{
-    acl::{Acl, AclUser},
+    acl::{Acl, AclUser, NODE_USER},
     core::{
         moves::placement::ConnectionPlacement,
         notify::{pubsub::ClientSubscriptions, tracking::ClientTracking, watch::WatchSet},
@@ -395,7 +395,7 @@ impl Session {
     /// Refreshes its user from the ACL. Returns false if the user was deleted.
     #[must_use]
     pub fn refresh_user(&mut self, acl: &Acl) -> bool {
-        if self.is_internal() {
+        if self.is_internal() || self.user.name() == NODE_USER {
             return true;
         }
         let Some(user) = acl.find_same_user(&self.user) else {

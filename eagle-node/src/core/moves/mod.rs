@@ -34,6 +34,7 @@ use eagle_shard::{call::DbId, memory::reservation::MemoryCounter};
 use crate::{
     core::{
         Core,
+        cluster::failover_group,
         connection::{CloseState, Session, StopReason, table::find_session},
         event::CoreActions,
         notify::{
@@ -341,6 +342,9 @@ fn adopt(core: &mut Core, arrival: Arrival) {
         && !(session.refresh_user(&core.config.acl) && session.may_keep_subscriptions())
     {
         session.close_state = CloseState::Immediate;
+    }
+    if failover_group::has_missed_demotion(core, &session) {
+        session.close_after_replies();
     }
     let sessions = &mut core.sessions;
     let len = sessions.all.len().max(session.conn.index as usize + 1);

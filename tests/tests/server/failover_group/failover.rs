@@ -20,13 +20,16 @@ fn failover_hands_over_and_closes_the_clients_of_the_old_primary() {
     let mut replica_client = group.connect(1);
     assert_eq!(replica_client.text("PING"), "PONG");
     assert_eq!(group.call(0, "SET k before"), "OK");
-    let port = group.network.nodes[2].port();
-    group.wait_for_reply(0, &format!("FAILOVER TO 127.0.0.1 {port}"), "OK");
+    group.fail_over([0, 2], "PING");
     assert!(clients.iter_mut().all(Connection::is_closed_by_server));
     assert_eq!(group.on_primary("GETSET k after"), (2, "before".to_owned()));
     assert!(group.call(0, "SET k lost").starts_with("READONLY"));
     group.wait_for_reply(0, "GET k", "after");
     assert_eq!(replica_client.text("PING"), "PONG");
+
+    // The client that asks for it gets its reply before it is closed.
+    group.wait_for("OK for FAILOVER", || (group.on_primary("FAILOVER").1 == "OK").then_some(()));
+    assert_eq!(group.on_primary("GET k").1, "after");
 }
 
 #[test]

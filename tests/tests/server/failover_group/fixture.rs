@@ -250,6 +250,16 @@ impl TestGroup {
         })
     }
 
+    /// Sends `FAILOVER` until the target has taken over. `login` is sent first on each connection.
+    pub(super) fn fail_over(&self, [from, to]: [usize; 2], login: &str) {
+        let failover = format!("FAILOVER TO 127.0.0.1 {}", self.network.nodes[to].port());
+        let call = |node, command| self.connect(node).pipeline(&[words(login), words(command)]);
+        self.wait_for("the handover", || {
+            call(from, &failover);
+            call(to, "ROLE").filter(|role| show(role).starts_with("master"))
+        });
+    }
+
     /// Runs a command on the primary, and repeats it if the primary changes meanwhile. Returns the
     /// primary and its reply.
     pub(super) fn on_primary(&self, command: &str) -> (usize, String) {

@@ -42,9 +42,9 @@ fn a_server_with_data_serves_alone_and_passes_everything_to_later_nodes() {
     group.start(2);
     assert_eq!(group.wait_for_replicas(2), 1);
 
-    assert_eq!(group.call(1, "FAILOVER"), "OK");
+    group.fail_over([1, 2], "PING");
     let (primary, later) = group.on_primary("GET later");
-    assert_eq!((primary != 1, &*later), (true, "3"));
+    assert_eq!((primary, &*later), (2, "3"));
     group.wait_for_reply(primary, "FT.SEARCH names @name:{ada} NOCONTENT", "1 user");
     let mut client = group.connect(primary);
     assert_eq!(client.text("FCALL one 0"), "1");

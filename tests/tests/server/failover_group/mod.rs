@@ -4,5 +4,6 @@ mod failover;
 mod fixture;
 mod forming;
 mod mixed;
+mod sharing;
 mod standalone;
 mod workload;

@@ -29,11 +29,11 @@ fn the_nodes_reply_as_standalone_servers_do() {
         ("FT.CREATE names SCHEMA name TAG", "OK"),
         ("FLUSHDB", "OK"),
         ("FT._LIST", ""),
+        ("WAIT 2 60000", "2"),
         ("CLUSTER SLOTS", "ERR This instance has cluster support disabled"),
     ] {
         assert_eq!(primary.text(command), reply, "{command}");
     }
-    // The replies have waited for the replicas.
     for (command, reply) in [
         ("SELECT 4", "OK"),
         ("MGET a b c d e", "Null Null 3 5 1"),

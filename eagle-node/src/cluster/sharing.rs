@@ -1,0 +1,264 @@
+//! Users and scripts that belong to a whole cluster or failover group (`cluster-share-users`,
+//! `cluster-share-scripts`). They are stored in the *topology*, the state that Raft replicates.
+//!
+//! ```text
+//!   ACL SETUSER, on any node ─▶ a job ─▶ Raft ─▶ each node's cluster thread ─▶ its configuration
+//!   SCRIPT LOAD, on any node ─▶ a job ─▶ Raft ─▶ each node's cores ─▶ their script caches
+//! ```
+//!
+//! A user that a command has changed or deleted is the same on all nodes, whatever their
+//! configuration says. The users in a primary's configuration are shared too, but only with nodes
+//! whose configuration does not define them.
+
+use std::{
+    collections::BTreeSet,
+    convert::Infallible,
+    fmt,
+    sync::{Arc, Mutex, PoisonError, mpsc},
+    thread,
+    time::{Duration, Instant},
+};
+
+use eagle_resp::OwnedArgs;
+
+use super::{ClusterChangeError, driver::ClusterHandle};
+use crate::{
+    acl::{Acl, AclUser, DEFAULT_USER, SetUserError},
+    config::{Config, users},
+    core::jobs::{ClusterChange, NodeRequests, SharedChange},
+    shared::{SharedState, cluster::ClusterView},
+    topology::{
+        NodeId, SharedUser, SharedUsers, Topology, TopologyEntry, TopologyError, TopologyProposal,
+        decode_bytes, encode_bytes,
+    },
+};
+
+/// How often a change is attempted if other nodes change users concurrently.
+const ATTEMPTS_MAX: usize = 20;
+
+/// How long other nodes may take to learn a change, in milliseconds.
+const PROPAGATION_TIMEOUT_MS: u64 = 1_000;
+
+/// How long a change waits for a failover group to form.
+const FORMATION_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Why users or scripts were not changed. The text is the error reply for the client.
+#[derive(Debug)]
+pub(crate) enum SharingError {
+    Rule(SetUserError),
+    /// The ACL file cannot be loaded, with the message from the `config` module.
+    File(String),
+    /// This node may run a release that cannot read the change.
+    NodeDoesNotShare(NodeId),
+    NotFormed,
+    Proposal(ClusterChangeError),
+}
+
+impl fmt::Display for SharingError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Rule(error) => f.write_str(&String::from_utf8_lossy(&error.error_line())),
+            Self::File(message) => write!(f, "ERR {message}"),
+            Self::NodeDoesNotShare(node) => write!(
+                f,
+                "ERR Node {node} does not share users. Start all nodes with cluster-share-users yes"
+            ),
+            Self::NotFormed => f.write_str("MASTERDOWN The failover group has not formed yet"),
+            Self::Proposal(error) => error.fmt(f),
+        }
+    }
+}
+
+impl std::error::Error for SharingError {}
+
+/// Applies a client's change through Raft. All reachable nodes know it afterwards. Returns the
+/// number of users that it has deleted.
+pub(crate) fn share(
+    shared: &SharedState,
+    cluster: &ClusterHandle,
+    change: &SharedChange,
+) -> Result<i64, SharingError> {
+    /// Changes of users from one node would only make each other retry.
+    static USERS: Mutex<()> = Mutex::new(());
+    let is_script = matches!(change, SharedChange::LoadScript(_) | SharedChange::FlushScripts);
+    let _guard = (!is_script).then(|| USERS.lock().unwrap_or_else(PoisonError::into_inner));
+    let outdated = TopologyError::Outdated.to_string();
+    for _ in 0..ATTEMPTS_MAX {
+        // The configuration has the users of this view, or newer ones.
+        let view = wait_for_formation(shared)?;
+        if let Some(node) = view.topology.node_without_sharing() {
+            // Clients load a missing script again, so it may stay on this node.
+            return if is_script { Ok(0) } else { Err(SharingError::NodeDoesNotShare(node)) };
+        }
+        let (entry, deleted) = entry_for(change, &view.topology, &shared.config().1)?;
+        let Some(entry) = entry else { return Ok(0) };
+        // An entry that is too large must not even enter the log.
+        let proposal = TopologyProposal { request_id: fastrand::u128(..), entry };
+        let result = Topology::clone(&view.topology).apply(&proposal).map_err(Into::into);
+        match result.and_then(|()| cluster.submit_change(ClusterChange::Propose(proposal.entry))) {
+            Err(ClusterChangeError::Refused(reply)) if reply == outdated => continue,
+            result => result.map_err(SharingError::Proposal)?,
+        }
+        wait_for_other_nodes(shared, cluster);
+        return Ok(deleted);
+    }
+    Err(SharingError::Proposal(TopologyError::Outdated.into()))
+}
+
+/// The current view. A node that has no failover group yet would lose the change when it joins one.
+fn wait_for_formation(shared: &SharedState) -> Result<Arc<ClusterView>, SharingError> {
+    let (deadline, config) = (Instant::now() + FORMATION_TIMEOUT, shared.config().1);
+    let is_formed = |view: &Arc<ClusterView>| {
+        !config.cluster.is_failover_group() || view.topology.failover_group().is_some()
+    };
+    loop {
+        match shared.cluster.view().filter(is_formed) {
+            Some(view) => return Ok(view),
+            None if Instant::now() >= deadline => return Err(SharingError::NotFormed),
+            None => thread::sleep(FORMATION_TIMEOUT / 100),
+        }
+    }
+}
+
+/// The entry for a change, if one is needed, and the number of users that it deletes.
+fn entry_for(
+    change: &SharedChange,
+    topology: &Topology,
+    config: &Config,
+) -> Result<(Option<TopologyEntry>, i64), SharingError> {
+    let list_id = fastrand::u64(1..);
+    let (acl, names): (Arc<Acl>, BTreeSet<Vec<u8>>) = match change {
+        SharedChange::LoadScript(source) => {
+            let source = encode_bytes(source);
+            return Ok((Some(TopologyEntry::LoadScript { source, list_id }), 0));
+        }
+        SharedChange::FlushScripts => {
+            return Ok((Some(TopologyEntry::FlushScripts { list_id }), 0));
+        }
+        SharedChange::SetUser(args) => {
+            let args: Vec<&[u8]> = args.as_args().iter().collect();
+            let acl = config.acl.with_user(args[0], &args[1..], config.default_channel_access());
+            (acl.map_err(SharingError::Rule)?.into(), [args[0].to_vec()].into())
+        }
+        SharedChange::DeleteUsers(names) => {
+            let names: Vec<&[u8]> = names.as_args().iter().collect();
+            let known = names.iter().filter(|name| config.acl.user(name).is_some());
+            (config.acl.without_users(&names).0.into(), known.map(|name| name.to_vec()).collect())
+        }
+        SharedChange::LoadUsers => {
+            let acl = users::load(config).map_err(SharingError::File)?.acl;
+            let names = acl.users().chain(config.acl.users()).map(|user| user.name().to_vec());
+            (Arc::clone(&acl), names.collect())
+        }
+    };
+    let line = |name| acl.user(name).map(|user| encode_bytes(&user.config_line()));
+    let users: Vec<_> = names.iter().map(|name| (encode_bytes(name), line(name))).collect();
+    let deleted = users.iter().filter(|(_, line)| line.is_none()).count() as i64;
+    let base_version = topology.shared_users().version;
+    let entry = TopologyEntry::SetUsers { base_version, users, is_configured: false };
+    Ok(((!names.is_empty()).then_some(entry), deleted))
+}
+
+/// Waits until the reachable nodes know this node's topology, so that a client can use its change
+/// there at once. A node that takes longer still has it before it is elected.
+fn wait_for_other_nodes(shared: &SharedState, cluster: &ClusterHandle) {
+    let Some(view) = shared.cluster.view() else { return };
+    let reachable = view.links.iter().filter(|(_, link)| link.is_up);
+    let query = NodeRequests {
+        requests: reachable.map(|(node, _)| (*node, OwnedArgs::default())).collect(),
+        topology_version: view.topology.version(),
+        timeout_ms: PROPAGATION_TIMEOUT_MS,
+        replies: Arc::default(),
+    };
+    let (sender, receiver) = mpsc::channel::<()>();
+    cluster.send_searches(query, Box::new(move |_| drop(sender)));
+    let _ = receiver.recv();
+}
+
+/// Keeps a node's configured users in step with the shared ones. The cluster thread owns it.
+#[derive(Debug, Default)]
+pub(super) struct UserSharing {
+    /// The shared users that are in the configuration.
+    adopted: Arc<SharedUsers>,
+    /// The users that this node has from another node's configuration.
+    inherited: BTreeSet<String>,
+}
+
+/// Whether a node's configuration defines a user. The default user always exists.
+fn is_defined(user: &AclUser) -> bool {
+    user.name() != DEFAULT_USER || *user != AclUser::unrestricted(DEFAULT_USER, user.id())
+}
+
+impl UserSharing {
+    /// Copies the users that have changed in the topology into the configuration.
+    pub(super) fn adopt(&mut self, shared: &SharedState, topology: &Topology) {
+        let (agreed, (_, config)) = (topology.shared_users(), shared.config());
+        if Arc::ptr_eq(agreed, &self.adopted) || !config.cluster.shares_users() {
+            return;
+        }
+        let before = std::mem::replace(&mut self.adopted, Arc::clone(agreed));
+        let mut changed: Vec<(&String, &SharedUser)> = Vec::new();
+        for (name, user) in
+            agreed.users.iter().filter(|(name, user)| before.users.get(*name) != Some(user))
+        {
+            let own = config.acl.user(&decode_bytes(name));
+            let own = own.filter(|own| is_defined(own) && !self.inherited.contains(name));
+            if user.is_configured && own.is_some() {
+                continue;
+            }
+            if user.is_configured {
+                self.inherited.insert(name.clone());
+            }
+            let own_line = own.map(|own| encode_bytes(&own.config_line()));
+            if before.version == 0 && own_line.is_some() && own_line != user.line {
+                tracing::warn!(
+                    "A command has changed the user '{name}' for all nodes. That overrides this \
+                     node's configuration"
+                );
+            }
+            changed.push((name, user));
+        }
+        let Ok(()) = shared.change_config(|config| {
+            let mut acl = Acl::clone(&config.acl);
+            for (name, user) in &changed {
+                let line = user.line.as_deref().map(decode_bytes);
+                if let Err(error) = acl.replace_user(&decode_bytes(name), line.as_deref()) {
+                    tracing::error!("This release cannot read the shared user '{name}': {error}");
+                }
+            }
+            Ok::<_, Infallible>(Config { acl: acl.into(), ..config.clone() })
+        });
+    }
+
+    /// The entry that shares the users of this node's configuration, if one is needed. Only the
+    /// primary of the first slot makes it, because nodes may have different configurations.
+    pub(super) fn entry_for_configured(
+        &self,
+        view: &ClusterView,
+        config: &Config,
+    ) -> Option<TopologyEntry> {
+        let topology = &view.topology;
+        if !config.cluster.shares_users()
+            || topology.failover_group()?.primary != view.me
+            || view.raft.leader.is_none()
+            || topology.node_without_sharing().is_some()
+        {
+            return None;
+        }
+        let new_line = |user: &Arc<AclUser>| {
+            let (name, line) = (encode_bytes(user.name()), Some(encode_bytes(&user.config_line())));
+            let is_new = match self.adopted.users.get(&name) {
+                Some(known) => known.is_configured && known.line != line,
+                None => is_defined(user),
+            };
+            is_new.then_some((name, line))
+        };
+        let users: Vec<_> = config.acl.users().filter_map(new_line).collect();
+        let base_version = self.adopted.version;
+        (!users.is_empty()).then_some(TopologyEntry::SetUsers {
+            base_version,
+            users,
+            is_configured: true,
+        })
+    }
+}

@@ -1,0 +1,118 @@
+//! Users and scripts belong to the whole group, and on request to a whole cluster.
+
+use std::{env, fs, path::Path};
+
+use eagle_tests::{
+    cluster::{ClusterNode, TestCluster},
+    process::eagledb_path,
+};
+
+use super::fixture::{Connection, LONG_TIMEOUT, PATIENCE, TestGroup, words};
+
+/// The SHA-1 of the script `return(1)`.
+const SHA: &str = "930269f31393d0be681588b6ab08dccee7d6bb67";
+
+/// A node's reply to a command from a client that has tried to log in.
+fn call_as(group: &TestGroup, node: usize, login: &str, command: &str) -> String {
+    let mut client = group.connect(node);
+    client.text(&format!("AUTH {login}"));
+    client.text(command)
+}
+
+fn wait_as(group: &TestGroup, node: usize, login: &str, command: &str, expected: &str) {
+    group.wait_for(&format!("'{expected}' for {command} as {login} at node {node}"), || {
+        call_as(group, node, login, command).contains(expected).then_some(())
+    });
+}
+
+#[test]
+fn users_and_scripts_survive_a_failover_a_restart_and_a_lost_disk() {
+    // The default user is switched off, which must not lock the replicas out either.
+    let mut group = TestGroup::formed(&LONG_TIMEOUT);
+    assert_eq!(group.call(0, "ACL SETUSER app on >secret ~app:* +@all"), "OK");
+    assert_eq!(group.call(1, "ACL SETUSER app ~jobs:* (~log:* +get)"), "OK");
+    assert_eq!(group.call(2, "ACL SETUSER gone on nopass +@all"), "OK");
+    assert!(group.call(0, "ACL SETUSER app +nonsense").starts_with("ERR Error in ACL SETUSER"));
+    assert_eq!(group.call(0, "SCRIPT LOAD return(1)"), SHA);
+    let mut client = group.connect(2);
+    assert_eq!(client.text("AUTH gone any"), "OK");
+    assert_eq!(group.call(2, "ACL DELUSER gone unknown"), "1");
+    assert!(client.is_closed_by_server());
+    assert_eq!(group.call(0, "ACL SETUSER default off"), "OK");
+
+    let app = "app secret";
+    group.fail_over([0, 1], "AUTH app secret");
+    wait_as(&group, 1, app, "SET jobs:1 job-1", "OK");
+    assert_eq!(call_as(&group, 1, app, &format!("EVALSHA {SHA} 0")), "1");
+    group.stop(2, "KILL");
+    group.lose_disk(2);
+    group.start(2);
+    wait_as(&group, 2, app, "GET jobs:1", "job-1");
+    group.stop(0, "KILL");
+    group.start(0);
+    let users = call_as(&group, 1, app, "ACL LIST");
+    assert!(
+        users.contains("~app:* ~jobs:*") && users.contains("(~log:*") && !users.contains("gone")
+    );
+    for node in [0, 2] {
+        assert_eq!(call_as(&group, node, app, "ACL LIST"), users);
+        assert!(group.call(node, "PING").starts_with("NOAUTH"));
+        wait_as(&group, node, app, &format!("SCRIPT EXISTS {SHA}"), "1");
+    }
+    wait_as(&group, 1, app, "SCRIPT FLUSH", "OK");
+    (0..3).for_each(|node| wait_as(&group, node, app, &format!("SCRIPT EXISTS {SHA}"), "0"));
+}
+
+#[test]
+fn the_configured_users_of_the_primary_reach_nodes_that_lack_them() {
+    // A node keeps its own definition of a user, until a command changes it for all.
+    let mut group = TestGroup::new(&LONG_TIMEOUT, None);
+    let file = group.dirs[0].path().join("users.acl");
+    fs::write(&file, "user app on >first ~* +@all\nuser old on nopass +ping\n").expect("a file");
+    group.options[0].extend(["--aclfile".to_owned(), file.display().to_string()]);
+    group.options[2].extend(words("--user app on >own ~* +@all"));
+    (0..3).for_each(|node| group.start(node));
+    wait_as(&group, 1, "app first", "ACL WHOAMI", "app");
+    group.wait_for_reply(2, "ACL USERS", "old");
+    assert_eq!(call_as(&group, 2, "app own", "ACL WHOAMI"), "app");
+
+    fs::write(&file, "user app on >second ~* +@all\n").expect("a file");
+    assert_eq!(group.call(0, "ACL LOAD"), "OK");
+    for node in 0..3 {
+        wait_as(&group, node, "app second", "ACL WHOAMI", "app");
+        assert_eq!(group.call(node, "ACL USERS"), "app default");
+    }
+}
+
+#[test]
+fn a_cluster_shares_only_when_all_its_nodes_can() {
+    // A node of the previous release would stop at an entry that it cannot read.
+    let sharing = ["--cluster-share-users", "yes", "--cluster-share-scripts", "yes"];
+    let previous = env::var_os("EAGLE_PREVIOUS_BIN").map_or_else(eagledb_path, Into::into);
+    let (first, second) = (ClusterNode::start(&sharing), ClusterNode::start(&sharing));
+    let old = ClusterNode::start_binary(Path::new(&previous), &["--shards", "2"]);
+    let cluster = TestCluster { nodes: vec![first, second, old] };
+    let call = |node: usize, command: &str| {
+        let address = cluster.nodes[node].process.address();
+        Connection::open(address, PATIENCE).expect("it listens").text(command)
+    };
+    let wait = |node, command: &str, expected: &str| {
+        let deadline = std::time::Instant::now() + PATIENCE;
+        while !call(node, command).contains(expected) {
+            assert!(std::time::Instant::now() < deadline, "{command}: {}", call(node, command));
+            std::thread::sleep(std::time::Duration::from_millis(25));
+        }
+    };
+    let meet = format!("CLUSTER MEET 127.0.0.1 {} {}", cluster.port(0), cluster.nodes[0].bus_port);
+    [1, 2].into_iter().for_each(|node| wait(node, &meet, "OK"));
+    assert!(call(0, "ACL SETUSER app on").contains("does not share users"));
+    assert_eq!(call(0, "SCRIPT LOAD return(1)"), SHA);
+    assert_eq!(call(2, "ACL SETUSER local on"), "OK");
+
+    wait(2, "CLUSTER RESET", "OK");
+    wait(0, "ACL SETUSER app on", "OK");
+    assert_eq!(call(0, "SCRIPT LOAD return(1)"), SHA);
+    wait(1, &format!("SCRIPT EXISTS {SHA}"), "1");
+    assert_eq!(call(1, "ACL USERS"), "app default");
+    wait(2, &meet, "This cluster shares users or scripts");
+}
