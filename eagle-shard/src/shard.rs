@@ -292,6 +292,8 @@ pub struct Shard {
     pub(crate) document_bytes_processed: AtomicU64,
     /// The blocking timeout that [`Shard::execute_with`] will return for the current command.
     pub(crate) block_timeout: Option<u64>,
+    /// The hashes of all keys of the current command, if the caller has prefetched their records.
+    pub prefetched_keys: Vec<HashedKey>,
     /// Stream entries that the last command trimmed, if they are not just the first ones, or that
     /// are no longer pending.
     pub(crate) removed_stream_ids: Vec<StreamId>,
@@ -359,6 +361,7 @@ impl Shard {
             offload_context: None,
             document_bytes_processed: AtomicU64::new(0),
             block_timeout: None,
+            prefetched_keys: Vec::new(),
             removed_stream_ids: Vec::new(),
             value_defaults: ValueDefaults::STANDARD,
             delivery_index: RefCell::default(),

@@ -243,7 +243,7 @@ impl Core {
             let sample = batch.with_range(from..result.0, 0);
             self.end_sample(session, &sample, SampleEnd::BatchDone, now);
         }
-        if self.ongoing.sharded_batch.is_some() {
+        if !hold::batch::commit(self, session, now) || self.ongoing.sharded_batch.is_some() {
             self.send_sharded_batch(session, now);
             result.1 = DispatchFlow::Stop;
         }
@@ -393,8 +393,10 @@ impl Core {
         now: TurnTime,
     ) -> DispatchFlow {
         // This thread may have to release the other cores that it holds.
-        if self.hold.is_holding() || self.hold.in_transaction() {
-            hold::direct::before_command(self, session, row, now);
+        if (self.hold.is_holding() || self.hold.in_transaction())
+            && !hold::direct::before_command(self, session, row, now)
+        {
+            return DispatchFlow::Wait;
         }
         let is_locked = session.keys_are_locked();
         let meta = self.request_meta(session, row, resolved.key, now);

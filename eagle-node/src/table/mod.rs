@@ -165,7 +165,8 @@ pub(crate) fn resolve_subcommand(row: &'static CommandRow, args: Args<'_>) -> Fo
 /// Looks up a row by its full name as in `COMMAND INFO`: `get`, `config|set`.
 #[must_use]
 pub fn find_named(name: &[u8]) -> Option<&'static CommandRow> {
-    all_rows().find(|row| name.eq_ignore_ascii_case(row.spec.name.as_bytes()))
+    let exact = rows_by_name().get(name).copied();
+    exact.or_else(|| all_rows().find(|row| name.eq_ignore_ascii_case(row.spec.name.as_bytes())))
 }
 
 /// The metadata of the command with this lower-case name.
@@ -191,9 +192,13 @@ pub fn row(spec: &CommandSpec) -> &'static CommandRow {
 /// The row of this spec. Internal requests between cores and nodes have none.
 #[must_use]
 pub fn find_row(spec: &CommandSpec) -> Option<&'static CommandRow> {
-    static BY_NAME: LazyLock<AHashMap<&str, &CommandRow>> =
-        LazyLock::new(|| all_rows().map(|row| (row.spec.name, row)).collect());
-    BY_NAME.get(spec.name).copied()
+    rows_by_name().get(spec.name.as_bytes()).copied()
+}
+
+fn rows_by_name() -> &'static AHashMap<&'static [u8], &'static CommandRow> {
+    static BY_NAME: LazyLock<AHashMap<&[u8], &CommandRow>> =
+        LazyLock::new(|| all_rows().map(|row| (row.spec.name.as_bytes(), row)).collect());
+    &BY_NAME
 }
 
 /// The access flags of one key range of a request, which may depend on its options.

@@ -247,6 +247,12 @@ fn for_each_key<'a>(
         return visit(shard, 1, KeyRef { bytes, hashed });
     }
     let mut keys = args.iter().enumerate().skip(1).step_by(step);
+    if !shard.prefetched_keys.is_empty() {
+        return keys.enumerate().try_for_each(|(nth, (index, bytes))| {
+            let hashed = shard.prefetched_keys[nth];
+            visit(shard, index, KeyRef { bytes, hashed })
+        });
+    }
     let mut first_key_hash = first_key_hash;
     loop {
         let mut batch: SmallVec<[(usize, KeyRef<'a>, LookupHint); PREFETCH_BATCH]> =

@@ -222,6 +222,17 @@ impl Shard {
         }
     }
 
+    /// Whether a command with these arguments fits without compaction, eviction or waiting, so that
+    /// a part that runs at once needs no reservation.
+    #[inline]
+    pub fn has_ample_space(&mut self, bytes: usize, arg_count: usize) -> bool {
+        // Twice, because a record that does not fit leaves the rest of an extent unused.
+        let bytes = 2 * (bytes + arg_count * TOMBSTONE_BYTES_MAX) + self.markers_bytes();
+        !self.compactor.is_space_low()
+            && !self.compactor.is_nearly_full()
+            && self.log.reserve(bytes).is_ok()
+    }
+
     /// Whether space is held for a part until it has run. If it needs more than the pool could ever
     /// have free, the command itself deals with that.
     pub(crate) fn holds_space_for(&mut self, part: WriteSize) -> bool {

@@ -34,14 +34,12 @@ struct HoldModelState {
 }
 
 impl HoldModel {
-    /// Gives each core access to the others. With half of the seeds none uses it, and in a cluster
-    /// none can.
+    /// Gives each core access to the others. With half of the seeds none uses it.
     pub(super) fn from_seed(seed: u64, cores: &mut [Core]) -> Self {
         let mut rng = fastrand::Rng::with_seed(seed ^ 0x401D);
         let quarters = [0, 0, 0, 1, 3, 4][rng.usize(..6)];
-        let is_cluster = cores.iter().any(|core| core.config().cluster.is_enabled);
         let model = Self(Rc::new(RefCell::new(HoldModelState {
-            quarters: if is_cluster { 0 } else { quarters },
+            quarters,
             rng,
             cores: None,
             acquired: CoreSet::default(),

@@ -46,6 +46,7 @@ use crate::{
     acl::{Acl, AclUser, NODE_USER},
     core::{
         moves::placement::ConnectionPlacement,
+        hold::policy::HoldWaits,
         notify::{pubsub::ClientSubscriptions, tracking::ClientTracking, watch::WatchSet},
         transaction::{multi::MultiState, script::ScriptRun},
     },
@@ -167,8 +168,8 @@ pub struct Session<Script = Option<Box<ScriptRun>>> {
     /// Memory of its running search and its open cursors, which have separate limits.
     pub(super) search_memory: Option<MemoryCounter>,
     pub(super) stop_reason: StopReason,
-    /// Since when its next transaction has found keys locked, in monotonic microseconds.
-    pub(super) conflict_since_us: Option<u64>,
+    /// How long its next transaction has waited to run without key locks.
+    pub(super) hold_waits: HoldWaits,
     pub(super) close_state: CloseState,
     /// The state of its socket.
     pub(super) socket: SocketState,
@@ -246,7 +247,7 @@ impl Session {
             accounting: SessionAccounting::default(),
             search_memory: None,
             stop_reason: StopReason::None,
-            conflict_since_us: None,
+            hold_waits: HoldWaits::default(),
             close_state: CloseState::Open,
             socket: SocketState { counts_as_client: !is_internal, ..SocketState::default() },
             has_dropped_documents: false,

@@ -106,14 +106,16 @@ impl Core {
                 self.start_blocking_command(session, &context, owner)
             }
             CommandRoute::Keys(_) if self.has_single_owner(context, owner) => {
-                self.run_on_one_shard(session, context, owner)
+                hold::command::decline(self, session, context.now)
+                    .unwrap_or_else(|| self.run_on_one_shard(session, context, owner))
             }
             CommandRoute::Keys(steps) => self.start_multi_step(session, context, steps),
             CommandRoute::Split(merge) => {
                 let is_single =
                     self.ongoing.sharded_batch.is_none() && self.has_single_owner(context, owner);
                 if is_single || !context.meta.spec.keys_are_complete(context.args) {
-                    self.run_on_one_shard(session, context, owner)
+                    hold::command::decline(self, session, context.now)
+                        .unwrap_or_else(|| self.run_on_one_shard(session, context, owner))
                 } else {
                     hold::split::run(self, session, &context, merge)
                         .unwrap_or_else(|| self.begin_split_command(session, context, merge))

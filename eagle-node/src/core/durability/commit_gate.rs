@@ -338,6 +338,14 @@ impl CommitGate {
         self.unstable_keys[1].has_keys = true;
     }
 
+    /// Adds a key to those of the next [`Self::record_unlock`] at [`DurabilityLevel::Written`].
+    #[inline]
+    pub(crate) fn mark_unstable(&mut self, hash: u64) {
+        if self.mode != CommitMode::Immediate {
+            self.unstable_keys[1].set(hash);
+        }
+    }
+
     /// Starts an epoch. The transactions that have released their locks are stable when it ends.
     pub fn begin_epoch(&mut self) {
         self.unstable_from[0] = self.unstable_from[0].or(self.unstable_from[1].take());

@@ -20,6 +20,8 @@
 //! records is recovered as a whole, and may end with a *marker* such as `Prepare`. The *pool* is
 //! the log file, and the *commit gate* holds replies back until their data is durable.
 
+use std::sync::Arc;
+
 use eagle_pmem::{TransactionId, TransactionMark, TransactionStep};
 use eagle_resp::{Args, OwnedArgs};
 use eagle_shard::{
@@ -29,14 +31,18 @@ use eagle_shard::{
 };
 use smallvec::SmallVec;
 
-use super::{collect_stream, core_at, policy, use_core};
+use super::{
+    batch, collect_stream, core_at,
+    policy::{self, HoldWaits},
+    use_core,
+};
 use crate::{
     core::{
         Core,
         call::NodeHandler,
         connection::{Session, StopReason, command_memory::STEP_BYTES_MIN, replies::MuteMode},
         dispatch::{
-            context::{DispatchFlow, RequestContext},
+            context::RequestContext,
             execute::{CommandCaller, NoReply},
         },
         durability::commit_gate::{DurabilityLevel, DurablePosition},
@@ -77,14 +83,19 @@ impl TransactionFootprint {
     pub(crate) fn add_keys<'k>(&mut self, home: &Core, keys: impl Iterator<Item = &'k [u8]>) {
         if self.scope == KeyScope::Declared {
             for key in keys.map(|key| home.hash_key(key)) {
-                let owner = home.owning_core(&key);
-                self.cores.insert(owner);
-                self.keys.push((owner, key.hashed));
+                self.add_key(home.owning_core(&key), key.hashed);
             }
         }
         if self.cores.is_empty() {
             self.cores.insert(home.id);
         }
+    }
+
+    /// Adds a declared key whose hash is known.
+    #[inline]
+    pub(crate) fn add_key(&mut self, owner: CoreId, key: HashedKey) {
+        self.cores.insert(owner);
+        self.keys.push((owner, key));
     }
 
     /// Adds estimated writes.
@@ -131,11 +142,19 @@ pub(crate) struct DirectTransaction {
     pub(crate) writes: bool,
     cores: CoreSet,
     /// The cores that it has called. If it may write, each has an open group of records.
-    called: CoreSet,
+    pub(super) called: CoreSet,
     /// The reply slot that holds back the reply of a script until it is committed.
     pub(crate) withheld_slot: Option<u32>,
     /// The shards that have written its prepare record, but not all to their stages.
     prepared: Option<(TransactionId, CoreSet)>,
+}
+
+impl DirectTransaction {
+    /// A transaction that has called none of its cores.
+    pub(super) fn new(conn: ConnId, scope: KeyScope, writes: bool, cores: CoreSet) -> Self {
+        let (called, withheld_slot, prepared) = Default::default();
+        Self { conn, scope, writes, cores, called, withheld_slot, prepared }
+    }
 }
 
 /// How a transaction runs.
@@ -163,7 +182,7 @@ pub(crate) fn begin(
 ) -> HoldOutcome {
     let outcome = try_begin(home, session, footprint, now);
     if outcome != HoldOutcome::Waits {
-        session.conflict_since_us = None;
+        session.hold_waits = HoldWaits::default();
         home.hold.load.transactions += 1;
     }
     outcome
@@ -177,9 +196,7 @@ fn try_begin(
 ) -> HoldOutcome {
     let &TransactionFootprint { scope, writes, cores, .. } = footprint;
     let (conn, others) = (session.conn, cores.without(home.id));
-    if !cores.difference(home.hold.access().reachable()).is_empty()
-        || scope != KeyScope::All && !others.is_empty() && home.shared.holds.prefers_locks(cores)
-    {
+    if !may_hold(home, cores, scope) {
         return HoldOutcome::UsesLocks;
     }
     if session.replies.has_pending() {
@@ -190,11 +207,22 @@ fn try_begin(
     if !home.hold.acquire(others, session, now) {
         return HoldOutcome::Waits;
     }
-    if !others.iter().all(|id| can_be_called(home, id, now)) {
-        return HoldOutcome::UsesLocks;
+    let readiness = others.iter().map(|id| prepare_core(home, id, now)).max();
+    match readiness.unwrap_or(CoreReadiness::Ready) {
+        CoreReadiness::Ready => {}
+        // Its reply would have to wait for that write with locks too.
+        CoreReadiness::StageIsFull if writes => {
+            let since_us = *session.hold_waits.for_write_since_us.get_or_insert(now.mono_us);
+            let Some(due_us) = policy::write_retry_time(since_us, now) else {
+                return HoldOutcome::UsesLocks;
+            };
+            home.hold.retry_at(session, due_us);
+            return HoldOutcome::Waits;
+        }
+        _ => return HoldOutcome::UsesLocks,
     }
     if cores.iter().any(|id| has_conflict(home, id, conn, footprint)) {
-        let since_us = *session.conflict_since_us.get_or_insert(now.mono_us);
+        let since_us = *session.hold_waits.for_unlock_since_us.get_or_insert(now.mono_us);
         let retry = || policy::retry_time(&home.shared.holds, since_us, now);
         let Some(due_us) = (!others.is_empty()).then(retry).flatten() else {
             return HoldOutcome::UsesLocks;
@@ -205,21 +233,72 @@ fn try_begin(
     if writes && !reserve(home, conn, footprint, now) {
         return HoldOutcome::UsesLocks;
     }
-    let (called, withheld_slot, prepared) = Default::default();
-    home.hold.transaction =
-        Some(DirectTransaction { conn, scope, writes, cores, called, withheld_slot, prepared });
+    home.hold.transaction = Some(DirectTransaction::new(conn, scope, writes, cores));
     HoldOutcome::Direct
 }
 
-/// Whether a held core can take part. No reply waits for its log, so all its keys must be written.
-fn can_be_called(home: &mut Core, id: CoreId, now: TurnTime) -> bool {
+/// Whether these cores are within reach, and the policy prefers holding them.
+pub(super) fn may_hold(home: &mut Core, cores: CoreSet, scope: KeyScope) -> bool {
+    let stops_others = scope != KeyScope::All && !cores.without(home.id).is_empty();
+    cores.difference(home.hold.access().reachable()).is_empty()
+        && !(stops_others && home.shared.holds.prefers_locks(cores))
+}
+
+/// Whether a held core can take part in a transaction, from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum CoreReadiness {
+    Ready,
+    /// It will be ready once the write in flight has ended.
+    StageIsFull,
+    Unavailable,
+}
+
+/// Prepares a held core for calls. No reply waits for its log, so all its keys must be written.
+pub(super) fn prepare_core(home: &mut Core, id: CoreId, now: TurnTime) -> CoreReadiness {
+    if home.slot_view.is_some() && !shares_cluster_state(home, id) {
+        return CoreReadiness::Unavailable;
+    }
     let has_stream = home.ongoing.replication.is_on();
     let core = core_at(home, id);
-    policy::is_in_normal_service(core)
-        && core.ongoing.replication.is_on() == has_stream
-        && core.ongoing.replication.is_flushed()
-        && (!core.durability.gate.is_dirty(DurabilityLevel::Written)
-            || commit_now(use_core(home, id), now))
+    if !policy::is_in_normal_service(core)
+        || core.ongoing.replication.is_on() != has_stream
+        || !core.ongoing.replication.is_flushed()
+    {
+        return CoreReadiness::Unavailable;
+    }
+    let has_stage = core.shard.stage().is_some();
+    if !core.durability.gate.is_dirty(DurabilityLevel::Written)
+        || commit_now(use_core(home, id), now)
+    {
+        CoreReadiness::Ready
+    } else if has_stage {
+        CoreReadiness::StageIsFull
+    } else {
+        CoreReadiness::Unavailable
+    }
+}
+
+/// Whether a held core agrees with the holder on the node's slots, so that the holder's slot check
+/// is enough, and on whether replies wait for replicas. A sleeping core's view is refreshed first.
+fn shares_cluster_state(home: &mut Core, id: CoreId) -> bool {
+    let state = |core: &Core| (policy::stable_topology(core), core.durability.gate.replicas.is_on());
+    let view = |core: &Core| core.cluster().map(|(view, serves)| (Arc::as_ptr(view), serves));
+    let core = core_at(home, id);
+    let before = view(core);
+    core.refresh_cluster_view();
+    core.refresh_replica_gate();
+    let (has_changed, held_state) = (view(core) != before, state(core));
+    if has_changed {
+        home.hold.used.insert(id);
+    }
+    held_state == state(home)
+}
+
+/// Whether a client's unlock request is still on its way to a core. It would commit a transaction
+/// that has taken its locks meanwhile.
+pub(super) fn awaits_unlock(home: &mut Core, id: CoreId, conn: ConnId) -> bool {
+    let (from, sent) = (home.id, home.peers.links[id.index()].unlocks_sent.get(conn));
+    core_at(home, id).peers.links[from.index()].unlocks_served.get(conn) != sent
 }
 
 /// Whether a transaction could not lock its keys on a core now.
@@ -229,12 +308,11 @@ fn has_conflict(
     conn: ConnId,
     footprint: &TransactionFootprint,
 ) -> bool {
-    let (client, sent) = ((home.id, conn), home.peers.links[id.index()].unlocks_sent.get(conn));
+    let (client, is_unlock_late) = ((home.id, conn), awaits_unlock(home, id, conn));
     let core = core_at(home, id);
     let is_declared = footprint.scope == KeyScope::Declared;
     let kind = if is_declared { RequestKind::Lock } else { RequestKind::LockAll };
-    // A late unlock from this client would commit the transaction once it has taken its locks.
-    core.peers.links[client.0.index()].unlocks_served.get(conn) != sent
+    is_unlock_late
         || !core.ongoing.locks.is_empty()
             && core.ongoing.locks.must_wait(kind, footprint.writes, client, footprint.hashes_on(id))
 }
@@ -314,19 +392,25 @@ pub(crate) fn may_call_other_shards(home: &Core, row: &CommandRow, args: Args<'_
         || row.spec.route != CommandRoute::Keys(MultiKeyPlan::Single) && args.len() > 2
 }
 
-/// Called before a command runs while cores are held or a direct transaction is running.
+/// Called before a command runs while cores are held or a direct transaction is running. Returns
+/// false if the command must wait for the earlier ones.
+#[must_use]
 pub(crate) fn before_command(
     home: &mut Core,
     session: &mut Session,
     row: &CommandRow,
     now: TurnTime,
-) {
+) -> bool {
+    if !batch::before_command(home, session, row.spec, now) {
+        return false;
+    }
     if home.hold.in_transaction() && !is_direct_command(home, row) {
         multi::direct::continue_with_locks(home, session);
     }
     if !home.hold.in_transaction() && !keeps_cores(home, row) {
         super::release(home, now);
     }
+    true
 }
 
 /// A core of the transaction, which is about to be called.
@@ -339,6 +423,12 @@ fn open(home: &mut Core, id: CoreId, now: TurnTime) -> &mut Core {
     }
     transaction.called.insert(id);
     let writes = transaction.writes;
+    enter_core(home, id, writes, now)
+}
+
+/// Gives a core the transaction's time, and opens a group of records there if it `writes`.
+#[inline]
+pub(super) fn enter_core(home: &mut Core, id: CoreId, writes: bool, now: TurnTime) -> &mut Core {
     let core = use_core(home, id);
     core.hold.last_time = now.unix;
     core.shard.set_monotonic_time(now.unix, core.shared.steady_time(now));
@@ -361,18 +451,48 @@ pub(crate) fn call(
     context: &RequestContext<'_>,
     out: &mut Vec<u8>,
 ) -> Result<Option<DurablePosition>, NoReply> {
-    let caller = CommandCaller::new((home.id, current(home).conn), true);
-    let executed = open(home, to, context.now).execute(caller, context, false, out);
-    collect_stream(home, to);
-    executed.map(|outcome| outcome.durable_position.filter(|_| to == home.id))
+    call_with_hashes(home, to, context, &[], out)
 }
 
-/// The later of two positions in one log.
+/// The same with the hashes of all its keys, whose records are prefetched, or with none.
+///
+/// # Errors
+/// The reply is too long.
+#[inline]
+pub(super) fn call_with_hashes(
+    home: &mut Core,
+    to: CoreId,
+    context: &RequestContext<'_>,
+    hashes: &[HashedKey],
+    out: &mut Vec<u8>,
+) -> Result<Option<DurablePosition>, NoReply> {
+    let caller = CommandCaller::new((home.id, current(home).conn), true);
+    let core = open(home, to, context.now);
+    core.shard.prefetched_keys.extend_from_slice(hashes);
+    let executed = core.execute(caller, context, false, out);
+    core.shard.prefetched_keys.clear();
+    collect_stream(home, to);
+    let position = executed?.durable_position;
+    if to == home.id {
+        return Ok(position);
+    }
+    // The holder's next replication batch follows all changes of the held core so far.
+    Ok(position.filter(|position| position.replica_batch > 0).map(|_| DurablePosition {
+        replica_batch: home.durability.gate.replicas.require_batch(),
+        ..DurablePosition::new(home.shard.log_position(), DurabilityLevel::Written)
+    }))
+}
+
+/// The condition that implies two others of the same log and level.
+#[inline]
 pub(crate) fn later(
     first: Option<DurablePosition>,
     second: Option<DurablePosition>,
 ) -> Option<DurablePosition> {
-    first.into_iter().chain(second).max_by_key(|durable| durable.position)
+    let (Some(first), Some(second)) = (first, second) else { return first.or(second) };
+    let position = first.position.max(second.position);
+    let replica_batch = first.replica_batch.max(second.replica_batch);
+    Some(DurablePosition { position, replica_batch, ..first })
 }
 
 /// Runs a command of the transaction whose keys are on one shard. Returns false, after taking the
@@ -400,31 +520,12 @@ pub(crate) fn run_on_shard(
     let context = RequestContext { reply_bytes_max, ..*context };
     let (mute, mut is_truncated) = (session.replies.next_mute(), false);
     session.replies.write_ready(|out| {
-        is_truncated = call(home, owner, &context, out).is_err();
-        None
+        call(home, owner, &context, out).map_err(|_| is_truncated = true).unwrap_or_default()
     });
     if is_truncated {
         home.handle_truncated_reply(session, mute != MuteMode::Unmuted);
     }
     true
-}
-
-/// Prefetches the records of keys on held cores.
-pub(super) fn prefetch(
-    home: &mut Core,
-    context: &RequestContext<'_>,
-    keys: &[(CoreId, HashedKey)],
-) {
-    let db = context.meta.db;
-    let locate =
-        |(id, key): &(CoreId, HashedKey)| core_at(home, *id).shard.prefetch_bucket(db, *key);
-    let located: SmallVec<[_; 16]> = keys.iter().take(16).map(locate).collect();
-    for ((id, _), at) in keys.iter().zip(&located) {
-        core_at(home, *id).shard.prefetch_entries(db, *at);
-    }
-    for ((id, _), at) in keys.iter().zip(&located) {
-        core_at(home, *id).shard.prefetch_record(db, *at);
-    }
 }
 
 /// A core of the transaction, for checks.
@@ -462,6 +563,14 @@ fn end_groups(
 /// [`take_locks`], and wait like any other transaction.
 #[must_use]
 pub(crate) fn commit(home: &mut Core, footprint: &TransactionFootprint, now: TurnTime) -> bool {
+    let is_committed = commit_keys(home, footprint.keys(), now);
+    home.metrics.stats.direct_transactions += u64::from(is_committed);
+    is_committed
+}
+
+/// The same, given its declared keys.
+#[must_use]
+pub(super) fn commit_keys(home: &mut Core, keys: &[(CoreId, HashedKey)], now: TurnTime) -> bool {
     let prepare = |writers: CoreSet| {
         (writers.len() > 1)
             .then(|| TransactionStep::Prepare(writers.iter().map(|id| id.0).collect()))
@@ -482,17 +591,19 @@ pub(crate) fn commit(home: &mut Core, footprint: &TransactionFootprint, now: Tur
         }
     }
     if let Some(transaction) = marked {
-        writers.iter().for_each(|id| append_commit(core_at(home, id), transaction, footprint));
+        let is_all_keys = current(home).scope != KeyScope::Declared;
+        for (id, key) in keys.iter().filter(|(id, _)| writers.contains(*id)) {
+            core_at(home, *id).durability.gate.mark_unstable(key.hash.raw());
+        }
+        writers.iter().for_each(|id| append_commit(core_at(home, id), transaction, is_all_keys));
     }
     finish(home, now);
     true
 }
 
-fn append_commit(core: &mut Core, transaction: TransactionId, footprint: &TransactionFootprint) {
-    let keys: SmallVec<[u64; 16]> = footprint.hashes_on(core.id).collect();
-    let (position, is_all_keys) =
-        (core.shard.log_position(), footprint.scope != KeyScope::Declared);
-    core.durability.gate.record_unlock(position, DurabilityLevel::Written, &keys, is_all_keys);
+fn append_commit(core: &mut Core, transaction: TransactionId, is_all_keys: bool) {
+    let position = core.shard.log_position();
+    core.durability.gate.record_unlock(position, DurabilityLevel::Written, &[], is_all_keys);
     core.shard.append_transaction_commit(transaction);
 }
 
@@ -500,7 +611,6 @@ fn append_commit(core: &mut Core, transaction: TransactionId, footprint: &Transa
 fn finish(home: &mut Core, now: TurnTime) {
     let DirectTransaction { conn, writes, cores, called, .. } = *current(home);
     home.hold.transaction = None;
-    home.metrics.stats.direct_transactions += 1;
     if !home.ongoing.replication.is_flushed() {
         home.propagate_transaction_end(conn);
     }
@@ -550,28 +660,4 @@ pub(crate) fn take_locks(home: &mut Core, mut locks: LockedKeys) -> LockedKeys {
         home.ongoing.transactions.adopt(conn, id, writers.iter().map(|id| id.0).collect());
     }
     locks
-}
-
-/// Ends a multi-shard command that is its own direct transaction, or part of one if there is no
-/// `footprint`. `reply` is `None` if it is too long.
-pub(crate) fn end_command(
-    home: &mut Core,
-    session: &mut Session,
-    (context, footprint): (&RequestContext<'_>, Option<&TransactionFootprint>),
-    reply: Option<&[u8]>,
-    durable_position: Option<DurablePosition>,
-) -> DispatchFlow {
-    if reply.is_none() {
-        home.sessions.output_limit.disconnect(session, &mut home.metrics.stats);
-    }
-    let reply = reply.unwrap_or_default();
-    if footprint.is_some_and(|footprint| !commit(home, footprint, context.now)) {
-        multi::direct::reply_when_written(home, session, context, reply);
-        return DispatchFlow::Stop;
-    }
-    session.replies.write_ready(|out| {
-        out.extend_from_slice(reply);
-        durable_position
-    });
-    DispatchFlow::Next
 }

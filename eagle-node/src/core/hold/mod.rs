@@ -20,18 +20,31 @@
 //! - The events of a held core are posted before the holder's replies are sent.
 //! - A transaction's time is not before the last time that any of its cores has seen.
 //!
+//! | module | contents |
+//! | --- | --- |
+//! | `policy` | when a transaction holds cores |
+//! | `direct` | a transaction on held cores: its checks, calls and commit |
+//! | `command` | a multi-shard command as such a transaction, or as a part of one |
+//! | `batch` | one commit for consecutive commands of a pipeline |
+//! | `split` | `MSET`, `MGET` and the other commands that are split by key |
+//! | `list_move` | `LMOVE` |
+//!
 //! `home` is the holder's own core. `runtime::lending` passes cores between threads.
 
+pub(crate) mod batch;
+pub(crate) mod command;
 pub(crate) mod direct;
+pub(crate) mod list_move;
 pub(crate) mod policy;
 pub(crate) mod split;
 
 use eagle_shard::call::UnixMs;
 
 use self::{
+    batch::CommandBatch,
+    command::CommandBuffers,
     direct::DirectTransaction,
     policy::{LoadMonitor, ScriptCosts},
-    split::SplitBuffers,
 };
 use crate::{
     core::{
@@ -87,7 +100,8 @@ pub(crate) struct HoldState {
     pub(super) last_time: UnixMs,
     pub(super) load: LoadMonitor,
     pub(super) script_costs: ScriptCosts,
-    split_buffers: SplitBuffers,
+    batch: CommandBatch,
+    buffers: CommandBuffers,
 }
 
 impl HoldState {
@@ -144,10 +158,16 @@ impl HoldState {
         false
     }
 
-    /// Tries to acquire other cores. If that fails, stops the session until the thread has them.
-    fn acquire(&mut self, cores: CoreSet, session: &mut Session, now: TurnTime) -> bool {
+    /// Tries to acquire other cores.
+    #[inline]
+    fn try_acquire(&mut self, cores: CoreSet, now: TurnTime) -> bool {
         let mut missing = cores.difference(self.held).iter();
-        let is_held = missing.all(|id| self.access().try_acquire(id) && self.adopt(id, now.unix));
+        missing.all(|id| self.access().try_acquire(id) && self.adopt(id, now.unix))
+    }
+
+    /// The same. If that fails, stops the session until the thread has them.
+    fn acquire(&mut self, cores: CoreSet, session: &mut Session, now: TurnTime) -> bool {
+        let is_held = self.try_acquire(cores, now);
         if !is_held {
             self.wanted = self.wanted.union(cores);
             self.awaiting_cores.push(session.conn);
@@ -174,7 +194,7 @@ fn resume_first(sessions: &mut SessionTable, waiting: &mut Vec<ConnId>) {
 
 /// Lets a core hold others, or stops that.
 pub fn set_access(home: &mut Core, access: Option<Box<dyn CoreAccess>>) {
-    home.hold.access = access.filter(|_| home.cores <= CoreSet::CORES_MAX);
+    home.hold.access = access;
     home.hold.deadlines_us = vec![None; home.cores.into()];
 }
 
@@ -197,6 +217,7 @@ pub fn resume(home: &mut Core, acquired: CoreSet, waited_us: u64, now: TurnTime)
     home.hold.last_time = now.unix;
     home.shard.set_monotonic_time(now.unix, home.shared.steady_time(now));
     home.metrics.timing.suspend();
+    home.update_cluster_view(now);
     resume_first(&mut home.sessions, &mut home.hold.awaiting_cores);
     home.run_backlog(now);
 }
@@ -232,7 +253,8 @@ pub(crate) fn release(home: &mut Core, now: TurnTime) {
 }
 
 fn release_held(home: &mut Core, now: TurnTime) {
-    assert!(!home.hold.in_transaction(), "a direct transaction keeps its cores");
+    let is_in_use = home.hold.in_transaction() || batch::is_open(home);
+    assert!(!is_in_use, "a direct transaction keeps its cores");
     flush_stream(home);
     let hold = &mut home.hold;
     let used = std::mem::take(&mut hold.used);

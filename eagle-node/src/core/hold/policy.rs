@@ -10,6 +10,7 @@
 //! | one of its cores is busy with commands on single keys | locks, so that those run in parallel |
 //! | several threads wait for cores all the time | locks, while they reach a higher rate ([`crate::shared::holds`]) |
 //! | scripts compute for long between their calls | locks, so that they run in parallel |
+//! | a shard's writes are waiting for the disk | a writer retries for [`WRITE_WAIT_US_MAX`], then locks |
 //! | a key is locked | retries for [`CONFLICT_WAIT_US_MAX`], then queues in the lock table |
 //!
 //! A transaction that queued at once would leave locks for the next one to find, and a contended
@@ -20,7 +21,7 @@ use crate::{
     config::SyncMode,
     core::{Core, connection::Session, durability::commit_gate::DurabilityLevel},
     origin::{CoreId, TurnTime},
-    shared::holds::SharedHoldPolicy,
+    shared::holds::{CoreSet, SharedHoldPolicy},
 };
 
 /// The maximum size of a direct transaction's requests. Larger ones are worth the messages, and
@@ -32,6 +33,9 @@ pub(crate) const DIRECT_ITEMS_MAX: usize = 256;
 const CONFLICT_WAIT_US_MAX: u64 = 20_000;
 /// The minimum interval of the retries. It grows with the time waited.
 const RETRY_US_MIN: u64 = 50;
+/// How long a writer retries while a shard's stage is full, and the minimum interval.
+const WRITE_WAIT_US_MAX: u64 = 100_000;
+const WRITE_RETRY_US_MIN: u64 = 500;
 /// How long all cores queue in the lock table after a transaction has retried in vain.
 const QUEUEING_US: u64 = 250_000;
 /// The interval over which a core's load is measured, in microseconds.
@@ -48,6 +52,15 @@ const COMPUTE_BOUND_CALL_NS: u64 = 25_000;
 /// many microseconds. A single one means little, because the thread may have been preempted.
 const COMPUTE_BOUND_SCRIPTS_MAX: u8 = 4;
 const COMPUTE_BOUND_PAUSE_US: u64 = 200_000;
+
+/// Since when a session's next transaction has been retrying, in monotonic microseconds.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct HoldWaits {
+    /// Because its keys are locked.
+    pub(super) for_unlock_since_us: Option<u64>,
+    /// Because a shard's writes are waiting for the disk.
+    pub(super) for_write_since_us: Option<u64>,
+}
 
 /// Measures whether a core is busy with commands on single keys.
 #[derive(Debug, Default)]
@@ -131,12 +144,28 @@ pub(super) fn retry_time(shared: &SharedHoldPolicy, since_us: u64, now: TurnTime
     Some(now.mono_us + (waited_us / 4).max(RETRY_US_MIN))
 }
 
-/// Whether a session's next transaction may be direct, as far as its own core can know. It never is
-/// in cluster mode (`slot_view`).
+/// When a writer that has waited for the disk since `since_us` retries. `None` if it takes locks.
+pub(super) fn write_retry_time(since_us: u64, now: TurnTime) -> Option<u64> {
+    let waited_us = now.mono_us.saturating_sub(since_us);
+    (waited_us < WRITE_WAIT_US_MAX).then(|| now.mono_us + (waited_us / 2).max(WRITE_RETRY_US_MIN))
+}
+
+/// The version of a core's cluster topology, if the node serves and no slot is migrating. During a
+/// migration only the owner of a key knows whether to serve it, and checks that with the lock.
+pub(super) fn stable_topology(core: &Core) -> Option<u64> {
+    let (view, is_serving) = core.cluster()?;
+    let topology = &view.topology;
+    let is_migrating =
+        topology.migrations().next().is_some() || topology.key_migrations().next().is_some();
+    (is_serving && !is_migrating).then(|| topology.version())
+}
+
+/// Whether a session's next transaction may be direct, as far as its own core can know.
 pub(crate) fn may_run_directly(home: &Core, session: &Session) -> bool {
     home.hold.access.is_some()
+        && home.cores <= CoreSet::CORES_MAX
         && home.config.lends_cores
-        && home.slot_view.is_none()
+        && (home.slot_view.is_none() || stable_topology(home).is_some())
         && home.ongoing.sharded_batch.is_none()
         && !session.keys_are_locked()
         && !session.is_internal()
@@ -168,7 +197,6 @@ pub(super) fn is_in_normal_service(core: &Core) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shared::holds::CoreSet;
 
     fn at(mono_us: u64) -> TurnTime {
         TurnTime { mono_us, ..TurnTime::default() }

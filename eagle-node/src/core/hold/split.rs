@@ -3,38 +3,38 @@
 //!
 //! A *direct transaction* holds the other cores that it needs and calls their shards itself,
 //! instead of locking keys by messages. `home` is the client's core, and the *footprint* is what
-//! the command would lock and write. A command is *nested* if it runs within such a transaction.
+//! the command would lock and write. A *part* is one shard's share of the command.
 
 use eagle_resp::ArgRange;
-use eagle_shard::{memory::free_space::WriteSize, spec::ReplyMerge};
-use smallvec::SmallVec;
+use eagle_shard::{call::DbId, dash::HashedKey, memory::free_space::WriteSize, spec::ReplyMerge};
+use smallvec::{SmallVec, smallvec};
 
 use super::{
-    direct::{self, HoldOutcome, TransactionFootprint},
-    policy::{self, DIRECT_BYTES_MAX, DIRECT_ITEMS_MAX},
+    command::{self, CommandBuffers, DirectCommand},
+    core_at,
+    direct::{self, TransactionFootprint},
+    policy::{DIRECT_BYTES_MAX, DIRECT_ITEMS_MAX},
 };
 use crate::{
     core::{
         Core,
         connection::Session,
-        dispatch::context::{DispatchFlow, RequestContext, RequestMeta},
+        dispatch::{
+            context::{DispatchFlow, RequestContext, RequestMeta},
+            execute::NoReply,
+        },
         durability::commit_gate::DurablePosition,
         transaction::{fan_out::merge_parts, key_analysis::KeyScope},
     },
     origin::CoreId,
+    shared::holds::CoreSet,
     table,
 };
 
-/// The maximum capacity of a buffer that is reused.
-const RETAINED_BYTES_MAX: usize = 16 << 10;
-
-/// The buffers that are reused for each command.
-#[derive(Debug, Default)]
-pub(super) struct SplitBuffers {
-    /// The shards' replies.
-    parts: Vec<Vec<u8>>,
-    reply: Vec<u8>,
-}
+/// Up to this many keys are prefetched together. With more, each shard prefetches its own.
+const PREFETCHED_KEYS_MAX: usize = 32;
+/// Ends a list of keys.
+const NO_KEY: u32 = u32::MAX;
 
 /// Runs a split command directly. `None` if it must lock its keys.
 pub(crate) fn run(
@@ -43,91 +43,97 @@ pub(crate) fn run(
     context: &RequestContext<'_>,
     merge: ReplyMerge,
 ) -> Option<DispatchFlow> {
-    let (spec, args, is_nested) = (context.meta.spec, context.args, home.hold.in_transaction());
+    let (spec, args) = (context.meta.spec, context.args);
     let is_small = || args.len() <= 2 * DIRECT_ITEMS_MAX && args.bytes_len() <= DIRECT_BYTES_MAX;
-    if !(is_nested || policy::may_run_directly(home, session) && is_small()) {
-        return None;
+    if !(home.hold.in_transaction() || !session.keys_are_locked() && is_small()) {
+        return command::decline(home, session, context.now);
     }
     if let Err(error) = home.admit_command(spec) {
         return Some(home.reject_started_command(session, table::row(spec), error));
     }
     let mut footprint = TransactionFootprint::new(home, KeyScope::Declared, spec.writes());
-    footprint.add_keys(home, spec.key_indices(args).map(|index| &args[index]));
-    if !is_nested {
+    command::add_keys(home, context, &mut footprint);
+    let estimate = |home: &Core, footprint: &mut TransactionFootprint| {
         if spec.writes() && home.needs_write_estimates() {
             let owners: SmallVec<[CoreId; 16]> =
                 footprint.keys().iter().map(|(owner, _)| *owner).collect();
             footprint.add_writes(owners.into_iter().zip(WriteSize::by_key(spec, args)));
         }
-        match direct::begin(home, session, &footprint, context.now) {
-            HoldOutcome::Direct => {}
-            HoldOutcome::Waits => return Some(DispatchFlow::Wait),
-            HoldOutcome::UsesLocks => return None,
-        }
-    }
-    let mut buffers = std::mem::take(&mut home.hold.split_buffers);
-    let (is_complete, position) = run_parts(home, context, &footprint, merge, &mut buffers);
-    let own = (context, (!is_nested).then_some(&footprint));
-    let flow =
-        direct::end_command(home, session, own, is_complete.then_some(&buffers.reply), position);
-    for buffer in buffers.parts.iter_mut().chain([&mut buffers.reply]) {
-        buffer.clear();
-        buffer.shrink_to(RETAINED_BYTES_MAX);
-    }
-    home.hold.split_buffers = buffers;
-    Some(flow)
+    };
+    let mode = match command::begin(home, session, context, &mut footprint, estimate) {
+        Ok(mode) => mode,
+        Err(flow) => return flow,
+    };
+    let mut buffers = command::take_buffers(home);
+    let outcome = run_parts(home, context, &footprint, merge, &mut buffers);
+    Some(DirectCommand { context, footprint: &footprint, mode }.end(home, session, buffers, outcome))
 }
 
-/// Calls each shard with its keys, and merges the replies. Returns false if they are too long, and
-/// the position in this core's log that the reply waits for.
+/// Prefetches the records of keys on held cores, in the stages of `Core::prefetch`.
+fn prefetch(home: &mut Core, db: DbId, keys: &[(CoreId, HashedKey)]) {
+    let mut located: SmallVec<[_; PREFETCHED_KEYS_MAX]> = SmallVec::new();
+    for (id, key) in keys {
+        located.push(core_at(home, *id).shard.prefetch_bucket(db, *key));
+    }
+    for ((id, _), at) in keys.iter().zip(&located) {
+        core_at(home, *id).shard.prefetch_entries(db, *at);
+    }
+    for ((id, _), at) in keys.iter().zip(&located) {
+        core_at(home, *id).shard.prefetch_record(db, *at);
+    }
+}
+
+/// Calls each shard with its keys, and merges the replies. Returns the position in this core's log
+/// that the reply waits for.
 fn run_parts(
     home: &mut Core,
     context: &RequestContext<'_>,
     footprint: &TransactionFootprint,
     merge: ReplyMerge,
-    buffers: &mut SplitBuffers,
-) -> (bool, Option<DurablePosition>) {
+    buffers: &mut CommandBuffers,
+) -> Result<Option<DurablePosition>, NoReply> {
     let (spec, args, keys) = (context.meta.spec, context.args, footprint.keys());
-    direct::prefetch(home, context, keys);
-    // The parts run in the order of their first keys.
-    let mut cores: SmallVec<[CoreId; 16]> = SmallVec::new();
-    let mut part_of = |owner: CoreId| {
-        cores.iter().position(|core| *core == owner).unwrap_or_else(|| {
-            cores.push(owner);
-            cores.len() - 1
-        }) as u16
-    };
-    let key_parts: SmallVec<[u16; 16]> = keys.iter().map(|(owner, _)| part_of(*owner)).collect();
-    let indices: SmallVec<[usize; 16]> = spec.key_indices(args).collect();
+    let (cores, is_prefetched) = (footprint.cores(), keys.len() <= PREFETCHED_KEYS_MAX);
+    if is_prefetched {
+        prefetch(home, context.meta.db, keys);
+    }
+    // Links the keys of each core in a list. Searching for them would mispredict many branches.
+    let mut first_keys = [NO_KEY; CoreSet::CORES_MAX as usize];
+    let mut next_keys: SmallVec<[u32; 16]> = smallvec![NO_KEY; keys.len()];
+    for (nth, (owner, _)) in keys.iter().enumerate().rev() {
+        next_keys[nth] = std::mem::replace(&mut first_keys[owner.index()], nth as u32);
+    }
+    let mut key_parts: SmallVec<[u16; 16]> = smallvec![0; keys.len()];
     buffers.parts.resize_with(buffers.parts.len().max(cores.len()), Vec::new);
-    let (step, trailing) = (usize::from(spec.keys[0].step), spec.keys[0].trailing_args(args.len()));
-    let (mut bytes_left, mut is_complete) = (home.sessions.output_limit.bytes(), true);
-    let mut position = None;
-    let mut ranges: SmallVec<[ArgRange; 32]> = SmallVec::new();
-    for (core, out) in cores.iter().zip(&mut buffers.parts) {
-        ranges.clear();
-        ranges.push(args.range(0));
-        let mut first_key = None;
-        for ((_, key), index) in keys.iter().zip(&indices).filter(|((owner, _), _)| owner == core) {
-            first_key.get_or_insert(*key);
-            (*index..index + step).for_each(|index| ranges.push(args.range(index)));
+    let (first, step) = (usize::from(spec.keys[0].first), usize::from(spec.keys[0].step));
+    let trailing = &args.ranges()[spec.keys[0].trailing_args(args.len())];
+    let (mut bytes_left, mut outcome) = (home.sessions.output_limit.bytes(), Ok(None));
+    let mut ranges: SmallVec<[ArgRange; 32]> = smallvec![args.range(0)];
+    let mut hashes: SmallVec<[HashedKey; 16]> = SmallVec::new();
+    for ((number, core), out) in (0..).zip(cores.iter()).zip(&mut buffers.parts) {
+        ranges.truncate(1);
+        hashes.clear();
+        let mut nth = first_keys[core.index()] as usize;
+        while let Some((_, key)) = keys.get(nth) {
+            hashes.push(*key);
+            (0..step).for_each(|offset| ranges.push(args.range(first + nth * step + offset)));
+            (key_parts[nth], nth) = (number, next_keys[nth] as usize);
         }
-        trailing.clone().for_each(|index| ranges.push(args.range(index)));
+        trailing.iter().for_each(|range| ranges.push(*range));
         let part = RequestContext {
-            meta: RequestMeta { first_key, ..context.meta },
+            meta: RequestMeta { first_key: Some(hashes[0]), ..context.meta },
             args: args.with_ranges(&ranges),
             reply_bytes_max: bytes_left,
             now: context.now,
         };
-        match direct::call(home, *core, &part, out) {
-            Ok(part_position) => position = direct::later(position, part_position),
-            Err(_) => is_complete = false,
-        }
+        let prefetched = if is_prefetched && hashes.len() > 1 { &hashes[..] } else { &[] };
+        let called = direct::call_with_hashes(home, core, &part, prefetched, out);
+        outcome = outcome.and_then(|position| Ok(direct::later(position, called?)));
         bytes_left = bytes_left.saturating_sub(out.len());
     }
-    if is_complete {
+    if outcome.is_ok() {
         let parts = &buffers.parts[..cores.len()];
         merge_parts(merge, &key_parts, parts, context.meta.protocol, &mut buffers.reply);
     }
-    (is_complete, position)
+    outcome
 }

@@ -23,6 +23,7 @@ use eagle_shard::{
     spec::{CommandFlags, CommandSpec, IndexAccess, ReplyMerge},
 };
 use slab::Slab;
+use smallvec::SmallVec;
 
 use crate::{
     core::{
@@ -654,7 +655,7 @@ pub(crate) fn merge_parts(
         ReplyMerge::Ok => reply.ok(),
         ReplyMerge::Sum => reply.integer(parts.iter().map(|part| reply_integer(part)).sum()),
         ReplyMerge::PerKey => {
-            let mut rest: Vec<&[u8]> = parts
+            let mut rest: SmallVec<[&[u8]; 16]> = parts
                 .iter()
                 .map(|part| &part[reply_array_header(part).expect("an array").1..])
                 .collect();
@@ -685,7 +686,17 @@ pub(crate) fn reply_array_header(reply: &[u8]) -> Option<(usize, usize)> {
 }
 
 /// The length in bytes of the first of several replies.
+#[inline]
 pub(crate) fn element_len(replies: &[u8]) -> usize {
+    // Nearly all elements are bulk strings.
+    if let [b'$', first @ b'0'..=b'9', rest @ ..] = replies {
+        let digits = rest.iter().take_while(|byte| **byte != b'\r');
+        let add_digit = |(len, header): (usize, usize), digit: &u8| {
+            (10 * len + usize::from(digit - b'0'), header + 1)
+        };
+        let (len, header) = digits.fold((usize::from(first - b'0'), "$0\r\n".len()), add_digit);
+        return header + len + "\r\n".len();
+    }
     frame_len(replies).expect("a shard's reply is well-formed").expect("a shard's reply is whole")
 }
 

@@ -124,6 +124,18 @@ impl ListMove {
         Ok(list_move)
     }
 
+    /// Whether it takes the items from the head of the source.
+    #[must_use]
+    pub fn pops_head(self) -> bool {
+        self.from == ListEnd::Left
+    }
+
+    /// Whether it puts them at the head of the destination.
+    #[must_use]
+    pub fn pushes_to_head(self) -> bool {
+        self.to == ListEnd::Left
+    }
+
     /// Whether a source of this length has enough items to move.
     #[must_use]
     pub fn can_move(self, len: usize) -> bool {

@@ -62,7 +62,7 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "a direct transaction begins before its client's last unlock has arrived",
         file: DIRECT,
-        original: "core.peers.links[client.0.index()].unlocks_served.get(conn) != sent",
+        original: "core_at(home, id).peers.links[from.index()].unlocks_served.get(conn) != sent",
         mutated: "false",
         found_by: MIDWAY,
     },

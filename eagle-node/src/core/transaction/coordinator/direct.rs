@@ -6,7 +6,7 @@
 //! their shards itself, instead of locking keys by messages. `home` is the client's core, and the
 //! *footprint* is what the command would lock and write.
 
-use eagle_shard::{call::DbId, error::POOL_FULL, spec::MultiKeyPlan};
+use eagle_shard::{call::DbId, command::list::lmove::moves_one_item, error::POOL_FULL, spec::MultiKeyPlan};
 
 use super::{
     driver::{RunningCommand, StepContext, StepExchange, StepRequest, StepsOutcome},
@@ -18,8 +18,10 @@ use crate::core::{
     dispatch::context::{DispatchFlow, RequestContext, RequestMeta, copy_args},
     durability::commit_gate::DurablePosition,
     hold::{
-        direct::{self, HoldOutcome, TransactionFootprint},
-        policy::{self, DIRECT_BYTES_MAX},
+        command::{self, DirectCommand},
+        direct::{self, TransactionFootprint},
+        list_move,
+        policy::DIRECT_BYTES_MAX,
     },
     transaction::{key_analysis::KeyScope, multi},
 };
@@ -34,46 +36,45 @@ pub(super) fn run(
     plan: MultiKeyPlan,
     destination: (DbId, bool),
 ) -> Option<DispatchFlow> {
-    if home.hold.in_transaction() {
-        // It cannot block there.
-        let is_blocking = matches!(plan, MultiKeyPlan::BlockingPop | MultiKeyPlan::BlockingMove);
-        if !(direct::has_direct_steps(plan) || is_blocking) {
-            multi::direct::continue_with_locks(home, session);
-            return None;
-        }
-        let (reply, position) = run_steps(home, context, plan, destination);
-        return Some(direct::end_command(home, session, (context, None), Some(&reply), position));
-    }
-    let (spec, args) = (context.meta.spec, context.args);
-    if !direct::has_direct_steps(plan)
-        || args.bytes_len() > DIRECT_BYTES_MAX
-        || !policy::may_run_directly(home, session)
-    {
+    let (spec, args, is_nested) = (context.meta.spec, context.args, home.hold.in_transaction());
+    // It cannot block within a transaction.
+    let is_blocking = matches!(plan, MultiKeyPlan::BlockingPop | MultiKeyPlan::BlockingMove);
+    if is_nested && !(direct::has_direct_steps(plan) || is_blocking) {
+        multi::direct::continue_with_locks(home, session);
         return None;
     }
     let mut footprint = TransactionFootprint::new(home, KeyScope::Declared, spec.writes());
-    footprint.add_keys(home, spec.key_indices(args).map(|index| &args[index]));
-    footprint.add_writes(home.estimate_multi_step_writes(context, plan));
-    match direct::begin(home, session, &footprint, context.now) {
-        HoldOutcome::Direct => {}
-        HoldOutcome::Waits => return Some(DispatchFlow::Wait),
-        HoldOutcome::UsesLocks => return None,
+    if !is_nested && (!direct::has_direct_steps(plan) || args.bytes_len() > DIRECT_BYTES_MAX) {
+        return command::decline(home, session, context.now);
     }
-    let (reply, position) = run_steps(home, context, plan, destination);
+    command::add_keys(home, context, &mut footprint);
+    let estimate = |home: &Core, footprint: &mut TransactionFootprint| {
+        footprint.add_writes(home.estimate_multi_step_writes(context, plan));
+    };
+    let mode = match command::begin(home, session, context, &mut footprint, estimate) {
+        Ok(mode) => mode,
+        Err(flow) => return flow,
+    };
+    let mut buffers = command::take_buffers(home);
+    let position = if plan == MultiKeyPlan::MoveItem && moves_one_item(spec) {
+        list_move::run(home, context, &footprint, &mut buffers)
+    } else {
+        let (reply, position) = run_steps(home, context, plan, destination);
+        buffers.reply = reply;
+        position
+    };
     // A value that did not fit in the log file (the pool) has changed nothing. With locks the
     // command waits for evictions.
-    let may_retry =
-        reply.strip_prefix(b"-").is_some_and(|line| line.starts_with(POOL_FULL.as_bytes()))
-            && plan == MultiKeyPlan::MoveItem
-            && home.config.eviction().policy.is_some();
+    let is_full = |line: &[u8]| line.starts_with(POOL_FULL.as_bytes());
+    let may_retry = buffers.reply.strip_prefix(b"-").is_some_and(is_full)
+        && plan == MultiKeyPlan::MoveItem
+        && !is_nested
+        && home.config.eviction().policy.is_some();
+    let command = DirectCommand { context, footprint: &footprint, mode };
     if may_retry {
-        if direct::commit(home, &footprint, context.now) {
-            return None;
-        }
-        multi::direct::reply_when_written(home, session, context, &reply);
-        return Some(DispatchFlow::Stop);
+        return command.end_for_retry(home, session);
     }
-    Some(direct::end_command(home, session, (context, Some(&footprint)), Some(&reply), position))
+    Some(command.end(home, session, buffers, Ok(position)))
 }
 
 /// Runs the command's function to its end. Returns its reply, and the position in this core's log
