@@ -446,6 +446,7 @@ fn io_stats(node: &InfoContext<'_>, text: &mut String) {
     write_stat(text, metrics, &stats::LENT_TURNS);
     write_stat(text, metrics, &stats::DIRECT_TRANSACTIONS);
     write_stat(text, metrics, &stats::MOVED_CONNECTIONS);
+    write_stat(text, metrics, &stats::SHIPPED_TRANSACTIONS);
     write_stat(text, metrics, &stats::COMPACTED_RECORDS);
     write_stat(text, metrics, &stats::COMPACTED_BYTES);
     // A *patch* is a record of recent changes to a value, which saves rewriting all of it.

@@ -52,6 +52,7 @@ impl PeerRequest {
     fn is_short(&self) -> bool {
         let spec = self.meta.spec;
         match self.kind {
+            _ if self.shipped.is_some() => false,
             // The borrower's other clients must not wait for a slow command on another shard.
             RequestKind::Run | RequestKind::TryLockAndRun | RequestKind::RunLockedPart => {
                 spec.flags.contains(CommandFlags::FAST)

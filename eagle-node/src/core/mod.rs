@@ -333,6 +333,7 @@ impl Core {
         self.hold.load.end_turn(self.id, self.metrics.stats.turns_ns, now, &self.shared.holds);
         self.serve_requests(now);
         self.resume_yielded_scripts(now);
+        transaction::shipping::proxy::poll(self, now);
         self.update_write_stall(now);
         self.retry_memory_waiters(now);
         self.wake_parked(WakeOn::NextTurn, now);
@@ -435,6 +436,7 @@ impl Core {
             || !self.ongoing.offload_garbage.is_empty()
             || self.ongoing.offloads.may_start
             || !self.ongoing.scripts.yielded.is_empty()
+            || self.ongoing.proxies.has_work()
             || self.ongoing.keyspace_events.has_pending()
             || self.ongoing.tracking.has_lost_slots()
             || self.ongoing.can_serve_blocked()

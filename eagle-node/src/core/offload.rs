@@ -274,6 +274,7 @@ impl Core {
             first_arg: 0,
             argc: context.args.len() as u32,
             search: None,
+            shipped: None,
         };
         let is_zero_copy = context.args.bytes_len() >= ZERO_COPY_BYTES_MIN;
         let args = if is_zero_copy { OwnedArgs::default() } else { context.args.into() };

@@ -25,6 +25,7 @@ use crate::{
             fan_out::{FanOutTable, FinishedFanOut},
             per_shard::ShardedBatch,
             script_cache::ScriptCache,
+            shipping::proxy::ProxyTable,
         },
     },
     shared::replication::acks::AckCounter,
@@ -74,6 +75,8 @@ pub(crate) struct OngoingWork {
     pub cluster_broadcast: Vec<u8>,
     /// This core's script cache and script engine.
     pub scripts: ScriptCache,
+    /// The transactions that other cores have shipped to this one.
+    pub proxies: ProxyTable,
     /// The keys of this core's shard that clients watch (`WATCH`).
     pub watched_keys: WatchedKeys,
     /// The shard's keyspace events, to be delivered to clients.
@@ -106,6 +109,7 @@ impl OngoingWork {
         self.fan_outs.is_empty()
             && self.finished_fan_outs.is_empty()
             && self.locks.is_empty()
+            && !self.proxies.has_work()
             && self.transactions.is_empty()
             && self.delayed_replies.is_empty()
             && !self.keyspace_events.has_pending()

@@ -116,6 +116,8 @@ pub struct SharedState {
     pub busy_scripts: [AtomicUsize; 2],
     /// How many of them are functions.
     pub busy_functions: AtomicUsize,
+    /// How many may write, and run on another core than their clients'.
+    pub busy_shipped_writers: AtomicUsize,
     /// The function libraries.
     pub libraries: RcuCell<Arc<LibrarySet>>,
     /// The file that persists them, if any.
@@ -225,6 +227,7 @@ impl SharedState {
             monitors: SubscriberCounts::default(),
             busy_scripts: Default::default(),
             busy_functions: AtomicUsize::new(0),
+            busy_shipped_writers: AtomicUsize::new(0),
             libraries: RcuCell::new(Arc::default()),
             libraries_file: None,
             index_definitions: RcuCell::new(Arc::default()),

@@ -24,6 +24,8 @@ struct HoldModelState {
     rng: fastrand::Rng,
     /// The probability that an attempt succeeds, in quarters. 0: no core is ever held.
     quarters: u8,
+    /// Whether a transaction on one shard is shipped there if its core cannot be held.
+    may_ship: bool,
     /// The first core, during a turn in which cores may be held.
     cores: Option<NonNull<Core>>,
     acquired: CoreSet,
@@ -40,6 +42,7 @@ impl HoldModel {
         let quarters = [0, 0, 0, 1, 3, 4][rng.usize(..6)];
         let model = Self(Rc::new(RefCell::new(HoldModelState {
             quarters,
+            may_ship: fastrand::Rng::with_seed(seed ^ 0x5419).bool(),
             rng,
             cores: None,
             acquired: CoreSet::default(),
@@ -59,6 +62,10 @@ impl HoldModel {
 impl CoreAccess for HoldModel {
     fn reachable(&self) -> CoreSet {
         CoreSet::first(if self.0.borrow().cores.is_some() { CoreSet::CORES_MAX } else { 0 })
+    }
+
+    fn may_ship(&self) -> bool {
+        self.0.borrow().may_ship
     }
 
     fn try_acquire(&mut self, id: CoreId) -> bool {
@@ -97,10 +104,16 @@ impl CoreAccess for HoldModel {
 }
 
 impl SimNode {
-    /// Makes cores hold others, or lock keys, whatever the seed has chosen.
+    /// Makes cores hold others, or lock keys, whatever the seed has chosen. They ship nothing.
     pub fn set_holding(&mut self, is_on: bool) {
-        let quarters = &mut self.holding.0.borrow_mut().quarters;
-        *quarters = if is_on { (*quarters).max(2) } else { 0 };
+        let mut state = self.holding.0.borrow_mut();
+        (state.quarters, state.may_ship) = (if is_on { state.quarters.max(2) } else { 0 }, false);
+    }
+
+    /// Makes cores ship every transaction that they can, and hold no others.
+    pub fn set_shipping(&mut self) {
+        let mut state = self.holding.0.borrow_mut();
+        (state.quarters, state.may_ship) = (0, true);
     }
 
     /// Starts a core's turn, with the cores that its sessions wait for.

@@ -1,6 +1,9 @@
 //! Tests direct transactions in the simulator: scripts, `EXEC` and multi-shard commands that hold
 //! cores instead of locking keys. The other simulations hold cores with half of their seeds.
 
+mod pipelines;
+mod shipping;
+
 use eagle_node::{config::Config, origin::ConnId};
 use eagle_resp::RespValue;
 use eagle_tests::{

@@ -84,6 +84,9 @@ struct TransactionFixture {
     /// Cores always hold each other if they can, and the number of transactions that did.
     is_holding: bool,
     direct: u64,
+    /// Cores ship transactions instead, and the number of those.
+    is_shipping: bool,
+    shipped: u64,
 }
 
 fn integer(value: &RespValue) -> i64 {
@@ -133,6 +136,8 @@ impl TransactionFixture {
             moved: 0,
             is_holding,
             direct: 0,
+            is_shipping: false,
+            shipped: 0,
         };
         let at = fixture.sim.connect(0);
         for account in 0..ACCOUNTS {
@@ -148,6 +153,9 @@ impl TransactionFixture {
 
     fn connect(&mut self) {
         self.sim.set_holding(self.is_holding);
+        if self.is_shipping {
+            self.sim.set_shipping();
+        }
         let cores = self.sim.cores.len();
         let client = |at| TransactionClient { at, pending: None, replies: 0, consumed: 0 };
         self.clients = (0..CLIENTS).map(|nth| client(self.sim.connect(nth % cores))).collect();
@@ -243,6 +251,8 @@ impl TransactionFixture {
         }
         self.moved +=
             self.sim.cores.iter().map(|core| core.shard().stats.moved_records).sum::<u64>();
+        self.shipped +=
+            self.sim.cores.iter().map(|core| core.stats().shipped_transactions).sum::<u64>();
         self.direct +=
             self.sim.cores.iter().map(|core| core.stats().direct_transactions).sum::<u64>();
     }
@@ -381,6 +391,26 @@ fn whole_direct_transactions_survive_crashes() {
         direct += fixture.direct;
     }
     assert!(direct > 0 || std::env::var_os("EAGLE_SEED").is_some(), "some were direct");
+}
+
+#[test]
+fn whole_shipped_transactions_survive_crashes() {
+    // The same while transfers within a shard are shipped to its core, beside locks for the others.
+    let mut shipped = 0;
+    for seed in seeds(0..6) {
+        let mut fixture = TransactionFixture::new(seed, true);
+        fixture.is_shipping = true;
+        fixture.sim.set_shipping();
+        for round in 0..2 {
+            let turns = fixture.rng.u64(500..2000);
+            fixture.run(turns);
+            if let Err(error) = fixture.crash() {
+                panic!("EAGLE_SEED={seed}, round {round}: {error}");
+            }
+        }
+        shipped += fixture.shipped;
+    }
+    assert!(shipped > 0 || std::env::var_os("EAGLE_SEED").is_some(), "some were shipped");
 }
 
 #[test]

@@ -278,6 +278,9 @@ stat_table! {
     MOVED_CONNECTIONS = stat(|s| s.stats.moved_connections).info("moved_connections")
         .core_counter("eagle_moved_connections_total",
             "Connections that moved from this core to another.");
+    SHIPPED_TRANSACTIONS = stat(|s| s.stats.shipped_transactions).info("shipped_transactions")
+        .core_counter("eagle_shipped_transactions_total",
+            "Scripts and transactions that ran on the core of their keys, as one request.");
     TURNS = stat(|s| s.stats.turns).info("eventloop_cycles")
         .core_counter("eagle_core_turns_total", "Turns of the event loop that did any work.");
 

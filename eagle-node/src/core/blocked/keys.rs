@@ -371,6 +371,7 @@ mod tests {
             first_arg: 0,
             argc: args.as_args().len() as u32,
             search: None,
+            shipped: None,
         };
         BlockedClient { client_core: CoreId(0), request, args, deadline_us: u64::MAX }
     }

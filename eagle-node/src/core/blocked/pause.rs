@@ -22,6 +22,8 @@
 //! extend or widen the first, but never shorten or narrow it. `ALL` stops everything, including
 //! `CLIENT UNPAUSE`.
 
+use std::sync::atomic::Ordering;
+
 use eagle_resp::{OwnedArgs, Protocol};
 use eagle_shard::{
     call::DbId,
@@ -246,10 +248,12 @@ impl Core {
     }
 
     fn has_busy_writer(&self) -> bool {
+        let is_shipped_busy = self.shared.busy_shipped_writers.load(Ordering::Relaxed) > 0;
         let is_busy = |session: &Session| {
             let script = session.script.as_ref();
             script.is_some_and(|script| script.busy_guard.is_some())
                 && session.has_started_writing()
+                || is_shipped_busy && session.replies.pending_write_count() > 0
         };
         self.has_busy_scripts()
             && self.sessions.all.iter().flatten().any(|session| is_busy(session))

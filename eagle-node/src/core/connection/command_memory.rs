@@ -67,6 +67,12 @@ pub(crate) fn fetches_values(spec: &CommandSpec) -> bool {
     std::ptr::eq(spec, &data::FETCH_VALUE) || std::ptr::eq(spec, &data::sort::FETCH_SORT_VALUES)
 }
 
+/// Whether running scripts use so much memory that no other may start.
+#[inline]
+pub(crate) fn is_script_memory_full(core: &Core) -> bool {
+    core.shared.command_memory.scripts.bytes() >= core.client_memory_limit() / SCRIPTS_DIVISOR
+}
+
 impl OngoingWork {
     /// Schedules a retry of the commands that wait for memory.
     pub(crate) fn schedule_memory_retry(&mut self, now: TurnTime) {
@@ -237,9 +243,7 @@ impl Core {
     /// so they finish regardless.
     #[inline]
     pub(crate) fn waits_for_script_memory(&mut self, session: &mut Session, now: TurnTime) -> bool {
-        let waits = self.shared.command_memory.scripts.bytes()
-            >= self.client_memory_limit() / SCRIPTS_DIVISOR
-            && !session.is_internal();
+        let waits = is_script_memory_full(self) && !session.is_internal();
         if waits {
             session.stop_reason = StopReason::AwaitsCredit;
             self.ongoing.parked.add_client(WakeOn::Memory, session);

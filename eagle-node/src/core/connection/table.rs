@@ -16,10 +16,32 @@ const SPARE_BUFFERS_MAX: usize = 64;
 /// The maximum capacity of a spare buffer.
 const SPARE_BYTES_MAX: usize = 64 << 10;
 
+/// The first index of a proxy session. No connection has one so high.
+const PROXY_INDEX_MIN: u32 = 1 << 31;
+
+/// The ID of the proxy session with this index among the proxies.
+pub(crate) fn proxy_conn(index: usize, generation: u32) -> ConnId {
+    ConnId { index: PROXY_INDEX_MIN + index as u32, generation }
+}
+
+/// Whether the session with this ID is a proxy.
+#[inline]
+pub(crate) fn is_proxy(conn: ConnId) -> bool {
+    conn.index >= PROXY_INDEX_MIN
+}
+
+/// The index of a session in its list.
+#[inline]
+fn list_index(conn: ConnId) -> usize {
+    (conn.index % PROXY_INDEX_MIN) as usize
+}
+
 /// A core's sessions.
 pub(crate) struct SessionTable {
     /// Indexed by connection index.
     pub all: Vec<Option<Box<Session>>>,
+    /// The suspended *proxy* sessions, which run scripts for the clients of other cores.
+    pub proxies: Vec<Option<Box<Session>>>,
     /// The number of open client connections.
     pub open_count: usize,
     /// How many of them are blocked.
@@ -58,6 +80,7 @@ impl SessionTable {
     pub(crate) fn new(output_limit: ReplyLimit) -> Self {
         Self {
             all: Vec::new(),
+            proxies: Vec::new(),
             open_count: 0,
             blocked_count: 0,
             to_flush: Vec::new(),
@@ -78,13 +101,18 @@ impl SessionTable {
 
     /// The session of a connection, if it still exists.
     pub(crate) fn get_mut(&mut self, conn: ConnId) -> Option<&mut Session> {
-        find_session(&mut self.all, conn)
+        self.slot_mut(conn)?.as_deref_mut().filter(|session| session.conn == conn)
+    }
+
+    #[inline]
+    fn slot_mut(&mut self, conn: ConnId) -> Option<&mut Option<Box<Session>>> {
+        if is_proxy(conn) { &mut self.proxies } else { &mut self.all }.get_mut(list_index(conn))
     }
 
     /// As [`Self::get_mut`], read only.
     pub(crate) fn get(&self, conn: ConnId) -> Option<&Session> {
-        let session = self.all.get(conn.index as usize)?.as_deref();
-        session.filter(|session| session.conn == conn)
+        let sessions = if is_proxy(conn) { &self.proxies } else { &self.all };
+        sessions.get(list_index(conn))?.as_deref().filter(|session| session.conn == conn)
     }
 
     /// Whether a connection is open and not about to be closed.
@@ -109,12 +137,17 @@ impl SessionTable {
 
     /// Takes a session out while its commands are executed.
     pub(crate) fn take(&mut self, conn: ConnId) -> Option<Box<Session>> {
-        let entry = self.all.get_mut(conn.index as usize)?;
+        let entry = self.slot_mut(conn)?;
         if entry.as_ref()?.conn == conn { entry.take() } else { None }
     }
 
     /// Puts a session back, and marks it to be flushed at the end of the turn.
     pub(crate) fn put_back(&mut self, mut session: Box<Session>) {
+        if is_proxy(session.conn) {
+            let index = list_index(session.conn);
+            self.proxies.resize_with(self.proxies.len().max(index + 1), || None);
+            return self.proxies[index] = Some(session);
+        }
         if !session.lists.is_touched {
             session.lists.is_touched = true;
             self.to_flush.push(session.conn);

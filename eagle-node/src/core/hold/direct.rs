@@ -281,7 +281,8 @@ pub(super) fn prepare_core(home: &mut Core, id: CoreId, now: TurnTime) -> CoreRe
 /// Whether a held core agrees with the holder on the node's slots, so that the holder's slot check
 /// is enough, and on whether replies wait for replicas. A sleeping core's view is refreshed first.
 fn shares_cluster_state(home: &mut Core, id: CoreId) -> bool {
-    let state = |core: &Core| (policy::stable_topology(core), core.durability.gate.replicas.is_on());
+    let state =
+        |core: &Core| (policy::stable_topology(core), core.durability.gate.replicas.is_on());
     let view = |core: &Core| core.cluster().map(|(view, serves)| (Arc::as_ptr(view), serves));
     let core = core_at(home, id);
     let before = view(core);

@@ -43,7 +43,8 @@ pub(crate) fn run(
         let (owner, hashed) = footprint.keys()[key];
         step.clear();
         step.extend([spec.name.as_bytes(), &context.args[1 + key]].into_iter().chain(last));
-        let meta = RequestMeta { spec, first_key: Some(hashed), is_write_step: true, ..context.meta };
+        let meta =
+            RequestMeta { spec, first_key: Some(hashed), is_write_step: true, ..context.meta };
         let (args, now) = (step.as_args(), context.now);
         let step = RequestContext { meta, args, reply_bytes_max: usize::MAX, now };
         let called = direct::call(home, owner, &step, out).expect("a step's response has no limit");

@@ -63,6 +63,12 @@ pub trait CoreAccess {
     /// The cores that may be held, including this one.
     fn reachable(&self) -> CoreSet;
 
+    /// Whether transactions on one shard may be shipped to its core. Only simulations say no, to
+    /// test the other paths.
+    fn may_ship(&self) -> bool {
+        true
+    }
+
     /// Acquires a core if no thread is running it or waiting for it. Never waits.
     fn try_acquire(&mut self, id: CoreId) -> bool;
 
@@ -115,6 +121,12 @@ impl HoldState {
     #[inline]
     pub(crate) fn is_holding(&self) -> bool {
         !self.held.is_empty()
+    }
+
+    /// As [`CoreAccess::may_ship`].
+    #[inline]
+    pub(crate) fn may_ship(&self) -> bool {
+        self.access.as_ref().is_some_and(|access| access.may_ship())
     }
 
     /// Whether sessions wait to hold cores.

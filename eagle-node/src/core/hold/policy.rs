@@ -17,9 +17,13 @@
 //! key would never return to holds. While all wait instead, the lock table drains. If it does not,
 //! the locks have another cause, and all cores queue for [`QUEUEING_US`].
 
+use super::direct;
 use crate::{
     config::SyncMode,
-    core::{Core, connection::Session, durability::commit_gate::DurabilityLevel},
+    core::{
+        Core, connection::Session, durability::commit_gate::DurabilityLevel,
+        transaction::key_analysis::KeyScope,
+    },
     origin::{CoreId, TurnTime},
     shared::holds::{CoreSet, SharedHoldPolicy},
 };
@@ -176,6 +180,19 @@ pub(crate) fn may_run_directly(home: &Core, session: &Session) -> bool {
         && !home.metrics.hot_keys.is_on()
         && !home.has_busy_scripts()
         && is_in_normal_service(home)
+}
+
+/// Whether a script or an `EXEC` whose keys are all on another core had better be shipped there.
+pub(crate) fn prefers_shipping(
+    home: &mut Core,
+    session: &Session,
+    owner: CoreId,
+    is_script: bool,
+    now: TurnTime,
+) -> bool {
+    is_script && home.hold.script_costs.prefers_locks(now)
+        || !may_run_directly(home, session)
+        || !direct::may_hold(home, CoreSet::from_iter([owner]), KeyScope::Declared)
 }
 
 /// Whether a core is in none of the states that only the lock table handles.

@@ -66,7 +66,9 @@ pub(crate) fn run(
     };
     let mut buffers = command::take_buffers(home);
     let outcome = run_parts(home, context, &footprint, merge, &mut buffers);
-    Some(DirectCommand { context, footprint: &footprint, mode }.end(home, session, buffers, outcome))
+    Some(
+        DirectCommand { context, footprint: &footprint, mode }.end(home, session, buffers, outcome),
+    )
 }
 
 /// Prefetches the records of keys on held cores, in the stages of `Core::prefetch`.

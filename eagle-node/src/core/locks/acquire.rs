@@ -293,7 +293,7 @@ impl Core {
         !missing.is_empty()
     }
 
-    /// Locks keys of this shard directly. No key may be locked yet.
+    /// Locks keys of this shard directly. They must be available.
     pub(crate) fn lock_locally(&mut self, mut locks: LockedKeys) -> LockedKeys {
         let writes = locks.spec.writes();
         if writes {

@@ -334,7 +334,8 @@ impl LockTable {
         waiting
     }
 
-    fn wake_all(&mut self) {
+    /// Makes [`Self::pop_runnable`] check every request again.
+    pub(crate) fn wake_all(&mut self) {
         self.woken_from = Some(0);
     }
 }

@@ -102,6 +102,8 @@ pub struct CoreStats {
     pub direct_transactions: u64,
     /// Connections that have moved from this core to another.
     pub moved_connections: u64,
+    /// Scripts and transactions that were sent to the core of their keys as one request.
+    pub shipped_transactions: u64,
     /// Indexed by [`CommandRow::index`].
     commands: Vec<CommandStats>,
     /// The latency of each command, if tracked. Indexed by [`CommandRow::index`].
@@ -137,6 +139,7 @@ impl Default for CoreStats {
             lent_turns: 0,
             direct_transactions: 0,
             moved_connections: 0,
+            shipped_transactions: 0,
             commands: vec![CommandStats::default(); table::row_count()],
             latencies: vec![None; table::row_count()],
             tracks_latency: true,
@@ -170,6 +173,7 @@ impl CoreStats {
         self.lent_turns += other.lent_turns;
         self.direct_transactions += other.direct_transactions;
         self.moved_connections += other.moved_connections;
+        self.shipped_transactions += other.shipped_transactions;
         for (command, addend) in self.commands.iter_mut().zip(&other.commands) {
             command.add(*addend);
         }

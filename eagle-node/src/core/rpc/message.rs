@@ -26,6 +26,7 @@ use crate::{
         metrics::{monitor::MonitorLines, timing::SlowlogPart},
         rpc::events::PeerEvents,
         search::SearchPart,
+        transaction::shipping::ShippedTransaction,
     },
     origin::ConnId,
 };
@@ -192,6 +193,8 @@ pub struct PeerRequest {
     pub argc: u32,
     /// The request of the core that coordinates a search, which takes the place of arguments.
     pub search: Option<Arc<SearchPart>>,
+    /// The script or `EXEC` that its arguments belong to, if it is a shipped transaction.
+    pub shipped: Option<Arc<ShippedTransaction>>,
 }
 
 /// The result of a request.
@@ -330,6 +333,7 @@ impl PeerMessage {
             first_arg,
             argc: context.args.len() as u32,
             search: None,
+            shipped: None,
         });
     }
 

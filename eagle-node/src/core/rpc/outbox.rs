@@ -81,6 +81,11 @@ impl PeerOutbox {
         self.growing.add_request(request_id, conn, kind, context);
     }
 
+    /// The request that was just added.
+    pub(crate) fn last_request(&mut self) -> &mut PeerRequest {
+        self.growing.requests.last_mut().expect("a request was added")
+    }
+
     /// Adds a request without arguments.
     pub(crate) fn add_typed_request(&mut self, request: PeerRequest) {
         debug_assert_eq!((request.first_arg, request.argc), (0, 0));

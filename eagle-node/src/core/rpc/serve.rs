@@ -30,6 +30,7 @@ use crate::{
                 RequestOutcome, WOULD_BLOCK,
             },
         },
+        transaction::shipping::proxy,
     },
     origin::{ConnId, CoreId, TurnTime},
     table,
@@ -95,6 +96,7 @@ impl Core {
             first_arg: 0,
             argc: context.args.len() as u32,
             search: None,
+            shipped: None,
         };
         let keys = self.request_key_hashes(kind, context);
         self.ongoing.locks.enqueue(LockWaiter { from, request, args: context.args.into(), keys });
@@ -296,7 +298,7 @@ impl Core {
     }
 
     /// Queues another core's request until its keys are unlocked.
-    fn wait_for_locks(
+    pub(crate) fn wait_for_locks(
         &mut self,
         from: CoreId,
         request: &PeerRequest,
@@ -473,6 +475,9 @@ impl Core {
         request: &PeerRequest,
         context: &RequestContext<'_>,
     ) {
+        if let Some(shipped) = &request.shipped {
+            return proxy::serve(self, from, request, shipped, context);
+        }
         if request.kind.takes_locks() {
             self.grant_locks(request, context);
         }

@@ -373,8 +373,16 @@ impl Core {
         for (part, (to, request)) in local {
             let request_id = RequestId::FanOut { fan_out: index, part };
             let search = Some(Arc::new(SearchPart { request, is_short }));
-            let request =
-                PeerRequest { request_id, conn, kind, meta, first_arg: 0, argc: 0, search };
+            let request = PeerRequest {
+                request_id,
+                conn,
+                kind,
+                meta,
+                first_arg: 0,
+                argc: 0,
+                search,
+                shipped: None,
+            };
             let link = &mut self.peers.links[usize::from(to.core)];
             link.expect_response(0);
             if to.core != self.id.0 || is_nested {

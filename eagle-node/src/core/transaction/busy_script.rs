@@ -23,9 +23,13 @@ use crate::{
     core::{
         Core,
         call::NodeHandler,
+        connection::table::is_proxy,
         dispatch::context::RequestContext,
         rpc::message::{self, PeerRequest, RequestKind, RequestOutcome},
-        transaction::script_cache::{KillResult, RunningScript},
+        transaction::{
+            script::ScriptRun,
+            script_cache::{KillResult, RunningScript},
+        },
     },
     origin::{ConnId, CoreId, TurnTime},
     script::ScriptJob,
@@ -46,14 +50,19 @@ pub(crate) struct BusyScriptGuard {
     shared: Arc<SharedState>,
     locks_all: bool,
     is_function: bool,
+    is_shipped_writer: bool,
 }
 
 impl BusyScriptGuard {
-    fn new(shared: &Arc<SharedState>, locks_all: bool, is_function: bool) -> Self {
+    fn new(shared: &Arc<SharedState>, script: &ScriptRun, is_shipped: bool) -> Self {
+        let (locks_all, is_function) =
+            (script.allowed_keys.is_none(), matches!(script.job, ScriptJob::Function { .. }));
+        let is_shipped_writer = is_shipped && !script.is_read_only();
+        shared.busy_shipped_writers.fetch_add(usize::from(is_shipped_writer), Ordering::Relaxed);
         shared.busy_functions.fetch_add(usize::from(is_function), Ordering::Relaxed);
         // Index 1 counts the scripts that have locked all keys.
         shared.busy_scripts[usize::from(locks_all)].fetch_add(1, Ordering::Relaxed);
-        Self { shared: Arc::clone(shared), locks_all, is_function }
+        Self { shared: Arc::clone(shared), locks_all, is_function, is_shipped_writer }
     }
 }
 
@@ -61,6 +70,8 @@ impl Drop for BusyScriptGuard {
     fn drop(&mut self) {
         self.shared.busy_scripts[usize::from(self.locks_all)].fetch_sub(1, Ordering::Relaxed);
         self.shared.busy_functions.fetch_sub(usize::from(self.is_function), Ordering::Relaxed);
+        let shipped_writers = usize::from(self.is_shipped_writer);
+        self.shared.busy_shipped_writers.fetch_sub(shipped_writers, Ordering::Relaxed);
     }
 }
 
@@ -141,7 +152,9 @@ impl Core {
 
     /// Refuses a request that would wait for a busy script.
     pub(crate) fn respond_busy(&mut self, from: CoreId, request: &PeerRequest, args: Args<'_>) {
-        let line = self.busy_script_message();
+        let is_exec = request.shipped.as_ref().is_some_and(|shipped| shipped.is_exec());
+        let prefix = if is_exec { "EXECABORT Transaction discarded because of: " } else { "" };
+        let line = &[prefix, self.busy_script_message()].concat();
         if let Some(row) = table::find_named(request.meta.spec.name.as_bytes())
             && !request.kind.takes_locks()
         {
@@ -196,12 +209,7 @@ impl Core {
             if script.busy_guard.is_some() || us < threshold_us {
                 continue;
             }
-            let is_function = matches!(script.job, ScriptJob::Function { .. });
-            script.busy_guard = Some(BusyScriptGuard::new(
-                &self.shared,
-                script.allowed_keys.is_none(),
-                is_function,
-            ));
+            script.busy_guard = Some(BusyScriptGuard::new(&self.shared, script, is_proxy(conn)));
             found.push(conn);
             let (command, name) = match &script.job {
                 ScriptJob::Script { name, .. } => ("SCRIPT KILL", name),
@@ -248,7 +256,8 @@ impl Core {
 
     /// The longest-running script or function on this core.
     pub(crate) fn longest_running_script(&self, now: TurnTime) -> Option<RunningScript> {
-        let running = self.sessions().filter_map(|session| session.script.as_ref());
+        let proxies = self.sessions.proxies.iter().flatten().map(|proxy| &**proxy);
+        let running = self.sessions().chain(proxies).filter_map(|session| session.script.as_ref());
         let script = running.min_by_key(|script| script.start_us)?;
         let (name, is_function) = match &script.job {
             ScriptJob::Script { name, .. } => (name, false),

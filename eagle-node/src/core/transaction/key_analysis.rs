@@ -7,7 +7,7 @@
 //! again at run time, but the script may have written by then. So the analysis only trusts a script
 //! if every use of `KEYS` and `redis` has a form listed here.
 
-use std::ops::Range;
+use std::{cell::Cell, ops::Range};
 
 use ahash::{AHashMap, AHashSet};
 use eagle_resp::{Args, OwnedArgs};
@@ -16,6 +16,7 @@ use eagle_shard::{
     spec::{CommandRoute, CommandRunner, CommandSpec, KeySpec},
 };
 
+use super::shipping;
 use crate::{
     script::{
         outline::{BindingKind, LuaOutline},
@@ -110,31 +111,43 @@ fn uses_no_key(spec: &CommandSpec) -> bool {
     !matches!(spec.run, CommandRunner::Shard(_)) || spec.route == CommandRoute::Local
 }
 
-/// Whether a script's source shows that it only uses the keys in the table named `keys`.
-pub(crate) fn uses_only_declared_keys(source: &[u8], keys: &str) -> bool {
-    let outline = LuaOutline::new(source);
-    outline.tokens().len() < TOKENS_MAX
-        && KeyAnalyzer::new(&outline, keys, &[]).uses_only_declared_keys()
+/// What a script's source shows about its calls.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum KeyUsage {
+    /// They may use any key.
+    AnyKey,
+    /// They only use the declared keys.
+    Declared,
+    /// Besides, each [runs in one step](shipping::runs_in_one_step), so the script can be shipped.
+    Shippable,
 }
 
-/// Like [`uses_only_declared_keys`], for a library. Its functions get their keys as the first
-/// argument.
-pub(crate) fn library_uses_only_declared_keys(source: &[u8]) -> bool {
+/// Analyzes a script whose keys are in the table named `keys`.
+pub(crate) fn analyze_script(source: &[u8], keys: &str) -> KeyUsage {
+    let outline = LuaOutline::new(source);
+    if outline.tokens().len() >= TOKENS_MAX {
+        return KeyUsage::AnyKey;
+    }
+    KeyAnalyzer::new(&outline, keys, &[]).key_usage()
+}
+
+/// Analyzes a library. Its functions get their keys as the first argument.
+pub(crate) fn analyze_library(source: &[u8]) -> KeyUsage {
     let outline = LuaOutline::new(source);
     if outline.tokens().len() >= TOKENS_MAX || has_nested_functions(&outline) {
-        return false;
+        return KeyUsage::AnyKey;
     }
     let positions = 0..outline.tokens().len();
     let registers = positions.filter(|at| outline.name(*at) == Some("register_function"));
     let Some(lists) = registers.map(|at| parameter_list(&outline, at)).collect::<Option<Vec<_>>>()
     else {
-        return false;
+        return KeyUsage::AnyKey;
     };
     // A function without parameters has no keys.
     let first_params: Vec<usize> =
         lists.into_iter().map(|open| open + 1).filter(|at| outline.name(*at).is_some()).collect();
     let keys = first_params.first().and_then(|at| outline.name(*at)).unwrap_or("KEYS");
-    KeyAnalyzer::new(&outline, keys, &first_params).uses_only_declared_keys()
+    KeyAnalyzer::new(&outline, keys, &first_params).key_usage()
 }
 
 /// Whether a function defines other functions. Those could be called later, when other keys are
@@ -191,11 +204,14 @@ struct KeyAnalyzer<'o, 't> {
     key_params: &'o [usize],
     /// Every name that is assigned, and whether its values are always keys.
     variables: AHashMap<&'t str, bool>,
+    /// Whether all calls so far run in one step.
+    is_shippable: Cell<bool>,
 }
 
 impl<'o, 't> KeyAnalyzer<'o, 't> {
     fn new(outline: &'o LuaOutline<'t>, keys: &'t str, key_params: &'o [usize]) -> Self {
-        let mut analyzer = Self { outline, keys, key_params, variables: AHashMap::new() };
+        let (variables, is_shippable) = (AHashMap::new(), Cell::new(true));
+        let mut analyzer = Self { outline, keys, key_params, variables, is_shippable };
         for at in 0..outline.tokens().len() {
             if let (Some(name), Some(assigned)) = (outline.name(at), outline.binding(at)) {
                 let is_key = analyzer.is_assigned_key(assigned);
@@ -206,6 +222,14 @@ impl<'o, 't> KeyAnalyzer<'o, 't> {
             analyzer.variables.insert(name, false);
         }
         analyzer
+    }
+
+    fn key_usage(&self) -> KeyUsage {
+        match self.uses_only_declared_keys() {
+            false => KeyUsage::AnyKey,
+            true if self.is_shippable.get() => KeyUsage::Shippable,
+            true => KeyUsage::Declared,
+        }
     }
 
     fn uses_only_declared_keys(&self) -> bool {
@@ -340,6 +364,7 @@ impl<'o, 't> KeyAnalyzer<'o, 't> {
         let args = args.as_args();
         let FoundCommand::Command(row) = table::find(args) else { return false };
         let spec = row.spec;
+        self.is_shippable.set(self.is_shippable.get() && shipping::runs_in_one_step(spec));
         if spec.key_indices(args).next().is_none() {
             return uses_no_key(spec) && spec.keys.is_empty();
         }
@@ -409,6 +434,29 @@ fn has_known_positions(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn uses_only_declared_keys(source: &[u8], keys: &str) -> bool {
+        analyze_script(source, keys) >= KeyUsage::Declared
+    }
+
+    fn library_uses_only_declared_keys(source: &[u8]) -> bool {
+        analyze_library(source) >= KeyUsage::Declared
+    }
+
+    #[test]
+    fn only_scripts_with_plain_calls_are_shippable() {
+        // `SORT` may get a pattern at run time, and a message must follow the client's writes.
+        for (call, usage) in [
+            ("'INCR', KEYS[1]", KeyUsage::Shippable),
+            ("'TIME'", KeyUsage::Shippable),
+            ("'SORT', KEYS[1], ARGV[1], ARGV[2]", KeyUsage::Declared),
+            ("'PUBLISH', ARGV[1], 1", KeyUsage::Declared),
+            ("'COPY', KEYS[1], KEYS[2]", KeyUsage::Declared),
+            ("'INCR', ARGV[1]", KeyUsage::AnyKey),
+        ] {
+            assert_eq!(analyze_script(format!("redis.call({call})").as_bytes(), "KEYS"), usage);
+        }
+    }
     use crate::script::{ScriptEngine, ScriptJob, ScriptStep};
 
     #[test]

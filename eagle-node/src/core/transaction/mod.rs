@@ -16,4 +16,5 @@ pub(crate) mod per_shard;
 pub mod script;
 pub mod script_cache;
 mod script_checks;
+pub mod shipping;
 pub mod snapshot;

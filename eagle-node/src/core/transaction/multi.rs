@@ -23,6 +23,7 @@
 
 pub(crate) mod direct;
 mod session;
+pub(super) mod shipped;
 
 use eagle_resp::{Args, Decoder, OwnedArgs, Protocol, Reply, encode_into};
 use eagle_shard::{
@@ -49,6 +50,7 @@ use crate::{
             coordinator::{TransactionState, TransactionWork},
             fan_out::{FanOut, FanOutKind, internal_request_context},
             key_analysis::KeyScope,
+            shipping,
         },
     },
     origin::{ConnId, CoreId, TurnTime},
@@ -93,6 +95,8 @@ pub(crate) struct MultiState {
     script_write_estimate: WriteSize,
     /// Whether a request may touch any key.
     locks_all: bool,
+    /// A request needs the client's session or several steps, so it cannot be shipped.
+    needs_client_core: bool,
     /// Unless it locks all keys, it locks the shard that owns this hash tag slot.
     hash_tag_slot: Option<SlotId>,
     /// One of its commands that writes. `DEL` stands in for a script that may write.
@@ -157,6 +161,7 @@ impl MultiState {
         self.locks_all |= uses_any_key
             || is_script && !self.is_single_command
             || spec.key_pattern_option(args).is_some();
+        self.needs_client_core |= !shipping::runs_in_one_step(spec);
         let first = self.keys.as_args().len();
         keys.for_each(|index| self.keys.push(&args[index]));
         let may_write = spec.writes() || is_script && !spec.flags.contains(CommandFlags::READONLY);
@@ -268,10 +273,14 @@ impl Core {
         row: &'static CommandRow,
         now: TurnTime,
     ) -> DispatchFlow {
+        let target = shipped::choose_target(self, session, now);
+        if target.is_some_and(|target| shipping::waits_for_credit(self, session, target)) {
+            return DispatchFlow::Wait;
+        }
         let Some(transaction) = &session.transaction else {
             return self.fail_command(session, row, Error::Message("ERR EXEC without MULTI"));
         };
-        if session.replies.has_pending() {
+        if target.is_none() && session.replies.has_pending() {
             // A transaction ends when no reply is pending. A reply that is pending now may depend
             // on another transaction that needs this one's keys, which would deadlock.
             session.stop_reason = StopReason::AwaitsReplies;
@@ -307,7 +316,10 @@ impl Core {
             self.metrics.stats.count_rejected(row);
             return self.reply_with_error_line(session, Some(row), line.as_bytes());
         }
-        direct::start_exec(self, session, row, transaction, now)
+        match target {
+            Some(target) => shipped::send(self, session, (row, &transaction), target, now),
+            None => direct::start_exec(self, session, row, transaction, now),
+        }
     }
 
     /// Runs a script or a node command as its own transaction. `writes` is false if it has declared
@@ -332,7 +344,7 @@ impl Core {
         DispatchFlow::Restart
     }
 
-    /// Locks the keys of a script that started on this core without locks, while no key is locked.
+    /// Locks the keys of a script that started on this core without locks, while they were free.
     pub(crate) fn lock_running_script(
         &mut self,
         session: &mut Session,
@@ -341,6 +353,8 @@ impl Core {
         scope: KeyScope,
     ) {
         let mut transaction = MultiState::for_single_command(row.spec, args, scope);
+        let writes = session.script.as_ref().is_some_and(|script| !script.is_read_only());
+        transaction.write_command = transaction.write_command.filter(|_| writes);
         (transaction.stage, transaction.consumed) =
             (ExecStage::Finishing, transaction.requests.len());
         let locks = self.transaction_locks(row, &transaction, transaction.keys.as_args().iter());

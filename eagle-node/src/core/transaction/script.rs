@@ -36,7 +36,7 @@ use crate::{
         call::NodeHandler,
         connection::{
             CloseState, Session, StopReason, command_memory::SUSPENDED_SCRIPT_BYTES_MIN,
-            replies::ReplyQueue,
+            replies::ReplyQueue, table::is_proxy,
         },
         dispatch::context::{DispatchFlow, copy_args},
         durability::commit_gate::DurablePosition,
@@ -49,6 +49,7 @@ use crate::{
             key_analysis::{AllowedKeys, KeyScope},
             multi::MultiState,
             script_cache::{ScriptCache, ScriptSyntaxError},
+            shipping::{self, Shipment},
         },
     },
     origin::{ConnId, CoreId, TurnTime},
@@ -257,12 +258,8 @@ impl Core {
         args: Args<'_>,
         now: TurnTime,
     ) -> DispatchFlow {
-        if session.has_other_pending_replies() {
-            // The pending replies belong in the client's queue, which a script sets aside.
-            session.stop_reason = StopReason::AwaitsReplies;
-            return DispatchFlow::Wait;
-        }
-        if self.waits_for_script_memory(session, now) {
+        let may_ship = shipping::is_possible(self, session);
+        if !may_ship && waits_for_replies(session) || self.waits_for_script_memory(session, now) {
             return DispatchFlow::Wait;
         }
         let (job, declared_flags, key_count) = match self.prepare_script(source, is_read_only, args)
@@ -287,8 +284,24 @@ impl Core {
                 return DispatchFlow::Wait;
             }
             let writes = !is_read_only && !declared_flags.is_some_and(ScriptFlags::never_writes);
-            if !self.can_run_without_locks(session, &args, key_count, scope) {
-                let script = (job, declared_flags, is_read_only);
+            let script = (job, declared_flags, is_read_only);
+            let (keys, size) = (args.from(3).iter().take(key_count), (args.bytes_len(), true));
+            if may_ship
+                && self.ongoing.scripts.is_shippable(&script.0)
+                && let Some(target) = shipping::choose_target(self, session, keys, size, now)
+            {
+                if shipping::waits_for_credit(self, session, target) {
+                    return DispatchFlow::Wait;
+                }
+                let (write_size, script) =
+                    (writes.then(|| WriteSize::estimate(args)), Some(script));
+                let shipment = Shipment { row, args, write_size, script, request_count: 1 };
+                return shipping::send(self, session, target, shipment, now);
+            }
+            if waits_for_replies(session) {
+                return DispatchFlow::Wait;
+            }
+            if !can_run_without_locks(self, session, &args, key_count, scope) {
                 let flow = direct::run(self, session, (row, args), script, (key_count, scope), now);
                 let writes = !declared_flags.is_some_and(ScriptFlags::never_writes);
                 return flow.unwrap_or_else(|| {
@@ -298,21 +311,8 @@ impl Core {
             if writes && self.waits_for_admission(WriteSize::estimate(args), now) {
                 return self.run_as_transaction(session, row, args, (scope, true), now);
             }
-            // No other command runs between the calls of a script that never waits, so it needs no
-            // locks.
-            let opened_group = !is_read_only && self.begin_atomic_group();
-            let script = (job, declared_flags, is_read_only);
-            let flow = self.begin_script(session, row, script, args, (key_count, scope), now);
-            if session.script.is_some() {
-                // It has to wait after all, so it needs locks.
-                self.lock_running_script(session, row, args, scope);
-            } else {
-                self.propagate_transaction_end(session.conn);
-            }
-            if opened_group {
-                self.end_atomic_group(session.conn, session.script.is_none(), now);
-            }
-            return flow;
+            let keys = (key_count, scope);
+            return self.run_script_without_locks(session, (row, args), script, keys, now);
         }
         let scope = session.transaction.as_deref().map_or(KeyScope::All, MultiState::key_scope);
         let script = (job, declared_flags, is_read_only);
@@ -359,24 +359,28 @@ impl Core {
         Ok((job, declared_flags, key_count))
     }
 
-    /// Whether a script can run on this core alone, and no key is locked.
-    fn can_run_without_locks(
-        &self,
-        session: &Session,
-        args: &Args<'_>,
-        key_count: usize,
-        scope: KeyScope,
-    ) -> bool {
-        let is_local = match scope {
-            _ if self.cores == 1 => true,
-            KeyScope::Declared => args.from(3).iter().take(key_count).all(|key| self.owns_key(key)),
-            KeyScope::HashTag(slot) => self.colocation.shard_of_slot(slot) == self.id,
-            KeyScope::All => false,
-        };
-        is_local
-            && self.ongoing.locks.is_empty()
-            && self.ongoing.pause.mode().is_none()
-            && !session.replies.has_pending()
+    /// Starts a script whose keys are on this core's shard and are not locked. No other command
+    /// runs between the calls of a script that never waits, so it needs no locks.
+    pub(super) fn run_script_without_locks(
+        &mut self,
+        session: &mut Session,
+        (row, args): (&'static CommandRow, Args<'_>),
+        script: (ScriptJob, Option<ScriptFlags>, bool),
+        (key_count, scope): (usize, KeyScope),
+        now: TurnTime,
+    ) -> DispatchFlow {
+        let opened_group = !script.2 && self.begin_atomic_group();
+        let flow = self.begin_script(session, row, script, args, (key_count, scope), now);
+        if session.script.is_some() {
+            // It has to wait after all, so it needs locks.
+            self.lock_running_script(session, row, args, scope);
+        } else {
+            self.propagate_transaction_end(session.conn);
+        }
+        if opened_group {
+            self.end_atomic_group(session.conn, session.script.is_none(), now);
+        }
+        flow
     }
 
     /// Starts a script that declares `key_count` keys.
@@ -413,7 +417,8 @@ impl Core {
             busy_guard: None,
             allowed_keys: AllowedKeys::new(scope, script_args, key_count),
             needs_restart: false,
-            has_visible_effects: false,
+            // A proxy session cannot lock the keys of other shards.
+            has_visible_effects: is_proxy(session.conn),
             stop_error: None,
             row,
             client_replies: std::mem::take(&mut session.replies),
@@ -669,4 +674,34 @@ impl Core {
             *due_us = 0;
         }
     }
+}
+
+/// Whether a script must wait for earlier replies, which belong in the client's queue that it sets
+/// aside. If so, stops the session.
+fn waits_for_replies(session: &mut Session) -> bool {
+    let waits = session.has_other_pending_replies();
+    if waits {
+        session.stop_reason = StopReason::AwaitsReplies;
+    }
+    waits
+}
+
+/// Whether a script can run on this core alone, and no key is locked.
+fn can_run_without_locks(
+    core: &Core,
+    session: &Session,
+    args: &Args<'_>,
+    key_count: usize,
+    scope: KeyScope,
+) -> bool {
+    let is_local = match scope {
+        _ if core.cores == 1 => true,
+        KeyScope::Declared => args.from(3).iter().take(key_count).all(|key| core.owns_key(key)),
+        KeyScope::HashTag(slot) => core.colocation.shard_of_slot(slot) == core.id,
+        KeyScope::All => false,
+    };
+    is_local
+        && core.ongoing.locks.is_empty()
+        && core.ongoing.pause.mode().is_none()
+        && !session.replies.has_pending()
 }

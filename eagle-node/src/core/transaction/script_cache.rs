@@ -7,13 +7,13 @@
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
-use ahash::{AHashMap, AHashSet};
+use ahash::AHashMap;
 use eagle_resp::OwnedArgs;
 
 use crate::{
     core::transaction::{
         busy_script::{BUSY_FUNCTION, BUSY_SCRIPT},
-        key_analysis,
+        key_analysis::{self, KeyUsage},
     },
     origin::{ConnId, monotonic_ns},
     script::{
@@ -36,8 +36,7 @@ const SCRIPT_OVERHEAD_BYTES: usize = 200;
 struct CachedScript {
     source: Arc<[u8]>,
     declared_flags: Option<ScriptFlags>,
-    /// It only uses the keys that it declares.
-    uses_only_declared_keys: bool,
+    key_usage: KeyUsage,
     /// Its LRU sequence number, if it only came from `EVAL`.
     last_used: Option<u64>,
 }
@@ -59,8 +58,8 @@ pub(crate) struct ScriptCache {
     /// The number of scripts evicted from the cache.
     pub(crate) evicted: u64,
     pub(crate) libraries: Arc<LibrarySet>,
-    /// The libraries whose functions only use the keys that they declare.
-    key_safe_libraries: AHashSet<String>,
+    /// By library name.
+    library_key_usage: AHashMap<String, KeyUsage>,
     idle_engines: Vec<ScriptEngine>,
     /// How many interpreters are running a script.
     engines_in_use: usize,
@@ -183,7 +182,7 @@ impl ScriptCache {
             bytes_max: usize::MAX,
             evicted: 0,
             libraries: Arc::default(),
-            key_safe_libraries: AHashSet::new(),
+            library_key_usage: AHashMap::new(),
             idle_engines: Vec::new(),
             engines_in_use: 0,
             running: Vec::new(),
@@ -212,13 +211,9 @@ impl ScriptCache {
         let name = sha1_hex(source);
         if !self.cached.contains_key(&name) {
             let declared_flags = parse_shebang_flags(source).unwrap_or_default();
-            let uses_only_declared_keys = key_analysis::uses_only_declared_keys(source, "KEYS");
-            let cached = CachedScript {
-                source: source.into(),
-                declared_flags,
-                uses_only_declared_keys,
-                last_used: None,
-            };
+            let key_usage = key_analysis::analyze_script(source, "KEYS");
+            let cached =
+                CachedScript { source: source.into(), declared_flags, key_usage, last_used: None };
             self.cached.insert(name.clone(), cached);
             self.source_bytes += source.len();
             if is_pinned {
@@ -273,10 +268,10 @@ impl ScriptCache {
 
     /// Installs the current libraries.
     pub(crate) fn set_libraries(&mut self, libraries: Arc<LibrarySet>) {
-        let is_key_safe = libraries
+        self.library_key_usage = libraries
             .iter()
-            .filter(|library| key_analysis::library_uses_only_declared_keys(&library.source));
-        self.key_safe_libraries = is_key_safe.map(|library| library.name.clone()).collect();
+            .map(|library| (library.name.clone(), key_analysis::analyze_library(&library.source)))
+            .collect();
         self.libraries = libraries;
         self.idle_engines.clear();
     }
@@ -310,11 +305,20 @@ impl ScriptCache {
 
     /// Whether a script or function only uses the keys that it declares.
     pub(crate) fn uses_only_declared_keys(&self, job: &ScriptJob) -> bool {
+        self.key_usage(job) >= Some(KeyUsage::Declared)
+    }
+
+    /// Whether it can run on another core than its client's.
+    pub(crate) fn is_shippable(&self, job: &ScriptJob) -> bool {
+        self.key_usage(job) == Some(KeyUsage::Shippable)
+    }
+
+    fn key_usage(&self, job: &ScriptJob) -> Option<KeyUsage> {
         match job {
-            ScriptJob::Script { name, .. } => {
-                self.cached.get(name).is_some_and(|cached| cached.uses_only_declared_keys)
+            ScriptJob::Script { name, .. } => self.cached.get(name).map(|cached| cached.key_usage),
+            ScriptJob::Function { library, .. } => {
+                self.library_key_usage.get(&library.name).copied()
             }
-            ScriptJob::Function { library, .. } => self.key_safe_libraries.contains(&library.name),
         }
     }
 
@@ -324,11 +328,11 @@ impl ScriptCache {
         match job {
             ScriptJob::Script { name, .. } => {
                 if let Some(cached) = self.cached.get_mut(name) {
-                    cached.uses_only_declared_keys = false;
+                    cached.key_usage = KeyUsage::AnyKey;
                 }
             }
             ScriptJob::Function { library, .. } => {
-                self.key_safe_libraries.remove(&library.name);
+                self.library_key_usage.remove(&library.name);
             }
         }
     }

@@ -27,6 +27,11 @@ const STREAM: DetectingTest = DetectingTest {
     target: "--test model",
     name: "replication_stream::applying_the_stream_reproduces_the_data",
 };
+const PIPELINES: DetectingTest = DetectingTest {
+    file: "tests/tests/model/holds/pipelines.rs",
+    target: "--test model",
+    name: "holds::pipelines::a_blocked_client_is_served_between_the_commands_of_a_batch",
+};
 const DIRECT: &str = "eagle-node/src/core/hold/direct.rs";
 
 pub(crate) const MUTATIONS: &[SourceMutation] = &[
@@ -94,5 +99,33 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
         original: "home.ongoing.replication.take_pending_from(&mut core.ongoing.replication);",
         mutated: "let _ = core;",
         found_by: STREAM,
+    },
+    SourceMutation {
+        name: "a batch that waits for its writes sends its earlier replies",
+        file: "eagle-node/src/core/hold/batch.rs",
+        original: "session.replies.take_all()",
+        mutated: "(Vec::<u8>::new(), None)",
+        found_by: DetectingTest {
+            name: "holds::pipelines::no_reply_of_a_batch_is_sent_before_all_its_writes",
+            ..PIPELINES
+        },
+    },
+    SourceMutation {
+        name: "a batch leaves its blocked clients to its end",
+        file: "eagle-node/src/core/hold/batch.rs",
+        original: "cores.iter().any(&mut has_ready_keys)",
+        mutated: "cores.iter().take(0).any(&mut has_ready_keys)",
+        found_by: PIPELINES,
+    },
+    SourceMutation {
+        name: "later requests overtake a shipped script that yields",
+        file: "eagle-node/src/core/transaction/shipping/proxy.rs",
+        original: "home.ongoing.locks.block_client((from, request.conn));",
+        mutated: "let _ = from;",
+        found_by: DetectingTest {
+            file: "tests/tests/model/holds/shipping.rs",
+            name: "holds::shipping::later_requests_to_its_shard_wait_for_a_script_that_yields",
+            ..PIPELINES
+        },
     },
 ];

@@ -6,7 +6,9 @@
 //! their shards itself, instead of locking keys by messages. `home` is the client's core, and the
 //! *footprint* is what the command would lock and write.
 
-use eagle_shard::{call::DbId, command::list::lmove::moves_one_item, error::POOL_FULL, spec::MultiKeyPlan};
+use eagle_shard::{
+    call::DbId, command::list::lmove::moves_one_item, error::POOL_FULL, spec::MultiKeyPlan,
+};
 
 use super::{
     driver::{RunningCommand, StepContext, StepExchange, StepRequest, StepsOutcome},

@@ -1,0 +1,204 @@
+//! Shipping: a script or an `EXEC` whose keys are all on one shard travels to that shard's core as
+//! one request. It is pipelined like a `GET`, and such transactions run on all cores in parallel.
+//!
+//! ```text
+//!  client's core   checks ─▶ request ─────────────────────────────────────────────▶ reply
+//!  keys' core                   └─▶ waits for locked keys ─▶ runs in a proxy session ─┘
+//! ```
+//!
+//! The request is an ordinary one ([`RequestKind::Run`]), so it has the same order, credit, slot
+//! check and durability as a command. Its arguments are those of `EVAL`. For `EXEC`, the queued
+//! requests take the place of the script. `proxy` is the other side.
+//!
+//! Only transactions whose commands each run in one step on their keys are shipped, so that the
+//! keys' core needs no other core and nothing of the client's session. If the client's core could
+//! also hold that core, [`policy::prefers_shipping`] decides. `home` is the client's core.
+
+pub(crate) mod proxy;
+
+use std::sync::{Arc, LazyLock};
+
+use eagle_resp::Args;
+use eagle_shard::{
+    dash::HashedKey,
+    memory::free_space::WriteSize,
+    spec::{CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeySpec, MultiKeyPlan},
+};
+
+use crate::{
+    acl::AclUser,
+    core::{
+        Core,
+        connection::{Session, StopReason},
+        dispatch::context::{DispatchFlow, RequestContext, RequestMeta},
+        hold::{
+            self,
+            policy::{self, DIRECT_BYTES_MAX},
+        },
+        rpc::message::{PeerRequest, RequestId, RequestKind},
+    },
+    origin::{CoreId, PeerAddr, TurnTime},
+    script::{ScriptFlags, ScriptJob},
+    table::{self, CommandRow},
+};
+
+/// The part of a shipped request that is not in its arguments or metadata.
+#[derive(Debug)]
+pub struct ShippedTransaction {
+    /// The client's command.
+    row: &'static CommandRow,
+    /// `None` for `EXEC`.
+    script: Option<ShippedScript>,
+    /// The number of queued requests, for `EXEC`.
+    request_count: usize,
+    /// The client's user, and what identifies it in the slow log and the ACL log.
+    user: Arc<AclUser>,
+    client_id: u64,
+    client_name: Vec<u8>,
+    peer: PeerAddr,
+}
+
+/// A script, its declared flags, and whether its command is read-only (`EVAL_RO`).
+pub(super) type ShippedScript = (ScriptJob, Option<ScriptFlags>, bool);
+
+impl ShippedTransaction {
+    /// Whether it is an `EXEC`.
+    pub(crate) fn is_exec(&self) -> bool {
+        self.script.is_none()
+    }
+}
+
+/// The core that a transaction is shipped to, and its first key.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ShippingTarget {
+    pub(super) core: CoreId,
+    first_key: HashedKey,
+}
+
+/// A transaction that is about to be shipped.
+pub(super) struct Shipment<'a> {
+    pub(super) row: &'static CommandRow,
+    pub(super) args: Args<'a>,
+    /// What it may write, unless it only reads.
+    pub(super) write_size: Option<WriteSize>,
+    pub(super) script: Option<ShippedScript>,
+    pub(super) request_count: usize,
+}
+
+/// Whether a command finishes at once on the shard of its keys, and uses no other key.
+pub(crate) fn runs_in_one_step(spec: &CommandSpec) -> bool {
+    match (spec.run, spec.route) {
+        (_, CommandRoute::Keys(MultiKeyPlan::Copy | MultiKeyPlan::RandomFields)) => false,
+        (CommandRunner::Shard(_), CommandRoute::Keys(_) | CommandRoute::Split(_)) => {
+            !spec.keys.iter().any(KeySpec::is_derived)
+        }
+        _ => spec.name == "time",
+    }
+}
+
+/// Whether a session's next transaction may be shipped, as far as that does not depend on it.
+#[inline]
+pub(super) fn is_possible(home: &Core, session: &Session) -> bool {
+    home.cores > 1
+        && home.hold.may_ship()
+        && !session.keys_are_locked()
+        && !session.options.is_replaying
+        && !session.replies.is_muted()
+        && session.tracking.is_none()
+        && home.ongoing.pause.mode().is_none()
+        && !home.metrics.monitor.has_monitors()
+        && !home.metrics.hot_keys.is_on()
+}
+
+/// The core to ship a transaction with these keys and this many bytes to, if it is to be shipped.
+/// That may be this core, if the transaction would otherwise wait for earlier replies.
+pub(super) fn choose_target<'k>(
+    home: &mut Core,
+    session: &Session,
+    mut keys: impl Iterator<Item = &'k [u8]>,
+    (bytes, is_script): (usize, bool),
+    now: TurnTime,
+) -> Option<ShippingTarget> {
+    let first = home.hash_key(keys.next().filter(|_| bytes <= DIRECT_BYTES_MAX)?);
+    let core = home.owning_core(&first);
+    let is_shipped = keys.all(|key| home.owning_core(&home.hash_key(key)) == core)
+        && (session.replies.has_pending()
+            || core != home.id && policy::prefers_shipping(home, session, core, is_script, now));
+    is_shipped.then_some(ShippingTarget { core, first_key: first.hashed })
+}
+
+/// Whether a session must wait until fewer requests are in flight to the target. If so, stops it.
+pub(super) fn waits_for_credit(
+    home: &mut Core,
+    session: &mut Session,
+    target: ShippingTarget,
+) -> bool {
+    let waits = !home.has_credit(target.core, session);
+    if waits {
+        session.stop_reason = StopReason::AwaitsCredit;
+    }
+    waits
+}
+
+/// The spec of a shipped request: that of the client's command, with the keys of `EVAL`, and marked
+/// as a write if it may write.
+fn request_spec(row: &'static CommandRow, writes: bool) -> &'static CommandSpec {
+    static SPECS: LazyLock<Vec<CommandSpec>> = LazyLock::new(|| {
+        let variant = |(name, flags): (&str, CommandFlags)| {
+            let (spec, keys) = (table::spec_by_name(name), table::spec_by_name("eval").keys);
+            CommandSpec { flags: spec.flags | flags, keys, ..*spec }
+        };
+        let writers = ["evalsha", "eval", "fcall", "exec"].map(|name| (name, CommandFlags::WRITE));
+        writers.into_iter().chain([("exec", CommandFlags::empty())]).map(variant).collect()
+    });
+    let is_match = |spec: &&CommandSpec| spec.writes() == writes && spec.name == row.spec.name;
+    SPECS.iter().find(is_match).unwrap_or(row.spec)
+}
+
+/// Sends a transaction to its target, for which the session has credit.
+pub(super) fn send(
+    home: &mut Core,
+    session: &mut Session,
+    target: ShippingTarget,
+    shipment: Shipment<'_>,
+    now: TurnTime,
+) -> DispatchFlow {
+    let Shipment { row, args, write_size, script, request_count } = shipment;
+    let spec = request_spec(row, write_size.is_some());
+    let meta = RequestMeta {
+        first_key: Some(target.first_key),
+        no_touch: session.options.no_touch,
+        durability: home.durability.durability_level(session.options.durability),
+        slot_check: session.slot_check,
+        write_estimate: write_size.filter(|_| home.needs_write_estimates()).unwrap_or_default(),
+        ..RequestMeta::plain(spec, session.db, session.protocol)
+    };
+    let shipped = Some(Arc::new(ShippedTransaction {
+        row,
+        script,
+        request_count,
+        user: session.user.clone(),
+        client_id: session.id,
+        client_name: session.identity.name.clone(),
+        peer: session.peer.clone(),
+    }));
+    let (conn, kind) = (session.conn, RequestKind::Run);
+    let request_id = RequestId::Reply { conn, request: session.reserve_reply_slot(spec) };
+    let link = &mut home.peers.links[target.core.index()];
+    link.expect_response(args.bytes_len());
+    if target.core != home.id {
+        let context = RequestContext { meta, args, reply_bytes_max: usize::MAX, now };
+        link.outbox.add_request(request_id, conn, kind, &context);
+        link.outbox.last_request().shipped = shipped;
+        home.metrics.stats.shipped_transactions += 1;
+        return DispatchFlow::Next;
+    }
+    // It is served at once, because the session's next commands for this shard run at once too.
+    hold::release(home, now);
+    let (first_arg, argc) = (0, args.len() as u32);
+    let request =
+        PeerRequest { request_id, conn, kind, meta, first_arg, argc, search: None, shipped };
+    home.serve_request(home.id, &request, args, now);
+    home.end_peer_sample(home.id, &request, args, [args.bytes_len(), 0]);
+    DispatchFlow::Next
+}

@@ -1,0 +1,199 @@
+//! Runs a shipped transaction on the core of its keys (`home`), in a *proxy session*: one without a
+//! connection that has the client's user, database and protocol. Its reply is the response.
+//!
+//! Nothing else runs meanwhile, so the transaction needs no two-phase commit. A script that
+//! computes for long yields and locks its keys, like any script. Its proxy then stays in the session
+//! table, and the client's later requests to this shard wait until it has finished.
+
+use slab::Slab;
+
+use super::{ShippedScript, ShippedTransaction};
+use crate::{
+    config::SyncMode,
+    core::{
+        Core,
+        connection::{
+            CloseState, Session, command_memory::is_script_memory_full, table::proxy_conn,
+        },
+        dispatch::context::RequestContext,
+        durability::commit_gate::DurabilityLevel,
+        rpc::message::{PeerRequest, RequestId, RequestOutcome},
+        transaction::{key_analysis::KeyScope, multi},
+    },
+    origin::{ConnId, CoreId, TurnTime},
+};
+
+/// The proxy sessions of a core.
+#[derive(Debug, Default)]
+pub(crate) struct ProxyTable {
+    /// A session to reuse.
+    idle: Option<Box<Session>>,
+    /// Distinguishes the transactions that have had the same index.
+    generation: u32,
+    /// The requests whose scripts have yielded, by the index of their proxies.
+    suspended: Slab<ProxiedRequest>,
+    is_running: bool,
+    /// Requests wait in the lock table although their keys are free.
+    has_deferred: bool,
+    /// They can start in the next turn of the core's own thread.
+    needs_turn: bool,
+}
+
+/// A request that a proxy serves.
+#[derive(Clone, Copy, Debug)]
+struct ProxiedRequest {
+    from: CoreId,
+    client: ConnId,
+    proxy: ConnId,
+    request_id: RequestId,
+    request_bytes: usize,
+}
+
+impl ProxyTable {
+    /// Whether [`poll`] is due.
+    #[inline]
+    pub(crate) fn has_work(&self) -> bool {
+        self.needs_turn || !self.suspended.is_empty()
+    }
+}
+
+/// Runs a shipped transaction whose keys are not locked, and responds unless its script yields.
+pub(crate) fn serve(
+    home: &mut Core,
+    from: CoreId,
+    request: &PeerRequest,
+    shipped: &ShippedTransaction,
+    context: &RequestContext<'_>,
+) {
+    // An interpreter stays on its thread, and a transaction does not start within another.
+    let is_occupied = home.is_on_borrower_thread
+        || home.ongoing.proxies.is_running
+        || home.ongoing.transactions.in_atomic_group()
+        || home.hold.in_transaction();
+    if is_occupied || !shipped.is_exec() && is_script_memory_full(home) {
+        let proxies = &mut home.ongoing.proxies;
+        (proxies.has_deferred, proxies.needs_turn) = (true, true);
+        return home.wait_for_locks(from, request, context);
+    }
+    home.metrics.stats.peer_requests_served += 1;
+    home.ongoing.proxies.is_running = true;
+    let mut proxy = take_proxy(home, shipped, context);
+    let timer = home.metrics.call_times.start();
+    match &shipped.script {
+        Some(script) => run_script(home, &mut proxy, shipped, script, context),
+        None => multi::shipped::run(home, &mut proxy, shipped.request_count, context),
+    }
+    let proxied = ProxiedRequest {
+        from,
+        client: request.conn,
+        proxy: proxy.conn,
+        request_id: request.request_id,
+        request_bytes: context.args.bytes_len(),
+    };
+    home.ongoing.proxies.is_running = false;
+    if let Some(script) = &mut proxy.script {
+        script.timer = Some(timer);
+        home.ongoing.locks.block_client((from, request.conn));
+        home.ongoing.proxies.suspended.insert(proxied);
+        home.sessions.put_back(proxy);
+    } else {
+        home.metrics.record_elapsed(shipped.row, Some(timer));
+        respond(home, proxied, proxy);
+    }
+}
+
+/// A proxy session for a request, with the index that it would have if it were suspended.
+fn take_proxy(
+    home: &mut Core,
+    shipped: &ShippedTransaction,
+    context: &RequestContext<'_>,
+) -> Box<Session> {
+    let (proxies, meta) = (&mut home.ongoing.proxies, &context.meta);
+    proxies.generation = proxies.generation.wrapping_add(1);
+    let conn = proxy_conn(proxies.suspended.vacant_key(), proxies.generation);
+    let mut proxy = proxies.idle.take().unwrap_or_else(|| {
+        let peer = shipped.peer.clone();
+        Box::new(Session::new(conn, shipped.client_id, peer, -1, &home.config.acl, context.now))
+    });
+    (proxy.conn, proxy.core, proxy.id) = (conn, home.id, shipped.client_id);
+    (proxy.db, proxy.protocol, proxy.slot_check) = (meta.db, meta.protocol, meta.slot_check);
+    proxy.peer.clone_from(&shipped.peer);
+    proxy.identity.name.clone_from(&shipped.client_name);
+    if !proxy.is_authenticated() || !std::sync::Arc::ptr_eq(&proxy.user, &shipped.user) {
+        proxy.log_in(&shipped.user);
+    }
+    proxy.access.needs_checks |= home.slot_view.is_some();
+    proxy.options.no_touch = meta.no_touch;
+    proxy.options.durability = Some(match meta.durability {
+        DurabilityLevel::Synced => SyncMode::Always,
+        DurabilityLevel::Written => SyncMode::EverySec,
+    });
+    proxy
+}
+
+fn run_script(
+    home: &mut Core,
+    proxy: &mut Session,
+    shipped: &ShippedTransaction,
+    script: &ShippedScript,
+    context: &RequestContext<'_>,
+) {
+    let key_count = context.meta.spec.key_indices(context.args).count();
+    let (command, keys) = ((shipped.row, context.args), (key_count, KeyScope::Declared));
+    home.run_script_without_locks(proxy, command, script.clone(), keys, context.now);
+}
+
+/// Sends a finished proxy's reply as the response, once the data that it exposes is durable.
+fn respond(home: &mut Core, request: ProxiedRequest, mut proxy: Box<Session>) {
+    let ProxiedRequest { from, request_id, request_bytes, .. } = request;
+    let (mut reply, position) = proxy.replies.take_all();
+    let gate = &home.durability.gate;
+    let position = position.filter(|position| !gate.watermarks().covers(*position));
+    if proxy.close_state != CloseState::Open || position.is_some() && gate.has_failed() {
+        // The reply is too long, or must never be sent. The client is disconnected.
+        return home.peers.respond(from, request_id, request_bytes, RequestOutcome::Failed);
+    }
+    if let Some(position) = position {
+        home.peers.respond_when_durable(from, request_id, request_bytes, position, (reply, false));
+    } else {
+        let len = reply.len();
+        home.peers.links[from.index()].outbox.response_bytes().extend_from_slice(&reply);
+        home.count_response_memory(from, None, len);
+        home.peers.respond(from, request_id, request_bytes, RequestOutcome::Reply { len });
+        reply.clear();
+        home.sessions.recycle_buffer(reply);
+    }
+    home.ongoing.proxies.idle = Some(proxy);
+}
+
+/// At the end of a turn: responds for the scripts that have finished, and starts deferred requests.
+#[inline]
+pub(crate) fn poll(home: &mut Core, now: TurnTime) {
+    if home.ongoing.proxies.has_deferred || home.ongoing.proxies.has_work() {
+        poll_requests(home, now);
+    }
+}
+
+#[cold]
+fn poll_requests(home: &mut Core, now: TurnTime) {
+    let is_finished = |request: &ProxiedRequest| {
+        home.sessions.get(request.proxy).is_some_and(|proxy| !proxy.is_in_transaction())
+    };
+    let suspended = home.ongoing.proxies.suspended.iter();
+    let finished = suspended.filter(|(_, request)| is_finished(request)).map(|(index, _)| index);
+    for index in finished.collect::<Vec<_>>() {
+        let request = home.ongoing.proxies.suspended.remove(index);
+        let proxy = home.sessions.take(request.proxy).expect("it was just found");
+        respond(home, request, proxy);
+        home.ongoing.locks.unblock_client((request.from, request.client));
+    }
+    if std::mem::take(&mut home.ongoing.proxies.has_deferred) {
+        home.ongoing.locks.wake_all();
+    }
+    home.serve_lock_waiters(now);
+    home.ongoing.proxies.needs_turn = false;
+    if home.ongoing.proxies.has_deferred {
+        // They wait for the memory of other scripts, which may run on other cores.
+        home.ongoing.schedule_memory_retry(now);
+    }
+}

@@ -1,0 +1,129 @@
+//! Tests pipelines whose multi-shard commands share a commit, or whose transactions are shipped.
+
+use super::*;
+
+/// A random request on few keys, as one or several commands.
+fn random_request(rng: &mut fastrand::Rng) -> Vec<Vec<String>> {
+    let [a, b, c] = [(); 3].map(|()| format!("k{}", rng.u8(..6)));
+    let [from, to] = [(); 2].map(|()| format!("list{}", rng.u8(..4)));
+    let value = rng.u32(..).to_string().repeat(if rng.u8(..8) == 0 { 900 } else { 1 });
+    let [pop_end, push_end] = [(); 2].map(|()| if rng.bool() { "LEFT" } else { "RIGHT" });
+    let pause = if rng.u8(..4) == 0 { PAUSE } else { "" };
+    let script = format!(
+        "redis.call('APPEND', KEYS[1], 'a') {pause} return redis.call('APPEND', KEYS[1], 'b')"
+    );
+    let requests: &[&[&str]] = match rng.u8(..16) {
+        0..3 => &[&["MSET", &a, &value, &b, &value, &c, &value]],
+        3 | 4 => &[&["MGET", &a, &b, &from, &c]],
+        5 => &[&["DEL", &a, &b]],
+        6 => &[&["MSETNX", &a, &value, &b, &value]],
+        7 | 8 => &[&["LMOVE", &from, &to, pop_end, push_end]],
+        9 => &[&["RPOPLPUSH", &from, &a]],
+        10 => &[&["RPUSH", &from, &value, "x"]],
+        11 => &[&["LRANGE", &from, "0", "-1"], &["STRLEN", &a]],
+        12 => &[&["MULTI"], &["APPEND", &a, "c"], &["INCR", &a], &["GET", &a], &["EXEC"]],
+        13 => &[&["MULTI"], &["STRLEN", &a], &["EXISTS", &b], &["EXEC"]],
+        _ => &[&["EVAL", &script, "1", &a]],
+    };
+    requests.iter().map(|args| args.iter().map(|word| (*word).to_owned()).collect()).collect()
+}
+
+/// The replies to a random pipeline, while the disks stall now and then.
+fn run_pipeline(sim: &mut SimNode, seed: u64) -> String {
+    let (at, mut rng) = (sim.connect(0), fastrand::Rng::with_seed(seed));
+    for round in 0..12 {
+        let requests: Vec<_> = (0..12).flat_map(|_| random_request(&mut rng)).collect();
+        let encoded =
+            |args: &Vec<String>| encode(&args.iter().map(String::as_bytes).collect::<Vec<_>>());
+        let end = format!("end{round}");
+        let bytes: Vec<u8> = requests.iter().flat_map(encoded).collect();
+        sim.deliver(at, &[bytes, encode(&[b"ECHO", end.as_bytes()])].concat());
+        let stalled = rng.usize(..6) % (2 * sim.cores.len());
+        sim.stalled.get_mut(stalled).into_iter().for_each(|is_stalled| *is_stalled = true);
+        sim.run_until(30, |_| false);
+        sim.stalled.fill(false);
+        let suffix = format!("{end}\r\n");
+        let has_ended = |sim: &SimNode| sim.connection(at).received.ends_with(suffix.as_bytes());
+        assert!(sim.run_until(50_000, has_ended), "EAGLE_SEED={seed}: round {round} ends");
+    }
+    received(sim, at)
+}
+
+#[test]
+fn pipelines_get_the_replies_of_one_shard() {
+    // With holds and with shipping, with stages that fill up and without any.
+    for seed in seeds(0..12) {
+        let one_shard = SimParams { cores: 1, ..params(seed) };
+        let expected = run_pipeline(&mut SimNode::with_stages(one_shard, Config::default()), seed);
+        let new = if seed % 3 == 0 { SimNode::with_config } else { SimNode::with_stages };
+        let mut sim = holding(new(params(seed), Config::default()));
+        if seed % 2 == 1 {
+            sim.set_shipping();
+        }
+        assert!(run_pipeline(&mut sim, seed) == expected, "EAGLE_SEED={seed}");
+        let shipped = sim.cores[0].stats().shipped_transactions;
+        assert!(direct_count(&sim) + shipped > 0, "EAGLE_SEED={seed}");
+    }
+}
+
+#[test]
+fn consecutive_commands_write_their_markers_once() {
+    // Ten commands in a pipeline take less of the log than the same ten sent one at a time.
+    let log_bytes = |is_pipelined: bool| {
+        let mut sim = holding(SimNode::with_stages(params(1), Config::default()));
+        let (at, [a, b, c]) = (sim.connect(0), keys_by_core(&sim, "k"));
+        let request = ["MSET", &a, "1", &b, "2", &c, "3"];
+        let before = sim.cores[1].shard().log_position();
+        if is_pipelined {
+            sim.deliver(at, &encode(&request.map(str::as_bytes)).repeat(10));
+            assert!(sim.run_until(500, |sim| received(sim, at) == "+OK\r\n".repeat(10)));
+        } else {
+            request_all(&mut sim, at, &[&request[..]; 10]);
+        }
+        assert_eq!(direct_count(&sim), 10);
+        sim.cores[1].shard().log_position().raw() - before.raw()
+    };
+    assert!(2 * log_bytes(true) < log_bytes(false));
+}
+
+#[test]
+fn no_reply_of_a_batch_is_sent_before_all_its_writes() {
+    // Without a stage each part needs a write, and the last shard's hangs. Only the first command
+    // writes there. The keys of all its commands stay locked meanwhile.
+    let mut sim = holding(SimNode::with_config(params(2), Config::default()));
+    let ([writer, reader], [a, b, c]) =
+        ([0, 1].map(|core| sim.connect(core)), keys_by_core(&sim, "k"));
+    sim.stalled[2] = true;
+    let pipeline = format!("MSET {a} 1 {c} 1\r\nMSET {a} 2 {b} 2\r\nMGET {b} {c}\r\nGET {a}\r\n");
+    sim.deliver(writer, pipeline.as_bytes());
+    sim.run_until(300, |_| false);
+    send(&mut sim, reader, &[&["GET", &b]]);
+    let has_reply =
+        |sim: &SimNode| [writer, reader].iter().any(|at| !received(sim, *at).is_empty());
+    assert!(!sim.run_until(1000, has_reply));
+    sim.stalled[2] = false;
+    let replies = "+OK\r\n+OK\r\n*2\r\n$1\r\n2\r\n$1\r\n1\r\n$1\r\n2\r\n";
+    let is_done =
+        |sim: &SimNode| received(sim, writer) == replies && received(sim, reader) == "$1\r\n2\r\n";
+    assert!(sim.run_until(2000, is_done), "{}", received(&sim, writer));
+}
+
+#[test]
+fn a_blocked_client_is_served_between_the_commands_of_a_batch() {
+    // The second command would take the item back.
+    for seed in 0..8 {
+        let mut sim = holding(SimNode::with_stages(params(seed), Config::default()));
+        let ([mover, blocked], [_, from, to]) =
+            ([0, 1].map(|core| sim.connect(core)), keys_by_core(&sim, "list"));
+        sim.request(mover, &["RPUSH", &from, "x"]);
+        sim.clear_received(mover);
+        send(&mut sim, blocked, &[&["BLPOP", &to, "0"]]);
+        sim.run_until(200, |_| false);
+        sim.deliver(
+            mover,
+            format!("RPOPLPUSH {from} {to}\r\nRPOPLPUSH {to} {from}\r\n").as_bytes(),
+        );
+        assert!(sim.run_until(2000, |sim| received(sim, mover) == "$1\r\nx\r\n$-1\r\n"), "{seed}");
+        assert!(sim.run_until(2000, |sim| received(sim, blocked).ends_with("x\r\n")), "{seed}");
+    }
+}
