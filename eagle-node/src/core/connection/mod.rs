@@ -45,8 +45,8 @@ use super::{
 use crate::{
     acl::{Acl, AclUser, NODE_USER},
     core::{
-        moves::placement::ConnectionPlacement,
         hold::policy::HoldWaits,
+        moves::placement::ConnectionPlacement,
         notify::{pubsub::ClientSubscriptions, tracking::ClientTracking, watch::WatchSet},
         transaction::{multi::MultiState, script::ScriptRun},
     },
@@ -196,7 +196,7 @@ impl<Script> Session<Script> {
             conn core id peer fd identity db protocol user access routing slot_check options
             fieldsets is_command_blocked transaction incoming_migration fencing_token tracking
             replica_handshake subscriptions watched_keys is_addressed placement activity
-            output_timers accounting search_memory stop_reason conflict_since_us close_state socket
+            output_timers accounting search_memory stop_reason hold_waits close_state socket
             has_dropped_documents turn lists decoder input value_streamed_to_log replies
         )
     }

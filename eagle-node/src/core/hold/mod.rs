@@ -105,6 +105,8 @@ pub(crate) struct HoldState {
     /// The last wall-clock time at which this core has run.
     pub(super) last_time: UnixMs,
     pub(super) load: LoadMonitor,
+    /// The sum of all threads' loads, in percent, as this core last saw it.
+    pub(super) node_load: u32,
     pub(super) script_costs: ScriptCosts,
     batch: CommandBatch,
     buffers: CommandBuffers,

@@ -10,6 +10,8 @@
 //! | one of its cores is busy with commands on single keys | locks, so that those run in parallel |
 //! | several threads wait for cores all the time | locks, while they reach a higher rate ([`crate::shared::holds`]) |
 //! | scripts compute for long between their calls | locks, so that they run in parallel |
+//! | its keys are on one shard, and it would lock them | is shipped to that shard's core instead (`transaction::shipping`) |
+//! | its keys are on one shard, and the node needs more than one thread | is shipped, if it is a long script or the node has many CPUs |
 //! | a shard's writes are waiting for the disk | a writer retries for [`WRITE_WAIT_US_MAX`], then locks |
 //! | a key is locked | retries for [`CONFLICT_WAIT_US_MAX`], then queues in the lock table |
 //!
@@ -17,12 +19,12 @@
 //! key would never return to holds. While all wait instead, the lock table drains. If it does not,
 //! the locks have another cause, and all cores queue for [`QUEUEING_US`].
 
-use super::direct;
+use super::{HoldState, direct};
 use crate::{
     config::SyncMode,
     core::{
         Core, connection::Session, durability::commit_gate::DurabilityLevel,
-        transaction::key_analysis::KeyScope,
+        moves::placement::SPREAD_CORES_MIN, transaction::key_analysis::KeyScope,
     },
     origin::{CoreId, TurnTime},
     shared::holds::{CoreSet, SharedHoldPolicy},
@@ -52,10 +54,14 @@ const BUSY_COMMANDS_PER_TRANSACTION: u64 = 4;
 /// A script is compute-bound above this many nanoseconds per call, a few times the cost of a call
 /// by message.
 const COMPUTE_BOUND_CALL_NS: u64 = 25_000;
-/// After this many consecutive compute-bound scripts, a core locks the keys of scripts for this
-/// many microseconds. A single one means little, because the thread may have been preempted.
-const COMPUTE_BOUND_SCRIPTS_MAX: u8 = 4;
-const COMPUTE_BOUND_PAUSE_US: u64 = 200_000;
+/// A script is long above this many nanoseconds, about twice the cost of waking another thread.
+const LONG_SCRIPT_NS: u64 = 20_000;
+/// After this many consecutive scripts of a kind, a core expects that kind for this many
+/// microseconds. A single one means little, because the thread may have been preempted.
+const STREAK_SCRIPTS: u8 = 4;
+const STREAK_US: u64 = 200_000;
+/// From this sum of all threads' loads on, in percent, one thread is hardly enough for the node.
+const PARALLEL_LOAD: u32 = 70;
 
 /// Since when a session's next transaction has been retrying, in monotonic microseconds.
 #[derive(Clone, Copy, Debug, Default)]
@@ -111,27 +117,39 @@ impl LoadMonitor {
     }
 }
 
-/// Whether the recent scripts with declared keys were compute-bound.
+/// What the recent scripts with declared keys have cost.
 #[derive(Debug, Default)]
 pub(crate) struct ScriptCosts {
-    compute_bound: u8,
-    paused_until_us: u64,
+    compute_bound: ScriptStreak,
+    long: ScriptStreak,
+}
+
+/// Counts consecutive scripts of a kind, and remembers a streak of them for a while.
+#[derive(Debug, Default)]
+struct ScriptStreak {
+    count: u8,
+    until_us: u64,
+}
+
+impl ScriptStreak {
+    fn record(&mut self, is_of_kind: bool, now: TurnTime) {
+        self.count = if is_of_kind { self.count.saturating_add(1) } else { 0 };
+        if self.count >= STREAK_SCRIPTS {
+            self.until_us = now.mono_us + STREAK_US;
+        }
+    }
 }
 
 impl ScriptCosts {
     /// Records a script that has held cores.
     pub(crate) fn record(&mut self, took_ns: u64, calls: u64, now: TurnTime) {
-        let is_compute_bound = took_ns > (calls + 1) * COMPUTE_BOUND_CALL_NS;
-        self.compute_bound =
-            if is_compute_bound { self.compute_bound.saturating_add(1) } else { 0 };
-        if self.compute_bound >= COMPUTE_BOUND_SCRIPTS_MAX {
-            self.paused_until_us = now.mono_us + COMPUTE_BOUND_PAUSE_US;
-        }
+        self.compute_bound.record(took_ns > (calls + 1) * COMPUTE_BOUND_CALL_NS, now);
+        self.long.record(took_ns > LONG_SCRIPT_NS, now);
     }
 
     /// Whether such scripts lock their keys now.
     pub(crate) fn prefers_locks(&self, now: TurnTime) -> bool {
-        now.mono_us < self.paused_until_us
+        now.mono_us < self.compute_bound.until_us
     }
 }
 
@@ -190,9 +208,19 @@ pub(crate) fn prefers_shipping(
     is_script: bool,
     now: TurnTime,
 ) -> bool {
-    is_script && home.hold.script_costs.prefers_locks(now)
+    gains_from_parallelism(home, is_script, now)
         || !may_run_directly(home, session)
         || !direct::may_hold(home, CoreSet::from_iter([owner]), KeyScope::Declared)
+}
+
+/// Whether transactions on single shards are worth running on the threads of these shards.
+#[inline]
+pub(crate) fn gains_from_parallelism(home: &Core, is_script: bool, now: TurnTime) -> bool {
+    let HoldState { script_costs, node_load, .. } = &home.hold;
+    let can_spread = home.sessions.moves.has_own_cpus && home.cores >= SPREAD_CORES_MIN;
+    let is_long = is_script && now.mono_us < script_costs.long.until_us;
+    *node_load >= PARALLEL_LOAD && (can_spread || is_long)
+        || is_script && script_costs.prefers_locks(now)
 }
 
 /// Whether a core is in none of the states that only the lock table handles.
@@ -258,6 +286,6 @@ mod tests {
             assert!(!costs.prefers_locks(at(5)));
         }
         costs.record(100_000, 1, at(5));
-        assert!(costs.prefers_locks(at(5)) && !costs.prefers_locks(at(5 + COMPUTE_BOUND_PAUSE_US)));
+        assert!(costs.prefers_locks(at(5)) && !costs.prefers_locks(at(5 + STREAK_US)));
     }
 }

@@ -69,7 +69,7 @@ pub type MovedSocket = Box<dyn Any + Send>;
 #[derive(Debug, Default)]
 pub(crate) struct MoveState {
     is_enabled: bool,
-    has_own_cpus: bool,
+    pub(super) has_own_cpus: bool,
     departures: Vec<Departure>,
     /// When the departures are retried, in monotonic microseconds.
     pub(super) poll_us: Option<u64>,
@@ -309,7 +309,7 @@ fn detach(core: &mut Core, transfer: Transfer, new_conn: ConnId, socket: MovedSo
     (session.core, session.conn) = (transfer.to, new_conn);
     (session.stop_reason, session.is_addressed) = (StopReason::Arriving, transfer.is_addressed);
     (session.accounting, session.lists, session.turn) = Default::default();
-    (session.output_timers, session.conflict_since_us) = Default::default();
+    (session.output_timers, session.hold_waits) = Default::default();
     session.socket.is_read_paused = false;
     let (session, config_version) = (session.with_script(()), core.config_version);
     Arrival { session, socket, subscriptions, tracking, config_version }

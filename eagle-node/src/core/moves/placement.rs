@@ -4,7 +4,7 @@
 //! | most of a connection's requests | it goes to | unless |
 //! | --- | --- | --- |
 //! | use one shard | that shard's core | that thread is half busy, and busier than its own |
-//! | use several shards | the *gathering* core | that thread is half busy, and the node has enough CPUs to gain from more threads |
+//! | use several shards, or are short transactions on changing shards | the *gathering* core | that thread is half busy, and the node has enough CPUs to gain from more threads |
 //! | may use any key | the gathering core | |
 //! | use single keys of many shards | it stays | |
 //!
@@ -36,7 +36,7 @@ const REJOIN_LOAD: u8 = 25;
 pub const SATURATED_LOAD: u8 = 85;
 /// Requests on several shards cost up to three times as much CPU time when many threads make them.
 /// So spreading them gains nothing with fewer cores than this.
-const SPREAD_CORES_MIN: u16 = 4;
+pub const SPREAD_CORES_MIN: u16 = 4;
 /// The minimum time after a connection's first move and after any, in microseconds.
 const FIRST_PAUSE_US: u64 = 10_000;
 const PAUSE_US_MAX: u64 = 10_000_000;
@@ -48,6 +48,8 @@ const SETTLED_US: u64 = 60_000_000;
 pub enum RequestReach {
     /// The shard of this core.
     Shard(CoreId),
+    /// The same, for a script or an `EXEC` that holds that core unless it runs there.
+    HeldShard(CoreId),
     /// Some keys on several shards.
     Several,
     /// Any key of any shard.
@@ -88,7 +90,7 @@ pub struct MoveDecision {
 #[derive(Clone, Copy, Debug, Default)]
 struct RequestMix {
     total: u16,
-    /// Those that need more than one shard, and those among them that may use any key.
+    /// Those that hold cores, and those among them that may use any key.
     several: u16,
     any_key: u16,
     /// The Boyer-Moore majority vote among single shards.
@@ -100,13 +102,13 @@ impl RequestMix {
     /// What most requests need, if there is a clear majority.
     fn majority(self) -> Option<RequestReach> {
         let is_significant = self.total >= SIGNIFICANT_WINDOW;
-        let eighths = if is_significant { 4 } else { 7 };
-        if 8 * self.several >= eighths * self.total {
-            let is_any_key = 2 * self.any_key >= self.several;
-            return Some(if is_any_key { RequestReach::AnyKey } else { RequestReach::Several });
+        if is_significant && 4 * self.margin >= 3 * self.total {
+            return Some(RequestReach::Shard(CoreId(self.candidate)));
         }
-        let has_majority = is_significant && 4 * self.margin >= 3 * self.total;
-        has_majority.then_some(RequestReach::Shard(CoreId(self.candidate)))
+        let eighths = if is_significant { 4 } else { 7 };
+        let is_any_key = 2 * self.any_key >= self.several;
+        let reach = if is_any_key { RequestReach::AnyKey } else { RequestReach::Several };
+        (8 * self.several >= eighths * self.total).then_some(reach)
     }
 }
 
@@ -139,10 +141,11 @@ impl ConnectionPlacement {
             return true;
         }
         mix.total += 1;
-        if let RequestReach::Shard(CoreId(id)) = reach {
+        if let RequestReach::Shard(CoreId(id)) | RequestReach::HeldShard(CoreId(id)) = reach {
             mix.candidate = if mix.margin == 0 { id } else { mix.candidate };
             mix.margin = if mix.candidate == id { mix.margin + 1 } else { mix.margin - 1 };
-        } else {
+        }
+        if !matches!(reach, RequestReach::Shard(_)) {
             mix.several += 1;
             mix.any_key += u16::from(reach == RequestReach::AnyKey);
         }
@@ -169,7 +172,7 @@ impl ConnectionPlacement {
 
     fn choose(&self, majority: Option<RequestReach>, node: &impl NodeView) -> Option<MoveDecision> {
         let (preferred, may_spread) = match majority {
-            Some(RequestReach::Shard(id)) => (Some(id), true),
+            Some(RequestReach::Shard(id) | RequestReach::HeldShard(id)) => (Some(id), true),
             Some(RequestReach::Several) => {
                 (node.gathering_core(), node.cores() >= SPREAD_CORES_MIN)
             }

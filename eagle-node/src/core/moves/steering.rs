@@ -26,6 +26,8 @@ pub fn report_load(core: &mut Core, busy_us: u64, elapsed_us: u64) {
     if load != before {
         core.shared.moves.set_load(core.id, load);
     }
+    let loads = (0..core.cores).map(|id| u32::from(core.shared.moves.load(CoreId(id))));
+    core.hold.node_load = loads.sum();
     // A single connection would only saturate another thread.
     let others = core.sessions.open_count.saturating_sub(1);
     core.sessions.moves.shed_budget =
@@ -74,8 +76,9 @@ fn reach_of_command(
 /// or connections never move.
 pub(crate) fn reach_of_transaction<'k>(
     core: &Core,
-    scope: KeyScope,
+    (scope, is_script): (KeyScope, bool),
     keys: impl Iterator<Item = &'k [u8]>,
+    now: TurnTime,
 ) -> Option<RequestReach> {
     let mut owners = keys.map(|key| core.owning_core(&core.hash_key(key)));
     match scope {
@@ -84,8 +87,13 @@ pub(crate) fn reach_of_transaction<'k>(
         KeyScope::HashTag(slot) => Some(RequestReach::Shard(core.colocation.shard_of_slot(slot))),
         KeyScope::Declared => {
             let first = owners.next()?;
-            let is_single = owners.all(|owner| owner == first);
-            Some(if is_single { RequestReach::Shard(first) } else { RequestReach::Several })
+            Some(if !owners.all(|owner| owner == first) {
+                RequestReach::Several
+            } else if hold::policy::gains_from_parallelism(core, is_script, now) {
+                RequestReach::Shard(first)
+            } else {
+                RequestReach::HeldShard(first)
+            })
         }
     }
 }

@@ -287,7 +287,8 @@ impl Core {
             return DispatchFlow::Wait;
         }
         let keys = transaction.keys.as_args().iter();
-        let reach = steering::reach_of_transaction(self, transaction.key_scope(), keys);
+        let reach =
+            steering::reach_of_transaction(self, (transaction.key_scope(), false), keys, now);
         if self.ongoing.pause.mode().is_some()
             && let Some(spec) = transaction.write_command.or(transaction.replicating_command)
             && self.waits_for_pause(session, spec)

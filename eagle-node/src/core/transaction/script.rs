@@ -279,7 +279,7 @@ impl Core {
         if !session.keys_are_locked() {
             let scope = self.script_key_scope(&job, args, key_count);
             let keys = args.from(3).iter().take(key_count);
-            let reach = steering::reach_of_transaction(self, scope, keys);
+            let reach = steering::reach_of_transaction(self, (scope, true), keys, now);
             if reach.is_some_and(|reach| steering::observe(self, session, reach, now)) {
                 return DispatchFlow::Wait;
             }
