@@ -10,7 +10,7 @@ use eagle_node::{
         hold::{self, CoreAccess},
         replication::StreamBatch,
     },
-    origin::CoreId,
+    origin::{ConnId, CoreId},
     shared::holds::CoreSet,
 };
 
@@ -114,6 +114,20 @@ impl SimNode {
     pub fn set_shipping(&mut self) {
         let mut state = self.holding.0.borrow_mut();
         (state.quarters, state.may_ship) = (0, true);
+    }
+
+    /// Delivers a client's bytes in one piece, in a turn in which the other cores are idle. So they
+    /// can all be held, if this simulation holds any.
+    pub fn deliver_to_idle_node(&mut self, at: (usize, ConnId), bytes: &[u8]) {
+        let (core, quarters) = (self.core_of(at), self.holding.0.borrow().quarters);
+        self.holding.0.borrow_mut().quarters = if quarters > 0 { 4 } else { 0 };
+        self.begin_holding(core);
+        self.deliver(at, bytes);
+        let now = self.now();
+        self.cores[core].end_turn(now, &mut self.actions);
+        self.end_holding();
+        self.execute_actions(core);
+        self.holding.0.borrow_mut().quarters = quarters;
     }
 
     /// Starts a core's turn, with the cores that its sessions wait for.

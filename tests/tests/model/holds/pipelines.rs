@@ -37,7 +37,7 @@ fn run_pipeline(sim: &mut SimNode, seed: u64) -> String {
             |args: &Vec<String>| encode(&args.iter().map(String::as_bytes).collect::<Vec<_>>());
         let end = format!("end{round}");
         let bytes: Vec<u8> = requests.iter().flat_map(encoded).collect();
-        sim.deliver(at, &[bytes, encode(&[b"ECHO", end.as_bytes()])].concat());
+        sim.deliver_to_idle_node(at, &[bytes, encode(&[b"ECHO", end.as_bytes()])].concat());
         let stalled = rng.usize(..6) % (2 * sim.cores.len());
         sim.stalled.get_mut(stalled).into_iter().for_each(|is_stalled| *is_stalled = true);
         sim.run_until(30, |_| false);
@@ -75,7 +75,7 @@ fn consecutive_commands_write_their_markers_once() {
         let request = ["MSET", &a, "1", &b, "2", &c, "3"];
         let before = sim.cores[1].shard().log_position();
         if is_pipelined {
-            sim.deliver(at, &encode(&request.map(str::as_bytes)).repeat(10));
+            sim.deliver_to_idle_node(at, &encode(&request.map(str::as_bytes)).repeat(10));
             assert!(sim.run_until(500, |sim| received(sim, at) == "+OK\r\n".repeat(10)));
         } else {
             request_all(&mut sim, at, &[&request[..]; 10]);
@@ -95,7 +95,7 @@ fn no_reply_of_a_batch_is_sent_before_all_its_writes() {
         ([0, 1].map(|core| sim.connect(core)), keys_by_core(&sim, "k"));
     sim.stalled[2] = true;
     let pipeline = format!("MSET {a} 1 {c} 1\r\nMSET {a} 2 {b} 2\r\nMGET {b} {c}\r\nGET {a}\r\n");
-    sim.deliver(writer, pipeline.as_bytes());
+    sim.deliver_to_idle_node(writer, pipeline.as_bytes());
     sim.run_until(300, |_| false);
     send(&mut sim, reader, &[&["GET", &b]]);
     let has_reply =
@@ -106,6 +106,7 @@ fn no_reply_of_a_batch_is_sent_before_all_its_writes() {
     let is_done =
         |sim: &SimNode| received(sim, writer) == replies && received(sim, reader) == "$1\r\n2\r\n";
     assert!(sim.run_until(2000, is_done), "{}", received(&sim, writer));
+    assert_eq!(direct_count(&sim), 3);
 }
 
 #[test]
@@ -119,7 +120,7 @@ fn a_blocked_client_is_served_between_the_commands_of_a_batch() {
         sim.clear_received(mover);
         send(&mut sim, blocked, &[&["BLPOP", &to, "0"]]);
         sim.run_until(200, |_| false);
-        sim.deliver(
+        sim.deliver_to_idle_node(
             mover,
             format!("RPOPLPUSH {from} {to}\r\nRPOPLPUSH {to} {from}\r\n").as_bytes(),
         );
