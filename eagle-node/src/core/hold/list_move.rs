@@ -1,6 +1,6 @@
-//! `LMOVE` and `RPOPLPUSH` on the shards of held cores ([`super::direct`]). Queues run them for each
-//! job, so they avoid the allocations of the general steps (`transaction::coordinator`), but have
-//! the same effects. `home` is the client's core.
+//! `LMOVE` and `RPOPLPUSH` on the shards of held cores ([`super::direct`]). Queues run them for
+//! each job, so they avoid the allocations of the general steps (`transaction::coordinator`), but
+//! have the same effects. `home` is the client's core.
 
 use std::sync::LazyLock;
 

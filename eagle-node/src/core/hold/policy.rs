@@ -57,8 +57,8 @@ const COMPUTE_BOUND_CALL_NS: u64 = 25_000;
 /// A script is long above this many nanoseconds, about twice the cost of waking another thread.
 const LONG_SCRIPT_NS: u64 = 20_000;
 /// After this many consecutive scripts of a kind, a core expects that kind for this many
-/// microseconds. A single one means little, because the thread may have been preempted.
-const STREAK_SCRIPTS: u8 = 4;
+/// microseconds. A few mean little, because the caches may have been cold.
+const STREAK_SCRIPTS: u8 = 16;
 const STREAK_US: u64 = 200_000;
 /// From this sum of all threads' loads on, in percent, one thread is hardly enough for the node.
 const PARALLEL_LOAD: u32 = 70;
@@ -133,9 +133,9 @@ struct ScriptStreak {
 
 impl ScriptStreak {
     fn record(&mut self, is_of_kind: bool, now: TurnTime) {
-        self.count = if is_of_kind { self.count.saturating_add(1) } else { 0 };
-        if self.count >= STREAK_SCRIPTS {
-            self.until_us = now.mono_us + STREAK_US;
+        self.count = if is_of_kind { self.count + 1 } else { 0 };
+        if self.count == STREAK_SCRIPTS {
+            (self.count, self.until_us) = (0, now.mono_us + STREAK_US);
         }
     }
 }
@@ -281,7 +281,8 @@ mod tests {
     #[test]
     fn only_consecutive_compute_bound_scripts_prefer_locks() {
         let mut costs = ScriptCosts::default();
-        for calls in [1, 1, 1, 20, 1, 1, 1] {
+        let almost = [1; STREAK_SCRIPTS as usize - 1];
+        for calls in almost.into_iter().chain([20]).chain(almost) {
             costs.record(100_000, calls, at(5));
             assert!(!costs.prefers_locks(at(5)));
         }

@@ -87,12 +87,14 @@ pub(super) struct Shipment<'a> {
 
 /// Whether a command finishes at once on the shard of its keys, and uses no other key.
 pub(crate) fn runs_in_one_step(spec: &CommandSpec) -> bool {
+    static TIME: LazyLock<&CommandSpec> = LazyLock::new(|| table::spec_by_name("time"));
     match (spec.run, spec.route) {
         (_, CommandRoute::Keys(MultiKeyPlan::Copy | MultiKeyPlan::RandomFields)) => false,
         (CommandRunner::Shard(_), CommandRoute::Keys(_) | CommandRoute::Split(_)) => {
             !spec.keys.iter().any(KeySpec::is_derived)
         }
-        _ => spec.name == "time",
+        // Rate limiters read the clock.
+        _ => std::ptr::eq(spec, *TIME),
     }
 }
 

@@ -2,8 +2,8 @@
 //! connection that has the client's user, database and protocol. Its reply is the response.
 //!
 //! Nothing else runs meanwhile, so the transaction needs no two-phase commit. A script that
-//! computes for long yields and locks its keys, like any script. Its proxy then stays in the session
-//! table, and the client's later requests to this shard wait until it has finished.
+//! computes for long yields and locks its keys, like any script. Its proxy then stays in the
+//! session table, and the client's later requests to this shard wait until it has finished.
 
 use slab::Slab;
 
