@@ -174,12 +174,12 @@ fn connections_at_home(address: SocketAddr, connections: usize) -> Result<LoadGe
 }
 
 /// The value of `core=` in a CLIENT INFO line.
-pub(crate) fn home_core(info: &str) -> Option<usize> {
+fn home_core(info: &str) -> Option<usize> {
     info.split_ascii_whitespace().find_map(|field| field.strip_prefix("core="))?.parse().ok()
 }
 
 /// The shard that owns a key, given the number of shards.
-pub(crate) fn shard_of_key(key: &[u8], shards: usize) -> usize {
+fn shard_of_key(key: &[u8], shards: usize) -> usize {
     usize::from(crc16(key) % SLOTS) % shards
 }
 

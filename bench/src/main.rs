@@ -90,6 +90,8 @@ enum BenchCommand {
     Crossing(crossing::CrossingArgs),
     /// CPU time of scripts, transactions and other commands over several shards
     Shards(shards::ShardsArgs),
+    /// Simulates 2, 8 and 64 busy cores, with holds and with locks for commands over several shards
+    ShardsModel(shards::model::ModelCosts),
     /// Memory and hit ratio of a cache at its limit
     Eviction(eviction::EvictionArgs),
     /// Key churn under `maxmemory`: keys held, writes rejected, and the latency of other clients
@@ -133,6 +135,7 @@ fn main() -> Result<()> {
         BenchCommand::Messages(arguments) => messages::run(&arguments),
         BenchCommand::Crossing(arguments) => crossing::run(&arguments),
         BenchCommand::Shards(arguments) => shards::run(&arguments),
+        BenchCommand::ShardsModel(costs) => shards::model::run(costs),
         BenchCommand::Eviction(arguments) => eviction::run(&arguments),
         BenchCommand::Cache(arguments) => cache::run(&arguments),
         BenchCommand::Quiet(arguments) => quiet::run(&arguments),

@@ -1,11 +1,11 @@
 //! `eagle-bench shards`: CPU time of commands that need several shards, by the number of shards.
 //!
 //! Server and load share two cores, so throughput means little, and the server's CPU time per
-//! request is compared. With one connection all other cores sleep, and are lent to the client's
-//! core. With many connections most cores are busy, and get messages.
+//! request is compared. [`model`] simulates the busy cores that two CPUs cannot show.
+
+pub(crate) mod model;
 
 use std::env;
-use std::net::TcpStream;
 use std::process::Command;
 use std::time::Duration;
 
@@ -13,10 +13,8 @@ use anyhow::{Context, Result, ensure};
 use eagle_resp::encode_into;
 use fastrand::Rng;
 
-use crate::client::BlockingClient;
-use crate::crossing::{home_core, shard_of_key};
 use crate::generator::{LoadGenerator, StopCondition};
-use crate::measure::{FILL_PIPELINE, measure, write_keys};
+use crate::measure::{FILL_PIPELINE, LoadMeasurement, measure, write_keys};
 use crate::process;
 use crate::reader::GetProbe;
 use crate::replies::ExpectedReply;
@@ -30,6 +28,15 @@ const KEYS: u32 = 100_000;
 /// Bytes of a value.
 const VALUE_BYTES: usize = 64;
 const SCRIPT: &[u8] = b"redis.call('SET', KEYS[1], ARGV[1]) return redis.call('GET', KEYS[1])";
+/// Computes for about 100 us.
+const HEAVY_SCRIPT: &[u8] = b"local sum = 0 for i = 1, 10000 do sum = sum + i end \
+                              redis.call('SET', KEYS[1], ARGV[1]) return ARGV[1]";
+/// Computes a key, so that it needs all shards.
+const ANY_KEY_SCRIPT: &[u8] = b"redis.call('SET', KEYS[1] .. ':copy', ARGV[1]) return ARGV[1]";
+/// Two lists on different shards, and their lengths.
+const LISTS: [&str; 2] = ["ready", "working"];
+const LIST_ITEMS: usize = 10_000;
+const PIPELINE: usize = 16;
 /// A script that adds jobs to a BullMQ queue and processes them.
 const BULLMQ: &str = include_str!("bullmq.js");
 
@@ -39,16 +46,16 @@ pub(crate) struct ShardsArgs {
     #[command(flatten)]
     setup: SetupArgs,
     /// Numbers of shards
-    #[arg(long, value_delimiter = ',', default_value = "1,2,4,8")]
+    #[arg(long, value_delimiter = ',', default_value = "1,2,8")]
     shards: Vec<usize>,
-    /// Connections, each with one request in flight
-    #[arg(long, default_value_t = 20)]
+    /// Connections
+    #[arg(long, default_value_t = 50)]
     connections: usize,
     /// Measurements of each kind; the median is reported
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
     /// Seconds per measurement
-    #[arg(long, default_value_t = 2.0)]
+    #[arg(long, default_value_t = 0.5)]
     seconds: f64,
     /// BullMQ jobs to add and process. They need node, and `EAGLE_NODE_MODULES` from
     /// `deploy/peers.sh`
@@ -56,45 +63,50 @@ pub(crate) struct ShardsArgs {
     jobs: u32,
 }
 
-/// The measured commands, except for BullMQ.
+/// The commands whose CPU time is measured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CommandKind {
-    GetAtHome,
-    Get,
     Set,
+    Mget,
     Mset,
+    Lmove,
     Eval,
     Multi,
-    Mix,
 }
 
 impl CommandKind {
-    const ALL: [(Self, &str); 7] = [
-        (Self::GetAtHome, "GET of the own core's key"),
-        (Self::Get, "GET of another core's key"),
-        (Self::Set, "SET of another core's key"),
+    const ALL: [(Self, &str); 6] = [
+        (Self::Set, "SET"),
+        (Self::Mget, "MGET of 10 keys"),
         (Self::Mset, "MSET of 10 keys"),
+        (Self::Lmove, "LMOVE"),
         (Self::Eval, "EVAL with one key"),
         (Self::Multi, "MULTI with two SETs"),
-        (Self::Mix, "nine GETs and an EVAL, each"),
     ];
 
     fn requests(self, keys: &[u32]) -> RequestList {
         let value = vec![b'x'; VALUE_BYTES];
-        let eval = |number: u32| encoded(&[&[b"EVAL", SCRIPT, b"1", &key("key", number), &value]]);
         match self {
-            Self::GetAtHome | Self::Get => RequestList::get(keys, VALUE_BYTES),
             Self::Set => RequestList::set(keys, |_| VALUE_BYTES, None),
             Self::Mset => RequestList::mset(keys, VALUE_BYTES),
-            Self::Eval => RequestList::encoded(
-                ExpectedReply::bulk(VALUE_BYTES),
-                keys.iter().copied().map(eval),
-            ),
-            Self::Mix => {
-                let get = |number| encoded(&[&[b"GET", &key("key", number)]]);
-                let each = |(at, number)| if at % 10 == 0 { eval(number) } else { get(number) };
-                let requests = keys.iter().copied().enumerate().map(each);
-                RequestList::encoded(ExpectedReply::bulk(VALUE_BYTES), requests)
+            Self::Eval => scripts(SCRIPT, keys),
+            Self::Mget => {
+                let mget = |numbers: &[u32]| {
+                    let names: Vec<_> = numbers.iter().map(|number| key("key", *number)).collect();
+                    let args = [&b"MGET"[..]].into_iter().chain(names.iter().map(Vec::as_slice));
+                    encoded(&[&args.collect::<Vec<_>>()])
+                };
+                let (head, element) = (b"*10\r\n".to_vec(), format!("${VALUE_BYTES}\r\n\r\n"));
+                let length = head.len() + 10 * (element.len() + VALUE_BYTES);
+                let expect = ExpectedReply::Fixed { length, head };
+                RequestList::encoded(expect, keys.chunks_exact(10).map(mget))
+            }
+            Self::Lmove => {
+                let lmove = |nth: usize| {
+                    let [from, to] = [nth, nth + 1].map(|nth| LISTS[nth % 2].as_bytes());
+                    encoded(&[&[b"LMOVE", from, to, b"LEFT", b"RIGHT"]])
+                };
+                RequestList::encoded(ExpectedReply::bulk(VALUE_BYTES), (0..keys.len()).map(lmove))
             }
             Self::Multi => {
                 let head = b"+OK\r\n+QUEUED\r\n+QUEUED\r\n*2\r\n+OK\r\n+OK\r\n".to_vec();
@@ -111,132 +123,117 @@ impl CommandKind {
     }
 }
 
+/// One call of a script for each key. It replies with the value that it has written.
+fn scripts(script: &[u8], keys: &[u32]) -> RequestList {
+    let value = vec![b'x'; VALUE_BYTES];
+    let eval = |number: &u32| encoded(&[&[b"EVAL", script, b"1", &key("key", *number), &value]]);
+    RequestList::encoded(ExpectedReply::bulk(VALUE_BYTES), keys.iter().map(eval))
+}
+
 fn encoded(commands: &[&[&[u8]]]) -> Vec<u8> {
     let mut bytes = Vec::new();
     commands.iter().for_each(|args| encode_into(&mut bytes, args.iter().copied()));
     bytes
 }
 
-/// Measures EagleDB with each number of shards, and the peers.
+/// Measures EagleDB with each number of shards, and the peers. The servers take turns.
 pub(crate) fn run(arguments: &ShardsArgs) -> Result<()> {
     let setup = &arguments.setup;
     let mut report = BenchReport::new("Commands over several shards", setup.json.as_deref());
-    let mut programs: Vec<_> =
-        setup.programs()?.into_iter().skip(1).map(|program| (program, 1)).collect();
+    let mut programs: Vec<_> = setup.programs()?.into_iter().skip(1).collect();
     for shards in &arguments.shards {
         let mut program = setup.eagledb(*shards)?;
         program.name = if *shards == 1 { "1 shard".into() } else { format!("{shards} shards") };
-        programs.push((program, *shards));
+        program.arguments.splice(..0, ["--pool", "file"].map(String::from));
+        programs.push(program);
     }
     process::pin_this_thread(&setup.both_cores())?;
     report.print_paragraph(&format!(
-        "CPU us of the server for each; server and load on cores {} and {}, {} connections, \
-         median of {} rounds of {} s.",
+        "CPU us of the server for each, unless the row says otherwise; EagleDB with its pool; \
+         server and load on cores {} and {}, {} connections, median of {} rounds of {} s.",
         setup.server_core,
         setup.generator_core,
         arguments.connections,
         arguments.rounds,
         arguments.seconds
     ));
-    let bullmq_rows = [
-        "a job of BullMQ",
-        "p99 of a GET beside BullMQ, us",
-        "a job of BullMQ with a hash tag",
-        "p99 of a GET beside that, us",
-    ];
-    let names = CommandKind::ALL.iter().map(|(_, name)| *name).chain(bullmq_rows);
-    let mut rows: Vec<Vec<String>> = names.map(|name| vec![name.to_owned()]).collect();
-    for (program, shards) in &programs {
-        eprintln!("{}", program.name);
-        let server = BenchServer::start(program, &setup.both_cores())?;
-        for (row, result) in rows.iter_mut().zip(measure_all(arguments, &server, *shards)?) {
-            row.push(result.map_or("-".to_owned(), |result| format!("{result:.1}")));
+    let start = |program| BenchServer::start(program, &setup.both_cores());
+    let servers = programs.iter().map(start).collect::<Result<Vec<_>>>()?;
+    let order = shuffled(0..KEYS, &mut Rng::with_seed(1));
+    servers.iter().try_for_each(|server| fill(server, &order))?;
+    let headers = programs.iter().map(|program| program.name.as_str());
+    let mut table = ReportTable::new(&["command"].into_iter().chain(headers).collect::<Vec<_>>());
+    let mut add_row = |name: &str, sample: &dyn Fn(&BenchServer) -> Result<Option<f64>>| {
+        eprintln!("{name}");
+        let mut samples = vec![Vec::new(); servers.len()];
+        for _ in 0..arguments.rounds {
+            for (server, samples) in servers.iter().zip(&mut samples) {
+                samples.extend(sample(server)?);
+            }
+        }
+        let cell = |samples: Vec<f64>| match samples.is_empty() {
+            true => "-".to_owned(),
+            false => format!("{:.1}", median(samples)),
+        };
+        table.row([name.to_owned()].into_iter().chain(samples.into_iter().map(cell)).collect());
+        anyhow::Ok(())
+    };
+    for pipeline in [1, PIPELINE] {
+        for (kind, name) in CommandKind::ALL {
+            let requests = kind.requests(&order);
+            add_row(&format!("{name}, pipeline {pipeline}"), &|server| {
+                Ok(Some(run_load(arguments, server, &requests, pipeline)?.cpu_us))
+            })?;
         }
     }
-    let headers = programs.iter().map(|(program, _)| program.name.as_str());
-    let mut table = ReportTable::new(&["command"].into_iter().chain(headers).collect::<Vec<_>>());
-    rows.into_iter().for_each(|row| table.row(row));
+    add_row("a job of BullMQ, added and processed", &|server| bullmq(server, arguments.jobs))?;
+    let [heavy, any_key] = [HEAVY_SCRIPT, ANY_KEY_SCRIPT].map(|script| scripts(script, &order));
+    add_row("a heavy script on one key, thousands per second", &|server| {
+        Ok(Some(run_load(arguments, server, &heavy, 1)?.rate / 1e3))
+    })?;
+    add_row("p99 of a GET beside pipelines of scripts on any key, ms", &|server| {
+        let reader = GetProbe::start(server.address)?;
+        run_load(arguments, server, &any_key, PIPELINE)?;
+        Ok(Some(quantile(&reader.stop()?, 0.99)))
+    })?;
     report.table("CPU us", &table);
     report.finish()
 }
 
-/// CPU microseconds of each kind, in the order of the table.
-fn measure_all(
-    arguments: &ShardsArgs,
-    server: &BenchServer,
-    shards: usize,
-) -> Result<Vec<Option<f64>>> {
-    let order = shuffled(0..KEYS, &mut Rng::with_seed(1));
-    let (mut streams, mut homes): (Vec<TcpStream>, Vec<usize>) = (Vec::new(), Vec::new());
-    for _ in 0..arguments.connections {
-        let mut client = server.client()?;
-        homes.push(if shards == 1 { 0 } else { home_of(&mut client)? });
-        streams.push(client.into_stream());
-    }
-    let mut generator = LoadGenerator::from_streams(streams, |number| homes[number])?;
+/// Writes the strings, and the items that `LMOVE` moves back and forth.
+fn fill(server: &BenchServer, order: &[u32]) -> Result<()> {
     let mut filler = LoadGenerator::connect(server.address, 1)?;
-    write_keys(&mut filler, &order, |_| VALUE_BYTES, None, FILL_PIPELINE)?;
-    let mut results = Vec::new();
-    for (load, _) in CommandKind::ALL {
-        let lists: Vec<RequestList> =
-            (0..shards).map(|home| load.requests(&keys_for(load, &order, home, shards))).collect();
-        let lists: Vec<&RequestList> = lists.iter().collect();
-        let goal = StopCondition::For(Duration::from_secs_f64(arguments.seconds));
-        let measures = (0..arguments.rounds)
-            .map(|_| measure(server, || generator.run(&lists, 1, goal)))
-            .collect::<Result<Vec<_>>>()?;
-        results.push(Some(median(measures.iter().map(|measure| measure.cpu_us))));
+    write_keys(&mut filler, order, |_| VALUE_BYTES, None, FILL_PIPELINE)?;
+    let (mut client, item) = (server.client()?, "x".repeat(VALUE_BYTES));
+    for list in LISTS {
+        client
+            .call(&[&["RPUSH", list][..], &vec![item.as_str(); LIST_ITEMS]].concat())?
+            .integer()?;
     }
-    results.extend(measure_bullmq(arguments, server, "jobs")?);
-    // Peers reject the directive, and do not need it.
-    server.client()?.call(&["CONFIG", "SET", "script-keys-share-tag", "yes"])?;
-    results.extend(measure_bullmq(arguments, server, "{jobs}")?);
-    Ok(results)
+    Ok(())
 }
 
-/// The CPU microseconds per job in this queue, and the p99 latency of another client's GET in
-/// microseconds.
-fn measure_bullmq(
+/// Runs one round on new connections, so that moving them to other cores is part of the result.
+fn run_load(
     arguments: &ShardsArgs,
     server: &BenchServer,
-    queue: &str,
-) -> Result<[Option<f64>; 2]> {
-    let jobs = (0..arguments.rounds).map(|_| bullmq(server, arguments.jobs, queue));
-    let jobs = jobs.collect::<Result<Option<Vec<f64>>>>()?;
-    // A separate run, because these GETs take CPU time too.
-    let reader = GetProbe::start(server.address)?;
-    let has_run = bullmq(server, arguments.jobs, queue)?.is_some();
-    let delays_ms = reader.stop()?;
-    Ok([jobs.map(median), has_run.then(|| quantile(&delays_ms, 0.99) * 1e3)])
-}
-
-fn home_of(client: &mut BlockingClient) -> Result<usize> {
-    let info = client.call(&["CLIENT", "INFO"])?.text()?;
-    home_core(&info).with_context(|| format!("CLIENT INFO tells no core=: {info}"))
-}
-
-/// The keys that connections of a core use.
-fn keys_for(load: CommandKind, order: &[u32], home: usize, shards: usize) -> Vec<u32> {
-    let owner = match load {
-        CommandKind::GetAtHome => Some(home),
-        CommandKind::Get | CommandKind::Set => Some((home + 1) % shards),
-        _ => None,
-    };
-    let is_used = |number: &u32| {
-        owner.is_none_or(|owner| shard_of_key(&key("key", *number), shards) == owner)
-    };
-    order.iter().copied().filter(is_used).collect()
+    requests: &RequestList,
+    pipeline: usize,
+) -> Result<LoadMeasurement> {
+    let mut generator = LoadGenerator::connect(server.address, arguments.connections)?;
+    let goal = StopCondition::For(Duration::from_secs_f64(arguments.seconds));
+    measure(server, || generator.run(&[requests], pipeline, goal))
 }
 
 /// The CPU microseconds per job. `None` without BullMQ.
-fn bullmq(server: &BenchServer, jobs: u32, queue: &str) -> Result<Option<f64>> {
+fn bullmq(server: &BenchServer, jobs: u32) -> Result<Option<f64>> {
     let Some(modules) = env::var_os("EAGLE_NODE_MODULES").filter(|_| jobs > 0) else {
         eprintln!("left out: BullMQ, as EAGLE_NODE_MODULES is not set");
         return Ok(None);
     };
     let before = server.run_seconds()?;
     let status = Command::new("node")
-        .args(["-e", BULLMQ, &server.address.port().to_string(), &jobs.to_string(), queue])
+        .args(["-e", BULLMQ, &server.address.port().to_string(), &jobs.to_string(), "jobs"])
         .env("NODE_PATH", modules)
         .status()
         .context("cannot run node")?;
@@ -247,26 +244,6 @@ fn bullmq(server: &BenchServer, jobs: u32, queue: &str) -> Result<Option<f64>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn single_keys_belong_to_the_next_shard() {
-        // A connection's home core owns none of the keys of its GETs, but some of those of its
-        // MSETs.
-        let order: Vec<u32> = (0..1000).collect();
-        for (home, next) in [(0, 1), (2, 0)] {
-            let shards_of = |load| {
-                let keys = keys_for(load, &order, home, 3).into_iter();
-                let mut shards: Vec<usize> =
-                    keys.map(|number| shard_of_key(&key("key", number), 3)).collect();
-                shards.sort_unstable();
-                shards.dedup();
-                shards
-            };
-            assert_eq!(shards_of(CommandKind::GetAtHome), [home]);
-            assert_eq!(shards_of(CommandKind::Get), [next]);
-            assert_eq!(shards_of(CommandKind::Mset), [0, 1, 2]);
-        }
-    }
 
     #[test]
     fn a_transaction_is_one_request() {

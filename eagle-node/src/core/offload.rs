@@ -512,7 +512,7 @@ impl Core {
                     request_bytes: Some(0),
                     durable_position,
                     is_unreplicated: false,
-                    bytes: Vec::new(),
+                    bytes: Default::default(),
                     pieces,
                 });
             }

@@ -317,7 +317,7 @@ impl Core {
                     request_bytes: None,
                     durable_position,
                     is_unreplicated: false,
-                    bytes,
+                    bytes: bytes.into(),
                     pieces: Vec::new(),
                 });
             }

@@ -62,21 +62,22 @@ pub(crate) struct TransactionFootprint {
     writes: bool,
     cores: CoreSet,
     keys: SmallVec<[(CoreId, HashedKey); 16]>,
-    write_sizes: SmallVec<[(CoreId, WriteSize); 16]>,
+    write_sizes: SmallVec<[(CoreId, WriteSize); 4]>,
     /// What it may write on each of its shards besides.
     pub(crate) write_size_on_each: WriteSize,
 }
 
 impl TransactionFootprint {
     /// A footprint without declared keys.
+    #[inline]
     pub(crate) fn new(home: &Core, scope: KeyScope, writes: bool) -> Self {
         let cores = match scope {
             KeyScope::Declared => CoreSet::default(),
             KeyScope::HashTag(slot) => CoreSet::from_iter([home.colocation.shard_of_slot(slot)]),
             KeyScope::All => CoreSet::first(home.cores),
         };
-        let (keys, write_sizes, write_size_on_each) = Default::default();
-        Self { scope, writes, cores, keys, write_sizes, write_size_on_each }
+        let (keys, write_sizes) = (SmallVec::new(), SmallVec::new());
+        Self { scope, writes, cores, keys, write_sizes, write_size_on_each: WriteSize::default() }
     }
 
     /// Adds declared keys, unless it covers whole shards.

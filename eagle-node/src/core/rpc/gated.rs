@@ -15,7 +15,7 @@ use crate::{
         call::{CoreReport, ReportPayload},
         durability::commit_gate::{DurabilityLevel, DurablePosition},
         rpc::{
-            link::{DelayedReport, GatedResponse, PeerLinks},
+            link::{DelayedReport, GatedResponse, PeerLinks, ResponseBytes},
             message::{RequestId, RequestOutcome},
         },
     },
@@ -31,7 +31,7 @@ impl PeerLinks {
         request_id: RequestId,
         request_bytes: usize,
         durable_position: DurablePosition,
-        (bytes, is_unreplicated): (Vec<u8>, bool),
+        (bytes, is_unreplicated): (impl Into<ResponseBytes>, bool),
     ) {
         let request_bytes = Some(request_bytes);
         self.push_gated(GatedResponse {
@@ -40,7 +40,7 @@ impl PeerLinks {
             request_bytes,
             durable_position,
             is_unreplicated,
-            bytes,
+            bytes: bytes.into(),
             pieces: Vec::new(),
         });
     }

@@ -3,6 +3,7 @@
 use std::{collections::VecDeque, ops::Range};
 
 use eagle_shard::memory::reservation::{MemoryCounter, MemoryReservation};
+use smallvec::SmallVec;
 
 use super::{
     message::{PeerMessage, RequestId},
@@ -93,6 +94,9 @@ impl UnservedMessage {
     }
 }
 
+/// The bytes of a response. That of a write is short, and needs no allocation.
+pub(crate) type ResponseBytes = SmallVec<[u8; 16]>;
+
 /// A response that waits until the log is durable up to `durable_position`.
 #[derive(Debug)]
 pub(crate) struct GatedResponse {
@@ -104,7 +108,7 @@ pub(crate) struct GatedResponse {
     pub durable_position: DurablePosition,
     /// The in-sync replicas may lack the data that it exposes.
     pub is_unreplicated: bool,
-    pub bytes: Vec<u8>,
+    pub bytes: ResponseBytes,
     /// If not empty, the response in pieces, instead of `bytes`.
     pub pieces: Vec<Vec<u8>>,
 }

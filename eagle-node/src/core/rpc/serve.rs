@@ -24,7 +24,7 @@ use crate::{
         locks::table::{KeyHashes, LockWaiter},
         moves,
         rpc::{
-            link::{DelayedReport, PeerLinks, UnservedMessage},
+            link::{DelayedReport, PeerLinks, ResponseBytes, UnservedMessage},
             message::{
                 PeerMessage, PeerRequest, PeerResponse, REDIRECT_PREFIX, RequestId, RequestKind,
                 RequestOutcome, WOULD_BLOCK,
@@ -564,7 +564,8 @@ impl Core {
                 self.offload_request(from, request.clone(), context, context.args.into());
             }
             Ok(Some(durable_position)) if !watermarks.covers(durable_position) => {
-                let gated = (bytes.split_off(start), is_unreplicated);
+                let gated = (ResponseBytes::from_slice(&bytes[start..]), is_unreplicated);
+                bytes.truncate(start);
                 *self.peers.links[from.index()].outbox.response_bytes() = bytes;
                 self.peers.respond_when_durable(
                     from,
