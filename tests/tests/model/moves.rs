@@ -1,7 +1,7 @@
 //! Tests moves of connections between cores in the simulator. The tests of linearizability and
 //! atomicity also move connections, with half of their seeds.
 
-use eagle_node::{config::Config, origin::ConnId};
+use eagle_node::{config::Config, core::event::CoreEvent, origin::ConnId};
 use eagle_resp::RespValue;
 use eagle_tests::{
     raw_client::encode,
@@ -208,5 +208,60 @@ fn connections_go_to_their_shard_or_gather_unless_moves_are_off() {
         }
         let (cores, moves) = (clients.map(|at| sim.core_of(at)), sim.move_count());
         assert_eq!((cores, moves), if is_on { ([0, 0, 0, 2, 1], 3) } else { ([0, 1, 2, 0, 1], 0) });
+    }
+}
+
+#[test]
+fn moving_clients_are_unblocked_paused_and_deleted_with_their_user() {
+    // Each happens while a move of the client may be in progress.
+    for seed in seeds(0..16) {
+        let mut sim = restless_node(seed);
+        let [admin, at] = [0, 1].map(|core| sim.connect(core));
+        sim.request(admin, &["ACL", "SETUSER", "mover", "on", ">secret", "~*", "+@all"]);
+        sim.request(at, &["AUTH", "mover", "secret"]);
+        for round in 0..4 {
+            idle(&mut sim);
+            sim.clear_received(at);
+            send(&mut sim, at, &["BLPOP", "list", "0"]);
+            assert!(sim.run_until(2000, |sim| sim.cores[sim.core_of(at)].blocked_clients() == 1));
+            assert_eq!(sim.request(admin, &["CLIENT", "UNBLOCK", "2"]), RespValue::Integer(1));
+            assert!(sim.run_until(2000, |sim| received(sim, at) == "*-1\r\n"), "EAGLE_SEED={seed}");
+            idle(&mut sim);
+            sim.request(admin, &["CLIENT", "PAUSE", "100000", "WRITE"]);
+            send(&mut sim, at, &["INCR", "count"]);
+            assert!(!sim.run_until(100, |sim| received(sim, at) != "*-1\r\n"), "EAGLE_SEED={seed}");
+            sim.request(admin, &["CLIENT", "UNPAUSE"]);
+            let reply = format!(":{}\r\n", round + 1);
+            assert!(sim.run_until(2000, |sim| received(sim, at).ends_with(&reply)));
+        }
+        idle(&mut sim);
+        sim.request(admin, &["ACL", "DELUSER", "mover"]);
+        send(&mut sim, at, &["INCR", "count"]);
+        assert!(sim.run_until(2000, |sim| sim.connection(at).closed), "EAGLE_SEED={seed}");
+        assert_eq!(text(sim.request(admin, &["GET", "count"])), "4", "EAGLE_SEED={seed}");
+    }
+}
+
+#[test]
+fn a_shutdown_answers_the_requests_that_moving_clients_have_sent() {
+    // A core counts as drained from the first time that it is, as in the runtime.
+    for seed in seeds(0..40) {
+        let mut sim = restless_node(seed);
+        let clients = [0, 1, 0].map(|core| sim.connect(core));
+        for (name, at) in clients.into_iter().enumerate() {
+            let pipeline: String = (0..40).map(|key| format!("INCR {name}:{key}\r\n")).collect();
+            sim.deliver_in_turn(at, pipeline.as_bytes());
+        }
+        idle(&mut sim);
+        sim.broadcast(|| CoreEvent::Drain);
+        let mut drained = vec![false; sim.cores.len()];
+        let is_drained = sim.run_until(20_000, |sim| {
+            drained.iter_mut().zip(&sim.cores).for_each(|(was, core)| *was |= core.is_drained());
+            !drained.contains(&false)
+        });
+        assert!(is_drained, "EAGLE_SEED={seed}");
+        for at in clients {
+            assert_eq!(received(&sim, at), ":1\r\n".repeat(40), "EAGLE_SEED={seed}");
+        }
     }
 }

@@ -182,6 +182,8 @@ fn may_move(core: &Core, session: &Session) -> bool {
         && session.names_bytes() <= NAMES_BYTES_MAX
         && !core.draining
         && !core.is_node_loading()
+        // Its lines could overtake those from its previous core.
+        && !core.metrics.monitor.has_monitors()
         && core.ongoing.pause.mode().is_none()
 }
 
