@@ -164,19 +164,28 @@ fn each_moving_client_is_listed_and_killed_once() {
 
 #[test]
 fn a_script_is_cached_on_the_core_that_its_client_moves_to() {
-    // `EVAL` tells the other cores without waiting for them. The links are slow.
-    for seed in seeds(0..6) {
-        let mut sim = SimNode::new(SimParams { delay_max: 40, ..SimParams::random(seed) });
+    // `EVAL` informs the other cores without waiting for them. The links are slow, and other
+    // clients keep sending messages to all cores.
+    for seed in seeds(0..4) {
+        let params =
+            SimParams { seed, cores: 3, credit: 64, ring: 16, is_durable: false, delay_max: 80 };
+        let mut other = SimNode::new(SimParams { cores: 1, ..params.clone() });
+        let (loader, mut sim) = (other.connect(0), SimNode::new(params));
         sim.enable_moves(2);
-        let mut other = SimNode::new(SimParams { cores: 1, ..SimParams::random(seed) });
-        let (at, loader) = (sim.connect(0), other.connect(0));
+        let [at, busy @ ..] = [0, 1, 2].map(|core| sim.connect(core));
+        // Clients that watch keys stay on their cores.
+        busy.into_iter().for_each(|at| drop(sim.request(at, &["WATCH", "key"])));
         for number in 0..40 {
             let script = format!("return {number}");
             let sha = text(other.request(loader, &["SCRIPT", "LOAD", &script]));
             for args in [["EVAL", &script, "0"], ["EVALSHA", &sha, "0"]] {
+                busy.into_iter()
+                    .for_each(|at| sim.send(at, b"GET a\r\nGET b\r\nGET c\r\nGET d\r\n"));
                 assert_eq!(sim.request(at, &args), RespValue::Integer(number), "EAGLE_SEED={seed}");
+                idle(&mut sim);
             }
         }
+        assert!(sim.move_count() > 10, "EAGLE_SEED={seed}: {} moves", sim.move_count());
     }
 }
 
