@@ -75,7 +75,7 @@ pub enum StopReason {
     SocketFull,
     /// It is about to move to another core ([`crate::core::moves`]).
     Leaving,
-    /// It has moved here, and waits for the earlier requests from its previous core.
+    /// It has moved here, and waits until this core has the scripts of its previous one.
     Arriving,
 }
 

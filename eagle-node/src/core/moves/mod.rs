@@ -17,8 +17,8 @@
 //!
 //! Invariants:
 //! - A session leaves only after all its replies are sent, so its requests stay in order.
-//! - It resumes by a request that follows all earlier requests from its source to its target,
-//!   including those without a response.
+//! - It resumes once its target has cached all scripts that its source had. `EVAL` sends a new
+//!   script to the other cores without waiting for them.
 //! - A core adopts its arrivals before it handles a message or looks for clients. Together with the
 //!   pins, this makes each client appear on exactly one core ([`crate::shared::moves`]).
 
@@ -35,7 +35,10 @@ use crate::{
     core::{
         Core,
         cluster::failover_group,
-        connection::{CloseState, Session, StopReason, table::find_session},
+        connection::{
+            CloseState, Session, StopReason,
+            table::{SessionTable, find_session},
+        },
         event::CoreActions,
         notify::{
             pubsub::SubscriptionKind,
@@ -74,7 +77,9 @@ pub(crate) struct MoveState {
     /// When the departures are retried, in monotonic microseconds.
     pub(super) poll_us: Option<u64>,
     /// The adopted sessions that have not resumed yet.
-    arriving: usize,
+    arriving: Vec<ArrivingSession>,
+    /// By core: how many scripts from its clients this core has cached.
+    script_counts: Vec<u64>,
     /// Their sockets, until the end of the turn.
     sockets: Vec<(ConnId, MovedSocket)>,
     /// How many connections it may shed until its next load report.
@@ -89,7 +94,7 @@ pub(crate) struct MoveState {
 impl MoveState {
     /// Whether no session is stopped for a move.
     pub(super) fn is_idle(&self) -> bool {
-        self.departures.is_empty() && self.arriving == 0
+        self.departures.is_empty() && self.arriving.is_empty()
     }
 }
 
@@ -103,6 +108,16 @@ struct Departure {
     is_forced: bool,
 }
 
+/// An adopted session that has not resumed.
+#[derive(Debug)]
+struct ArrivingSession {
+    conn: ConnId,
+    /// Those of its source.
+    script_counts: Vec<u64>,
+    /// Its [`RequestKind::ResumeMoved`] has been served.
+    may_resume: bool,
+}
+
 /// A connection in a mailbox.
 struct Arrival {
     session: Session<()>,
@@ -111,6 +126,7 @@ struct Arrival {
     tracking: Option<Box<ClientTracking>>,
     /// The version of the configuration that its user is from.
     config_version: u64,
+    script_counts: Vec<u64>,
 }
 
 impl Session {
@@ -314,7 +330,8 @@ fn detach(core: &mut Core, transfer: Transfer, new_conn: ConnId, socket: MovedSo
     (session.output_timers, session.hold_waits) = Default::default();
     session.socket.is_read_paused = false;
     let (session, config_version) = (session.with_script(()), core.config_version);
-    Arrival { session, socket, subscriptions, tracking, config_version }
+    let script_counts = core.sessions.moves.script_counts.clone();
+    Arrival { session, socket, subscriptions, tracking, config_version, script_counts }
 }
 
 /// Adds the sessions in a core's mailbox to its table. They receive push messages from now on.
@@ -329,7 +346,7 @@ pub(super) fn adopt_arrivals(core: &mut Core) {
 
 #[cold]
 fn adopt(core: &mut Core, arrival: Arrival) {
-    let Arrival { session, socket, subscriptions, .. } = arrival;
+    let Arrival { session, socket, subscriptions, script_counts, .. } = arrival;
     let mut session: Box<Session> = Box::new(session.with_script(None));
     for (kind, name) in &subscriptions {
         core.subscribe(&mut session, *kind, name);
@@ -352,15 +369,39 @@ fn adopt(core: &mut Core, arrival: Arrival) {
     let len = sessions.all.len().max(session.conn.index as usize + 1);
     sessions.all.resize_with(len, || None);
     sessions.open_count += 1;
-    sessions.moves.arriving += 1;
+    sessions.moves.arriving.push(ArrivingSession {
+        conn: session.conn,
+        script_counts,
+        may_resume: false,
+    });
     sessions.moves.sockets.push((session.conn, socket));
     sessions.put_back(session);
 }
 
 /// Serves [`RequestKind::ResumeMoved`].
 pub(super) fn resume(core: &mut Core, conn: ConnId) {
-    core.sessions.moves.arriving -= 1;
-    core.sessions.resume_session(conn, StopReason::Arriving);
+    let arriving = core.sessions.moves.arriving.iter_mut().find(|session| session.conn == conn);
+    arriving.expect("it was adopted before this request").may_resume = true;
+    resume_ready(&mut core.sessions);
+}
+
+/// Records that a core has cached a script from a client of core `from`.
+pub(super) fn count_cached_script(core: &mut Core, from: CoreId) {
+    let counts = &mut core.sessions.moves.script_counts;
+    counts.resize(core.cores.into(), 0);
+    counts[from.index()] += 1;
+    resume_ready(&mut core.sessions);
+}
+
+fn resume_ready(sessions: &mut SessionTable) {
+    let MoveState { arriving, script_counts, .. } = &mut sessions.moves;
+    let has_scripts = |(from, count): (usize, &u64)| script_counts.get(from).unwrap_or(&0) >= count;
+    let is_ready = |session: &mut ArrivingSession| {
+        session.may_resume && session.script_counts.iter().enumerate().all(has_scripts)
+    };
+    for session in arriving.extract_if(.., is_ready).collect::<Vec<_>>() {
+        sessions.resume_session(session.conn, StopReason::Arriving);
+    }
 }
 
 /// Ends all moves, because the node shuts down. No connection arrives afterwards.

@@ -259,7 +259,10 @@ impl Core {
             RequestKind::Abort => self.on_commit_failed(),
             RequestKind::StopWaiting => self.handle_stop_waiting(from, request.conn, now),
             // `false`: it may be evicted, like any script from `EVAL`.
-            RequestKind::CacheScript => self.ongoing.scripts.insert(&args[0], false),
+            RequestKind::CacheScript => {
+                self.ongoing.scripts.insert(&args[0], false);
+                moves::count_cached_script(self, from);
+            }
             // The budget is checked at the end of each turn anyway.
             RequestKind::ReclaimMemory => {}
             RequestKind::ResumeMoved => moves::resume(self, request.conn),

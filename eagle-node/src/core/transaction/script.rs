@@ -41,7 +41,7 @@ use crate::{
         dispatch::context::{DispatchFlow, copy_args},
         durability::commit_gate::DurablePosition,
         metrics::call_times::CallTimer,
-        moves::steering,
+        moves::{self, steering},
         rpc::message::{RequestId, RequestKind},
         transaction::{
             busy_script::BusyScriptGuard,
@@ -237,6 +237,7 @@ impl Core {
             Protocol::Resp2,
         );
         let own = self.id;
+        moves::count_cached_script(self, own);
         for core in (0..self.cores).map(CoreId).filter(|core| *core != own) {
             let conn = ConnId { index: 0, generation: 0 };
             self.send_request(

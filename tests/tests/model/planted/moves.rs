@@ -40,10 +40,10 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
         found_by: TRACKING,
     },
     SourceMutation {
-        name: "a connection moves and resumes before the requests of its previous core",
+        name: "a connection moves and resumes before its new core has its scripts",
         file: "eagle-node/src/core/moves/mod.rs",
-        original: "(StopReason::Arriving, transfer.is_addressed)",
-        mutated: "(StopReason::None, transfer.is_addressed)",
+        original: "session.script_counts.iter().enumerate().all(has_scripts)",
+        mutated: "session.script_counts.iter().enumerate().all(|entry| has_scripts(entry) || true)",
         found_by: SCRIPTS,
     },
 ];
