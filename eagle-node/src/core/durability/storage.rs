@@ -83,6 +83,8 @@ pub(crate) struct StorageOperations {
     is_next_write_awaited: bool,
     /// A client or the node needs the log synced up to here.
     sync_wanted_to: LogPosition,
+    /// The same without the syncs of epochs, which need no transaction to be stable.
+    stable_wanted_to: LogPosition,
     last_sync_us: u64,
     last_write_us: u64,
     /// How far the log is committed, and how far it is in the file. The bytes in between are staged
@@ -173,13 +175,20 @@ impl StorageOperations {
     ) {
         match durable_position.level {
             DurabilityLevel::Synced => {
-                self.sync_wanted_to = self.sync_wanted_to.max(durable_position.position);
+                self.request_sync(durable_position.position);
+                self.stable_wanted_to = self.stable_wanted_to.max(durable_position.position);
             }
             DurabilityLevel::Written => {
                 self.is_next_write_awaited |=
                     durable_position.position > self.started_position(watermarks);
             }
         }
+    }
+
+    /// Requests a sync up to this position, for which no reply waits.
+    #[inline]
+    pub(crate) fn request_sync(&mut self, position: LogPosition) {
+        self.sync_wanted_to = self.sync_wanted_to.max(position);
     }
 
     /// The position up to which commits have started.
@@ -202,7 +211,7 @@ impl DurabilityState {
     /// Whether a client waits for synced writes of a transaction that a crash of another shard
     /// could still roll back.
     pub(crate) fn awaits_epoch_end(&self) -> bool {
-        self.gate.needs_epoch_end(self.storage.sync_wanted_to)
+        self.gate.needs_epoch_end(self.storage.stable_wanted_to)
     }
 
     /// The level of durability that a connection's replies wait for.

@@ -8,14 +8,7 @@
 
 use eagle_pmem::LogPosition;
 
-use crate::{
-    config::SyncMode,
-    core::{
-        Core,
-        durability::commit_gate::{DurabilityLevel, DurablePosition},
-    },
-    origin::TurnTime,
-};
+use crate::{config::SyncMode, core::Core, origin::TurnTime};
 
 /// The interval between epochs if nothing waits, in microseconds.
 const EPOCH_EVERY_US: u64 = 1_000_000;
@@ -74,10 +67,8 @@ impl Core {
             let position = self.shard.log_position();
             epoch.stage = EpochStage::Syncing(position);
             if self.durability.gate.commits_need_file_io() {
-                let durable_position = DurablePosition::new(position, DurabilityLevel::Synced);
-                self.durability
-                    .storage
-                    .request_durability(durable_position, self.durability.gate.watermarks());
+                // If this counted as a waiting reply, each epoch would start the next one at once.
+                self.durability.storage.request_sync(position);
             }
         }
         if let EpochStage::Syncing(position) = epoch.stage

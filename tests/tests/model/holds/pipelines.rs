@@ -128,3 +128,17 @@ fn a_blocked_client_is_served_between_the_commands_of_a_batch() {
         assert!(sim.run_until(2000, |sim| received(sim, blocked).ends_with("x\r\n")), "{seed}");
     }
 }
+
+#[test]
+fn a_steady_load_of_transactions_causes_few_syncs() {
+    // An epoch begins each second, and syncs a shard twice, besides the periodic sync.
+    let mut sim = holding(SimNode::with_stages(params(1), Config::default()));
+    let (at, [a, b, c]) = (sim.connect(0), keys_by_core(&sim, "k"));
+    let (start_us, syncs_before) = (sim.now().mono_us, sim.syncs[1]);
+    while sim.now().mono_us < start_us + 3_000_000 {
+        sim.deliver_to_idle_node(at, format!("MSET {a} 1 {b} 1 {c} 1\r\n").as_bytes());
+        sim.run_until(6, |_| false);
+    }
+    let syncs = sim.syncs[1] - syncs_before;
+    assert!((2..=12).contains(&syncs), "{syncs} syncs");
+}
