@@ -206,12 +206,19 @@ fn transactions_stay_atomic_when_they_take_their_locks_midway() {
         let mut rng = fastrand::Rng::with_seed(seed);
         for _ in 0..50 {
             let at = clients[rng.usize(..3)];
+            let mut pipeline = Vec::new();
             for _ in 0..rng.usize(1..4) {
                 let keys = &sets[rng.usize(..2)];
                 let read = || vec![[&["MGET".to_owned()], &keys[..]].concat()];
                 for args in if rng.bool() { read() } else { random_write(keys, &mut rng) } {
-                    sim.send(at, &encode(&args.iter().map(String::as_bytes).collect::<Vec<_>>()));
+                    pipeline.extend(encode(&args.iter().map(String::as_bytes).collect::<Vec<_>>()));
                 }
+            }
+            // In one piece, its transactions form a batch.
+            if sim.connection(at).is_input_drained() && rng.bool() {
+                sim.deliver_to_idle_node(at, &pipeline);
+            } else {
+                sim.send(at, &pipeline);
             }
             sim.run_until(rng.u64(..90), |_| false);
         }

@@ -149,6 +149,33 @@ impl ReplyQueue {
         request
     }
 
+    /// The bytes of the replies that precede all pending ones, and are not being sent.
+    #[inline]
+    pub(crate) fn ready_bytes(&self) -> usize {
+        self.full_bytes + self.out.len()
+    }
+
+    /// Takes back the last of the [`Self::ready_bytes`], and reserves a slot in their place. Returns
+    /// its sequence number and the bytes, for [`Self::fill_slot`].
+    pub(crate) fn withhold(&mut self, bytes: usize) -> (u32, Vec<u8>) {
+        while self.out.len() < bytes
+            && let Some(mut full) = self.full_buffers.pop_back()
+        {
+            self.full_bytes -= full.len();
+            self.gates.iter_mut().for_each(|gate| gate.from += full.len());
+            full.append(&mut self.out);
+            self.out = full;
+        }
+        let from = self.out.len() - bytes;
+        self.gates.iter_mut().for_each(|gate| gate.from = gate.from.min(from));
+        let is_muted = self.mute == MuteMode::All;
+        self.slots.push_front(ReplySlot::Pending { is_muted, has_effect: true, writes: false });
+        self.first_request = self.first_request.wrapping_sub(1);
+        self.pending_effects += 1;
+        self.pending_count += 1;
+        (self.first_request, self.out.split_off(from))
+    }
+
     /// Marks the last reserved request as having no effect that others can observe.
     pub(crate) fn mark_last_no_effect(&mut self) {
         if let Some(ReplySlot::Pending { has_effect, .. }) = self.slots.back_mut() {

@@ -394,7 +394,10 @@ impl Core {
             self.durability.gate.mark_all_dirty();
         }
         let (seed, gate) = (self.hash_seed, &mut self.durability.gate);
-        context.key_hashes(seed).for_each(|hash| gate.mark_dirty(hash));
+        match &self.shard.prefetched_keys[..] {
+            [] => context.key_hashes(seed).for_each(|hash| gate.mark_dirty(hash)),
+            keys => keys.iter().for_each(|key| gate.mark_dirty(key.hash.raw())),
+        }
     }
 
     /// The durable position that a reply waits for if it exposes these keys. The data must be as

@@ -36,7 +36,7 @@ use crate::core::replication::replica_gate::ReplicaGate;
 /// needlessly; with 1600 keys, one in 100.
 const FILTER_BITS: usize = 1 << 15;
 /// A filter with at most this many keys is merged and cleared key by key, not word by word.
-const LISTED_KEYS_MAX: usize = 16;
+const LISTED_KEYS_MAX: usize = 48;
 
 /// How the gate learns that a commit is done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,80 +1,106 @@
-//! One commit for consecutive multi-shard commands of a pipeline.
+//! One commit for consecutive direct transactions of a pipeline.
 //!
 //! ```text
-//!  MSET ─▶ MSET ─▶ MGET ─▶ LMOVE ─▶ commit ─▶ another command, or the end of the decoded requests
-//!  └──────── one batch ─────────┘
+//!  MSET ─▶ MGET ─▶ EVAL ─▶ MULTI ... EXEC ─▶ commit ─▶ another command, or the last decoded one
+//!  └───────────── one batch ────────────┘
 //! ```
 //!
 //! A direct transaction ([`super::direct`]) checks each of its cores, and writes two markers and a
-//! commit on each that it has changed. For a small command that costs more than its own work. So
-//! the commands of a *batch* share these steps: their records form one transaction, which is larger
-//! than any client has asked for, and so as atomic as needed.
+//! commit on each that it has changed. For a small one that costs more than its own work. So the
+//! *members* of a *batch* share these steps: their records form one transaction, which is larger
+//! than the client has asked for, and so as atomic as needed.
 //!
 //! A core only joins if no key is locked there, and it has ample memory and space. Any other
 //! command commits the batch first. Replies are sent at the end of the turn, after the commit. If
-//! that has to wait for the disk, the batch locks its keys and withholds the replies.
+//! that has to wait for the disk, or a member cannot finish at once, the transaction that takes
+//! locks inherits the keys of the batch and withholds its replies ([`hand_over`]).
 //!
 //! `home` is the client's core.
 
-use eagle_resp::{Args, OwnedArgs};
+use eagle_resp::OwnedArgs;
 use eagle_shard::{
-    command::DEL,
     dash::HashedKey,
     memory::free_space::WriteSize,
-    spec::{CommandRoute, CommandSpec},
+    spec::{CommandGroup, CommandRoute},
 };
 
 use super::{
     core_at,
     direct::{self, CoreReadiness, DirectTransaction, TransactionFootprint},
+    policy::HoldWaits,
 };
 use crate::{
     core::{
         Core,
+        call::NodeHandler,
         connection::Session,
-        dispatch::context::RequestContext,
-        transaction::{fan_out::internal_request_context, key_analysis::KeyScope, multi},
+        transaction::{key_analysis::KeyScope, multi},
     },
     origin::{ConnId, CoreId, TurnTime},
     shared::holds::CoreSet,
+    table::CommandRow,
 };
 
 /// A batch ends once its writes have this many bytes of arguments, so that it fits in the stages.
 const BATCH_BYTES_MAX: usize = 64 << 10;
 
-/// The commands that a session has run since the last commit.
+/// The transactions that a session has run since the last commit.
 #[derive(Debug, Default)]
-pub(super) struct CommandBatch {
+pub(super) struct TransactionBatch {
     /// The cores that have joined.
     cores: CoreSet,
-    /// Those that have an open group of records, and space reserved for its markers.
-    written: CoreSet,
+    /// Those that have space reserved for markers, and those with an open group of records.
+    reserved: CoreSet,
+    open: CoreSet,
     written_bytes: usize,
-    /// The keys that it may have changed, and a `DEL` that names them, by which it would lock them.
+    /// A member that may write has used several cores. Otherwise the shards need no markers.
+    needs_markers: bool,
+    /// The keys that it may have changed: all, or those with these hashes and names.
+    has_all_keys: bool,
     keys: Vec<(CoreId, HashedKey)>,
-    lock_command: OwnedArgs,
+    names: OwnedArgs,
+    /// The bytes of the session's ready replies before it.
+    earlier_reply_bytes: usize,
+}
+
+/// The size of a member's arguments.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ArgumentSize {
+    pub(crate) bytes: usize,
+    pub(crate) count: usize,
+}
+
+/// What a transaction that takes its locks inherits from a batch.
+pub(crate) struct BatchRemainder {
+    pub(crate) keys: OwnedArgs,
+    pub(crate) has_all_keys: bool,
+    /// The reply slot that precedes all later replies, and the replies that belong in it.
+    pub(crate) withheld_reply: (u32, Vec<u8>),
 }
 
 /// Whether a batch has begun.
 #[inline]
-pub(super) fn is_open(home: &Core) -> bool {
+pub(crate) fn is_open(home: &Core) -> bool {
     !home.hold.batch.cores.is_empty()
 }
 
-/// Commits the batch unless a command may join it. Returns as [`commit`] does.
+/// Commits the batch unless a command may join it, or only queues. Returns as [`commit`] does.
 #[inline]
 pub(super) fn before_command(
     home: &mut Core,
     session: &mut Session,
-    spec: &CommandSpec,
+    row: &CommandRow,
     now: TurnTime,
 ) -> bool {
-    let may_join = match spec.route {
-        CommandRoute::Split(_) => true,
-        CommandRoute::Keys(plan) => direct::has_direct_steps(plan),
+    let keeps_batch = |home: &Core| match (home.handler_of(row), row.spec.route) {
+        (Some(NodeHandler::Script { .. } | NodeHandler::Transaction), _)
+        | (None, CommandRoute::Split(_)) => true,
+        // `MULTI` and `DISCARD`.
+        (Some(_), _) => row.spec.group == CommandGroup::Transactions && row.spec.keys.is_empty(),
+        (None, CommandRoute::Keys(plan)) => direct::has_direct_steps(plan),
         _ => false,
     };
-    !is_open(home) || may_join && has_memory(home) || commit_open(home, session, now)
+    home.hold.in_transaction() || keeps_batch(home) || commit(home, session, now)
 }
 
 /// Whether a core admits writes without evicting, which it cannot do within a batch.
@@ -86,44 +112,54 @@ fn has_memory(core: &mut Core) -> bool {
     }
 }
 
-/// Tries to begin a command as part of the batch, or of a new one. Never waits.
-pub(super) fn join(
+/// Tries to begin a direct transaction as a member of the batch, or of a new one. Never waits. It
+/// must end with [`end_member`], or take its locks. `names` are its declared keys.
+pub(crate) fn join<'k>(
     home: &mut Core,
-    session: &Session,
-    context: &RequestContext<'_>,
-    footprint: &TransactionFootprint,
+    session: &mut Session,
+    (footprint, size): (&TransactionFootprint, ArgumentSize),
+    names: impl Iterator<Item = &'k [u8]>,
+    now: TurnTime,
 ) -> bool {
-    let (spec, args, now) = (context.meta.spec, context.args, context.now);
-    let (conn, cores, writes) = (session.conn, footprint.cores(), spec.writes());
-    let new_cores = cores.difference(home.hold.batch.cores);
-    let has_cores = new_cores.is_empty()
-        || direct::may_hold(home, cores, KeyScope::Declared)
-            && home.hold.try_acquire(cores.without(home.id), now)
-            && new_cores.iter().all(|id| can_join(home, id, conn, now));
-    let bytes = if writes { args.bytes_len() } else { 0 };
-    let mut has_space = |id: CoreId| {
-        let core = core_at(home, id);
-        core.shard.has_ample_space(bytes, args.len()) && has_memory(core)
-    };
-    if !has_cores || writes && !cores.iter().all(&mut has_space) || session.replies.has_pending() {
+    let (conn, cores, (scope, writes)) = (session.conn, footprint.cores(), footprint.access());
+    let (others, new_cores) = (cores.without(home.id), cores.difference(home.hold.batch.cores));
+    let is_first = !is_open(home);
+    if session.replies.has_pending() || is_first && (others.is_empty() || !has_memory(home)) {
         return false;
     }
-    let unopened = if writes { cores.difference(home.hold.batch.written) } else { new_cores };
-    for id in unopened.iter() {
-        let core = direct::enter_core(home, id, writes, now);
-        if writes {
-            core.shard.reserve_transaction(WriteSize::default()).expect("it has ample space");
+    let has_cores = new_cores.is_empty()
+        || direct::may_hold(home, cores, scope)
+            && home.hold.try_acquire(others, now)
+            && new_cores.iter().all(|id| can_join(home, id, conn, now));
+    let has_space = |id: CoreId| {
+        let core = core_at(home, id);
+        core.shard.has_ample_space(size.bytes, size.count) && has_memory(core)
+    };
+    if !has_cores || writes && !cores.iter().all(has_space) {
+        return false;
+    }
+    let mut transaction = DirectTransaction::new(conn, scope, writes, cores);
+    if writes {
+        for id in cores.difference(home.hold.batch.reserved).iter() {
+            let reserved = core_at(home, id).shard.reserve_transaction(WriteSize::default());
+            debug_assert!(reserved.is_some(), "it has ample space");
         }
+        let batch = &mut home.hold.batch;
+        batch.reserved = batch.reserved.union(cores);
+        batch.needs_markers |= cores.len() > 1;
+        batch.has_all_keys |= scope == KeyScope::All;
+        batch.written_bytes += size.bytes;
+        batch.keys.extend_from_slice(footprint.keys());
+        batch.names.extend(names);
+        transaction.called = batch.open;
     }
     let batch = &mut home.hold.batch;
     batch.cores = batch.cores.union(cores);
-    if writes {
-        batch.add_write(spec, args, footprint);
-        batch.written_bytes += bytes;
+    if is_first {
+        batch.earlier_reply_bytes = session.replies.ready_bytes();
     }
-    let mut transaction = DirectTransaction::new(conn, KeyScope::Declared, writes, cores);
-    transaction.called = cores;
-    home.hold.transaction = Some(transaction);
+    (home.hold.transaction, session.hold_waits) = (Some(transaction), HoldWaits::default());
+    home.hold.load.transactions += 1;
     true
 }
 
@@ -133,67 +169,68 @@ fn can_join(home: &mut Core, id: CoreId, conn: ConnId, now: TurnTime) -> bool {
         && !direct::awaits_unlock(home, id, conn)
 }
 
-impl CommandBatch {
-    fn add_write(&mut self, spec: &CommandSpec, args: Args<'_>, footprint: &TransactionFootprint) {
-        if self.written.is_empty() {
-            self.lock_command.push(DEL.name.as_bytes());
-        }
-        self.written = self.written.union(footprint.cores());
-        self.keys.extend_from_slice(footprint.keys());
-        for range in spec.keys {
-            range.indices(args).for_each(|index| self.lock_command.push(&args[index]));
-        }
-    }
-}
-
-/// Ends a command that has joined and has written its reply. Returns as [`commit`] does.
-pub(super) fn end_command(
-    home: &mut Core,
-    session: &mut Session,
-    cores: CoreSet,
-    now: TurnTime,
-) -> bool {
-    let writes = home.hold.transaction.take().is_some_and(|transaction| transaction.writes);
+/// Ends a member that has written its reply. Returns as [`commit`] does.
+#[must_use]
+pub(crate) fn end_member(home: &mut Core, session: &mut Session, now: TurnTime) -> bool {
+    let member = home.hold.transaction.take().expect("a member is running");
     home.metrics.stats.direct_transactions += 1;
     if !home.ongoing.replication.is_flushed() {
         home.propagate_transaction_end(session.conn);
     }
+    if !member.writes {
+        return true;
+    }
+    home.hold.batch.open = member.called;
     // Blocked clients come before the next command.
     let mut has_ready_keys = |id| core_at(home, id).ongoing.blocked_clients.has_ready_keys();
-    let must_commit = writes
-        && (cores.iter().any(&mut has_ready_keys)
-            || home.hold.batch.written_bytes >= BATCH_BYTES_MAX);
+    let must_commit = member.cores.iter().any(&mut has_ready_keys)
+        || home.hold.batch.written_bytes >= BATCH_BYTES_MAX
+        || !has_memory(home);
     !must_commit || commit_open(home, session, now)
 }
 
-/// Commits the batch, if there is one. Returns false if the session now waits for its writes.
+/// Commits the batch, if there is one and none of its members is running. Returns false if the
+/// session now waits for its writes.
 #[inline]
 #[must_use]
 pub(crate) fn commit(home: &mut Core, session: &mut Session, now: TurnTime) -> bool {
-    !is_open(home) || commit_open(home, session, now)
+    !is_open(home) || home.hold.in_transaction() || commit_open(home, session, now)
 }
 
 fn commit_open(home: &mut Core, session: &mut Session, now: TurnTime) -> bool {
-    home.hold.batch.cores = CoreSet::default();
-    if home.hold.batch.written.is_empty() {
+    let batch = &mut home.hold.batch;
+    if batch.reserved.is_empty() {
+        batch.cores = CoreSet::default();
         return true;
     }
-    let mut batch = std::mem::take(&mut home.hold.batch);
-    let written = std::mem::take(&mut batch.written);
-    let mut transaction = DirectTransaction::new(session.conn, KeyScope::Declared, true, written);
-    transaction.called = written;
+    let scope = if batch.has_all_keys { KeyScope::All } else { KeyScope::Declared };
+    let mut transaction = DirectTransaction::new(session.conn, scope, true, batch.reserved);
+    transaction.called = batch.open;
     home.hold.transaction = Some(transaction);
-    let is_committed = direct::commit_keys(home, &batch.keys, now);
-    if !is_committed {
-        let (replies, durable_position) = session.replies.take_all();
-        session.replies.write_ready(|_| durable_position);
-        let args = batch.lock_command.as_args();
-        let context = internal_request_context(DEL, args, session.db, session.protocol);
-        let context = RequestContext { now, ..context };
-        multi::direct::reply_when_written(home, session, &context, &replies);
+    if !batch.needs_markers {
+        direct::commit_separately(home, now);
     }
-    batch.keys.clear();
-    batch.lock_command.clear();
-    home.hold.batch = CommandBatch { written_bytes: 0, ..batch };
-    is_committed
+    let mut keys = std::mem::take(&mut home.hold.batch.keys);
+    if !direct::commit_keys(home, &keys, now) {
+        multi::direct::reply_to_batch_when_written(home, session, now);
+        return false;
+    }
+    let mut names = std::mem::take(&mut home.hold.batch.names);
+    keys.clear();
+    names.clear();
+    home.hold.batch = TransactionBatch { keys, names, ..TransactionBatch::default() };
+    true
+}
+
+/// Ends the batch, if there is one, because the running direct transaction takes its locks. That
+/// transaction then includes the writes of all members.
+pub(crate) fn hand_over(home: &mut Core, session: &mut Session) -> Option<BatchRemainder> {
+    let batch = is_open(home).then(|| std::mem::take(&mut home.hold.batch))?;
+    let transaction = direct::current(home);
+    assert!(transaction.writes, "a member that only reads finishes at once");
+    transaction.cores = batch.reserved;
+    let replies = session.client_replies();
+    let reply_bytes = replies.ready_bytes().saturating_sub(batch.earlier_reply_bytes);
+    let withheld_reply = replies.withhold(reply_bytes);
+    Some(BatchRemainder { keys: batch.names, has_all_keys: batch.has_all_keys, withheld_reply })
 }

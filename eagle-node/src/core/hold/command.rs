@@ -5,9 +5,9 @@
 use eagle_resp::OwnedArgs;
 
 use super::{
-    batch,
+    batch::{self, ArgumentSize},
     direct::{self, HoldOutcome, TransactionFootprint},
-    policy::{self, HoldWaits},
+    policy,
 };
 use crate::{
     core::{
@@ -47,7 +47,7 @@ pub(crate) fn take_buffers(home: &mut Core) -> CommandBuffers {
 pub(crate) enum CommandTransaction {
     /// That of a script or an `EXEC`.
     Enclosing,
-    /// That of consecutive commands ([`batch`]).
+    /// That of consecutive transactions ([`batch`]).
     Batch,
     /// Its own.
     Own,
@@ -106,9 +106,11 @@ pub(crate) fn begin(
     if !batch::is_open(home) && !policy::may_run_directly(home, session) {
         return Err(None);
     }
-    if batch::join(home, session, context, footprint) {
-        session.hold_waits = HoldWaits::default();
-        home.hold.load.transactions += 1;
+    let (spec, args) = (context.meta.spec, context.args);
+    let bytes = if spec.writes() { args.bytes_len() } else { 0 };
+    let member = (&*footprint, ArgumentSize { bytes, count: args.len() });
+    let names = spec.key_indices(args).map(|index| &args[index]);
+    if batch::join(home, session, member, names, context.now) {
         return Ok(CommandTransaction::Batch);
     }
     if let Some(flow) = decline(home, session, context.now) {
@@ -149,8 +151,7 @@ impl DirectCommand<'_> {
                     out.extend_from_slice(&buffers.reply);
                     outcome.unwrap_or_default()
                 });
-                mode != CommandTransaction::Batch
-                    || batch::end_command(home, session, footprint.cores(), context.now)
+                mode != CommandTransaction::Batch || batch::end_member(home, session, context.now)
             };
         for buffer in buffers.parts.iter_mut().chain([&mut buffers.reply]) {
             buffer.clear();
@@ -174,7 +175,9 @@ impl DirectCommand<'_> {
     ) -> Option<DispatchFlow> {
         let Self { context, footprint, mode } = self;
         if mode == CommandTransaction::Batch {
-            home.hold.transaction = None;
+            if !batch::end_member(home, session, context.now) {
+                return Some(DispatchFlow::Wait);
+            }
             return decline(home, session, context.now);
         }
         if direct::commit(home, footprint, context.now) {

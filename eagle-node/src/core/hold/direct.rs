@@ -114,6 +114,11 @@ impl TransactionFootprint {
         self.cores
     }
 
+    /// The keys that it may use, and whether it may write.
+    pub(super) fn access(&self) -> (KeyScope, bool) {
+        (self.scope, self.writes)
+    }
+
     /// Whether its reply may have to wait for another shard's log.
     pub(crate) fn writes_other_logs(&self, home: &Core) -> bool {
         self.writes
@@ -141,9 +146,11 @@ pub(crate) struct DirectTransaction {
     conn: ConnId,
     pub(crate) scope: KeyScope,
     pub(crate) writes: bool,
-    cores: CoreSet,
+    pub(super) cores: CoreSet,
     /// The cores that it has called. If it may write, each has an open group of records.
     pub(super) called: CoreSet,
+    /// Those that it must wait for even without records in that group.
+    unwritten: CoreSet,
     /// The reply slot that holds back the reply of a script until it is committed.
     pub(crate) withheld_slot: Option<u32>,
     /// The shards that have written its prepare record, but not all to their stages.
@@ -153,8 +160,8 @@ pub(crate) struct DirectTransaction {
 impl DirectTransaction {
     /// A transaction that has called none of its cores.
     pub(super) fn new(conn: ConnId, scope: KeyScope, writes: bool, cores: CoreSet) -> Self {
-        let (called, withheld_slot, prepared) = Default::default();
-        Self { conn, scope, writes, cores, called, withheld_slot, prepared }
+        let (called, unwritten, withheld_slot, prepared) = Default::default();
+        Self { conn, scope, writes, cores, called, unwritten, withheld_slot, prepared }
     }
 }
 
@@ -403,7 +410,7 @@ pub(crate) fn before_command(
     row: &CommandRow,
     now: TurnTime,
 ) -> bool {
-    if !batch::before_command(home, session, row.spec, now) {
+    if !batch::before_command(home, session, row, now) {
         return false;
     }
     if home.hold.in_transaction() && !is_direct_command(home, row) {
@@ -430,7 +437,7 @@ fn open(home: &mut Core, id: CoreId, now: TurnTime) -> &mut Core {
 
 /// Gives a core the transaction's time, and opens a group of records there if it `writes`.
 #[inline]
-pub(super) fn enter_core(home: &mut Core, id: CoreId, writes: bool, now: TurnTime) -> &mut Core {
+fn enter_core(home: &mut Core, id: CoreId, writes: bool, now: TurnTime) -> &mut Core {
     let core = use_core(home, id);
     core.hold.last_time = now.unix;
     core.shard.set_monotonic_time(now.unix, core.shared.steady_time(now));
@@ -541,12 +548,12 @@ fn end_groups(
     home: &mut Core,
     step: impl FnOnce(CoreSet) -> Option<TransactionStep>,
 ) -> (CoreSet, Option<TransactionId>) {
-    let DirectTransaction { writes, called, .. } = *current(home);
+    let DirectTransaction { writes, called, unwritten, .. } = *current(home);
     if !writes {
         return (CoreSet::default(), None);
     }
-    let writers: CoreSet =
-        called.iter().filter(|id| core_at(home, *id).shard.group_has_records()).collect();
+    let writers = called.iter().filter(|id| core_at(home, *id).shard.group_has_records());
+    let writers = unwritten.union(writers.collect());
     let mark = step(writers).map(|step| {
         let id = home.ongoing.transactions.next_id(home.id, &home.shared.epochs);
         TransactionMark { id, step }
@@ -559,6 +566,17 @@ fn end_groups(
         }
     }
     (writers, mark.map(|mark| mark.id))
+}
+
+/// Commits the records so far without markers, because no shard's depend on another's. The
+/// transaction's own commit then only waits for the shards that could not write them at once.
+pub(super) fn commit_separately(home: &mut Core, now: TurnTime) {
+    let (others, called) = (end_groups(home, |_| None).0.without(home.id), current(home).called);
+    let unwritten = others.iter().filter(|id| !commit_now(core_at(home, *id), now)).collect();
+    current(home).unwritten = unwritten;
+    for id in called.iter() {
+        enter_core(home, id, true, now);
+    }
 }
 
 /// Commits the transaction. Returns false if a part is not written yet; it must then

@@ -25,7 +25,7 @@
 //! | `policy` | when a transaction holds cores |
 //! | `direct` | a transaction on held cores: its checks, calls and commit |
 //! | `command` | a multi-shard command as such a transaction, or as a part of one |
-//! | `batch` | one commit for consecutive commands of a pipeline |
+//! | `batch` | one commit for consecutive transactions of a pipeline |
 //! | `split` | `MSET`, `MGET` and the other commands that are split by key |
 //! | `list_move` | `LMOVE` |
 //!
@@ -41,7 +41,7 @@ pub(crate) mod split;
 use eagle_shard::call::UnixMs;
 
 use self::{
-    batch::CommandBatch,
+    batch::TransactionBatch,
     command::CommandBuffers,
     direct::DirectTransaction,
     policy::{LoadMonitor, ScriptCosts},
@@ -108,7 +108,7 @@ pub(crate) struct HoldState {
     /// The sum of all threads' loads, in percent, as this core last saw it.
     pub(super) node_load: u32,
     pub(super) script_costs: ScriptCosts,
-    batch: CommandBatch,
+    batch: TransactionBatch,
     buffers: CommandBuffers,
 }
 

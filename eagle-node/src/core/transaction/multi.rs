@@ -97,6 +97,10 @@ pub(crate) struct MultiState {
     locks_all: bool,
     /// A request needs the client's session or several steps, so it cannot be shipped.
     needs_client_core: bool,
+    /// A request cannot finish by direct calls on held cores alone.
+    may_need_locks: bool,
+    /// The transaction that the client was queueing when this one began to wait for earlier writes.
+    interrupted: Option<Box<MultiState>>,
     /// Unless it locks all keys, it locks the shard that owns this hash tag slot.
     hash_tag_slot: Option<SlotId>,
     /// One of its commands that writes. `DEL` stands in for a script that may write.
@@ -162,6 +166,7 @@ impl MultiState {
             || is_script && !self.is_single_command
             || spec.key_pattern_option(args).is_some();
         self.needs_client_core |= !shipping::runs_in_one_step(spec);
+        self.may_need_locks |= !direct::finishes_at_once(spec);
         let first = self.keys.as_args().len();
         keys.for_each(|index| self.keys.push(&args[index]));
         let may_write = spec.writes() || is_script && !spec.flags.contains(CommandFlags::READONLY);
@@ -214,7 +219,8 @@ impl MultiState {
     /// Its memory, in bytes.
     pub(crate) fn memory(&self) -> usize {
         let written = self.write_estimates.capacity() * size_of::<(usize, WriteSize)>();
-        size_of::<Self>() + self.requests.capacity() + self.keys.memory_bytes() + written
+        let others = written + self.interrupted.as_ref().map_or(0, |queued| queued.memory());
+        size_of::<Self>() + self.requests.capacity() + self.keys.memory_bytes() + others
     }
 }
 
@@ -274,7 +280,7 @@ impl Core {
         now: TurnTime,
     ) -> DispatchFlow {
         let target = shipped::choose_target(self, session, now);
-        if target.is_some_and(|target| shipping::waits_for_credit(self, session, target)) {
+        if target.is_some_and(|target| shipping::must_wait(self, session, target, now)) {
             return DispatchFlow::Wait;
         }
         let Some(transaction) = &session.transaction else {
@@ -701,7 +707,8 @@ fn refuse_transaction(
 
 /// Removes a session's transaction, and shows its `EXEC` to `MONITOR` clients.
 fn remove_multi_state(metrics: &mut CoreMetrics, session: &mut Session, now: TurnTime) {
-    let ended = session.transaction.take();
+    let mut ended = session.transaction.take();
+    session.transaction = ended.as_mut().and_then(|ended| ended.interrupted.take());
     if let Some(timer) = ended.as_ref().and_then(|transaction| transaction.timer) {
         metrics.record_elapsed(crate::table::row(crate::table::spec_by_name("exec")), Some(timer));
     }

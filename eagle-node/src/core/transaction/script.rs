@@ -40,6 +40,7 @@ use crate::{
         },
         dispatch::context::{DispatchFlow, copy_args},
         durability::commit_gate::DurablePosition,
+        hold::batch,
         metrics::call_times::CallTimer,
         moves::{self, steering},
         rpc::message::{RequestId, RequestKind},
@@ -291,7 +292,7 @@ impl Core {
                 && self.ongoing.scripts.is_shippable(&script.0)
                 && let Some(target) = shipping::choose_target(self, session, keys, size, now)
             {
-                if shipping::waits_for_credit(self, session, target) {
+                if shipping::must_wait(self, session, target, now) {
                     return DispatchFlow::Wait;
                 }
                 let (write_size, script) =
@@ -702,6 +703,7 @@ fn can_run_without_locks(
         KeyScope::All => false,
     };
     is_local
+        && !batch::is_open(core)
         && core.ongoing.locks.is_empty()
         && core.ongoing.pause.mode().is_none()
         && !session.replies.has_pending()

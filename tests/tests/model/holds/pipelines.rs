@@ -12,7 +12,8 @@ fn random_request(rng: &mut fastrand::Rng) -> Vec<Vec<String>> {
     let script = format!(
         "redis.call('APPEND', KEYS[1], 'a') {pause} return redis.call('APPEND', KEYS[1], 'b')"
     );
-    let requests: &[&[&str]] = match rng.u8(..16) {
+    let any_key = script.replacen("KEYS[1]", "ARGV[1]", 1).replace("KEYS[1]", "ARGV[2]");
+    let requests: &[&[&str]] = match rng.u8(..19) {
         0..3 => &[&["MSET", &a, &value, &b, &value, &c, &value]],
         3 | 4 => &[&["MGET", &a, &b, &from, &c]],
         5 => &[&["DEL", &a, &b]],
@@ -23,6 +24,8 @@ fn random_request(rng: &mut fastrand::Rng) -> Vec<Vec<String>> {
         11 => &[&["LRANGE", &from, "0", "-1"], &["STRLEN", &a]],
         12 => &[&["MULTI"], &["APPEND", &a, "c"], &["INCR", &a], &["GET", &a], &["EXEC"]],
         13 => &[&["MULTI"], &["STRLEN", &a], &["EXISTS", &b], &["EXEC"]],
+        14 => &[&["MULTI"], &["APPEND", &a, "d"], &["APPEND", &b, "e"], &["EXEC"]],
+        15 => &[&["EVAL", &any_key, "0", &a, &b]],
         _ => &[&["EVAL", &script, "1", &a]],
     };
     requests.iter().map(|args| args.iter().map(|word| (*word).to_owned()).collect()).collect()
@@ -107,6 +110,29 @@ fn no_reply_of_a_batch_is_sent_before_all_its_writes() {
         |sim: &SimNode| received(sim, writer) == replies && received(sim, reader) == "$1\r\n2\r\n";
     assert!(sim.run_until(2000, is_done), "{}", received(&sim, writer));
     assert_eq!(direct_count(&sim), 3);
+}
+
+#[test]
+fn batched_transactions_on_single_shards_wait_for_each_write() {
+    // Two of the three shards cannot write. The batch ends while the client queues a transaction.
+    let mut sim = holding(SimNode::with_config(params(2), Config::default()));
+    let (at, [a, b, c]) = (sim.connect(0), keys_by_core(&sim, "k"));
+    (sim.stalled[1], sim.stalled[2]) = (true, true);
+    let increment = |key: &String| format!("MULTI\r\nINCR {key}\r\nEXEC\r\n");
+    let pipeline = [&b, &c, &a].map(increment).concat() + &format!("MULTI\r\nINCR {b}\r\n");
+    sim.deliver_to_idle_node(at, pipeline.as_bytes());
+    for core in [1, 2] {
+        assert!(!sim.run_until(500, |sim| received(sim, at).contains(':')), "core {core}");
+        sim.stalled[core] = false;
+    }
+    send(&mut sim, at, &[&["EXEC"]]);
+    let reply = |count: u8| format!("+OK\r\n+QUEUED\r\n*1\r\n:{count}\r\n");
+    assert!(sim.run_until(2000, |sim| received(sim, at) == [1, 1, 1, 2].map(reply).concat()));
+    sim.restart(&Config::default(), true, &mut fastrand::Rng::with_seed(1)).expect("it opens");
+    sim.run_until(100, |_| false);
+    let at = sim.connect(0);
+    let values = RespValue::Array(["1", "2", "1"].map(bulk).into());
+    assert_eq!(sim.request(at, &["MGET", &a, &b, &c]), values);
 }
 
 #[test]

@@ -103,8 +103,8 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "a batch that waits for its writes sends its earlier replies",
         file: "eagle-node/src/core/hold/batch.rs",
-        original: "session.replies.take_all()",
-        mutated: "(Vec::<u8>::new(), None)",
+        original: "replies.withhold(reply_bytes)",
+        mutated: "replies.withhold(reply_bytes.min(0))",
         found_by: DetectingTest {
             name: "holds::pipelines::no_reply_of_a_batch_is_sent_before_all_its_writes",
             ..PIPELINES
@@ -113,8 +113,8 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "a batch leaves its blocked clients to its end",
         file: "eagle-node/src/core/hold/batch.rs",
-        original: "cores.iter().any(&mut has_ready_keys)",
-        mutated: "cores.iter().take(0).any(&mut has_ready_keys)",
+        original: "member.cores.iter().any(&mut has_ready_keys)",
+        mutated: "member.cores.iter().take(0).any(&mut has_ready_keys)",
         found_by: PIPELINES,
     },
     SourceMutation {

@@ -6,7 +6,10 @@
 //! the transaction would lock and write. If it cannot finish at once, it takes those locks.
 
 use eagle_resp::{Args, Protocol, Reply};
-use eagle_shard::spec::CommandSpec;
+use eagle_shard::{
+    command::DEL,
+    spec::{CommandRoute, CommandRunner, CommandSpec, MultiKeyPlan},
+};
 
 use super::{ExecStage, MultiState, remove_multi_state};
 use crate::{
@@ -15,6 +18,7 @@ use crate::{
         connection::Session,
         dispatch::context::{DispatchFlow, RequestContext},
         hold::{
+            batch::{self, ArgumentSize},
             direct::{self, DirectTransaction, HoldOutcome, TransactionFootprint},
             policy::{self, DIRECT_BYTES_MAX, DIRECT_ITEMS_MAX},
         },
@@ -23,20 +27,45 @@ use crate::{
     table::{self, CommandRow},
 };
 
+/// Whether a queued request needs only direct calls of the shards of its keys.
+pub(super) fn finishes_at_once(spec: &CommandSpec) -> bool {
+    matches!(spec.run, CommandRunner::Shard(_))
+        && match spec.route {
+            CommandRoute::Keys(plan) => {
+                plan == MultiKeyPlan::Single || direct::has_direct_steps(plan)
+            }
+            route => matches!(route, CommandRoute::Split(_)),
+        }
+}
+
 /// Runs a session's queued requests, directly if possible.
 pub(super) fn start_exec(
     home: &mut Core,
     session: &mut Session,
     row: &'static CommandRow,
-    transaction: Box<MultiState>,
+    mut transaction: Box<MultiState>,
     now: TurnTime,
 ) -> DispatchFlow {
     let is_small = transaction.count <= DIRECT_ITEMS_MAX
         && transaction.requests.len() + session.watched_keys.bytes() <= DIRECT_BYTES_MAX;
-    if is_small && policy::may_run_directly(home, session) {
-        let footprint = exec_footprint(home, session, &transaction);
-        match direct::begin(home, session, &footprint, now) {
-            HoldOutcome::Direct => return run_exec(home, session, transaction, &footprint, now),
+    let mut footprint = (is_small && policy::may_run_directly(home, session))
+        .then(|| exec_footprint(home, session, &transaction));
+    if let Some(footprint) = &footprint
+        && join_batch(home, session, &transaction, footprint, now)
+    {
+        return run_exec(home, session, transaction, footprint, now);
+    }
+    if batch::is_open(home) {
+        session.transaction = Some(transaction);
+        if !batch::commit(home, session, now) {
+            return DispatchFlow::Wait;
+        }
+        transaction = session.transaction.take().expect("a commit leaves it there");
+    }
+    if let Some(footprint) = &mut footprint {
+        add_write_estimates(home, &transaction, footprint);
+        match direct::begin(home, session, footprint, now) {
+            HoldOutcome::Direct => return run_exec(home, session, transaction, footprint, now),
             HoldOutcome::Waits => {
                 session.transaction = Some(transaction);
                 return DispatchFlow::Wait;
@@ -47,6 +76,25 @@ pub(super) fn start_exec(
     home.lock_keys(session, row, transaction, now)
 }
 
+/// Tries to begin `EXEC` as a member of a batch. One that only reads has no commit to share.
+fn join_batch(
+    home: &mut Core,
+    session: &mut Session,
+    transaction: &MultiState,
+    footprint: &TransactionFootprint,
+    now: TurnTime,
+) -> bool {
+    if transaction.write_command.is_none()
+        || transaction.may_need_locks
+        || !session.watched_keys.is_empty()
+    {
+        return false;
+    }
+    let bytes = transaction.write_estimates.iter().map(|(_, size)| size.bytes).sum();
+    let member = (footprint, ArgumentSize { bytes, count: 0 });
+    batch::join(home, session, member, transaction.keys.as_args().iter(), now)
+}
+
 fn exec_footprint(
     home: &Core,
     session: &Session,
@@ -55,13 +103,21 @@ fn exec_footprint(
     let (keys, writes) = (transaction.keys.as_args(), transaction.write_command.is_some());
     let mut footprint = TransactionFootprint::new(home, transaction.key_scope(), writes);
     footprint.add_keys(home, keys.iter().chain(session.watched_keys.names()));
-    if writes && home.needs_write_estimates() {
+    footprint
+}
+
+fn add_write_estimates(
+    home: &Core,
+    transaction: &MultiState,
+    footprint: &mut TransactionFootprint,
+) {
+    if transaction.write_command.is_some() && home.needs_write_estimates() {
+        let keys = transaction.keys.as_args();
         let owner = |index: usize| home.owning_core(&home.hash_key(&keys[index]));
         let estimates = transaction.write_estimates.iter();
         footprint.add_writes(estimates.map(|(index, size)| (owner(*index), *size)));
         footprint.write_size_on_each = transaction.script_write_estimate;
     }
-    footprint
 }
 
 fn run_exec(
@@ -92,8 +148,10 @@ fn run_exec(
         Reply::new(out, Protocol::Resp2).array(count);
         None
     };
-    // The reply is withheld until the other shards have written their changes.
-    if footprint.writes_other_logs(home) {
+    // The reply is withheld until the other shards have written their changes. A batch does that
+    // only if it must.
+    let is_member = batch::is_open(home);
+    if !is_member && footprint.writes_other_logs(home) {
         let mut header = Vec::new();
         write_header(&mut header);
         transaction.withheld_reply = Some((session.replies.reserve_slot(), header));
@@ -108,7 +166,12 @@ fn run_exec(
         let has_run = !session.is_executing_exec_queue()
             && session.script.is_none()
             && !session.has_other_pending_replies();
-        if has_run && direct::commit(home, footprint, now) {
+        if has_run && is_member {
+            home.finish_transaction(session, None, now);
+            if !batch::end_member(home, session, now) {
+                return DispatchFlow::Stop;
+            }
+        } else if has_run && direct::commit(home, footprint, now) {
             home.finish_transaction(session, None, now);
         } else {
             continue_with_locks(home, session);
@@ -156,6 +219,20 @@ pub(crate) fn reply_when_written(
     home.end_transaction(session, context.now);
 }
 
+/// Locks the keys of a batch that has run, and sends its replies once all shards have written its
+/// changes.
+pub(crate) fn reply_to_batch_when_written(home: &mut Core, session: &mut Session, now: TurnTime) {
+    let transaction = MultiState {
+        stage: ExecStage::Finishing,
+        is_single_command: true,
+        write_command: Some(DEL),
+        interrupted: session.transaction.take(),
+        ..MultiState::default()
+    };
+    attach_locks(home, session, Box::new(transaction));
+    home.end_transaction(session, now);
+}
+
 /// The state of a started script or command that is the running direct transaction.
 fn single_command(home: &mut Core, spec: &'static CommandSpec, args: Args<'_>) -> Box<MultiState> {
     let DirectTransaction { scope, writes, withheld_slot, .. } = *direct::current(home);
@@ -167,6 +244,11 @@ fn single_command(home: &mut Core, spec: &'static CommandSpec, args: Args<'_>) -
 }
 
 fn attach_locks(home: &mut Core, session: &mut Session, mut transaction: Box<MultiState>) {
+    if let Some(batch) = batch::hand_over(home, session) {
+        transaction.keys.extend(batch.keys.as_args());
+        transaction.locks_all |= batch.has_all_keys;
+        transaction.withheld_reply = Some(batch.withheld_reply);
+    }
     let row = table::row(table::spec_by_name("exec"));
     let locks = home.transaction_locks(row, &transaction, transaction.keys.as_args().iter());
     transaction.locks = Some(direct::take_locks(home, locks));

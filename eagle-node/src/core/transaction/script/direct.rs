@@ -13,6 +13,8 @@ use crate::{
         connection::Session,
         dispatch::context::DispatchFlow,
         hold::{
+            batch::{self, ArgumentSize},
+            command,
             direct::{self, HoldOutcome, TransactionFootprint},
             policy::{self, DIRECT_BYTES_MAX},
         },
@@ -39,21 +41,33 @@ pub(super) fn run(
         || is_parallel
             && (args.bytes_len() > DIRECT_BYTES_MAX || home.hold.script_costs.prefers_locks(now))
     {
-        return None;
+        return command::decline(home, session, now);
     }
     let writes = !script.2 && !script.1.is_some_and(ScriptFlags::never_writes);
     let mut footprint = TransactionFootprint::new(home, scope, writes);
-    footprint.add_keys(home, args.from(3).iter().take(key_count));
-    if writes && home.needs_write_estimates() {
-        footprint.write_size_on_each = WriteSize::estimate(args);
-    }
-    match direct::begin(home, session, &footprint, now) {
-        HoldOutcome::Direct => {}
-        HoldOutcome::Waits => return Some(DispatchFlow::Wait),
-        HoldOutcome::UsesLocks => return None,
+    let keys = || args.from(3).iter().take(key_count);
+    footprint.add_keys(home, keys());
+    // A script that restarts with other locks would commit a batch shard by shard.
+    let never_restarts = scope == KeyScope::All
+        || scope == KeyScope::Declared && home.ongoing.scripts.is_shippable(&script.0);
+    let member = (&footprint, ArgumentSize { bytes: args.from(3).bytes_len(), count: args.len() });
+    let is_member = writes && never_restarts && batch::join(home, session, member, keys(), now);
+    if !is_member {
+        if let Some(flow) = command::decline(home, session, now) {
+            return Some(flow);
+        }
+        if writes && home.needs_write_estimates() {
+            footprint.write_size_on_each = WriteSize::estimate(args);
+        }
+        match direct::begin(home, session, &footprint, now) {
+            HoldOutcome::Direct => {}
+            HoldOutcome::Waits => return Some(DispatchFlow::Wait),
+            HoldOutcome::UsesLocks => return None,
+        }
     }
     // An empty reply before its own holds that back until the other shards have written.
-    let withheld_slot = footprint.writes_other_logs(home).then(|| session.replies.reserve_slot());
+    let is_withheld = !is_member && footprint.writes_other_logs(home);
+    let withheld_slot = is_withheld.then(|| session.replies.reserve_slot());
     direct::current(home).withheld_slot = withheld_slot;
     let start = is_parallel.then(|| (home.metrics.timing.now_ns(), session.activity.commands));
     home.begin_script(session, row, script, args, (key_count, scope), now);
@@ -64,6 +78,10 @@ pub(super) fn run(
     if home.hold.in_transaction() {
         if session.script.is_some() {
             multi::direct::continue_with_locks(home, session);
+        } else if is_member {
+            if !batch::end_member(home, session, now) {
+                return Some(DispatchFlow::Stop);
+            }
         } else if direct::commit(home, &footprint, now) {
             withheld_slot.into_iter().for_each(|slot| session.replies.fill_slot(slot, &[], None));
         } else {

@@ -129,12 +129,17 @@ pub(super) fn choose_target<'k>(
     is_shipped.then_some(ShippingTarget { core, first_key: first.hashed })
 }
 
-/// Whether a session must wait until fewer requests are in flight to the target. If so, stops it.
-pub(super) fn waits_for_credit(
+/// Whether a session must wait for the writes of its direct transactions, or until fewer requests
+/// are in flight to the target. If so, stops it.
+pub(super) fn must_wait(
     home: &mut Core,
     session: &mut Session,
     target: ShippingTarget,
+    now: TurnTime,
 ) -> bool {
+    if !hold::batch::commit(home, session, now) {
+        return true;
+    }
     let waits = !home.has_credit(target.core, session);
     if waits {
         session.stop_reason = StopReason::AwaitsCredit;
