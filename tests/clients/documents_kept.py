@@ -11,6 +11,8 @@ import random
 import sys
 
 import redis
+from redis.backoff import NoBackoff
+from redis.retry import Retry
 
 KEYS = ["user:1", "user:2", "user:3"]
 
@@ -56,7 +58,8 @@ def save(path, states):
 
 def main(port, path, count):
     rng = random.Random(os.path.getsize(path) if os.path.exists(path) else 0)
-    j = redis.Redis(port=int(port)).json()
+    # By default the library would try to reach the killed server for seconds.
+    j = redis.Redis(port=int(port), retry=Retry(NoBackoff(), 0)).json()
     if os.path.exists(path):
         with open(path) as file:
             states = json.load(file)

@@ -18,7 +18,8 @@ async function work({ name, data, attemptsMade }) {
 
 async function main() {
   const queue = new Queue("jobs", { connection });
-  const events = new QueueEvents("jobs", { connection });
+  // From the first event on, because a job may end before the first read of the stream.
+  const events = new QueueEvents("jobs", { connection, lastEventId: "0" });
   queue.setMaxListeners(0);
   await events.waitUntilReady();
   const result = (job) => job.waitUntilFinished(events, PATIENCE_MS);
@@ -51,7 +52,7 @@ async function main() {
     return Object.values(await job.getChildrenValues()).reduce((a, b) => a + b, 0);
   }
   workers.push(new Worker("sums", sum, { connection }));
-  const sums = new QueueEvents("sums", { connection });
+  const sums = new QueueEvents("sums", { connection, lastEventId: "0" });
   await sums.waitUntilReady();
   const flows = new FlowProducer({ connection });
   const children = numbers.slice(0, 10).map((number) => ({ ...plain(number), queueName: "jobs" }));

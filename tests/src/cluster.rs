@@ -13,11 +13,13 @@ use std::{
 
 use eagle_resp::RespValue;
 use eagle_shard::slot::SlotId;
+use serde_json::Value as Json;
 
 use crate::{
     ports::free_port,
     process::{ServerProcess, eagledb_path, run_eagledb},
     raw_client::RawClient,
+    wait::{wait_for, wait_until},
 };
 
 /// How long nodes may take to converge on a busy machine.
@@ -83,6 +85,13 @@ impl ClusterNode {
             .1
     }
 
+    /// The output of `eagle-node cluster status --json`. `Null` if the node does not respond.
+    #[must_use]
+    pub fn raft_status(&self) -> Json {
+        let secret = self.arguments.iter().skip_while(|word| *word != "--cluster-secret").nth(1);
+        raft_status(self.bus_port, secret.map_or("", String::as_str))
+    }
+
     /// Opens a connection to the node.
     #[must_use]
     pub fn connect(&self) -> RawClient {
@@ -96,6 +105,15 @@ impl ClusterNode {
         let line = all.lines().find_map(|line| line.strip_prefix(&format!("cluster_{name}:")));
         line.unwrap_or_default().to_owned()
     }
+}
+
+/// The output of `eagle-node cluster status --json` for the node with this bus port. `Null` if it
+/// does not respond.
+#[must_use]
+pub fn raft_status(bus_port: u16, secret: &str) -> Json {
+    let options = ["--cluster-port", &bus_port.to_string(), "--cluster-secret", secret];
+    let (_, output) = run_eagledb(&[&["cluster", "status", "--json"], &options[..]].concat());
+    serde_json::from_str(&output).unwrap_or(Json::Null)
 }
 
 /// Nodes of one cluster.
@@ -140,12 +158,87 @@ impl TestCluster {
         );
     }
 
-    /// Runs `redis-cli --cluster` and returns its output.
+    /// Sends `CLUSTER MEET` to `node`. Repeats it, because a stall makes the handshake time out.
+    #[track_caller]
+    pub fn meet(&self, node: usize, other: usize) {
+        let (port, bus) = (self.port(other).to_string(), self.nodes[other].bus_port.to_string());
+        wait_for(|| {
+            let args = ["CLUSTER", "MEET", "127.0.0.1", &port, &bus];
+            let reply = text(&self.connect(node).call(&args));
+            if reply == "OK" { Ok(()) } else { Err(reply) }
+        });
+    }
+
+    /// Waits until each running node has a leader, and the same topology as the nodes that it
+    /// knows. A node replies to a change before the others have applied it.
+    #[track_caller]
+    pub fn await_agreement(&self) {
+        wait_for(|| {
+            let mut all: Vec<Json> = self.nodes.iter().map(ClusterNode::raft_status).collect();
+            all.retain(|status| !status.is_null());
+            let agrees = |own: &Json| {
+                let is_known = |other: &&Json| {
+                    other["node"].as_str().is_some_and(|id| !own["topology"]["nodes"][id].is_null())
+                };
+                !own["leader"].is_null()
+                    && all.iter().filter(is_known).all(|other| other["topology"] == own["topology"])
+            };
+            let is_settled = !all.is_empty() && all.iter().all(agrees);
+            if is_settled { Ok(()) } else { Err(format!("the nodes agree: {}", Json::from(all))) }
+        });
+    }
+
+    /// Waits until this many nodes vote. Until then, the cluster depends on its first node alone.
+    #[track_caller]
+    pub fn await_voters(&self, count: usize) {
+        let knows = |node: &ClusterNode| {
+            node.raft_status()["voters"].as_array().is_some_and(|voters| voters.len() == count)
+        };
+        wait_until("all nodes know the voters", || self.nodes.iter().all(knows));
+        // The change of voters is complete once a later entry has committed.
+        let commits = |node: &ClusterNode| {
+            text(&node.connect().call(&["CLUSTER", "SETSLOT", "0", "STABLE"])) == "OK"
+        };
+        wait_until("the voters commit a change", || self.nodes.iter().any(commits));
+        self.await_agreement();
+    }
+
+    /// Waits for a primary whose replicas, this many, are in sync and connected, and returns it. A
+    /// restarted replica still counts as in sync for a moment, before it has connected.
+    #[track_caller]
+    pub fn await_primary(&self, replicas: usize) -> usize {
+        let nodes = || 0..self.nodes.len();
+        let is_complete = |primary: &usize| {
+            let is_connected = |node: &usize| {
+                self.info_field(*node, "master_port") == self.port(*primary).to_string()
+                    && self.is_link_up(*node)
+            };
+            nodes().filter(is_connected).count() == replicas
+                && self.info_field(*primary, "eagle_replicas_in_sync") == replicas.to_string()
+        };
+        wait_for(|| {
+            nodes().find(is_complete).ok_or_else(|| format!("{replicas} replicas are in sync"))
+        })
+    }
+
+    /// Makes a replica the primary with `CLUSTER FAILOVER`. Repeats it as an operator would,
+    /// because a stall can take the replica out of sync, or cause a Raft election.
+    #[track_caller]
+    pub fn fail_over(&self, replica: usize) {
+        wait_for(|| {
+            let reply = text(&self.connect(replica).call(&["CLUSTER", "FAILOVER"]));
+            if self.info_field(replica, "role") == "master" { Ok(()) } else { Err(reply) }
+        });
+    }
+
+    /// Runs `redis-cli --cluster` and returns its output. The nodes agree before, because it
+    /// refuses to work otherwise, and they agree afterwards.
     ///
     /// # Panics
     /// If redis-cli fails.
     #[must_use]
     pub fn run_cluster_cli(&self, subcommand: &str, args: &[&str]) -> String {
+        self.await_agreement();
         let mut command = Command::new("timeout");
         command.args(["120", "redis-cli", "--cluster", subcommand]).args(args).arg("--cluster-yes");
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
@@ -155,6 +248,7 @@ impl TestCluster {
         let output = child.wait_with_output().expect("it ends");
         let printed = String::from_utf8_lossy(&output.stdout).into_owned();
         assert!(output.status.success(), "redis-cli --cluster {subcommand} {args:?}: {printed}");
+        self.await_agreement();
         printed
     }
 
@@ -202,15 +296,15 @@ impl TestCluster {
         text(&self.connect(node).call(&["CLUSTER", "MYID"]))
     }
 
-    /// How many keys each node has.
+    /// How many keys each node has, once it has finished loading.
     ///
     /// # Panics
     /// If `DBSIZE` fails on a node.
     #[must_use]
     pub fn key_counts(&self) -> Vec<i64> {
-        let size = |node| match self.connect(node).call(&["DBSIZE"]) {
+        let size = |node| match self.connect(node).call_when_ready(&["DBSIZE"]) {
             RespValue::Integer(size) => size,
-            other => panic!("DBSIZE: {other:?}"),
+            other => panic!("DBSIZE: {}", text(&other)),
         };
         (0..self.nodes.len()).map(size).collect()
     }
@@ -248,9 +342,9 @@ impl TestCluster {
             }
             let keys: Vec<String> = keys.iter().map(text).collect();
             let port = self.port(to).to_string();
-            let args = ["MIGRATE", "127.0.0.1", &port, "", "0", "5000", "KEYS"];
+            let args = ["MIGRATE", "127.0.0.1", &port, "", "0", "50000", "KEYS"];
             let args: Vec<&str> = args.into_iter().chain(keys.iter().map(String::as_str)).collect();
-            let reply = text(&source.call(&args));
+            let reply = text(&source.call_when_ready(&args));
             assert!(reply == "OK" || reply == "NOKEY", "{reply}");
         }
         ok(set(to, &["NODE", &ids[to]]));
@@ -315,7 +409,7 @@ impl ClusterClient {
                     self.owners.insert(slot, new_port.expect("MOVED names a port"));
                     self.redirects[0] += 1;
                 }
-                Some("TRYAGAIN" | "CLUSTERDOWN") => {
+                Some("TRYAGAIN" | "CLUSTERDOWN" | "LOADING") => {
                     self.redirects[2] += 1;
                     thread::sleep(Duration::from_millis(1));
                 }
@@ -356,7 +450,7 @@ impl ClusterClient {
                     port = new_port;
                     self.redirects[1] += 1;
                 }
-                ("TRYAGAIN" | "CLUSTERDOWN", _) => {
+                ("TRYAGAIN" | "CLUSTERDOWN" | "LOADING", _) => {
                     port = *self.owners.get(&slot).unwrap_or(&self.seed);
                     self.redirects[2] += 1;
                     thread::sleep(Duration::from_millis(1));

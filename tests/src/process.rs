@@ -5,7 +5,7 @@
 //! servers can run in parallel.
 
 use std::{
-    io::{self, Read},
+    io::{self, BufRead as _, BufReader, Write as _},
     net::{SocketAddr, TcpStream},
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
@@ -15,10 +15,13 @@ use std::{
 
 use tempfile::TempDir;
 
-use crate::ports::free_port;
+use crate::{ports::free_port, raw_client::encode};
 
 /// How long to wait for a server's first reply, even on a busy machine.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How many lines of each server's log a failed test shows.
+const LOG_LINES_SHOWN: usize = 40;
 
 /// The environment variable that disables EagleDB's admin port. Flags override it.
 pub const NO_ADMIN_PORT: (&str, &str) = ("EAGLE_CONF_ADMIN_PORT", "0");
@@ -117,7 +120,8 @@ impl ServerProcess {
             .stderr(Stdio::from(log_file(dir.path())))
             .spawn()
             .unwrap_or_else(|error| panic!("{} starts: {error}", binary.display()));
-        if wait_until_ready(&mut child, port) {
+        let password = arguments.iter().skip_while(|word| **word != "--requirepass").nth(1);
+        if wait_until_ready(&mut child, port, password.copied()) {
             return Some(Self { child, port, dir: Arc::clone(dir) });
         }
         let log = std::fs::read_to_string(dir.path().join("log")).unwrap_or_default();
@@ -238,7 +242,14 @@ fn is_stopped(pid: &str) -> bool {
 }
 
 impl Drop for ServerProcess {
+    #[expect(clippy::print_stderr, reason = "a failed test shows what its servers have logged")]
     fn drop(&mut self) {
+        if std::thread::panicking() {
+            let log = self.log();
+            let lines: Vec<&str> = log.lines().collect();
+            let last = lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..].join("\n");
+            eprintln!("----- the log of the server on port {}:\n{last}", self.port);
+        }
         // If it has already exited, only its status needs collecting.
         if self.child.try_wait().is_ok_and(|status| status.is_none()) {
             self.child.kill().expect("a running child can be killed");
@@ -288,13 +299,13 @@ fn log_file(dir: &Path) -> std::fs::File {
     std::fs::OpenOptions::new().create(true).append(true).open(dir.join("log")).expect("a log file")
 }
 
-fn wait_until_ready(child: &mut Child, port: u16) -> bool {
+fn wait_until_ready(child: &mut Child, port: u16, password: Option<&str>) -> bool {
     let deadline = Instant::now() + START_TIMEOUT;
     while Instant::now() < deadline {
         if child.try_wait().expect("a child can be waited for").is_some() {
             return false;
         }
-        if ping(port).is_ok() {
+        if ping(port, password).is_ok() {
             return true;
         }
         std::thread::sleep(Duration::from_millis(10));
@@ -304,14 +315,15 @@ fn wait_until_ready(child: &mut Child, port: u16) -> bool {
     false
 }
 
-fn ping(port: u16) -> io::Result<()> {
+fn ping(port: u16, password: Option<&str>) -> io::Result<()> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
-    stream.set_read_timeout(Some(Duration::from_secs(1)))?;
-    io::Write::write_all(&mut stream, b"PING\r\n")?;
-    // +PONG, or -NOAUTH if a password is set. Until it is ready: -LOADING.
-    let mut reply = [0; 5];
-    stream.read_exact(&mut reply)?;
-    if &reply == b"-LOAD" { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(()) }
+    stream.set_read_timeout(Some(Duration::from_secs(5)))?;
+    // NOAUTH would hide that the server is still loading.
+    let auth = password.map(|password| encode(&[b"AUTH", password.as_bytes()]));
+    stream.write_all(&[auth.as_deref().unwrap_or_default(), b"PING\r\n"].concat())?;
+    let reply = BufReader::new(stream).lines().nth(usize::from(auth.is_some())).transpose()?;
+    let is_ready = reply.is_some_and(|reply| !reply.starts_with("-LOADING"));
+    if is_ready { Ok(()) } else { Err(io::ErrorKind::WouldBlock.into()) }
 }
 
 #[expect(clippy::print_stderr, reason = "the test output shows why a server did not start")]

@@ -9,6 +9,11 @@ use std::{
 pub use eagle_resp::encode;
 use eagle_resp::{RespValue, value};
 
+use crate::wait::wait_for;
+
+/// Errors of a server that is loading or changing its role. The command has not run.
+const TRANSIENT_ERRORS: [&str; 4] = ["LOADING", "TRYAGAIN", "CLUSTERDOWN", "MASTERDOWN"];
+
 /// The reply timeout, long enough for a busy machine.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -117,6 +122,23 @@ impl RawClient {
     pub fn call(&mut self, args: &[&str]) -> RespValue {
         let args: Vec<&[u8]> = args.iter().map(|word| word.as_bytes()).collect();
         self.command(&args)
+    }
+
+    /// Like [`Self::call`], but repeats the command while the server is loading, or its cluster or
+    /// its primary is down.
+    ///
+    /// # Panics
+    /// If the connection breaks, or the server does not get ready.
+    #[track_caller]
+    pub fn call_when_ready(&mut self, args: &[&str]) -> RespValue {
+        wait_for(|| match self.call(args) {
+            RespValue::Error(line)
+                if TRANSIENT_ERRORS.iter().any(|code| line.starts_with(code.as_bytes())) =>
+            {
+                Err(format!("{args:?}: {}", line.escape_ascii()))
+            }
+            reply => Ok(reply),
+        })
     }
 
     /// Sends a request and does not wait for its reply.

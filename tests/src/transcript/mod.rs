@@ -29,7 +29,7 @@
 //! | `@oracle none`     | first in a file: no other server supports it                                      |
 //!
 //! A real server's clock keeps running, so its `TTL` may be up to a minute lower than in the
-//! transcript.
+//! transcript. An `@advance` directly before `@only` is skipped with that step.
 //!
 //! [`Transcript::run`] runs a transcript against any [`TranscriptTarget`]: an in-process shard, an
 //! EagleDB server or a real Redis.
@@ -175,6 +175,23 @@ impl Transcript {
         named.unwrap_or(OracleServer::Redis7)
     }
 
+    /// Whether a real server's replies depend on how quickly the requests follow each other.
+    #[must_use]
+    pub fn is_timed(&self) -> bool {
+        let advances = |item: &TranscriptItem| {
+            matches!(item, TranscriptItem::Directive(TranscriptDirective::Advance(_)))
+        };
+        self.items.iter().any(advances)
+            || self.exchanges().any(|exchange| exchange.request.starts_with("OBJECT IDLETIME"))
+    }
+
+    /// Whether `@only` is the next item after this index, apart from comments.
+    fn is_before_only(&self, index: usize) -> bool {
+        let mut later = self.items[index + 1..].iter();
+        let next = later.find(|item| !matches!(item, TranscriptItem::Comment(_)));
+        matches!(next, Some(TranscriptItem::Directive(TranscriptDirective::Only(_))))
+    }
+
     /// All requests of all steps, as arguments.
     pub fn requests(&self) -> impl Iterator<Item = OwnedArgs> {
         self.exchanges().map(|exchange| arguments(&exchange.request))
@@ -193,7 +210,7 @@ impl Transcript {
         let mut skip = false;
         let mut sorted = false;
         let mut items = self.items.clone();
-        for item in &mut items {
+        for (index, item) in items.iter_mut().enumerate() {
             match item {
                 TranscriptItem::Comment(_) => {}
                 TranscriptItem::Directive(TranscriptDirective::Fresh) => target.reset(),
@@ -203,7 +220,11 @@ impl Transcript {
                 TranscriptItem::Directive(TranscriptDirective::Database(db)) => {
                     target.select_db(*db);
                 }
-                TranscriptItem::Directive(TranscriptDirective::Advance(by)) => target.advance(*by),
+                TranscriptItem::Directive(TranscriptDirective::Advance(by)) => {
+                    if clock == ClockMode::Simulated || !self.is_before_only(index) {
+                        target.advance(*by);
+                    }
+                }
                 TranscriptItem::Directive(TranscriptDirective::Sorted) => sorted = true,
                 TranscriptItem::Directive(TranscriptDirective::Only(_)) => {
                     skip = clock == ClockMode::Real;

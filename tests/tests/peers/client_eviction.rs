@@ -3,7 +3,7 @@
 use std::{io::Read, time::Duration};
 
 use eagle_resp::RespValue;
-use eagle_tests::{process::ServerProcess, raw_client::RawClient};
+use eagle_tests::{process::ServerProcess, raw_client::RawClient, wait::wait_for};
 
 /// A client with an incomplete request of `mb` MiB.
 fn heavy_client(process: &ServerProcess, mb: usize, no_evict: bool) -> RawClient {
@@ -68,9 +68,9 @@ fn run_scenario(process: &ServerProcess) -> Vec<(Vec<bool>, String)> {
     for (limit, expected) in
         [("0", 0), ("1gb", 0), ("30%", 0), ("less", 1), ("less", 2), ("1mb", 4)]
     {
-        // Memory use per request differs between servers, so set the limit just below the current
-        // total.
-        let less = (clients_memory(&mut operator) - 1).to_string();
+        // Memory use per request differs between servers, so set the limit below the current total,
+        // by more than the buffers of idle clients can shrink.
+        let less = (clients_memory(&mut operator) - (1 << 20)).to_string();
         let set =
             ["CONFIG", "SET", "maxmemory-clients", if limit == "less" { &less } else { limit }];
         assert_eq!(operator.call(&set), ok());
@@ -82,8 +82,13 @@ fn run_scenario(process: &ServerProcess) -> Vec<(Vec<bool>, String)> {
                 evicted(&mut operator)
             );
         }
-        let gone =
-            clients.iter().map(|client| is_closed(client, Duration::from_millis(50))).collect();
+        // A client is counted before its connection is closed.
+        let gone = wait_for(|| {
+            let gone: Vec<bool> =
+                clients.iter().map(|client| is_closed(client, Duration::from_millis(50))).collect();
+            let count = gone.iter().filter(|is_gone| **is_gone).count();
+            if count == expected { Ok(gone) } else { Err(format!("{limit}: {gone:?}")) }
+        });
         seen.push((gone, evicted(&mut operator)));
     }
     seen

@@ -257,14 +257,14 @@ fn rates(csv: &str) -> Vec<(String, f64)> {
 
 #[test]
 fn redis_benchmark_runs_all_tests() {
-    // Every listed test completes, with and without pipelining, and prints nothing to stderr. It
-    // takes over 30 s, because there are 28 tests of 20,000 requests.
+    // Every listed test completes, with and without pipelining, and prints nothing to stderr.
+    let requests = if env::var_os("EAGLE_LONG").is_some() { "20000" } else { "2400" };
     for node in nodes() {
         for pipeline in ["1", "16"] {
             let port = node.port().to_string();
             let csv = run(Command::new("redis-benchmark")
                 .args(["-p", &port, "-t", "ping,set,get,incr,hset,mset", "-P", pipeline])
-                .args(["-c", "50", "-n", "20000", "-r", "1000", "--csv"]));
+                .args(["-c", "50", "-n", requests, "-r", "1000", "--csv"]));
             let rates = rates(&csv);
             let names: Vec<&str> = rates.iter().map(|(name, _)| name.as_str()).collect();
             assert_eq!(

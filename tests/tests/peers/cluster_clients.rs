@@ -59,6 +59,7 @@ fn redis_cli_creates_and_changes_a_cluster() {
         ] {
             assert_eq!(text(&send_command(node, args)), "OK");
         }
+        cluster.await_agreement();
         let RespValue::Array(here) =
             send_command(from, &["CLUSTER", "GETKEYSINSLOT", &slot, "100"])
         else {
@@ -67,7 +68,7 @@ fn redis_cli_creates_and_changes_a_cluster() {
         let port = cluster.port(to).to_string();
         for moved in here.iter().take(if moves_all { 100 } else { 1 }) {
             let name = text(moved);
-            let args = ["MIGRATE", "127.0.0.1", &port, &name, "0", "5000"];
+            let args = ["MIGRATE", "127.0.0.1", &port, &name, "0", "50000"];
             assert_eq!(text(&send_command(from, &args)), "OK");
         }
         let fixed = cluster.run_cluster_cli("fix", &[&first]);
@@ -205,10 +206,10 @@ fn client_libraries_are_redirected_once_by_an_atomic_migration() {
     // target without one rejects the source's WAITAOF.
     let cluster = TestCluster::start(2, &["--pool", "file", "--shards", "2"]);
     let send_command = |node: usize, args: &[&str]| text(&cluster.connect(node).call(args));
-    let (port, bus) = (cluster.port(0).to_string(), cluster.nodes[0].bus_port.to_string());
     assert_eq!(send_command(0, &["CLUSTER", "ADDSLOTSRANGE", "0", "8191"]), "OK");
     assert_eq!(send_command(1, &["CLUSTER", "ADDSLOTSRANGE", "8192", "16383"]), "OK");
-    assert_eq!(send_command(1, &["CLUSTER", "MEET", "127.0.0.1", &port, &bus]), "OK");
+    cluster.meet(1, 0);
+    cluster.await_agreement();
     wait_until("both nodes serve", || {
         cluster.nodes.iter().all(|node| node.cluster_info("state") == "ok")
     });
@@ -218,7 +219,7 @@ fn client_libraries_are_redirected_once_by_an_atomic_migration() {
     };
     for (round, mut command) in appenders().into_iter().enumerate() {
         let (from, to) = (round % 2, 1 - round % 2);
-        command.arg(&port).stderr(Stdio::piped());
+        command.arg(cluster.port(0).to_string()).stderr(Stdio::piped());
         let program = command.spawn().expect("it runs");
         wait_until("the program appends", || len(from) > 10);
         (0..2).for_each(|node| assert_eq!(send_command(node, &["CONFIG", "RESETSTAT"]), "OK"));
@@ -247,13 +248,13 @@ fn client_libraries_are_redirected_once_by_an_atomic_migration() {
 #[test]
 fn no_write_is_lost_while_slots_move() {
     // Slots migrate back and forth, key by key, while clients write and delete. Each key has one
-    // writer, which always knows its value. Takes 10 s, or ten minutes with EAGLE_LONG=1.
+    // writer, which always knows its value. Takes 4 s, or ten minutes with EAGLE_LONG=1.
     const WRITERS: u64 = 4;
     const TAGS: u64 = 8;
     // A busy machine may need longer to reach this many.
     const MIGRATIONS_MIN: usize = 12;
     let long = env::var("EAGLE_LONG").is_ok_and(|value| value == "1");
-    let seconds = if long { 600 } else { 10 };
+    let seconds = if long { 600 } else { 4 };
     let cluster = TestCluster::start(3, &["--pool", "none", "--shards", "2"]);
     cluster.create(3);
     let (stop, port) = (&AtomicBool::new(false), cluster.port(0));

@@ -79,9 +79,8 @@ fn a_replica_resumes_after_a_restart() {
     let send_command = |cluster: &TestCluster, node: usize, args: &[&str]| {
         assert_eq!(text(&cluster.connect(node).call(args)), "OK", "{args:?}");
     };
-    let (port, bus) = (cluster.port(0).to_string(), cluster.nodes[0].bus_port.to_string());
     send_command(&cluster, 0, &["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]);
-    send_command(&cluster, 1, &["CLUSTER", "MEET", "127.0.0.1", &port, &bus]);
+    cluster.meet(1, 0);
     send_command(&cluster, 1, &["CLUSTER", "REPLICATE", &cluster.id(0)]);
     wait_until("it has completed a full sync", || cluster.is_link_up(1));
     // The primary hands over to the other node before it exits.

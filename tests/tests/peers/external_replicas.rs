@@ -85,6 +85,11 @@ fn digest(process: &ServerProcess) -> RespValue {
     send_command(&mut RawClient::connect(process.address()), "DEBUG DIGEST")
 }
 
+/// Waits until two servers have the same keys, of which some may still have to expire.
+fn wait_for_same_keys(primary: &ServerProcess, other: &ServerProcess) {
+    wait_until("both have the same keys", || digest(other) == digest(primary));
+}
+
 /// Waits until a replica has reached the primary's offset.
 fn wait_for_catch_up(primary: &ServerProcess, replica: &ServerProcess) {
     let (mut conn, mut other) =
@@ -190,7 +195,7 @@ fn a_replica_keeps_deleted_entries_pending_as_its_primary_does() {
 fn other_servers_replicate_while_clients_write() {
     // They attach during the writes, and all end up with the same data. A broken link resumes
     // without another full sync.
-    let primary = eagledb(&[]);
+    let primary = eagledb(&["--repl-backlog-size", "256mb"]);
     let mut conn = RawClient::connect(primary.address());
     send_command(&mut conn, "XGROUP CREATE stream readers $ MKSTREAM");
     (0..200).for_each(|round| write_all_types(&mut conn, round));
@@ -224,11 +229,10 @@ fn other_servers_replicate_while_clients_write() {
         stop.store(true, Ordering::Relaxed);
         replicas
     });
-    // Wait for the short-lived keys to expire.
-    thread::sleep(Duration::from_millis(300));
+
     for replica in &replicas {
         wait_for_catch_up(&primary, replica);
-        assert_eq!(digest(replica), digest(&primary), "{}", replica.log());
+        wait_for_same_keys(&primary, replica);
     }
     assert_eq!(field(&mut conn, "connected_slaves"), replicas.len().to_string());
 }
@@ -290,7 +294,7 @@ fn servers_that_do_not_know_fields_that_expire_lose_no_transaction() {
     for line in [
         "MULTI",
         "SET before 1",
-        "HSETEX hash PX 3000 FIELDS 2 token secret other secret",
+        "HSETEX hash EX 1000 FIELDS 2 token secret other secret",
         "HSET hash other text",
         "SET after 1",
         "EXEC",
@@ -316,6 +320,7 @@ fn servers_that_do_not_know_fields_that_expire_lose_no_transaction() {
         && times[1] == RespValue::Integer(-1)),
         "{times:?}"
     );
+    send_command(&mut conn, "HPEXPIRE hash 100 FIELDS 1 token");
     for conn in &mut conns {
         wait_until("the field expires", || {
             send_command(conn, "HGET hash token") == RespValue::Null
@@ -403,7 +408,7 @@ fn a_replica_that_never_reads_is_closed() {
         );
     }
     wait_until("it is closed", || field(&mut conn, "connected_slaves") == "0");
-    assert!(primary.log().contains("client-output-buffer-limit"), "{}", primary.log());
+    assert!(primary.wait_for_log("client-output-buffer-limit"), "{}", primary.log());
     wait_until("the backlog is small again", || {
         field(&mut conn, "repl_backlog_histlen").parse::<u64>().unwrap() < 2 << 20
     });
@@ -431,7 +436,7 @@ fn redis_cli_takes_a_snapshot() {
         &dir,
         &[&["--save", ""], &DEBUG[..]].concat(),
     );
-    assert_eq!(digest(&other), digest(&primary));
+    wait_for_same_keys(&primary, &other);
 
     // With only functions requested, Redis loads them and no key.
     let library = "#!lua name=mine\nredis.register_function('seven', function() return 7 end)";
@@ -453,47 +458,38 @@ fn a_live_migration_to_redis_loses_no_acknowledged_write() {
     let replica = start_replica(Path::new("redis-server"), &primary);
     let mut other = RawClient::connect(replica.address());
     wait_until("the link is up", || field(&mut other, "master_link_status") == "up");
-    let has_moved = AtomicBool::new(false);
     let counts = thread::scope(|scope| {
-        let clients: Vec<_> = (0..4)
-            .map(|client| {
-                let (from, to, has_moved) = (primary.address(), replica.address(), &has_moved);
-                scope.spawn(move || {
-                    let (mut conn, mut count) = (RawClient::connect(from), 0);
-                    let key = format!("counter:{client}");
-                    for _ in 0..2000 {
-                        if has_moved.load(Ordering::Acquire) {
-                            break;
-                        }
-                        // A paused write gets no reply, so it is not acknowledged.
-                        let stream = conn.stream().try_clone().expect("a socket");
-                        stream.set_read_timeout(Some(Duration::from_secs(1))).expect("a timeout");
-                        conn.send(&[b"INCR", key.as_bytes()]);
-                        match conn.reply() {
-                            Ok(RespValue::Integer(now)) => count = now,
-                            _ => break,
-                        }
-                    }
-                    wait_until("it has moved", || has_moved.load(Ordering::Acquire));
-                    let mut conn = RawClient::connect(to);
-                    let RespValue::Integer(now) = send_command(&mut conn, &format!("INCR {key}"))
-                    else {
-                        panic!("a number")
-                    };
-                    (count, now)
-                })
+        let clients = [0, 1, 2, 3].map(|client| {
+            let (mut conn, to) = (RawClient::connect(primary.address()), replica.address());
+            scope.spawn(move || {
+                let (key, mut count) = (format!("counter:{client}"), 0);
+                let incr = encode(&[b"INCR", key.as_bytes()]);
+                // A paused write gets no reply. The shutdown closes its connection.
+                while let Ok(RespValue::Integer(now)) =
+                    conn.write(&incr).and_then(|()| conn.reply())
+                {
+                    count = now;
+                }
+                let RespValue::Integer(now) = RawClient::connect(to).call(&["INCR", &key]) else {
+                    panic!("a number")
+                };
+                (count, now)
             })
-            .collect();
-        thread::sleep(Duration::from_millis(200));
+        });
         let mut conn = RawClient::connect(primary.address());
+        wait_until("all count", || {
+            send_command(&mut conn, "EXISTS counter:0 counter:1 counter:2 counter:3")
+                == RespValue::Integer(4)
+        });
+        thread::sleep(Duration::from_millis(200));
         assert_eq!(
             send_command(&mut conn, "CLIENT PAUSE 100000 WRITE"),
             RespValue::Simple(b"OK".to_vec())
         );
         wait_for_catch_up(&primary, &replica);
         assert_eq!(send_command(&mut other, "REPLICAOF NO ONE"), RespValue::Simple(b"OK".to_vec()));
-        has_moved.store(true, Ordering::Release);
-        clients.into_iter().map(|client| client.join().expect("it counts")).collect::<Vec<_>>()
+        conn.send(&[b"SHUTDOWN", b"NOW"]);
+        clients.map(|client| client.join().expect("it counts"))
     });
     for (acknowledged, now) in counts {
         assert!(
@@ -575,20 +571,21 @@ fn clients_wait_for_replicas() {
     assert!(started.elapsed() < Duration::from_secs(20), "they are asked: {:?}", started.elapsed());
     replicas[0].signal("STOP");
     send_command(&mut conn, "SET key more");
+    assert_eq!(send_command(&mut conn, "WAIT 1 0"), RespValue::Integer(1));
     let started = Instant::now();
-    conn.send(&[b"WAIT", b"2", b"400"]);
-    let mut other = RawClient::connect(primary.address());
-    assert_eq!(send_command(&mut other, "SET other text"), RespValue::Simple(b"OK".to_vec()));
-    assert!(started.elapsed() < Duration::from_millis(400), "another client does not wait");
-    assert_eq!(conn.reply().expect("a reply"), RespValue::Integer(1));
+    assert_eq!(send_command(&mut conn, "WAIT 2 400"), RespValue::Integer(1));
     assert!(started.elapsed() >= Duration::from_millis(400), "it waits for its time");
     send_command(&mut conn, "MULTI");
     send_command(&mut conn, "WAIT 2 0");
     assert!(
         matches!(send_command(&mut conn, "EXEC"), RespValue::Array(replies) if replies.len() == 1)
     );
+    conn.send(&[b"WAIT", b"2", b"0"]);
+    let mut other = RawClient::connect(primary.address());
+    assert_eq!(send_command(&mut other, "SET other text"), RespValue::Simple(b"OK".to_vec()));
+    assert!(conn.has_no_input(), "another client does not wait");
     replicas[0].signal("CONT");
-    assert_eq!(send_command(&mut conn, "WAIT 2 0"), RespValue::Integer(2));
+    assert_eq!(conn.reply().expect("a reply"), RespValue::Integer(2));
     let RespValue::Error(line) = send_command(&mut conns[1], "WAIT 0 0") else {
         panic!("a replica has none")
     };
@@ -619,6 +616,5 @@ fn clients_wait_for_the_logs_of_replicas() {
         send_command(&mut conn, &format!("SET key:{round} text"));
         assert_eq!(send_command(&mut conn, &format!("WAITAOF 0 {logs} 60000")), count(0, logs));
     }
-    send_command(&mut conn, "SET key text");
-    assert_eq!(send_command(&mut conn, &format!("WAITAOF 0 {} 2500", logs + 1)), count(0, logs));
+    assert_eq!(send_command(&mut conn, &format!("WAITAOF 0 {} 1500", logs + 1)), count(0, logs));
 }

@@ -16,6 +16,7 @@ use eagle_resp::RespValue;
 use eagle_tests::{
     process::{ServerProcess, eagledb_path, run_eagledb},
     raw_client::RawClient,
+    wait::check_timing,
 };
 use tempfile::TempDir;
 
@@ -252,25 +253,28 @@ fn an_interrupted_import_starts_over() {
     expect_ok(&mut RawClient::connect(other.address()), &["SAVE"]);
     let expected = dump_keys(&mut RawClient::connect(other.address()));
     let mut data_dir = Arc::new(TempDir::new().expect("a directory"));
-    fs::copy(other.dir().join("dump.rdb"), data_dir.path().join("dump.rdb")).expect("a copy");
-    let mut interrupted = 0;
-    for wait_ms in [0, 20, 60, 150, 300] {
-        let mut child = std::process::Command::new(eagledb_path())
-            .args(["--port", "0", "--admin-port", "0", "--shards", "2", "--dir"])
-            .arg(data_dir.path())
-            .stdout(std::process::Stdio::null())
-            .spawn()
-            .expect("it starts");
-        let deadline = Instant::now() + TIMEOUT;
-        while !data_dir.path().join("shard-01.pool").exists() && Instant::now() < deadline {
-            thread::sleep(Duration::from_millis(1));
+    check_timing(|| {
+        data_dir = Arc::new(TempDir::new().expect("a directory"));
+        fs::copy(other.dir().join("dump.rdb"), data_dir.path().join("dump.rdb")).expect("a copy");
+        let mut interrupted = 0;
+        for wait_ms in [0, 20, 60, 150, 300] {
+            let mut child = std::process::Command::new(eagledb_path())
+                .args(["--port", "0", "--admin-port", "0", "--shards", "2", "--dir"])
+                .arg(data_dir.path())
+                .stdout(std::process::Stdio::null())
+                .spawn()
+                .expect("it starts");
+            let deadline = Instant::now() + TIMEOUT;
+            while !data_dir.path().join("shard-01.pool").exists() && Instant::now() < deadline {
+                thread::sleep(Duration::from_millis(1));
+            }
+            thread::sleep(Duration::from_millis(wait_ms));
+            child.kill().expect("it runs");
+            child.wait().expect("it ends");
+            interrupted += u32::from(data_dir.path().join("eagle.importing").exists());
         }
-        thread::sleep(Duration::from_millis(wait_ms));
-        child.kill().expect("it runs");
-        child.wait().expect("it ends");
-        interrupted += u32::from(data_dir.path().join("eagle.importing").exists());
-    }
-    assert!(interrupted > 0, "no import was interrupted");
+        if interrupted > 0 { Ok(()) } else { Err("no import was interrupted".to_owned()) }
+    });
     let node = start(&data_dir, &[]);
     assert_eq!(dump_keys(&mut connect_when_loaded(&node)), expected);
     assert!(!data_dir.path().join("eagle.importing").exists());

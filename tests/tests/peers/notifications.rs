@@ -15,6 +15,7 @@ use eagle_shard::{
 };
 use eagle_tests::{
     grammar::CommandGenerator, process::ServerProcess, raw_client::RawClient, seeds,
+    wait::wait_until,
 };
 use fastrand::Rng;
 
@@ -144,20 +145,17 @@ fn field_expiry_emits_events() {
         ("HSET h a 1 b 2", "hset"),
         (&format!("HEXPIREAT h {past} FIELDS 2 a b"), "hdel del"),
         ("HSET h a 1", "hset"),
-        ("HPEXPIRE h 1 FIELDS 1 a", "hexpire"),
     ];
     for (line, expected) in requests {
         assert_eq!(names(probe.events(line)).join(" "), expected, "{line}");
     }
-    let mut received = Vec::new();
-    for _ in 0..200 {
+    // The field may expire before the first fence.
+    let mut received = names(probe.events("HPEXPIRE h 1 FIELDS 1 a"));
+    wait_until("the field expires", || {
         received.extend(names(probe.events("PING")));
-        if received.len() >= 2 {
-            break;
-        }
-        std::thread::sleep(std::time::Duration::from_millis(50));
-    }
-    assert_eq!(received, ["hexpired", "del"]);
+        received.len() >= 3
+    });
+    assert_eq!(received, ["hexpire", "hexpired", "del"]);
 }
 
 #[test]
@@ -443,9 +441,10 @@ fn client_caches_are_eventually_invalidated() {
                 writer.reply().expect("a reply");
             }
         }
-        // Wait for short expiries. Then change a fence key on each core, whose invalidation follows
-        // all others.
+        // Keys with short expiries are deleted when they are read, at the latest. Then change a
+        // fence key on each core, whose invalidation follows all others.
         std::thread::sleep(Duration::from_millis(200));
+        (0..10).for_each(|key| drop(writers[0].call(&["GET", &format!("key:{key}")])));
         let fences: Vec<String> = (0..8).map(|number| format!("fence:{number}")).collect();
         let mut left = 0;
         for cache in &mut caches {

@@ -2,6 +2,7 @@
 //! clients continue.
 
 use std::{
+    collections::BTreeMap,
     env, fs,
     io::{BufRead, BufReader},
     path::{Path, PathBuf},
@@ -19,6 +20,7 @@ use eagle_tests::{
     cluster::text,
     process::{ServerProcess, eagledb_path},
     raw_client::{RawClient, encode},
+    wait::wait_for,
 };
 use tempfile::TempDir;
 
@@ -45,6 +47,10 @@ fn field(server: &ServerProcess, name: &str) -> String {
     let info = reply(server, &[b"INFO"]).map_or_else(String::new, |info| text(&info));
     let line = info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
     line.unwrap_or_default().to_owned()
+}
+
+fn full_syncs_of(server: &ServerProcess) -> u64 {
+    wait_for(|| field(server, "sync_full").parse().map_err(|_| "INFO is answered".to_owned()))
 }
 
 /// Starts a server with a configuration file that initially holds `role`. Sentinel has it
@@ -83,6 +89,52 @@ fn sentinel(primary: u16) -> ServerProcess {
         &dir,
         &[file.to_str().expect("text"), "--sentinel"],
     )
+}
+
+/// Waits until each Sentinel could lead a failover: all name one primary, and know each other and
+/// two replicas that are linked to it. Returns its port.
+fn await_healthy_group(sentinels: &[ServerProcess]) -> u16 {
+    let view = |sentinel: &ServerProcess| {
+        let mut conn = RawClient::connect(sentinel.address());
+        let primary = fields(&conn.call(&["SENTINEL", "MASTER", "main"]));
+        let RespValue::Array(replicas) = conn.call(&["SENTINEL", "REPLICAS", "main"]) else {
+            panic!("a list")
+        };
+        let replicas: Vec<_> = replicas.iter().map(fields).collect();
+        let is_linked = |replica: &&BTreeMap<String, String>| {
+            replica["flags"] == "slave"
+                && replica["master-link-status"] == "ok"
+                && replica["master-port"] == primary["port"]
+        };
+        let is_healthy = primary["flags"] == "master"
+            && primary["num-other-sentinels"] == "2"
+            && replicas.iter().filter(is_linked).count() == 2;
+        if is_healthy {
+            Ok(primary["port"].clone())
+        } else {
+            Err(format!("{primary:?} {replicas:?}"))
+        }
+    };
+    wait_for(|| match &sentinels.iter().map(view).collect::<Result<Vec<_>, _>>()?[..] {
+        ports if ports.iter().all(|port| *port == ports[0]) => {
+            Ok(ports[0].parse().expect("a port"))
+        }
+        ports => Err(format!("the primaries are {ports:?}")),
+    })
+}
+
+/// The names and values in a reply of Sentinel.
+fn fields(reply: &RespValue) -> BTreeMap<String, String> {
+    let RespValue::Array(items) = reply else { panic!("{}", text(reply)) };
+    items.chunks_exact(2).map(|pair| (text(&pair[0]), text(&pair[1]))).collect()
+}
+
+/// Shortens the periods of a Sentinel. By default it does nothing for 30 s after a stall of 2 s.
+fn hurry(sentinel: &ServerProcess) {
+    let periods = ["INFO-PERIOD", "1000", "PUBLISH-PERIOD", "500", "TILT-PERIOD", "3000"];
+    let reply = RawClient::connect(sentinel.address())
+        .call(&[&["SENTINEL", "DEBUG"], &periods[..]].concat());
+    assert_eq!(text(&reply), "OK");
 }
 
 /// A client that writes, and how many of its writes were acknowledged.
@@ -124,12 +176,12 @@ impl Drop for SentinelClient {
 #[test]
 fn sentinels_fail_over_to_a_replica() {
     // The primary is killed, suspended and restarted while redis-py and ioredis write. Its replicas
-    // continue without a full sync, and all end up with the same data. It takes over 30 s, because
-    // the Sentinels wait before each of the three failovers.
+    // continue without a full sync, and all end up with the same data.
     let first = start("");
     let role = format!("replicaof 127.0.0.1 {}", first.port());
     let mut servers = [first, start(&role), start(&role)];
     let sentinels = [(); 3].map(|()| sentinel(servers[0].port()));
+    sentinels.iter().for_each(hurry);
     let ports: Vec<String> = sentinels.iter().map(|one| one.port().to_string()).collect();
     let send_command = |args: &[&str]| RawClient::connect(sentinels[0].address()).call(args);
     let primary = || {
@@ -140,10 +192,7 @@ fn sentinels_fail_over_to_a_replica() {
         };
         text(&found[1]).parse::<u16>().expect("a port")
     };
-    wait_until("they know each other", || {
-        let state = text(&send_command(&["INFO", "sentinel"]));
-        state.contains("status=ok") && state.contains("slaves=2,sentinels=3")
-    });
+    await_healthy_group(&sentinels);
     let mut clients = Vec::new();
     if let Some(python) = env::var_os("EAGLE_PYTHON") {
         clients.push(SentinelClient::start(Command::new(python), "sentinel.py", &ports));
@@ -158,7 +207,8 @@ fn sentinels_fail_over_to_a_replica() {
         servers.iter().position(|server| server.port() == port).expect("one of them")
     };
     for signal in ["KILL", "STOP"] {
-        let old = at(&servers, primary());
+        let old = at(&servers, await_healthy_group(&sentinels));
+        let full_syncs = servers.each_ref().map(full_syncs_of);
         servers[old].signal(signal);
         wait_until("there is a new primary", || primary() != servers[old].port());
         let new = at(&servers, primary());
@@ -167,7 +217,7 @@ fn sentinels_fail_over_to_a_replica() {
             field(other, "master_port") == servers[new].port().to_string()
                 && field(other, "master_link_status") == "up"
         });
-        assert_eq!(field(&servers[new], "sync_full"), "0", "{}{}", servers[new].log(), other.log());
+        assert_eq!(full_syncs_of(&servers[new]), full_syncs[new]);
         clients.iter().for_each(SentinelClient::assert_progress);
         if signal == "KILL" {
             let of = format!("127.0.0.1 {}", servers[new].port());
@@ -177,7 +227,7 @@ fn sentinels_fail_over_to_a_replica() {
             servers[old].signal("CONT");
         }
     }
-    let last = at(&servers, primary());
+    let last = at(&servers, await_healthy_group(&sentinels));
     servers[last].signal("TERM");
     start_again(&mut servers[last], &[]);
     clients.iter().for_each(SentinelClient::assert_progress);

@@ -7,7 +7,9 @@ use std::{
 };
 
 use eagle_resp::RespValue;
-use eagle_tests::{ports::free_port, process::ServerProcess, raw_client::RawClient};
+use eagle_tests::{
+    ports::free_port, process::ServerProcess, raw_client::RawClient, wait::wait_for,
+};
 
 /// A server, and a connection to it that survives port changes.
 struct ConfiguredServer {
@@ -200,15 +202,23 @@ fn the_working_directory_changes_while_serving() {
 
 /// Whether the kernel's keepalive timer runs on the server's end of a connection.
 fn is_kept_alive(client: &RawClient) -> bool {
+    const NONE: &str = "00";
     const KEEPALIVE: &str = "02";
     let stream = client.stream();
     let hex = |address: std::net::SocketAddr| format!("0100007F:{:04X}", address.port());
     let ours = hex(stream.local_addr().expect("bound"));
     let theirs = hex(stream.peer_addr().expect("connected"));
-    let table = fs::read_to_string("/proc/net/tcp").expect("the kernel's table");
-    let row = table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
-    let row = row.into_iter().find(|row| row.len() > 5 && row[1] == theirs && row[2] == ours);
-    row.expect("a connection is in the table")[5].starts_with(KEEPALIVE)
+    // A row can be missed while other connections come and go. The retransmission timer hides the
+    // other timers until the last reply is acknowledged.
+    wait_for(|| {
+        let table = fs::read_to_string("/proc/net/tcp").expect("the kernel's table");
+        let mut rows = table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
+        let row = rows.find(|row| row.len() > 5 && row[1] == theirs && row[2] == ours);
+        match row.as_ref().and_then(|row| row[5].split(':').next()) {
+            Some(timer @ (NONE | KEEPALIVE)) => Ok(timer == KEEPALIVE),
+            _ => Err(format!("an idle connection: {row:?}")),
+        }
+    })
 }
 
 #[test]

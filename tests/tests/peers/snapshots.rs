@@ -15,6 +15,7 @@ use eagle_tests::{
     oracles,
     process::{ServerProcess, eagledb_path, run_eagledb},
     raw_client::RawClient,
+    wait::wait_until,
 };
 use tempfile::TempDir;
 
@@ -424,7 +425,8 @@ fn snapshots_are_taken_as_configured() {
     assert_eq!(conn.call(&["CONFIG", "SET", "snapshot-interval", "0"]), ok());
     assert!(wait_for_snapshot(&mut conn));
     let data_dir = node.dir().join("snapshots");
-    assert_eq!(fs::read_dir(&data_dir).expect("a directory").count(), 3);
+    // One more may have been due.
+    wait_until("three are kept", || fs::read_dir(&data_dir).expect("a directory").count() == 3);
     assert_eq!(conn.call(&["SET", "key", "last"]), ok());
     conn.write(b"SHUTDOWN SAVE\r\n").expect("the server reads");
     assert!(node.wait(TIMEOUT).expect("it ends").success());

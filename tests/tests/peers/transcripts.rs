@@ -4,8 +4,6 @@
 //! There is one file per command. Each runs against an in-process shard, with and without in-place
 //! updates, and against a real `redis-server`, so that no expected reply is a guess.
 //! `EAGLE_BLESS=1` writes the real server's replies into the files for review.
-//!
-//! They take over 30 s per server, because some wait for an expiry or a timeout.
 
 use std::{
     collections::BTreeMap,
@@ -23,6 +21,7 @@ use eagle_tests::transcript::{
     ClockMode, OracleServer, Transcript, TranscriptTarget, differences, server::ServerTarget,
     shard::ShardTarget,
 };
+use eagle_tests::wait::check_timing;
 
 /// All transcripts with their paths.
 fn transcripts() -> Vec<(PathBuf, Transcript)> {
@@ -62,9 +61,14 @@ fn run_transcripts(
 ) {
     let mut failures = String::new();
     for (path, expected) in files {
-        let differences = differences(&expected, &expected.run(target, clock));
-        if !differences.is_empty() {
-            failures += &format!("{}\n{differences}\n", path.display());
+        let mut run = || match differences(&expected, &expected.run(target, clock)) {
+            found if found.is_empty() => Ok(()),
+            found => Err(format!("{}\n{found}\n", path.display())),
+        };
+        if clock == ClockMode::Real && expected.is_timed() {
+            check_timing(run);
+        } else if let Err(failure) = run() {
+            failures += &failure;
         }
     }
     assert!(failures.is_empty(), "\n{failures}");

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use eagle_resp::RespValue;
-use eagle_tests::{process::ServerProcess, raw_client::RawClient};
+use eagle_tests::{process::ServerProcess, raw_client::RawClient, wait::TIMEOUT};
 
 fn text(value: &RespValue) -> String {
     match value {
@@ -27,7 +27,7 @@ fn send_blocking(conn: &mut RawClient, request: &str, other: &mut RawClient, blo
     let wanted = format!("blocked_clients:{blocked}\r\n");
     let started = Instant::now();
     while !send_command(other, "INFO clients").contains(&wanted) {
-        assert!(started.elapsed() < Duration::from_secs(20), "{request} does not wait");
+        assert!(started.elapsed() < TIMEOUT, "{request} does not wait");
     }
 }
 
@@ -105,7 +105,7 @@ fn a_wait_ends_in_time_by_command_and_with_its_client() {
             drop(leaving);
             let started = Instant::now();
             while !send_command(other, "INFO clients").contains("blocked_clients:0\r\n") {
-                assert!(started.elapsed() < Duration::from_secs(20), "it has gone");
+                assert!(started.elapsed() < TIMEOUT, "it has gone");
             }
             assert_eq!(
                 [send_command(other, "RPUSH a x"), send_command(other, "LPOP a")],
@@ -126,8 +126,9 @@ fn a_node_shuts_down_with_blocked_clients() {
     let (mut node, mut clients) = node("2", "file", 2);
     let [client, other] = &mut clients[..] else { unreachable!() };
     send_blocking(client, "BLPOP a b c 0", other, 1);
+    assert_eq!(send_command(other, "CONFIG SET shutdown-timeout 3600"), "OK");
     node.signal("TERM");
-    assert!(node.wait(Duration::from_secs(8)).is_some(), "it ends before its time is over");
+    assert!(node.wait(TIMEOUT).is_some(), "it ends before its time is over");
 }
 
 #[test]

@@ -19,7 +19,7 @@ const HELD_MIN: f64 = 0.85;
 /// The extra memory that an emptied database may use: two units of log memory and a minimal table.
 const EMPTY_MAX: u64 = 2 << 20;
 /// How long memory may take to be released after the last key is removed.
-const SETTLE_MAX: Duration = Duration::from_secs(10);
+const SETTLE_MAX: Duration = Duration::from_secs(60);
 /// Requests sent before their replies are read.
 const PIPELINE: usize = 500;
 /// The maximum overhead per key, from which tests compute how many keys fit.

@@ -13,6 +13,7 @@ use eagle_tests::{
     ports::free_port,
     process::{ServerProcess, eagledb_path, run_eagledb},
     raw_client::RawClient,
+    wait::{check_timing, wait_for, wait_until, within},
 };
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use serde_json::Value;
@@ -20,7 +21,7 @@ use tempfile::TempDir;
 
 const SECRET: &str = "a secret of this test";
 /// How long nodes may take to find each other on a busy machine.
-const FORM_TIMEOUT: Duration = Duration::from_secs(30);
+const FORM_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A node with its cluster port.
 struct JoiningNode {
@@ -73,8 +74,8 @@ fn start_three() -> [JoiningNode; 3] {
 
 /// Waits until these nodes agree on a leader in a cluster of `count` nodes. Returns the leader's
 /// index.
-fn await_leader(nodes: &[&JoiningNode], count: usize, timeout: Duration) -> usize {
-    let deadline = Instant::now() + timeout;
+fn await_leader(nodes: &[&JoiningNode], count: usize) -> usize {
+    let deadline = Instant::now() + FORM_TIMEOUT;
     loop {
         let all: Vec<Value> = nodes.iter().map(|node| node.status()).collect();
         let leader = &all[0]["leader"];
@@ -99,30 +100,48 @@ fn three_nodes_agree_and_survive_their_leader() {
     // node. That node rejoins from its directory with a new client port. After a graceful shutdown
     // of the leader, another leads within 1 s.
     let mut nodes: Vec<JoiningNode> = start_three().into_iter().collect();
-    let leader = await_leader(&nodes.iter().collect::<Vec<_>>(), 3, FORM_TIMEOUT);
-    let killed = nodes.remove(leader);
-    let name = killed.status()["node"].clone();
-    killed.process.signal("KILL");
-    let started = Instant::now();
-    await_leader(&nodes.iter().collect::<Vec<_>>(), 3, Duration::from_secs(5));
-    println!("another leads after {:?}", started.elapsed());
-    let (_, text) = nodes[0].run_cli(&["status"], SECRET);
-    let line = text.lines().find(|line| line.starts_with(name.as_str().expect("a name")));
-    assert!(line.is_some_and(|line| line.contains(" not reached for ")), "{text}");
-    let back = killed.restart();
-    assert_eq!(back.status()["node"], name);
-    nodes.push(back);
-    let leader = await_leader(&nodes.iter().collect::<Vec<_>>(), 3, FORM_TIMEOUT);
-    let mut ended = nodes.remove(leader);
-    let term = ended.status()["term"].as_u64().expect("a term");
-    ended.process.signal("TERM");
-    let started = Instant::now();
-    let led = |status: &Value| status["term"].as_u64() > Some(term) && !status["leader"].is_null();
-    while !led(&nodes[0].status()) {
-        assert!(started.elapsed() < Duration::from_secs(1), "{:?}", nodes[0].status());
-    }
-    println!("another leads after {:?}", started.elapsed());
-    assert!(ended.process.wait(Duration::from_secs(20)).is_some_and(|status| status.success()));
+    let remove_leader = |nodes: &mut Vec<JoiningNode>| {
+        // A change of voters is complete once a later entry has committed.
+        let leader = await_leader(&nodes.iter().collect::<Vec<_>>(), 3);
+        let mut conn = RawClient::connect(nodes[leader].process.address());
+        assert_eq!(text(&conn.call(&["CLUSTER", "SETSLOT", "1", "STABLE"])), "OK");
+        nodes.remove(await_leader(&nodes.iter().collect::<Vec<_>>(), 3))
+    };
+    check_timing(|| {
+        let killed = remove_leader(&mut nodes);
+        let name = killed.status()["node"].clone();
+        killed.process.signal("KILL");
+        let started = Instant::now();
+        await_leader(&nodes.iter().collect::<Vec<_>>(), 3);
+        let timing = within(Duration::from_secs(5), started);
+        wait_for(|| {
+            let (_, text) = nodes[0].run_cli(&["status"], SECRET);
+            let line = text.lines().find(|line| line.starts_with(name.as_str().expect("a name")));
+            if line.is_some_and(|line| line.contains(" not reached for ")) {
+                Ok(())
+            } else {
+                Err(text)
+            }
+        });
+        nodes.push(killed.restart());
+        assert_eq!(nodes[2].status()["node"], name);
+        timing
+    });
+    check_timing(|| {
+        let mut ended = remove_leader(&mut nodes);
+        let term = ended.status()["term"].as_u64().expect("a term");
+        ended.process.signal("TERM");
+        let started = Instant::now();
+        let led =
+            |status: Value| status["term"].as_u64() > Some(term) && !status["leader"].is_null();
+        wait_until("another leads", || led(nodes[0].status()));
+        let timing = within(Duration::from_secs(1), started);
+        assert!(ended.process.wait(FORM_TIMEOUT).is_some_and(|status| status.success()));
+        if timing.is_err() {
+            nodes.push(ended.restart());
+        }
+        timing
+    });
 }
 
 #[test]
@@ -131,7 +150,7 @@ fn announced_addresses_reach_all_nodes() {
     // the bus address, and the nodes still reach each other.
     let nodes = start_three();
     let all: Vec<&JoiningNode> = nodes.iter().collect();
-    let leader = await_leader(&all, 3, FORM_TIMEOUT);
+    let leader = await_leader(&all, 3);
     let free = free_port().to_string();
     let directives = [
         ("cluster-announce-ip", "host", "127.0.0.9", ""),
@@ -166,7 +185,7 @@ fn announced_addresses_reach_all_nodes() {
             conn.call(&["CONFIG", "SET", directive, default]);
         }
     }
-    await_leader(&all, 3, FORM_TIMEOUT);
+    await_leader(&all, 3);
 }
 
 #[test]
@@ -213,7 +232,7 @@ fn a_node_that_comes_back_elsewhere_is_found() {
 fn nodes_that_all_come_back_elsewhere_find_each_other() {
     // Each has a new bus port, so every stored address is stale. `cluster-join` names the new ones.
     let nodes = start_three();
-    await_leader(&nodes.each_ref(), 3, FORM_TIMEOUT);
+    await_leader(&nodes.each_ref(), 3);
     let ended = nodes.map(|JoiningNode { process, arguments, .. }| {
         let data_dir = process.dir_handle();
         drop(process);
@@ -233,7 +252,7 @@ fn nodes_that_all_come_back_elsewhere_find_each_other() {
         let process = ServerProcess::start_in(&eagledb_path(), &data_dir, &args);
         nodes.push(JoiningNode { process, bus: port.to_string(), arguments });
     }
-    await_leader(&nodes.iter().collect::<Vec<_>>(), 3, FORM_TIMEOUT);
+    await_leader(&nodes.iter().collect::<Vec<_>>(), 3);
 }
 
 #[test]
@@ -259,7 +278,7 @@ fn a_node_leaves_and_another_is_made_leader() {
     // Uses `eagle-node cluster`. Each subcommand reports what it did, and the nodes agree.
     let [first, second, third] = start_three();
     let all = [&first, &second, &third];
-    let leader = await_leader(&all, 3, FORM_TIMEOUT);
+    let leader = await_leader(&all, 3);
     let next = all[(leader + 1) % 3].status()["node"].as_str().expect("a name").to_owned();
     let (code, text) = first.run_cli(&["transfer", &next], SECRET);
     assert_eq!((code, text), (0, format!("Node {next} leads now.\n")));
@@ -272,8 +291,10 @@ fn a_node_leaves_and_another_is_made_leader() {
         "{status:#}"
     );
     assert_eq!(status["leader"], status["node"]);
-    let (code, text) = first.run_cli(&["status"], SECRET);
-    assert!(code == 0 && text.matches("127.0.0.1:").count() == 2, "{text}");
+    wait_for(|| match first.run_cli(&["status"], SECRET) {
+        (0, text) if text.matches("127.0.0.1:").count() == 2 => Ok(()),
+        (_, text) => Err(text),
+    });
 }
 
 #[test]
@@ -282,6 +303,7 @@ fn nodes_without_a_majority_recover_with_their_keys_and_slots() {
     // have recovered, they meet again and take over the lost node's slots.
     let mut cluster = TestCluster::start(3, &["--shards", "1", "--cluster-secret", SECRET]);
     cluster.create(3);
+    cluster.await_voters(3);
     let mut client = ClusterClient::new(cluster.port(0));
     // Keys of the first two nodes.
     let keys = ["b", "c"];
@@ -309,9 +331,7 @@ fn nodes_without_a_majority_recover_with_their_keys_and_slots() {
         assert_eq!(recover(&cluster, node), (0, output));
     }
     cluster.nodes.iter_mut().for_each(eagle_tests::cluster::ClusterNode::start_again);
-    let (port, bus) = (cluster.port(1).to_string(), cluster.nodes[1].bus_port.to_string());
-    let reply = cluster.connect(0).call(&["CLUSTER", "MEET", "127.0.0.1", &port, &bus]);
-    assert_eq!(text(&reply), "OK");
+    cluster.meet(0, 1);
     let reply = cluster.connect(0).call(&["CLUSTER", "ADDSLOTSRANGE", "10923", "16383"]);
     assert_eq!(
         (text(&reply), cluster.nodes[0].cluster_info("slots_assigned")),

@@ -11,6 +11,7 @@ use eagle_shard::slot::SlotId;
 use eagle_tests::{
     cluster::{CLUSTER_TIMEOUT, TestCluster, text},
     raw_client::RawClient,
+    wait::{check_timing, within},
 };
 
 const SETTINGS: [&str; 4] = ["--pool", "none", "--shards", "2"];
@@ -79,6 +80,11 @@ fn a_message_reaches_the_clients_of_all_nodes() {
 fn a_node_that_does_not_read_holds_up_nobody() {
     // One node is suspended while more is published than its link may buffer. The others receive
     // everything immediately, and the suspended node recovers when it resumes.
+    check_timing(publish_past_a_suspended_node);
+}
+
+/// Fails if the link to the node times out before its queue is full.
+fn publish_past_a_suspended_node() -> Result<(), String> {
     const MEGABYTES: usize = 96;
     let cluster = TestCluster::start(3, &SETTINGS);
     cluster.create(3);
@@ -88,6 +94,7 @@ fn a_node_that_does_not_read_holds_up_nobody() {
     // Messages are not queued for a node until it is connected.
     publisher.command(&[b"PUBLISH", b"news", b"first"]);
     assert_eq!([&mut reads, &mut stopped].map(message), ["first", "first"]);
+    let started = Instant::now();
     cluster.nodes[2].process.signal("STOP");
     for _ in 0..MEGABYTES {
         assert_eq!(publisher.command(&[b"PUBLISH", b"news", &long]), RespValue::Integer(0));
@@ -95,6 +102,9 @@ fn a_node_that_does_not_read_holds_up_nobody() {
     }
     let field = "total_cluster_links_buffer_limit_exceeded";
     let info = text(&publisher.call(&["CLUSTER", "INFO"]));
+    if info.contains(&format!("{field}:0")) {
+        within(Duration::from_secs(3), started)?;
+    }
     assert!(info.contains(field) && !info.contains(&format!("{field}:0")), "{info}");
     assert!(cluster.nodes[0].process.wait_for_log("does not read: messages for it are lost"));
     cluster.nodes[2].process.signal("CONT");
@@ -106,6 +116,7 @@ fn a_node_that_does_not_read_holds_up_nobody() {
         thread::sleep(Duration::from_millis(20));
     }
     assert_eq!(message(&mut back), "back");
+    Ok(())
 }
 
 #[test]

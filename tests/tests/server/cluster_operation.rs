@@ -36,23 +36,11 @@ fn expect_ok(cluster: &TestCluster, node: usize, args: &[&str]) {
 
 /// The first node gets all slots, and the others replicate it.
 fn replicate(cluster: &TestCluster) {
-    let (port, bus) = (cluster.port(0).to_string(), cluster.nodes[0].bus_port.to_string());
     expect_ok(cluster, 0, &["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]);
     for node in 1..cluster.nodes.len() {
-        expect_ok(cluster, node, &["CLUSTER", "MEET", "127.0.0.1", &port, &bus]);
+        cluster.meet(node, 0);
         expect_ok(cluster, node, &["CLUSTER", "REPLICATE", &cluster.id(0)]);
     }
-}
-
-/// Waits for a node with this many in-sync replicas, and returns it.
-fn await_primary(cluster: &TestCluster, replicas: &str) -> usize {
-    let mut found = None;
-    wait_until(cluster, "no primary has them in sync", || {
-        let mut nodes = 0..cluster.nodes.len();
-        found = nodes.find(|node| cluster.info_field(*node, "eagle_replicas_in_sync") == replicas);
-        found.is_some()
-    });
-    found.expect("just found")
 }
 
 #[test]
@@ -80,7 +68,9 @@ fn probes_and_metrics_know_replicas() {
         probe(0) == [503, 200, 200] && probe(1) == [503, 503, 200]
     });
     wait_until(&cluster, "it says why", || get(1, "/ready").1.contains("masterauth"));
-    assert!(get(0, "/ready").1.contains("min-replicas-to-write"));
+    wait_until(&cluster, "the primary says why", || {
+        get(0, "/ready").1.contains("min-replicas-to-write")
+    });
     let has_metrics = |node: usize, lines: &[&str]| {
         let metrics = get(node, "/metrics").1;
         lines.iter().all(|line| metrics.contains(line))
@@ -140,7 +130,7 @@ fn a_manual_failover_closes_no_connection() {
     // Clients with writes in flight get OK or MOVED, and each write takes effect once.
     let cluster = TestCluster::start(3, &["--shards", "2"]);
     replicate(&cluster);
-    let mut old = await_primary(&cluster, "2");
+    let mut old = cluster.await_primary(2);
     let nodes: Vec<SocketAddr> = cluster.nodes.iter().map(|node| node.process.address()).collect();
     let (stop, longest) = (&AtomicBool::new(false), &AtomicU64::new(0));
     thread::scope(|scope| {
@@ -155,8 +145,8 @@ fn a_manual_failover_closes_no_connection() {
         let failovers = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             for _ in 0..4 {
                 let new = (old + 1) % 3;
-                expect_ok(&cluster, new, &["CLUSTER", "FAILOVER"]);
-                assert_eq!(await_primary(&cluster, "2"), new);
+                cluster.fail_over(new);
+                assert_eq!(cluster.await_primary(2), new);
                 old = new;
             }
         }));
@@ -177,18 +167,18 @@ fn nodes_are_restarted_without_a_pause_in_between() {
     // and then hands over, so the timeout never expires and nothing is lost.
     let mut cluster = TestCluster::start(3, &["--shards", "1", "--cluster-node-timeout", "60000"]);
     replicate(&cluster);
-    await_primary(&cluster, "2");
+    cluster.await_voters(3);
     for round in 0..2 {
         for node in 0..3 {
             let value = format!("{round}{node}");
-            let mut conn = cluster.connect(await_primary(&cluster, "2"));
-            assert_eq!(text(&conn.call(&["SET", "key", &value])), "OK");
+            let mut conn = cluster.connect(cluster.await_primary(2));
+            assert_eq!(text(&conn.call_when_ready(&["SET", "key", &value])), "OK");
             // Restart two nodes back to back.
             for node in [node, (node + 1) % 3] {
                 cluster.nodes[node].restart("TERM");
             }
-            let mut conn = cluster.connect(await_primary(&cluster, "2"));
-            assert_eq!(text(&conn.call(&["GET", "key"])), value);
+            let mut conn = cluster.connect(cluster.await_primary(2));
+            assert_eq!(text(&conn.call_when_ready(&["GET", "key"])), value);
         }
     }
 }
@@ -199,7 +189,8 @@ fn a_primary_without_a_majority_shuts_down_cleanly() {
     // with all data synced.
     let mut cluster = TestCluster::start(3, &["--shards", "2", "--shutdown-timeout", "5"]);
     replicate(&cluster);
-    let old = await_primary(&cluster, "2");
+    cluster.await_voters(3);
+    let old = cluster.await_primary(2);
     for node in (0..3).filter(|node| *node != old) {
         cluster.nodes[node].process.signal("KILL");
         cluster.nodes[node].process.wait(CLUSTER_TIMEOUT).expect("it is killed");
@@ -230,7 +221,7 @@ fn a_node_that_leaves_its_group_and_dies_at_once_has_no_key_of_it() {
     // files before the next start.
     let mut cluster = TestCluster::start(2, &["--shards", "1"]);
     replicate(&cluster);
-    await_primary(&cluster, "1");
+    cluster.await_primary(1);
     expect_ok(&cluster, 0, &["SET", "key", "value"]);
     cluster.nodes[1].process.signal("KILL");
     cluster.nodes[1].process.wait(CLUSTER_TIMEOUT).expect("it ends");
@@ -245,7 +236,7 @@ fn a_node_that_leaves_its_group_and_dies_at_once_has_no_key_of_it() {
     };
     copy(dir.path(), before.path());
     cluster.nodes[1].start_again();
-    await_primary(&cluster, "1");
+    cluster.await_primary(1);
     expect_ok(&cluster, 1, &["CLUSTER", "RESET"]);
     wait_until(&cluster, "it is alone, without keys", || {
         cluster.nodes[1].cluster_info("known_nodes") == "1" && cluster.key_counts()[1] == 0

@@ -41,11 +41,9 @@ fn pair_and_voter(arguments: &[&str]) -> TestCluster {
     let arguments = [&["--shards", "2", "--cluster-node-timeout", "3000"], arguments].concat();
     let cluster = TestCluster::start(3, &arguments);
     retry_until_ok(&cluster, 0, "CLUSTER ADDSLOTSRANGE 0 16383");
-    let meet = format!("CLUSTER MEET 127.0.0.1 {} {}", cluster.port(0), cluster.nodes[0].bus_port);
-    (1..3).for_each(|node| retry_until_ok(&cluster, node, &meet));
+    (1..3).for_each(|node| cluster.meet(node, 0));
     retry_until_ok(&cluster, 1, &format!("CLUSTER REPLICATE {}", cluster.id(0)));
-    let votes = |node: usize| cluster.nodes[node].status().matches(" votes ").count() == 3;
-    wait_until(&cluster, "all vote", || (0..3).all(votes));
+    cluster.await_voters(3);
     find_primary(&cluster);
     cluster
 }
@@ -158,8 +156,9 @@ fn an_older_pool_of_one_shard_is_noticed_until_an_operator_accepts_it() {
     let mut cluster = pair_and_voter(&[]);
     write_keys(&cluster, 0, "old");
     let backup = back_up(&mut cluster, 1);
-    assert_eq!(send_command(&cluster, find_primary(&cluster), "GET old0"), "value");
-    retry_until_ok(&cluster, 1, "CLUSTER FAILOVER");
+    let mut conn = cluster.connect(find_primary(&cluster));
+    assert_eq!(text(&conn.call_when_ready(&["GET", "old0"])), "value");
+    cluster.fail_over(1);
     wait_until(&cluster, "it takes over", || find_primary(&cluster) == 1);
     write_keys(&cluster, 1, "key");
     kill_last_in_sync(&mut cluster, 1);
@@ -173,7 +172,7 @@ fn an_older_pool_of_one_shard_is_noticed_until_an_operator_accepts_it() {
     wait_for_keys(&cluster, 0, 2 * KEYS);
     assert_eq!(send_command(&cluster, 1, "CLUSTER FAILOVER TAKEOVER"), "OK");
     assert_eq!(find_primary(&cluster), 1);
-    assert_eq!(send_command(&cluster, 1, "GET old0"), "value");
+    assert_eq!(text(&cluster.connect(1).call_when_ready(&["GET", "old0"])), "value");
 }
 
 #[test]
@@ -207,7 +206,7 @@ fn other_nodes_notice_an_old_backup_of_a_whole_directory() {
     let mut cluster = pair_and_voter(&[]);
     let backup = back_up(&mut cluster, 1);
     find_primary(&cluster);
-    retry_until_ok(&cluster, 1, "CLUSTER FAILOVER");
+    cluster.fail_over(1);
     wait_until(&cluster, "it takes over", || find_primary(&cluster) == 1);
     write_keys(&cluster, 1, "key");
     kill_last_in_sync(&mut cluster, 1);
@@ -228,7 +227,7 @@ fn a_restored_voter_helps_no_outdated_node_to_an_election() {
     let mut cluster = pair_and_voter(&[]);
     let backup = back_up(&mut cluster, 1);
     find_primary(&cluster);
-    retry_until_ok(&cluster, 1, "CLUSTER FAILOVER");
+    cluster.fail_over(1);
     wait_until(&cluster, "it takes over", || find_primary(&cluster) == 1);
     stop(&mut cluster, 0, "KILL");
     retry_until_ok(&cluster, 1, "SET key0 later");
@@ -261,7 +260,10 @@ fn ordinary_restarts_of_all_nodes_need_no_operator() {
             wait_for_keys(&cluster, primary, kept);
             if round == 1 {
                 retry_until_ok(&cluster, primary, "SET gone value");
-                assert_eq!(cluster.connect(primary).call(&["DEL", "gone"]), RespValue::Integer(1));
+                assert_eq!(
+                    cluster.connect(primary).call_when_ready(&["DEL", "gone"]),
+                    RespValue::Integer(1)
+                );
             }
         }
         for node in &cluster.nodes {

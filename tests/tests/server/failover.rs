@@ -2,9 +2,7 @@
 //! it.
 
 use std::{
-    fs,
-    net::SocketAddr,
-    thread,
+    fs, thread,
     time::{Duration, Instant},
 };
 
@@ -48,7 +46,11 @@ fn number(server: &ServerProcess, name: &str) -> u64 {
 }
 
 fn server() -> ServerProcess {
-    ServerProcess::eagledb(&["--pool", "none", "--enable-debug-command", "yes"])
+    // A PING in the stream of a replaced primary would be a write that its successor lacks.
+    let no_pings = ["--repl-ping-replica-period", "3600"];
+    ServerProcess::eagledb(
+        &[&["--pool", "none", "--enable-debug-command", "yes"], &no_pings[..]].concat(),
+    )
 }
 
 fn set_primary(server: &ServerProcess, primary: Option<&ServerProcess>) {
@@ -72,8 +74,7 @@ fn have_same_data(servers: &[&ServerProcess]) -> bool {
 }
 
 /// Writes until the server is gone: commands, and transactions over both shards in two databases.
-fn write_until_closed(server: SocketAddr, name: &str) {
-    let mut conn = RawClient::connect(server);
+fn write_until_closed(mut conn: RawClient, name: &str) {
     for round in 0.. {
         for line in [
             "SET %:# #",
@@ -106,9 +107,9 @@ fn replicas_continue_from_the_new_primary() {
         wait_until("its full sync is done", || is_up(replica));
     }
     thread::scope(|scope| {
-        let old = &old;
         for name in ["one", "two"] {
-            scope.spawn(move || write_until_closed(old.address(), name));
+            let conn = RawClient::connect(old.address());
+            scope.spawn(move || write_until_closed(conn, name));
         }
         thread::sleep(Duration::from_millis(500));
         old.signal("KILL");
@@ -176,8 +177,8 @@ fn a_graceful_restart_needs_no_full_sync() {
     }
     for round in ["one", "two"] {
         primary = thread::scope(|scope| {
-            let address = primary.address();
-            scope.spawn(move || write_until_closed(address, round));
+            let conn = RawClient::connect(primary.address());
+            scope.spawn(move || write_until_closed(conn, round));
             thread::sleep(Duration::from_millis(300));
             restart(primary, "TERM", &[])
         });

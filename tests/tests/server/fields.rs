@@ -60,7 +60,7 @@ fn fields_keep_their_values_and_expiries_across_restarts() {
     for (round, signal) in ["KILL", "TERM", "KILL", "KILL", "TERM"].into_iter().enumerate() {
         // The last two rounds write checkpoints while serving.
         let (mut node, mut conn) = start(&dir, if round < 3 { "0" } else { "65536" });
-        let soon = now_ms() + 2500;
+        let soon = now_ms() + 1000;
         for (name, size) in SIZES {
             let key = format!("{name}:{round}");
             let pairs = (0..size)
@@ -75,11 +75,11 @@ fn fields_keep_their_values_and_expiries_across_restarts() {
                     &["HPEXPIREAT", &key, &time.to_string()],
                     &third(size, remainder),
                 );
-                assert_eq!(
-                    set,
-                    RespValue::Array(vec![RespValue::Integer(1); third(size, remainder).len()]),
-                    "{key}"
-                );
+                let all = |code| {
+                    RespValue::Array(vec![RespValue::Integer(code); third(size, remainder).len()])
+                };
+                // After a stall the time has passed, and the fields are deleted at once.
+                assert!(set == all(1) || set == all(2) && now_ms() >= time, "{key}: {set:?}");
             }
             let gone = format!("gone:{name}:{round}");
             conn.call(&[

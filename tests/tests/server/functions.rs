@@ -7,6 +7,7 @@ use eagle_resp::RespValue;
 use eagle_tests::{
     process::{ServerProcess, eagledb_path},
     raw_client::RawClient,
+    wait::{check_timing, wait_until},
 };
 
 const LIBRARY: &str = "#!lua name=lib\nredis.register_function('add', function(keys, args) \
@@ -22,6 +23,15 @@ fn error(reply: &RespValue) -> String {
         RespValue::Error(line) => String::from_utf8_lossy(line).into_owned(),
         other => panic!("an error, not {other:?}"),
     }
+}
+
+/// Waits until a script has locked this key for longer than the threshold. A request that comes
+/// before that waits first.
+fn await_busy(conn: &mut RawClient, key: &str) {
+    wait_until("the script is busy", || match conn.call(&["GET", key]) {
+        RespValue::Null => false,
+        reply => error(&reply).starts_with("BUSY "),
+    });
 }
 
 #[test]
@@ -90,7 +100,7 @@ fn an_endless_script_holds_its_own_keys_only() {
     let mut others: Vec<RawClient> = (0..4).map(|_| RawClient::connect(node.address())).collect();
     let source = endless("redis.call('GET', KEYS[1])");
     script.send(&[b"EVAL", source.as_bytes(), b"1", b"held"]);
-    std::thread::sleep(Duration::from_millis(50));
+    await_busy(&mut others[0], "held");
     for (number, other) in others.iter_mut().enumerate() {
         for key in 0..5 {
             let key = format!("free:{number}:{key}");
@@ -99,7 +109,7 @@ fn an_endless_script_holds_its_own_keys_only() {
             assert_eq!(other.call(&["EVAL", own, "1", &key]), RespValue::Integer(2));
         }
     }
-    // The request waits at first, and then gets BUSY.
+
     assert!(error(&others[0].call(&["GET", "held"])).starts_with("BUSY "));
     assert!(error(&others[1].call(&["GET", "held"])).starts_with("BUSY "));
     assert!(error(&others[1].call(&["FUNCTION", "KILL"])).starts_with("BUSY "));
@@ -119,8 +129,7 @@ fn an_endless_script_that_locks_all_keys_makes_others_get_busy() {
         (RawClient::connect(node.address()), RawClient::connect(node.address()));
     let source = endless("pcall(redis.call, 'GET', 'any')");
     script.send(&[b"EVAL", source.as_bytes(), b"0"]);
-    std::thread::sleep(Duration::from_millis(50));
-    assert!(error(&other.call(&["GET", "x"])).starts_with("BUSY "));
+    await_busy(&mut other, "x");
     for request in [
         &["SET", "x", "1"][..],
         &["EVAL", "return 1", "0"],
@@ -135,14 +144,17 @@ fn an_endless_script_that_locks_all_keys_makes_others_get_busy() {
     // A script that has written runs until it finishes.
     let writes =
         "redis.call('SET', 'x', 1) while redis.call('TIME')[1] - ARGV[1] < 2 do end return 7";
-    let RespValue::Array(time) = other.call(&["TIME"]) else { panic!("a time") };
-    let RespValue::Bulk(seconds) = &time[0] else { panic!("seconds") };
-    script.send(&[b"EVAL", writes.as_bytes(), b"0", seconds]);
-    std::thread::sleep(Duration::from_millis(50));
-    assert!(error(&other.call(&["GET", "x"])).starts_with("BUSY "));
-    assert!(error(&other.call(&["SCRIPT", "KILL"])).starts_with("UNKILLABLE "));
-    assert_eq!(script.reply().expect("a reply"), RespValue::Integer(7));
-    assert_eq!(other.call(&["GET", "x"]), RespValue::Bulk(b"1".to_vec()));
+    check_timing(|| {
+        other.call(&["DEL", "x"]);
+        let RespValue::Array(time) = other.call(&["TIME"]) else { panic!("a time") };
+        let RespValue::Bulk(seconds) = &time[0] else { panic!("seconds") };
+        script.send(&[b"EVAL", writes.as_bytes(), b"0", seconds]);
+        wait_until("the script has begun", || other.call(&["GET", "x"]) != RespValue::Null);
+        let refusal = error(&other.call(&["SCRIPT", "KILL"]));
+        assert_eq!(script.reply().expect("a reply"), RespValue::Integer(7));
+        assert_eq!(other.call(&["GET", "x"]), RespValue::Bulk(b"1".to_vec()));
+        if refusal.starts_with("UNKILLABLE ") { Ok(()) } else { Err(refusal) }
+    });
 }
 
 #[test]
@@ -184,11 +196,17 @@ fn no_key_expires_while_a_script_runs() {
         let node = ServerProcess::eagledb(&["--shards", "2", "--pool", pool]);
         let mut conn = RawClient::connect(node.address());
         for key in ["a", "b", "c", "d"] {
-            conn.call(&["SET", key, "v", "PX", "100"]);
-            let seen = conn.call(&["EVAL", SCRIPT, "1", key]);
-            let both = RespValue::Array(vec![RespValue::Integer(1), RespValue::Integer(1)]);
-            assert_eq!(seen, both, "{key}, pool {pool}");
-            assert_eq!(conn.call(&["EXISTS", key]), RespValue::Integer(0));
+            check_timing(|| {
+                conn.call(&["SET", key, "v", "PX", "100"]);
+                let seen = conn.call(&["EVAL", SCRIPT, "1", key]);
+                let both = |count| RespValue::Array(vec![RespValue::Integer(count); 2]);
+                if seen == both(0) {
+                    return Err("the key has expired before the script".to_owned());
+                }
+                assert_eq!(seen, both(1), "{key}, pool {pool}");
+                assert_eq!(conn.call(&["EXISTS", key]), RespValue::Integer(0));
+                Ok(())
+            });
         }
     }
 }

@@ -9,7 +9,6 @@
 
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
-    net::SocketAddr,
     process::{Command, Stdio},
     sync::{
         Arc,
@@ -100,14 +99,7 @@ impl ModelWriter {
     }
 
     /// Writes until the server is gone or rejects writes.
-    fn run(&mut self, address: SocketAddr, durability: Option<&str>, shared: &SharedCounters) {
-        let mut conn = RawClient::connect(address);
-        if let Some(mode) = durability {
-            conn.send(&[b"CLIENT", b"DURABILITY", mode.as_bytes()]);
-            if conn.reply().is_err() {
-                return;
-            }
-        }
+    fn run(&mut self, mut conn: RawClient, shared: &SharedCounters) {
         loop {
             let mut bytes = Vec::new();
             for _ in 0..self.rng.usize(1..=IN_FLIGHT_MAX / 2) {
@@ -456,7 +448,14 @@ impl KillLoop {
             [None, None, None, Some(*self.rng.choice(&["always", "no"]).expect("two"))];
         std::thread::scope(|scope| {
             for (writer, durability) in self.writers.iter_mut().zip(durability) {
-                scope.spawn(move || writer.run(address, durability, shared));
+                let mut conn = RawClient::connect(address);
+                if let Some(mode) = durability {
+                    assert_eq!(
+                        conn.call(&["CLIENT", "DURABILITY", mode]),
+                        RespValue::Simple(b"OK".to_vec())
+                    );
+                }
+                scope.spawn(move || writer.run(conn, shared));
             }
             std::thread::sleep(delays[0]);
             if let StopMethod::Fault(args) = end {

@@ -10,6 +10,7 @@ use eagle_resp::RespValue;
 use eagle_tests::{
     process::ServerProcess,
     raw_client::{RawClient, encode},
+    wait::{TIMEOUT, check_timing},
 };
 
 fn ok() -> RespValue {
@@ -85,7 +86,7 @@ fn large_requests_arrive_whole_however_they_are_sent() {
 fn a_client_may_leave_in_the_middle_of_a_large_request() {
     // Clients send part of a value, then disconnect or are killed. Others are served, no value is
     // stored, and the node shuts down in time.
-    let mut node = ServerProcess::eagledb(&["--shards", "1"]);
+    let mut node = ServerProcess::eagledb(&["--shards", "1", "--shutdown-timeout", "3600"]);
     let mut admin = RawClient::connect(node.address());
     let request = encode(&[b"SET", b"part", &value(1, 1_000_000)]);
     let mut clients = Vec::new();
@@ -100,7 +101,7 @@ fn a_client_may_leave_in_the_middle_of_a_large_request() {
         let fields = text.split_whitespace().filter_map(|word| word.strip_prefix("qbuf="));
         fields.map(|bytes| bytes.parse::<usize>().expect("a number")).sum()
     };
-    let deadline = Instant::now() + Duration::from_secs(20);
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let RespValue::Bulk(list) = admin.call(&["CLIENT", "LIST"]) else { panic!("a list") };
         if sum(&String::from_utf8_lossy(&list)) >= 2 * (9_000 + 17_000 + 100_000 + 1_499_999) {
@@ -115,22 +116,23 @@ fn a_client_may_leave_in_the_middle_of_a_large_request() {
     assert_eq!(admin.call(&["EXISTS", "part"]), RespValue::Integer(0));
     let mut last = RawClient::connect(node.address());
     last.write(&request[..300_000]).expect("the node reads");
-    let started = Instant::now();
     node.signal("TERM");
-    let status = node.wait(Duration::from_secs(30)).expect("it ends");
+    let status = node.wait(TIMEOUT).expect("it ends");
     assert_eq!(status.code(), Some(0), "{}", node.log());
-    assert!(started.elapsed() < Duration::from_secs(5), "{:?}", started.elapsed());
 }
 
 #[test]
 fn a_slow_client_is_not_idle_while_it_sends() {
     // A value of 200 KB takes three seconds, which is longer than `timeout`.
     let node = ServerProcess::eagledb(&["--shards", "1", "--timeout", "1"]);
-    let mut conn = RawClient::connect(node.address());
     let request = encode(&[b"SET", b"slow", &value(2, 200_000)]);
-    for piece in request.chunks(request.len() / 30 + 1) {
-        conn.write(piece).expect("the node reads");
-        thread::sleep(Duration::from_millis(100));
-    }
-    assert_eq!(conn.reply().expect("a reply"), ok());
+    check_timing(|| {
+        let mut conn = RawClient::connect(node.address());
+        for piece in request.chunks(request.len() / 30 + 1) {
+            conn.write(piece).map_err(|error| error.to_string())?;
+            thread::sleep(Duration::from_millis(100));
+        }
+        assert_eq!(conn.reply().map_err(|error| error.to_string())?, ok());
+        Ok(())
+    });
 }

@@ -19,7 +19,7 @@ use std::{
     ops::RangeInclusive,
     panic::{AssertUnwindSafe, catch_unwind},
     process::Command,
-    sync::atomic::{AtomicBool, Ordering},
+    sync::atomic::{AtomicBool, AtomicI64, Ordering},
     thread,
     time::{Duration, Instant},
 };
@@ -30,6 +30,7 @@ use eagle_tests::{
     cluster::{CLUSTER_TIMEOUT, ClusterClient, ClusterNode, TestCluster, text},
     process::eagledb_path,
     raw_client::{RawClient, encode},
+    wait,
 };
 
 /// The `cluster-node-timeout` in tests that kill nodes.
@@ -108,14 +109,23 @@ fn key(slots: &RangeInclusive<u16>, number: usize) -> String {
 }
 
 /// Clients append to lists in these slots while `work` migrates them `migrations` times. No append
-/// is lost or duplicated, and each client is redirected once per migration.
+/// is lost or duplicated, and each client is redirected once per migration. Between two migrations,
+/// `work` calls its argument, which waits until each client has appended again.
 fn while_clients_append(
     port: u16,
     slots: &RangeInclusive<u16>,
     migrations: u32,
-    work: impl FnOnce(),
+    work: impl FnOnce(&dyn Fn()),
 ) {
     let stop = &AtomicBool::new(false);
+    let counts = &[(); 3].map(|()| AtomicI64::new(0));
+    let await_appends = || {
+        for count in counts {
+            // The first of them may have been in flight.
+            let enough = count.load(Ordering::Acquire) + 2;
+            wait::wait_until("each client appends", || count.load(Ordering::Acquire) >= enough);
+        }
+    };
     thread::scope(|scope| {
         let append = move |writer: usize| {
             let (mut client, name) = (ClusterClient::new(port), key(slots, writer));
@@ -125,11 +135,15 @@ fn while_clients_append(
                 let reply = client.request(&["RPUSH", &list, &pushed.to_string()]);
                 assert_eq!(reply, RespValue::Integer(pushed), "{list}");
                 assert_eq!(client.request(&["LLEN", &list]), RespValue::Integer(pushed));
+                counts[writer].store(pushed, Ordering::Release);
             }
             (client.redirects, pushed)
         };
         let writers: Vec<_> = (0..3).map(|writer| scope.spawn(move || append(writer))).collect();
-        let done = catch_unwind(AssertUnwindSafe(work));
+        let done = catch_unwind(AssertUnwindSafe(|| {
+            await_appends();
+            work(&await_appends);
+        }));
         stop.store(true, Ordering::Release);
         for writer in writers {
             let ([moved, ask_count, again], pushed) = writer.join().expect("no write was lost");
@@ -166,7 +180,7 @@ fn new_nodes_take_their_shares_by_themselves() {
     let args = [&args[..], &["--cluster-join", &address]].concat();
     let port = cluster.port(0);
     // These slots go to the fourth node.
-    while_clients_append(port, &(4096..=5460), 1, || {
+    while_clients_append(port, &(4096..=5460), 1, |_| {
         cluster.nodes.extend([ClusterNode::start(&args), ClusterNode::start(&args)]);
         let is_even = |counts: Vec<usize>| counts.iter().all(|share| (3276..3278).contains(share));
         wait_until(&cluster, "each has a fifth", || is_even(slot_counts(&cluster)));
@@ -175,23 +189,21 @@ fn new_nodes_take_their_shares_by_themselves() {
 
 /// Runs `eagle-node cluster` against the first node, and checks that it succeeds.
 fn run_cluster_tool(cluster: &TestCluster, args: &[&str]) {
+    cluster.await_agreement();
     let node = &cluster.nodes[0];
     let (port, bus) = (cluster.port(0).to_string(), node.bus_port.to_string());
     let mut command = Command::new(eagledb_path());
     command.arg("cluster").args(args).args(["--port", &port, "--cluster-port", &bus]);
     let output = command.output().expect("it runs");
     assert!(output.status.success(), "{args:?}: {output:?}");
+    cluster.await_agreement();
 }
 
 #[test]
 fn the_cluster_tool_rebalances_and_drains() {
     // Rebalancing by memory gives each node about the same number of slots if there is little data.
     let cluster = TestCluster::start(3, &["--pool", "none", "--shards", "1"]);
-    let (port, bus) = (cluster.port(0).to_string(), cluster.nodes[0].bus_port.to_string());
-    for node in [1, 2] {
-        let met = cluster.connect(node).call(&["CLUSTER", "MEET", "127.0.0.1", &port, &bus]);
-        assert_eq!(text(&met), "OK");
-    }
+    (1..3).for_each(|node| cluster.meet(node, 0));
     assert_eq!(text(&cluster.connect(0).call(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"])), "OK");
     let mut client = ClusterClient::new(cluster.port(0));
     for number in 0..50 {
@@ -243,7 +255,7 @@ fn clients_are_redirected_once_per_migration() {
     }
     let ids: Vec<String> = (0..3).map(|node| cluster.id(node)).collect();
     let count = |cluster: &TestCluster| -> i64 { cluster.key_counts().iter().sum() };
-    while_clients_append(cluster.port(0), &FIRST_SLOTS, 4, || {
+    while_clients_append(cluster.port(0), &FIRST_SLOTS, 4, |await_appends| {
         for (from, to) in [(0, 1), (1, 0), (0, 2), (2, 0)] {
             let args = ["CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", "0", "5460", "NODE", &ids[to]];
             let source = cluster.nodes[from].process.address();
@@ -253,6 +265,7 @@ fn clients_are_redirected_once_per_migration() {
             wait_until(&cluster, "the slots move", || migration_state(source) == "success");
             let target = cluster.nodes[to].process.address();
             wait_until(&cluster, "the target knows it", || migration_state(target) == "success");
+            await_appends();
         }
     });
     let expected = 300 * 5 + 3;
@@ -280,12 +293,11 @@ fn clients_are_redirected_once_per_migration() {
 fn two_groups(arguments: &[&str]) -> TestCluster {
     let args = [&["--cluster-node-timeout", TIMEOUT_MS], arguments].concat();
     let cluster = TestCluster::start(4, &args);
-    let (port, bus) = (cluster.port(0).to_string(), cluster.nodes[0].bus_port.to_string());
     let ids: Vec<String> = (0..4).map(|node| cluster.id(node)).collect();
     let ok = |node: usize, args: &[&str]| {
         wait_until(&cluster, &args.join(" "), || text(&cluster.connect(node).call(args)) == "OK");
     };
-    (1..4).for_each(|node| ok(node, &["CLUSTER", "MEET", "127.0.0.1", &port, &bus]));
+    (1..4).for_each(|node| cluster.meet(node, 0));
     ok(0, &["CLUSTER", "ADDSLOTSRANGE", "0", "8191"]);
     ok(1, &["CLUSTER", "ADDSLOTSRANGE", "8192", "16383"]);
     ok(2, &["CLUSTER", "REPLICATE", &ids[0]]);
@@ -313,12 +325,7 @@ fn retry_until_ok(cluster: &TestCluster, node: usize, args: &[&str]) {
 
 /// Fails over to a replica gracefully, and waits until the old primary is in sync with it.
 fn fail_over(cluster: &TestCluster, replica: usize) {
-    wait_until(cluster, "the replica takes over", || {
-        cluster.info_field(replica, "role") == "master" || {
-            cluster.connect(replica).call(&["CLUSTER", "FAILOVER"]);
-            false
-        }
-    });
+    cluster.fail_over(replica);
     await_in_sync(cluster, replica, 1);
 }
 
@@ -351,33 +358,35 @@ fn run_writer(nodes: &[SocketAddr], key: &str, stop: &AtomicBool) -> Vec<u64> {
     acknowledged
 }
 
+/// Starts to migrate the first half of the slots to the other group, if both groups are healthy.
+/// Returns the source, the target and the name of the migration.
+fn try_to_start_migration(cluster: &TestCluster) -> Option<(usize, usize, String)> {
+    let found = <[_; 2]>::try_from(primaries(cluster)).ok()?;
+    let is_healthy = |node: usize| cluster.info_field(node, "eagle_replicas_in_sync") == "1";
+    found.iter().all(|(node, ..)| is_healthy(*node)).then_some(())?;
+    let source =
+        found.iter().position(|(.., slots)| slots.split(['-', ' ']).next() == Some("0"))?;
+    let ((source, ..), (target, target_id, _)) = (&found[source], &found[1 - source]);
+    let at = cluster.nodes[*source].process.address();
+    let args = ["CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", "0", "8191", "NODE", target_id];
+    (text(&send_command(at, &args)?) == "OK").then_some(())?;
+    Some((*source, *target, newest_migration(at).remove("name")?))
+}
+
 /// Kills and restarts a node during a migration, which must still finish.
 fn kill_during_migration(cluster: &mut TestCluster, rng: &mut fastrand::Rng, victim: usize) {
-    let mut found = Vec::new();
-    wait_until(cluster, "both groups have a primary", || {
-        found = primaries(cluster);
-        found.len() == 2
-            && found
-                .iter()
-                .all(|(node, ..)| cluster.info_field(*node, "eagle_replicas_in_sync") == "1")
+    // A node that has just restarted may still name the previous primaries or owners.
+    let (source, target, name) = wait::wait_for(|| {
+        try_to_start_migration(cluster).ok_or_else(|| "a migration begins".to_owned())
     });
-    let has = |slots: &str| slots.split(['-', ' ']).next() == Some("0");
-    let source = found.iter().position(|(.., slots)| has(slots)).expect("an owner of slot 0");
-    let (source, target) = (&found[source], &found[1 - source]);
-    let at = cluster.nodes[source.0].process.address();
-    let args = ["CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", "0", "8191", "NODE", &target.1];
-    wait_until(cluster, "it begins", || {
-        send_command(at, &args) == Some(RespValue::Simple(b"OK".to_vec()))
-    });
-    let name = newest_migration(at).remove("name").unwrap_or_default();
+    let at = cluster.nodes[source].process.address();
     let step = ["connecting", "snapshotting", "replicating", "failover-paused"][rng.usize(..4)];
     let (started, most) = (Instant::now(), Duration::from_secs(3));
     while started.elapsed() < most && ![step, "success"].contains(&&*migration_state(at)) {}
     thread::sleep(Duration::from_micros(rng.u64(..30_000)));
-    let others: Vec<usize> = (0..cluster.nodes.len())
-        .filter(|node| found.iter().all(|(primary, ..)| primary != node))
-        .collect();
-    let node = [source.0, target.0, others[0], others[1]][victim];
+    let others: Vec<usize> =
+        (0..cluster.nodes.len()).filter(|node| ![source, target].contains(node)).collect();
+    let node = [source, target, others[0], others[1]][victim];
     println!("node {node} is killed while the move is {} ({step})", migration_state(at));
     cluster.nodes[node].process.signal("KILL");
     cluster.nodes[node].process.wait(CLUSTER_TIMEOUT).expect("it is killed");

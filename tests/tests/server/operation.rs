@@ -13,6 +13,7 @@ use eagle_resp::RespValue;
 use eagle_tests::{
     process::{NO_ADMIN_PORT, ServerProcess, eagledb_path, run_eagledb},
     raw_client::RawClient,
+    wait::wait_until,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -42,6 +43,7 @@ fn the_log_begins_with_version_process_and_configuration() {
     let version = run_eagledb(&["--version"]).1;
     let version =
         version.split("v=").nth(1).and_then(|rest| rest.split(' ').next()).expect("a version");
+    assert!(node.wait_for_log("Configuration loaded"), "{}", node.log());
     let log = node.log();
     let mut lines = log.lines();
     let first =
@@ -94,6 +96,8 @@ fn files_may_have_relative_names() {
     assert_eq!(send_command("ACL SETUSER eagle on nopass"), "+OK\r\n+OK\r\n");
     assert_eq!(send_command("ACL SAVE"), "+OK\r\n+OK\r\n");
     assert_eq!(send_command("CONFIG REWRITE"), "+OK\r\n+OK\r\n");
+    let has_log = || fs::read(dir.path().join("eagle.log")).is_ok_and(|log| log.contains(&b'\n'));
+    wait_until("the log is written", has_log);
     node.kill().expect("it runs");
     node.wait().expect("a child");
     let names = |dir: &Path| {

@@ -13,6 +13,7 @@ use eagle_tests::{
     hosts::VirtualHosts,
     process::{ServerProcess, eagledb_path, run_eagledb},
     raw_client::RawClient,
+    wait::{check_timing, wait_for, within},
 };
 use serde_json::Value;
 use tempfile::TempDir;
@@ -38,7 +39,7 @@ impl NamespacedCluster {
         let dirs = std::array::from_fn(|_| Arc::new(TempDir::new().expect("a directory")));
         let mut cluster = Self { hosts, dirs, nodes: [None, None, None] };
         (0..3).for_each(|node| cluster.start_node(node));
-        cluster.await_leader(&[0, 1, 2], CLUSTER_TIMEOUT);
+        cluster.await_leader();
         for (node, range) in
             [["0", "5460"], ["5461", "10922"], ["10923", "16383"]].iter().enumerate()
         {
@@ -77,11 +78,11 @@ impl NamespacedCluster {
         serde_json::from_str(&output).unwrap_or(Value::Null)
     }
 
-    /// Waits until these nodes know all three and agree on a leader. Returns the leader.
-    fn await_leader(&self, nodes: &[usize], timeout: Duration) -> usize {
-        let deadline = Instant::now() + timeout;
+    /// Waits until the nodes know all three and agree on a leader. Returns the leader.
+    fn await_leader(&self) -> usize {
+        let deadline = Instant::now() + CLUSTER_TIMEOUT;
         loop {
-            let all: Vec<Value> = nodes.iter().map(|node| self.status(*node)).collect();
+            let all: Vec<Value> = (0..3).map(|node| self.status(node)).collect();
             let leader = &all[0]["leader"];
             let is_complete = |status: &Value| {
                 status["leader"] == *leader
@@ -91,33 +92,32 @@ impl NamespacedCluster {
             let index =
                 all.iter().position(|status| !leader.is_null() && status["node"] == *leader);
             match index {
-                Some(index) if all.iter().all(is_complete) => return nodes[index],
+                Some(index) if all.iter().all(is_complete) => return index,
                 _ => assert!(Instant::now() < deadline, "{all:#?}"),
             }
             thread::sleep(Duration::from_millis(50));
         }
     }
 
-    /// Commits a topology change through a node, which needs a majority. Returns how long it took.
-    fn commit_change(&self, node: usize, what: &str, timeout: Duration) -> Duration {
+    /// Commits a topology change through a node, which needs a majority. Fails if that is slow.
+    fn commit_change(&self, node: usize, limit: Duration) -> Result<(), String> {
         let started = Instant::now();
-        assert_eq!(self.request(node, &["CLUSTER", "SETSLOT", "1", "STABLE"]), "OK", "{what}");
-        let took = started.elapsed();
-        assert!(took < timeout, "{what}: {took:?}");
-        took
+        self.wait_for(node, &["CLUSTER", "SETSLOT", "1", "STABLE"], "OK");
+        within(limit, started)
     }
 
     /// Waits until a node gives the expected reply.
     fn wait_for(&self, node: usize, args: &[&str], wanted: &str) {
-        let deadline = Instant::now() + FAILOVER_MAX;
-        loop {
-            let reply = self.request(node, args);
-            if reply == wanted {
-                return;
-            }
-            assert!(Instant::now() < deadline, "{args:?} of node {node}: {reply}");
-            thread::sleep(Duration::from_millis(20));
-        }
+        wait_for(|| match self.request(node, args) {
+            reply if reply == wanted => Ok(()),
+            reply => Err(format!("{args:?} of node {node}: {reply}")),
+        });
+    }
+
+    /// Fails if there was an election since this term, which a stalled leader causes too.
+    fn check_term(&self, term: &Value) -> Result<(), String> {
+        let current = &self.status(self.await_leader())["term"];
+        if current == term { Ok(()) } else { Err(format!("term {current} after term {term}")) }
     }
 }
 
@@ -134,46 +134,55 @@ fn nodes_continue_without_a_partitioned_node() {
     for (node, key) in KEYS.iter().enumerate() {
         cluster.wait_for(node, &["SET", key, "1"], "OK");
     }
-    for what in ["a follower is cut off", "the leader is cut off"] {
-        let leader = cluster.await_leader(&[0, 1, 2], CLUSTER_TIMEOUT);
-        let is_leader = what.contains("leader");
-        let gone = if is_leader { leader } else { (leader + 1) % 3 };
-        let (other, third, key) = ((gone + 1) % 3, (gone + 2) % 3, KEYS[gone]);
-        let term = cluster.status(leader)["term"].clone();
-        cluster.hosts.set_connected(gone, false);
-        println!("{what}: a change after {:?}", cluster.commit_change(other, what, FAILOVER_MAX));
-        // It may have lost its slots by now, so it serves them only if stale reads are allowed.
-        let down = "CLUSTERDOWN The cluster is down";
-        cluster.wait_for(gone, &["GET", key], down);
-        let setting = |name: &str, value: &str| {
-            assert_eq!(cluster.request(gone, &["CONFIG", "SET", name, value]), "OK");
-        };
-        setting("cluster-require-full-coverage", "no");
-        assert_eq!(cluster.request(gone, &["GET", key]), down);
-        setting("cluster-allow-reads-when-down", "yes");
-        cluster.wait_for(gone, &["GET", key], "1");
-        assert_eq!(
-            cluster.request(gone, &["SET", key, "2"]),
-            "CLUSTERDOWN The cluster is down and only accepts read commands"
-        );
-        setting("cluster-allow-reads-when-down", "no");
-        assert_eq!(cluster.request(other, &["SET", KEYS[other], "1"]), "OK", "the others serve");
-        // It knows the changes that it missed by the time it serves again.
-        assert_eq!(
-            cluster.request(third, &["CLUSTER", "BUMPEPOCH"]).split(' ').next(),
-            Some("BUMPED")
-        );
-        cluster.hosts.set_connected(gone, true);
-        cluster.wait_for(gone, &["SET", key, "1"], "OK");
-        let epoch = |node| {
-            let info = cluster.request(node, &["CLUSTER", "INFO"]);
-            let line = info.lines().find(|line| line.starts_with("cluster_current_epoch"));
-            line.map(str::to_owned)
-        };
-        assert_eq!(epoch(gone), epoch(third));
-        let leader = cluster.await_leader(&[0, 1, 2], FAILOVER_MAX);
-        assert!(is_leader || cluster.status(leader)["term"] == term, "its return chose a leader");
+    for is_leader in [false, true] {
+        check_timing(|| cut_off_and_reconnect(&cluster, is_leader));
     }
+}
+
+/// Cuts off the leader or a follower. Fails if a step takes longer than [`FAILOVER_MAX`].
+fn cut_off_and_reconnect(cluster: &NamespacedCluster, is_leader: bool) -> Result<(), String> {
+    let leader = cluster.await_leader();
+    let gone = if is_leader { leader } else { (leader + 1) % 3 };
+    let (other, third, key) = ((gone + 1) % 3, (gone + 2) % 3, KEYS[gone]);
+    let term = cluster.status(leader)["term"].clone();
+    cluster.hosts.set_connected(gone, false);
+    let mut timing = cluster.commit_change(other, FAILOVER_MAX);
+
+    // It may have lost its slots by now, so it serves them only if stale reads are allowed.
+    let (down, started) = ("CLUSTERDOWN The cluster is down", Instant::now());
+    cluster.wait_for(gone, &["GET", key], down);
+    timing = timing.and(within(FAILOVER_MAX, started));
+    let setting = |name: &str, value: &str| {
+        assert_eq!(cluster.request(gone, &["CONFIG", "SET", name, value]), "OK");
+    };
+    setting("cluster-require-full-coverage", "no");
+    assert_eq!(cluster.request(gone, &["GET", key]), down);
+    setting("cluster-allow-reads-when-down", "yes");
+    cluster.wait_for(gone, &["GET", key], "1");
+    assert_eq!(
+        cluster.request(gone, &["SET", key, "2"]),
+        "CLUSTERDOWN The cluster is down and only accepts read commands"
+    );
+    setting("cluster-allow-reads-when-down", "no");
+    cluster.wait_for(other, &["SET", KEYS[other], "1"], "OK");
+
+    // It knows the changes that it missed by the time it serves again.
+    let epoch = |node| {
+        let info = cluster.request(node, &["CLUSTER", "INFO"]);
+        let line = info.lines().find(|line| line.starts_with("cluster_current_epoch"));
+        line.map(str::to_owned)
+    };
+    // The node that has the highest epoch keeps it.
+    let bumps =
+        |node: &usize| cluster.request(*node, &["CLUSTER", "BUMPEPOCH"]).starts_with("BUMPED");
+    let bumped =
+        wait_for(|| [third, other].into_iter().find(bumps).ok_or_else(|| "a new epoch".to_owned()));
+    cluster.hosts.set_connected(gone, true);
+    let started = Instant::now();
+    cluster.wait_for(gone, &["SET", key, "1"], "OK");
+    timing = timing.and(within(FAILOVER_MAX, started));
+    assert_eq!(epoch(gone), epoch(bumped));
+    if is_leader { timing } else { timing.and(cluster.check_term(&term)) }
 }
 
 #[test]
@@ -184,20 +193,20 @@ fn nodes_continue_when_the_link_between_two_breaks() {
         Ok(cluster) => cluster,
         Err(reason) => return println!("skipped: {reason}"),
     };
-    let leader = cluster.await_leader(&[0, 1, 2], CLUSTER_TIMEOUT);
-    let term = cluster.status(leader)["term"].clone();
-    let other = (leader + 1) % 3;
-    cluster.hosts.set_link([leader, other], false);
-    // Wait until `cluster-node-timeout` has passed and open connections are dropped.
-    thread::sleep(FAILOVER_MAX);
-    for (node, key) in KEYS.iter().enumerate() {
-        assert_eq!(cluster.request(node, &["SET", key, "1"]), "OK", "node {node}");
-    }
-    cluster.commit_change(other, "a link is broken", FAILOVER_MAX);
-    assert_eq!(cluster.await_leader(&[0, 1, 2], FAILOVER_MAX), leader);
-    assert_eq!(cluster.status(other)["term"], term);
-    cluster.hosts.set_link([leader, other], true);
-    cluster.commit_change(other, "the link is whole", FAILOVER_MAX);
+    check_timing(|| {
+        let leader = cluster.await_leader();
+        let term = cluster.status(leader)["term"].clone();
+        let other = (leader + 1) % 3;
+        cluster.hosts.set_link([leader, other], false);
+        // Wait until `cluster-node-timeout` has passed and open connections are dropped.
+        thread::sleep(FAILOVER_MAX);
+        for (node, key) in KEYS.iter().enumerate() {
+            cluster.wait_for(node, &["SET", key, "1"], "OK");
+        }
+        let timing = cluster.commit_change(other, FAILOVER_MAX).and(cluster.check_term(&term));
+        cluster.hosts.set_link([leader, other], true);
+        timing.and(cluster.commit_change(other, FAILOVER_MAX))
+    });
 }
 
 #[test]
@@ -214,18 +223,18 @@ fn nodes_continue_when_their_leader_dies_stops_or_exits() {
     for (signal, timeout) in
         [("KILL", FAILOVER_MAX), ("STOP", FAILOVER_MAX), ("TERM", HANDOVER_MAX)]
     {
-        let gone = cluster.await_leader(&[0, 1, 2], CLUSTER_TIMEOUT);
-        cluster.node(gone).signal(signal);
-        println!(
-            "{signal}: a change after {:?}",
-            cluster.commit_change((gone + 1) % 3, signal, timeout)
-        );
-        if signal == "STOP" {
-            cluster.node(gone).signal("CONT");
-        } else {
-            assert!(cluster.node(gone).wait(CLUSTER_TIMEOUT).is_some());
-            cluster.start_node(gone);
-        }
-        cluster.wait_for(gone, &["GET", KEYS[gone]], "1");
+        check_timing(|| {
+            let gone = cluster.await_leader();
+            cluster.node(gone).signal(signal);
+            let timing = cluster.commit_change((gone + 1) % 3, timeout);
+            if signal == "STOP" {
+                cluster.node(gone).signal("CONT");
+            } else {
+                assert!(cluster.node(gone).wait(CLUSTER_TIMEOUT).is_some());
+                cluster.start_node(gone);
+            }
+            cluster.wait_for(gone, &["GET", KEYS[gone]], "1");
+            timing
+        });
     }
 }

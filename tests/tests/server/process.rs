@@ -12,9 +12,8 @@ use eagle_resp::RespValue;
 use eagle_tests::{
     process::{ServerProcess, eagledb_path, run_eagledb},
     raw_client::{RawClient, encode},
+    wait::{TIMEOUT, check_timing, wait_for},
 };
-
-const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn node(arguments: &[&str]) -> ServerProcess {
     let all: Vec<&str> =
@@ -222,20 +221,26 @@ fn a_client_over_the_limit_gets_redis_error() {
 fn an_idle_client_is_closed_and_a_busy_one_is_not() {
     // With a timeout of one second.
     let node = node(&["--timeout", "1"]);
-    let mut idle = TcpStream::connect(node.address()).expect("accepted");
-    let mut busy = RawClient::connect(node.address());
-    idle.set_nonblocking(true).expect("nonblocking");
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        assert_eq!(busy.call(&["PING"]), RespValue::Simple(b"PONG".to_vec()));
-        match idle.read(&mut [0; 16]) {
-            Ok(0) => break,
-            Ok(_) => panic!("nothing was asked"),
-            Err(error) => assert_eq!(error.kind(), std::io::ErrorKind::WouldBlock),
+    check_timing(|| {
+        let mut idle = TcpStream::connect(node.address()).expect("accepted");
+        let mut busy = RawClient::connect(node.address());
+        idle.set_nonblocking(true).expect("nonblocking");
+        let deadline = Instant::now() + TIMEOUT;
+        loop {
+            let reply = busy.write(b"PING\r\n").and_then(|()| busy.reply());
+            assert_eq!(
+                reply.map_err(|error| error.to_string())?,
+                RespValue::Simple(b"PONG".to_vec())
+            );
+            match idle.read(&mut [0; 16]) {
+                Ok(0) => return Ok(()),
+                Ok(_) => panic!("nothing was asked"),
+                Err(error) => assert_eq!(error.kind(), std::io::ErrorKind::WouldBlock),
+            }
+            assert!(Instant::now() < deadline, "the idle client is closed");
+            std::thread::sleep(Duration::from_millis(20));
         }
-        assert!(Instant::now() < deadline, "the idle client is closed");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    });
 }
 
 #[test]
@@ -475,16 +480,17 @@ fn memory_stays_within_maxmemory_while_ten_times_as_much_is_written() {
     // Memory is fully used now, and dead records are compacted away shortly after.
     let full = info_number(&mut conn, "used_memory");
     assert!(full < LIMIT * 102 / 100 && full > LIMIT * 8 / 10, "{full} of {LIMIT}");
-    std::thread::sleep(Duration::from_millis(1_500));
-    let (used, resident) =
-        (info_number(&mut conn, "used_memory"), info_number(&mut conn, "used_memory_rss"));
-    assert!(used <= LIMIT, "{used} of {LIMIT}");
-    assert!(
-        resident - empty < LIMIT * 102 / 100 + (12 << 20),
-        "{resident} resident, {empty} when it was empty"
-    );
+    wait_for(|| {
+        let [used, resident, exceeded_ms] =
+            ["used_memory", "used_memory_rss", "current_eviction_exceeded_time"]
+                .map(|name| info_number(&mut conn, name));
+        let fits = used <= LIMIT && resident - empty < LIMIT * 102 / 100 + (12 << 20);
+        if fits && exceeded_ms == 0 {
+            return Ok(());
+        }
+        Err(format!("{used} used, {resident} resident, {empty} when it was empty"))
+    });
     assert!(info_number(&mut conn, "evicted_keys") > 8 * LIMIT / 1_000);
-    assert_eq!(info_number(&mut conn, "current_eviction_exceeded_time"), 0);
     assert_eq!(conn.call(&["CONFIG", "SET", "maxmemory", "16mb"]), ok());
     let deadline = Instant::now() + TIMEOUT;
     while info_number(&mut conn, "used_memory") > 16 << 20 {

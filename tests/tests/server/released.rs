@@ -352,13 +352,16 @@ fn the_interface_of_released_versions_still_exists() {
         for name in names(&interface, "info") {
             assert!(fields.contains(name), "{name} of INFO");
         }
-        let metrics = http::get(admin, "/metrics").expect("an answer").body;
-        let families: BTreeSet<&str> = metrics
-            .lines()
-            .filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next())
-            .collect();
+        let mut metrics = String::new();
         for name in names(&interface, "metrics") {
-            assert!(families.contains(name), "{name} of the metrics");
+            // The first response may have the stats from before the commands.
+            let has_it = |metrics: &str| metrics.contains(&format!("# TYPE {name} "));
+            wait_until(&format!("{name} of the metrics"), || {
+                has_it(&metrics) || {
+                    metrics = http::get(admin, "/metrics").expect("an answer").body;
+                    false
+                }
+            });
         }
         for route in names(&interface, "routes") {
             assert_ne!(http::get(admin, route).expect("an answer").status, 404, "{route}");

@@ -11,6 +11,7 @@ use eagle_resp::RespValue;
 use eagle_tests::{
     cluster::{CLUSTER_TIMEOUT, TestCluster, text},
     raw_client::{RawClient, encode},
+    wait::check_timing,
 };
 
 fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
@@ -28,10 +29,9 @@ fn expect_ok(cluster: &TestCluster, node: usize, args: &[&str]) {
 /// A cluster of one primary, which has all slots, and its replicas, all in sync.
 fn start_group(nodes: usize, arguments: &[&str]) -> TestCluster {
     let cluster = TestCluster::start(nodes, arguments);
-    let (port, bus) = (cluster.port(0).to_string(), cluster.nodes[0].bus_port.to_string());
     expect_ok(&cluster, 0, &["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]);
     for node in 1..nodes {
-        expect_ok(&cluster, node, &["CLUSTER", "MEET", "127.0.0.1", &port, &bus]);
+        cluster.meet(node, 0);
         expect_ok(&cluster, node, &["CLUSTER", "REPLICATE", &cluster.id(0)]);
     }
     await_in_sync(&cluster, 0, nodes - 1);
@@ -107,7 +107,8 @@ fn the_replicas_of_a_killed_primary_have_all_that_was_acknowledged() {
             let mut replica = cluster.connect(node);
             replica.call(&["READONLY"]);
             for (key, count) in &written {
-                let found: i64 = text(&replica.call(&["GET", key])).parse().expect("a number");
+                let found: i64 =
+                    text(&replica.call_when_ready(&["GET", key])).parse().expect("a number");
                 // The write in flight may have executed too.
                 assert!((*count..=count + 1).contains(&found), "{key}: {found}, not {count}");
             }
@@ -122,14 +123,18 @@ fn a_replica_that_hangs_holds_writes_back_for_a_moment() {
     let cluster = start_group(2, &["--shards", "1", "--pool", "none"]);
     let mut conn = cluster.connect(0);
     assert_eq!(text(&conn.call(&["SET", "old", "1"])), "OK");
-    cluster.nodes[1].process.signal("STOP");
-    let started = Instant::now();
-    conn.send(&[b"SET", b"new", b"1"]);
-    assert_eq!(text(&cluster.connect(0).call(&["GET", "old"])), "1");
-    assert!(started.elapsed() < Duration::from_millis(1500), "a read waits");
-    assert_eq!(text(&conn.reply().expect("a reply")), "OK");
-    assert!(started.elapsed() > Duration::from_millis(500), "the write has not waited");
-    await_in_sync(&cluster, 0, 0);
+    check_timing(|| {
+        cluster.nodes[1].process.signal("CONT");
+        await_in_sync(&cluster, 0, 1);
+        let in_sync = || cluster.info_field(0, "eagle_replicas_in_sync");
+        cluster.nodes[1].process.signal("STOP");
+        conn.send(&[b"SET", b"new", b"1"]);
+        assert_eq!(text(&cluster.connect(0).call(&["GET", "old"])), "1");
+        let after_read = in_sync();
+        assert_eq!(text(&conn.reply().expect("a reply")), "OK");
+        assert_eq!(in_sync(), "0", "the write has not waited");
+        if after_read == "1" { Ok(()) } else { Err("a read waits".to_owned()) }
+    });
     expect_ok(&cluster, 0, &["CONFIG", "SET", "min-replicas-to-write", "1"]);
     wait_until("writes are refused", || {
         text(&cluster.connect(0).call(&["SET", "new", "2"])).starts_with("NOREPLICAS")

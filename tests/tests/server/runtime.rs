@@ -13,9 +13,8 @@ use eagle_resp::RespValue;
 use eagle_tests::{
     process::ServerProcess,
     raw_client::{RawClient, encode},
+    wait::{TIMEOUT, check_timing, wait_until},
 };
-
-const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn node(arguments: &[&str]) -> ServerProcess {
     let all: Vec<&str> = ["--shards", "2"].iter().chain(arguments).copied().collect();
@@ -33,9 +32,9 @@ fn random() -> fastrand::Rng {
     fastrand::Rng::with_seed(seed)
 }
 
-/// A field of a `/proc` status file, as text.
+/// A field of a `/proc` status file, as text. Empty if its thread has ended.
 fn status(path: &str, field: &str) -> String {
-    let text = fs::read_to_string(path).expect("a running process");
+    let Ok(text) = fs::read_to_string(path) else { return String::new() };
     let line = text.lines().find_map(|line| line.strip_prefix(field)).expect("a field");
     line.trim_start_matches(':').trim().to_owned()
 }
@@ -49,27 +48,33 @@ fn no_wake_up_is_lost_whatever_the_pause() {
     const ROUNDS: u64 = 1_500;
     let node = node(&[]);
     let mut random = random();
-    let clients = (0..CLIENTS).map(|client| {
-        let (address, mut random) = (node.address(), random.fork());
-        thread::spawn(move || {
-            let mut conn = RawClient::connect(address);
-            let mut slow = 0;
-            for round in 0..ROUNDS {
-                let key = format!("{client}:{}", random.u32(0..1_000));
-                let value = round.to_string();
-                let started = Instant::now();
-                assert_eq!(conn.call(&["SET", &key, &value]), ok());
-                assert_eq!(conn.call(&["GET", &key]), RespValue::Bulk(value.into_bytes()));
-                slow += u32::from(started.elapsed() > Duration::from_millis(90));
-                thread::sleep(Duration::from_micros(random.u64(0..2_500)));
-            }
-            slow
-        })
+    check_timing(|| {
+        let clients = (0..CLIENTS).map(|client| {
+            let (address, mut random) = (node.address(), random.fork());
+            thread::spawn(move || {
+                let mut conn = RawClient::connect(address);
+                let mut slow = 0;
+                for round in 0..ROUNDS {
+                    let key = format!("{client}:{}", random.u32(0..1_000));
+                    let value = round.to_string();
+                    let started = Instant::now();
+                    assert_eq!(conn.call(&["SET", &key, &value]), ok());
+                    assert_eq!(conn.call(&["GET", &key]), RespValue::Bulk(value.into_bytes()));
+                    slow += u32::from(started.elapsed() > Duration::from_millis(90));
+                    thread::sleep(Duration::from_micros(random.u64(0..2_500)));
+                }
+                slow
+            })
+        });
+        let clients: Vec<_> = clients.collect();
+        let slow: u32 = clients.into_iter().map(|client| client.join().expect("a client")).sum();
+        println!("{slow} of {} pairs took more than 90 ms", CLIENTS * ROUNDS);
+        if u64::from(slow) < CLIENTS * ROUNDS / 100 {
+            Ok(())
+        } else {
+            Err(format!("{slow} were slow"))
+        }
     });
-    let clients: Vec<_> = clients.collect();
-    let slow: u32 = clients.into_iter().map(|client| client.join().expect("a client")).sum();
-    println!("{slow} of {} pairs took more than 90 ms", CLIENTS * ROUNDS);
-    assert!(u64::from(slow) < CLIENTS * ROUNDS / 100, "{slow} were slow");
 }
 
 #[test]
@@ -79,22 +84,24 @@ fn a_client_that_pauses_is_answered_at_once() {
     const ROUNDS: usize = 60;
     let node = node(&[]);
     let mut conn = RawClient::connect(node.address());
-    let mut took: Vec<Duration> = (0..ROUNDS)
-        .map(|_| {
-            thread::sleep(Duration::from_millis(20));
-            let started = Instant::now();
-            assert_eq!(conn.call(&["PING"]), RespValue::Simple(b"PONG".to_vec()));
-            started.elapsed()
-        })
-        .collect();
-    took.sort_unstable();
-    println!(
-        "p25 {:?}, p50 {:?}, longest {:?}",
-        took[ROUNDS / 4],
-        took[ROUNDS / 2],
-        took[ROUNDS - 1]
-    );
-    assert!(took[ROUNDS / 4] < Duration::from_millis(5), "{took:?}");
+    check_timing(|| {
+        let mut took: Vec<Duration> = (0..ROUNDS)
+            .map(|_| {
+                thread::sleep(Duration::from_millis(20));
+                let started = Instant::now();
+                assert_eq!(conn.call(&["PING"]), RespValue::Simple(b"PONG".to_vec()));
+                started.elapsed()
+            })
+            .collect();
+        took.sort_unstable();
+        println!(
+            "p25 {:?}, p50 {:?}, longest {:?}",
+            took[ROUNDS / 4],
+            took[ROUNDS / 2],
+            took[ROUNDS - 1]
+        );
+        if took[ROUNDS / 4] < Duration::from_millis(5) { Ok(()) } else { Err(format!("{took:?}")) }
+    });
 }
 
 #[test]
@@ -163,7 +170,7 @@ fn each_core_is_pinned_to_one_cpu() {
         names.into_iter().eq(["core-0", "core-1"])
             && cores.iter().all(|(_, cpus)| cpus.parse::<u32>().is_ok())
     };
-    let deadline = Instant::now() + Duration::from_secs(20);
+    let deadline = Instant::now() + TIMEOUT;
     let mut seen = cores();
     while !are_pinned(&seen) {
         assert!(Instant::now() < deadline, "{seen:?}");
@@ -179,7 +186,7 @@ fn never_reading(node: &ServerProcess) -> RawClient {
     let value = "x".repeat(8 << 20);
     assert_eq!(conn.call(&["SET", "large", &value]), ok());
     conn.write(&encode(&[b"GET", b"large"]).repeat(8)).expect("written");
-    thread::sleep(Duration::from_millis(200));
+    wait_until("the replies begin", || !conn.has_no_input());
     conn
 }
 
@@ -203,6 +210,7 @@ fn a_second_signal_ends_the_node_at_once() {
     let mut node = node(&["--shutdown-timeout", "600"]);
     let _reader = never_reading(&node);
     node.signal("TERM");
+    assert!(node.wait_for_log("User requested shutdown"), "{}", node.log());
     assert!(node.wait(Duration::from_millis(300)).is_none(), "{}", node.log());
     node.signal("TERM");
     assert!(node.wait(Duration::from_millis(300)).is_none(), "{}", node.log());

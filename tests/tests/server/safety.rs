@@ -18,6 +18,7 @@ use eagle_resp::RespValue;
 use eagle_tests::{
     process::{ServerProcess, run_eagledb},
     raw_client::{RawClient, encode},
+    wait::check_timing,
 };
 use tempfile::TempDir;
 
@@ -230,19 +231,22 @@ fn a_huge_hrandfield_reply_blocks_no_other_client() {
         let mut conn = RawClient::connect(node.address());
         conn.call(&["HSET", "h", "a", "1", "b", "2"]);
         let mut client = RawClient::connect(node.address());
-        client.send(&[b"HRANDFIELD", b"h", format!("-{COUNT}").as_bytes()]);
-        let mut pings = 0;
-        while client.has_no_input() {
-            assert_eq!(text(&conn.call(&["PING"])), "PONG");
-            pings += 1;
-        }
-        assert!(pings > 10, "{shards} shards: {pings} PINGs were answered");
-        let (mut stream, mut left) =
-            (client.stream(), format!("*{COUNT}\r\n").len() + COUNT * "$1\r\na\r\n".len());
-        let mut bytes = vec![0; 1 << 20];
-        while left > 0 {
-            left -= stream.read(&mut bytes).expect("a reply");
-        }
+        check_timing(|| {
+            client.send(&[b"HRANDFIELD", b"h", format!("-{COUNT}").as_bytes()]);
+            let mut pings = 0;
+            while client.has_no_input() {
+                assert_eq!(text(&conn.call(&["PING"])), "PONG");
+                pings += 1;
+            }
+
+            let (mut stream, mut left) =
+                (client.stream(), format!("*{COUNT}\r\n").len() + COUNT * "$1\r\na\r\n".len());
+            let mut bytes = vec![0; 1 << 20];
+            while left > 0 {
+                left -= stream.read(&mut bytes).expect("a reply");
+            }
+            if pings > 10 { Ok(()) } else { Err(format!("{shards} shards: {pings} PINGs")) }
+        });
         client.send(&[b"HRANDFIELD", b"none", b"-1000000"]);
         assert_eq!(client.reply().expect("a reply"), RespValue::Array(Vec::new()));
         let refused = text(&conn.call(&["HRANDFIELD", "h", "-9223372036854775807"]));

@@ -126,6 +126,7 @@ fn a_byte_that_changes_in_the_file_under_a_server_is_reported() {
     let message = format!(
         "has found damage at byte {offset:#x} of its pool: the file has not what was written there"
     );
+    assert!(node.wait_for_log(&message), "{}", node.log());
     assert_eq!(node.log().matches(&message).count(), 1, "{}", node.log());
     assert_eq!(conn.call(&["GET", "needle"]), RespValue::Bulk(needle.to_vec()), "memory has it");
 }

@@ -275,9 +275,9 @@ fn a_cluster_node_loads_its_saved_indexes() {
     cluster.create(3);
     let mut conn = cluster.connect(0);
     assert_eq!(text(&conn.call(&["FT.CREATE", "i", "SCHEMA", "t", "TEXT"])), "OK");
-    conn.call(&["HSET", "b", "t", "sea"]);
+    assert_eq!(conn.call_when_ready(&["HSET", "b", "t", "sea"]), RespValue::Integer(1));
     // A search waits for the initial scan. An index saved before its end is scanned again.
-    let found = conn.call(&["FT.SEARCH", "i", "sea", "LIMIT", "0", "0"]);
+    let found = conn.call(&["FT.SEARCH", "i", "sea", "LIMIT", "0", "0", "TIMEOUT", "0"]);
     assert_eq!(found, RespValue::Array(vec![RespValue::Integer(1)]));
     cluster.nodes[0].restart("TERM");
     let process = &cluster.nodes[0].process;

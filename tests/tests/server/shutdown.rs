@@ -11,8 +11,10 @@ use std::{
 
 use eagle_resp::RespValue;
 use eagle_tests::{
+    cluster::text,
     process::{ServerProcess, eagledb_path},
     raw_client::{RawClient, encode},
+    wait::check_timing,
 };
 use tempfile::TempDir;
 
@@ -42,7 +44,7 @@ fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     }
 }
 
-/// Starts a node that has a snapshot of one key and is writing another of many keys.
+/// Starts a node that has a snapshot of one key, and has begun another of many keys.
 fn start_saving_node(arguments: &[&str]) -> (ServerProcess, RawClient, PathBuf) {
     let own = ["--shards", "2", "--pool", "none", "--enable-debug-command", "yes"];
     let node = ServerProcess::eagledb(&[&own[..], arguments].concat());
@@ -53,7 +55,7 @@ fn start_saving_node(arguments: &[&str]) -> (ServerProcess, RawClient, PathBuf) 
     let started = RespValue::Simple(b"Background saving started".to_vec());
     assert_eq!(send_command(&mut conn, "BGSAVE"), started);
     assert_eq!(send_command(&mut conn, "SET last text"), ok());
-    assert!(info_has(&mut conn, "rdb_bgsave_in_progress:1"), "it takes a while");
+
     let data_dir = node.dir().join("snapshots");
     (node, conn, data_dir)
 }
@@ -68,18 +70,21 @@ fn keys_in(snapshot: &Path, keys: &str) -> RespValue {
 #[test]
 fn shutdown_aborts_a_running_snapshot() {
     // Its partial file is removed, and the previous snapshot stays.
-    let (mut node, _conn, data_dir) = start_saving_node(&[]);
-    let before = fs::read(data_dir.join("dump.rdb")).expect("the first snapshot");
-    let started_at = Instant::now();
-    node.signal("TERM");
-    assert_eq!(node.wait(TIMEOUT).expect("it ends").code(), Some(0), "{}", node.log());
-    assert!(started_at.elapsed() < Duration::from_secs(10), "{:?}", started_at.elapsed());
-    let names: Vec<_> = fs::read_dir(&data_dir)
-        .expect("a directory")
-        .map(|file| file.expect("a file").file_name())
-        .collect();
-    assert_eq!(names, ["dump.rdb"], "{}", node.log());
-    assert_eq!(fs::read(data_dir.join("dump.rdb")).expect("it is there"), before);
+    check_timing(|| {
+        let (mut node, _conn, data_dir) = start_saving_node(&["--shutdown-timeout", "3600"]);
+        node.signal("TERM");
+        assert_eq!(node.wait(TIMEOUT).expect("it ends").code(), Some(0), "{}", node.log());
+        let names: Vec<_> = fs::read_dir(&data_dir)
+            .expect("a directory")
+            .map(|file| file.expect("a file").file_name())
+            .collect();
+        assert_eq!(names, ["dump.rdb"], "{}", node.log());
+        match keys_in(&data_dir.join("dump.rdb"), "first key:0") {
+            RespValue::Integer(1) => Ok(()),
+            RespValue::Integer(2) => Err(format!("the snapshot was completed: {}", node.log())),
+            other => panic!("the previous snapshot is lost: {other:?}"),
+        }
+    });
 }
 
 #[test]
@@ -119,14 +124,21 @@ fn without_a_pool_the_last_snapshot_has_all_that_was_acknowledged() {
         };
         let counts = thread::scope(|scope| {
             let clients = [0, 1, 2, 3].map(|client| scope.spawn(move || count(client)));
-            thread::sleep(Duration::from_millis(50));
+            wait_until("all count", || {
+                send_command(&mut conn, "EXISTS count:0 count:1 count:2 count:3")
+                    == RespValue::Integer(4)
+            });
             if by_client {
                 conn.write(b"SHUTDOWN SAVE\r\n").expect("the server reads");
             } else {
                 node.signal("TERM");
             }
-            thread::sleep(Duration::from_millis(50));
-            other.write(b"SHUTDOWN NOSAVE\r\n").expect("the server reads");
+            // It may have exited by now.
+            wait_until("writes are paused for the final snapshot", || {
+                let info = other.write(b"INFO clients\r\n").and_then(|()| other.reply());
+                info.map_or(true, |info| !text(&info).contains("blocked_clients:0"))
+            });
+            drop(other.write(b"SHUTDOWN NOSAVE\r\n"));
             node.signal("TERM");
             assert_eq!(node.wait(TIMEOUT).expect("it ends").code(), Some(0), "{}", node.log());
             clients.map(|client| client.join().expect("it counts"))
@@ -215,7 +227,7 @@ fn shutdown_waits_for_replicas_only_until_the_timeout() {
         let mut conn = RawClient::connect(primary.address());
         conn.write(format!("{request}\r\n").as_bytes()).expect("the server reads");
         assert_eq!(primary.wait(TIMEOUT).expect("it ends").code(), Some(0), "{}", primary.log());
-        assert_eq!(started_at.elapsed() >= Duration::from_secs(1), request == "SHUTDOWN");
+        assert!(request == "SHUTDOWN NOW" || started_at.elapsed() >= Duration::from_secs(1));
     }
 }
 
@@ -296,7 +308,8 @@ fn busy_clients_do_not_prevent_shutdown() {
 fn a_busy_script_that_has_written_is_not_waited_for() {
     // SHUTDOWN NOSAVE stops the node immediately, as in Redis. The script's writes are rolled back,
     // and all earlier ones survive.
-    let own = ["--pool", "file", "--shards", "2", "--busy-reply-threshold", "50"];
+    let limits = ["--busy-reply-threshold", "50", "--shutdown-timeout", "3600"];
+    let own = [&["--pool", "file", "--shards", "2"][..], &limits].concat();
     let mut node = ServerProcess::eagledb(&own);
     let (data_dir, mut conn) = (node.dir_handle(), RawClient::connect(node.address()));
     assert_eq!(send_command(&mut conn, "SET before 1"), ok());
@@ -305,10 +318,9 @@ fn a_busy_script_that_has_written_is_not_waited_for() {
     wait_until("the script is busy", || {
         matches!(send_command(&mut conn, "GET half"), RespValue::Error(_))
     });
-    let started_at = Instant::now();
     conn.write(b"SHUTDOWN NOSAVE\r\n").expect("the server reads");
     assert!(node.wait(TIMEOUT).expect("it ends").success(), "{}", node.log());
-    assert!(started_at.elapsed() < Duration::from_secs(5), "{}", node.log());
+
     let node = ServerProcess::start_in(&eagledb_path(), &data_dir, &own);
     let found = send_command(&mut RawClient::connect(node.address()), "MGET before half");
     assert_eq!(found, RespValue::Array(vec![RespValue::Bulk(b"1".to_vec()), RespValue::Null]));

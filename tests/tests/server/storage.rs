@@ -11,6 +11,7 @@ use eagle_tests::{
     mount::TmpfsMount,
     process::{ServerProcess, eagledb_path, run_eagledb},
     raw_client::RawClient,
+    wait::wait_until,
 };
 use tempfile::TempDir;
 
@@ -46,6 +47,13 @@ fn info(conn: &mut RawClient, field: &str) -> String {
     let prefix = format!("{field}:");
     let line = text.lines().find_map(|line| line.strip_prefix(&prefix));
     line.unwrap_or_else(|| panic!("{field} is in {text}")).to_owned()
+}
+
+/// Waits until no write is pending that an injected fault would hit before the test's own.
+fn sync_writes(conn: &mut RawClient) {
+    assert_eq!(conn.call(&["SET", "before", "1"]), ok());
+    let synced = RespValue::Array(vec![RespValue::Integer(1), RespValue::Integer(0)]);
+    assert_eq!(conn.call(&["WAITAOF", "1", "0", "0"]), synced);
 }
 
 fn is_misconf(reply: &RespValue) -> bool {
@@ -285,7 +293,7 @@ fn a_write_that_finds_no_space_is_tried_again() {
     // and reads are served.
     for mode in ["always", "everysec"] {
         let (node, mut conn) = node(&["--shards", "1", "--sync", mode]);
-        assert_eq!(conn.call(&["SET", "before", "1"]), ok());
+        sync_writes(&mut conn);
         assert_eq!(conn.call(&["DEBUG", "STORAGE", "FAIL-WRITE", "28"]), ok());
         let mut writer = RawClient::connect(node.address());
         writer.send(&[b"SET", b"key", b"v"]);
@@ -316,6 +324,7 @@ fn writes_acknowledged_before_a_failed_write_survive() {
     // rejected. Acknowledged ones stay readable and survive both a shutdown and a kill.
     for signal in ["TERM", "KILL"] {
         let (mut node, mut conn) = node(&["--shards", "1", "--sync", "everysec"]);
+        sync_writes(&mut conn);
         assert_eq!(conn.call(&["DEBUG", "STORAGE", "FAIL-WRITE", "5"]), ok());
         // One write only: a second could run in the turn of the failure, and would get no reply.
         assert_eq!(conn.call(&["SET", "counter", "7"]), ok());
@@ -366,12 +375,10 @@ fn a_start_after_kill_9_reads_what_came_after_the_last_checkpoint() {
             }
         }
         let path = server.dir().join("shard-00.checkpoint");
-        let is_met = (0..600).any(|_| {
-            std::thread::sleep(Duration::from_millis(20));
-            // The first checkpoint is taken as early as possible, and may cover little.
+        // The first checkpoint is taken as early as possible, and may cover little.
+        wait_until("checkpoints are written", || {
             path.exists() && server.log().matches("wrote a checkpoint").count() > 1
         });
-        assert!(is_met, "{}", server.log());
         let before = digest(&mut conn);
         server.signal("KILL");
         server.wait(TIMEOUT).expect("it ends");
@@ -504,13 +511,7 @@ fn deletes_work_after_each_start_on_a_full_disk() {
         (node, conn) = start();
         let keys: Vec<String> = (0..10).map(|key| format!("key{}", 10 * round + key)).collect();
         let args: Vec<&str> = ["DEL"].into_iter().chain(keys.iter().map(String::as_str)).collect();
-        let is_gone = (0..100).any(|_| {
-            matches!(conn.call(&args), RespValue::Integer(_)) || {
-                std::thread::sleep(Duration::from_millis(100));
-                false
-            }
-        });
-        assert!(is_gone, "round {round}: {}", node.log());
+        wait_until("the keys are deleted", || matches!(conn.call(&args), RespValue::Integer(_)));
         assert_eq!(
             conn.call(&["EXISTS", &keys[0], &keys[9]]),
             RespValue::Integer(0),
@@ -585,9 +586,9 @@ fn an_unreadable_page_ends_the_process_and_is_logged() {
     let pool = server.dir().join("shard-00.pool");
     let file = std::fs::File::options().write(true).open(&pool).expect("a pool");
     file.set_len(1 << 20).expect("a shorter file");
-    for key in 0..40 {
-        conn.send(&[b"GET", format!("key{key}").as_bytes()]);
-    }
+    // In one write, because the first request may end the process.
+    let gets: Vec<String> = (0..40).map(|key| format!("GET key{key}\r\n")).collect();
+    conn.write(gets.concat().as_bytes()).expect("the server reads");
     let status = server.wait(TIMEOUT).expect("it ends");
     assert_eq!(std::os::unix::process::ExitStatusExt::signal(&status), Some(7), "{status}");
     let log = server.log();

@@ -10,7 +10,9 @@ use std::{
 };
 
 use eagle_resp::RespValue;
-use eagle_tests::{http::get, ports::free_port, process::ServerProcess, raw_client::RawClient};
+use eagle_tests::{
+    http::get, ports::free_port, process::ServerProcess, raw_client::RawClient, wait::wait_until,
+};
 use nix::{
     errno::Errno,
     sys::{ptrace, wait},
@@ -136,7 +138,7 @@ fn one_hung_core_stops_the_pings() {
         systemd.start(&[&["--pool", "none", "--shards", "2"], &supervision_args[..]].concat());
     systemd.wait_for("WATCHDOG=1");
     let probe = |path: &str| get(admin, path).expect("an answer").status;
-    assert_eq!(["/ready", "/serving", "/live"].map(probe), [200; 3]);
+    wait_until("it is ready", || ["/ready", "/serving", "/live"].map(probe) == [200; 3]);
     let thread = thread_of(node.pid(), "core-1").expect("a thread a core");
     match ptrace::seize(thread, ptrace::Options::empty()) {
         Ok(()) => {}
@@ -147,21 +149,22 @@ fn one_hung_core_stops_the_pings() {
     }
     ptrace::interrupt(thread).expect("a seized thread can be stopped");
     wait::waitpid(thread, Some(wait::WaitPidFlag::__WALL)).expect("it stops");
-    // Allow for pings sent before the stop, and one more for a tick between the last ping and the
-    // stop.
+    // Discard the pings that are queued. Allow for one in flight, and one more for a tick between
+    // the last ping and the stop.
+    while systemd.next(Duration::ZERO).is_some() {}
     let mut late = 0;
     let started = Instant::now();
     while started.elapsed() < 2 * WATCHDOG {
-        let received = systemd.next(2 * WATCHDOG - started.elapsed());
+        let received = systemd.next((2 * WATCHDOG).saturating_sub(started.elapsed()));
         late += usize::from(received.is_some_and(|received| received == "WATCHDOG=1"));
     }
     assert!(late <= 2, "{late} pings from a node with a hung core");
     assert!(node.wait_for_log("Core 1 does not go on: its thread is stopped"), "{}", node.log());
-    assert_eq!(["/ready", "/serving", "/live"].map(probe), [503, 503, 200]);
+    wait_until("it is stuck", || ["/ready", "/serving", "/live"].map(probe) == [503, 503, 200]);
     ptrace::detach(thread, None).expect("it resumes");
     systemd.wait_for("WATCHDOG=1");
     assert!(node.wait_for_log("Core 1 goes on"), "{}", node.log());
-    assert_eq!(probe("/ready"), 200);
+    wait_until("it is ready again", || probe("/ready") == 200);
     assert_eq!(
         RawClient::connect(node.address()).call(&["PING"]),
         RespValue::Simple(b"PONG".to_vec())
@@ -196,10 +199,10 @@ fn a_core_that_missed_a_wake_up_recovers() {
     let node = ServerProcess::eagledb(&["--pool", "none", "--shards", "2"]);
     let mut conns: Vec<RawClient> = (0..32).map(|_| RawClient::connect(node.address())).collect();
     let thread = thread_of(node.pid(), "core-1").expect("a thread a core");
+    let started_at = Instant::now();
     if !lose_wake_up(thread) {
         return print_skipped("this user may not stop a thread of another process (ptrace)");
     }
-    let started_at = Instant::now();
     for conn in &mut conns {
         assert_eq!(conn.call(&["PING"]), RespValue::Simple(b"PONG".to_vec()));
     }

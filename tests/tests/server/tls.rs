@@ -390,7 +390,11 @@ fn start_tls_server(authority: &TestAuthority, binary: &Path) -> (ServerProcess,
     let mut arguments = vec!["--tls-port", &text, "--tls-replication", "yes"];
     arguments.extend(["--tls-cluster", "yes", "--tls-cert-file", &files[0]]);
     arguments.extend(["--tls-key-file", &files[1], "--tls-ca-cert-file", &files[2]]);
-    let own: &[&str] = if binary == eagledb_path() { &["--shards", "2"] } else { &["--save", ""] };
+    let own: &[&str] = if binary == eagledb_path() {
+        &["--shards", "2"]
+    } else {
+        &["--save", "", "--repl-diskless-sync-delay", "0"]
+    };
     (ServerProcess::start(binary, &[own, &arguments].concat()), port)
 }
 

@@ -5,7 +5,6 @@
 //! The test runs ten rounds, or 200 with `EAGLE_LONG`.
 
 use std::{
-    net::SocketAddr,
     sync::{Arc, atomic::AtomicU64, atomic::Ordering::Relaxed},
     time::Duration,
 };
@@ -14,6 +13,7 @@ use eagle_resp::RespValue;
 use eagle_tests::{
     process::{ServerProcess, eagledb_path},
     raw_client::{RawClient, encode},
+    wait::wait_until,
 };
 use fastrand::Rng;
 use tempfile::TempDir;
@@ -54,8 +54,8 @@ fn transfer(rng: &mut Rng) -> (usize, Vec<u8>) {
 }
 
 /// Writes until the server is gone.
-fn write_until_closed(address: SocketAddr, writer: usize, markers: &MarkerValues, seed: u64) {
-    let (mut rng, mut conn) = (Rng::with_seed(seed), RawClient::connect(address));
+fn write_until_closed(mut conn: RawClient, writer: usize, markers: &MarkerValues, seed: u64) {
+    let mut rng = Rng::with_seed(seed);
     let names = names(&format!("mark:{writer}"), MARKERS);
     loop {
         let (replies, bytes) = transfer(&mut rng);
@@ -100,6 +100,8 @@ fn no_money_is_lost_or_made_by_a_kill() {
         ServerProcess::start_in(&eagledb_path(), &dir, &arguments)
     };
     let markers: [MarkerValues; WRITERS] = Default::default();
+    let acknowledged =
+        || -> u64 { markers.iter().map(|markers| markers.acknowledged.load(Relaxed)).sum() };
     let mut rng = Rng::new();
     for round in 0..=rounds {
         let mut server = start("3");
@@ -132,16 +134,16 @@ fn no_money_is_lost_or_made_by_a_kill() {
         if round == rounds {
             break;
         }
+        let before = acknowledged();
         std::thread::scope(|scope| {
             for (writer, markers) in markers.iter().enumerate() {
-                let seed = rng.u64(..);
-                scope.spawn(move || write_until_closed(address, writer, markers, seed));
+                let (conn, seed) = (RawClient::connect(address), rng.u64(..));
+                scope.spawn(move || write_until_closed(conn, writer, markers, seed));
             }
+            wait_until("the clients write", || acknowledged() > before + 20);
             std::thread::sleep(Duration::from_millis(rng.u64(20..250)));
             server.signal("KILL");
         });
         server.wait(TIMEOUT).expect("it ends");
     }
-    let sent: u64 = markers.iter().map(|markers| markers.acknowledged.load(Relaxed)).sum();
-    assert!(sent > 100, "{sent} values were acknowledged");
 }

@@ -223,6 +223,8 @@ fn sentinel_of_valkey_coordinates_a_failover() {
     wait_until("it ends", || {
         send_command(&mut conn, "SENTINEL GET-MASTER-ADDR-BY-NAME main") == expected
     });
+    // It names the new primary before it has ended the pause.
+    assert!(sentinel.wait_for_log("+switch-master"), "{}", sentinel.log());
     drop(sentinel);
     await_field(&primary, "master_link_status", "up");
     assert_eq!(request(&replica, "INCR before"), "2");

@@ -78,5 +78,5 @@ fn a_replica_backs_off_while_full_syncs_fail() {
         request(&replica, &format!("REPLICAOF 127.0.0.1 {}", primary.port())).starts_with("OK")
     );
     await_link(&replica, &primary);
-    assert_eq!(field(&replica, "eagle_link_backoff_ms"), "0");
+    await_field(&replica, "eagle_link_backoff_ms", "0");
 }

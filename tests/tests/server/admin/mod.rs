@@ -17,7 +17,7 @@ use std::{
     sync::Arc,
     sync::atomic::{AtomicBool, Ordering},
     thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use eagle_resp::RespValue;
@@ -26,6 +26,7 @@ use eagle_tests::{
     ports::free_port,
     process::{NO_ADMIN_PORT, ServerProcess, run_eagledb},
     raw_client::{RawClient, encode},
+    wait::{wait_for, wait_until},
 };
 
 /// The timeout of any step, long enough for a loaded machine.
@@ -83,13 +84,34 @@ fn send_traffic(conn: &mut RawClient) {
     assert!(matches!(conn.call(&["NOSUCH"]), RespValue::Error(_)));
 }
 
-/// Waits until a condition holds.
-fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
-    while !condition() {
-        assert!(Instant::now() < deadline, "not in time: {what}");
-        thread::sleep(Duration::from_millis(20));
-    }
+/// Sends the traffic, and returns the first metrics that have all of it. Stats are reused for a
+/// moment, and each core reports at its own time.
+fn metrics_after_traffic(conn: &mut RawClient, admin: SocketAddr) -> String {
+    send_traffic(conn);
+    let expected = [
+        ("redis_keyspace_hits_total", 50.0),
+        ("redis_keyspace_misses_total", 1.0),
+        ("redis_db_keys_expiring{db=\"db0\"}", 1.0),
+        ("redis_errors_total{err=\"ERR\"}", 3.0),
+        ("redis_connected_clients", 1.0),
+    ];
+    wait_for(|| {
+        let text = metrics(admin);
+        let has = |(name, value): &(&str, f64)| metric_value(&text, name) == Some(*value);
+        if expected.iter().all(has) { Ok(text) } else { Err(text) }
+    })
+}
+
+/// Waits until the node is not ready, in this state and for this reason.
+fn await_not_ready(admin: SocketAddr, state: &str, reason: &str) {
+    wait_for(|| match ready(admin) {
+        (503, report)
+            if report["state"] == state && report["reasons"].to_string().contains(reason) =>
+        {
+            Ok(())
+        }
+        (status, report) => Err(format!("{status} {report}")),
+    });
 }
 
 fn ready(address: SocketAddr) -> (u16, serde_json::Value) {
@@ -102,8 +124,7 @@ fn metrics_have_the_names_that_dashboards_ask_for() {
     // Covers all metrics of redis_exporter and of its dashboards' queries. Each has help and type,
     // and none is duplicated.
     let (node, admin) = node(&["--shards", "2"]);
-    send_traffic(&mut RawClient::connect(node.address()));
-    let text = metrics(admin);
+    let text = metrics_after_traffic(&mut RawClient::connect(node.address()), admin);
     let sampled: BTreeSet<&str> = text
         .lines()
         .filter(|line| !line.starts_with('#'))
@@ -136,8 +157,7 @@ fn metrics_agree_with_info() {
     // do not change between the two reads.
     let (node, admin) = node(&["--shards", "2"]);
     let mut conn = RawClient::connect(node.address());
-    send_traffic(&mut conn);
-    let text = metrics(admin);
+    let text = metrics_after_traffic(&mut conn, admin);
     let info = info(&mut conn);
     for (metric, name) in [
         ("redis_keyspace_hits_total", "keyspace_hits"),
@@ -205,13 +225,19 @@ fn metrics_agree_with_info() {
 fn slow_commands_show_as_slowlog_and_latency_have_them() {
     // A command with 50,000 arguments is the newest slow log entry, on any core, and a latency
     // spike.
-    let (node, admin) =
-        node(&["--slowlog-log-slower-than", "1000", "--latency-monitor-threshold", "1"]);
+    let (node, admin) = node(&["--slowlog-log-slower-than", "-1"]);
     let mut conn = RawClient::connect(node.address());
-    assert_eq!(metric_value(&metrics(admin), "redis_slowlog_length"), Some(0.0));
+    wait_until("the log is empty", || {
+        metric_value(&metrics(admin), "redis_slowlog_length") == Some(0.0)
+    });
     let keys: Vec<String> = (0..50_000).map(|key| format!("{{1}}{key}")).collect();
     let args: Vec<&str> = std::iter::once("DEL").chain(keys.iter().map(String::as_str)).collect();
+    // Nothing is recorded before or after it, because a stall can make any command slow.
+    let set =
+        |us, ms| ["CONFIG", "SET", "slowlog-log-slower-than", us, "latency-monitor-threshold", ms];
+    conn.call(&set("1000", "1"));
     assert_eq!(conn.call(&args), RespValue::Integer(0));
+    conn.call(&set("-1", "0"));
     let RespValue::Array(entries) = conn.call(&["SLOWLOG", "GET", "1"]) else { panic!("entries") };
     let Some(RespValue::Array(newest)) = entries.first() else {
         panic!("it was slow: {entries:?}")
@@ -219,15 +245,7 @@ fn slow_commands_show_as_slowlog_and_latency_have_them() {
     let (RespValue::Integer(id), RespValue::Integer(us)) = (&newest[0], &newest[2]) else {
         panic!("numbers: {newest:?}")
     };
-    wait_until("the cores have reported it", || {
-        metric_value(&metrics(admin), "redis_slowlog_length") > Some(0.0)
-    });
-    let metrics = metrics(admin);
-    assert_eq!(metric_value(&metrics, "redis_slowlog_last_id"), Some(*id as f64));
-    assert_eq!(
-        metric_value(&metrics, "redis_last_slow_execution_duration_seconds"),
-        Some(*us as f64 / 1e6)
-    );
+
     let RespValue::Array(spikes) = conn.call(&["LATENCY", "LATEST"]) else { panic!("events") };
     let Some(RespValue::Array(spike)) = spikes.first() else { panic!("a spike: {spikes:?}") };
     let (RespValue::Bulk(event), RespValue::Integer(unix_s)) = (&spike[0], &spike[1]) else {
@@ -235,7 +253,17 @@ fn slow_commands_show_as_slowlog_and_latency_have_them() {
     };
     let name =
         format!("redis_latency_spike_last{{event_name=\"{}\"}}", String::from_utf8_lossy(event));
-    assert_eq!(metric_value(&metrics, &name), Some(*unix_s as f64), "{metrics}");
+    let expected = [
+        ("redis_slowlog_last_id", *id as f64),
+        ("redis_last_slow_execution_duration_seconds", *us as f64 / 1e6),
+        (&name, *unix_s as f64),
+    ];
+    wait_for(|| {
+        let text = metrics(admin);
+        let has = |(name, value): &(&str, f64)| metric_value(&text, name) == Some(*value);
+        let has_entry = metric_value(&text, "redis_slowlog_length") > Some(0.0);
+        if has_entry && expected.iter().all(has) { Ok(()) } else { Err(text) }
+    });
 }
 
 #[test]
@@ -244,7 +272,7 @@ fn ready_only_while_writes_are_accepted() {
     // restart. It stays live throughout.
     let (node, admin) = node(&["--shards", "2", "--sync", "always"]);
     let mut conn = RawClient::connect(node.address());
-    assert_eq!(ready(admin).0, 200);
+    wait_until("it is ready", || ready(admin).0 == 200);
     assert_eq!(
         conn.call(&["DEBUG", "STORAGE", "ENOSPC-GROWTH"]),
         RespValue::Simple(b"OK".to_vec())
@@ -255,13 +283,7 @@ fn ready_only_while_writes_are_accepted() {
         count += 1;
         assert!(count < 10_000, "a pool that does not grow fills up");
     }
-    wait_until("it says that there is no space", || ready(admin).0 == 503);
-    let (_, report) = ready(admin);
-    assert!(
-        report["state"] == "refusing_writes"
-            && report["reasons"].to_string().contains("cannot grow"),
-        "{report}"
-    );
+    await_not_ready(admin, "refusing_writes", "cannot grow");
     assert_eq!(get(admin, "/live").status, 200);
     assert_eq!(conn.call(&["DEBUG", "STORAGE", "OFF"]), RespValue::Simple(b"OK".to_vec()));
     wait_until("there is space again", || ready(admin).0 == 200);
@@ -277,9 +299,7 @@ fn ready_only_while_writes_are_accepted() {
             break;
         }
     }
-    wait_until("a sync has failed", || ready(admin).0 == 503);
-    let (_, report) = ready(admin);
-    assert!(report["reasons"].to_string().contains("core 1 cannot write"), "{report}");
+    await_not_ready(admin, "refusing_writes", "core 1 cannot write");
     assert!(metrics(admin).contains("\neagle_pool_failed{shard=\"1\"} 1\n"));
     assert_eq!([get(admin, "/livez").status, get(admin, "/healthz").status], [200, 200]);
 }
@@ -299,9 +319,7 @@ fn not_ready_while_its_cluster_is_down() {
         wait_until("the probes follow", || ["/ready", "/serving", "/live"].map(probe) == expected);
     };
     expect_statuses([503, 503, 200]);
-    let (_, report) = ready(admin);
-    assert_eq!(report["state"], "not_serving");
-    assert!(report["reasons"].to_string().contains("0 of 16384 slots have an owner"), "{report}");
+    await_not_ready(admin, "not_serving", "0 of 16384 slots have an owner");
     expect_ok(&["CLUSTER", "ADDSLOTSRANGE", "0", "16382"]);
     expect_ok(&["CONFIG", "SET", "cluster-allow-reads-when-down", "yes"]);
     expect_statuses([503, 200, 200]);
@@ -323,13 +341,7 @@ fn not_ready_while_memory_is_full() {
         matches!(conn.call(&["SET", &format!("key{key}"), &value]), RespValue::Error(_))
     });
     assert!(full.is_some(), "a limit of 16 MB holds");
-    wait_until("it says that memory is full", || ready(admin).0 == 503);
-    let (_, report) = ready(admin);
-    assert!(
-        report["state"] == "refusing_writes"
-            && report["reasons"].to_string().contains("'maxmemory'"),
-        "{report}"
-    );
+    await_not_ready(admin, "refusing_writes", "'maxmemory'");
     assert_eq!(conn.call(&["FLUSHALL"]), RespValue::Simple(b"OK".to_vec()));
     wait_until("there is space again", || ready(admin).0 == 200);
 }
@@ -427,9 +439,7 @@ fn not_ready_while_it_drains_and_while_it_loads() {
     let unread = |text: &str| metric_value(text, "redis_client_recent_max_output_buffer_bytes");
     wait_until("the reply is on its way", || unread(&metrics(admin)) > Some(1e6));
     node.signal("TERM");
-    wait_until("it drains", || ready(admin).0 == 503);
-    let (code, report) = ready(admin);
-    assert_eq!((code, &report["state"]), (503, &"draining".into()));
+    await_not_ready(admin, "draining", "");
     assert_eq!(get(admin, "/live").status, 200);
     assert!(metrics(admin).contains("\neagle_state{state=\"draining\"} 1\n"));
     assert!(conn.reply().expect("answered before the end") == RespValue::Bulk(value.clone()));
@@ -511,10 +521,10 @@ fn stalled_http_clients_block_nobody() {
     wait_until("the hung ones are closed", || {
         http::get(admin, "/ready").is_ok_and(|response| response.status == 200)
     });
-    let head = send_raw(admin, "GET / HTTP/1.1\r\nHost: e\r\n\r\n")
-        .expect("an answer")
-        .head
-        .to_lowercase();
+    // Only one of them may have been closed so far.
+    let page =
+        || send_raw(admin, "GET / HTTP/1.1\r\nHost: e\r\n\r\n").map_err(|error| error.to_string());
+    let head = wait_for(page).head.to_lowercase();
     assert!(
         head.contains("content-security-policy: default-src 'none'")
             && head.contains("connection: close"),
@@ -610,7 +620,7 @@ fn promtool_reads_the_metrics() {
     // and eagle_keys_total).
     let Some(data_dir) = optional_path("EAGLE_PROMETHEUS", "folder with promtool") else { return };
     let (node, admin) = node(&["--shards", "2"]);
-    send_traffic(&mut RawClient::connect(node.address()));
+    let text = metrics_after_traffic(&mut RawClient::connect(node.address()), admin);
     let mut promtool = Command::new(data_dir.join("promtool"))
         .args(["check", "metrics"])
         .stdin(Stdio::piped())
@@ -618,7 +628,7 @@ fn promtool_reads_the_metrics() {
         .stderr(Stdio::piped())
         .spawn()
         .expect("promtool runs");
-    promtool.stdin.take().expect("piped").write_all(metrics(admin).as_bytes()).expect("it reads");
+    promtool.stdin.take().expect("piped").write_all(text.as_bytes()).expect("it reads");
     let output = promtool.wait_with_output().expect("it ends");
     let report = String::from_utf8_lossy(&output.stderr).into_owned()
         + &String::from_utf8_lossy(&output.stdout);
@@ -683,6 +693,7 @@ fn prometheus_scrapes_and_answers_the_queries_of_dashboards() {
             run_query(query).iter().any(|sample| sample.is_finite())
         });
     }
-    assert_eq!(run_query("redis_up"), [1.0]);
-    assert_eq!(run_query("sum(redis_db_keys)"), [50.0]);
+    // A scrape that times out leaves no samples.
+    wait_until("it is up", || run_query("redis_up") == [1.0]);
+    wait_until("it has all keys", || run_query("sum(redis_db_keys)") == [50.0]);
 }

@@ -21,7 +21,7 @@ use std::{
 
 use eagle_resp::RespValue;
 use eagle_tests::{
-    cluster::{CLUSTER_TIMEOUT, text},
+    cluster::{CLUSTER_TIMEOUT, raft_status, text},
     hosts::VirtualHosts,
     ports::free_port,
     process::{ServerProcess, eagledb_path},
@@ -31,6 +31,9 @@ use tempfile::TempDir;
 
 /// `cluster-node-timeout` in milliseconds.
 const TIMEOUT_MS: &str = "1500";
+/// The `cluster-secret` of EagleDB's nodes.
+const SECRET: &str = "a secret of this test";
+
 /// The number of nodes in the group, which come first.
 pub(super) const GROUP: usize = 3;
 
@@ -120,7 +123,7 @@ impl FaultCluster {
         cluster.meet();
         for (node, [first, last]) in [["0", "8191"], ["8192", "16383"]].into_iter().enumerate() {
             cluster.retry_until_ok(node, &["CLUSTER", "ADDSLOTSRANGE", first, last]);
-            let id = text(&cluster.request(node, &["CLUSTER", "MYID"]).expect("a name"));
+            let id = cluster.id(node);
             cluster.retry_until_ok(node + 2, &["CLUSTER", "REPLICATE", &id]);
         }
         cluster
@@ -167,7 +170,7 @@ impl FaultCluster {
         }
         let path = match self.server {
             ServerKind::EagleDb => {
-                args.extend(["--shards", "1", "--cluster-secret", "a secret of this test"]);
+                args.extend(["--shards", "1", "--cluster-secret", SECRET]);
                 eagledb_path()
             }
             ServerKind::Valkey => {
@@ -196,6 +199,30 @@ impl FaultCluster {
             let bus = self.bus_ports[0].to_string();
             self.retry_until_ok(node, &["CLUSTER", "MEET", &host, &port, &bus]);
         }
+        // Until then the first node is the only voter, or the only one that knows all others.
+        let has_joined = |node: usize| match self.server {
+            ServerKind::EagleDb => {
+                let status = || raft_status(self.bus_ports[node], SECRET);
+                let status = match &self.network.hosts {
+                    Some(hosts) => hosts.run_on(node, status),
+                    None => status(),
+                };
+                status["voters"].as_array().is_some_and(|voters| voters.len() == GROUP)
+            }
+            ServerKind::Valkey => self
+                .request(node, &["CLUSTER", "NODES"])
+                .is_some_and(|nodes| text(&nodes).matches("master").count() == self.nodes.len()),
+        };
+        self.wait_until("not all nodes have joined", || (0..self.nodes.len()).all(has_joined));
+    }
+
+    fn id(&self, node: usize) -> String {
+        let mut id = None;
+        self.wait_until("CLUSTER MYID", || {
+            id = self.request(node, &["CLUSTER", "MYID"]);
+            id.is_some()
+        });
+        text(&id.expect("just received"))
     }
 
     /// The first node gets the slots, and the next two replicate it. The others get one slot each.
@@ -209,7 +236,7 @@ impl FaultCluster {
                 &["CLUSTER", "ADDSLOTS", &(last + 1 + node - GROUP).to_string()],
             );
         }
-        let id = text(&self.request(0, &["CLUSTER", "MYID"]).expect("a name"));
+        let id = self.id(0);
         for node in 1..GROUP {
             // The ID is unknown until the nodes have met.
             self.retry_until_ok(node, &["CLUSTER", "REPLICATE", &id]);
@@ -223,8 +250,10 @@ impl FaultCluster {
     }
 
     fn retry_until_ok(&self, node: usize, args: &[&str]) {
+        // A request that timed out may have assigned the slots.
+        let is_done = |reply: String| reply == "OK" || reply.ends_with("is already busy");
         self.wait_until(&args.join(" "), || {
-            self.request(node, args) == Some(RespValue::Simple(b"OK".to_vec()))
+            self.request(node, args).is_some_and(|reply| is_done(text(&reply)))
         });
     }
 

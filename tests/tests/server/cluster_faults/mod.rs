@@ -116,8 +116,9 @@ fn request_failover(cluster: &FaultCluster, old: usize) {
     cluster.wait_until("CLUSTER FAILOVER is refused again and again", || {
         // The reply may take longer than this client's timeout.
         let reply = cluster.request((old + 1) % GROUP, &["CLUSTER", "FAILOVER"]);
-        let Some(RespValue::Error(cause)) = reply else { return true };
-        println!("CLUSTER FAILOVER is refused: {}", String::from_utf8_lossy(&cause));
+        if let Some(RespValue::Error(cause)) = reply {
+            println!("CLUSTER FAILOVER is refused: {}", String::from_utf8_lossy(&cause));
+        }
         cluster.primary(None) != old
     });
 }
@@ -179,12 +180,17 @@ fn verify(
     acked: &AckedWrites,
     findings: &mut FaultFindings,
 ) {
-    let primary = cluster.primary(None);
-    let members = |args: &[&str]| {
-        let reply = cluster.request(primary, args);
-        let Some(RespValue::Array(found)) = reply else { panic!("a list: {reply:?}") };
-        found.iter().map(text).collect::<Vec<String>>()
+    let read = |args: &[&str]| {
+        let mut items = None;
+        cluster.wait_until(args[0], || {
+            if let Some(RespValue::Array(found)) = cluster.request(cluster.primary(None), args) {
+                items = Some(found);
+            }
+            items.is_some()
+        });
+        items.expect("just received")
     };
+    let members = |args: &[&str]| read(args).iter().map(text).collect::<Vec<String>>();
     let key = |what: &str| format!("{{b}}{client}:{what}");
     let list = members(&["LRANGE", &key("list"), "0", "-1"]);
     let mut left = list.iter();
@@ -192,8 +198,8 @@ fn verify(
     findings.lost += acked.appended.iter().filter(|item| !left.any(|known| known == *item)).count();
     let set = members(&["SMEMBERS", &key("set")]);
     findings.lost += acked.added.iter().filter(|item| !set.contains(item)).count();
-    let balances = cluster.request(primary, &["MGET", &key("from"), &key("to")]);
-    findings.torn += acked.torn + usize::from(sum(balances.as_ref()) != Some(0));
+    let balances = RespValue::Array(read(&["MGET", &key("from"), &key("to")]));
+    findings.torn += acked.torn + usize::from(sum(Some(&balances)) != Some(0));
     findings.stale += acked.stale;
     findings.acknowledged += acked.appended.len() + acked.added.len() + acked.transfers;
 }

@@ -31,14 +31,18 @@ fn request(cluster: &TestCluster, node: usize, line: &str) -> String {
     text(&cluster.connect(node).call(&line.split(' ').collect::<Vec<_>>()))
 }
 
+/// Like [`request`], but outlasts a lease that a stall has let lapse.
+fn request_when_ready(cluster: &TestCluster, node: usize, line: &str) -> String {
+    text(&cluster.connect(node).call_when_ready(&line.split(' ').collect::<Vec<_>>()))
+}
+
 fn expect_ok(cluster: &TestCluster, node: usize, line: &str) {
-    assert_eq!(request(cluster, node, line), "OK", "{line}: {}", logs(cluster));
+    assert_eq!(request_when_ready(cluster, node, line), "OK", "{line}: {}", logs(cluster));
 }
 
 /// All nodes join the first, one after the other.
 fn join(cluster: &TestCluster) {
-    let meet = format!("CLUSTER MEET 127.0.0.1 {} {}", cluster.port(0), cluster.nodes[0].bus_port);
-    (1..cluster.nodes.len()).for_each(|node| expect_ok(cluster, node, &meet));
+    (1..cluster.nodes.len()).for_each(|node| cluster.meet(node, 0));
 }
 
 /// Starts three nodes. The first has all slots, and `replicas` of the others replicate it.
@@ -46,6 +50,7 @@ fn start_group(replicas: usize, arguments: &[&str]) -> TestCluster {
     let cluster = TestCluster::start(3, &[&["--enable-debug-command", "yes"], arguments].concat());
     expect_ok(&cluster, 0, "CLUSTER ADDSLOTSRANGE 0 16383");
     join(&cluster);
+    cluster.await_voters(3);
     for node in 1..=replicas {
         expect_ok(&cluster, node, &format!("CLUSTER REPLICATE {}", cluster.id(0)));
     }

@@ -43,12 +43,12 @@ fn a_majority_of_the_voters_outlives_any_host() {
     join(&cluster);
     wait_until(&cluster, "one votes on each host", || count_voters(&cluster, hosts) == [1, 1, 1]);
     cluster.nodes.push(start(hosts[1]));
-    let meet = format!("CLUSTER MEET 127.0.0.1 {} {}", cluster.port(0), cluster.nodes[0].bus_port);
-    expect_ok(&cluster, 5, &meet);
+    cluster.meet(5, 0);
     wait_until(&cluster, "five vote", || count_voters(&cluster, hosts) == [2, 2, 1]);
     // The voter change is complete once a later entry has committed.
     expect_ok(&cluster, 3, "CLUSTER ADDSLOTS 1");
     expect_ok(&cluster, 4, "CLUSTER ADDSLOTS 2");
+    cluster.await_agreement();
     assert!(!status(&cluster, 0).contains("warning"));
     cluster.nodes[..3].iter().for_each(|node| node.process.signal("KILL"));
     wait_until(&cluster, "the rest decides", || {
@@ -73,8 +73,11 @@ fn voters_are_spread_over_zones_or_a_warning_is_shown() {
     let page = |path| http::get(admin, path).expect("an answer").body;
     let warning = "The zone a has 3 of 5 voters";
     assert!(cluster.nodes[0].process.wait_for_log(warning));
-    assert!(status(&cluster, 0).contains(warning) && page("/health").contains(warning));
-    assert!(page("/metrics").contains("eagle_cluster_voters_concentrated 1\n"));
+    wait_until(&cluster, "the warning is shown", || {
+        status(&cluster, 0).contains(warning)
+            && page("/health").contains(warning)
+            && page("/metrics").contains("eagle_cluster_voters_concentrated 1\n")
+    });
 
     let reply = cluster.connect(3).call(&["CONFIG", "SET", "cluster-zone", "c d"]);
     assert!(matches!(reply, eagle_resp::RespValue::Error(_)), "{reply:?}");
@@ -85,8 +88,10 @@ fn voters_are_spread_over_zones_or_a_warning_is_shown() {
             .process
             .wait_for_log("No host or zone has a majority of the voters any more")
     );
-    assert!(page("/metrics").contains("eagle_cluster_voters_concentrated 0\n"));
-    assert!(!page("/health").contains(warning));
+    wait_until(&cluster, "the warning is gone", || {
+        page("/metrics").contains("eagle_cluster_voters_concentrated 0\n")
+            && !page("/health").contains(warning)
+    });
 }
 
 #[test]

@@ -1,6 +1,16 @@
 //! A primary that sends heartbeats but cannot serve is replaced. One that is only slow is not.
 
-use std::{fs, net::SocketAddr, process::Command, thread, time::Duration};
+use std::{
+    fs, io,
+    net::SocketAddr,
+    process::Command,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    thread,
+    time::Duration,
+};
 
 use eagle_node::{
     cluster::{HealthMonitor, ServiceHealth},
@@ -18,19 +28,33 @@ use nix::{
     unistd::Pid,
 };
 
-use super::{expect_ok, find_primary, has_in_sync, logs, request, start_group, wait_until};
+use super::{
+    expect_ok, find_primary, has_in_sync, logs, request, request_when_ready, start_group,
+    wait_until,
+};
 
 const TIMEOUT: [&str; 2] = ["--cluster-node-timeout", "2000"];
 
-/// Increments `key` until a request fails or times out. Returns the last acknowledged value.
-fn increment(node: SocketAddr) -> i64 {
+/// Increments `key` until a request fails or times out after the fault. Returns the last
+/// acknowledged value.
+fn increment(node: SocketAddr, has_fault: &AtomicBool) -> i64 {
     let mut conn = RawClient::connect(node);
     conn.stream().set_read_timeout(Some(Duration::from_secs(3))).expect("a timeout");
     let mut acknowledged = 0;
-    while conn.write(&encode(&[b"INCR", b"key"])).is_ok()
-        && let Ok(RespValue::Integer(value)) = conn.reply()
-    {
-        acknowledged = value;
+    while conn.write(&encode(&[b"INCR", b"key"])).is_ok() {
+        let is_healthy = || !has_fault.load(Ordering::Acquire);
+        let is_stalled =
+            |error: &io::Error| error.kind() == io::ErrorKind::WouldBlock && is_healthy();
+        let mut reply = conn.reply();
+        while reply.as_ref().is_err_and(is_stalled) {
+            reply = conn.reply();
+        }
+        match reply {
+            Ok(RespValue::Integer(value)) => acknowledged = value,
+            // A stall has let the lease lapse.
+            Ok(_) if is_healthy() => {}
+            _ => break,
+        }
         thread::sleep(Duration::from_millis(5));
     }
     acknowledged
@@ -40,14 +64,19 @@ fn increment(node: SocketAddr) -> i64 {
 /// acknowledged writes. The old primary must not return its stale value, even after `heal`.
 fn expect_failover<T>(cluster: &TestCluster, inject: impl FnOnce() -> T, heal: impl FnOnce(T)) {
     let mut reader = cluster.connect(0);
-    assert_eq!(text(&reader.call(&["SET", "key", "0"])), "OK");
+    assert_eq!(text(&reader.call_when_ready(&["SET", "key", "0"])), "OK");
     let address = cluster.nodes[0].process.address();
-    let writer = thread::spawn(move || increment(address));
-    wait_until(cluster, "it writes", || request(cluster, 0, "GET key").len() > 1);
+    let has_fault = Arc::new(AtomicBool::new(false));
+    let writer = thread::spawn({
+        let has_fault = Arc::clone(&has_fault);
+        move || increment(address, &has_fault)
+    });
+    wait_until(cluster, "it writes", || request_when_ready(cluster, 0, "GET key").len() > 1);
+    has_fault.store(true, Ordering::Release);
     let fault = inject();
     let new = find_primary(cluster, &[1, 2]);
     let acknowledged = writer.join().expect("it ends");
-    let found: i64 = request(cluster, new, "GET key").parse().expect("a number");
+    let found: i64 = request_when_ready(cluster, new, "GET key").parse().expect("a number");
     assert!((acknowledged..=acknowledged + 1).contains(&found), "{found} after {acknowledged}");
     expect_ok(cluster, new, "SET key new");
     let is_open = reader.write(&encode(&[b"GET", b"key"])).is_ok();
@@ -111,16 +140,26 @@ fn a_primary_whose_disk_is_full_is_replaced() {
     let cluster = start_group(2, &[&TIMEOUT[..], &["--shards", "1"]].concat());
     expect_ok(&cluster, 0, "DEBUG STORAGE ENOSPC-GROWTH");
     let (mut conn, value) = (cluster.connect(0), vec![b'v'; 100_000]);
-    let mut set = |key: usize| {
-        conn.write(&encode(&[b"SET", key.to_string().as_bytes(), &value])).is_ok()
-            && conn.reply().is_ok_and(|reply| text(&reply) == "OK")
+    let mut set = |key: usize| loop {
+        let request = encode(&[b"SET", key.to_string().as_bytes(), &value]);
+        match conn.write(&request).and_then(|()| conn.reply()).map(|reply| text(&reply)) {
+            // A stall has let the lease lapse.
+            Ok(reply) if reply.starts_with("CLUSTERDOWN") => {
+                thread::sleep(Duration::from_millis(10));
+            }
+            reply => return reply.is_ok_and(|reply| reply == "OK"),
+        }
     };
     let acknowledged = (0..5_000).position(|key| !set(key)).expect("the pool gets full");
     let mut conn = cluster.connect(find_primary(&cluster, &[1, 2]));
     for key in 0..acknowledged {
-        assert_eq!(conn.call(&["STRLEN", &key.to_string()]), RespValue::Integer(100_000), "{key}");
+        assert_eq!(
+            conn.call_when_ready(&["STRLEN", &key.to_string()]),
+            RespValue::Integer(100_000),
+            "{key}"
+        );
     }
-    assert_eq!(text(&conn.command(&[b"SET", b"more", &value])), "OK");
+    assert_eq!(text(&conn.call_when_ready(&["SET", "more", &"v".repeat(value.len())])), "OK");
     assert!(cluster.nodes[0].process.wait_for_log("This primary cannot serve: its disk is full"));
 }
 
@@ -156,9 +195,9 @@ fn a_long_script_and_a_short_stall_cause_no_failover() {
                   local last = now() + 9 \
                   while now() < last do end \
                   return redis.call('SET', KEYS[1], 'done')";
-    assert_eq!(text(&cluster.connect(0).call(&["EVAL", script, "1", "key"])), "OK");
+    assert_eq!(text(&cluster.connect(0).call_when_ready(&["EVAL", script, "1", "key"])), "OK");
     expect_ok(&cluster, 0, "DEBUG SLEEP 2.5");
-    assert_eq!(request(&cluster, 0, "GET key"), "done");
+    assert_eq!(request_when_ready(&cluster, 0, "GET key"), "done");
     assert!(!logs(&cluster).contains("becomes the primary"), "{}", logs(&cluster));
 }
 
@@ -212,9 +251,10 @@ fn a_replica_with_no_failover_takes_over_only_by_command() {
     assert_eq!(find_primary(&cluster, &[0, 1]), 0);
     wait_until(&cluster, "it is in sync again", || has_in_sync(&cluster, 0, 1));
 
-    expect_ok(&cluster, 1, "CLUSTER FAILOVER");
-    wait_until(&cluster, "it has taken over", || has_in_sync(&cluster, 1, 1));
     expect_ok(&cluster, 0, "CONFIG SET cluster-slave-no-failover yes");
+    cluster.fail_over(1);
+    assert_eq!(cluster.await_primary(1), 1);
+    cluster.await_agreement();
     let is_flagged = || request(&cluster, 2, "CLUSTER NODES").contains("slave,nofailover");
     wait_until(&cluster, "the third node knows", is_flagged);
     cluster.nodes[1].process.signal("KILL");
@@ -223,7 +263,7 @@ fn a_replica_with_no_failover_takes_over_only_by_command() {
     assert_eq!(cluster.info_field(0, "role"), "slave");
     expect_ok(&cluster, 0, "CONFIG SET cluster-replica-no-failover no");
     find_primary(&cluster, &[0]);
-    assert_eq!(request(&cluster, 0, "GET key"), "1");
+    assert_eq!(request_when_ready(&cluster, 0, "GET key"), "1");
 }
 
 #[test]

@@ -13,7 +13,7 @@ use eagle_tests::{
     raw_client::encode,
 };
 
-use super::{find_primary, has_in_sync, logs, request, start_group, wait_until};
+use super::{find_primary, logs, request, start_group, wait_until};
 
 /// Bytes of each value.
 const VALUE_BYTES: usize = 50_000;
@@ -45,8 +45,7 @@ fn restart_each(cluster: &mut TestCluster, acknowledged: &AtomicU64) {
         let enough = acknowledged.load(Ordering::Acquire) + (4 << 20) / VALUE_BYTES as u64;
         wait_until(cluster, "the others serve", || acknowledged.load(Ordering::Acquire) > enough);
         cluster.nodes[node].start_again();
-        let is_healthy = || (0..3).any(|node| has_in_sync(cluster, node, 2));
-        wait_until(cluster, "it is in sync again", is_healthy);
+        cluster.await_primary(2);
     }
 }
 
@@ -58,8 +57,8 @@ fn a_restart_under_load_needs_no_full_sync() {
         let mut cluster = start_group(2, &["--shards", "2", "--cluster-wait-for-replicas", waits]);
         let full_syncs =
             |cluster: &TestCluster| logs(cluster).matches("Full resync requested").count();
+        wait_until(&cluster, "the first full syncs are logged", || full_syncs(&cluster) >= 2);
         let before = full_syncs(&cluster);
-        assert!(before >= 2, "{}", logs(&cluster));
         let nodes: Vec<_> = cluster.nodes.iter().map(|node| node.process.address()).collect();
         let (acknowledged, stop) = (AtomicU64::new(0), AtomicBool::new(false));
         thread::scope(|scope| {

@@ -16,7 +16,7 @@ use eagle_tests::{
 use tempfile::TempDir;
 
 use super::{
-    catch_up, compare, counter, eagledb, redis, replicate, send_command, state, wait_until,
+    catch_up, compare, counter, eagledb, info, redis, replicate, send_command, state, wait_until,
     with_lag,
 };
 
@@ -227,7 +227,9 @@ fn a_transaction_is_not_split_for_replicas_that_know_field_ttls() {
     let mut conn = RawClient::connect(primary.address());
     conn.call(&["REPLCONF", "capa", "psync2", "version", "9.1.0"]);
     conn.send(&[b"PSYNC", b"?", b"-1"]);
-    wait_until(&primary, "the full sync begins", || counter(&primary, "sync_full") == 1);
+    wait_until(&primary, "the snapshot is sent", || {
+        info(&primary, "slave0").contains("state=online")
+    });
     pipeline(&primary, &[&TRANSFER[..], &["HEXPIRE session 6000 FIELDS 1 token"]].concat());
     send_command(&primary, "SET the end");
     let mut stream = Vec::new();

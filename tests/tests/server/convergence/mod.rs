@@ -29,9 +29,6 @@ use self::workload::{SHORT_TTL_MS, WriteWorkload};
 
 /// Commands in a burst.
 const COMMANDS: usize = 160;
-/// How long the servers may differ once a replica has applied the whole stream. Keys expire while
-/// they are read.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn send_command(server: &ServerProcess, line: &str) -> String {
     state::show(&RawClient::connect(server.address()).call(&line.split(' ').collect::<Vec<_>>()))
@@ -84,11 +81,11 @@ fn with_lag(replica: &ServerProcess, work: impl FnOnce()) {
     replica.signal("CONT");
 }
 
-/// Waits until two servers have the same data. On timeout, returns the first name that differs and
-/// both values.
+/// Waits until two servers have the same data, as keys expire while they are read. On timeout,
+/// returns the first name that differs and both values.
 fn compare(primary: &ServerProcess, replica: &ServerProcess) -> Result<(), (String, String)> {
     let has_search = !send_command(primary, "FT._LIST").starts_with("ERR unknown");
-    let deadline = Instant::now() + SETTLE_TIMEOUT;
+    let deadline = Instant::now() + CLUSTER_TIMEOUT;
     for attempt in 0.. {
         let [on_primary, on_replica] =
             [primary, replica].map(|of| state::read(of.address(), has_search));
@@ -214,8 +211,7 @@ fn two_groups() -> TestCluster {
     let node = |node: usize| &cluster.nodes[node].process;
     let ok =
         |at: usize, line: &str| wait_until(node(at), line, || send_command(node(at), line) == "OK");
-    let meet = format!("CLUSTER MEET 127.0.0.1 {} {}", cluster.port(0), cluster.nodes[0].bus_port);
-    (1..4).for_each(|at| ok(at, &meet));
+    (1..4).for_each(|at| cluster.meet(at, 0));
     ok(0, "CLUSTER ADDSLOTSRANGE 0 8191");
     ok(1, "CLUSTER ADDSLOTSRANGE 8192 16383");
     for primary in 0..2 {
@@ -301,10 +297,7 @@ fn cluster_replicas_converge_with_their_primaries() {
     }
     for group in 0..2 {
         let [old, new] = [group, group + 2].map(|node| &cluster.nodes[node].process);
-        wait_until(new, "the replica takes over", || {
-            send_command(new, "CLUSTER FAILOVER");
-            info(new, "role") == "master"
-        });
+        cluster.fail_over(group + 2);
         catch_up(new, old);
     }
     let owner = find_owner(&cluster, [2, 3], &workload);

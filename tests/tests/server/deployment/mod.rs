@@ -271,10 +271,8 @@ fn the_job_of_the_cluster_ends_when_all_nodes_have_their_roles() {
     for (node, machine) in ["a", "b", "c", "a", "c", "b"].into_iter().enumerate() {
         let mut conn = cluster.connect(node);
         conn.call(&["CONFIG", "SET", "cluster-announce-human-nodename", machine]);
-        let (port, bus) =
-            (cluster.port(node).to_string(), cluster.nodes[node].bus_port.to_string());
         if node > 0 {
-            cluster.connect(0).call(&["CLUSTER", "MEET", "127.0.0.1", &port, &bus]);
+            cluster.meet(0, node);
         }
     }
     cluster.connect(0).call(&["CLUSTER", "ADDSLOTSRANGE", "0", "5460"]);
@@ -311,6 +309,7 @@ fn the_job_of_the_cluster_ends_when_all_nodes_have_their_roles() {
         }
         assert!(Instant::now() < deadline, "{}", output_text(&output));
     }
+    cluster.await_agreement();
     assert_eq!(cluster.nodes[0].cluster_info("slots_assigned"), "16384");
     for (primary, replica) in [(0, 5), (1, 4), (2, 3)] {
         let nodes = reply(&cluster.connect(0).call(&["CLUSTER", "NODES"]));

@@ -107,6 +107,12 @@ fn count_keys(site: &mut ManualSite, host: usize, cli: &str) -> usize {
     replies.lines().filter(|line| line.starts_with("value:")).count()
 }
 
+/// Waits until the number of keys on a host passes a comparison of `test`, such as `-eq 30`.
+fn wait_for_keys(site: &mut ManualSite, host: usize, comparison: &str) {
+    let code = format!("[ \"$({CLI} DBSIZE)\" {comparison} ] && echo has-keys");
+    site.wait_for(host, &code, "has-keys");
+}
+
 /// Waits until the nodes on these hosts serve, and each knows all of them.
 fn wait_for_cluster(site: &mut ManualSite, hosts: usize) {
     for host in 0..hosts {
@@ -141,7 +147,7 @@ fn a_cluster_is_created_and_grows_and_shrinks() {
     site.serve(3, &format!("eagle-node {CONFIG} --cluster-join 10.0.0.1:6379"));
     wait_for_cluster(&mut site, 4);
     site.run(&[0], grow);
-    assert_ne!(site.shell(3, &format!("{CLI} DBSIZE")), "0");
+    wait_for_keys(&mut site, 3, "-gt 0");
     assert_eq!(count_keys(&mut site, 0, &cli), 30);
     let id = site.shell(3, &format!("{CLI} CLUSTER MYID"));
     site.define("NODE", &id);
@@ -185,7 +191,7 @@ fn one_server_gets_replicas() {
     wait_for_cluster(&mut site, 1);
     write_keys(&mut site, 0, CLI);
     site.run(&[0], add);
-    assert_eq!([1, 2].map(|host| site.shell(host, &format!("{CLI} DBSIZE"))), ["30"; 2]);
+    (1..3).for_each(|host| wait_for_keys(&mut site, host, "-eq 30"));
     site.wait_for(2, &format!("eagle-node cluster status {CONFIG} | grep -c votes"), "3");
     site.run(&[2], subcommands);
     wait_for_cluster(&mut site, 2);

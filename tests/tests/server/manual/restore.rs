@@ -7,7 +7,7 @@ use super::{
     blocks::BlockName,
     configure_cluster, count_keys,
     site::{CONFIG, ManualSite},
-    wait_for_cluster, write_keys,
+    wait_for_cluster, wait_for_keys, write_keys,
 };
 
 pub(super) const SECTION: &str = "cluster-restore.md";
@@ -45,7 +45,8 @@ fn a_node_and_then_its_group_are_restored() {
 
     site.run(&[0], restore);
     wait_for_replicas(&mut site);
-    assert_eq!(site.shell(0, &format!("{CLI} DBSIZE")), "0");
+    site.wait_for(0, &format!("{CLI} INFO replication"), "master_link_status:up");
+    wait_for_keys(&mut site, 0, "-eq 0");
 
     (0..3).for_each(|host| site.stop(host, Signal::SIGTERM));
     // The procedure begins by stopping the node. Alone, it has no majority and changes nothing.

@@ -11,6 +11,7 @@ const SLOT: &str = "3300";
 fn start_migration(cluster: &TestCluster) {
     retry_until_ok(cluster, 1, &["CLUSTER", "SETSLOT", SLOT, "IMPORTING", &cluster.id(0)]);
     retry_until_ok(cluster, 0, &["CLUSTER", "SETSLOT", SLOT, "MIGRATING", &cluster.id(1)]);
+    cluster.await_agreement();
 }
 
 /// Sends `MIGRATE` with these options from the first node to the second.

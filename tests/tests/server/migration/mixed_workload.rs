@@ -233,7 +233,7 @@ fn slots_migrate_under_a_mixed_workload() {
     let mut rng = fastrand::Rng::with_seed(seed);
     let (shards, pool) = (["1", "2"][rng.usize(..2)], ["none", "auto"][rng.usize(..2)]);
     println!("{shards} shards, pool {pool}");
-    let cluster = two_groups(&["--shards", shards, "--pool", pool]);
+    let cluster = stable_groups(&["--shards", shards, "--pool", pool]);
     let nodes: Vec<SocketAddr> = cluster.nodes.iter().map(|node| node.process.address()).collect();
     let create = ["FT.CREATE", "numbers", "ON", "HASH", "SCHEMA", "n", "NUMERIC"];
     wait_until(&cluster, "an index", || {

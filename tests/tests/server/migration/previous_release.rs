@@ -59,8 +59,9 @@ fn both_releases_work_in_one_cluster() {
     assert_searches_are_complete(&cluster, [0, 1]);
 
     let slots = 0..=1000;
-    while_clients_append(cluster.port(0), &slots, 2, || {
+    while_clients_append(cluster.port(0), &slots, 2, |await_appends| {
         migrate(&cluster, &slots, 0, 1);
+        await_appends();
         assert_searches_are_complete(&cluster, [0, 1]);
         migrate(&cluster, &slots, 1, 0);
     });

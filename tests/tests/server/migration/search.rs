@@ -9,7 +9,7 @@ const DOCUMENTS: usize = 150;
 
 /// Three nodes, of which the first has all slots and the documents.
 fn cluster_with_documents() -> TestCluster {
-    let cluster = TestCluster::start(3, &["--shards", "2", "--cluster-node-timeout", TIMEOUT_MS]);
+    let cluster = TestCluster::start(3, &["--shards", "2"]);
     retry_until_ok(&cluster, 0, &["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]);
     let (port, bus) = (cluster.port(0).to_string(), cluster.nodes[0].bus_port.to_string());
     for node in [1, 2] {
