@@ -15,6 +15,9 @@
 //! becomes anonymous memory. So new records never fault in file pages only to overwrite them, and
 //! only the runtime writes to the file. On persistent memory (DAX), the existing bytes of the file
 //! are mapped shared with `MAP_SYNC`, so a store goes to the backing store.
+//!
+//! The range gets the NUMA policy of the thread that reserves it, so its pages are on that thread's
+//! node whichever thread writes them first.
 
 use crate::error::PoolError;
 use std::ops::Range;
@@ -207,9 +210,11 @@ mod system {
     use std::os::fd::AsRawFd;
     use std::sync::Arc;
 
-    /// Memory from `mmap`. It is unmapped when the last clone is dropped.
+    use crate::numa::MemoryPolicy;
+
+    /// Memory from `mmap`, and its NUMA policy. It is unmapped when the last clone is dropped.
     #[derive(Clone)]
-    pub(super) struct Memory(Arc<MmapRaw>);
+    pub(super) struct Memory(Arc<MmapRaw>, Option<Arc<MemoryPolicy>>);
 
     impl Memory {
         pub(super) fn reserve(bytes: usize, huge_pages: bool) -> io::Result<Self> {
@@ -217,11 +222,15 @@ mod system {
             // A dump of 256 GiB of zeros fills disks if it goes through a pipe. The memory works
             // without this advice too.
             let _unadvised = raw.advise(Advice::DontDump);
+            let policy = MemoryPolicy::of_this_thread().map(Arc::new);
+            if let Some(policy) = &policy {
+                policy.apply(raw.as_mut_ptr(), bytes);
+            }
             match raw.advise(if huge_pages { Advice::HugePage } else { Advice::NoHugePage }) {
                 // A kernel without transparent huge pages returns EINVAL; then there is nothing to
                 // disable.
                 Err(error) if error.raw_os_error() != Some(libc::EINVAL) => Err(error),
-                _ => Ok(Self(Arc::new(raw))),
+                _ => Ok(Self(Arc::new(raw), policy)),
             }
         }
 
@@ -274,7 +283,14 @@ mod system {
                 let start = self.base().add(range.start);
                 libc::mmap(start.cast(), range.len(), access, flags, fd, range.start as libc::off_t)
             };
-            if mapped == libc::MAP_FAILED { Err(io::Error::last_os_error()) } else { Ok(()) }
+            if mapped == libc::MAP_FAILED {
+                return Err(io::Error::last_os_error());
+            }
+            // A new mapping does not inherit the policy of the one that it replaces.
+            if let Some(policy) = &self.1 {
+                policy.apply(mapped.cast(), range.len());
+            }
+            Ok(())
         }
 
         pub(super) fn discard_pages(&mut self, range: Range<usize>) {

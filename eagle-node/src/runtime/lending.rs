@@ -14,8 +14,9 @@
 //! between cores. An owner waits for one turn of each thread that is ahead of it
 //! ([`super::core_lock`]).
 //!
-//! Only threads on the same NUMA node run each other's cores, because a page is allocated on the
-//! node of the thread that first writes it.
+//! A thread only borrows cores on its own NUMA node, which is enough to save most wake-ups. It holds
+//! cores on any node, because a call into remote memory costs less than a message. A shard's log
+//! stays on its core's node either way.
 
 use std::{
     cell::UnsafeCell,
@@ -213,13 +214,10 @@ impl CoreLender {
 
     /// What the core needs to hold others.
     pub(super) fn access(&self, waker: CoreWaker, handles: NodeHandles) -> Box<dyn CoreAccess> {
-        let numa_node = self.offers[self.id.index()].numa_node;
-        let offers = (0..).map(CoreId).zip(&*self.offers);
-        let near = offers.filter(|(_, offer)| offer.numa_node == numa_node).map(|(id, _)| id);
         Box::new(CoreHolder {
             offers: self.offers.clone(),
             locks: self.locks.clone(),
-            near: near.collect(),
+            all: (0..).map(CoreId).take(self.offers.len()).collect(),
             waker,
             handles,
             to_wake: Vec::new(),
@@ -297,8 +295,7 @@ impl CoreLoan<'_> {
 struct CoreHolder {
     offers: Arc<[CoreOffer]>,
     locks: Arc<CoreLocks>,
-    /// The cores on its NUMA node.
-    near: CoreSet,
+    all: CoreSet,
     waker: CoreWaker,
     handles: NodeHandles,
     /// The threads to wake once all cores are released: those that may sleep in their rings, and
@@ -309,7 +306,7 @@ struct CoreHolder {
 
 impl CoreAccess for CoreHolder {
     fn reachable(&self) -> CoreSet {
-        self.near.difference(self.locks.stalled())
+        self.all.difference(self.locks.stalled())
     }
 
     fn try_acquire(&mut self, id: CoreId) -> bool {
