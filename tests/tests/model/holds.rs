@@ -3,6 +3,7 @@
 
 mod pipelines;
 mod shipping;
+mod tracking;
 
 use eagle_node::{config::Config, origin::ConnId};
 use eagle_resp::RespValue;

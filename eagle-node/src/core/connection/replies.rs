@@ -155,8 +155,8 @@ impl ReplyQueue {
         self.full_bytes + self.out.len()
     }
 
-    /// Takes back the last of the [`Self::ready_bytes`], and reserves a slot in their place. Returns
-    /// its sequence number and the bytes, for [`Self::fill_slot`].
+    /// Takes back the last of the [`Self::ready_bytes`], and reserves a slot in their place.
+    /// Returns its sequence number and the bytes, for [`Self::fill_slot`].
     pub(crate) fn withhold(&mut self, bytes: usize) -> (u32, Vec<u8>) {
         while self.out.len() < bytes
             && let Some(mut full) = self.full_buffers.pop_back()

@@ -17,7 +17,8 @@
 //!   released all cores including its own.
 //! - Changes on a held core enter the holder's replication stream, which is flushed before any core
 //!   is released. So replicas get them in the order of execution.
-//! - The events of a held core are posted before the holder's replies are sent.
+//! - The events of a held core are posted before the holder's replies are sent. Its invalidations
+//!   for the holder's clients are sent with those replies, as if the holder's shard had changed.
 //! - A transaction's time is not before the last time that any of its cores has seen.
 //!
 //! | module | contents |
@@ -53,6 +54,7 @@ use crate::{
         event::CoreActions,
         lending,
         replication::StreamBatch,
+        rpc::link::PeerLink,
     },
     origin::{ConnId, CoreId, TurnTime},
     shared::holds::CoreSet,
@@ -275,6 +277,10 @@ fn release_held(home: &mut Core, now: TurnTime) {
     for id in std::mem::take(&mut hold.held).iter() {
         let deadline_us = hold.deadlines_us[id.index()];
         let (core, actions) = hold.held_core(id);
+        let events = core.peers.links[home.id.index()].outbox.events();
+        if !events.is_empty() {
+            events.move_invalidations_to(&mut home.ongoing.keyspace_events.local_events);
+        }
         let may_sleep = !used.contains(id) || end_held_turn(core, deadline_us, now, actions);
         core.is_on_borrower_thread = false;
         hold.access().release(id, !may_sleep);
@@ -306,10 +312,14 @@ fn end_held_turn(
     if !core.has_local_work() && !actions.need_own_thread() {
         return lending::end_borrowed_turn(core, deadline_us, now, actions);
     }
-    // Its own thread ends the turn. Only the keyspace events cannot wait for that.
+    // Its own thread ends the turn. Only events and invalidations cannot wait for that.
     core.metrics.timing.suspend();
-    if !core.ongoing.keyspace_events.notify_flags.classes().is_empty() {
+    let has_events = |link: &mut PeerLink| !link.outbox.events().is_empty();
+    if !core.ongoing.keyspace_events.local_events.is_empty()
+        || core.peers.links.iter_mut().any(has_events)
+    {
         direct::commit_now(core, now);
+        core.deliver_invalidations();
         core.flush_links(now, actions);
     }
     false

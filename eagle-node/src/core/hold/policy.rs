@@ -233,10 +233,6 @@ pub(super) fn is_in_normal_service(core: &Core) -> bool {
         && core.storage_error().is_none()
         && core.ongoing.pause.mode().is_none()
         && core.ongoing.write_stall.all_keys_lock_count() == 0
-        // An invalidation must precede every reply that follows the write.
-        && !core.has_invalidation_receivers()
-        && core.ongoing.tracking.is_empty()
-        && core.ongoing.keyspace_events.bcast_cores.cores().is_empty()
 }
 
 #[cfg(test)]
@@ -280,6 +276,7 @@ mod tests {
 
     #[test]
     fn only_consecutive_compute_bound_scripts_prefer_locks() {
+        // One script with many calls ends a streak.
         let mut costs = ScriptCosts::default();
         let almost = [1; STREAK_SCRIPTS as usize - 1];
         for calls in almost.into_iter().chain([20]).chain(almost) {

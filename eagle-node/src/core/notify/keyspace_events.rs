@@ -63,7 +63,7 @@ pub(crate) struct KeyspaceEvents {
     /// The cores with clients that track keys by prefix.
     pub(crate) bcast_cores: SubscriberCores,
     /// The events that this core sends to itself.
-    local_events: PeerEvents,
+    pub(crate) local_events: PeerEvents,
     pending: Vec<PendingEvent>,
     /// All events with lower sequence numbers had arrived before the last turn.
     complete_below_sequence: u64,
@@ -248,7 +248,7 @@ impl Core {
         self.handle_local_events();
     }
 
-    fn handle_local_events(&mut self) {
+    pub(super) fn handle_local_events(&mut self) {
         while !self.ongoing.keyspace_events.local_events.is_empty() {
             let own = std::mem::take(&mut self.ongoing.keyspace_events.local_events);
             self.handle_peer_events(self.id, &own);

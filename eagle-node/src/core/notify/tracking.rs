@@ -232,7 +232,9 @@ impl Core {
 
     /// Queues the invalidations that would otherwise wait for the end of the turn.
     pub fn deliver_invalidations(&mut self) {
+        self.handle_local_events();
         self.flush_invalidations();
+        self.handle_local_events();
     }
 
     /// Disables tracking for a client.

@@ -82,6 +82,22 @@ impl PeerEvents {
         *later = Self::default();
     }
 
+    /// Moves the invalidations to `other`. Their order among other events does not matter.
+    pub(crate) fn move_invalidations_to(&mut self, other: &mut Self) {
+        let Self { list, bytes, pin, .. } = self;
+        list.retain(|(event, db, key)| {
+            let is_moved = matches!(event, PeerEvent::Invalidate(..) | PeerEvent::BcastChange(_));
+            if is_moved {
+                other.add(*event, *db, &bytes[key.clone()]);
+                other.pin = other.pin.take().or_else(|| pin.clone());
+            }
+            !is_moved
+        });
+        if self.is_empty() {
+            *self = Self::default();
+        }
+    }
+
     /// All events.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (PeerEvent, DbId, &[u8])> {
         self.list.iter().map(|(event, db, key)| (*event, *db, &self.bytes[key.clone()]))
