@@ -14,9 +14,9 @@
 //! between cores. An owner waits for one turn of each thread that is ahead of it
 //! ([`super::core_lock`]).
 //!
-//! A thread only borrows cores on its own NUMA node, which is enough to save most wake-ups. It holds
-//! cores on any node, because a call into remote memory costs less than a message. A shard's log
-//! stays on its core's node either way.
+//! A thread only borrows cores on its own NUMA node, which is enough to save most wake-ups. It
+//! holds cores on any node, because a call into remote memory costs less than a message. A shard's
+//! log stays on its core's node either way.
 
 use std::{
     cell::UnsafeCell,
