@@ -25,7 +25,7 @@ const INDEX_TYPE: &str = "ft_index0";
 const DICTIONARY_TYPE: &str = "scdtype00";
 
 /// The known encoding versions of indexes, and those in which the layout changed.
-const VERSIONS: RangeInclusive<u64> = 17..=27;
+const VERSIONS: RangeInclusive<u64> = 17..=29;
 const FIELD_PATHS_VERSION: u64 = 18;
 const VECTOR_SIZE_VERSION: u64 = 20;
 const MULTI_VECTOR_VERSION: u64 = 21;
@@ -33,6 +33,7 @@ const SHAPE_COORDINATES_VERSION: u64 = 23;
 const INDEX_ALL_VERSION: u64 = 24;
 const VAMANA_VERSION: u64 = 25;
 const RERANK_VERSION: u64 = 27;
+const HNSW_COMPRESSION_VERSION: u64 = 28;
 
 /// The flags of an index.
 mod index_flag {
@@ -144,9 +145,9 @@ impl SearchDefinitions {
 
 /// A command that is being assembled.
 #[derive(Default)]
-struct Command(OwnedArgs);
+struct CommandBuilder(OwnedArgs);
 
-impl Command {
+impl CommandBuilder {
     /// Appends space-separated keywords.
     fn keywords(&mut self, words: &str) -> &mut Self {
         words.split(' ').for_each(|word| self.0.push(word.as_bytes()));
@@ -217,7 +218,7 @@ impl DefinitionReader<'_> {
         let name = self.text().filter(|_| VERSIONS.contains(&self.version))?;
         let flags = self.number()?;
         let has = |flag: u64| flags & flag != 0;
-        let (mut create, mut schema) = (Command::default(), Command::default());
+        let (mut create, mut schema) = (CommandBuilder::default(), CommandBuilder::default());
         for _ in 0..self.count()? {
             self.field(&mut schema)?;
         }
@@ -257,7 +258,7 @@ impl DefinitionReader<'_> {
     }
 
     /// Reads which keys an index covers, and the defaults of its documents.
-    fn key_rule(&mut self, create: &mut Command) -> Option<()> {
+    fn key_rule(&mut self, create: &mut CommandBuilder) -> Option<()> {
         create.keywords("ON").value(&self.text()?);
         let prefixes = self.list(Self::text)?;
         if !prefixes.iter().any(Vec::is_empty) {
@@ -282,7 +283,7 @@ impl DefinitionReader<'_> {
         Some(())
     }
 
-    fn field(&mut self, schema: &mut Command) -> Option<()> {
+    fn field(&mut self, schema: &mut CommandBuilder) -> Option<()> {
         let name = self.text()?;
         if self.version >= FIELD_PATHS_VERSION && self.number()? == 1 {
             schema.value(&self.text()?).keywords("AS");
@@ -362,6 +363,13 @@ impl DefinitionReader<'_> {
             }
         }
         skip(self, algorithm == HNSW && version >= RERANK_VERSION)?;
+        // The compression settings are numbers, and whatever follows a field starts with a string.
+        while algorithm == HNSW
+            && version >= HNSW_COMPRESSION_VERSION
+            && read_unsigned(&mut RdbReader(self.reader.0)).is_some()
+        {
+            self.number()?;
+        }
         Some(format!("VECTOR {name} {} {params}", params.split(' ').count()))
     }
 }

@@ -291,6 +291,7 @@ pub(crate) enum OptionError {
     UnknownScorer { name: Vec<u8> },
     UnknownLanguage,
     InvalidDialect,
+    InvalidTanhFactor { max: u32 },
     InvalidFilterRange,
     UnknownFilterField { option: &'static str, field: Vec<u8> },
     LimitTooLarge { max: usize },
@@ -323,6 +324,9 @@ impl Display for OptionError {
             Self::UnknownLanguage => f.write_str("ERR No such language"),
             Self::InvalidDialect => {
                 f.write_str("ERR DIALECT requires a non negative integer >=1 and <= 4")
+            }
+            Self::InvalidTanhFactor { max } => {
+                write!(f, "ERR BM25STD_TANH_FACTOR must be between 1 and {max} inclusive")
             }
             Self::InvalidFilterRange => f.write_str("ERR Bad range for FILTER"),
             Self::UnknownFilterField { option, field } => {

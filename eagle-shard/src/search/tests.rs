@@ -4,6 +4,7 @@ mod dialects;
 mod fast_paths;
 mod json_values;
 mod options;
+mod scores;
 mod snippets;
 
 use std::collections::BTreeMap;
@@ -113,7 +114,7 @@ fn queries_match_the_expected_documents() {
     // Covers all field types, stemming, and all operators.
     let mut fixture = SearchFixture::new(&BOOKS);
     for (query, found) in [
-        ("*", ":3 book:1 book:2 book:3"),
+        ("*", ":3 book:3 book:2 book:1"),
         ("eagle", ":2 book:1 book:2"),
         ("eagle VERBATIM", ":1 book:1"),
         ("@body:eagle", ":1 book:2"),
@@ -121,13 +122,13 @@ fn queries_match_the_expected_documents() {
         ("\"eagle^sea\"", ":0"),
         ("sea^-eagles", ":0"),
         ("king^-eagle", ":1 book:3"),
-        ("(sea|king)", ":3 book:1 book:3 book:2"),
+        ("(sea|king)", ":3 book:3 book:1 book:2"),
         ("ea*", ":2 book:2 book:1"),
         ("*agles", ":1 book:2"),
         ("%eagel%", ":0"),
         ("%%eagel%%", ":2 book:2 book:1"),
-        ("@kind:{bird}", ":2 book:1 book:2"),
-        ("@kind:{WAT*|man}", ":2 book:1 book:3"),
+        ("@kind:{bird}", ":2 book:2 book:1"),
+        ("@kind:{WAT*|man}", ":2 book:3 book:1"),
         ("@price:[10^(20]", ":1 book:1"),
         ("@price>=20", ":2 book:2 book:3"),
         ("@at:[13^52^100^km]", ":1 book:1"),
@@ -239,10 +240,10 @@ fn an_index_reflects_each_change() {
         ("COPY book:5 book:6", "eagle", ":2 book:5 book:6"),
         ("RENAME book:5 shelf:1", "eagle", ":1 book:6"),
         ("SET book:6 string", "eagle", ":0"),
-        ("HSET book:3 price much", "*", ":2 book:1 book:2"),
-        ("HSET book:3 price 3", "*", ":3 book:1 book:2 book:3"),
-        ("PEXPIRE book:1 1000", "*", ":3 book:1 book:2 book:3"),
-        ("HPEXPIRE book:2 500 FIELDS 1 kind", "@kind:{bird}", ":2 book:1 book:2"),
+        ("HSET book:3 price much", "*", ":2 book:2 book:1"),
+        ("HSET book:3 price 3", "*", ":3 book:2 book:1 book:3"),
+        ("PEXPIRE book:1 1000", "*", ":3 book:2 book:1 book:3"),
+        ("HPEXPIRE book:2 500 FIELDS 1 kind", "@kind:{bird}", ":2 book:2 book:1"),
         ("DEL nothing", "@kind:{bird}", ":1 book:1"),
         ("DEL nothing", "*", ":2 book:2 book:3"),
         ("MOVE book:2 1", "*", ":1 book:3"),
@@ -320,7 +321,7 @@ fn replies_have_the_redisearch_format() {
     let reply = fixture.run("FT.SEARCH i * SORTBY price DESC WITHSORTKEYS NOCONTENT LIMIT 0 1");
     assert_eq!(reply, "*3 :3 $6 book:3 $3 #30");
     let reply = fixture.run("FT.SEARCH i @price:[30^30] WITHSCORES NOCONTENT SCORER TFIDF");
-    assert_eq!(reply, "*3 :1 $6 book:3 $1 1");
+    assert_eq!(reply, "*3 :1 $6 book:3 $19 0.16666666666666666");
     let words = ["FT.SEARCH", "i", "@price:[30 30]", "NOCONTENT"];
     let words = words.iter().map(|word| word.as_bytes()).collect();
     assert_eq!(

@@ -34,4 +34,4 @@ mod sort;
 mod stage;
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

@@ -91,6 +91,8 @@ impl AggregateOptions {
                     }
                 }
                 options.cursor = Some((count, idle_ms));
+            } else if is_keyword(option, "WITHCOUNT") || is_keyword(option, "WITHOUTCOUNT") {
+                // The total is always exact, which `WITHOUTCOUNT` allows but does not require.
             } else if let Some(stage) = PipelineStage::parse(option, arguments)? {
                 stage.append_to(&mut options.stages)?;
             } else if !parse_common(option, arguments)? {

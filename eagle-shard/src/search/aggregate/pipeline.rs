@@ -63,7 +63,11 @@ fn add_step(steps: &mut Vec<PipelineStep>, stage: &PipelineStage, seed: u64) {
         }
         (PipelineStage::Sort(keys, max), Some(PipelineStep::Top(top))) => {
             top.keys.extend_from_slice(keys);
-            return top.count = max.or(top.count);
+            // As in Redis, `MAX` replaces a `LIMIT` other than 0, and `MAX 0` means the default.
+            if let Some(max) = max.filter(|_| top.count != Some(0)) {
+                top.count = (max > 0).then_some(max);
+            }
+            return;
         }
         (PipelineStage::Limit(offset, count), Some(PipelineStep::Top(top))) => {
             return (top.offset, top.count) = (*offset, Some(*count));

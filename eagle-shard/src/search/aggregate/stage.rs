@@ -93,7 +93,7 @@ impl PipelineStage {
             }
         }
         let max = if arguments.accept("MAX") { Some(arguments.number("MAX")?) } else { None };
-        Ok(Self::Sort(keys, max.filter(|max| *max > 0)))
+        Ok(Self::Sort(keys, max))
     }
 
     /// Appends the stage to those of a request, checking the limits.

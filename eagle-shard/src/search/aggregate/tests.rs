@@ -46,7 +46,7 @@ fn render(reply: &[u8]) -> String {
 }
 
 /// The shards of a node.
-struct ShardSet {
+pub(crate) struct ShardSet {
     shards: Vec<Shard>,
     commands: SpecLookup,
     /// This shard answers as one of an earlier release does.
@@ -56,7 +56,7 @@ struct ShardSet {
 }
 
 impl ShardSet {
-    fn new(count: usize, definition: &str) -> Self {
+    pub(crate) fn new(count: usize, definition: &str) -> Self {
         let new_shard = |_| {
             let config = ShardConfig { extent_size: 256 << 10, ..ShardConfig::default() };
             let mut shard = Shard::new(config).unwrap();
@@ -69,7 +69,7 @@ impl ShardSet {
     }
 
     /// Executes a write on the shard with this number, modulo their count.
-    fn write(&mut self, shard: usize, line: &str) {
+    pub(crate) fn write(&mut self, shard: usize, line: &str) {
         let (args, mut out, count) = (words(line), Vec::new(), self.shards.len());
         let args = args.as_args();
         let ResolvedCommand::Known(spec) = resolve_command(&self.commands, args) else { panic!() };
@@ -112,7 +112,7 @@ impl ShardSet {
         }
     }
 
-    fn run(&mut self, line: &str) -> String {
+    pub(crate) fn run(&mut self, line: &str) -> String {
         render(&self.request(line, Protocol::Resp2))
     }
 

@@ -27,7 +27,8 @@ use super::{
     encoding::WireReader,
     hybrid::HybridSearch,
     participants::{ReceivedResponse, SearchTargets, ShardAddress},
-    replies::{ReplyMeta, write_cursor, write_profile, write_rows, write_search_results},
+    profile::{ClauseCounts, write_profile},
+    replies::{ReplyMeta, write_cursor, write_rows, write_search_results},
     shard_request::{ParsedSearch, ShardRequest},
     shard_response::{IndexStats, ShardResponse},
     shard_search::{FoundDocument, ResultSlice},
@@ -47,7 +48,7 @@ use crate::{
         query::{
             arguments::ArgReader,
             matcher::{ScorerKind, TermStats},
-            request::{RequestOutput, SearchRequest},
+            request::{PROFILE_MARKER, RequestOutput, SearchRequest},
         },
     },
     shard::Shard,
@@ -114,7 +115,7 @@ enum CommandState {
 #[derive(Debug)]
 struct SearchState {
     request: Arc<SearchRequest>,
-    is_profiled: bool,
+    clause_counts: ClauseCounts,
     /// The term statistics so far. `None` if they are not needed, or are complete.
     statistics: Option<TermStats>,
     /// The shard tasks that wait for the global statistics.
@@ -172,8 +173,8 @@ impl SearchCoordinator {
     ) -> Result<Vec<(ShardAddress, ShardRequest)>, SearchError> {
         let arg = |at: usize| args.get(at).ok_or(ArgumentError::Syntax);
         match kind {
-            SearchKind::Documents => self.start_search(shard, b"ft.search", args.from(1), false),
-            SearchKind::Rows => self.start_search(shard, b"ft.aggregate", args.from(1), false),
+            SearchKind::Documents => self.start_search(shard, b"ft.search", args.from(1)),
+            SearchKind::Rows => self.start_search(shard, b"ft.aggregate", args.from(1)),
             SearchKind::Hybrid => {
                 self.hybrid = Some(Box::new(HybridSearch::parse(args, shard.catalog())?));
                 self.next_hybrid_query(shard).unwrap_or_else(|| Ok(Vec::new()))
@@ -190,9 +191,9 @@ impl SearchCoordinator {
                 if !is_keyword(arg(first - 1)?, "QUERY") {
                     return Err(OptionError::MissingProfileQuery.into());
                 }
-                let parts: OwnedArgs =
-                    std::iter::once(arg(1)?).chain(args.iter().skip(first)).collect();
-                self.start_search(shard, name, parts.as_args(), true)
+                let head = [arg(1)?, arg(first)?].into_iter().chain(PROFILE_MARKER);
+                let parts: OwnedArgs = head.chain(args.iter().skip(first + 1)).collect();
+                self.start_search(shard, name, parts.as_args())
             }
             SearchKind::Info => {
                 self.state = CommandState::Info(arg(1)?.to_vec(), IndexStats::default());
@@ -240,7 +241,7 @@ impl SearchCoordinator {
         shard: &Shard,
     ) -> Option<Result<Vec<(ShardAddress, ShardRequest)>, SearchError>> {
         let query_args = self.hybrid.as_mut()?.queries.pop()?;
-        Some(self.start_search(shard, b"ft.search", query_args.as_args(), false))
+        Some(self.start_search(shard, b"ft.search", query_args.as_args()))
     }
 
     fn start_search(
@@ -248,7 +249,6 @@ impl SearchCoordinator {
         shard: &Shard,
         name: &[u8],
         rest: Args<'_>,
-        is_profiled: bool,
     ) -> Result<Vec<(ShardAddress, ShardRequest)>, SearchError> {
         let args: OwnedArgs = std::iter::once(name).chain(rest.iter()).collect();
         let shared = Arc::new(ParsedSearch::parse(args, shard.catalog())?);
@@ -265,7 +265,7 @@ impl SearchCoordinator {
                 self.started.0,
             ),
             request: parsed,
-            is_profiled,
+            clause_counts: ClauseCounts::default(),
             statistics: needs_stats.then(TermStats::default),
             awaiting_stats: Vec::new(),
             results: Vec::new(),
@@ -580,7 +580,7 @@ impl SearchCoordinator {
 impl SearchState {
     /// Merges a shard's response. Returns the ID of its task if that has more.
     fn merge_response(&mut self, from: ShardAddress, wire: &mut WireReader<'_>) -> Option<u64> {
-        let ResultSlice { continuation_id: task_id, total, results, term_stats } =
+        let ResultSlice { continuation_id: task_id, total, results, term_stats, clause_counts } =
             ResultSlice::read(wire.0).unwrap_or_default();
         if let Some(statistics) = &mut self.statistics {
             let Some(term_stats) = term_stats else { return Some(task_id) };
@@ -589,6 +589,7 @@ impl SearchState {
             return None;
         }
         self.set_total(from, total);
+        clause_counts.inspect(|counts| self.clause_counts.add(counts));
         // A normalized score is only known at the end.
         let is_normalized = self.request.with_scores && self.request.scorer == ScorerKind::Bm25Norm;
         if self.request.is_streaming() && !is_normalized {
@@ -690,7 +691,7 @@ impl SearchState {
     ) -> Result<(), ExecutionError> {
         self.keep_top();
         let is_map = reply.protocol == Protocol::Resp3;
-        if self.is_profiled && !is_map {
+        if self.request.is_profiled && !is_map {
             reply.array(2);
         }
         let mut total = self.totals.iter().map(|(_, total)| total).sum();
@@ -703,7 +704,7 @@ impl SearchState {
                 .iter_mut()
                 .for_each(|found| found.rank.score /= best.max(f64::MIN_POSITIVE));
         }
-        let mut meta = ReplyMeta { total, timed_out, is_profiled: self.is_profiled };
+        let mut meta = ReplyMeta { total, timed_out, is_profiled: self.request.is_profiled };
         match &Arc::clone(&self.request).output {
             RequestOutput::Documents(options) => {
                 let order = self.request.order();
@@ -733,7 +734,8 @@ impl SearchState {
             if is_map {
                 reply.bulk(b"profile");
             }
-            write_profile(&self.request, ReplyMeta { total, ..meta }, took_ms, reply);
+            let counts = self.clause_counts.complete(self.totals.len());
+            write_profile(&self.request, ReplyMeta { total, ..meta }, counts, took_ms, reply);
         }
         Ok(())
     }

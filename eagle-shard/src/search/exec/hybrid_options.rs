@@ -18,7 +18,7 @@ use crate::{
         error::{ArgumentError, OptionError, SearchError},
         query::{
             arguments::ArgReader,
-            request::{expect_value, parse_dialect, parse_field_aliases},
+            request::{HYBRID_MARKER, expect_value, parse_dialect, parse_field_aliases},
         },
         schema::settings::SearchSettings,
     },
@@ -336,6 +336,7 @@ impl<'a> HybridOptions<'a> {
         let mut by_vector = vec![index, &nearest];
         by_vector.extend(vector.radius.iter().flat_map(|_| [b"SORTBY", VECTOR_PARAM.as_bytes()]));
         let mut by_text = vec![index, text.query, b"WITHSCORES"];
+        by_text.extend(HYBRID_MARKER);
         by_text.extend(text.scorer.iter().flat_map(|scorer| [&b"SCORER"[..], scorer]));
         vec![self.search_args(by_vector, vector.vector), self.search_args(by_text, vector.vector)]
     }

@@ -10,6 +10,7 @@ use super::shard_response::IndexStats;
 use crate::{
     call::is_keyword,
     search::{
+        index::failures::FieldFailures,
         schema::{FieldSchema, FieldType, IndexDefinition},
         text::tokenizer::TextLanguage,
     },
@@ -37,9 +38,13 @@ pub(super) fn write_info(definition: &IndexDefinition, stats: &IndexStats, reply
     let (header, mut pairs) = (reply.defer_header(), 4);
     write_text("index_name", &definition.name, reply);
     reply.bulk(b"index_options");
-    let is_shown = |option: &&&str| **option != "SKIPINITIALSCAN";
-    reply.array(definition.options.iter().filter(is_shown).count());
-    definition.options.iter().filter(is_shown).for_each(|option| reply.simple(option));
+    let mut options = definition.options.clone();
+    options.retain(|option| *option != "SKIPINITIALSCAN");
+    if options.contains(&"NOOFFSETS") && !options.contains(&"NOHL") {
+        options.push("NOHL");
+    }
+    reply.array(options.len());
+    options.iter().for_each(|option| reply.simple(option));
     reply.bulk(b"index_definition");
     write_definition(definition, reply);
     reply.bulk(b"attributes");
@@ -65,13 +70,15 @@ pub(super) fn write_info(definition: &IndexDefinition, stats: &IndexStats, reply
     }
     // The keys that the scan of existing keys has covered, and all keys.
     let [done, keys] = stats.progress;
+    let [offsets_mb, sort_keys_mb, keys_mb, doc_table_mb] =
+        stats.part_bytes.map(|bytes| bytes as f64 / MEGABYTE);
     for (name, value) in [
         ("inverted_sz_mb", texts as f64 / MEGABYTE),
         ("vector_index_sz_mb", vector_bytes as f64 / MEGABYTE),
-        ("offset_vectors_sz_mb", 0.0),
-        ("doc_table_size_mb", 0.0),
-        ("sortable_values_size_mb", 0.0),
-        ("key_table_size_mb", 0.0),
+        ("offset_vectors_sz_mb", offsets_mb),
+        ("doc_table_size_mb", doc_table_mb),
+        ("sortable_values_size_mb", sort_keys_mb),
+        ("key_table_size_mb", keys_mb),
         ("total_index_memory_sz_mb", bytes as f64 / MEGABYTE),
         ("records_per_doc_avg", average(records as f64, documents)),
         ("bytes_per_record_avg", average(texts as f64, records)),
@@ -89,24 +96,29 @@ pub(super) fn write_info(definition: &IndexDefinition, stats: &IndexStats, reply
         stop_words.iter().for_each(|word| reply.bulk(word.as_bytes()));
         pairs += 1;
     }
-    reply.bulk(b"Index Errors");
-    write_failures(definition, stats, reply);
-    reply.set_deferred_map(header, pairs + 1);
+    write_failures(failures, stats.failure_details.last(), reply);
+    write_field_statistics(definition, stats, reply);
+    reply.set_deferred_map(header, pairs + 2);
 }
 
-fn write_failures(definition: &IndexDefinition, stats: &IndexStats, reply: &mut Reply<'_>) {
+fn write_field_statistics(definition: &IndexDefinition, stats: &IndexStats, reply: &mut Reply<'_>) {
+    reply.bulk(b"field statistics");
+    reply.array(definition.attributes.len());
+    for (at, attribute) in definition.attributes.iter().enumerate() {
+        reply.map(3);
+        write_text("identifier", &attribute.path, reply);
+        write_text("attribute", &attribute.name, reply);
+        let failures = stats.failure_details.of_field(at);
+        write_failures(failures.map_or(0, |failures| failures.count), failures, reply);
+    }
+}
+
+fn write_failures(count: u64, last: Option<&FieldFailures>, reply: &mut Reply<'_>) {
+    reply.bulk(b"Index Errors");
     reply.map(3);
-    write_integer("indexing failures", stats.failures, reply);
-    let last = stats.last_failure.as_ref().and_then(|(key, attribute)| {
-        let FieldSchema { name, kind, .. } = definition.attributes.get(*attribute)?;
-        Some((
-            format!("Invalid value for {} field `{}`", kind.name(), name.escape_ascii()),
-            &key[..],
-        ))
-    });
-    let (error, key) = last.unwrap_or_else(|| ("N/A".to_owned(), b"N/A"));
-    write_text("last indexing error", error.as_bytes(), reply);
-    write_text("last indexing error key", key, reply);
+    write_integer("indexing failures", count, reply);
+    write_text("last indexing error", last.map_or(b"N/A", |last| &last.last_reason), reply);
+    write_text("last indexing error key", last.map_or(b"N/A", |last| &last.last_key), reply);
 }
 
 fn write_definition(definition: &IndexDefinition, reply: &mut Reply<'_>) {

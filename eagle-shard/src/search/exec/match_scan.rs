@@ -3,7 +3,7 @@
 //! | the candidates are exact, and the search wants | method |
 //! | --- | --- |
 //! | only the total | counts their bits |
-//! | the best by score | skips by score bounds, or by age if all scores are equal |
+//! | the best by score | skips by score bounds, or by length and age if no more counts |
 //! | the first by a sortable field | compares the column with the worst result so far |
 //!
 //! Otherwise each candidate is tested. So is each one that has changed since the candidates were
@@ -27,7 +27,7 @@ use crate::{
             doc_set::{DocSet, DocSetBuilder, set_bits},
         },
         query::{
-            matcher::{Candidates, QueryMatcher, ScorePlan, distance},
+            matcher::{CandidateSet, QueryMatcher, ScorePlan, distance},
             request::SearchRequest,
             term_expansion::TermExpansion,
         },
@@ -53,7 +53,7 @@ pub(super) struct ScanContext<'a> {
 #[derive(Debug)]
 pub(super) struct MatchScan {
     pub(super) matcher: QueryMatcher,
-    candidates: Candidates,
+    candidates: CandidateSet,
     /// The candidates before this doc ID are done.
     next: u32,
     /// Documents that were taken from exact candidates because they have changed.
@@ -94,7 +94,7 @@ impl SearchRequest {
 
 /// Adds the documents that have changed since the query's patterns, such as `sea*`, were expanded
 /// to terms.
-fn add_changed(candidates: &mut Candidates, change_count: u64, index: &DocumentIndex) {
+fn add_changed(candidates: &mut CandidateSet, change_count: u64, index: &DocumentIndex) {
     let Some(changed) = index.docs_changed_since(change_count) else {
         candidates.documents = DocSet::Dense(index.docs.live.clone());
         return;
@@ -164,7 +164,7 @@ impl MatchScan {
     /// Sets aside the exact candidates that have changed since the last slice.
     fn catch_up(&mut self, ScanContext { shard, index, .. }: ScanContext<'_>) {
         let count = std::mem::replace(&mut self.change_count, index.doc_change_count());
-        let Candidates { documents, is_exact } = &mut self.candidates;
+        let CandidateSet { documents, is_exact } = &mut self.candidates;
         // Keys in foreign slots are stored here but belong to another shard, and must not match.
         *is_exact &= shard.foreign_slots.is_none();
         if !*is_exact || count == self.change_count {
@@ -337,7 +337,8 @@ impl MatchScan {
             RankMethod::Count => self.next = END,
             RankMethod::Score(ScorePlan::Pruned(pruner)) => {
                 let (matches, hits) = (&self.candidates.documents, &mut self.top);
-                let collector = &mut ScoredHits { top: hits, index };
+                let collector =
+                    &mut ScoredHits { top: hits, index, floor: context.request.score_floor.get() };
                 (self.next, work) =
                     pruner.advance((&self.matcher, index), matches, from, budget, collector);
             }
@@ -361,6 +362,9 @@ impl MatchScan {
             let Some((base, word)) = self.take_word() else { break };
             let wanted = match method {
                 RankMethod::Score(ScorePlan::Constant) => self.top.filter_by_age(base, word, index),
+                RankMethod::Score(ScorePlan::ByLength) => {
+                    self.top.filter_by_length(base, word, index)
+                }
                 RankMethod::Column(at) => self.top.filter_by_column((base, word), *at, index),
                 _ => word,
             };
@@ -389,7 +393,7 @@ impl MatchScan {
         let mut rank = HitRank { indexed_at_ms, ..HitRank::default() };
         if request.with_scores || request.order() == RankOrder::Score && !request.is_streaming() {
             rank.score = self.matcher.score(index, document);
-            work += 4 * self.matcher.cost(index, document);
+            work += self.matcher.score_cost(index, document);
         }
         if let Some(knn) = &request.query.knn {
             let distance = distance(index, knn.attribute, &knn.vector, document);
@@ -404,7 +408,7 @@ impl MatchScan {
                 work += text.len() / 4;
             }
         }
-        work + self.top.offer(SearchHit { document, rank }, index)
+        work + self.top.offer(SearchHit::new(document, rank, index), index)
     }
 
     fn sort_key(

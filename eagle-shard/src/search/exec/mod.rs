@@ -9,6 +9,7 @@ mod info;
 mod match_scan;
 pub(super) mod memory;
 pub(super) mod participants;
+mod profile;
 mod replies;
 mod result_fields;
 pub(crate) mod shard_commands;

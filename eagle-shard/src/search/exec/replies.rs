@@ -1,14 +1,11 @@
-//! The replies of `FT.SEARCH`, `FT.AGGREGATE` and `FT.PROFILE`, in RESP2 and RESP3.
+//! The replies of `FT.SEARCH` and `FT.AGGREGATE`, in RESP2 and RESP3.
 
 use eagle_resp::{Protocol, Reply};
 
 use super::shard_search::FoundDocument;
 use crate::search::{
     aggregate::{pipeline::ResultRow, row_value::RowValue},
-    query::{
-        ast::{ClauseKind, QueryClause},
-        request::{ResultOptions, SearchRequest},
-    },
+    query::request::{ResultOptions, SearchRequest},
 };
 
 fn write_row(fields: &ResultRow, reply: &mut Reply<'_>) {
@@ -59,8 +56,13 @@ fn write_score(found: &FoundDocument, explains: bool, reply: &mut Reply<'_>) {
     if explains {
         reply.array(2);
         reply.double(found.rank.score);
-        reply.array(1);
-        reply.bulk(format!("Final score: {:.2}", found.rank.score).as_bytes());
+        if found.explanation == RowValue::Null {
+            // Nodes of earlier releases send none.
+            reply.array(1);
+            reply.bulk(format!("Final score: {:.2}", found.rank.score).as_bytes());
+        } else {
+            found.explanation.write(reply);
+        }
     } else {
         reply.double(found.rank.score);
     }
@@ -159,100 +161,4 @@ pub(super) fn write_cursor(
     reply.array(2);
     write_rows(rows, meta, reply);
     reply.integer(cursor as i64);
-}
-
-/// Writes a clause for a profile: its type and match count, then its children. In RESP2 the
-/// children are not nested in an array.
-fn write_clause_profile(clause: &QueryClause, total: u64, took_ms: u64, reply: &mut Reply<'_>) {
-    let (kind, children): (&str, &[QueryClause]) = match &clause.kind {
-        ClauseKind::All => ("WILDCARD", &[]),
-        ClauseKind::Nothing => ("EMPTY", &[]),
-        ClauseKind::Term { .. } => ("TEXT", &[]),
-        ClauseKind::Phrase { .. } => ("EXACT", &[]),
-        ClauseKind::Tags { .. } => ("TAG", &[]),
-        ClauseKind::Range { .. } => ("NUMERIC", &[]),
-        ClauseKind::GeoRadius { .. } => ("GEO", &[]),
-        ClauseKind::Shape { .. } => ("GEO-SHAPE", &[]),
-        ClauseKind::Missing { .. } => ("MISSING", &[]),
-        ClauseKind::VectorRange { .. } => ("VECTOR", &[]),
-        ClauseKind::And(clauses, _) => ("INTERSECT", clauses),
-        ClauseKind::Or(clauses) => ("UNION", clauses),
-        ClauseKind::Not(clause) => ("NOT", std::slice::from_ref(clause)),
-        ClauseKind::Optional(clause) => ("OPTIONAL", std::slice::from_ref(clause)),
-    };
-    write_iterator_profile(kind, children, total, took_ms, reply);
-}
-
-fn write_iterator_profile(
-    kind: &str,
-    children: &[QueryClause],
-    total: u64,
-    took_ms: u64,
-    reply: &mut Reply<'_>,
-) {
-    let (is_map, has_children) = (reply.protocol == Protocol::Resp3, !children.is_empty());
-    if is_map {
-        reply.map(3 + usize::from(has_children));
-    } else {
-        reply.array(6 + if has_children { 1 + children.len() } else { 0 });
-    }
-    reply.bulk(b"Type");
-    reply.bulk(kind.as_bytes());
-    reply.bulk(b"Time");
-    reply.double(took_ms as f64);
-    reply.bulk(b"Counter");
-    reply.integer(total as i64);
-    if has_children {
-        reply.bulk(b"Child iterators");
-        if is_map {
-            reply.array(children.len());
-        }
-        children.iter().for_each(|clause| write_clause_profile(clause, total, took_ms, reply));
-    }
-}
-
-/// Writes the profile of `FT.PROFILE`, as pairs or as a map.
-pub(super) fn write_profile(
-    request: &SearchRequest,
-    meta: ReplyMeta,
-    took_ms: u64,
-    reply: &mut Reply<'_>,
-) {
-    let is_map = reply.protocol == Protocol::Resp3;
-    let begin = |name: &str, reply: &mut Reply<'_>| {
-        if !is_map {
-            reply.array(2);
-        }
-        reply.bulk(name.as_bytes());
-    };
-    if is_map {
-        reply.map(6);
-    } else {
-        reply.array(6);
-    }
-    for (name, ms) in
-        [("Total profile time", took_ms), ("Parsing time", 0), ("Pipeline creation time", 0)]
-    {
-        begin(name, reply);
-        reply.double(ms as f64);
-    }
-    begin("Warning", reply);
-    reply.bulk(if meta.timed_out { TIMEOUT_WARNING } else { b"None" });
-    begin("Iterators profile", reply);
-    if is_map {
-        reply.array(1);
-    }
-    let query = &request.query;
-    match (&query.knn, &query.clause.kind) {
-        (None, _) => write_clause_profile(&query.clause, meta.total, took_ms, reply),
-        (Some(_), ClauseKind::All) => {
-            write_iterator_profile("VECTOR", &[], meta.total, took_ms, reply);
-        }
-        (Some(_), _) => {
-            let filter = std::slice::from_ref(&query.clause);
-            write_iterator_profile("VECTOR", filter, meta.total, took_ms, reply);
-        }
-    }
-    begin("Result processors profile", reply);
-    reply.array(0);
 }

@@ -314,13 +314,12 @@ mod tests {
     fn term_statistics_are_decoded_as_they_were_encoded() {
         // They are the only binary argument.
         let doc_freqs = [(b"sea".to_vec(), 2)].into();
-        let sent =
-            TermStats { documents: 9, total_tokens: 40, doc_freqs, skips_term_weights: false };
+        let sent = TermStats { documents: 9, total_len: 40, doc_freqs, skips_term_weights: false };
         let request = ShardRequest::Resume { task: 3, stats: Some(Arc::new(sent.clone())) };
         assert!(joined(&request).starts_with("#search weigh 3 "));
         let decoded = ShardRequest::decode(request.encode().as_args(), &Arc::default()).unwrap();
         let ShardRequest::Resume { task: 3, stats: Some(stats) } = decoded else { panic!() };
-        assert_eq!((stats.documents, stats.total_tokens), (9, 40));
+        assert_eq!((stats.documents, stats.total_len), (9, 40));
         assert_eq!(stats.doc_freqs, sent.doc_freqs);
     }
 }

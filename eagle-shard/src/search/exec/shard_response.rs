@@ -22,7 +22,7 @@ use crate::{
     search::{
         aggregate::input::{PartialAggregation, RowLoader},
         error::{CatalogError, ExecutionError, SearchError},
-        index::{DocumentIndex, shard_indexes::LocalIndex},
+        index::{DocumentIndex, failures::IndexingFailures, shard_indexes::LocalIndex},
         query::matcher::{TermStats, WEIGHTED_TERMS_MAX},
         text::tokenizer::{FIRST_PLAIN_TERM, edit_distance},
     },
@@ -75,7 +75,7 @@ pub(super) struct IndexStats {
     /// The number of doc IDs that were ever allocated.
     pub(super) doc_ids: u64,
     pub(super) terms: u64,
-    /// `num_records` of `FT.INFO`: the tokens of all texts, plus the distinct tags.
+    /// `num_records` of `FT.INFO`: the distinct terms, tags and numbers of all documents.
     pub(super) records: u64,
     pub(super) bytes: u64,
     pub(super) failures: u64,
@@ -86,8 +86,10 @@ pub(super) struct IndexStats {
     pub(super) shards_building: u64,
     /// The number of keys scanned, and of all keys.
     pub(super) progress: [u64; 2],
-    /// The key and the attribute of the last failure on some shard.
-    pub(super) last_failure: Option<(Vec<u8>, usize)>,
+    /// See [`DocumentIndex::part_bytes`].
+    pub(super) part_bytes: [u64; 4],
+    /// The last failure in it is that of some shard.
+    pub(super) failure_details: IndexingFailures,
 }
 
 impl IndexStats {
@@ -113,17 +115,18 @@ impl IndexStats {
         for counter in self.counters() {
             *counter += wire.number().unwrap_or(0);
         }
-        // Older releases end their response before it.
-        if let (Some(key), Some(attribute)) = (wire.text(), wire.number()) {
-            self.last_failure = Some((key.to_vec(), attribute as usize));
+        // Older releases end their response here.
+        for bytes in &mut self.part_bytes {
+            *bytes += wire.number().unwrap_or(0);
         }
+        self.failure_details.merge(wire);
     }
 }
 
 impl TermStats {
     pub(super) fn write(&self, wire: &mut WireWriter) {
         wire.byte(u8::from(self.skips_term_weights));
-        wire.number(self.documents).number(self.total_tokens).number(self.doc_freqs.len() as u64);
+        wire.number(self.documents).number(self.total_len).number(self.doc_freqs.len() as u64);
         for (term, count) in &self.doc_freqs {
             wire.text(term).number(*count);
         }
@@ -131,11 +134,11 @@ impl TermStats {
 
     pub(super) fn read(wire: &mut WireReader<'_>) -> Option<Self> {
         let skips_term_weights = wire.byte()? == 1;
-        let (documents, total_tokens) = (wire.number()?, wire.number()?);
+        let (documents, total_len) = (wire.number()?, wire.number()?);
         let terms = wire.list(|wire| Some((wire.text()?.to_vec(), wire.number()?)))?;
         Some(Self {
             documents,
-            total_tokens,
+            total_len,
             doc_freqs: terms.into_iter().collect(),
             skips_term_weights,
         })
@@ -144,7 +147,7 @@ impl TermStats {
     /// Adds the statistics of another shard.
     pub(super) fn add(&mut self, other: Self) {
         self.documents += other.documents;
-        self.total_tokens += other.total_tokens;
+        self.total_len += other.total_len;
         for (term, count) in other.doc_freqs {
             *self.doc_freqs.entry(term).or_insert(0) += count;
         }
@@ -263,17 +266,14 @@ impl Shard {
     ) -> Result<WireWriter, SearchError> {
         task.last_used = self.now;
         let index_id = task.request.definition.id;
-        let mut search = std::mem::take(&mut self.search);
-        let bytes_max = search.memory.limit;
-        let result = match search.find(index_id) {
-            Some(local) => self.encode_slice(&mut task, &local.index, is_last, bytes_max),
-            None => Err(ExecutionError::IndexDropped),
-        };
-        if matches!(result, Ok((_, true))) {
-            search.tasks.push(task);
+        let local = self.search.indexes.iter().find(|local| local.index.definition.id == index_id);
+        let index = &local.ok_or(ExecutionError::IndexDropped)?.index;
+        let (wire, has_more) =
+            self.encode_slice(&mut task, index, is_last, self.search.memory.limit)?;
+        if has_more {
+            self.search.tasks.push(task);
         }
-        self.search = search;
-        Ok(result?.0)
+        Ok(wire)
     }
 
     /// Runs a slice of a task. Returns the response, and whether the task has more.
@@ -301,12 +301,14 @@ impl Shard {
         if !task.update_memory(&slice) {
             return Err(ExecutionError::OutOfMemory);
         }
+        // The counts of a profile come before any row, in a slice of their own.
+        let partial = partial.filter(|_| slice.clause_counts.is_none());
         let mut wire = WireWriter::with_tag(if partial.is_some() { b'+' } else { b'=' });
         match partial {
             Some(partial) => {
                 partial.write(wire.number(slice.continuation_id).number(slice.total))?;
             }
-            None => wire.0.extend(slice.write()),
+            None => slice.write(&mut wire),
         }
         Ok((wire, slice.continuation_id > 0))
     }
@@ -314,31 +316,33 @@ impl Shard {
     fn index_stats(&mut self, name: &[u8]) -> Result<WireWriter, SearchError> {
         let keys = self.len(crate::call::DbId(0)) as u64;
         let LocalIndex { index, build, scanned_keys, .. } = self.local_index(name)?;
-        let tags = (0..index.fields.len()).filter_map(|at| index.tag_index(at));
+
         let mut stats = IndexStats {
             documents: index.len(),
             doc_ids: index.doc_ids_used() as u64,
             terms: index.terms.len() as u64,
-            records: index.docs.total_tokens() + tags.map(|tags| tags.len() as u64).sum::<u64>(),
+            records: index.record_count(),
             bytes: index.bytes() as u64,
-            failures: index.indexing_failures,
+            failures: index.failures.count(),
             vector_bytes: index.graph_bytes() as u64,
             pending_vectors: index.pending_vector_count(),
-            last_failure: None,
+
             shards_building: u64::from(build.is_some()),
             progress: if build.is_some() {
                 [(*scanned_keys).min(keys), keys]
             } else {
                 [keys, keys]
             },
+            ..IndexStats::default()
         };
         let mut wire = WireWriter::with_tag(b'=');
         for counter in stats.counters() {
             wire.number(*counter);
         }
-        if let Some((key, attribute)) = &index.last_failure {
-            wire.text(key).number(*attribute as u64);
+        for bytes in index.part_bytes() {
+            wire.number(bytes);
         }
+        index.failures.write(&mut wire);
         Ok(wire)
     }
 

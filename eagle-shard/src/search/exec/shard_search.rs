@@ -32,7 +32,7 @@ use crate::{
         aggregate::{input::RowLoader, pipeline::ResultRow, row_value::RowValue},
         index::DocumentIndex,
         query::{
-            matcher::{QueryMatcher, TermStats},
+            matcher::{ClauseCounter, QueryMatcher, TermStats},
             request::{RequestOutput, SearchRequest},
             term_expansion::TermExpansion,
         },
@@ -46,6 +46,11 @@ use crate::{
 pub(super) const WORK_PER_SLICE: usize = if cfg!(test) { 20_000 } else { 400_000 };
 /// The cost of looking up a document by its key and reading it.
 pub(super) const DOC_READ_WORK: usize = 2000;
+/// The cost of a result for which no document is read.
+const KEY_WORK: usize = 100;
+/// The first bytes of the optional parts at the end of a slice. Earlier releases ignore them.
+const EXPLANATIONS: u8 = b'e';
+const CLAUSE_COUNTS: u8 = b'c';
 /// The approximate maximum size of a shard's response, in bytes.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
@@ -59,6 +64,9 @@ pub(crate) struct SearchTask {
     /// Whether the coordinator waits for the statistics of this shard.
     reports_stats: bool,
     expansion: TermExpansion,
+    /// Whether the coordinator waits for the matches of each clause, and their progress.
+    reports_clause_counts: bool,
+    clause_counter: Option<Box<ClauseCounter>>,
     scan: Option<MatchScan>,
     /// The hits are cut to the best and sorted, with the best last.
     is_sorted: bool,
@@ -75,8 +83,8 @@ pub(crate) struct HitRank {
     pub(crate) score: f64,
     pub(crate) distance: f64,
     pub(crate) sort_key: RowValue,
-    /// When the document was first indexed, in Unix milliseconds. Ties are broken by this, oldest
-    /// first, and then by key.
+    /// When the document was first indexed, in Unix milliseconds. Ties are broken by this, and then
+    /// by key.
     pub(crate) indexed_at_ms: u64,
 }
 
@@ -95,6 +103,8 @@ pub(crate) struct FoundDocument {
     pub(crate) rank: HitRank,
     pub(crate) payload: RowValue,
     pub(crate) fields: ResultRow,
+    /// The output of `EXPLAINSCORE`.
+    pub(crate) explanation: RowValue,
 }
 
 /// A slice of a shard's results.
@@ -107,6 +117,8 @@ pub(crate) struct ResultSlice {
     pub(crate) results: Vec<FoundDocument>,
     /// The term statistics of this shard, if they were requested.
     pub(crate) term_stats: Option<TermStats>,
+    /// The matches of each clause, in one slice of a profiled search.
+    pub(crate) clause_counts: Option<Vec<u64>>,
 }
 
 impl FoundDocument {
@@ -114,11 +126,19 @@ impl FoundDocument {
     pub(crate) fn memory_bytes(&self) -> usize {
         let extra =
             self.key.len() + self.rank.sort_key.memory_bytes() + self.payload.memory_bytes();
-        size_of::<Self>() + extra + self.fields.memory_bytes()
+        size_of::<Self>() + extra + self.fields.memory_bytes() + self.explanation.memory_bytes()
     }
 
     pub(crate) fn compare(&self, other: &Self, order: RankOrder) -> Ordering {
-        self.rank.compare(&other.rank, order).then_with(|| self.key.cmp(&other.key))
+        self.rank.compare(&other.rank, order).then_with(|| order.of_tie(self.key.cmp(&other.key)))
+    }
+}
+
+impl RankOrder {
+    /// The order of two equal results. As in Redis, a descending sort reverses it.
+    #[inline]
+    pub(super) fn of_tie(self, ascending: Ordering) -> Ordering {
+        if self == (Self::Field { is_descending: true }) { ascending.reverse() } else { ascending }
     }
 }
 
@@ -132,7 +152,7 @@ impl HitRank {
                 self.sort_key.sort_order_directed(&other.sort_key, is_descending)
             }
         };
-        first.then_with(|| self.indexed_at_ms.cmp(&other.indexed_at_ms))
+        first.then_with(|| order.of_tie(self.indexed_at_ms.cmp(&other.indexed_at_ms)))
     }
 }
 
@@ -158,25 +178,34 @@ impl SearchRequest {
 }
 
 impl ResultSlice {
-    pub(crate) fn write(&self) -> Vec<u8> {
-        let mut wire = WireWriter::default();
+    pub(crate) fn write(&self, wire: &mut WireWriter) {
+        // Enough for most results without fields.
+        wire.0.reserve(128 + 80 * self.results.len());
         wire.number(self.continuation_id).number(self.total).number(self.results.len() as u64);
-        for FoundDocument { key, rank, payload, fields } in &self.results {
+        for FoundDocument { key, rank, payload, fields, .. } in &self.results {
             wire.text(key).double(rank.score).double(rank.distance).value(&rank.sort_key);
             wire.number(rank.indexed_at_ms).value(payload);
-            fields.write(&mut wire);
+            fields.write(wire);
         }
         wire.byte(u8::from(self.term_stats.is_some()));
         if let Some(term_stats) = &self.term_stats {
-            term_stats.write(&mut wire);
+            term_stats.write(wire);
         }
-        wire.0
+        if self.results.iter().any(|found| found.explanation != RowValue::Null) {
+            self.results
+                .iter()
+                .fold(wire.byte(EXPLANATIONS), |wire, found| wire.value(&found.explanation));
+        }
+        if let Some(counts) = &self.clause_counts {
+            let wire = wire.byte(CLAUSE_COUNTS).number(counts.len() as u64);
+            counts.iter().copied().fold(wire, WireWriter::number);
+        }
     }
 
     pub(crate) fn read(bytes: &[u8]) -> Option<Self> {
         let mut wire = WireReader(bytes);
         let (continuation_id, total) = (wire.number()?, wire.number()?);
-        let results = wire.list(|wire| {
+        let mut results = wire.list(|wire| {
             let key = wire.text()?.to_vec();
             let (score, distance, sort_key) = (wire.double()?, wire.double()?, wire.value()?);
             let rank = HitRank { score, distance, sort_key, indexed_at_ms: wire.number()? };
@@ -185,10 +214,30 @@ impl ResultSlice {
                 rank,
                 payload: wire.value()?,
                 fields: ResultRow::read(wire)?,
+                explanation: RowValue::Null,
             })
         })?;
         let term_stats = if wire.byte()? == 1 { Some(TermStats::read(&mut wire)?) } else { None };
-        Some(Self { continuation_id, total, results, term_stats })
+        let mut clause_counts = None;
+        loop {
+            match wire.byte() {
+                Some(EXPLANATIONS) => {
+                    for found in &mut results {
+                        found.explanation = wire.value()?;
+                    }
+                }
+                Some(CLAUSE_COUNTS) => clause_counts = Some(wire.list(WireReader::number)?),
+                _ => {
+                    return Some(Self {
+                        continuation_id,
+                        total,
+                        results,
+                        term_stats,
+                        clause_counts,
+                    });
+                }
+            }
+        }
     }
 }
 
@@ -205,6 +254,8 @@ impl SearchTask {
         let expansion = TermExpansion::new(&request.query, index);
         Self {
             id,
+            reports_clause_counts: request.is_profiled,
+            clause_counter: None,
             request,
             stats: None,
             reports_stats,
@@ -268,7 +319,7 @@ impl SearchTask {
     /// Runs the last slice after a timeout, and returns the partial results.
     pub(crate) fn finish_early(&mut self, shard: &Shard, index: &DocumentIndex) -> ResultSlice {
         self.expansion.stop_early();
-        self.reports_stats = false;
+        (self.reports_stats, self.reports_clause_counts) = (false, false);
         let Ok((mut scan, _)) = self.resume(shard, index) else { return ResultSlice::default() };
         let context = ScanContext { request: &self.request, shard, index };
         scan.advance(context, 0);
@@ -296,6 +347,15 @@ impl SearchTask {
                 term_stats: Some(compile().term_stats(index)),
                 ..in_progress
             });
+        }
+        if self.reports_clause_counts {
+            let counter =
+                self.clause_counter.get_or_insert_with(|| Box::new(ClauseCounter::new(compile())));
+            let clause_counts = counter.advance(index, WORK_PER_SLICE);
+            if clause_counts.is_some() {
+                (self.reports_clause_counts, self.clause_counter) = (false, None);
+            }
+            return Err(ResultSlice { clause_counts, ..in_progress });
         }
         let Some(mut scan) = self.scan.take() else {
             let context = ScanContext { request, shard, index };
@@ -327,6 +387,14 @@ impl SearchTask {
         if !(scan.is_complete() && scan.top.hits.is_empty()) {
             slice.continuation_id = self.id;
         }
+        // Only the results that are sent count, and only scores that all shards compute alike.
+        if self.stats.is_some()
+            && self.request.order_on_shards() == RankOrder::Score
+            && slice.results.len() == self.request.result_limit()
+            && let Some(last) = slice.results.last()
+        {
+            self.request.score_floor.raise(last.rank.score);
+        }
         slice
     }
 
@@ -350,12 +418,18 @@ impl SearchTask {
             }
             RequestOutput::Documents(_) => None,
         };
+        let (reads_documents, explains_scores) = match &self.request.output {
+            RequestOutput::Documents(options) => {
+                (options.has_content || options.with_payloads, options.explains_scores)
+            }
+            RequestOutput::Rows(_) => (true, false),
+        };
         let (mut work, mut bytes) = (0, 0);
         while work < WORK_PER_SLICE
             && bytes < RESPONSE_BYTES_MAX
-            && let Some(SearchHit { document, rank }) = scan.top.hits.pop()
+            && let Some(SearchHit { document, rank, .. }) = scan.top.hits.pop()
         {
-            work += DOC_READ_WORK;
+            work += if reads_documents { DOC_READ_WORK } else { KEY_WORK };
             // The doc ID may have been reused meanwhile, for a document that was indexed later.
             let is_same = index.docs.indexed_at_ms(document) == rank.indexed_at_ms;
             let Some(key) = index.key(document).filter(|_| is_same) else { continue };
@@ -365,17 +439,32 @@ impl SearchTask {
                     continue;
                 }
             }
-            let distances = self.distances(&scan.matcher, index, document, &rank);
+            let distances = || self.distances(&scan.matcher, index, document, &rank);
             let loaded = match &rows {
                 Some(rows) => {
                     let score = self.request.with_scores.then_some(rank.score);
-                    rows.row(document, distances, score).map(|row| (RowValue::Null, row))
+                    rows.row(document, distances(), score).map(|row| (RowValue::Null, row))
                 }
-                None => self.load_fields(shard, key, distances, highlight_terms.as_ref()),
+                None if !reads_documents => Some(Default::default()),
+                None => self.load_fields(shard, key, distances(), highlight_terms.as_ref()),
             };
             let Some((payload, fields)) = loaded else { continue };
-            bytes += fields.content_bytes() + payload.memory_bytes() + rank.sort_key.memory_bytes();
-            slice.results.push(FoundDocument { key: key.to_vec(), rank, payload, fields });
+            let mut explanation = RowValue::Null;
+            if explains_scores {
+                explanation = scan.matcher.explain_score(index, document);
+                work += explanation.memory_bytes();
+            }
+            bytes += key.len()
+                + fields.content_bytes()
+                + payload.memory_bytes()
+                + rank.sort_key.memory_bytes();
+            slice.results.push(FoundDocument {
+                key: key.to_vec(),
+                rank,
+                payload,
+                fields,
+                explanation,
+            });
         }
     }
 

@@ -4,7 +4,8 @@
 //! one that remains is the threshold for all later documents.
 //!
 //! A document is identified by its *doc ID*. A *word* is a 64-bit mask of the doc IDs from `base`
-//! on. Of two equal hits, the one that was indexed first wins, and then the lower key.
+//! on. Of two equal hits, the one that was indexed first wins, and then the lower key. A
+//! descending sort reverses that.
 
 use std::cmp::Ordering;
 
@@ -17,12 +18,16 @@ use crate::search::{
 
 /// The cost of comparing two hits, in work units (comparisons of numbers).
 const COMPARE_WORK: usize = 4;
+/// Up to this limit, the list never has to grow.
+const RESERVED_HITS_MAX: usize = 10;
 
 /// A matching document.
 #[derive(Clone, Debug)]
 pub(super) struct SearchHit {
     pub(super) document: u32,
     pub(super) rank: HitRank,
+    /// The length of the document when it was ranked.
+    doc_len: u32,
 }
 
 /// The best hits so far.
@@ -41,11 +46,17 @@ pub(super) struct TopHits {
 pub(super) struct ScoredHits<'a> {
     pub(super) top: &'a mut TopHits,
     pub(super) index: &'a DocumentIndex,
+    /// Another shard has enough results with at least this score.
+    pub(super) floor: f64,
 }
 
 impl SearchHit {
+    pub(super) fn new(document: u32, rank: HitRank, index: &DocumentIndex) -> Self {
+        Self { document, rank, doc_len: index.docs.doc_len(document) }
+    }
+
     fn compare(&self, other: &Self, order: RankOrder, index: &DocumentIndex) -> Ordering {
-        let by_key = || index.key(self.document).cmp(&index.key(other.document));
+        let by_key = || order.of_tie(index.key(self.document).cmp(&index.key(other.document)));
         self.rank.compare(&other.rank, order).then_with(by_key)
     }
 }
@@ -58,7 +69,13 @@ fn filter_word(base: u32, word: u64, keeps: impl Fn(u32) -> bool) -> u64 {
 
 impl TopHits {
     pub(super) fn new(limit: usize, order: RankOrder) -> Self {
-        Self { hits: Vec::new(), limit, order, worst: None, sort_key_totals: (0, 0) }
+        Self {
+            hits: Vec::with_capacity(limit.min(RESERVED_HITS_MAX) * 3 / 2),
+            limit,
+            order,
+            worst: None,
+            sort_key_totals: (0, 0),
+        }
     }
 
     pub(super) fn limit(&self) -> usize {
@@ -107,6 +124,23 @@ impl TopHits {
         })
     }
 
+    /// The documents of a word that may be among the best, if the shorter have higher scores.
+    #[inline]
+    pub(super) fn filter_by_length(&self, base: u32, word: u64, index: &DocumentIndex) -> u64 {
+        let Some(worst) = &self.worst else { return word };
+        let doc_len = |doc_id| index.docs.doc_len(doc_id);
+        let shortest = index.docs.shortest_len_from(base);
+        if shortest > worst.doc_len {
+            return 0;
+        }
+        let shorter = match shortest < worst.doc_len {
+            true => filter_word(base, word, |doc_id| doc_len(doc_id) < worst.doc_len),
+            false => 0,
+        };
+        let older = self.filter_by_age(base, word, index);
+        shorter | filter_word(base, older, |doc_id| doc_len(doc_id) == worst.doc_len)
+    }
+
     /// The documents of a word that may be among the best by the sort key of the field at position
     /// `at` in the schema.
     #[inline]
@@ -120,7 +154,10 @@ impl TopHits {
             return word;
         };
         let keeps = |order: Option<Ordering>, doc_id: u32| match order {
-            Some(Ordering::Equal) => index.docs.indexed_at_ms(doc_id) <= worst.rank.indexed_at_ms,
+            Some(Ordering::Equal) => self
+                .order
+                .of_tie(index.docs.indexed_at_ms(doc_id).cmp(&worst.rank.indexed_at_ms))
+                .is_le(),
             Some(order) => order.is_gt() == is_descending,
             // Documents without a value come last.
             None => false,
@@ -148,13 +185,16 @@ impl TopHits {
 impl ScoreCollector for ScoredHits<'_> {
     #[inline]
     fn threshold(&self) -> f64 {
-        self.top.worst.as_ref().map_or(f64::NEG_INFINITY, |worst| worst.rank.score)
+        self.top.worst.as_ref().map_or(self.floor, |worst| worst.rank.score)
     }
 
     #[inline]
     fn collect(&mut self, document: u32, score: f64) -> usize {
+        if score < self.floor {
+            return 1;
+        }
         let indexed_at_ms = self.index.docs.indexed_at_ms(document);
         let rank = HitRank { score, indexed_at_ms, ..HitRank::default() };
-        self.top.offer(SearchHit { document, rank }, self.index)
+        self.top.offer(SearchHit::new(document, rank, self.index), self.index)
     }
 }

@@ -49,16 +49,22 @@ impl ColumnPage {
         if new_len > self.data.capacity() {
             self.data.reserve_exact(new_len - old_len + new_len / 4);
         }
-        self.data.resize(new_len.max(old_len), 0);
-        self.data.copy_within(end..old_len, start + value.len());
-        self.data[start..start + value.len()].copy_from_slice(value);
-        self.data.truncate(new_len);
+        if start == old_len {
+            self.data.extend_from_slice(value);
+        } else {
+            self.data.resize(new_len.max(old_len), 0);
+            self.data.copy_within(end..old_len, start + value.len());
+            self.data[start..start + value.len()].copy_from_slice(value);
+            self.data.truncate(new_len);
+        }
         let growth = (new_len as u16).wrapping_sub(old_len as u16);
         for offset in &mut self.offsets[slot + 1..] {
             *offset = offset.wrapping_add(growth);
         }
         // IDs are mostly assigned in order, so a page is complete after its last value.
-        if slot == PAGE_VALUES - 1 || self.data.capacity() > new_len + new_len / 2 {
+        if slot == PAGE_VALUES - 1
+            || new_len < old_len && self.data.capacity() > new_len + new_len / 2
+        {
             self.data.shrink_to_fit();
         }
     }
@@ -85,7 +91,13 @@ impl ByteColumn {
         let page = id as usize / PAGE_VALUES;
         if page >= self.pages.len() {
             let empty = || ColumnPage { offsets: [0; PAGE_VALUES + 1], data: Vec::new() };
+            // A new page will be about as large as the last. Reserving that saves reallocations.
+            let expected = self.pages.last_mut().map_or(0, |last| {
+                last.data.shrink_to_fit();
+                last.data.len()
+            });
             self.pages.resize_with(page + 1, empty);
+            self.pages[page].data.reserve_exact(expected + expected / 8);
         }
         let is_long = value.len() > INLINE_BYTES_MAX;
         if is_long {

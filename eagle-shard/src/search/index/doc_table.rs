@@ -10,7 +10,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{byte_column::ByteColumn, doc_set::DocBitmap};
 use crate::{
     call::UnixMs,
-    search::persistence::codec::{Decoder, Encoder},
+    search::persistence::codec::{ChunkDecoder, ChunkEncoder},
 };
 
 /// The approximate memory of a document, besides its key: the columns and the hash table.
@@ -31,12 +31,13 @@ pub(crate) struct DocTable {
     indexed_at: Vec<u64>,
     /// A lower bound for `indexed_at` of each 64 documents.
     oldest: Vec<u64>,
-    token_counts: Vec<u32>,
-    /// A lower bound for each token count. Posting lists compute their upper bounds for scores from
+    /// The number of tokens of each, counted by the weights of their fields.
+    doc_lens: Vec<u32>,
+    /// A lower bound for each length. Posting lists compute their upper bounds for scores from
     /// it, so they stay valid while a document's length changes a little.
     pub(super) len_bounds: Vec<u16>,
-    /// The sum of the token counts.
-    total_tokens: u64,
+    /// The sum of the lengths.
+    total_len: u64,
     default_score: f64,
     /// Each document's own score, from `SCORE_FIELD`. It ends with the last document that ever had
     /// another score than the default.
@@ -57,9 +58,9 @@ impl DocTable {
             free_ids: Vec::new(),
             indexed_at: Vec::new(),
             oldest: Vec::new(),
-            token_counts: Vec::new(),
+            doc_lens: Vec::new(),
             len_bounds: Vec::new(),
-            total_tokens: 0,
+            total_len: 0,
             default_score,
             scores: Vec::new(),
             score_range: [default_score; 2],
@@ -98,12 +99,18 @@ impl DocTable {
     }
 
     #[inline]
-    pub(crate) fn token_count(&self, doc_id: u32) -> u32 {
-        self.token_counts[doc_id as usize]
+    pub(crate) fn doc_len(&self, doc_id: u32) -> u32 {
+        self.doc_lens[doc_id as usize]
     }
 
-    pub(crate) fn total_tokens(&self) -> u64 {
-        self.total_tokens
+    /// The least length among the 64 documents from `base` on, or 0 if one of their IDs is free.
+    #[inline]
+    pub(crate) fn shortest_len_from(&self, base: u32) -> u32 {
+        self.doc_lens[base as usize..].iter().take(64).copied().min().unwrap_or(0)
+    }
+
+    pub(crate) fn total_len(&self) -> u64 {
+        self.total_len
     }
 
     #[inline]
@@ -131,7 +138,7 @@ impl DocTable {
         if at >= self.ids_used() {
             self.indexed_at.resize(at + 1, u64::MAX);
             self.oldest.resize(at / 64 + 1, u64::MAX);
-            self.token_counts.resize(at + 1, 0);
+            self.doc_lens.resize(at + 1, 0);
             self.len_bounds.resize(at + 1, 0);
         }
         self.indexed_at[at] = indexed_at.0;
@@ -153,9 +160,9 @@ impl DocTable {
         self.free_ids.push(doc_id);
     }
 
-    pub(super) fn set_token_count(&mut self, doc_id: u32, count: u32) {
-        let old = std::mem::replace(&mut self.token_counts[doc_id as usize], count);
-        self.total_tokens = self.total_tokens + u64::from(count) - u64::from(old);
+    pub(super) fn set_doc_len(&mut self, doc_id: u32, count: u32) {
+        let old = std::mem::replace(&mut self.doc_lens[doc_id as usize], count);
+        self.total_len = self.total_len + u64::from(count) - u64::from(old);
     }
 
     pub(super) fn set_score(&mut self, doc_id: u32, score: f64) {
@@ -182,6 +189,11 @@ impl DocTable {
         }
     }
 
+    /// Whether any document has expired or has an expired field.
+    pub(super) fn has_expired(&self, now: UnixMs) -> bool {
+        self.expiry_order.first().is_some_and(|(time, _)| *time <= now)
+    }
+
     /// Takes a document that has expired or has an expired field.
     pub(super) fn take_expired(&mut self, now: UnixMs) -> Option<&[u8]> {
         let (_, doc_id) = *self.expiry_order.first().filter(|(time, _)| *time <= now)?;
@@ -190,10 +202,10 @@ impl DocTable {
     }
 
     /// Writes a live document.
-    pub(super) fn save(&self, doc_id: u32, out: &mut Encoder) {
+    pub(super) fn save(&self, doc_id: u32, out: &mut ChunkEncoder) {
         out.bytes(self.keys.get(doc_id));
         out.put(self.indexed_at_ms(doc_id));
-        out.put(self.token_count(doc_id));
+        out.put(self.doc_len(doc_id));
         out.put(self.len_bounds[doc_id as usize]);
         out.put(self.score(doc_id));
         out.put(self.expiries.get(&doc_id).map_or(u64::MAX, |time| time.0));
@@ -207,12 +219,12 @@ impl DocTable {
     }
 
     /// Reads a document whose ID is higher than all so far.
-    pub(super) fn load(&mut self, doc_id: u32, input: &mut Decoder<'_>) -> Option<()> {
+    pub(super) fn load(&mut self, doc_id: u32, input: &mut ChunkDecoder<'_>) -> Option<()> {
         if (doc_id as usize) < self.ids_used() {
             return None;
         }
         self.put(doc_id, input.bytes()?, UnixMs(input.get()?));
-        self.set_token_count(doc_id, input.get()?);
+        self.set_doc_len(doc_id, input.get()?);
         self.len_bounds[doc_id as usize] = input.get()?;
         self.set_score(doc_id, input.get()?);
         self.set_expiry(doc_id, Some(UnixMs(input.get()?)).filter(|time| time.0 != u64::MAX));
@@ -222,6 +234,11 @@ impl DocTable {
     pub(super) fn finish_load(&mut self) {
         let all = (0..self.ids_used() as u32).rev();
         self.free_ids = all.filter(|doc_id| !self.live.contains(*doc_id)).collect();
+    }
+
+    /// The approximate memory of the keys.
+    pub(super) fn key_bytes(&self) -> usize {
+        self.keys.bytes()
     }
 
     /// Its approximate memory.

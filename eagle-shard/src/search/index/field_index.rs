@@ -27,9 +27,9 @@ use super::{
     varint,
 };
 use crate::search::{
-    persistence::codec::{Decoder, Encoder},
+    persistence::codec::{ChunkDecoder, ChunkEncoder},
     schema::{FieldSchema, FieldType, parse_geo_point},
-    text::tokenizer::fold_case,
+    text::tokenizer::{fold_case, fold_sort_key},
     vector::{distance::FloatVector, vector_index::VectorIndex},
 };
 
@@ -185,7 +185,7 @@ impl FieldIndex {
         if attribute.is_sortable && !is_number {
             match attribute.is_unnormalized {
                 true => self.sort_keys.set(doc_id, first_value),
-                false => self.sort_keys.set(doc_id, &fold_case(first_value)),
+                false => self.sort_keys.set(doc_id, &fold_sort_key(first_value)),
             }
         }
     }
@@ -293,7 +293,7 @@ impl FieldIndex {
     }
 
     /// Writes the value of a document, without its postings and vectors.
-    pub(super) fn save(&self, doc_id: u32, out: &mut Encoder) {
+    pub(super) fn save(&self, doc_id: u32, out: &mut ChunkEncoder) {
         out.put(u8::from(self.hash(doc_id) != 0));
         if self.hash(doc_id) == 0 {
             return;
@@ -314,7 +314,7 @@ impl FieldIndex {
         }
     }
 
-    pub(super) fn load(&mut self, doc_id: u32, input: &mut Decoder<'_>) -> Option<()> {
+    pub(super) fn load(&mut self, doc_id: u32, input: &mut ChunkDecoder<'_>) -> Option<()> {
         if input.get::<u8>()? == 0 {
             return Some(());
         }
@@ -353,6 +353,21 @@ impl FieldIndex {
             FieldValues::Vector(vectors) => vectors.free_batch(count),
         };
         self.sort_keys.free_batch(count) | has_more
+    }
+
+    /// The number of its tags or numbers, over all documents.
+    pub(super) fn record_count(&self) -> u64 {
+        match &self.values {
+            FieldValues::Tag(tags, _) => tags.posting_count(),
+            FieldValues::Numeric(numbers) | FieldValues::Geo(numbers, _) => numbers.len() as u64,
+            FieldValues::Text(_) | FieldValues::Shape(_) | FieldValues::Vector(_) => 0,
+        }
+    }
+
+    /// The approximate memory of its term vectors, and of its sort keys.
+    pub(super) fn column_bytes(&self) -> [usize; 2] {
+        let texts = if let FieldValues::Text(texts) = &self.values { texts.bytes() } else { 0 };
+        [texts, self.sort_keys.bytes()]
     }
 
     /// Its approximate memory.

@@ -10,7 +10,7 @@
 //!
 //! Coordinates are longitude, then latitude.
 
-use crate::search::persistence::codec::{Decoder, Encoder};
+use crate::search::persistence::codec::{ChunkDecoder, ChunkEncoder};
 use eagle_resp::parse_f64;
 
 type PlanePoint = [f64; 2];
@@ -130,13 +130,13 @@ impl GeoShape {
         rest.trim_ascii().is_empty().then(|| Self { rings: rings.into(), is_flat })
     }
 
-    pub(super) fn save(&self, out: &mut Encoder) {
+    pub(super) fn save(&self, out: &mut ChunkEncoder) {
         out.put(u8::from(self.is_flat));
         out.varint(self.rings.len() as u64);
         self.rings.iter().for_each(|ring| out.slice(ring.as_flattened()));
     }
 
-    pub(super) fn load(input: &mut Decoder<'_>) -> Option<Self> {
+    pub(super) fn load(input: &mut ChunkDecoder<'_>) -> Option<Self> {
         let (is_flat, count) = (input.get::<u8>()? == 1, input.varint()?);
         let ring = |_| Some(input.slice()?.collect::<Vec<f64>>().as_chunks().0.into());
         Some(Self { rings: (0..count).map(ring).collect::<Option<_>>()?, is_flat })

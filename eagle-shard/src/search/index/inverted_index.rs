@@ -16,7 +16,7 @@ use super::{
     posting_list::PostingList,
     term_dictionary::{TermCursor, TermDictionary},
 };
-use crate::search::persistence::codec::{Decoder, Encoder};
+use crate::search::persistence::codec::{ChunkDecoder, ChunkEncoder};
 
 /// The maximum number of term IDs per saved chunk, which bounds the time spent on free ones.
 const TERM_IDS_PER_CHUNK: usize = 4096;
@@ -35,6 +35,8 @@ pub(crate) struct InvertedIndex {
     searches: ActiveSearches,
     /// The memory that the posting lists have allocated.
     posting_bytes: usize,
+    /// The length of all posting lists.
+    posting_count: u64,
 }
 
 /// The IDs of the searches running on a shard.
@@ -101,8 +103,10 @@ impl InvertedIndex {
     fn update(&mut self, term_id: u32, doc_id: u32, posting: Option<Posting>, lens: &[u16]) {
         let list = &mut self.postings[term_id as usize];
         self.posting_bytes -= list.heap_bytes();
+        self.posting_count -= list.len();
         list.update(doc_id, posting, lens);
         self.posting_bytes += list.heap_bytes();
+        self.posting_count += list.len();
     }
 
     fn release(&mut self, term_id: u32) {
@@ -140,7 +144,7 @@ impl InvertedIndex {
     }
 
     /// Writes the next terms with their postings. Returns whether more follow.
-    pub(super) fn save_chunk(&self, cursor: &mut PostingCursor, out: &mut Encoder) -> bool {
+    pub(super) fn save_chunk(&self, cursor: &mut PostingCursor, out: &mut ChunkEncoder) -> bool {
         for list in self.postings.iter().skip(cursor.term_id as usize).take(TERM_IDS_PER_CHUNK) {
             if list.len() > 0 {
                 out.put(cursor.term_id);
@@ -161,7 +165,7 @@ impl InvertedIndex {
     /// Reads a chunk. With `live`, it drops the postings of all other documents.
     pub(super) fn load_chunk(
         &mut self,
-        input: &mut Decoder<'_>,
+        input: &mut ChunkDecoder<'_>,
         live: Option<&DocBitmap>,
         lens: &[u16],
     ) -> Option<()> {
@@ -184,6 +188,7 @@ impl InvertedIndex {
         self.free_ids = all.clone().rev().filter(is_free).collect();
         self.dictionary.sort(all.filter(|term_id| !is_free(term_id)));
         self.posting_bytes = postings.iter().map(PostingList::heap_bytes).sum();
+        self.posting_count = postings.iter().map(PostingList::len).sum();
     }
 
     /// Frees up to `count` terms or blocks. Returns whether more remain.
@@ -221,6 +226,10 @@ impl InvertedIndex {
 
     pub(crate) fn len(&self) -> usize {
         self.dictionary.len()
+    }
+
+    pub(super) fn posting_count(&self) -> u64 {
+        self.posting_count
     }
 
     /// Its approximate memory.

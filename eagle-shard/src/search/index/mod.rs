@@ -12,6 +12,7 @@
 //! | `document_source` | reads the fields of a hash or JSON document |
 //! | `doc_table` | keys, lengths, scores and expiry times by doc ID |
 //! | `doc_set` | bitmaps and lists of doc IDs |
+//! | `failures` | the documents that were left out because of an invalid field |
 //! | `field_index` | the values of one field |
 //! | `numeric_index` | numbers by doc ID and in order |
 //! | `geometry` | points and polygons |
@@ -33,6 +34,7 @@ mod byte_column;
 pub(super) mod doc_set;
 mod doc_table;
 pub(super) mod document_source;
+pub(super) mod failures;
 pub(super) mod field_index;
 pub(super) mod geometry;
 pub(super) mod inverted_index;
@@ -53,6 +55,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use self::{
     doc_table::DocTable,
+    failures::IndexingFailures,
     field_index::{FieldIndex, FieldValues, ParsedField, VALUE_SEPARATOR},
     inverted_index::{ActiveSearches, InvertedIndex},
     text_indexing::{TextField, analyze, text_fields},
@@ -79,10 +82,7 @@ pub(crate) struct DocumentIndex {
     pub(super) fields: Vec<FieldIndex>,
     pub(super) text_fields: Vec<TextField>,
     changes: DocChanges,
-    /// The number of documents that were skipped because a field had an invalid value.
-    pub(super) indexing_failures: u64,
-    /// The key of the last such document, and the position of the attribute.
-    pub(super) last_failure: Option<(Box<[u8]>, usize)>,
+    pub(super) failures: IndexingFailures,
 }
 
 /// The documents that were added, changed or removed while searches were running. A search runs in
@@ -131,8 +131,7 @@ impl DocumentIndex {
             text_fields: text_fields(&definition),
             definition,
             changes: DocChanges::default(),
-            indexing_failures: 0,
-            last_failure: None,
+            failures: IndexingFailures::default(),
         }
     }
 
@@ -187,9 +186,8 @@ impl DocumentIndex {
             }
             let parse = |value| ParsedField::parse(attribute, value, definition.is_json);
             let parsed = value.as_deref().and_then(parse);
-            if value.is_some() && parsed.is_none() {
-                self.indexing_failures += 1;
-                self.last_failure = Some((key.into(), at));
+            if let (Some(value), None) = (&value, &parsed) {
+                self.failures.record(key, (at, attribute), value, definition.is_json);
                 return self.remove(key);
             }
             changes.push(FieldChange { at, hash, value, parsed });
@@ -356,6 +354,19 @@ impl DocumentIndex {
     /// The approximate memory of the vector indexes, with or without a graph.
     pub(super) fn graph_bytes(&self) -> usize {
         self.fields.iter().filter_map(FieldIndex::vectors).map(VectorIndex::bytes).sum()
+    }
+
+    /// The number of pairs of a document and one of its terms, tags or numbers.
+    pub(super) fn record_count(&self) -> u64 {
+        self.terms.posting_count() + self.fields.iter().map(FieldIndex::record_count).sum::<u64>()
+    }
+
+    /// The approximate memory of the term vectors, the sort keys, the keys, and the rest of the
+    /// document table.
+    pub(super) fn part_bytes(&self) -> [u64; 4] {
+        let column = |at: usize| self.fields.iter().map(|field| field.column_bytes()[at]).sum();
+        let keys = self.docs.key_bytes();
+        [column(0), column(1), keys, self.docs.bytes() - keys].map(|bytes| bytes as u64)
     }
 
     /// The approximate memory of the index.

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use smallvec::SmallVec;
 
 use super::doc_set::{DocBitmap, DocSet};
-use crate::search::persistence::codec::{Decoder, Encoder};
+use crate::search::persistence::codec::{ChunkDecoder, ChunkEncoder};
 
 /// The approximate memory of a value in the tree, whose nodes are rarely full.
 const ORDERED_BYTES: usize = 22;
@@ -99,12 +99,18 @@ impl NumberColumn {
         DocSet::Dense(found)
     }
 
-    pub(super) fn save(&self, doc_id: u32, out: &mut Encoder) {
+    pub(super) fn save(&self, doc_id: u32, out: &mut ChunkEncoder) {
         out.slice(&self.values_of(doc_id).collect::<SmallVec<[f64; 4]>>());
     }
 
-    pub(super) fn load(&mut self, doc_id: u32, input: &mut Decoder<'_>) -> Option<()> {
-        self.set(doc_id, &input.slice()?.collect::<SmallVec<[f64; 4]>>());
+    pub(super) fn load(&mut self, doc_id: u32, input: &mut ChunkDecoder<'_>) -> Option<()> {
+        let mut numbers = input.slice()?;
+        if numbers.len() == 1 && self.first.len() == doc_id as usize {
+            self.first.push(numbers.next()?);
+            self.value_count += 1;
+        } else {
+            self.set(doc_id, &numbers.collect::<SmallVec<[f64; 4]>>());
+        }
         Some(())
     }
 
@@ -133,7 +139,19 @@ impl NumericIndex {
         let of_document = |doc_id| {
             self.column.values_of(doc_id).map(move |number| OrderedValue::new(number, doc_id))
         };
-        self.ordered = (0..self.column.first.len() as u32).flat_map(of_document).collect();
+        let mut values = Vec::with_capacity(self.column.value_count);
+        (0..self.column.first.len() as u32)
+            .flat_map(of_document)
+            .for_each(|value| values.push(value));
+        // Faster than the stable sort of `collect`, which then finds them in order.
+        values
+            .sort_unstable_by_key(|value| u128::from(value.bits) << 32 | u128::from(value.doc_id));
+        self.ordered = values.into_iter().collect();
+    }
+
+    /// The number of values of all documents.
+    pub(super) fn len(&self) -> usize {
+        self.column.value_count
     }
 
     /// The documents with a value in an inclusive range, once for each such value.

@@ -13,7 +13,8 @@ use roaring::RoaringBitmap;
 
 use super::{DocumentIndex, field_index::FieldValues, inverted_index::PostingCursor};
 use crate::search::{
-    persistence::codec::{Decoder, Encoder, Persistent},
+    exec::encoding::{WireReader, WireWriter},
+    persistence::codec::{ChunkDecoder, ChunkEncoder, ChunkedPersistence},
     vector::vector_index::VectorIndex,
 };
 
@@ -31,7 +32,7 @@ pub(crate) enum IndexSaveCursor {
     Documents(u32),
     Terms(PostingCursor),
     /// The position of a field, and the cursors for tags and for vectors.
-    Field(usize, PostingCursor, <VectorIndex as Persistent>::Cursor),
+    Field(usize, PostingCursor, <VectorIndex as ChunkedPersistence>::Cursor),
 }
 
 impl Default for IndexSaveCursor {
@@ -42,10 +43,10 @@ impl Default for IndexSaveCursor {
 
 impl DocumentIndex {
     /// Writes documents from `next` on. Returns whether more follow.
-    fn save_documents(&self, next: &mut u32, out: &mut Encoder) -> bool {
+    fn save_documents(&self, next: &mut u32, out: &mut ChunkEncoder) -> bool {
         out.varint(self.len());
         let end = next.saturating_add(DOC_IDS_PER_CHUNK).min(self.doc_ids_used() as u32);
-        let mut record = Encoder::default();
+        let mut record = ChunkEncoder::default();
         while *next < end && !out.is_full() {
             if self.docs.live.contains(*next) {
                 record.clear();
@@ -59,10 +60,14 @@ impl DocumentIndex {
         (*next as usize) < self.doc_ids_used()
     }
 
-    fn load_documents(&mut self, input: &mut Decoder<'_>, changed: &RoaringBitmap) -> Option<()> {
+    fn load_documents(
+        &mut self,
+        input: &mut ChunkDecoder<'_>,
+        changed: &RoaringBitmap,
+    ) -> Option<()> {
         self.docs.reserve(u32::try_from(input.varint()?).ok()? as usize);
         while !input.is_empty() {
-            let (doc_id, mut record) = (input.get::<u32>()?, Decoder::new(input.bytes()?));
+            let (doc_id, mut record) = (input.get::<u32>()?, ChunkDecoder::new(input.bytes()?));
             if !changed.contains(doc_id) {
                 self.docs.load(doc_id, &mut record)?;
                 self.fields.iter_mut().try_for_each(|field| field.load(doc_id, &mut record))?;
@@ -70,30 +75,12 @@ impl DocumentIndex {
         }
         Some(())
     }
-
-    /// Writes how many documents could not be indexed, and the key and field of the last one.
-    fn save_failures(&self, out: &mut Encoder) {
-        out.varint(self.indexing_failures);
-        if let Some((key, at)) = &self.last_failure {
-            out.bytes(key);
-            out.varint(*at as u64);
-        }
-    }
-
-    fn load_failures(&mut self, input: &mut Decoder<'_>) -> Option<()> {
-        self.indexing_failures = input.varint()?;
-        if !input.is_empty() {
-            let (key, at) = (input.bytes()?, input.varint()? as usize);
-            self.last_failure = Some((key.into(), Some(at).filter(|at| *at < self.fields.len())?));
-        }
-        Some(())
-    }
 }
 
-impl Persistent for DocumentIndex {
+impl ChunkedPersistence for DocumentIndex {
     type Cursor = IndexSaveCursor;
 
-    fn save_chunk(&self, cursor: &mut IndexSaveCursor, out: &mut Encoder) -> bool {
+    fn save_chunk(&self, cursor: &mut IndexSaveCursor, out: &mut ChunkEncoder) -> bool {
         let field = |at| IndexSaveCursor::Field(at, PostingCursor::default(), Default::default());
         match cursor {
             IndexSaveCursor::Documents(next) => {
@@ -110,7 +97,9 @@ impl Persistent for DocumentIndex {
             }
             IndexSaveCursor::Field(at, ..) if *at == self.fields.len() => {
                 out.put(FAILURES);
-                self.save_failures(out);
+                let mut failures = WireWriter::default();
+                self.failures.write(&mut failures);
+                out.bytes(&failures.0);
                 return false;
             }
             IndexSaveCursor::Field(at, tag_cursor, vector_cursor) => {
@@ -129,7 +118,7 @@ impl Persistent for DocumentIndex {
         true
     }
 
-    fn load_chunk(&mut self, input: &mut Decoder<'_>, changed: &RoaringBitmap) -> Option<()> {
+    fn load_chunk(&mut self, input: &mut ChunkDecoder<'_>, changed: &RoaringBitmap) -> Option<()> {
         let live = (!changed.is_empty()).then_some(&self.docs.live);
         match input.get()? {
             DOCUMENTS => self.load_documents(input, changed),
@@ -140,7 +129,7 @@ impl Persistent for DocumentIndex {
                 FieldValues::Vector(vectors) => vectors.load_chunk(input, changed),
                 _ => Some(()),
             },
-            FAILURES => self.load_failures(input),
+            FAILURES => self.failures.merge(&mut WireReader(input.bytes()?)),
             _ => None,
         }
     }

@@ -15,7 +15,7 @@
 use std::ops::Range;
 
 use super::doc_set::{DocBitmap, set_bits};
-use crate::search::persistence::codec::{Decoder, Encoder};
+use crate::search::persistence::codec::{ChunkDecoder, ChunkEncoder};
 
 /// The maximum number of postings of a block.
 pub(super) const BLOCK_POSTINGS_MAX: usize = 128;
@@ -90,6 +90,20 @@ impl ImpactBound {
             freq_max: self.freq_max.max(other.freq_max),
             len_per_freq_min: self.len_per_freq_min.min(other.len_per_freq_min),
         }
+    }
+
+    /// The least frequency with which one of these postings may be `wanted`.
+    #[inline]
+    pub(super) fn least_wanted_freq(self, wanted: impl Fn(Self) -> bool) -> Option<u8> {
+        let (mut low, mut high) = (1, wanted(self).then_some(self.freq_max)?);
+        while low < high {
+            let middle = low.midpoint(high);
+            match wanted(Self { freq_max: middle, ..self }) {
+                true => high = middle,
+                false => low = middle + 1,
+            }
+        }
+        Some(low)
     }
 }
 
@@ -249,13 +263,70 @@ impl PostingBlock {
     /// Visits the postings in a range of doc IDs.
     #[inline]
     pub(super) fn for_each(&self, range: &Range<u32>, mut visit: impl FnMut(Posting)) {
-        self.visit_from(range.start, |posting| {
-            let is_within = posting.doc_id < range.end;
-            if is_within {
-                visit(posting);
+        self.visit_from(
+            range.start,
+            #[inline(always)]
+            |posting| {
+                let is_within = posting.doc_id < range.end;
+                if is_within {
+                    visit(posting);
+                }
+                is_within
+            },
+        );
+    }
+
+    /// Visits the postings in a range of doc IDs that have at least this frequency. It decodes no
+    /// others.
+    #[inline]
+    pub(super) fn for_each_frequent(
+        &self,
+        range: &Range<u32>,
+        freq_min: u8,
+        mut visit: impl FnMut(Posting),
+    ) {
+        if self.common_freq > 0 {
+            if self.common_freq >= freq_min {
+                self.for_each(range, visit);
             }
-            is_within
-        });
+            return;
+        }
+        let (freqs, fields) = self.column_offsets();
+        let (mut ranks, mut count) = ([0; BLOCK_POSTINGS_MAX], 0);
+        // Without branches, since the test is unpredictable.
+        for (rank, freq) in self.data[freqs..fields].iter().enumerate() {
+            ranks[count % BLOCK_POSTINGS_MAX] = rank as u8;
+            count += usize::from(*freq >= freq_min);
+        }
+        for rank in ranks[..count].iter().copied().map(usize::from) {
+            let doc_id = self.doc_at(rank);
+            if range.contains(&doc_id) {
+                visit(self.posting_at(rank, doc_id));
+            }
+        }
+    }
+
+    /// The doc ID with this rank.
+    #[inline]
+    fn doc_at(&self, mut rank: usize) -> u32 {
+        let column = self.doc_column();
+        self.base
+            + match self.layout {
+                DocLayout::Offsets16 => u16::from_le_bytes(column.as_chunks().0[rank]).into(),
+                DocLayout::Offsets32 => u32::from_le_bytes(column.as_chunks().0[rank]),
+                DocLayout::Bitmap => {
+                    let mut words = (0..).zip(column.as_chunks().0);
+                    let offset = words.find_map(|(at, bytes)| {
+                        let word = u64::from_le_bytes(*bytes);
+                        let Some(rest) = rank.checked_sub(word.count_ones() as usize) else {
+                            return set_bits(64 * at, word).nth(rank);
+                        };
+                        rank = rest;
+                        None
+                    });
+                    offset.expect("the bitmap has a bit for each posting")
+                }
+            }
     }
 
     /// The first doc ID from `from` on.
@@ -361,7 +432,7 @@ impl PostingBlock {
         self.stale_changes = self.stale_changes.saturating_add(1);
     }
 
-    pub(super) fn save(&self, out: &mut Encoder) {
+    pub(super) fn save(&self, out: &mut ChunkEncoder) {
         out.bytes(&self.data);
         out.put(self.base);
         out.put(self.last);
@@ -373,7 +444,7 @@ impl PostingBlock {
     }
 
     /// `None` if its columns do not fit its header.
-    pub(super) fn load(input: &mut Decoder<'_>) -> Option<Self> {
+    pub(super) fn load(input: &mut ChunkDecoder<'_>) -> Option<Self> {
         const LAYOUTS: [DocLayout; 3] =
             [DocLayout::Bitmap, DocLayout::Offsets16, DocLayout::Offsets32];
         let block = Self {
@@ -391,7 +462,13 @@ impl PostingBlock {
         let doc_bytes = block.data.len().checked_sub(columns * block.len())?;
         let span = block.last.checked_sub(block.base)? as usize;
         let fits = match block.layout {
-            DocLayout::Bitmap => block.base.is_multiple_of(64) && doc_bytes > span / 64 * 8 + 7,
+            DocLayout::Bitmap => {
+                let words = block.data[..doc_bytes].as_chunks().0.iter();
+                let bits: u32 = words.map(|word| u64::from_le_bytes(*word).count_ones()).sum();
+                block.base.is_multiple_of(64)
+                    && doc_bytes > span / 64 * 8 + 7
+                    && bits == u32::from(block.len)
+            }
             DocLayout::Offsets16 => doc_bytes == 2 * block.len(),
             DocLayout::Offsets32 => doc_bytes == 4 * block.len(),
         };

@@ -17,7 +17,7 @@ use super::{
     posting_block::{BLOCK_POSTINGS_MAX, ImpactBound, Posting, PostingBlock},
     varint,
 };
-use crate::search::persistence::codec::{Decoder, Encoder};
+use crate::search::persistence::codec::{ChunkDecoder, ChunkEncoder};
 
 /// The maximum number of postings of a short list.
 const SHORT_POSTINGS_MAX: usize = 48;
@@ -274,8 +274,10 @@ impl PostingList {
             Err(list) => {
                 let blocks = list.blocks_from(range.start).iter();
                 for block in blocks.take_while(|block| block.base() < range.end) {
-                    if wanted(block.bound) {
-                        block.for_each(range, &mut visit);
+                    match block.bound.least_wanted_freq(&wanted) {
+                        None => {}
+                        Some(0 | 1) => block.for_each(range, &mut visit),
+                        Some(freq_min) => block.for_each_frequent(range, freq_min, &mut visit),
                     }
                 }
             }
@@ -318,7 +320,7 @@ impl PostingList {
 
     /// Writes the postings from doc ID `from` on, until `out` is full. Documents may change before
     /// the next such *chunk*. Returns the doc ID from which more remain.
-    pub(super) fn save(&self, from: u32, out: &mut Encoder) -> Option<u32> {
+    pub(super) fn save(&self, from: u32, out: &mut ChunkEncoder) -> Option<u32> {
         out.varint(from.into());
         let list = match self.short_bytes() {
             Err(list) => list,
@@ -341,7 +343,7 @@ impl PostingList {
     /// Appends what [`Self::save`] wrote. With `live`, it drops the postings of other documents.
     pub(super) fn load(
         &mut self,
-        input: &mut Decoder<'_>,
+        input: &mut ChunkDecoder<'_>,
         live: Option<&DocBitmap>,
         lens: &[u16],
     ) -> Option<()> {

@@ -381,6 +381,9 @@ impl Shard {
     /// whether there may be more.
     pub(crate) fn reindex_expired(&mut self, count: usize) -> bool {
         let now = self.now;
+        if count > 0 && !self.search.indexes.iter().any(|local| local.index.docs.has_expired(now)) {
+            return false;
+        }
         let mut search = std::mem::take(&mut self.search);
         let mut done = 0;
         for at in 0..search.indexes.len() {

@@ -56,7 +56,7 @@ impl Shard {
                 name: index.definition.name.clone(),
                 documents: index.len(),
                 bytes: index.bytes() as u64,
-                failures: index.indexing_failures,
+                failures: index.failures.count(),
                 pending_vectors: index.pending_vector_count(),
                 is_building: build.is_some(),
                 keys,

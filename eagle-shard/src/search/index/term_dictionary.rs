@@ -171,6 +171,13 @@ impl TermDictionary {
 }
 
 impl TermCursor<'_> {
+    /// The first bytes of the next term and their number, without reading its text.
+    #[inline]
+    pub(crate) fn peek_start(&self) -> Option<([u8; 8], usize)> {
+        let prefix = self.dictionary.leaves.get(self.leaf)?.keys[self.at].prefix;
+        Some((prefix.to_be_bytes(), 8 - prefix.trailing_zeros() as usize / 8))
+    }
+
     /// Skips the terms that are less than `text`.
     #[inline]
     pub(crate) fn seek(&mut self, text: &[u8]) {

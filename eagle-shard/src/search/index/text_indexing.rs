@@ -4,14 +4,14 @@
 //! Invariants: the posting list of a term has exactly the documents that contain it in any text
 //! field, and the upper bound for scores that each block of that list stores holds for the current
 //! lengths of its documents. That bound is computed from `len_bounds`, a lower bound for each
-//! document's length.
+//! document's length. The length counts each token by the weight of its field.
 
 use super::{
     DocumentIndex,
     field_index::VALUE_SEPARATOR,
     inverted_index::InvertedIndex,
     posting_block::{FREQ_SATURATED, Posting},
-    term_vector::TermVector,
+    term_vector::{TermOccurrences, TermVector},
 };
 use crate::search::{
     schema::{FieldSchema, FieldType, IndexDefinition},
@@ -26,6 +26,10 @@ use crate::search::{
 
 /// The positions between two elements of an array of texts: `MULTI_TEXT_SLOP` of Redis.
 const ELEMENT_GAP: u32 = 100;
+/// The share of its field's weight that a stem has, as in Redis.
+const STEM_WEIGHT_FACTOR: f64 = 0.2;
+/// The cost of looking up a term in a text, in work units (comparisons of numbers).
+const TERM_LOOKUP_WORK: usize = 40;
 /// The bit of a posting's field mask that the 8th text field and all later ones share.
 pub(crate) const SHARED_FIELD_BIT: u8 = 1 << 7;
 
@@ -35,7 +39,9 @@ pub(crate) struct TextField {
     /// Its position in the schema.
     pub(crate) at: usize,
     /// What an occurrence in it adds to the frequency of a term: a whole number.
-    pub(crate) weight: f64,
+    weight: f64,
+    /// Likewise for the stem of a word.
+    stem_weight: f64,
     /// Its bit in the field masks of postings.
     pub(crate) bit: u8,
 }
@@ -44,16 +50,30 @@ pub(crate) struct TextField {
 pub(super) fn text_fields(definition: &IndexDefinition) -> Vec<TextField> {
     let weights = definition.attributes.iter().enumerate().filter_map(|(at, attribute)| {
         let FieldType::Text { weight, .. } = attribute.kind else { return None };
-        Some((at, weight.trunc().max(1.0)))
+        Some((at, weight))
     });
-    let field = |(count, (at, weight))| TextField { at, weight, bit: 1 << usize::min(count, 7) };
+    let whole = |weight: f64| f64::from((weight as f32 as u32).max(1));
+    let field = |(count, (at, weight))| TextField {
+        at,
+        weight: whole(weight),
+        stem_weight: whole(weight * STEM_WEIGHT_FACTOR),
+        bit: 1 << usize::min(count, 7),
+    };
     weights.enumerate().map(field).collect()
 }
 
 impl TextField {
+    /// What the occurrences of a term in this field add to its frequency.
+    #[inline]
+    pub(crate) fn weigh(self, term: TermOccurrences<'_>, terms: &InvertedIndex) -> f64 {
+        let is_stem = self.stem_weight != self.weight
+            && terms.text(term.term_id).first() == Some(&STEM_PREFIX);
+        f64::from(term.freq) * if is_stem { self.stem_weight } else { self.weight }
+    }
+
     /// Adds occurrences in this field to a posting.
-    fn add_to(self, posting: &mut Posting, freq: u32) {
-        let weighted = (f64::from(freq) * self.weight).min(FREQ_SATURATED.into()) as u8;
+    fn add_to(self, posting: &mut Posting, term: TermOccurrences<'_>, terms: &InvertedIndex) {
+        let weighted = self.weigh(term, terms).min(FREQ_SATURATED.into()) as u8;
         posting.freq = posting.freq.saturating_add(weighted);
         posting.fields |= self.bit;
     }
@@ -109,9 +129,36 @@ impl DocumentIndex {
     /// The frequency of a term in a document, with each field counted by its weight.
     pub(crate) fn term_frequency(&self, term_id: u32, doc_id: u32) -> f64 {
         let weigh = |(field, text): (TextField, TermVector<'_>)| {
-            text.find(term_id).map_or(0.0, |found| f64::from(found.freq) * field.weight)
+            text.find(term_id).map_or(0.0, |found| field.weigh(found, &self.terms))
         };
         self.texts(doc_id).map(weigh).sum()
+    }
+
+    /// The highest frequency of any term in a document.
+    pub(crate) fn max_term_frequency(&self, doc_id: u32) -> f64 {
+        let longest = self.longest_unweighted_text(doc_id);
+        let others =
+            self.texts(doc_id).filter(|(field, _)| Some(field.at) != longest.map(|(at, _)| at));
+        let freqs = others
+            .flat_map(|(_, text)| text.terms())
+            .map(|term| self.term_frequency(term.term_id, doc_id));
+        freqs.fold(longest.map_or(0.0, |(_, text)| text.max_term_freq.into()), f64::max)
+    }
+
+    /// The cost of [`Self::max_term_frequency`], in work units.
+    pub(crate) fn max_term_frequency_work(&self, doc_id: u32) -> usize {
+        let (texts, tokens) = self.texts(doc_id).fold((0, 0), |(texts, tokens), (_, text)| {
+            (texts + 1, tokens + text.token_count as usize)
+        });
+        let skipped = self.longest_unweighted_text(doc_id).map_or(0, |(_, text)| text.token_count);
+        TERM_LOOKUP_WORK * texts * (tokens - skipped as usize)
+    }
+
+    /// The longest text of weight 1, with the position of its field. Its term vector knows the
+    /// highest frequency of those terms that are in no other text.
+    fn longest_unweighted_text(&self, doc_id: u32) -> Option<(usize, TermVector<'_>)> {
+        let unweighted = self.texts(doc_id).filter(|(field, _)| field.weight == 1.0);
+        unweighted.map(|(field, text)| (field.at, text)).max_by_key(|(_, text)| text.token_count)
     }
 
     /// Replaces term vectors of a document. They are sorted by the position of their field, and an
@@ -124,7 +171,9 @@ impl DocumentIndex {
             postings.extend(old.terms().map(|term| (term.term_id, absent)));
         }
         new.iter().for_each(|(at, encoded)| self.fields[*at].put_text(doc_id, encoded));
-        let len = self.texts(doc_id).map(|(_, text)| text.token_count).sum();
+        let lens =
+            self.texts(doc_id).map(|(field, text)| f64::from(text.token_count) * field.weight);
+        let len = lens.sum::<f64>() as u32;
         let is_partial = self.texts(doc_id).any(|(field, _)| !is_new(field));
         let rewrites_all = self.set_len(doc_id, len, is_partial) || !is_partial;
         let mut kept = Vec::new();
@@ -135,7 +184,7 @@ impl DocumentIndex {
             }
             postings.extend(text.terms().map(|term| {
                 let mut posting = absent;
-                field.add_to(&mut posting, term.freq);
+                field.add_to(&mut posting, term, &self.terms);
                 (term.term_id, posting)
             }));
         }
@@ -149,7 +198,7 @@ impl DocumentIndex {
         });
         for (field, text) in kept {
             for (term_id, posting) in &mut postings {
-                text.find(*term_id).inspect(|found| field.add_to(posting, found.freq));
+                text.find(*term_id).inspect(|found| field.add_to(posting, *found, &self.terms));
             }
         }
         for (term_id, posting) in postings {
@@ -163,7 +212,7 @@ impl DocumentIndex {
     /// Sets the length of a document. Returns whether it has fallen below its bound, so that all
     /// its postings must be set again. `is_partial`: some of its texts have not changed.
     fn set_len(&mut self, doc_id: u32, len: u32, is_partial: bool) -> bool {
-        self.docs.set_token_count(doc_id, len);
+        self.docs.set_doc_len(doc_id, len);
         let len = u16::try_from(len).unwrap_or(u16::MAX);
         let bound = &mut self.docs.len_bounds[doc_id as usize];
         let has_shrunk = len < *bound;

@@ -16,22 +16,22 @@ pub(crate) const CHUNK_BYTES: usize = 16 << 10;
 ///
 /// Invariant: loading all chunks in order and then calling `finish_load` gives a structure that has
 /// every document outside `changed` exactly as it was, and no trace of those in `changed`.
-pub(crate) trait Persistent {
+pub(crate) trait ChunkedPersistence {
     /// Where the next chunk starts. It must stay valid while documents change.
     type Cursor: Default;
 
     /// Writes the next chunk. Returns whether more follow.
-    fn save_chunk(&self, cursor: &mut Self::Cursor, out: &mut Encoder) -> bool;
+    fn save_chunk(&self, cursor: &mut Self::Cursor, out: &mut ChunkEncoder) -> bool;
 
     /// Adds a chunk to a structure that started empty. `None` if the chunk is invalid.
-    fn load_chunk(&mut self, input: &mut Decoder<'_>, changed: &RoaringBitmap) -> Option<()>;
+    fn load_chunk(&mut self, input: &mut ChunkDecoder<'_>, changed: &RoaringBitmap) -> Option<()>;
 
     /// Rebuilds what is derived from the chunks. `None` if they are inconsistent.
     fn finish_load(&mut self, changed: &RoaringBitmap) -> Option<()>;
 }
 
 /// A number with a fixed-size encoding.
-pub(crate) trait Scalar: Copy {
+pub(crate) trait FixedSizeNumber: Copy {
     const BYTES: usize;
     fn write(self, to: &mut [u8]);
     fn read(from: &[u8]) -> Self;
@@ -39,7 +39,7 @@ pub(crate) trait Scalar: Copy {
 
 macro_rules! scalars {
     ($($number:ty),*) => {$(
-        impl Scalar for $number {
+        impl FixedSizeNumber for $number {
             const BYTES: usize = size_of::<Self>();
 
             #[inline]
@@ -59,9 +59,9 @@ scalars!(u8, i8, u16, u32, u64, f32, f64);
 
 /// The payload of a chunk that is being written.
 #[derive(Debug, Default)]
-pub(crate) struct Encoder(Vec<u8>);
+pub(crate) struct ChunkEncoder(Vec<u8>);
 
-impl Encoder {
+impl ChunkEncoder {
     /// Whether the chunk should end.
     pub(crate) fn is_full(&self) -> bool {
         self.0.len() >= CHUNK_BYTES
@@ -76,7 +76,7 @@ impl Encoder {
     }
 
     #[inline]
-    pub(crate) fn put<T: Scalar>(&mut self, number: T) {
+    pub(crate) fn put<T: FixedSizeNumber>(&mut self, number: T) {
         let mut bytes = [0; 8];
         number.write(&mut bytes[..T::BYTES]);
         self.0.extend_from_slice(&bytes[..T::BYTES]);
@@ -100,7 +100,7 @@ impl Encoder {
     }
 
     /// Writes numbers with their count, at the speed of a copy.
-    pub(crate) fn slice<T: Scalar>(&mut self, numbers: &[T]) {
+    pub(crate) fn slice<T: FixedSizeNumber>(&mut self, numbers: &[T]) {
         self.varint(numbers.len() as u64);
         let start = self.0.len();
         self.0.resize(start + numbers.len() * T::BYTES, 0);
@@ -117,9 +117,9 @@ impl Encoder {
 
 /// The unread rest of a chunk. Each method returns `None` if the chunk ends too early.
 #[derive(Clone, Debug)]
-pub(crate) struct Decoder<'c>(&'c [u8]);
+pub(crate) struct ChunkDecoder<'c>(&'c [u8]);
 
-impl<'c> Decoder<'c> {
+impl<'c> ChunkDecoder<'c> {
     pub(crate) fn new(chunk: &'c [u8]) -> Self {
         Self(chunk)
     }
@@ -129,7 +129,7 @@ impl<'c> Decoder<'c> {
     }
 
     #[inline]
-    pub(crate) fn get<T: Scalar>(&mut self) -> Option<T> {
+    pub(crate) fn get<T: FixedSizeNumber>(&mut self) -> Option<T> {
         self.0.split_off(..T::BYTES).map(T::read)
     }
 
@@ -152,9 +152,9 @@ impl<'c> Decoder<'c> {
         self.0.split_off(..len)
     }
 
-    /// Reads what [`Encoder::slice`] wrote.
+    /// Reads what [`ChunkEncoder::slice`] wrote.
     #[inline]
-    pub(crate) fn slice<T: Scalar>(
+    pub(crate) fn slice<T: FixedSizeNumber>(
         &mut self,
     ) -> Option<impl ExactSizeIterator<Item = T> + use<'c, T>> {
         let len = usize::try_from(self.varint()?).ok()?.checked_mul(T::BYTES)?;

@@ -15,12 +15,12 @@ use eagle_pmem::LogMark;
 use roaring::RoaringBitmap;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use super::codec::{Decoder, Encoder};
+use super::codec::{ChunkDecoder, ChunkEncoder};
 use crate::search::schema::IndexDefinition;
 
 /// Only the release that wrote a file reads it, because another may tokenize differently. The first
 /// number must change with the layout of any chunk.
-const VERSION: &str = concat!("eagle search indexes 1, ", env!("CARGO_PKG_VERSION"));
+const VERSION: &str = concat!("eagle search indexes 2, ", env!("CARGO_PKG_VERSION"));
 
 const HEADER_TAG: u32 = u32::MAX;
 const FOOTER_TAG: u32 = u32::MAX - 1;
@@ -53,7 +53,7 @@ type FileContents = (FileHeader, Vec<IndexFooter>);
 
 /// Identifies everything in a definition that affects the contents of its index.
 pub(crate) fn fingerprint(definition: &IndexDefinition) -> u64 {
-    let mut out = Encoder::default();
+    let mut out = ChunkEncoder::default();
     for command in definition.commands() {
         command.as_args().iter().for_each(|word| out.bytes(word));
     }
@@ -81,7 +81,7 @@ pub(super) struct FileWriter {
 
 impl FileWriter {
     pub(super) fn new(header: &FileHeader) -> Self {
-        let (mut writer, mut out) = (Self::default(), Encoder::default());
+        let (mut writer, mut out) = (Self::default(), ChunkEncoder::default());
         out.bytes(VERSION.as_bytes());
         out.put(header.pool_id);
         out.slice(&header.mark.0);
@@ -91,7 +91,7 @@ impl FileWriter {
     }
 
     /// Returns the checksum.
-    pub(super) fn add_block(&mut self, tag: u32, payload: &Encoder) -> u64 {
+    pub(super) fn add_block(&mut self, tag: u32, payload: &ChunkEncoder) -> u64 {
         let payload = payload.as_bytes();
         let sum = checksum(payload, tag, self.offset, self.header_checksum);
         self.buffer.extend((payload.len() as u32).to_le_bytes());
@@ -103,7 +103,7 @@ impl FileWriter {
     }
 
     pub(super) fn finish(&mut self, footers: &[IndexFooter]) {
-        let (offset, mut out) = (self.offset, Encoder::default());
+        let (offset, mut out) = (self.offset, ChunkEncoder::default());
         for footer in footers {
             out.bitmap(&footer.changed);
             out.put(u8::from(footer.needs_comparison));
@@ -155,15 +155,15 @@ impl<R: Read + Seek> FileReader<R> {
         Some((reader, Some((header, footers))))
     }
 
-    fn block_at(&mut self, offset: u64, tag: u32) -> Option<Decoder<'_>> {
+    fn block_at(&mut self, offset: u64, tag: u32) -> Option<ChunkDecoder<'_>> {
         self.offset = self.input.seek(SeekFrom::Start(offset)).ok()?;
         self.next_block().filter(|(found, _)| *found == tag).map(|(_, payload)| payload)
     }
 
-    fn next_block(&mut self) -> Option<(u32, Decoder<'_>)> {
+    fn next_block(&mut self) -> Option<(u32, ChunkDecoder<'_>)> {
         let mut head = [0; BLOCK_HEADER_BYTES as usize];
         self.input.read_exact(&mut head).ok()?;
-        let mut head = Decoder::new(&head);
+        let mut head = ChunkDecoder::new(&head);
         let (len, tag, sum) = (head.get::<u32>()?, head.get()?, head.get::<u64>()?);
         let start = self.offset;
         self.offset =
@@ -171,13 +171,13 @@ impl<R: Read + Seek> FileReader<R> {
         self.payload.resize(len as usize, 0);
         self.input.read_exact(&mut self.payload).ok()?;
         let is_valid = sum == checksum(&self.payload, tag, start, self.header_checksum);
-        is_valid.then(|| (tag, Decoder::new(&self.payload)))
+        is_valid.then(|| (tag, ChunkDecoder::new(&self.payload)))
     }
 
     /// Passes each chunk to `load`, with the position of its index, as long as that returns `Some`.
     pub(super) fn read_chunks(
         &mut self,
-        mut load: impl FnMut(usize, Decoder<'_>) -> Option<()>,
+        mut load: impl FnMut(usize, ChunkDecoder<'_>) -> Option<()>,
     ) -> Option<()> {
         loop {
             match self.next_block()? {

@@ -26,7 +26,7 @@ use std::{
 use eagle_pmem::{CollectionId, LogMark, RecordKind};
 
 use super::{
-    codec::Persistent,
+    codec::ChunkedPersistence,
     file::{FileReader, IndexFooter, fingerprint},
 };
 use crate::{
@@ -328,7 +328,7 @@ impl Shard {
             } else {
                 if restore.needs_scan {
                     // The scan counts them again.
-                    local.index.indexing_failures = 0;
+                    local.index.failures = Default::default();
                 } else {
                     (local.build, local.has_scanned) = (None, true);
                 }

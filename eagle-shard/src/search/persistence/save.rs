@@ -12,7 +12,7 @@
 use eagle_pmem::LogPosition;
 
 use super::{
-    codec::{Encoder, Persistent},
+    codec::{ChunkEncoder, ChunkedPersistence},
     file::{FileHeader, FileWriter, IndexFooter, fingerprint},
 };
 use crate::{
@@ -39,8 +39,8 @@ pub(crate) struct IndexSave {
     writer: FileWriter,
     /// For the indexes that are written, and the one that is being written.
     footers: Vec<IndexFooter>,
-    cursor: <DocumentIndex as Persistent>::Cursor,
-    chunk: Encoder,
+    cursor: <DocumentIndex as ChunkedPersistence>::Cursor,
+    chunk: ChunkEncoder,
     /// How many more changes the current index may have.
     changes_left: u64,
     /// The unsaved documents of each index at the start.
@@ -148,7 +148,7 @@ impl Shard {
             writer: FileWriter::new(&FileHeader { pool_id, mark, fingerprints }),
             footers: Vec::new(),
             cursor: Default::default(),
-            chunk: Encoder::default(),
+            chunk: ChunkEncoder::default(),
             changes_left: 0,
             unsaved_docs: search.indexes.iter().map(|local| local.unsaved_docs).collect(),
             end_position: None,

@@ -7,6 +7,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
+use super::fuzzy::SharedAutomaton;
 use crate::search::{
     error::QueryError,
     index::geometry::{GeoShape, ShapeRelation},
@@ -23,6 +24,7 @@ pub(crate) type FieldScope = Option<Arc<[usize]>>;
 pub(crate) struct SearchQuery {
     pub(crate) clause: QueryClause,
     pub(crate) knn: Option<KnnClause>,
+    pub(super) automaton: SharedAutomaton,
 }
 
 /// A `KNN` clause: selects the matching documents with the nearest vectors.
@@ -288,6 +290,10 @@ impl QueryClause {
 }
 
 impl SearchQuery {
+    pub(super) fn new(clause: QueryClause, knn: Option<KnnClause>) -> Self {
+        Self { clause, knn, automaton: SharedAutomaton::default() }
+    }
+
     /// The names under which the query yields distances.
     pub(crate) fn distance_names(&self) -> Vec<Vec<u8>> {
         let mut names: Vec<Vec<u8>> =
@@ -348,15 +354,6 @@ impl SearchQuery {
             _ => {}
         });
         found
-    }
-
-    /// Whether scores depend on term statistics.
-    pub(crate) fn has_terms(&self) -> bool {
-        let mut has = false;
-        self.clause.visit_all(&mut |clause| {
-            has |= matches!(clause.kind, ClauseKind::Term { .. } | ClauseKind::Phrase { .. });
-        });
-        has
     }
 }
 

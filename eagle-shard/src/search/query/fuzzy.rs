@@ -2,7 +2,10 @@
 //! sorted dictionary (Schulz and Mihov, 2002). When the automaton rejects a prefix, the search
 //! skips to the next prefix that it may accept.
 
-use std::{fmt, sync::OnceLock};
+use std::{
+    fmt,
+    sync::{Arc, OnceLock},
+};
 
 use levenshtein_automata::{DFA, Distance, LevenshteinAutomatonBuilder, SINK_STATE};
 
@@ -10,11 +13,15 @@ use levenshtein_automata::{DFA, Distance, LevenshteinAutomatonBuilder, SINK_STAT
 /// larger automaton would delay other clients, so then all terms are compared.
 const WORD_CHARS_MAX: [usize; 3] = [0, 64, 24];
 
+/// The automaton of a query's fuzzy term, which the first shard to need it builds for all others.
+#[derive(Clone, Default)]
+pub(crate) struct SharedAutomaton(OnceLock<Arc<DFA>>);
+
 /// An automaton that accepts the terms near a word.
 pub(crate) struct FuzzyAutomaton {
-    dfa: DFA,
-    /// For each state that was needed so far: a bit for each byte that it does not reject.
-    live_bytes: Vec<Option<[u64; 4]>>,
+    dfa: Arc<DFA>,
+    /// The distinct bytes of the word, sorted.
+    word_bytes: Vec<u8>,
     /// The state before each byte of the current term.
     path: Vec<u32>,
 }
@@ -37,9 +44,15 @@ impl fmt::Debug for FuzzyAutomaton {
     }
 }
 
+impl fmt::Debug for SharedAutomaton {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("SharedAutomaton")
+    }
+}
+
 impl FuzzyAutomaton {
-    /// `None` if the automaton would be too large.
-    pub(crate) fn new(word: &str, edits_max: usize) -> Option<Self> {
+    /// `None` if the automaton would be too large. `shared` must be for the same word and distance.
+    pub(crate) fn new(word: &str, edits_max: usize, shared: &SharedAutomaton) -> Option<Self> {
         static BUILDERS: [OnceLock<LevenshteinAutomatonBuilder>; WORD_CHARS_MAX.len()] =
             [const { OnceLock::new() }; WORD_CHARS_MAX.len()];
         if word.chars().count() > *WORD_CHARS_MAX.get(edits_max)? {
@@ -47,8 +60,14 @@ impl FuzzyAutomaton {
         }
         // `false`: a transposition counts as two edits.
         let new = || LevenshteinAutomatonBuilder::new(edits_max as u8, false);
-        let dfa = BUILDERS[edits_max].get_or_init(new).build_dfa(word);
-        Some(Self { live_bytes: vec![None; dfa.num_states()], dfa, path: Vec::new() })
+        let build = || Arc::new(BUILDERS[edits_max].get_or_init(new).build_dfa(word));
+        // Unlike `get_or_init`, this does not wait while another shard builds it.
+        let dfa = shared.0.get().map_or_else(build, Arc::clone);
+        let _ = shared.0.set(Arc::clone(&dfa));
+        let mut word_bytes = word.as_bytes().to_vec();
+        word_bytes.sort_unstable();
+        word_bytes.dedup();
+        Some(Self { dfa, word_bytes, path: Vec::with_capacity(word.len() + 8) })
     }
 
     /// The cost of having built it, in work units (comparisons of numbers).
@@ -73,7 +92,7 @@ impl FuzzyAutomaton {
         }
     }
 
-    fn skip_ahead(&mut self, term: &[u8], next: &mut Vec<u8>) -> FuzzyStep {
+    fn skip_ahead(&self, term: &[u8], next: &mut Vec<u8>) -> FuzzyStep {
         for at in (0..self.path.len()).rev() {
             if let Some(byte) = self.live_byte_after(self.path[at], term[at]) {
                 next.clear();
@@ -85,17 +104,12 @@ impl FuzzyAutomaton {
         FuzzyStep::End
     }
 
-    /// The next higher byte that a state does not reject.
-    fn live_byte_after(&mut self, state: u32, byte: u8) -> Option<u8> {
-        let is_live = |byte: usize| u64::from(self.dfa.transition(state, byte as u8) != SINK_STATE);
-        let word = |at: usize| (0..64).fold(0, |word, bit| word | is_live(64 * at + bit) << bit);
-        let live = self.live_bytes[state as usize].get_or_insert_with(|| std::array::from_fn(word));
-        let first = usize::from(byte) + 1;
-        (first / 64..4).find_map(|at| {
-            let word =
-                live[at] & if at == first / 64 { u64::MAX << (first % 64) } else { u64::MAX };
-            (word != 0).then(|| (64 * at) as u8 + word.trailing_zeros() as u8)
-        })
+    /// The next higher byte that a state may accept. A state that accepts any character that is not
+    /// in the word accepts all.
+    fn live_byte_after(&self, state: u32, byte: u8) -> Option<u8> {
+        let higher = &self.word_bytes[self.word_bytes.partition_point(|own| *own <= byte)..];
+        let mut bytes = byte.checked_add(1).into_iter().chain(higher.iter().copied());
+        bytes.find(|byte| self.dfa.transition(state, *byte) != SINK_STATE)
     }
 }
 
@@ -117,7 +131,8 @@ mod tests {
         let terms: BTreeSet<Vec<u8>> = (0..1500).map(|_| word().into_bytes()).collect();
         for edits_max in [1, 2].repeat(12) {
             let word = word();
-            let mut automaton = FuzzyAutomaton::new(&word, edits_max).expect("the word is short");
+            let mut automaton = FuzzyAutomaton::new(&word, edits_max, &SharedAutomaton::default())
+                .expect("the word is short");
             let (mut found, mut next, mut rest) =
                 (Vec::new(), Vec::new(), terms.range(Vec::new()..));
             while let Some(term) = rest.next() {

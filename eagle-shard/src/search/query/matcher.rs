@@ -12,9 +12,11 @@
 //! | --- | --- |
 //! | `compiler` | from clauses to nodes |
 //! | `candidates` | evaluates a query with set operations |
-//! | `alternatives` | finds the alternatives of a long union that a document may match |
+//! | `union` | finds the alternatives of a long union that a document may match |
 //! | `proximity` | phrases, `SLOP` and `INORDER` |
 //! | `scoring` | the scorers |
+//! | `score_explanation` | `EXPLAINSCORE` |
+//! | `clause_counter` | the matches of each clause, for `FT.PROFILE` |
 //! | `pruning` | skips documents by upper bounds for their scores |
 //!
 //! `matches` and `score` define the results. `candidates` and `ScorePruner` only save calls of
@@ -23,27 +25,33 @@
 //! A *pattern* is a prefix, suffix, infix, wildcard or fuzzy term, and its *expansion* finds the
 //! terms that match it. A *scope* lists the text fields that a term is restricted to.
 
-mod alternatives;
 mod candidates;
+mod clause_counter;
 mod compiler;
 mod proximity;
 mod pruning;
+mod score_explanation;
 mod scoring;
+mod union;
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 
 use ahash::AHashSet;
 
-use self::{
-    alternatives::Alternatives, compiler::QueryCompiler, proximity::ProximityTest,
-    scoring::DocScorer,
-};
 pub(crate) use self::{
-    candidates::Candidates,
-    pruning::{ScoreCollector, ScorePlan},
+    candidates::CandidateSet,
+    clause_counter::ClauseCounter,
+    pruning::{ScoreCollector, ScorePlan, SharedScoreFloor},
     scoring::ScorerKind,
 };
-use super::{ast::FieldScope, request::SearchRequest, term_expansion::TermExpansion};
+use self::{
+    compiler::QueryCompiler, proximity::ProximityTest, scoring::DocScorer, union::UnionNode,
+};
+use super::{
+    ast::FieldScope,
+    request::SearchRequest,
+    term_expansion::{TermExpansion, TermSource, inverted_index},
+};
 use crate::{
     geo::shape::distance_m,
     search::{
@@ -64,13 +72,18 @@ use crate::{
 pub(crate) const WEIGHTED_TERMS_MAX: u64 = 1000;
 /// Up to this many terms, a document is looked up in their posting lists.
 const POSTING_LOOKUP_TERMS: usize = 4;
+/// The first byte of a tag in [`TermStats`]. Stems and other derived terms have lower ones.
+const TAG_PREFIX: u8 = 4;
+
+/// A term or a tag: `None` for a text term or else the position of the tag field, and its ID.
+type TermKey = (TermSource, u32);
 
 /// Term statistics for scoring, of one shard or of all.
 #[derive(Clone, Debug, Default)]
 pub struct TermStats {
     pub(crate) documents: u64,
-    pub(crate) total_tokens: u64,
-    /// The document frequency of each term.
+    pub(crate) total_len: u64,
+    /// The document frequency of each term and tag.
     pub(crate) doc_freqs: BTreeMap<Vec<u8>, u64>,
     /// The query expands to too many terms to weight each one, so all terms of a pattern get the
     /// same IDF.
@@ -82,8 +95,14 @@ pub struct TermStats {
 pub(crate) struct QueryMatcher {
     root: MatchNode,
     scorer: ScorerKind,
-    /// The average number of tokens per document.
+    /// The average length of the documents.
     avg_doc_len: f64,
+    /// What `BM25STD.TANH` divides scores by.
+    tanh_factor: f64,
+    /// The index has no `NOFREQS`, with which each term of a document counts once.
+    counts_frequencies: bool,
+    /// The query selects the documents among which `KNN` searches.
+    is_knn_filter: bool,
 }
 
 #[derive(Debug)]
@@ -113,7 +132,7 @@ enum MatchKind {
     Missing(usize),
     VectorRange(usize, f64, FloatVector, Option<Vec<u8>>),
     And(Vec<MatchNode>, Option<ProximityTest>),
-    Or(Alternatives),
+    Or(UnionNode),
     Not(Box<MatchNode>),
     Optional(Box<MatchNode>),
 }
@@ -140,6 +159,9 @@ struct TagSet {
     /// The documents that the expansions of its patterns have collected.
     expanded: Vec<Arc<DocSet>>,
     posting_count: u64,
+    /// If tags count for the score: the literal ones and all others, sorted, each with its IDF.
+    weighted_literals: Vec<(u32, f64)>,
+    weighted_expansions: Vec<(u32, f64)>,
 }
 
 /// Selects the postings of some text fields. A posting has a bit for each field with the term.
@@ -148,6 +170,18 @@ pub(super) struct ScopeMask {
     pub(super) bits: u8,
     /// It selects no others, although the later fields of a schema share a bit.
     is_exact: bool,
+}
+
+/// The name of a term or tag in [`TermStats`], and the number of this shard's documents with it.
+fn name_and_doc_freq(index: &DocumentIndex, (source, term_id): TermKey) -> (Cow<'_, [u8]>, u64) {
+    let terms = inverted_index(index, source).expect("the ID is from this inverted index");
+    let name = match source {
+        Some(at) => {
+            [&[TAG_PREFIX][..], &(at as u16).to_le_bytes(), terms.text(term_id)].concat().into()
+        }
+        None => terms.text(term_id).into(),
+    };
+    (name, terms.postings(term_id).len())
 }
 
 impl ScopeMask {
@@ -208,16 +242,34 @@ impl QueryMatcher {
         stats: Option<&TermStats>,
         expansion: &TermExpansion,
     ) -> Self {
-        let (documents, total_tokens) = (index.len(), index.docs.total_tokens());
-        let local_stats = TermStats { documents, total_tokens, ..TermStats::default() };
+        let (documents, total_len) = (index.len(), index.docs.total_len());
+        let local_stats = TermStats { documents, total_len, ..TermStats::default() };
         let stats = stats.unwrap_or(&local_stats);
         let SearchRequest { scorer, definition, query, .. } = request;
         let scorer = *scorer;
+        let scores_tags = request.scores_tags();
         let compile = |skips_term_weights| {
-            let compiler =
-                QueryCompiler { index, definition, stats, skips_term_weights, expansion, scorer };
-            let avg_doc_len = stats.total_tokens as f64 / stats.documents.max(1) as f64;
-            Self { root: compiler.compile(&query.clause), scorer, avg_doc_len }
+            let compiler = QueryCompiler {
+                index,
+                definition,
+                stats,
+                skips_term_weights,
+                scores_tags,
+                expansion,
+                scorer,
+            };
+            let (mut root, is_knn_filter) = (compiler.compile(&query.clause), query.knn.is_some());
+            if is_knn_filter && matches!(root.kind, MatchKind::All) {
+                root.weight = 0.0;
+            }
+            Self {
+                root,
+                scorer,
+                avg_doc_len: stats.total_len as f64 / stats.documents.max(1) as f64,
+                tanh_factor: request.tanh_factor.into(),
+                counts_frequencies: !definition.has_option("NOFREQS"),
+                is_knn_filter,
+            }
         };
         let skips = stats.skips_term_weights || expansion.has_more_terms_than(WEIGHTED_TERMS_MAX);
         let matcher = compile(skips);
@@ -228,14 +280,14 @@ impl QueryMatcher {
     /// Whether the query has too many terms to weight each one.
     fn has_too_many_terms(&self) -> bool {
         let (mut count, max) = (0, WEIGHTED_TERMS_MAX as usize);
-        self.root.for_each_term_set(&mut |term_set| count += term_set.terms.len());
+        self.root.for_each_weighted(&mut |_, terms, _| count += terms.len());
         if count <= max {
             return false;
         }
         let mut distinct = AHashSet::new();
-        self.root.for_each_term_set(&mut |term_set| {
+        self.root.for_each_weighted(&mut |source, terms, _| {
             if distinct.len() <= max {
-                distinct.extend(term_set.terms.iter().take(max + 1).map(|(term_id, _)| *term_id));
+                distinct.extend(terms.iter().take(max + 1).map(|(term_id, _)| (source, *term_id)));
             }
         });
         distinct.len() > max
@@ -245,17 +297,18 @@ impl QueryMatcher {
     /// too many.
     pub(crate) fn term_stats(&self, index: &DocumentIndex) -> TermStats {
         let (mut terms, skips_term_weights) = (BTreeMap::new(), self.has_too_many_terms());
-        self.root.for_each_term_set(&mut |term_set| {
-            if term_set.documents.is_some() && skips_term_weights {
+        self.root.for_each_weighted(&mut |source, weighted, is_pattern| {
+            if is_pattern && skips_term_weights {
                 return;
             }
-            for (term, _) in &term_set.terms {
-                terms.insert(index.terms.text(*term).to_vec(), index.terms.postings(*term).len());
+            for (term_id, _) in weighted {
+                let (name, doc_freq) = name_and_doc_freq(index, (source, *term_id));
+                terms.insert(name.into_owned(), doc_freq);
             }
         });
         TermStats {
             documents: index.len(),
-            total_tokens: index.docs.total_tokens(),
+            total_len: index.docs.total_len(),
             doc_freqs: terms,
             skips_term_weights,
         }
@@ -269,6 +322,15 @@ impl QueryMatcher {
     /// The cost of testing a document, in work units (comparisons of numbers).
     pub(crate) fn cost(&self, index: &DocumentIndex, doc_id: u32) -> usize {
         self.root.cost + self.root.shape_cost(index, doc_id)
+    }
+
+    /// The cost of scoring a document, in work units.
+    pub(crate) fn score_cost(&self, index: &DocumentIndex, doc_id: u32) -> usize {
+        let norm_work = match self.scorer {
+            ScorerKind::TfIdf => index.max_term_frequency_work(doc_id),
+            _ => 0,
+        };
+        4 * self.cost(index, doc_id) + norm_work
     }
 
     /// The vector distance that the query yields under this name.
@@ -303,6 +365,19 @@ impl MatchNode {
             MatchKind::Terms(terms) => visit(terms),
             MatchKind::Phrase(parts) => parts.iter().for_each(visit),
             kind => kind.children().iter().for_each(|node| node.for_each_term_set(visit)),
+        }
+    }
+
+    /// Visits the terms and tags that have an IDF, and tells whether they come from a pattern.
+    fn for_each_weighted(&self, visit: &mut impl FnMut(TermSource, &[(u32, f64)], bool)) {
+        match &self.kind {
+            MatchKind::Terms(set) => visit(None, &set.terms, set.documents.is_some()),
+            MatchKind::Phrase(parts) => parts.iter().for_each(|set| visit(None, &set.terms, false)),
+            MatchKind::Tags(at, tags) => {
+                visit(Some(*at), &tags.weighted_literals, false);
+                visit(Some(*at), &tags.weighted_expansions, true);
+            }
+            kind => kind.children().iter().for_each(|node| node.for_each_weighted(visit)),
         }
     }
 

@@ -102,8 +102,8 @@ enum TokenKind {
 /// An operator whose right operand is not complete yet.
 enum PendingOperator {
     Parenthesis,
-    And(Subtree),
-    Or(Subtree),
+    And(ParsedOperand),
+    Or(ParsedOperand),
     Not,
     Optional,
     /// `@field:`, with the scope that applies after it.
@@ -112,7 +112,7 @@ enum PendingOperator {
 
 /// A parsed part of the query.
 #[derive(Default)]
-struct Subtree {
+struct ParsedOperand {
     /// `None` for stop words, which are no condition.
     clause: Option<QueryClause>,
     depth: usize,
@@ -149,7 +149,7 @@ impl PendingOperator {
     }
 }
 
-impl Subtree {
+impl ParsedOperand {
     fn new(clause: Option<QueryClause>) -> Self {
         let depth = clause.as_ref().map_or(0, QueryClause::depth);
         Self { clause, depth, is_extensible: false }
@@ -231,7 +231,7 @@ impl<'a> QueryParser<'a> {
         let query = if self.accept("=>") {
             self.knn(clause.unwrap_or_else(|| ClauseKind::All.into()))?
         } else {
-            SearchQuery { clause: clause.unwrap_or_else(|| ClauseKind::Nothing.into()), knn: None }
+            SearchQuery::new(clause.unwrap_or_else(|| ClauseKind::Nothing.into()), None)
         };
         self.next_token();
         if self.peek().is_some() {
@@ -280,7 +280,11 @@ impl<'a> QueryParser<'a> {
     }
 
     /// Applies the pending operators that end before the next token.
-    fn reduce(&mut self, mut right: Subtree, next: TokenKind) -> Result<Subtree, QueryError> {
+    fn reduce(
+        &mut self,
+        mut right: ParsedOperand,
+        next: TokenKind,
+    ) -> Result<ParsedOperand, QueryError> {
         let is_dialect_1 = self.is_dialect_1;
         while let Some(operator) = self.operators.pop_if(|top| top.ends_before(next, is_dialect_1))
         {
@@ -292,7 +296,7 @@ impl<'a> QueryParser<'a> {
                 PendingOperator::Optional => right.wrapped(ClauseKind::Optional),
                 PendingOperator::Scope(outer) => {
                     self.scope = outer;
-                    Subtree { is_extensible: right.list_len(true).is_some(), ..right }
+                    ParsedOperand { is_extensible: right.list_len(true).is_some(), ..right }
                 }
             };
             if right.depth > DEPTH_MAX {
@@ -303,7 +307,7 @@ impl<'a> QueryParser<'a> {
     }
 
     /// Parses the next operand, and pushes the prefix operators before it.
-    fn operand(&mut self) -> Result<Subtree, QueryError> {
+    fn operand(&mut self) -> Result<ParsedOperand, QueryError> {
         loop {
             let next = self.next_token();
             let operator = match next {
@@ -313,7 +317,7 @@ impl<'a> QueryParser<'a> {
                 TokenKind::Operand if self.peek() == Some(b'@') => {
                     self.count_terms(1)?;
                     match self.field()? {
-                        Some(filter) => return Ok(Subtree::new(Some(filter))),
+                        Some(filter) => return Ok(ParsedOperand::new(Some(filter))),
                         None => continue,
                     }
                 }
@@ -322,7 +326,7 @@ impl<'a> QueryParser<'a> {
                     // It is reported last, because an exceeded limit is the clearer error.
                     self.empty_alternative.get_or_insert(self.at);
                     self.count_terms(1)?;
-                    return Ok(Subtree::default());
+                    return Ok(ParsedOperand::default());
                 }
                 TokenKind::End | TokenKind::Close | TokenKind::Attributes => {
                     return Err(self.error());
@@ -352,7 +356,7 @@ impl<'a> QueryParser<'a> {
     }
 
     /// Parses `=> {$name: value; ...}` for an operand.
-    fn apply_attributes(&mut self, operand: &mut Subtree) -> Result<(), QueryError> {
+    fn apply_attributes(&mut self, operand: &mut ParsedOperand) -> Result<(), QueryError> {
         self.expect("=>")?;
         operand.is_extensible = false;
         let (definition, mut is_phonetic) = (self.ctx.definition, None);

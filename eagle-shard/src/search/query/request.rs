@@ -4,14 +4,14 @@
 //! nodes, and a shard whose *catalog* (index definitions and settings) differs. An *attribute* is
 //! an indexed field. *Snippets* are the results of `HIGHLIGHT` and `SUMMARIZE`.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, ops::RangeInclusive, sync::Arc};
 
 use eagle_resp::{Args, parse_f64};
 
 use super::{
     arguments::ArgReader,
     ast::{ClauseKind, QueryClause, SearchQuery, TermProximity, is_text},
-    matcher::ScorerKind,
+    matcher::{ScorerKind, SharedScoreFloor},
     parser::{ParseContext, geo_radius, parse},
 };
 use crate::{
@@ -32,6 +32,15 @@ use crate::{
     },
 };
 
+/// Parameters by which a coordinator tells the shards that a request is profiled, or is the text
+/// query of `FT.HYBRID`. Unlike a new option, they are no error on nodes of earlier releases.
+pub(crate) const PROFILE_MARKER: [&[u8]; 4] = [b"PARAMS", b"2", b"#profile", b"1"];
+pub(crate) const HYBRID_MARKER: [&[u8]; 4] = [b"PARAMS", b"2", b"#hybrid", b"1"];
+
+/// The default and the valid values of `BM25STD_TANH_FACTOR`.
+const DEFAULT_TANH_FACTOR: u32 = 4;
+const TANH_FACTORS: RangeInclusive<u32> = 1..=10_000;
+
 /// A parsed search or aggregation.
 #[derive(Clone, Debug)]
 pub(crate) struct SearchRequest {
@@ -40,7 +49,14 @@ pub(crate) struct SearchRequest {
     /// From 1 to 4. Beyond 2, it only changes the values of JSON paths in results.
     pub(crate) dialect: u8,
     pub(crate) scorer: ScorerKind,
+    /// What `BM25STD.TANH` divides scores by.
+    pub(crate) tanh_factor: u32,
     pub(crate) with_scores: bool,
+    /// It is the query of `FT.PROFILE`.
+    pub(crate) is_profiled: bool,
+    /// It is the text query of `FT.HYBRID`, in which tags only filter.
+    is_hybrid: bool,
+    pub(crate) score_floor: SharedScoreFloor,
     pub(crate) timeout_ms: u64,
     /// The request has its own `TIMEOUT`.
     pub(crate) has_timeout: bool,
@@ -84,6 +100,7 @@ struct CommonOptions<'a> {
     filters: Vec<QueryClause>,
     proximity: TermProximity,
     scorer: Option<ScorerKind>,
+    tanh_factor: Option<u32>,
     with_scores: bool,
     timeout_ms: Option<u64>,
     language: Option<TextLanguage>,
@@ -94,6 +111,18 @@ struct CommonOptions<'a> {
 }
 
 impl<'a> CommonOptions<'a> {
+    /// The definition of the index, with the language and the expander of the request.
+    fn effective_definition(&self, definition: &Arc<IndexDefinition>) -> Arc<IndexDefinition> {
+        let mut definition = Arc::clone(definition);
+        if let Some(language) = self.language {
+            Arc::make_mut(&mut definition).language = language;
+        }
+        if let Some(expander) = self.expander {
+            Arc::make_mut(&mut definition).restrict_expansion(expander);
+        }
+        definition
+    }
+
     /// Parses one option with its values. Returns whether it was a common option.
     fn parse_option(
         &mut self,
@@ -124,6 +153,8 @@ impl<'a> CommonOptions<'a> {
             self.proximity.in_order = true;
         } else if is_keyword(option_name, "SCORER") {
             self.scorer = Some(parse_scorer(arguments.value("SCORER")?)?);
+        } else if is_keyword(option_name, "BM25STD_TANH_FACTOR") {
+            self.tanh_factor = Some(parse_tanh_factor(arguments)?);
         } else if is_keyword(option_name, "WITHSCORES") || is_keyword(option_name, "ADDSCORES") {
             self.with_scores = true;
         } else if is_keyword(option_name, "TIMEOUT") {
@@ -145,6 +176,10 @@ impl<'a> CommonOptions<'a> {
             return Ok(false);
         }
         Ok(true)
+    }
+
+    fn has_marker(&self, marker: [&[u8]; 4]) -> bool {
+        self.parameters.iter().any(|(name, _)| *name == marker[2])
     }
 
     fn parse_query(
@@ -204,6 +239,12 @@ pub(crate) fn expect_value(
         value if is_keyword(value, implemented) => Ok(()),
         value => Err(ArgumentError::Unsupported { option, value: value.to_vec() }),
     }
+}
+
+fn parse_tanh_factor(arguments: &mut ArgReader<'_>) -> Result<u32, SearchError> {
+    let factor = u32::try_from(arguments.number::<i64>("BM25STD_TANH_FACTOR")?).ok();
+    let factor = factor.filter(|factor| TANH_FACTORS.contains(factor));
+    Ok(factor.ok_or(OptionError::InvalidTanhFactor { max: *TANH_FACTORS.end() })?)
 }
 
 fn parse_expander(name: &[u8]) -> Result<Option<TermExpander>, ArgumentError> {
@@ -329,13 +370,7 @@ impl SearchRequest {
             )?;
             (in_keys, sort_by, RequestOutput::Documents(result_options))
         };
-        let mut definition = Arc::clone(definition);
-        if let Some(language) = common.language {
-            Arc::make_mut(&mut definition).language = language;
-        }
-        if let Some(expander) = common.expander {
-            Arc::make_mut(&mut definition).restrict_expansion(expander);
-        }
+        let definition = common.effective_definition(definition);
         let parsed_query = common.parse_query(query_text, &definition, settings)?;
         let sort_by = sort_by.map(|sort| resolve_sort_field(sort, &definition, &parsed_query));
         match &mut output {
@@ -359,7 +394,11 @@ impl SearchRequest {
             scorer: common
                 .scorer
                 .map_or_else(|| parse_scorer(settings.default_scorer().as_bytes()), Ok)?,
+            tanh_factor: common.tanh_factor.unwrap_or(DEFAULT_TANH_FACTOR),
             with_scores: common.with_scores,
+            is_profiled: common.has_marker(PROFILE_MARKER),
+            is_hybrid: common.has_marker(HYBRID_MARKER),
+            score_floor: SharedScoreFloor::default(),
             timeout_ms: common.timeout_ms.unwrap_or(timeout_ms),
             has_timeout: common.timeout_ms.is_some(),
             fails_on_timeout: settings.fails_on_timeout(),
@@ -385,13 +424,40 @@ impl SearchRequest {
         }
     }
 
-    /// Whether scores are needed and depend on term statistics.
-    pub(crate) fn needs_statistics(&self) -> bool {
+    /// Whether scores are needed, and depend on the query.
+    fn scores_clauses(&self) -> bool {
         let is_sorted = self.sort_by.is_some()
             || self.query.knn.is_some()
             || matches!(self.output, RequestOutput::Rows(_));
-        let uses_terms = self.result_limit() > 0 && self.scorer != ScorerKind::DocScore;
-        (self.with_scores || !is_sorted) && uses_terms && self.query.has_terms()
+        (self.with_scores || !is_sorted)
+            && self.result_limit() > 0
+            && self.scorer != ScorerKind::DocScore
+    }
+
+    /// Whether tags count for the score. Most scorers give 0 for them if the index has no texts.
+    pub(crate) fn scores_tags(&self) -> bool {
+        let needs_texts = self.scorer.is_standard_bm25() || self.scorer.is_tf_idf();
+        self.scores_clauses()
+            && !self.is_hybrid
+            && (!needs_texts || self.definition.attributes.iter().any(is_text))
+    }
+
+    /// Whether scores are needed, and depend on the statistics of all shards.
+    pub(crate) fn needs_statistics(&self) -> bool {
+        let has_lengths = self.definition.attributes.iter().any(is_text);
+        let (scores_tags, mut needs) = (self.scores_tags(), false);
+        self.query.clause.visit_all(&mut |clause| {
+            needs |= match clause.kind {
+                ClauseKind::Term { .. } | ClauseKind::Phrase { .. } => true,
+                ClauseKind::Tags { .. } => scores_tags,
+                ClauseKind::All => {
+                    has_lengths && self.query.knn.is_none() && self.scorer.is_standard_bm25()
+                }
+                _ => false,
+            };
+        });
+        // In `BM25`, the score of every clause depends on the average length.
+        self.scores_clauses() && (needs || has_lengths && self.scorer == ScorerKind::Bm25)
     }
 }
 

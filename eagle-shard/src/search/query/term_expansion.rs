@@ -16,7 +16,7 @@ use ahash::AHashMap;
 
 use super::{
     ast::{ClauseKind, SearchQuery, TermPattern},
-    fuzzy::{FuzzyAutomaton, FuzzyStep},
+    fuzzy::{FuzzyAutomaton, FuzzyStep, SharedAutomaton},
     matcher::ScopeMask,
 };
 use crate::search::{
@@ -124,12 +124,12 @@ pub(super) fn inverted_index(index: &DocumentIndex, source: TermSource) -> Optio
 }
 
 impl PatternScan {
-    fn new(key: PatternKey, index: &DocumentIndex) -> Self {
+    fn new(key: PatternKey, index: &DocumentIndex, shared: &SharedAutomaton) -> Self {
         let first = if key.source.is_some() { &b""[..] } else { FIRST_PLAIN_TERM };
         let automaton = match &key.pattern {
             // Tags need not be UTF-8.
             TermPattern::Fuzzy(word, edits_max) if key.source.is_none() => {
-                FuzzyAutomaton::new(word, *edits_max)
+                FuzzyAutomaton::new(word, *edits_max, shared)
             }
             _ => None,
         };
@@ -143,9 +143,25 @@ impl PatternScan {
         let (pattern, mut done) = (&self.key.pattern, 0);
         let is_slow = matches!(pattern, TermPattern::Fuzzy(..)) && self.automaton.is_none();
         let (prefix, mut terms) = (pattern.literal_prefix(), inverted_index.terms_from(&self.next));
-        while let Some((term, term_id)) = terms.next()
-            && (prefix.is_empty() || term.starts_with(prefix))
-        {
+        loop {
+            // Most terms fail in their first bytes, which the dictionary has at hand.
+            if done < work
+                && let Some(automaton) = &mut self.automaton
+                && let Some((start, len)) = terms.peek_start()
+            {
+                match automaton.step(&start[..len], &mut self.next) {
+                    FuzzyStep::SkipAhead => {
+                        terms.seek(&self.next);
+                        done += TERM_WORK;
+                        continue;
+                    }
+                    FuzzyStep::End => break,
+                    FuzzyStep::Accepted | FuzzyStep::Rejected => {}
+                }
+            }
+            let has_prefix =
+                |(term, _): &(&[u8], u32)| prefix.is_empty() || term.starts_with(prefix);
+            let Some((term, term_id)) = terms.next().filter(has_prefix) else { break };
             if done >= work {
                 self.next = term.to_vec();
                 return (done, true);
@@ -191,6 +207,9 @@ impl TermExpansion {
             }
             _ => {}
         });
+        // All shards start with the same pattern.
+        expansion.scan =
+            expansion.queue.pop().map(|key| PatternScan::new(key, index, &query.automaton));
         expansion
     }
 
@@ -216,7 +235,8 @@ impl TermExpansion {
         while done < work {
             let Some(scan) = &mut self.scan else {
                 let Some(key) = self.queue.pop() else { break };
-                let scan = self.scan.insert(PatternScan::new(key, index));
+                let scan =
+                    self.scan.insert(PatternScan::new(key, index, &SharedAutomaton::default()));
                 done += TERM_WORK + scan.automaton.as_ref().map_or(0, FuzzyAutomaton::build_work);
                 continue;
             };

@@ -317,10 +317,20 @@ impl IndexCatalog {
     /// The commands that recreate the catalog.
     #[must_use]
     pub fn commands(&self) -> Vec<OwnedArgs> {
+        self.commands_with(IndexDefinition::commands)
+    }
+
+    /// The commands from which the nodes of a cluster update their catalogs and existing indexes.
+    #[must_use]
+    pub fn cluster_commands(&self) -> Vec<OwnedArgs> {
+        self.commands_with(IndexDefinition::update_commands)
+    }
+
+    fn commands_with(&self, of_index: fn(&IndexDefinition) -> Vec<OwnedArgs>) -> Vec<OwnedArgs> {
         let mut commands = Vec::new();
         let mut add = |parts: &[&[u8]]| commands.push(parts.iter().copied().collect());
         for definition in self.definitions() {
-            for command in definition.commands() {
+            for command in of_index(definition) {
                 add(&command.as_args().iter().collect::<Vec<_>>());
             }
             for (word, groups) in &definition.synonyms {
@@ -449,6 +459,22 @@ mod tests {
         );
         assert!(number(&adopted, b"a") > own.version());
         assert_eq!(adopted.find(b"b").expect("there").attributes.len(), 2);
+    }
+
+    #[test]
+    fn a_cluster_learns_which_attributes_need_no_scan() {
+        // Until a later `FT.ALTER` asks for one.
+        let mut catalog = IndexCatalog::default();
+        for (line, scanned) in [
+            ("ft.create i SCHEMA a TEXT", 1),
+            ("ft.alter i SKIPINITIALSCAN SCHEMA ADD b TEXT", 1),
+            ("ft.alter i SKIPINITIALSCAN SCHEMA ADD weight TAG", 1),
+            ("ft.alter i SCHEMA ADD c TAG", 4),
+        ] {
+            let commands = after(&catalog, line).expect(line).0.cluster_commands();
+            catalog = catalog.with_cluster_definitions(&commands, 1);
+            assert_eq!(catalog.find(b"i").expect(line).scanned_attributes, scanned, "{line}");
+        }
     }
 
     #[test]

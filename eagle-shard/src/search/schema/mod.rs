@@ -89,6 +89,8 @@ pub(crate) struct IndexDefinition {
     /// Existing documents must be scanned for this many attributes. Any others come from
     /// `FT.ALTER SKIPINITIALSCAN`. It is not stored, because an index that is built anew scans all.
     pub(super) scanned_attributes: usize,
+    /// The position in `args` of the first of those others.
+    unscanned_start: Option<usize>,
     /// Whether query terms are stemmed. Only a request's copy clears it, for its `EXPANDER`.
     expands_stems: bool,
     /// `TEMPORARY`: after this many seconds without a search or a new document, it is dropped with
@@ -194,6 +196,7 @@ impl IndexDefinition {
             indexes_all: None,
             attributes: Vec::new(),
             scanned_attributes: 0,
+            unscanned_start: None,
             expands_stems: true,
             idle_seconds_max: None,
             synonyms: BTreeMap::new(),
@@ -246,13 +249,28 @@ impl IndexDefinition {
 
     /// The commands that recreate it, without synonyms.
     pub(super) fn commands(&self) -> Vec<OwnedArgs> {
-        let parts = split_at(self.args.as_args(), &self.alter_starts);
+        self.commands_skipping(None)
+    }
+
+    /// Likewise, but they keep the `SKIPINITIALSCAN` of `FT.ALTER`, for nodes that have the index.
+    pub(super) fn update_commands(&self) -> Vec<OwnedArgs> {
+        self.commands_skipping(self.unscanned_start)
+    }
+
+    fn commands_skipping(&self, unscanned_start: Option<usize>) -> Vec<OwnedArgs> {
+        let mut starts: Vec<usize> =
+            self.alter_starts.iter().copied().chain(unscanned_start).collect();
+        starts.sort_unstable();
+        starts.dedup();
+        let parts = split_at(self.args.as_args(), &starts);
         let create = [&b"ft._createifnx"[..]].into_iter().chain(parts[0].as_args().iter().skip(1));
-        let alter = |part: &OwnedArgs| -> OwnedArgs {
-            let head = [&b"ft.alter"[..], &self.name, b"SCHEMA", b"ADD"];
-            head.into_iter().chain(part.as_args().iter()).collect()
+        let alter = |(part, start): (&OwnedArgs, usize)| -> OwnedArgs {
+            let skip =
+                unscanned_start.filter(|first| start >= *first).map(|_| &b"SKIPINITIALSCAN"[..]);
+            let head = [&b"ft.alter"[..], &self.name].into_iter().chain(skip);
+            head.chain([&b"SCHEMA"[..], b"ADD"]).chain(part.as_args().iter()).collect()
         };
-        std::iter::once(create.collect()).chain(parts[1..].iter().map(alter)).collect()
+        std::iter::once(create.collect()).chain(parts[1..].iter().zip(starts).map(alter)).collect()
     }
 
     /// A copy with the attributes of an `FT.ALTER` added.
@@ -265,6 +283,7 @@ impl IndexDefinition {
         altered.add_attributes(&mut { arguments })?;
         if !scans {
             altered.scanned_attributes = self.scanned_attributes;
+            altered.unscanned_start = self.unscanned_start.or(Some(self.args.as_args().len()));
         }
         arguments.for_each(|word| altered.args.push(word));
         if altered.reparse().is_none() {
@@ -378,7 +397,7 @@ impl IndexDefinition {
             }
             self.attributes.push(attribute);
         }
-        self.scanned_attributes = self.attributes.len();
+        (self.scanned_attributes, self.unscanned_start) = (self.attributes.len(), None);
         let is_text = |attribute: &&FieldSchema| matches!(attribute.kind, FieldType::Text { .. });
         let texts = self.attributes.iter().filter(is_text).count();
         if self.attributes.len() > ATTRIBUTES_MAX

@@ -14,7 +14,7 @@ use crate::search::{
         shard_search::{FoundDocument, HitRank, ResultSlice},
     },
     index::{DocumentIndex, inverted_index::ActiveSearches, posting_block::Posting},
-    persistence::codec::{Decoder, Encoder, Persistent},
+    persistence::codec::{ChunkDecoder, ChunkEncoder, ChunkedPersistence},
     query::{matcher::QueryMatcher, request::SearchRequest, term_expansion::TermExpansion},
 };
 
@@ -70,7 +70,7 @@ fn clause(rng: &mut Rng, depth: u8) -> String {
         7 => format!("wa{}*", rng.u8(1..12)),
         8 => format!("%{}%", word(rng)),
         9 => format!("\"{}\"", join(rng, 2, "^", word)),
-        10 => format!("@g:{{g{}|{}}}", rng.u8(..30), ["g7", "g2*"][rng.usize(..2)]),
+        10 => format!("@g:{{g{}{}}}", rng.u8(..30), ["", "|g7", "|g2*"][rng.usize(..3)]),
         11 | 12 => format!("@n:[({}^{}]", rng.u8(..100), rng.u8(60..200)),
         13 => format!("@p:[13^50^{}^km]", rng.u16(1..900)),
         14..17 => format!("({})", join(rng, count, "|", nested)),
@@ -106,7 +106,7 @@ fn check_postings(index: &DocumentIndex) {
                 let of_term = expected.entry(term.term_id).or_default();
                 let posting =
                     of_term.entry(doc_id).or_insert(Posting { doc_id, freq: 0, fields: 0 });
-                let freq = f64::from(posting.freq) + f64::from(term.freq) * field.weight;
+                let freq = f64::from(posting.freq) + field.weigh(term, &index.terms);
                 (posting.freq, posting.fields) = (freq as u8, posting.fields | field.bit);
             }
         }
@@ -194,6 +194,7 @@ impl SearchFixture {
             },
             payload: RowValue::Null,
             fields: Default::default(),
+            explanation: RowValue::Null,
         };
         let mut all: Vec<FoundDocument> = matches.map(result).collect();
         all.sort_by(|one, other| one.compare(other, request.order()));
@@ -272,7 +273,7 @@ fn a_loaded_index_equals_the_saved_one() {
         while fixture.shard.handle_search_request(&start) == b"." {}
         let mut has_more = true;
         while has_more {
-            let mut chunk = Encoder::default();
+            let mut chunk = ChunkEncoder::default();
             has_more = fixture.index().save_chunk(&mut cursor, &mut chunk);
             chunks.push(chunk);
             let before = fixture.index().doc_change_count();
@@ -283,7 +284,7 @@ fn a_loaded_index_equals_the_saved_one() {
         fixture.index().set_active_searches(ActiveSearches::default());
         let mut loaded = DocumentIndex::new(fixture.index().definition.clone());
         for chunk in &chunks {
-            loaded.load_chunk(&mut Decoder::new(chunk.as_bytes()), &changed).unwrap();
+            loaded.load_chunk(&mut ChunkDecoder::new(chunk.as_bytes()), &changed).unwrap();
         }
         loaded.finish_load(&changed).unwrap();
         let lines: Vec<String> = (0..12).map(|_| random_search(&mut rng)).collect();

@@ -117,7 +117,7 @@ fn alter_can_skip_the_existing_documents() {
     fixture.run("HSET a t sea");
     assert_eq!(fixture.keys("@g:{x}"), ":1 a");
     fixture.run("ft.alter i SCHEMA ADD n NUMERIC");
-    assert_eq!(fixture.keys("@g:{x}"), ":2 a b");
+    assert_eq!(fixture.keys("@g:{x}"), ":2 b a");
 }
 
 #[test]
@@ -263,4 +263,47 @@ fn hybrid_search_obeys_its_options() {
         let reply = fixture.run(&format!("FT.HYBRID i SEARCH straw VSIM @v aa {options}"));
         assert!(reply.starts_with("-ERR") && reply.contains(error), "{options}: {reply}");
     }
+}
+
+#[test]
+fn info_has_the_last_failure_of_the_index_and_of_each_field() {
+    // With the key and the reason.
+    let mut fixture = SearchFixture::new(&[
+        "ft.create i SCHEMA n NUMERIC p GEO t TEXT",
+        "HSET a n many",
+        "HSET b p 200,1",
+        "HSET c n few",
+        "HSET d n 1 t sea^owl^sea",
+    ]);
+    let info = fixture.plain("FT.INFO i");
+    let errors = |count: u8, reason: &str, key: &str| {
+        format!(
+            "Index Errors indexing failures :{count} last indexing error {reason} last indexing \
+             error key {key}"
+        )
+    };
+    for expected in [
+        format!("{} field statistics", errors(3, "Invalid numeric value: 'few'", "c")),
+        format!("attribute n {}", errors(2, "Invalid numeric value: 'few'", "c")),
+        format!("attribute p {}", errors(1, "Invalid geo coordinates: 200.000000, 1.000000", "b")),
+        format!("attribute t {}", errors(0, "N/A", "N/A")),
+        "num_records :3".to_owned(),
+    ] {
+        assert!(info.contains(&expected), "{expected}: {info}");
+    }
+}
+
+#[test]
+fn a_descending_sort_reverses_ties_too() {
+    // Sort keys are compared with full case folding. Documents without one stay last.
+    let mut fixture = SearchFixture::new(&[
+        "ft.create i SCHEMA t TEXT SORTABLE",
+        "HSET a t Maße",
+        "HSET b t masse",
+        "HSET c t mast",
+        "HSET d other 1",
+        "HSET e other 1",
+    ]);
+    assert_eq!(fixture.keys("* SORTBY t ASC"), ":5 a b c d e");
+    assert_eq!(fixture.keys("* SORTBY t DESC"), ":5 c b a e d");
 }

@@ -138,6 +138,23 @@ pub(crate) fn fold_case(text: &[u8]) -> Vec<u8> {
     }
 }
 
+/// The sort key of a text: in lower case, and with full case folding, so that `ß` equals `ss`.
+pub(crate) fn fold_sort_key(text: &[u8]) -> Vec<u8> {
+    let Some(text) = std::str::from_utf8(text).ok().filter(|text| !text.is_ascii()) else {
+        return text.to_ascii_lowercase();
+    };
+    let mut folded = String::with_capacity(text.len());
+    for char in text.chars().flat_map(char::to_lowercase) {
+        match char.to_uppercase() {
+            expanded if expanded.len() > 1 => {
+                expanded.for_each(|part| push_folded(&mut folded, part));
+            }
+            _ => push_folded(&mut folded, char),
+        }
+    }
+    folded.into_bytes()
+}
+
 /// The Levenshtein distance, if it is at most `distance_max`.
 pub(crate) fn edit_distance(token: &str, other: &str, distance_max: usize) -> Option<usize> {
     // Most terms are much longer or shorter.

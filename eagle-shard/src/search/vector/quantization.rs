@@ -15,7 +15,7 @@ use eagle_pmem::prefetch_slice;
 use fearless_simd::{Level, dispatch};
 
 use super::distance::{DistanceMetric, FloatVector};
-use crate::search::persistence::codec::{Decoder, Encoder};
+use crate::search::persistence::codec::{ChunkDecoder, ChunkEncoder};
 
 /// Codes per block. A list that grows by blocks is never copied.
 const CODES_PER_BLOCK: usize = 1024;
@@ -120,23 +120,23 @@ impl QuantizedVectors {
         metadata[at] = code.metadata;
     }
 
-    pub(super) fn save_origin(&self, out: &mut Encoder) {
+    pub(super) fn save_origin(&self, out: &mut ChunkEncoder) {
         out.slice(&self.origin);
     }
 
-    pub(super) fn load_origin(&mut self, input: &mut Decoder<'_>) -> Option<()> {
+    pub(super) fn load_origin(&mut self, input: &mut ChunkDecoder<'_>) -> Option<()> {
         self.origin = input.slice()?.collect();
         Some(())
     }
 
-    pub(super) fn save_code(&self, node: u32, out: &mut Encoder) {
+    pub(super) fn save_code(&self, node: u32, out: &mut ChunkEncoder) {
         let (numbers, metadata) = self.view(node);
         out.slice(numbers);
         out.put(metadata.scale);
         out.put(metadata.squared_norm);
     }
 
-    pub(super) fn load_code(&mut self, node: u32, input: &mut Decoder<'_>) -> Option<()> {
+    pub(super) fn load_code(&mut self, node: u32, input: &mut ChunkDecoder<'_>) -> Option<()> {
         let numbers: Vec<i8> = input.slice()?.collect();
         let metadata = CodeScale { scale: input.get()?, squared_norm: input.get()? };
         let is_valid = numbers.len() == self.dimensions;

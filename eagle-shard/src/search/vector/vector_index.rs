@@ -79,7 +79,7 @@ impl VectorNode {
 
 /// The duplicates of a node, and their documents.
 #[derive(Debug, Default)]
-struct Duplicates {
+struct DuplicateVectors {
     nodes: RoaringBitmap,
     docs: RoaringBitmap,
 }
@@ -101,7 +101,7 @@ pub(crate) struct VectorIndex {
     pending: RoaringBitmap,
     pending_docs: RoaringBitmap,
     /// By representative.
-    duplicates: BTreeMap<u32, Duplicates>,
+    duplicates: BTreeMap<u32, DuplicateVectors>,
     /// Linked nodes by the hash of their vector. It finds frequent duplicates without a search,
     /// which fails for a vector that is not nearest to itself, such as the zero vector.
     recent_nodes: Vec<u32>,

@@ -29,7 +29,7 @@ const TREE_VALUES_MAX: usize = 20_000;
 
 /// The documents that may match a query.
 #[derive(Debug)]
-pub(crate) struct Candidates {
+pub(crate) struct CandidateSet {
     pub(crate) documents: DocSet,
     /// All of them match.
     pub(crate) is_exact: bool,
@@ -42,13 +42,20 @@ struct SetEvaluator<'i> {
 
 impl QueryMatcher {
     /// The live documents that may match.
-    pub(crate) fn candidates(&self, index: &DocumentIndex) -> Candidates {
-        let budget = WORK_MAX + index.doc_ids_used() / 8;
-        SetEvaluator { index, budget }.evaluate(&self.root, None)
+    pub(crate) fn candidates(&self, index: &DocumentIndex) -> CandidateSet {
+        self.root.candidates(index)
     }
 }
 
-impl Candidates {
+impl MatchNode {
+    /// The live documents that may match this clause.
+    pub(super) fn candidates(&self, index: &DocumentIndex) -> CandidateSet {
+        let budget = WORK_MAX + index.doc_ids_used() / 8;
+        SetEvaluator { index, budget }.evaluate(self, None)
+    }
+}
+
+impl CandidateSet {
     fn exact(documents: DocSet) -> Self {
         Self { documents, is_exact: true }
     }
@@ -76,44 +83,44 @@ impl SetEvaluator<'_> {
     }
 
     /// Evaluates a clause among the documents `within`. `None` means all.
-    fn evaluate(&mut self, node: &MatchNode, within: Option<DocSet>) -> Candidates {
+    fn evaluate(&mut self, node: &MatchNode, within: Option<DocSet>) -> CandidateSet {
         if matches!(&within, Some(DocSet::Sparse(list)) if list.is_empty()) {
-            return Candidates::exact(DocSet::default());
+            return CandidateSet::exact(DocSet::default());
         }
         let found = match &node.kind {
-            MatchKind::All | MatchKind::Optional(_) => Candidates::exact(self.or_all(within)),
-            MatchKind::Nothing => Candidates::exact(DocSet::default()),
+            MatchKind::All | MatchKind::Optional(_) => CandidateSet::exact(self.or_all(within)),
+            MatchKind::Nothing => CandidateSet::exact(DocSet::default()),
             MatchKind::Terms(_) | MatchKind::Tags(..) => self.evaluate_postings(node, within),
             MatchKind::Phrase(parts) => {
                 let add = |within, terms| Some(self.term_documents(terms).within(within).documents);
-                Candidates::superset(self.or_all(parts.iter().fold(within, add)))
+                CandidateSet::superset(self.or_all(parts.iter().fold(within, add)))
             }
             MatchKind::Range(at, range) => match self.index.fields[*at].numbers() {
                 Some(numbers) => self.evaluate_range(numbers, *range, within),
-                None => Candidates::exact(DocSet::default()),
+                None => CandidateSet::exact(DocSet::default()),
             },
             MatchKind::GeoRadius(at, [_, latitude], radius_m) => {
                 // A degree of latitude is 111 km.
                 let degrees = radius_m / 110_000.0;
                 let FieldValues::Geo(latitudes, _) = &self.index.fields[*at].values else {
-                    return Candidates::exact(DocSet::default());
+                    return CandidateSet::exact(DocSet::default());
                 };
                 let range = [latitude - degrees, latitude + degrees];
-                Candidates::superset(self.evaluate_range(latitudes, range, within).documents)
+                CandidateSet::superset(self.evaluate_range(latitudes, range, within).documents)
             }
             MatchKind::Missing(at) => {
                 let mut documents = self.or_all(within);
                 documents.subtract_bitmap(&self.index.fields[*at].docs_with_field);
-                Candidates::exact(documents)
+                CandidateSet::exact(documents)
             }
             MatchKind::VectorRange(at, ..) | MatchKind::Shape(at, ..) => {
                 let mut documents = self.or_all(within);
                 documents.intersect_bitmap(&self.index.fields[*at].docs_with_field);
-                Candidates::superset(documents)
+                CandidateSet::superset(documents)
             }
             MatchKind::And(nodes, proximity) => {
                 let found = self.evaluate_intersection(nodes, within);
-                Candidates { is_exact: found.is_exact && proximity.is_none(), ..found }
+                CandidateSet { is_exact: found.is_exact && proximity.is_none(), ..found }
             }
             MatchKind::Or(alternatives) => self.evaluate_union(&alternatives.nodes, within),
             MatchKind::Not(node) => {
@@ -122,7 +129,7 @@ impl SetEvaluator<'_> {
                 if excluded.is_exact {
                     documents.subtract(&excluded.documents);
                 }
-                Candidates { documents, is_exact: excluded.is_exact }
+                CandidateSet { documents, is_exact: excluded.is_exact }
             }
         };
         self.budget = self.budget.saturating_sub(found.documents.bytes() / 16);
@@ -133,7 +140,7 @@ impl SetEvaluator<'_> {
         &mut self,
         nodes: &[MatchNode],
         mut within: Option<DocSet>,
-    ) -> Candidates {
+    ) -> CandidateSet {
         let mut rarest_first: Vec<&MatchNode> = nodes.iter().collect();
         rarest_first
             .sort_by_key(|node| (node.estimate, !matches!(node.kind, MatchKind::Range(..))));
@@ -147,39 +154,39 @@ impl SetEvaluator<'_> {
             is_exact &= found.is_exact;
             within = Some(found.documents);
         }
-        Candidates { documents: self.or_all(within), is_exact }
+        CandidateSet { documents: self.or_all(within), is_exact }
     }
 
-    fn evaluate_union(&mut self, nodes: &[MatchNode], within: Option<DocSet>) -> Candidates {
+    fn evaluate_union(&mut self, nodes: &[MatchNode], within: Option<DocSet>) -> CandidateSet {
         let (mut union, mut is_exact) = (DocSetBuilder::new(self.index.doc_ids_used()), true);
         for node in nodes {
             if matches!(node.kind, MatchKind::Terms(_) | MatchKind::Tags(..)) {
                 is_exact &= self.add_postings(node, &mut union);
             } else if self.budget == 0 {
-                return Candidates::superset(self.or_all(within));
+                return CandidateSet::superset(self.or_all(within));
             } else {
                 let found = self.evaluate(node, None);
                 union.insert_all(&found.documents);
                 is_exact &= found.is_exact;
             }
         }
-        Candidates { documents: union.build(), is_exact }.within(within)
+        CandidateSet { documents: union.build(), is_exact }.within(within)
     }
 
     /// Evaluates a clause of terms or tags.
-    fn evaluate_postings(&mut self, node: &MatchNode, within: Option<DocSet>) -> Candidates {
+    fn evaluate_postings(&mut self, node: &MatchNode, within: Option<DocSet>) -> CandidateSet {
         match within {
             Some(DocSet::Sparse(mut list))
                 if ((list.len() * node.cost * 4) as u64) < node.estimate
                     && self.try_spend(list.len() * node.cost) =>
             {
                 list.retain(|doc_id| node.matches(self.index, *doc_id));
-                Candidates::exact(DocSet::Sparse(list))
+                CandidateSet::exact(DocSet::Sparse(list))
             }
             within => {
                 let mut set = DocSetBuilder::new(self.index.doc_ids_used());
                 let is_exact = self.add_postings(node, &mut set);
-                Candidates { documents: set.build(), is_exact }.within(within)
+                CandidateSet { documents: set.build(), is_exact }.within(within)
             }
         }
     }
@@ -212,10 +219,10 @@ impl SetEvaluator<'_> {
         terms.mask.is_exact
     }
 
-    fn term_documents(&self, terms: &TermSet) -> Candidates {
+    fn term_documents(&self, terms: &TermSet) -> CandidateSet {
         let mut set = DocSetBuilder::new(self.index.doc_ids_used());
         let is_exact = self.add_terms(terms, &mut set);
-        Candidates { documents: set.build(), is_exact }
+        CandidateSet { documents: set.build(), is_exact }
     }
 
     /// Lists a narrow range from the tree. For a wide one, tests the values in the column.
@@ -224,7 +231,7 @@ impl SetEvaluator<'_> {
         numbers: &NumericIndex,
         range: [f64; 2],
         within: Option<DocSet>,
-    ) -> Candidates {
+    ) -> CandidateSet {
         let scan_work = numbers.column.scan_work();
         let test_work = within.as_ref().map(|set| set.len() as usize * COLUMN_VALUE_WORK);
         let column_work = test_work.unwrap_or(usize::MAX).min(scan_work);
@@ -234,17 +241,17 @@ impl SetEvaluator<'_> {
         if listed.len() <= listed_max {
             let mut set = DocSetBuilder::new(self.index.doc_ids_used());
             listed.into_iter().for_each(|doc_id| set.insert(doc_id));
-            return Candidates::exact(set.build()).within(within);
+            return CandidateSet::exact(set.build()).within(within);
         }
         if !self.try_spend(column_work) {
-            return Candidates::superset(self.or_all(within));
+            return CandidateSet::superset(self.or_all(within));
         }
         match within {
             Some(mut set) if column_work < scan_work => {
                 set.retain(|doc_id| numbers.column.has_value_in(doc_id, range));
-                Candidates::exact(set)
+                CandidateSet::exact(set)
             }
-            within => Candidates::exact(numbers.column.scan(range)).within(within),
+            within => CandidateSet::exact(numbers.column.scan(range)).within(within),
         }
     }
 }

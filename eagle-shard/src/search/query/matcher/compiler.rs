@@ -8,8 +8,8 @@
 use std::sync::Arc;
 
 use super::{
-    MatchKind, MatchNode, ScopeMask, ScorerKind, TagSet, TermSet, TermStats,
-    alternatives::Alternatives, proximity::ProximityTest,
+    MatchKind, MatchNode, ScopeMask, ScorerKind, TagSet, TermKey, TermSet, TermStats,
+    WEIGHTED_TERMS_MAX, name_and_doc_freq, proximity::ProximityTest, union::UnionNode,
 };
 use crate::search::{
     index::{DocumentIndex, posting_block::ALL_FIELDS},
@@ -31,6 +31,8 @@ pub(super) struct QueryCompiler<'i> {
     pub(super) stats: &'i TermStats,
     /// All terms of a pattern get the same IDF.
     pub(super) skips_term_weights: bool,
+    /// Tags count for the score.
+    pub(super) scores_tags: bool,
     pub(super) expansion: &'i TermExpansion,
     pub(super) scorer: ScorerKind,
 }
@@ -92,11 +94,14 @@ impl QueryCompiler<'_> {
                 MatchKind::VectorRange(*attribute, *radius, vector.clone(), name.clone())
             }
             ClauseKind::And(clauses, proximity) => {
-                let nodes = nodes(clauses);
+                let mut nodes = nodes(clauses);
+                // As in Redis, `*` adds nothing to an intersection.
+                let wildcards = nodes.iter_mut().filter(|node| matches!(node.kind, MatchKind::All));
+                wildcards.for_each(|node| node.weight = 0.0);
                 let test = ProximityTest::new(&nodes, *proximity);
                 MatchKind::And(nodes, test)
             }
-            ClauseKind::Or(clauses) => MatchKind::Or(Alternatives::new(nodes(clauses))),
+            ClauseKind::Or(clauses) => MatchKind::Or(UnionNode::new(nodes(clauses))),
             ClauseKind::Not(clause) => MatchKind::Not(Box::new(self.compile(clause))),
             ClauseKind::Optional(clause) => MatchKind::Optional(Box::new(self.compile(clause))),
         };
@@ -132,11 +137,40 @@ impl QueryCompiler<'_> {
                 found.expanded.push(Arc::clone(&terms.documents));
             }
         }
+        found.literal_ids.sort_unstable();
+        found.literal_ids.dedup();
         found.ids.extend(&found.literal_ids);
         found.ids.sort_unstable();
         found.ids.dedup();
         found.posting_count = found.ids.iter().map(|tag| tags.postings(*tag).len()).sum();
+        if self.scores_tags {
+            self.weigh_tags(attribute, &mut found);
+        }
         found
+    }
+
+    fn weigh_tags(&self, attribute: usize, tags: &mut TagSet) {
+        // Without any text the average length is 0, and Redis' score is not a number.
+        let is_undefined = self.scorer.is_standard_bm25() && self.stats.total_len == 0;
+        let shares_idf = self.skips_term_weights || tags.ids.len() as u64 > WEIGHTED_TERMS_MAX;
+        for tag in tags.ids.iter().copied() {
+            let is_literal = tags.literal_ids.binary_search(&tag).is_ok();
+            let idf = match shares_idf && !is_literal {
+                _ if is_undefined => 0.0,
+                true => self.shared_idf(),
+                false => self.idf((Some(attribute), tag)),
+            };
+            match is_literal {
+                true => tags.weighted_literals.push((tag, idf)),
+                false => tags.weighted_expansions.push((tag, idf)),
+            }
+        }
+    }
+
+    /// The IDF of all terms of a pattern if there are too many: that of a term that is in one of
+    /// two documents.
+    fn shared_idf(&self) -> f64 {
+        self.scorer.idf(2, 1)
     }
 
     fn exact_term(&self, text: &[u8], scope: &FieldScope) -> TermSet {
@@ -148,12 +182,8 @@ impl QueryCompiler<'_> {
         let mut set = self.term_set(&[], scope);
         // `None` selects text terms, not the tags of an attribute.
         let Some(terms) = self.expansion.terms(None, set.mask.bits, pattern) else { return set };
-        // The IDF of a term that is in one of two documents.
-        let common_idf = self.skips_term_weights.then(|| self.scorer.idf(2.0, 1.0));
-        let with_idf = |term_id: &u32| match common_idf {
-            Some(idf) => (*term_id, idf),
-            None => self.with_idf(*term_id),
-        };
+        let common_idf = self.skips_term_weights.then(|| self.shared_idf());
+        let with_idf = |id: &u32| (*id, common_idf.unwrap_or_else(|| self.idf((None, *id))));
         set.terms = terms.ids.iter().map(with_idf).collect();
         set.posting_count = terms.documents.len();
         set.documents = Some(Arc::clone(&terms.documents));
@@ -162,7 +192,7 @@ impl QueryCompiler<'_> {
 
     fn term_set(&self, term_ids: &[u32], scope: &FieldScope) -> TermSet {
         TermSet {
-            terms: term_ids.iter().map(|term_id| self.with_idf(*term_id)).collect(),
+            terms: term_ids.iter().map(|id| (*id, self.idf((None, *id)))).collect(),
             scope: scope.clone(),
             mask: ScopeMask::new(scope, self.index),
             documents: None,
@@ -170,13 +200,10 @@ impl QueryCompiler<'_> {
         }
     }
 
-    /// A term ID with its IDF.
-    fn with_idf(&self, term_id: u32) -> (u32, f64) {
-        let terms = &self.index.terms;
-        let all = self.stats.documents.max(1) as f64;
-        let known = self.stats.doc_freqs.get(terms.text(term_id)).copied();
-        let count = known.unwrap_or_else(|| terms.postings(term_id).len());
-        (term_id, self.scorer.idf(all, count as f64))
+    fn idf(&self, key: TermKey) -> f64 {
+        let (name, own_count) = name_and_doc_freq(self.index, key);
+        let count = self.stats.doc_freqs.get(&*name).copied().unwrap_or(own_count);
+        self.scorer.idf(self.stats.documents.max(1), count)
     }
 
     /// The IDs of a term and of its stem, phonetic and synonym variants in the index.

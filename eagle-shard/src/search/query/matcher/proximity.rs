@@ -1,4 +1,5 @@
-//! Tests the positions of terms: phrases, and intersections with `SLOP` or `INORDER`.
+//! Tests the positions of terms: phrases, intersections with `SLOP` or `INORDER`, and the penalty
+//! that some scorers give for distant terms.
 //!
 //! If all terms are restricted to the same fields, they must be close within one of these.
 //! Otherwise the texts of a document are treated as concatenated.
@@ -17,7 +18,7 @@ use crate::search::{
 };
 
 /// The positions of a clause in a document.
-type Positions = SmallVec<[u32; 8]>;
+type TermPositions = SmallVec<[u32; 8]>;
 
 /// The proximity constraint of an intersection.
 #[derive(Debug)]
@@ -45,7 +46,7 @@ fn placed_texts(index: &DocumentIndex, doc_id: u32) -> SmallVec<[PlacedText<'_>;
     texts.collect()
 }
 
-fn add_term_positions(terms: &TermSet, texts: &[PlacedText<'_>], positions: &mut Positions) {
+fn add_term_positions(terms: &TermSet, texts: &[PlacedText<'_>], positions: &mut TermPositions) {
     for PlacedText { start, text, .. } in texts.iter().filter(|text| terms.covers(text.attribute)) {
         terms.for_each_in(text, |found, _| {
             positions.extend(found.positions().map(|position| start.saturating_add(position)));
@@ -58,7 +59,7 @@ fn add_positions(
     node: &MatchNode,
     texts: &[PlacedText<'_>],
     (index, doc_id): (&DocumentIndex, u32),
-    positions: &mut Positions,
+    positions: &mut TermPositions,
 ) {
     match &node.kind {
         MatchKind::Terms(terms) => add_term_positions(terms, texts, positions),
@@ -85,9 +86,9 @@ fn add_positions(
 pub(super) fn has_phrase(parts: &[TermSet], index: &DocumentIndex, doc_id: u32) -> bool {
     let has = |texts: &[PlacedText<'_>]| {
         // The positions at which the part so far ends.
-        let mut ends = Positions::new();
+        let mut ends = TermPositions::new();
         parts.iter().enumerate().all(|(at, terms)| {
-            let mut positions = Positions::new();
+            let mut positions = TermPositions::new();
             add_term_positions(terms, texts, &mut positions);
             positions.sort_unstable();
             positions.retain(|next| at == 0 || ends.binary_search(&next.wrapping_sub(1)).is_ok());
@@ -98,6 +99,55 @@ pub(super) fn has_phrase(parts: &[TermSet], index: &DocumentIndex, doc_id: u32) 
     let texts = placed_texts(index, doc_id);
     let is_per_field = parts.iter().any(|terms| terms.scope.is_some());
     if is_per_field { texts.chunks(1).any(has) } else { has(&texts) }
+}
+
+/// The least distance between a position of one sorted list and a position of the other.
+fn least_distance(mut one: &[u32], mut other: &[u32]) -> u32 {
+    let mut least = u32::MAX;
+    while let ([first, rest @ ..], [next, ..]) = (one, other) {
+        least = least.min(first.abs_diff(*next));
+        (one, other) = if first < next { (rest, other) } else { (one, &other[1..]) };
+    }
+    least
+}
+
+/// What `TFIDF` and `BM25` divide the score of a phrase, intersection or union by: the Euclidean
+/// norm of the distances between its consecutive matching parts. If that is 0, it is the number of
+/// parts minus one.
+pub(super) fn slop_penalty(root: &MatchKind, index: &DocumentIndex, doc_id: u32) -> usize {
+    let texts = match index.definition.has_option("NOOFFSETS") {
+        true => SmallVec::new(),
+        false => placed_texts(index, doc_id),
+    };
+    let (mut parts, mut squares, mut previous) = (0_usize, 0_u64, TermPositions::new());
+    let mut add_part = |find: &dyn Fn(&mut TermPositions)| {
+        let mut positions = TermPositions::new();
+        find(&mut positions);
+        positions.sort_unstable();
+        parts += 1;
+        if positions.is_empty() {
+            return;
+        }
+        if !previous.is_empty() {
+            squares =
+                squares.saturating_add(u64::from(least_distance(&previous, &positions)).pow(2));
+        }
+        previous = positions;
+    };
+    let mut add_node = |node: &MatchNode| {
+        add_part(&|positions| add_positions(node, &texts, (index, doc_id), positions));
+    };
+    match root {
+        MatchKind::Or(union) => {
+            let possible = union.possible(index, doc_id);
+            possible.filter(|node| node.matches(index, doc_id)).for_each(add_node);
+        }
+        MatchKind::Phrase(sets) => sets.iter().for_each(|terms| {
+            add_part(&|positions| add_term_positions(terms, &texts, positions));
+        }),
+        kind => kind.children().iter().for_each(&mut add_node),
+    }
+    if squares > 0 { squares.isqrt() as usize } else { parts.saturating_sub(1) }
 }
 
 impl ProximityTest {
@@ -118,9 +168,9 @@ impl ProximityTest {
     /// Whether it holds for a document that matches all clauses. Those without positions, such as
     /// tags, are left out.
     pub(super) fn holds(&self, nodes: &[MatchNode], index: &DocumentIndex, doc_id: u32) -> bool {
-        let positions_in = |texts: &[PlacedText<'_>]| -> SmallVec<[Positions; 4]> {
+        let positions_in = |texts: &[PlacedText<'_>]| -> SmallVec<[TermPositions; 4]> {
             let of_node = |node| {
-                let mut positions = Positions::new();
+                let mut positions = TermPositions::new();
                 add_positions(node, texts, (index, doc_id), &mut positions);
                 positions.sort_unstable();
                 positions
@@ -139,11 +189,11 @@ impl ProximityTest {
 
 /// Whether one position of each list is close enough to the others. The lists are sorted, and none
 /// is empty.
-fn is_within_slop(lists: &[Positions], proximity: TermProximity) -> bool {
+fn is_within_slop(lists: &[TermPositions], proximity: TermProximity) -> bool {
     let Some((firsts, others)) = lists.split_first() else { return true };
     let window = (lists.len() as u32).saturating_add(proximity.slop.unwrap_or(u32::MAX));
     if proximity.in_order {
-        let next = |last: u32, list: &Positions| {
+        let next = |last: u32, list: &TermPositions| {
             list.get(list.partition_point(|position| *position <= last)).copied()
         };
         let mut spans = firsts
@@ -176,7 +226,7 @@ mod tests {
         // without slop.
         let (sea, eagle, of): (&[u32], &[u32], &[u32]) = (&[1, 4], &[2], &[3]);
         let near = |lists: [&[u32]; 2], slop: Option<u32>, in_order: bool| {
-            is_within_slop(&lists.map(Positions::from_slice), TermProximity { slop, in_order })
+            is_within_slop(&lists.map(TermPositions::from_slice), TermProximity { slop, in_order })
         };
         assert!(near([sea, eagle], Some(0), true) && near([eagle, sea], Some(1), true));
         assert!(!near([eagle, sea], Some(0), true) && near([eagle, sea], Some(0), false));

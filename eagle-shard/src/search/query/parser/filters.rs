@@ -357,6 +357,6 @@ impl<'a> QueryParser<'a> {
         if knn.count == 0 {
             (filter, knn.is_exact) = (ClauseKind::Nothing.into(), true);
         }
-        Ok(SearchQuery { clause: filter, knn: Some(knn) })
+        Ok(SearchQuery::new(filter, Some(knn)))
     }
 }

@@ -2,15 +2,15 @@
 //!
 //! An *affix* is a prefix, suffix or infix. The *scope* lists the *attributes* (indexed fields)
 //! that terms are restricted to. The *dialect* is the syntax version that `DIALECT` selects. A
-//! `Subtree` is a parsed clause, or empty for a stop word.
+//! `ParsedOperand` is a parsed clause, or empty for a stop word.
 
 use super::{
-    QueryParser, Subtree, TokenKind,
+    ParsedOperand, QueryParser, TokenKind,
     scanner::{ScannedWord, is_letter, unescape},
 };
 use crate::search::{
     error::{QueryError, SyntaxHint},
-    query::ast::{ClauseKind, ClauseNotation, QueryClause, TermPattern},
+    query::ast::{ClauseKind, ClauseNotation, FieldScope, QueryClause, TermPattern},
     text::tokenizer::{fold_case, fold_text, tokenize},
 };
 
@@ -19,7 +19,7 @@ const FUZZY_DISTANCE_MAX: usize = 3;
 
 impl<'a> QueryParser<'a> {
     /// Parses an operand that does not start with `@`.
-    pub(super) fn text_operand(&mut self) -> Result<Subtree, QueryError> {
+    pub(super) fn text_operand(&mut self) -> Result<ParsedOperand, QueryError> {
         self.count_terms(1)?;
         let clause = match self.peek() {
             Some(b'"' | b'\'') => self.phrase()?,
@@ -33,7 +33,7 @@ impl<'a> QueryParser<'a> {
             _ if self.is_at_function() => Some(self.absence_clause()?),
             _ => return self.words(),
         };
-        Ok(Subtree::new(clause))
+        Ok(ParsedOperand::new(clause))
     }
 
     pub(super) fn is_at_glob(&self) -> bool {
@@ -51,21 +51,26 @@ impl<'a> QueryParser<'a> {
         is_call("ismissing") || is_call("isempty")
     }
 
+    /// The fields that a term is restricted to. An index with `NOFIELDS` does not tell them apart.
+    fn term_scope(&self) -> FieldScope {
+        self.scope.clone().filter(|_| !self.ctx.definition.has_option("NOFIELDS"))
+    }
+
     fn is_stop_word(&self, word: &str) -> bool {
         !self.ctx.keeps_stop_words && self.ctx.definition.is_stop_word(word)
     }
 
     /// Parses a word or a prefix. In dialect 1, consecutive words are one operand.
-    fn words(&mut self) -> Result<Subtree, QueryError> {
+    fn words(&mut self) -> Result<ParsedOperand, QueryError> {
         let first = self.peek_word().ok_or_else(|| self.error())?;
         if self.text.get(first.end) == Some(&b'*') {
             self.at = first.end + 1;
             let prefix = TermPattern::Prefix(first.text.into_bytes());
-            return Ok(Subtree::new(Some(self.pattern_clause(prefix))));
+            return Ok(ParsedOperand::new(Some(self.pattern_clause(prefix))));
         }
         if self.is_stop_word(&first.text) {
             self.at = first.end;
-            return Ok(Subtree::default());
+            return Ok(ParsedOperand::default());
         }
         let mut words = self.word(first);
         let mut count = 1;
@@ -90,14 +95,14 @@ impl<'a> QueryParser<'a> {
 
     /// Consumes a word. Documents split `1.5` and `covid-19` unless they escape the punctuation, so
     /// such a number matches both forms.
-    fn word(&mut self, word: ScannedWord) -> Subtree {
+    fn word(&mut self, word: ScannedWord) -> ParsedOperand {
         let follows_word = self.at > 0 && is_letter(self.text[self.at - 1]);
         self.at = word.end;
         let is_split = word.is_number
             && if word.text.starts_with('-') { follows_word } else { word.text.contains('.') };
         let parts = is_split.then(|| self.phrase_clause(tokenize(&word.text))).flatten();
         let clauses = std::iter::once(self.word_clause(word.text)).chain(parts);
-        Subtree::new(Some(QueryClause::any_of(clauses.collect())))
+        ParsedOperand::new(Some(QueryClause::any_of(clauses.collect())))
     }
 
     /// A `Term` also matches by its stem, phonetic code and synonyms. `VERBATIM` prevents that.
@@ -118,7 +123,7 @@ impl<'a> QueryParser<'a> {
     fn pattern_clause(&self, pattern: TermPattern) -> QueryClause {
         match self.is_too_short(&pattern) {
             true => ClauseKind::Nothing.into(),
-            false => ClauseKind::Term { pattern, scope: self.scope.clone() }.into(),
+            false => ClauseKind::Term { pattern, scope: self.term_scope() }.into(),
         }
     }
 
@@ -165,7 +170,7 @@ impl<'a> QueryParser<'a> {
         match terms.len() {
             0 => None,
             1 => Some(self.pattern_clause(TermPattern::Exact(terms.remove(0).into_bytes()))),
-            _ => Some(ClauseKind::Phrase { terms, scope: self.scope.clone() }.into()),
+            _ => Some(ClauseKind::Phrase { terms, scope: self.term_scope() }.into()),
         }
     }
 

@@ -12,7 +12,7 @@ use roaring::RoaringBitmap;
 
 use super::{NONE, VectorIndex, VectorNode};
 use crate::search::{
-    persistence::codec::{Decoder, Encoder, Persistent},
+    persistence::codec::{ChunkDecoder, ChunkEncoder, ChunkedPersistence},
     vector::{
         distance::{FloatVector, VectorType},
         hnsw::LAYERS_MAX,
@@ -24,11 +24,11 @@ const FREE: u8 = 0;
 const PENDING: u8 = 1;
 const IN_USE: u8 = 2;
 
-impl Persistent for VectorIndex {
+impl ChunkedPersistence for VectorIndex {
     /// The next node.
     type Cursor = u32;
 
-    fn save_chunk(&self, next: &mut u32, out: &mut Encoder) -> bool {
+    fn save_chunk(&self, next: &mut u32, out: &mut ChunkEncoder) -> bool {
         out.put(*next);
         if *next == 0 {
             out.put(self.entry_point.unwrap_or(NONE));
@@ -44,7 +44,7 @@ impl Persistent for VectorIndex {
         false
     }
 
-    fn load_chunk(&mut self, input: &mut Decoder<'_>, _: &RoaringBitmap) -> Option<()> {
+    fn load_chunk(&mut self, input: &mut ChunkDecoder<'_>, _: &RoaringBitmap) -> Option<()> {
         let first = input.get::<u32>().filter(|first| *first as usize == self.node_count())?;
         if first == 0 {
             self.entry_point = Some(input.get()?).filter(|node| *node != NONE);
@@ -93,7 +93,7 @@ impl Persistent for VectorIndex {
 }
 
 impl VectorIndex {
-    fn save_node(&self, node: u32, out: &mut Encoder) {
+    fn save_node(&self, node: u32, out: &mut ChunkEncoder) {
         let entry = self.node(node);
         if entry.doc_id == NONE && entry.layers.is_empty() {
             return out.put(FREE);
@@ -110,7 +110,7 @@ impl VectorIndex {
         entry.layers.iter().for_each(|links| out.slice(links));
     }
 
-    fn load_node(&mut self, input: &mut Decoder<'_>) -> Option<()> {
+    fn load_node(&mut self, input: &mut ChunkDecoder<'_>) -> Option<()> {
         let (node, state) = (self.node_count() as u32, input.get::<u8>()?);
         if state == FREE {
             self.push_node(VectorNode::new(FloatVector::default(), NONE, NONE));

@@ -4,7 +4,7 @@ use std::cell::Cell;
 
 use super::*;
 use crate::search::{
-    persistence::codec::{Decoder, Encoder, Persistent},
+    persistence::codec::{ChunkDecoder, ChunkEncoder, ChunkedPersistence},
     vector::distance::{DistanceMetric, VectorType},
 };
 
@@ -230,7 +230,7 @@ fn a_graph_that_is_saved_while_documents_change_needs_no_relinking() {
         let (pending, mut cursor) = (vectors.pending_count(), Default::default());
         let (mut chunks, mut changed) = (Vec::new(), RoaringBitmap::new());
         loop {
-            chunks.push(Encoder::default());
+            chunks.push(ChunkEncoder::default());
             if !vectors.save_chunk(&mut cursor, chunks.last_mut().expect("a chunk")) {
                 break;
             }
@@ -240,7 +240,7 @@ fn a_graph_that_is_saved_while_documents_change_needs_no_relinking() {
         }
         let mut loaded = VectorIndex::new(&params);
         for chunk in &chunks {
-            loaded.load_chunk(&mut Decoder::new(chunk.as_bytes()), &changed).expect("a chunk");
+            loaded.load_chunk(&mut ChunkDecoder::new(chunk.as_bytes()), &changed).expect("a chunk");
         }
         loaded.finish_load(&changed).expect("a graph");
         assert!(loaded.pending_count() <= pending, "{}, {pending}", loaded.pending_count());

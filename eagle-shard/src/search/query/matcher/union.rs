@@ -8,7 +8,7 @@ use smallvec::SmallVec;
 
 #[cfg(test)]
 use super::QueryMatcher;
-use super::{MatchKind, MatchNode, TermSet};
+use super::{MatchKind, MatchNode, TermKey, TermSet};
 use crate::search::{index::DocumentIndex, query::term_expansion::TermSource};
 
 /// A union with more alternatives than this gets an index.
@@ -16,12 +16,9 @@ const UNINDEXED_MAX: usize = 8;
 /// The cost of looking up the terms of a document, in work units (comparisons of numbers).
 const LOOKUP_WORK: usize = 200;
 
-/// A term or a tag: `None` for a text term or else the position of the tag field, and its ID.
-type TermKey = (TermSource, u32);
-
 /// The clauses of a union.
 #[derive(Debug)]
-pub(super) struct Alternatives {
+pub(super) struct UnionNode {
     pub(super) nodes: Vec<MatchNode>,
     /// Sorted pairs of a key and the position of an alternative. An alternative in it matches only
     /// documents with one of its keys.
@@ -73,7 +70,7 @@ fn required_keys(node: &MatchNode) -> Option<Vec<TermKey>> {
     }
 }
 
-impl Alternatives {
+impl UnionNode {
     pub(super) fn new(nodes: Vec<MatchNode>) -> Self {
         let (mut by_key, mut unkeyed) = (Vec::new(), Vec::new());
         let is_indexed = nodes.len() > UNINDEXED_MAX;
@@ -107,7 +104,7 @@ impl Alternatives {
     /// The alternatives that a document may match.
     #[inline]
     pub(super) fn possible(&self, index: &DocumentIndex, doc_id: u32) -> PossibleNodes<'_> {
-        if !self.is_indexed || index.docs.token_count(doc_id) as usize > 4 * self.nodes.len() {
+        if !self.is_indexed || index.docs.doc_len(doc_id) as usize > 4 * self.nodes.len() {
             return PossibleNodes::All(self.nodes.iter());
         }
         PossibleNodes::Selected(&self.nodes, self.select(index, doc_id).into_iter())
