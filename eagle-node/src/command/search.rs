@@ -64,6 +64,11 @@ pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
     ),
 ];
 
+/// Whether the definitions are those that a cluster agrees on.
+fn follows_cluster(core: &Core) -> bool {
+    core.cluster().is_some() && !core.shared().imports_index_definitions()
+}
+
 /// Changes and persists the definitions in a background job; all cores then reload them.
 fn begin_change(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     if call.session.db.0 != 0 {
@@ -74,7 +79,7 @@ fn begin_change(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome
         // Checks `maxmemory`.
         core.admit_command(call.spec)?;
     }
-    match core.cluster().is_some() {
+    match follows_cluster(core) {
         // The nodes that this one replicates from have agreed on the same definitions.
         true if call.session.is_internal() => {
             call.reply.ok();
@@ -150,7 +155,7 @@ fn begin_drop(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, 
     // Outside database 0 the command is rejected before anything is deleted.
     // `has_dropped_documents` starts the deletion if it returns false, and the command is retried
     // afterwards.
-    let deletes_locally = core.cluster().is_some() == is_internal && call.session.db.0 == 0;
+    let deletes_locally = follows_cluster(core) == is_internal && call.session.db.0 == 0;
     if deletes_locally
         && !is_locked
         && deletes_documents(call.args)
@@ -158,7 +163,7 @@ fn begin_drop(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, 
     {
         return Ok(StartOutcome::RetryLater);
     }
-    if core.cluster().is_none() || !is_internal {
+    if !follows_cluster(core) || !is_internal {
         return begin_change(core, call);
     }
     Ok(if is_locked { StartOutcome::FanOut } else { StartOutcome::LockAllAndRestart })

@@ -4,8 +4,8 @@
 //! applies it. A node without persistence has no such file.
 //!
 //! In a cluster the definitions are part of the *topology*, the cluster state that Raft replicates.
-//! There the file only has what the node defined as a standalone server, which it proposes to a
-//! cluster without definitions.
+//! There the file only has what the node has imported or defined as a standalone server, which it
+//! proposes to a cluster without definitions.
 //!
 //! The *catalog* holds all definitions of a node, as an immutable value that each change replaces.
 
@@ -101,6 +101,8 @@ pub(crate) fn change(shared: &SharedState, args: Args<'_>) -> Result<i64, Defini
         .index_definitions
         .update(|_| Ok::<_, Infallible>(Arc::clone(&after)))
         .unwrap_or_else(|never| match never {});
+    // A node may join a cluster while it imports definitions.
+    shared.adopt_index_definitions();
     Ok(number)
 }
 
@@ -137,7 +139,7 @@ pub(crate) fn change_in_cluster(
             let primaries = view.topology.groups().map(|group| (group.primary, drop.clone()));
             query_nodes(cluster, primaries.collect(), 0, DELETION_TIMEOUT_MS)?;
         }
-        let commands = IndexDefinitions::encode_commands(&after.commands());
+        let commands = IndexDefinitions::encode_commands(&after.cluster_commands());
         current_definitions.check_size(&commands)?;
         let entry =
             TopologyEntry::SetDefinitions { base_version: current_definitions.version(), commands };

@@ -202,7 +202,7 @@ impl ImportPlan {
         config: &Config,
         shared: &crate::shared::loading::LoadingProgress,
     ) -> Result<(), ImportError> {
-        shared.begin_import(self.bytes, unix_ms());
+        shared.begin_file_import(self.bytes, unix_ms());
         if self.has_persistence && !self.is_retry {
             write_import_marker(Path::new(&config.dir), &self.source.path().display().to_string())?;
         }

@@ -150,7 +150,9 @@ fn run_blocking_job(
             return Ok(i64::from(has_keys));
         }
         JobTask::ChangeIndexDefinitions(argv) => {
-            let cluster = context.cluster.as_ref().filter(|_| shared.config().1.cluster.is_enabled);
+            let cluster = context.cluster.as_ref().filter(|_| {
+                shared.config().1.cluster.is_enabled && !shared.imports_index_definitions()
+            });
             let Some(cluster) = cluster else { return perform_file_job(task, shared) };
             return Ok(index_definitions::change_in_cluster(shared, cluster, argv.as_args())?);
         }

@@ -19,6 +19,8 @@ pub struct LoadingProgress {
     remaining_cores: AtomicUsize,
     /// An import of another server's data is pending or in progress.
     is_importing: AtomicBool,
+    /// It is that of the files found at the start, and not a full sync.
+    is_importing_files: AtomicBool,
     import: CoreProgress,
     /// When loading started, in Unix milliseconds.
     started_unix_ms: AtomicU64,
@@ -73,6 +75,17 @@ impl LoadingProgress {
         self.is_importing.store(true, Ordering::Release);
     }
 
+    /// Likewise, for the files found at the start.
+    pub(crate) fn begin_file_import(&self, bytes: u64, unix_ms: u64) {
+        self.is_importing_files.store(true, Ordering::Release);
+        self.begin_import(bytes, unix_ms);
+    }
+
+    /// Whether the import of those files is pending or in progress.
+    pub(crate) fn is_importing_files(&self) -> bool {
+        self.is_importing_files.load(Ordering::Acquire)
+    }
+
     /// Sets the number of imported bytes.
     pub(crate) fn set_imported_bytes(&self, bytes: u64) {
         self.import.done.store(bytes, Ordering::Relaxed);
@@ -89,6 +102,7 @@ impl LoadingProgress {
         self.keys.store(keys, Ordering::Relaxed);
         self.import.done.store(0, Ordering::Relaxed);
         self.import.total.store(0, Ordering::Relaxed);
+        self.is_importing_files.store(false, Ordering::Release);
         self.is_importing.store(false, Ordering::Release);
     }
 

@@ -183,6 +183,14 @@ impl SharedState {
         adopted.unwrap_or_else(|never| match never {});
     }
 
+    /// Whether the node is importing files, and no cluster has given it index definitions. A
+    /// cluster node then stores those of the files like a standalone server, to propose them later.
+    #[must_use]
+    pub fn imports_index_definitions(&self) -> bool {
+        self.loading.is_importing_files()
+            && self.index_definitions.load().cluster_fingerprint() == 0
+    }
+
     /// The part of a memory limit that is available for data, in bytes.
     #[must_use]
     pub fn data_memory_limit(&self, maxmemory: u64) -> u64 {

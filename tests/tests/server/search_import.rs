@@ -13,7 +13,7 @@ use std::{
 
 use eagle_resp::encode;
 use eagle_tests::{
-    cluster::{CLUSTER_TIMEOUT, text},
+    cluster::{CLUSTER_TIMEOUT, ClusterNode, TestCluster, text},
     process::{ServerProcess, eagledb_path, run_eagledb},
     raw_client::RawClient,
 };
@@ -89,6 +89,35 @@ fn the_index_of_a_redis_snapshot_is_built() {
 }
 
 #[test]
+fn a_cluster_node_imports_indexes_for_its_cluster() {
+    // They survive a crash before it has joined one. `FT.ALTER SKIPINITIALSCAN` then scans nothing.
+    let index = "1 'i 83 1 'x 0 1 0 9 0 1.0 'HASH 1 ' 0 0 0 0 1.0 0 0 1 'other";
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    fs::write(&file, snapshot(&[module_data("ft_index0", 23, index)])).expect("a file");
+    let options = ["--shards", "1", "--pool", "file"];
+    let path = file.path().to_string_lossy();
+    let mut first = ClusterNode::start(&[&options[..], &["--load-snapshot", &path]].concat());
+    wait_for(&first.process, "DBSIZE", ":1");
+    first.restart("KILL");
+    wait_for(&first.process, "FT._LIST", "$1\r\ni");
+    let cluster = TestCluster { nodes: vec![first, ClusterNode::start(&options)] };
+    let [first, second] = [0, 1].map(|node| &cluster.nodes[node].process);
+    wait_for(first, "CLUSTER ADDSLOTSRANGE 0 16383", "+OK");
+    wait_for(first, "CLUSTER INFO", "cluster_state:ok");
+    let meet = format!("CLUSTER MEET 127.0.0.1 {} {}", cluster.port(1), cluster.nodes[1].bus_port);
+    wait_for(first, &meet, "+OK");
+    wait_for(second, "FT.SEARCH other * NOCONTENT", "b:1");
+    // A repeated request may find that the first has succeeded.
+    let mut conn = cluster.connect(1);
+    let alter = ["FT.ALTER", "i", "SKIPINITIALSCAN", "SCHEMA", "ADD", "t", "TEXT"];
+    let deadline = Instant::now() + CLUSTER_TIMEOUT;
+    while !["OK", "Duplicate"].iter().any(|done| text(&conn.call(&alter)).contains(done)) {
+        assert!(Instant::now() < deadline, "{}", second.log());
+    }
+    wait_for(first, "FT.SEARCH i @t:sea NOCONTENT", "*1\r\n:0");
+}
+
+#[test]
 fn a_snapshot_of_redis_stack_without_indexes_loads() {
     // Its modules write empty records.
     let modules = [("scdtype00", 1, ""), ("ft_index0", 23, "0"), ("graphdata", 13, "0")];
@@ -99,7 +128,7 @@ fn a_snapshot_of_redis_stack_without_indexes_loads() {
 #[test]
 fn every_encoding_version_is_read() {
     // Each with all the field types and options that it can store.
-    for version in 17..=27 {
+    for version in 17..=29 {
         let since = |first: u64, items: &'static str| if version >= first { items } else { "" };
         let before = |first: u64, items: &'static str| if version < first { items } else { "" };
         let (no_path, size, multi) = (since(18, "0"), since(20, "12"), since(21, "0"));
@@ -121,7 +150,7 @@ fn every_encoding_version_is_read() {
         if version >= 19 {
             let flat = format!("'f 0 16 0 9 {size} 0 1 3 0 {multi} {}", before(25, "100 1024"));
             fields.push((flat, "f VECTOR FLAT 6 TYPE FLOAT64 DIM 3 DISTANCE_METRIC L2"));
-            let rest = format!("{} {}", since(25, "0.01"), since(27, "1"));
+            let rest = format!("{} {} {}", since(25, "0.01"), since(27, "1"), since(28, "1 1024"));
             fields.push((
                 format!("'h 0 16 0 9 {size} {tiered} 0 3 2 {multi} {capacity} 8 90 20 {rest}"),
                 "h VECTOR HNSW 12 TYPE FLOAT32 DIM 3 DISTANCE_METRIC COSINE M 8 EF_CONSTRUCTION 90 \

@@ -1,7 +1,7 @@
 //! Tests that saved search indexes give the results of newly built ones, after any kind of restart
 //! and whatever happened to their files.
 
-use std::{fs, path::PathBuf, thread, time::Duration};
+use std::{fs, os::unix::fs::symlink, path::PathBuf, thread, time::Duration};
 
 use eagle_resp::RespValue;
 use eagle_tests::{
@@ -242,6 +242,36 @@ fn a_wrong_file_only_makes_the_start_slower() {
         node.check(what);
         node.stop("TERM");
     }
+}
+
+#[test]
+fn a_full_disk_during_a_save_keeps_the_previous_file() {
+    // Each write to `/dev/full` fails for lack of space: first in a background save, then in the
+    // one at shutdown.
+    let mut node = Node::new(7, 1);
+    node.stop("TERM");
+    let (previous, unfinished) =
+        (fs::read(node.file()).expect("a file"), node.file().with_extension("search.new"));
+    // The server then saves only on request.
+    let options = ["--pool", "file", "--shards", "1", "--checkpoint-bytes", "0"];
+    node.process = ServerProcess::start_in(&eagledb_path(), &node.process.dir_handle(), &options);
+    node.conn = RawClient::connect(node.process.address());
+    assert_eq!(node.reindexed_keys(), 0);
+    node.write(KEYS);
+    symlink("/dev/full", &unfinished).expect("a link");
+    node.call("BGREWRITEAOF");
+    let failure = "cannot save its search indexes: No space left on device";
+    assert!(node.process.wait_for_log(failure), "{}", node.process.log());
+    node.check("after a failed save");
+    // The server removes its unfinished file.
+    while symlink("/dev/full", &unfinished).is_err() {
+        assert!(node.process.wait(Duration::from_millis(20)).is_none());
+    }
+    node.stop("TERM");
+    assert!(node.process.log().contains("could not be saved"), "{}", node.process.log());
+    assert!(!unfinished.is_symlink() && fs::read(node.file()).expect("a file") == previous);
+    node.start();
+    node.check("after a restart");
 }
 
 #[test]

@@ -40,10 +40,13 @@ impl SlotMigrator {
         Ok(())
     }
 
-    /// Proposes this node's index definitions to a cluster that never had any. They come from its
-    /// time as a standalone server, or from its previous cluster.
+    /// Proposes this node's index definitions to a cluster that never had any. They come from an
+    /// import, from its time as a standalone server, or from its previous cluster.
     pub(super) fn propose_definitions(&self, view: &ClusterView) {
-        if view.topology.definitions().version() > 0 || view.raft.leader.is_none() {
+        if view.topology.definitions().version() > 0
+            || view.raft.leader.is_none()
+            || self.shared.loading.is_importing_files()
+        {
             return;
         }
         let commands =
