@@ -29,6 +29,12 @@ pub(crate) fn cpu_seconds(pid: u32) -> Result<f64> {
     Ok(cpu_times(&format!("/proc/{pid}/stat"))?.own)
 }
 
+/// Like [`cpu_seconds`], with nanosecond resolution.
+pub(crate) fn exact_cpu_seconds(pid: u32) -> Result<f64> {
+    let clock = nix::time::clock_getcpuclockid(nix::unistd::Pid::from_raw(pid.try_into()?))?;
+    Ok(std::time::Duration::from(clock.now()?).as_secs_f64())
+}
+
 /// The user and system time of the live threads of the process, in seconds, with nanosecond
 /// resolution.
 pub(crate) fn run_seconds(pid: u32) -> Result<f64> {

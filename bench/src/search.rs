@@ -5,6 +5,7 @@
 //! truth comes from the same server, with a query that forces a brute-force search.
 
 pub(crate) mod text;
+mod text_restart;
 
 use std::time::{Duration, Instant};
 

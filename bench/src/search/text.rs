@@ -46,6 +46,9 @@ pub(crate) struct TextArgs {
     /// Queries that are sent together
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..))]
     pipeline: u16,
+    /// Measure restarts instead of queries
+    #[arg(long)]
+    restart: bool,
     /// The program that bench/tantivy builds
     #[arg(long, value_name = "PATH")]
     tantivy: Option<PathBuf>,
@@ -58,9 +61,9 @@ pub(crate) struct TextArgs {
 }
 
 /// Words and texts.
-struct TextCorpus {
+pub(super) struct TextCorpus {
     /// By falling frequency.
-    words: Vec<String>,
+    pub(super) words: Vec<String>,
     texts: Vec<String>,
 }
 
@@ -109,6 +112,22 @@ impl TextCorpus {
         Self { texts: (0..arguments.documents).map(text).collect(), words }
     }
 
+    /// Writes a hash for each text.
+    pub(super) fn write(&self, client: &mut BlockingClient) -> Result<()> {
+        let mut rng = fastrand::Rng::with_seed(3);
+        for (first, texts) in (0..).step_by(PIPELINED).zip(self.texts.chunks(PIPELINED)) {
+            let mut request = Vec::new();
+            for (number, text) in (first..).zip(texts) {
+                let (key, group) = (format!("doc:{number}"), rng.u32(..GROUPS).to_string());
+                let args = ["HSET", &key, "body", text, "n", &group];
+                encode_into(&mut request, args.map(str::as_bytes));
+            }
+            client.send(&request)?;
+            texts.iter().try_for_each(|_| client.reply()?.integer().map(drop))?;
+        }
+        Ok(())
+    }
+
     fn query_kinds(&self) -> Vec<QueryKind> {
         let mut rng = fastrand::Rng::with_seed(2);
         let mut words = |ranks: std::ops::Range<usize>, count: usize| -> Vec<Vec<&str>> {
@@ -130,11 +149,13 @@ impl TextCorpus {
         let fixed = |name, line: &str| ours(name, vec![command(line.replace(' ', "\t"))]);
         let fuzzy = |words: &Vec<&str>| search(format!("%{}%", words[0]));
         vec![
+            fixed("`PING`", "PING"),
             of_words("rare word", words(2000..10_000, 1), ["", ""]),
             of_words("common word, best 10", words(0..20, 1), ["", ""]),
             of_words("three words, OR", words(0..200, 3), ["|", " OR "]),
             of_words("two words, AND", words(0..200, 2), [" ", " AND "]),
             ours("fuzzy, distance 1", words(200..10_000, 1).iter().map(fuzzy).collect()),
+            fixed("`*`, best 10", "FT.SEARCH i * NOCONTENT"),
             fixed("count of `*`", "FT.SEARCH i * LIMIT 0 0"),
             fixed("GROUPBY a sortable number", "FT.AGGREGATE i * GROUPBY 1 @n REDUCE COUNT 0"),
         ]
@@ -145,23 +166,10 @@ impl IndexedServer {
     /// Writes the documents, and then creates the index.
     fn start(program: &ServerProgram, cores: &[CpuId], corpus: &TextCorpus) -> Result<Self> {
         let server = BenchServer::start(program, cores)?;
-        let (mut client, mut rng) = (server.client()?, fastrand::Rng::with_seed(3));
-        for (first, texts) in (0..).step_by(PIPELINED).zip(corpus.texts.chunks(PIPELINED)) {
-            let mut request = Vec::new();
-            for (number, text) in (first..).zip(texts) {
-                let (key, group) = (format!("doc:{number}"), rng.u32(..GROUPS).to_string());
-                let args = ["HSET", &key, "body", text, "n", &group];
-                encode_into(&mut request, args.map(str::as_bytes));
-            }
-            client.send(&request)?;
-            texts.iter().try_for_each(|_| client.reply()?.integer().map(drop))?;
-        }
+        let mut client = server.client()?;
+        corpus.write(&mut client)?;
         let (bytes, seconds) = (server.resident_bytes()?, server.run_seconds()?);
-        let create = "FT.CREATE i SCHEMA body TEXT n NUMERIC SORTABLE";
-        client.expect_ok(&create.split(' ').collect::<Vec<_>>())?;
-        while is_indexing(&mut client)? {
-            std::thread::sleep(std::time::Duration::from_millis(100));
-        }
+        create_index(&mut client)?;
         let index_bytes = server.resident_bytes()?.saturating_sub(bytes);
         let build_seconds = server.run_seconds()? - seconds;
         Ok(Self { name: program.name.clone(), server, client, index_bytes, build_seconds })
@@ -191,6 +199,16 @@ impl IndexedServer {
     }
 }
 
+/// Creates the index `i`, and waits until it is built.
+pub(super) fn create_index(client: &mut BlockingClient) -> Result<()> {
+    let create = "FT.CREATE i SCHEMA body TEXT n NUMERIC SORTABLE";
+    client.expect_ok(&create.split(' ').collect::<Vec<_>>())?;
+    while is_indexing(client)? {
+        std::thread::sleep(std::time::Duration::from_millis(100));
+    }
+    Ok(())
+}
+
 fn is_indexing(client: &mut BlockingClient) -> Result<bool> {
     let Reply::Array(Some(fields)) = client.call(&["FT.INFO", "i"])? else {
         bail!("FT.INFO answers with an array");
@@ -208,7 +226,8 @@ fn total_of(reply: &Reply) -> Result<u64> {
     {
         return Ok(u64::try_from(*total)?);
     }
-    bail!("a search answered {reply:?}")
+    ensure!(*reply == Reply::Simple("PONG".to_owned()), "a search answered {reply:?}");
+    Ok(0)
 }
 
 impl TantivyProcess {
@@ -300,6 +319,10 @@ fn measure_kind(
 pub(crate) fn run(arguments: &TextArgs) -> Result<()> {
     let mut report = BenchReport::new("Full-text search", arguments.setup.json.as_deref());
     let corpus = TextCorpus::new(arguments);
+    if arguments.restart {
+        super::text_restart::measure(&arguments.setup, &corpus, arguments.rounds, &mut report)?;
+        return report.finish();
+    }
     // tantivy inherits the servers' core.
     process::pin_this_thread(&[arguments.setup.server_core])?;
     let start = |program| TantivyProcess::start(program, &corpus);
