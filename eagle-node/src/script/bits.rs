@@ -1,55 +1,57 @@
 //! The `bit` library: 32-bit operations with signed results, as in Lua BitOp.
 
-use mlua::{Lua, Result, Table, Variadic};
+use std::{ffi::c_int, io::Write as _};
 
-type BinaryBitOp = fn(i32, i32) -> i32;
-type ShiftOp = fn(i32, u32) -> i32;
-type UnaryBitOp = fn(i32) -> i32;
+use super::stack::native::{LuaArgs, NativeFunction, NativeResult};
 
-/// The low 32 bits of a number.
-fn to_i32(number: f64) -> i32 {
-    number.round_ties_even().rem_euclid(4_294_967_296.0) as u32 as i32
+pub(super) const FUNCTIONS: &[NativeFunction] = &[
+    (c"band", |args| fold(args, |a, b| a & b)),
+    (c"bor", |args| fold(args, |a, b| a | b)),
+    (c"bxor", |args| fold(args, |a, b| a ^ b)),
+    (c"lshift", |args| shift(args, |n, by| n << by)),
+    (c"rshift", |args| shift(args, |n, by| (n as u32 >> by) as i32)),
+    (c"arshift", |args| shift(args, |n, by| n >> by)),
+    (c"rol", |args| shift(args, i32::rotate_left)),
+    (c"ror", |args| shift(args, i32::rotate_right)),
+    (c"tobit", |args| result(args, bits(args, 1)?)),
+    (c"bnot", |args| result(args, !bits(args, 1)?)),
+    (c"bswap", |args| result(args, bits(args, 1)?.swap_bytes())),
+    (c"tohex", to_hex),
+];
+
+/// The low 32 bits of an argument.
+fn bits(args: LuaArgs, at: c_int) -> NativeResult<i32> {
+    let number = args.number(at)?;
+    Ok(match number as i64 {
+        integer if integer as f64 == number && integer < i64::MAX => integer as i32,
+        _ => number.round_ties_even().rem_euclid(4_294_967_296.0) as u32 as i32,
+    })
 }
 
-pub(super) fn library(lua: &Lua) -> Result<Table> {
-    let library = lua.create_table()?;
-    let folds: [(&str, BinaryBitOp); 3] =
-        [("band", |a, b| a & b), ("bor", |a, b| a | b), ("bxor", |a, b| a ^ b)];
-    for (name, fold) in folds {
-        library.set(
-            name,
-            lua.create_function(move |_, (first, rest): (f64, Variadic<f64>)| {
-                Ok(f64::from(rest.iter().fold(to_i32(first), |all, next| fold(all, to_i32(*next)))))
-            })?,
-        )?;
+fn result(args: LuaArgs, bits: i32) -> NativeResult<c_int> {
+    args.stack.push_number(bits.into());
+    Ok(1)
+}
+
+fn fold(args: LuaArgs, combine: impl Fn(i32, i32) -> i32) -> NativeResult<c_int> {
+    let mut all = bits(args, 1)?;
+    for at in 2..=args.count {
+        all = combine(all, bits(args, at)?);
     }
-    let shifts: [(&str, ShiftOp); 5] = [
-        ("lshift", |n, by| ((n as u32) << by) as i32),
-        ("rshift", |n, by| (n as u32 >> by) as i32),
-        ("arshift", |n, by| n >> by),
-        ("rol", |n, by| n.rotate_left(by)),
-        ("ror", |n, by| n.rotate_right(by)),
-    ];
-    for (name, shift) in shifts {
-        library.set(
-            name,
-            lua.create_function(move |_, (n, by): (f64, f64)| {
-                Ok(f64::from(shift(to_i32(n), to_i32(by) as u32 & 31)))
-            })?,
-        )?;
+    result(args, all)
+}
+
+fn shift(args: LuaArgs, shift: impl Fn(i32, u32) -> i32) -> NativeResult<c_int> {
+    result(args, shift(bits(args, 1)?, bits(args, 2)? as u32 & 31))
+}
+
+fn to_hex(args: LuaArgs) -> NativeResult<c_int> {
+    let (number, mut text) = (bits(args, 1)?, [0; 8]);
+    let digits = if args.is_none(2) { 8 } else { bits(args, 2)? };
+    write!(&mut text[..], "{number:08x}").expect("32 bits have 8 digits");
+    if digits < 0 {
+        text.make_ascii_uppercase();
     }
-    let unary_ops: [(&str, UnaryBitOp); 3] =
-        [("tobit", |n| n), ("bnot", |n| !n), ("bswap", i32::swap_bytes)];
-    for (name, unary_op) in unary_ops {
-        library
-            .set(name, lua.create_function(move |_, n: f64| Ok(f64::from(unary_op(to_i32(n)))))?)?;
-    }
-    let tohex = lua.create_function(|_, (n, digits): (f64, Option<f64>)| {
-        let digits = digits.map_or(8, to_i32);
-        let text = format!("{:08x}", to_i32(n));
-        let hex = text[8 - (digits.unsigned_abs() as usize).min(8)..].to_owned();
-        Ok(if digits < 0 { hex.to_uppercase() } else { hex })
-    })?;
-    library.set("tohex", tohex)?;
-    Ok(library)
+    args.stack.push_text(&text[8 - (digits.unsigned_abs() as usize).min(8)..]);
+    Ok(1)
 }

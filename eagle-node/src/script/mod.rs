@@ -12,13 +12,11 @@
 //! version's numbers, error messages and order of `pairs`, and all three differ in LuaJIT, Luau and
 //! Lua 5.2 or later. We keep no patched copy of the C source either. Scripts cannot reach the code
 //! that has known memory errors: `unpack` and the four libraries are written in Rust, and
-//! `prelude.lua` guards `load` and patterns. `deploy/manual/SECURITY.md` lists each advisory with
-//! its test.
+//! `load` and patterns are guarded. `deploy/manual/SECURITY.md` lists each advisory with its test.
 //!
-//! An interpreter can only hand Rust about 8,000 value references at once, so a table's values are
-//! iterated, never collected.
+//! Native functions work directly on the Lua stack (`stack`), which holds at most 8,000 values for
+//! each. So a table's values are iterated, never collected.
 
-mod arguments;
 mod bits;
 pub mod engine;
 mod errors;
@@ -28,20 +26,17 @@ pub mod library;
 mod load_error;
 mod msgpack;
 pub mod outline;
-mod output;
 mod reply;
 mod stack;
 mod structs;
 pub mod tokens;
 mod values;
 
-use mlua::Value;
-
 pub use engine::{ScriptEngine, ScriptJob};
 pub use flags::{ScriptFlags, parse_shebang_flags};
 pub use load_error::{EngineError, LibraryError, ShebangError};
-pub use reply::{ReplyErrors, write};
-pub use stack::CallArgs;
+pub use reply::ReplyErrors;
+pub use stack::calls::CallArgs;
 
 /// The pseudo-command that `redis.acl_check_cmd` calls, followed by the arguments to check. No real
 /// command has this name.
@@ -59,13 +54,8 @@ pub enum ScriptStep {
     },
     /// It has used up its time slice. Its core should do other work and then resume it.
     Yielded,
-    /// It has returned this value.
-    Done {
-        /// The value.
-        value: Value,
-        /// Whether it has selected RESP3.
-        is_resp3: bool,
-    },
+    /// It has returned a value, for [`ScriptEngine::write_result`].
+    Done,
     /// It has failed.
     Failed {
         /// The error line.
@@ -98,7 +88,7 @@ mod tests {
 
     fn run_with(source: &str, argv: &[&[u8]]) -> String {
         let mut engine = ScriptEngine::default();
-        let job = ScriptJob::Script { source: source.as_bytes().into(), name: String::new() };
+        let job = ScriptJob::Script { source: source.as_bytes().into(), name: "".into() };
         let args: eagle_resp::OwnedArgs = [&b"k"[..]].iter().chain(argv).copied().collect();
         if let Err(error) = engine.begin(&job, args.as_args(), 1) {
             return error.to_string();
@@ -117,13 +107,9 @@ mod tests {
                     reply = Some(format!("-{line}\r\n").into_bytes());
                 }
                 ScriptStep::Yielded => {}
-                ScriptStep::Done { value, is_resp3 } => {
-                    let mut out = Vec::new();
-                    write(
-                        &value,
-                        is_resp3,
-                        &mut eagle_resp::Reply::new(&mut out, eagle_resp::Protocol::Resp2),
-                    );
+                ScriptStep::Done => {
+                    let (mut out, protocol) = (Vec::new(), eagle_resp::Protocol::Resp2);
+                    engine.write_result(&mut eagle_resp::Reply::new(&mut out, protocol));
                     return String::from_utf8_lossy(&out)
                         .replace("\r\n", " ")
                         .trim_end()

@@ -4,60 +4,33 @@
 //! 4-byte floats if that is lossless. A table with the keys 1 to n is an array, and so is an empty
 //! one.
 
-use mlua::{Error, Lua, MultiValue, Result, Table, Value};
+use std::ffi::c_int;
 
-use super::{arguments::RESULTS_MAX, engine::create_values, output::OutputBuffer};
+use mlua::{Lua, Table};
+
+use super::{
+    stack::{
+        LuaStack, StackIndex, StackValue,
+        native::{self, LuaArgs, NativeError, NativeFunction, NativeResult, VALUES_MAX},
+        output::OutputBuffer,
+    },
+    values::exact_integer,
+};
 
 /// The maximum nesting when encoding. Deeper tables become nil.
-const DEPTH_MAX: usize = 16;
+const DEPTH_MAX: c_int = 16;
 /// The maximum nesting when decoding.
 const READ_DEPTH_MAX: usize = 100;
 
-pub(super) fn library(lua: &Lua) -> Result<Table> {
-    let library = lua.create_table()?;
-    let pack = lua.create_function(|lua, values: MultiValue| {
-        if values.is_empty() {
-            return Err(Error::runtime(
-                "bad argument #0 to 'pack' (MessagePack pack needs input.)",
-            ));
-        }
-        let mut out = OutputBuffer::new(lua);
-        values.iter().try_for_each(|value| write(value, 0, &mut out))?;
-        out.finish()
-    })?;
-    let unpack = lua.create_function(|lua, bytes: mlua::LuaString| {
-        let bytes = bytes.as_bytes();
-        let (mut reader, mut values) = (MsgpackReader(&bytes), MultiValue::new());
-        while !reader.0.is_empty() {
-            push_result(&mut values, create_values(lua, bytes.len(), || reader.value(lua, 0))?)?;
-        }
-        Ok(values)
-    })?;
-    let unpack_some = |limit: Option<usize>| {
-        lua.create_function(
-            move |lua, (bytes, first, second): (mlua::LuaString, Option<usize>, Option<usize>)| {
-                let (limit, offset) =
-                    limit.map_or((first.unwrap_or(1), second), |limit| (limit, first));
-                let bytes = bytes.as_bytes();
-                let rest = bytes
-                    .get(offset.unwrap_or(0)..)
-                    .ok_or_else(|| Error::runtime("Start offset beyond input"))?;
-                let (mut reader, mut values) = (MsgpackReader(rest), MultiValue::new());
-                while !reader.0.is_empty() && values.len() < limit {
-                    push_result(&mut values, reader.value(lua, 0)?)?;
-                }
-                // The offset to continue at, or -1 at the end.
-                let next =
-                    if reader.0.is_empty() { -1 } else { (bytes.len() - reader.0.len()) as i64 };
-                values.push_front(Value::Number(next as f64));
-                Ok(values)
-            },
-        )
-    };
-    library.set("pack", pack)?;
-    library.set("unpack", unpack)?;
-    library.set("unpack_one", unpack_some(Some(1))?)?;
-    library.set("unpack_limit", unpack_some(None)?)?;
+const FUNCTIONS: &[NativeFunction] = &[
+    (c"pack", pack),
+    (c"unpack", |args| MsgpackReader(args.text(1)?).push_values(args.stack, usize::MAX)),
+    (c"unpack_one", |args| unpack_some(args, 1, 2)),
+    (c"unpack_limit", |args| unpack_some(args, optional_count(args, 2)?.unwrap_or(1), 3)),
+];
+
+pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
+    let library = native::library(lua, FUNCTIONS)?;
     library.set("_NAME", "cmsgpack")?;
     library.set("_VERSION", "lua-cmsgpack 0.4.0")?;
     library.set("_COPYRIGHT", "Copyright (C) 2012, Salvatore Sanfilippo")?;
@@ -65,72 +38,109 @@ pub(super) fn library(lua: &Lua) -> Result<Table> {
     Ok(library)
 }
 
-/// Adds a result of `unpack`.
-fn push_result(values: &mut MultiValue, value: Value) -> Result<()> {
-    if values.len() == RESULTS_MAX {
-        return Err(Error::runtime(
-            "stack overflow (too many return values at once; use unpack_one or unpack_limit \
-             instead.)",
-        ));
+fn pack(args: LuaArgs) -> NativeResult<c_int> {
+    let stack = args.stack;
+    if args.count == 0 {
+        return Err(args.bad_argument(0, "MessagePack pack needs input."));
     }
-    values.push_back(value);
-    Ok(())
+    // Each level of a map takes a key and a value.
+    if args.count > VALUES_MAX || !stack.reserve(2 * DEPTH_MAX + 2) {
+        return Err(args.bad_argument(0, "Too many arguments for MessagePack pack."));
+    }
+    OutputBuffer::build(stack, |out| (1..=args.count).try_for_each(|at| write(stack, at, 0, out)))
 }
 
-fn write(value: &Value, depth: usize, out: &mut OutputBuffer<'_>) -> Result<()> {
-    match value {
-        Value::Boolean(is_true) => out.put(&[if *is_true { 0xc3 } else { 0xc2 }]),
-        Value::Integer(integer) => write_integer(*integer, out),
-        Value::Number(number) if number.fract() == 0.0 && number.abs() < 9e18 => {
-            write_integer(*number as i64, out)
-        }
-        Value::Number(number) if f64::from(*number as f32).to_bits() == number.to_bits() => {
-            write_with_marker(0xca, &(*number as f32).to_be_bytes(), out)
-        }
-        Value::Number(number) => write_with_marker(0xcb, &number.to_be_bytes(), out),
-        Value::String(text) => {
-            let text = text.as_bytes();
+fn optional_count(args: LuaArgs, at: StackIndex) -> NativeResult<Option<usize>> {
+    match (!args.is_none(at)).then(|| args.number(at)).transpose()? {
+        Some(count) if count <= -1.0 => Err(args.bad_argument(at, "must not be negative")),
+        count => Ok(count.map(|count| count as usize)),
+    }
+}
+
+/// Returns the offset to continue at, or -1 at the end, and then up to `limit` values.
+fn unpack_some(args: LuaArgs, limit: usize, offset_at: StackIndex) -> NativeResult<c_int> {
+    let (bytes, offset) = (args.text(1)?, optional_count(args, offset_at)?.unwrap_or(0));
+    let rest = bytes.get(offset..).ok_or_else(|| NativeError::new("Start offset beyond input"))?;
+    let mut reader = MsgpackReader(rest);
+    let count = reader.push_values(args.stack, limit)?;
+    let next = if reader.0.is_empty() { -1.0 } else { (bytes.len() - reader.0.len()) as f64 };
+    args.stack.push_number(next);
+    args.stack.insert(args.count + 1);
+    Ok(count + 1)
+}
+
+fn write(
+    stack: LuaStack,
+    at: StackIndex,
+    depth: c_int,
+    out: &mut OutputBuffer<'_>,
+) -> NativeResult<()> {
+    match stack.get(at) {
+        StackValue::Boolean(is_true) => out.put(&[if is_true { 0xc3 } else { 0xc2 }]),
+        // Zero loses its sign.
+        StackValue::Number(number) => match exact_integer(number + 0.0) {
+            Some(integer) => write_integer(integer, out),
+            None if f64::from(number as f32).to_bits() == number.to_bits() => {
+                write_with_marker(0xca, &(number as f32).to_be_bytes(), out)
+            }
+            None => write_with_marker(0xcb, &number.to_be_bytes(), out),
+        },
+        StackValue::Text(text) => {
             match text.len() {
                 len @ 0..=31 => out.put(&[0xa0 | len as u8]),
                 len @ 32..=0xff => out.put(&[0xd9, len as u8]),
                 len => write_len(len, [0xda, 0xdb], out),
             }?;
-            out.put(&text)
+            out.put(text)
         }
-        Value::Table(table) if depth < DEPTH_MAX => {
-            let (pairs, len) = (table.pairs::<Value, Value>().count(), table.raw_len());
-            let is_list = len == pairs;
-            match pairs {
-                count @ 0..=15 => out.put(&[if is_list { 0x90 } else { 0x80 } | count as u8]),
-                count => write_len(count, if is_list { [0xdc, 0xdd] } else { [0xde, 0xdf] }, out),
-            }?;
-            if is_list {
-                return (1..=len).try_for_each(|at| write(&table.raw_get(at)?, depth + 1, out));
-            }
-            table.pairs::<Value, Value>().try_for_each(|pair| {
-                let (key, value) = pair?;
-                write(&key, depth + 1, out)?;
-                write(&value, depth + 1, out)
-            })
-        }
+        StackValue::Table if depth < DEPTH_MAX => write_table(stack, at, depth + 1, out),
         _ => out.put(&[0xc0]),
     }
 }
 
-fn write_with_marker(marker: u8, bytes: &[u8], out: &mut OutputBuffer<'_>) -> Result<()> {
+fn write_table(
+    stack: LuaStack,
+    table: StackIndex,
+    depth: c_int,
+    out: &mut OutputBuffer<'_>,
+) -> NativeResult<()> {
+    let (count, first_free) = (stack.count_entries(table), stack.top() + 1);
+    let is_list = stack.table_len(table) == count;
+    match count {
+        0..=15 => out.put(&[if is_list { 0x90 } else { 0x80 } | count as u8]),
+        _ => write_len(count, if is_list { [0xdc, 0xdd] } else { [0xde, 0xdf] }, out),
+    }?;
+    if is_list {
+        for index in 1..=count as c_int {
+            stack.push_element(table, index);
+            write(stack, first_free, depth, out)?;
+            stack.pop();
+        }
+        return Ok(());
+    }
+    stack.push_nil();
+    while stack.next_entry(table) {
+        write(stack, first_free, depth, out)?;
+        write(stack, first_free + 1, depth, out)?;
+        stack.pop();
+    }
+    Ok(())
+}
+
+fn write_with_marker(marker: u8, bytes: &[u8], out: &mut OutputBuffer<'_>) -> NativeResult<()> {
     out.put(&[marker])?;
     out.put(bytes)
 }
 
 /// Writes a type marker followed by a 2- or 4-byte length.
-fn write_len(len: usize, markers: [u8; 2], out: &mut OutputBuffer<'_>) -> Result<()> {
+fn write_len(len: usize, markers: [u8; 2], out: &mut OutputBuffer<'_>) -> NativeResult<()> {
     match u16::try_from(len) {
         Ok(len) => write_with_marker(markers[0], &len.to_be_bytes(), out),
         Err(_) => write_with_marker(markers[1], &(len as u32).to_be_bytes(), out),
     }
 }
 
-fn write_integer(number: i64, out: &mut OutputBuffer<'_>) -> Result<()> {
+fn write_integer(number: i64, out: &mut OutputBuffer<'_>) -> NativeResult<()> {
     let (marker, len) = match number {
         -32..=127 => return out.put(&[number as u8]),
         128..=0xff => (0xcc, 1),
@@ -148,79 +158,96 @@ fn write_integer(number: i64, out: &mut OutputBuffer<'_>) -> Result<()> {
 struct MsgpackReader<'b>(&'b [u8]);
 
 impl MsgpackReader<'_> {
-    fn take(&mut self, len: usize) -> Result<&[u8]> {
+    fn take(&mut self, len: usize) -> NativeResult<&[u8]> {
         let (taken, rest) = self
             .0
             .split_at_checked(len)
-            .ok_or_else(|| Error::runtime("Missing bytes in input."))?;
+            .ok_or_else(|| NativeError::new("Missing bytes in input."))?;
         self.0 = rest;
         Ok(taken)
     }
 
-    fn unsigned(&mut self, len: usize) -> Result<u64> {
+    fn unsigned(&mut self, len: usize) -> NativeResult<u64> {
         Ok(self.take(len)?.iter().fold(0, |sum, byte| sum << 8 | u64::from(*byte)))
     }
 
-    fn signed(&mut self, len: usize) -> Result<i64> {
+    fn signed(&mut self, len: usize) -> NativeResult<i64> {
         let unused_bits = 64 - 8 * len as u32;
         Ok((self.unsigned(len)? << unused_bits) as i64 >> unused_bits)
     }
 
-    fn value(&mut self, lua: &Lua, depth: usize) -> Result<Value> {
+    /// Pushes up to `limit` values, and returns their number.
+    fn push_values(&mut self, stack: LuaStack, limit: usize) -> NativeResult<c_int> {
+        let mut count = 0;
+        while !self.0.is_empty() && (count as usize) < limit {
+            reserve(stack)?;
+            self.push_value(stack, 0)?;
+            count += 1;
+        }
+        Ok(count)
+    }
+
+    fn push_value(&mut self, stack: LuaStack, depth: usize) -> NativeResult<()> {
         if depth > READ_DEPTH_MAX {
-            return Err(Error::runtime("too deep"));
+            return Err(NativeError::new("too deep"));
         }
         let first = self.unsigned(1)? as u8;
-        let number = |number: f64| Ok(Value::Number(number));
         match first {
-            0..=0x7f => number(f64::from(first)),
-            0xe0..=0xff => number(f64::from(first as i8)),
-            0xc0 => Ok(Value::Nil),
-            0xc2 | 0xc3 => Ok(Value::Boolean(first == 0xc3)),
-            0xca => number(f64::from(f32::from_bits(self.unsigned(4)? as u32))),
-            0xcb => number(f64::from_bits(self.unsigned(8)?)),
-            0xcc..=0xcf => number(self.unsigned(1 << (first - 0xcc))? as f64),
-            0xd0..=0xd3 => number(self.signed(1 << (first - 0xd0))? as f64),
-            0xa0..=0xbf => self.text(lua, usize::from(first & 31)),
-            0xc4 | 0xd9 => self.sized_text(lua, 1),
-            0xc5 | 0xda => self.sized_text(lua, 2),
-            0xc6 | 0xdb => self.sized_text(lua, 4),
-            0x90..=0x9f => self.list(lua, usize::from(first & 15), depth),
-            0x80..=0x8f => self.map(lua, usize::from(first & 15), depth),
-            0xdc | 0xdd => {
-                let len = self.unsigned(if first == 0xdc { 2 } else { 4 })? as usize;
-                self.list(lua, len, depth)
+            0..=0x7f => stack.push_number(first.into()),
+            0xe0..=0xff => stack.push_number((first as i8).into()),
+            0xc0 => stack.push_nil(),
+            0xc2 | 0xc3 => stack.push_boolean(first == 0xc3),
+            0xca => stack.push_number(f32::from_bits(self.unsigned(4)? as u32).into()),
+            0xcb => stack.push_number(f64::from_bits(self.unsigned(8)?)),
+            0xcc..=0xcf => stack.push_number(self.unsigned(1 << (first - 0xcc))? as f64),
+            0xd0..=0xd3 => stack.push_number(self.signed(1 << (first - 0xd0))? as f64),
+            0xa0..=0xbf => self.push_text(stack, u64::from(first & 31))?,
+            0xc4..=0xc6 | 0xd9..=0xdb => {
+                let len = self.unsigned(1 << (first - if first < 0xd9 { 0xc4 } else { 0xd9 }))?;
+                self.push_text(stack, len)?;
             }
-            0xde | 0xdf => {
-                let len = self.unsigned(if first == 0xde { 2 } else { 4 })? as usize;
-                self.map(lua, len, depth)
+            0x80..=0x9f => self.push_table(stack, u64::from(first & 15), first >= 0x90, depth)?,
+            0xdc..=0xdf => {
+                let len = self.unsigned(2 << (first & 1))?;
+                self.push_table(stack, len, first < 0xde, depth)?;
             }
-            _ => Err(Error::runtime("Bad data format in input.")),
+            _ => return Err(NativeError::new("Bad data format in input.")),
         }
+        Ok(())
     }
 
-    fn sized_text(&mut self, lua: &Lua, bytes: usize) -> Result<Value> {
-        let len = self.unsigned(bytes)? as usize;
-        self.text(lua, len)
+    fn push_text(&mut self, stack: LuaStack, len: u64) -> NativeResult<()> {
+        stack.push_text(self.take(len as usize)?);
+        Ok(())
     }
 
-    fn text(&mut self, lua: &Lua, len: usize) -> Result<Value> {
-        lua.create_string(self.take(len)?).map(Value::String)
-    }
-
-    fn list(&mut self, lua: &Lua, len: usize, depth: usize) -> Result<Value> {
-        let table = lua.create_table()?;
-        for at in 1..=len {
-            table.raw_set(at, self.value(lua, depth + 1)?)?;
+    /// The table grows as in Redis, since the order of `pairs` and the result of `#` depend on it.
+    fn push_table(
+        &mut self,
+        stack: LuaStack,
+        len: u64,
+        is_list: bool,
+        depth: usize,
+    ) -> NativeResult<()> {
+        reserve(stack)?;
+        stack.push_table(0, 0);
+        for index in 1..=len {
+            self.push_value(stack, depth + 1)?;
+            if is_list {
+                // The memory limit ends a list long before its index overflows.
+                stack.set_element(-2, index as c_int);
+            } else {
+                self.push_value(stack, depth + 1)?;
+                stack.set_entry(-3);
+            }
         }
-        Ok(Value::Table(table))
+        Ok(())
     }
+}
 
-    fn map(&mut self, lua: &Lua, len: usize, depth: usize) -> Result<Value> {
-        let table = lua.create_table()?;
-        for _ in 0..len {
-            table.raw_set(self.value(lua, depth + 1)?, self.value(lua, depth + 1)?)?;
-        }
-        Ok(Value::Table(table))
-    }
+/// Makes room for a table, a key and a value.
+fn reserve(stack: LuaStack) -> NativeResult<()> {
+    const TOO_MANY: &str = "stack overflow (too many return values at once; use unpack_one or \
+                            unpack_limit instead.)";
+    if stack.reserve(3) { Ok(()) } else { Err(NativeError::new(TOO_MANY)) }
 }

@@ -6,7 +6,7 @@
 
 local natives = ...
 
-local raw_pcall, raw_xpcall, raw_error = natives.pcall, natives.xpcall, error
+local raw_pcall, raw_xpcall, raw_error = natives.pcall, xpcall, error
 local create, resume, status = coroutine.create, coroutine.resume, coroutine.status
 local type, tostring = type, tostring
 local setfenv, byte, find, match, concat = setfenv, string.byte, string.find, string.match, table.concat
@@ -14,8 +14,8 @@ local is_stopped, understand, locate, memory = natives.is_stopped, natives.under
 
 -- An error of these functions has their names, as it has in Redis. So they are not called in place of
 -- the caller (`return rawget(...)`), which would hide the name.
-local next, pairs, rawget, rawset, getmetatable, setmetatable = next, pairs, rawget, rawset, getmetatable, setmetatable
-local load, loadstring, insert, foreach = load, loadstring, table.insert, table.foreach
+local rawget, rawset, getmetatable, setmetatable = rawget, rawset, getmetatable, setmetatable
+local load, loadstring, foreach = load, loadstring, table.foreach
 
 local READONLY = 'Attempt to modify a readonly table'
 
@@ -25,7 +25,7 @@ end
 
 -- Tables that all scripts share: no script may change what others find. A script gets an empty table
 -- in place of each, through which it reads. This leads from that to the true one.
-local shared = {}
+local shared = natives.shared
 
 local function readonly(t)
   local meta = { __index = t, __newindex = refuse_write, __metatable = false }
@@ -34,18 +34,8 @@ local function readonly(t)
   return proxy, meta
 end
 
--- The functions of Lua that would see or change the empty table itself.
-
-local function next_own(t, key)
-  local following, value = next(shared[t] or t, key)
-  return following, value
-end
-
-local function pairs_own(t)
-  if shared[t] then return next_own, t, nil end
-  local step, state, first = pairs(t)
-  return step, state, first
-end
+-- The functions of Lua that would see or change the empty table itself. `next`, `pairs` and
+-- `table.insert` are in `stack/builtins.rs`.
 
 local function rawget_own(t, key)
   local value = rawget(shared[t] or t, key)
@@ -68,11 +58,6 @@ local function setmetatable_own(t, ...)
   if shared[t] then raw_error(READONLY, 0) end
   setmetatable(t, ...)
   return t
-end
-
-function table.insert(t, ...)
-  if shared[t] then raw_error(READONLY, 0) end
-  insert(t, ...)
 end
 
 function table.foreach(t, f)
@@ -112,11 +97,18 @@ local function unwrapped(ok, ...)
 end
 
 local redis = {
-  sha1hex = natives.sha1hex, log = natives.log, setresp = natives.setresp, set_repl = natives.set_repl,
+  sha1hex = natives.sha1hex, log = natives.log, set_repl = natives.set_repl,
   LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3,
   REPL_NONE = 0, REPL_AOF = 1, REPL_SLAVE = 2, REPL_REPLICA = 2, REPL_ALL = 3,
   REDIS_VERSION = natives.version, REDIS_VERSION_NUM = natives.version_number,
 }
+
+function redis.setresp(...)
+  if select('#', ...) ~= 1 then raw_error({ err = 'ERR redis.setresp() requires one argument.' }, 0) end
+  local version = tonumber((...))
+  if version ~= 2 and version ~= 3 then raw_error({ err = 'ERR RESP version must be 2 or 3.' }, 0) end
+  natives.select_resp3(version == 3)
+end
 
 function redis.error_reply(text, other)
   if type(text) ~= 'string' or other ~= nil then return { err = 'ERR wrong number or type of arguments' } end
@@ -142,11 +134,8 @@ function redis.replicate_commands() return true end
 function redis.breakpoint() return false end
 function redis.debug() end
 
--- The globals of what runs now.
-local globals
-
 -- A text that begins like a compiled one is read as a text all the same.
-local function loadstring_own(text, name)
+local function loadstring_own(globals, text, name)
   if type(text) == 'string' and byte(text) == 27 then text, name = ' ' .. text, name or text end
   local f, wrong = loadstring(text, name)
   if f then setfenv(f, globals) end
@@ -155,7 +144,7 @@ end
 
 -- The reader runs to its end before the parser starts: a collection within the reader could free the
 -- name of the chunk (CVE-2025-49844).
-local function load_own(read, name)
+local function load_own(globals, read, name)
   if type(read) ~= 'function' then
     local f = load(read, name)
     return f
@@ -169,37 +158,15 @@ local function load_own(read, name)
     end
     parts[#parts + 1] = part
   end
-  return loadstring_own(concat(parts), name or '=(load)')
-end
-
--- Lua's matcher recurses at each quantifier of a pattern, without a limit of its own.
-local QUANTIFIERS_MAX = 10000
-local gsub = string.gsub
-
-local function is_too_complex(pattern)
-  local _, quantifiers = gsub(pattern, '[?*+-]', '', QUANTIFIERS_MAX + 1)
-  return quantifiers > QUANTIFIERS_MAX
-end
-
-for _, name in ipairs({ 'find', 'match', 'gmatch', 'gfind', 'gsub' }) do
-  local search = string[name]
-  string[name] = function(text, pattern, ...)
-    if text == nil then raw_error("bad argument #1 to '" .. name .. "' (string expected, got nil)", 2) end
-    if type(pattern) == 'string' and #pattern > QUANTIFIERS_MAX then
-      local is_plain = name == 'find' and select(2, ...)
-      if not is_plain and is_too_complex(pattern) then raw_error('pattern too complex', 2) end
-    end
-    return search(text, pattern, ...)
-  end
+  return loadstring_own(globals, concat(parts), name or '=(load)')
 end
 
 local base = {
   assert = assert, error = error, getmetatable = getmetatable_own, setmetatable = setmetatable_own, ipairs = ipairs,
-  next = next_own, pairs = pairs_own, rawequal = rawequal, rawget = rawget_own, rawset = rawset_own, select = select,
-  tonumber = tonumber, tostring = tostring, type = type, unpack = natives.unpack, _VERSION = _VERSION,
+  next = natives.next, pairs = natives.pairs, rawequal = rawequal, rawget = rawget_own, rawset = rawset_own,
+  select = select, tonumber = tonumber, tostring = tostring, type = type, unpack = natives.unpack, _VERSION = _VERSION,
   collectgarbage = function(what) return what == 'count' and memory() or 0 end,
   gcinfo = function() return math.floor(memory()) end,
-  load = load_own, loadstring = loadstring_own,
   pcall = protected,
   xpcall = function(f, handler) return handled(handler, caught(raw_pcall(f))) end,
   string = readonly(string), table = readonly(table), math = readonly(math),
@@ -229,20 +196,15 @@ local function make_globals()
   for name, value in pairs(base) do names[name] = value end
   local proxy, meta = readonly(names)
   names._G = proxy
+  function names.load(read, name) return load_own(proxy, read, name) end
+  function names.loadstring(text, name) return loadstring_own(proxy, text, name) end
   return proxy, names, meta
 end
 
 local script_globals, script_names = make_globals()
 
--- Runs a script. `call` and `pcall` are those of this run.
-local function run_script(call, pcall, f, keys, argv)
+local function set_calls(call, pcall)
   redis.call, redis.pcall = call, pcall
-  script_names.KEYS, script_names.ARGV = keys, argv
-  globals = script_globals
-  setfenv(f, globals)
-  local ok, value = raw_xpcall(f, locate)
-  script_names.KEYS, script_names.ARGV = nil, nil
-  return ok, value
 end
 
 -- The functions that the library registers which is being loaded.
@@ -351,11 +313,4 @@ local function load_library(f)
   return ok, ok and made or wrong
 end
 
--- Runs a function of a library.
-local function run_function(call, pcall, f, keys, argv)
-  redis.call, redis.pcall = call, pcall
-  globals = function_globals
-  return raw_xpcall(function() return f(keys, argv) end, locate)
-end
-
-return run_script, load_library, run_function
+return set_calls, load_library, script_globals, script_names

@@ -8,10 +8,45 @@ use std::ffi::c_void;
 
 use ahash::AHashMap;
 use eagle_resp::Reply;
-use mlua::{LuaString, Table, Value};
 
-use super::{engine::MEMORY_BYTES_MAX, errors::is_counted};
+use super::{
+    engine::MEMORY_BYTES_MAX,
+    errors::IS_COUNTED_FIELD,
+    stack::{LuaStack, StackIndex, StackValue},
+};
 
+/// The fields that give a table a meaning. The engine keeps these names at the bottom of its stack,
+/// so that a lookup need not hash them.
+pub(super) const FIELD_NAMES: [&str; 10] = [
+    "err",
+    "ok",
+    "double",
+    "map",
+    "set",
+    "big_number",
+    "verbatim_string",
+    "string",
+    "format",
+    IS_COUNTED_FIELD,
+];
+
+/// The stack indexes of [`FIELD_NAMES`].
+#[derive(Clone, Copy)]
+enum ReplyField {
+    Error = 1,
+    Status,
+    Double,
+    Map,
+    Set,
+    BigNumber,
+    Verbatim,
+    VerbatimText,
+    VerbatimFormat,
+    IsCounted,
+}
+
+/// The stack space for one level of a reply.
+const VALUES_PER_LEVEL: StackIndex = 6;
 /// The maximum nesting of tables in a reply.
 const DEPTH_MAX: usize = 100;
 /// Lua's memory for a table element, and for an empty table, in bytes.
@@ -29,12 +64,13 @@ pub struct ReplyErrors {
     pub uncounted: Vec<Vec<u8>>,
 }
 
-/// Writes a script's return value. `is_resp3`: the script has selected RESP3.
-pub fn write(value: &Value, is_resp3: bool, reply: &mut Reply<'_>) -> ReplyErrors {
-    let (start, errors) = (reply.out.len(), ReplyErrors::default());
+/// Writes the return value at the top of the stack, and may leave more values there. `is_resp3`:
+/// the script has selected RESP3.
+pub(super) fn write(stack: LuaStack, is_resp3: bool, reply: &mut Reply<'_>) -> ReplyErrors {
+    let (root, start, errors) = (stack.top(), reply.out.len(), ReplyErrors::default());
     let mut writer =
-        ReplyWriter { root: value, is_resp3, reply, errors, remaining: UNMEASURED_BYTES };
-    if writer.write(value, 0).is_none() && !writer.reply.is_truncated() {
+        ReplyWriter { stack, root, is_resp3, reply, errors, remaining: UNMEASURED_BYTES };
+    if writer.write(root, 0).is_none() && !writer.reply.is_truncated() {
         writer.reply.out.truncate(start);
         writer.errors = ReplyErrors::default();
         writer.write_error(b"ERR not enough memory for the reply of the script", false);
@@ -43,117 +79,142 @@ pub fn write(value: &Value, is_resp3: bool, reply: &mut Reply<'_>) -> ReplyError
 }
 
 /// The type of reply that a table represents.
-enum TableReply {
-    Error(LuaString),
-    Status(LuaString),
+#[derive(Clone, Copy)]
+enum TableReply<'s> {
+    Error(&'s [u8]),
+    Status(&'s [u8]),
     Double(f64),
-    Map(Table),
-    Set(Table),
-    BigNumber(LuaString),
-    Verbatim { format: LuaString, text: LuaString },
-    Array(Table),
+    Map(StackIndex),
+    Set(StackIndex),
+    BigNumber(&'s [u8]),
+    Verbatim { format: &'s [u8], text: &'s [u8] },
+    Array(StackIndex),
 }
 
-impl TableReply {
-    fn classify(table: &Table) -> Self {
-        if let Some(line) = string_field(table, "err") {
-            return Self::Error(line);
+impl TableReply<'_> {
+    /// Classifies a table, and may leave values on the stack. `None` if there is no room for them.
+    fn classify(stack: LuaStack, table: StackIndex) -> Option<Self> {
+        use ReplyField as Field;
+        stack.reserve(VALUES_PER_LEVEL).then_some(())?;
+        for field in [
+            Field::Error,
+            Field::Status,
+            Field::Double,
+            Field::Map,
+            Field::Set,
+            Field::BigNumber,
+            Field::Verbatim,
+        ] {
+            match (field, push_field(stack, table, field)) {
+                (Field::Error, StackValue::Text(line)) => return Some(Self::Error(line)),
+                (Field::Status, StackValue::Text(line)) => return Some(Self::Status(line)),
+                (Field::Double, StackValue::Number(number)) => return Some(Self::Double(number)),
+                (Field::Map, StackValue::Table) => return Some(Self::Map(stack.top())),
+                (Field::Set, StackValue::Table) => return Some(Self::Set(stack.top())),
+                (Field::BigNumber, StackValue::Text(text)) => return Some(Self::BigNumber(text)),
+                (Field::Verbatim, StackValue::Table) => {
+                    let parts = stack.top();
+                    if let StackValue::Text(text) = push_field(stack, parts, Field::VerbatimText)
+                        && let StackValue::Text(format) =
+                            push_field(stack, parts, Field::VerbatimFormat)
+                    {
+                        return Some(Self::Verbatim { format, text });
+                    }
+                }
+                _ => stack.pop(),
+            }
         }
-        if let Some(line) = string_field(table, "ok") {
-            return Self::Status(line);
-        }
-        if let Some(number) = table.raw_get("double").ok().as_ref().and_then(super::values::number)
-        {
-            return Self::Double(number);
-        }
-        if let Ok(Value::Table(map)) = table.raw_get("map") {
-            return Self::Map(map);
-        }
-        if let Ok(Value::Table(set)) = table.raw_get("set") {
-            return Self::Set(set);
-        }
-        if let Some(digits) = string_field(table, "big_number") {
-            return Self::BigNumber(digits);
-        }
-        if let Ok(Value::Table(parts)) = table.raw_get("verbatim_string")
-            && let Some(text) = string_field(&parts, "string")
-            && let Some(format) = string_field(&parts, "format")
-        {
-            return Self::Verbatim { format, text };
-        }
-        Self::Array(table.clone())
+        Some(Self::Array(table))
     }
 
     /// Its size without its elements.
-    fn own_size(&self) -> usize {
+    fn own_size(self) -> usize {
         match self {
             Self::Error(text)
             | Self::Status(text)
             | Self::BigNumber(text)
-            | Self::Verbatim { text, .. } => TABLE_BYTES + text.as_bytes().len(),
+            | Self::Verbatim { text, .. } => TABLE_BYTES + text.len(),
             _ => TABLE_BYTES,
         }
     }
 
-    /// Visits its elements in the order of the reply, until `visit` returns `None`.
-    fn visit_elements(&self, mut visit: impl FnMut(&Value) -> Option<()>) -> Option<()> {
+    /// Visits its elements in the order of the reply, until `visit` returns `None`. An array ends
+    /// at its first nil.
+    fn visit_elements(
+        self,
+        stack: LuaStack,
+        mut visit: impl FnMut(StackIndex) -> Option<()>,
+    ) -> Option<()> {
+        let first_free = stack.top() + 1;
         match self {
-            Self::Map(map) => {
-                pairs(map).try_for_each(|(key, value)| visit(&key).and_then(|()| visit(&value)))
+            Self::Map(table) | Self::Set(table) => {
+                stack.push_nil();
+                while stack.next_entry(table) {
+                    visit(first_free)?;
+                    if matches!(self, Self::Map(_)) {
+                        visit(first_free + 1)?;
+                    }
+                    stack.pop();
+                }
             }
-            Self::Set(set) => pairs(set).try_for_each(|(member, _)| visit(&member)),
-            Self::Array(array) => elements(array).try_for_each(|element| visit(&element)),
-            _ => Some(()),
+            Self::Array(table) => {
+                for index in 1.. {
+                    stack.push_element(table, index);
+                    let is_end = stack.is_nil(first_free);
+                    if !is_end {
+                        visit(first_free)?;
+                    }
+                    stack.pop();
+                    if is_end {
+                        break;
+                    }
+                }
+            }
+            _ => {}
         }
+        Some(())
     }
 }
 
-/// A table's string field with this name. Numbers are not coerced.
-fn string_field(table: &Table, name: &str) -> Option<LuaString> {
-    match table.raw_get::<Value>(name) {
-        Ok(Value::String(text)) => Some(text),
-        _ => None,
-    }
-}
-
-fn pairs(table: &Table) -> impl Iterator<Item = (Value, Value)> {
-    table.pairs::<Value, Value>().filter_map(Result::ok)
-}
-
-/// The elements of an array, up to the first nil.
-fn elements(table: &Table) -> impl Iterator<Item = Value> {
-    (1..).map_while(|at: i64| table.raw_get::<Value>(at).ok().filter(|item| !item.is_nil()))
+fn push_field<'s>(stack: LuaStack, table: StackIndex, field: ReplyField) -> StackValue<'s> {
+    stack.push_copy(field as StackIndex);
+    stack.look_up(table);
+    stack.get(-1)
 }
 
 /// The size of a value, excluding a table's contents.
-fn element_size(value: &Value) -> usize {
+fn element_size(value: StackValue<'_>) -> usize {
     match value {
-        Value::String(text) => ELEMENT_BYTES + text.as_bytes().len(),
+        StackValue::Text(text) => ELEMENT_BYTES + text.len(),
         _ => ELEMENT_BYTES,
     }
 }
 
 /// Measures a reply. It visits each table once for each depth at which it occurs.
 struct ReplySizer {
+    stack: LuaStack,
     remaining: usize,
     sizes: AHashMap<(*const c_void, usize), usize>,
 }
 
 impl ReplySizer {
     /// `None` as soon as the reply is too large.
-    fn measure(&mut self, value: &Value, depth: usize) -> Option<()> {
+    fn measure(&mut self, at: StackIndex, depth: usize) -> Option<()> {
+        let (stack, value) = (self.stack, self.stack.get(at));
         self.charge(element_size(value))?;
-        let Value::Table(table) = value else { return Some(()) };
+        let StackValue::Table = value else { return Some(()) };
         if depth >= DEPTH_MAX {
             return self.charge(TABLE_BYTES);
         }
-        let key = (table.to_pointer(), depth);
+        let key = (stack.address(at), depth);
         if let Some(size) = self.sizes.get(&key) {
             return self.charge(*size);
         }
-        let (before, reply) = (self.remaining, TableReply::classify(table));
+        let (before, top) = (self.remaining, stack.top());
+        let reply = TableReply::classify(stack, at)?;
         self.charge(reply.own_size())?;
-        reply.visit_elements(|element| self.measure(element, depth + 1))?;
+        reply.visit_elements(stack, |element| self.measure(element, depth + 1))?;
+        stack.set_top(top);
         self.sizes.insert(key, before - self.remaining);
         Some(())
     }
@@ -165,7 +226,8 @@ impl ReplySizer {
 }
 
 struct ReplyWriter<'w, 'r> {
-    root: &'w Value,
+    stack: LuaStack,
+    root: StackIndex,
     is_resp3: bool,
     reply: &'w mut Reply<'r>,
     errors: ReplyErrors,
@@ -177,7 +239,7 @@ impl ReplyWriter<'_, '_> {
     /// `None` if the reply is too large for Lua's limit, or for the client's.
     fn charge(&mut self, size: usize) -> Option<()> {
         if size > self.remaining {
-            ReplySizer { remaining: MEMORY_BYTES_MAX, sizes: AHashMap::new() }
+            ReplySizer { stack: self.stack, remaining: MEMORY_BYTES_MAX, sizes: AHashMap::new() }
                 .measure(self.root, 0)?;
             self.remaining = usize::MAX;
         }
@@ -185,43 +247,57 @@ impl ReplyWriter<'_, '_> {
         (!self.reply.is_truncated()).then_some(())
     }
 
-    fn write(&mut self, value: &Value, depth: usize) -> Option<()> {
+    fn write(&mut self, at: StackIndex, depth: usize) -> Option<()> {
+        let value = self.stack.get(at);
         self.charge(element_size(value))?;
         match value {
-            Value::String(text) => self.reply.bulk(&text.as_bytes()),
-            Value::Integer(integer) => self.reply.integer(*integer),
-            Value::Number(number) => self.reply.integer(integer(*number)),
-            Value::Boolean(is_true) if self.is_resp3 => self.reply.boolean(*is_true),
-            Value::Boolean(true) => self.reply.integer(1),
-            Value::Table(_) if depth >= DEPTH_MAX => {
+            StackValue::Text(text) => self.reply.bulk(text),
+            StackValue::Number(number) => self.reply.integer(integer(number)),
+            StackValue::Boolean(is_true) if self.is_resp3 => self.reply.boolean(is_true),
+            StackValue::Boolean(true) => self.reply.integer(1),
+            StackValue::Table if depth >= DEPTH_MAX => {
                 self.write_error(b"ERR reached lua stack limit", false);
             }
-            Value::Table(table) => return self.write_table(table, depth),
+            StackValue::Table => return self.write_table(at, depth),
             _ => self.reply.null(),
         }
         Some(())
     }
 
-    fn write_table(&mut self, table: &Table, depth: usize) -> Option<()> {
-        let kind = TableReply::classify(table);
+    fn write_table(&mut self, table: StackIndex, depth: usize) -> Option<()> {
+        let (stack, top) = (self.stack, self.stack.top());
+        let kind = TableReply::classify(stack, table)?;
         self.charge(kind.own_size())?;
-        match &kind {
-            TableReply::Error(line) => self.write_error(&line.as_bytes(), is_counted(table)),
+        match kind {
+            TableReply::Error(line) => {
+                push_field(stack, table, ReplyField::IsCounted);
+                self.write_error(line, stack.is_true(-1));
+            }
+            TableReply::Status(b"OK") => self.reply.ok(),
             TableReply::Status(line) => self.reply.simple(&to_single_line(line)),
-            TableReply::Double(number) => self.reply.double(*number),
-            TableReply::Map(map) => self.reply.map(pairs(map).count()),
-            TableReply::Set(set) => self.reply.set(pairs(set).count()),
+            TableReply::Double(number) => self.reply.double(number),
+            TableReply::Map(map) => self.reply.map(stack.count_entries(map)),
+            TableReply::Set(set) => self.reply.set(stack.count_entries(set)),
             TableReply::BigNumber(digits) => self.reply.big_number(&to_single_line(digits)),
             TableReply::Verbatim { format, text } => {
                 // A format has three letters.
-                let format: String = (format.as_bytes().iter().chain(b"   ").take(3))
+                let format: String = (format.iter().chain(b"   ").take(3))
                     .map(|byte| if byte.is_ascii_graphic() { char::from(*byte) } else { ' ' })
                     .collect();
-                self.reply.verbatim(&format, &text.as_bytes());
+                self.reply.verbatim(&format, text);
             }
-            TableReply::Array(array) => self.reply.array(elements(array).count()),
+            TableReply::Array(_) => {
+                let mut len = 0;
+                kind.visit_elements(stack, |_| {
+                    len += 1;
+                    Some(())
+                });
+                self.reply.array(len);
+            }
         }
-        kind.visit_elements(|element| self.write(element, depth + 1))
+        kind.visit_elements(stack, |element| self.write(element, depth + 1))?;
+        stack.set_top(top);
+        Some(())
     }
 
     fn write_error(&mut self, line: &[u8], is_counted: bool) {
@@ -240,6 +316,6 @@ fn integer(number: f64) -> i64 {
     if is_in_range { number as i64 } else { i64::MIN }
 }
 
-fn to_single_line(line: &LuaString) -> String {
-    line.to_string_lossy().replace(['\r', '\n'], " ")
+fn to_single_line(line: &[u8]) -> String {
+    String::from_utf8_lossy(line).replace(['\r', '\n'], " ")
 }

@@ -12,12 +12,29 @@
 //!
 //! Follows `lua_struct.c` of Redis 7.2.
 
-use mlua::{Error, Lua, MultiValue, Result, Table, Value};
+use std::ffi::c_int;
 
-use super::{
-    arguments::{LuaArgs, RESULTS_MAX},
+use super::stack::{
+    StackValue,
+    native::{LuaArgs, NativeError, NativeFunction, NativeResult},
     output::OutputBuffer,
 };
+
+pub(super) const FUNCTIONS: &[NativeFunction] = &[
+    (c"pack", |mut args| {
+        // As in Redis, nil follows the last argument.
+        if args.count > 0 {
+            args.stack.push_nil();
+            args.count += 1;
+        }
+        OutputBuffer::build(args.stack, |out| pack(args, out))
+    }),
+    (c"unpack", unpack),
+    (c"size", |args| {
+        args.stack.push_number(size(args)? as f64);
+        Ok(1)
+    }),
+];
 
 /// The maximum size of an integer. Only 8 of its bytes are significant.
 const INTEGER_BYTES_MAX: usize = 32;
@@ -52,7 +69,7 @@ impl<'f> FormatParser<'f> {
     }
 
     /// Parses the size at the current position.
-    fn size(&mut self, default: usize) -> Result<usize> {
+    fn size(&mut self, default: usize) -> NativeResult<usize> {
         let digits = self.spec[self.at..].iter().take_while(|byte| byte.is_ascii_digit());
         let digits = &self.spec[self.at..self.at + digits.count()];
         self.at += digits.len();
@@ -60,12 +77,12 @@ impl<'f> FormatParser<'f> {
             return Ok(default);
         }
         let size = std::str::from_utf8(digits).ok().and_then(|text| text.parse::<i32>().ok());
-        let size = size.ok_or_else(|| Error::runtime("integral size overflow"))?;
+        let size = size.ok_or_else(|| NativeError::new("integral size overflow"))?;
         Ok(size.unsigned_abs() as usize)
     }
 
     /// Parses the next item. Byte order and alignment options before it apply from then on.
-    fn next(&mut self, args: &LuaArgs<'_>) -> Result<Option<FormatItem>> {
+    fn next(&mut self, args: LuaArgs) -> NativeResult<Option<FormatItem>> {
         while let Some(code) = self.spec.get(self.at).copied() {
             self.at += 1;
             let integer = |len| FormatItem::Integer { len, is_signed: code.is_ascii_lowercase() };
@@ -79,7 +96,7 @@ impl<'f> FormatParser<'f> {
                     self.align = self.size(ALIGN_MAX)?;
                     if !self.align.is_power_of_two() {
                         let line = format!("alignment {} is not a power of 2", self.align);
-                        return Err(Error::runtime(line));
+                        return Err(NativeError::new(line));
                     }
                     continue;
                 }
@@ -89,7 +106,7 @@ impl<'f> FormatParser<'f> {
                 b'i' | b'I' => match self.size(4)? {
                     len @ ..=INTEGER_BYTES_MAX => integer(len),
                     len => {
-                        return Err(Error::runtime(format!(
+                        return Err(NativeError::new(format!(
                             "integral size {len} is larger than limit of {INTEGER_BYTES_MAX}"
                         )));
                     }
@@ -125,7 +142,7 @@ impl<'f> FormatParser<'f> {
     }
 
     /// Writes little-endian bytes in the format's byte order.
-    fn put(&self, bytes: &mut [u8], out: &mut OutputBuffer<'_>) -> Result<()> {
+    fn put(&self, bytes: &mut [u8], out: &mut OutputBuffer<'_>) -> NativeResult<()> {
         if !self.is_little {
             bytes.reverse();
         }
@@ -139,10 +156,9 @@ impl<'f> FormatParser<'f> {
     }
 }
 
-fn pack(args: &LuaArgs<'_>, out: &mut OutputBuffer<'_>) -> Result<()> {
+fn pack(args: LuaArgs, out: &mut OutputBuffer<'_>) -> NativeResult<()> {
     let spec = args.text(1)?;
-    let spec = spec.as_bytes();
-    let (mut format, mut at) = (FormatParser::new(&spec), 2);
+    let (mut format, mut at) = (FormatParser::new(spec), 2);
     while let Some(item) = format.next(args)? {
         out.put(&[0; INTEGER_BYTES_MAX][..format.padding_before(out.len(), item)])?;
         match item {
@@ -156,12 +172,11 @@ fn pack(args: &LuaArgs<'_>, out: &mut OutputBuffer<'_>) -> Result<()> {
             FormatItem::Float => format.put(&mut (args.number(at)? as f32).to_le_bytes(), out)?,
             FormatItem::Double => format.put(&mut args.number(at)?.to_le_bytes(), out)?,
             FormatItem::CString => {
-                out.put(&args.text(at)?.as_bytes())?;
+                out.put(args.text(at)?)?;
                 out.put(&[0])?;
             }
             FormatItem::Bytes(len) => {
                 let text = args.text(at)?;
-                let text = text.as_bytes();
                 let len = if len == 0 { text.len() } else { len };
                 // The argument number matches Redis.
                 let part =
@@ -178,68 +193,63 @@ fn pack(args: &LuaArgs<'_>, out: &mut OutputBuffer<'_>) -> Result<()> {
     Ok(())
 }
 
-fn unpack(lua: &Lua, args: &LuaArgs<'_>) -> Result<MultiValue> {
-    let (spec, bytes) = (args.text(1)?, args.text(2)?);
-    let (spec, bytes) = (spec.as_bytes(), bytes.as_bytes());
+fn unpack(args: LuaArgs) -> NativeResult<c_int> {
+    let (stack, spec, bytes) = (args.stack, args.text(1)?, args.text(2)?);
     let first = if args.is_none(3) { 1 } else { args.number(3)? as i64 };
     if first == 0 {
         return Err(args.bad_argument(3, "offset must be 1 or greater"));
     }
     let too_short = || args.bad_argument(2, "data string too short");
     let mut at = usize::try_from(first.saturating_sub(1)).map_err(|_| too_short())?;
-    let (mut format, mut values) = (FormatParser::new(&spec), Vec::new());
+    let mut format = FormatParser::new(spec);
     while let Some(item) = format.next(args)? {
+        if !stack.reserve(2) {
+            return Err(NativeError::new("stack overflow (too many results)"));
+        }
         at += format.padding_before(at, item);
         let rest = bytes.get(at..).ok_or_else(too_short)?;
-        let take = |len: usize| rest.get(..len).ok_or_else(too_short);
-        let (value, len) = match item {
-            FormatItem::Integer { len, is_signed } => {
-                let (raw, unused_bits) =
-                    (format.number(take(len)?), 64 - 8 * len.clamp(1, 8) as u32);
-                let number = if is_signed {
-                    ((raw << unused_bits) as i64 >> unused_bits) as f64
-                } else {
-                    raw as f64
-                };
-                (Value::Number(number), len)
-            }
-            FormatItem::Float => {
-                let number = f32::from_bits(format.number(take(4)?) as u32);
-                (Value::Number(f64::from(number)), 4)
-            }
-            FormatItem::Double => (Value::Number(f64::from_bits(format.number(take(8)?))), 8),
+        let len = match item {
+            FormatItem::Integer { len, .. } | FormatItem::Bytes(len @ 1..) => len,
+            FormatItem::Float => 4,
+            FormatItem::Double => 8,
+            FormatItem::Padding => 1,
             FormatItem::CString => {
                 let len = rest.iter().position(|byte| *byte == 0);
-                let len = len.ok_or_else(|| Error::runtime("unfinished string in data"))?;
-                (Value::String(lua.create_string(&rest[..len])?), len + 1)
+                1 + len.ok_or_else(|| NativeError::new("unfinished string in data"))?
             }
-            FormatItem::Bytes(0) => {
-                let len = values.pop().and_then(|value: Value| super::values::number(&value));
-                let len = len.ok_or_else(|| Error::runtime("format 'c0' needs a previous size"))?;
-                let part = if len < 0.0 { return Err(too_short()) } else { take(len as usize)? };
-                (Value::String(lua.create_string(part)?), part.len())
-            }
-            FormatItem::Bytes(len) => (Value::String(lua.create_string(take(len)?)?), len),
-            FormatItem::Padding => {
-                take(1)?;
-                at += 1;
-                continue;
-            }
+            FormatItem::Bytes(0) => match stack.get(-1) {
+                StackValue::Number(len) if stack.top() > args.count => {
+                    stack.pop();
+                    if len < 0.0 { usize::MAX } else { len as usize }
+                }
+                _ => return Err(NativeError::new("format 'c0' needs a previous size")),
+            },
         };
-        if values.len() == RESULTS_MAX {
-            return Err(Error::runtime("stack overflow (too many results)"));
+        let part = rest.get(..len).ok_or_else(too_short)?;
+        match item {
+            FormatItem::Integer { is_signed: true, .. } => {
+                let unused_bits = 64 - 8 * len.clamp(1, 8) as u32;
+                let number = (format.number(part) << unused_bits) as i64 >> unused_bits;
+                stack.push_number(number as f64);
+            }
+            FormatItem::Integer { .. } => stack.push_number(format.number(part) as f64),
+            FormatItem::Float => {
+                stack.push_number(f32::from_bits(format.number(part) as u32).into());
+            }
+            FormatItem::Double => stack.push_number(f64::from_bits(format.number(part))),
+            FormatItem::CString => stack.push_text(&part[..len - 1]),
+            FormatItem::Bytes(_) => stack.push_text(part),
+            FormatItem::Padding => {}
         }
-        values.push(value);
         at += len;
     }
-    values.push(Value::Number(at as f64 + 1.0));
-    Ok(MultiValue::from_vec(values))
+    stack.push_number(at as f64 + 1.0);
+    Ok(stack.top() - args.count)
 }
 
-fn size(args: &LuaArgs<'_>) -> Result<usize> {
+fn size(args: LuaArgs) -> NativeResult<usize> {
     let spec = args.text(1)?;
-    let spec = spec.as_bytes();
-    let (mut format, mut size) = (FormatParser::new(&spec), 0);
+    let (mut format, mut size) = (FormatParser::new(spec), 0);
     while let Some(item) = format.next(args)? {
         size += format.padding_before(size, item);
         size += match item {
@@ -255,23 +265,4 @@ fn size(args: &LuaArgs<'_>) -> Result<usize> {
         };
     }
     Ok(size)
-}
-
-pub(super) fn library(lua: &Lua) -> Result<Table> {
-    let library = lua.create_table()?;
-    let packs = |lua: &Lua, mut values: MultiValue| {
-        // As in Redis, nil follows the last argument.
-        if !values.is_empty() {
-            values.push_back(Value::Nil);
-        }
-        let mut out = OutputBuffer::new(lua);
-        pack(&LuaArgs::new(lua, "pack", values), &mut out)?;
-        out.finish()
-    };
-    library.set("pack", lua.create_function(packs)?)?;
-    let unpacks = |lua: &Lua, values| unpack(lua, &LuaArgs::new(lua, "unpack", values));
-    library.set("unpack", lua.create_function(unpacks)?)?;
-    let sizes = |lua: &Lua, values| size(&LuaArgs::new(lua, "size", values));
-    library.set("size", lua.create_function(sizes)?)?;
-    Ok(library)
 }

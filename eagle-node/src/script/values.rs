@@ -16,13 +16,11 @@ pub(super) fn to_arg(value: &Value) -> Option<Vec<u8>> {
     }
 }
 
-/// The value as a number, if it is one.
-pub(super) fn number(value: &Value) -> Option<f64> {
-    match value {
-        Value::Integer(integer) => Some(*integer as f64),
-        Value::Number(number) => Some(*number),
-        _ => None,
-    }
+/// The integer that has exactly a number's value and sign.
+#[inline]
+pub(super) fn exact_integer(number: f64) -> Option<i64> {
+    let integer = number as i64;
+    ((integer as f64).to_bits() == number.to_bits() && integer < i64::MAX).then_some(integer)
 }
 
 /// Converts a reply to a Lua value. `is_resp3`: the script has selected RESP3.

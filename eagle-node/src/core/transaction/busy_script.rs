@@ -265,7 +265,7 @@ impl Core {
         };
         let elapsed_ms = now.mono_us.saturating_sub(script.start_us) / 1000;
         Some(RunningScript {
-            name: name.clone(),
+            name: name.to_string(),
             is_function,
             is_busy: script.busy_guard.is_some(),
             command: script.command.clone(),

@@ -691,7 +691,10 @@ mod tests {
             let begin = "local call = redis.call local a = KEYS[1] local b = KEYS[2]";
             let source = format!("{begin} {}", generator.statements(0));
             let is_safe = uses_only_declared_keys(source.as_bytes(), "KEYS");
-            let job = ScriptJob::Script { source: source.as_bytes().into(), name: source.clone() };
+            let job = ScriptJob::Script {
+                source: source.as_bytes().into(),
+                name: source.as_str().into(),
+            };
             if engine.begin(&job, script_args.as_args(), 2).is_err() {
                 continue;
             }

@@ -38,7 +38,7 @@ use crate::{
             CloseState, Session, StopReason, command_memory::SUSPENDED_SCRIPT_BYTES_MIN,
             replies::ReplyQueue, table::is_proxy,
         },
-        dispatch::context::{DispatchFlow, copy_args},
+        dispatch::context::DispatchFlow,
         durability::commit_gate::DurablePosition,
         hold::batch,
         metrics::call_times::CallTimer,
@@ -54,9 +54,7 @@ use crate::{
         },
     },
     origin::{ConnId, CoreId, TurnTime},
-    script::{
-        ScriptEngine, ScriptFlags, ScriptJob, ScriptStep, parse_shebang_flags, sha1_hex, write,
-    },
+    script::{ScriptEngine, ScriptFlags, ScriptJob, ScriptStep, parse_shebang_flags},
     table::{self, CommandRow},
 };
 
@@ -64,6 +62,8 @@ use crate::{
 const ALLOCATING_SPEC: CommandSpec =
     CommandSpec { flags: CommandFlags::DENYOOM, ..CommandSpec::BLANK };
 const NO_SCRIPT: &str = "NOSCRIPT No matching script. Please use EVAL.";
+/// The maximum capacity of a buffer that is retained for the next script.
+const RETAINED_BYTES_MAX: usize = 16 << 10;
 
 /// Why a script does not start. It is displayed as the error line for the client.
 #[derive(Debug)]
@@ -98,6 +98,14 @@ pub enum ScriptSource {
     Sha1,
     /// The first argument is a function name.
     Function,
+}
+
+/// Empty buffers that a script needs. They are reused, so that a small script allocates little.
+#[derive(Debug, Default)]
+pub(super) struct ScriptBuffers {
+    command: OwnedArgs,
+    call_replies: ReplyQueue,
+    reply: Vec<u8>,
 }
 
 /// The state of a script that a session is running.
@@ -224,7 +232,7 @@ impl Core {
 
     /// Caches a script, and sends it to the other cores if it is new.
     pub(crate) fn cache_script_on_all_cores(&mut self, source: &[u8]) {
-        if self.ongoing.scripts.contains(&sha1_hex(source)) {
+        if self.ongoing.scripts.name_of(source).is_some() {
             return;
         }
         // `false`: it may be evicted, unlike one from `SCRIPT LOAD`.
@@ -406,12 +414,16 @@ impl Core {
             return self.refuse_script(session, row, &format!("ERR {error}"));
         }
         let reply_slot = session.replies.reserve_slot();
+        let spare = &mut self.ongoing.scripts.spare_buffers;
+        let mut command = std::mem::take(&mut spare.command);
+        command.extend(args);
+        let call_replies = std::mem::take(&mut spare.call_replies);
         session.script = Some(Box::new(ScriptRun {
             engine,
             engine_bytes_before,
             values_memory: None,
             job,
-            command: copy_args(args),
+            command,
             start_us: now.mono_us,
             start_unix_ms: now.unix,
             started_on_primary: self.config.replica.primary.is_empty(),
@@ -423,7 +435,7 @@ impl Core {
             has_visible_effects: is_proxy(session.conn),
             stop_error: None,
             row,
-            client_replies: std::mem::take(&mut session.replies),
+            client_replies: std::mem::replace(&mut session.replies, call_replies),
             reply_slot,
             protocol: session.protocol,
             db: session.db,
@@ -450,20 +462,26 @@ impl Core {
         if source == ScriptSource::Function {
             let libraries = &self.ongoing.scripts.libraries;
             let (library, member) = libraries.find(&args[1]).ok_or("ERR Function not found")?;
-            let job =
-                ScriptJob::Function { library: Arc::clone(library), name: member.name.clone() };
+            let job = ScriptJob::Function {
+                library: Arc::clone(library),
+                name: member.name.as_str().into(),
+            };
             return Ok((job, Some(member.declared_flags)));
         }
-        let name = match source {
-            ScriptSource::Sha1 => String::from_utf8_lossy(&args[1]).to_lowercase(),
-            _ => sha1_hex(&args[1]),
-        };
-        if source == ScriptSource::Text && !self.ongoing.scripts.contains(&name) {
-            self.ongoing.scripts.check_syntax(&args[1]).map_err(ScriptStartError::Syntax)?;
-            self.cache_script_on_all_cores(&args[1]);
+        let scripts = &mut self.ongoing.scripts;
+        if source == ScriptSource::Sha1 {
+            let mut name = <[u8; 40]>::try_from(&args[1]).map_err(|_| NO_SCRIPT)?;
+            name.make_ascii_lowercase();
+            let name = std::str::from_utf8(&name).map_err(|_| NO_SCRIPT)?;
+            return Ok(scripts.use_script(name).ok_or(NO_SCRIPT)?);
         }
-        let (declared_flags, source) = self.ongoing.scripts.use_script(&name).ok_or(NO_SCRIPT)?;
-        Ok((ScriptJob::Script { source, name }, declared_flags))
+        let mut name = scripts.name_of(&args[1]);
+        if name.is_none() {
+            scripts.check_syntax(&args[1]).map_err(ScriptStartError::Syntax)?;
+            self.cache_script_on_all_cores(&args[1]);
+            name = self.ongoing.scripts.name_of(&args[1]);
+        }
+        Ok(name.and_then(|name| self.ongoing.scripts.use_script(&name)).ok_or(NO_SCRIPT)?)
     }
 
     /// Whether a command's script declares flags, and by those may need memory.
@@ -554,14 +572,14 @@ impl Core {
                     self.execute_script_call(session, script_args, now)
                 }
                 ScriptStep::Yielded => return self.ongoing.scripts.yielded.push(session.conn),
-                ScriptStep::Done { value, is_resp3 } => {
-                    let mut out = Vec::new();
+                ScriptStep::Done => {
+                    let mut out = std::mem::take(&mut self.ongoing.scripts.spare_buffers.reply);
                     let mut to_client = Reply::with_limit(
                         &mut out,
                         script.protocol,
                         self.sessions.output_limit.bytes(),
                     );
-                    let errors = write(&value, is_resp3, &mut to_client);
+                    let errors = script.engine.write_result(&mut to_client);
                     let is_truncated = to_client.is_truncated();
                     let row = script.row;
                     // Each error counts as a failed call, as in Redis.
@@ -569,7 +587,7 @@ impl Core {
                     for line in &errors.uncounted {
                         self.metrics.stats.count_error(Some(row), line);
                     }
-                    self.end_script(session, &out);
+                    self.end_script(session, out);
                     if is_truncated {
                         self.sessions.output_limit.disconnect(session, &mut self.metrics.stats);
                     }
@@ -592,7 +610,7 @@ impl Core {
                     let mut out = Vec::new();
                     Reply::new(&mut out, protocol)
                         .error_bytes(&[&line, location.as_bytes()].concat());
-                    return self.end_script(session, &out);
+                    return self.end_script(session, out);
                 }
             };
             if reply.is_none() {
@@ -662,13 +680,20 @@ impl Core {
         self.restart_with_all_locks(session, script.row, now);
     }
 
-    fn end_script(&mut self, session: &mut Session, reply: &[u8]) {
-        let Some(script) = session.script.take() else { return };
+    fn end_script(&mut self, session: &mut Session, mut reply: Vec<u8>) {
+        let Some(mut script) = session.script.take() else { return };
         self.ongoing.scripts.running.retain(|conn| *conn != session.conn);
         self.ongoing.scripts.release_engine(script.engine);
-        (session.replies, session.protocol, session.db) =
-            (script.client_replies, script.protocol, script.db);
-        session.replies.fill_slot(script.reply_slot, reply, script.durable_position);
+        let call_replies = std::mem::replace(&mut session.replies, script.client_replies);
+        (session.protocol, session.db) = (script.protocol, script.db);
+        session.replies.fill_slot(script.reply_slot, &reply, script.durable_position);
+        let bytes = script.command.memory_bytes() + call_replies.memory() + reply.capacity();
+        if bytes <= RETAINED_BYTES_MAX && call_replies.is_idle() && !call_replies.is_muted() {
+            script.command.clear();
+            reply.clear();
+            self.ongoing.scripts.spare_buffers =
+                ScriptBuffers { command: script.command, call_replies, reply };
+        }
         self.metrics.record_elapsed(script.row, script.timer);
         self.sessions.mark_for_flush(session.conn);
         if let (Some(due_us), Some(_)) = (&mut self.ongoing.memory_retry_us, script.values_memory) {

@@ -14,6 +14,7 @@ use crate::{
     core::transaction::{
         busy_script::{BUSY_FUNCTION, BUSY_SCRIPT},
         key_analysis::{self, KeyUsage},
+        script::ScriptBuffers,
     },
     origin::{ConnId, monotonic_ns},
     script::{
@@ -34,11 +35,14 @@ const SCRIPT_OVERHEAD_BYTES: usize = 200;
 
 #[derive(Debug)]
 struct CachedScript {
+    name: Arc<str>,
     source: Arc<[u8]>,
     declared_flags: Option<ScriptFlags>,
     key_usage: KeyUsage,
-    /// Its LRU sequence number, if it only came from `EVAL`.
-    last_used: Option<u64>,
+    /// Its key in `eval_lru`, if it only came from `EVAL`.
+    listed_at: Option<u64>,
+    /// The sequence number of its last use.
+    last_used: u64,
 }
 
 /// A core's cached scripts, keyed by SHA-1.
@@ -46,9 +50,12 @@ struct CachedScript {
 pub(crate) struct ScriptCache {
     /// The nanosecond clock that makes scripts yield.
     clock: fn() -> u64,
-    cached: AHashMap<String, CachedScript>,
-    /// The `EVAL` scripts, in LRU order.
-    eval_lru: BTreeMap<u64, String>,
+    cached: AHashMap<Arc<str>, CachedScript>,
+    /// The names of the cached scripts. This lookup is much faster than a SHA-1.
+    names_by_source: AHashMap<Arc<[u8]>, Arc<str>>,
+    /// The `EVAL` scripts, by a use that may not be their last. Eviction corrects the order, so
+    /// that running a script need not.
+    eval_lru: BTreeMap<u64, Arc<str>>,
     uses: u64,
     source_bytes: usize,
     /// The memory of the `SCRIPT LOAD` scripts.
@@ -61,6 +68,8 @@ pub(crate) struct ScriptCache {
     /// By library name.
     library_key_usage: AHashMap<String, KeyUsage>,
     idle_engines: Vec<ScriptEngine>,
+    /// The buffers of the last script, for the next one.
+    pub(super) spare_buffers: ScriptBuffers,
     /// How many interpreters are running a script.
     engines_in_use: usize,
     /// The clients whose scripts are running.
@@ -175,6 +184,7 @@ impl ScriptCache {
         Self {
             clock,
             cached: AHashMap::new(),
+            names_by_source: AHashMap::new(),
             eval_lru: BTreeMap::new(),
             uses: 0,
             source_bytes: 0,
@@ -184,6 +194,7 @@ impl ScriptCache {
             libraries: Arc::default(),
             library_key_usage: AHashMap::new(),
             idle_engines: Vec::new(),
+            spare_buffers: ScriptBuffers::default(),
             engines_in_use: 0,
             running: Vec::new(),
             yielded: Vec::new(),
@@ -195,6 +206,11 @@ impl ScriptCache {
         self.cached.contains_key(name)
     }
 
+    /// The name of the cached script with this source.
+    pub(crate) fn name_of(&self, source: &[u8]) -> Option<Arc<str>> {
+        self.names_by_source.get(source).cloned()
+    }
+
     /// The source of a cached script.
     pub(crate) fn source(&self, name: &str) -> Option<&[u8]> {
         self.cached.get(name).map(|cached| &*cached.source)
@@ -203,38 +219,43 @@ impl ScriptCache {
     /// Whether there is capacity for `SCRIPT LOAD` to cache this script.
     pub(crate) fn can_load(&self, source: &[u8]) -> bool {
         self.loaded_bytes + source.len() + SCRIPT_OVERHEAD_BYTES <= self.bytes_max
-            || self.cached.get(&sha1_hex(source)).is_some_and(|cached| cached.last_used.is_none())
+            || self.name_of(source).is_some_and(|name| self.cached[&name].listed_at.is_none())
     }
 
     /// Caches a script. If it `is_pinned`, it stays until `SCRIPT FLUSH`.
     pub(crate) fn insert(&mut self, source: &[u8], is_pinned: bool) {
-        let name = sha1_hex(source);
-        if !self.cached.contains_key(&name) {
-            let declared_flags = parse_shebang_flags(source).unwrap_or_default();
-            let key_usage = key_analysis::analyze_script(source, "KEYS");
-            let cached =
-                CachedScript { source: source.into(), declared_flags, key_usage, last_used: None };
-            self.cached.insert(name.clone(), cached);
+        let name = self.name_of(source).unwrap_or_else(|| sha1_hex(source).into());
+        let cached = self.cached.entry(name.clone()).or_insert_with(|| {
+            let cached = CachedScript {
+                name: name.clone(),
+                source: source.into(),
+                declared_flags: parse_shebang_flags(source).unwrap_or_default(),
+                key_usage: key_analysis::analyze_script(source, "KEYS"),
+                listed_at: Some(self.uses),
+                last_used: self.uses,
+            };
+            self.names_by_source.insert(cached.source.clone(), name.clone());
+            self.eval_lru.insert(self.uses, name);
+            self.uses += 1;
             self.source_bytes += source.len();
-            if is_pinned {
-                self.loaded_bytes += source.len() + SCRIPT_OVERHEAD_BYTES;
-            } else {
-                self.eval_lru.insert(self.uses, name.clone());
-                self.cached.get_mut(&name).expect("just inserted").last_used = Some(self.uses);
-                self.uses += 1;
-            }
-        } else if is_pinned
-            && let Some(last_used) =
-                self.cached.get_mut(&name).and_then(|cached| cached.last_used.take())
-        {
-            self.eval_lru.remove(&last_used);
+            cached
+        });
+        if let Some(listed_at) = cached.listed_at.take_if(|_| is_pinned) {
+            self.eval_lru.remove(&listed_at);
             self.loaded_bytes += source.len() + SCRIPT_OVERHEAD_BYTES;
         }
         while self.has_too_many_eval_scripts()
-            && let Some((_, oldest)) = self.eval_lru.pop_first()
+            && let Some((listed_at, oldest)) = self.eval_lru.pop_first()
         {
-            let removed = self.cached.remove(&oldest);
-            self.source_bytes -= removed.map_or(0, |cached| cached.source.len());
+            let cached = self.cached.get_mut(&oldest).expect("listed scripts are cached");
+            if cached.last_used > listed_at {
+                cached.listed_at = Some(cached.last_used);
+                self.eval_lru.insert(cached.last_used, oldest);
+                continue;
+            }
+            self.source_bytes -= cached.source.len();
+            self.names_by_source.remove(&cached.source);
+            self.cached.remove(&oldest);
             self.evicted += 1;
         }
     }
@@ -246,21 +267,19 @@ impl ScriptCache {
         self.eval_lru.len() > if bytes > self.bytes_max { 1 } else { EVAL_SCRIPTS_MAX }
     }
 
-    /// Returns a script's declared flags and source, and marks it as recently used.
-    pub(crate) fn use_script(&mut self, name: &str) -> Option<(Option<ScriptFlags>, Arc<[u8]>)> {
+    /// Returns a script with its declared flags, and marks it as recently used.
+    pub(crate) fn use_script(&mut self, name: &str) -> Option<(ScriptJob, Option<ScriptFlags>)> {
         let cached = self.cached.get_mut(name)?;
-        if let Some(last_used) = &mut cached.last_used {
-            let entry = self.eval_lru.remove(last_used).expect("listed by its last use");
-            *last_used = self.uses;
-            self.eval_lru.insert(self.uses, entry);
-            self.uses += 1;
-        }
-        Some((cached.declared_flags, cached.source.clone()))
+        cached.last_used = self.uses;
+        self.uses += 1;
+        let job = ScriptJob::Script { source: cached.source.clone(), name: cached.name.clone() };
+        Some((job, cached.declared_flags))
     }
 
     /// Removes all scripts. Running ones continue.
     pub(crate) fn clear(&mut self) {
         self.cached.clear();
+        self.names_by_source.clear();
         self.eval_lru.clear();
         (self.source_bytes, self.loaded_bytes) = (0, 0);
         self.idle_engines.clear();
@@ -280,7 +299,7 @@ impl ScriptCache {
     pub(crate) fn check_syntax(&mut self, source: &[u8]) -> Result<(), ScriptSyntaxError> {
         parse_shebang_flags(source).map_err(ScriptSyntaxError::Shebang)?;
         let engine = self.acquire_engine();
-        let checked = engine.compile(source).map(drop);
+        let checked = engine.check_syntax(source);
         self.release_engine(engine);
         checked.map_err(ScriptSyntaxError::Lua)
     }

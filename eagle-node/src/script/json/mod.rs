@@ -9,11 +9,15 @@
 mod read;
 mod write;
 
-use std::{cell::Cell, rc::Rc};
+use std::{ffi::c_int, ptr};
 
-use mlua::{Lua, MultiValue, Result, Table, Value};
+use mlua::{Lua, Table};
 
-use super::{arguments::LuaArgs, engine::create_values, output::OutputBuffer};
+use super::stack::{
+    LuaStack, StackIndex, StackValue, json_settings,
+    native::{self, LuaArgs, NativeFunction, NativeResult},
+    output::OutputBuffer,
+};
 
 /// The hard cap on nesting, regardless of a script's settings, because each level uses stack.
 const DEPTH_MAX: i32 = 4000;
@@ -61,82 +65,102 @@ impl Default for CjsonSettings {
     }
 }
 
-/// Updates settings from the arguments, and returns their new values.
-type SettingFn = fn(&mut CjsonSettings, &LuaArgs<'_>) -> Result<MultiValue>;
-
-const SETTING_FUNCTIONS: [(&str, usize, SettingFn); 7] = [
-    ("encode_sparse_array", 3, |settings, args| {
-        let all = [
-            update_flag(&mut settings.converts_sparse, args)?,
-            update_integer(&mut settings.sparse_ratio, args, 2, (0, i32::MAX))?,
-            update_integer(&mut settings.sparse_safe_len, args, 3, (0, i32::MAX))?,
-        ];
-        Ok(all.into_iter().collect())
+/// The functions of a library. Their shared value points at its settings.
+const FUNCTIONS: &[NativeFunction] = &[
+    (c"encode", |args| {
+        let settings = single_argument_settings(args)?;
+        OutputBuffer::build(args.stack, |out| write::write(args.stack, 1, &settings, 0, out))
     }),
-    ("encode_max_depth", 1, |settings, args| {
-        single_result(update_integer(&mut settings.write_depth_max, args, 1, (1, i32::MAX)))
+    (c"decode", |args| {
+        let settings = single_argument_settings(args)?;
+        read::decode(args.stack, args.text(1)?, &settings).map(|()| 1)
     }),
-    ("decode_max_depth", 1, |settings, args| {
-        single_result(update_integer(&mut settings.read_depth_max, args, 1, (1, i32::MAX)))
-    }),
-    ("encode_number_precision", 1, |settings, args| {
-        single_result(update_integer(&mut settings.number_precision, args, 1, (1, 14)))
-    }),
-    ("encode_keep_buffer", 1, |settings, args| {
-        single_result(update_flag(&mut settings.keeps_buffer, args))
-    }),
-    ("encode_invalid_numbers", 1, |settings, args| {
-        let is_null = matches!(args.value(1), Value::String(text) if &*text.as_bytes() == b"null");
-        let mut is_written = settings.encodes_invalid_numbers == InvalidNumbers::Written;
-        if is_null {
-            settings.encodes_invalid_numbers = InvalidNumbers::Null;
-        } else if !args.is_none(1) {
-            update_flag(&mut is_written, args)?;
-            settings.encodes_invalid_numbers =
-                if is_written { InvalidNumbers::Written } else { InvalidNumbers::Refused };
-        }
-        single_result(match settings.encodes_invalid_numbers {
-            InvalidNumbers::Null => args.create_string("null"),
-            other => Ok(Value::Boolean(other == InvalidNumbers::Written)),
+    (c"encode_sparse_array", |args| {
+        update(args, 3, |settings| {
+            update_flag(&mut settings.converts_sparse, args)?;
+            update_integer(&mut settings.sparse_ratio, args, 2, (0, i32::MAX))?;
+            update_integer(&mut settings.sparse_safe_len, args, 3, (0, i32::MAX))
         })
     }),
-    ("decode_invalid_numbers", 1, |settings, args| {
-        single_result(update_flag(&mut settings.decodes_invalid_numbers, args))
+    (c"encode_max_depth", |args| {
+        update(args, 1, |settings| {
+            update_integer(&mut settings.write_depth_max, args, 1, (1, i32::MAX))
+        })
+    }),
+    (c"decode_max_depth", |args| {
+        update(args, 1, |settings| {
+            update_integer(&mut settings.read_depth_max, args, 1, (1, i32::MAX))
+        })
+    }),
+    (c"encode_number_precision", |args| {
+        update(args, 1, |settings| update_integer(&mut settings.number_precision, args, 1, (1, 14)))
+    }),
+    (c"encode_keep_buffer", |args| {
+        update(args, 1, |settings| update_flag(&mut settings.keeps_buffer, args))
+    }),
+    (c"encode_invalid_numbers", |args| {
+        update(args, 1, |settings| {
+            update_invalid_numbers(&mut settings.encodes_invalid_numbers, args)
+        })
+    }),
+    (c"decode_invalid_numbers", |args| {
+        update(args, 1, |settings| update_flag(&mut settings.decodes_invalid_numbers, args))
+    }),
+    (c"new", |args| {
+        json_settings::push_default(args.stack);
+        replace_by_library(args.stack);
+        Ok(1)
     }),
 ];
 
-fn single_result(value: Result<Value>) -> Result<MultiValue> {
-    Ok(MultiValue::from_iter([value?]))
+/// The settings for a function that takes exactly one argument.
+fn single_argument_settings(args: LuaArgs) -> NativeResult<CjsonSettings> {
+    if args.count != 1 {
+        return Err(args.bad_argument(1, "expected 1 argument"));
+    }
+    Ok(json_settings::of(&args).get())
+}
+
+/// Runs a function that updates `count` settings from its arguments, and pushes their new values.
+fn update(
+    args: LuaArgs,
+    count: c_int,
+    change: impl FnOnce(&mut CjsonSettings) -> NativeResult<()>,
+) -> NativeResult<c_int> {
+    if args.count > count {
+        return Err(args.bad_argument(count + 1, "found too many arguments"));
+    }
+    let mut settings = json_settings::of(&args).get();
+    let changed = change(&mut settings);
+    json_settings::of(&args).set(settings);
+    changed.map(|()| count)
 }
 
 /// Sets a boolean setting from the first argument, if present.
-fn update_flag(setting: &mut bool, args: &LuaArgs<'_>) -> Result<Value> {
-    match args.value(1) {
-        Value::Nil => {}
-        Value::Boolean(is_on) => *setting = *is_on,
-        _ => {
-            let text = args.text(1)?;
-            *setting = match &*text.as_bytes() {
-                b"on" => true,
-                b"off" => false,
-                other => {
-                    let other =
-                        String::from_utf8_lossy(&other[..other.len().min(QUOTED_BYTES_MAX)]);
-                    return Err(args.bad_argument(1, format_args!("invalid option '{other}'")));
-                }
-            };
-        }
-    }
-    Ok(Value::Boolean(*setting))
+fn update_flag(setting: &mut bool, args: LuaArgs) -> NativeResult<()> {
+    *setting = match args.stack.get(1) {
+        StackValue::Nil => *setting,
+        StackValue::Boolean(is_on) => is_on,
+        _ => match args.text(1)? {
+            b"on" => true,
+            b"off" => false,
+            other => {
+                let other = String::from_utf8_lossy(&other[..other.len().min(QUOTED_BYTES_MAX)]);
+                return Err(args.bad_argument(1, format_args!("invalid option '{other}'")));
+            }
+        },
+    };
+    args.stack.push_boolean(*setting);
+    Ok(())
 }
 
 /// Sets an integer setting, which must be within these bounds.
 fn update_integer(
     setting: &mut i32,
-    args: &LuaArgs<'_>,
-    at: usize,
+    args: LuaArgs,
+    at: StackIndex,
     (min, max): (i32, i32),
-) -> Result<Value> {
+) -> NativeResult<()> {
     if !args.is_none(at) {
         let number = args.number(at)?.trunc();
         if !(f64::from(min)..=f64::from(max)).contains(&number) {
@@ -146,53 +170,41 @@ fn update_integer(
         }
         *setting = number as i32;
     }
-    Ok(Value::Number(f64::from(*setting)))
+    args.stack.push_number(f64::from(*setting));
+    Ok(())
 }
 
-/// Builds the library with these settings.
-pub(super) fn library(lua: &Lua, settings: &Rc<Cell<CjsonSettings>>) -> Result<Table> {
-    let cjson = lua.create_table()?;
-    let used = settings.clone();
-    let encode = lua.create_function(move |lua, values: MultiValue| {
-        let args = LuaArgs::new(lua, "encode", values);
-        if args.len() != 1 {
-            return Err(args.bad_argument(1, "expected 1 argument"));
-        }
-        let mut out = OutputBuffer::new(lua);
-        write::write(args.value(1), &used.get(), 0, &mut out)?;
-        out.finish()
-    })?;
-    let used = settings.clone();
-    let decode = lua.create_function(move |lua, values: MultiValue| {
-        let args = LuaArgs::new(lua, "decode", values);
-        if args.len() != 1 {
-            return Err(args.bad_argument(1, "expected 1 argument"));
-        }
-        let text = args.text(1)?;
-        let text = text.as_bytes();
-        // Small values bypass Lua's memory limit, which is faster.
-        create_values(lua, text.len(), || read::decode(lua, &text, &used.get()))
-    })?;
-    cjson.set("encode", encode)?;
-    cjson.set("decode", decode)?;
-    for (name, args_max, change) in SETTING_FUNCTIONS {
-        let settings = settings.clone();
-        let changes = move |lua: &Lua, values| {
-            let args = LuaArgs::new(lua, name, values);
-            if args.len() > args_max {
-                return Err(args.bad_argument(args_max + 1, "found too many arguments"));
-            }
-            let mut changed = settings.get();
-            let all = change(&mut changed, &args);
-            settings.set(changed);
-            all
-        };
-        cjson.set(name, lua.create_function(changes)?)?;
+fn update_invalid_numbers(setting: &mut InvalidNumbers, args: LuaArgs) -> NativeResult<()> {
+    let is_null = match args.stack.get(1) {
+        StackValue::Nil => *setting == InvalidNumbers::Null,
+        value => matches!(value, StackValue::Text(b"null")),
+    };
+    if is_null {
+        *setting = InvalidNumbers::Null;
+        args.stack.push_text(b"null");
+        return Ok(());
     }
-    let new = |lua: &Lua, _: MultiValue| library(lua, &Rc::default());
-    cjson.set("new", lua.create_function(new)?)?;
-    cjson.set("null", Value::NULL)?;
-    cjson.set("_NAME", "cjson")?;
-    cjson.set("_VERSION", "2.1.0")?;
-    Ok(cjson)
+    let mut is_written = *setting == InvalidNumbers::Written;
+    update_flag(&mut is_written, args)?;
+    *setting = if is_written { InvalidNumbers::Written } else { InvalidNumbers::Refused };
+    Ok(())
+}
+
+/// Builds the library that has the engine's settings.
+pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
+    native::create_table(lua, |stack| {
+        json_settings::push_global(stack);
+        replace_by_library(stack);
+    })
+}
+
+/// Replaces the settings at the top of the stack by a library that has them.
+fn replace_by_library(stack: LuaStack) {
+    native::replace_by_library(stack, FUNCTIONS);
+    stack.push_address(ptr::null_mut());
+    stack.set_field(-2, c"null");
+    for (name, text) in [(c"_NAME", "cjson"), (c"_VERSION", "2.1.0")] {
+        stack.push_text(text.as_bytes());
+        stack.set_field(-2, name);
+    }
 }

@@ -2,29 +2,41 @@
 //!
 //! Numbers are parsed as in C, so `0x10` and `inf` are accepted unless a setting forbids it.
 
-use mlua::{Error, Lua, Result, Value};
+use std::ptr;
 
 use super::{CjsonSettings, DEPTH_MAX};
+use crate::script::stack::{
+    LuaStack,
+    native::{NativeError, NativeResult},
+    output::with_buffer,
+};
 
-/// Decodes a JSON text to a Lua value.
-pub(super) fn decode(lua: &Lua, text: &[u8], settings: &CjsonSettings) -> Result<Value> {
+/// The most digits of an integer that is certain to be exact as a float.
+const EXACT_DIGITS_MAX: usize = 15;
+
+/// Decodes a JSON text, and pushes its value.
+pub(super) fn decode(stack: LuaStack, text: &[u8], settings: &CjsonSettings) -> NativeResult<()> {
     if text.len() > 1 && text[..2].contains(&0) {
-        return Err(Error::runtime("JSON parser does not support UTF-16 or UTF-32"));
+        return Err(NativeError::new("JSON parser does not support UTF-16 or UTF-32"));
     }
-    let mut reader = CjsonReader { text, at: 0, depth: 0, settings };
-    let first = reader.next();
-    let value = reader.value(lua, first)?;
-    match reader.next() {
-        (CjsonToken::End, _) => Ok(value),
+    let last = with_buffer(stack, |unescaped| {
+        let mut reader = CjsonReader { stack, text, at: 0, depth: 0, settings, unescaped };
+        let first = reader.next();
+        reader.push_value(first).map(|()| reader.next())
+    })?;
+    match last {
+        (CjsonToken::End, _) => Ok(()),
         other => Err(unexpected_token("the end", &other)),
     }
 }
 
 /// A JSON token.
+#[derive(Clone, Copy)]
 enum CjsonToken {
     /// One of `{}[]:,`.
     Punct(u8),
-    Text(Vec<u8>),
+    /// A string, which has been pushed.
+    Text,
     Number(f64),
     Boolean(bool),
     Null,
@@ -36,7 +48,8 @@ enum CjsonToken {
 /// A token and its start offset.
 type LocatedToken = (CjsonToken, usize);
 
-fn unexpected_token(expected: &str, (token, at): &LocatedToken) -> Error {
+#[cold]
+fn unexpected_token(expected: &str, (token, at): &LocatedToken) -> NativeError {
     let found = match token {
         CjsonToken::Punct(b'{') => "T_OBJ_BEGIN",
         CjsonToken::Punct(b'}') => "T_OBJ_END",
@@ -44,21 +57,24 @@ fn unexpected_token(expected: &str, (token, at): &LocatedToken) -> Error {
         CjsonToken::Punct(b']') => "T_ARR_END",
         CjsonToken::Punct(b':') => "T_COLON",
         CjsonToken::Punct(_) => "T_COMMA",
-        CjsonToken::Text(_) => "T_STRING",
+        CjsonToken::Text => "T_STRING",
         CjsonToken::Number(_) => "T_NUMBER",
         CjsonToken::Boolean(_) => "T_BOOLEAN",
         CjsonToken::Null => "T_NULL",
         CjsonToken::End => "T_END",
         CjsonToken::Invalid(reason) => reason,
     };
-    Error::runtime(format!("Expected {expected} but found {found} at character {}", at + 1))
+    NativeError::new(format!("Expected {expected} but found {found} at character {}", at + 1))
 }
 
 struct CjsonReader<'t> {
+    stack: LuaStack,
     text: &'t [u8],
     at: usize,
     depth: i32,
     settings: &'t CjsonSettings,
+    /// The buffer for a string with escapes.
+    unescaped: &'t mut Vec<u8>,
 }
 
 impl CjsonReader<'_> {
@@ -74,8 +90,8 @@ impl CjsonReader<'_> {
             Some(b'"') => {
                 self.at += 1;
                 // An error is reported at the reader's position, not at the token's start.
-                return match self.string() {
-                    Ok(text) => (CjsonToken::Text(text), begin),
+                return match self.push_string() {
+                    Ok(()) => (CjsonToken::Text, begin),
                     Err(reason) => (CjsonToken::Invalid(reason), self.at),
                 };
             }
@@ -83,6 +99,10 @@ impl CjsonReader<'_> {
             _ if word(b"false") => (CjsonToken::Boolean(false), 5),
             _ if word(b"null") => (CjsonToken::Null, 4),
             Some(first) => {
+                if let Some((number, len)) = short_integer(rest) {
+                    self.at += len;
+                    return (CjsonToken::Number(number), begin);
+                }
                 let (is_plain, is_invalid) =
                     (matches!(first, b'-' | b'0'..=b'9'), is_invalid_number(rest));
                 match number(rest) {
@@ -100,36 +120,39 @@ impl CjsonReader<'_> {
         (token, begin)
     }
 
-    fn value(&mut self, lua: &Lua, first: LocatedToken) -> Result<Value> {
+    fn push_value(&mut self, first: LocatedToken) -> NativeResult<()> {
         match first.0 {
-            CjsonToken::Text(text) => lua.create_string(text).map(Value::String),
-            CjsonToken::Number(number) => Ok(Value::Number(number)),
-            CjsonToken::Boolean(is_true) => Ok(Value::Boolean(is_true)),
-            CjsonToken::Null => Ok(Value::NULL),
+            CjsonToken::Text => {}
+            CjsonToken::Number(number) => self.stack.push_number(number),
+            CjsonToken::Boolean(is_true) => self.stack.push_boolean(is_true),
+            CjsonToken::Null => self.stack.push_address(ptr::null_mut()),
             CjsonToken::Punct(sign @ (b'{' | b'[')) => {
                 self.depth += 1;
-                if self.depth > self.settings.read_depth_max.min(DEPTH_MAX) {
-                    return Err(Error::runtime(format!(
+                if self.depth > self.settings.read_depth_max.min(DEPTH_MAX)
+                    || !self.stack.reserve(3)
+                {
+                    return Err(NativeError::new(format!(
                         "Found too many nested data structures ({}) at character {}",
                         self.depth, self.at
                     )));
                 }
-                let table = if sign == b'{' { self.object(lua)? } else { self.list(lua)? };
+                self.stack.push_table(0, 0);
+                if sign == b'{' { self.fill_object() } else { self.fill_list() }?;
                 self.depth -= 1;
-                Ok(table)
             }
-            _ => Err(unexpected_token("value", &first)),
+            _ => return Err(unexpected_token("value", &first)),
         }
+        Ok(())
     }
 
-    fn list(&mut self, lua: &Lua) -> Result<Value> {
-        let table = lua.create_table()?;
+    fn fill_list(&mut self) -> NativeResult<()> {
         let mut next = self.next();
         if matches!(next.0, CjsonToken::Punct(b']')) {
-            return Ok(Value::Table(table));
+            return Ok(());
         }
-        for at in 1.. {
-            table.raw_set(at, self.value(lua, next)?)?;
+        for index in 1.. {
+            self.push_value(next)?;
+            self.stack.set_element(-2, index);
             next = self.next();
             match next.0 {
                 CjsonToken::Punct(b']') => break,
@@ -137,57 +160,61 @@ impl CjsonReader<'_> {
                 _ => return Err(unexpected_token("comma or array end", &next)),
             }
         }
-        Ok(Value::Table(table))
+        Ok(())
     }
 
-    fn object(&mut self, lua: &Lua) -> Result<Value> {
-        let table = lua.create_table()?;
+    fn fill_object(&mut self) -> NativeResult<()> {
         let mut next = self.next();
         if matches!(next.0, CjsonToken::Punct(b'}')) {
-            return Ok(Value::Table(table));
+            return Ok(());
         }
         loop {
-            let CjsonToken::Text(key) = next.0 else {
+            if !matches!(next.0, CjsonToken::Text) {
                 return Err(unexpected_token("object key string", &next));
-            };
+            }
             let colon = self.next();
             if !matches!(colon.0, CjsonToken::Punct(b':')) {
                 return Err(unexpected_token("colon", &colon));
             }
             let first = self.next();
-            table.raw_set(lua.create_string(key)?, self.value(lua, first)?)?;
+            self.push_value(first)?;
+            self.stack.set_entry(-3);
             next = self.next();
             match next.0 {
-                CjsonToken::Punct(b'}') => return Ok(Value::Table(table)),
+                CjsonToken::Punct(b'}') => return Ok(()),
                 CjsonToken::Punct(b',') => next = self.next(),
                 _ => return Err(unexpected_token("comma or object end", &next)),
             }
         }
     }
 
-    /// Reads a string, after its opening quote.
-    fn string(&mut self) -> std::result::Result<Vec<u8>, &'static str> {
-        let rest = &self.text[self.at..];
-        let plain = memchr::memchr3(b'"', b'\\', 0, rest).unwrap_or(rest.len());
-        let mut out = rest[..plain].to_vec();
-        self.at += plain;
+    /// Reads a string, after its opening quote, and pushes it.
+    fn push_string(&mut self) -> Result<(), &'static str> {
+        self.unescaped.clear();
         loop {
+            let rest = &self.text[self.at..];
+            let plain = &rest[..plain_len(rest)];
+            self.at += plain.len();
             match self.text.get(self.at) {
-                None | Some(0) => return Err("unexpected end of string"),
-                Some(b'"') => break,
-                Some(b'\\') => self.escaped(&mut out)?,
-                Some(byte) => {
-                    out.push(*byte);
-                    self.at += 1;
+                Some(b'"') if self.unescaped.is_empty() => self.stack.push_text(plain),
+                Some(b'"') => {
+                    self.unescaped.extend_from_slice(plain);
+                    self.stack.push_text(self.unescaped);
                 }
+                Some(b'\\') => {
+                    self.unescaped.extend_from_slice(plain);
+                    self.read_escape()?;
+                    continue;
+                }
+                _ => return Err("unexpected end of string"),
             }
+            self.at += 1;
+            return Ok(());
         }
-        self.at += 1;
-        Ok(out)
     }
 
-    fn escaped(&mut self, out: &mut Vec<u8>) -> std::result::Result<(), &'static str> {
-        out.push(match self.text.get(self.at + 1) {
+    fn read_escape(&mut self) -> Result<(), &'static str> {
+        let byte = match self.text.get(self.at + 1) {
             Some(byte @ (b'"' | b'\\' | b'/')) => *byte,
             Some(b'b') => 8,
             Some(b't') => 9,
@@ -197,12 +224,13 @@ impl CjsonReader<'_> {
             Some(b'u') => {
                 let (character, len) =
                     self.unicode_escape().ok_or("invalid unicode escape code")?;
-                out.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes());
+                self.unescaped.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes());
                 self.at += len;
                 return Ok(());
             }
             _ => return Err("invalid escape code"),
-        });
+        };
+        self.unescaped.push(byte);
         self.at += 2;
         Ok(())
     }
@@ -222,6 +250,28 @@ impl CjsonReader<'_> {
         let second = unit(self.at + 6).filter(|second| (0xdc00..0xe000).contains(second))?;
         Some((char::from_u32(0x10000 + ((first - 0xd800) << 10) + (second - 0xdc00))?, 12))
     }
+}
+
+/// The number of bytes before the first quote, backslash or zero byte.
+fn plain_len(text: &[u8]) -> usize {
+    // Most strings end before `memchr` has paid for its setup.
+    let (start, rest) = text.split_at(text.len().min(16));
+    start.iter().position(|byte| matches!(byte, b'"' | b'\\' | 0)).unwrap_or_else(|| {
+        start.len() + memchr::memchr3(b'"', b'\\', 0, rest).unwrap_or(rest.len())
+    })
+}
+
+/// Parses a leading positive integer that ends an element. Returns it and its length.
+fn short_integer(text: &[u8]) -> Option<(f64, usize)> {
+    let mut number = 0;
+    for (len, byte) in text.iter().enumerate().take(EXACT_DIGITS_MAX + 1) {
+        match byte {
+            b'0'..=b'9' if len == 0 || number > 0 => number = number * 10 + i64::from(byte - b'0'),
+            b',' | b']' | b'}' if len > 0 => return Some((number as f64, len)),
+            _ => break,
+        }
+    }
+    None
 }
 
 /// Whether this is a number in C but not in JSON.

@@ -1,9 +1,32 @@
 //! The JSON encoder of `cjson.encode`.
 
-use mlua::{Error, Result, Table, Value};
+use std::ffi::c_int;
 
 use super::{CjsonSettings, DEPTH_MAX, InvalidNumbers};
-use crate::script::{arguments::type_name, output::OutputBuffer};
+use crate::script::stack::{
+    LuaStack, StackIndex, StackValue,
+    native::{NativeError, NativeResult},
+    output::OutputBuffer,
+};
+
+/// The most decimals of a number that is formatted with integer arithmetic.
+const DECIMALS_MAX: usize = 4;
+/// The longest text of a finite number with 14 digits.
+const NUMBER_TEXT_MAX: usize = 24;
+
+/// For each byte of a string, the character after its backslash, or 0 if it needs no escape.
+const ESCAPES: [u8; 256] = {
+    let mut escapes = [0; 256];
+    let mut control = 0;
+    while control < 32 {
+        escapes[control] = b'u';
+        control += 1;
+    }
+    (escapes[8], escapes[9], escapes[10]) = (b'b', b't', b'n');
+    (escapes[12], escapes[13], escapes[127]) = (b'f', b'r', b'u');
+    (escapes[0x22], escapes[0x2f], escapes[0x5c]) = (b'"', b'/', b'\\');
+    escapes
+};
 
 /// Formats a number like C's `%.*g`.
 fn number_text(number: f64, digits: i32) -> String {
@@ -22,66 +45,99 @@ fn number_text(number: f64, digits: i32) -> String {
     format!("{}e{sign}{:02}", trim(mantissa), exponent.abs())
 }
 
-fn serialise_error(value: &Value, reason: &str) -> Error {
-    Error::runtime(format!("Cannot serialise {}: {reason}", type_name(value)))
+/// The same without an allocation, if the number is exactly what a few decimals give.
+fn short_number_text(number: f64, digits: i32, text: &mut [u8; NUMBER_TEXT_MAX]) -> Option<&[u8]> {
+    let (decimals, mut scaled) = (0..=DECIMALS_MAX).find_map(|decimals| {
+        let scale = f64::from(10_u32.pow(decimals as u32));
+        let scaled = (number.abs() * scale + 0.5) as i64;
+        (scaled as f64 / scale == number.abs()).then_some((decimals, scaled))
+    })?;
+    if scaled >= 10_i64.pow(digits as u32) {
+        return None;
+    }
+    let mut start = text.len();
+    let mut prepend = |byte| {
+        start -= 1;
+        text[start] = byte;
+    };
+    for written in 1.. {
+        prepend(b'0' + (scaled % 10) as u8);
+        scaled /= 10;
+        if written == decimals {
+            prepend(b'.');
+        } else if written > decimals && scaled == 0 {
+            break;
+        }
+    }
+    if number.is_sign_negative() {
+        prepend(b'-');
+    }
+    Some(&text[start..])
 }
 
-/// Encodes a value that is nested in `depth` tables.
+fn serialise_error(type_name: &str, reason: &str) -> NativeError {
+    NativeError::new(format_args!("Cannot serialise {type_name}: {reason}"))
+}
+
+/// Encodes a value that is nested in `depth` tables. It is at the top of the stack.
 pub(super) fn write(
-    value: &Value,
+    stack: LuaStack,
+    at: StackIndex,
     settings: &CjsonSettings,
     depth: i32,
     out: &mut OutputBuffer<'_>,
-) -> Result<()> {
-    match value {
-        Value::Nil => out.put(b"null"),
-        value if *value == Value::NULL => out.put(b"null"),
-        Value::Boolean(is_true) => out.put(if *is_true { b"true" } else { b"false" }),
-        // Such an integer is printed in full, without an exponent.
-        Value::Integer(integer)
-            if integer.unsigned_abs() < 10_u64.pow(settings.number_precision as u32) =>
-        {
-            out.put(itoa::Buffer::new().format(*integer).as_bytes())
-        }
-        Value::Integer(integer) => {
-            out.put(number_text(*integer as f64, settings.number_precision).as_bytes())
-        }
-        Value::Number(number) if number.is_finite() => {
-            out.put(number_text(*number, settings.number_precision).as_bytes())
-        }
-        Value::Number(number) => match settings.encodes_invalid_numbers {
-            InvalidNumbers::Refused => Err(serialise_error(value, "must not be NaN or Inf")),
-            InvalidNumbers::Null => out.put(b"null"),
-            InvalidNumbers::Written if number.is_nan() => out.put(b"nan"),
-            InvalidNumbers::Written if *number < 0.0 => out.put(b"-inf"),
-            InvalidNumbers::Written => out.put(b"inf"),
-        },
-        Value::String(text) => write_text(&text.as_bytes(), out),
-        Value::Table(table) => {
+) -> NativeResult<()> {
+    match stack.get(at) {
+        StackValue::Nil | StackValue::Null => out.put(b"null"),
+        StackValue::Boolean(true) => out.put(b"true"),
+        StackValue::Boolean(false) => out.put(b"false"),
+        StackValue::Number(number) => write_number(number, settings, out),
+        StackValue::Text(text) => write_text(text, out),
+        StackValue::Table => {
             let depth = depth + 1;
-            if depth > settings.write_depth_max.min(DEPTH_MAX) {
+            if depth > settings.write_depth_max.min(DEPTH_MAX) || !stack.reserve(3) {
                 let line = format!("Cannot serialise, excessive nesting ({depth})");
-                return Err(Error::runtime(line));
+                return Err(NativeError::new(line));
             }
-            write_table(table, settings, depth, out)
+            write_table(stack, at, settings, depth, out)
         }
-        other => Err(serialise_error(other, "type not supported")),
+        StackValue::Other => Err(serialise_error(stack.type_name(at), "type not supported")),
     }
 }
 
-fn write_text(mut text: &[u8], out: &mut OutputBuffer<'_>) -> Result<()> {
-    let needs_escape = |byte: &u8| matches!(byte, b'"' | b'\\' | b'/' | 0..32 | 127);
+fn write_number(
+    number: f64,
+    settings: &CjsonSettings,
+    out: &mut OutputBuffer<'_>,
+) -> NativeResult<()> {
+    let (digits, mut buffer) = (settings.number_precision, [0; NUMBER_TEXT_MAX]);
+    out.put(match settings.encodes_invalid_numbers {
+        _ if number.is_finite() => match short_number_text(number, digits, &mut buffer) {
+            Some(text) => text,
+            None => {
+                // The string is dropped before the script can yield.
+                let text = number_text(number, digits);
+                buffer[..text.len()].copy_from_slice(text.as_bytes());
+                &buffer[..text.len()]
+            }
+        },
+        InvalidNumbers::Refused => return Err(serialise_error("number", "must not be NaN or Inf")),
+        InvalidNumbers::Null => b"null",
+        InvalidNumbers::Written if number.is_nan() => b"nan",
+        InvalidNumbers::Written if number < 0.0 => b"-inf",
+        InvalidNumbers::Written => b"inf",
+    })
+}
+
+fn write_text(mut text: &[u8], out: &mut OutputBuffer<'_>) -> NativeResult<()> {
+    let digit = |half: u8| b"0123456789abcdef"[usize::from(half)];
     out.put(b"\"")?;
-    while let Some(at) = text.iter().position(needs_escape) {
+    while let Some(at) = text.iter().position(|byte| ESCAPES[usize::from(*byte)] != 0) {
         out.put(&text[..at])?;
-        match text[at] {
-            byte @ (b'"' | b'\\' | b'/') => out.put(&[b'\\', byte]),
-            8 => out.put(b"\\b"),
-            9 => out.put(b"\\t"),
-            10 => out.put(b"\\n"),
-            12 => out.put(b"\\f"),
-            13 => out.put(b"\\r"),
-            byte => out.put(format!("\\u{byte:04x}").as_bytes()),
+        let byte = text[at];
+        match ESCAPES[usize::from(byte)] {
+            b'u' => out.put(&[b'\\', b'u', b'0', b'0', digit(byte >> 4), digit(byte & 15)]),
+            escape => out.put(&[b'\\', escape]),
         }?;
         text = &text[at + 1..];
     }
@@ -89,18 +145,28 @@ fn write_text(mut text: &[u8], out: &mut OutputBuffer<'_>) -> Result<()> {
     out.put(b"\"")
 }
 
-/// The length of a table as an array. `None` if it is an object: it has other keys, is empty, or is
-/// sparse.
-fn array_len(table: &Table, settings: &CjsonSettings) -> Result<Option<usize>> {
-    let index = |key: Value| match key {
-        Value::Integer(at) => usize::try_from(at).ok(),
-        Value::Number(at) if at.fract() == 0.0 && at > 0.0 => Some(at as usize),
-        _ => None,
-    };
+/// The length of the table at the top as an array. `None` if it is an object: it has other keys, is
+/// empty, or is sparse.
+fn array_len(
+    stack: LuaStack,
+    table: StackIndex,
+    settings: &CjsonSettings,
+) -> NativeResult<Option<usize>> {
     let (mut len, mut count) = (0, 0_usize);
-    for pair in table.pairs::<Value, Value>() {
-        let Some(at) = index(pair?.0).filter(|at| *at > 0) else { return Ok(None) };
-        len = len.max(at);
+    stack.push_nil();
+    while stack.next_entry(table) {
+        stack.pop();
+        match stack.get(-1) {
+            StackValue::Number(at)
+                if at >= 1.0 && (at as i64 as f64 == at || at.fract() == 0.0) =>
+            {
+                len = len.max(at as usize);
+            }
+            _ => {
+                stack.pop();
+                return Ok(None);
+            }
+        }
         count += 1;
     }
     let number = |setting: i32| usize::try_from(setting).unwrap_or(0);
@@ -108,44 +174,72 @@ fn array_len(table: &Table, settings: &CjsonSettings) -> Result<Option<usize>> {
         && len > count.saturating_mul(number(settings.sparse_ratio))
         && len > number(settings.sparse_safe_len);
     if is_sparse && !settings.converts_sparse {
-        return Err(Error::runtime("Cannot serialise table: excessively sparse array"));
+        return Err(serialise_error("table", "excessively sparse array"));
     }
     Ok((len > 0 && !is_sparse).then_some(len))
 }
 
 fn write_table(
-    table: &Table,
+    stack: LuaStack,
+    table: StackIndex,
     settings: &CjsonSettings,
     depth: i32,
     out: &mut OutputBuffer<'_>,
-) -> Result<()> {
-    if let Some(len) = array_len(table, settings)? {
-        out.put(b"[")?;
-        for at in 1..=len {
-            if at > 1 {
-                out.put(b",")?;
-            }
-            write(&table.raw_get(at)?, settings, depth, out)?;
+) -> NativeResult<()> {
+    if let Some(len) = array_len(stack, table, settings)? {
+        // The memory limit ends an array long before its index overflows.
+        for index in 1..=c_int::try_from(len).unwrap_or(c_int::MAX) {
+            out.put(&[if index == 1 { b'[' } else { b',' }])?;
+            stack.push_element(table, index);
+            write(stack, table + 1, settings, depth, out)?;
+            stack.pop();
         }
         return out.put(b"]");
     }
     out.put(b"{")?;
-    for (at, pair) in table.pairs::<Value, Value>().enumerate() {
-        let (key, value) = pair?;
-        if at > 0 {
+    stack.push_nil();
+    let mut is_first = true;
+    while stack.next_entry(table) {
+        if !std::mem::take(&mut is_first) {
             out.put(b",")?;
         }
-        match &key {
-            Value::String(text) => write_text(&text.as_bytes(), out)?,
-            Value::Integer(_) | Value::Number(_) => {
+        match stack.get(table + 1) {
+            StackValue::Text(text) => write_text(text, out)?,
+            StackValue::Number(number) => {
                 out.put(b"\"")?;
-                write(&key, settings, depth, out)?;
+                write_number(number, settings, out)?;
                 out.put(b"\"")?;
             }
-            _ => return Err(serialise_error(&key, "table key must be a number or string")),
+            _ => {
+                let type_name = stack.type_name(table + 1);
+                return Err(serialise_error(type_name, "table key must be a number or string"));
+            }
         }
         out.put(b":")?;
-        write(&value, settings, depth, out)?;
+        write(stack, table + 2, settings, depth, out)?;
+        stack.pop();
     }
     out.put(b"}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn both_formatters_of_numbers_agree() {
+        // Integers and decimals of all magnitudes, with every precision.
+        let (mut rng, mut short_count) = (fastrand::Rng::with_seed(1), 0);
+        for _ in 0..30_000 {
+            let number = (rng.i64(..) >> rng.u32(..64)) as f64 / 10_f64.powi(rng.i32(0..7));
+            let (number, digits) = (if rng.bool() { number } else { -number }, rng.i32(1..=14));
+            let expected = number_text(number, digits);
+            assert!(expected.len() <= NUMBER_TEXT_MAX);
+            if let Some(text) = short_number_text(number, digits, &mut [0; NUMBER_TEXT_MAX]) {
+                assert_eq!(String::from_utf8_lossy(text), expected, "{number} with {digits}");
+                short_count += 1;
+            }
+        }
+        assert!(short_count > 5000, "{short_count}");
+    }
 }

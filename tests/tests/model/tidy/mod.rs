@@ -50,7 +50,7 @@ const UNSAFE_ALLOWED: [&str; 15] = [
     "eagle-node/src/server/preflight.rs",
     "eagle-node/src/server/watchdog.rs",
     "eagle-node/src/tool/doctor/storage.rs",
-    "eagle-node/src/script/stack.rs",
+    "eagle-node/src/script/stack/",
     "eagle-node/src/shared/published.rs",
     "tests/src/sim/holding.rs",
 ];

@@ -1,6 +1,6 @@
 //! The transaction state of a session, as the rest of the core queries and updates it.
 
-use eagle_resp::Args;
+use eagle_resp::{Args, OwnedArgs};
 use eagle_shard::{
     call::UnixMs,
     spec::{CommandSpec, CommandTraits},
@@ -17,7 +17,11 @@ impl Session {
     /// `MULTI`: starts queueing requests.
     pub(crate) fn begin_multi(&mut self) {
         let is_asking = self.next_slot_check().is_asking();
-        self.transaction = Some(Box::new(MultiState { is_asking, ..MultiState::default() }));
+        // A typical transaction fits, without growing these buffers several times.
+        let requests = Vec::with_capacity(512);
+        let keys = OwnedArgs::from_parts(Vec::with_capacity(128), Vec::with_capacity(8));
+        let transaction = MultiState { requests, keys, is_asking, ..MultiState::default() };
+        self.transaction = Some(Box::new(transaction));
     }
 
     /// Whether requests are being queued for `EXEC`.
