@@ -29,7 +29,7 @@ use eagle_pmem::{
     layout::record_bytes_max,
 };
 
-use std::cmp::Ordering;
+use std::{cell::Cell, cmp::Ordering};
 
 mod collection_table;
 mod prefetch;
@@ -41,6 +41,7 @@ use super::{
     document::outline::DocumentOutline,
     node,
     order::ElementOrder,
+    stream::TrimHint,
     tree::{RankTree, TreeEntry, TreeProbe},
 };
 use crate::{
@@ -74,6 +75,8 @@ pub(crate) struct ElementTable {
     has_new_watermark: bool,
     /// The index of a large JSON document's containers, once a command has needed it.
     outline: Option<Box<DocumentOutline>>,
+    /// What the approximate trimming of a stream has measured.
+    pub(super) trim_hint: Cell<TrimHint>,
 }
 
 impl ElementTable {
@@ -90,6 +93,7 @@ impl ElementTable {
             loose_counts: [0; 2],
             has_new_watermark: false,
             outline: None,
+            trim_hint: Cell::default(),
         }
     }
 
@@ -366,6 +370,18 @@ impl ElementTable {
         let value: &[&[u8]] = &[value];
         let parts = self.parts(tag, field, value);
         let entry = self.field_index.entry(pos);
+        if self.order == ElementOrder::Position
+            && tag != node::NODE_TAG
+            && tag == log.read(offset_of(entry)).tag()
+        {
+            // Its place and weight in the ordered index stay the same.
+            if !log.overwrite(offset_of(entry), &parts) {
+                let offset = log.append(&parts);
+                self.on_moved(log, pos, offset);
+                log.mark_dead(offset_of(entry));
+            }
+            return false;
+        }
         self.unindex_element(log, offset_of(entry));
         let offset = if log.overwrite(offset_of(entry), &parts) {
             offset_of(entry)
@@ -497,7 +513,22 @@ impl ElementTable {
 
 /// A comparator of another record's item with this one.
 fn compare<'l>(log: &'l Log, item: &'l [u8]) -> impl Fn(PoolOffset) -> Ordering + 'l {
-    move |other| log.read(other).key().cmp(item)
+    move |other| compare_items(log.read(other).key(), item)
+}
+
+/// Compares bytes. Items that tie in their rank keys mostly share a long prefix, but are too short
+/// for a call of `memcmp` to pay.
+#[inline]
+fn compare_items(mut one: &[u8], mut other: &[u8]) -> Ordering {
+    while let (Some((word, rest)), Some((other_word, other_rest))) =
+        (one.split_first_chunk(), other.split_first_chunk())
+    {
+        if word != other_word {
+            return u64::from_be_bytes(*word).cmp(&u64::from_be_bytes(*other_word));
+        }
+        (one, other) = (rest, other_rest);
+    }
+    one.iter().cmp(other)
 }
 
 impl Shard {

@@ -43,7 +43,7 @@ pub(crate) const ITEMS_MAX: usize = u64::BITS as usize;
 /// A node is closed when its items reach this size.
 const BYTES_MAX: usize = 4 << 10;
 /// The longest item that is put into a node. For longer ones a record's overhead is small.
-const ITEM_BYTES_MAX: usize = 1 << 10;
+pub(crate) const ITEM_BYTES_MAX: usize = 1 << 10;
 /// Bytes before the items.
 const HEADER_BYTES: usize = 1;
 
@@ -140,9 +140,12 @@ pub(crate) fn is_stream_entry_key(key: &[u8]) -> bool {
 /// The key of a node's deletion bitmap.
 #[inline]
 pub(crate) fn deletion_bitmap_key(node: &[u8]) -> SmallVec<[u8; 24]> {
-    let mut key = SmallVec::from_slice(node);
-    key.push(DELETION_BITMAP_SUFFIX);
-    key
+    let mut key = [DELETION_BITMAP_SUFFIX; 24];
+    if node.len() >= key.len() {
+        return [node, &key[..1]].concat().into();
+    }
+    key[..node.len()].copy_from_slice(node);
+    SmallVec::from_buf_and_len(key, node.len() + 1)
 }
 
 /// The node key for the key of a deletion bitmap. `None` for any other key.
@@ -189,10 +192,15 @@ impl<'a> NodeView<'a> {
         mut emit: impl FnMut(EntryRef<'_>) -> ControlFlow<()>,
     ) -> ControlFlow<()> {
         if self.key.len() == POSITION_BYTES {
-            return self
-                .live_items(PackedItems::from(self.value, HEADER_BYTES))
-                .skip(from)
-                .try_for_each(|item| emit((self.key, item)));
+            let (mut items, mut live) =
+                (PackedItems::from(self.value, HEADER_BYTES), self.live_from(from));
+            while live != 0 {
+                let deleted = live.trailing_zeros();
+                let Some(item) = items.nth(deleted as usize) else { break };
+                emit((self.key, item))?;
+                live = live >> deleted >> 1;
+            }
+            return ControlFlow::Continue(());
         }
         let mut fields = Vec::new();
         self.live_items(self.entries()).skip(from).try_for_each(|entry| {
@@ -208,7 +216,13 @@ impl<'a> NodeView<'a> {
         from: usize,
         mut emit: impl FnMut(EntryRef<'_>) -> ControlFlow<()>,
     ) -> ControlFlow<()> {
-        let count = from.saturating_add(1);
+        // Most callers want one item, which needs no list of the others.
+        let (count, mut flow) = (from.min(self.len().saturating_sub(1)), ControlFlow::Continue(()));
+        let _ = self.visit_forward(count, |entry| {
+            flow = emit(entry);
+            ControlFlow::Break(())
+        });
+        flow?;
         if self.key.len() == POSITION_BYTES {
             let items: SmallVec<[&[u8]; ITEMS_MAX]> =
                 self.live_items(PackedItems::from(self.value, HEADER_BYTES)).take(count).collect();
@@ -250,11 +264,20 @@ impl<'a> NodeView<'a> {
 
     /// The bitmap of a range of the live items.
     pub(crate) fn bits(self, range: &Range<usize>) -> u64 {
-        let without_first =
-            |bits: u64, count: usize| (0..count).fold(bits, |bits, _| bits & bits.wrapping_sub(1));
+        self.live_from(range.start) & !self.live_from(range.end)
+    }
+
+    /// The bitmap of the live items from an index on.
+    #[inline]
+    fn live_from(self, index: usize) -> u64 {
         let live = !self.deleted_bits & u64::MAX >> (ITEMS_MAX - usize::from(self.value[0]));
-        let from = without_first(live, range.start);
-        from & !without_first(from, range.len())
+        let first = live & live.wrapping_neg();
+        if live & live.wrapping_add(first) != 0 {
+            return (0..index).fold(live, |bits, _| bits & bits.wrapping_sub(1));
+        }
+        // Pops and trims leave the live items contiguous.
+        let shifted = u32::try_from(index).ok().and_then(|index| live.checked_shl(index));
+        live & shifted.unwrap_or(0)
     }
 }
 
@@ -290,7 +313,8 @@ impl NodeWriter {
         let items_per_node = items.div_ceil(items.div_ceil(ITEMS_MAX).max(1));
         let ids = (StreamId::ZERO, StreamId::ZERO);
         Self {
-            bytes: Vec::new(),
+            // Enough for most nodes, which would otherwise grow in many steps.
+            bytes: Vec::with_capacity(BYTES_MAX),
             records: SmallVec::new(),
             items_per_node,
             count: 0,

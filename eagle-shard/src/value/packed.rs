@@ -157,7 +157,9 @@ impl<'a> PackedView<'a> {
         let (mut next, mut number) = (ITEMS_AT, 0);
         while next < self.bytes.len() {
             let span = span(self.bytes, next);
-            if self.item(span) == wanted {
+            // Items often have one length and a common prefix, so this saves most comparisons.
+            let item = self.item(span);
+            if item.len() == wanted.len() && item.last() == wanted.last() && item == wanted {
                 return Some((number, span));
             }
             next = span.end;
@@ -212,6 +214,28 @@ impl<'a> PackedItems<'a> {
         self.next
     }
 
+    /// Skips up to `count` items.
+    #[inline]
+    pub(crate) fn advance(&mut self, count: usize) {
+        let mut next = self.next;
+        for _ in 0..count {
+            next = match self.bytes.get(next) {
+                None => break,
+                Some(&LONG_LENGTH_MARKER) => span(self.bytes, next).end,
+                Some(len) => next + 1 + usize::from(*len),
+            };
+        }
+        self.next = next;
+    }
+
+    /// Skips up to `count` items, and returns their bytes with their lengths.
+    #[inline]
+    pub(crate) fn take_encoded(&mut self, count: usize) -> &'a [u8] {
+        let start = self.next;
+        self.advance(count);
+        &self.bytes[start..self.next]
+    }
+
     /// The underlying bytes.
     #[inline]
     pub(crate) const fn bytes(&self) -> &'a [u8] {
@@ -230,6 +254,12 @@ impl<'a> Iterator for PackedItems<'a> {
         let span = span(self.bytes, self.next);
         self.next = span.end;
         Some(&self.bytes[span.at..span.end])
+    }
+
+    #[inline]
+    fn nth(&mut self, count: usize) -> Option<&'a [u8]> {
+        self.advance(count);
+        self.next()
     }
 }
 
@@ -280,9 +310,24 @@ pub(crate) fn header(count: usize, has_integers: bool) -> [u8; ITEMS_AT] {
 /// Appends an item with its length.
 #[inline]
 pub(crate) fn write_item(out: &mut Vec<u8>, item: &[u8]) {
-    let (prefix, len) = length_prefix(item);
-    out.extend_from_slice(&prefix[..len]);
+    write_length(out, item.len());
     out.extend_from_slice(item);
+}
+
+/// Appends the length that precedes an item.
+#[inline]
+pub(crate) fn write_length(out: &mut Vec<u8>, len: usize) {
+    if len < usize::from(LONG_LENGTH_MARKER) {
+        return out.push(len as u8);
+    }
+    out.push(LONG_LENGTH_MARKER);
+    out.extend_from_slice(&(len as u32).to_le_bytes());
+}
+
+/// The size of an item with its length.
+#[inline]
+fn item_bytes(item: &[u8]) -> usize {
+    length_prefix(item).1 + item.len()
 }
 
 #[inline]
@@ -352,20 +397,16 @@ impl PackedEditor {
         self.set_len(self.packed().len() + 1);
     }
 
-    /// Inserts an item at this byte offset.
-    pub(crate) fn insert(&mut self, at: usize, item: &[u8]) {
-        self.splice(at..at, item);
-        self.set_len(self.packed().len() + 1);
-    }
-
     /// Replaces `removed` items, starting at this byte offset, with `items`.
     pub(crate) fn splice_items(&mut self, at: usize, removed: usize, items: &[&[u8]]) {
         let mut rest = PackedItems::from(&self.bytes, at);
-        rest.by_ref().take(removed).for_each(drop);
+        rest.advance(removed);
         let (end, len) = (rest.at(), self.packed().len() + items.len() - removed);
-        let mut put = Vec::with_capacity(items.iter().map(|item| item.len() + 5).sum());
-        items.iter().for_each(|item| write_item(&mut put, item));
-        self.bytes.splice(at..end, put);
+        let mut next = at;
+        self.resize_range(at..end, items.iter().map(|item| item_bytes(item)).sum());
+        for item in items {
+            next = self.overwrite(next, item);
+        }
         self.set_len(len);
     }
 
@@ -388,15 +429,29 @@ impl PackedEditor {
 
     /// Writes an item with its length over a range of bytes.
     fn splice(&mut self, range: Range<usize>, item: &[u8]) {
+        self.resize_range(range.clone(), item_bytes(item));
+        self.overwrite(range.start, item);
+    }
+
+    /// Moves the bytes after a range, so that it has this length.
+    fn resize_range(&mut self, range: Range<usize>, len: usize) {
+        let (old_len, end) = (self.bytes.len(), range.start + len);
+        let new_len = old_len - range.end + end;
+        self.bytes.resize(old_len.max(new_len), 0);
+        self.bytes.copy_within(range.end..old_len, end);
+        self.bytes.truncate(new_len);
+    }
+
+    /// Writes an item with its length at an offset, and returns its end.
+    fn overwrite(&mut self, at: usize, item: &[u8]) -> usize {
         let (prefix, prefix_len) = length_prefix(item);
-        let prefix = &prefix[..prefix_len];
-        let (tail, old_len) = (range.end, self.bytes.len());
-        let end = range.start + prefix.len() + item.len();
-        self.bytes.resize(old_len.max(old_len - tail + end), 0);
-        self.bytes.copy_within(tail..old_len, end);
-        self.bytes.truncate(old_len - tail + end);
-        self.bytes[range.start..range.start + prefix.len()].copy_from_slice(prefix);
-        self.bytes[range.start + prefix.len()..end].copy_from_slice(item);
+        match prefix_len {
+            1 => self.bytes[at] = prefix[0],
+            _ => self.bytes[at..at + prefix.len()].copy_from_slice(&prefix),
+        }
+        let end = at + prefix_len + item.len();
+        self.bytes[at + prefix_len..end].copy_from_slice(item);
+        end
     }
 }
 

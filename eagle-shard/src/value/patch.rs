@@ -50,7 +50,7 @@ use eagle_pmem::{CollectionId, PoolOffset, RecordKind, RecordParts};
 
 use super::{
     integer::PackedInt,
-    packed::{self, PackedItems, PackedView, items_end, read_u16, write_item},
+    packed::{self, PackedItems, PackedView, items_end, read_u16},
 };
 use crate::{
     call::{DbId, KeyRef, UnixMs},
@@ -97,11 +97,17 @@ impl<'a> PatchedView<'a> {
         read_u16(self.patch, ITEMS_AT)
     }
 
+    /// The size of the base and the patch, in bytes.
+    pub(crate) fn bytes_len(self) -> usize {
+        self.base.bytes_len() + self.patch.len()
+    }
+
     /// The items in their order.
     #[inline]
     pub(crate) fn items(self) -> PatchedItems<'a> {
         let mut items = PatchedItems {
             base: self.base.items(),
+            base_len: self.base.len(),
             until: 0,
             passed: 0,
             splice: SpliceHeader::default(),
@@ -186,7 +192,19 @@ impl<'a> PatchedView<'a> {
     /// Appends it to `out` as a packed collection without a patch.
     pub(crate) fn write(self, out: &mut Vec<u8>) {
         out.extend_from_slice(&packed::header(self.len(), self.base.has_integers()));
-        self.items().for_each(|item| write_item(out, item));
+        let (mut base, mut passed) = (self.base.items(), 0);
+        for (splice, inserted) in splices(self.patch) {
+            let start = base.at();
+            if splice.at == self.base.len() {
+                base = PackedItems::from(base.bytes(), base.bytes().len());
+            }
+            base.advance(splice.at - passed);
+            out.extend_from_slice(&base.bytes()[start..base.at()]);
+            out.extend_from_slice(inserted.bytes());
+            base.advance(splice.removed);
+            passed = splice.at + splice.removed;
+        }
+        out.extend_from_slice(&base.bytes()[base.at()..]);
     }
 
     /// Whether the patch, which must be valid, matches this base.
@@ -222,16 +240,18 @@ impl SpliceHeader {
     }
 }
 
-/// The splices of a valid patch, each with the items that it inserts.
+/// The splices of a valid patch, each with exactly the items that it inserts.
 fn splices(patch: &[u8]) -> impl Iterator<Item = (SpliceHeader, PackedItems<'_>)> {
     let mut next = HEADER_BYTES;
-    (0..read_u16(patch, SPLICES_AT)).map(move |_| {
+    (0..read_u16(patch, SPLICES_AT)).rev().map(move |remaining| {
         let splice = SpliceHeader::read(patch, next);
-        let items = PackedItems::from(patch, next + SPLICE_HEADER_BYTES);
-        let mut following = items.clone();
-        following.by_ref().take(splice.inserted).for_each(drop);
-        next = following.at();
-        (splice, items)
+        let start = next + SPLICE_HEADER_BYTES;
+        let items = match remaining {
+            0 => &patch[start..],
+            _ => PackedItems::from(patch, start).take_encoded(splice.inserted),
+        };
+        next = start + items.len();
+        (splice, PackedItems::from(items, 0))
     })
 }
 
@@ -260,6 +280,7 @@ pub(crate) fn is_valid(patch: &[u8]) -> bool {
 #[derive(Clone)]
 pub(crate) struct PatchedItems<'a> {
     base: PackedItems<'a>,
+    base_len: usize,
     /// Base items left before the next splice; unlimited after the last.
     until: usize,
     /// The base index just after the items that the next splice removes.
@@ -286,7 +307,7 @@ impl<'a> PatchedItems<'a> {
                 }
                 return item;
             }
-            self.base.by_ref().take(self.splice.removed).for_each(drop);
+            self.base.advance(self.splice.removed);
             self.left = self.splice.inserted;
             if self.left == 0 {
                 self.read_next_splice();
@@ -329,6 +350,33 @@ impl<'a> Iterator for PatchedItems<'a> {
             return self.base.next();
         }
         self.next_at_splice()
+    }
+
+    /// Skips whole runs. It does not scan the base for an item that follows all of it.
+    fn nth(&mut self, mut count: usize) -> Option<&'a [u8]> {
+        let mut base_skipped = 0;
+        while self.until <= count {
+            count -= self.until;
+            base_skipped += std::mem::take(&mut self.until);
+            if self.left == 0 {
+                base_skipped += self.splice.removed;
+                self.left = self.splice.inserted;
+            }
+            let skipped = count.min(self.left);
+            self.inserted.advance(skipped);
+            (count, self.left) = (count - skipped, self.left - skipped);
+            if self.passed == self.base_len {
+                let bytes = self.base.bytes();
+                self.base = PackedItems::from(bytes, bytes.len());
+            }
+            if self.left > 0 {
+                self.base.advance(base_skipped);
+                return self.next_at_splice();
+            }
+            self.read_next_splice();
+        }
+        self.until -= count + 1;
+        self.base.nth(base_skipped + count)
     }
 }
 

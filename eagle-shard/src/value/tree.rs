@@ -122,7 +122,7 @@ impl RemovalTarget<'_> {
     fn find(self, entries: &[TreeEntry]) -> Option<Range<usize>> {
         match self {
             Self::At(probe) => {
-                let at = entries.partition_point(|other| probe.order(*other) == Ordering::Less);
+                let at = probe.position(entries);
                 let is_match = |entry: &&TreeEntry| probe.order(**entry) == Ordering::Equal;
                 entries.get(at).filter(is_match).map(|_| at..at + 1)
             }
@@ -143,6 +143,43 @@ impl TreeProbe<'_> {
     fn order(self, entry: TreeEntry) -> Ordering {
         entry.key.cmp(&self.key).then_with(|| (self.compare)(entry.offset()))
     }
+
+    /// The number of a leaf's entries that are before the position.
+    #[inline]
+    fn position(self, entries: &[TreeEntry]) -> usize {
+        partition_point(entries, |entry| self.order(*entry) == Ordering::Less)
+    }
+}
+
+/// Like the method of slices, but it tries both ends first. Lists, streams and queues change there,
+/// and their rank keys often tie, so that each step of a binary search reads a record.
+#[inline]
+fn partition_point<T>(items: &[T], is_before: impl Fn(&T) -> bool) -> usize {
+    match items {
+        [.., last] if is_before(last) => items.len(),
+        [first, middle @ .., _] if is_before(first) => 1 + middle.partition_point(is_before),
+        _ => 0,
+    }
+}
+
+/// Finds the item of this rank among parts that have `len` items in total, from the nearer end.
+/// Returns the index of its part, and its rank there.
+#[inline]
+fn locate<T>(parts: &[T], len: usize, rank: usize, len_of: impl Fn(&T) -> usize) -> (usize, usize) {
+    if rank < len / 2 {
+        let (mut at, mut rank) = (0, rank);
+        while rank >= len_of(&parts[at]) {
+            rank -= len_of(&parts[at]);
+            at += 1;
+        }
+        return (at, rank);
+    }
+    let (mut at, mut start) = (parts.len(), len);
+    while start > rank {
+        at -= 1;
+        start -= len_of(&parts[at]);
+    }
+    (at, rank - start)
 }
 
 /// A run of consecutive entries.
@@ -239,7 +276,7 @@ impl LeafArena {
     fn insert(&mut self, leaf: u32, entry: TreeEntry, probe: TreeProbe<'_>) -> Option<TreeChild> {
         self.save_image_before_change(leaf as usize);
         let this = &mut self.all[leaf as usize];
-        let at = this.entries.partition_point(|other| probe.order(*other) == Ordering::Less);
+        let at = probe.position(&this.entries);
         if this.entries.len() < LEAF_MAX {
             let capacity = this.entries.capacity();
             if this.entries.len() == capacity {
@@ -286,7 +323,7 @@ impl LeafArena {
             Ordering::Equal => probe.order(self.first_of(&child.node)) != Ordering::Greater,
             order => order == Ordering::Less,
         };
-        children.partition_point(is_before).saturating_sub(1)
+        partition_point(&children[1..], is_before)
     }
 }
 
@@ -406,7 +443,7 @@ impl RankTree {
         }
         let TreeNode::Leaf(leaf) = *node else { unreachable!("the loop ends at a leaf") };
         let entries = &mut self.leaves.get_mut(leaf).entries;
-        let at = entries.partition_point(|other| probe.order(*other) == Ordering::Less);
+        let at = probe.position(entries);
         entries[at] = entries[at].with_offset(offset);
     }
 
@@ -438,7 +475,7 @@ impl RankTree {
         }
         let TreeNode::Leaf(leaf) = *node else { unreachable!("the loop ends at a leaf") };
         let entries = &mut self.leaves.get_mut(leaf).entries;
-        let at = entries.partition_point(|other| probe.order(*other) == Ordering::Less);
+        let at = probe.position(entries);
         entries[at] = entries[at].with_weight(change(entries[at].weight()));
     }
 
@@ -454,7 +491,7 @@ impl RankTree {
             match node {
                 TreeNode::Leaf(leaf) => {
                     let entries = &self.leaves.get(*leaf).entries;
-                    let at = entries.partition_point(|other| probe.order(*other) == Ordering::Less);
+                    let at = probe.position(entries);
                     let is_plain = len == entries.len();
                     let before = if is_plain { at } else { weight_of(&entries[..at]) };
                     return (rank + before, (at < entries.len()).then_some((*leaf, at)));
@@ -478,22 +515,12 @@ impl RankTree {
                     if len == entries.len() {
                         return (*leaf, rank, 0);
                     }
-                    let mut at = 0;
-                    while rank >= entries[at].weight() {
-                        rank -= entries[at].weight();
-                        at += 1;
-                    }
-                    return (*leaf, at, rank);
+                    let (at, within) = locate(entries, len, rank, |entry| entry.weight());
+                    return (*leaf, at, within);
                 }
                 TreeNode::Branch(children) => {
-                    let mut children = children.iter();
-                    let child = children.find(|child| {
-                        let is_match = rank < child.len;
-                        rank -= if is_match { 0 } else { child.len };
-                        is_match
-                    });
-                    let child = child.expect("the rank is that of an item");
-                    (node, len) = (&child.node, child.len);
+                    let (at, within) = locate(children, len, rank, |child| child.len);
+                    (node, len, rank) = (&children[at].node, children[at].len, within);
                 }
             }
         }
@@ -592,6 +619,10 @@ fn remove(
         TreeNode::Leaf(leaf) => {
             let entries = &mut leaves.get_mut(*leaf).entries;
             let found = target.find(entries)?;
+            if found.len() == 1 {
+                let removed = entries.remove(found.start);
+                return Some((removed, removed.weight()));
+            }
             let removed = (entries[found.start], weight_of(&entries[found.clone()]));
             entries.drain(found);
             return Some(removed);
@@ -652,136 +683,4 @@ fn merge(leaves: &mut LeafArena, left: &mut TreeChild, right: TreeChild) {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// A test entry, whose offset also serves as its tie-breaking record. Some have a weight
-    /// above 1.
-    fn entry(key: u64, number: u64) -> TreeEntry {
-        let weight = if (20..40).contains(&key) { number as usize % 64 + 1 } else { 1 };
-        TreeEntry::new(key, PoolOffset::from_raw(number)).with_weight(weight)
-    }
-
-    fn insert(tree: &mut RankTree, entry: TreeEntry) {
-        tree.insert(entry, &|offset| offset.cmp(&entry.offset()));
-    }
-
-    fn remove(tree: &mut RankTree, entry: TreeEntry) -> Option<TreeEntry> {
-        tree.remove(TreeProbe { key: entry.key, compare: &|offset| offset.cmp(&entry.offset()) })
-    }
-
-    fn check(tree: &RankTree, expected: &[TreeEntry]) {
-        assert_eq!(tree.len(), weight_of(expected));
-        assert!(tree.iter_from(0).eq(expected.iter().copied()));
-        assert!(tree.rev_iter_from(tree.len().wrapping_sub(1)).eq(expected.iter().rev().copied()));
-        let leaves = tree.leaves.all.iter().map(|leaf| leaf.entries.capacity()).sum::<usize>();
-        assert_eq!(leaves, tree.leaves.capacity);
-    }
-
-    #[test]
-    fn entries_are_where_a_sorted_list_has_them() {
-        // Random changes compared with a sorted list, many with equal keys; first growing, then
-        // shrinking to nothing.
-        let mut rng = fastrand::Rng::with_seed(7);
-        let (mut tree, mut model) = (RankTree::new(), Vec::<TreeEntry>::new());
-        let search_model = |model: &[TreeEntry], wanted: TreeEntry| {
-            model.binary_search_by_key(&(wanted.key, wanted.offset()), |entry| {
-                (entry.key, entry.offset())
-            })
-        };
-        for round in 0..60_000 {
-            let new = entry(rng.u64(..40), rng.u64(1..4000));
-            let grows = round < 30_000;
-            match search_model(&model, new) {
-                Err(at) if grows || rng.u8(..8) == 0 => {
-                    insert(&mut tree, new);
-                    model.insert(at, new);
-                }
-                Ok(at) if !grows || rng.bool() => {
-                    assert_eq!(remove(&mut tree, new), Some(new));
-                    model.remove(at);
-                }
-                Err(_) => assert_eq!(remove(&mut tree, new), None),
-                Ok(_) => {}
-            }
-            if round % 997 == 0 {
-                check(&tree, &model);
-                let at = rng.usize(..=model.len());
-                let (rank, weight) =
-                    (weight_of(&model[..at]), model.get(at).map_or(1, |entry| entry.weight()));
-                let within = if model.len() == at { 0 } else { rng.usize(..weight) };
-                let (found, entries) = tree.iter_from_item(rank + within);
-                assert!(found == within && entries.eq(model[at..].iter().copied()));
-                if at < model.len() {
-                    let (found, entries) = tree.rev_iter_from_item(rank + within);
-                    assert!(found == within && entries.eq(model[..=at].iter().rev().copied()));
-                }
-                let probe =
-                    TreeProbe { key: new.key, compare: &|offset| offset.cmp(&new.offset()) };
-                let before = search_model(&model, new).unwrap_or_else(|at| at);
-                assert_eq!(tree.rank(probe), weight_of(&model[..before]));
-                if let Ok(at) = search_model(&model, new) {
-                    model[at] = new.with_weight(rng.usize(1..64));
-                    tree.set_weight(probe, model[at].weight());
-                    check(&tree, &model);
-                    tree.set_weight(probe, new.weight());
-                    model[at] = new;
-                }
-            }
-        }
-        while let Some(last) = model.pop() {
-            assert_eq!(remove(&mut tree, last), Some(last));
-        }
-        check(&tree, &[]);
-        insert(&mut tree, entry(1, 1));
-        check(&tree, &[entry(1, 1)]);
-    }
-
-    #[test]
-    fn ranges_of_ranks_are_removed() {
-        // Within a leaf, over many leaves and branches, and all that is left.
-        let mut rng = fastrand::Rng::with_seed(5);
-        let mut model: Vec<TreeEntry> = (100..30_000).map(|number| entry(number, number)).collect();
-        let mut tree = RankTree::from_sorted(&model);
-        while !model.is_empty() {
-            let (start, len_max) = (rng.usize(..model.len()), 1 << rng.u8(..14));
-            let ranks = start..model.len().min(start + rng.usize(1..=len_max));
-            tree.remove_ranks(ranks.clone());
-            model.drain(ranks);
-            check(&tree, &model);
-        }
-    }
-
-    #[test]
-    fn sequential_inserts_fill_their_leaves() {
-        // At either end: a hundred thousand entries take little more than their 16 bytes each.
-        for ascending in [true, false] {
-            let mut tree = RankTree::new();
-            for number in 1..=100_000 {
-                insert(
-                    &mut tree,
-                    entry(if ascending { number } else { 1_000_000 - number }, number),
-                );
-            }
-            assert!(tree.bytes() < 100_000 * 18, "{}", tree.bytes());
-        }
-    }
-
-    #[test]
-    fn bulk_loaded_tree_supports_inserts_and_removals() {
-        // With entry counts around the size boundaries, and then modified.
-        for count in [0, 1, 55, 56, 57, 3136, 3137, 10_000] {
-            let mut model: Vec<TreeEntry> =
-                (1..=count).map(|number| entry(2 * number, number)).collect();
-            let mut tree = RankTree::from_sorted(&model);
-            check(&tree, &model);
-            for at in (0..model.len()).rev().step_by(3) {
-                assert_eq!(remove(&mut tree, model[at]), Some(model[at]));
-                model.remove(at);
-            }
-            insert(&mut tree, entry(1, 1));
-            model.insert(0, entry(1, 1));
-            check(&tree, &model);
-        }
-    }
-}
+mod tests;

@@ -13,11 +13,12 @@
 //! `ReplEffect::ItemsMoved` replicates a move as such a push and pop.
 
 use eagle_resp::{Args, Reply, parse_i64};
+use smallvec::SmallVec;
 
-use super::{LIST_DEFAULTS, ListEnd, list_for_write};
+use super::{CopiedItems, LIST_DEFAULTS, ListEnd, copy_items, list_for_write};
 use crate::{
     call::{Call, DbId, KeyRef, UnixMs},
-    command::args::is_keyword,
+    command::{args::is_keyword, first_key_at},
     error::Error,
     keyspace::FoundKey,
     shard::Shard,
@@ -225,25 +226,18 @@ pub(in crate::command) fn move_between_lists(
     call: &mut Call<'_>,
 ) -> Result<bool, Error> {
     let list_move = ListMove::parse(call.spec, call.args)?;
-    let (source, destination) = (shard.key(call.arg(1)?), shard.key(call.arg(2)?));
-    let list = list_for_write(shard, call, source)?.filter(|(_, len)| list_move.can_move(*len));
-    let Some((found, len)) = list else {
+    let (source, destination) = (first_key_at(shard, call, 1)?, shard.key(call.arg(2)?));
+    let found = shard.find(call.db, source, call.now);
+    let list = found.map(|found| shard.entries(&value::LIST, found)).transpose()?;
+    let Some((found, list)) = found.zip(list.filter(|list| list_move.can_move(list.len()))) else {
         list_move.write_reply(&[], &mut call.reply);
         return Ok(false);
     };
+    let (len, mut items) = (list.len(), CopiedItems::new());
     let range = list_move.from.range(len, list_move.count.min(len));
-    let mut items = Vec::with_capacity(range.len());
-    // `false`: from head to tail.
-    shard.entries(&value::LIST, found)?.for_each_list_item(range.start, false, |item| {
-        items.push(item.to_vec());
-        if items.len() == range.len() {
-            std::ops::ControlFlow::Break(())
-        } else {
-            std::ops::ControlFlow::Continue(())
-        }
-    });
+    copy_items(&list, &range, &mut items);
     list_move.arrange(&mut items);
-    let items: Vec<&[u8]> = items.iter().map(Vec::as_slice).collect();
+    let items: SmallVec<[&[u8]; 1]> = items.iter().map(SmallVec::as_slice).collect();
     let is_same = source.bytes == destination.bytes;
     let is_reversed = list_move.is_one_by_one && list_move.from == list_move.to && items.len() > 1;
     let is_noop = is_same && !is_reversed && (list_move.from == list_move.to || len == items.len());
@@ -272,10 +266,11 @@ fn move_items(
         + shard.push_pop_bytes_max(destination, old, items);
     // Reserving log space may compact the log, so the keys are looked up again. Both changes
     // survive a crash together or not at all.
-    shard.reserve_space(bytes)?;
+    let may_have_moved = shard.reserve_space(bytes)?;
     shard.atomically(bytes, |shard| {
-        let old =
-            if to_len > 0 { Some(shard.find_after_reserve(call.db, destination)) } else { None };
+        let old = old.map(|old| {
+            if may_have_moved { shard.find_after_reserve(call.db, destination) } else { old }
+        });
         shard.splice_list(call.db, destination, old, list_move.to.range(to_len, 0), items)?;
         let found = shard.find_after_reserve(call.db, source);
         // Within one list, the new items may precede the old ones.

@@ -10,6 +10,8 @@
 
 use std::ops::{ControlFlow, Range};
 
+use smallvec::SmallVec;
+
 use super::{
     args::{self, is_keyword},
     entries, first_key_at,
@@ -219,6 +221,19 @@ impl ListEnd {
     }
 }
 
+/// Copies of list items. A single short one needs no allocation.
+type CopiedItems = SmallVec<[SmallVec<[u8; 64]>; 1]>;
+
+/// Appends the items of a range of a list, which must not be empty.
+fn copy_items(list: &CollectionView<'_>, range: &Range<usize>, items: &mut CopiedItems) {
+    items.reserve_exact(range.len());
+    // `false`: from head to tail.
+    list.for_each_list_item(range.start, false, |item| {
+        items.push(SmallVec::from_slice(item));
+        if items.len() == range.len() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    });
+}
+
 /// Opens a list for reading, if the key exists.
 fn list_for_read<'s>(
     shard: &'s mut Shard,
@@ -285,7 +300,7 @@ fn push(
         return Ok(());
     }
     let len = list.map_or(0, |(_, len)| len);
-    let mut items: Vec<&[u8]> = call.args.from(2).iter().collect();
+    let mut items: SmallVec<[&[u8]; 4]> = call.args.from(2).iter().collect();
     if end == ListEnd::Left {
         // Each item goes before the previous one.
         items.reverse();
@@ -389,7 +404,7 @@ fn ltrim(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
             shard.remove(call.db, key, found);
         } else {
             let ends = [0..kept.start, kept.end..len];
-            let ends: Vec<_> = ends.into_iter().filter(|end| !end.is_empty()).collect();
+            let ends: SmallVec<[_; 2]> = ends.into_iter().filter(|end| !end.is_empty()).collect();
             shard.remove_list_ranges(call.db, key, found, &ends)?;
         }
         shard.notify_removal(call.db, key, KeyEvent::LTRIM);

@@ -4,11 +4,9 @@
 //! `notify_removal` also emits `del` if the list became empty. If the keys of `LMPOP` are on
 //! several shards, the server finds the first non-empty one (`MultiKeyPlan::PopFirst`).
 
-use std::ops::ControlFlow;
-
 use eagle_resp::parse_i64;
 
-use super::{LIST_DEFAULTS, ListEnd, list_for_write};
+use super::{CopiedItems, LIST_DEFAULTS, ListEnd, copy_items};
 use crate::{
     call::{Call, KeyRef},
     command::{
@@ -81,25 +79,18 @@ fn pop_items(
     key: KeyRef<'_>,
     end: ListEnd,
     count: usize,
-) -> Result<Option<Vec<Vec<u8>>>, Error> {
-    let Some((found, len)) = list_for_write(shard, call, key)? else {
-        return Ok(None);
-    };
-    let count = count.min(len);
-    let mut popped = Vec::with_capacity(count);
-    if count == 0 {
+) -> Result<Option<CopiedItems>, Error> {
+    let Some(found) = shard.find(call.db, key, call.now) else { return Ok(None) };
+    let (list, mut popped) = (shard.entries(&value::LIST, found)?, CopiedItems::new());
+    let range = end.range(list.len(), count.min(list.len()));
+    if range.is_empty() {
         return Ok(Some(popped));
     }
-    let is_reverse = end == ListEnd::Right;
-    shard.entries(&value::LIST, found)?.for_each_list_item(
-        if is_reverse { len - 1 } else { 0 },
-        is_reverse,
-        |item| {
-            popped.push(item.to_vec());
-            if popped.len() == count { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-        },
-    );
-    shard.splice_list(call.db, key, Some(found), end.range(len, count), &[])?;
+    copy_items(&list, &range, &mut popped);
+    if end == ListEnd::Right {
+        popped.reverse();
+    }
+    shard.splice_list(call.db, key, Some(found), range, &[])?;
     shard.notify_removal(call.db, key, end.pop_event());
     Ok(Some(popped))
 }

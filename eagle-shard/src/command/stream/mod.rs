@@ -31,7 +31,7 @@ use crate::{
         AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
         KeyFlags, KeySpec, MultiKeyPlan, ReplEffect, TimeClass,
     },
-    value::stream::{FIELDS_BYTES_MAX, IdempotencyKey, StreamId, StreamView},
+    value::stream::{FIELDS_BYTES_MAX, IdempotencyKey, StreamId, StreamView, encode_fields},
 };
 
 pub mod claim;
@@ -207,10 +207,13 @@ fn write_help(reply: &mut Reply<'_>, lines: &[&str]) {
     lines.iter().for_each(|line| reply.simple(line));
 }
 
-/// A command from the primary is parsed more leniently (`parse_executed`; the flag is `is_xadd`).
-/// `removed_stream_ids` passes the IDs trimmed with `DELREF` or `ACKED` to replication.
-fn xadd(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let options = match shard.exec_options.is_replicated {
+/// The options, the ID and the fields of `XADD`. A command from the primary is parsed more
+/// leniently (`parse_executed`; the flag is `is_xadd`).
+fn parse_xadd<'a>(
+    call: &Call<'a>,
+    is_replicated: bool,
+) -> Result<(trim::TrimOptions<'a>, NewId, eagle_resp::Args<'a>), Error> {
+    let options = match is_replicated {
         true => trim::TrimOptions::parse_executed(call.args, true)?,
         false => trim::TrimOptions::parse(call.args, true)?,
     };
@@ -223,6 +226,12 @@ fn xadd(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     if id == NewId::Explicit(StreamId::ZERO) {
         return Err(ZERO_ID);
     }
+    Ok((options, id, fields))
+}
+
+/// `removed_stream_ids` passes the IDs trimmed with `DELREF` or `ACKED` to replication.
+fn xadd(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    let (options, id, fields) = parse_xadd(call, shard.exec_options.is_replicated)?;
     let key = first_key_at(shard, call, 1)?;
     let old = shard.find(call.db, key, call.now);
     let limits = shard.config().packed_limits.stream;
@@ -252,32 +261,51 @@ fn xadd(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         return Ok(());
     }
     let id = new_id(id, meta.last_id, call.now.0)?;
-    if fields.bytes_len() + 5 * fields.len() > FIELDS_BYTES_MAX {
+    let bytes_max = fields.bytes_len() + 5 * fields.len();
+    if bytes_max > FIELDS_BYTES_MAX {
         return Err(TOO_LARGE);
     }
     (meta.last_id, meta.entries_added) = (id, meta.entries_added + 1);
     meta.producers.added += u64::from(sent.is_some());
-    stream.set_metadata(meta);
     let trimmed =
         options.trim.map_or(0, |trim| trim.entries_to_trim(&stream, Some((id, fields)), &limits));
-    let keeps_unacked = options.policy == RefPolicy::Acked && stream.group_count() > 0;
-    if trimmed <= stream.len() || keeps_unacked {
-        stream.add(id, fields.iter());
+    let is_plain = sent.is_none()
+        && (trimmed == 0 || options.policy == RefPolicy::KeepRef && trimmed <= stream.len());
+    if let Some(found) = old.filter(|_| is_plain)
+        && let Some(change) = stream.plan_end_change(trimmed, Some((id, bytes_max)))
+    {
+        let fields = encode_fields(fields.iter());
+        shard.change_stream_ends((call.db, found), change, Some((&meta, &fields)))?;
+        shard.removed_stream_ids.clear();
+    } else {
+        stream.set_metadata(meta);
+        let removed = add_and_trim(&mut stream, &options, (id, fields), trimmed);
+        sent.into_iter().for_each(|sent| stream.track_idempotent(sent, id, call.now.0));
+        let changes = stream.into_changes();
+        shard.change_stream(call.db, key, old, &changes)?;
+        shard.removed_stream_ids = removed;
     }
-    let removed =
-        options.trim.map_or_else(Vec::new, |trim| trim.apply(&mut stream, trimmed, options.policy));
-    if let Some(sent) = sent {
-        stream.track_idempotent(sent, id, call.now.0);
-    }
-    let changes = stream.into_changes();
-    shard.change_stream(call.db, key, old, &changes)?;
-    shard.removed_stream_ids = removed;
     shard.notify(call.db, key, KeyEvent::XADD);
     if trimmed > 0 {
         shard.notify(call.db, key, KeyEvent::XTRIM);
     }
     ids::write(id, &mut call.reply);
     Ok(())
+}
+
+/// Adds an entry, unless it is among the `trimmed` first ones, and removes those. Returns what
+/// [`trim::TrimSpec::apply`] does.
+fn add_and_trim(
+    stream: &mut StreamView<'_>,
+    options: &trim::TrimOptions<'_>,
+    (id, fields): trim::NewEntry<'_>,
+    trimmed: usize,
+) -> Vec<StreamId> {
+    let keeps_unacked = options.policy == RefPolicy::Acked && stream.group_count() > 0;
+    if trimmed == 0 || trimmed <= stream.len() || keeps_unacked {
+        stream.add(id, fields.iter());
+    }
+    options.trim.map_or_else(Vec::new, |trim| trim.apply(stream, trimmed, options.policy))
 }
 
 /// The ID of a new entry after the last one.
@@ -311,16 +339,20 @@ fn xtrim(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let old = shard.find(call.db, key, call.now);
     let limits = shard.config().packed_limits.stream;
     let mut stream = shard.stream(old)?;
-    let (mut trimmed, mut removed) = (0, Vec::new());
-    if let Some(trim) = trim {
-        trimmed = trim.entries_to_trim(&stream, None, &limits);
+    let mut trimmed = trim.map_or(0, |trim| trim.entries_to_trim(&stream, None, &limits));
+    let mut removed = Vec::new();
+    if let Some(found) = old.filter(|_| trimmed > 0 && policy == RefPolicy::KeepRef)
+        && let Some(change) = stream.plan_end_change(trimmed, None)
+    {
+        shard.change_stream_ends((call.db, found), change, None)?;
+    } else if let Some(trim) = trim {
         removed = trim.apply(&mut stream, trimmed, policy);
         if policy == RefPolicy::Acked && stream.group_count() > 0 {
             trimmed = removed.len();
         }
+        let changes = stream.into_changes();
+        apply_changes(shard, call, key, old, &changes)?;
     }
-    let changes = stream.into_changes();
-    apply_changes(shard, call, key, old, &changes)?;
     shard.removed_stream_ids = removed;
     if trimmed > 0 {
         shard.notify(call.db, key, KeyEvent::XTRIM);

@@ -316,24 +316,40 @@ fn whole_nodes(
     limits: &PackedLimits,
     entries_limit: usize,
 ) -> usize {
-    let (mut trimmed, mut node) = (0, RedisNode::default());
+    let hint = stream.trim_hint(limits);
+    let (mut trimmed, mut node) = (hint.unwrap_or(0), RedisNode::default());
+    if trimmed > entries_limit {
+        return 0;
+    }
+    // The first node that stays is read to its end for the hint, if it is certain to have one.
+    let hinted_max = hint
+        .filter(|_| limits.entries_max > 0)
+        .map(|_| stream.len().saturating_sub(limits.entries_max));
+    let first = trimmed;
     let mut add = |id: StreamId, fields: &[&[u8]]| {
         if node.is_full(fields, limits) {
+            if trimmed + node.entries > entries_limit {
+                stream.set_trim_hint(limits, trimmed, node.entries);
+                return ControlFlow::Break(());
+            }
             trimmed += std::mem::take(&mut node).entries;
         }
         node.push(id, fields);
         // A node that would exceed the limit stays, as do all later ones.
-        trimmed + node.entries <= entries_limit
+        let goes_on = trimmed + node.entries <= entries_limit || Some(trimmed) < hinted_max;
+        if goes_on { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     };
-    let mut can_trim = true;
-    stream.range(StreamId::ZERO, StreamId::MAX, false, |id, fields| {
-        can_trim = add(id, &fields.iter().collect::<SmallVec<[&[u8]; 16]>>());
-        if can_trim { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    let mut flow = ControlFlow::Continue(());
+    stream.for_each_from_index(first, |id, fields| {
+        let mut items = SmallVec::<[&[u8]; 16]>::new();
+        fields.iter().for_each(|item| items.push(item));
+        flow = add(id, &items);
+        flow
     });
-    if let (true, Some((id, fields))) = (can_trim, new) {
-        can_trim = add(id, &fields.iter().collect::<SmallVec<[&[u8]; 16]>>());
+    if let (ControlFlow::Continue(()), Some((id, fields))) = (flow, new) {
+        let _ = add(id, &fields.iter().collect::<SmallVec<[&[u8]; 16]>>());
     }
-    if can_trim { trimmed + node.entries } else { trimmed }
+    if trimmed + node.entries <= entries_limit { trimmed + node.entries } else { trimmed }
 }
 
 /// Simulates a Redis stream node as it fills up (`streamAppendItem` in `t_stream.c`).
@@ -359,12 +375,13 @@ impl RedisNode {
     fn push(&mut self, id: StreamId, fields: &[&[u8]]) {
         const HEADER_BYTES: usize = 7;
         const SMALL_NUMBER: usize = listpack_number_bytes(0);
+        let pairs = fields.as_chunks::<2>().0;
         let bytes_from = |first: usize| -> usize {
-            fields.iter().skip(first).step_by(2).map(|item| listpack_entry_bytes(item)).sum()
+            pairs.iter().map(|pair| listpack_entry_bytes(pair[first])).sum()
         };
         if self.entries == 0 {
             self.first = id;
-            for name in fields.iter().step_by(2) {
+            for [name, _] in pairs {
                 self.names.extend_from_slice(&name.len().to_le_bytes());
                 self.names.extend_from_slice(name);
             }
@@ -384,7 +401,7 @@ impl RedisNode {
     }
 
     fn has_names(&self, fields: &[&[u8]]) -> bool {
-        let rest = fields.iter().step_by(2).try_fold(&self.names[..], |rest, name| {
+        let rest = fields.as_chunks().0.iter().try_fold(&self.names[..], |rest, [name, _]| {
             rest.strip_prefix(&name.len().to_le_bytes())?.strip_prefix(*name)
         });
         rest.is_some_and(<[u8]>::is_empty)

@@ -11,6 +11,7 @@
 use std::{borrow::Cow, cmp::Ordering, collections::HashSet, ops::ControlFlow};
 
 use eagle_pmem::{Log, Record};
+use smallvec::SmallVec;
 
 use super::timed::{EXPIRY_PREFIX_BYTES, expiry_key, parse_expiry};
 use crate::{
@@ -133,6 +134,43 @@ impl<'a> CollectionView<'a> {
         }
     }
 
+    /// The size of a packed collection with its patch, in bytes; 0 for a large one.
+    pub(super) fn packed_bytes(&self) -> usize {
+        match self.repr {
+            CollectionRepr::Packed(packed) => packed.bytes_len(),
+            CollectionRepr::Patched(patched) => patched.bytes_len(),
+            CollectionRepr::Large(..) => 0,
+        }
+    }
+
+    /// Visits the entries of a packed collection from a rank, forwards or backwards, until `emit`
+    /// breaks. `items` are its items.
+    pub(super) fn visit_packed(
+        &self,
+        items: impl Iterator<Item = &'a [u8]> + Clone,
+        (rank, is_reverse): (usize, bool),
+        mut emit: impl FnMut(EntryRef<'_>) -> ControlFlow<()>,
+    ) -> ControlFlow<()> {
+        let mut rest =
+            entries(items.clone().skip(rank * self.items_per_entry), self.items_per_entry);
+        if !is_reverse {
+            return rest.try_for_each(emit);
+        }
+        // Most callers want one entry.
+        rest.next().map_or(ControlFlow::Break(()), &mut emit)?;
+        let earlier: SmallVec<[EntryRef<'a>; 128]> =
+            entries(items, self.items_per_entry).take(rank).collect();
+        earlier.iter().rev().try_for_each(|entry| emit(*entry))
+    }
+
+    /// The element table of a large collection.
+    pub(in crate::value) fn elements(&self) -> Option<&'a ElementTable> {
+        match self.repr {
+            CollectionRepr::Large(elements, _) => Some(elements),
+            _ => None,
+        }
+    }
+
     /// Whether it has one record per entry.
     #[must_use]
     pub const fn is_multi_record(&self) -> bool {
@@ -209,12 +247,13 @@ impl<'a> CollectionView<'a> {
     #[must_use]
     #[expect(clippy::len_without_is_empty, reason = "an empty collection is none")]
     pub fn len(&self) -> usize {
+        // An entry has one item or two, and a division is slow.
         let all = match self.repr {
-            CollectionRepr::Packed(packed) => packed.len() / self.items_per_entry,
-            CollectionRepr::Patched(patched) => patched.len() / self.items_per_entry,
+            CollectionRepr::Packed(packed) => packed.len() >> (self.items_per_entry - 1),
+            CollectionRepr::Patched(patched) => patched.len() >> (self.items_per_entry - 1),
             CollectionRepr::Large(elements, _) => elements.len(),
         };
-        all - self.expired_count()
+        if self.visible_at.is_some() { all - self.expired_count() } else { all }
     }
 
     /// The value of an item.
@@ -231,6 +270,11 @@ impl<'a> CollectionView<'a> {
             CollectionRepr::Large(elements, log) => elements.stream_entry(log, key),
             _ => self.get(key).map(Cow::Borrowed),
         }
+    }
+
+    /// Whether this is a large stream, to which an entry with this key can be appended.
+    pub(in crate::value) fn is_after_all(&self, key: &[u8]) -> bool {
+        matches!(self.repr, CollectionRepr::Large(elements, log) if elements.is_after_all(log, key))
     }
 
     /// Whether a stream has an entry with this key.

@@ -16,6 +16,8 @@
 
 use std::ops::{ControlFlow, Range};
 
+use eagle_pmem::layout::record_bytes_max;
+
 use super::entries::{CollectionRepr, CollectionView};
 use crate::{
     call::{DbId, KeyRef},
@@ -161,12 +163,10 @@ impl Shard {
         old: Option<FoundKey>,
         items: &[&[u8]],
     ) -> usize {
-        let longest = items.iter().max_by_key(|item| item.len()).copied().unwrap_or_default();
-        let each = |item: &&[u8]| 2 * element_bytes_max(item, &[]) + REMOVAL_BYTES_MAX;
+        let each = |item: &&[u8]| 4 * element_bytes_max(item, &[]) + REMOVAL_BYTES_MAX;
         let list = old.and_then(|found| self.entries(&LIST, found).ok());
-        let packed = list.map_or(0, |list| list.repack_bytes_max(items));
-        self.change_bytes_max(&LIST, key, old, longest)
-            + packed
+        2 * record_bytes_max(key.bytes.len(), 0)
+            + list.map_or(0, |list| list.repack_bytes_max(items))
             + items.iter().map(each).sum::<usize>()
     }
 
@@ -212,8 +212,13 @@ fn pack(editor: &mut PackedEditor, splice: &ListSplice<'_>) -> bool {
         return false;
     }
     let mut items = editor.packed().items();
-    items.by_ref().take(splice.range.start).for_each(drop);
-    editor.splice_items(items.at(), splice.range.len(), splice.items);
+    let at = if splice.range.start == editor.packed().len() {
+        editor.packed().bytes_len()
+    } else {
+        items.advance(splice.range.start);
+        items.at()
+    };
+    editor.splice_items(at, splice.range.len(), splice.items);
     true
 }
 
@@ -232,13 +237,15 @@ impl CollectionView<'_> {
         });
     }
 
-    /// Bytes of existing items that a push onto a large list may rewrite.
+    /// The log space for the existing items that a push or a pop may rewrite.
     fn repack_bytes_max(&self, items: &[&[u8]]) -> usize {
         match self.repr() {
             CollectionRepr::Large(elements, log) if elements.order() == ElementOrder::Position => {
                 elements.repack_bytes_max(log, items)
             }
-            _ => 0,
+            // A packed list is rewritten, or becomes nodes. Their overhead is at most a byte for
+            // each item, and a fraction of the size of long ones.
+            _ => 2 * self.packed_bytes() + self.len() + REMOVAL_BYTES_MAX,
         }
     }
 

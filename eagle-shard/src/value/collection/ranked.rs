@@ -9,7 +9,6 @@
 use std::{cmp::Ordering, ops::ControlFlow};
 
 use eagle_pmem::PoolOffset;
-use smallvec::SmallVec;
 
 use super::{
     entries::{CollectionRepr, CollectionView, EntryRef},
@@ -53,7 +52,27 @@ fn packed_entry(order: ElementOrder, entry: EntryRef<'_>) -> EntryRef<'_> {
 /// Whether an entry sorts before another.
 #[inline]
 fn is_before(order: ElementOrder, entry: EntryRef<'_>, other: EntryRef<'_>) -> bool {
-    (order.rank_key(entry.0, entry.1), entry.0) < (order.rank_key(other.0, other.1), other.0)
+    let (key, other_key) = (order.rank_key(entry.0, entry.1), order.rank_key(other.0, other.1));
+    key < other_key || key == other_key && entry.0 < other.0
+}
+
+/// How many of the `len` packed items belong to entries that sort before this one.
+fn insertion_index<'a>(
+    order: ElementOrder,
+    mut items: impl Iterator<Item = &'a [u8]> + Clone,
+    len: usize,
+    entry: EntryRef<'_>,
+) -> usize {
+    // Scores are often times, and skipping to the last entry is cheaper than decoding them all.
+    let mut last = items.clone().skip(len.saturating_sub(2));
+    if last.next().zip(last.next()).is_none_or(|last| is_before(order, last, entry)) {
+        return len;
+    }
+    let mut index = 0;
+    while items.next().zip(items.next()).is_some_and(|other| is_before(order, other, entry)) {
+        index += 2;
+    }
+    index
 }
 
 /// Adds entries to a packed collection. Returns false, leaving it in an unspecified state, if it
@@ -76,15 +95,9 @@ pub(super) fn pack<'p>(
             return false;
         }
         let mut items = packed.items();
-        let at = loop {
-            let at = items.at();
-            match (items.next(), items.next()) {
-                (Some(item), Some(value)) if is_before(order, (item, value), entry) => {}
-                _ => break at,
-            }
-        };
-        editor.insert(at, entry.1);
-        editor.insert(at, entry.0);
+        items.advance(insertion_index(order, items.clone(), packed.len(), entry));
+        let at = items.at();
+        editor.splice_items(at, 0, &[entry.0, entry.1]);
     }
     true
 }
@@ -115,12 +128,7 @@ pub(super) fn patch<'p>(
         ) {
             return None;
         }
-        let (mut items, mut number) = (patched.items(), 0);
-        while let (Some(item), Some(value)) = (items.next(), items.next())
-            && is_before(order, (item, value), entry)
-        {
-            number += 2;
-        }
+        let number = insertion_index(order, patched.items(), patched.len(), entry);
         builder.splice(base, number, 0, &[entry.0, entry.1]);
         if builder.is_too_large(base) {
             return None;
@@ -177,7 +185,7 @@ impl<'a> CollectionView<'a> {
             return count;
         };
         if let RankBound::Position(key) = bound {
-            return elements.find_entry(log, key).0;
+            return elements.rank_of_key(log, key);
         }
         let tree = elements.ordered_index();
         let (key, is_before): (u64, &dyn Fn(PoolOffset) -> bool) = match bound {
@@ -247,13 +255,11 @@ impl<'a> CollectionView<'a> {
                     tree.iter_from(rank).try_for_each(|ranked| emit(ranked.offset()))
                 }
             }
-            CollectionRepr::Packed(_) | CollectionRepr::Patched(_) if is_reverse => {
-                let entries: SmallVec<[EntryRef<'a>; 128]> =
-                    self.packed_entries().take(rank + 1).collect();
-                entries.into_iter().rev().try_for_each(emit)
+            CollectionRepr::Packed(packed) => {
+                self.visit_packed(packed.items(), (rank, is_reverse), emit)
             }
-            CollectionRepr::Packed(_) | CollectionRepr::Patched(_) => {
-                self.packed_entries().skip(rank).try_for_each(emit)
+            CollectionRepr::Patched(patched) => {
+                self.visit_packed(patched.items(), (rank, is_reverse), emit)
             }
         };
     }

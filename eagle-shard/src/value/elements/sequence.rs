@@ -195,11 +195,8 @@ impl ElementTable {
             count: range.len(),
             has_deletion_bitmap: false,
         };
-        let before = if plan.last().is_some_and(|last| last.field == removal.field) {
-            plan.pop()
-        } else {
-            None
-        };
+        let is_same = plan.last().is_some_and(|last| last.field == removal.field);
+        let before = if is_same { plan.pop() } else { None };
         if let Some(node) = self.node(log, entry) {
             removal.has_deletion_bitmap = node.deleted_bits > 0;
             removal.count += before.as_ref().map_or(0, |before| before.count);
@@ -235,6 +232,17 @@ impl ElementTable {
             }
         }
         plan
+    }
+
+    /// The number of items before a key.
+    pub(crate) fn rank_of_key(&self, log: &Log, key: &[u8]) -> usize {
+        const FIRST_ENTRY: [u8; 16] = 1_u128.to_be_bytes();
+        // Only an entry that may follow another can be inside a node.
+        if node::is_stream_entry_key(key) && key != FIRST_ENTRY {
+            return self.find_entry(log, key).0;
+        }
+        let rank_key = ElementOrder::Position.rank_key(key, &[]);
+        self.ordered_index().rank(TreeProbe { key: rank_key, compare: &compare(log, key) })
     }
 
     /// The number of items before a key, and the element that holds it, with the item's index in a
@@ -325,27 +333,24 @@ impl ElementTable {
     }
 
     /// Applies a planned removal. [`REMOVAL_BYTES_MAX`] per element must be reserved.
-    pub(crate) fn apply_removal(
-        &mut self,
-        log: &mut Log,
-        PlannedRemoval { field, deleted, count, has_deletion_bitmap }: PlannedRemoval,
-    ) {
+    pub(crate) fn apply_removal(&mut self, log: &mut Log, removal: &PlannedRemoval) {
+        let PlannedRemoval { ref field, deleted, count, has_deletion_bitmap } = *removal;
         match deleted {
             None => {
-                self.remove(log, &field);
+                self.remove(log, field);
                 if has_deletion_bitmap {
-                    self.remove(log, &node::deletion_bitmap_key(&field));
+                    self.remove(log, &node::deletion_bitmap_key(field));
                 }
             }
             Some(deleted) => {
                 self.put_tagged(
                     log,
-                    &node::deletion_bitmap_key(&field),
+                    &node::deletion_bitmap_key(field),
                     (DELETION_BITMAP_TAG, &deleted.to_le_bytes()),
                 );
                 let probe = TreeProbe {
-                    key: ElementOrder::Position.rank_key(&field, &[]),
-                    compare: &compare(log, &field),
+                    key: ElementOrder::Position.rank_key(field, &[]),
+                    compare: &compare(log, field),
                 };
                 self.ordered_index.as_mut().expect("it has an order").reduce_weight(probe, count);
             }
@@ -355,6 +360,17 @@ impl ElementTable {
     /// Removes the elements of these ranks, none of which is a node or loose. Space for their
     /// tombstones must be reserved.
     pub(crate) fn remove_ranks(&mut self, log: &mut Log, ranks: Range<usize>) {
+        self.detach_ranks(log, ranks, Log::delete);
+    }
+
+    /// Removes the elements of these ranks, none of which is a node, from both indexes, and passes
+    /// their records to `discard`.
+    fn detach_ranks(
+        &mut self,
+        log: &mut Log,
+        ranks: Range<usize>,
+        discard: impl Fn(&mut Log, PoolOffset),
+    ) {
         let tree = self.ordered_index.as_mut().expect("it has an order");
         let offsets: Vec<PoolOffset> =
             tree.iter_from(ranks.start).take(ranks.len()).map(TreeEntry::offset).collect();
@@ -371,9 +387,16 @@ impl ElementTable {
                 // A removal may have changed the table's shape.
                 let position = self.find_offset(self.field_index.locate(hashed), *offset);
                 self.field_index.remove(position.expect("it is in the table"), hashed);
-                log.delete(*offset);
+                discard(log, *offset);
             }
         }
+    }
+
+    /// Adds a loose record, whose key must be beyond all others and the watermark at that end.
+    /// Space for it must be reserved.
+    pub(crate) fn push_loose(&mut self, log: &mut Log, end: SequenceEnd, key: &[u8], item: &[u8]) {
+        debug_assert!(self.get(log, key).is_none(), "a pushed key is new");
+        self.append(log, self.hash_field(key), key, (end.loose_tag(), item));
     }
 
     /// The number of loose records at an end.
@@ -495,19 +518,13 @@ impl ElementTable {
             .then(|| watermark.value())
     }
 
-    /// Drops loose records that were packed into a node. `watermark` is the position of the last of
-    /// them. Space for the watermark record must be reserved.
-    pub(crate) fn drop_loose<'f>(
-        &mut self,
-        log: &mut Log,
-        end: SequenceEnd,
-        fields: impl Iterator<Item = &'f [u8]>,
-        watermark: &[u8],
-    ) {
-        for field in fields {
-            let dead = self.detach(log, field);
-            dead.into_iter().for_each(|offset| log.mark_dead(offset));
-        }
+    /// Drops the loose records at an end, which were packed. `watermark` is the position of the
+    /// last of them. Space for the watermark record must be reserved.
+    pub(crate) fn drop_loose(&mut self, log: &mut Log, end: SequenceEnd, watermark: &[u8]) {
+        let (count, len) = (self.loose_count(end), self.len());
+        let ranks = if end == SequenceEnd::First { 0..count } else { len - count..len };
+        self.detach_ranks(log, ranks, Log::mark_dead);
+        self.loose_counts[end as usize] = 0;
         self.put_tagged(log, &[end.loose_tag()], (WATERMARK_TAG, watermark));
     }
 

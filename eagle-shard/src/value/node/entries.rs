@@ -14,7 +14,7 @@
 //! From: `t_stream.c` of Redis, whose nodes share names with their first entry too.
 
 use crate::value::{
-    packed::{PackedItems, items_end, write_item},
+    packed::{PackedItems, items_end, write_item, write_length},
     stream::StreamId,
 };
 
@@ -119,22 +119,24 @@ pub(super) fn write(
     fields: &[u8],
     is_first: bool,
 ) {
-    let every_second = |first: usize| PackedItems::from(fields, 0).skip(first).step_by(2);
+    let pairs = || {
+        let mut items = PackedItems::from(fields, 0);
+        std::iter::from_fn(move || Some((items.next()?, items.next()?)))
+    };
     if is_first {
         names.clear();
-        every_second(0).for_each(|name| write_item(names, name));
+        pairs().for_each(|(name, _)| write_item(names, name));
         write_item(out, names);
     }
-    let has_own_names = !every_second(0).eq(PackedItems::from(names, 0));
+    let has_own_names = !pairs().map(|(name, _)| name).eq(PackedItems::from(names, 0));
     let ms = id.ms - last.ms;
     write_varint(out, u128::from(ms) << 1 | u128::from(!has_own_names));
     write_varint(out, u128::from(if ms == 0 { id.seq - last.seq } else { id.seq }));
     if has_own_names {
         return write_item(out, fields);
     }
-    let mut values = Vec::with_capacity(fields.len());
-    every_second(1).for_each(|value| write_item(&mut values, value));
-    write_item(out, &values);
+    write_length(out, fields.len() - names.len());
+    pairs().for_each(|(_, value)| write_item(out, value));
 }
 
 fn write_varint(out: &mut Vec<u8>, mut number: u128) {
@@ -148,6 +150,10 @@ fn write_varint(out: &mut Vec<u8>, mut number: u128) {
 /// Reads the varint at `at`, and advances it. `None` if it is malformed.
 #[inline]
 fn number(bytes: &[u8], at: &mut usize) -> Option<u128> {
+    if let Some(byte @ ..0x80) = bytes.get(*at).copied() {
+        *at += 1;
+        return Some(byte.into());
+    }
     let mut number = 0;
     for shift in (0..70).step_by(7) {
         let byte = *bytes.get(*at)?;

@@ -8,7 +8,7 @@
 use std::ops::Range;
 
 use super::{
-    super::packed::{ITEMS_MAX, PackedView, write_item},
+    super::packed::{ITEMS_MAX, PackedItems, PackedView, write_item},
     HEADER_BYTES, ITEMS_AT, PATCH_SIZE_DIVISOR, PatchedView, SPLICE_HEADER_BYTES, SPLICES_AT,
     splices,
 };
@@ -66,7 +66,7 @@ impl PatchBuilder {
             (PatchRewriter::new(&mut self.bytes, at..at + removed, items), 0);
         for (splice, put) in splices(&self.before) {
             rewriter.keep(kept..splice.at);
-            put.take(splice.inserted).for_each(|item| rewriter.put(item));
+            rewriter.put(put, splice.inserted);
             kept = splice.at + splice.removed;
         }
         rewriter.keep(kept..base.len());
@@ -105,7 +105,7 @@ struct PatchRewriter<'a> {
 impl<'a> PatchRewriter<'a> {
     fn new(out: &'a mut Vec<u8>, range: Range<usize>, put: &'a [&'a [u8]]) -> Self {
         out.clear();
-        out.resize(HEADER_BYTES, 0);
+        out.extend_from_slice(&[0; HEADER_BYTES]);
         Self {
             out,
             range,
@@ -129,20 +129,27 @@ impl<'a> PatchRewriter<'a> {
         self.passed += base.len() - head;
     }
 
-    /// Processes an item that the old patch inserted.
-    fn put(&mut self, item: &[u8]) {
+    /// Processes the `count` items that a splice of the old patch inserted.
+    fn put(&mut self, mut items: PackedItems<'_>, count: usize) {
+        let head = self.range.start.saturating_sub(self.passed).min(count);
+        let tail = self.range.end.saturating_sub(self.passed).clamp(head, count);
+        let all = items.bytes();
+        self.write_put(if head == count { all } else { items.take_encoded(head) }, head);
+        self.passed += head;
         self.insert_if_due();
-        if !self.range.contains(&self.passed) {
-            self.write_put(item);
+        if tail < count {
+            items.advance(tail - head);
+            self.write_put(&all[items.at()..], count - tail);
         }
-        self.passed += 1;
+        self.passed += count - head;
     }
 
     fn insert_if_due(&mut self) {
-        if self.passed == self.range.start {
-            for item in self.put.take().unwrap_or_default() {
-                self.write_put(item);
-            }
+        if self.passed == self.range.start
+            && let Some(items) = self.put.take()
+        {
+            self.count_put(items.len());
+            items.iter().for_each(|item| write_item(self.out, item));
         }
     }
 
@@ -155,22 +162,32 @@ impl<'a> PatchRewriter<'a> {
         self.base_done = base.end;
     }
 
-    fn write_put(&mut self, item: &[u8]) {
+    /// Inserts `count` items that are encoded already.
+    fn write_put(&mut self, items: &[u8], count: usize) {
+        if count > 0 {
+            self.count_put(count);
+            self.out.extend_from_slice(items);
+        }
+    }
+
+    /// Counts items that are about to be inserted, and opens a splice for them if needed.
+    fn count_put(&mut self, count: usize) {
+        if count == 0 {
+            return;
+        }
         let open = self.open.get_or_insert_with(|| {
-            let at = self.out.len();
-            self.out.resize(at + SPLICE_HEADER_BYTES, 0);
-            (at, 0)
+            self.out.extend_from_slice(&[0; SPLICE_HEADER_BYTES]);
+            (self.out.len() - SPLICE_HEADER_BYTES, 0)
         });
-        open.1 += 1;
-        self.items += 1;
-        write_item(self.out, item);
+        open.1 += count;
+        self.items += count;
     }
 
     /// Ends the open splice at this base index.
     fn end_splice(&mut self, base: usize) {
         if base > self.base_done && self.open.is_none() {
             self.open = Some((self.out.len(), 0));
-            self.out.resize(self.out.len() + SPLICE_HEADER_BYTES, 0);
+            self.out.extend_from_slice(&[0; SPLICE_HEADER_BYTES]);
         }
         if let Some((at, put)) = self.open.take() {
             write_u16(self.out, at, self.base_done);

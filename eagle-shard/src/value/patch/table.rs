@@ -5,6 +5,8 @@
 //! A read consults this one table for the whole shard, which has no more entries than there are
 //! recently changed bases.
 
+use std::cell::Cell;
+
 use eagle_pmem::{CheckpointBlocks, CollectionId, Log, PoolOffset, Record, RecordKind};
 
 use super::{super::packed::PackedView, PatchedView};
@@ -14,15 +16,24 @@ use crate::{
     persistence::checkpoint::{CheckpointCut, PATCH_TABLE_ID},
 };
 
+/// The number of cached lookups.
+const RECENT_COUNT: usize = 16;
+
+/// An id, and the entry of its patch if it has one.
+type PatchLookup = (CollectionId, Option<EntryPos>);
+
 /// The newest patch of each base, by the base's id.
 pub(crate) struct PatchTable {
     seed: u64,
     table: Dash,
+    /// Where recent lookups have found their entries, by id. One command looks its patch up several
+    /// times. Cleared whenever entries may move.
+    recent: [Cell<Option<PatchLookup>>; RECENT_COUNT],
 }
 
 impl PatchTable {
     pub(crate) fn new(seed: u64) -> Self {
-        Self { seed, table: Dash::new() }
+        Self { seed, table: Dash::new(), recent: Default::default() }
     }
 
     /// The number of patches.
@@ -49,7 +60,14 @@ impl PatchTable {
 
     #[inline]
     fn find(&self, log: &Log, id: CollectionId) -> Option<EntryPos> {
-        self.table.find(hashed(self.seed, id), |entry| log.read(offset_of(entry)).id() == Some(id))
+        let recent = &self.recent[id.raw() as usize % RECENT_COUNT];
+        if let Some((_, pos)) = recent.get().filter(|(known, _)| *known == id) {
+            return pos;
+        }
+        let is_match = |entry| log.read(offset_of(entry)).id() == Some(id);
+        let pos = self.table.find(hashed(self.seed, id), is_match);
+        recent.set(Some((id, pos)));
+        pos
     }
 
     /// Sets the newest patch for an id. Returns the offset of the previous one.
@@ -63,6 +81,7 @@ impl PatchTable {
             let seed = self.seed;
             let rehash = |entry| hashed(seed, id_of(log.read(offset_of(entry)))).hash;
             self.table.insert(hashed(seed, id), IndexEntry::new(offset.raw(), 0), rehash);
+            self.recent = Default::default();
             return None;
         };
         let entry = self.table.entry(pos);
@@ -73,6 +92,7 @@ impl PatchTable {
     /// Removes the patch for an id. The caller must mark the returned record as dead.
     pub(crate) fn remove(&mut self, log: &Log, id: CollectionId) -> Option<PoolOffset> {
         let pos = self.find(log, id)?;
+        self.recent = Default::default();
         Some(offset_of(self.table.remove(pos, hashed(self.seed, id))))
     }
 
@@ -121,11 +141,12 @@ impl PatchTable {
 
     /// Restores the table from a checkpoint.
     pub(crate) fn restore(&mut self, table: Dash) {
-        self.table = table;
+        (self.table, self.recent) = (table, Default::default());
     }
 
     /// Rebuilds the table from the records that it points at.
     pub(crate) fn reload(&mut self, log: &Log) {
+        self.recent = Default::default();
         for (_, entry) in self.table.clear().iter() {
             let before = self.set(log, id_of(log.read(offset_of(entry))), offset_of(entry));
             assert_eq!(before, None, "a base has one patch");

@@ -51,6 +51,12 @@ fn a_patched_collection_is_a_list() {
             assert_eq!((patched.len(), patched.items().count()), (list.len(), list.len()));
             assert!(patched.items().eq(list.iter().map(Vec::as_slice)));
             assert!(is_valid(&builder.bytes) && (list.is_empty() || patched.fits(1)));
+            // Skipping, from the start and from the middle, and then reading on.
+            let (mut items, mut expected) = (patched.items(), list.iter().map(Vec::as_slice));
+            for count in [rng.usize(..=list.len()), rng.usize(..3), rng.usize(..20)] {
+                assert_eq!(items.nth(count), expected.nth(count));
+                assert!(items.clone().eq(expected.clone()));
+            }
             let mut folded = PackedEditor::default();
             folded.begin_patched(patched);
             assert!(folded.packed().items().eq(list.iter().map(Vec::as_slice)));

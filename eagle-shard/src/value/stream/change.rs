@@ -11,7 +11,7 @@ use eagle_pmem::{CollectionId, Log, layout::record_bytes_max};
 
 use std::ops::{ControlFlow, Range};
 
-use super::{ConsumerGroup, ItemKey, StreamChanges, StreamConsumer, StreamView, item};
+use super::{ConsumerGroup, ItemKey, StreamChanges, StreamConsumer, StreamId, StreamView, item};
 use crate::{
     call::{DbId, KeyRef},
     error::Error,
@@ -21,7 +21,7 @@ use crate::{
         STREAM,
         elements::{ElementTable, element_bytes_max, sequence::REMOVAL_BYTES_MAX},
         large_collection_id,
-        node::{self, ElementKey, NodeWriter, SequenceEnd},
+        node::{self, NodeWriter, SequenceEnd},
         packed::{self, PackedEditor, PackedItems, PackedView},
         patch::PatchBuilder,
     },
@@ -278,23 +278,23 @@ impl Shard {
     }
 
     /// Packs the loose entries of a large stream into nodes, if there is space.
-    fn pack_loose_entries(&mut self, id: CollectionId) {
+    pub(super) fn pack_loose_entries(&mut self, id: CollectionId) {
         let elements = self.collections.get(id);
         let count = elements.loose_count(SequenceEnd::Last);
-        let (mut nodes, mut keys) = (NodeWriter::new(count), Vec::with_capacity(count));
+        let (mut nodes, mut last) = (NodeWriter::new(count), None);
         let _ = elements.for_each_from_rank(
             &self.log,
             elements.len() - count,
             false,
             |(key, fields)| {
                 nodes.push_entry(key, fields);
-                keys.push(ElementKey::from_slice(key));
+                last = Some(StreamId::from_bytes(key));
                 ControlFlow::Continue(())
             },
         );
-        let Some(last) = keys.last() else { return };
+        let Some(last) = last.map(StreamId::to_bytes) else { return };
         let nodes = nodes.finish();
-        let bytes = nodes.bytes_max() + element_bytes_max(&[0], last);
+        let bytes = nodes.bytes_max() + element_bytes_max(&[0], &last);
         // Without space they stay loose. Nothing may move within an open group.
         if self.is_in_atomic_group || self.reserve_space(bytes).is_err() {
             return;
@@ -302,7 +302,7 @@ impl Shard {
         self.log.begin_group(bytes);
         let log = &mut self.log;
         self.collections.change(id, |elements| {
-            elements.drop_loose(log, SequenceEnd::Last, keys.iter().map(|key| &key[..]), last);
+            elements.drop_loose(log, SequenceEnd::Last, &last);
             for (key, record) in nodes.keys().zip(nodes.records()) {
                 elements.put_tagged(log, &key, record);
             }
@@ -348,17 +348,18 @@ impl Shard {
 fn change(elements: &mut ElementTable, log: &mut Log, changes: &StreamChanges) {
     let removed = changes.iter().filter(|(_, value)| value.is_none()).map(|(key, _)| &key[..]);
     let plan = elements.plan_entry_removal(log, removed);
-    plan.into_iter().for_each(|removal| elements.apply_removal(log, removal));
+    plan.iter().for_each(|removal| elements.apply_removal(log, removal));
     for (key, value) in changes {
         let Some(value) = value else { continue };
-        let is_loose = match elements.get(log, key) {
-            Some(before) => before.tag() == SequenceEnd::Last.loose_tag(),
-            None if !node::is_stream_entry_key(key) => false,
-            None => {
-                let has_loose = elements.loose_count(SequenceEnd::Last) > 0;
-                (has_loose || !node::is_too_long_for_node(value)) && elements.is_after_all(log, key)
-            }
-        };
+        let is_loose = node::is_stream_entry_key(key)
+            && match elements.get(log, key) {
+                Some(before) => before.tag() == SequenceEnd::Last.loose_tag(),
+                None => {
+                    let has_loose = elements.loose_count(SequenceEnd::Last) > 0;
+                    (has_loose || !node::is_too_long_for_node(value))
+                        && elements.is_after_all(log, key)
+                }
+            };
         let tag = if is_loose { SequenceEnd::Last.loose_tag() } else { STREAM.element_order.tag() };
         elements.put_tagged(log, key, (tag, value));
     }

@@ -120,8 +120,7 @@ pub(crate) struct DeliveryIndex(BTreeMap<(CollectionId, u64), DeliveryWindow>);
 impl DeliveryIndex {
     /// Keeps the windows of a stream valid for changes that are about to be written.
     pub(super) fn update(&mut self, stream: CollectionId, changes: &StreamChanges) {
-        let groups = (stream, 0)..=(stream, u64::MAX);
-        if self.0.range(groups.clone()).next().is_none() {
+        if self.0.range((stream, 0)..=(stream, u64::MAX)).next().is_none() {
             return;
         }
         for (key, value) in changes {
@@ -131,13 +130,17 @@ impl DeliveryIndex {
                     window.insert(DeliveryOrder::new(id, PendingEntry::read(value)));
                 }
             } else if node::is_stream_entry_key(key) {
-                // After `XSETID`, the ID of a deleted entry that is still pending can be used
-                // again.
-                let id = StreamId::from_bytes(key);
-                if self.0.range(groups.clone()).any(|(_, window)| id <= window.deleted_max) {
-                    self.0.retain(|key, _| !groups.contains(key));
-                }
+                self.on_entry_added(stream, StreamId::from_bytes(key));
             }
+        }
+    }
+
+    /// The same for one new entry.
+    pub(super) fn on_entry_added(&mut self, stream: CollectionId, id: StreamId) {
+        // After `XSETID`, the ID of a deleted entry that is still pending can be used again.
+        let groups = (stream, 0)..=(stream, u64::MAX);
+        if self.0.range(groups.clone()).any(|(_, window)| id <= window.deleted_max) {
+            self.0.retain(|key, _| !groups.contains(key));
         }
     }
 

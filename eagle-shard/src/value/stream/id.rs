@@ -1,7 +1,5 @@
 //! Stream entry IDs: milliseconds and a sequence number, `1526919030474-55`.
 
-use std::io::Write;
-
 /// An ID. It sorts as its bytes do.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StreamId {
@@ -50,10 +48,12 @@ impl StreamId {
 
     /// Writes it as clients see it, into `text`.
     pub fn write(self, text: &mut IdText) -> &[u8] {
-        let mut rest = &mut text.0[..];
-        write!(rest, "{}-{}", self.ms, self.seq).expect("two numbers fit");
-        let left = rest.len();
-        &text.0[..ID_TEXT_MAX - left]
+        let (mut ms, mut seq, mut len) = (itoa::Buffer::new(), itoa::Buffer::new(), 0);
+        for part in [ms.format(self.ms), "-", seq.format(self.seq)] {
+            text.0[len..len + part.len()].copy_from_slice(part.as_bytes());
+            len += part.len();
+        }
+        &text.0[..len]
     }
 }
 

@@ -111,9 +111,12 @@ impl PendingEntry {
 const NONE: u64 = u64::MAX;
 
 fn key(kind: u8, numbers: &[u64], rest: &[u8]) -> ItemKey {
-    let mut key = ItemKey::from_elem(0, 16);
-    key.push(kind);
-    numbers.iter().for_each(|number| key.extend_from_slice(&number.to_be_bytes()));
+    let mut start = [0; 56];
+    start[16] = kind;
+    for (bytes, number) in start[17..].as_chunks_mut().0.iter_mut().zip(numbers) {
+        *bytes = number.to_be_bytes();
+    }
+    let mut key = ItemKey::from_buf_and_len(start, 17 + 8 * numbers.len());
     key.extend_from_slice(rest);
     key
 }
@@ -124,9 +127,7 @@ pub(super) fn entry_key(id: StreamId) -> ItemKey {
 }
 
 /// The key of the stream's metadata.
-pub(super) fn metadata_key() -> ItemKey {
-    entry_key(StreamId::ZERO)
-}
+pub(super) const METADATA_KEY: [u8; 16] = [0; 16];
 
 /// The key of a group. With an empty name, the prefix of all groups.
 pub(super) fn group_key(name: &[u8]) -> ItemKey {
@@ -211,7 +212,7 @@ impl NumberReader<'_> {
 
 /// Encodes numbers as a value.
 fn value(numbers: &[u64]) -> Vec<u8> {
-    numbers.iter().flat_map(|number| number.to_be_bytes()).collect()
+    numbers.iter().map(|number| number.to_be_bytes()).collect::<Vec<_>>().into_flattened()
 }
 
 impl StreamMeta {

@@ -15,7 +15,7 @@
 
 use std::{
     borrow::Cow,
-    cell::RefCell,
+    cell::{OnceCell, RefCell},
     collections::BTreeMap,
     ops::{ControlFlow, Range},
 };
@@ -29,6 +29,7 @@ use super::{
 
 mod change;
 mod delivery_index;
+mod ends;
 mod id;
 pub mod item;
 pub mod producers;
@@ -36,6 +37,8 @@ pub mod producers;
 mod tests;
 
 pub(crate) use delivery_index::DeliveryIndex;
+pub use ends::EndChange;
+pub(crate) use ends::TrimHint;
 pub use id::{IdText, StreamId};
 pub use item::{ConsumerGroup, ItemKey, PendingEntry, StreamConsumer, StreamMeta};
 pub use producers::{IdempotencyKey, ProducerStats};
@@ -53,6 +56,7 @@ pub const FIELDS_BYTES_MAX: usize = (1 << 30) - (1 << 16);
 pub struct StreamView<'a> {
     entries: Option<CollectionView<'a>>,
     changes: StreamChanges,
+    first_entry_rank: OnceCell<usize>,
     /// For a large stream: its ID, and the shard's index of delivery times.
     delivery_index: Option<(CollectionId, &'a RefCell<DeliveryIndex>)>,
 }
@@ -68,10 +72,22 @@ impl EntryFields<'_> {
     }
 }
 
+/// Encodes the alternating fields and values of an entry.
+pub fn encode_fields<'f>(fields: impl Iterator<Item = &'f [u8]> + Clone) -> Vec<u8> {
+    let mut value = Vec::with_capacity(fields.clone().map(|item| item.len() + 5).sum());
+    fields.for_each(|item| write_item(&mut value, item));
+    value
+}
+
 impl<'a> StreamView<'a> {
     /// A view of a stored stream, or of a new one for `None`.
     pub(crate) fn new(entries: Option<CollectionView<'a>>) -> Self {
-        Self { entries, changes: StreamChanges::new(), delivery_index: None }
+        Self {
+            entries,
+            changes: StreamChanges::new(),
+            first_entry_rank: OnceCell::new(),
+            delivery_index: None,
+        }
     }
 
     /// The command's changes.
@@ -129,7 +145,7 @@ impl<'a> StreamView<'a> {
     /// The stream's metadata.
     #[must_use]
     pub fn metadata(&self) -> StreamMeta {
-        match self.get(&item::metadata_key()) {
+        match self.get(&item::METADATA_KEY) {
             Some(value) => StreamMeta::read(value),
             // It was lost to corruption, but IDs must still increase.
             None => StreamMeta {
@@ -142,19 +158,24 @@ impl<'a> StreamView<'a> {
 
     /// Sets the stream's metadata.
     pub fn set_metadata(&mut self, meta: StreamMeta) {
-        self.changes.insert(item::metadata_key(), Some(meta.value()));
+        self.changes.insert(ItemKey::from_slice(&item::METADATA_KEY), Some(meta.value()));
     }
 
     /// The number of entries.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.entries.as_ref().map_or(0, |entries| entries.len() - self.rank(StreamId::ZERO.next()))
+        self.entries.as_ref().map_or(0, |entries| entries.len() - self.first_entry_rank())
     }
 
     /// Whether there are no entries.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
+    }
+
+    /// The number of items that are not entries.
+    fn first_entry_rank(&self) -> usize {
+        *self.first_entry_rank.get_or_init(|| self.rank(StreamId::ZERO.next()))
     }
 
     /// The number of items before the entry with this ID; of all items for `None`.
@@ -168,7 +189,7 @@ impl<'a> StreamView<'a> {
     /// How many entries have lower IDs.
     #[must_use]
     pub fn entries_before(&self, id: StreamId) -> usize {
-        self.rank(Some(id)).saturating_sub(self.rank(StreamId::ZERO.next()))
+        self.rank(Some(id)).saturating_sub(self.first_entry_rank())
     }
 
     /// The ID of the first entry, `0-0` if there is none.
@@ -219,6 +240,19 @@ impl<'a> StreamView<'a> {
         });
     }
 
+    /// Visits the entries from the one with this index, until `emit` breaks.
+    pub fn for_each_from_index(
+        &self,
+        index: usize,
+        mut emit: impl FnMut(StreamId, EntryFields<'_>) -> ControlFlow<()>,
+    ) {
+        if let Some(entries) = &self.entries {
+            entries.for_each_from_rank(self.first_entry_rank() + index, false, |(key, value)| {
+                emit(StreamId::from_bytes(key), EntryFields(Cow::Borrowed(value)))
+            });
+        }
+    }
+
     /// The fields of an entry.
     #[must_use]
     pub fn entry(&self, id: StreamId) -> Option<EntryFields<'_>> {
@@ -242,10 +276,8 @@ impl<'a> StreamView<'a> {
     }
 
     /// Adds an entry with these fields and values.
-    pub fn add<'f>(&mut self, id: StreamId, fields: impl Iterator<Item = &'f [u8]>) {
-        let mut value = Vec::new();
-        fields.for_each(|item| write_item(&mut value, item));
-        self.changes.insert(item::entry_key(id), Some(value));
+    pub fn add<'f>(&mut self, id: StreamId, fields: impl Iterator<Item = &'f [u8]> + Clone) {
+        self.changes.insert(item::entry_key(id), Some(encode_fields(fields)));
     }
 
     /// Removes an entry. Returns whether it existed.
@@ -259,8 +291,11 @@ impl<'a> StreamView<'a> {
 
     /// Removes the first entries of the stream as it was before the command.
     pub fn remove_first(&mut self, count: usize) {
+        if count == 0 {
+            return;
+        }
         let mut removed = Vec::new();
-        self.range(StreamId::ZERO, StreamId::MAX, false, |id, _| {
+        self.for_each_from_index(0, |id, _| {
             if removed.len() == count {
                 return ControlFlow::Break(());
             }

@@ -123,7 +123,7 @@ impl Shard {
         self.log.begin_group(bytes);
         let log = &mut self.log;
         self.collections.change(id, |elements| {
-            plan.into_iter().for_each(|removal| elements.apply_removal(log, removal));
+            plan.iter().for_each(|removal| elements.apply_removal(log, removal));
         });
         self.log.end_group();
         Ok(())
@@ -151,7 +151,7 @@ impl Shard {
                 let step = nth as u64 * POSITION_GAP;
                 let position =
                     if end == SequenceEnd::Last { position + step } else { position - step };
-                elements.put_tagged(log, &position.to_be_bytes(), (end.loose_tag(), item));
+                elements.push_loose(log, end, &position.to_be_bytes(), item);
             };
             match end {
                 SequenceEnd::Last => {
@@ -209,20 +209,12 @@ impl Shard {
         let bytes =
             nodes.bytes_max() + element_bytes_max(&[0], &[0; POSITION_BYTES]) + REMOVAL_BYTES_MAX;
         let joined = joined.map(|node| node.key);
-        positions.retain(|position| Some(*position) != joined);
         self.reserve_space(bytes)?;
         self.log.begin_group(bytes);
         let log = &mut self.log;
         self.collections.change(id, |elements| {
-            let fields: Vec<[u8; POSITION_BYTES]> =
-                positions.iter().map(|position| position.to_be_bytes()).collect();
-            if !fields.is_empty() {
-                elements.drop_loose(
-                    log,
-                    end,
-                    fields.iter().map(|field| &field[..]),
-                    &limit.to_be_bytes(),
-                );
+            if loose > 0 {
+                elements.drop_loose(log, end, &limit.to_be_bytes());
             }
             if let Some(position) = joined {
                 elements.remove(log, &node::deletion_bitmap_key(&position.to_be_bytes()));
@@ -348,8 +340,9 @@ fn packed_positions(end: SequenceEnd, begin: u64, nodes: usize, positions: &[u64
 
 /// The position of the next element at an end.
 fn next_position(elements: &ElementTable, log: &eagle_pmem::Log, end: SequenceEnd) -> u64 {
-    let (tree, limit) =
-        (elements.ordered_index(), elements.watermark(log, end).map(parse_position));
+    // Loose items are beyond the watermark.
+    let watermark = if elements.loose_count(end) > 0 { None } else { elements.watermark(log, end) };
+    let (tree, limit) = (elements.ordered_index(), watermark.map(parse_position));
     if end == SequenceEnd::First {
         let first = tree.iter_from(0).next().map_or(FIRST_POSITION, |entry| entry.key);
         limit.map_or(first, |limit| limit.min(first)) - POSITION_GAP
