@@ -9,8 +9,10 @@ use std::{
     collections::BTreeMap,
     fs, io,
     path::{Path, PathBuf},
+    time::{Duration, Instant},
 };
 
+use eagle_resp::{OwnedArgs, Protocol};
 use eagle_shard::{
     command::{self, syntax},
     shard::ShardConfig,
@@ -54,6 +56,41 @@ fn name(path: &Path) -> String {
     path.file_stem().expect("a file has a name").to_string_lossy().into_owned()
 }
 
+/// A target that notices stalls, in which a key can expire too early for its transcript.
+struct WatchedTarget<'a, T> {
+    target: &'a mut T,
+    /// The time of the last reply, plus the advances since then.
+    last: Instant,
+    has_stalled: bool,
+}
+
+impl<T: TranscriptTarget> TranscriptTarget for WatchedTarget<'_, T> {
+    fn reset(&mut self) {
+        self.target.reset();
+        self.last = Instant::now();
+    }
+
+    fn set_protocol(&mut self, protocol: Protocol) {
+        self.target.set_protocol(protocol);
+    }
+
+    fn select_db(&mut self, db: u16) {
+        self.target.select_db(db);
+    }
+
+    fn advance(&mut self, by: Duration) {
+        self.target.advance(by);
+        self.last += by;
+    }
+
+    fn request(&mut self, request: &OwnedArgs) -> Vec<u8> {
+        let reply = self.target.request(request);
+        self.has_stalled |= self.last.elapsed() > Duration::from_millis(10);
+        self.last = Instant::now();
+        reply
+    }
+}
+
 fn run_transcripts(
     target: &mut impl TranscriptTarget,
     clock: ClockMode,
@@ -61,15 +98,19 @@ fn run_transcripts(
 ) {
     let mut failures = String::new();
     for (path, expected) in files {
-        let mut run = || match differences(&expected, &expected.run(target, clock)) {
-            found if found.is_empty() => Ok(()),
-            found => Err(format!("{}\n{found}\n", path.display())),
-        };
-        if clock == ClockMode::Real && expected.is_timed() {
-            check_timing(run);
-        } else if let Err(failure) = run() {
-            failures += &failure;
-        }
+        let may_stall = clock == ClockMode::Real && expected.is_timed();
+        check_timing(|| {
+            let mut watched = WatchedTarget { target, last: Instant::now(), has_stalled: false };
+            let found = differences(&expected, &expected.run(&mut watched, clock));
+            if !found.is_empty() {
+                let failure = format!("{}\n{found}\n", path.display());
+                if may_stall && watched.has_stalled {
+                    return Err(failure);
+                }
+                failures += &failure;
+            }
+            Ok(())
+        });
     }
     assert!(failures.is_empty(), "\n{failures}");
 }
@@ -232,7 +273,7 @@ fn every_command_of_the_node_has_a_transcript() {
     }
 }
 
-fn upper_case(request: &eagle_resp::OwnedArgs) -> Vec<String> {
+fn upper_case(request: &OwnedArgs) -> Vec<String> {
     let args = request.as_args().iter().map(|word| String::from_utf8_lossy(word).to_uppercase());
     args.collect()
 }

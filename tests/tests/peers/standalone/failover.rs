@@ -4,15 +4,22 @@ use std::{
     fs,
     io::{Read, Write},
     net::{TcpListener, TcpStream},
+    path::Path,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
     thread,
+    time::{Duration, Instant},
 };
 
 use eagle_resp::{RespValue, value::frame_len};
-use eagle_tests::{oracles, process::ServerProcess, raw_client::RawClient};
+use eagle_tests::{
+    oracles,
+    process::ServerProcess,
+    raw_client::RawClient,
+    wait::{check_timing, within},
+};
 use tempfile::TempDir;
 
 use super::{
@@ -206,6 +213,12 @@ fn a_lost_reply_does_not_make_two_primaries() {
 fn sentinel_of_valkey_coordinates_a_failover() {
     // It sends CLIENT PAUSE and FAILOVER in one transaction, and ends the pause itself.
     let Some(valkey) = oracles::valkey9() else { return };
+    check_timing(|| coordinate_failover(&valkey));
+}
+
+/// Returns an error if the old primary stays paused. Sentinel sends `CLIENT UNPAUSE` only once and
+/// closes the connection within 100 ms, so a stalled server can miss it.
+fn coordinate_failover(valkey: &Path) -> Result<(), String> {
     let (primary, replica) = (eagledb(&[]), eagledb(&[]));
     replicate(&replica, &primary);
     let dir = Arc::new(TempDir::new().expect("a directory"));
@@ -213,7 +226,7 @@ fn sentinel_of_valkey_coordinates_a_failover() {
     let monitor = format!("sentinel monitor main 127.0.0.1 {} 1\n", primary.port());
     fs::write(&file, monitor).expect("a file");
     let sentinel =
-        ServerProcess::start_in(&valkey, &dir, &[file.to_str().expect("text"), "--sentinel"]);
+        ServerProcess::start_in(valkey, &dir, &[file.to_str().expect("text"), "--sentinel"]);
     let mut conn = RawClient::connect(sentinel.address());
     request(&primary, "SET before 1");
     wait_until("it begins", || {
@@ -227,7 +240,13 @@ fn sentinel_of_valkey_coordinates_a_failover() {
     assert!(sentinel.wait_for_log("+switch-master"), "{}", sentinel.log());
     drop(sentinel);
     await_field(&primary, "master_link_status", "up");
+    let started = Instant::now();
+    while field(&primary, "paused_reason") != "none" {
+        within(Duration::from_secs(5), started)?;
+        thread::sleep(Duration::from_millis(20));
+    }
     assert_eq!(request(&replica, "INCR before"), "2");
     wait_until("the old primary replicates", || request(&primary, "GET before") == "2");
     assert_eq!(field(&replica, "sync_full"), "0");
+    Ok(())
 }
