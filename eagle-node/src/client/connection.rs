@@ -100,6 +100,7 @@ pub(crate) struct TlsOptions<'a> {
 }
 
 /// A blocking RESP connection. See the [module](self).
+#[derive(Debug)]
 pub(crate) struct ServerConnection {
     pub(crate) stream: Socket,
     /// The local and the remote address of the underlying connection, outside any TLS.

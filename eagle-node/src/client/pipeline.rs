@@ -5,6 +5,9 @@
 //!   request ─▶ buffer ─▶ socket ─▶ core ─▶ reader thread: counts replies, keeps the first error
 //! ```
 //!
+//! A pipeline without a reader thread saves a hand-off: its owner polls the socket and reads the
+//! replies.
+//!
 //! Requests are kept until they have a reply, so that an error can name its command.
 
 mod replay;
@@ -14,6 +17,7 @@ use std::{
     collections::VecDeque,
     fmt,
     io::{self, Write},
+    os::fd::{AsRawFd, RawFd},
     sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
     thread,
     time::{Duration, Instant},
@@ -26,7 +30,12 @@ use eagle_resp::{
 use socket2::Socket;
 
 use self::replay::ReplayState;
-use super::{LoopbackListeners, connection::ServerConnection, request_parser::split_args};
+use super::{
+    LoopbackListeners,
+    connection::{ServerConnection, is_timeout},
+    request_parser::split_args,
+};
+use crate::os::poll::poll_sockets;
 
 /// Bytes that are sent in one write.
 pub(crate) const BATCH_BYTES: usize = 64 << 10;
@@ -148,6 +157,8 @@ pub(crate) struct CommandPipeline {
     awaiting_replies: VecDeque<(u64, Vec<u8>)>,
     spare_buffers: Vec<Vec<u8>>,
     replies: Arc<SharedReplies>,
+    /// The reading side, if no thread has it. The socket then does not block.
+    reader: Option<ServerConnection>,
     /// How long the peer may be silent while replies are outstanding.
     timeout: Duration,
     /// State for replaying another server's commands, which the submodule `replay` implements.
@@ -167,28 +178,83 @@ impl CommandPipeline {
         Self::from_connection(connection, skips_unknown, Duration::MAX).map_err(failed)
     }
 
+    /// Opens a pipeline to a core, whose owner calls [`Self::read_replies`] when [`Self::socket`]
+    /// is readable.
+    pub(crate) fn open_without_reader(
+        listeners: &LoopbackListeners,
+        core: usize,
+    ) -> Result<Self, PipelineError> {
+        let open = || {
+            let connection = ServerConnection::loopback(listeners.connect(core)?);
+            connection.stream.set_nonblocking(true)?;
+            let mut pipeline = Self::new(connection.stream.try_clone()?, false, Duration::MAX);
+            pipeline.reader = Some(connection);
+            Ok(pipeline)
+        };
+        open().map_err(|error| PipelineError::Connect { core, error })
+    }
+
     /// Creates a pipeline over a connection that has no outstanding replies.
     pub(crate) fn from_connection(
         connection: ServerConnection,
         skips_unknown: bool,
         timeout: Duration,
     ) -> io::Result<Self> {
-        let replies = Arc::new(SharedReplies::default());
-        let (stream, shared_replies) = (connection.stream.try_clone()?, replies.clone());
+        let pipeline = Self::new(connection.stream.try_clone()?, skips_unknown, timeout);
+        let replies = pipeline.replies.clone();
         thread::Builder::new()
             .name("reply-reader".into())
-            .spawn(move || read_replies(connection, &shared_replies))?;
-        Ok(Self {
+            .spawn(move || read_replies(connection, &replies))?;
+        Ok(pipeline)
+    }
+
+    fn new(stream: Socket, skips_unknown: bool, timeout: Duration) -> Self {
+        Self {
             stream,
             out: Vec::with_capacity(2 * BATCH_BYTES),
             sent: 0,
             database: 0,
             awaiting_replies: VecDeque::new(),
             spare_buffers: Vec::new(),
-            replies,
+            replies: Arc::default(),
+            reader: None,
             timeout,
             replay: ReplayState::new(skips_unknown),
-        })
+        }
+    }
+
+    /// The socket.
+    pub(crate) fn socket(&self) -> RawFd {
+        self.stream.as_raw_fd()
+    }
+
+    /// Reads the replies that have arrived, if there is no reader thread.
+    pub(crate) fn read_replies(&mut self) {
+        let Some(connection) = &mut self.reader else { return };
+        let mut state = self.replies.lock();
+        match connection.receive() {
+            Ok(()) => connection.drain_replies(|reply| state.process_reply(reply)),
+            Err(error) => state.is_closed |= !is_timeout(&error),
+        }
+    }
+
+    /// Writes the buffered requests. The core may stop reading until its replies are read.
+    fn write_requests(&mut self) -> io::Result<()> {
+        if self.reader.is_none() {
+            return self.stream.write_all(&self.out);
+        }
+        let mut written = 0;
+        while written < self.out.len() {
+            match self.stream.write(&self.out[written..]) {
+                Ok(bytes) => written += bytes,
+                Err(error) if is_timeout(&error) => {
+                    poll_sockets([(self.socket(), true, true)], None)?;
+                    self.read_replies();
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
     }
 
     /// Sends an encoded request.
@@ -214,7 +280,7 @@ impl CommandPipeline {
 
     /// Sends the buffered requests. Blocks while the core is busy.
     pub(crate) fn flush(&mut self) -> Result<(), PipelineError> {
-        let written = self.stream.write_all(&self.out);
+        let written = self.write_requests();
         if !self.out.is_empty() {
             let next = self.spare_buffers.pop().unwrap_or_default();
             self.awaiting_replies.push_back((self.sent, std::mem::replace(&mut self.out, next)));

@@ -63,16 +63,19 @@ impl RequestParser {
 
 /// The arguments of a request. Empty for a comment.
 pub(crate) fn split_args(request: &[u8]) -> Vec<&[u8]> {
-    let Ok(Some((count, mut at))) = array_header(request) else { return Vec::new() };
-    let mut args = Vec::with_capacity(count.min(64));
-    for _ in 0..count {
-        let Ok(Some(len)) = frame_len(&request[at..]) else { break };
+    iter_args(request).collect()
+}
+
+/// The same, parsed on demand.
+pub(crate) fn iter_args(request: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let (count, mut at) = array_header(request).ok().flatten().unwrap_or_default();
+    (0..count).map_while(move |_| {
+        let len = frame_len(&request[at..]).ok()??;
         let bulk = &request[at..at + len];
         let header_len = bulk.iter().position(|byte| *byte == b'\n').map_or(len, |end| end + 1);
-        args.push(bulk[header_len..].strip_suffix(b"\r\n").unwrap_or_default());
         at += len;
-    }
-    args
+        Some(bulk[header_len..].strip_suffix(b"\r\n").unwrap_or_default())
+    })
 }
 
 #[cfg(test)]

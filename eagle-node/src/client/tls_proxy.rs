@@ -11,10 +11,7 @@
 use std::{
     io::{self, ErrorKind, Read, Write},
     net::{Shutdown, TcpStream},
-    os::{
-        fd::{AsRawFd, RawFd},
-        unix::net::UnixStream,
-    },
+    os::{fd::AsRawFd, unix::net::UnixStream},
     thread,
     time::Duration,
 };
@@ -22,7 +19,10 @@ use std::{
 use rustls::{ClientConnection, Connection, pki_types::ServerName};
 
 use super::ConnectionPurpose;
-use crate::{config::Config, os::tls::certificates};
+use crate::{
+    config::Config,
+    os::{poll::poll_sockets, tls::certificates},
+};
 
 /// The handshake timeout.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -128,10 +128,11 @@ impl TlsProxy {
                 return Ok(());
             }
             let reads_plain = !writes && !self.has_ended;
-            poll_sockets([
+            let sockets = [
                 (self.socket.as_raw_fd(), reads, writes),
                 (self.plain.as_raw_fd(), reads_plain, !reads),
-            ])?;
+            ];
+            poll_sockets(sockets, None)?;
         }
     }
 
@@ -150,18 +151,4 @@ impl TlsProxy {
         }
         Ok(!is_closed)
     }
-}
-
-/// Waits until one of two sockets is readable or writable, as requested.
-fn poll_sockets(sockets: [(RawFd, bool, bool); 2]) -> io::Result<()> {
-    let mut polled = sockets.map(|(fd, reads, writes)| libc::pollfd {
-        // poll ignores negative descriptors. Otherwise it would report a hang-up continuously.
-        fd: if reads || writes { fd } else { -1 },
-        events: if reads { libc::POLLIN } else { 0 } | if writes { libc::POLLOUT } else { 0 },
-        revents: 0,
-    });
-    // SAFETY: the array is alive during the call, and its length is given.
-    let done = unsafe { libc::poll(polled.as_mut_ptr(), polled.len() as libc::nfds_t, -1) };
-    let error = io::Error::last_os_error();
-    if done < 0 && error.kind() != ErrorKind::Interrupted { Err(error) } else { Ok(()) }
 }

@@ -17,6 +17,7 @@ mod import;
 mod incoming;
 pub(crate) mod internal;
 mod node_command;
+mod replica_mark;
 mod route;
 pub(crate) mod streamed_value;
 
@@ -27,6 +28,7 @@ use eagle_shard::{
     dash::HashedKey,
     error::Error,
     memory::free_space::WriteSize,
+    persistence::replica_mark::SET_REPLICA_MARK,
     spec::{ChannelArgs, CommandFlags, CommandGroup, CommandRunner},
 };
 use smallvec::SmallVec;
@@ -524,6 +526,9 @@ impl Core {
             }
             _ if session.is_internal() && args.get(0) == Some(SHARD_SEARCH.name.as_bytes()) => {
                 self.serve_remote_search(session, args, now)
+            }
+            _ if session.is_internal() && args.get(0) == Some(SET_REPLICA_MARK.name.as_bytes()) => {
+                replica_mark::dispatch(self, session, args, now)
             }
             _ if cross_protocol::is_http(args) => {
                 cross_protocol::close_http_client(&self.shared, session, now)

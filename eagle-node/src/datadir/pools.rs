@@ -11,6 +11,7 @@
 //!   DIR/eagle.functions  function libraries
 //!   DIR/eagle.search     search index definitions
 //!   DIR/eagle.place      after a clean shutdown, the replication ID, offset and backlog
+//!   DIR/eagle.resume     on a replica, the position from which it resumes after a crash
 //!   DIR/eagle.position   in a cluster, how far each pool was written
 //!   DIR/eagle.group      the group whose data a replica holds
 //!   DIR/eagle.dealt      exists while resharding to another number of shards
@@ -46,6 +47,7 @@ use super::{
     backlog_file,
     pool_dirs::{self, PoolDir},
     reshard::{self, ReshardJob},
+    resume,
 };
 use crate::{
     cluster::failover::position_file::PoolsAtStartup,
@@ -55,7 +57,7 @@ use crate::{
     shared::colocation::KeyColocation,
 };
 
-const LOCK_FILE: &str = "eagle.lock";
+pub(super) const LOCK_FILE: &str = "eagle.lock";
 const CREATING_MARKER: &str = "eagle.creating";
 
 /// A node's pool files, and the locks on their directories.
@@ -77,6 +79,8 @@ pub(crate) struct PoolSet {
     /// The pools as they were before this process changed any, for comparison with
     /// `eagle.position`.
     pub(crate) at_startup: Option<PoolsAtStartup>,
+    /// When the last process locked the node's directory.
+    pub(super) last_locked_at: Option<(i64, i64)>,
 }
 
 /// A shard's pool.
@@ -200,6 +204,7 @@ impl PoolSet {
             }
             return Ok(None);
         }
+        let last_locked_at = resume::locked_at(&dir);
         let locks = dirs.iter().map(|dir| lock(dir)).collect::<Result<_, _>>()?;
         for dir in &dirs {
             // The previous process may have exited between a rename and its sync.
@@ -231,10 +236,8 @@ impl PoolSet {
             (pool_dirs::configured(config), config.pool == PoolMode::Dax);
         let existing_pools = find_in_dirs(&dirs)?;
         // Done before any pool is changed.
-        let (saved_backlog, at_startup) = (
-            backlog_file::read_and_remove(&dir, &existing_pools),
-            PoolsAtStartup::inspect(&existing_pools),
-        );
+        let saved_backlog = backlog_file::read_and_remove(&dir, &existing_pools);
+        let at_startup = PoolsAtStartup::inspect(&existing_pools);
         for (_, path) in &existing_pools {
             let bytes =
                 stage::recover(path, boot_id()).map_err(|error| pool_error(path, &error))?;
@@ -254,6 +257,7 @@ impl PoolSet {
             existing_pools,
             saved_backlog,
             at_startup,
+            last_locked_at,
         }))
     }
 

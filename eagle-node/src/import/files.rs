@@ -13,7 +13,7 @@
 
 use std::{
     fs::{self, File},
-    io::{self, Write},
+    io,
     path::{Path, PathBuf},
     time::SystemTime,
 };
@@ -60,13 +60,14 @@ pub(super) fn read_import_marker(dir: &Path) -> Option<String> {
 /// Durably marks the pools as incomplete until [`remove_import_marker`].
 pub(crate) fn write_import_marker(dir: &Path, text: &str) -> Result<(), ImportError> {
     let path = dir.join(MARKER_FILE);
-    let written = File::create(&path).and_then(|mut file| {
-        file.write_all(text.as_bytes())?;
-        file.sync_all()
-    });
-    written
-        .and_then(|()| sync_directory(dir))
+    // An empty marker would make the next start delete the data, and load nothing.
+    crate::config::rewrite::replace_file(&path, text.as_bytes())
         .map_err(|error| ImportError::MarkerNotWritten { path, error })
+}
+
+/// Whether the next start would repeat an import.
+pub(crate) fn has_import_marker(dir: &Path) -> bool {
+    dir.join(MARKER_FILE).exists()
 }
 
 /// Removes the marker, once the pools durably hold all data.

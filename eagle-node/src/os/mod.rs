@@ -11,6 +11,7 @@ pub(crate) mod host;
 pub(crate) mod listen_addresses;
 pub(crate) mod listener;
 pub(crate) mod oom;
+pub(crate) mod poll;
 pub mod ring_mesh;
 pub(crate) mod sigbus;
 pub mod signal;

@@ -77,6 +77,7 @@ use crate::{
     },
     datadir::{
         pools::{NewPoolParams, Pool, PoolSet},
+        resume,
         snapshot::{self, SnapshotSender},
     },
     import::files::ImportPlan,
@@ -95,7 +96,7 @@ use crate::{
     },
     replication::{
         primary::{ReplSender, SavedBacklog},
-        replica::role_file::restore_role,
+        replica::{resume_file::ResumeFile, role_file::restore_role},
     },
     runtime::{core_loop::jobs::SubmittedJob, handles::NodeHandles, lending, ring},
     shared::{SharedState, published::RcuCell, shutdown::ShutdownState},
@@ -192,13 +193,13 @@ fn start_services(
     cluster: Option<Arc<ClusterHandle>>,
     shutdown: &Arc<ShutdownState>,
     waker: &CoreWaker,
-    saved_backlog: Option<SavedBacklog>,
+    (saved_backlog, resume_file): (Option<SavedBacklog>, Option<ResumeFile>),
 ) -> io::Result<(ReplSender, SnapshotSender, JobContext)> {
     let (cores, core_waker) = (shared.config().1.shards, waker.clone());
     let replicas = start::start_replication(shared, move || core_waker.wake_all(), saved_backlog)?;
     let snapshots = snapshot::start(cores, shared.clone(), waker.clone(), replicas.clone())?;
     let replica_controller =
-        start::start_replica_controller(&loopback, shared, &replicas, shutdown)?;
+        start::start_replica_controller(&loopback, shared, &replicas, shutdown, resume_file)?;
     let migrator = start::start_migrator(&loopback, shared, &replicas, cluster.as_ref())?;
     Ok((replicas, snapshots, JobContext::new(loopback, replica_controller, cluster, migrator)))
 }
@@ -265,8 +266,9 @@ impl ServerNode {
         let cluster =
             ClusterHandle::start(&shared, &loopback, position_recorder, clock, shutdown_handles)?
                 .map(Arc::new);
+        let resume = resume::open(pool_set.as_ref(), &pools, &shared.config().1);
         let (replicas, snapshots, job_context) =
-            start_services(&shared, loopback, cluster, &shutdown, &waker, saved_backlog)
+            start_services(&shared, loopback, cluster, &shutdown, &waker, (saved_backlog, resume))
                 .map_err(|error| StartError::System { operation: "start a thread", error })?;
         let addresses = listeners.addresses();
         let listeners = Arc::new(RcuCell::new(Arc::new(listeners)));
@@ -388,7 +390,7 @@ impl ServerNode {
         let (loopback, shared, sender) =
             (self.job_context.loopback.clone(), self.handles.shared.clone(), self.sender.clone());
         let work = move || {
-            let event = match plan.run(&loopback, &shared) {
+            let event = match start::run_import(&plan, &loopback, &shared) {
                 Err(reason) if !loopback.is_closed() => {
                     MainEvent::CoreExited(Err(import_error(reason)))
                 }

@@ -5,7 +5,7 @@
 //! the cores as clients. `Config::set_auto_value` sets a directive without affecting `CONFIG
 //! REWRITE`.
 
-use std::{io, sync::Arc};
+use std::{io, path::Path, sync::Arc};
 
 use eagle_pmem::SlotMap;
 
@@ -18,14 +18,14 @@ use crate::{
     cluster::{
         driver::ClusterHandle, failover::position_file::PositionRecorder, migration::SlotMigrator,
     },
-    config::{self, Config},
+    config::{self, Config, PoolMode},
     core::jobs::ClusterChange,
     datadir::{
         functions, index_definitions,
         pools::{NewPoolParams, Pool, PoolSet},
         snapshot,
     },
-    import::files::ImportPlan,
+    import::{error::ImportError, files::ImportPlan},
     origin::{CoreId, TurnTime},
     os::{
         address_space,
@@ -41,7 +41,10 @@ use crate::{
     },
     replication::{
         primary::{self, ReplEvent},
-        replica::{ReplicaController, WritePause, relay::RelayFn},
+        replica::{
+            ReplicaController, WritePause, relay::RelayFn, remove_sync_snapshot,
+            resume_file::ResumeFile,
+        },
     },
     runtime::ring::IoBackend,
     shared::{
@@ -179,6 +182,8 @@ pub(super) fn open_pools(
     let loading = LoadingProgress::begin(&vec![pool_set.is_some(); usize::from(cores)], now.unix.0);
     if let Some(import_plan) = &import_plan {
         import_plan.start(config, &loading).map_err(import_error)?;
+    } else if pool_set.is_some() {
+        remove_sync_snapshot(Path::new(&config.dir));
     }
     let pools = match pool_set {
         Some(pool_set) => pool_set.open(&numa_nodes, params)?.into_iter().map(Some).collect(),
@@ -186,6 +191,23 @@ pub(super) fn open_pools(
     };
     log_pools(config);
     Ok(StartupData { params, pools, import_plan, loading })
+}
+
+/// Runs the import at startup. If that is a full sync that was interrupted and cannot be loaded,
+/// the server starts empty, because its primary has the data.
+pub(super) fn run_import(
+    plan: &ImportPlan,
+    loopback: &LoopbackListeners,
+    shared: &SharedState,
+) -> Result<(), ImportError> {
+    let (result, config) = (plan.run(loopback, shared), shared.config().1);
+    let is_kept = loopback.is_closed() || config.pool == PoolMode::None;
+    if is_kept || !remove_sync_snapshot(Path::new(&config.dir)) {
+        return result;
+    }
+    let Err(error) = result else { return Ok(()) };
+    tracing::error!("The interrupted full sync cannot be loaded: {error}");
+    ImportPlan::find(&config, true, true)?.map_or(Err(error), |plan| plan.run(loopback, shared))
 }
 
 /// The maximum size of an extent (the log's unit of allocation) that gives a small pool enough
@@ -219,7 +241,7 @@ pub(super) fn create_shared(
     // An *epoch* is a round in which the cores agree on which transactions are durable on all
     // shards.
     shared.epochs = EpochTracker::new(cores.into());
-    if pool_set.is_some() && shared.config().1.cluster.has_control_plane() {
+    if pool_set.is_some() {
         shared.pool_positions = PoolPositions::new(cores);
     }
     if let Some(pool_set) = pool_set {
@@ -235,7 +257,7 @@ pub(super) fn start_position_recorder(
     pool_set: Option<&PoolSet>,
     pools: &[Option<Pool>],
 ) -> Result<Option<Arc<PositionRecorder>>, StartError> {
-    let Some(pool_set) = pool_set.filter(|_| shared.pool_positions.is_enabled()) else {
+    let Some(pool_set) = pool_set.filter(|_| shared.config().1.cluster.has_control_plane()) else {
         return Ok(None);
     };
     let files: Vec<_> = pools.iter().flatten().map(|pool| &pool.file).collect();
@@ -276,6 +298,7 @@ pub(super) fn start_replica_controller(
     shared: &Arc<SharedState>,
     repl_sender: &primary::ReplSender,
     shutdown: &Arc<ShutdownState>,
+    resume_file: Option<ResumeFile>,
 ) -> io::Result<ReplicaController> {
     let pause = Box::new(FailoverPause(shutdown.clone()));
     ReplicaController::start(
@@ -284,6 +307,7 @@ pub(super) fn start_replica_controller(
         tls_proxy::connect,
         relay_to(repl_sender),
         pause,
+        resume_file,
     )
 }
 

@@ -151,6 +151,12 @@ pub fn find(args: Args<'_>) -> FoundCommand {
     resolve_subcommand(row, args)
 }
 
+/// Looks up a command by its name or, for a container, by its name and first argument.
+pub(crate) fn find_by_name(name: &[u8], first: Option<&[u8]>) -> Option<&'static CommandRow> {
+    let row = &TABLE.rows[TABLE.lookup.position(name)?];
+    if row.subcommands.is_empty() { Some(row) } else { row.subcommand(first?) }
+}
+
 /// Resolves the subcommand of a request, if `row` is a container.
 #[inline]
 pub(crate) fn resolve_subcommand(row: &'static CommandRow, args: Args<'_>) -> FoundCommand {

@@ -15,7 +15,8 @@
 //!
 //! With a persistent log, a flush writes a record that deletes all older records of its database,
 //! and a swap writes one with the stored numbers of all databases. Replay needs only the last of
-//! each, which is kept alive.
+//! each, which is kept alive. The swap record also carries a replica's position
+//! ([`crate::persistence::replica_mark`]).
 
 use eagle_pmem::{CheckpointBlocks, PoolOffset, RecordKind, RecordParts, layout::record_bytes_max};
 use smallvec::SmallVec;
@@ -249,20 +250,10 @@ impl Shard {
 
     /// Appends a swap record with the stored number of each database.
     fn append_swap_record(&mut self) -> Result<(), Error> {
-        if self.config.is_memory_only {
-            return Ok(());
-        }
         let stored_dbs: Vec<u8> =
             self.databases.iter().flat_map(|database| database.stored_db.to_le_bytes()).collect();
-        let value: &[&[u8]] = &[&stored_dbs];
-        let parts = RecordParts::new(RecordKind::Swap, &[], value);
-        // May use the log space that is kept back for deletes.
-        self.reserve_with_headroom(parts.bytes())?;
-        let offset = self.log.append(&parts);
-        if let Some(before) = self.swap_record.replace(offset) {
-            self.log.mark_dead(before);
-        }
-        Ok(())
+        let mark = self.replica_mark().to_vec();
+        self.replace_swap_record(&mark, &stored_dbs)
     }
 
     /// Marks about `units` queued records as dead, in whole segments. Returns how many it

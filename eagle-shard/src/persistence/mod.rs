@@ -6,6 +6,7 @@ pub(crate) mod compact;
 pub mod recovery;
 mod reload;
 pub(crate) mod replay;
+pub mod replica_mark;
 pub(crate) mod scrub;
 pub(crate) mod snapshot;
 mod storage;

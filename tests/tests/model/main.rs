@@ -18,6 +18,7 @@ mod pairs;
 mod parsers;
 mod planted;
 mod pool_file;
+mod replica_link;
 mod replication_stream;
 mod simulation;
 mod tidy;

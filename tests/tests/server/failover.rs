@@ -157,23 +157,23 @@ fn restart(mut server: ServerProcess, signal: &str, arguments: &[&str]) -> Serve
 
 #[test]
 fn a_graceful_restart_needs_no_full_sync() {
-    // This holds for a replica and for a primary under load. After a crash the replica needs a full
-    // sync.
+    // This holds for a replica and for a primary under load. A replica needs none after a crash
+    // either.
     let [mut primary, mut replica] =
         [(); 2].map(|()| ServerProcess::eagledb(&["--enable-debug-command", "yes"]));
     let position_file = replica.dir().join("eagle.place");
     set_primary(&replica, Some(&primary));
     wait_until("its full sync is done", || is_up(&replica));
     let of = format!("127.0.0.1 {}", primary.port());
-    for (signal, full_syncs) in [("TERM", 0), ("KILL", 1), ("TERM", 0)] {
+    for signal in ["TERM", "KILL", "TERM"] {
         send_command(
             &mut RawClient::connect(primary.address()),
-            &format!("SET before:{full_syncs} {signal}"),
+            &format!("APPEND before {signal}"),
         );
         replica = restart(replica, signal, &["--replicaof", &of]);
         assert!(!position_file.exists(), "it is of no use any more");
         wait_until("it replicates", || is_up(&replica) && have_same_data(&[&primary, &replica]));
-        assert_eq!(number(&replica, "eagle_link_copies"), full_syncs, "{}", replica.log());
+        assert_eq!(number(&replica, "eagle_link_copies"), 0, "{}", replica.log());
     }
     for round in ["one", "two"] {
         primary = thread::scope(|scope| {

@@ -34,6 +34,7 @@ mod partitions;
 mod process;
 mod released;
 mod replicas;
+mod resync;
 mod runtime;
 mod safety;
 mod sandbox;

@@ -7,14 +7,14 @@
 use std::collections::BTreeMap;
 
 use eagle_resp::{OwnedArgs, encode};
-use eagle_shard::command::args::is_keyword;
+use eagle_shard::{command::args::is_keyword, persistence::replica_mark::SET_REPLICA_MARK};
 
 use super::{
     CommandPipeline, PipelineError,
     search_commands::{self, SearchCommand, UNKNOWN_INDEX},
 };
 use crate::{
-    client::request_parser::split_args,
+    client::request_parser::{iter_args, split_args},
     table::{self, FoundCommand},
 };
 
@@ -53,17 +53,26 @@ impl ReplayState {
 }
 
 impl CommandPipeline {
+    /// Sets whether commands that this node lacks are skipped.
+    pub(crate) fn set_skips_unknown(&mut self, skips_unknown: bool) {
+        self.replay.skips_unknown = skips_unknown;
+    }
+
     /// Sends a command that another server has executed.
     pub(crate) fn replay(&mut self, request: &[u8]) -> Result<(), PipelineError> {
+        let Some(name) = iter_args(request).next() else { return Ok(()) };
+        // Only the commands of modules have a dot in their names.
+        if !self.replay.skips_unknown && !name.contains(&b'.') {
+            return self.send_tolerating(request, name, &[]);
+        }
         let argv = split_args(request);
-        let Some(name) = argv.first().copied() else { return Ok(()) };
         // Redis Search replicates changes of indexes under internal command names.
         if let Some(command) = search_commands::translate(&argv)
             && (command.definitions.refused.is_empty() || self.replay.skips_unknown)
         {
             return self.replay_search_command(name, &command);
         }
-        if !self.replay.skips_unknown {
+        if !self.replay.skips_unknown || name == SET_REPLICA_MARK.name.as_bytes() {
             return self.send_tolerating(request, name, &[]);
         }
         let args: OwnedArgs = argv.iter().copied().take(2).collect();

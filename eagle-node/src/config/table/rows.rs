@@ -648,8 +648,7 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         "size of the replication backlog")
         .long("How many bytes of the replication stream are kept in the backlog. A replica that \
                reconnects uses it for a partial resync. If it lags further, it needs a full sync. \
-               In a cluster, the default grows to 256mb while a node of the group is out of sync. \
-               It stays below a tenth of maxmemory, and of the memory of the machine."),
+               With the default, older parts are kept on disk while an EagleDB replica is away."),
     live("repl-backlog-ttl", ValueFormat::Integer(0, MAX), "3600",
         ConfigField::U64(|c| &mut c.replica.backlog_ttl_s),
         "seconds without replicas until the backlog is freed")

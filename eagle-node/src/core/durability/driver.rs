@@ -40,7 +40,9 @@ impl Core {
         let (durability, mut context) = self.split_durability(now);
         durability.commit(&mut context, actions);
         // Other threads may need to know how far the log is written and synced.
-        if self.shared.pool_positions.is_enabled() {
+        let is_wanted =
+            self.config.cluster.has_control_plane() || !self.config.replica.primary.is_empty();
+        if is_wanted && self.shared.pool_positions.is_enabled() {
             self.publish_pool_position();
         }
     }

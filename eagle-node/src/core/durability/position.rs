@@ -4,9 +4,14 @@
 //! A *tail* identifies the last record up to some log position. With it, the next startup detects
 //! an outdated copy of the pool.
 
+use std::cell::OnceCell;
+
 use eagle_pmem::{LogPosition, LogTail};
 
-use crate::{core::Core, shared::cluster::pool_positions::PoolPosition};
+use crate::{
+    core::Core,
+    shared::cluster::pool_positions::{PoolPosition, ReplicaMark},
+};
 
 /// The tail of the log at one level of durability.
 #[derive(Debug, Default)]
@@ -36,6 +41,9 @@ pub(crate) struct PositionTracker {
     written: DurableTail,
     synced: DurableTail,
     is_published: bool,
+    /// The replica mark at the first call, if there was one.
+    recovered_mark: OnceCell<Option<ReplicaMark>>,
+    is_short_of_space: bool,
 }
 
 impl Core {
@@ -47,6 +55,10 @@ impl Core {
         let reached = self.durability.gate.watermarks();
         let end = self.shard.log_tail().map(|tail| (self.shard.log_position(), tail));
         let tracker = &mut self.durability.tail_tracker;
+        let is_short = self.shard.is_short_of_space();
+        if std::mem::replace(&mut tracker.is_short_of_space, is_short) != is_short {
+            self.shared.pool_positions.report_space(is_short);
+        }
         let has_moved = tracker.written.advance(reached.written, end)
             | tracker.synced.advance(reached.synced, end);
         if tracker.is_published && !has_moved {
@@ -55,6 +67,9 @@ impl Core {
         let report = self.shard.recovery_report();
         let position = PoolPosition {
             recovered: self.shard.recovered_tail(),
+            recovered_mark: *tracker
+                .recovered_mark
+                .get_or_init(|| self.shard.replica_mark().try_into().ok()),
             was_truncated: report.torn_bytes > 0,
             was_damaged: !report.damage.is_empty(),
             written: tracker.written.tail,

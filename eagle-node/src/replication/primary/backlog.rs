@@ -10,9 +10,12 @@
 //!                           └─ a replica's offset
 //! ```
 //!
-//! Invariant: all blocks except the last are full.
+//! Invariant: all blocks except the last are full. A *spill* on disk, if there is one, ends at
+//! `start`.
 
-use std::collections::VecDeque;
+use std::{collections::VecDeque, io};
+
+use super::spill::BacklogSpill;
 
 /// The size of a block.
 const BLOCK_BYTES: usize = 64 << 10;
@@ -24,13 +27,15 @@ pub struct Backlog {
     /// The offset of the first block.
     start: u64,
     end: u64,
+    /// Takes the blocks that are trimmed.
+    pub(super) spill: Option<BacklogSpill>,
 }
 
 impl Backlog {
     /// An empty backlog that starts at this offset.
     #[must_use]
     pub fn starting_at(start: u64) -> Self {
-        Self { blocks: VecDeque::new(), start, end: start }
+        Self { blocks: VecDeque::new(), start, end: start, spill: None }
     }
 
     /// The offset of the first stored byte.
@@ -76,6 +81,20 @@ impl Backlog {
         (self.start..=self.end).contains(&offset)
     }
 
+    /// Whether it can be read from this offset, with the help of the spill.
+    pub(super) fn can_resume_at(&self, offset: u64) -> bool {
+        let first = self.spill.as_ref().map_or(self.start, BacklogSpill::first_offset);
+        (first..=self.end).contains(&offset)
+    }
+
+    /// Reads bytes from an offset before the start. There may be none yet.
+    pub(super) fn read_spilled(&self, offset: u64, into: &mut Vec<u8>) -> io::Result<()> {
+        let spill = self.spill.as_ref().filter(|spill| spill.first_offset() <= offset);
+        spill
+            .ok_or_else(|| io::Error::other("the backlog no longer has its offset"))?
+            .read(offset, into)
+    }
+
     /// Drops everything from this offset on. The offset must be within the backlog or at its end.
     pub fn truncate(&mut self, end: u64) {
         let mut left = usize::try_from(end - self.start).unwrap_or(usize::MAX);
@@ -90,14 +109,25 @@ impl Backlog {
     /// Drops blocks that are older than the last `bytes` bytes and end before `needed`, the oldest
     /// offset that a replica still needs.
     pub fn trim(&mut self, bytes: u64, needed: u64) {
-        while let Some(first) = self.blocks.front() {
-            let block_end = self.start + first.len() as u64;
-            if block_end > needed || self.end - block_end < bytes {
-                return;
+        let start = self.start_after_trim(bytes, needed);
+        while self.start < start
+            && let Some(block) = self.blocks.pop_front()
+        {
+            self.start += block.len() as u64;
+            if let Some(spill) = &mut self.spill {
+                spill.append(block);
             }
-            self.start = block_end;
-            self.blocks.pop_front();
         }
+    }
+
+    /// The offset at which it would start after [`Self::trim`].
+    pub(super) fn start_after_trim(&self, bytes: u64, needed: u64) -> u64 {
+        let ends = self.blocks.iter().scan(self.start, |end, block| {
+            *end += block.len() as u64;
+            Some(*end)
+        });
+        let dropped = ends.take_while(|end| *end <= needed && self.end - end >= bytes);
+        dropped.last().unwrap_or(self.start)
     }
 }
 

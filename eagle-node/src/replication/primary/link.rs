@@ -104,6 +104,8 @@ pub(super) struct ReplicaLink {
     pub(super) state: ReplicaState,
     /// The offset of the next byte to send.
     pub(super) offset: u64,
+    /// That offset is in the part of the backlog that was spilled to disk.
+    pub(super) reads_spill: bool,
     /// Its reported applied offset, or at first its starting offset.
     pub(super) applied_offset: u64,
     /// The offset at which its full sync or its stream started.
@@ -145,6 +147,7 @@ impl ReplicaLink {
             rdb_format,
             state: ReplicaState::WaitSnapshotStart,
             offset: u64::MAX,
+            reads_spill: false,
             applied_offset: 0,
             start_offset: 0,
             acked_offsets: [None; 2],
@@ -287,6 +290,7 @@ impl ReplicaLink {
                     *at += sent as u64;
                     sent
                 }
+                ReplicaState::Online if self.reads_spill => self.send_spilled(backlog, buffer)?,
                 ReplicaState::Online => {
                     let bytes = backlog.bytes_from(self.offset);
                     if bytes.is_empty() || self.sync_request.handshake.wants_snapshot_only {
@@ -319,6 +323,15 @@ impl ReplicaLink {
         // More is pending, and the socket would accept it.
         self.is_socket_full = true;
         Ok(())
+    }
+
+    /// Sends a part of the stream that is on disk, and returns its length.
+    fn send_spilled(&mut self, backlog: &Backlog, buffer: &mut Vec<u8>) -> io::Result<usize> {
+        backlog.read_spilled(self.offset, buffer)?;
+        let sent = if buffer.is_empty() { 0 } else { send(&self.socket, buffer)? };
+        self.offset += sent as u64;
+        self.reads_spill = self.offset < backlog.start();
+        Ok(sent)
     }
 
     /// Whether this many unsent bytes exceed the output buffer limit.

@@ -34,6 +34,7 @@ pub mod probe;
 mod relayed_stream;
 mod retention;
 mod saved_backlog;
+mod spill;
 mod wait_requests;
 
 use std::{
@@ -59,6 +60,7 @@ use self::{
     link::{ReplicaLink, ReplicaState},
     merge::StreamMerger,
     probe::ReplicaFeatures,
+    retention::BacklogClaims,
     wait_requests::WaitRequests,
 };
 use super::replica::relay::BacklogMessage;
@@ -154,6 +156,7 @@ pub struct ReplicationSource {
     /// Merges the cores' effects into one stream, and buffers transactions until they end.
     merger: StreamMerger,
     backlog: Backlog,
+    claims: BacklogClaims,
     /// The offset after the last command in the stream.
     last_command_offset: u64,
     /// The offset after the last write. Only PINGs and Pub/Sub messages follow it.
@@ -213,6 +216,7 @@ impl ReplicationSource {
             wake_cores,
             merger: StreamMerger::default(),
             backlog: Backlog::default(),
+            claims: BacklogClaims::default(),
             last_command_offset: 0,
             last_write_offset: 0,
             selected_db: 0,
@@ -365,6 +369,7 @@ impl ReplicationSource {
     }
 
     fn remove_link(&mut self, client: u64) {
+        self.update_claims();
         self.links.retain(|link| link.sync_request.client != client);
     }
 
@@ -477,14 +482,17 @@ impl ReplicationSource {
         }
         // It would be disconnected at the same command again.
         let is_stuck = was_rejected && link.compatibility.is_some();
-        if let Some(offset) =
-            offset.filter(|offset| self.is_active && !is_stuck && self.backlog.contains(*offset))
-        {
+        let is_kept = |offset: u64| {
+            self.backlog.contains(offset)
+                || link.resumes_after_restart() && self.backlog.can_resume_at(offset)
+        };
+        if let Some(offset) = offset.filter(|at| self.is_active && !is_stuck && is_kept(*at)) {
             tracing::info!("Partial resynchronization request from {name} accepted");
             stats.partial_resyncs.fetch_add(1, Ordering::Relaxed);
             let name = if link.sync_request.handshake.supports_psync2 { &*repl_id.id } else { "" };
             link.queue_line(&format!("{}\r\n", format!("+CONTINUE {name}").trim_end()));
             link.resume_at(offset);
+            link.reads_spill = offset < self.backlog.start();
         } else {
             stats
                 .refused_resyncs
@@ -555,9 +563,7 @@ impl ReplicationSource {
             // No replica needs the file any more.
             (self.full_sync.offset, self.full_sync.files) = (None, Vec::new());
         }
-        let offsets = self.links.iter().map(|link| link.offset).chain(self.full_sync.offset);
-        let needed = offsets.chain(self.first_unacknowledged(&config)).min().unwrap_or(u64::MAX);
-        self.backlog.trim(self.backlog_limit_bytes(&config), needed);
+        self.trim_backlog(&config);
         if !self.links.is_empty() {
             self.last_replica_seen = now;
         }
@@ -585,7 +591,8 @@ impl ReplicationSource {
         let (end, now) = (self.backlog.end(), self.now);
         let timeout = Duration::from_secs(u64::from(config.replica.timeout_s));
         self.links.retain_mut(|link| {
-            let unsent = end.saturating_sub(link.offset);
+            // The spill takes no memory, and has its own limit.
+            let unsent = if link.reads_spill { 0 } else { end.saturating_sub(link.offset) };
             let is_silent = match link.state {
                 ReplicaState::WaitSnapshotStart
                 | ReplicaState::WaitSnapshotEnd

@@ -28,6 +28,12 @@ impl ReplicationSource {
     pub(super) fn handle_relay_message(&mut self, message: BacklogMessage) {
         match message {
             BacklogMessage::Chunk(chunk) => self.append_relayed(&chunk),
+            // After a clean shutdown, the saved backlog is at least as recent.
+            BacklogMessage::Recovered(_) if self.is_active => {}
+            BacklogMessage::Recovered(position) => {
+                let (start_offset, bytes) = (position.end, Vec::new());
+                self.append_relayed(&StreamChunk { start_offset, bytes, position });
+            }
             BacklogMessage::Invalidate if self.is_relayed => {
                 self.free_backlog("the data no longer matches it");
             }

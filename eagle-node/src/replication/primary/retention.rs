@@ -1,43 +1,140 @@
 //! How much of the stream the backlog retains.
 //!
-//! After a clean restart a node can do a partial resync if the backlog has everything written
-//! meanwhile. Under load that is far more than the default `repl-backlog-size`. So a cluster node's
-//! backlog grows while a member of its group (a primary with its replicas) is out of sync, and
-//! shrinks when all are back. Replicas do the same, because one of them may be the primary by then.
+//! After a restart, a replica can do a partial resync if the backlog has everything written
+//! meanwhile. Under load that is far more than the default `repl-backlog-size`. So each EagleDB
+//! replica has a *claim* on the stream from where it would resume:
+//!
+//! - While it is connected, the last bytes that it has not acknowledged stay in memory.
+//! - While it is away, older parts of the backlog are spilled to disk ([`super::spill`]).
+//!
+//! A replica keeps a claim for each member of its group (a primary with its replicas) that is out
+//! of sync, because it may be the primary when that member returns.
 
-use super::{ReplicaState, ReplicationSource};
-use crate::config::Config;
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
+
+use super::{ReplicaLink, ReplicaState, ReplicationSource, spill::BacklogSpill};
+use crate::{config::Config, topology::NodeId};
 
 /// The default `repl-backlog-size`. Any other size is used unchanged.
 const DEFAULT_BACKLOG_BYTES: u64 = 1 << 20;
-/// The size to which the backlog grows.
+/// The most bytes that stay in memory because they were sent and are not acknowledged.
+const UNACKNOWLEDGED_BYTES_MAX: u64 = 16 << 20;
+/// How far a member that is out of sync may lag, whatever its output buffer limit.
 const EXTENDED_BACKLOG_BYTES: u64 = 256 << 20;
 /// It takes at most this fraction of `maxmemory`, and of the memory that the process may use.
 const MEMORY_DIVISOR: u64 = 10;
+/// How long a replica may be away.
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long a member's claim outlasts its link while the topology still has it in sync.
+const SYNC_GRACE: Duration = Duration::from_secs(10);
+/// A replica may resume this far before the offset that it has acknowledged, because it does not
+/// record its position after each `PING` or Pub/Sub message.
+const RESUME_MARGIN_BYTES: u64 = 512 << 10;
+
+/// Identifies a replica across its restarts.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Claimant {
+    Member(NodeId),
+    Address(String),
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Claim {
+    /// The offset that the replica has reached. `None` once the stream is not kept from there.
+    offset: Option<u64>,
+    renewed: Instant,
+}
+
+/// The claims of all replicas.
+#[derive(Debug, Default)]
+pub(super) struct BacklogClaims(BTreeMap<Claimant, Claim>);
+
+impl ReplicaLink {
+    /// Whether the replica is an EagleDB, which resumes after a restart.
+    pub(super) fn resumes_after_restart(&self) -> bool {
+        let handshake = &self.sync_request.handshake;
+        self.can_resync() && (handshake.is_eagledb || handshake.node.is_some())
+    }
+}
 
 impl ReplicationSource {
-    /// The current backlog size limit.
+    /// The most bytes that the backlog may keep in memory for the sake of a group member.
     pub(super) fn backlog_limit_bytes(&self, config: &Config) -> u64 {
-        let is_member_absent = self.shared.cluster.view().is_some_and(|view| {
-            let group = view.topology.group_of(view.me);
-            group.is_some_and(|group| group.members().any(|node| !group.in_sync.contains(&node)))
-        });
-        if is_member_absent {
-            self.extended_limit_bytes(config)
-        } else {
+        if self.absent_members().is_empty() {
             config.replica.backlog_bytes
+        } else {
+            self.extended_limit_bytes(config)
         }
     }
 
-    /// The first offset that a replica of the group has not acknowledged. What was sent after that
-    /// is lost if the replica closes its link.
-    pub(super) fn first_unacknowledged(&self, config: &Config) -> Option<u64> {
-        let members = self.links.iter().filter(|link| {
-            link.sync_request.handshake.node.is_some() && matches!(link.state, ReplicaState::Online)
+    /// The other members of this node's group that are out of sync.
+    fn absent_members(&self) -> Vec<NodeId> {
+        let Some(view) = self.shared.cluster.view() else { return Vec::new() };
+        let Some(group) = view.topology.group_of(view.me) else { return Vec::new() };
+        group.members().filter(|node| *node != view.me && !group.in_sync.contains(node)).collect()
+    }
+
+    /// Drops or spills the parts of the backlog that need not stay in memory.
+    pub(super) fn trim_backlog(&mut self, config: &Config) {
+        self.update_claims();
+        let in_memory = || self.links.iter().filter(|link| !link.reads_spill);
+        let unacknowledged_max = self.extended_limit_bytes(config).min(UNACKNOWLEDGED_BYTES_MAX);
+        let lowest = self.backlog.end().saturating_sub(unacknowledged_max);
+        let unacknowledged = in_memory()
+            .filter(|link| link.resumes_after_restart())
+            .filter_map(|link| link.acked_offsets[0])
+            .map(|acked| acked.saturating_sub(RESUME_MARGIN_BYTES).max(lowest));
+        let offsets = in_memory().map(|link| link.offset).chain(self.full_sync.offset);
+        let needed = offsets.chain(unacknowledged).min().unwrap_or(u64::MAX);
+        let (bytes, start) = (config.replica.backlog_bytes, self.backlog.start());
+        let claimed = self.claims.0.values().filter_map(|claim| claim.offset).min();
+        let claimed = claimed.filter(|_| bytes == DEFAULT_BACKLOG_BYTES);
+        let claimed = claimed.map_or(u64::MAX, |offset| offset.saturating_sub(RESUME_MARGIN_BYTES));
+        self.backlog.spill.take_if(|spill| spill.has_failed() || claimed >= start);
+        let next_start = self.backlog.start_after_trim(bytes, needed);
+        if self.backlog.spill.is_none() && claimed.max(start) < next_start {
+            self.backlog.spill = BacklogSpill::start(start, config.dir.clone().into()).ok();
+        }
+        self.backlog.trim(bytes, needed);
+    }
+
+    /// Renews the claims of the connected replicas, and ends those that cannot be met.
+    pub(super) fn update_claims(&mut self) {
+        let (now, absent) = (self.now, self.absent_members());
+        let (claims, backlog) = (&mut self.claims.0, &self.backlog);
+        if backlog.spill.as_ref().is_some_and(BacklogSpill::has_failed) {
+            // Otherwise the next spill would start at once.
+            let lost = claims.values_mut();
+            lost.for_each(|claim| claim.offset = claim.offset.filter(|at| backlog.contains(*at)));
+        }
+        claims.retain(|claimant, claim| {
+            let is_recent = now - claim.renewed < CLAIM_TIMEOUT;
+            claim.offset = claim.offset.filter(|at| is_recent && backlog.can_resume_at(*at));
+            match claimant {
+                // A member that stays away gets no new claim.
+                Claimant::Member(node) if absent.contains(node) => true,
+                Claimant::Member(_) => claim.offset.is_some() && now - claim.renewed < SYNC_GRACE,
+                Claimant::Address(_) => claim.offset.is_some(),
+            }
         });
-        // Index 0 is the applied offset, and 1 the offset synced to disk.
-        let first = members.filter_map(|link| link.acked_offsets[0]).min()?;
-        Some(first.max(self.backlog.end().saturating_sub(self.extended_limit_bytes(config))))
+        for node in absent {
+            let claim = Claim { offset: Some(backlog.start()), renewed: now };
+            claims.entry(Claimant::Member(node)).or_insert(claim);
+        }
+        for link in self.links.iter().filter(|link| link.resumes_after_restart()) {
+            let node = link.sync_request.handshake.node;
+            let claimant = node.map_or_else(|| Claimant::Address(link.name()), Claimant::Member);
+            let offset = match link.state {
+                // A replica that has just resumed still has its old claim.
+                ReplicaState::Online if link.acked_offsets[0].is_none() => continue,
+                ReplicaState::Online => Some(link.applied_offset),
+                _ => None,
+            };
+            claims.insert(claimant, Claim { offset, renewed: now });
+        }
     }
 
     fn extended_limit_bytes(&self, config: &Config) -> u64 {

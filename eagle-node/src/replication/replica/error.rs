@@ -4,10 +4,9 @@ use std::{fmt, io};
 
 use eagle_shard::rdb::snapshot::RdbError;
 
+use super::link_machine::ProtocolError;
 use crate::{
-    client::{
-        connection::ConnectionError, pipeline::PipelineError, request_parser::InvalidRequest,
-    },
+    client::{connection::ConnectionError, pipeline::PipelineError},
     import::error::ImportError,
 };
 
@@ -17,10 +16,7 @@ pub(crate) enum LinkError {
     Connection(ConnectionError),
     /// A client closed the link with `CLIENT KILL`.
     Killed,
-    /// The primary sent this reply to `PSYNC`.
-    SyncRejected {
-        reply: String,
-    },
+    Protocol(ProtocolError),
     FailoverRejected {
         reply: String,
     },
@@ -42,7 +38,6 @@ pub(crate) enum LinkError {
     Import(ImportError),
     /// The thread that buffers the stream on disk during a full sync has failed.
     SpoolLost,
-    InvalidStream(InvalidRequest),
     /// A command was not applied here.
     Pipeline(PipelineError),
 }
@@ -52,7 +47,7 @@ impl fmt::Display for LinkError {
         match self {
             Self::Connection(error) => error.fmt(f),
             Self::Killed => f.write_str("a client killed the connection"),
-            Self::SyncRejected { reply } => write!(f, "it says '{reply}' to PSYNC"),
+            Self::Protocol(error) => error.fmt(f),
             Self::FailoverRejected { reply } => write!(f, "it says '{reply}' to PSYNC FAILOVER"),
             Self::InvalidRdbHeader { line } => write!(f, "it says '{line}' in place of a copy"),
             Self::TruncatedRdb => f.write_str("it closed the connection in the midst of the copy"),
@@ -67,7 +62,6 @@ impl fmt::Display for LinkError {
             }
             Self::Import(error) => error.fmt(f),
             Self::SpoolLost => f.write_str("its commands were not kept"),
-            Self::InvalidStream(error) => error.fmt(f),
             Self::Pipeline(error) => error.fmt(f),
         }
     }
@@ -78,6 +72,12 @@ impl std::error::Error for LinkError {}
 impl From<ConnectionError> for LinkError {
     fn from(error: ConnectionError) -> Self {
         Self::Connection(error)
+    }
+}
+
+impl From<ProtocolError> for LinkError {
+    fn from(error: ProtocolError) -> Self {
+        Self::Protocol(error)
     }
 }
 

@@ -1,17 +1,12 @@
-//! The replica's link to its primary: connects, syncs, applies the command stream, and reconnects.
+//! The thread that drives the replica's link to its primary ([`super::link_machine`]). It performs
+//! the machine's actions, and reports what arrives from the primary and from the cores.
 //!
 //! ```text
-//!   PING, AUTH, REPLCONF ─▶ PSYNC id offset ─┬─ +FULLRESYNC ─▶ full sync ─┬─▶ commands ─▶ reconnect
-//!                                            └─ +CONTINUE ────────────────┘
+//!   primary ─▶ link thread ─▶ the core of the key ─▶ link thread ─▶ REPLCONF ACK
+//!                   └─▶ relay: the thread that keeps this node's backlog and serves its replicas
 //! ```
 //!
-//! The link is a thread. It applies commands as a client would, over in-process connections
-//! (`LoopbackListeners`): the stream over one, and a snapshot over one to each core
-//! (`ShardedLoader`). `relay` sends a `BacklogMessage` to the thread that keeps this node's backlog
-//! and serves its replicas.
-//!
-//! A full sync costs the primary a snapshot, so the link backs off exponentially after a failed
-//! full sync, and after a command that could not be applied.
+//! It applies commands as a client would, over in-process connections (`LoopbackListeners`).
 
 use std::{
     io::Read,
@@ -24,181 +19,380 @@ use std::{
     time::{Duration, Instant},
 };
 
+use eagle_pmem::SlotMap;
 use socket2::Socket;
 
 use super::{
-    apply::{ApplyError, PrimaryStream},
+    apply::BatchApplier,
     error::LinkError,
     failover::{self, TargetPromotionState},
-    full_sync,
-    relay::{BacklogMessage, RelayFn, ReplPosition, query_relay},
-    spool::StreamSpool,
+    fsync_ack::FsyncTracker,
+    full_sync, handshake,
+    link_machine::{ApplyMode, LinkAction, LinkEvent, LinkMachine, LinkOptions, SyncFailure},
+    relay::{BacklogMessage, ReplPosition, query_relay},
+    role::LinkContext,
+    spool::SpoolReader,
 };
 use crate::{
     client::{
-        LoopbackListeners, TlsConnectFn,
-        connection::{
-            ConnectionError, InfoReply, STOP_POLL_INTERVAL, ServerConnection, is_timeout,
-        },
+        connection::{ConnectionError, STOP_POLL_INTERVAL, ServerConnection, is_timeout},
         pipeline::PipelineError,
-        request_parser::RequestParser,
         sharded_loader::ShardedLoader,
     },
-    config::{Config, PoolMode},
+    config::{Config, PoolMode, SyncMode},
     import::files::unix_ms,
-    shared::{SharedState, replication::primary_link::PrimaryConnection},
+    os::{entropy::entropy, poll::poll_sockets},
+    shared::{colocation::KeyColocation, replication::primary_link::PrimaryConnection},
 };
 
-/// The delay before reconnecting, and the interval between acknowledgements.
-const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
-
-/// A cluster replica's initial delay before reconnecting: its new primary needs a moment to learn
-/// of its promotion. The delay then doubles, up to [`STOP_POLL_INTERVAL`].
-const CLUSTER_RETRY_MIN: Duration = Duration::from_millis(5);
-
-/// The first and the longest back-off.
-const BACKOFF_MIN: Duration = Duration::from_secs(1);
-const BACKOFF_MAX: Duration = Duration::from_secs(300);
-/// The longest back-off in a cluster, whose failover depends on the replica.
-const CLUSTER_BACKOFF_MAX: Duration = Duration::from_secs(30);
-/// How long a link must work before the back-off is reset.
-const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(300);
-
-/// A spool (the stream buffered on disk during a full sync) up to this size is applied without
-/// starting another one.
-const LAST_SPOOL_BYTES: u64 = 1 << 20;
-
-/// The version that the node reports, since it reads everything that Valkey 9.0 writes. Valkey only
-/// sends expiring hash fields to replicas that report 9 or later.
-const REPORTED_VERSION: &[u8] = b"9.0.0";
+/// Bytes of the stream that are read at once.
+const CHUNK_BYTES: usize = 256 << 10;
 
 /// The socket of a link while it is open.
 pub(super) type OpenSocket = Arc<Mutex<Option<Socket>>>;
 
-/// A failure after which the link backs off.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum SyncFailure {
-    /// A full sync has started and has not caught up with the stream.
-    FullSync,
-    /// A command of the stream could not be applied.
-    Divergence,
-}
-
-/// The link to the primary.
+/// The state of the link thread.
 pub(super) struct PrimaryLink {
     pub(super) primary: String,
-    pub(super) listeners: Arc<LoopbackListeners>,
-    pub(super) shared: Arc<SharedState>,
-    tls_connect: TlsConnectFn,
+    pub(super) context: LinkContext,
     stop_flag: Arc<AtomicBool>,
-    relay: RelayFn,
     /// Lets another thread end the link at once.
-    pub(super) socket: OpenSocket,
-    /// The replication stream that the local data belongs to. `None` if a full sync is needed.
-    stream: Option<PrimaryStream>,
+    socket: OpenSocket,
+    machine: LinkMachine,
+    applier: BatchApplier,
+    connection: Option<ServerConnection>,
+    connected_unix_ms: u64,
+    /// The stream that was buffered on disk during a full sync, until it has been read.
+    spool: Option<SpoolReader>,
+    /// Tracks the synced offset, if the node has persistence.
+    fsync_tracker: Option<FsyncTracker>,
     /// During `FAILOVER`: whether the new primary must still be asked to promote itself.
     promotion: TargetPromotionState,
-    /// The kind of failure that the end of the current connection would count as.
-    failure: Option<SyncFailure>,
-    /// The next back-off.
-    backoff: Duration,
+    /// Why the last connection has ended, and the last such reason that was logged.
+    down_reason: String,
+    logged_reason: String,
+    chunk: Vec<u8>,
+    started: Instant,
+}
+
+/// Replicates the server at this address until `stop_flag` is set.
+pub(super) fn run_link(
+    primary: String,
+    context: LinkContext,
+    (stop_flag, socket): (Arc<AtomicBool>, OpenSocket),
+    promotion: TargetPromotionState,
+) {
+    let shared = context.shared.clone();
+    let is_stopped = || stop_flag.load(Ordering::Acquire) || context.listeners.is_closed();
+    while shared.loading.is_loading() && !is_stopped() {
+        thread::park_timeout(STOP_POLL_INTERVAL / 10);
+    }
+    if !is_stopped() {
+        let position = find_position(&context).unwrap_or_else(|reason| {
+            tracing::warn!("A full sync from {primary} is needed: {reason}");
+            None
+        });
+        let config = shared.config().1;
+        let (options, mode) = (link_options(&context, &config), apply_mode(&context, &config));
+        let mut link = PrimaryLink {
+            primary,
+            stop_flag,
+            socket,
+            machine: LinkMachine::new(options, mode, position),
+            applier: BatchApplier::new(context.listeners.clone()),
+            context,
+            connection: None,
+            connected_unix_ms: 0,
+            spool: None,
+            fsync_tracker: None,
+            promotion,
+            down_reason: String::new(),
+            logged_reason: String::new(),
+            chunk: vec![0; CHUNK_BYTES],
+            started: Instant::now(),
+        };
+        while !link.machine.is_finished() {
+            if let Err(error) = link.step() {
+                link.disconnect(&error);
+            }
+        }
+    }
+    shared.primary_link.back_off_until(0);
+    shared.primary_link.set_primary_id(None);
+    shared.primary_link.mark_down("", unix_ms());
+}
+
+/// Determines the position of the local data, after client writes from before the demotion have
+/// finished.
+fn find_position(context: &LinkContext) -> Result<Option<ReplPosition>, PipelineError> {
+    // `false`: unknown commands are not skipped.
+    let mut loader = ShardedLoader::open(&context.listeners, false)?;
+    loader.ping_all_cores()?;
+    loader.wait_for_earlier_writes()?;
+    context.relay_recovered_position();
+    let position = query_relay(&context.relay, BacklogMessage::BecomeReplica).flatten();
+    if position.is_some() {
+        context.shared.primary_link.mark_has_data();
+    }
+    Ok(position)
+}
+
+fn link_options(context: &LinkContext, config: &Config) -> LinkOptions {
+    // Pools may keep another map than the configured one. Batches then take a detour.
+    let has_blocks = config.cluster.first_shard_port > 0;
+    let slot_map = if has_blocks { SlotMap::Blocks } else { SlotMap::Modulo };
+    let cores = context.listeners.cores() as u16;
+    LinkOptions {
+        is_group_member: context.shared.cluster.view().is_some(),
+        colocation: KeyColocation::new(&config.colocated_patterns, slot_map, cores),
+        seed: entropy(),
+    }
+}
+
+fn apply_mode(context: &LinkContext, config: &Config) -> ApplyMode {
+    let is_needed =
+        |name: &[u8]| [&b"multi"[..], b"exec"].iter().any(|it| it.eq_ignore_ascii_case(name));
+    let records_position = context.resume_file.is_some()
+        && context.follows_stream_exactly(config)
+        && !context.shared.pool_positions.is_any_short_of_space()
+        && !config.renamed_commands.iter().any(|(name, _)| is_needed(name));
+    ApplyMode { records_position, syncs_always: config.sync() == SyncMode::Always }
 }
 
 impl PrimaryLink {
-    pub(super) fn new(
-        primary: String,
-        listeners: Arc<LoopbackListeners>,
-        shared: Arc<SharedState>,
-        tls_connect: TlsConnectFn,
-        stop_flag: Arc<AtomicBool>,
-        relay: RelayFn,
-    ) -> Self {
-        let socket = OpenSocket::default();
-        let is_failover = shared.primary_link.failover.is_active();
-        let promotion = if is_failover {
-            TargetPromotionState::Pending
-        } else {
-            TargetPromotionState::NotNeeded
-        };
-        let (stream, failure, backoff) = (None, None, BACKOFF_MIN);
-        Self {
-            primary,
-            listeners,
-            shared,
-            tls_connect,
-            stop_flag,
-            relay,
-            socket,
-            stream,
-            promotion,
-            failure,
-            backoff,
-        }
-    }
-
-    /// Whether the primary is that of this cluster node, and so waits for acknowledgements.
-    fn is_cluster_member(&self) -> bool {
-        self.shared.cluster.view().is_some()
-    }
-
     fn is_stopped(&self) -> bool {
-        self.stop_flag.load(Ordering::Acquire) || self.listeners.is_closed()
+        self.stop_flag.load(Ordering::Acquire) || self.context.listeners.is_closed()
     }
 
-    pub(super) fn run(&mut self) {
-        let (mut last_logged, mut retry_delay) = (String::new(), CLUSTER_RETRY_MIN);
-        while self.shared.loading.is_loading() && !self.is_stopped() {
-            thread::sleep(STOP_POLL_INTERVAL);
-        }
-        if !self.is_stopped()
-            && let Err(reason) = self.restore_position()
-        {
-            tracing::warn!("A full sync from {} is needed: {reason}", self.primary);
-        }
-        while !self.is_stopped() {
-            let error = self.run_connection().err().unwrap_or(ConnectionError::Stopped.into());
-            let reason = error.to_string();
-            self.set_socket(None);
-            self.shared.primary_link.set_connection(None);
-            if self.promotion == TargetPromotionState::Pending {
-                failover::fail_failover(&self.shared.primary_link.failover, &reason);
-                break;
-            }
-            if self.is_stopped() {
-                break;
-            }
-            retry_delay = if self.shared.primary_link.is_up() {
-                CLUSTER_RETRY_MIN
-            } else {
-                (2 * retry_delay).min(STOP_POLL_INTERVAL)
-            };
-            self.shared.primary_link.mark_down(&reason, unix_ms());
-            if let Some(failure) = self.failure.take() {
-                self.back_off(failure, &reason);
-                continue;
-            }
-            if last_logged != reason {
-                tracing::warn!(
-                    "No link to {}: {reason}. The server tries again every second",
-                    self.primary
-                );
-                last_logged = reason;
-            }
-            self.sleep(if self.is_cluster_member() { retry_delay } else { HEARTBEAT_INTERVAL });
-        }
-        if let Some(Err(reason)) = self.stream.as_mut().map(PrimaryStream::wait_until_applied) {
-            if !self.listeners.is_closed() {
-                tracing::error!("A change of {} could not be applied: {reason}", self.primary);
-            }
-            self.discard_stream();
-        }
-        self.shared.primary_link.set_primary_id(None);
-        self.shared.primary_link.mark_down("", unix_ms());
+    fn now_ms(&self) -> u64 {
+        self.started.elapsed().as_millis() as u64
     }
 
-    /// Counts a failure, and waits before the next full sync.
-    fn back_off(&mut self, failure: SyncFailure, reason: &str) {
-        let (state, pause) = (&self.shared.primary_link, self.backoff);
+    fn handle(&mut self, event: LinkEvent<'_>) -> Result<(), LinkError> {
+        Ok(self.machine.handle(event, self.now_ms())?)
+    }
+
+    /// Performs the actions that are due, and waits for the next event.
+    fn step(&mut self) -> Result<(), LinkError> {
+        let config = self.context.shared.config().1;
+        self.machine.set_mode(apply_mode(&self.context, &config));
+        if self.connection.is_none() && self.is_stopped() {
+            self.handle(LinkEvent::Stop)?;
+        }
+        loop {
+            while self.applier.take_applied().map_err(|error| self.diverge(error))? {
+                self.handle(LinkEvent::BatchApplied)?;
+            }
+            self.machine.poll(self.now_ms())?;
+            if self.perform_actions(&config)? == 0 {
+                break;
+            }
+        }
+        if self.machine.is_streaming() {
+            self.report_progress();
+            if self.poll_fsync(false, &config)? {
+                self.acknowledge(self.machine.applied_offset())?;
+            }
+            if !self.is_stopped() && !self.context.shared.primary_link.has_connection() {
+                return Err(LinkError::Killed);
+            }
+        }
+        self.wait_for_event()
+    }
+
+    /// Returns how many there were.
+    fn perform_actions(&mut self, config: &Config) -> Result<usize, LinkError> {
+        let mut count = 0;
+        while let Some(action) = self.machine.next_action() {
+            count += 1;
+            match action {
+                LinkAction::Connect => self.connect(config)?,
+                LinkAction::RequestSync(id, first) => self.request_sync(&id, first)?,
+                LinkAction::LoadFullSync(offset) => self.load_full_sync(offset)?,
+                LinkAction::ReportUp { position, was_full_sync } => {
+                    self.report_up(&position, was_full_sync, config)?;
+                }
+                LinkAction::Apply(batch) => {
+                    let sent = self.applier.send(&batch, config.import.skips_unknown);
+                    sent.map_err(|error| self.diverge(error))?;
+                }
+                LinkAction::SavePosition(saved) => self.context.save_position(saved),
+                LinkAction::Relay(message) => (self.context.relay)(message),
+                LinkAction::Acknowledge { applied, is_requested } => {
+                    self.report_progress();
+                    if is_requested {
+                        self.poll_fsync(true, config)?;
+                    }
+                    self.acknowledge(applied)?;
+                }
+                LinkAction::ReportBackoff(failure, delay_ms) => {
+                    self.report_backoff(failure, delay_ms);
+                }
+            }
+        }
+        Ok(count)
+    }
+
+    /// Waits for a part of the stream, for replies of a core, or for the time to reconnect.
+    fn wait_for_event(&mut self) -> Result<(), LinkError> {
+        let wants_input = self.machine.wants_input();
+        if wants_input && self.spool.is_some() {
+            self.applier.read_replies();
+            return self.read_spool();
+        }
+        let primary = self.connection.as_ref().filter(|_| wants_input);
+        let primary = primary.map(|connection| connection.stream.as_raw_fd());
+        let Some(core) = self.applier.awaited_socket() else {
+            if primary.is_some() {
+                return self.read_stream();
+            }
+            if let Some(at_ms) = self.machine.reconnect_at_ms().filter(|_| !self.is_stopped()) {
+                let left = Duration::from_millis(at_ms.saturating_sub(self.now_ms()));
+                thread::park_timeout(left.min(STOP_POLL_INTERVAL));
+            }
+            return Ok(());
+        };
+        let sockets = [(core, true, false), (primary.unwrap_or(-1), primary.is_some(), false)];
+        let [has_replies, has_input] = poll_sockets(sockets, Some(STOP_POLL_INTERVAL))?;
+        if has_replies {
+            self.applier.read_replies();
+        }
+        if has_input { self.read_stream() } else { Ok(()) }
+    }
+
+    /// Reads from the primary. After a stop, commands that have already arrived are still read.
+    fn read_stream(&mut self) -> Result<(), LinkError> {
+        let Some(connection) = &self.connection else { return Ok(()) };
+        match (&connection.stream).read(&mut self.chunk) {
+            Ok(read @ 1..) => self.receive(read),
+            _ if self.is_stopped() => Err(ConnectionError::Stopped.into()),
+            Ok(_) => Err(ConnectionError::Closed.into()),
+            Err(error) if is_timeout(&error) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    fn read_spool(&mut self) -> Result<(), LinkError> {
+        let (is_stopped, applied) = (self.is_stopped(), self.machine.applied_offset());
+        let (Some(spool), Some(connection), false) =
+            (&mut self.spool, &self.connection, is_stopped)
+        else {
+            return Err(ConnectionError::Stopped.into());
+        };
+        match spool.read(&mut self.chunk, connection, &self.context.shared, applied)? {
+            0 => {
+                self.spool = None;
+                self.handle(LinkEvent::CaughtUp)
+            }
+            read => self.receive(read),
+        }
+    }
+
+    fn receive(&mut self, bytes: usize) -> Result<(), LinkError> {
+        let now_ms = self.now_ms();
+        Ok(self.machine.handle(LinkEvent::Received(&self.chunk[..bytes]), now_ms)?)
+    }
+
+    fn connect(&mut self, config: &Config) -> Result<(), LinkError> {
+        let LinkContext { shared, tls_connect, .. } = &self.context;
+        shared.primary_link.back_off_until(0);
+        let mut connection =
+            ServerConnection::connect(&self.primary, config, *tls_connect, self.stop_flag.clone())?;
+        self.set_socket(Some(connection.stream.try_clone()?));
+        handshake::introduce(&mut connection, config, shared, &self.primary)?;
+        self.connected_unix_ms = unix_ms();
+        let is_promoted = self.promotion != TargetPromotionState::NotNeeded;
+        let mut primary = match self.machine.has_position() {
+            true => handshake::request_history(&mut connection, is_promoted)?,
+            false => Default::default(),
+        };
+        primary.timeout_ms = connection.timeout.as_millis() as u64;
+        self.connection = Some(connection);
+        self.handle(LinkEvent::Connected(primary))
+    }
+
+    /// Sends `PSYNC`, which also promotes the target of a `FAILOVER`.
+    fn request_sync(&mut self, id: &str, first_offset: i64) -> Result<(), LinkError> {
+        let Some(connection) = &mut self.connection else { return Ok(()) };
+        let (first_offset, before) = (first_offset.to_string(), self.promotion);
+        let request = [b"PSYNC", id.as_bytes(), first_offset.as_bytes(), b"FAILOVER"];
+        if before == TargetPromotionState::NotNeeded {
+            let reply = connection.call_for_line(&request[..3])?;
+            return self.handle(LinkEvent::SyncReply(&reply));
+        }
+        self.promotion = TargetPromotionState::Uncertain;
+        let reply = connection.call_for_line(&request)?;
+        let promotion = before.after_reply(&reply, id);
+        if promotion != TargetPromotionState::NotNeeded {
+            self.promotion = promotion;
+            return Err(LinkError::FailoverRejected { reply });
+        }
+        failover::complete_failover(&self.context.shared.primary_link.failover)?;
+        self.promotion = promotion;
+        self.handle(LinkEvent::SyncReply(&reply))
+    }
+
+    fn load_full_sync(&mut self, offset: u64) -> Result<(), LinkError> {
+        let Some(mut connection) = self.connection.take() else { return Ok(()) };
+        let spool = full_sync::full_sync(self, &mut connection, offset)?;
+        (self.connection, self.spool) = (Some(connection), Some(SpoolReader::new(spool)));
+        self.handle(LinkEvent::FullSyncLoaded)
+    }
+
+    /// Detaches the local data from the stream, before a full sync replaces it.
+    pub(super) fn discard_stream(&mut self, config: &Config) -> Result<(), LinkError> {
+        self.close_pipelines();
+        self.handle(LinkEvent::ReplacingData)?;
+        self.perform_actions(config).map(drop)
+    }
+
+    fn close_pipelines(&mut self) {
+        self.applier.close();
+        self.fsync_tracker = None;
+        self.context.shared.primary_link.set_primary_id(None);
+    }
+
+    /// The stream cannot be applied here. Only a full sync can repair the data.
+    fn diverge(&mut self, error: PipelineError) -> LinkError {
+        // A failed command is in a transaction with a mark, which a restart must not trust.
+        self.context.save_position(None);
+        self.close_pipelines();
+        if self.is_stopped() && !self.context.listeners.is_closed() {
+            tracing::error!("A change of {} could not be applied: {error}", self.primary);
+        }
+        self.handle(LinkEvent::Diverged).err().unwrap_or(LinkError::Pipeline(error))
+    }
+
+    /// Closes the connection, if there is one.
+    fn disconnect(&mut self, error: &LinkError) {
+        (self.connection, self.spool, self.down_reason) = (None, None, error.to_string());
+        self.set_socket(None);
+        let (state, now_ms) = (&self.context.shared.primary_link, self.now_ms());
+        state.set_connection(None);
+        let has_failed_over = self.promotion == TargetPromotionState::Pending;
+        if has_failed_over {
+            failover::fail_failover(&state.failover, &self.down_reason);
+        }
+        // Neither event can fail.
+        if has_failed_over || self.is_stopped() {
+            let _ = self.machine.handle(LinkEvent::Stop, now_ms);
+            return;
+        }
+        state.mark_down(&self.down_reason, unix_ms());
+        if !self.machine.has_failed() && self.logged_reason != self.down_reason {
+            let (primary, reason) = (&self.primary, &self.down_reason);
+            tracing::warn!("No link to {primary}: {reason}. The server tries again every second");
+            self.logged_reason.clone_from(reason);
+        }
+        let _ = self.machine.handle(LinkEvent::Disconnected, now_ms);
+    }
+
+    fn set_socket(&self, new_socket: Option<Socket>) {
+        *self.socket.lock().unwrap_or_else(PoisonError::into_inner) = new_socket;
+    }
+
+    fn report_backoff(&self, failure: SyncFailure, delay_ms: u64) {
+        let state = &self.context.shared.primary_link;
         let description = match failure {
             SyncFailure::FullSync => {
                 state.count_failed_full_sync();
@@ -209,353 +403,64 @@ impl PrimaryLink {
                 "The data here has diverged"
             }
         };
-        let (primary, seconds) = (&self.primary, pause.as_secs());
+        let (primary, reason, seconds) = (&self.primary, &self.down_reason, delay_ms / 1000);
         tracing::error!(
             "{description} from {primary}: {reason}. The server syncs again in {seconds} s"
         );
-        state.back_off_until(unix_ms() + 1000 * seconds);
-        self.sleep(pause);
-        state.back_off_until(0);
-        let max = if self.is_cluster_member() { CLUSTER_BACKOFF_MAX } else { BACKOFF_MAX };
-        self.backoff = (2 * pause).min(max);
-    }
-
-    /// Sleeps, unless the link is stopped.
-    fn sleep(&self, pause: Duration) {
-        let deadline = Instant::now() + pause;
-        while Instant::now() < deadline && !self.is_stopped() {
-            thread::park_timeout(STOP_POLL_INTERVAL.min(pause));
-        }
-    }
-
-    /// Determines the replication ID and offset of the local data, after client writes from before
-    /// the demotion have finished.
-    fn restore_position(&mut self) -> Result<(), PipelineError> {
-        // `false`: unknown commands are not skipped.
-        let mut loader = ShardedLoader::open(&self.listeners, false)?;
-        loader.ping_all_cores()?;
-        loader.wait_for_earlier_writes()?;
-        if let Some(Some(position)) = query_relay(&self.relay, BacklogMessage::BecomeReplica) {
-            self.stream = Some(self.open_stream(position, 0)?);
-            self.shared.primary_link.mark_has_data();
-        }
-        Ok(())
-    }
-
-    /// Opens the stream at the local data's position. Everything before `synced` is synced to disk.
-    fn open_stream(
-        &self,
-        position: ReplPosition,
-        synced: u64,
-    ) -> Result<PrimaryStream, PipelineError> {
-        let config = self.shared.config().1;
-        let synced = (config.pool != PoolMode::None).then_some(synced);
-        let options = (config.import.skips_unknown, synced);
-        let mut stream =
-            PrimaryStream::open(position, &self.listeners, options, self.relay.clone())?;
-        // In a cluster, the primary's replies wait for this replica's acknowledgements.
-        stream.is_synchronous = self.is_cluster_member();
-        Ok(stream)
-    }
-
-    /// Detaches the local data from the stream. Errors of in-flight commands no longer matter.
-    pub(super) fn discard_stream(&mut self) {
-        if let Some(mut stream) = self.stream.take() {
-            let _ = stream.wait_until_applied();
-        }
-        self.shared.primary_link.set_primary_id(None);
-        (self.relay)(BacklogMessage::Invalidate);
-    }
-
-    /// The stream cannot be applied here. Only a full sync can repair the data.
-    fn mark_diverged(&mut self, error: PipelineError) -> LinkError {
-        self.discard_stream();
-        self.failure = Some(SyncFailure::Divergence);
-        LinkError::Pipeline(error)
-    }
-
-    fn set_socket(&self, new_socket: Option<Socket>) {
-        *self.socket.lock().unwrap_or_else(PoisonError::into_inner) = new_socket;
-    }
-
-    /// Connects, syncs and applies commands until the link breaks.
-    fn run_connection(&mut self) -> Result<(), LinkError> {
-        let config = self.shared.config().1;
-        let mut connection = ServerConnection::connect(
-            &self.primary,
-            &config,
-            self.tls_connect,
-            self.stop_flag.clone(),
-        )?;
-        self.set_socket(Some(connection.stream.try_clone()?));
-        self.handshake(&mut connection, &config)?;
-        let created_unix_ms = unix_ms();
-        let (reply, at) = self.request_sync(&mut connection)?;
-        let (mut reply_parts, mut requests) = (reply.split(' '), RequestParser::default());
-        match (reply_parts.next(), reply_parts.next(), reply_parts.next(), &mut self.stream) {
-            (Some("+CONTINUE"), id, _, Some(stream)) => {
-                stream.resume_at(at, id);
-                tracing::info!("Replication from {} continues where it was", self.primary);
-                self.report_link(&connection, created_unix_ms, false);
-            }
-            (Some("+FULLRESYNC"), Some(id), Some(offset), _) => {
-                let Ok(offset) = offset.parse() else {
-                    return Err(ConnectionError::UnexpectedReply { reply }.into());
-                };
-                self.failure = Some(SyncFailure::FullSync);
-                let spool = full_sync::full_sync(self, &mut connection, offset)?;
-                // The snapshot is synced to disk.
-                let position =
-                    ReplPosition { id: id.into(), last_write: offset, end: offset, db: 0 };
-                let mut stream = self.open_stream(position, offset)?;
-                stream.resume_at(offset, None);
-                self.stream = Some(stream);
-                self.report_link(&connection, created_unix_ms, true);
-                self.catch_up(&connection, spool, &mut requests)?;
-                self.failure = None;
-            }
-            _ => return Err(LinkError::SyncRejected { reply }),
-        }
-        let started = Instant::now();
-        let ended = self.apply_stream(&connection, &mut requests);
-        if started.elapsed() >= BACKOFF_RESET_AFTER {
-            self.backoff = BACKOFF_MIN;
-        }
-        ended
-    }
-
-    /// Sends `PSYNC`. Returns the reply, and the offset at which a partial resync continues.
-    fn request_sync(
-        &mut self,
-        connection: &mut ServerConnection,
-    ) -> Result<(String, u64), LinkError> {
-        let (mut id, mut at, mut next) = ("?".into(), 0, "-1".to_owned());
-        let before = self.promotion;
-        if let Some(stream) = &self.stream {
-            let info = connection.request_info("replication")?;
-            id = stream.replication_id();
-            // The failover target's history will branch at its current offset. It may lack the last
-            // PINGs.
-            let target_offset = (before != TargetPromotionState::NotNeeded)
-                .then(|| info.number("slave_repl_offset").unwrap_or(0));
-            at = stream.resume_offset(branch_offset(&info, &id).or(target_offset));
-            next = (at + 1).to_string();
-        }
-        if before == TargetPromotionState::NotNeeded {
-            return Ok((
-                connection.call_for_line(&[b"PSYNC", id.as_bytes(), next.as_bytes()])?,
-                at,
-            ));
-        }
-        self.promotion = TargetPromotionState::Uncertain;
-        let reply =
-            connection.call_for_line(&[b"PSYNC", id.as_bytes(), next.as_bytes(), b"FAILOVER"])?;
-        let promotion = before.after_reply(&reply, &id);
-        if promotion != TargetPromotionState::NotNeeded {
-            self.promotion = promotion;
-            return Err(LinkError::FailoverRejected { reply });
-        }
-        failover::complete_failover(&self.shared.primary_link.failover)?;
-        self.promotion = promotion;
-        Ok((reply, at))
+        state.back_off_until(unix_ms() + delay_ms);
     }
 
     /// Publishes the link's connection and state for clients.
-    fn report_link(
-        &self,
-        connection: &ServerConnection,
-        created_unix_ms: u64,
+    fn report_up(
+        &mut self,
+        position: &ReplPosition,
         was_full_sync: bool,
-    ) {
-        let state = &self.shared.primary_link;
-        let (id, fd) = (self.shared.next_client_id(), connection.stream.as_raw_fd());
-        let peer = connection.peer.clone();
+        config: &Config,
+    ) -> Result<(), LinkError> {
+        if let Some(tracker) = &mut self.fsync_tracker {
+            tracker.rewind(position.end);
+        } else if config.pool != PoolMode::None {
+            // A snapshot is synced to disk.
+            let synced = if was_full_sync { position.end } else { 0 };
+            self.fsync_tracker = Some(FsyncTracker::open(&self.context.listeners, synced)?);
+        }
+        let Some(connection) = &self.connection else { return Ok(()) };
+        if !was_full_sync {
+            tracing::info!("Replication from {} continues where it was", self.primary);
+            self.report_progress();
+        }
+        let (shared, created_unix_ms) = (&self.context.shared, self.connected_unix_ms);
+        let (id, fd) = (shared.next_client_id(), connection.stream.as_raw_fd());
+        let (state, peer) = (&shared.primary_link, connection.peer.clone());
         state.set_connection(Some(&PrimaryConnection { id, peer, fd, created_unix_ms }));
-        state.set_primary_id(self.stream.as_ref().map(PrimaryStream::replication_id).as_ref());
+        state.set_primary_id(Some(&position.id));
         state.mark_up(was_full_sync);
+        Ok(())
     }
 
-    /// Applies the commands spooled during the full sync, and those that arrive meanwhile.
-    fn catch_up(
-        &mut self,
-        connection: &ServerConnection,
-        mut spool: StreamSpool,
-        requests: &mut RequestParser,
-    ) -> Result<(), LinkError> {
-        let mut chunk = vec![0; 256 << 10];
-        loop {
-            let (mut file, bytes) = spool.finish()?;
-            let applied = self.applied_offset();
-            // The new spool acknowledges `applied`, and also reports its progress from there.
-            let next = if bytes > LAST_SPOOL_BYTES {
-                Some(StreamSpool::start(connection, &self.shared, (applied, applied))?)
-            } else {
-                None
-            };
-            while let read @ 1.. = file.read(&mut chunk)? {
-                self.apply_bytes(&chunk[..read], requests)?;
-                if self.is_stopped() {
-                    return Err(ConnectionError::Stopped.into());
-                }
-            }
-            match next {
-                Some(next) => spool = next,
-                None => return Ok(()),
-            }
-        }
-    }
-
-    /// Applies the primary's commands until the link breaks.
-    fn apply_stream(
-        &mut self,
-        connection: &ServerConnection,
-        requests: &mut RequestParser,
-    ) -> Result<(), LinkError> {
-        let (mut chunk, mut last_received) = (vec![0; 256 << 10], Instant::now());
-        let mut last_ack = Instant::now() - HEARTBEAT_INTERVAL;
-        let mut acknowledged = self.applied_offset();
-        if self.is_cluster_member() {
-            // The primary may wait for it.
-            self.acknowledge(connection, acknowledged)?;
-        }
-        loop {
-            let is_stopped = self.is_stopped();
-            if is_stopped {
-                // Commands already received are still applied.
-                connection.stream.set_nonblocking(true)?;
-            }
-            if !is_stopped && !self.shared.primary_link.has_connection() {
-                return Err(LinkError::Killed);
-            }
-            let mut is_ack_requested = false;
-            match (&connection.stream).read(&mut chunk) {
-                Ok(0) if is_stopped => return Err(ConnectionError::Stopped.into()),
-                // This node is closing the link.
-                Ok(0) if self.is_stopped() => continue,
-                Ok(0) => return Err(ConnectionError::Closed.into()),
-                Ok(read) => {
-                    last_received = Instant::now();
-                    is_ack_requested = self.apply_bytes(&chunk[..read], requests)?;
-                }
-                Err(_) if is_stopped => return Err(ConnectionError::Stopped.into()),
-                Err(error)
-                    if is_timeout(&error) && last_received.elapsed() < connection.timeout =>
-                {
-                    // The last command may have failed after it was sent to the cores.
-                    if self.applied_offset()
-                        < self.stream.as_ref().map_or(0, PrimaryStream::received_offset)
-                    {
-                        self.apply_bytes(&[], requests)?;
-                    }
-                }
-                Err(error) if is_timeout(&error) => {
-                    return Err(ConnectionError::Timeout.into());
-                }
-                Err(error) => return Err(error.into()),
-            }
-            let applied = self.applied_offset();
-            let has_advanced = self.is_cluster_member()
-                && std::mem::replace(&mut acknowledged, applied) != applied;
-            let is_due =
-                is_ack_requested || has_advanced || last_ack.elapsed() >= HEARTBEAT_INTERVAL;
-            if self.poll_fsync(applied, is_ack_requested)? || is_due {
-                last_ack = Instant::now();
-                self.acknowledge(connection, applied)?;
-            }
-            let received = self.stream.as_ref().map_or(0, PrimaryStream::received_offset);
-            let last_received_ms =
-                unix_ms().saturating_sub(last_received.elapsed().as_millis() as u64);
-            self.shared.primary_link.record_progress(received, applied, last_received_ms);
-        }
-    }
-
-    /// Sends the commands in these bytes to the cores. Returns true if the primary requested an
-    /// acknowledgement, in which case all of them have been applied.
-    fn apply_bytes(
-        &mut self,
-        bytes: &[u8],
-        requests: &mut RequestParser,
-    ) -> Result<bool, LinkError> {
-        let stream = self.stream.as_mut().expect("a synced link has a stream");
-        stream.apply_bytes(bytes, requests).map_err(|error| match error {
-            ApplyError::Protocol(error) => LinkError::InvalidStream(error),
-            ApplyError::Rejected(error) => self.mark_diverged(error),
-        })
+    fn report_progress(&self) {
+        let silent_ms = self.now_ms().saturating_sub(self.machine.last_received_ms());
+        let (received, applied) = (self.machine.received_offset(), self.machine.applied_offset());
+        let state = &self.context.shared.primary_link;
+        state.record_progress(received, applied, unix_ms().saturating_sub(silent_ms));
     }
 
     /// Syncs the log as often as configured. Returns true if the synced offset has advanced.
-    fn poll_fsync(&mut self, applied: u64, is_ack_requested: bool) -> Result<bool, LinkError> {
-        let Some(tracker) = self.stream.as_mut().and_then(|stream| stream.fsync_tracker.as_mut())
-        else {
-            return Ok(false);
-        };
-        tracker
-            .poll(applied, is_ack_requested, self.shared.config().1.sync())
-            .map_err(|error| self.mark_diverged(error))
+    fn poll_fsync(&mut self, is_requested: bool, config: &Config) -> Result<bool, LinkError> {
+        let Some(tracker) = &mut self.fsync_tracker else { return Ok(false) };
+        let polled = tracker.poll(self.machine.applied_offset(), is_requested, config.sync());
+        polled.map_err(|error| self.diverge(error))
     }
 
     /// Sends the applied and the synced offset to the primary.
-    fn acknowledge(&self, connection: &ServerConnection, applied: u64) -> Result<(), LinkError> {
+    fn acknowledge(&self, applied: u64) -> Result<(), LinkError> {
+        let Some(connection) = &self.connection else { return Ok(()) };
         let applied = applied.to_string();
-        let tracker = self.stream.as_ref().and_then(|stream| stream.fsync_tracker.as_ref());
-        let synced = tracker.map(|tracker| tracker.synced_offset().to_string());
+        let synced = self.fsync_tracker.as_ref().map(|tracker| tracker.synced_offset().to_string());
         let mut argv = vec![&b"REPLCONF"[..], b"ACK", applied.as_bytes()];
         if let Some(synced) = &synced {
             argv.extend([b"FACK", synced.as_bytes()]);
         }
         Ok(connection.send(&argv)?)
     }
-
-    /// The offset up to which everything has been applied.
-    fn applied_offset(&mut self) -> u64 {
-        self.stream.as_mut().map_or(0, PrimaryStream::applied_offset)
-    }
-
-    /// Authenticates and announces this replica's capabilities.
-    fn handshake(
-        &self,
-        connection: &mut ServerConnection,
-        config: &Config,
-    ) -> Result<(), LinkError> {
-        connection.authenticate(config)?;
-        let uses_tls = config.replica.uses_tls && config.tls.port != 0;
-        let port = match config.replica.announced_port {
-            0 if uses_tls => config.tls.port,
-            0 => config.port,
-            announced => announced,
-        };
-        // Errors are ignored, because servers may not know these options.
-        connection.call_for_line(&[b"REPLCONF", b"listening-port", port.to_string().as_bytes()])?;
-        if !config.replica.announced_ip.is_empty() {
-            let ip = config.replica.announced_ip.as_bytes();
-            let reply = connection.call_for_line(&[b"REPLCONF", b"ip-address", ip])?;
-            if !reply.starts_with('+') {
-                tracing::warn!("{} replied '{reply}' to replica-announce-ip", self.primary);
-            }
-        }
-        connection.call_for_line(&[
-            b"REPLCONF",
-            b"capa",
-            b"eof",
-            b"capa",
-            b"psync2",
-            b"capa",
-            b"eagledb",
-        ])?;
-        connection.call_for_line(&[b"REPLCONF", b"version", REPORTED_VERSION])?;
-        if let Some(view) = self.shared.cluster.view()
-            && let Some(group) = view.topology.group_of(view.me)
-        {
-            let member = format!("{} {}", view.me, group.primary_epoch);
-            connection.call_for_line(&[b"REPLCONF", b"eagle-node", member.as_bytes()])?;
-        }
-        Ok(())
-    }
-}
-
-/// The offset at which the primary's history branched from this replication ID, if it did.
-fn branch_offset(info: &InfoReply, id: &str) -> Option<u64> {
-    let next =
-        info.number("second_repl_offset").filter(|_| info.value("master_replid2") == Some(id));
-    next?.checked_sub(1)
 }

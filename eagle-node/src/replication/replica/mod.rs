@@ -12,7 +12,8 @@
 //! - A command that cannot be applied here ends the link, because the data would diverge. A full
 //!   sync follows after a back-off.
 //! - After a change of primary, the replica tries a partial resync from the same offset
-//!   ([`relay`]).
+//!   ([`relay`]). So it does after a crash ([`position_mark`]).
+//! - The link is a state machine ([`link_machine`]), which a thread drives.
 //!
 //! In a cluster, a *group* is a primary with its replicas. `LoopbackListeners` opens in-process
 //! client connections to this node's own cores, through which commands are applied. `relay` sends a
@@ -21,14 +22,19 @@
 //! From: `replication.c` of Redis 7.2.
 
 mod apply;
+mod batches;
 pub mod cluster_role;
 mod error;
 mod failover;
 mod fsync_ack;
 mod full_sync;
 mod group_file;
+mod handshake;
 mod link;
+pub mod link_machine;
+pub mod position_mark;
 pub mod relay;
+pub(crate) mod resume_file;
 mod role;
 pub(crate) mod role_file;
 mod spool;
@@ -41,9 +47,16 @@ use std::{
         mpsc::{self, Receiver, RecvTimeoutError, Sender},
     },
     thread,
+    time::Duration,
 };
 
-use self::{cluster_role::GroupRole, relay::RelayFn, role::RoleSwitcher};
+pub(crate) use self::full_sync::remove_sync_snapshot;
+use self::{
+    cluster_role::GroupRole,
+    relay::RelayFn,
+    resume_file::ResumeFile,
+    role::{LinkContext, RoleSwitcher},
+};
 pub use self::{error::RoleChangeError, failover::WritePause, group_file::read_synced_group};
 use crate::{
     client::{LoopbackListeners, TlsConnectFn},
@@ -51,6 +64,9 @@ use crate::{
     shared::{SharedState, replication::failover::FailoverRequest},
     topology::GroupId,
 };
+
+/// How often a replica records how far its pools are written.
+const TAILS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The handle that changes the node's replication role. It replicates at most one server.
 pub struct ReplicaController {
@@ -76,20 +92,28 @@ impl ReplicaController {
     ///
     /// # Errors
     /// The thread cannot be spawned.
-    pub fn start(
+    pub(crate) fn start(
         listeners: Arc<LoopbackListeners>,
         shared: Arc<SharedState>,
         tls_connect: TlsConnectFn,
         relay: RelayFn,
         pause: Box<dyn WritePause>,
+        resume_file: Option<ResumeFile>,
     ) -> io::Result<Self> {
         let (requests, receiver) = mpsc::channel::<RoleRequest>();
+        let context = LinkContext {
+            listeners: listeners.clone(),
+            shared: shared.clone(),
+            tls_connect,
+            relay: relay.clone(),
+            resume_file: resume_file.map(Arc::new),
+        };
         let (link, failover) = (None, None);
         let roles = RoleSwitcher {
             listeners,
             shared: shared.clone(),
-            tls_connect,
             relay,
+            context,
             pause,
             link,
             failover,
@@ -185,6 +209,7 @@ fn run_role_thread(mut roles: RoleSwitcher, requests: &Receiver<RoleRequest>) {
     loop {
         let role_request = match roles.failover {
             Some(_) => requests.recv_timeout(failover::POLL_PERIOD),
+            None if roles.link.is_some() => requests.recv_timeout(TAILS_INTERVAL),
             None => requests.recv().map_err(RecvTimeoutError::from),
         };
         roles.advance_failover();
@@ -207,7 +232,11 @@ fn run_role_thread(mut roles: RoleSwitcher, requests: &Receiver<RoleRequest>) {
                 let _ = done.send(());
                 return;
             }
-            Err(RecvTimeoutError::Timeout) => {}
+            Err(RecvTimeoutError::Timeout) => {
+                if let Some(file) = &roles.context.resume_file {
+                    file.update_tails(&roles.shared.pool_positions);
+                }
+            }
             Err(RecvTimeoutError::Disconnected) => return,
         }
     }

@@ -40,6 +40,8 @@ pub struct StreamChunk {
 pub enum BacklogMessage {
     /// This chunk is being applied here.
     Chunk(StreamChunk),
+    /// The data that was recovered after a crash is at this position.
+    Recovered(ReplPosition),
     /// The data no longer matches the stream.
     Invalidate,
     /// This node replicates another server from now on, and clients have written nothing since.

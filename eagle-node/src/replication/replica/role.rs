@@ -33,10 +33,12 @@ use socket2::Socket;
 
 use super::{
     error::RoleChangeError,
-    failover::{ActiveFailover, WritePause},
+    failover::{ActiveFailover, TargetPromotionState, WritePause},
     group_file::write_synced_group,
-    link::{OpenSocket, PrimaryLink},
+    link::{OpenSocket, run_link},
+    position_mark::SavedPosition,
     relay::{BacklogMessage, RelayFn, query_relay},
+    resume_file::ResumeFile,
     role_file::save_role,
 };
 use crate::{
@@ -57,12 +59,49 @@ use crate::{
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(500);
 const LEAVE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// The state of the role thread.
-pub(super) struct RoleSwitcher {
+/// The parts of the node that the link thread uses.
+#[derive(Clone)]
+pub(super) struct LinkContext {
     pub(super) listeners: Arc<LoopbackListeners>,
     pub(super) shared: Arc<SharedState>,
     pub(super) tls_connect: TlsConnectFn,
     pub(super) relay: RelayFn,
+    /// `None` without pools.
+    pub(super) resume_file: Option<Arc<ResumeFile>>,
+}
+
+impl LinkContext {
+    /// Whether only the primary's stream changes the data. Otherwise clients have written here, or
+    /// may have, or the server may have evicted keys under its own memory limit.
+    pub(super) fn follows_stream_exactly(&self, config: &Config) -> bool {
+        config.replica.is_read_only
+            && !self.shared.primary_link.has_local_writes()
+            && config.memory_limit() == 0
+    }
+
+    /// Stores the position for a restart, or forgets it.
+    pub(super) fn save_position(&self, saved: Option<SavedPosition>) {
+        if let Some(file) = &self.resume_file {
+            file.save(saved);
+        }
+    }
+
+    /// After a crash, starts this node's backlog at the position of the loaded data.
+    pub(super) fn relay_recovered_position(&self) {
+        let file = self.resume_file.as_ref();
+        let recovered = file.and_then(|file| file.take_recovered(&self.shared.pool_positions));
+        if let Some(position) = recovered {
+            (self.relay)(BacklogMessage::Recovered(position));
+        }
+    }
+}
+
+/// The state of the role thread.
+pub(super) struct RoleSwitcher {
+    pub(super) listeners: Arc<LoopbackListeners>,
+    pub(super) shared: Arc<SharedState>,
+    pub(super) relay: RelayFn,
+    pub(super) context: LinkContext,
     pub(super) pause: Box<dyn WritePause>,
     pub(super) link: Option<LinkThread>,
     pub(super) failover: Option<ActiveFailover>,
@@ -179,6 +218,7 @@ impl RoleSwitcher {
     /// Ends the link and deletes all data.
     fn delete_all_data(&mut self) {
         self.end_link();
+        self.context.save_position(None);
         // Discards the backlog, which no longer matches the data.
         (self.relay)(BacklogMessage::Invalidate);
         self.shared.primary_link.mark_no_data();
@@ -223,12 +263,12 @@ impl RoleSwitcher {
         if config.replica.primary.is_empty() {
             return;
         }
-        // Clients have written here, or may have. With its own memory limit the server may have
-        // evicted keys.
-        let is_exact = config.replica.is_read_only
-            && !self.shared.primary_link.has_local_writes()
-            && config.memory_limit() == 0;
-        if !is_exact {
+        if !self.shared.loading.is_loading() {
+            self.context.relay_recovered_position();
+        }
+        // The writes of clients have no position in the old primary's stream.
+        self.context.save_position(None);
+        if !self.context.follows_stream_exactly(&config) {
             (self.relay)(BacklogMessage::Invalidate);
         }
         if query_relay(&self.relay, BacklogMessage::BecomePrimary).is_some() {
@@ -254,20 +294,16 @@ impl RoleSwitcher {
     }
 
     fn spawn_link(&self, primary: &str) -> io::Result<LinkThread> {
-        let stop_flag = Arc::new(AtomicBool::new(false));
-        let (listeners, shared) = (self.listeners.clone(), self.shared.clone());
-        let relay = self.relay.clone();
-        let mut link = PrimaryLink::new(
-            primary.to_owned(),
-            listeners,
-            shared,
-            self.tls_connect,
-            stop_flag.clone(),
-            relay,
-        );
-        let socket = Arc::clone(&link.socket);
-        let thread =
-            thread::Builder::new().name("primary-link".to_owned()).spawn(move || link.run())?;
+        let (stop_flag, socket) = (Arc::new(AtomicBool::new(false)), OpenSocket::default());
+        let promotion = match self.shared.primary_link.failover.is_active() {
+            true => TargetPromotionState::Pending,
+            false => TargetPromotionState::NotNeeded,
+        };
+        let (primary, context) = (primary.to_owned(), self.context.clone());
+        let handles = (stop_flag.clone(), socket.clone());
+        let thread = thread::Builder::new()
+            .name("primary-link".to_owned())
+            .spawn(move || run_link(primary, context, handles, promotion))?;
         Ok(LinkThread { stop_flag, socket, thread })
     }
 }

@@ -24,6 +24,44 @@ use eagle_resp::encode;
 /// How often an acknowledgement is sent to the primary.
 const ACK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// A spool up to this size is read without starting another one.
+const LAST_SPOOL_BYTES: u64 = 1 << 20;
+
+/// Reads the commands that were spooled during a full sync, and those that arrive meanwhile.
+pub(super) struct SpoolReader {
+    /// The spool that is being read.
+    file: Option<File>,
+    /// The one that is being filled.
+    next: Option<StreamSpool>,
+}
+
+impl SpoolReader {
+    pub(super) fn new(spool: StreamSpool) -> Self {
+        Self { file: None, next: Some(spool) }
+    }
+
+    /// Reads the next bytes. Returns 0 once the rest of the stream is in the connection. Everything
+    /// before `applied` has been applied.
+    pub(super) fn read(
+        &mut self,
+        into: &mut [u8],
+        connection: &ServerConnection,
+        shared: &Arc<SharedState>,
+        applied: u64,
+    ) -> Result<usize, LinkError> {
+        loop {
+            let read = self.file.as_mut().map_or(Ok(0), |file| file.read(into))?;
+            let Some(spool) = self.next.take_if(|_| read == 0) else { return Ok(read) };
+            let (file, bytes) = spool.finish()?;
+            self.file = Some(file);
+            if bytes > LAST_SPOOL_BYTES {
+                // The new spool acknowledges `applied`, and also reports its progress from there.
+                self.next = Some(StreamSpool::start(connection, shared, (applied, applied))?);
+            }
+        }
+    }
+}
+
 /// A thread that reads the link to the primary into a file, the *spool*.
 pub(super) struct StreamSpool {
     thread: Option<JoinHandle<io::Result<(File, u64)>>>,
@@ -54,7 +92,7 @@ impl StreamSpool {
     }
 
     /// Stops reading. Returns the rewound file and its length.
-    pub(super) fn finish(mut self) -> Result<(File, u64), LinkError> {
+    fn finish(mut self) -> Result<(File, u64), LinkError> {
         self.stop_flag.store(true, Ordering::Release);
         let result = self.thread.take().and_then(|thread| thread.join().ok());
         Ok(result.ok_or(LinkError::SpoolLost)??)

@@ -1,12 +1,18 @@
 //! How far each core's pool (its shard's log file) is written and synced. The cores of a cluster
-//! node publish it, and the runtime records it, so that the next startup detects an outdated copy
-//! of a pool.
+//! node or a replica publish it, and other threads record it, so that the next startup detects an
+//! outdated copy of a pool.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::{
+    Mutex, PoisonError,
+    atomic::{AtomicUsize, Ordering},
+};
 
 use eagle_pmem::{LogTail, RecoveredTail};
 
 use crate::origin::CoreId;
+
+/// The bytes with which a replica marks its position in the primary's stream.
+pub type ReplicaMark = [u8; 32];
 
 /// The position that a core publishes for its pool. A `LogTail` identifies the last record up to
 /// some point.
@@ -14,6 +20,8 @@ use crate::origin::CoreId;
 pub struct PoolPosition {
     /// Where the log ended at startup.
     pub recovered: RecoveredTail,
+    /// The last mark that the log had when its position was first published.
+    pub recovered_mark: Option<ReplicaMark>,
     /// Recovery dropped a torn tail of the log.
     pub was_truncated: bool,
     /// Recovery skipped damaged records.
@@ -31,30 +39,48 @@ struct PositionCell(Mutex<Option<PoolPosition>>);
 
 /// The positions of all pools. [`Default`]: they are not recorded.
 #[derive(Debug, Default)]
-pub struct PoolPositions(Box<[PositionCell]>);
+pub struct PoolPositions {
+    cells: Box<[PositionCell]>,
+    /// The number of pools that are short of space.
+    short_of_space: AtomicUsize,
+}
 
 impl PoolPositions {
     /// The positions for this many cores.
     #[must_use]
     pub fn new(cores: u16) -> Self {
-        Self((0..cores).map(|_| PositionCell::default()).collect())
+        Self { cells: (0..cores).map(|_| PositionCell::default()).collect(), ..Self::default() }
     }
 
     /// Whether cores should publish their positions.
     #[inline]
     pub(crate) fn is_enabled(&self) -> bool {
-        !self.0.is_empty()
+        !self.cells.is_empty()
     }
 
     /// Publishes a position without blocking. Returns false if it is being read; the caller must
     /// retry.
     pub(crate) fn try_publish(&self, core: CoreId, position: PoolPosition) -> bool {
-        self.0[core.index()].0.try_lock().map(|mut cell| *cell = Some(position)).is_ok()
+        self.cells[core.index()].0.try_lock().map(|mut cell| *cell = Some(position)).is_ok()
+    }
+
+    /// Records that a pool has become short of space, or no longer is.
+    pub(crate) fn report_space(&self, is_short: bool) {
+        let update = if is_short { AtomicUsize::fetch_add } else { AtomicUsize::fetch_sub };
+        update(&self.short_of_space, 1, Ordering::Relaxed);
+    }
+
+    /// Whether some pool has little space left.
+    pub(crate) fn is_any_short_of_space(&self) -> bool {
+        self.short_of_space.load(Ordering::Relaxed) > 0
     }
 
     /// The positions by shard. `None` while any core is still recovering its pool.
     #[must_use]
     pub fn read(&self) -> Option<Vec<PoolPosition>> {
-        self.0.iter().map(|cell| *cell.0.lock().unwrap_or_else(PoisonError::into_inner)).collect()
+        self.cells
+            .iter()
+            .map(|cell| *cell.0.lock().unwrap_or_else(PoisonError::into_inner))
+            .collect()
     }
 }

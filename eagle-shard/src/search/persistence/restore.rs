@@ -281,7 +281,8 @@ impl Shard {
                         changed_values.insert(record.id()?);
                     }
                     RecordKind::Flush if is_indexed => return None,
-                    RecordKind::Swap => return None,
+                    // Without a value, it only carries a replica's position.
+                    RecordKind::Swap if !record.value().is_empty() => return None,
                     _ => {}
                 }
             }

@@ -153,6 +153,9 @@ impl GroupMember {
         let is_backup = crash == CrashKind::Restored || self.incarnation.is_none();
         self.incarnation = Some(incarnation).filter(|_| !is_backup);
         self.replicas = None;
+        if self.crash != CrashKind::Killed {
+            self.replica_link.forget_position();
+        }
         self.replica_link.crash()
     }
 
@@ -165,6 +168,7 @@ impl GroupMember {
     pub(super) fn remount(&mut self) {
         if let Some((pools, incarnation, generation)) = self.unmounted.take() {
             (self.sim, self.crash) = (pools, CrashKind::Killed);
+            self.replica_link.forget_position();
             (self.incarnation, self.generation) = (Some(incarnation), generation);
         }
     }

@@ -1,13 +1,14 @@
 //! Simulates the threads that change a node's role and replicate from its primary
-//! (`eagle_node::replication::replica`).
+//! (`eagle_node::replication::replica`). The link itself is the server's state machine, of which
+//! this module is a second driver.
 //!
 //! ```text
 //!  role ─▶ Draining ─┬─▶ Promoting ─▶ primary
-//!                    └─▶ Demoting ─▶ Barrier ─▶ Connecting ◀─▶ Connected: full sync, stream
+//!                    └─▶ Demoting ─▶ Barrier ─▶ Replicating: `LinkMachine`
 //! ```
 
 use std::{
-    collections::VecDeque,
+    collections::{BTreeMap, VecDeque},
     io::{ErrorKind, Read as _},
     os::unix::net::UnixStream,
     sync::mpsc,
@@ -24,11 +25,17 @@ use eagle_node::{
         primary::{ReplEvent, ReplicationSource},
         replica::{
             cluster_role::GroupRole,
-            relay::{BacklogMessage, ReplPosition, StreamChunk},
+            link_machine::{
+                ApplyMode, LinkAction, LinkEvent, LinkMachine, LinkOptions, PrimaryHandshake,
+                ProtocolError,
+            },
+            position_mark::SavedPosition,
+            relay::BacklogMessage,
         },
     },
-    shared::{SharedState, replication::replication_id::ReplicationId},
+    shared::{SharedState, colocation::KeyColocation, replication::replication_id::ReplicationId},
 };
+use eagle_pmem::SlotMap;
 use eagle_resp::{RespValue, value::frame_len};
 
 use super::member::set_primary;
@@ -37,8 +44,10 @@ use crate::{
     sim::{SimNode, link::for_each_key},
 };
 
-/// The delay before reconnecting.
-const RECONNECT_MS: u64 = 10;
+/// The default of `repl-timeout`.
+const TIMEOUT_MS: u64 = 60_000;
+/// How often, per step, a pool becomes short of space or recovers: once in this many.
+const MODE_CHANGE_STEPS: u32 = 2000;
 
 /// Requests sent to all cores, on one connection per core.
 struct CoreBroadcast {
@@ -85,9 +94,7 @@ enum RoleState {
     /// Becoming a replica: commands that clients have started are finishing.
     Demoting(CoreBroadcast),
     Barrier(CoreBroadcast),
-    /// Connecting to the primary, from this millisecond on.
-    Connecting(u64),
-    Connected,
+    Replicating,
 }
 
 /// The connection to the primary.
@@ -96,14 +103,12 @@ pub(super) struct SimPrimaryConn {
     socket: UnixStream,
     received: Vec<u8>,
     pub(super) client: u64,
-    /// The replication ID and offset of the incoming full sync.
-    full_sync: Option<(String, u64)>,
+    /// `PSYNC` has its reply, and the snapshot has arrived if there is one.
     is_streaming: bool,
+    /// The next line is the length of a snapshot.
+    awaits_snapshot: bool,
     /// The primary crashed, and the bytes in flight are lost.
     is_broken: bool,
-    /// The last offset acknowledged to the primary, and when.
-    acked: Option<u64>,
-    acked_at: Option<Instant>,
 }
 
 impl SimPrimaryConn {
@@ -121,24 +126,34 @@ impl SimPrimaryConn {
     }
 }
 
+/// A connection to a core.
+struct SimPipeline {
+    conn: (usize, ConnId),
+    requests: u64,
+    replied: u64,
+}
+
 /// The simulated replica side of replication. See the [module](self).
 #[derive(Default)]
 pub(super) struct SimReplicaLink {
     pending_roles: VecDeque<GroupRole>,
     state: RoleState,
+    machine: Option<LinkMachine>,
     link: Option<SimPrimaryConn>,
-    /// The position in the primary's stream. `None` if a full sync is needed.
-    position: Option<ReplPosition>,
-    /// An incomplete transaction.
-    transaction: Vec<u8>,
-    pipeline: Option<(usize, ConnId)>,
-    requests: u64,
-    replied: u64,
-    /// Request counts, each with the stream offset after that request.
-    offsets: VecDeque<(u64, u64)>,
-    applied: u64,
-    /// The stream position after the full sync that is being loaded.
-    loading: Option<ReplPosition>,
+    /// The machine has asked for a connection, or believes that it has one.
+    is_connecting: bool,
+    is_connected: bool,
+    pipelines: BTreeMap<usize, SimPipeline>,
+    /// Each batch in flight: its core, and the number of its last request there.
+    in_flight: VecDeque<(usize, u64)>,
+    /// A full sync is being loaded.
+    is_loading: bool,
+    /// The contents of `eagle.resume`, and whether they are from before the last start.
+    saved: Option<SavedPosition>,
+    is_inherited: bool,
+    is_short_of_space: bool,
+    /// Acknowledgements that have not been sent.
+    acks: Vec<u64>,
     /// Connections closed on this side. The primary learns of it once the network allows.
     closed: Vec<SimPrimaryConn>,
     connects: u64,
@@ -154,16 +169,12 @@ impl std::fmt::Debug for SimReplicaLink {
             RoleState::Promoting(_) => "promoting",
             RoleState::Demoting(_) => "demoting",
             RoleState::Barrier(_) => "barrier",
-            RoleState::Connecting(_) => "connecting",
-            RoleState::Connected => "connected",
+            RoleState::Replicating => "replicating",
         };
         let is_streaming = self.link.as_ref().map(|link| link.is_streaming);
-        let (requests, replied) = (self.requests, self.replied);
-        write!(
-            out,
-            "{state}, streams {is_streaming:?}, {replied}/{requests}, done {}",
-            self.applied
-        )
+        let applied = self.machine.as_ref().map(LinkMachine::applied_offset);
+        let batches = self.in_flight.len();
+        write!(out, "{state}, streams {is_streaming:?}, {batches} in flight, done {applied:?}")
     }
 }
 
@@ -177,7 +188,7 @@ impl SimReplicaLink {
     }
 
     pub(super) fn is_loading(&self) -> bool {
-        self.loading.is_some()
+        self.is_loading
     }
 
     pub(super) fn connected_to(&self) -> Option<(usize, u64)> {
@@ -198,17 +209,36 @@ impl SimReplicaLink {
 
     /// Resets the connection. The primary notices when it next sends.
     pub(super) fn reset(&mut self) {
-        self.transaction.clear();
         self.link = None;
     }
 
-    /// Crashes the node, and returns its connections.
+    /// Crashes the node, and returns its connections. The saved position survives.
     pub(super) fn crash(&mut self) -> Vec<SimPrimaryConn> {
-        let Self { closed, link, .. } = std::mem::take(self);
+        let Self { closed, link, saved, .. } = std::mem::take(self);
+        (self.saved, self.is_inherited) = (saved, true);
         closed.into_iter().chain(link).collect()
     }
 
-    /// Advances the role change by one step.
+    /// Forgets the saved position, as a start does that cannot trust it.
+    pub(super) fn forget_position(&mut self) {
+        self.saved = None;
+    }
+
+    /// After a crash, starts the backlog at the position of the recovered data.
+    fn relay_recovered(&mut self, sim: &SimNode, replicas: &mut ReplicationSource, now: Instant) {
+        if std::mem::take(&mut self.is_inherited)
+            && let Some(saved) = &self.saved
+        {
+            let marks = sim.cores.iter().map(|core| core.shard().replica_mark());
+            relay(replicas, BacklogMessage::Recovered(saved.advanced_by(marks)), now);
+        }
+    }
+
+    fn apply_mode(&self) -> ApplyMode {
+        ApplyMode { records_position: !self.is_short_of_space, syncs_always: false }
+    }
+
+    /// Advances the link and the role change by one step.
     pub(super) fn step(
         &mut self,
         sim: &mut SimNode,
@@ -217,37 +247,50 @@ impl SimReplicaLink {
         now: Instant,
     ) -> Result<(), String> {
         self.ms = ms;
+        let steps = MODE_CHANGE_STEPS / if self.is_short_of_space { 10 } else { 1 };
+        self.is_short_of_space ^= sim.rng.u32(..steps) == 0;
         self.read_replies(sim)?;
-        if let Some(position) = self.loading.take_if(|_| self.replied == self.requests) {
-            self.applied = position.end;
-            self.resume_at(replicas, position, now);
-        }
+        self.drive(sim, replicas, now)?;
         let shared = sim.cores[0].shared().clone();
-        let is_free =
-            matches!(self.state, RoleState::Idle | RoleState::Connecting(_) | RoleState::Connected);
-        if is_free && let Some(role) = self.pending_roles.pop_front() {
+        let is_free = matches!(self.state, RoleState::Idle | RoleState::Replicating);
+        if is_free
+            && !self.is_loading
+            && let Some(role) = self.pending_roles.pop_front()
+        {
             let is_replica = !matches!(self.state, RoleState::Idle);
             if shared.config().1.replica.primary == role.replica_of
                 && is_replica != role.replica_of.is_empty()
             {
                 return Ok(());
             }
-            // Apply everything received, except an incomplete transaction.
-            self.process_input(sim, replicas, now)?;
-            self.transaction.clear();
             self.closed.extend(self.link.take());
-            self.position = None;
+            (self.is_connecting, self.is_connected) = (false, false);
+            self.handle(LinkEvent::Stop)?;
             self.primary.clone_from(&role.replica_of);
             self.state = RoleState::Draining(role);
         }
-        self.state = match std::mem::take(&mut self.state) {
-            RoleState::Draining(role) if self.replied < self.requests => RoleState::Draining(role),
+        self.machine.take_if(|machine| machine.is_finished());
+        self.state = self.next_role_state(sim, replicas, now)?;
+        Ok(())
+    }
+
+    fn next_role_state(
+        &mut self,
+        sim: &mut SimNode,
+        replicas: &mut ReplicationSource,
+        now: Instant,
+    ) -> Result<RoleState, String> {
+        let shared = sim.cores[0].shared().clone();
+        Ok(match std::mem::take(&mut self.state) {
+            RoleState::Draining(role) if self.machine.is_some() => RoleState::Draining(role),
             RoleState::Draining(role) if role.replica_of.is_empty() => {
                 if !shared.config().1.replica.primary.is_empty() {
+                    self.relay_recovered(sim, replicas, now);
                     let (sender, receiver) = mpsc::channel();
                     relay(replicas, BacklogMessage::BecomePrimary(sender), now);
                     receiver.try_recv().map_err(|_| "promotion failed".to_owned())?;
                 }
+                self.saved = None;
                 // Each core picks up the configuration.
                 let of = shared.config().1.replica.primary.clone();
                 set_primary(&shared, &of);
@@ -265,23 +308,82 @@ impl SimReplicaLink {
                 RoleState::Barrier(CoreBroadcast::start(sim, &[b"MULTI", b"DBSIZE", b"EXEC"]))
             }
             RoleState::Barrier(broadcast) if broadcast.is_done(sim) => {
+                self.relay_recovered(sim, replicas, now);
                 let (sender, receiver) = mpsc::channel();
                 relay(replicas, BacklogMessage::BecomeReplica(sender), now);
-                self.position = receiver.try_recv().ok().flatten();
-                self.applied = self.position.as_ref().map_or(0, |position| position.end);
-                self.offsets.clear();
-                RoleState::Connecting(ms)
+                let colocation = KeyColocation::new(&[], SlotMap::Modulo, sim.cores.len() as u16);
+                let options =
+                    LinkOptions { is_group_member: true, colocation, seed: sim.rng.u64(..) };
+                let position = receiver.try_recv().ok().flatten();
+                self.close_pipelines(sim);
+                self.machine = Some(LinkMachine::new(options, self.apply_mode(), position));
+                RoleState::Replicating
             }
-            RoleState::Connected if self.link.is_none() => RoleState::Connecting(ms + RECONNECT_MS),
             state => state,
-        };
+        })
+    }
+
+    /// Passes an event to the machine, and closes the connection if it asks for that.
+    fn handle(&mut self, event: LinkEvent<'_>) -> Result<(), String> {
+        let Some(machine) = &mut self.machine else { return Ok(()) };
+        let result = machine.handle(event, self.ms);
+        self.check(result)
+    }
+
+    fn check(&mut self, result: Result<(), ProtocolError>) -> Result<(), String> {
+        match result {
+            Ok(()) => return Ok(()),
+            Err(ProtocolError::Timeout) => {}
+            // The primary is not ready.
+            Err(ProtocolError::SyncRejected(reply)) if reply.starts_with("-NOMASTERLINK") => {}
+            Err(error) => return Err(format!("the link to the primary has failed: {error}")),
+        }
+        self.closed.extend(self.link.take());
+        Ok(())
+    }
+
+    /// Performs the machine's actions.
+    fn drive(
+        &mut self,
+        sim: &mut SimNode,
+        replicas: &mut ReplicationSource,
+        now: Instant,
+    ) -> Result<(), String> {
+        if self.link.is_none() && !self.is_loading && std::mem::take(&mut self.is_connected) {
+            self.handle(LinkEvent::Disconnected)?;
+        }
+        let mode = self.apply_mode();
+        let Some(machine) = &mut self.machine else { return Ok(()) };
+        machine.set_mode(mode);
+        let polled = machine.poll(self.ms);
+        self.check(polled)?;
+        while let Some(action) = self.machine.as_mut().and_then(LinkMachine::next_action) {
+            match action {
+                LinkAction::Connect => self.is_connecting = true,
+                LinkAction::RequestSync(..) => return Err("PSYNC without a connection".to_owned()),
+                LinkAction::LoadFullSync(_) => {
+                    self.link.iter_mut().for_each(|link| link.awaits_snapshot = true);
+                }
+                LinkAction::ReportUp { .. } => {
+                    self.link.iter_mut().for_each(|link| link.is_streaming = true);
+                }
+                LinkAction::Apply(batch) => {
+                    let sent = batch.requests().map(|bytes| self.send(sim, batch.core, bytes));
+                    let last = sent.max().ok_or("an empty batch")?;
+                    self.in_flight.push_back((batch.core, last));
+                }
+                LinkAction::SavePosition(saved) => self.saved = saved,
+                LinkAction::Relay(message) => relay(replicas, message, now),
+                LinkAction::Acknowledge { applied, .. } => self.acks.push(applied),
+                LinkAction::ReportBackoff(..) => {}
+            }
+        }
         Ok(())
     }
 
     /// The primary's host, if a connection attempt is due.
     pub(super) fn connect_target(&self) -> Option<&str> {
-        let is_due = matches!(self.state, RoleState::Connecting(at) if at <= self.ms);
-        self.primary.split(' ').next().filter(|_| is_due && self.loading.is_none())
+        self.primary.split(' ').next().filter(|_| self.is_connecting)
     }
 
     /// Connects to the primary, which has this replication ID.
@@ -298,38 +400,36 @@ impl SimReplicaLink {
         let mut handshake = ReplicaHandshake::default();
         (handshake.port, handshake.supports_psync2, handshake.version) = (6379, true, Some(9));
         (handshake.node, handshake.primary_epoch) = (Some(view.me), since);
-        let mut position = ("?".to_owned(), -1);
-        if let Some(known) = &mut self.position {
-            // As `PrimaryStream::resume_offset` does.
-            let previous = replication_id.previous.as_ref().filter(|(id, _)| *id == known.id);
-            if let Some((_, at)) = previous {
-                known.end = (*at).clamp(known.last_write, known.end);
-            }
-            position = (known.id.to_string(), known.end as i64 + 1);
-        }
+        let previous_id = replication_id.previous.clone();
+        let primary =
+            PrimaryHandshake { previous_id, promotion_offset: None, timeout_ms: TIMEOUT_MS };
+        self.handle(LinkEvent::Connected(primary)).expect("it cannot fail");
+        let Some(LinkAction::RequestSync(id, first)) =
+            self.machine.as_mut().and_then(LinkMachine::next_action)
+        else {
+            panic!("a new connection sends PSYNC");
+        };
         self.connects += 1;
         // No other connection to that node has this number.
         let client = u64::from_be_bytes(*view.me.bytes().first_chunk().expect("20 bytes"));
         let client = client.wrapping_add(self.connects);
         let conn = ConnId { index: 0, generation: 0 };
-        let ip = "10.0.0.9".to_owned();
-        let joining = SyncRequest { conn, client, ip, handshake, psync_position: Some(position) };
+        let (ip, psync_position) = ("10.0.0.9".to_owned(), Some((id.to_string(), first)));
+        let joining = SyncRequest { conn, client, ip, handshake, psync_position };
         self.link = Some(SimPrimaryConn {
             to,
             socket,
             received: Vec::new(),
             client,
-            full_sync: None,
             is_streaming: false,
+            awaits_snapshot: false,
             is_broken: false,
-            acked: None,
-            acked_at: None,
         });
-        self.state = RoleState::Connected;
+        (self.is_connecting, self.is_connected, self.acks) = (false, true, Vec::new());
         ReplEvent::ReplicaConnected(joining, other.into())
     }
 
-    /// Reads up to `bytes_max` bytes from the primary, and acknowledges the applied offset.
+    /// Reads up to `bytes_max` bytes from the primary. Returns the acknowledgements for it.
     pub(super) fn receive(
         &mut self,
         sim: &mut SimNode,
@@ -337,21 +437,20 @@ impl SimReplicaLink {
         bytes_max: usize,
         now: Instant,
     ) -> Result<Vec<ReplEvent>, String> {
+        let wants_input = self.machine.as_ref().is_some_and(LinkMachine::wants_input);
         let Some(link) = &mut self.link else { return Ok(Vec::new()) };
-        let is_closed = bytes_max > 0 && (link.is_broken || !link.read(bytes_max));
+        let reads = bytes_max > 0 && (wants_input || !link.is_streaming) && !self.is_loading;
+        let is_closed = reads && (link.is_broken || !link.read(bytes_max));
         self.process_input(sim, replicas, now)?;
         if is_closed {
             self.reset();
-            return Ok(Vec::new());
         }
-        let (applied, Some(link)) = (self.applied, &mut self.link) else { return Ok(Vec::new()) };
-        let is_late = link.acked_at.is_none_or(|at| (now - at).as_secs() >= 1);
-        if !link.is_streaming || self.loading.is_some() || link.acked == Some(applied) && !is_late {
-            return Ok(Vec::new());
-        }
-        (link.acked, link.acked_at) = (Some(applied), Some(now));
-        let ack = StreamEvent::ReplicaAck { client: link.client, applied, synced: None };
-        Ok(vec![ReplEvent::Batch(StreamBatch { events: vec![(ack, 0)], ..StreamBatch::default() })])
+        let Some(SimPrimaryConn { client, .. }) = self.link else { return Ok(Vec::new()) };
+        let ack = |applied| {
+            let events = vec![(StreamEvent::ReplicaAck { client, applied, synced: None }, 0)];
+            ReplEvent::Batch(StreamBatch { events, ..StreamBatch::default() })
+        };
+        Ok(self.acks.drain(..).map(ack).collect())
     }
 
     /// Processes all complete input.
@@ -361,164 +460,88 @@ impl SimReplicaLink {
         replicas: &mut ReplicationSource,
         now: Instant,
     ) -> Result<(), String> {
-        while let Some(link) = self.link.as_mut().filter(|link| !link.is_streaming) {
-            // Empty lines are keepalives.
-            let Some(end) = link.received.iter().position(|byte| *byte == b'\n') else {
-                return Ok(());
-            };
-            let text = String::from_utf8_lossy(&link.received[..end]).trim().to_owned();
-            let args: Vec<&str> = text.split(' ').collect();
-            match args[..] {
-                ["+CONTINUE", ref id @ ..] => {
-                    link.received.drain(..=end);
-                    link.is_streaming = true;
-                    let Some(mut position) = self.position.take() else {
-                        return Err("+CONTINUE without a stream position".to_owned());
-                    };
-                    position.id = id.first().map_or(position.id, |id| (*id).into());
-                    self.resume_at(replicas, position, now);
+        while let Some(link) = self.link.as_mut().filter(|_| !self.is_loading) {
+            if link.is_streaming {
+                let bytes = std::mem::take(&mut link.received);
+                if !bytes.is_empty() {
+                    self.handle(LinkEvent::Received(&bytes))?;
                 }
-                ["+FULLRESYNC", id, position] => {
-                    link.received.drain(..=end);
-                    link.full_sync = Some((id.to_owned(), position.parse().expect("an offset")));
-                }
-                [""] => drop(link.received.drain(..=end)),
-                [len] if len.starts_with('$') => {
-                    let len: usize = len[1..].parse().expect("a length");
-                    if link.received.len() < end + 1 + len {
-                        return Ok(());
-                    }
-                    let bytes: Vec<u8> =
-                        link.received.drain(..end + 1 + len).skip(end + 1).collect();
-                    link.is_streaming = true;
-                    let (id, end) = link.full_sync.take().ok_or("full sync without an ID")?;
-                    relay(replicas, BacklogMessage::Invalidate, now);
-                    self.position = None;
-                    self.load_full_sync(sim, &bytes)?;
-                    self.loading =
-                        Some(ReplPosition { id: id.into(), last_write: end, end, db: 0 });
-                }
-                // The primary is not ready, and closes the link.
-                ["-NOMASTERLINK", ..] => drop(link.received.drain(..=end)),
-                _ => return Err(format!("unexpected line from the primary: '{text}'")),
+                return self.drive(sim, replicas, now);
             }
+            let Some(end) = link.received.iter().position(|byte| *byte == b'\n') else { break };
+            let line = String::from_utf8_lossy(&link.received[..end]).trim().to_owned();
+            let len = line.strip_prefix('$').filter(|_| link.awaits_snapshot);
+            let len: Option<usize> = len.map(|len| len.parse().expect("a length"));
+            if link.received.len() <= end + len.unwrap_or(0) {
+                break;
+            }
+            let rest: Vec<u8> =
+                link.received.drain(..=end + len.unwrap_or(0)).skip(end + 1).collect();
+            if len.is_some() {
+                self.handle(LinkEvent::ReplacingData)?;
+                self.load_full_sync(sim, &rest)?;
+            } else if !line.is_empty() {
+                // Empty lines are keepalives.
+                self.handle(LinkEvent::SyncReply(&line))?;
+            }
+            self.drive(sim, replicas, now)?;
         }
-        if self.loading.is_some() || self.position.is_none() {
-            return Ok(());
-        }
-        self.apply_stream(sim, replicas, now)
+        Ok(())
     }
 
     /// Replaces the data with a full sync.
     fn load_full_sync(&mut self, sim: &mut SimNode, bytes: &[u8]) -> Result<(), String> {
-        let at = self.pipeline(sim);
+        self.is_loading = true;
+        self.close_pipelines(sim);
         let mut send = |args: &[&[u8]]| {
-            sim.send(at, &encode(args));
-            self.requests += 1;
+            self.send(sim, 0, &encode(args));
         };
         send(&[b"FLUSHALL"]);
         send(&[b"FUNCTION", b"FLUSH"]);
-        for_each_key(bytes, &mut send)?;
-        send(&[b"SELECT", b"0"]);
-        self.offsets.clear();
-        Ok(())
+        for_each_key(bytes, &mut send)
     }
 
-    /// Resumes from this position in the primary's stream.
-    fn resume_at(
-        &mut self,
-        replicas: &mut ReplicationSource,
-        position: ReplPosition,
-        now: Instant,
-    ) {
-        self.applied = self.applied.min(position.end);
-        self.offsets.iter_mut().for_each(|(_, at)| *at = position.end.min(*at));
-        let chunk = StreamChunk {
-            start_offset: position.end,
-            bytes: Vec::new(),
-            position: position.clone(),
-        };
-        relay(replicas, BacklogMessage::Chunk(chunk), now);
-        self.position = Some(position);
+    /// Sends a request to a core, and returns its number there.
+    fn send(&mut self, sim: &mut SimNode, core: usize, request: &[u8]) -> u64 {
+        let pipeline = self.pipelines.entry(core).or_insert_with(|| SimPipeline {
+            conn: sim.connect_as(core, PeerAddr::Internal { holds_locks: false }),
+            requests: 0,
+            replied: 0,
+        });
+        sim.send(pipeline.conn, request);
+        pipeline.requests += 1;
+        pipeline.requests
     }
 
-    /// Applies the stream. A transaction is applied once it has arrived completely.
-    fn apply_stream(
-        &mut self,
-        sim: &mut SimNode,
-        replicas: &mut ReplicationSource,
-        now: Instant,
-    ) -> Result<(), String> {
-        let at = self.pipeline(sim);
-        let (Some(link), Some(position)) = (&mut self.link, &mut self.position) else {
-            return Ok(());
-        };
-        let (start, mut commands) = (position.end, Vec::new());
-        while let Ok(Some(len @ 1..)) = frame_len(&link.received) {
-            let request: Vec<u8> = link.received.drain(..len).collect();
-            let Ok(Some((RespValue::Array(args), _))) = RespValue::parse(&request) else {
-                return Err(format!("malformed stream: {:?}", request.escape_ascii().to_string()));
-            };
-            let Some(RespValue::Bulk(name)) = args.first() else { continue };
-            let is = |other: &[u8]| name.eq_ignore_ascii_case(other);
-            if is(b"MULTI") || !self.transaction.is_empty() {
-                self.transaction.extend_from_slice(&request);
-                if !is(b"EXEC") {
-                    continue;
-                }
-            }
-            let is_keepalive = is(b"PING") || is(b"REPLCONF");
-            let unit = match std::mem::take(&mut self.transaction) {
-                transaction if transaction.is_empty() => request,
-                transaction => transaction,
-            };
-            position.end += unit.len() as u64;
-            if !is_keepalive {
-                position.last_write =
-                    if is(b"SELECT") { position.last_write } else { position.end };
-                let mut rest = &unit[..];
-                while let Ok(Some(len @ 1..)) = frame_len(rest) {
-                    (self.requests, rest) = (self.requests + 1, &rest[len..]);
-                }
-                sim.send(at, &unit);
-            }
-            commands.extend_from_slice(&unit);
-        }
-        if !commands.is_empty() {
-            self.offsets.push_back((self.requests, position.end));
-            let chunk =
-                StreamChunk { start_offset: start, bytes: commands, position: position.clone() };
-            relay(replicas, BacklogMessage::Chunk(chunk), now);
-        }
-        Ok(())
+    fn close_pipelines(&mut self, sim: &mut SimNode) {
+        std::mem::take(&mut self.pipelines).values().for_each(|open| sim.disconnect(open.conn));
     }
 
-    fn pipeline(&mut self, sim: &mut SimNode) -> (usize, ConnId) {
-        *self
-            .pipeline
-            .get_or_insert_with(|| sim.connect_as(0, PeerAddr::Internal { holds_locks: false }))
-    }
-
-    /// Reads the cores' replies and advances the applied offset.
+    /// Reads the cores' replies, and reports what has been applied.
     fn read_replies(&mut self, sim: &mut SimNode) -> Result<(), String> {
-        let Some(at) = self.pipeline else { return Ok(()) };
-        let received = sim.connection(at).received.clone();
-        let mut bytes = &received[..];
-        while let Some((reply, len)) = RespValue::parse(bytes).expect("well-formed") {
-            if crate::sim::link::has_error(&reply) {
-                let text = String::from_utf8_lossy(bytes);
-                return Err(format!("a replica failed to apply the stream: {text}"));
+        for pipeline in self.pipelines.values_mut() {
+            let received = sim.connection(pipeline.conn).received.clone();
+            let mut bytes = &received[..];
+            while let Some((reply, len)) = RespValue::parse(bytes).expect("well-formed") {
+                if crate::sim::link::has_error(&reply) {
+                    let text = String::from_utf8_lossy(bytes);
+                    return Err(format!("a replica failed to apply the stream: {text}"));
+                }
+                (bytes, pipeline.replied) = (&bytes[len..], pipeline.replied + 1);
             }
-            (bytes, self.replied) = (&bytes[len..], self.replied + 1);
+            if bytes.len() < received.len() {
+                sim.set_received(pipeline.conn, bytes.to_vec());
+            }
         }
-        if bytes.len() < received.len() {
-            sim.set_received(at, bytes.to_vec());
+        while self.in_flight.front().is_some_and(|(at, last)| *last <= self.pipelines[at].replied) {
+            self.in_flight.pop_front();
+            self.handle(LinkEvent::BatchApplied)?;
         }
-        while let Some((_, position)) =
-            self.offsets.front().filter(|(last, _)| *last <= self.replied)
-        {
-            self.applied = *position;
-            self.offsets.pop_front();
+        if self.is_loading && self.pipelines.values().all(|open| open.replied == open.requests) {
+            self.is_loading = false;
+            self.close_pipelines(sim);
+            self.handle(LinkEvent::FullSyncLoaded)?;
+            self.handle(LinkEvent::CaughtUp)?;
         }
         Ok(())
     }

@@ -110,6 +110,13 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
         found_by: FAULTS,
     },
     SourceMutation {
+        name: "a replica that was killed applies batches again",
+        file: "eagle-node/src/replication/replica/position_mark.rs",
+        original: "end > position.end",
+        mutated: "false",
+        found_by: FAULTS,
+    },
+    SourceMutation {
         name: "a primary that starts again leads without an election",
         file: "eagle-node/src/replication/replica/cluster_role.rs",
         original: "self.initial_election == current",

@@ -1,0 +1,25 @@
+//! Waits for several sockets at once, on threads that may block.
+
+use std::{io, os::fd::RawFd, time::Duration};
+
+/// Waits until a socket is readable or writable, as its two flags request. Returns which ones are
+/// ready or have failed. None are after a timeout or a signal.
+pub(crate) fn poll_sockets<const N: usize>(
+    sockets: [(RawFd, bool, bool); N],
+    timeout: Option<Duration>,
+) -> io::Result<[bool; N]> {
+    let mut polled = sockets.map(|(fd, reads, writes)| libc::pollfd {
+        // poll ignores negative descriptors. Otherwise it would report a hang-up continuously.
+        fd: if reads || writes { fd } else { -1 },
+        events: if reads { libc::POLLIN } else { 0 } | if writes { libc::POLLOUT } else { 0 },
+        revents: 0,
+    });
+    let timeout_ms = timeout.map_or(-1, |time| i32::try_from(time.as_millis()).unwrap_or(i32::MAX));
+    // SAFETY: the array is alive during the call, and its length is given.
+    let done = unsafe { libc::poll(polled.as_mut_ptr(), N as libc::nfds_t, timeout_ms) };
+    let error = io::Error::last_os_error();
+    if done < 0 && error.kind() != io::ErrorKind::Interrupted {
+        return Err(error);
+    }
+    Ok(polled.map(|socket| socket.revents != 0))
+}

@@ -1,0 +1,113 @@
+//! The spill of a backlog: older parts of the stream that are kept in an unnamed file, because a
+//! replica that is restarting still needs them.
+//!
+//! ```text
+//!   start                 written         end
+//!     ├──── in the file ─────┼── queued ───┼── the backlog in memory ──▶
+//! ```
+//!
+//! A thread creates, writes and closes the file. In a cluster, replies to clients wait for the
+//! replication thread, so that one only reads, and only for a replica that is catching up.
+
+use std::{
+    fs::File,
+    io,
+    os::unix::fs::FileExt as _,
+    path::{Path, PathBuf},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+        mpsc::{self, Receiver, Sender},
+    },
+    thread,
+};
+
+use crate::os::temp_file;
+
+/// The maximum size of the file. It also takes at most this fraction of the free disk space.
+const FILE_BYTES_MAX: u64 = 8 << 30;
+const FREE_SPACE_DIVISOR: u64 = 10;
+/// The most bytes that wait in memory for a slow disk.
+const QUEUED_BYTES_MAX: u64 = 256 << 20;
+/// Bytes read at once.
+const READ_BYTES: u64 = 256 << 10;
+
+#[derive(Debug, Default)]
+struct SpillFile {
+    file: OnceLock<File>,
+    written_bytes: AtomicU64,
+    /// The file is full, or cannot be written.
+    has_failed: AtomicBool,
+}
+
+/// A range of the stream on disk. See the [module](self).
+#[derive(Debug)]
+pub(super) struct BacklogSpill {
+    start: u64,
+    end: u64,
+    /// Dropped before `blocks`, so that the thread closes the file. That takes long for gigabytes.
+    shared: Arc<SpillFile>,
+    blocks: Sender<Vec<u8>>,
+}
+
+impl BacklogSpill {
+    /// Starts an empty spill at this offset, in a directory.
+    pub(super) fn start(start: u64, dir: PathBuf) -> io::Result<Self> {
+        let (shared, (blocks, queue)) = (Arc::new(SpillFile::default()), mpsc::channel());
+        let file = shared.clone();
+        thread::Builder::new().name("backlog-spill".to_owned()).spawn(move || {
+            if let Err(error) = write_blocks(&file, &dir, &queue) {
+                tracing::warn!(
+                    "The backlog on disk is dropped: {error}. Replicas that are away need a full \
+                     sync"
+                );
+                file.has_failed.store(true, Ordering::Release);
+                queue.iter().for_each(drop);
+            }
+        })?;
+        Ok(Self { start, end: start, shared, blocks })
+    }
+
+    /// The offset of its first byte.
+    pub(super) fn first_offset(&self) -> u64 {
+        self.start
+    }
+
+    /// Whether it cannot keep what it was given.
+    pub(super) fn has_failed(&self) -> bool {
+        self.shared.has_failed.load(Ordering::Acquire)
+            || self.end - self.written_offset() > QUEUED_BYTES_MAX
+    }
+
+    fn written_offset(&self) -> u64 {
+        self.start + self.shared.written_bytes.load(Ordering::Acquire)
+    }
+
+    /// Appends the next bytes of the stream.
+    pub(super) fn append(&mut self, block: Vec<u8>) {
+        self.end += block.len() as u64;
+        // The thread runs until the sender is dropped.
+        let _ = self.blocks.send(block);
+    }
+
+    /// Reads bytes from an offset within it. There are none while they wait to be written.
+    pub(super) fn read(&self, offset: u64, into: &mut Vec<u8>) -> io::Result<()> {
+        into.resize(self.written_offset().saturating_sub(offset).min(READ_BYTES) as usize, 0);
+        self.shared.file.get().map_or(Ok(()), |file| file.read_exact_at(into, offset - self.start))
+    }
+}
+
+fn write_blocks(spill: &SpillFile, dir: &Path, queue: &Receiver<Vec<u8>>) -> io::Result<()> {
+    let file = temp_file::create_in(dir)?;
+    let bytes_max = FILE_BYTES_MAX.min(eagle_pmem::free_bytes(&file)? / FREE_SPACE_DIVISOR);
+    let (file, mut written) = (spill.file.get_or_init(|| file), 0);
+    for block in queue {
+        if written + block.len() as u64 > bytes_max {
+            return Err(io::Error::other(format!("it has reached its limit of {bytes_max} bytes")));
+        }
+        file.write_all_at(&block, written)?;
+        written += block.len() as u64;
+        spill.written_bytes.store(written, Ordering::Release);
+    }
+    Ok(())
+}

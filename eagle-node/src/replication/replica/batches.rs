@@ -1,0 +1,443 @@
+//! Splits the primary's stream into batches for the cores. It does no I/O.
+//!
+//! ```text
+//!   bytes ─▶ requests ─┬─ a command ──────────────────────┬─▶ waiting ─▶ in flight ─▶ applied
+//!                      ├─ MULTI ... kept until its EXEC ──┘      batches
+//!                      └─ PING, REPLCONF GETACK: only advance the offset
+//! ```
+//!
+//! - A batch has only complete transactions, so the data always has a single offset in the stream.
+//!   A transaction that the primary has split ([`SPLIT_MULTI_BEGIN`]) is reassembled.
+//! - A batch goes to the core that owns its first key. While batches are in flight, later ones go
+//!   to the same core, which keeps them in order.
+//! - While the position is *recorded*, each batch is one transaction that ends with a mark
+//!   ([`super::position_mark`]). A command that may change anything besides keys, such as
+//!   `FUNCTION LOAD`, is not atomic with a mark. The saved position is forgotten while it runs.
+
+use std::{collections::VecDeque, ops::Range};
+
+use eagle_resp::{encode_into, number};
+use eagle_shard::{
+    persistence::replica_mark::SET_REPLICA_MARK,
+    slot::SlotId,
+    spec::{CommandFlags, CommandRunner},
+};
+
+use super::{
+    link_machine::LinkAction,
+    position_mark::{SavedPosition, encode_mark},
+    relay::{BacklogMessage, ReplPosition, StreamChunk},
+};
+use crate::{
+    client::request_parser::{InvalidRequest, RequestParser, SPLIT_MULTI_BEGIN, iter_args},
+    shared::colocation::KeyColocation,
+    table,
+};
+
+/// The size at which a batch takes no more commands. Readers of its keys wait while it runs.
+const BATCH_BYTES: usize = 64 << 10;
+/// The same if each batch waits for a sync.
+const SYNCED_BATCH_BYTES: usize = 512 << 10;
+/// A smaller batch keeps growing until the one before it has been applied.
+const PIPELINED_BYTES_MIN: usize = 16 << 10;
+const IN_FLIGHT_MAX: usize = 2;
+/// The position is saved again after this many bytes without a write, such as Pub/Sub messages.
+const UNMARKED_BYTES_MAX: u64 = 64 << 10;
+
+/// Requests for one core, which must execute them in order.
+#[derive(Debug, Default)]
+pub struct RequestBatch {
+    /// The core.
+    pub core: usize,
+    bytes: Vec<u8>,
+    requests: Vec<Range<usize>>,
+}
+
+impl RequestBatch {
+    /// The encoded requests.
+    pub fn requests(&self) -> impl Iterator<Item = &[u8]> {
+        self.requests.iter().map(|range| &self.bytes[range.clone()])
+    }
+
+    /// Encodes a request that is not part of the stream.
+    fn encode(&mut self, args: &[&[u8]]) -> Range<usize> {
+        let start = self.bytes.len();
+        encode_into(&mut self.bytes, args.iter().copied());
+        start..self.bytes.len()
+    }
+}
+
+/// How the stream may be applied at present.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ApplyMode {
+    /// The position can be recorded: the node has pools with space to spare, and only the stream
+    /// changes its data.
+    pub records_position: bool,
+    /// Each write waits for a sync (`sync always`).
+    pub syncs_always: bool,
+}
+
+/// What commands do, as far as batches depend on it.
+#[derive(Clone, Copy, Debug, Default)]
+struct CommandTraits {
+    writes_keys: bool,
+    /// They may change state outside the shards' logs.
+    is_unrecordable: bool,
+    /// The core that owns their first key.
+    first_core: Option<usize>,
+}
+
+impl CommandTraits {
+    fn add(&mut self, other: Self) {
+        self.writes_keys |= other.writes_keys;
+        self.is_unrecordable |= other.is_unrecordable;
+        self.first_core = self.first_core.or(other.first_core);
+    }
+}
+
+/// A partially received transaction.
+#[derive(Debug, Default)]
+struct PartialTransaction {
+    bytes: Vec<u8>,
+    /// The ranges of its commands, without `MULTI` and `EXEC`.
+    commands: Vec<Range<usize>>,
+    traits: CommandTraits,
+    /// The database of its last `SELECT`.
+    db: Option<u64>,
+    /// It comes in several parts, and ends with the next `PING` or `REPLCONF` outside of them.
+    is_split: bool,
+    /// An `EXEC` is outstanding.
+    is_in_multi: bool,
+}
+
+/// Complete commands and transactions that have not been sent to a core.
+#[derive(Debug)]
+struct WaitingBatch {
+    /// The positions before and after it.
+    start: ReplPosition,
+    end: ReplPosition,
+    bytes: Vec<u8>,
+    commands: Vec<Range<usize>>,
+    /// The primary's transactions, as ranges of `commands`.
+    transactions: Vec<Range<usize>>,
+    traits: CommandTraits,
+}
+
+/// The primary's stream, and how much of it has been applied. See the [module](self).
+#[derive(Debug)]
+pub(super) struct StreamBatcher {
+    /// The position after the complete commands and transactions received.
+    position: ReplPosition,
+    parser: RequestParser,
+    transaction: Option<PartialTransaction>,
+    /// The offset after the last `REPLCONF GETACK`.
+    ack_requested_at: u64,
+    waiting: VecDeque<WaitingBatch>,
+    /// The start offset of each batch in flight, and the core that has them all.
+    in_flight: VecDeque<u64>,
+    busy_core: usize,
+    /// The database that the connection to each core has selected.
+    selected_dbs: Vec<u64>,
+    colocation: KeyColocation,
+    mode: ApplyMode,
+    /// The token of the last saved position.
+    token: u64,
+    /// The offset that a restart would find. `None` if the position is not recorded.
+    recorded_offset: Option<u64>,
+    /// The bytes to be relayed to this node's backlog.
+    to_relay: Vec<u8>,
+}
+
+impl StreamBatcher {
+    /// Starts at the position of the data, with new connections to the cores. No mark in the pools
+    /// may have a token just above `token`.
+    pub(super) fn new(position: ReplPosition, colocation: KeyColocation, token: u64) -> Self {
+        Self {
+            position,
+            parser: RequestParser::default(),
+            transaction: None,
+            ack_requested_at: 0,
+            waiting: VecDeque::new(),
+            in_flight: VecDeque::new(),
+            busy_core: 0,
+            selected_dbs: Vec::new(),
+            colocation,
+            mode: ApplyMode::default(),
+            token,
+            recorded_offset: None,
+            to_relay: Vec::new(),
+        }
+    }
+
+    pub(super) fn position(&self) -> &ReplPosition {
+        &self.position
+    }
+
+    pub(super) fn received_offset(&self) -> u64 {
+        let partial = self.transaction.as_ref().map_or(0, |transaction| transaction.bytes.len());
+        self.position.end + partial as u64
+    }
+
+    /// The offset up to which everything has been applied.
+    pub(super) fn applied_offset(&self) -> u64 {
+        let first_waiting = self.waiting.front().map(|batch| batch.start.end);
+        self.in_flight.front().copied().or(first_waiting).unwrap_or(self.position.end)
+    }
+
+    pub(super) fn ack_requested_at(&self) -> u64 {
+        self.ack_requested_at
+    }
+
+    /// Whether all complete commands have been applied.
+    pub(super) fn is_idle(&self) -> bool {
+        self.in_flight.is_empty() && self.waiting.is_empty()
+    }
+
+    /// Whether it has space for more of the stream.
+    pub(super) fn wants_input(&self) -> bool {
+        self.waiting.len() < 2
+    }
+
+    pub(super) fn set_mode(&mut self, mode: ApplyMode) {
+        self.mode = mode;
+    }
+
+    /// Saves the position of the data, which must be idle, or else forgets the saved one.
+    pub(super) fn save_position(&mut self, actions: &mut VecDeque<LinkAction>) {
+        let position = self.mode.records_position.then(|| self.position.clone());
+        self.set_saved(position, actions);
+    }
+
+    fn set_saved(&mut self, position: Option<ReplPosition>, actions: &mut VecDeque<LinkAction>) {
+        self.token = self.token.wrapping_add(1);
+        self.recorded_offset = position.as_ref().map(|position| position.end);
+        let saved = position.map(|position| SavedPosition { token: self.token, position });
+        actions.push_back(LinkAction::SavePosition(saved));
+    }
+
+    /// Continues the stream of a new connection at this position, which has the same data.
+    pub(super) fn resume_at(&mut self, position: ReplPosition, actions: &mut VecDeque<LinkAction>) {
+        debug_assert!(self.is_idle(), "a link reconnects once everything is applied");
+        (self.position, self.ack_requested_at) = (position, 0);
+        self.save_position(actions);
+        self.relay(actions);
+    }
+
+    /// Drops an incomplete request or transaction, because the connection has ended.
+    pub(super) fn drop_incomplete(&mut self) {
+        (self.parser, self.transaction) = (RequestParser::default(), None);
+    }
+
+    /// Adds received bytes.
+    pub(super) fn receive(
+        &mut self,
+        bytes: &[u8],
+        actions: &mut VecDeque<LinkAction>,
+    ) -> Result<(), InvalidRequest> {
+        let mut parser = std::mem::take(&mut self.parser);
+        parser.extend(bytes);
+        let result = loop {
+            match parser.next() {
+                Ok(Some(request)) => self.add_request(request),
+                end => break end.map(drop),
+            }
+        };
+        self.parser = parser;
+        self.submit(actions);
+        if !self.to_relay.is_empty() {
+            self.relay(actions);
+        }
+        result
+    }
+
+    /// The oldest batch in flight has been applied.
+    pub(super) fn on_applied(&mut self) {
+        self.in_flight.pop_front();
+    }
+
+    fn relay(&mut self, actions: &mut VecDeque<LinkAction>) {
+        let bytes = std::mem::take(&mut self.to_relay);
+        let start_offset = self.position.end - bytes.len() as u64;
+        let chunk = StreamChunk { start_offset, bytes, position: self.position.clone() };
+        actions.push_back(LinkAction::Relay(BacklogMessage::Chunk(chunk)));
+    }
+
+    fn add_request(&mut self, request: &[u8]) {
+        let mut args = iter_args(request);
+        let (name, first) = (args.next(), args.next());
+        let is = |other: &[u8]| name.is_some_and(|name| name.eq_ignore_ascii_case(other));
+        let is_control = name.is_none() || is(b"PING") || is(b"REPLCONF");
+        let db = is(b"SELECT").then(|| first.and_then(number::parse_u64).unwrap_or(0));
+        let keeps_data = is_control || db.is_some() || is(b"PUBLISH") || is(b"SPUBLISH");
+        let is_delimiter = is(b"MULTI") || is(b"EXEC");
+        let traits = match name {
+            Some(name) if !keeps_data && !is_delimiter => self.traits_of(name, first),
+            _ => CommandTraits::default(),
+        };
+        if self.transaction.is_none() && (is(b"MULTI") || request == SPLIT_MULTI_BEGIN) {
+            self.transaction =
+                Some(PartialTransaction { is_split: is_control, ..PartialTransaction::default() });
+        }
+        if let Some(transaction) = &mut self.transaction {
+            let start = transaction.bytes.len();
+            transaction.bytes.extend_from_slice(request);
+            if is_delimiter {
+                transaction.is_in_multi = is(b"MULTI");
+            } else if !is_control {
+                transaction.commands.push(start..transaction.bytes.len());
+                transaction.traits.add(traits);
+                transaction.db = db.or(transaction.db);
+            }
+            let may_end = !transaction.is_split || is_control && name.is_some() && start > 0;
+            if may_end && !transaction.is_in_multi {
+                self.end_transaction();
+            }
+        } else if is_control {
+            self.to_relay.extend_from_slice(request);
+            self.position.end += request.len() as u64;
+        } else {
+            let batch = self.add_unit(request, traits, db, !keeps_data);
+            batch.commands.push(batch.bytes.len() - request.len()..batch.bytes.len());
+        }
+        if is(b"REPLCONF") {
+            self.ack_requested_at = self.position.end;
+        }
+    }
+
+    fn traits_of(&self, name: &[u8], first: Option<&[u8]>) -> CommandTraits {
+        let keyed = table::find_by_name(name, first).map(|row| row.spec).filter(|spec| {
+            matches!(spec.run, CommandRunner::Shard(_))
+                && !spec.keys.is_empty()
+                && !spec.flags.contains(CommandFlags::NO_MULTI)
+        });
+        // The first argument is nearly always a key. Any core can run a command for the others.
+        let key = first.filter(|_| keyed.is_some() && self.waiting.back().is_none_or(lacks_core));
+        CommandTraits {
+            writes_keys: keyed.is_some_and(|spec| spec.writes()),
+            is_unrecordable: keyed.is_none(),
+            first_core: key.map(|key| self.colocation.shard_of(key, SlotId::of(key)).index()),
+        }
+    }
+
+    fn end_transaction(&mut self) {
+        let Some(PartialTransaction { bytes, commands, traits, db, .. }) = self.transaction.take()
+        else {
+            return;
+        };
+        let batch = self.add_unit(&bytes, traits, db, true);
+        let (base, first) = (batch.bytes.len() - bytes.len(), batch.commands.len());
+        batch.commands.extend(commands.iter().map(|range| base + range.start..base + range.end));
+        batch.transactions.push(first..batch.commands.len());
+    }
+
+    /// Appends the bytes of a command or transaction to a batch, and returns that.
+    fn add_unit(
+        &mut self,
+        bytes: &[u8],
+        traits: CommandTraits,
+        db: Option<u64>,
+        changes_data: bool,
+    ) -> &mut WaitingBatch {
+        let bytes_max = if self.mode.syncs_always { SYNCED_BATCH_BYTES } else { BATCH_BYTES };
+        let takes_it = |batch: &WaitingBatch| {
+            batch.bytes.len() < bytes_max && batch.traits.is_unrecordable == traits.is_unrecordable
+        };
+        if !self.waiting.back().is_some_and(takes_it) {
+            let (start, end) = (self.position.clone(), self.position.clone());
+            let (bytes, commands, transactions) = Default::default();
+            self.waiting.push_back(WaitingBatch {
+                start,
+                end,
+                bytes,
+                commands,
+                transactions,
+                traits,
+            });
+        }
+        self.to_relay.extend_from_slice(bytes);
+        let position = &mut self.position;
+        position.end += bytes.len() as u64;
+        position.db = db.unwrap_or(position.db);
+        if changes_data {
+            position.last_write = position.end;
+        }
+        let batch = self.waiting.back_mut().expect("there is one now");
+        (batch.end.last_write, batch.end.end) = (position.last_write, position.end);
+        batch.end.db = position.db;
+        batch.traits.add(traits);
+        batch.bytes.extend_from_slice(bytes);
+        batch
+    }
+
+    /// Sends the batches that may start now.
+    pub(super) fn submit(&mut self, actions: &mut VecDeque<LinkAction>) {
+        while let Some(next) = self.waiting.front() {
+            let is_recorded = self.mode.records_position && !next.traits.is_unrecordable;
+            let changes_recording = is_recorded != self.recorded_offset.is_some();
+            let is_growing = self.waiting.len() == 1 && next.bytes.len() < PIPELINED_BYTES_MIN;
+            if !self.in_flight.is_empty()
+                && (changes_recording || is_growing || self.in_flight.len() >= IN_FLIGHT_MAX)
+            {
+                return;
+            }
+            let batch = self.waiting.pop_front().expect("it was just seen");
+            if changes_recording {
+                self.set_saved(is_recorded.then(|| batch.start.clone()), actions);
+            }
+            if self.in_flight.is_empty() {
+                self.busy_core = batch.traits.first_core.unwrap_or(self.busy_core);
+            }
+            self.in_flight.push_back(batch.start.end);
+            actions.push_back(LinkAction::Apply(self.frame(batch)));
+        }
+        let is_outdated = match self.recorded_offset {
+            Some(offset) => {
+                !self.mode.records_position || self.position.end > offset + UNMARKED_BYTES_MAX
+            }
+            None => self.mode.records_position,
+        };
+        if is_outdated && self.in_flight.is_empty() {
+            self.save_position(actions);
+        }
+    }
+
+    /// Adds the requests that make a batch, or the transactions in it, atomic.
+    fn frame(&mut self, batch: WaitingBatch) -> RequestBatch {
+        let WaitingBatch { start, end, bytes, mut commands, mut transactions, traits } = batch;
+        let core = self.busy_core;
+        let requests = Vec::with_capacity(commands.len() + 4);
+        let is_marked = self.recorded_offset.is_some() && traits.writes_keys;
+        // Locking the keys of each transaction takes longer than a busy primary needs for one.
+        let is_merged = transactions.len() > 1 && !traits.is_unrecordable;
+        let mut framed = RequestBatch { core, bytes, requests };
+        self.selected_dbs.resize(self.selected_dbs.len().max(core + 1), 0);
+        if std::mem::replace(&mut self.selected_dbs[core], end.db) != start.db {
+            let select = framed.encode(&[b"SELECT", start.db.to_string().as_bytes()]);
+            framed.requests.push(select);
+        }
+        if is_marked {
+            let mark = encode_mark(self.token, &end);
+            commands.push(framed.encode(&[SET_REPLICA_MARK.name.as_bytes(), &mark]));
+            self.recorded_offset = Some(end.end);
+        }
+        if is_marked || is_merged {
+            transactions.clear();
+            transactions.push(0..commands.len());
+        }
+        let mut done = 0;
+        for transaction in transactions {
+            let (multi, exec) = (framed.encode(&[b"MULTI"]), framed.encode(&[b"EXEC"]));
+            framed.requests.extend_from_slice(&commands[done..transaction.start]);
+            done = transaction.end;
+            framed.requests.push(multi);
+            framed.requests.extend_from_slice(&commands[transaction]);
+            framed.requests.push(exec);
+        }
+        framed.requests.extend_from_slice(&commands[done..]);
+        framed
+    }
+}
+
+fn lacks_core(batch: &WaitingBatch) -> bool {
+    batch.traits.first_core.is_none()
+}

@@ -1,0 +1,64 @@
+//! The requests with which a replica introduces itself to its primary, before `PSYNC`.
+
+use super::{error::LinkError, link_machine::PrimaryHandshake};
+use crate::{client::connection::ServerConnection, config::Config, shared::SharedState};
+
+/// The version that the node reports, since it reads everything that Valkey 9.0 writes. Valkey only
+/// sends expiring hash fields to replicas that report 9 or later.
+const REPORTED_VERSION: &[u8] = b"9.0.0";
+
+/// Authenticates and announces this replica's capabilities.
+pub(super) fn introduce(
+    connection: &mut ServerConnection,
+    config: &Config,
+    shared: &SharedState,
+    primary: &str,
+) -> Result<(), LinkError> {
+    connection.authenticate(config)?;
+    let uses_tls = config.replica.uses_tls && config.tls.port != 0;
+    let port = match config.replica.announced_port {
+        0 if uses_tls => config.tls.port,
+        0 => config.port,
+        announced => announced,
+    };
+    // Errors are ignored, because servers may not know these options.
+    connection.call_for_line(&[b"REPLCONF", b"listening-port", port.to_string().as_bytes()])?;
+    if !config.replica.announced_ip.is_empty() {
+        let ip = config.replica.announced_ip.as_bytes();
+        let reply = connection.call_for_line(&[b"REPLCONF", b"ip-address", ip])?;
+        if !reply.starts_with('+') {
+            tracing::warn!("{primary} replied '{reply}' to replica-announce-ip");
+        }
+    }
+    connection.call_for_line(&[
+        b"REPLCONF",
+        b"capa",
+        b"eof",
+        b"capa",
+        b"psync2",
+        b"capa",
+        b"eagledb",
+    ])?;
+    connection.call_for_line(&[b"REPLCONF", b"version", REPORTED_VERSION])?;
+    if let Some(view) = shared.cluster.view()
+        && let Some(group) = view.topology.group_of(view.me)
+    {
+        let member = format!("{} {}", view.me, group.primary_epoch);
+        connection.call_for_line(&[b"REPLCONF", b"eagle-node", member.as_bytes()])?;
+    }
+    Ok(())
+}
+
+/// Asks where the primary's history has branched, or will branch if it `is_promoted` next.
+pub(super) fn request_history(
+    connection: &mut ServerConnection,
+    is_promoted: bool,
+) -> Result<PrimaryHandshake, LinkError> {
+    let info = connection.request_info("replication")?;
+    let previous_end = info.number("second_repl_offset").and_then(|next| next.checked_sub(1));
+    Ok(PrimaryHandshake {
+        previous_id: info.value("master_replid2").map(Into::into).zip(previous_end),
+        promotion_offset: is_promoted.then(|| info.number("slave_repl_offset").unwrap_or(0)),
+        ..PrimaryHandshake::default()
+    })
+}

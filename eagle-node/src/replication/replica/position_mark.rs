@@ -1,0 +1,49 @@
+//! How a replica records its position in the primary's stream, so that it can resume after a crash.
+//!
+//! ```text
+//!   eagle.resume:  token 7, replication ID, offset 1000                          the saved position
+//!   shard 0:       │ commands, mark(7, 1200) │            │ commands, mark(7, 1900) │
+//!   shard 1:                   │ commands, mark(7, 1500) │ commands                 │
+//! ```
+//!
+//! The stream is applied in batches, one after the other. Each batch is a transaction that also
+//! writes a *mark* with the position after it. Recovery keeps a transaction on all shards or on
+//! none, so the data is always that of the highest mark.
+//!
+//! Marks of earlier streams stay in the pools. A *token* tells them apart: only marks with the
+//! token of the saved position count.
+
+use super::relay::ReplPosition;
+use crate::shared::cluster::pool_positions::ReplicaMark;
+
+/// The position of the data before the first mark with this token.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SavedPosition {
+    /// Identifies the marks that continue it.
+    pub token: u64,
+    /// The position.
+    pub position: ReplPosition,
+}
+
+impl SavedPosition {
+    /// The position of recovered data, given the last mark of each shard.
+    #[must_use]
+    pub fn advanced_by<'a>(&self, marks: impl IntoIterator<Item = &'a [u8]>) -> ReplPosition {
+        let mut position = self.position.clone();
+        for mark in marks {
+            let ([token, last_write, end, db], []) = mark.as_chunks::<8>() else { continue };
+            let [token, last_write, end, db] =
+                [token, last_write, end, db].map(|word| u64::from_le_bytes(*word));
+            if token == self.token && end > position.end {
+                position = ReplPosition { last_write, end, db, ..position };
+            }
+        }
+        position
+    }
+}
+
+/// The mark for a position.
+pub(super) fn encode_mark(token: u64, position: &ReplPosition) -> ReplicaMark {
+    let words = [token, position.last_write, position.end, position.db].map(u64::to_le_bytes);
+    words.as_flattened().try_into().expect("four words")
+}

@@ -1,0 +1,77 @@
+//! The replica mark: a few opaque bytes that a replica writes in the same transaction as the
+//! commands of its primary. After a crash they tell how much of the stream the data reflects.
+//!
+//! The mark is the key of the shard's swap record (`keyspace::flush`). Compaction,
+//! checkpoints and recovery keep the newest of those records, and releases that do not know the
+//! mark ignore its key. The value stays as it is, and is empty if no databases were ever swapped.
+
+use eagle_pmem::{RecordKind, RecordParts};
+
+use crate::{
+    call::Call,
+    error::Error,
+    shard::Shard,
+    spec::{
+        CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec,
+        MultiKeyPlan, ReplEffect,
+    },
+};
+
+/// A pool is short of space if fewer extents (the log's units of allocation) than this are left, or
+/// fewer bytes than the second.
+const SPARE_EXTENTS_MIN: usize = 8;
+const SPARE_BYTES_MIN: usize = 16 << 20;
+
+/// `#mark key mark`: an internal command. The key is not changed. It only makes a transaction lock
+/// and commit on this shard.
+pub static SET_REPLICA_MARK: CommandSpec = CommandSpec {
+    name: "#mark",
+    repl_effect: ReplEffect::Nothing,
+    syntax: "key mark",
+    arity: 3,
+    flags: CommandFlags::WRITE,
+    keys: &[KeySpec::one(1, KeyFlags::OW_UPDATE)],
+    run: CommandRunner::Shard(set_mark),
+    route: CommandRoute::Keys(MultiKeyPlan::Single),
+    group: CommandGroup::Generic,
+    ..CommandSpec::BLANK
+};
+
+fn set_mark(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    let value = shard.swap_record.map(|offset| shard.log.read(offset).value().to_vec());
+    shard.replace_swap_record(call.arg(2)?, &value.unwrap_or_default())?;
+    call.reply.ok();
+    Ok(())
+}
+
+impl Shard {
+    /// The last mark that was written. Empty if there is none.
+    #[must_use]
+    pub fn replica_mark(&self) -> &[u8] {
+        self.swap_record.map_or(&[], |offset| self.log.read(offset).key())
+    }
+
+    /// Whether a transaction that writes much more than its arguments may find no space. Unlike a
+    /// single command, it could not wait for compaction.
+    #[must_use]
+    pub fn is_short_of_space(&self) -> bool {
+        let left = self.log.extents_left();
+        left < SPARE_EXTENTS_MIN || left.saturating_mul(self.config.extent_size) < SPARE_BYTES_MIN
+    }
+
+    /// Appends a swap record, which supersedes the previous one.
+    pub(crate) fn replace_swap_record(&mut self, mark: &[u8], value: &[u8]) -> Result<(), Error> {
+        if self.config.is_memory_only {
+            return Ok(());
+        }
+        let value: &[&[u8]] = &[value];
+        let parts = RecordParts::new(RecordKind::Swap, mark, value);
+        // May use the log space that is kept back for deletes.
+        self.reserve_with_headroom(parts.bytes())?;
+        let offset = self.log.append(&parts);
+        if let Some(before) = self.swap_record.replace(offset) {
+            self.log.mark_dead(before);
+        }
+        Ok(())
+    }
+}

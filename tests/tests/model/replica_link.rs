@@ -1,0 +1,128 @@
+//! Tests the state machine of a replica's link with scripted events: which requests it sends to the
+//! cores, and when it acknowledges, saves its position and reconnects.
+
+use eagle_node::{
+    replication::replica::{
+        link_machine::{
+            ApplyMode, LinkAction, LinkEvent, LinkMachine, LinkOptions, PrimaryHandshake,
+        },
+        relay::ReplPosition,
+    },
+    shared::colocation::KeyColocation,
+};
+use eagle_pmem::SlotMap;
+use eagle_resp::RespValue;
+use eagle_tests::{cluster::text, raw_client::encode};
+
+/// A link at offset 100 of the stream "one", on a node with two cores.
+struct ScriptedLink {
+    machine: LinkMachine,
+    now_ms: u64,
+}
+
+fn describe(action: LinkAction) -> Option<String> {
+    let name = |request: &[u8]| match RespValue::parse(request) {
+        Ok(Some((RespValue::Array(args), _))) => text(&args[0]),
+        other => panic!("not a request: {other:?}"),
+    };
+    Some(match action {
+        LinkAction::Connect => "connect".to_owned(),
+        LinkAction::RequestSync(id, first) => format!("psync {id} {first}"),
+        LinkAction::LoadFullSync(offset) => format!("load {offset}"),
+        LinkAction::Apply(batch) => {
+            format!("{}: {}", batch.core, batch.requests().map(name).collect::<Vec<_>>().join(" "))
+        }
+        LinkAction::SavePosition(Some(saved)) => format!("save {}", saved.position.end),
+        LinkAction::SavePosition(None) => "forget".to_owned(),
+        LinkAction::Acknowledge { applied, .. } => format!("ack {applied}"),
+        LinkAction::ReportBackoff(_, delay_ms) => format!("back off {delay_ms}"),
+        LinkAction::ReportUp { .. } | LinkAction::Relay(_) => return None,
+    })
+}
+
+impl ScriptedLink {
+    fn connected() -> Self {
+        let colocation = KeyColocation::new(&[], SlotMap::Modulo, 2);
+        let options = LinkOptions { is_group_member: true, colocation, seed: 1 };
+        let mode = ApplyMode { records_position: true, syncs_always: false };
+        let position = ReplPosition { id: "one".into(), last_write: 100, end: 100, db: 0 };
+        let mut link = Self { machine: LinkMachine::new(options, mode, Some(position)), now_ms: 0 };
+        assert_eq!(link.after_ms(0), "save 100, connect");
+        assert_eq!(link.connect(None), "psync one 101");
+        assert_eq!(link.handle(LinkEvent::SyncReply("+CONTINUE one")), "save 100, ack 100");
+        link
+    }
+
+    /// The actions after some time.
+    fn after_ms(&mut self, ms: u64) -> String {
+        self.now_ms += ms;
+        self.machine.poll(self.now_ms).expect("no timeout");
+        let actions = std::iter::from_fn(|| self.machine.next_action()).filter_map(describe);
+        actions.collect::<Vec<_>>().join(", ")
+    }
+
+    fn handle(&mut self, event: LinkEvent<'_>) -> String {
+        self.machine.handle(event, self.now_ms).expect("a valid event");
+        self.after_ms(0)
+    }
+
+    /// Connects to a primary whose history has branched from "one" at this offset.
+    fn connect(&mut self, branch: Option<u64>) -> String {
+        let previous_id = branch.map(|offset| ("one".into(), offset));
+        let primary = PrimaryHandshake { previous_id, promotion_offset: None, timeout_ms: 60_000 };
+        self.handle(LinkEvent::Connected(primary))
+    }
+
+    fn receive(&mut self, lines: &[&str]) -> String {
+        let request = |line: &&str| encode(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
+        self.handle(LinkEvent::Received(&lines.iter().flat_map(request).collect::<Vec<_>>()))
+    }
+}
+
+#[test]
+fn a_batch_goes_to_the_core_of_its_key_and_is_acknowledged_once_applied() {
+    // The connection to each core has its own selected database.
+    let mut link = ScriptedLink::connected();
+    assert_eq!(link.receive(&["SELECT 3", "SET a 1"]), "1: MULTI SELECT SET #mark EXEC");
+    // While its cores hang, a member is silent.
+    assert_eq!([link.receive(&["SET b 1"]), link.after_ms(5000)], ["", ""]);
+    assert_eq!(link.handle(LinkEvent::BatchApplied), "0: SELECT MULTI SET #mark EXEC, ack 150");
+    assert_eq!(link.handle(LinkEvent::BatchApplied), "ack 177");
+    assert_eq!([link.after_ms(999), link.after_ms(1)], ["", "ack 177"]);
+}
+
+#[test]
+fn an_incomplete_transaction_is_dropped_and_the_last_pings_may_be() {
+    // A new primary continues from any offset at which the data is the same.
+    for (branch, first) in [(None, 142), (Some(0), 128), (Some(130), 131), (Some(900), 142)] {
+        let mut link = ScriptedLink::connected();
+        let sent = link.receive(&["SET b 1", "PING", "MULTI", "SET a 1"]);
+        assert_eq!(sent, "0: MULTI SET #mark EXEC");
+        assert_eq!([link.handle(LinkEvent::Disconnected), link.after_ms(100)], ["", ""]);
+        assert_eq!(link.handle(LinkEvent::BatchApplied), "connect");
+        assert_eq!(link.connect(branch), format!("psync one {first}"));
+        link.handle(LinkEvent::SyncReply("+CONTINUE two"));
+        assert_eq!(link.receive(&["INCR b"]), "0: MULTI INCR #mark EXEC");
+    }
+}
+
+#[test]
+fn the_position_is_forgotten_while_a_command_changes_more_than_keys() {
+    let mut link = ScriptedLink::connected();
+    assert_eq!(link.receive(&["SET b 1", "FUNCTION FLUSH"]), "0: MULTI SET #mark EXEC");
+    assert_eq!(link.handle(LinkEvent::BatchApplied), "forget, 0: FUNCTION, ack 127");
+    assert_eq!(link.handle(LinkEvent::BatchApplied), "save 156, ack 156");
+}
+
+#[test]
+fn a_divergence_leads_to_a_full_sync_after_a_growing_delay() {
+    // A full sync that fails doubles the delay.
+    let mut link = ScriptedLink::connected();
+    link.receive(&["SET b 1"]);
+    assert_eq!(link.handle(LinkEvent::Diverged), "forget");
+    assert_eq!(link.handle(LinkEvent::Disconnected), "back off 1000");
+    assert_eq!([link.after_ms(999), link.after_ms(1)], ["", "connect"]);
+    assert_eq!(link.connect(None), "psync ? -1");
+    assert_eq!(link.handle(LinkEvent::SyncReply("+FULLRESYNC two 500")), "load 500");
+    assert_eq!(link.handle(LinkEvent::Disconnected), "back off 2000");
+}
