@@ -1,5 +1,5 @@
-//! A simple blocking client: one command, one reply. It is for setup and checks, never for
-//! generating load.
+//! A simple blocking client: one command, one reply. It is for setup and checks, and too slow
+//! for measuring throughput.
 
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};

@@ -38,6 +38,7 @@ mod memory;
 mod messages;
 mod million;
 mod moves;
+mod one_shard;
 mod paced;
 mod peers;
 mod pinger;
@@ -92,6 +93,8 @@ enum BenchCommand {
     Shards(shards::ShardsArgs),
     /// Simulates 2, 8 and 64 busy cores, with holds and with locks for commands over several shards
     ShardsModel(shards::model::ModelCosts),
+    /// CPU time of queues, streams and scripts on one shard, compared with a peer and its AOF
+    OneShard(one_shard::OneShardArgs),
     /// Memory and hit ratio of a cache at its limit
     Eviction(eviction::EvictionArgs),
     /// Key churn under `maxmemory`: keys held, writes rejected, and the latency of other clients
@@ -136,6 +139,7 @@ fn main() -> Result<()> {
         BenchCommand::Crossing(arguments) => crossing::run(&arguments),
         BenchCommand::Shards(arguments) => shards::run(&arguments),
         BenchCommand::ShardsModel(costs) => shards::model::run(costs),
+        BenchCommand::OneShard(arguments) => one_shard::run(&arguments),
         BenchCommand::Eviction(arguments) => eviction::run(&arguments),
         BenchCommand::Cache(arguments) => cache::run(&arguments),
         BenchCommand::Quiet(arguments) => quiet::run(&arguments),

@@ -226,7 +226,7 @@ fn run_load(
 }
 
 /// The CPU microseconds per job. `None` without BullMQ.
-fn bullmq(server: &BenchServer, jobs: u32) -> Result<Option<f64>> {
+pub(crate) fn bullmq(server: &BenchServer, jobs: u32) -> Result<Option<f64>> {
     let Some(modules) = env::var_os("EAGLE_NODE_MODULES").filter(|_| jobs > 0) else {
         eprintln!("left out: BullMQ, as EAGLE_NODE_MODULES is not set");
         return Ok(None);
