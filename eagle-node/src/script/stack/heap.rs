@@ -194,8 +194,8 @@ mod tests {
     fn blocks_keep_their_bytes_and_are_counted() {
         // Random allocations, resizes and frees, until the arena is full and beyond.
         let (heap, mut rng) = (LuaHeap::new(), fastrand::Rng::with_seed(3));
-        let mut blocks = vec![(ptr::null_mut::<u8>(), 0, 0_u8); 20_000];
-        for _ in 0..60_000 {
+        let mut blocks = vec![(ptr::null_mut::<u8>(), 0, 0_u8); 60_000];
+        for _ in 0..150_000 {
             let index = rng.usize(..blocks.len());
             let (block, old_size, byte) = blocks[index];
             let size = [0, rng.usize(1..100), rng.usize(1..1500)][rng.usize(..3)];
