@@ -1,19 +1,24 @@
 #!/usr/bin/env bash
 # Serves a cluster of three primaries on this machine, on ports 7000 to 7002, each with a replica on ports 7003 to 7005.
 #
-#   deploy/cluster.sh [--DIRECTIVE VALUE]...
+#   deploy/cluster.sh [--group] [--DIRECTIVE VALUE]...
 #
 # The nodes find each other, and share slots and roles when they first meet. Their data is in data/cluster.
 # Arguments go to each node: `deploy/cluster.sh --shards 1`. EAGLE_CLUSTER_PORT chooses another first
 # port, and EAGLE_CLUSTER_DIR another folder. Ctrl-C ends all six. Try it with `redis-cli -c -p 7000`, and kill a node.
+#
+# With --group it serves the failover group "main" instead: three nodes on ports 7000 to 7002, with their data in
+# data/group. Ports 7003 to 7005 each lead to the primary, and 7006 to 7008 answer Sentinel clients.
 set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/install.sh"
 
 case "${1:-}" in -h | --help) show_usage ;; esac
+kind=cluster count=6
+if [ "${1:-}" = --group ]; then kind=group count=3 && shift; fi
 first=${EAGLE_CLUSTER_PORT:-7000}
-data=${EAGLE_CLUSTER_DIR:-$top/data/cluster}
+data=${EAGLE_CLUSTER_DIR:-$top/data/$kind}
 ports=()
-for node in 0 1 2 3 4 5; do ports+=("$((first + node))"); done
+for ((node = 0; node < count; node++)); do ports+=("$((first + node))"); done
 
 # Says something to a node, and prints the lines of its reply.
 ask() {
@@ -60,12 +65,22 @@ trap 'kill "${nodes[@]}" 2>/dev/null; wait' EXIT
 trap 'exit 0' INT TERM
 for port in "${ports[@]}"; do
   mkdir -p "$data/$port"
+  options=(--cluster-enabled yes --cluster-join "127.0.0.1:$first")
+  [ "$kind" = cluster ] || options=(--failover-group main --cluster-join "${ports[@]/#/127.0.0.1:}"
+    --primary-port "$((port + 3))" --sentinel-port "$((port + 6))")
   "$EAGLE_NODE_BIN" --port "$port" --bind 127.0.0.1 --admin-port 0 --dir "$data/$port" --logfile "$data/$port/log" \
-    --cluster-enabled yes --cluster-node-timeout 5000 --cluster-join "127.0.0.1:$first" "$@" &
+    --cluster-node-timeout 5000 "${options[@]}" "$@" &
   nodes+=($!)
 done
 
 say "waiting until the nodes have met (their logs: $data/PORT/log)"
+if [ "$kind" = group ]; then
+  has_replicas() { ask "$((first + 3))" INFO replication 2>/dev/null | grep '^eagle_replicas_in_sync:2' >/dev/null; }
+  wait_until has_replicas || fail "not all replicas are in sync"
+  say "the group serves: redis-cli -p $((first + 3)), or the Sentinels at ports $((first + 6)) to $((first + 8))"
+  wait
+  exit
+fi
 have_met() { [ "$(info "${ports[5]}" known_nodes)" = 6 ]; }
 wait_until have_met || fail "the nodes have not found each other"
 # What is so since an earlier start is refused.

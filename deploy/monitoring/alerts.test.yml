@@ -587,3 +587,21 @@ tests:
             exp_annotations:
               summary: "Some replicas of b:9121 are not in sync"
               action: "Start the others. GET /ready of a replica says what it lacks. 'CLUSTER FORGET' removes one that never comes back."
+  - name: EagleDegraded
+    interval: 1m
+    input_series:
+      - series: 'eagle_cluster_degraded_primaries{job="eagledb",instance="a:9121"}'
+        values: '0 1x10'
+      - series: 'eagle_cluster_degraded_primaries{job="eagledb",instance="b:9121"}'
+        values: '0 1x10'
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: EagleDegraded
+        exp_alerts: []
+      - eval_time: 7m
+        alertname: EagleDegraded
+        exp_alerts:
+          - exp_labels: {severity: warning, job: eagledb}
+            exp_annotations:
+              summary: "Primaries of eagledb without a replica in sync: 1"
+              action: "The status page of any node names them. Start their replicas, or add some."

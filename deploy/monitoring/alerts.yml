@@ -217,12 +217,20 @@ groups:
           summary: "One host or zone has a majority of the voters in the cluster of {{ $labels.instance }}: its loss stops the cluster"
           action: "'eagle-node cluster status' names it. Run nodes on at least three hosts, and in three zones if you set cluster-zone."
       - alert: EagleNoReplicaInSync
-        expr: eagle_cluster_replicas_in_sync == 0 # Only primaries with replicas have it.
+        expr: eagle_cluster_replicas_in_sync == 0 # Primaries of a cluster without any replica lack it.
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "No replica of {{ $labels.instance }} is in sync: if it fails now, clients cannot use its keys"
           action: "Start its replicas. GET /ready of a replica says what it lacks. Do not stop this node before."
+      - alert: EagleDegraded
+        # Every node reports it, so it also fires if the primary itself is not scraped.
+        expr: max by (job) (eagle_cluster_degraded_primaries) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Primaries of {{ $labels.job }} without a replica in sync: {{ $value }}"
+          action: "The status page of any node names them. Start their replicas, or add some."
       - alert: EagleReplicaOutOfSync
         expr: eagle_cluster_replicas_in_sync > 0 and eagle_cluster_replicas_in_sync < eagle_cluster_replicas
         for: 5m

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 
 use serde_json::{Value, json};
 
-use super::{AdminView, exposition::MetricsWriter};
+use super::{AdminView, exposition::MetricsWriter, replicas::needs_replica};
 use crate::{shared::cluster, topology::NodeId};
 
 /// Seconds since the last message from a node, or `None` if there was none.
@@ -62,7 +62,7 @@ pub(super) fn write(view: &AdminView, exposition: &mut MetricsWriter) {
         exposition.gauge(name, help, number);
     }
     let group = topology.group_of(*me).filter(|group| group.primary == *me);
-    if let Some(group) = group.filter(|group| !group.replicas.is_empty()) {
+    if let Some(group) = group.filter(|group| needs_replica(view, topology, group)) {
         let in_sync = group.in_sync.iter().filter(|node| *node != me).count();
         exposition.gauge(
             "eagle_cluster_replicas",
@@ -109,10 +109,16 @@ fn write_links(view: &AdminView, cluster: &cluster::ClusterView, exposition: &mu
 pub(super) fn health(view: &AdminView) -> Option<Value> {
     let cluster = view.shared.cluster.view()?;
     let cluster::ClusterView { me, topology, raft, links } = &*cluster;
+    // Other nodes report their offsets in heartbeats, so the difference is an estimate.
+    let offset_of = |id: NodeId| match links.get(&id) {
+        Some(link) => link.is_up.then_some(link.replication_offset),
+        None => Some(view.shared.replicas.offset()),
+    };
     let node = |id: NodeId| {
         let addresses = topology.node(id).map(|node| &node.addresses);
         let (link, group) = (links.get(&id), topology.group_of(id));
         let primary = group.map(|group| group.primary).filter(|primary| *primary != id);
+        let offsets = primary.and_then(offset_of).zip(offset_of(id));
         json!({
             "id": id.to_string(),
             "host": addresses.map(|addresses| &addresses.host),
@@ -120,8 +126,10 @@ pub(super) fn health(view: &AdminView) -> Option<Value> {
             "port": addresses.map(|addresses| addresses.port),
             "slots": topology.slots_of(id).len(),
             "is_replica": primary.is_some(),
+            "is_witness": addresses.is_some_and(|addresses| addresses.is_witness),
             "primary": primary.map(|primary| primary.to_string()),
             "is_in_sync": group.is_some_and(|group| group.in_sync.contains(&id)),
+            "lag_bytes": offsets.map(|(primary, own)| primary.saturating_sub(own)),
             "votes": raft.voters.contains(&id),
             "is_leader": raft.leader == Some(id),
             "is_this_node": id == *me,
@@ -131,6 +139,7 @@ pub(super) fn health(view: &AdminView) -> Option<Value> {
     };
     let concentration = topology.voter_concentration(&raft.voters);
     Some(json!({
+        "failover_group": Some(&view.config.cluster.failover_group).filter(|name| !name.is_empty()),
         "leader": raft.leader.map(|leader| leader.to_string()),
         "term": raft.term,
         "committed": raft.committed,

@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering;
 
 use serde_json::{Map, Value, json};
 
-use super::{AdminView, CoreView, cluster, state};
+use super::{AdminView, CoreView, cluster, replicas, state};
 use crate::{
     REDIS_VERSION,
     command::info::stats::CORE_STATS,
@@ -37,6 +37,7 @@ pub(super) fn health(view: Option<&AdminView>) -> Value {
     });
     if let Some(view) = view {
         append(&mut health, node_json(view));
+        append(&mut health, replicas::health(view));
         if let Some(cluster) = cluster::health(view) {
             append(&mut health, json!({ "cluster": cluster }));
         }

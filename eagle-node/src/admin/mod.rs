@@ -9,6 +9,7 @@
 //!  GET /keys      hot keys, largest keys and slowest commands               keys
 //!  GET /ready     200 if reads and writes are served, else 503               state
 //!  GET /serving   200 if at least reads are served, else 503                 state
+//!  GET /primary   the same, but only on a primary                            state
 //!  GET /started   200 once data is loaded and cores respond, even if the cluster is down
 //!  GET /live      200 unless a core has been unresponsive for a minute       state
 //! ```
@@ -26,6 +27,7 @@ mod health;
 mod history;
 mod keys;
 mod redis_metrics;
+mod replicas;
 mod state;
 mod view;
 
@@ -104,6 +106,7 @@ enum AdminRoute {
     Keys,
     Ready,
     Serving,
+    Primary,
     Started,
     Live,
 }
@@ -117,6 +120,7 @@ fn route(path: &str) -> Option<AdminRoute> {
         "/keys" => AdminRoute::Keys,
         "/ready" | "/readyz" => AdminRoute::Ready,
         "/serving" => AdminRoute::Serving,
+        "/primary" => AdminRoute::Primary,
         "/started" => AdminRoute::Started,
         "/live" | "/livez" => AdminRoute::Live,
         _ => return None,
@@ -130,7 +134,8 @@ pub fn respond(path: &str, view: Option<&AdminView>) -> AdminResponse {
         return AdminResponse::new(
             404,
             TEXT,
-            "Here are /, /metrics, /health, /history, /keys, /ready, /serving, /started and /live.\n",
+            "Here are /, /metrics, /health, /history, /keys, /ready, /serving, /primary, /started \
+             and /live.\n",
         );
     };
     match endpoint {
@@ -153,6 +158,11 @@ pub fn respond(path: &str, view: Option<&AdminView>) -> AdminResponse {
                 || endpoint == AdminRoute::Started
                     && view.is_some_and(state::is_waiting_for_cluster);
             AdminResponse::new(if is_ok { 200 } else { 503 }, JSON, pretty_json(&body))
+        }
+        AdminRoute::Primary => {
+            let reasons = state::reasons_against_primary(view);
+            let body = serde_json::json!({ "primary": reasons.is_empty(), "reasons": reasons });
+            AdminResponse::new(if reasons.is_empty() { 200 } else { 503 }, JSON, pretty_json(&body))
         }
         AdminRoute::Live => {
             let unresponsive = view.map(state::hung_cores).unwrap_or_default();
@@ -178,6 +188,7 @@ fn metrics(view: Option<&AdminView>) -> AdminResponse {
     let mut exposition = exposition::MetricsWriter::default();
     eagle_metrics::write(view, &total, &mut exposition);
     cluster::write(view, &mut exposition);
+    replicas::write(view, &mut exposition);
     redis_metrics::write(view, total, &mut exposition);
     AdminResponse::new(200, exposition::CONTENT_TYPE, exposition.into_text())
 }

@@ -111,6 +111,28 @@ pub(super) fn state(view: Option<&AdminView>) -> (ReadinessState, Vec<String>) {
     )
 }
 
+/// Why a load balancer must not send the primary's clients here. Empty if it may. A primary that
+/// refuses writes still qualifies, because its clients must be able to delete keys.
+pub(super) fn reasons_against_primary(view: Option<&AdminView>) -> Vec<String> {
+    let (state, reasons) = state(view);
+    let is_serving = matches!(state, ReadinessState::Ready | ReadinessState::RefusingWrites);
+    let Some(view) = view.filter(|_| is_serving) else { return reasons };
+    let is_replica = view.shared.cluster.view().is_some_and(|cluster| {
+        cluster.topology.group_of(cluster.me).is_none_or(|group| group.primary != cluster.me)
+    });
+    if view.config.cluster.is_witness {
+        vec!["this node is a witness".to_owned()]
+    } else if is_replica || !view.config.replica.primary.is_empty() {
+        vec!["this node is a replica".to_owned()]
+    } else if cluster_availability(view) != ClusterAvailability::Up
+        || view.shared.failover_group().is_some_and(|group| !group.is_serving)
+    {
+        vec!["a majority of the nodes has not confirmed this node as the primary".to_owned()]
+    } else {
+        Vec::new()
+    }
+}
+
 /// Whether the node has started and only the cluster keeps it from serving. The cluster may need
 /// this node in order to form or to reach a majority. A replica may need a full sync first.
 pub(super) fn is_waiting_for_cluster(view: &AdminView) -> bool {
@@ -144,13 +166,20 @@ pub(super) fn cluster_availability(view: &AdminView) -> ClusterAvailability {
 fn cluster_down_reason(view: &AdminView) -> String {
     let cluster = view.shared.cluster.view();
     let assigned = cluster.as_ref().map_or(0, |cluster| cluster.topology.assigned_slot_count());
-    let reason = if assigned < SLOT_COUNT {
+    let is_group = view.config.cluster.is_failover_group();
+    let conflict = cluster.as_ref().and_then(|cluster| cluster.raft.group_conflict.as_ref());
+    if let Some(conflict) = conflict {
+        return conflict.clone();
+    }
+    let reason = if assigned < SLOT_COUNT && is_group {
+        "it has no primary yet. Start all nodes of cluster-join, and read their logs".to_owned()
+    } else if assigned < SLOT_COUNT {
         format!("{assigned} of {SLOT_COUNT} slots have an owner. Give each slot an owner")
     } else {
         "this node does not reach a majority of the nodes. Start them, and check the network"
             .to_owned()
     };
-    format!("the cluster is down: {reason}")
+    format!("the {} is down: {reason}", if is_group { "failover group" } else { "cluster" })
 }
 
 fn write_rejections(view: &AdminView) -> Vec<String> {

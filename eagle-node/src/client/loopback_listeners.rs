@@ -1,22 +1,48 @@
 //! Loopback listeners let the node's background threads connect to its own cores as clients, each
-//! over its own socket pair.
+//! over its own socket pair. The same way, they pass on the sockets of `primary-port`'s clients.
 
 use std::{
     io,
     os::{fd::OwnedFd, unix::net::UnixStream},
     sync::{
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
         mpsc::{self, Receiver, Sender},
     },
 };
 
-/// A core's queue of new loopback connections, each with a flag for whether it acts for a command
-/// that has locked its keys.
-pub type LoopbackListener = Receiver<(OwnedFd, bool)>;
+use rustls::ServerConnection;
+use socket2::SockRef;
+
+use crate::origin::PeerAddr;
+
+/// A core's queue of new loopback connections.
+pub type LoopbackListener = Receiver<LoopbackConnection>;
+
+/// A connection that another thread passes to a core.
+#[derive(Debug)]
+pub struct LoopbackConnection {
+    pub(crate) socket: OwnedFd,
+    /// Who sends the requests. It need not be the other end of the socket.
+    pub(crate) peer: PeerAddr,
+    pub(crate) tls: AdoptedTls,
+}
+
+/// The state of TLS on a connection that a core takes over.
+#[derive(Debug)]
+pub(crate) enum AdoptedTls {
+    /// It does not use TLS.
+    None,
+    /// The core performs the handshake, as on `tls-port`.
+    Handshake,
+    /// The handshake is done, and no input is buffered.
+    Established(Box<ServerConnection>),
+}
 
 /// The loopback listeners of all cores.
 pub struct LoopbackListeners {
-    cores: Vec<Sender<(OwnedFd, bool)>>,
+    cores: Vec<Sender<LoopbackConnection>>,
+    /// Counts the adopted clients, which go to the cores in turn.
+    adopted_clients: AtomicUsize,
     /// Wakes all cores.
     wake_cores: Box<dyn Fn() + Send + Sync>,
     is_closed: AtomicBool,
@@ -30,7 +56,8 @@ impl LoopbackListeners {
         wake_cores: Box<dyn Fn() + Send + Sync>,
     ) -> (Self, Vec<LoopbackListener>) {
         let (cores, listeners) = (0..cores).map(|_| mpsc::channel()).unzip();
-        (Self { cores, wake_cores, is_closed: AtomicBool::new(false) }, listeners)
+        let (adopted_clients, is_closed) = (AtomicUsize::new(0), AtomicBool::new(false));
+        (Self { cores, adopted_clients, wake_cores, is_closed }, listeners)
     }
 
     /// The number of cores.
@@ -63,13 +90,24 @@ impl LoopbackListeners {
 
     fn connect_with(&self, core: usize, holds_locks: bool) -> io::Result<UnixStream> {
         let (client_end, core_end) = UnixStream::pair()?;
-        let is_gone =
-            self.is_closed() || self.cores[core].send((core_end.into(), holds_locks)).is_err();
-        if is_gone {
+        let (socket, peer) = (core_end.into(), PeerAddr::Internal { holds_locks });
+        self.send(core, LoopbackConnection { socket, peer, tls: AdoptedTls::None })?;
+        Ok(client_end)
+    }
+
+    /// Lets a core serve a client of `primary-port`, as if it had accepted it itself.
+    pub(crate) fn adopt_client(&self, connection: LoopbackConnection) -> io::Result<()> {
+        // Like the sockets that a core accepts.
+        SockRef::from(&connection.socket).set_nonblocking(false)?;
+        self.send(self.adopted_clients.fetch_add(1, Ordering::Relaxed) % self.cores(), connection)
+    }
+
+    fn send(&self, core: usize, connection: LoopbackConnection) -> io::Result<()> {
+        if self.is_closed() || self.cores[core].send(connection).is_err() {
             return Err(io::Error::other("the node ends"));
         }
         (self.wake_cores)();
-        Ok(client_end)
+        Ok(())
     }
 
     /// Rejects further connections, because the node is shutting down.

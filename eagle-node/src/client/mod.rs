@@ -24,7 +24,8 @@ pub(crate) mod tls_proxy;
 
 use std::{io, net::TcpStream, os::unix::net::UnixStream};
 
-pub use self::loopback_listeners::{LoopbackListener, LoopbackListeners};
+pub(crate) use self::loopback_listeners::AdoptedTls;
+pub use self::loopback_listeners::{LoopbackConnection, LoopbackListener, LoopbackListeners};
 
 use crate::config::Config;
 

@@ -168,6 +168,8 @@ impl ControlPlane {
             }
             ClusterRequest::IsMember { node, .. } => self.membership_of(node),
             ClusterRequest::Status => ClusterResponse::Status(self.status()),
+            // The cluster port answers it itself, if it comes from a node.
+            ClusterRequest::ForwardClient { .. } => ClusterResponse::Busy,
             ClusterRequest::Leave if self.is_stopped() => {
                 ClusterResponse::Rejected(self.stopped_error().to_string())
             }
@@ -182,11 +184,9 @@ impl ControlPlane {
                 ClusterResponse::Done
             }
             ClusterRequest::HandOverPrimary { node, primary_epoch } => {
-                let group = self.topology().group_of(self.identity.id);
-                let is_primary = group.is_some_and(|of| {
-                    of.primary == self.identity.id && of.primary_epoch == primary_epoch
-                });
-                if is_primary {
+                let me = self.identity.id;
+                let elected = self.topology().group_of(me).map(|of| (of.primary, of.primary_epoch));
+                if elected == Some((me, primary_epoch)) {
                     return self.actions.push(ControlAction::HandOver(waiter_id, node));
                 }
                 ClusterResponse::Rejected(TopologyError::Outdated.to_string())

@@ -6,7 +6,7 @@
 //! The *topology* is the state that Raft replicates: nodes, slots and roles. A *group* is a primary
 //! with its replicas.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
@@ -103,6 +103,13 @@ pub enum ClusterRequest {
         /// The config epoch at which the receiving primary was elected.
         #[serde(rename = "since")]
         primary_epoch: u64,
+    },
+    /// Serve a client of my `primary-port`. After the response, the connection carries its bytes.
+    ForwardClient {
+        /// The client's address.
+        remote: SocketAddr,
+        /// The address that it connected to.
+        local: SocketAddr,
     },
 }
 

@@ -389,6 +389,18 @@ impl Config {
             false if cluster.is_witness => {
                 ("cluster-witness", "only a failover group has witnesses; set failover-group")
             }
+            false if cluster.sentinel_port > 0 => {
+                ("sentinel-port", "it names the primary of a failover group; set failover-group")
+            }
+            false if cluster.primary_port > 0 => {
+                ("primary-port", "it leads to the primary of a failover group; set failover-group")
+            }
+            true if cluster.primary_port > 0 && self.tls.port > 0 && !cluster.uses_tls => {
+                ("primary-port", "it would forward TLS clients unencrypted; set 'tls-cluster yes'")
+            }
+            true if cluster.sentinel_port > 0 && !self.replica.is_announced => {
+                ("replica-announced", "sentinel-port lists all replicas; remove one of the two")
+            }
             true if cluster.is_enabled => {
                 ("failover-group", "a node is in a cluster or in a group; remove cluster-enabled")
             }

@@ -153,6 +153,10 @@ pub struct ClusterSettings {
     pub share_scripts: u8,
     /// The port at which the node answers as a Sentinel, 0 for none.
     pub sentinel_port: u16,
+    /// Whether the clients of that port must log in.
+    pub sentinel_requires_auth: bool,
+    /// The port that leads to the failover group's primary, 0 for none.
+    pub primary_port: u16,
 }
 
 impl ClusterSettings {

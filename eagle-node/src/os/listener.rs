@@ -286,7 +286,8 @@ fn listen_at(address: SocketAddr, options: SocketOptions, is_shared: bool) -> io
     Ok(socket)
 }
 
-fn set_keepalive(socket: &Socket, seconds: u32) -> io::Result<()> {
+/// Sets the idle seconds before the kernel sends keep-alive probes. 0 means never.
+pub(crate) fn set_keepalive(socket: &Socket, seconds: u32) -> io::Result<()> {
     if seconds == 0 {
         socket.set_keepalive(false)
     } else {

@@ -208,7 +208,8 @@ fn listen_on_free_port(config: &Config) -> Result<(u16, Vec<TcpListener>), Start
 fn is_reserved_port(config: &Config, port: u16) -> bool {
     const SHARDS_MAX: u16 = 1024;
     let first = config.cluster.first_shard_port;
-    [config.port, config.tls.port].contains(&port)
+    [config.port, config.tls.port, config.cluster.sentinel_port, config.cluster.primary_port]
+        .contains(&port)
         || config.cluster.has_control_plane()
             && driver::bus_port_of(config).is_ok_and(|of| of == port)
         || first > 0 && (first..first.saturating_add(SHARDS_MAX)).contains(&port)

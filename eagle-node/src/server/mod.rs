@@ -80,6 +80,7 @@ use crate::{
         resume,
         snapshot::{self, SnapshotSender},
     },
+    discovery::DiscoveryServer,
     import::files::ImportPlan,
     origin::{CoreId, monotonic_ns},
     os::{
@@ -147,6 +148,8 @@ pub struct ServerNode {
     cores: usize,
     /// Metrics and health.
     admin: Option<AdminServer>,
+    /// `sentinel-port` and `primary-port`.
+    discovery: Option<DiscoveryServer>,
     /// The locks on the pools (the shards' log files), held until exit.
     pools: Option<PoolSet>,
     /// Readiness has been announced.
@@ -290,6 +293,7 @@ impl ServerNode {
             receiver,
             cores: 0,
             admin,
+            discovery: None,
             pools: pool_set,
             has_announced_ready: false,
             supervisor,
@@ -303,7 +307,7 @@ impl ServerNode {
         Ok(node)
     }
 
-    /// Starts all cores, and waits until they serve.
+    /// Starts all cores and the ports that lead to them, and waits until the cores serve.
     fn start_cores(
         &mut self,
         cpus: &CpuPlacement,
@@ -315,6 +319,8 @@ impl ServerNode {
         if let Some(admin) = &self.admin {
             admin.attach_node(StatsSource::new(&self.handles));
         }
+        let JobContext { loopback: own_cores, cluster, .. } = &self.job_context;
+        self.discovery = DiscoveryServer::start(&self.handles, own_cores, cluster.as_ref())?;
         let cores = u16::try_from(meshes.len()).expect("as many as are configured");
         let endpoints = meshes
             .into_iter()

@@ -16,6 +16,7 @@ mod differential_acl;
 mod differential_node;
 mod documents;
 mod external_replicas;
+mod failover_group;
 mod import;
 mod info;
 mod insight;

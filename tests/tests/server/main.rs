@@ -17,6 +17,7 @@ mod cluster_restore;
 mod command_stats;
 mod convergence;
 mod deployment;
+mod discovery;
 mod failover;
 mod failover_group;
 mod fields;

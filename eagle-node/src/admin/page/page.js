@@ -63,6 +63,7 @@ function show(h) {
   if (samples.length > WINDOW + 1 || samples[0].run_id !== h.run_id) samples.shift();
   showNow(h, samples[0]);
   showCluster(h.cluster);
+  showReplicas(h.replicas);
   showCores(h.cores);
   showIndexes(h.indexes, h.index_count);
   showCommands(h.commands);
@@ -72,9 +73,11 @@ function show(h) {
 
 function showState(h) {
   const state = $("state"), box = $("facts");
-  state.textContent = h.state.replace("_", " ");
-  state.className = "state " + h.state;
-  text("reasons", h.state === "ready" ? "" : list(...h.reasons));
+  const degraded = h.degraded || [];
+  const badge = h.state === "ready" && degraded.length ? "degraded" : h.state;
+  state.textContent = badge.replace("_", " ");
+  state.className = "state " + badge;
+  text("reasons", list(...h.reasons, ...degraded));
   text("advice", h.advice || "");
   document.title = "EagleDB " + (h.port ? ":" + h.port + " " : "") + state.textContent;
   const facts = [["version", h.version], ["Redis version", h.redis_version], ["pid", h.pid]];
@@ -135,8 +138,9 @@ const unreachable = ({ silence_s: s }) =>
   "unreachable" + (s == null ? "" : " for " + span(Math.round(s)));
 
 /* A node's primary, and whether it could take over. */
-const role = ({ primary, is_in_sync: inSync }) => {
-  if (!primary) return "primary";
+const role = ({ primary, slots, is_in_sync: inSync, is_witness: isWitness }, group) => {
+  if (isWitness) return "witness";
+  if (!primary) return group && !slots ? "joining" : "primary";
   const text = "replica of " + primary.slice(0, 8);
   return inSync ? text : { text: text + ", not in sync", className: "bad" };
 };
@@ -144,12 +148,31 @@ const role = ({ primary, is_in_sync: inSync }) => {
 function showCluster(c) {
   $("cluster").hidden = !c;
   if (!c) return;
-  const slots = count(c.slots_assigned) + " of 16384 slots have an owner";
-  text("cluster-sub", list(slots, "term " + c.term, c.leader ? "" : "no leader", ...c.warnings));
-  table("nodes", ["node", "address", "role", "slots", "Raft role", "link"], c.nodes.map(node => [
+  const group = c.failover_group, slots = cell => group ? [] : [cell];
+  text("cluster-title", group ? "Failover group" : "Cluster");
+  explain($("cluster-title"), group ? "failover group" : "cluster");
+  const subject = group || count(c.slots_assigned) + " of 16384 slots have an owner";
+  text("cluster-sub", list(subject, "term " + c.term, c.leader ? "" : "no leader", ...c.warnings));
+  const head = ["node", "address", "role", ...slots("slots"), "Raft role", "link", "lag"];
+  table("nodes", head, c.nodes.map(node => [
     node.id.slice(0, 8) + (node.is_this_node ? " (this)" : ""), node.host + ":" + node.port,
-    role(node), count(node.slots), node.is_leader ? "leader" : node.votes ? "voter" : "learner",
-    node.is_linked ? "ok" : { text: unreachable(node), className: "bad" },
+    role(node, group), ...slots(count(node.slots)),
+    node.is_leader ? "leader" : node.votes ? "voter" : "learner",
+    node.is_linked ? "ok" : { text: unreachable(node), className: "bad" }, lag(node),
+  ]));
+}
+
+const lag = ({ lag_bytes: size }) => size == null ? "–" : bytes(size);
+
+/* The replicas that are connected to this server. */
+function showReplicas(replicas) {
+  $("replication").hidden = !replicas.length;
+  const head = ["replica", "link", "offset", "lag", "last acknowledgement"];
+  table("replicas", head, replicas.map(one => [
+    one.host + ":" + one.port,
+    one.state === "online" ? "online" : { text: "full sync", className: "bad" },
+    count(one.offset), lag(one),
+    one.last_ack_s == null ? "–" : span(Math.round(one.last_ack_s)) + " ago",
   ]));
 }
 

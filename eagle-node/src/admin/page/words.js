@@ -28,6 +28,10 @@ const WORDS = {
   "vectors to link": "Vectors that are not in the HNSW graph yet. Searches compare each of them.",
   "failures": "How often a document was left out because a field had an invalid value.",
   "cluster": "The nodes that share the data. Each key belongs to one of 16384 slots.",
+  "failover group": "A primary and its replicas, which look like standalone servers to clients.",
+  "replicas": "The replicas that are connected to this server.",
+  "lag": "Bytes of the primary's writes that the replica has not applied. In the table of nodes it "
+    + "is an estimate from their heartbeats, which are up to a second old.",
   "role": "A primary accepts writes. An in-sync replica has every acknowledged write, and "
     + "can take over.",
   "Raft role": "The leader orders cluster changes. Voters elect it. Learners do not vote.",

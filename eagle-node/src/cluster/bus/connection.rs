@@ -22,6 +22,7 @@ use tokio::{
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
+pub(crate) use super::socket::BusSocket;
 use super::{
     address_book::AddressBook,
     challenge::{GREETING_BYTES, HandshakeGreeting, HandshakeSide, NONCE_BYTES, PROOF_BYTES},
@@ -97,10 +98,6 @@ impl fmt::Debug for BusOptions {
         write!(out, "BusOptions of {:?}, TLS: {}", self.node_id.get(), self.tls.is_some())
     }
 }
-
-/// A socket, with or without TLS.
-pub(crate) trait BusSocket: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> BusSocket for T {}
 
 /// An open connection.
 pub(crate) struct BusConnection {
@@ -250,7 +247,9 @@ fn random_nonce() -> io::Result<[u8; NONCE_BYTES]> {
     Ok(nonce)
 }
 
-async fn read_array<const N: usize>(socket: &mut dyn BusSocket) -> io::Result<[u8; N]> {
+async fn read_array<const N: usize>(
+    socket: &mut (dyn AsyncRead + Send + Unpin),
+) -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
     socket.read_exact(&mut bytes).await?;
     Ok(bytes)
@@ -270,7 +269,7 @@ pub(crate) async fn write_frame(
 
 /// Reads a frame and its cluster ID.
 pub(crate) async fn read_frame(
-    socket: &mut dyn BusSocket,
+    socket: &mut (dyn AsyncRead + Send + Unpin),
     traffic: &BusTraffic,
 ) -> io::Result<(u64, BusFrame)> {
     let invalid_data = |error: crate::cluster::bus::frame::FrameError| {

@@ -12,11 +12,12 @@ use tokio::{
 
 use super::{
     connection::{BusOptions, read_frame, write_frame},
+    forwarding,
     frame::BusFrame,
-    relay::{CoreLink, InboundRelay},
+    relay::InboundRelay,
 };
 use crate::{
-    cluster::{ClusterResponse, driver::ControlEvent},
+    cluster::{ClusterRequest, ClusterResponse, driver::ControlEvent},
     config::Config,
     os::{
         listener::{
@@ -86,10 +87,10 @@ pub(crate) async fn accept(
         };
         // Without a permit the connection is closed.
         let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else { continue };
-        let (bus, events, core_link) = (bus.clone(), events.clone(), inbound.new_core_link());
+        let (bus, events, inbound) = (bus.clone(), events.clone(), inbound.clone());
         tokio::spawn(async move {
             let from = stream.peer_addr();
-            if let (Err(error), Ok(from)) = (serve(stream, &bus, &events, core_link).await, from)
+            if let (Err(error), Ok(from)) = (serve(stream, &bus, &events, &inbound).await, from)
                 && error.kind() != io::ErrorKind::UnexpectedEof
             {
                 tracing::warn!(
@@ -106,9 +107,9 @@ async fn serve(
     stream: TcpStream,
     bus: &BusOptions,
     events: &Sender<ControlEvent>,
-    mut core_link: CoreLink,
+    inbound: &InboundRelay,
 ) -> io::Result<()> {
-    let mut connection = bus.accept(stream).await?;
+    let (mut connection, mut core_link) = (bus.accept(stream).await?, inbound.new_core_link());
     let eof = |_| io::Error::from(io::ErrorKind::UnexpectedEof);
     let (local, remote) = connection.endpoints;
     if connection.node.is_some() {
@@ -145,14 +146,8 @@ async fn serve(
                     .await?;
                 continue;
             }
-            (
-                BusFrame::Raft { .. }
-                | BusFrame::Heartbeat { .. }
-                | BusFrame::Publish(_)
-                | BusFrame::Search { .. },
-                None,
-            ) => {
-                return Err(io::Error::other("it sent no node ID"));
+            (BusFrame::Request(ClusterRequest::ForwardClient { remote, local }), Some(node)) => {
+                return forwarding::accept_client(connection, node, (remote, local), inbound).await;
             }
             (BusFrame::Response(_) | BusFrame::SearchReply(_), _) => {
                 return Err(io::Error::other("it sent an unsolicited response"));
@@ -168,6 +163,7 @@ async fn serve(
                 write_frame(&mut connection.socket, &frame, &bus.traffic).await?;
                 continue;
             }
+            (_, None) => return Err(io::Error::other("it sent no node ID")),
         };
         events.send(event).await.map_err(eof)?;
     }

@@ -55,7 +55,10 @@ pub(crate) use self::{
     recover_command::recover,
     setup::{BusPortOverflow, bus_options, bus_port_of},
 };
-pub(crate) use super::bus::connection::BusOptions;
+pub(crate) use super::bus::{
+    connection::{BusOptions, BusSocket},
+    forwarding::ForwardingError,
+};
 use super::{
     bus::{
         frame::BusFrame,
@@ -158,6 +161,8 @@ impl fmt::Debug for ControlEvent {
 /// The handle of a running node's cluster thread.
 #[derive(Debug)]
 pub(crate) struct ClusterHandle {
+    /// The options for connections to other nodes.
+    pub(crate) bus: BusOptions,
     events: Sender<ControlEvent>,
     publish_sender: PublishSender,
     searches: UnboundedSender<PendingSearch>,
@@ -265,9 +270,11 @@ impl ClusterHandle {
         let inbound = InboundRelay { loopback: Arc::clone(loopback), shared: Arc::clone(shared) };
         let (publish_sender, searches) =
             spawn_bus_tasks(&runtime, listeners, &bus, &events, &inbound);
-        let thread =
-            Mutex::new(Some(spawn_thread(runtime, cluster_thread, receiver).map_err(system)?));
-        Ok(Some(Self { events, publish_sender, searches, handover, thread, position_recorder }))
+        let thread = spawn_thread(runtime, cluster_thread, receiver).map_err(system)?;
+        let thread = Mutex::new(Some(thread));
+        let handle =
+            Self { bus, events, publish_sender, searches, handover, thread, position_recorder };
+        Ok(Some(handle))
     }
 
     /// Sends search requests to other nodes. `on_result` is called when all have responded.

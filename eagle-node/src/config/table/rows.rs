@@ -471,6 +471,24 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         .long("Be a node of the failover group with this name: a primary and its replicas that \
                look like standalone servers, and fail over without losing a write. The nodes are \
                those of cluster-join. \"\" is none."),
+    fixed("primary-port", ValueFormat::Integer(0, 65535), "0",
+        ConfigField::U16(|c| &mut c.cluster.primary_port),
+        "TCP port that leads to the group's primary, 0 for none")
+        .long("A TCP port that leads to the primary of the failover group from any node. Its \
+               connections close when the primary changes. It accepts plain clients if 'port' is \
+               set, and TLS if tls-port is."),
+    fixed("sentinel-port", ValueFormat::Integer(0, 65535), "0",
+        ConfigField::U16(|c| &mut c.cluster.sentinel_port),
+        "TCP port for Sentinel clients, 0 for none")
+        .long("A TCP port at which this node tells Sentinel clients the primary and the replicas \
+               of its failover group. It accepts plain clients if 'port' is set, and TLS if \
+               tls-port is."),
+    live("sentinel-auth", ValueFormat::Flag, "yes",
+        ConfigField::Flag(|c| &mut c.cluster.sentinel_requires_auth),
+        "whether clients of sentinel-port must log in")
+        .long("Whether clients of sentinel-port must log in as one of this node's users. With \
+               'no', everybody who reaches it can read the addresses of the nodes, and only \
+               SENTINEL FAILOVER needs a login."),
     fixed("cluster-witness", ValueFormat::Flag, "no",
         ConfigField::Flag(|c| &mut c.cluster.is_witness),
         "vote in a failover group, and hold no data")

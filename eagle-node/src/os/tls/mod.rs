@@ -47,11 +47,15 @@ impl TlsSession {
     /// # Errors
     /// rustls rejects the configuration.
     pub(crate) fn new(config: std::sync::Arc<ServerConfig>) -> Result<Self, rustls::Error> {
-        let mut connection = ServerConnection::new(config)?;
+        ServerConnection::new(config).map(Self::from_connection)
+    }
+
+    /// Creates the session for a connection that has no unread plaintext.
+    pub(crate) fn from_connection(mut connection: ServerConnection) -> Self {
         // It gets one slice at a time, and is drained at once.
         connection.set_buffer_limit(None);
         let (queued, plain) = (Vec::new(), Vec::new());
-        Ok(Self {
+        Self {
             connection,
             queued,
             is_queued: false,
@@ -59,7 +63,7 @@ impl TlsSession {
             plain,
             encrypted_bytes: 0,
             in_flight_bytes: 0,
-        })
+        }
     }
 
     /// Whether its input must go through the handshake queue.

@@ -10,9 +10,10 @@ use std::{
 
 use super::{super::connection::peer_of, CoreLoop, tls_io::HANDSHAKE_TIMEOUT_US};
 use crate::{
+    client::{AdoptedTls, LoopbackConnection},
     core::event::CoreEvent,
     origin::{PeerAddr, TurnTime},
-    os::listener::ListenSocket,
+    os::{listener::ListenSocket, tls::TlsSession},
 };
 
 /// A listener and the state of its accept operation.
@@ -86,20 +87,23 @@ impl CoreLoop {
         }
     }
 
-    /// Accepts pending connections from the node's own threads. `holds_locks`: the thread works for
-    /// a command that has already locked its keys.
+    /// Accepts pending connections from the node's own threads, and the clients of `primary-port`.
     pub(super) fn accept_loopback(&mut self, now: TurnTime) {
-        while let Ok((socket, holds_locks)) = self.loopback.try_recv() {
+        while let Ok(LoopbackConnection { socket, peer, tls }) = self.loopback.try_recv() {
             if self.is_draining {
+                continue;
+            }
+            if !matches!(peer, PeerAddr::Internal { .. }) {
+                // If the node was deposed meanwhile, the core may have closed its clients already.
+                let group = self.handles.shared.failover_group();
+                if group.is_some_and(|group| group.primary == Some(group.me)) {
+                    self.add_client(socket, peer, tls, now);
+                }
                 continue;
             }
             let fd = socket.as_raw_fd();
             let conn = self.connections.insert(socket, None);
-            self.core.step(
-                CoreEvent::Accepted { conn, peer: PeerAddr::Internal { holds_locks }, fd },
-                now,
-                &mut self.actions,
-            );
+            self.core.step(CoreEvent::Accepted { conn, peer, fd }, now, &mut self.actions);
             self.arm_receive(conn);
         }
     }
@@ -110,8 +114,17 @@ impl CoreLoop {
         }
         // Without a peer, the client has already disconnected.
         let Ok(peer) = peer_of(&socket) else { return };
-        let fd = socket.as_raw_fd();
-        let Ok(tls) = self.new_tls_session(is_tls) else { return };
+        let tls = if is_tls { AdoptedTls::Handshake } else { AdoptedTls::None };
+        self.add_client(socket, peer, tls, now);
+    }
+
+    fn add_client(&mut self, socket: OwnedFd, peer: PeerAddr, tls: AdoptedTls, now: TurnTime) {
+        let (fd, is_tls) = (socket.as_raw_fd(), !matches!(tls, AdoptedTls::None));
+        let tls = match tls {
+            AdoptedTls::Established(tls) => Ok(Some(Box::new(TlsSession::from_connection(*tls)))),
+            AdoptedTls::None | AdoptedTls::Handshake => self.new_tls_session(is_tls),
+        };
+        let Ok(tls) = tls else { return };
         let conn = self.connections.insert(socket, tls);
         if is_tls {
             self.handshake_deadlines.push_back((conn, now.mono_us + HANDSHAKE_TIMEOUT_US));

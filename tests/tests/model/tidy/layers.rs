@@ -35,6 +35,7 @@ const NODE_LAYERS: Layers = Layers {
         &["cluster"],
         &["datadir"],
         &["runtime"],
+        &["discovery"],
         &["server"],
         &["tool"],
     ],

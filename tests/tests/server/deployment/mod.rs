@@ -7,10 +7,12 @@
 //! | module | contents |
 //! | --- | --- |
 //! | `container` | runs the commands of the image without a container engine |
+//! | `failover_group` | the manifest, the compose file and the script that start a failover group |
 //! | `image` | the image's entry point, variables and health checks |
 //! | `release` | the tarball, the workflow, `compose.yaml` and the pod security of the manifests |
 
 mod container;
+mod failover_group;
 mod image;
 mod release;
 

@@ -87,10 +87,11 @@ fn pods_meet_the_restricted_security_standard() {
     ];
     const RESTRICTED: &str = "hostNetwork hostPID hostIPC hostPort hostPath privileged procMount \
         sysctls seLinuxOptions appArmorProfile Unconfined";
-    let manifests = ["kubernetes/eagledb.yaml", "kubernetes/cluster.yaml"].map(read_deploy_file);
+    let manifests = ["eagledb", "cluster", "failover-group"]
+        .map(|name| read_deploy_file(&format!("kubernetes/{name}.yaml")));
     let objects = manifests.iter().flat_map(|manifest| manifest.split("\n---\n"));
     let pods: Vec<&str> = objects.filter(|object| object.contains(" containers:\n")).collect();
-    assert_eq!(pods.len(), 3);
+    assert_eq!(pods.len(), 4);
     for pod in pods {
         for setting in REQUIRED {
             assert_eq!(pod.matches(setting).count(), 1, "{setting}: {pod}");

@@ -6,6 +6,7 @@
 
 mod blocks;
 mod examples;
+mod failover_group;
 mod restore;
 mod site;
 
@@ -23,7 +24,8 @@ const SENTINEL: &str = "replication.md";
 const BACKUP: &str = "backup.md#Copy the data folder";
 const MOVING_IN: &str = "moving-in-and-out.md#Move in from Redis";
 const MOVING_OUT: &str = "moving-in-and-out.md#Move out";
-const SECTIONS: [&str; 9] = [
+const SECTIONS: [&str; 10] = [
+    failover_group::SECTION,
     CLUSTER,
     RESIZE,
     REPLICAS,
@@ -65,7 +67,8 @@ const MOVE_IN: [BlockName; 2] =
     [BlockName(MOVING_IN, "REPLICAOF REDIS_HOST"), BlockName(MOVING_IN, "CLIENT PAUSE")];
 const MOVE_OUT: [BlockName; 2] =
     [BlockName(MOVING_OUT, "REPLICAOF EAGLEDB_HOST"), BlockName(MOVING_OUT, "CLIENT PAUSE")];
-const PROCEDURES: [&[BlockName]; 10] = [
+const PROCEDURES: [&[BlockName]; 11] = [
+    &failover_group::PROCEDURE,
     &restore::PROCEDURE,
     &CREATE_AND_RESIZE,
     &JOIN_AND_RECOVER,

@@ -1,0 +1,145 @@
+//! Both ends of the connection over which a node forwards a client of its `primary-port` to the
+//! primary of its failover group.
+//!
+//! ```text
+//!   the forwarding node                          the primary
+//!     connects to the cluster port, and authenticates with cluster-secret
+//!     ForwardClient, with the client's address ─▶
+//!                                              ◀─ Done; a core takes over the socket
+//!     the client's bytes, unframed ◀────────────▶
+//! ```
+//!
+//! The primary trusts the address because the sender knows the secret. It applies protected mode
+//! and the limit on failed logins to it, as for its own clients. A *core* is a thread that serves
+//! one shard and its own clients.
+
+use std::{fmt, io, net::SocketAddr};
+
+use socket2::SockRef;
+
+use super::{
+    connection::{BusConnection, BusOptions, BusSocket, read_frame, write_frame},
+    frame::BusFrame,
+    relay::InboundRelay,
+};
+use crate::{
+    client::{AdoptedTls, LoopbackConnection},
+    cluster::{ClusterRequest, ClusterResponse, NodeAddress},
+    origin::PeerAddr,
+    os::listener::set_keepalive,
+    topology::{NodeEndpoints, NodeId},
+};
+
+/// Why a client was not forwarded.
+#[derive(Debug)]
+pub(crate) enum ForwardingError {
+    /// The connection failed.
+    Io(io::Error),
+    /// The node is not the primary, or does not know that yet.
+    NotPrimary,
+    /// The primary accepts no forwarded clients. This is the error reply for the client.
+    Rejected(String),
+}
+
+impl From<io::Error> for ForwardingError {
+    fn from(error: io::Error) -> Self {
+        Self::Io(error)
+    }
+}
+
+impl fmt::Display for ForwardingError {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Io(error) => error.fmt(out),
+            Self::NotPrimary => out.write_str("the node is not the primary"),
+            Self::Rejected(line) => out.write_str(line),
+        }
+    }
+}
+
+impl BusOptions {
+    /// Whether connections between nodes are encrypted.
+    pub(crate) fn uses_tls(&self) -> bool {
+        self.tls.is_some()
+    }
+
+    /// Opens a connection to the primary for the client at `remote`, which has connected to
+    /// `local`. It has no timeout of its own.
+    pub(crate) async fn forward_client(
+        &self,
+        primary: &NodeEndpoints,
+        remote: SocketAddr,
+        local: SocketAddr,
+        keepalive_s: u32,
+    ) -> Result<Box<dyn BusSocket>, ForwardingError> {
+        let at = NodeAddress { host: primary.host.clone(), port: primary.bus_port };
+        let mut socket = self.connect(&at).await?.socket;
+        // The cluster ID is 0: the receiver checks the sender's node ID instead.
+        let request = BusFrame::Request(ClusterRequest::ForwardClient { remote, local }).encode(0);
+        write_frame(&mut socket, &request, &self.traffic).await?;
+        match read_frame(&mut socket, &self.traffic).await?.1 {
+            BusFrame::Response(ClusterResponse::Done) => {
+                use_client_timeouts(&*socket, keepalive_s)?;
+                Ok(socket)
+            }
+            BusFrame::Response(ClusterResponse::Rejected(line)) => {
+                Err(ForwardingError::Rejected(line))
+            }
+            _ => Err(ForwardingError::NotPrimary),
+        }
+    }
+}
+
+/// Answers the request of node `from` to forward a client, and passes the connection to a core if
+/// this node is the primary.
+pub(super) async fn accept_client(
+    mut connection: BusConnection,
+    from: NodeId,
+    (remote, local): (SocketAddr, SocketAddr),
+    inbound: &InboundRelay,
+) -> io::Result<()> {
+    let (shared, config) = (&inbound.shared, inbound.shared.config().1);
+    let is_primary_of_sender = shared.failover_group().is_some_and(|group| {
+        group.primary == Some(group.me) && group.members.iter().any(|member| member.id == from)
+    });
+    let response = if !is_primary_of_sender || inbound.loopback.is_closed() {
+        ClusterResponse::Busy
+    } else if config.cluster.primary_port == 0 {
+        let line = "ERR The primary accepts no forwarded clients: set primary-port on all nodes";
+        ClusterResponse::Rejected(line.to_owned())
+    } else {
+        ClusterResponse::Done
+    };
+    let is_accepted = response == ClusterResponse::Done;
+    let frame = BusFrame::Response(response).encode(0);
+    write_frame(&mut connection.socket, &frame, &shared.cluster.traffic).await?;
+    if !is_accepted {
+        return Ok(());
+    }
+    use_client_timeouts(&*connection.socket, config.tcp_keepalive_s)?;
+    let peer = PeerAddr::Tcp { remote: client_address(remote, connection.endpoints.1), local };
+    // The sender waits for the response, so no request of the client has been read here.
+    let (socket, tls) = connection.socket.into_parts()?;
+    let tls = tls.map_or(AdoptedTls::None, |tls| AdoptedTls::Established(Box::new(tls)));
+    inbound.loopback.adopt_client(LoopbackConnection { socket, peer, tls })
+}
+
+/// The address of a forwarded client as seen from this host. One on the forwarding node's loopback
+/// interface gets that node's address, or it would pass for a client of this host.
+fn client_address(reported: SocketAddr, forwarding_node: SocketAddr) -> SocketAddr {
+    let is_loopback = |address: SocketAddr| address.ip().to_canonical().is_loopback();
+    if is_loopback(reported) && !is_loopback(forwarding_node) {
+        SocketAddr::new(forwarding_node.ip(), reported.port())
+    } else {
+        reported
+    }
+}
+
+/// Replaces the short TCP timeout of the cluster bus, which would disconnect a client that merely
+/// reads slowly, by `tcp-keepalive`.
+fn use_client_timeouts(socket: &dyn BusSocket, keepalive_s: u32) -> io::Result<()> {
+    let descriptor = socket.descriptor();
+    let socket = SockRef::from(&descriptor);
+    socket.set_tcp_user_timeout(None)?;
+    set_keepalive(&socket, keepalive_s)
+}

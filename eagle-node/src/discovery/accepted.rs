@@ -1,0 +1,146 @@
+//! What `sentinel-port` and `primary-port` apply to a new client: `maxclients`, TLS and protected
+//! mode.
+//!
+//! Both accept what the node accepts: plain connections if `port` is set, and TLS if `tls-port` is.
+//! With both, the client's first byte tells which it uses.
+
+use std::{io, net::SocketAddr, sync::Arc, time::Duration};
+
+use rustls::ServerConfig;
+use socket2::SockRef;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
+    net::TcpStream,
+    time::timeout,
+};
+use tokio_rustls::TlsAcceptor;
+
+use crate::{
+    cluster::driver::BusSocket, core::dispatch::protected_mode_error, origin::PeerAddr,
+    runtime::handles::NodeHandles, shared::SharedState,
+};
+
+/// The error for a client beyond `maxclients`.
+pub(super) const MAX_CLIENTS: &str = "ERR max number of clients reached";
+/// The first byte of a TLS handshake. No request begins with it.
+const TLS_HANDSHAKE_RECORD: u8 = 22;
+/// How long a client may take to start its TLS handshake, and then to complete it.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a client gets to read its last replies, before its socket is closed.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// One of the node's `maxclients`, which is released when this is dropped.
+pub(super) struct ClientPermit(Arc<SharedState>);
+
+impl ClientPermit {
+    /// `None` if the node has too many clients.
+    pub(super) fn acquire(shared: &Arc<SharedState>) -> Option<Self> {
+        let count = shared.add_client();
+        let permit = Self(Arc::clone(shared));
+        (count <= shared.config().1.maxclients as usize).then_some(permit)
+    }
+}
+
+impl Drop for ClientPermit {
+    fn drop(&mut self) {
+        self.0.remove_client();
+    }
+}
+
+/// A new connection, from which nothing has been read.
+pub(super) struct AcceptedClient {
+    pub(super) socket: TcpStream,
+    pub(super) remote: SocketAddr,
+    /// The address that it connected to.
+    pub(super) local: SocketAddr,
+    pub(super) permit: ClientPermit,
+}
+
+impl AcceptedClient {
+    /// Counts the client. Beyond `maxclients`, closes its connection and returns `None`.
+    pub(super) fn admit(socket: TcpStream, shared: &Arc<SharedState>) -> Option<Self> {
+        let Some(permit) = ClientPermit::acquire(shared) else {
+            // For a TLS client, an error reply is not worth a handshake.
+            if shared.config().1.port > 0 {
+                let _ = SockRef::from(&socket).send(format!("-{MAX_CLIENTS}\r\n").as_bytes());
+            }
+            return None;
+        };
+        Some(Self {
+            remote: socket.peer_addr().ok()?,
+            local: socket.local_addr().ok()?,
+            socket,
+            permit,
+        })
+    }
+
+    pub(super) fn peer(&self) -> PeerAddr {
+        PeerAddr::Tcp { remote: self.remote, local: self.local }
+    }
+
+    /// The TLS configuration, if the client uses TLS or has to. Consumes no input.
+    pub(super) async fn detect_tls(
+        &self,
+        node: &NodeHandles,
+    ) -> io::Result<Option<Arc<ServerConfig>>> {
+        let tls = node.listeners.load().tls_config();
+        match (tls, node.shared.config().1.port > 0) {
+            (None, false) => Err(io::Error::other("neither port nor tls-port is set")),
+            (Some(tls), true) => {
+                let mut first = [0];
+                // A TLS client speaks at once, whereas a plain one may stay idle in a pool.
+                if let Ok(peeked) = timeout(HANDSHAKE_TIMEOUT, self.socket.peek(&mut first)).await {
+                    peeked?;
+                }
+                Ok((first == [TLS_HANDSHAKE_RECORD]).then_some(tls))
+            }
+            (tls, _) => Ok(tls),
+        }
+    }
+}
+
+/// Completes the TLS handshake, if there is a configuration for one, and applies protected mode.
+pub(super) async fn establish(
+    socket: TcpStream,
+    peer: &PeerAddr,
+    tls: Option<Arc<ServerConfig>>,
+    shared: &SharedState,
+) -> io::Result<Box<dyn BusSocket>> {
+    let mut stream: Box<dyn BusSocket> = match tls {
+        None => Box::new(socket),
+        Some(tls) => {
+            Box::new(timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(tls).accept(socket)).await??)
+        }
+    };
+    match protected_mode_error(&shared.config().1, peer) {
+        Some(line) => Err(reject(&mut *stream, line).await),
+        None => Ok(stream),
+    }
+}
+
+/// Sends an error reply and closes the connection. Returns the error, for the log.
+pub(super) async fn reject(stream: &mut dyn BusSocket, line: &str) -> io::Error {
+    let _ = timeout(LINGER_TIMEOUT, send(stream, format!("-{line}\r\n").as_bytes())).await;
+    close_after_replies(stream).await;
+    io::Error::other(line)
+}
+
+/// Ends the output, and discards input for a while. Closing a socket that has unread input would
+/// reset the connection, and the client could lose its last replies.
+pub(super) async fn close_after_replies(stream: &mut dyn BusSocket) {
+    let linger = async {
+        let mut discarded = vec![0; 4096];
+        let _ = stream.shutdown().await;
+        while stream.read(&mut discarded).await.is_ok_and(|bytes| bytes > 0) {}
+    };
+    let _ = timeout(LINGER_TIMEOUT, linger).await;
+}
+
+/// Writes all bytes, including those that TLS buffers.
+pub(super) async fn send(
+    stream: &mut (impl AsyncWrite + Unpin + ?Sized),
+    bytes: &[u8],
+) -> io::Result<()> {
+    stream.write_all(bytes).await?;
+    stream.flush().await
+}

@@ -1,0 +1,109 @@
+//! The ports at which applications find the primary of a *failover group*: a primary and its
+//! replicas that look like standalone servers.
+//!
+//! ```text
+//!   Sentinel client ─▶ sentinel-port ─▶ "the primary of main is at b:6379"
+//!   plain client ────▶ primary-port ─┬▶ on the primary: a core takes over the socket
+//!                                    └▶ elsewhere: forwarded to the primary's cluster port
+//! ```
+//!
+//! | module | contents |
+//! | --- | --- |
+//! | `group` | the group's state as clients may see it, and its changes |
+//! | `listeners` | the listening sockets, which follow `bind` |
+//! | `accepted` | what both ports apply to a new client: `maxclients`, TLS and protected mode |
+//! | `primary_port` | hands a client to a core, or forwards it |
+//! | `sentinel` | Sentinel's client protocol |
+//!
+//! One thread serves both ports, with tokio. It is not the cluster thread, so that no client can
+//! delay Raft. A *core* is a thread that serves one shard and its own clients.
+
+mod accepted;
+mod group;
+mod listeners;
+mod primary_port;
+mod sentinel;
+
+use std::{
+    sync::{Arc, atomic::AtomicBool},
+    thread::{self, JoinHandle},
+};
+
+use tokio::sync::oneshot;
+
+use self::{group::GroupTracker, listeners::DiscoveryListeners};
+use crate::{
+    client::LoopbackListeners, cluster::driver::ClusterHandle, os::start_error::StartError,
+    runtime::handles::NodeHandles,
+};
+
+/// The handle of the thread. Dropping it closes the ports and their connections.
+#[derive(Debug)]
+pub(crate) struct DiscoveryServer {
+    /// Dropping this stops the thread.
+    stop: Option<oneshot::Sender<()>>,
+    thread: Option<JoinHandle<()>>,
+}
+
+/// What the tasks of the thread share.
+struct DiscoveryContext {
+    node: NodeHandles,
+    /// Passes sockets to the cores.
+    loopback: Arc<LoopbackListeners>,
+    cluster: Arc<ClusterHandle>,
+    group: GroupTracker,
+    /// A `SENTINEL FAILOVER` of this node is in progress.
+    is_failing_over: AtomicBool,
+}
+
+impl DiscoveryServer {
+    /// Listens on `sentinel-port` and `primary-port`, if either is set, and starts serving.
+    ///
+    /// # Errors
+    /// A port cannot be bound.
+    pub(crate) fn start(
+        node: &NodeHandles,
+        loopback: &Arc<LoopbackListeners>,
+        cluster: Option<&Arc<ClusterHandle>>,
+    ) -> Result<Option<Self>, StartError> {
+        let (_, config) = node.shared.config();
+        let has_port = config.cluster.sentinel_port > 0 || config.cluster.primary_port > 0;
+        let Some(cluster) = cluster.filter(|_| has_port) else { return Ok(None) };
+        let listeners = DiscoveryListeners::bind(&config)?;
+        let context = Arc::new(DiscoveryContext {
+            node: node.clone(),
+            loopback: Arc::clone(loopback),
+            cluster: Arc::clone(cluster),
+            group: GroupTracker::new(&node.shared),
+            is_failing_over: AtomicBool::new(false),
+        });
+        let system = |error| StartError::System { operation: "start the discovery thread", error };
+        let runtime =
+            tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(system)?;
+        let (stop, stopped) = oneshot::channel();
+        let serve = move || {
+            runtime.block_on(async {
+                tokio::select! {
+                    () = context.group.publish_changes() => {}
+                    () = listeners.serve(&context) => {}
+                    _ = stopped => {}
+                }
+            });
+            // A DNS lookup or a failover may still be waiting.
+            runtime.shutdown_background();
+        };
+        let thread =
+            thread::Builder::new().name("discovery".to_owned()).spawn(serve).map_err(system)?;
+        Ok(Some(Self { stop: Some(stop), thread: Some(thread) }))
+    }
+}
+
+impl Drop for DiscoveryServer {
+    fn drop(&mut self) {
+        drop(self.stop.take());
+        if let Some(thread) = self.thread.take() {
+            // It only panics on a bug, and has then already reported it.
+            let _ = thread.join();
+        }
+    }
+}

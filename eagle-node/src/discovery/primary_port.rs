@@ -1,0 +1,194 @@
+//! `primary-port`, which leads to the failover group's primary from any node.
+//!
+//! On the primary, a *core* (a thread that serves one shard and its own clients) takes over the
+//! socket, so requests cost the same as on `port`. Any other node opens a connection to the
+//! primary's cluster port for each client, and copies bytes in both directions. The primary passes
+//! that connection to a core, with the client's address (`cluster::bus::forwarding`).
+//!
+//! Invariants: a client's bytes only ever reach one primary, and its connection closes when the
+//! primary changes. A forwarded client takes two buffers of [`BUFFER_BYTES`]: if one side does not
+//! read, the other waits.
+
+use std::{
+    io,
+    net::SocketAddr,
+    os::{fd::OwnedFd, unix::net::UnixStream},
+    sync::Arc,
+    time::Duration,
+};
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
+    sync::watch,
+    time::{sleep, timeout},
+};
+
+use super::{
+    DiscoveryContext,
+    accepted::{
+        AcceptedClient, ClientPermit, MAX_CLIENTS, close_after_replies, establish, reject, send,
+    },
+    group::GroupSnapshot,
+};
+use crate::{
+    client::{AdoptedTls, LoopbackConnection},
+    cluster::driver::{BusSocket, ForwardingError},
+    origin::PeerAddr,
+    topology::NodeId,
+};
+
+/// The size of the buffer for each direction: one TLS record.
+const BUFFER_BYTES: usize = 16 << 10;
+/// The pause between attempts to reach the primary.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// How much longer than `cluster-node-timeout` a new client waits for a primary: enough for Raft to
+/// elect a leader, and for that to choose a primary.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
+/// The error for a client for which no primary was found in that time.
+const NO_PRIMARY: &str = "MASTERDOWN The primary of the failover group cannot be reached";
+
+/// A connection to the primary, for one client.
+struct Upstream {
+    primary: NodeId,
+    stream: Box<dyn BusSocket>,
+    /// The primary was not reachable at first.
+    was_delayed: bool,
+}
+
+/// Serves a client until its connection ends, or a core has taken it over.
+pub(super) async fn serve(client: AcceptedClient, context: &DiscoveryContext) -> io::Result<()> {
+    let shared = &context.node.shared;
+    let tls = client.detect_tls(&context.node).await?;
+    let peer = client.peer();
+    let AcceptedClient { socket, remote, local, permit } = client;
+    let mut group = context.group.subscribe();
+    if is_primary(&group.borrow()) {
+        // The core counts the client itself, and applies protected mode.
+        drop(permit);
+        let tls = if tls.is_some() { AdoptedTls::Handshake } else { AdoptedTls::None };
+        let socket = socket.into_std()?.into();
+        return context.loopback.adopt_client(LoopbackConnection { socket, peer, tls });
+    }
+    let uses_tls = tls.is_some();
+    let mut client = establish(socket, &peer, tls, shared).await?;
+    if uses_tls && !context.cluster.bus.uses_tls() {
+        let line = "ERR TLS clients are only forwarded if the nodes started with 'tls-cluster yes'";
+        return Err(reject(&mut *client, line).await);
+    }
+    // The limit of open files allows for one descriptor per client, and this one needs two.
+    let Some(_second_permit) = ClientPermit::acquire(shared) else {
+        return Err(reject(&mut *client, MAX_CLIENTS).await);
+    };
+    let limit = Duration::from_millis(shared.config().1.failover_timeout_ms());
+    let connecting = connect_to_primary(context, &mut group, remote, local);
+    let mut upstream = match timeout(limit.saturating_add(ELECTION_TIMEOUT), connecting).await {
+        Ok(Ok(upstream)) => upstream,
+        Ok(Err(line)) => return Err(reject(&mut *client, &line).await),
+        Err(_) => return Err(reject(&mut *client, NO_PRIMARY).await),
+    };
+    if upstream.was_delayed && has_hung_up(&*client) {
+        // It has timed out, and may have sent newer writes on another connection since.
+        return Ok(());
+    }
+    tokio::select! {
+        biased;
+        () = primary_changes(&mut group, upstream.primary) => {}
+        () = relay(&mut *client, &mut *upstream.stream) => {}
+    }
+    drop(upstream);
+    close_after_replies(&mut *client).await;
+    Ok(())
+}
+
+fn is_primary(group: &GroupSnapshot) -> bool {
+    group.primary().is_some_and(|primary| primary.id == group.status.me)
+}
+
+/// Returns once this node is no longer known to be the primary.
+async fn primary_changes(group: &mut watch::Receiver<Arc<GroupSnapshot>>, primary: NodeId) {
+    // The sender lives as long as the thread.
+    let _ = group.wait_for(|group| group.primary().is_none_or(|now| now.id != primary)).await;
+}
+
+/// Connects to the primary, and retries during a failover. Fails with the error reply if the
+/// primary refuses the client for good.
+async fn connect_to_primary(
+    context: &DiscoveryContext,
+    group: &mut watch::Receiver<Arc<GroupSnapshot>>,
+    remote: SocketAddr,
+    local: SocketAddr,
+) -> Result<Upstream, String> {
+    let mut was_delayed = false;
+    loop {
+        let snapshot = Arc::clone(&group.borrow_and_update());
+        if let Some(primary) = snapshot.primary() {
+            let attempt = async {
+                if is_primary(&snapshot) {
+                    return Ok(connect_to_core(context, PeerAddr::Tcp { remote, local })?);
+                }
+                let keepalive_s = context.node.shared.config().1.tcp_keepalive_s;
+                let bus = &context.cluster.bus;
+                bus.forward_client(&primary.addresses, remote, local, keepalive_s).await
+            };
+            let result = tokio::select! {
+                result = attempt => result,
+                () = primary_changes(group, primary.id) => Err(ForwardingError::NotPrimary),
+            };
+            match result {
+                Ok(stream) => return Ok(Upstream { primary: primary.id, stream, was_delayed }),
+                Err(ForwardingError::Rejected(line)) => return Err(line),
+                Err(error) => tracing::debug!(%remote, %error, "The primary is not reachable"),
+            }
+        }
+        was_delayed = true;
+        tokio::select! {
+            _ = group.changed() => {}
+            () = sleep(RETRY_DELAY) => {}
+        }
+    }
+}
+
+/// Connects to a core for a client that was waiting when this node became the primary. Its socket
+/// cannot be passed on, because TLS may already have buffered its requests.
+fn connect_to_core(context: &DiscoveryContext, peer: PeerAddr) -> io::Result<Box<dyn BusSocket>> {
+    let (own_end, core_end) = UnixStream::pair()?;
+    own_end.set_nonblocking(true)?;
+    let (socket, tls) = (OwnedFd::from(core_end), AdoptedTls::None);
+    context.loopback.adopt_client(LoopbackConnection { socket, peer, tls })?;
+    Ok(Box::new(tokio::net::UnixStream::from_std(own_end)?))
+}
+
+/// Whether the client has closed its connection, even if its requests are still unread.
+fn has_hung_up(client: &dyn BusSocket) -> bool {
+    let socket = client.descriptor();
+    let mut polled = [PollFd::new(&socket, PollFlags::RDHUP)];
+    poll(&mut polled, Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
+}
+
+/// Copies requests and replies until the primary closes the connection, or the client cannot be
+/// written to.
+async fn relay(client: &mut dyn BusSocket, primary: &mut dyn BusSocket) {
+    let (mut from_client, mut to_client) = tokio::io::split(client);
+    let (mut from_primary, mut to_primary) = tokio::io::split(primary);
+    let requests = async {
+        copy(&mut from_client, &mut to_primary).await;
+        // The primary still replies to the requests that it has, and then closes.
+        let _ = to_primary.shutdown().await;
+        std::future::pending::<()>().await;
+    };
+    tokio::select! {
+        () = requests => {}
+        () = copy(&mut from_primary, &mut to_client) => {}
+    }
+}
+
+/// Copies until the end of the input, or an error on either side.
+async fn copy(from: &mut (impl AsyncRead + Unpin), to: &mut (impl AsyncWrite + Unpin)) {
+    let mut buffer = Vec::with_capacity(BUFFER_BYTES);
+    while from.read_buf(&mut buffer).await.is_ok_and(|bytes| bytes > 0)
+        && send(to, &buffer).await.is_ok()
+    {
+        buffer.clear();
+    }
+}
