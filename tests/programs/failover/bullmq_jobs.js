@@ -20,7 +20,7 @@ async function main() {
     console.log("progress");
   };
   // A job that was taken when the connection broke counts as stalled, and is run again.
-  const recovery = { lockDuration: 2000, stalledInterval: 1000, maxStalledCount: 1000 };
+  const recovery = { lockDuration: 10_000, stalledInterval: 1000, maxStalledCount: 1000 };
   const queue = new Queue("jobs", { connection });
   const worker = new Worker("jobs", work, { connection, runRetryDelay: 100, ...recovery });
   for (const emitter of [queue, worker]) emitter.on("error", ({ message }) => console.error(message));
