@@ -45,6 +45,8 @@ pub(crate) struct GroupGate {
     wait_until_us: Option<u64>,
     /// The epoch at which this node was elected, while the topology names it as the primary.
     primary_epoch: Option<u64>,
+    /// The node has served without a lease, which a primary without replicas does not need.
+    is_unleased: bool,
     /// Clients with a lower ID connected before this node lost the role of primary.
     first_current_client: u64,
 }
@@ -64,8 +66,14 @@ impl GroupGate {
             service: GroupService::AwaitingRole,
             wait_until_us: None,
             primary_epoch: None,
+            is_unleased: false,
             first_current_client: 0,
         }
+    }
+
+    /// Whether commands that use data run.
+    pub(super) fn is_open(&self) -> bool {
+        matches!(self.service, GroupService::Primary | GroupService::Replica)
     }
 
     /// Whether commands that use data wait.
@@ -106,11 +114,15 @@ impl GroupGate {
         if !self.is_waiting() || is_loading || epoch != epoch_before {
             self.wait_until_us = None;
         }
+        // The first replica makes the primary ask for a lease. An earlier one means nothing then.
+        let was_unleased =
+            std::mem::replace(&mut self.is_unleased, input.lease_until_us == u64::MAX);
         if self.is_waiting() && !is_loading {
             let lease_us = config.failover_timeout_ms().saturating_mul(500);
             let until_us = *self.wait_until_us.get_or_insert(match epoch {
                 Some(_) if self.service == GroupService::LeaseExpired => {
-                    let lost_us = input.lease_until_us.min(input.now_us);
+                    let lease_until_us = if was_unleased { u64::MAX } else { input.lease_until_us };
+                    let lost_us = lease_until_us.min(input.now_us);
                     lost_us.saturating_add(lease_us).saturating_add(LEASE_WAIT_US)
                 }
                 Some(_) => (input.now_us + ROLE_WAIT_US).saturating_add(lease_us),

@@ -201,6 +201,12 @@ impl SlotView {
         self.view.as_ref()
     }
 
+    /// The view, and whether the node serves keys, in a cluster or in a failover group.
+    pub(crate) fn serving_view(&self) -> Option<(&Arc<ClusterView>, bool)> {
+        let is_serving = self.is_serving && self.group_gate.as_ref().is_none_or(GroupGate::is_open);
+        self.view.as_ref().map(|view| (view, is_serving))
+    }
+
     #[inline]
     fn serves_slot(&self, slot: SlotId) -> bool {
         self.served_slots[slot.index() / 64] >> (slot.index() % 64) & 1 == 1
@@ -495,8 +501,7 @@ impl Core {
     /// group, whose nodes behave as standalone servers.
     #[must_use]
     pub fn cluster(&self) -> Option<(&Arc<ClusterView>, bool)> {
-        let slots = self.slot_view.as_ref().filter(|slots| slots.group_gate.is_none())?;
-        slots.view.as_ref().map(|view| (view, slots.is_serving))
+        self.slot_view.as_ref().filter(|slots| slots.group_gate.is_none())?.serving_view()
     }
 
     /// Which key commands the cluster allows, as far as this core knows.

@@ -291,7 +291,10 @@ pub(super) fn prepare_core(home: &mut Core, id: CoreId, now: TurnTime) -> CoreRe
 fn shares_cluster_state(home: &mut Core, id: CoreId) -> bool {
     let state =
         |core: &Core| (policy::stable_topology(core), core.durability.gate.replicas.is_on());
-    let view = |core: &Core| core.cluster().map(|(view, serves)| (Arc::as_ptr(view), serves));
+    let view = |core: &Core| {
+        let (view, serves) = core.slot_view.as_ref()?.serving_view()?;
+        Some((Arc::as_ptr(view), serves))
+    };
     let core = core_at(home, id);
     let before = view(core);
     core.refresh_cluster_view();

@@ -175,7 +175,7 @@ pub(super) fn write_retry_time(since_us: u64, now: TurnTime) -> Option<u64> {
 /// The version of a core's cluster topology, if the node serves and no slot is migrating. During a
 /// migration only the owner of a key knows whether to serve it, and checks that with the lock.
 pub(super) fn stable_topology(core: &Core) -> Option<u64> {
-    let (view, is_serving) = core.cluster()?;
+    let (view, is_serving) = core.slot_view.as_ref()?.serving_view()?;
     let topology = &view.topology;
     let is_migrating =
         topology.migrations().next().is_some() || topology.key_migrations().next().is_some();
