@@ -22,7 +22,8 @@ fn failover_hands_over_and_closes_the_clients_of_the_old_primary() {
     assert_eq!(group.call(0, "SET k before"), "OK");
     group.fail_over([0, 2], "PING");
     assert!(clients.iter_mut().all(Connection::is_closed_by_server));
-    assert_eq!(group.on_primary("GETSET k after"), (2, "before".to_owned()));
+    assert_eq!(group.on_primary("GET k"), (2, "before".to_owned()));
+    assert_eq!(group.on_primary("SET k after").1, "OK");
     assert!(group.call(0, "SET k lost").starts_with("READONLY"));
     group.wait_for_reply(0, "GET k", "after");
     assert_eq!(replica_client.text("PING"), "PONG");

@@ -238,6 +238,9 @@ impl TestGroup {
                 (has_three && !status.contains(" learns ")).then_some(())
             });
         }
+        // The change of voters has two steps. A later entry commits only after both.
+        let script = format!("SCRIPT LOAD return({})", fastrand::u32(2..));
+        self.wait_for("a later entry", || (self.call(0, &script).len() == 40).then_some(()));
     }
 
     /// Waits for a primary with this many replicas in sync, and returns it.

@@ -55,7 +55,7 @@ fn users_and_scripts_survive_a_failover_a_restart_and_a_lost_disk() {
         users.contains("~app:* ~jobs:*") && users.contains("(~log:*") && !users.contains("gone")
     );
     for node in [0, 2] {
-        assert_eq!(call_as(&group, node, app, "ACL LIST"), users);
+        wait_as(&group, node, app, "ACL LIST", &users);
         assert!(group.call(node, "PING").starts_with("NOAUTH"));
         wait_as(&group, node, app, &format!("SCRIPT EXISTS {SHA}"), "1");
     }
@@ -77,7 +77,7 @@ fn the_configured_users_of_the_primary_reach_nodes_that_lack_them() {
     assert_eq!(call_as(&group, 2, "app own", "ACL WHOAMI"), "app");
 
     fs::write(&file, "user app on >second ~* +@all\n").expect("a file");
-    assert_eq!(group.call(0, "ACL LOAD"), "OK");
+    group.wait_for_reply(0, "ACL LOAD", "OK");
     for node in 0..3 {
         wait_as(&group, node, "app second", "ACL WHOAMI", "app");
         assert_eq!(group.call(node, "ACL USERS"), "app default");

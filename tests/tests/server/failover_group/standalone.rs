@@ -71,7 +71,8 @@ fn readers_of_a_replica_see_large_transactions_whole() {
         let request: Vec<String> = ["MGET".to_owned()].into_iter().chain(sample).collect();
         loop {
             let is_last = is_done.load(Ordering::Acquire);
-            let Some(RespValue::Array(values)) = replica.pipeline(&[&request]) else { continue };
+            let reply = replica.pipeline(&[&request]).expect("a replica keeps its clients");
+            let RespValue::Array(values) = reply else { continue };
             assert!(values.iter().all(|value| *value == values[0]), "a transaction is torn");
             if is_last {
                 return show(&values[0]);
