@@ -60,6 +60,8 @@ struct SimHost {
     identity: NodeIdentity,
     persisted: PersistedLog,
     home: LocalNode,
+    /// In a failover group: whether it starts with data of its own.
+    has_data: bool,
     /// Its stored watermarks of other nodes' directories.
     watermarks: BTreeMap<NodeId, GenerationWatermark>,
     /// Its current address.
@@ -110,6 +112,17 @@ pub struct SimCluster {
     entries: BTreeMap<(u64, u64), (u64, Vec<u8>)>,
 }
 
+/// What a node of a failover group starts as.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum GroupNodeKind {
+    /// It has no data.
+    Empty,
+    /// It has been a standalone server.
+    WithData,
+    /// It only votes.
+    Witness,
+}
+
 fn ip_of(address: &NodeAddress) -> IpAddr {
     address.host.parse().expect("an address")
 }
@@ -140,6 +153,7 @@ impl SimCluster {
                 identity,
                 persisted,
                 home,
+                has_data: false,
                 watermarks: BTreeMap::new(),
                 address,
                 down_until: 0,
@@ -213,6 +227,14 @@ impl SimCluster {
     /// Sets the `cluster-node-timeout` that a node announces from its next start on.
     pub fn set_timeout(&mut self, host: usize, ms: u64) {
         self.hosts[host].home.addresses.node_timeout_ms = ms;
+    }
+
+    /// Makes a node part of a failover group from its next start on. All nodes are its seeds.
+    pub fn set_group_node(&mut self, host: usize, kind: GroupNodeKind) {
+        let host = &mut self.hosts[host];
+        "main".clone_into(&mut host.home.addresses.failover_group);
+        host.home.addresses.is_witness = kind == GroupNodeKind::Witness;
+        host.has_data = kind == GroupNodeKind::WithData;
     }
 
     /// The watermark that a node has stored for another node.
@@ -297,18 +319,21 @@ impl SimCluster {
             if self.hosts[host].control.is_none() && self.hosts[host].down_until <= now {
                 let SimHost { identity, persisted, home, .. } = &self.hosts[host];
                 let seed = self.rng.u64(..);
+                let seeds = self.hosts.iter().filter(|_| !home.addresses.failover_group.is_empty());
+                let seeds: Vec<NodeAddress> = seeds.map(|host| host.address.clone()).collect();
                 let plane = ControlPlane::new(
                     identity.clone(),
                     persisted.clone(),
                     home.clone(),
                     tuning(host),
-                    &[],
+                    &seeds,
                     seed,
                 );
                 let cluster = identity.cluster;
                 self.hosts[host].applied_at_start = (cluster, self.applied(cluster));
                 self.hosts[host].checked = (0, 0);
                 let mut plane = plane?;
+                plane.report_loaded_data(self.hosts[host].has_data);
                 if self.checks_pools {
                     plane.start_pool_check(self.hosts[host].watermarks.clone());
                 }

@@ -21,7 +21,10 @@ const ROUNDS: usize = 12;
 
 /// Returns the number of acknowledged writes and of successful reads.
 fn run(seed: u64) -> Result<(u64, u64), String> {
-    let mut group = SimGroup::new(seed);
+    run_group(seed, SimGroup::new(seed))
+}
+
+fn run_group(seed: u64, mut group: SimGroup) -> Result<(u64, u64), String> {
     let mut clients = GroupClients::new(seed, &group);
     group.bootstrap(&mut clients)?;
     for _ in 0..ROUNDS {
@@ -39,6 +42,16 @@ fn no_acknowledged_write_dies_with_a_simulated_node() {
     for seed in seeds(0..200) {
         let (writes, reads) =
             run(seed).unwrap_or_else(|reason| panic!("EAGLE_SEED={seed}: {reason}"));
+        assert!(writes > 20 && reads > 20, "EAGLE_SEED={seed}: {writes} writes, {reads} reads");
+    }
+}
+
+#[test]
+fn no_acknowledged_write_dies_with_a_node_of_a_failover_group() {
+    // The same faults, with transactions over two shards, and readers of replicas.
+    for seed in seeds(0..3) {
+        let (writes, reads) = run_group(seed, SimGroup::failover_group(seed))
+            .unwrap_or_else(|reason| panic!("EAGLE_SEED={seed}: {reason}"));
         assert!(writes > 20 && reads > 20, "EAGLE_SEED={seed}: {writes} writes, {reads} reads");
     }
 }

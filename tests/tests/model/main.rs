@@ -11,6 +11,7 @@ mod documents;
 mod durability;
 mod effects;
 mod failover;
+mod formation;
 mod holds;
 mod linearizability;
 mod moves;

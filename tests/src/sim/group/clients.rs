@@ -5,6 +5,9 @@
 //! reads the data of any writer. A deposed primary is therefore asked for keys that only the new
 //! primary has changed, with no pending write of its own to delay the reply.
 //!
+//! In a failover group the two accounts are on different shards. A client asks for `ROLE` when it
+//! connects, as a client of Sentinel does, and expects current data only from a primary.
+//!
 //! Invariants:
 //! - A list contains each acknowledged number exactly once, at the index that the reply reported.
 //! - A reply reflects everything that was acknowledged or read before the request was sent.
@@ -40,6 +43,13 @@ struct PendingRequest {
     result_min: u64,
     /// When the client gives up.
     deadline_ms: u64,
+    /// The request follows a `ROLE`.
+    asks_role: bool,
+    /// The two accounts are on different shards.
+    spans_shards: bool,
+    /// The node has been in sync since. A simulated full sync, unlike a real one, lets clients
+    /// read while it loads, and is not synced to disk at its end.
+    is_in_sync: bool,
 }
 
 #[derive(Debug, Default)]
@@ -67,14 +77,15 @@ pub struct GroupClients {
     pub(super) are_writes_paused: bool,
 }
 
-/// With two cores, the keys of a node's writers are on both shards.
-fn key(owner: usize, suffix: &str) -> String {
-    format!("{{{}}}{owner}:{suffix}", ["a", "b"][owner % 2])
+/// A writer's list and its two accounts. With two cores, a node's writers use both shards.
+fn keys(owner: usize, spans_shards: bool) -> [String; 3] {
+    let key = |suffix, shift| format!("{{{}}}{owner}:{suffix}", ["a", "b"][(owner + shift) % 2]);
+    [key("list", 0), key("from", 0), key("to", usize::from(spans_shards))]
 }
 
 impl PendingRequest {
     fn encode_commands(self) -> Vec<u8> {
-        let [list, from, to] = ["list", "from", "to"].map(|suffix| key(self.owner, suffix));
+        let [list, from, to] = keys(self.owner, self.spans_shards);
         let line = |args: &[&str]| encode(&args.iter().map(|w| w.as_bytes()).collect::<Vec<_>>());
         match (self.kind, self.write_id) {
             (DataKind::List, Some(number)) => line(&["RPUSH", &list, &number.to_string()]),
@@ -90,7 +101,7 @@ impl PendingRequest {
     fn reply(self, mut bytes: &[u8]) -> Option<RespValue> {
         let before =
             if let (DataKind::Accounts, Some(_)) = (self.kind, self.write_id) { 3 } else { 0 };
-        for _ in 0..before {
+        for _ in 0..before + usize::from(self.asks_role) {
             bytes = &bytes[RespValue::parse(bytes).expect("well-formed")?.1..];
         }
         RespValue::parse(bytes).expect("well-formed").map(|(reply, _)| reply)
@@ -135,6 +146,10 @@ impl GroupClients {
     pub(super) fn step(&mut self, group: &mut SimGroup) -> Result<(), String> {
         for client in 0..self.clients.len() {
             let (node, state) = (client / CLIENTS_PER_NODE, &mut self.clients[client]);
+            let in_sync = group.committed_group().map(|of| &of.in_sync);
+            let is_in_sync = in_sync.is_some_and(|all| all.contains(&group.world.id(node)))
+                && group.is_announced(node);
+            state.request.iter_mut().for_each(|request| request.is_in_sync &= is_in_sync);
             let member = &mut group.members[node];
             if !member.is_up() || state.conn.is_some_and(|(_, start)| start != member.starts) {
                 (state.conn, state.request) = (None, None);
@@ -142,7 +157,13 @@ impl GroupClients {
                 let connection = member.sim.connection(conn);
                 if let Some(reply) = request.reply(&connection.received) {
                     state.request = None;
-                    self.check_reply(request, &reply)
+                    let is_primary = !request.asks_role
+                        || connection.received.starts_with(b"*3\r\n$6\r\nmaster");
+                    if !is_primary {
+                        member.sim.disconnect(conn);
+                        state.conn = None;
+                    }
+                    self.check_reply(request, &reply, is_primary)
                         .map_err(|reason| format!("node {node} {reason}"))?;
                 } else if connection.closed || group.ms >= request.deadline_ms {
                     member.sim.disconnect(conn);
@@ -174,27 +195,43 @@ impl GroupClients {
         let deadline_ms = ms + if reads { self.rng.u64(30..200) } else { self.rng.u64(200..5_000) };
         let state = &mut self.clients[client];
         state.next += 1;
+        let open =
+            state.conn.map(|(conn, _)| conn).filter(|conn| !member.sim.connection(*conn).closed);
         let request = PendingRequest {
             owner,
             kind,
             write_id: (!reads).then_some(state.next),
             result_min,
             deadline_ms,
+            asks_role: member.is_in_group() && open.is_none(),
+            spans_shards: member.is_in_group(),
+            is_in_sync: true,
         };
-        let open =
-            state.conn.map(|(conn, _)| conn).filter(|conn| !member.sim.connection(*conn).closed);
         let core = self.rng.usize(..member.sim.cores.len());
         let conn = open.unwrap_or_else(|| member.sim.connect(core));
         (state.conn, state.request) = (Some((conn, member.starts)), Some(request));
         member.sim.clear_received(conn);
+        if request.asks_role {
+            member.sim.send(conn, &encode(&[b"ROLE"]));
+        }
         member.sim.send(conn, &request.encode_commands());
     }
 
-    fn check_reply(&mut self, request: PendingRequest, reply: &RespValue) -> Result<(), String> {
+    fn check_reply(
+        &mut self,
+        request: PendingRequest,
+        reply: &RespValue,
+        is_primary: bool,
+    ) -> Result<(), String> {
         if matches!(reply, RespValue::Error(_)) {
             return Ok(());
         }
         let PendingRequest { owner, kind, write_id, result_min, .. } = request;
+        if !is_primary && write_id.is_none() {
+            // A replica may be behind or ahead, but shows no partial transaction.
+            let is_whole = parse_result(reply).is_some() || !request.is_in_sync;
+            return is_whole.then_some(()).ok_or(format!("as a replica returns {reply:?}"));
+        }
         let Some(result) = parse_result(reply).filter(|result| *result >= result_min) else {
             let access = if write_id.is_some() { "a write" } else { "a read" };
             return Err(format!(
@@ -228,9 +265,10 @@ impl GroupClients {
     }
 
     fn verify_writer(&self, member: &mut GroupMember, owner: usize) -> Result<(), String> {
+        let [list, from, to] = keys(owner, member.is_in_group());
         let (sim, writer) = (&mut member.sim, &self.clients[owner]);
         let conn = sim.connect_as(0, PeerAddr::Internal { holds_locks: false });
-        let accounts = sim.request(conn, &["MGET", &key(owner, "from"), &key(owner, "to")]);
+        let accounts = sim.request(conn, &["MGET", &from, &to]);
         if parse_result(&accounts)
             .is_none_or(|moved| moved < writer.highest_seen[DataKind::Accounts as usize])
         {
@@ -239,7 +277,7 @@ impl GroupClients {
                 writer.highest_seen
             ));
         }
-        let reply = sim.request(conn, &["LRANGE", &key(owner, "list"), "0", "-1"]);
+        let reply = sim.request(conn, &["LRANGE", &list, "0", "-1"]);
         let RespValue::Array(found) = reply else { return Err(format!("{reply:?}")) };
         let found: Vec<u64> = found.iter().filter_map(parse_result).collect();
         if found.iter().collect::<BTreeSet<_>>().len() < found.len() {

@@ -286,13 +286,24 @@ impl GroupMember {
 
     /// The epoch of the node's election, if it believes that it is the primary.
     pub(super) fn primary_epoch(&self) -> Option<u64> {
-        let (view, _) = self.sim.cores[0].cluster().filter(|_| self.is_up())?;
+        let view = match self.sim.cores[0].cluster().filter(|_| self.is_up()) {
+            Some((view, _)) => Arc::clone(view),
+            None => self.shared().cluster.view().filter(|_| self.is_up() && self.is_in_group())?,
+        };
         let group = view.topology.group_of(view.me)?;
         (group.primary == view.me).then_some(group.primary_epoch)
     }
 
+    /// Whether the node is in a failover group, and not in a cluster.
+    pub(super) fn is_in_group(&self) -> bool {
+        self.config.cluster.is_failover_group()
+    }
+
     /// Whether the node serves keys.
     pub(super) fn is_serving(&self) -> bool {
+        if let Some(group) = self.shared().failover_group() {
+            return self.is_up() && group.is_serving;
+        }
         self.primary_epoch().is_some()
             && self.sim.cores[0].cluster().is_some_and(|(_, is_up)| is_up)
     }

@@ -45,7 +45,7 @@ use self::{
     member::{BACKUP_GENERATION, CrashKind, GroupMember},
     replica_link::SimPrimaryConn,
 };
-use super::cluster::{LinkFault, RaftBug, SimCluster};
+use super::cluster::{GroupNodeKind, LinkFault, RaftBug, SimCluster};
 
 /// The interval of control plane ticks, and of node steps, in milliseconds.
 const TICK_MS: u64 = 100;
@@ -77,6 +77,8 @@ pub struct SimGroup {
     /// The control planes, and the network between them.
     world: SimCluster,
     nodes: usize,
+    /// The nodes are a failover group, and not a cluster.
+    is_failover_group: bool,
     members: Vec<GroupMember>,
     /// Each node's `cluster-node-timeout`, and the longest of them.
     timeouts_ms: Vec<u64>,
@@ -99,9 +101,19 @@ pub struct SimGroup {
 }
 
 impl SimGroup {
-    /// Creates nodes that have not met yet.
+    /// Creates the nodes of a cluster, which have not met yet.
     #[must_use]
     pub fn new(seed: u64) -> Self {
+        Self::create(seed, false)
+    }
+
+    /// Creates the nodes of a failover group. Those that only vote are witnesses.
+    #[must_use]
+    pub fn failover_group(seed: u64) -> Self {
+        Self::create(seed, true)
+    }
+
+    fn create(seed: u64, is_failover_group: bool) -> Self {
         // Some request IDs come from the thread-local RNG.
         fastrand::seed(seed);
         let (members, nodes) = SIZES[(seed % SIZES.len() as u64) as usize];
@@ -111,16 +123,25 @@ impl SimGroup {
         let mut world = SimCluster::new(seed, nodes, RaftBug::Nothing);
         world.checks_pools = true;
         (0..nodes).for_each(|node| world.set_timeout(node, timeouts_ms[node]));
+        for node in (0..nodes).filter(|_| is_failover_group) {
+            let kind = if node < members { GroupNodeKind::Empty } else { GroupNodeKind::Witness };
+            world.set_group_node(node, kind);
+        }
         let started_at = Instant::now();
         let member = |node: usize| {
             let mut config = Config::default();
-            (config.cluster.is_enabled, config.cluster.node_timeout_ms) = (true, timeouts_ms[node]);
+            match is_failover_group {
+                true => "main".clone_into(&mut config.cluster.failover_group),
+                false => config.cluster.is_enabled = true,
+            }
+            config.cluster.node_timeout_ms = timeouts_ms[node];
             config.scrub_mb_per_second = 0;
             GroupMember::new(seed, node, config, started_at)
         };
         Self {
             world,
             nodes,
+            is_failover_group,
             members: (0..members).map(member).collect(),
             timeout_ms: timeouts_ms[0],
             timeouts_ms,
@@ -135,12 +156,27 @@ impl SimGroup {
         }
     }
 
-    /// Assigns all slots to the first node, and makes the other members its replicas.
+    /// Assigns all slots to the first node, and makes the other members its replicas. A failover
+    /// group does that by itself.
     ///
     /// # Errors
     /// If an invariant is violated, or on timeout.
     pub fn bootstrap(&mut self, clients: &mut GroupClients) -> Result<(), String> {
         self.run_for(clients, TICK_MS)?;
+        if !self.is_failover_group {
+            self.create_cluster(clients)?;
+        }
+        self.require(clients, "nodes vote", |group, _| {
+            let voters = group
+                .world
+                .control_plane(0)
+                .map(|control_plane| control_plane.view().raft.voters.len());
+            voters.is_some_and(|voters| voters + 1 >= group.nodes)
+        })?;
+        self.wait_until_healthy(clients)
+    }
+
+    fn create_cluster(&mut self, clients: &mut GroupClients) -> Result<(), String> {
         let primary = self.world.id(0);
         let slots: SlotSet = (0..SLOT_COUNT as u16).filter_map(SlotId::new).collect();
         let change = ClusterChange::Propose;
@@ -164,14 +200,7 @@ impl SimGroup {
                 change(TopologyEntry::Replicate { node: self.world.id(node), primary }),
             )?;
         }
-        self.require(clients, "nodes vote", |group, _| {
-            let voters = group
-                .world
-                .control_plane(0)
-                .map(|control_plane| control_plane.view().raft.voters.len());
-            voters.is_some_and(|voters| voters + 1 >= group.nodes)
-        })?;
-        self.wait_until_healthy(clients)
+        Ok(())
     }
 
     /// Runs until all members are in sync and a write has been acknowledged.
