@@ -45,10 +45,13 @@ struct KeyspaceModelTest {
     rejected: usize,
 }
 
-/// The seed of this run, which a failing test prints.
-fn seed() -> u64 {
-    std::env::var("EAGLE_SEED")
-        .map_or_else(|_| fastrand::u64(..), |seed| seed.parse().expect("EAGLE_SEED is a number"))
+/// The seed of a random test: `EAGLE_SEED`, or a new one with `EAGLE_LONG`. Otherwise it is fixed,
+/// so that no check of what a run has covered fails by chance.
+pub(crate) fn seed() -> u64 {
+    let usual = if std::env::var_os("EAGLE_LONG").is_some() { fastrand::u64(..) } else { 1 };
+    let seed = std::env::var("EAGLE_SEED").map_or(usual, |seed| seed.parse().expect("a number"));
+    eprintln!("EAGLE_SEED={seed}");
+    seed
 }
 
 impl KeyspaceModelTest {
@@ -381,7 +384,6 @@ fn overwriting_for_ever_takes_bounded_memory() {
     // of log, with background slices too small to keep up on their own. Memory stays within the
     // lazy bound on dead space plus a few extents.
     let seed = seed();
-    eprintln!("EAGLE_SEED={seed}");
     const KEYS: usize = 20_000;
     const LEN_MAX: usize = 1000;
     for is_memory_only in [true, false] {
@@ -481,7 +483,6 @@ fn keyspace_is_a_map_while_memory_is_plenty() {
     // First a few frequently changed keys, then enough keys to split the index, on both kinds of
     // log.
     let seed = seed();
-    eprintln!("EAGLE_SEED={seed}");
     for in_place in [true, false] {
         for (keys, large_every) in [(60, 30), (20_000, 1000)] {
             let mut test =
@@ -499,7 +500,6 @@ fn keyspace_is_a_map_while_memory_is_short() {
     // With space for a fraction of the data, writes succeed or are rejected. Nothing is lost, and
     // deletes free space.
     let seed = seed();
-    eprintln!("EAGLE_SEED={seed}");
     for in_place in [true, false] {
         let mut test = KeyspaceModelTest::new(small_config(in_place, 5 << 20), seed, 3000, 20);
         for _ in 0..3 {

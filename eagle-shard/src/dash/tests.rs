@@ -5,15 +5,8 @@
 
 use super::{resize::EMPTY_BYTES_MAX, *};
 use crate::slot::{SLOT_COUNT, SlotId};
+pub(super) use crate::tests::seed;
 use std::collections::{HashMap, HashSet};
-
-/// The seed of a random test: `EAGLE_SEED`, or a new one.
-pub(super) fn seed() -> u64 {
-    std::env::var("EAGLE_SEED")
-        .ok()
-        .and_then(|seed| seed.parse().ok())
-        .unwrap_or_else(|| fastrand::u64(..))
-}
 
 /// A table and a `HashMap` as its model. Key `n` has the record offset `n`, and `hash` computes its
 /// hash.
@@ -93,7 +86,6 @@ fn colliding(key: u64) -> HashedKey {
 
 fn agrees_with_a_map<H: Fn(u64) -> HashedKey>(hash: H, keys: u64, steps: usize) {
     let seed = seed();
-    eprintln!("EAGLE_SEED={seed}");
     let mut rng = fastrand::Rng::with_seed(seed);
     let mut fixture = TableFixture::new(hash);
     for phase in 0..6 {
@@ -171,7 +163,6 @@ fn scan_visits_every_stable_element() {
     // A scan visits every key that stays, while bursts of inserts and removals split and merge
     // segments.
     let seed = seed();
-    eprintln!("EAGLE_SEED={seed}");
     let mut rng = fastrand::Rng::with_seed(seed);
     for round in 0..24 {
         let hash = [uniform, one_slot, colliding][round % 3];
@@ -262,7 +253,6 @@ fn sweeps_find_all_expired_entries() {
     // An entry is due from its expiry time until a sweep updates the bound, wherever inserts and
     // removals move it. A sweep reads few other entries.
     let seed = seed();
-    eprintln!("EAGLE_SEED={seed}");
     let mut rng = fastrand::Rng::with_seed(seed);
     let mut fixture = TableFixture::new(uniform);
     let expiry = |key: u64| 1_000 + key * 7 % 100_000;
@@ -390,7 +380,6 @@ fn segments_are_full_before_they_split() {
     // Over more than 500 splits, the mean load factor of a full-size segment at its split is above
     // 95 %.
     let seed = seed();
-    eprintln!("EAGLE_SEED={seed}");
     let mut rng = fastrand::Rng::with_seed(seed);
     let mut loads = HashMap::<usize, Vec<f64>>::new();
     for _ in 0..600 {

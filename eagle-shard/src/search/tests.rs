@@ -699,9 +699,7 @@ fn documents(fixture: &mut SearchFixture) -> BTreeMap<String, HashFields> {
 #[test]
 fn an_index_finds_what_a_naive_search_finds() {
     // Random commands change a few hashes in every way, and all queries are checked after each.
-    let seed = std::env::var("EAGLE_SEED").ok().and_then(|seed| seed.parse().ok());
-    let seed = seed.unwrap_or_else(|| fastrand::u64(..));
-    println!("EAGLE_SEED={seed}");
+    let seed = crate::tests::seed();
     let mut rng = fastrand::Rng::with_seed(seed);
     let mut fixture = SearchFixture::new(&[
         "ft.create i PREFIX 1 d SCHEMA t TEXT NOSTEM INDEXEMPTY g TAG n NUMERIC s GEOSHAPE FLAT",

@@ -10,6 +10,7 @@ use crate::{
     EvictPolicy, EvictionConfig, EvictionOrder, WorkBudget,
     call::{DbId, UnixMs},
     shard::ShardConfig,
+    tests::seed,
     value::StringEncoding,
 };
 
@@ -78,11 +79,6 @@ impl LimitedShard {
     }
 }
 
-fn seed() -> u64 {
-    std::env::var("EAGLE_SEED")
-        .map_or_else(|_| fastrand::u64(..), |seed| seed.parse().expect("EAGLE_SEED is a number"))
-}
-
 const ORDERS: [EvictionOrder; 4] =
     [EvictionOrder::Lru, EvictionOrder::Lfu, EvictionOrder::Random, EvictionOrder::Ttl];
 
@@ -91,7 +87,6 @@ fn only_keys_evicted_by_the_policy_are_lost() {
     // Random writes of ten times the limit. Every missing key is counted as evicted, and under a
     // volatile policy had an expiry. All others have their last value.
     let seed = seed();
-    eprintln!("EAGLE_SEED={seed}");
     let mut rng = fastrand::Rng::with_seed(seed);
     for in_place in [true, false] {
         for (volatile, order) in ORDERS.iter().flat_map(|order| [(true, *order), (false, *order)]) {

@@ -210,9 +210,7 @@ impl SearchFixture {
 }
 
 fn seeded_rng() -> Rng {
-    let seed = std::env::var("EAGLE_SEED").ok().and_then(|seed| seed.parse().ok());
-    let seed = seed.unwrap_or_else(|| fastrand::u64(..));
-    println!("EAGLE_SEED={seed}");
+    let seed = crate::tests::seed();
     Rng::with_seed(seed)
 }
 

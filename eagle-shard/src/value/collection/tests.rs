@@ -15,6 +15,7 @@ use crate::{
     call::UnixMs,
     dash::DashCursor,
     shard::ShardConfig,
+    tests::seed,
     value::{
         EncodingLimits, HASH, RankBound, SET, SORTED_SET, ScoreBytes, StringEncoding, decode_score,
     },
@@ -89,13 +90,6 @@ struct CollectionModelTest {
     /// One in this many of the eligible items is too long for a packed hash.
     long_every: u32,
     rejected: usize,
-}
-
-fn seed() -> u64 {
-    let seed = std::env::var("EAGLE_SEED")
-        .map_or_else(|_| fastrand::u64(..), |seed| seed.parse().expect("a number"));
-    eprintln!("EAGLE_SEED={seed}");
-    seed
 }
 
 fn shard(is_memory_only: bool, capacity_max: u64) -> Shard {

@@ -77,9 +77,7 @@ fn bit_at_a_large_offset_takes_a_small_record() {
 fn strings_with_small_changes_match_a_vector() {
     // Three strings of several chunks get random single writes, multiple writes and appends. In
     // between they are copied, renamed and exported, records move, and the index is rebuilt.
-    let seed = std::env::var("EAGLE_SEED")
-        .map_or_else(|_| fastrand::u64(..), |seed| seed.parse().expect("a number"));
-    eprintln!("EAGLE_SEED={seed}");
+    let seed = crate::tests::seed();
     let mut rng = fastrand::Rng::with_seed(seed);
     let mut shard = shard(&ShardConfig {
         extent_size: 128 << 10,

@@ -28,9 +28,7 @@ fn packing(items: &[Vec<u8>]) -> PackedEditor {
 fn a_patched_collection_is_a_list() {
     // After any splices the items equal those of a list changed the same way. The patch is valid,
     // matches its base and is minimal: one splice per differing region.
-    let seed = std::env::var("EAGLE_SEED")
-        .map_or_else(|_| fastrand::u64(..), |seed| seed.parse().expect("a number"));
-    eprintln!("EAGLE_SEED={seed}");
+    let seed = crate::tests::seed();
     let mut rng = fastrand::Rng::with_seed(seed);
     for _ in 0..300 {
         let any_item = |rng: &mut fastrand::Rng| {

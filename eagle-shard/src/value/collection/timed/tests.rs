@@ -116,9 +116,7 @@ fn run_random_operations(is_memory_only: bool, seed: u64) {
 #[test]
 fn a_hash_loses_the_fields_that_expire() {
     // Random operations compared with a map, with a persistent and a non-persistent log.
-    let seed = std::env::var("EAGLE_SEED")
-        .map_or_else(|_| fastrand::u64(..), |seed| seed.parse().expect("a number"));
-    eprintln!("EAGLE_SEED={seed}");
+    let seed = crate::tests::seed();
     run_random_operations(false, seed);
     run_random_operations(true, seed);
 }
