@@ -414,7 +414,7 @@ mod tests {
         // Whether it was sent alone or in a batch.
         let (listeners, cores) = LoopbackListeners::new(1, Box::new(|| ()));
         let mut pipeline = CommandPipeline::open(&listeners, 0, false).expect("a pipeline");
-        let (socket, _) = cores[0].recv().expect("a connection arrives");
+        let socket = cores[0].recv().expect("a connection arrives").socket;
         pipeline.send(&encode(&[b"SET", b"one", b"1"])).expect("sent");
         let mut batch = CommandBatch { database: 3, ..CommandBatch::default() };
         for key in [&b"two"[..], b"three", b"four"] {

@@ -130,7 +130,7 @@ mod tests {
         let commands = IndexDefinitions::encode_commands(std::slice::from_ref(&args));
         let mut definitions = IndexDefinitions::default();
         assert_eq!(definitions.replace(0, &commands, 0), Ok(()));
-        assert_eq!(definitions.replace(0, &[]), Err(TopologyError::DefinitionsChanged));
+        assert_eq!(definitions.replace(0, &[], 0), Err(TopologyError::DefinitionsChanged));
         let stored = serde_json::to_string(&definitions).expect("text");
         let read: IndexDefinitions = serde_json::from_str(&stored).expect("what was written");
         let [command] = &read.commands()[..] else { panic!("one command") };
