@@ -169,7 +169,10 @@ impl Core {
             return;
         };
         let mut reply_override = (mode != UnblockMode::Timeout).then(Vec::new);
-        if let (Some(reply), Some(line)) = (&mut reply_override, mode.error_line()) {
+        // A failover group only closes the connection. Celery's workers exit after the error.
+        let is_silent = mode == UnblockMode::Demoted && self.config.cluster.is_failover_group();
+        let error_line = mode.error_line().filter(|_| !is_silent);
+        if let (Some(reply), Some(line)) = (&mut reply_override, error_line) {
             Reply::new(reply, session.protocol).error_line(line);
             let row = session.activity.last_command.map(table::row);
             row.into_iter().for_each(|row| self.metrics.stats.count_failed(row));

@@ -16,7 +16,7 @@ fn waiting_clients(group: &TestGroup, node: usize) -> [Connection; 3] {
 fn failover_hands_over_and_closes_the_clients_of_the_old_primary() {
     // A client of another replica keeps its connection.
     let group = TestGroup::formed(&LONG_TIMEOUT);
-    let mut clients = waiting_clients(&group, 0);
+    let mut clients: Vec<_> = (0..8).flat_map(|_| waiting_clients(&group, 0)).collect();
     let mut replica_client = group.connect(1);
     assert_eq!(replica_client.text("PING"), "PONG");
     assert_eq!(group.call(0, "SET k before"), "OK");

@@ -82,7 +82,9 @@ impl Connection {
 
     /// Whether the server closes the connection. Replies before that are dropped.
     pub(super) fn is_closed_by_server(&mut self) -> bool {
-        let ended = self.stream.read_to_end(&mut Vec::new());
+        let mut last = Vec::new();
+        let ended = self.stream.read_to_end(&mut last);
+        assert!(!last.starts_with(b"-UNBLOCKED"), "a blocked client is closed without an error");
         ended.is_ok()
             || ended.is_err_and(|error| error.kind() == std::io::ErrorKind::ConnectionReset)
     }
