@@ -63,7 +63,8 @@ pub(super) async fn serve(client: AcceptedClient, context: &DiscoveryContext) ->
     let peer = client.peer();
     let AcceptedClient { socket, remote, local, permit } = client;
     let mut group = context.group.subscribe();
-    if is_primary(&group.borrow()) {
+    // The subscription can lag behind what `sentinel-port` has already told the client.
+    if is_primary(&context.group.snapshot()) {
         // The core counts the client itself, and applies protected mode.
         drop(permit);
         let tls = if tls.is_some() { AdoptedTls::Handshake } else { AdoptedTls::None };
@@ -121,7 +122,8 @@ async fn connect_to_primary(
 ) -> Result<Upstream, String> {
     let mut was_delayed = false;
     loop {
-        let snapshot = Arc::clone(&group.borrow_and_update());
+        group.mark_unchanged();
+        let snapshot = context.group.snapshot();
         if let Some(primary) = snapshot.primary() {
             let attempt = async {
                 if is_primary(&snapshot) {
