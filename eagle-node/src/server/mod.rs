@@ -260,15 +260,14 @@ impl ServerNode {
             start::open_pools(&config, &mut pool_set, &cpus, now)?;
         let host = (&supervisor, io_backend);
         let shared = start::create_shared(config, pool_set.as_ref(), loading, host, now)?;
-        let position_recorder = start::start_position_recorder(&shared, pool_set.as_ref(), &pools)?;
+        let recorder = start::start_position_recorder(&shared, pool_set.as_ref(), &pools)?;
         let (waker, core_waker) = (meshes[0].waker(), meshes[0].waker());
         let (loopback, core_listeners) =
             LoopbackListeners::new(cores, Box::new(move || core_waker.wake_all()));
         let loopback = Arc::new(loopback);
-        let shutdown_handles = (&shutdown, &waker);
         let cluster =
-            ClusterHandle::start(&shared, &loopback, position_recorder, clock, shutdown_handles)?
-                .map(Arc::new);
+            ClusterHandle::start(&shared, &loopback, recorder, clock, (&shutdown, &waker))?;
+        let cluster = cluster.map(Arc::new);
         let resume = resume::open(pool_set.as_ref(), &pools, &shared.config().1);
         let (replicas, snapshots, job_context) =
             start_services(&shared, loopback, cluster, &shutdown, &waker, (saved_backlog, resume))
