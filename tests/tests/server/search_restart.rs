@@ -249,6 +249,8 @@ fn a_full_disk_during_a_save_keeps_the_previous_file() {
     // Each write to `/dev/full` fails for lack of space: first in a background save, then in the
     // one at shutdown.
     let mut node = Node::new(7, 1);
+    // This waits for the initial scans. After an unfinished one, a start would read all keys.
+    node.check("at first");
     node.stop("TERM");
     let (previous, unfinished) =
         (fs::read(node.file()).expect("a file"), node.file().with_extension("search.new"));
