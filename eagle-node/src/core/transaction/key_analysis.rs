@@ -445,11 +445,11 @@ mod tests {
 
     #[test]
     fn only_scripts_with_plain_calls_are_shippable() {
-        // `SORT` may get a pattern at run time, and a message must follow the client's writes.
+        // `SORT` and `COPY` take several steps, and a message must follow the client's writes.
         for (call, usage) in [
             ("'INCR', KEYS[1]", KeyUsage::Shippable),
             ("'TIME'", KeyUsage::Shippable),
-            ("'SORT', KEYS[1], ARGV[1], ARGV[2]", KeyUsage::Declared),
+            ("'SORT', KEYS[1]", KeyUsage::Declared),
             ("'PUBLISH', ARGV[1], 1", KeyUsage::Declared),
             ("'COPY', KEYS[1], KEYS[2]", KeyUsage::Declared),
             ("'INCR', ARGV[1]", KeyUsage::AnyKey),
