@@ -44,6 +44,20 @@ fn each_transaction_is_one_request_and_none_waits_for_another() {
 }
 
 #[test]
+fn a_transaction_with_a_malformed_command_gets_all_its_replies() {
+    // The argument in the place of that command's first key belongs to a third shard.
+    let mut sim = shipping(Config::default());
+    let (at, [_, b, c]) = (sim.connect(0), keys_by_core(&sim, "k"));
+    for request in [&["MULTI"][..], &["INCR", &b], &["SINTERCARD", "-1", &c], &["INCR", &b]] {
+        sim.request(at, request);
+    }
+    let RespValue::Array(replies) = sim.request(at, &["EXEC"]) else { panic!("no array") };
+    let is_complete =
+        matches!(replies[..], [RespValue::Integer(1), RespValue::Error(_), RespValue::Integer(2)]);
+    assert!(is_complete, "{replies:?}");
+}
+
+#[test]
 fn a_shipped_script_has_the_database_and_permissions_of_its_client() {
     // The next client on that core has its own again.
     let mut sim = shipping(Config::default());

@@ -27,6 +27,8 @@ pub(super) fn choose_target(
     let transaction = session.transaction.as_ref()?;
     let is_shippable = shipping::is_possible(home, session)
         && !transaction.needs_client_core
+        // A malformed command has no keys, but may go to any shard.
+        && !transaction.locks_all
         && !transaction.is_dirty
         && transaction.count <= DIRECT_ITEMS_MAX
         && session.watched_keys.is_empty();
