@@ -12,7 +12,7 @@
 //!
 //! Only transactions whose commands each run in one step on their keys are shipped, so that the
 //! keys' core needs no other core and nothing of the client's session. If the client's core could
-//! also hold that core, [`policy::prefers_shipping`] decides. `home` is the client's core.
+//! also hold that core, `policy::prefers_shipping` decides. `home` is the client's core.
 
 pub(crate) mod proxy;
 
