@@ -509,21 +509,20 @@ impl ReplicationSource {
     /// Sends each replica as much as its socket accepts.
     fn send_to_replicas(&mut self) {
         let (stream, buffer, rejections) = (&self.backlog, &mut self.buffer, &mut self.rejections);
-        let now = self.now;
-        self.links.retain_mut(|link| match link.send(stream, buffer, now) {
-            Ok(()) => true,
-            Err(error) => {
-                if !matches!(link.state, ReplicaState::Rejected)
-                    || should_log_rejection(rejections, link.name(), now)
-                {
-                    tracing::warn!(
-                        "Connection with replica {} lost: {error}",
-                        link.sync_request.ip
-                    );
-                }
-                false
+        let (now, mut lost) = (self.now, Vec::new());
+        for link in &mut self.links {
+            let Err(error) = link.send(stream, buffer, now) else { continue };
+            if !matches!(link.state, ReplicaState::Rejected)
+                || should_log_rejection(rejections, link.name(), now)
+            {
+                tracing::warn!("Connection with replica {} lost: {error}", link.sync_request.ip);
             }
-        });
+            lost.push(link.sync_request.client);
+        }
+        // That keeps their claims on the backlog, even if they have only just come online.
+        for client in lost {
+            self.remove_link(client);
+        }
         let is_drained = |link: &ReplicaLink| {
             !matches!(link.state, ReplicaState::Online) || link.offset == self.backlog.end()
         };
