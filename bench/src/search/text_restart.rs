@@ -93,7 +93,7 @@ pub(super) fn measure(
     ));
     let headers = ["after", "without the index", "with it", "difference", "% of the build"];
     let (mut table, mut rows) = (ReportTable::new(&headers), Vec::new());
-    // The crashes come first, while the file is that of the background save.
+    // SIGKILL comes first, because SIGTERM replaces the file of the background save.
     for (name, signal) in [("SIGKILL", Signal::KILL), ("SIGTERM", Signal::TERM)] {
         let round = |_| {
             Ok([plain.restart(signal, &program, setup)?, indexed.restart(signal, &program, setup)?])

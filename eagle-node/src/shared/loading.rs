@@ -19,7 +19,7 @@ pub struct LoadingProgress {
     remaining_cores: AtomicUsize,
     /// An import of another server's data is pending or in progress.
     is_importing: AtomicBool,
-    /// It is that of the files found at the start, and not a full sync.
+    /// The import reads files that were found at the start. It is not a full sync.
     is_importing_files: AtomicBool,
     import: CoreProgress,
     /// When loading started, in Unix milliseconds.

@@ -147,7 +147,7 @@ fn raft_tuning(config: &Config) -> RaftTuning {
     }
 }
 
-/// Checks that the stored state is that of the configured kind of node.
+/// Checks that the stored state belongs to the configured kind of node.
 pub(super) fn check_stored_kind(
     control_plane: &ControlPlane,
     config: &Config,

@@ -8,7 +8,7 @@
 //!
 //! The stream is applied in batches, one after the other. Each batch is a transaction that also
 //! writes a *mark* with the position after it. Recovery keeps a transaction on all shards or on
-//! none, so the data is always that of the highest mark.
+//! none. So the highest mark always gives the position of the data.
 //!
 //! Marks of earlier streams stay in the pools. A *token* tells them apart: only marks with the
 //! token of the saved position count.

@@ -147,8 +147,8 @@ pub(super) fn must_wait(
     waits
 }
 
-/// The spec of a shipped request: that of the client's command, with the keys of `EVAL`, and marked
-/// as a write if it may write.
+/// The spec of a shipped request. It copies the spec of the client's command, and takes its key
+/// positions from `EVAL`. It has the write flag if the transaction may write.
 fn request_spec(row: &'static CommandRow, writes: bool) -> &'static CommandSpec {
     static SPECS: LazyLock<Vec<CommandSpec>> = LazyLock::new(|| {
         let variant = |(name, flags): (&str, CommandFlags)| {
