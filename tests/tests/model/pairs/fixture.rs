@@ -557,7 +557,7 @@ impl<'w> PairFixture<'w> {
             let args: eagle_resp::OwnedArgs = keys.iter().map(Vec::as_slice).collect();
             let key_indices = command.spec.key_indices(args.as_args());
             // Their second key is the destination.
-            let is_move = ["blmove", "brpoplpush"].contains(&command.spec.name);
+            let is_move = ["blmove", "blmovem", "brpoplpush"].contains(&command.spec.name);
             let most = if is_move { 1 } else { usize::MAX };
             for key in key_indices.take(most).map(|at| keys[at].clone()) {
                 let now = self.nodes[0].now().unix;
