@@ -24,6 +24,7 @@
 
 mod append;
 mod check;
+mod cold;
 mod commit;
 mod compact;
 mod dead;
@@ -45,6 +46,7 @@ mod transaction;
 
 pub use append::RecordEdit;
 pub use check::LogCheckError;
+pub use cold::{ColdStats, DiskOp, FetchOutcome, ReadFailure, RecordPins};
 pub use commit::{DeferredCommit, LogCommit};
 pub use compact::{CompactionPolicy, DefragmentStep, ExtentWalk, WalkedRecord};
 pub use file_scrub::FileScrubCursor;
@@ -74,6 +76,7 @@ use crate::record::Record;
 use crate::stage::Stage;
 use crate::superblock::Superblock;
 use crate::sync::LogSyncState;
+use cold::ColdState;
 use dead::DeadBitmaps;
 use pin::PinState;
 use std::collections::BTreeSet;
@@ -305,6 +308,10 @@ impl OpenGroup {
 /// A shard's log of records.
 pub struct Log {
     mapping: PoolMapping,
+    /// Records below this offset are read in place without further checks: the mapping's length, or
+    /// 0 while some extents are not in memory.
+    in_place_limit: usize,
+    cold: ColdState,
     extents: ExtentTable,
     append_cursors: [AppendCursor; 2],
     hasher: RecordHasher,
@@ -379,6 +386,8 @@ impl Log {
     fn from_parts(config: LogConfig, mapping: PoolMapping, extents: ExtentTable) -> Self {
         let extents_max = (config.capacity_bytes / config.extent_bytes as u64) as usize;
         Self {
+            in_place_limit: mapping.len(),
+            cold: ColdState::default(),
             mapping,
             extents,
             append_cursors: [AppendCursor::CLOSED; 2],
@@ -448,11 +457,12 @@ impl Log {
     }
 
     /// The log's memory usage in bytes: all records including dead ones, extent headers, and
-    /// resident free extents. The unwritten part of an open extent does not count.
+    /// resident free extents. The unwritten part of an open extent does not count. With tiering,
+    /// the cache counts in place of the cold extents.
     #[inline]
     pub fn memory_bytes(&self) -> u64 {
         let headers = self.extents.in_use() as u64 * extent_header::BYTES as u64;
-        self.bytes_used
+        self.without_cold_bytes(self.bytes_used)
             + headers
             + self.dead_bitmaps.bytes()
             + self.extents.bytes_free_resident()
@@ -486,8 +496,23 @@ impl Log {
     /// If the offset is beyond the pool.
     #[inline(always)]
     pub fn read(&self, offset: PoolOffset) -> Record<'_> {
+        if (offset.byte_offset() as usize) < self.in_place_limit {
+            self.read_below(offset, self.in_place_limit)
+        } else {
+            self.read_with_cold_data(offset)
+        }
+    }
+
+    /// Reads a record from the mapping, which waits for the disk if its extent is cold.
+    #[inline(always)]
+    fn read_in_place(&self, offset: PoolOffset) -> Record<'_> {
+        self.read_below(offset, self.mapping.len())
+    }
+
+    /// The same, given the mapping's length.
+    #[inline(always)]
+    fn read_below(&self, offset: PoolOffset, len: usize) -> Record<'_> {
         let byte = offset.byte_offset() as usize;
-        let len = self.mapping.len();
         assert!(byte < len, "the offset is beyond the pool");
         // SAFETY: the record starts within the mapping, which is readable and initialised. With
         // short lengths it ends within the guard region after the mapping at the latest. Long
@@ -573,6 +598,7 @@ impl Log {
         let extent = *extent;
         let freed = self.extents.free(id);
         self.dead_bitmaps.clear_extents(freed.clone());
+        self.forget_residency(freed.clone(), &extent);
         if self.pins.is_pinned(extent.sequence) {
             self.extents.defer_reuse(freed.clone());
             self.pins.hold_freed(freed, extent);

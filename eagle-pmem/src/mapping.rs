@@ -72,10 +72,36 @@ impl PoolMapping {
     pub(crate) fn map_file(&mut self, file: &std::fs::File, bytes: u64) -> Result<(), PoolError> {
         self.checked_len(&(0..bytes));
         self.memory
-            .map_file(file, bytes as usize)
+            .map_file(file, 0..bytes as usize)
             .map_err(|source| PoolError::Map { bytes, source })?;
         self.file_len = bytes;
         Ok(())
+    }
+
+    /// Replaces the whole pages within `range` by a private mapping of the file, which must have
+    /// the same bytes. They then use no memory until they are read. Returns false, with nothing
+    /// changed, if the system allows no further mapping.
+    pub(crate) fn remap_to_file(&mut self, file: &std::fs::File, range: Range<u64>) -> bool {
+        let pages = self.whole_pages(&range);
+        let is_mapped = pages.is_empty() || self.memory.map_file(file, pages).is_ok();
+        if is_mapped {
+            self.file_len = self.file_len.max(range.end);
+        }
+        is_mapped
+    }
+
+    /// Drops the resident pages of a range that [`Self::remap_to_file`] has mapped.
+    pub(crate) fn drop_file_pages(&mut self, range: Range<u64>) {
+        let pages = self.whole_pages(&range);
+        if !pages.is_empty() {
+            self.memory.discard_pages(pages);
+        }
+    }
+
+    fn whole_pages(&self, range: &Range<u64>) -> Range<usize> {
+        self.checked_len(range);
+        let pages = releasable_pages(range.start, range.clone(), system::page_bytes() as u64);
+        pages.start as usize..pages.end as usize
     }
 
     /// Maps `range` of a file as shared, so that stores reach the file. It must be whole pages that
@@ -245,9 +271,9 @@ mod system {
             let _unadvised = self.0.advise_range(Advice::DoDump, range.start, range.len());
         }
 
-        /// Maps the start of a file, privately, over the first `bytes`.
-        pub(super) fn map_file(&mut self, file: &File, bytes: usize) -> io::Result<()> {
-            self.map(0..bytes, libc::MAP_PRIVATE, file.as_raw_fd())
+        /// Maps a range of a file privately.
+        pub(super) fn map_file(&mut self, file: &File, range: Range<usize>) -> io::Result<()> {
+            self.map(range, libc::MAP_PRIVATE, file.as_raw_fd())
         }
 
         /// Maps a range of a file as shared.
@@ -398,6 +424,10 @@ mod system {
         }
 
         pub(super) fn include_in_core_dumps(&mut self, _range: Range<usize>) {}
+
+        pub(super) fn map_file(&mut self, _file: &File, _range: Range<usize>) -> io::Result<()> {
+            Err(io::ErrorKind::Unsupported.into())
+        }
 
         pub(super) fn map_shared(
             &mut self,

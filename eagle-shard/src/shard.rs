@@ -440,10 +440,12 @@ impl Shard {
         self.stats.commands += 1;
         let begin = call.reply.out.len();
         self.exec_options = exec_options;
+        self.log.set_checks_reads(true);
         let done = match self.reserve_before_run(call) {
             Ok(()) => run(self, call),
             Err(error) => Err(error),
         };
+        self.log.set_checks_reads(false);
         self.exec_options = exec_options;
         if let Err(error) = done {
             assert_eq!(

@@ -34,6 +34,7 @@ use crate::{
         },
         connection::Session,
         moves,
+        tiering::{self, DebugColdMode},
     },
     origin::CoreId,
     shared::faults::StorageFault,
@@ -51,6 +52,9 @@ const HELP: &[&str] = &[
     "CHANGE-REPL-ID",
     "    Change the replication IDs of the instance.",
     "    Dangerous: should be used only for testing the replication subsystem.",
+    "COLD <NOW|ALL|OFF>",
+    "    NOW drops all synced records from memory. ALL does that again and again,",
+    "    and lets commands wait for all other records too. OFF ends that.",
     "CONFIG-REWRITE-FORCE-ALL",
     "    Like CONFIG REWRITE but writes all configuration options, including",
     "    those at their defaults.",
@@ -100,6 +104,8 @@ const HELP: &[&str] = &[
 
 /// A subcommand that fans out to all cores.
 enum DebugTask<'a> {
+    /// Drops records from memory.
+    Cold(DebugColdMode),
     /// Computes the digest of all databases.
     Digest,
     /// Computes the digests of the given keys' values.
@@ -130,6 +136,12 @@ impl<'a> DebugTask<'a> {
             2 if is_keyword(name, "DIGEST") => Some(Self::Digest),
             2.. if is_keyword(name, "DIGEST-VALUE") => Some(Self::ValueDigests),
             2.. if is_keyword(name, "RELOAD") => Some(Self::Reload),
+            3 if is_keyword(name, "COLD") => Some(Self::Cold(match &args[2] {
+                mode if is_keyword(mode, "NOW") => DebugColdMode::Now,
+                mode if is_keyword(mode, "ALL") => DebugColdMode::All,
+                mode if is_keyword(mode, "OFF") => DebugColdMode::Off,
+                _ => return Err(Error::Syntax),
+            })),
             3 if is_keyword(name, "OBJECT") => Some(Self::Object),
             3 if is_keyword(name, "SET-ACTIVE-EXPIRE") => {
                 Some(Self::ActiveExpire(leading_integer(&args[2]) != 0))
@@ -336,6 +348,10 @@ fn per_core(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
                 describe_object(core, found, call)
             }))
         }
+        DebugTask::Cold(mode) => {
+            tiering::debug_cold(core, mode);
+            ReportPayload::Done
+        }
         DebugTask::Reload => {
             core.shard_mut().reload();
             ReportPayload::Done
@@ -455,7 +471,8 @@ fn merge(
                 false => reply.ok(),
             }
         }
-        DebugTask::Reload
+        DebugTask::Cold(_)
+        | DebugTask::Reload
         | DebugTask::RewriteFile
         | DebugTask::ActiveExpire(_)
         | DebugTask::PauseCron(_) => reply.ok(),

@@ -99,6 +99,8 @@ pub struct Config {
     pub checkpoint_bytes: u64,
     /// Whether to open pools even if durable data is damaged.
     pub accept_damage: bool,
+    /// Whether records leave memory at `maxmemory`, and are read from the pool when needed.
+    pub tiering: bool,
     /// Megabytes of records that each shard re-reads and verifies per second.
     pub scrub_mb_per_second: u32,
     /// The I/O backend, as configured.
@@ -535,6 +537,7 @@ fn blank_config() -> Config {
         pool_size_max: 0,
         checkpoint_bytes: 0,
         accept_damage: false,
+        tiering: false,
         scrub_mb_per_second: 0,
         io_backend: IoBackendChoice::Auto,
         spin_us: 0,

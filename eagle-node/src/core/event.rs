@@ -7,6 +7,8 @@
 
 use std::{ops::Range, sync::Arc};
 
+use eagle_pmem::DiskOp;
+
 use super::replication::session::SyncRequest;
 use crate::{
     core::{
@@ -87,6 +89,13 @@ pub enum CoreEvent<'a> {
     ScrubReadDone {
         /// The bytes read from storage, or an errno.
         bytes: Result<&'a [u8], i32>,
+    },
+    /// An operation from [`CoreActions::disk_ops`] has completed.
+    DiskOpDone {
+        /// Its number.
+        number: u32,
+        /// For a read, the file's bytes from the start of its range. Or an errno.
+        result: Result<&'a [u8], i32>,
     },
     /// Asks the shard to load more records from its pool. Sent while [`super::Core::is_loading`].
     LoadRecords {
@@ -232,6 +241,9 @@ pub struct CoreActions {
     /// Whole pages of the pool to read from storage with direct I/O, to check them for corruption.
     /// At most one read is in flight, and it completes with an [`CoreEvent::ScrubReadDone`].
     pub scrub_reads: Vec<Range<u64>>,
+    /// Operations for records that are not in memory, with their numbers. Each completes with an
+    /// [`CoreEvent::DiskOpDone`], in any order.
+    pub disk_ops: Vec<(u32, DiskOp)>,
     /// A fatal error: the node must exit immediately.
     pub fatal_error: Option<String>,
     /// The node must shut down (`SHUTDOWN`).
@@ -263,6 +275,7 @@ impl CoreActions {
             cluster_broadcast,
             attach_replicas,
             scrub_reads,
+            disk_ops,
             fatal_error,
             shutdown,
         } = self;
@@ -273,7 +286,8 @@ impl CoreActions {
             + resume_reading.len()
             + move_in.len()
             + move_out.len();
-        let for_files = storage.len() + checkpoint.len() + snapshot.len() + scrub_reads.len();
+        let for_files =
+            storage.len() + checkpoint.len() + snapshot.len() + scrub_reads.len() + disk_ops.len();
         let for_threads = jobs.len() + cluster_broadcast.len() + attach_replicas.len();
         for_clients + for_files + for_threads > 0
             || *reload_listeners

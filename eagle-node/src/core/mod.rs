@@ -45,7 +45,9 @@ mod search;
 mod shard_config;
 #[cfg(test)]
 mod tests;
+pub mod tiering;
 pub mod transaction;
+mod users;
 
 use std::sync::Arc;
 
@@ -55,7 +57,6 @@ use eagle_shard::{
     WorkBudget,
     call::KeyRef,
     shard::{Shard, ShardConfig},
-    spec::CommandSpec,
 };
 
 use self::{
@@ -67,8 +68,7 @@ use self::{
     call::NodeHandler,
     cluster::redirect::SlotView,
     connection::{
-        CloseState, Session, StopReason, client_info, output_limit::ReplyLimit,
-        socket_io::SocketIo, table::SessionTable,
+        CloseState, Session, output_limit::ReplyLimit, socket_io::SocketIo, table::SessionTable,
     },
     durability::DurabilityState,
     event::{CoreActions, CoreEvent, ShutdownMode},
@@ -77,7 +77,6 @@ use self::{
     rpc::link::PeerLinks,
 };
 use crate::{
-    acl,
     config::Config,
     core::{
         connection::table::find_session,
@@ -288,6 +287,9 @@ impl Core {
             }
             CoreEvent::CheckpointDone { result } => self.on_checkpoint_io(result, now),
             CoreEvent::ScrubReadDone { bytes } => self.on_scrub_read(bytes, now),
+            CoreEvent::DiskOpDone { number, result } => {
+                tiering::on_disk_op_done(self, number, result, now);
+            }
             CoreEvent::LoadRecords { records } => self.load_next_records(records, now, actions),
             CoreEvent::Tick => self.tick(now, actions),
             CoreEvent::Background { units, idle } => self.run_background_work(units, idle, now),
@@ -331,6 +333,7 @@ impl Core {
         }
         hold::release(self, now);
         self.hold.load.end_turn(self.id, self.metrics.stats.turns_ns, now, &self.shared.holds);
+        tiering::resume(self, now);
         self.serve_requests(now);
         self.resume_yielded_scripts(now);
         transaction::shipping::proxy::poll(self, now);
@@ -370,6 +373,7 @@ impl Core {
         actions.ack_waits.append(&mut self.ongoing.ack_waits);
         self.flush_cluster_broadcast(actions);
         self.flush_links(now, actions);
+        tiering::end_turn(self, now, actions);
         self.refresh_node_state();
         actions.jobs.append(&mut self.ongoing.jobs);
         actions.reload_listeners |= std::mem::take(&mut self.reload_listeners);
@@ -433,6 +437,7 @@ impl Core {
             || !self.peers.unserved_messages.is_empty()
             || !self.ongoing.finished_fan_outs.is_empty()
             || self.has_sliced_command()
+            || tiering::has_work(self)
             || !self.ongoing.offload_garbage.is_empty()
             || self.ongoing.offloads.may_start
             || !self.ongoing.scripts.yielded.is_empty()
@@ -647,60 +652,6 @@ impl Core {
         self.trim_tracking_table();
         self.sessions.output_limit = ReplyLimit::new(&self.config, &self.shared.host);
         self.reload_listeners = true;
-    }
-
-    /// Updates each session's user, and closes sessions whose user was deleted. A session that
-    /// deleted its own user gets its reply first.
-    fn refresh_session_users(&mut self) {
-        let acl = self.config.acl.clone();
-        let mut to_close: Vec<(ConnId, bool)> = Vec::new();
-        for session in self.sessions.all.iter_mut().flatten() {
-            if !session.refresh_user(&acl) || !session.may_keep_subscriptions() {
-                let is_executing =
-                    session.stop_reason == StopReason::Barrier && !session.is_in_blocking_command();
-                to_close.push((session.conn, is_executing));
-            }
-        }
-        for (conn, after_replies) in to_close {
-            self.kill_client(conn, after_replies);
-        }
-    }
-
-    /// Counts a denied command or login.
-    pub fn count_denied(&mut self, denied: acl::log::DenialReason) {
-        self.metrics.stats.acl_denials[denied as usize] += 1;
-    }
-
-    /// Counts a denied command or login, and records it in the ACL log.
-    pub fn log_denial(
-        &mut self,
-        session: &Session,
-        spec: &CommandSpec,
-        denied: acl::log::DenialReason,
-        object_and_user: [&[u8]; 2],
-        now: TurnTime,
-    ) {
-        self.count_denied(denied);
-        let [object, user] = object_and_user;
-        let (id, at_ms) = (self.shared.next_acl_log_id(), now.unix.0);
-        let entry = acl::log::AclLogEntry {
-            count: 1,
-            reason: denied,
-            context: session.acl_context(),
-            object: object.to_vec(),
-            user: user.to_vec(),
-            client: client_info::client_info_during(session, spec, now).trim_end().into(),
-            id,
-            created_ms: at_ms,
-            updated_ms: at_ms,
-        };
-        let len_max = usize::try_from(self.config.acllog_max_len).unwrap_or(usize::MAX);
-        self.metrics.acl_log.record(entry, len_max);
-    }
-
-    /// The ACL log of this core.
-    pub fn acl_log_mut(&mut self) -> &mut acl::log::AclLog {
-        &mut self.metrics.acl_log
     }
 
     /// Shuts the node down once all received requests are served, or aborts the shutdown.

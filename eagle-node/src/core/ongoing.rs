@@ -18,6 +18,7 @@ use crate::{
         },
         offload::{OffloadArgsInInput, OffloadQueue},
         replication::{ReplicationStream, local_keys::ReplicaLocalKeys},
+        tiering::DiskWaits,
         transaction::{
             busy_script::BusyKeys,
             commit::TransactionTable,
@@ -53,6 +54,8 @@ pub(crate) struct OngoingWork {
     pub finished_fan_outs: Vec<FinishedFanOut>,
     /// The lock table of this core's shard.
     pub locks: LockTable,
+    /// The requests that wait for records from the disk.
+    pub disk_waits: DiskWaits,
     /// The keys locked by scripts that have exceeded `busy-reply-threshold`.
     pub busy_script_keys: BusyKeys,
     /// Commands of the current batch that will lock their keys together.
@@ -109,6 +112,7 @@ impl OngoingWork {
         self.fan_outs.is_empty()
             && self.finished_fan_outs.is_empty()
             && self.locks.is_empty()
+            && self.disk_waits.is_empty()
             && !self.proxies.has_work()
             && self.transactions.is_empty()
             && self.delayed_replies.is_empty()

@@ -1,4 +1,4 @@
-//! Passes the directives for new values and for searches to a core's shard.
+//! Passes the directives for tiering, new values and searches to a core's shard.
 
 use std::sync::Arc;
 
@@ -8,6 +8,7 @@ use crate::config::Config;
 
 /// Applies them, at startup and after each change of the configuration.
 pub(super) fn apply(shard: &mut Shard, config: &Config) {
+    shard.set_tiering(config.tiering);
     shard.set_value_defaults(config.value_defaults());
     // The catalog holds the definitions of the search indexes.
     let catalog = shard.catalog().with_overrides(&config.search_settings);

@@ -444,6 +444,12 @@ impl CoreLoop {
             return;
         }
         let storage = self.storage.as_mut().expect("an operation on a pool's file needs one");
+        if PoolIo::is_cold_operation(operation) {
+            let report = |number, result: Result<&[u8], i32>| {
+                self.core.step(CoreEvent::DiskOpDone { number, result }, now, &mut self.actions);
+            };
+            return storage.cold_reader.on_completion(operation, result, &mut self.ring, report);
+        }
         storage.on_completion(operation, result, &mut self.ring, &self.core.shared().faults);
         while let Some((operation_kind, result)) = storage.next_finished() {
             self.core.step(
@@ -587,6 +593,7 @@ impl CoreLoop {
         actions.send.drain(..).for_each(|conn| self.send(conn));
         actions.storage.drain(..).for_each(|action| self.start_storage_op(action));
         actions.scrub_reads.drain(..).for_each(|range| self.start_read(range));
+        actions.disk_ops.drain(..).for_each(|operation| self.start_disk_op(operation));
         for action in actions.checkpoint.drain(..) {
             let file =
                 self.checkpoint.as_mut().expect("only a core with a pool's file takes checkpoints");
@@ -635,6 +642,13 @@ impl CoreLoop {
         // SAFETY: the log's addresses stay mapped as long as the core exists, and it is not dropped
         // before the storage is idle.
         unsafe { storage.read(range.start, self.core.shard().pool_bytes(range), &mut self.ring) };
+    }
+
+    fn start_disk_op(&mut self, operation: (u32, eagle_pmem::DiskOp)) {
+        let storage = self.storage.as_mut().expect("only a pool's file has cold records");
+        let memory = |range| self.core.shard().pool_bytes(range).as_ptr();
+        // SAFETY: as in `start_read`.
+        unsafe { storage.cold_reader.start(operation, memory, &mut self.ring) };
     }
 
     /// Posts messages. Cheap ones for sleeping cores are served on this thread, while the other

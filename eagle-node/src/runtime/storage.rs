@@ -10,7 +10,7 @@
 //! ```
 //!
 //! It also performs the reads of the background scrub, which checks the file for damage
-//! ([`scrub_reader`]).
+//! ([`scrub_reader`]), and those of records that are not in memory ([`cold_reader`]).
 //!
 //! A write of few ranges whose sync is awaited bypasses the page cache if the file system allows it
 //! (`O_DIRECT`), and syncs itself with `RWF_DSYNC` if all earlier writes are synced. ext4 starts
@@ -43,12 +43,13 @@ use std::{
     time::Duration,
 };
 
+mod cold_reader;
 mod direct;
 mod scrub_reader;
 #[cfg(test)]
 mod tests;
 
-use self::{direct::DirectIoWriter, scrub_reader::ScrubReader};
+use self::{cold_reader::ColdReader, direct::DirectIoWriter, scrub_reader::ScrubReader};
 use super::{checkpoint::CHECKPOINT_TAG, ring::Ring};
 use crate::{
     core::event::{StorageOp, StorageOpKind},
@@ -62,6 +63,7 @@ const GROW_TAG: u32 = 2 << 24;
 const PUNCH_TAG: u32 = 4 << 24;
 const _: () = assert!(GROW_TAG < CHECKPOINT_TAG && CHECKPOINT_TAG < PUNCH_TAG);
 const READ_TAG: u32 = 5 << 24;
+const COLD_TAG: u32 = 6 << 24;
 /// Masks the kind of an operation, from [`SYNC_TAG`] upwards. The lower bits are the index of a
 /// write's piece.
 const KIND_MASK: u32 = !0 << 24;
@@ -106,6 +108,7 @@ pub(super) struct PoolIo {
     /// The ranges still to be punched, in reverse order. The last is in flight.
     punch: Option<Vec<Range<u64>>>,
     scrub_reader: ScrubReader,
+    pub(super) cold_reader: ColdReader,
     finished: VecDeque<(StorageOpKind, Result<(), i32>)>,
 }
 
@@ -198,6 +201,7 @@ impl PoolIo {
         let (write, sync, growth, punch) = (None, None, None, None);
         let scrub_reader = ScrubReader::new(&file);
         Self {
+            cold_reader: ColdReader::new(&file),
             core,
             file,
             direct,
@@ -299,7 +303,12 @@ impl PoolIo {
         });
     }
 
-    /// Handles the completion of an operation.
+    /// Whether an operation belongs to the `cold_reader`.
+    pub(super) fn is_cold_operation(operation: u32) -> bool {
+        operation & KIND_MASK == COLD_TAG
+    }
+
+    /// Handles the completion of any other operation.
     pub(super) fn on_completion(
         &mut self,
         operation: u32,
@@ -348,7 +357,7 @@ impl PoolIo {
             && self.sync.is_none()
             && self.growth.is_none()
             && self.punch.is_none();
-        has_no_writes && self.scrub_reader.is_idle()
+        has_no_writes && self.scrub_reader.is_idle() && self.cold_reader.is_idle()
     }
 
     fn fd(&self) -> RawFd {

@@ -161,8 +161,14 @@ impl Log {
         to: PoolOffset,
         len: usize,
     ) -> (Record<'_>, &mut [u8]) {
-        let source_len = self.read(source).stored_bytes() as u64;
         let to = to.byte_offset()..to.byte_offset() + len as u64;
+        if let Some(copy) = self.cached_copy(source).map(|copy| copy.as_bytes().as_ptr()) {
+            // SAFETY: the copy is a complete record outside the mapping, and stays in the cache
+            // while `self` is borrowed.
+            let record = unsafe { Record::from_ptr_unchecked(copy, usize::MAX) };
+            return (record, self.mapping.bytes_mut(to));
+        }
+        let source_len = self.read(source).stored_bytes() as u64;
         let (bytes, to) = self
             .mapping
             .source_and_target(source.byte_offset()..source.byte_offset() + source_len, to);
@@ -237,6 +243,7 @@ impl Log {
         }
         self.write_header(id);
         self.defer_run_body_write(id);
+        self.queue_for_eviction(id);
         let next = self.extents.records_start(id);
         let cursor = &mut self.append_cursors[target as usize];
         *cursor = AppendCursor {

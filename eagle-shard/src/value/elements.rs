@@ -138,6 +138,13 @@ impl ElementTable {
         Some(log.read(offset_of(self.field_index.entry(pos))))
     }
 
+    /// Fetches the records of all elements for the current command.
+    pub(crate) fn fetch_all(&self, log: &Log) {
+        for (_, entry) in self.field_index.iter() {
+            log.fetch(offset_of(entry));
+        }
+    }
+
     /// The records of all elements, in arbitrary order.
     pub(crate) fn records<'s>(&'s self, log: &'s Log) -> impl Iterator<Item = Record<'s>> {
         self.records_with_offsets(log).map(|(_, record)| record)

@@ -13,6 +13,7 @@
 
 pub mod client;
 pub mod cluster;
+mod cold;
 pub mod group;
 mod holding;
 mod lending;
@@ -163,6 +164,8 @@ pub struct SimNode {
     holding: holding::HoldModel,
     /// Moves connections between cores ([`moving`]).
     moving: moving::MoveModel,
+    /// Reads records that are not in memory ([`cold`]).
+    cold: cold::ColdModel,
     links: HashMap<(usize, usize), MessageQueue>,
     storage: Vec<Vec<PendingIo>>,
     files: Vec<SimFile>,
@@ -284,7 +287,8 @@ impl SimNode {
             files.push(file);
         }
         let count = usize::from(params.cores);
-        Self {
+        let mut node = Self {
+            cold: cold::ColdModel::from_seed(params.seed),
             holding: holding::HoldModel::from_seed(params.seed, &mut cores),
             cores,
             turn: 0,
@@ -308,7 +312,12 @@ impl SimNode {
             next_conn: 0,
             actions: CoreActions::default(),
             params,
+        };
+        // Runs any simulation with cold records.
+        if std::env::var_os("EAGLE_COLD").is_some() {
+            node.enable_cold_records();
         }
+        node
     }
 
     /// The simulated time. A turn is one millisecond.
@@ -507,8 +516,11 @@ impl SimNode {
             };
             let images = (0..self.cores.len()).map(image).collect();
             let params = SimParams { seed: rng.u64(..), ..self.params.clone() };
-            let move_interval = self.moving.interval();
+            let (move_interval, was_cold) = (self.moving.interval(), self.cold.is_on());
             *self = Self::open(params, config.clone(), images);
+            if was_cold {
+                self.enable_cold_records();
+            }
             move_interval.into_iter().for_each(|interval| self.enable_moves(interval));
             let turns = if rng.u8(..4) == 0 { rng.u64(..200) } else { RECOVERY_TURNS_MAX };
             let is_open =
@@ -540,6 +552,7 @@ impl SimNode {
         self.deliver_bytes(core);
         self.complete_storage(core);
         self.complete_read(core);
+        self.complete_cold_reads(core);
         if !self.holding.is_on() {
             self.poll_process();
             self.report_disconnects();
@@ -701,6 +714,7 @@ impl SimNode {
         for action in actions.storage.drain(..) {
             self.start_io(core, action);
         }
+        actions.disk_ops.drain(..).for_each(|operation| self.start_cold_read(core, operation));
         for range in actions.scrub_reads.drain(..) {
             assert!(self.reads[core].is_none(), "one read is in flight per core");
             self.reads[core] = Some((range, self.turn + self.params.delay_max));

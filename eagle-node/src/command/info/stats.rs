@@ -258,6 +258,28 @@ stat_table! {
         .shard_counter("eagle_scrub_damaged_total",
             "Damaged records, and regions of the pool file that differ from memory.");
 
+    // Data that is not in memory.
+    COLD_BYTES = stat(|s| s.cold.cold_bytes).info("eagle_cold_bytes")
+        .shard_gauge("eagle_cold_bytes", "Bytes of records that are only on the disk.");
+    CACHE_BYTES = stat(|s| s.cold.cache_bytes).info("eagle_cache_bytes")
+        .shard_gauge("eagle_cache_bytes", "Memory of the records that were read from the disk.");
+    CACHE_HITS = stat(|s| s.cold.cache_hits).info("eagle_cache_hits")
+        .shard_counter("eagle_cache_hits_total", "Uses of such a record that needed no read.");
+    DISK_READS = stat(|s| s.cold.disk_reads).info("eagle_disk_reads")
+        .shard_counter("eagle_disk_reads_total", "Reads of records from the disk.");
+    DISK_READ_TIME = stat(|s| s.disk_read_us).info("eagle_disk_read_us")
+        .shard_counter("eagle_disk_read_microseconds_total", "The total duration of those reads.");
+    DISK_LOADS = stat(|s| s.cold.extent_loads).info("eagle_disk_loads")
+        .shard_counter("eagle_disk_loads_total", "Extents that were read from the disk whole.");
+    DISK_WAITING = stat(|s| s.disk_waiting).info("eagle_disk_waiting")
+        .shard_gauge("eagle_disk_waiting_requests", "Requests that wait for the disk.");
+    DISK_ERRORS = stat(|s| s.cold.read_errors).info("eagle_disk_errors")
+        .shard_counter("eagle_disk_errors_total",
+            "Records and extents that could not be read from the disk, or were damaged.");
+    DISK_STALLS = stat(|s| s.cold.stalls).info("eagle_disk_stalls")
+        .shard_counter("eagle_disk_stalls_total",
+            "Reads of a record on the disk that blocked a core.");
+
     // Commands and turns.
     COMMANDS = stat(StatsSnapshot::commands_processed).info("total_commands_processed")
         .health(&["totals.commands"])

@@ -139,6 +139,11 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         .long("The size that all pools together may have. Beyond it, writes are refused and \
                deletes still work. They may use a quarter more, so leave that much space on the \
                disk. 0 is no limit."),
+    live("tiering", ValueFormat::Flag, "no", ConfigField::Flag(|c| &mut c.tiering),
+        "keep more data than fits in maxmemory")
+        .long("With 'yes', data that does not fit in 'maxmemory' stays on the disk, and is read \
+               when a command needs it. 'pool-size-max' then limits the data. The pool must be a \
+               file."),
     live("checkpoint-bytes", ValueFormat::Memory(0, MAX), "48mb",
         ConfigField::U64(|c| &mut c.checkpoint_bytes),
         "new data after which a pool's index is saved")

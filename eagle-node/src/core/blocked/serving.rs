@@ -191,13 +191,20 @@ impl Core {
     fn serve_key(&mut self, name: &DbKey, now: TurnTime) -> bool {
         let (hash, mut last) = (self.hash_key(&name.1).hashed.hash.raw(), None);
         while !self.ongoing.locks.is_locked(hash) {
+            let (waits, key) = (&mut self.ongoing.disk_waits, (name.0, &name.1[..]));
+            match waits.fetch_for_blocked(&self.shard, key, &[], now.unix) {
+                Some(None) => {}
+                // The key cannot be read, so its clients stay blocked.
+                Some(Some(_)) => return true,
+                None => return false,
+            }
             let kind = self.shard.type_of(name.0, self.hash_key(&name.1), now.unix);
             let Some((waiter_id, waiter)) =
                 self.ongoing.blocked_clients.next_waiter(name, last, kind)
             else {
                 return true;
             };
-            if !self.serve_waiter(waiter_id, &waiter, now) {
+            if !self.serve_waiter(waiter_id, &waiter, name, now) {
                 break;
             }
             last = Some(waiter_id);
@@ -206,9 +213,31 @@ impl Core {
     }
 
     /// Serves a client whose key is ready. Returns false if it has to wait for a lock on one of its
-    /// keys, or for storage space.
-    fn serve_waiter(&mut self, waiter_id: u64, waiter: &BlockedClient, now: TurnTime) -> bool {
+    /// keys, for storage space or for the disk.
+    fn serve_waiter(
+        &mut self,
+        waiter_id: u64,
+        waiter: &BlockedClient,
+        (db, key): &DbKey,
+        now: TurnTime,
+    ) -> bool {
         let (meta, args) = (waiter.request.meta, waiter.args.as_args());
+        let commands = [(meta.spec, args), (&wait::CHECK_READY, args)];
+        let commands = &commands[..=usize::from(waiter.reads_stream())];
+        let waits = &mut self.ongoing.disk_waits;
+        match waits.fetch_for_blocked(&self.shard, (*db, key), commands, now.unix) {
+            Some(None) => {}
+            // The client's core runs the command, which then fails.
+            Some(Some(_)) if waiter.request.kind != RequestKind::RunBlocking => {
+                let context = RequestContext { meta, args, reply_bytes_max: usize::MAX, now };
+                return self.lock_keys_for_waiter(waiter_id, waiter, &context);
+            }
+            Some(Some(line)) => {
+                self.reply_to_waiter(waiter_id, format!("-{line}\r\n").into_bytes(), None);
+                return true;
+            }
+            None => return false,
+        }
         let context =
             RequestContext { meta, args, reply_bytes_max: self.reply_bytes_max(&meta), now };
         if waiter.reads_stream() {

@@ -208,7 +208,7 @@ impl SlotView {
     }
 
     #[inline]
-    fn serves_slot(&self, slot: SlotId) -> bool {
+    pub(crate) fn serves_slot(&self, slot: SlotId) -> bool {
         self.served_slots[slot.index() / 64] >> (slot.index() % 64) & 1 == 1
     }
 

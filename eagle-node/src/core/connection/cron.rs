@@ -171,6 +171,7 @@ impl Core {
             self.reload_config();
         }
         self.background_due = true;
+        crate::core::tiering::tick(self);
         self.detect_busy_scripts(now);
         self.sessions.expire_socket_waits(now);
         self.metrics.stats.tick(now.mono_us);

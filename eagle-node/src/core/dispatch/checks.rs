@@ -11,6 +11,7 @@ use eagle_shard::{
 
 use crate::{
     acl::{AclDenial, log::DenialReason},
+    core::tiering::plan,
     core::{
         Core,
         call::NodeHandler,
@@ -70,6 +71,12 @@ impl Core {
             session.slot_check = SlotCheck::Unchecked;
             let error = Error::Message("ERR This move of slots has ended");
             return (!is_accepted).then(|| self.reject_command(session, row, error));
+        }
+        if self.shard.has_cold_data()
+            && !session.keys_are_locked()
+            && plan::waits_for_slot_check(self, session, (row.spec, args), now)
+        {
+            return Some(DispatchFlow::Wait);
         }
         if !session.keys_are_locked()
             && let Some(flow) = self.check_slots(session, row, resolved, args)

@@ -19,6 +19,7 @@ use crate::{
         hold,
         moves::steering,
         rpc::message::{RequestId, RequestKind},
+        tiering::{self, parked},
     },
     origin::CoreId,
     table,
@@ -137,10 +138,11 @@ impl Core {
     }
 
     /// Whether a COPY runs in one step: its keys are on this shard, and the value is small. This
-    /// core cannot know the size if keys are locked or on another shard.
+    /// core cannot know the size if keys are locked, on the disk or on another shard.
     fn is_single_step_copy(&self, context: &RequestContext<'_>, owner: CoreId) -> bool {
         let is_local = owner == self.id
             && self.ongoing.locks.is_empty()
+            && !tiering::is_active(self)
             && self.has_single_owner(*context, owner);
         is_local && !self.shard.is_copied_in_slices(context.meta.db, self.key_at(context.args, 1))
     }
@@ -178,6 +180,11 @@ impl Core {
             };
             self.send_request(owner, request_id, session.conn, kind, &context);
             return DispatchFlow::Next;
+        }
+        if tiering::is_active(self)
+            && let Some(flow) = parked::park_local(self, session, &context)
+        {
+            return flow;
         }
         if !self.ongoing.locks.is_empty() && !session.keys_are_locked() {
             let (client, keys) = ((self.id, session.conn), context.key_hashes(self.hash_seed));

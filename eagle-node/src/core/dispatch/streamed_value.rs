@@ -150,6 +150,7 @@ impl Core {
             && !self.metrics.monitor.has_monitors()
             && !self.ongoing.replication.is_on()
             && self.ongoing.locks.is_empty()
+            && !crate::core::tiering::is_active(self)
             && !self.shard.is_pool_low()
             && self.ongoing.pause.mode().is_none()
     }

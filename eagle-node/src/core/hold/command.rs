@@ -6,8 +6,9 @@ use eagle_resp::OwnedArgs;
 
 use super::{
     batch::{self, ArgumentSize},
+    core_at,
     direct::{self, HoldOutcome, TransactionFootprint},
-    policy,
+    policy, use_core,
 };
 use crate::{
     core::{
@@ -18,9 +19,10 @@ use crate::{
             execute::NoReply,
         },
         durability::commit_gate::DurablePosition,
+        tiering::plan,
         transaction::multi,
     },
-    origin::TurnTime,
+    origin::{CoreId, TurnTime},
 };
 
 /// The maximum capacity of a buffer that is reused.
@@ -93,6 +95,41 @@ pub(crate) fn decline(
 /// It has not begun: `Some` if it waits, and `None` if it must lock its keys.
 #[inline]
 pub(crate) fn begin(
+    home: &mut Core,
+    session: &mut Session,
+    context: &RequestContext<'_>,
+    footprint: &mut TransactionFootprint,
+    estimate: impl FnOnce(&Core, &mut TransactionFootprint),
+) -> Result<CommandTransaction, Option<DispatchFlow>> {
+    let mode = begin_transaction(home, session, context, footprint, estimate)?;
+    let has_cold_data = |id| core_at(home, id).shard.has_cold_data();
+    if !footprint.cores().iter().any(has_cold_data) || are_keys_ready(home, context, footprint) {
+        return Ok(mode);
+    }
+    // Only a command that has locked its keys can wait for the disk.
+    if mode == CommandTransaction::Enclosing {
+        multi::direct::continue_with_locks(home, session);
+        return Err(None);
+    }
+    Err(DirectCommand { context, footprint, mode }.end_for_retry(home, session))
+}
+
+/// Whether the records of a command's keys are in memory. If not, their reads are started.
+#[cold]
+fn are_keys_ready(
+    home: &mut Core,
+    context: &RequestContext<'_>,
+    footprint: &TransactionFootprint,
+) -> bool {
+    let keys = context.meta.spec.key_indices(context.args).zip(footprint.keys());
+    let is_cold = |(index, (owner, _)): &(usize, &(CoreId, _))| {
+        !plan::is_key_ready(&use_core(home, *owner).shard, context, *index)
+    };
+    keys.filter(is_cold).count() == 0
+}
+
+#[inline]
+fn begin_transaction(
     home: &mut Core,
     session: &mut Session,
     context: &RequestContext<'_>,

@@ -48,6 +48,7 @@ use crate::{
         durability::commit_gate::{DurabilityLevel, DurablePosition},
         locks::{acquire::LockedKeys, table::KeyHashes},
         rpc::message::RequestKind,
+        tiering::plan,
         transaction::{key_analysis::KeyScope, multi},
     },
     origin::{ConnId, CoreId, TurnTime},
@@ -508,7 +509,8 @@ pub(crate) fn later(
 }
 
 /// Runs a command of the transaction whose keys are on one shard. Returns false, after taking the
-/// transaction's locks, if a malformed command has led to another shard than its own.
+/// transaction's locks, if it must wait for the disk, or if a malformed command has led to another
+/// shard than the transaction's.
 pub(crate) fn run_on_shard(
     home: &mut Core,
     session: &mut Session,
@@ -516,6 +518,13 @@ pub(crate) fn run_on_shard(
     owner: CoreId,
 ) -> bool {
     let is_in_transaction = current(home).cores.contains(owner);
+    if (is_in_transaction || owner == home.id)
+        && core_at(home, owner).shard.has_cold_data()
+        && !plan::is_command_ready(&use_core(home, owner).shard, context)
+    {
+        multi::direct::continue_with_locks(home, session);
+        return false;
+    }
     if owner == home.id {
         // A command without keys runs here, whichever shards the transaction has.
         if is_in_transaction {

@@ -193,7 +193,7 @@ impl HoldState {
     }
 
     /// Stops a session until this monotonic time at the latest.
-    fn retry_at(&mut self, session: &mut Session, due_us: u64) {
+    pub(super) fn retry_at(&mut self, session: &mut Session, due_us: u64) {
         self.retry_us = Some(self.retry_us.map_or(due_us, |earlier_us| earlier_us.min(due_us)));
         self.awaiting_unlock.push(session.conn);
         session.stop_reason = StopReason::AwaitsCores;

@@ -55,6 +55,8 @@ enum LockStage {
 pub(crate) struct LockedKeys {
     /// The command that the locks are for. If it may write, they are exclusive.
     spec: &'static CommandSpec,
+    /// The database in which the shards look for the keys, to read their records from the disk.
+    db: DbId,
     /// The keys grouped by shard, in ascending shard order.
     pub(crate) shards: Vec<(CoreId, OwnedArgs)>,
     /// Whether all keys of these shards are locked.
@@ -79,6 +81,7 @@ impl LockedKeys {
     pub(crate) fn new(spec: &'static CommandSpec, shards: Vec<(CoreId, OwnedArgs)>) -> Self {
         Self {
             spec,
+            db: DbId(0),
             shards,
             is_all_keys: false,
             stage: LockStage::Initial,
@@ -187,6 +190,7 @@ impl Core {
     ) -> bool {
         locks.record_responses(responses);
         let conn = self.ongoing.fan_outs[index as usize].conn;
+        locks.db = self.ongoing.fan_outs[index as usize].meta.db;
         match locks.stage {
             LockStage::Locked => return true,
             LockStage::Partial => {
@@ -397,7 +401,7 @@ fn lock_request<'k>(
     keys: &'k OwnedArgs,
     now: TurnTime,
 ) -> RequestContext<'k> {
-    let context = internal_request_context(locks.spec, keys.as_args(), DbId(0), Protocol::Resp2);
+    let context = internal_request_context(locks.spec, keys.as_args(), locks.db, Protocol::Resp2);
     let (first_key, slot_check) = locks.slot_check_key.unzip();
     let write_estimate = locks.write_estimates.iter().find(|(core, _)| *core == to);
     let write_estimate =

@@ -279,6 +279,14 @@ impl LockTable {
     /// Dequeues the first request that can proceed: its keys are free, and no earlier request waits
     /// for any of them or comes from its connection.
     pub fn pop_runnable(&mut self) -> Option<LockWaiter> {
+        self.pop_runnable_if(|_| true)
+    }
+
+    /// The same among those that `is_ready` accepts. The others stay until [`Self::wake_all`].
+    pub(crate) fn pop_runnable_if(
+        &mut self,
+        mut is_ready: impl FnMut(&LockWaiter) -> bool,
+    ) -> Option<LockWaiter> {
         self.just_dequeued = None;
         loop {
             if self.is_all_exclusive {
@@ -301,7 +309,9 @@ impl LockTable {
             if after == Some(ticket) {
                 self.woken_from = Some(ticket + 1);
             }
-            if self.waiting.get(&ticket).is_some_and(|waiting| self.is_runnable(ticket, waiting)) {
+            let waiting = self.waiting.get(&ticket);
+            if waiting.is_some_and(|waiting| self.is_runnable(ticket, waiting) && is_ready(waiting))
+            {
                 let waiting = self.remove_waiter(ticket);
                 self.just_dequeued = Some((ticket, waiting.client()));
                 return Some(waiting);

@@ -411,6 +411,12 @@ pub struct StatsSnapshot {
     pub recovery: RecoveryStats,
     /// The counters of the scrubber, which rereads the log to find corruption.
     pub scrub: ScrubStats,
+    /// The counters of the records that are not in memory.
+    pub cold: eagle_pmem::ColdStats,
+    /// The requests that wait for such records.
+    pub disk_waiting: u64,
+    /// The total duration of their reads, in microseconds.
+    pub disk_read_us: u64,
     /// Commands in its slow log.
     pub slowlog_len: u64,
     /// The ID of the newest of them, and its duration in microseconds.
@@ -534,6 +540,9 @@ impl StatsSnapshot {
         self.lacks_memory |= other.lacks_memory;
         self.recovery.add(other.recovery);
         self.scrub.passes = self.scrub.passes.min(other.scrub.passes);
+        self.cold += other.cold;
+        self.disk_waiting += other.disk_waiting;
+        self.disk_read_us += other.disk_read_us;
         self.scrub.bytes += other.scrub.bytes;
         self.scrub.records += other.scrub.records;
         self.scrub.damaged += other.scrub.damaged;

@@ -58,6 +58,9 @@ impl Core {
             lacks_memory: self.shard().free_memory_bytes() < 0,
             recovery: recovery_stats(&self.shard),
             scrub: self.shard().scrub_stats(),
+            cold: self.shard().cold_stats(),
+            disk_waiting: self.ongoing.disk_waits.waiting_count(),
+            disk_read_us: self.ongoing.disk_waits.read_us,
             slowlog_len: self.command_log(CommandLogKind::Slow).entries().count() as u64,
             last_slowlog_entry: self
                 .command_log(CommandLogKind::Slow)

@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use ahash::AHashMap;
 use eagle_shard::{
     call::DbId,
+    call::UnixMs,
     keyspace::change::{KeyChange, KeyEvent},
     shard::Shard,
     slot::{SlotBits, SlotId},
@@ -75,6 +76,8 @@ struct KeyWatch {
     client: (CoreId, ConnId),
     db: DbId,
     existed: bool,
+    /// When the key was to expire then.
+    expiry: Option<UnixMs>,
     is_dirty: bool,
 }
 
@@ -135,7 +138,11 @@ impl WatchedKeys {
             watches.iter().filter(|watch| watch.client == client).map(move |watch| (key, watch))
         })
         .any(|(key, watch)| {
-            let exists = shard.is_visible(watch.db, shard.key(key), now.unix);
+            // A key that is on the disk has not been written lately, but may have expired.
+            let exists = match shard.is_key_in_memory(watch.db, shard.key(key)) {
+                true => shard.is_visible(watch.db, shard.key(key), now.unix),
+                false => watch.existed && watch.expiry.is_none_or(|expiry| expiry > now.unix),
+            };
             watch.is_dirty || watch.existed != exists
         })
     }
@@ -158,7 +165,10 @@ impl WatchedKeys {
         for (key, watches) in &mut self.by_key {
             for watch in watches.iter_mut().filter(|watch| watch.db == change.db && !watch.is_dirty)
             {
-                watch.is_dirty = watch.existed || shard.contains_key(watch.db, shard.key(key));
+                let (db, key) = (watch.db, shard.key(key));
+                watch.is_dirty = watch.existed
+                    || !shard.is_key_in_memory(db, key)
+                    || shard.contains_key(db, key);
             }
         }
     }
@@ -184,11 +194,13 @@ impl Core {
         }
         // An expired key counts as missing, even if it has not been removed yet.
         let existed = self.shard.is_visible(db, self.shard.key(key), now.unix);
+        let expiry = self.shard.expiry_of(db, self.shard.key(key));
         let watched = &mut self.ongoing.watched_keys;
         watched.by_key.entry(key.into()).or_default().push(KeyWatch {
             client,
             db,
             existed,
+            expiry,
             is_dirty: false,
         });
         // The change filter makes the shard report key changes only while a client needs them.

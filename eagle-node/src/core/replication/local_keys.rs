@@ -70,6 +70,11 @@ impl Core {
             let Some(first) = is_due.then(|| keys.pop_first()).flatten() else { break };
             let (time, db, name) = &first;
             let key = self.hash_key(name);
+            if !self.shard.plan_lookahead(|shard| _ = shard.fetch_key(*db, key)) {
+                // It is tried again in the next tick, when its record has come from the disk.
+                locked.push(first);
+                continue;
+            }
             if self.shard.expiry_of(*db, key) != Some(UnixMs(*time)) {
                 // The key was deleted, or its expiry has changed.
                 continue;

@@ -133,6 +133,11 @@ impl RequestKind {
         matches!(self, Self::Lock | Self::TryLock | Self::TryLockAndRun) || self.locks_all()
     }
 
+    /// Whether it locks keys and runs no command.
+    pub(crate) fn only_locks(self) -> bool {
+        matches!(self, Self::Lock | Self::LockAll | Self::TryLock | Self::TryLockAll)
+    }
+
     /// Whether it locks all keys of the shard.
     pub(crate) fn locks_all(self) -> bool {
         matches!(self, Self::LockAll | Self::TryLockAll | Self::TryLockAllAndRun)

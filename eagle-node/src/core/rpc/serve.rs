@@ -9,6 +9,7 @@
 //! one waits for memory or log space. A *busy* script has exceeded `busy-reply-threshold`.
 
 use eagle_resp::{Args, Reply};
+use eagle_shard::memory::free_space::WriteSize;
 
 use crate::{
     core::{
@@ -30,6 +31,7 @@ use crate::{
                 RequestOutcome, WOULD_BLOCK,
             },
         },
+        tiering::{self, parked},
         transaction::shipping::proxy,
     },
     origin::{ConnId, CoreId, TurnTime},
@@ -67,7 +69,7 @@ impl PeerLinks {
     }
 
     /// The response bytes produced for a core since the count was `before`.
-    fn response_bytes_since(&mut self, from: CoreId, before: usize) -> usize {
+    pub(crate) fn response_bytes_since(&mut self, from: CoreId, before: usize) -> usize {
         // The outbox may have started another message.
         let grown = self.response_bytes(from).wrapping_sub(before);
         usize::try_from(grown.cast_signed()).unwrap_or(0)
@@ -207,8 +209,11 @@ impl Core {
         for (index, request) in requests.iter().enumerate() {
             let args = message.args(request);
             let before = self.peers.response_bytes(from);
-            if !is_clustered || !self.redirect_peer_request(from, request, args) {
-                self.serve_request(from, request, args, now);
+            let is_done = tiering::is_active(self)
+                && parked::park_request(self, from, request, args, now)
+                || is_clustered && self.redirect_peer_request(from, request, args);
+            if !is_done {
+                self.serve_fetched_request(from, request, args, now);
             }
             let bytes = self.peers.response_bytes_since(from, before);
             if self.metrics.timing.should_end_peer_sample(request, args, bytes) {
@@ -229,8 +234,22 @@ impl Core {
         requests.len()
     }
 
-    /// Serves one request.
+    /// Serves one request, or parks it until its records have come from the disk.
+    #[inline]
     pub(crate) fn serve_request(
+        &mut self,
+        from: CoreId,
+        request: &PeerRequest,
+        args: Args<'_>,
+        now: TurnTime,
+    ) {
+        if !(tiering::is_active(self) && parked::park_request(self, from, request, args, now)) {
+            self.serve_fetched_request(from, request, args, now);
+        }
+    }
+
+    /// Serves one request whose records are in memory.
+    pub(crate) fn serve_fetched_request(
         &mut self,
         from: CoreId,
         request: &PeerRequest,
@@ -478,19 +497,16 @@ impl Core {
         request: &PeerRequest,
         context: &RequestContext<'_>,
     ) {
+        if let Some(line) = self.ongoing.disk_waits.take_failure() {
+            return self.respond_not_fetched(from, request, context, line);
+        }
         if let Some(shipped) = &request.shipped {
             return proxy::serve(self, from, request, shipped, context);
         }
         if request.kind.takes_locks() {
             self.grant_locks(request, context);
         }
-        if matches!(
-            request.kind,
-            RequestKind::Lock
-                | RequestKind::LockAll
-                | RequestKind::TryLock
-                | RequestKind::TryLockAll
-        ) {
+        if request.kind.only_locks() {
             return self.respond_locked(from, request, context);
         }
         let in_transaction =
@@ -527,6 +543,31 @@ impl Core {
         if !in_transaction && self.ongoing.can_serve_blocked() {
             self.serve_ready_keys(context.now);
         }
+    }
+
+    /// Responds with an error, because the request's records could not be fetched. Locks are
+    /// granted all the same, since the client will release them.
+    #[cold]
+    fn respond_not_fetched(
+        &mut self,
+        from: CoreId,
+        request: &PeerRequest,
+        context: &RequestContext<'_>,
+        line: &str,
+    ) {
+        if request.kind.takes_locks() {
+            self.grant_locks(request, context);
+            if request.meta.spec.writes() && request.kind.only_locks() {
+                self.reserve_for_transaction(Some(((from, request.conn), WriteSize::default())));
+            }
+        } else if request.kind.is_single_command() {
+            self.count_failure(request.meta.spec, line.as_bytes());
+        }
+        let bytes = self.peers.links[from.index()].outbox.response_bytes();
+        let start = bytes.len();
+        Reply::new(bytes, context.meta.protocol).error_line(line);
+        let outcome = RequestOutcome::Reply { len: bytes.len() - start };
+        self.peers.respond(from, request.request_id, context.args.bytes_len(), outcome);
     }
 
     /// Responds with a command's result: immediately, once it is durable, or after a stalled or
@@ -594,7 +635,12 @@ impl Core {
 
     /// Serves the requests that can proceed after an unlock.
     pub(crate) fn serve_lock_waiters(&mut self, now: TurnTime) {
-        while let Some(waiter) = self.ongoing.locks.pop_runnable() {
+        loop {
+            let (disk_waits, shard) = (&mut self.ongoing.disk_waits, &self.shard);
+            // The failure of an earlier waiter must not reach a later one.
+            disk_waits.take_failure();
+            let is_fetched = |waiter: &_| disk_waits.admits_lock_waiter(shard, waiter, now);
+            let Some(waiter) = self.ongoing.locks.pop_runnable_if(is_fetched) else { return };
             let context = RequestContext {
                 meta: waiter.request.meta,
                 args: waiter.args.as_args(),

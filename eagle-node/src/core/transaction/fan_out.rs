@@ -360,8 +360,9 @@ impl Core {
     }
 
     pub(crate) fn has_credit_for_all(&mut self, session: &mut Session, cores: &[CoreId]) -> bool {
-        // This core runs its own part immediately, unless it may have to wait for locks.
-        let own = self.ongoing.locks.is_empty().then_some(self.id);
+        // This core runs its own part immediately, unless it may wait for locks or the disk.
+        let may_wait = !self.ongoing.locks.is_empty() || crate::core::tiering::is_active(self);
+        let own = (!may_wait).then_some(self.id);
         let has_credit =
             cores.iter().all(|core| Some(*core) == own || self.has_credit(*core, session));
         if !has_credit {

@@ -102,7 +102,7 @@ pub(super) fn reopen_direct(file: &OwnedFd, options: &mut OpenOptions) -> Option
 
 /// The alignment that direct I/O on a file needs, in memory and in the file, as far as the kernel
 /// reports it. `None` if it is unsupported.
-fn align_of(file: &File) -> Option<usize> {
+pub(super) fn align_of(file: &File) -> Option<usize> {
     // SAFETY: the struct only has integers, for which zero is valid.
     let mut found: libc::statx = unsafe { std::mem::zeroed() };
     let (fd, flags) = (file.as_raw_fd(), libc::AT_EMPTY_PATH);

@@ -70,6 +70,18 @@ impl PatchTable {
         pos
     }
 
+    /// Fetches the records that looking up the patch for an id reads. Returns whether they are all
+    /// in memory.
+    pub(crate) fn fetch(&self, log: &Log, id: CollectionId) -> bool {
+        let mut is_complete = true;
+        self.table.find(hashed(self.seed, id), |entry| {
+            let record = log.fetch(offset_of(entry));
+            is_complete &= record.is_some();
+            record.is_some_and(|record| record.id() == Some(id))
+        });
+        is_complete
+    }
+
     /// Sets the newest patch for an id. Returns the offset of the previous one.
     pub(crate) fn set(
         &mut self,

@@ -62,6 +62,7 @@ const SHARD_LAYERS: Layers = Layers {
             "search",
             "shard",
             "spec",
+            "tiering",
             "value",
         ],
         &["command"],

@@ -29,6 +29,9 @@ pub(super) fn choose_target(
         && !transaction.needs_client_core
         // A malformed command has no keys, but may go to any shard.
         && !transaction.locks_all
+        // A shipped `EXEC` cannot wait for the disk.
+        && !home.config.tiering
+        && !home.shard.has_cold_data()
         && !transaction.is_dirty
         && transaction.count <= DIRECT_ITEMS_MAX
         && session.watched_keys.is_empty();

@@ -1,0 +1,273 @@
+//! The requests that are parked until the disk has delivered their records.
+//!
+//! ```text
+//!  client ─▶ │ first: has pinned its records, awaits one │ later requests of any kind ... │
+//! ```
+//!
+//! Each client has a queue, so that its requests to this shard keep their order. That includes the
+//! steps of a transaction, and its `Prepare` and `Unlock`: to the transaction, this shard is merely
+//! slow to respond. The reads of later requests start when they are queued, so a pipeline reads in
+//! parallel. To *plan* a request is to fetch the records that it will read.
+
+use std::collections::VecDeque;
+
+use ahash::AHashMap;
+use eagle_pmem::{PoolOffset, RecordPins};
+use eagle_resp::{Args, OwnedArgs};
+use smallvec::SmallVec;
+
+use super::plan::{self, Readiness};
+use crate::{
+    core::{
+        Core,
+        connection::{Session, StopReason, table::is_proxy},
+        dispatch::context::{DispatchFlow, RequestContext},
+        rpc::{
+            events::ClientId,
+            message::{PeerRequest, RequestId, RequestKind},
+        },
+    },
+    origin::{CoreId, TurnTime},
+};
+
+/// The error of a write that was parked while the server became a replica.
+const DEMOTED: &str = "READONLY You can't write against a read only replica.";
+
+/// The parked requests of a client.
+#[derive(Debug, Default)]
+struct ClientQueue {
+    requests: VecDeque<(PeerRequest, OwnedArgs)>,
+    /// Those of the first request.
+    pins: Option<RecordPins>,
+    /// The server was a primary when the queue began.
+    began_on_primary: bool,
+}
+
+/// The parked requests of a core.
+#[derive(Debug, Default)]
+pub(super) struct ParkedRequests {
+    queues: AHashMap<ClientId, ClientQueue>,
+    len: usize,
+    /// The clients whose first request awaits a record.
+    by_record: AHashMap<PoolOffset, SmallVec<[ClientId; 1]>>,
+    /// The clients whose first request waits until others release their pins.
+    deferred: Vec<ClientId>,
+    /// The clients whose first request is to be planned again.
+    woken: VecDeque<ClientId>,
+    any_read_ended: bool,
+}
+
+impl ParkedRequests {
+    #[inline]
+    pub(super) fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.len
+    }
+
+    /// Whether a read has ended that a request may be waiting for.
+    #[inline]
+    pub(super) fn has_woken(&self) -> bool {
+        self.any_read_ended || !self.woken.is_empty()
+    }
+
+    pub(super) fn take_any_read_ended(&mut self) -> bool {
+        std::mem::take(&mut self.any_read_ended)
+    }
+
+    /// Wakes the clients that await these records.
+    pub(super) fn wake(&mut self, records: impl Iterator<Item = PoolOffset>) {
+        for record in records {
+            self.any_read_ended = true;
+            self.woken.extend(self.by_record.remove(&record).into_iter().flatten());
+        }
+    }
+
+    fn contains(&self, client: ClientId) -> bool {
+        !self.is_empty() && self.queues.contains_key(&client)
+    }
+
+    fn push(
+        &mut self,
+        client: ClientId,
+        request: &PeerRequest,
+        args: Args<'_>,
+    ) -> &mut ClientQueue {
+        self.len += 1;
+        let queue = self.queues.entry(client).or_default();
+        queue.requests.push_back((PeerRequest { first_arg: 0, ..request.clone() }, args.into()));
+        queue
+    }
+
+    /// Makes a client's first request wait.
+    fn wait(&mut self, client: ClientId, pins: Option<RecordPins>) {
+        match &pins {
+            Some(pins) => self.by_record.entry(pins.awaited()).or_default().push(client),
+            None => self.deferred.push(client),
+        }
+        self.queues.get_mut(&client).expect("it has a request").pins = pins;
+    }
+
+    fn pop(&mut self, client: ClientId) -> (PeerRequest, OwnedArgs) {
+        let queue = self.queues.get_mut(&client).expect("it has a request");
+        let first = queue.requests.pop_front().expect("an empty queue is removed");
+        if queue.requests.is_empty() {
+            self.queues.remove(&client);
+        }
+        self.len -= 1;
+        first
+    }
+}
+
+/// Whether a request keeps its place among those of its connection. The others only borrow a
+/// connection's ID, or must not be delayed.
+fn is_ordered(kind: RequestKind) -> bool {
+    !matches!(
+        kind,
+        RequestKind::CacheScript
+            | RequestKind::ReclaimMemory
+            | RequestKind::ResumeMoved
+            | RequestKind::BlockingEnded
+            | RequestKind::Abort
+    )
+}
+
+/// Parks a request if its records are not in memory, or its client has parked requests. Returns
+/// whether it did.
+pub(crate) fn park_request(
+    core: &mut Core,
+    from: CoreId,
+    request: &PeerRequest,
+    args: Args<'_>,
+    now: TurnTime,
+) -> bool {
+    let (client, parked) = ((from, request.conn), &mut core.ongoing.disk_waits.parked);
+    let plan = |shard: &_| plan::fetch_request(shard, request, args, now);
+    if !is_ordered(request.kind) {
+        return false;
+    }
+    if parked.contains(client) {
+        core.shard.plan_lookahead(plan);
+        parked.push(client, request, args);
+        return true;
+    }
+    let readiness = core.shard.plan_fetch(None, plan).into();
+    if readiness == Readiness::Ready {
+        return false;
+    }
+    parked.push(client, request, args).began_on_primary = core.config.replica.primary.is_empty();
+    match readiness {
+        Readiness::Waits(pins) => parked.wait(client, pins),
+        // It fails, or succeeds, when it is planned again.
+        _ => parked.woken.push_back(client),
+    }
+    true
+}
+
+/// The same for a command of a session of this core, for this core's shard. `None` if it can run.
+pub(crate) fn park_local(
+    core: &mut Core,
+    session: &mut Session,
+    context: &RequestContext<'_>,
+) -> Option<DispatchFlow> {
+    let (conn, has_queue) =
+        (session.conn, core.ongoing.disk_waits.parked.contains((core.id, session.conn)));
+    // A shipped `EXEC` cannot wait. It only gets here if another shard had no cold data.
+    let can_wait = !is_proxy(conn) || session.script.is_some();
+    if !can_wait || !has_queue && plan::is_command_ready(&core.shard, context) {
+        return None;
+    }
+    if !core.has_credit(core.id, session) {
+        session.stop_reason = StopReason::AwaitsCredit;
+        return Some(DispatchFlow::Wait);
+    }
+    let kind = match session.keys_are_locked() {
+        true => RequestKind::RunLockedStep,
+        false => RequestKind::for_single_command(context),
+    };
+    let request = PeerRequest {
+        request_id: RequestId::Reply {
+            conn,
+            request: session.reserve_reply_slot(context.meta.spec),
+        },
+        conn,
+        kind,
+        meta: context.meta,
+        first_arg: 0,
+        argc: context.args.len() as u32,
+        search: None,
+        shipped: None,
+    };
+    // It gets a response like any other request, in a message from this core to itself.
+    core.peers.links[core.id.index()].expect_response(context.args.bytes_len());
+    if !park_request(core, core.id, &request, context.args, context.now) {
+        unreachable!("nothing was read since it was planned");
+    }
+    Some(DispatchFlow::Next)
+}
+
+/// Serves the requests of the woken clients, as far as their records are in memory.
+pub(super) fn serve_woken(core: &mut Core, now: TurnTime) {
+    // Clients that are woken meanwhile wait for the next turn.
+    for _ in 0..core.ongoing.disk_waits.parked.woken.len() {
+        let client = core.ongoing.disk_waits.parked.woken.pop_front().expect("it was counted");
+        while serve_first(core, client, now) {}
+    }
+    // Pins may have been released.
+    for client in std::mem::take(&mut core.ongoing.disk_waits.parked.deferred) {
+        while serve_first(core, client, now) {}
+    }
+}
+
+/// Serves a client's first request, unless it must wait again. Returns whether more follow it.
+fn serve_first(core: &mut Core, client: ClientId, now: TurnTime) -> bool {
+    let parked = &mut core.ongoing.disk_waits.parked;
+    let queue = parked.queues.get_mut(&client).expect("a woken client has a request");
+    let (request, args) = &queue.requests[0];
+    let is_demoted = queue.began_on_primary && !core.config.replica.primary.is_empty();
+    let plan = |shard: &_| plan::fetch_request(shard, request, args.as_args(), now);
+    let failure = match core.shard.plan_fetch(queue.pins.take(), plan).into() {
+        Readiness::Ready => None,
+        Readiness::Fails(line) => Some(line),
+        Readiness::Waits(pins) => {
+            parked.wait(client, pins);
+            return false;
+        }
+    };
+    let (request, args) = parked.pop(client);
+    let has_more = parked.contains(client);
+    serve(core, client.0, (&request, args.as_args()), (failure, is_demoted), now);
+    has_more
+}
+
+fn serve(
+    core: &mut Core,
+    from: CoreId,
+    (request, args): (&PeerRequest, Args<'_>),
+    (failure, is_demoted): (Option<&'static str>, bool),
+    now: TurnTime,
+) {
+    // A redirect may have to look at a record that has failed.
+    if core.slot_view.is_some()
+        && failure.is_none()
+        && core.redirect_peer_request(from, request, args)
+    {
+        return;
+    }
+    let (writes, kind) = (request.meta.spec.writes(), request.kind);
+    if writes && from == core.id && kind == RequestKind::RunLockedStep {
+        // A script that began without locks has only become a transaction since it was parked.
+        core.enlist_shard(from, request.conn);
+    }
+    let is_own_write = kind.is_single_command() || kind == RequestKind::RunBlocking;
+    let is_refused = is_demoted && writes && is_own_write && !request.meta.is_replayed;
+    core.ongoing.disk_waits.failure = failure.or(is_refused.then_some(DEMOTED));
+    core.metrics.timing.start_batch(1);
+    let before = core.peers.response_bytes(from);
+    core.serve_fetched_request(from, request, args, now);
+    core.ongoing.disk_waits.failure = None;
+    let bytes = [args.bytes_len(), core.peers.response_bytes_since(from, before)];
+    core.end_peer_sample(from, request, args, bytes);
+}

@@ -1,0 +1,189 @@
+//! Which records each kind of request needs, and the checks for work that cannot be parked.
+//!
+//! A *cold* record is on the disk and not in memory. To *plan* is to fetch the records that a
+//! request will read, which queues reads for the cold ones. *Pins* keep fetched records in the
+//! cache while their request waits for others.
+
+use eagle_pmem::{FetchOutcome, RecordPins};
+use eagle_resp::Args;
+use eagle_shard::{
+    call::{DbId, UnixMs},
+    shard::Shard,
+    slot::SlotId,
+    spec::CommandSpec,
+    tiering::FetchRequest,
+};
+
+use super::{DiskWaits, RETRY_GRACE_US, RETRY_US};
+use crate::{
+    core::{
+        Core,
+        connection::Session,
+        dispatch::context::RequestContext,
+        locks::table::LockWaiter,
+        rpc::message::{PeerRequest, RequestKind},
+    },
+    origin::TurnTime,
+};
+
+/// The error of a command whose record cannot be read, or is damaged.
+const READ_FAILED: &str =
+    "IOERR The command needs data that cannot be read from the disk. See the server's log.";
+/// The error of a command whose records do not fit in memory together.
+const TOO_LARGE: &str = "OOM The command needs more data from the disk than 'maxmemory' allows.";
+
+/// Whether a request can be served.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Readiness {
+    Ready,
+    /// It must wait: for reads, or without pins for other requests to release theirs.
+    Waits(Option<RecordPins>),
+    /// It must be answered with this error line.
+    Fails(&'static str),
+}
+
+impl From<FetchOutcome> for Readiness {
+    fn from(outcome: FetchOutcome) -> Self {
+        match outcome {
+            FetchOutcome::Ready => Self::Ready,
+            FetchOutcome::Waiting(pins) => Self::Waits(Some(pins)),
+            FetchOutcome::Deferred => Self::Waits(None),
+            FetchOutcome::Failed => Self::Fails(READ_FAILED),
+            FetchOutcome::TooLarge => Self::Fails(TOO_LARGE),
+        }
+    }
+}
+
+/// Fetches the records of a command.
+#[inline]
+pub(super) fn fetch_command(shard: &Shard, context: &RequestContext<'_>) {
+    shard.fetch_for_command(context.meta.spec, context.args, context.meta.db, context.now.unix);
+}
+
+fn fetch_keys<'k>(shard: &Shard, db: DbId, keys: impl Iterator<Item = &'k [u8]>) {
+    for key in keys {
+        shard.fetch_key(db, shard.key(key));
+    }
+}
+
+fn fetch_declared_keys(shard: &Shard, spec: &CommandSpec, args: Args<'_>, db: DbId) {
+    fetch_keys(shard, db, spec.key_indices(args).map(|index| &args[index]));
+}
+
+/// Fetches the records of a request of any kind.
+pub(super) fn fetch_request(shard: &Shard, request: &PeerRequest, args: Args<'_>, now: TurnTime) {
+    let (spec, db) = (request.meta.spec, request.meta.db);
+    match request.kind {
+        // A search waits for its documents by itself.
+        _ if request.search.is_some() || !shard.has_cold_data() => {}
+        _ if request.shipped.is_some() => fetch_declared_keys(shard, spec, args, db),
+        RequestKind::NodeCommand => fetch_declared_keys(shard, spec, args, db),
+        // All shards then read at once, and a disk error refuses the command before it has begun.
+        RequestKind::Lock
+        | RequestKind::TryLock
+        | RequestKind::LockAll
+        | RequestKind::TryLockAll => fetch_keys(shard, db, args.iter()),
+        RequestKind::Run
+        | RequestKind::RunOnAnyKey
+        | RequestKind::RunLockedPart
+        | RequestKind::RunLockedStep
+        | RequestKind::TryLockAndRun
+        | RequestKind::TryLockAllAndRun
+        | RequestKind::RunBlocking
+        | RequestKind::BlockOnKeys => {
+            shard.fetch_for_command(spec, args, db, request.meta.effective_time(now).unix);
+        }
+        _ => {}
+    }
+}
+
+/// Whether a command can run on a shard now. If not, its first reads are started.
+#[inline]
+pub(crate) fn is_command_ready(shard: &Shard, context: &RequestContext<'_>) -> bool {
+    !shard.has_cold_data() || shard.plan_lookahead(|shard| fetch_command(shard, context))
+}
+
+/// The same for the argument at `key_index`, of a command with keys on several shards.
+pub(crate) fn is_key_ready(shard: &Shard, context: &RequestContext<'_>, key_index: usize) -> bool {
+    let (spec, args, db) = (context.meta.spec, context.args, context.meta.db);
+    let request = FetchRequest { spec, args, db, now: context.now.unix };
+    shard.plan_lookahead(|shard| shard.fetch_declared(&request, key_index))
+}
+
+/// Whether a session must wait because its command's slot is migrating, so that the slot check has
+/// to know whether its keys exist. If so, stops it for a moment.
+#[cold]
+pub(crate) fn waits_for_slot_check(
+    core: &mut Core,
+    session: &mut Session,
+    (spec, args): (&CommandSpec, Args<'_>),
+    now: TurnTime,
+) -> bool {
+    let Some(slots) = core.slot_view.as_deref() else { return false };
+    let queued = session.queued_keys().filter(|_| spec.name == "exec").into_iter().flatten();
+    let keys = spec.key_indices(args).map(|index| &args[index]).chain(queued);
+    let keys = keys.filter(|key| !slots.serves_slot(SlotId::of(key)));
+    let readiness = core.shard.plan_fetch(None, |shard| fetch_keys(shard, DbId(0), keys));
+    let waits = &mut core.ongoing.disk_waits;
+    if waits.retry_unless_ready(readiness.into()).is_some() {
+        return false;
+    }
+    if let Some(from_us) = &mut waits.all_cold_from_us {
+        *from_us = now.mono_us + RETRY_GRACE_US;
+    }
+    core.hold.retry_at(session, now.mono_us + RETRY_US);
+    true
+}
+
+impl DiskWaits {
+    /// For a request that is not parked: `None` if it must try again after the next read, and
+    /// otherwise its error line, if any.
+    fn retry_unless_ready(&mut self, readiness: Readiness) -> Option<Option<&'static str>> {
+        match readiness {
+            Readiness::Ready => Some(None),
+            Readiness::Fails(line) => Some(Some(line)),
+            Readiness::Waits(pins) => {
+                self.retry_pins.extend(pins);
+                self.has_retries = true;
+                None
+            }
+        }
+    }
+
+    /// Whether a request whose keys are unlocked can leave the lock table. It must be served next.
+    pub(crate) fn admits_lock_waiter(
+        &mut self,
+        shard: &Shard,
+        waiter: &LockWaiter,
+        now: TurnTime,
+    ) -> bool {
+        if !shard.has_cold_data() {
+            return true;
+        }
+        let plan =
+            |shard: &Shard| fetch_request(shard, &waiter.request, waiter.args.as_args(), now);
+        let verdict = self.retry_unless_ready(shard.plan_fetch(None, plan).into());
+        self.failure = verdict.flatten();
+        verdict.is_some()
+    }
+
+    /// Fetches a key on which clients are blocked, and the records of these commands of one of
+    /// them. `None` if serving the key must be tried again after the next read, and otherwise the
+    /// error line, if any.
+    pub(crate) fn fetch_for_blocked(
+        &mut self,
+        shard: &Shard,
+        (db, key): (DbId, &[u8]),
+        commands: &[(&'static CommandSpec, Args<'_>)],
+        now: UnixMs,
+    ) -> Option<Option<&'static str>> {
+        if !shard.has_cold_data() {
+            return Some(None);
+        }
+        let plan = |shard: &Shard| {
+            shard.fetch_key(db, shard.key(key));
+            commands.iter().for_each(|(spec, args)| shard.fetch_for_command(spec, *args, db, now));
+        };
+        self.retry_unless_ready(shard.plan_fetch(None, plan).into())
+    }
+}

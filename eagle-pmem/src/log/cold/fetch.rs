@@ -1,0 +1,209 @@
+//! Fetching: a command names the records that it will read, and waits until all are in memory.
+//!
+//! ```text
+//!  begin_fetch ─▶ fetch, fetch, ... ─▶ end_fetch ─┬─ Ready: run the command now
+//!        ▲                                        └─ Waiting: its records are pinned
+//!        └────────────── the awaited read has ended ◀──┘
+//! ```
+//!
+//! One record may tell the offsets of others, so a command may take several rounds. The pins keep
+//! the copies of earlier rounds in the cache, which makes the rounds end.
+
+use super::cache::EntryState;
+use super::reads::{ReadPriority, RecordRead};
+use crate::log::Log;
+use crate::offset::PoolOffset;
+use crate::record::Record;
+
+/// A command that needs at most this many bytes is never deferred.
+const SMALL_FETCH_BYTES: u64 = 128 << 10;
+/// The capacity of the scope's lists that is kept for the next command.
+const SCOPE_CAPACITY_MAX: usize = 1024;
+
+/// The cold records that the current command has named.
+pub(super) struct FetchScope {
+    /// Each with its size, which is an estimate unless it is cached.
+    records: Vec<(PoolOffset, u64)>,
+    missing: Vec<PoolOffset>,
+    /// One that could not be read.
+    failed: Option<PoolOffset>,
+    /// The size of the records that waiting commands have pinned, except small commands.
+    pinned_bytes: u64,
+    bytes_max: u64,
+}
+
+impl Default for FetchScope {
+    fn default() -> Self {
+        let (records, missing) = Default::default();
+        Self { records, missing, failed: None, pinned_bytes: 0, bytes_max: u64::MAX }
+    }
+}
+
+/// The records that a waiting command has pinned. It must be returned to [`Log::unpin_records`].
+#[derive(Debug, PartialEq, Eq)]
+#[must_use]
+pub struct RecordPins {
+    offsets: Vec<PoolOffset>,
+    bytes: u64,
+    awaited: PoolOffset,
+}
+
+impl RecordPins {
+    /// The record whose read is expected to end last. [`Log::take_fetched`] will report it.
+    pub const fn awaited(&self) -> PoolOffset {
+        self.awaited
+    }
+}
+
+/// Whether a command can run.
+#[derive(Debug, PartialEq, Eq)]
+#[must_use]
+pub enum FetchOutcome {
+    /// All its records are in memory.
+    Ready,
+    /// Reads are queued.
+    Waiting(RecordPins),
+    /// Other commands have pinned too much memory. Nothing is queued.
+    Deferred,
+    /// A record cannot be read.
+    Failed,
+    /// Its records are larger than the cache may be.
+    TooLarge,
+}
+
+impl Log {
+    /// Sets how many bytes of cold records one command may need. All pins together stay near that.
+    pub fn set_fetch_bytes_max(&mut self, bytes: u64) {
+        self.cold.scope.get_mut().bytes_max = bytes;
+    }
+
+    /// Starts collecting the records of a command.
+    pub fn begin_fetch(&self) {
+        let scope = &mut *self.cold.scope.borrow_mut();
+        scope.records.clear();
+        scope.records.shrink_to(SCOPE_CAPACITY_MAX);
+        scope.missing.clear();
+        scope.missing.shrink_to(SCOPE_CAPACITY_MAX);
+        scope.failed = None;
+    }
+
+    /// The record, if it is in memory. If not, the current command will wait for it.
+    #[inline]
+    pub fn fetch(&self, offset: PoolOffset) -> Option<Record<'_>> {
+        if self.needs_fetch(offset) {
+            self.fetch_cold(offset)
+        } else {
+            Some(self.read_in_place(offset))
+        }
+    }
+
+    /// Whether the current command has named a record that is not in memory.
+    pub fn has_missing_records(&self) -> bool {
+        !self.cold.scope.borrow().missing.is_empty()
+    }
+
+    fn fetch_cold(&self, offset: PoolOffset) -> Option<Record<'_>> {
+        let entry = self.cold.cache.borrow_mut().get_for_use(offset, self.sequence_at(offset));
+        let record = match entry.filter(|entry| entry.is_fetched()) {
+            // SAFETY: copies leave the cache only through `&mut self`.
+            Some(entry) if self.is_cold(offset) => unsafe { entry.record() },
+            Some(_) => Some(self.read_in_place(offset)),
+            None => None,
+        };
+        let scope = &mut *self.cold.scope.borrow_mut();
+        let bytes = record
+            .map_or_else(|| self.mean_record_bytes(offset), |record| record.stored_bytes() as u64);
+        scope.records.push((offset, bytes));
+        if record.is_none() {
+            scope.missing.push(offset);
+        }
+        if entry.is_some_and(|entry| entry.state == EntryState::Failed) {
+            scope.failed = Some(offset);
+        }
+        record
+    }
+
+    /// Ends the collection: queues the reads, and pins the records if the command must wait.
+    /// `previous` are its pins from the last round.
+    pub fn end_fetch(&self, previous: Option<RecordPins>) -> FetchOutcome {
+        let outcome = self.pin_and_queue(previous.as_ref().map_or(0, |pins| pins.bytes));
+        previous.into_iter().for_each(|pins| self.unpin_records(pins));
+        outcome
+    }
+
+    fn pin_and_queue(&self, previous_bytes: u64) -> FetchOutcome {
+        let scope = &mut *self.cold.scope.borrow_mut();
+        if scope.missing.is_empty() {
+            return FetchOutcome::Ready;
+        }
+        if let Some(offset) = scope.failed {
+            self.cold.cache.borrow_mut().forget(offset);
+            return FetchOutcome::Failed;
+        }
+        scope.records.sort_unstable();
+        scope.records.dedup();
+        let bytes: u64 = scope.records.iter().map(|(_, bytes)| bytes).sum();
+        let pinned_by_others = scope.pinned_bytes - previous_bytes;
+        if bytes > SMALL_FETCH_BYTES.max(scope.bytes_max) {
+            return FetchOutcome::TooLarge;
+        }
+        if bytes > SMALL_FETCH_BYTES && pinned_by_others + bytes > scope.bytes_max {
+            return FetchOutcome::Deferred;
+        }
+        self.queue_missing(&mut scope.missing, ReadPriority::Command);
+        let offsets: Vec<_> = scope.records.iter().map(|(offset, _)| *offset).collect();
+        let cache = &mut *self.cold.cache.borrow_mut();
+        offsets.iter().for_each(|offset| cache.pin(*offset));
+        let bytes = if bytes > SMALL_FETCH_BYTES { bytes } else { 0 };
+        scope.pinned_bytes += bytes;
+        let awaited = *scope.missing.last().expect("one is missing");
+        FetchOutcome::Waiting(RecordPins { offsets, bytes, awaited })
+    }
+
+    /// Ends the collection for a command that will run later: queues its reads if they are few, and
+    /// pins nothing.
+    pub fn end_lookahead(&self) {
+        let scope = &mut *self.cold.scope.borrow_mut();
+        let bytes: u64 = scope.records.iter().map(|(_, bytes)| bytes).sum();
+        if scope.failed.is_none() && bytes <= SMALL_FETCH_BYTES {
+            self.queue_missing(&mut scope.missing, ReadPriority::Command);
+        }
+    }
+
+    /// Releases the pins of a command.
+    #[expect(clippy::needless_pass_by_value, reason = "pins are released once")]
+    pub fn unpin_records(&self, pins: RecordPins) {
+        let cache = &mut *self.cold.cache.borrow_mut();
+        pins.offsets.iter().for_each(|offset| cache.unpin(*offset));
+        self.cold.scope.borrow_mut().pinned_bytes -= pins.bytes;
+    }
+
+    /// For background work: the record, if it is in memory. If not, a read of low priority is
+    /// queued, unless one has failed.
+    pub fn fetch_ahead(&self, offset: PoolOffset) -> Option<Record<'_>> {
+        let record = self.try_read(offset);
+        if record.is_none() && !self.is_record_unreadable(offset) {
+            self.queue_missing(&mut [offset], ReadPriority::Background);
+        }
+        record
+    }
+
+    /// Whether the last read of a cold record has failed.
+    pub fn is_record_unreadable(&self, offset: PoolOffset) -> bool {
+        let cache = self.cold.cache.borrow();
+        let entry = cache.get(offset, self.sequence_at(offset));
+        entry.is_some_and(|entry| entry.state == EntryState::Failed)
+    }
+
+    /// Sorts records, and queues reads for those that have none.
+    fn queue_missing(&self, missing: &mut [PoolOffset], priority: ReadPriority) {
+        missing.sort_unstable();
+        let (mut cache, mut reads) = (self.cold.cache.borrow_mut(), self.cold.reads.borrow_mut());
+        let new = missing.iter().filter_map(|&offset| {
+            let sequence = self.sequence_at(offset);
+            let range = || self.first_read_range(offset);
+            cache.start_read(offset, sequence).then(|| RecordRead::new(offset, sequence, range()))
+        });
+        reads.push(new, priority);
+    }
+}

@@ -1,0 +1,143 @@
+//! Data that is not in memory: with `tiering yes`, or after a start with a cold page cache.
+//!
+//! The index is always in memory, but a record may be *cold*: only in the *pool*, the log's file.
+//! Handlers do not know that. Before a command runs, a *planner* fetches every record that its
+//! handler will read, and the command waits if one is missing. A planner has no side effects on the
+//! data, so it can run again after each round of reads, and for commands that run later.
+//!
+//! A planner that fetches too much is slow. One that fetches too little causes a *stall*: the
+//! handler then gets the right bytes, but blocks the core until the disk has delivered them.
+//!
+//! | module | contents |
+//! | --- | --- |
+//! | `disk` | the runtime's interface: the reads to perform, and their results |
+//! | `values` | the planner for the elements and chunks of large values |
+//! | `keyspace` | the planner for keys that a command does not declare |
+
+mod disk;
+mod keyspace;
+mod values;
+
+use eagle_pmem::{FetchOutcome, RecordKind, RecordPins};
+use eagle_resp::Args;
+
+use crate::{
+    call::{DbId, KeyRef, UnixMs},
+    keyspace::{FoundKey, offset_of},
+    shard::Shard,
+    spec::CommandSpec,
+};
+
+/// A command whose records are to be fetched.
+#[derive(Clone, Copy, Debug)]
+pub struct FetchRequest<'a> {
+    /// Its row of the command table.
+    pub spec: &'static CommandSpec,
+    /// Its arguments.
+    pub args: Args<'a>,
+    /// Its database.
+    pub db: DbId,
+    /// The time at which it would run.
+    pub now: UnixMs,
+}
+
+impl Shard {
+    /// Whether commands must fetch their records before they run.
+    #[inline(always)]
+    #[must_use]
+    pub fn has_cold_data(&self) -> bool {
+        self.log.has_cold_data()
+    }
+
+    /// Whether records leave memory when it is short.
+    #[inline]
+    #[must_use]
+    pub fn is_tiered(&self) -> bool {
+        self.log.is_tiered()
+    }
+
+    /// Enables or disables tiering. It has no effect unless the pool is a file.
+    pub fn set_tiering(&mut self, is_tiered: bool) {
+        self.log.set_tiering(is_tiered);
+    }
+
+    /// Runs `plan`, which calls the `fetch` methods, and tells whether its records are in memory.
+    /// `previous` are the pins of its last round.
+    pub fn plan_fetch(
+        &self,
+        previous: Option<RecordPins>,
+        plan: impl FnOnce(&Self),
+    ) -> FetchOutcome {
+        self.collect_fetches(plan);
+        self.log.end_fetch(previous)
+    }
+
+    /// The same for a caller that does not wait: starts the reads, and pins nothing. Returns whether
+    /// all records are in memory.
+    pub fn plan_lookahead(&self, plan: impl FnOnce(&Self)) -> bool {
+        self.collect_fetches(plan);
+        self.log.end_lookahead();
+        !self.log.has_missing_records()
+    }
+
+    fn collect_fetches(&self, plan: impl FnOnce(&Self)) {
+        let checked = self.log.set_checks_reads(true);
+        self.log.begin_fetch();
+        plan(self);
+        self.log.set_checks_reads(checked);
+    }
+
+    /// Releases the pins of a command that no longer waits.
+    pub fn unpin_records(&self, pins: RecordPins) {
+        self.log.unpin_records(pins);
+    }
+
+    /// The planner: fetches the records that a command will read.
+    pub fn fetch_for_command(
+        &self,
+        spec: &'static CommandSpec,
+        args: Args<'_>,
+        db: DbId,
+        now: UnixMs,
+    ) {
+        let request = FetchRequest { spec, args, db, now };
+        spec.key_indices(args).for_each(|index| self.fetch_declared(&request, index));
+        self.fetch_undeclared(&request);
+    }
+
+    /// The planner for one key of a command, the argument at `key_index`.
+    pub fn fetch_declared(&self, request: &FetchRequest<'_>, key_index: usize) {
+        if let Some(found) = self.fetch_key(request.db, self.key(&request.args[key_index]))
+            && self.record(found).kind() == RecordKind::Head
+        {
+            self.fetch_value(request, key_index, found);
+        }
+    }
+
+    /// Whether looking up a key needs no disk. It has no side effects.
+    #[must_use]
+    pub fn is_key_in_memory(&self, db: DbId, key: KeyRef<'_>) -> bool {
+        let key_index = &self.databases[usize::from(db.0)].key_index;
+        let is_missing = |entry| self.log.try_read(offset_of(entry)).is_none();
+        !self.has_cold_data() || key_index.find(key.hashed, is_missing).is_none()
+    }
+
+    /// Fetches a key's record, and its *patch* (the record of recent changes to a small
+    /// collection). Returns the key, expired or not, if it exists and both are in memory.
+    pub fn fetch_key(&self, db: DbId, key: KeyRef<'_>) -> Option<FoundKey> {
+        let key_index = &self.databases[usize::from(db.0)].key_index;
+        // Only the record has the key, so a lookup reads the entries that merely look alike too.
+        let mut is_complete = true;
+        let pos = key_index.find(key.hashed, |entry| {
+            let record = self.log.fetch(offset_of(entry));
+            is_complete &= record.is_some();
+            record.is_some_and(|record| record.key() == key.bytes)
+        })?;
+        let found = FoundKey::new(&self.log, pos, key_index.entry(pos));
+        let record = self.record(found);
+        if let Some(id) = record.id().filter(|_| record.kind() == RecordKind::Packed) {
+            is_complete &= self.patches.fetch(&self.log, id);
+        }
+        is_complete.then_some(found)
+    }
+}

@@ -1,0 +1,93 @@
+//! Cold records in a simulated node: every record has to be read from the disk before a command
+//! uses it, as with `DEBUG COLD ALL`. Reads end late and in any order, and may fail.
+
+use eagle_node::core::{
+    event::CoreEvent,
+    tiering::{DebugColdMode, debug_cold},
+};
+use eagle_pmem::DiskOp;
+
+use super::SimNode;
+
+/// The errno of a failed read.
+const EIO: i32 = 5;
+
+/// An operation in flight.
+struct PendingRead {
+    core: usize,
+    number: u32,
+    op: DiskOp,
+    due: u64,
+}
+
+/// The reads of cold records.
+pub(super) struct ColdModel {
+    is_on: bool,
+    /// One read in this many fails; 0 for none.
+    failure_period: u32,
+    /// Separate, so that a seed gives the same run as long as nothing is cold.
+    rng: fastrand::Rng,
+    pending: Vec<PendingRead>,
+}
+
+impl ColdModel {
+    pub(super) fn from_seed(seed: u64) -> Self {
+        let rng = fastrand::Rng::with_seed(seed ^ 0xC01D);
+        Self { is_on: false, failure_period: 0, rng, pending: Vec::new() }
+    }
+
+    pub(super) fn is_on(&self) -> bool {
+        self.is_on
+    }
+}
+
+impl SimNode {
+    /// Keeps all records cold from now on, also after a crash. A read that blocks a core fails the
+    /// test.
+    pub fn enable_cold_records(&mut self) {
+        self.cold.is_on = true;
+        self.cores.iter_mut().for_each(|core| debug_cold(core, DebugColdMode::All));
+    }
+
+    /// Lets one read in `period` fail, or none for 0.
+    pub fn fail_cold_reads(&mut self, period: u32) {
+        self.cold.failure_period = period;
+    }
+
+    pub(super) fn start_cold_read(&mut self, core: usize, (number, op): (u32, DiskOp)) {
+        let due = self.turn + self.cold.rng.u64(0..=2 * self.params.delay_max);
+        self.cold.pending.push(PendingRead { core, number, op, due });
+    }
+
+    /// Completes a core's reads that are due, with the durable contents of its file.
+    pub(super) fn complete_cold_reads(&mut self, core: usize) {
+        let (turn, now, cold) = (self.turn, self.now(), &mut self.cold);
+        for read in cold.pending.extract_if(.., |read| read.core == core && read.due <= turn) {
+            let result = match &read.op {
+                DiskOp::Read(_)
+                    if cold.failure_period > 0 && cold.rng.u32(..cold.failure_period) == 0 =>
+                {
+                    Err(EIO)
+                }
+                DiskOp::Read(range) => Ok(self.files[core].durable(range)),
+                DiskOp::Load(_) | DiskOp::DropCache(_) => Ok(&[][..]),
+            };
+            let event = CoreEvent::DiskOpDone { number: read.number, result };
+            self.cores[core].step(event, now, &mut self.actions);
+        }
+        if cold.is_on {
+            let stats = self.cores[core].shard().cold_stats();
+            let may_fail = cold.failure_period > 0 || self.has_bit_flips;
+            assert!(
+                stats.stalls == 0 || self.allows_stalls(),
+                "seed {}: core {core} has waited for the disk",
+                self.params.seed
+            );
+            assert!(stats.read_errors == 0 || may_fail, "seed {}: a read failed", self.params.seed);
+        }
+    }
+
+    fn allows_stalls(&self) -> bool {
+        std::env::var_os("ALLOW_STALLS").is_some()
+    }
+}
