@@ -11,7 +11,7 @@
 //! ```
 
 mod loads;
-mod ping_thread;
+pub(crate) mod ping_thread;
 mod writers;
 
 use std::time::{Duration, Instant};

@@ -247,13 +247,13 @@ fn store(client: &mut BlockingClient, numbers: &[u32], value_bytes: usize) -> Re
 }
 
 /// A generator of Zipf-distributed numbers.
-struct ZipfSampler {
+pub(crate) struct ZipfSampler {
     sums: Vec<f64>,
     rng: Rng,
 }
 
 impl ZipfSampler {
-    fn new(keys: u32, exponent: f64) -> Self {
+    pub(crate) fn new(keys: u32, exponent: f64) -> Self {
         let mut sum = 0.0;
         let add = |rank: u32| {
             sum += 1.0 / f64::from(rank + 1).powf(exponent);
@@ -262,7 +262,7 @@ impl ZipfSampler {
         Self { sums: (0..keys).map(add).collect(), rng: Rng::with_seed(1) }
     }
 
-    fn next(&mut self) -> u32 {
+    pub(crate) fn next(&mut self) -> u32 {
         let at = self.rng.f64() * self.sums[self.sums.len() - 1];
         self.sums.partition_point(|sum| *sum <= at) as u32
     }

@@ -63,6 +63,8 @@ pub(crate) struct LoadGenerator {
     incoming: Vec<u8>,
     /// Nanoseconds from a batch's first byte to its last reply.
     latencies: Histogram<u64>,
+    /// The seed of a timed run's positions.
+    seed: u64,
 }
 
 struct LoadConnection {
@@ -123,7 +125,14 @@ impl LoadGenerator {
             connections,
             incoming: vec![0; READ_BYTES],
             latencies: latency_histogram(),
+            // The seed is fixed: every server gets the same kind of sequence.
+            seed: 0x0ea9_1edb,
         })
+    }
+
+    /// Makes later timed runs send another sequence of requests.
+    pub(crate) fn next_seed(&mut self) {
+        self.seed += 1;
     }
 
     /// Takes the batch latencies in nanoseconds since the last call.
@@ -143,7 +152,7 @@ impl LoadGenerator {
         stop: StopCondition,
     ) -> Result<RunTotals> {
         let started = Instant::now();
-        let mut batches = BatchSource::new(lists, pipeline, stop);
+        let mut batches = BatchSource::new(lists, pipeline, stop, self.seed);
         let mut busy = 0;
         for connection in &mut self.connections {
             busy += usize::from(connection.send_next_batch(&mut batches)?);
@@ -314,15 +323,14 @@ struct BatchSource<'a> {
 }
 
 impl<'a> BatchSource<'a> {
-    fn new(lists: &'a [&'a RequestList], pipeline: usize, stop: StopCondition) -> Self {
-        // The seed is fixed: every server gets the same kind of sequence.
+    fn new(lists: &'a [&'a RequestList], pipeline: usize, stop: StopCondition, seed: u64) -> Self {
         Self {
             lists,
             pipeline,
             stop,
             next: vec![0; lists.len()],
             is_expired: false,
-            rng: Rng::with_seed(0x0ea9_1edb),
+            rng: Rng::with_seed(seed),
         }
     }
 
@@ -357,7 +365,7 @@ mod tests {
         // Each request of a pass is sent exactly once, across all connections.
         let requests = RequestList::ping(10);
         let lists = [&requests];
-        let mut batches = BatchSource::new(&lists, 4, StopCondition::Once);
+        let mut batches = BatchSource::new(&lists, 4, StopCondition::Once, 0);
         let counts: Vec<usize> =
             std::iter::from_fn(|| batches.next(0)).map(|(_, count)| count).collect();
         assert_eq!(counts, [4, 4, 2]);

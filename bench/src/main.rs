@@ -57,6 +57,7 @@ mod server;
 mod setup;
 mod shards;
 mod summary;
+mod tiering;
 
 use std::path::PathBuf;
 
@@ -107,6 +108,8 @@ enum BenchCommand {
     Durable(durable::DurableArgs),
     /// How long a server takes to stop, and to start again with its keys
     Restart(restart::RestartArgs),
+    /// Data larger than memory: GET, SET, PING and a restart, compared with Kvrocks
+    Tiering(tiering::TieringArgs),
     /// Vector search: recall, searches per second, and the latency of other clients during indexing
     Search(search::SearchArgs),
     /// Full-text search: CPU time per query and the size of the index, compared with tantivy
@@ -124,6 +127,9 @@ enum BenchCommand {
         /// The directory to fetch into [default: peers in cargo's target directory]
         #[arg(long, value_name = "DIR")]
         peers_dir: Option<PathBuf>,
+        /// Fetches Kvrocks 2.14.0 instead, from conda-forge with micromamba (900 MB)
+        #[arg(long)]
+        kvrocks: bool,
     },
 }
 
@@ -146,13 +152,17 @@ fn main() -> Result<()> {
         BenchCommand::Hostile(arguments) => hostile::run(&arguments),
         BenchCommand::Durable(arguments) => durable::run(&arguments),
         BenchCommand::Restart(arguments) => restart::run(&arguments),
+        BenchCommand::Tiering(arguments) => tiering::run(&arguments),
         BenchCommand::Search(arguments) => search::run(&arguments),
         BenchCommand::Text(arguments) => search::text::run(&arguments),
         BenchCommand::Replicas(arguments) => replicas::run(&arguments),
         BenchCommand::Moves(arguments) => moves::run(&arguments),
         BenchCommand::Security(arguments) => security::run(&arguments),
         BenchCommand::Report(arguments) => summary::run(&arguments),
-        BenchCommand::Peers { peers_dir } => peers::fetch(&setup::peers_dir(peers_dir.as_deref())?),
+        BenchCommand::Peers { peers_dir, kvrocks } => {
+            let dir = setup::peers_dir(peers_dir.as_deref())?;
+            if kvrocks { peers::fetch_kvrocks(&dir) } else { peers::fetch(&dir) }
+        }
     }
 }
 

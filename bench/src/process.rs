@@ -133,6 +133,23 @@ pub(crate) fn device_written_bytes(dir: &Path) -> Result<Option<u64>> {
     Ok(Some(sectors.with_context(|| format!("{path} reads: {stat}"))? * 512))
 }
 
+/// The bytes that a process has read from disks, and written or left for the kernel to write.
+pub(crate) struct DiskBytes {
+    pub(crate) read: u64,
+    pub(crate) written: u64,
+}
+
+/// The disk traffic of all threads of the process since its start.
+pub(crate) fn disk_bytes(pid: u32) -> Result<DiskBytes> {
+    let path = format!("/proc/{pid}/io");
+    let text = fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))?;
+    let field = |name: &str| {
+        let value = text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
+        value.with_context(|| format!("{path} has no line {name}"))
+    };
+    Ok(DiskBytes { read: field("read_bytes:")?, written: field("write_bytes:")? })
+}
+
 /// Raises the open files limit of this process and its children to the hard limit, and returns it.
 pub(crate) fn raise_open_files_limit() -> Result<u64> {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};

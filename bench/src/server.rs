@@ -32,6 +32,8 @@ pub(crate) enum FlagDialect {
     },
     /// Redis, Valkey, and compatible servers.
     Redis,
+    /// Kvrocks.
+    Kvrocks,
     /// A minimal server that takes a port as its only argument. Its cost is a lower bound for any
     /// real server.
     Floor,
@@ -82,6 +84,11 @@ impl ServerProgram {
             }
             FlagDialect::Redis => {
                 command.args(listen).args(["--save", "", "--appendonly", "no", "--dir"]).arg(dir);
+            }
+            FlagDialect::Kvrocks => {
+                command
+                    .args(["--port", &port, "--bind", &ip, "--log-dir", "stdout", "--dir"])
+                    .arg(dir);
             }
             FlagDialect::Eagle { shards } => {
                 command.args(listen).args(["--admin-port", "0", "--pool", "none"]);

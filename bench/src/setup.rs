@@ -22,7 +22,8 @@ pub(crate) struct SetupArgs {
     #[arg(long = "eagledb-arg", value_name = "ARG", allow_hyphen_values = true)]
     eagledb_args: Vec<String>,
 
-    /// The servers to compare with [default: those of redis,valkey,redis8 that are installed]
+    /// The servers to compare with [default: those of redis,valkey,redis8 that are installed;
+    /// for `tiering`, kvrocks]
     #[arg(long = "peer", value_name = "PEERS", value_delimiter = ',')]
     peers: Option<Vec<PeerServer>>,
 
@@ -47,12 +48,20 @@ pub(crate) struct SetupArgs {
 impl SetupArgs {
     /// EagleDB with one shard, followed by the peers.
     pub(crate) fn programs(&self) -> Result<Vec<ServerProgram>> {
+        self.programs_with_default_peers(&PeerServer::DEFAULT)
+    }
+
+    /// Like [`Self::programs`], for a benchmark that has its own default peers.
+    pub(crate) fn programs_with_default_peers(
+        &self,
+        default: &[PeerServer],
+    ) -> Result<Vec<ServerProgram>> {
         let mut programs = vec![self.eagledb(1)?];
         let dir = peers_dir(self.peers_dir.as_deref())?;
         for peer in self
             .peers
             .as_deref()
-            .unwrap_or(&PeerServer::DEFAULT)
+            .unwrap_or(default)
             .iter()
             .filter(|peer| **peer != PeerServer::None)
         {
