@@ -38,7 +38,7 @@ impl RandomValues {
                 args.extend([name, &self.bytes[start..start + self.value_bytes]]);
             }
             let mut request = Vec::with_capacity(numbers.len() * (self.value_bytes + 64));
-            encode_into(&mut request, args.into_iter());
+            encode_into(&mut request, args);
             request
         };
         RequestList::encoded(ExpectedReply::simple("OK"), keys.chunks(keys_per_request).map(encode))
