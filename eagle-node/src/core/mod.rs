@@ -609,7 +609,7 @@ impl Core {
             .blocked_clients
             .update_acl_version(self.config_version as u32, have_users_changed);
         if have_users_changed {
-            self.refresh_session_users();
+            users::refresh_session_users(self);
         }
         let primary = &self.config.replica.primary;
         if !primary.is_empty() && *primary != before.replica.primary {

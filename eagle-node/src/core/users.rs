@@ -11,24 +11,24 @@ use crate::{
     origin::{ConnId, TurnTime},
 };
 
-impl Core {
-    /// Updates each session's user, and closes sessions whose user was deleted. A session that
-    /// deleted its own user gets its reply first.
-    pub(super) fn refresh_session_users(&mut self) {
-        let acl = self.config.acl.clone();
-        let mut to_close: Vec<(ConnId, bool)> = Vec::new();
-        for session in self.sessions.all.iter_mut().flatten() {
-            if !session.refresh_user(&acl) || !session.may_keep_subscriptions() {
-                let is_executing =
-                    session.stop_reason == StopReason::Barrier && !session.is_in_blocking_command();
-                to_close.push((session.conn, is_executing));
-            }
-        }
-        for (conn, after_replies) in to_close {
-            self.kill_client(conn, after_replies);
+/// Updates each session's user, and closes sessions whose user was deleted. A session that
+/// deleted its own user gets its reply first.
+pub(super) fn refresh_session_users(core: &mut Core) {
+    let acl = core.config.acl.clone();
+    let mut to_close: Vec<(ConnId, bool)> = Vec::new();
+    for session in core.sessions.all.iter_mut().flatten() {
+        if !session.refresh_user(&acl) || !session.may_keep_subscriptions() {
+            let is_executing =
+                session.stop_reason == StopReason::Barrier && !session.is_in_blocking_command();
+            to_close.push((session.conn, is_executing));
         }
     }
+    for (conn, after_replies) in to_close {
+        core.kill_client(conn, after_replies);
+    }
+}
 
+impl Core {
     /// Counts a denied command or login.
     pub fn count_denied(&mut self, denied: acl::log::DenialReason) {
         self.metrics.stats.acl_denials[denied as usize] += 1;

@@ -72,8 +72,8 @@ impl Shard {
         self.log.end_fetch(previous)
     }
 
-    /// The same for a caller that does not wait: starts the reads, and pins nothing. Returns whether
-    /// all records are in memory.
+    /// The same for a caller that does not wait: starts the reads, and pins nothing. Returns
+    /// whether all records are in memory.
     pub fn plan_lookahead(&self, plan: impl FnOnce(&Self)) -> bool {
         self.collect_fetches(plan);
         self.log.end_lookahead();

@@ -74,7 +74,7 @@ impl Core {
         }
         if self.shard.has_cold_data()
             && !session.keys_are_locked()
-            && plan::waits_for_slot_check(self, session, (row.spec, args), now)
+            && plan::waits_for_slot_check(self, session, (row, args), now)
         {
             return Some(DispatchFlow::Wait);
         }

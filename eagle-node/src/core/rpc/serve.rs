@@ -9,7 +9,6 @@
 //! one waits for memory or log space. A *busy* script has exceeded `busy-reply-threshold`.
 
 use eagle_resp::{Args, Reply};
-use eagle_shard::memory::free_space::WriteSize;
 
 use crate::{
     core::{
@@ -498,7 +497,7 @@ impl Core {
         context: &RequestContext<'_>,
     ) {
         if let Some(line) = self.ongoing.disk_waits.take_failure() {
-            return self.respond_not_fetched(from, request, context, line);
+            return parked::respond_with_failure(self, from, request, context, line);
         }
         if let Some(shipped) = &request.shipped {
             return proxy::serve(self, from, request, shipped, context);
@@ -543,31 +542,6 @@ impl Core {
         if !in_transaction && self.ongoing.can_serve_blocked() {
             self.serve_ready_keys(context.now);
         }
-    }
-
-    /// Responds with an error, because the request's records could not be fetched. Locks are
-    /// granted all the same, since the client will release them.
-    #[cold]
-    fn respond_not_fetched(
-        &mut self,
-        from: CoreId,
-        request: &PeerRequest,
-        context: &RequestContext<'_>,
-        line: &str,
-    ) {
-        if request.kind.takes_locks() {
-            self.grant_locks(request, context);
-            if request.meta.spec.writes() && request.kind.only_locks() {
-                self.reserve_for_transaction(Some(((from, request.conn), WriteSize::default())));
-            }
-        } else if request.kind.is_single_command() {
-            self.count_failure(request.meta.spec, line.as_bytes());
-        }
-        let bytes = self.peers.links[from.index()].outbox.response_bytes();
-        let start = bytes.len();
-        Reply::new(bytes, context.meta.protocol).error_line(line);
-        let outcome = RequestOutcome::Reply { len: bytes.len() - start };
-        self.peers.respond(from, request.request_id, context.args.bytes_len(), outcome);
     }
 
     /// Responds with a command's result: immediately, once it is durable, or after a stalled or

@@ -13,7 +13,8 @@ use std::collections::VecDeque;
 
 use ahash::AHashMap;
 use eagle_pmem::{PoolOffset, RecordPins};
-use eagle_resp::{Args, OwnedArgs};
+use eagle_resp::{Args, OwnedArgs, Reply};
+use eagle_shard::memory::free_space::WriteSize;
 use smallvec::SmallVec;
 
 use super::plan::{self, Readiness};
@@ -24,7 +25,7 @@ use crate::{
         dispatch::context::{DispatchFlow, RequestContext},
         rpc::{
             events::ClientId,
-            message::{PeerRequest, RequestId, RequestKind},
+            message::{PeerRequest, RequestId, RequestKind, RequestOutcome},
         },
     },
     origin::{CoreId, TurnTime},
@@ -270,4 +271,29 @@ fn serve(
     core.ongoing.disk_waits.failure = None;
     let bytes = [args.bytes_len(), core.peers.response_bytes_since(from, before)];
     core.end_peer_sample(from, request, args, bytes);
+}
+
+/// Responds with an error, because the request's records could not be fetched. Locks are
+/// granted all the same, since the client will release them.
+#[cold]
+pub(crate) fn respond_with_failure(
+    core: &mut Core,
+    from: CoreId,
+    request: &PeerRequest,
+    context: &RequestContext<'_>,
+    line: &str,
+) {
+    if request.kind.takes_locks() {
+        core.grant_locks(request, context);
+        if request.meta.spec.writes() && request.kind.only_locks() {
+            core.reserve_for_transaction(Some(((from, request.conn), WriteSize::default())));
+        }
+    } else if request.kind.is_single_command() {
+        core.count_failure(request.meta.spec, line.as_bytes());
+    }
+    let bytes = core.peers.links[from.index()].outbox.response_bytes();
+    let start = bytes.len();
+    Reply::new(bytes, context.meta.protocol).error_line(line);
+    let outcome = RequestOutcome::Reply { len: bytes.len() - start };
+    core.peers.respond(from, request.request_id, context.args.bytes_len(), outcome);
 }

@@ -18,12 +18,14 @@ use super::{DiskWaits, RETRY_GRACE_US, RETRY_US};
 use crate::{
     core::{
         Core,
+        call::NodeHandler,
         connection::Session,
         dispatch::context::RequestContext,
         locks::table::LockWaiter,
         rpc::message::{PeerRequest, RequestKind},
     },
     origin::TurnTime,
+    table::CommandRow,
 };
 
 /// The error of a command whose record cannot be read, or is damaged.
@@ -116,12 +118,13 @@ pub(crate) fn is_key_ready(shard: &Shard, context: &RequestContext<'_>, key_inde
 pub(crate) fn waits_for_slot_check(
     core: &mut Core,
     session: &mut Session,
-    (spec, args): (&CommandSpec, Args<'_>),
+    (row, args): (&CommandRow, Args<'_>),
     now: TurnTime,
 ) -> bool {
     let Some(slots) = core.slot_view.as_deref() else { return false };
-    let queued = session.queued_keys().filter(|_| spec.name == "exec").into_iter().flatten();
-    let keys = spec.key_indices(args).map(|index| &args[index]).chain(queued);
+    let is_exec = matches!(core.handler_of(row), Some(NodeHandler::Transaction));
+    let queued = session.queued_keys().filter(|_| is_exec).into_iter().flatten();
+    let keys = row.spec.key_indices(args).map(|index| &args[index]).chain(queued);
     let keys = keys.filter(|key| !slots.serves_slot(SlotId::of(key)));
     let readiness = core.shard.plan_fetch(None, |shard| fetch_keys(shard, DbId(0), keys));
     let waits = &mut core.ongoing.disk_waits;
