@@ -23,6 +23,7 @@ use eagle_resp::Args;
 
 use crate::{
     call::{DbId, KeyRef, UnixMs},
+    dash::HashedKey,
     keyspace::{FoundKey, offset_of},
     shard::Shard,
     spec::CommandSpec,
@@ -116,10 +117,10 @@ impl Shard {
 
     /// Whether looking up a key needs no disk. It has no side effects.
     #[must_use]
-    pub fn is_key_in_memory(&self, db: DbId, key: KeyRef<'_>) -> bool {
+    pub fn is_key_in_memory(&self, db: DbId, key: HashedKey) -> bool {
         let key_index = &self.databases[usize::from(db.0)].key_index;
         let is_missing = |entry| self.log.try_read(offset_of(entry)).is_none();
-        !self.has_cold_data() || key_index.find(key.hashed, is_missing).is_none()
+        !self.has_cold_data() || key_index.find(key, is_missing).is_none()
     }
 
     /// Fetches a key's record, and its *patch* (the record of recent changes to a small

@@ -1,6 +1,8 @@
 //! Cold records in a simulated node: every record has to be read from the disk before a command
 //! uses it, as with `DEBUG COLD ALL`. Reads end late and in any order, and may fail.
 
+use std::cell::Cell;
+
 use eagle_node::core::{
     event::CoreEvent,
     tiering::{DebugColdMode, debug_cold},
@@ -11,6 +13,22 @@ use super::SimNode;
 
 /// The errno of a failed read.
 const EIO: i32 = 5;
+
+thread_local! {
+    static ARE_NEW_NODES_COLD: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Runs a simulation in which every node has cold records. `EAGLE_COLD=1` does that for all tests.
+pub fn with_cold_records<T>(simulation: impl FnOnce() -> T) -> T {
+    ARE_NEW_NODES_COLD.set(true);
+    let result = simulation();
+    ARE_NEW_NODES_COLD.set(false);
+    result
+}
+
+pub(super) fn are_new_nodes_cold() -> bool {
+    ARE_NEW_NODES_COLD.get() || std::env::var_os("EAGLE_COLD").is_some()
+}
 
 /// An operation in flight.
 struct PendingRead {
@@ -25,6 +43,7 @@ pub(super) struct ColdModel {
     is_on: bool,
     /// One read in this many fails; 0 for none.
     failure_period: u32,
+    has_failures: bool,
     /// Separate, so that a seed gives the same run as long as nothing is cold.
     rng: fastrand::Rng,
     pending: Vec<PendingRead>,
@@ -33,7 +52,7 @@ pub(super) struct ColdModel {
 impl ColdModel {
     pub(super) fn from_seed(seed: u64) -> Self {
         let rng = fastrand::Rng::with_seed(seed ^ 0xC01D);
-        Self { is_on: false, failure_period: 0, rng, pending: Vec::new() }
+        Self { is_on: false, failure_period: 0, has_failures: false, rng, pending: Vec::new() }
     }
 
     pub(super) fn is_on(&self) -> bool {
@@ -52,6 +71,7 @@ impl SimNode {
     /// Lets one read in `period` fail, or none for 0.
     pub fn fail_cold_reads(&mut self, period: u32) {
         self.cold.failure_period = period;
+        self.cold.has_failures |= period > 0;
     }
 
     pub(super) fn start_cold_read(&mut self, core: usize, (number, op): (u32, DiskOp)) {
@@ -76,8 +96,12 @@ impl SimNode {
             self.cores[core].step(event, now, &mut self.actions);
         }
         if cold.is_on {
+            // Only the pins of the waiting requests keep anything in the cache.
+            if cold.rng.u8(..4) == 0 {
+                self.cores[core].shard_mut().treat_all_as_cold();
+            }
             let stats = self.cores[core].shard().cold_stats();
-            let may_fail = cold.failure_period > 0 || self.has_bit_flips;
+            let may_fail = cold.has_failures || self.has_bit_flips;
             assert!(
                 stats.stalls == 0 || self.allows_stalls(),
                 "seed {}: core {core} has waited for the disk",

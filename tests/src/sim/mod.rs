@@ -50,6 +50,7 @@ use eagle_pmem::{Stage, stage::replay};
 use eagle_resp::RespValue;
 use eagle_shard::{call::UnixMs, shard::Shard};
 
+pub use self::cold::with_cold_records;
 use self::{
     pools::{new_pool, shard_config, stage_owner, superblocks},
     process::SimProcess,
@@ -313,8 +314,7 @@ impl SimNode {
             actions: CoreActions::default(),
             params,
         };
-        // Runs any simulation with cold records.
-        if std::env::var_os("EAGLE_COLD").is_some() {
+        if cold::are_new_nodes_cold() {
             node.enable_cold_records();
         }
         node

@@ -57,6 +57,17 @@ fn no_acknowledged_write_dies_with_a_node_of_a_failover_group() {
 }
 
 #[test]
+fn no_acknowledged_write_dies_with_a_node_whose_records_are_cold() {
+    // The same faults while clients and replication links wait for the disk.
+    for seed in seeds(0..3) {
+        let group = if seed % 3 == 0 { SimGroup::failover_group } else { SimGroup::new };
+        let (writes, reads) = eagle_tests::sim::with_cold_records(|| run_group(seed, group(seed)))
+            .unwrap_or_else(|reason| panic!("EAGLE_SEED={seed}: {reason}"));
+        assert!(writes > 20 && reads > 20, "EAGLE_SEED={seed}: {writes} writes, {reads} reads");
+    }
+}
+
+#[test]
 fn group_runs_with_one_seed_are_deterministic() {
     // Otherwise failures could not be reproduced.
     assert_eq!(run(1), run(1));

@@ -14,7 +14,7 @@ use eagle_resp::RespValue;
 use eagle_tests::{
     raw_client::encode,
     seeds,
-    sim::{SimNode, SimParams},
+    sim::{SimNode, SimParams, with_cold_records},
 };
 use fastrand::Rng;
 
@@ -465,6 +465,15 @@ fn operations_have_an_order_that_explains_all_replies() {
         is_repeated || interrupted > histories / 5,
         "crashes interrupted {interrupted} operations"
     );
+}
+
+#[test]
+fn operations_on_cold_records_have_an_order_too() {
+    // The same while each command has to wait for the disk, also within a transaction or script.
+    for seed in seeds(0..24) {
+        let history = with_cold_records(|| history(seed));
+        assert!(is_linearizable(&history), "EAGLE_SEED={seed}: no order explains {history:#?}");
+    }
 }
 
 #[test]

@@ -23,5 +23,6 @@ mod replica_link;
 mod replication_stream;
 mod simulation;
 mod tidy;
+mod tiering;
 mod transactions;
 mod users;

@@ -414,6 +414,25 @@ fn whole_shipped_transactions_survive_crashes() {
 }
 
 #[test]
+fn whole_transactions_survive_crashes_while_they_wait_for_reads() {
+    // The same while all records are cold, so that scripts which have written wait for the disk.
+    let mut done = 0;
+    for seed in seeds(0..9) {
+        let mut fixture = TransactionFixture::new(seed, seed % 3 == 0);
+        fixture.sim.enable_cold_records();
+        for round in 0..4 {
+            let turns = fixture.rng.u64(..2500);
+            fixture.run(turns);
+            if let Err(error) = fixture.crash() {
+                panic!("EAGLE_SEED={seed}, round {round}: {error}");
+            }
+        }
+        done += fixture.done;
+    }
+    assert!(done > 100 || std::env::var_os("EAGLE_SEED").is_some(), "{done} were answered");
+}
+
+#[test]
 fn a_reply_waits_for_each_shard_that_writes() {
     // One of two shards cannot write, or cannot sync under `sync always`. A command, a transaction
     // and a script that write to both get no reply until it can.

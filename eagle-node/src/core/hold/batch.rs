@@ -135,7 +135,10 @@ pub(crate) fn join<'k>(
         let core = core_at(home, id);
         core.shard.has_ample_space(size.bytes, size.count) && has_memory(core)
     };
-    if !has_cores || writes && !cores.iter().all(has_space) {
+    if !has_cores
+        || writes && !cores.iter().all(has_space)
+        || direct::has_cold_keys(home, session.db, footprint)
+    {
         return false;
     }
     let mut transaction = DirectTransaction::new(conn, scope, writes, cores);

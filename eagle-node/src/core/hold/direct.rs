@@ -25,6 +25,7 @@ use std::sync::Arc;
 use eagle_pmem::{TransactionId, TransactionMark, TransactionStep};
 use eagle_resp::{Args, OwnedArgs};
 use eagle_shard::{
+    call::DbId,
     dash::HashedKey,
     memory::free_space::WriteSize,
     spec::{ChannelArgs, CommandFlags, CommandGroup, CommandRoute, MultiKeyPlan, TimeClass},
@@ -239,11 +240,23 @@ fn try_begin(
         home.hold.retry_at(session, due_us);
         return HoldOutcome::Waits;
     }
-    if writes && !reserve(home, conn, footprint, now) {
+    if has_cold_keys(home, session.db, footprint) || writes && !reserve(home, conn, footprint, now)
+    {
         return HoldOutcome::UsesLocks;
     }
     home.hold.transaction = Some(DirectTransaction::new(conn, scope, writes, cores));
     HoldOutcome::Direct
+}
+
+/// Whether a declared key is on the disk. Lock requests then read on all shards at once, and a disk
+/// error refuses the transaction before it has begun.
+#[inline]
+pub(super) fn has_cold_keys(home: &mut Core, db: DbId, footprint: &TransactionFootprint) -> bool {
+    footprint.cores.iter().any(|id| core_at(home, id).shard.has_cold_data())
+        && footprint
+            .keys
+            .iter()
+            .any(|(id, key)| !core_at(home, *id).shard.is_key_in_memory(db, *key))
 }
 
 /// Whether these cores are within reach, and the policy prefers holding them.

@@ -139,7 +139,7 @@ impl WatchedKeys {
         })
         .any(|(key, watch)| {
             // A key that is on the disk has not been written lately, but may have expired.
-            let exists = match shard.is_key_in_memory(watch.db, shard.key(key)) {
+            let exists = match shard.is_key_in_memory(watch.db, shard.key(key).hashed) {
                 true => shard.is_visible(watch.db, shard.key(key), now.unix),
                 false => watch.existed && watch.expiry.is_none_or(|expiry| expiry > now.unix),
             };
@@ -167,7 +167,7 @@ impl WatchedKeys {
             {
                 let (db, key) = (watch.db, shard.key(key));
                 watch.is_dirty = watch.existed
-                    || !shard.is_key_in_memory(db, key)
+                    || !shard.is_key_in_memory(db, key.hashed)
                     || shard.contains_key(db, key);
             }
         }

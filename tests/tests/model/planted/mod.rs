@@ -12,6 +12,7 @@ mod errors;
 mod holds;
 mod moves;
 mod replicas;
+mod tiering;
 
 use std::{
     fs,
@@ -42,6 +43,7 @@ fn all_mutations() -> impl Iterator<Item = &'static SourceMutation> {
         .chain(holds::MUTATIONS)
         .chain(moves::MUTATIONS)
         .chain(replicas::MUTATIONS)
+        .chain(tiering::MUTATIONS)
 }
 
 fn workspace_root() -> &'static Path {

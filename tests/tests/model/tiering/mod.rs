@@ -1,0 +1,3 @@
+//! Data that is on the disk and not in memory.
+
+mod requests;

@@ -1,0 +1,230 @@
+//! Simulated nodes whose requests wait for records from the disk. The simulator fails a test if a
+//! core reads a cold record without waiting for it.
+
+use std::collections::BTreeMap;
+
+use eagle_node::{config::Config, origin::ConnId};
+use eagle_pmem::ColdStats;
+use eagle_resp::RespValue;
+use eagle_tests::{
+    raw_client::encode,
+    seeds,
+    sim::{SimNode, SimParams, client::ModelClient},
+};
+use fastrand::Rng;
+
+type Client = (usize, ConnId);
+
+/// The maximum number of turns for a reply.
+const TURNS_MAX: u64 = 200_000;
+
+/// A node with pools, whose records are all cold.
+fn cold_node(seed: u64, cores: u16) -> SimNode {
+    let params = SimParams { cores, is_durable: true, ..SimParams::random(seed) };
+    let mut sim = SimNode::with_config(params, Config::default());
+    sim.enable_cold_records();
+    sim
+}
+
+fn stats(sim: &SimNode) -> ColdStats {
+    let mut sum = ColdStats::default();
+    sim.cores.iter().for_each(|core| sum += core.shard().cold_stats());
+    sum
+}
+
+fn bulk(text: &str) -> RespValue {
+    RespValue::Bulk(text.into())
+}
+
+fn ok() -> RespValue {
+    RespValue::Simple(b"OK".to_vec())
+}
+
+fn is_io_error(reply: &RespValue) -> bool {
+    matches!(reply, RespValue::Error(line) if line.starts_with(b"IOERR"))
+}
+
+/// Fills and syncs the open extents, so that all earlier records are only on the disk.
+fn push_to_disk(sim: &mut SimNode, client: Client) {
+    let (value, before) = ("f".repeat(6000), sim.turn);
+    for number in 0..40 * sim.cores.len() {
+        let key = format!("filler:{before}:{number}");
+        assert_eq!(sim.request(client, &["SET", &key, &value]), ok());
+    }
+    sim.request(client, &["WAITAOF", "1", "0", "0"]);
+    sim.run_until(5000, |_| false);
+}
+
+/// Waits for the reply to a request that was sent earlier.
+fn reply_of(sim: &mut SimNode, client: Client) -> RespValue {
+    let parse = |sim: &SimNode| RespValue::parse(&sim.connection(client).received).unwrap();
+    assert!(sim.run_until(TURNS_MAX, |sim| parse(sim).is_some()), "seed {}", sim.params.seed);
+    let (reply, _) = parse(sim).unwrap();
+    sim.clear_received(client);
+    reply
+}
+
+#[test]
+fn pipelines_on_cold_keys_keep_their_order() {
+    // Clients pipeline commands on one and on several keys of 1 to 4 shards, while reads end in any
+    // order and the cache is emptied again and again. A plain map predicts each reply.
+    for seed in seeds(0..8) {
+        let mut sim = cold_node(seed, 1 + seed as u16 % 4);
+        let (filler, cores) = (sim.connect(0), sim.cores.len());
+        let mut clients: Vec<_> =
+            (0..4).map(|name| ModelClient::new(&mut sim, name % cores, name, 12)).collect();
+        for _ in 0..3 {
+            clients.iter_mut().for_each(|client| client.send_pipeline(&mut sim, 30));
+            let deadline = sim.turn + TURNS_MAX;
+            while !clients.iter().all(ModelClient::is_idle) {
+                sim.step();
+                clients.iter_mut().for_each(|client| client.check_replies(&sim));
+                assert!(sim.turn < deadline, "EAGLE_SEED={seed}: all commands get a reply");
+            }
+            push_to_disk(&mut sim, filler);
+        }
+        assert!(stats(&sim).disk_reads > 20, "EAGLE_SEED={seed}: {:?}", stats(&sim));
+    }
+}
+
+#[test]
+fn a_reused_extent_never_shows_its_old_records() {
+    // With tiering, 150 keys of one size are overwritten and read at random. Extents become cold as
+    // soon as they can, and are compacted and reused, so new records get the offsets of cached ones.
+    for seed in seeds(0..2) {
+        let params =
+            SimParams { cores: 1, is_durable: true, delay_max: 2, ..SimParams::random(seed) };
+        let mut sim = SimNode::with_config(params, Config { tiering: true, ..Config::default() });
+        let (client, mut rng, mut model) = (sim.connect(0), Rng::with_seed(seed), BTreeMap::new());
+        for round in 0..3000 {
+            let key = format!("key:{:03}", rng.u32(..150));
+            if rng.bool() {
+                let value = format!("{round:04}").repeat(1000);
+                assert_eq!(sim.request(client, &["SET", &key, &value]), ok());
+                model.insert(key, value);
+            } else {
+                let expected = model.get(&key).map_or(RespValue::Null, |value| bulk(value));
+                assert!(
+                    sim.request(client, &["GET", &key]) == expected,
+                    "EAGLE_SEED={seed}: {key}"
+                );
+            }
+            if round % 20 == 0 {
+                sim.request(client, &["WAITAOF", "1", "0", "0"]);
+            }
+            sim.cores[0].shard_mut().make_unused_extents_cold();
+        }
+        let stats = stats(&sim);
+        assert!(stats.disk_reads > 300 && stats.cache_hits > 100, "EAGLE_SEED={seed}: {stats:?}");
+        assert_eq!((stats.stalls, stats.read_errors), (0, 0), "EAGLE_SEED={seed}");
+        assert!(sim.cores[0].shard().pool_file_bytes() < 1500 * 4000 + (4 << 20));
+    }
+}
+
+#[test]
+fn a_failed_read_fails_its_command_and_nothing_else() {
+    // One read in three fails. A command then replies IOERR and has changed nothing, and works when
+    // it is repeated.
+    for seed in seeds(0..4) {
+        let mut sim = cold_node(seed, 1 + seed as u16 % 3);
+        let (client, mut rng) = (sim.connect(0), Rng::with_seed(seed));
+        let keys: Vec<String> = (0..30).map(|number| format!("key:{number}")).collect();
+        keys.iter().for_each(|key| assert_eq!(sim.request(client, &["SET", key, "0"]), ok()));
+        push_to_disk(&mut sim, client);
+        sim.fail_cold_reads(3);
+        let (mut counts, mut failures) = (vec![0; keys.len()], 0);
+        for _ in 0..100 {
+            let at = rng.usize(..keys.len());
+            let script = "return redis.pcall('INCR', KEYS[1])";
+            let reply = match rng.bool() {
+                true => sim.request(client, &["INCR", &keys[at]]),
+                false => sim.request(client, &["EVAL", script, "1", &keys[at]]),
+            };
+            failures += usize::from(is_io_error(&reply));
+            counts[at] += i64::from(!is_io_error(&reply));
+            assert!(is_io_error(&reply) || reply == RespValue::Integer(counts[at]), "{reply:?}");
+        }
+        assert!(failures > 0, "EAGLE_SEED={seed}");
+        sim.fail_cold_reads(0);
+        for (key, count) in keys.iter().zip(counts) {
+            assert_eq!(sim.request(client, &["GET", key]), bulk(&count.to_string()));
+        }
+    }
+}
+
+#[test]
+fn a_damaged_record_refuses_a_write_to_several_shards_whole() {
+    // One key's record is damaged on the disk. MSET, DEL and EXEC with that key change no other.
+    for seed in seeds(0..6) {
+        let mut sim = cold_node(seed, 3);
+        let client = sim.connect(0);
+        let keys = ["a", "b", "c", "d", "e", "f"];
+        let value = |key| format!("the value of {key}");
+        keys.iter()
+            .for_each(|key| assert_eq!(sim.request(client, &["SET", key, &value(key)]), ok()));
+        push_to_disk(&mut sim, client);
+        let damaged = &keys[seed as usize % keys.len()];
+        let core = sim.cores.iter().position(|core| core.owns_key(damaged.as_bytes())).unwrap();
+        let (image, text) = (sim.power_loss_image(core, &mut Rng::with_seed(0)), value(damaged));
+        let at = image.windows(text.len()).position(|bytes| bytes == text.as_bytes()).unwrap();
+        sim.flip_bit(core, at as u64, 1);
+
+        let pairs = keys.iter().flat_map(|key| [*key, "new"]);
+        let mset: Vec<&str> = ["MSET"].into_iter().chain(pairs).collect();
+        assert!(is_io_error(&sim.request(client, &mset)), "EAGLE_SEED={seed}");
+        assert!(is_io_error(&sim.request(client, &[&["DEL"], &keys[..]].concat())));
+        assert!(is_io_error(&sim.request(client, &["GET", damaged])));
+        sim.request(client, &["MULTI"]);
+        keys.iter().for_each(|key| drop(sim.request(client, &["SET", key, "new"])));
+        let reply = sim.request(client, &["EXEC"]);
+        assert!(matches!(&reply, RespValue::Error(line) if line.starts_with(b"EXECABORT")));
+        for key in keys.iter().filter(|key| *key != damaged) {
+            assert_eq!(sim.request(client, &["GET", key]), bulk(&value(key)), "EAGLE_SEED={seed}");
+        }
+    }
+}
+
+#[test]
+fn a_watch_sees_a_cold_key_expire() {
+    // A watched key goes to the disk. EXEC runs if it is still there, and not if it has expired,
+    // although nothing has removed it.
+    for (seed, ttl_ms) in [(0, "100000000"), (1, "100000000"), (2, "50000"), (3, "50000")] {
+        let mut sim = cold_node(seed, 2);
+        let (client, filler) = (sim.connect(0), sim.connect(1));
+        sim.cores.iter_mut().for_each(|core| core.set_active_expiry(false));
+        assert_eq!(sim.request(client, &["SET", "watched", "1", "PX", ttl_ms]), ok());
+        assert_eq!(sim.request(client, &["WATCH", "watched"]), ok());
+        push_to_disk(&mut sim, filler);
+        sim.turn += 50_000;
+        sim.request(client, &["MULTI"]);
+        // A command on all keys makes the transaction lock them without naming them.
+        sim.request(client, &["DBSIZE"]);
+        let has_run = matches!(sim.request(client, &["EXEC"]), RespValue::Array(_));
+        assert_eq!(has_run, ttl_ms != "50000", "seed {seed}");
+    }
+}
+
+#[test]
+fn blocked_clients_are_served_from_cold_values() {
+    // Clients block on a stream's group and on a list, and their keys go to the disk meanwhile. The
+    // list's item moves to a cold list, on the same shard or another.
+    for seed in seeds(0..4) {
+        let mut sim = cold_node(seed, 1 + seed as u16 % 3);
+        let [writer, reader, mover] = [(); 3].map(|()| sim.connect(0));
+        assert_eq!(sim.request(writer, &["XGROUP", "CREATE", "s", "g", "$", "MKSTREAM"]), ok());
+        sim.request(writer, &["RPUSH", "done", "old"]);
+        let read = ["XREADGROUP", "GROUP", "g", "c", "BLOCK", "0", "STREAMS", "s", ">"];
+        sim.send(reader, &encode(&read.map(str::as_bytes)));
+        let take = ["BLMOVE", "jobs", "done", "LEFT", "RIGHT", "0"];
+        sim.send(mover, &encode(&take.map(str::as_bytes)));
+        push_to_disk(&mut sim, writer);
+
+        assert_eq!(sim.request(writer, &["XADD", "s", "1-1", "field", "value"]), bulk("1-1"));
+        let entries = reply_of(&mut sim, reader);
+        assert_eq!(entries, sim.request(writer, &["XREAD", "STREAMS", "s", "0"]), "seed {seed}");
+        sim.request(writer, &["RPUSH", "jobs", "new"]);
+        assert_eq!(reply_of(&mut sim, mover), bulk("new"));
+        let done = sim.request(writer, &["LRANGE", "done", "0", "-1"]);
+        assert_eq!(done, RespValue::Array(vec![bulk("old"), bulk("new")]));
+    }
+}
