@@ -50,6 +50,11 @@ pub(super) fn write(view: &AdminView, total: &StatsSnapshot, exposition: &mut Me
     metrics.iter().for_each(|(core, metrics)| {
         busy.add(&[("core", core)], metrics.stats.turns_ns as f64 / NS_PER_SECOND);
     });
+    let mut reading = exposition
+        .counters("eagle_disk_read_seconds_total", "Total duration of the reads of records.");
+    metrics.iter().for_each(|(shard, metrics)| {
+        reading.add(&[("shard", shard)], metrics.disk_read_us as f64 / 1e6);
+    });
     let mut age =
         exposition.gauges("eagle_core_figures_age_seconds", "Age of the core's latest stats.");
     for (core, core_view) in (0..).zip(&view.cores) {

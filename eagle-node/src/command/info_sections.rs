@@ -343,6 +343,21 @@ fn pool_lines(node: &InfoContext<'_>, text: &mut String) {
     write_stat(text, metrics, &stats::SCRUB_FILE_PASSES);
     write_stat(text, metrics, &stats::SCRUB_FILE_BYTES);
     write_stat(text, metrics, &stats::SCRUB_DAMAGED);
+    cold_data(node, text);
+}
+
+/// The fields on records that are not in memory.
+fn cold_data(node: &InfoContext<'_>, text: &mut String) {
+    let metrics = &node.metrics;
+    write_stat(text, metrics, &stats::COLD_BYTES);
+    write_stat(text, metrics, &stats::CACHE_BYTES);
+    write_stat(text, metrics, &stats::CACHE_HITS);
+    write_stat(text, metrics, &stats::DISK_READS);
+    write_stat(text, metrics, &stats::DISK_READ_TIME);
+    write_stat(text, metrics, &stats::DISK_LOADS);
+    write_stat(text, metrics, &stats::DISK_WAITING);
+    write_stat(text, metrics, &stats::DISK_ERRORS);
+    write_stat(text, metrics, &stats::DISK_STALLS);
 }
 
 fn stats(node: &InfoContext<'_>, text: &mut String) {

@@ -267,8 +267,7 @@ stat_table! {
         .shard_counter("eagle_cache_hits_total", "Uses of such a record that needed no read.");
     DISK_READS = stat(|s| s.cold.disk_reads).info("eagle_disk_reads")
         .shard_counter("eagle_disk_reads_total", "Reads of records from the disk.");
-    DISK_READ_TIME = stat(|s| s.disk_read_us).info("eagle_disk_read_us")
-        .shard_counter("eagle_disk_read_microseconds_total", "The total duration of those reads.");
+    DISK_READ_TIME = stat(|s| s.disk_read_us).info("eagle_disk_read_us");
     DISK_LOADS = stat(|s| s.cold.extent_loads).info("eagle_disk_loads")
         .shard_counter("eagle_disk_loads_total", "Extents that were read from the disk whole.");
     DISK_WAITING = stat(|s| s.disk_waiting).info("eagle_disk_waiting")
