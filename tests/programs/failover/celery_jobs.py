@@ -63,7 +63,9 @@ def main():
                 report.apply_async(("later", number), queue="later")
                 queued.add(number)
                 report.apply_async(("now", number), queue="now")
-            except (OperationalError, RedisError, OSError):
+            # If kombu 5.7 reconnects while it declares a queue, it then publishes on its closed
+            # channel, which raises AttributeError.
+            except (OperationalError, RedisError, OSError, AttributeError):
                 pass
 
     try:
