@@ -23,7 +23,7 @@ use std::{
 };
 
 use super::{
-    failover::{election::ElectionState, pool_check::PoolCheck},
+    failover::{election::ElectionState, log_check::LogCheck, pool_check::PoolCheck},
     formation::GroupFormation,
     raft::{
         log::{LogWrite, PersistedLog},
@@ -195,6 +195,8 @@ pub struct ControlPlane {
     pub(super) elections: ElectionState,
     /// The startup check of whether the node's *pools* (the shards' log files) are stale.
     pub(super) pool_check: PoolCheck,
+    /// The same for its Raft log.
+    pub(super) log_check: LogCheck,
     /// The state of replacing a *predecessor*: a lost member that had this node's address.
     pub(super) replacement: ReplacementState,
     /// The progress towards a role in a failover group.
@@ -296,6 +298,7 @@ impl ControlPlane {
             rng,
             elections: ElectionState::default(),
             pool_check: PoolCheck::default(),
+            log_check: LogCheck::default(),
             replacement: ReplacementState::default(),
             formation: GroupFormation::default(),
             actions: Vec::new(),
@@ -310,6 +313,7 @@ impl ControlPlane {
         }
         self.now_tick += 1;
         self.seen_messages.clear();
+        self.check_log();
         self.raft_member.tick();
         if self.raft_member.leader().is_some() {
             self.last_leader_tick = self.now_tick;
@@ -412,10 +416,13 @@ impl ControlPlane {
             return self.notify_waiter(waiter, Err(self.stopped_error()));
         }
         match change {
+            ClusterChange::Propose(TopologyEntry::ElectPrimary { is_forced: true, .. })
+                if self.lacks_confirmation() =>
+            {
+                self.start_takeover(waiter);
+            }
             ClusterChange::Propose(entry) => {
-                if matches!(entry, TopologyEntry::ElectPrimary { is_forced: true, .. }) {
-                    self.accept_stale_pools();
-                }
+                self.accept_state_for(&entry);
                 let proposal = self.new_proposal(entry);
                 self.submit_proposal(waiter, proposal);
             }
@@ -498,6 +505,7 @@ impl ControlPlane {
             .chain(requests)
             .chain(invited)
             .chain(self.join_state.take_waiter())
+            .chain(self.log_check.takeover.take())
             .collect();
         for waiter in waiters {
             self.notify_waiter(waiter, Err(ClusterChangeError::Undecided));
@@ -757,6 +765,13 @@ impl ControlPlane {
                 self.addresses.insert(member, address);
             }
         }
+    }
+
+    /// The last known address of each other node, which may be newer than the topology's.
+    pub(super) fn addresses_of_other_nodes(&mut self) -> Vec<(NodeId, NodeAddress)> {
+        self.refresh_addresses();
+        let others = self.topology().nodes().filter(|node| node.id != self.identity.id);
+        others.map(|node| (node.id, self.addresses[&node.id.raft_id()].clone())).collect()
     }
 
     /// Routes messages. Messages to members with an unknown address are dropped.

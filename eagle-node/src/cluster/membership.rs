@@ -101,6 +101,8 @@ pub(super) enum RequestPurpose {
     /// Asks another node for its watermark: the latest generation of this node's data directory
     /// that it has seen.
     Watermark(NodeId),
+    /// Asks another node how far it has applied the Raft log.
+    LogCheck(NodeId),
     /// Asks the node at this address whether its cluster has a lost member with this node's
     /// address.
     FindPredecessor(NodeAddress),
@@ -303,8 +305,11 @@ impl ControlPlane {
             (RequestPurpose::FindPredecessor(at), Ok(ClusterResponse::Status(status))) => {
                 self.join_for_predecessor(at, &status);
             }
-            (RequestPurpose::Membership | RequestPurpose::Discover { .. }, _) => {}
-            (RequestPurpose::Watermark(_) | RequestPurpose::FindPredecessor(_), _) => {}
+            (RequestPurpose::LogCheck(from), Ok(ClusterResponse::Status(status))) => {
+                self.compare_log(from, &status);
+            }
+            // The other requests are repeated when due.
+            _ => {}
         }
     }
 
@@ -453,7 +458,7 @@ impl ControlPlane {
         );
     }
 
-    fn queue_local_write(&mut self, write: StateWrite, waiter: Option<ProposalWaiter>) {
+    pub(super) fn queue_local_write(&mut self, write: StateWrite, waiter: Option<ProposalWaiter>) {
         self.local_writes.push_back(LocalWrite { write, waiter });
     }
 

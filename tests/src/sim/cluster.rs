@@ -72,6 +72,10 @@ struct SimHost {
     applied_at_start: (u64, u64),
     /// The cluster and the index up to which entries have been checked since that start.
     checked: (u64, u64),
+    /// Its log was replaced with an old copy at some time.
+    has_old_log: bool,
+    /// Its next start finds that the log is a copy.
+    finds_copy: bool,
 }
 
 /// A message in flight.
@@ -93,6 +97,8 @@ pub struct SimCluster {
     pub has_faults: bool,
     /// Whether nodes check their pools at each start, which requires pool reports.
     pub checks_pools: bool,
+    /// An operator has accepted an old log, so an index may get another entry.
+    pub allows_lost_entries: bool,
     /// The results returned to clients since this was last cleared.
     pub results: Vec<(WaiterId, Result<(), String>)>,
     bug: RaftBug,
@@ -160,6 +166,8 @@ impl SimCluster {
                 paused_until: 0,
                 applied_at_start: (0, 0),
                 checked: (0, 0),
+                has_old_log: false,
+                finds_copy: false,
             }
         };
         let hosts = (0..nodes).map(host).collect();
@@ -168,6 +176,7 @@ impl SimCluster {
             now: 0,
             has_faults: false,
             checks_pools: false,
+            allows_lost_entries: false,
             results: Vec::new(),
             bug,
             hosts,
@@ -222,6 +231,18 @@ impl SimCluster {
     /// Sets the incarnation for a node's next start.
     pub fn set_incarnation(&mut self, host: usize, incarnation: u64) {
         self.hosts[host].home.incarnation = incarnation;
+    }
+
+    /// A backup of a node's Raft log.
+    #[must_use]
+    pub fn back_up_log(&self, host: usize) -> PersistedLog {
+        self.hosts[host].persisted.clone()
+    }
+
+    /// Gives a stopped node an old log. Its next start detects a copy, but not a volume snapshot.
+    pub fn restore_log(&mut self, host: usize, backup: PersistedLog, is_copy: bool) {
+        let host = &mut self.hosts[host];
+        (host.persisted, host.has_old_log, host.finds_copy) = (backup, true, is_copy);
     }
 
     /// Sets the `cluster-node-timeout` that a node announces from its next start on.
@@ -336,6 +357,9 @@ impl SimCluster {
                 plane.report_loaded_data(self.hosts[host].has_data);
                 if self.checks_pools {
                     plane.start_pool_check(self.hosts[host].watermarks.clone());
+                }
+                if std::mem::take(&mut self.hosts[host].finds_copy) {
+                    plane.report_copied_log();
                 }
                 self.hosts[host].control = Some(plane);
             }
@@ -561,7 +585,7 @@ impl SimCluster {
         if let Some(reason) = member.stop_reason() {
             return Err(format!("node {host} stopped: {reason}"));
         }
-        if member.lacks_acked_entries() {
+        if member.lacks_acked_entries() && !self.hosts[host].has_old_log {
             return Err(format!("node {host} has lost entries that it has acknowledged"));
         }
         if member.is_leader() {
@@ -585,7 +609,7 @@ impl SimCluster {
         for entry in entries.into_iter().filter(|entry| entry.index > checked) {
             let seen = (entry.term, entry.data.to_vec());
             let first = self.entries.entry((cluster, entry.index)).or_insert_with(|| seen.clone());
-            if *first != seen {
+            if *first != seen && !self.allows_lost_entries {
                 return Err(format!("entry {} differs on node {host}", entry.index));
             }
         }

@@ -2,6 +2,8 @@
 //! time. Nodes are killed, lose power or their disk, pause, are partitioned, and fail over
 //! manually. `EAGLE_SEED=n` reruns the seed that a failure printed.
 
+mod restore;
+
 use eagle_node::{
     config::Config, core::jobs::ClusterChange, origin::PeerAddr, topology::TopologyEntry,
 };

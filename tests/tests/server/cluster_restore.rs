@@ -191,6 +191,9 @@ fn a_copy_of_a_running_replica_does_not_replace_its_primary() {
     copy_files(backup.path(), dir.path(), "");
     cluster.nodes[1].start_again();
     assert!(cluster.nodes[1].process.wait_for_log("a copy of pools that were in use"));
+    // Its Raft log is a copy too, and only one other voter is up. A restart makes it vote.
+    wait_until(&cluster, "it abstains", || cluster.nodes[1].status().contains("restart this node"));
+    cluster.nodes[1].restart("TERM");
     wait_until(&cluster, "it follows", || {
         cluster.nodes[1].process.log().contains("is a replica of")
     });
@@ -242,6 +245,57 @@ fn a_restored_voter_helps_no_outdated_node_to_an_election() {
     cluster.nodes[2].process.signal("CONT");
     wait_until(&cluster, "it stays down", || cluster.nodes[1].status().contains(STAYS_DOWN));
     assert_eq!(cluster.info_field(0, "role"), "slave");
+}
+
+/// Two nodes. The first is the primary and the sole voter.
+fn pair() -> TestCluster {
+    let cluster = TestCluster::start(2, &["--shards", "2", "--cluster-node-timeout", "3000"]);
+    retry_until_ok(&cluster, 0, "CLUSTER ADDSLOTSRANGE 0 16383");
+    cluster.meet(1, 0);
+    retry_until_ok(&cluster, 1, &format!("CLUSTER REPLICATE {}", cluster.id(0)));
+    find_primary(&cluster);
+    cluster
+}
+
+/// Starts the sole voter of a pair alone, and checks that it waits and serves nothing.
+fn start_unconfirmed(cluster: &mut TestCluster) {
+    cluster.nodes[0].start_again();
+    wait_until(cluster, "it waits", || cluster.nodes[0].status().contains("is the only voter"));
+    assert!(cluster.nodes[0].process.wait_for_log("CLUSTER FAILOVER TAKEOVER"));
+    let reply = send_command(cluster, 0, "GET key0");
+    assert!(reply.starts_with("CLUSTERDOWN"), "{reply}");
+}
+
+#[test]
+fn a_restored_sole_voter_waits_for_the_other_node_and_adopts_its_state() {
+    // The backup has the nodes.conf of that time, which lacks the later entries.
+    let mut cluster = pair();
+    let backup = back_up(&mut cluster, 0);
+    write_keys(&cluster, find_primary(&cluster), "key");
+    find_primary(&cluster);
+    kill_pair(&mut cluster);
+    let dir = cluster.nodes[0].process.dir_handle();
+    remove_files(dir.path(), "");
+    copy_files(backup.path(), dir.path(), "");
+    start_unconfirmed(&mut cluster);
+    cluster.nodes[1].start_again();
+    assert!(cluster.nodes[0].process.wait_for_log("The log of this node is an old copy"));
+    assert_eq!(find_primary(&cluster), 1);
+    (0..2).for_each(|node| wait_for_keys(&cluster, node, KEYS));
+}
+
+#[test]
+fn a_sole_voter_serves_without_the_other_node_after_a_takeover() {
+    // The other node becomes its replica if it returns after all.
+    let mut cluster = pair();
+    write_keys(&cluster, 0, "key");
+    kill_pair(&mut cluster);
+    start_unconfirmed(&mut cluster);
+    assert_eq!(send_command(&cluster, 0, "CLUSTER FAILOVER TAKEOVER"), "OK");
+    write_keys(&cluster, 0, "later");
+    cluster.nodes[1].start_again();
+    find_primary(&cluster);
+    (0..2).for_each(|node| wait_for_keys(&cluster, node, 2 * KEYS));
 }
 
 #[test]

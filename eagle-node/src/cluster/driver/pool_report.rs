@@ -4,6 +4,8 @@
 //! Each node remembers a *watermark* for each other node: the highest *generation* (a counter that
 //! grows with writes) seen of that node's data directory. It reveals a restored backup.
 
+use std::path::Path;
+
 use super::ClusterThread;
 use crate::{
     cluster::{PoolReport, failover::position_file::PositionRecorder},
@@ -21,8 +23,12 @@ impl ClusterThread {
     pub(super) fn start_pool_check(&mut self) {
         let watermarks = self.position_recorder.as_deref().map(PositionRecorder::watermarks);
         self.control_plane.start_pool_check(watermarks.unwrap_or_default());
-        if self.position_recorder.as_deref().is_some_and(PositionRecorder::is_restored) {
+        let Some(positions) = self.position_recorder.as_deref() else { return };
+        if positions.is_restored() {
             self.control_plane.report_restored_directory();
+        }
+        if positions.is_copied_file(Path::new(&self.shared.config().1.cluster.file)) {
+            self.control_plane.report_copied_log();
         }
     }
 

@@ -11,7 +11,8 @@
 //!
 //! A backup of a whole data directory is self-consistent, so only other nodes can detect that it is
 //! old. The directory has a *generation*, which grows with the pools. Heartbeats carry it, and each
-//! node keeps the highest one that it has seen from each other node: the *watermark*.
+//! node keeps the highest one that it has seen from each other node: the *watermark*. The check
+//! ends only when some other node has responded, or an operator has accepted the pools.
 //!
 //! The topology keeps the last in-sync node whatever its incarnation, as older releases do, so that
 //! node does not announce a stale incarnation. No leader elects a node whose incarnation differs
@@ -25,13 +26,9 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{election::NodeStatus, incarnation};
+use super::{election::NodeStatus, incarnation, log_check::LogCheck};
 use crate::{
-    cluster::{
-        control_plane::{ControlPlane, bus_address_of},
-        membership::RequestPurpose,
-        messages::ClusterRequest,
-    },
+    cluster::{control_plane::ControlPlane, membership::RequestPurpose, messages::ClusterRequest},
     shared::cluster::PoolState,
     topology::{NodeId, ReplicaGroup, TopologyEntry, TopologyNode},
 };
@@ -86,10 +83,11 @@ pub(crate) struct PoolCheck {
 }
 
 impl ControlPlane {
-    /// Makes the node check its pools before it takes a role. `watermarks` are those that it had
-    /// stored for other nodes when it stopped.
+    /// Makes the node check its Raft log and its pools before it takes a role. `watermarks` are
+    /// those that it had stored for other nodes when it stopped.
     pub fn start_pool_check(&mut self, watermarks: BTreeMap<NodeId, GenerationWatermark>) {
         self.pool_check = PoolCheck { is_pending: true, watermarks, ..PoolCheck::default() };
+        self.log_check = LogCheck::pending();
     }
 
     /// The data directory is a copy, so the Raft log may be an old one as well.
@@ -137,13 +135,38 @@ impl ControlPlane {
         self.pool_check.responses.insert(from, watermark);
     }
 
-    /// An operator has sent `CLUSTER FAILOVER TAKEOVER` to this node.
-    pub(crate) fn accept_stale_pools(&mut self) {
+    /// Accepts the node's state if a client's entry implies that: a takeover, or the removal of the
+    /// only replica, for which a sole voter waits.
+    pub(crate) fn accept_state_for(&mut self, entry: &TopologyEntry) {
+        match entry {
+            TopologyEntry::ElectPrimary { is_forced: true, .. } => self.accept_stale_pools(),
+            TopologyEntry::NodeForget { node } if self.lacks_confirmation() => {
+                let is_only = |group: &ReplicaGroup| group.replicas.keys().eq([node]);
+                if *node != self.identity.id && self.replicated_group().is_some_and(is_only) {
+                    self.accept_unconfirmed_state();
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Lets the node take a role with its pools as they are.
+    pub(super) fn accept_stale_pools(&mut self) {
         self.pool_check.is_stale_accepted = self.has_unannounced_incarnation();
     }
 
+    /// Whether the node is a majority by itself, and has no other node's word on its directory.
+    pub(crate) fn lacks_confirmation(&self) -> bool {
+        let PoolCheck { is_pending, responses, is_stale_accepted, .. } = &self.pool_check;
+        *is_pending
+            && responses.is_empty()
+            && !is_stale_accepted
+            && self.raft_member.is_sole_voter()
+            && self.replicated_group().is_some()
+    }
+
     /// The node's group, if it has replicas.
-    fn replicated_group(&self) -> Option<&ReplicaGroup> {
+    pub(super) fn replicated_group(&self) -> Option<&ReplicaGroup> {
         self.topology().group_of(self.identity.id).filter(|group| !group.replicas.is_empty())
     }
 
@@ -151,7 +174,8 @@ impl ControlPlane {
         self.topology().node(self.identity.id).map(|node| node.incarnation)
     }
 
-    fn has_unannounced_incarnation(&self) -> bool {
+    /// Whether the check is pending, or the topology does not have its result yet.
+    pub(super) fn has_unannounced_incarnation(&self) -> bool {
         self.pool_check.is_pending
             || self.known_incarnation().is_some_and(|known| known != self.local_node.incarnation)
     }
@@ -166,7 +190,10 @@ impl ControlPlane {
     pub(crate) fn pool_state(&self) -> PoolState {
         let me = self.identity.id;
         let Some(group) = self.replicated_group() else { return PoolState::Current };
-        if self.is_last_in_sync_and_stale() || group.primary == me && !group.in_sync.contains(&me) {
+        let is_out_of_sync = group.primary == me && !group.in_sync.contains(&me);
+        if self.lacks_confirmation() {
+            PoolState::Unconfirmed
+        } else if self.is_last_in_sync_and_stale() || is_out_of_sync {
             PoolState::Stale
         } else if self.has_unannounced_incarnation() {
             PoolState::Unchecked
@@ -196,10 +223,10 @@ impl ControlPlane {
             && !group.members().all(is_empty)
     }
 
-    /// The reason why the group stays down and how to fix it, if this node's pools are the cause.
+    /// The reason why the group stays down and how to fix it, if this node's data is the cause.
     pub(crate) fn stale_reason(&self) -> Option<String> {
-        (self.raft_member.is_caught_up() && self.is_last_in_sync_and_stale())
-            .then(|| STALE_POOLS_REASON.to_owned())
+        let is_stale = self.raft_member.is_caught_up() && self.is_last_in_sync_and_stale();
+        is_stale.then_some(STALE_POOLS_REASON).or(self.waiting_reason()).map(str::to_owned)
     }
 
     /// Adds the state of the pools to a heartbeat.
@@ -259,20 +286,20 @@ impl ControlPlane {
         self.pool_check.has_warned = is_down;
     }
 
-    /// Requests the other nodes' watermarks. Returns true once a majority of the voters has
-    /// responded and the other nodes have responded or timed out.
+    /// Requests the other nodes' watermarks. Returns true once a majority of the voters, and some
+    /// other node, has responded, and the other nodes have responded or timed out.
     fn poll_watermarks(&mut self) -> bool {
         if self.replicated_group().is_none() {
             return true;
         }
+        if !self.log_check.is_done() {
+            return false;
+        }
         let (cluster, me) = (self.identity.cluster, self.identity.id);
         let Some(requested_at) = self.pool_check.requested_at else {
-            let is_unanswered = |node: &&TopologyNode| {
-                node.id != me && !self.pool_check.responses.contains_key(&node.id)
-            };
-            let others = self.topology().nodes().filter(is_unanswered);
-            for (node, at) in others.map(|node| (node.id, bus_address_of(node))).collect::<Vec<_>>()
-            {
+            let mut others = self.addresses_of_other_nodes();
+            others.retain(|(node, _)| !self.pool_check.responses.contains_key(node));
+            for (node, at) in others {
                 self.send_request(
                     at,
                     ClusterRequest::IsMember { cluster, node: me },
@@ -284,8 +311,8 @@ impl ControlPlane {
         };
         let voters = &self.raft_member.conf_state().voters;
         let answered = self.pool_check.responses.keys().chain([&me]);
-        let is_majority =
-            answered.filter(|node| voters.contains(&node.raft_id())).count() > voters.len() / 2;
+        let votes = answered.filter(|node| voters.contains(&node.raft_id())).count();
+        let is_majority = votes > voters.len() / 2 && !self.lacks_confirmation();
         let is_late = self.now_tick - requested_at >= WATERMARK_TIMEOUT_TICKS;
         if is_late && !is_majority {
             self.pool_check.requested_at = None;

@@ -266,6 +266,7 @@ pub(crate) struct PositionRecorder {
     incarnation: u64,
     initial_record: PositionRecord,
     is_restored: bool,
+    are_pools_copied: bool,
     state: Mutex<RecorderState>,
     file: Mutex<PositionFile>,
 }
@@ -274,6 +275,14 @@ impl PositionRecorder {
     /// Whether the files were replaced or overwritten since the node last ran.
     pub(crate) fn is_restored(&self) -> bool {
         self.is_restored
+    }
+
+    /// Whether this file was restored with the pools: it was created after they were last used.
+    pub(crate) fn is_copied_file(&self, path: &Path) -> bool {
+        let created = fs::metadata(path).and_then(|file| file.created()).ok();
+        let created = created.and_then(|at| at.duration_since(SystemTime::UNIX_EPOCH).ok());
+        let created = created.map(|at| (at.as_secs().cast_signed(), i64::from(at.subsec_nanos())));
+        self.are_pools_copied && created.is_some_and(|at| at > self.initial_record.boot_changed)
     }
 
     /// Determines the incarnation of the node's pools, stores it, and starts the thread.
@@ -290,10 +299,10 @@ impl PositionRecorder {
         let stored = fs::read(dir.join(FILE_NAME)).ok().map(|bytes| PositionRecord::decode(&bytes));
         let is_torn = stored.as_ref().is_some_and(Option::is_none);
         let mut record = stored.flatten().unwrap_or_default();
-        let is_restored = found.is_some_and(|found| {
-            record.pool_id == found.pool_id
-                && (record.has_other_files(found) || record.has_overwritten_files(dir, found))
-        });
+        let recorded = found.filter(|found| record.pool_id == found.pool_id);
+        let are_pools_copied = recorded.is_some_and(|found| record.has_other_files(found));
+        let is_restored = are_pools_copied
+            || recorded.is_some_and(|found| record.has_overwritten_files(dir, found));
         let mut incarnation = found.map_or_else(entropy, |found| {
             let changes = (found.pool_id != pool_id, shared.config().1.sync());
             find_incarnation(dir, found, &mut record, changes)
@@ -328,6 +337,7 @@ impl PositionRecorder {
             incarnation,
             initial_record: record,
             is_restored,
+            are_pools_copied,
             state: Mutex::new(RecorderState { generation, ..RecorderState::default() }),
             file: Mutex::new(file),
         });

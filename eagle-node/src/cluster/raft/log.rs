@@ -49,10 +49,15 @@ impl PersistedLog {
     /// The log of a new cluster with one member.
     #[must_use]
     pub fn bootstrapped(member: u64, topology: &Topology) -> Self {
+        Self::of_sole_voter(member, topology, 1, 1)
+    }
+
+    /// A log that starts at this index and term. The voter adds the other nodes once it leads.
+    pub(crate) fn of_sole_voter(member: u64, topology: &Topology, index: u64, term: u64) -> Self {
         let mut persisted = Self::default();
-        (persisted.hard_state.term, persisted.hard_state.commit) = (1, 1);
+        (persisted.hard_state.term, persisted.hard_state.commit) = (term, index);
         let conf = ConfState { voters: vec![member], ..ConfState::default() };
-        persisted.snapshot = snapshot_of(topology, conf, 1, 1);
+        persisted.snapshot = snapshot_of(topology, conf, index, term);
         persisted
     }
 

@@ -185,14 +185,30 @@ impl RaftMember {
             denied_members: Vec::new(),
             stop_reason: None,
         };
-        if member.conf_state().voters == [id] && member.conf_state().voters_outgoing.is_empty() {
-            // The only voter can elect itself. This has no effect if the log has a newer
-            // configuration.
-            let _ = member.raft.campaign();
-            member.catch_up_index =
-                Some(member.raft.raft.raft_log.last_index()).filter(|_| member.is_leader());
+        // With learners it waits, because one of them may know that the log is an old copy.
+        if member.conf_state().learners.is_empty() {
+            member.lead_as_sole_voter();
         }
         Ok(member)
+    }
+
+    /// Whether this member is the only voter, and so a majority by itself.
+    pub(crate) fn is_sole_voter(&self) -> bool {
+        self.conf_state().voters == [self.id()] && self.conf_state().voters_outgoing.is_empty()
+    }
+
+    /// Makes the only voter the leader. This has no effect if the log has a newer configuration.
+    pub(crate) fn lead_as_sole_voter(&mut self) {
+        if self.is_sole_voter() && !self.is_leader() {
+            self.abstains_until = 0;
+            let _ = self.raft.campaign();
+            self.catch_up_index = Some(self.last_index()).filter(|_| self.is_leader());
+        }
+    }
+
+    /// The index of the last entry.
+    pub(crate) fn last_index(&self) -> u64 {
+        self.raft.raft.raft_log.last_index()
     }
 
     /// Advances time by one tick. Missed ticks are not made up.
@@ -282,7 +298,8 @@ impl RaftMember {
         self.abstains_until = self.now_tick + ABSTAINED_ELECTIONS * election_ticks;
     }
 
-    fn abstains(&self) -> bool {
+    /// Whether the member neither votes nor campaigns.
+    pub(crate) fn abstains(&self) -> bool {
         self.now_tick < self.abstains_until
     }
 

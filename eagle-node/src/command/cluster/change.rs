@@ -423,8 +423,9 @@ fn failover(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Er
     if call.args.len() > 3 || !is_known {
         return Err(Error::Syntax);
     }
-    // A primary whose stored data (its pools) is stale can only resume serving through TAKEOVER.
-    let may_resume_as_primary = is_forced && view.raft.pool_state == PoolState::Stale;
+    // A primary whose stored data (its pools) is in doubt resumes serving through TAKEOVER.
+    let may_resume_as_primary =
+        is_forced && matches!(view.raft.pool_state, PoolState::Stale | PoolState::Unconfirmed);
     let group = view
         .topology
         .group_of(view.me)

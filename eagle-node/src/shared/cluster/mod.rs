@@ -104,6 +104,8 @@ pub enum PoolState {
     Current,
     /// They are not checked yet, or the group does not know the result.
     Unchecked,
+    /// The node is the only voter, and no other node has told it how recent they should be.
+    Unconfirmed,
     /// They lack acknowledged writes, and the node is the primary or the last in-sync member.
     Stale,
 }

@@ -371,12 +371,6 @@ impl SimGroup {
                     && watermark.generation > BACKUP_GENERATION
             })
         };
-        // The manual's precondition for a restore needs other voters: a sole voter ends its pool
-        // check without any response, so it misses a rollback while it cannot reach the others.
-        let id = self.world.id(node);
-        let has_other_voter = (0..self.nodes)
-            .filter_map(|other| self.world.control_plane(other))
-            .all(|plane| plane.view().raft.voters.iter().any(|voter| *voter != id));
         let member = &self.members[node];
         match crash {
             _ if member.unmounted_incarnation().is_some() => false,
@@ -385,8 +379,7 @@ impl SimGroup {
                     && (0..self.members.len()).all(|other| self.is_announced(other))
             }
             CrashKind::Restored => {
-                has_other_voter
-                    && self.has_candidate(node)
+                self.has_candidate(node)
                     && self.is_announced(node)
                     && (0..self.nodes).filter(|other| *other != node).all(is_noticed)
             }

@@ -20,6 +20,11 @@ const NEW_LEADER: DetectingTest = DetectingTest {
     name: "failover::a_new_leader_outlasts_the_lease_that_the_old_one_has_granted",
     ..FAULTS
 };
+const SOLE_VOTER: DetectingTest = DetectingTest {
+    file: "tests/tests/model/failover/restore.rs",
+    target: "--test model",
+    name: "failover::restore::a_sole_voter_that_was_rolled_back_waits_for_the_other_node",
+};
 
 /// The mutations.
 pub(crate) const MUTATIONS: &[SourceMutation] = &[
@@ -157,6 +162,20 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
         original: "generation < watermark.generation",
         mutated: "generation < watermark.generation && false",
         found_by: FAULTS,
+    },
+    SourceMutation {
+        name: "a sole voter ends its pool check without a response",
+        file: "eagle-node/src/cluster/failover/pool_check.rs",
+        original: "!self.lacks_confirmation()",
+        mutated: "true",
+        found_by: SOLE_VOTER,
+    },
+    SourceMutation {
+        name: "a sole voter leads with an old log",
+        file: "eagle-node/src/cluster/failover/log_check.rs",
+        original: "status.applied <= self.raft_member.last_index()",
+        mutated: "true",
+        found_by: SOLE_VOTER,
     },
     SourceMutation {
         name: "a primary chooses the length of its lease",
