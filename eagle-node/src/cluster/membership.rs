@@ -308,8 +308,9 @@ impl ControlPlane {
             (RequestPurpose::LogCheck(from), Ok(ClusterResponse::Status(status))) => {
                 self.compare_log(from, &status);
             }
-            // The other requests are repeated when due.
-            _ => {}
+            (RequestPurpose::Membership | RequestPurpose::Discover { .. }, _) => {}
+            (RequestPurpose::Watermark(_) | RequestPurpose::LogCheck(_), _) => {}
+            (RequestPurpose::FindPredecessor(_), _) => {}
         }
     }
 

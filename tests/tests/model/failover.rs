@@ -58,6 +58,44 @@ fn no_acknowledged_write_dies_with_a_node_of_a_failover_group() {
     }
 }
 
+/// Bootstraps a group, runs `rounds` on it, and checks its data.
+fn run_rounds(
+    seed: u64,
+    mut group: SimGroup,
+    rounds: impl Fn(&mut SimGroup, &mut GroupClients) -> Result<(), String>,
+) {
+    let mut clients = GroupClients::new(seed, &group);
+    group
+        .bootstrap(&mut clients)
+        .and_then(|()| rounds(&mut group, &mut clients))
+        .and_then(|()| clients.verify_data(&mut group))
+        .unwrap_or_else(|reason| panic!("EAGLE_SEED={seed}: {reason}"));
+    let (writes, reads) = (clients.acknowledged, clients.read);
+    assert!(writes > 20 && reads > 20, "EAGLE_SEED={seed}: {writes} writes, {reads} reads");
+}
+
+#[test]
+fn a_handover_without_faults_loses_nothing_and_needs_no_full_sync() {
+    // In clusters and failover groups, and also if replies do not wait for replicas.
+    for seed in seeds(0..4) {
+        let group = if seed % 4 < 2 { SimGroup::new(seed) } else { SimGroup::failover_group(seed) };
+        let group = if seed % 2 == 0 { group } else { group.without_waiting_for_replicas() };
+        run_rounds(seed, group, |group, clients| {
+            (0..6).try_for_each(|_| group.run_handover_round(clients))
+        });
+    }
+}
+
+#[test]
+fn no_fault_during_a_handover_loses_a_write() {
+    // Nor does one allow a stale read, or leave writes paused.
+    for seed in seeds(0..3) {
+        let group =
+            if seed % 2 == 0 { SimGroup::new(seed) } else { SimGroup::failover_group(seed) };
+        run_rounds(seed, group, SimGroup::run_handover_faults);
+    }
+}
+
 #[test]
 fn no_acknowledged_write_dies_with_a_node_whose_records_are_cold() {
     // The same faults while clients and replication links wait for the disk.

@@ -4,7 +4,9 @@
 use std::thread;
 
 use super::{ClusterThread, ControlEvent};
-use crate::cluster::{ClusterChangeError, ClusterResponse, ControlAction};
+use crate::cluster::{
+    ClusterChangeError, ClusterResponse, ControlAction, failover::handover::HandoverRequest,
+};
 
 impl ClusterThread {
     pub(super) fn perform_action(&mut self, action: ControlAction) {
@@ -36,9 +38,7 @@ impl ClusterThread {
                 let (handover, reply) =
                     (self.handover.clone(), self.pending_requests.remove(&waiter_id));
                 let work = move || {
-                    // Makes that replica the primary. `false`: gives up if writes in progress do
-                    // not finish in time.
-                    let result = handover.hand_over(Some(to), false);
+                    let result = handover.run(HandoverRequest::to(Some(to)));
                     let response = result.map_or_else(
                         |error| ClusterResponse::Rejected(error.to_string()),
                         |()| ClusterResponse::Done,

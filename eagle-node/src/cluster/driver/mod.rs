@@ -17,6 +17,7 @@
 //! *incarnation* is an ID of its data.
 
 mod actions;
+mod handover;
 mod health_checks;
 mod pool_report;
 mod recover_command;
@@ -46,6 +47,7 @@ use tokio::{
 };
 
 use self::{
+    handover::HandoverDriver,
     health_checks::HealthChecks,
     setup::{
         check_stored_kind, local_node_of, open_control_plane, parse_node_address, warn_of_no_secret,
@@ -67,7 +69,7 @@ use super::{
         relay::{self, InboundRelay},
         search::{NodeQueryError, PendingSearch, SearchCallback, SearchClient},
     },
-    failover::{handover::PrimaryHandover, position_file::PositionRecorder},
+    failover::position_file::PositionRecorder,
     raft::store::ClusterStore,
     sharing::UserSharing,
 };
@@ -167,7 +169,7 @@ pub(crate) struct ClusterHandle {
     publish_sender: PublishSender,
     searches: UnboundedSender<PendingSearch>,
     /// Hands the primary's role over to a replica.
-    handover: PrimaryHandover,
+    handover: HandoverDriver,
     thread: Mutex<Option<JoinHandle<()>>>,
     /// Records how far the pools (the shards' log files) are written. `None` if the node has none.
     pub(crate) position_recorder: Option<Arc<PositionRecorder>>,
@@ -248,7 +250,7 @@ impl ClusterHandle {
             shutdown: None,
             roles: RoleTracker::default(),
             replica_controller: None,
-            handover: PrimaryHandover::new(shared, shutdown_handles, &events),
+            handover: HandoverDriver::new(shared, shutdown_handles, &events),
             clock,
             lease: PrimaryLease::default(),
             checks: HealthChecks::default(),
@@ -314,12 +316,12 @@ impl ClusterHandle {
         result.map_err(|error| ClusterChangeError::Refused(error.to_string()))
     }
 
-    /// Hands over to a replica before shutdown. See [`PrimaryHandover::start_shutdown_handover`].
+    /// Hands over to a replica before shutdown. See [`HandoverDriver::start_for_shutdown`].
     pub(crate) fn start_shutdown_handover(
         &self,
         timeout: Duration,
     ) -> Option<mpsc::Receiver<bool>> {
-        self.handover.start_shutdown_handover(timeout)
+        self.handover.start_for_shutdown(timeout)
     }
 
     /// Transfers Raft leadership, and waits briefly for that. Then this node stops taking part in
@@ -367,7 +369,7 @@ struct ClusterThread {
     roles: RoleTracker,
     /// Applies role changes. `None` until it has started.
     replica_controller: Option<Arc<ReplicaController>>,
-    handover: PrimaryHandover,
+    handover: HandoverDriver,
     clock: NodeClock,
     lease: PrimaryLease,
     checks: HealthChecks,

@@ -1,59 +1,54 @@
-//! Graceful failover: a group's primary hands over to a replica. No client loses its connection.
+//! The handover: a planned failover, in which a group's primary passes its role to a replica. It is
+//! a state machine with no clock or I/O, which a thread (`driver::handover`) and the group
+//! simulator drive.
 //!
 //! ```text
-//!   pause writes ─▶ in-sync replicas catch up ─▶ Raft entry ─▶ replicate the new primary ─▶ MOVED
-//!        ▲                     │
-//!        └─ resume writes ◀────┴─ timeout
+//!   AwaitingCandidate ─▶ Draining ─▶ Electing ─▶ Connecting ─▶ AwaitingStream ─▶ Finished
+//!                           └───────────┴─ timeout or rejection ─────────────────────▲
+//!                        └──────────────── writes are paused ───────────────┘
 //! ```
 //!
-//! It is triggered by `CLUSTER FAILOVER`, and by shutdown. In a failover group it is also triggered
-//! by `FAILOVER`, and the old primary closes its clients' connections in place of `MOVED`.
+//! - The election is proposed when the replicas have all writes. So none is lost even if replies do
+//!   not wait for replicas, and the old primary needs no full sync.
+//! - The paused clients continue when the new primary serves, and get `MOVED`. In a failover group
+//!   their connections are closed instead.
+//! - Every handover ends in bounded time, and resumes writes.
+//!
+//! `CLUSTER FAILOVER` and a shutdown start one, and so does `FAILOVER` in a failover group.
 //!
 //! A *group* is a primary with its replicas. The *in-sync* members of a group are those that have
 //! all acknowledged writes. A core is *quiescent* once it has paused writes and has none in
-//! progress.
+//! progress. A *lease* is a primary's time-limited right to serve.
 
-use std::{
-    fmt,
-    sync::{
-        Arc, Mutex,
-        mpsc::{self, Receiver},
-    },
-    thread,
-    time::{Duration, Instant},
-};
-
-use tokio::sync::mpsc::Sender;
+use std::{collections::VecDeque, fmt};
 
 use crate::{
-    cluster::{ClusterChangeError, driver::ControlEvent},
-    core::jobs::ClusterChange,
-    os::ring_mesh::CoreWaker,
-    shared::{
-        SharedState, cluster::ClusterView, replication::failover::FailoverRequest,
-        shutdown::ShutdownState,
-    },
+    cluster::ClusterChangeError,
+    shared::{SharedState, cluster::ClusterView},
     topology::{NodeId, ReplicaGroup, TopologyEntry},
 };
 
-/// How long paused writes wait for writes in progress.
-const QUIESCE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long paused writes wait for writes in progress, unless the request has its own limit.
+const DRAIN_TIMEOUT_MS: u64 = 2_000;
 /// How long the replica has to get elected and start serving.
-const ELECTION_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long shutdown waits for some replica to be in sync.
-const IN_SYNC_TIMEOUT: Duration = Duration::from_secs(10);
+const ELECTION_TIMEOUT_MS: u64 = 3_000;
+/// How long a shutdown waits for some replica to be in sync.
+const CANDIDATE_TIMEOUT_MS: u64 = 10_000;
 /// How long writes wait for the new primary's first command, once the link to it is up.
-const FIRST_COMMAND_TIMEOUT: Duration = Duration::from_millis(200);
-/// The polling interval.
-const POLL_INTERVAL: Duration = Duration::from_millis(1);
+const FIRST_COMMAND_TIMEOUT_MS: u64 = 200;
 
-/// Why a graceful failover has failed. The text is the error reply for the client.
+/// Why a handover has failed. The text is the error reply for the client.
 #[derive(Debug)]
-pub(crate) enum HandoverError {
+pub enum HandoverError {
+    /// Another one is running.
     InProgress,
+    /// Writes in progress have not finished in time.
     WritesTimedOut,
+    /// No replica can take over, or this node is not the primary.
     NoReplica,
+    /// No replica has the requested address.
     UnknownTarget,
+    /// The election was rejected, or is not decided in time.
     Election(ClusterChangeError),
 }
 
@@ -75,34 +70,124 @@ impl fmt::Display for HandoverError {
 
 impl std::error::Error for HandoverError {}
 
-/// Performs graceful failovers. See the [module](self).
-#[derive(Clone, Debug)]
-pub(crate) struct PrimaryHandover {
-    shared: Arc<SharedState>,
-    shutdown: Arc<ShutdownState>,
-    waker: CoreWaker,
-    /// The queue of the cluster thread, which proposes changes through Raft.
-    events: Sender<ControlEvent>,
-    /// Locked during a failover.
-    in_progress: Arc<Mutex<()>>,
+/// The parameters of a handover.
+#[derive(Clone, Copy, Debug)]
+pub struct HandoverRequest {
+    /// The next primary. `None` for any in-sync replica.
+    pub target: Option<NodeId>,
+    /// How long it waits for writes in progress.
+    pub drain_timeout_ms: u64,
+    /// It continues if they have not finished by then, and does not fail.
+    pub is_forced: bool,
+    /// How long it waits for an in-sync replica, before it pauses writes.
+    pub candidate_timeout_ms: u64,
 }
 
-/// Pauses writes until it is dropped.
-struct WritePauseGuard<'s>(&'s PrimaryHandover);
+impl HandoverRequest {
+    /// An operator's request.
+    #[must_use]
+    pub fn to(target: Option<NodeId>) -> Self {
+        Self {
+            target,
+            drain_timeout_ms: DRAIN_TIMEOUT_MS,
+            is_forced: false,
+            candidate_timeout_ms: 0,
+        }
+    }
 
-impl<'s> WritePauseGuard<'s> {
-    fn new(handover: &'s PrimaryHandover) -> Self {
-        handover.shutdown.for_handover.set(true);
-        handover.waker.wake_all();
-        Self(handover)
+    /// The request before a shutdown that may take this long. It waits for a replica, which may
+    /// have just started. `None` if no live replica may take over.
+    #[must_use]
+    pub fn for_shutdown(view: &ClusterView, timeout_ms: u64) -> Option<Self> {
+        let candidate_timeout_ms = timeout_ms.min(CANDIDATE_TIMEOUT_MS);
+        has_live_replica(view).then(|| Self {
+            is_forced: true,
+            candidate_timeout_ms,
+            ..Self::to(None)
+        })
     }
 }
 
-impl Drop for WritePauseGuard<'_> {
-    fn drop(&mut self) {
-        self.0.shutdown.for_handover.set(false);
-        self.0.waker.wake_all();
+/// The state of the node, on which the progress of a handover depends.
+#[derive(Clone, Copy, Debug)]
+pub struct HandoverInput<'a> {
+    /// The cluster.
+    pub view: &'a ClusterView,
+    /// All cores are quiescent.
+    pub is_quiescent: bool,
+    /// The replicas have the writes of all cores that are quiescent.
+    pub are_replicas_caught_up: bool,
+    /// How many replicas are in sync.
+    pub in_sync_count: usize,
+    /// The end of this node's replication stream.
+    pub offset: u64,
+    /// The offset that the link to a primary has received. `None` while it is down.
+    pub link_offset: Option<u64>,
+}
+
+impl<'a> HandoverInput<'a> {
+    /// Reads the state of replication. `is_quiescent` must have been read before.
+    #[must_use]
+    pub fn read(shared: &SharedState, view: &'a ClusterView, is_quiescent: bool) -> Self {
+        let (replicas, link) = (&shared.replicas, &shared.primary_link);
+        // If replies wait for the replicas, so does a core before it is quiescent.
+        let do_replies_wait = shared.config().1.cluster.waits_for_replicas;
+        Self {
+            view,
+            is_quiescent,
+            are_replicas_caught_up: do_replies_wait || replicas.are_all_caught_up(),
+            in_sync_count: replicas.in_sync_count(),
+            offset: replicas.offset(),
+            link_offset: link.is_up().then(|| link.status().received_offset),
+        }
     }
+}
+
+/// Something that has happened to the handover.
+#[derive(Debug)]
+pub enum HandoverEvent {
+    /// The proposal was applied on this node, or has failed.
+    Decided(Result<(), ClusterChangeError>),
+}
+
+/// Something that the driver must do. Actions are performed in order.
+#[derive(Debug)]
+pub enum HandoverAction {
+    /// Pause writes on all cores.
+    PauseWrites,
+    /// Propose this entry, and report [`HandoverEvent::Decided`].
+    Propose(Box<TopologyEntry>),
+    /// End the pause.
+    ResumeWrites,
+    /// Report the result. This is the last action.
+    Finish(Result<(), HandoverError>),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum HandoverPhase {
+    /// No replica is in sync yet.
+    AwaitingCandidate,
+    /// Writes in progress finish, and reach the replicas.
+    Draining,
+    /// The election is proposed.
+    Electing,
+    /// This node connects to the new primary, which waits for that or for the end of its lease.
+    Connecting,
+    /// The new primary is serving once it continues the stream.
+    AwaitingStream,
+    Finished,
+}
+
+/// A handover. See the [module](self).
+#[derive(Debug)]
+pub struct HandoverMachine {
+    request: HandoverRequest,
+    phase: HandoverPhase,
+    /// When the phase times out.
+    deadline_ms: u64,
+    /// The end of this node's stream when it proposed the election.
+    final_offset: u64,
+    actions: VecDeque<HandoverAction>,
 }
 
 /// The group of which this node is the primary, if the cluster can elect another.
@@ -116,7 +201,13 @@ fn is_candidate(view: &ClusterView, node: NodeId) -> bool {
     view.links.get(&node).is_some_and(|link| link.is_up && !link.no_failover)
 }
 
-/// The in-sync replica that takes over at shutdown, preferably a healthy one.
+/// Whether the node is the primary of a group with a live replica that may take over.
+fn has_live_replica(view: &ClusterView) -> bool {
+    own_group_if_primary(view)
+        .is_some_and(|group| group.replicas.keys().any(|node| is_candidate(view, *node)))
+}
+
+/// The in-sync replica that takes over if the request names none, preferably a healthy one.
 fn choose_candidate(view: &ClusterView) -> Option<NodeId> {
     let in_sync = own_group_if_primary(view)?.in_sync.iter().copied();
     in_sync
@@ -124,160 +215,112 @@ fn choose_candidate(view: &ClusterView) -> Option<NodeId> {
         .min_by_key(|node| view.links[node].is_unhealthy)
 }
 
-impl PrimaryHandover {
-    pub(crate) fn new(
-        shared: &Arc<SharedState>,
-        (shutdown, waker): (&Arc<ShutdownState>, &CoreWaker),
-        events: &Sender<ControlEvent>,
-    ) -> Self {
+/// The target of `FAILOVER`: the live replica at this host and port, or `None` for any.
+pub(crate) fn find_target(
+    view: &ClusterView,
+    address: Option<&(String, u16)>,
+) -> Result<Option<NodeId>, HandoverError> {
+    let group = own_group_if_primary(view).ok_or(HandoverError::NoReplica)?;
+    let Some((host, port)) = address else { return Ok(None) };
+    let replicas = group.replicas.keys().filter_map(|node| view.topology.node(*node));
+    let mut named = replicas.filter(|node| {
+        let at = &node.addresses;
+        [&at.host, &at.hostname].iter().any(|name| name.eq_ignore_ascii_case(host))
+            && *port > 0
+            && [at.port, at.tls_port].contains(port)
+    });
+    let target = named.next_back().ok_or(HandoverError::UnknownTarget)?.id;
+    // The group would have no primary until the election of a dead node has timed out.
+    let is_up = view.links.get(&target).is_some_and(|link| link.is_up);
+    is_up.then_some(Some(target)).ok_or(HandoverError::NoReplica)
+}
+
+impl HandoverMachine {
+    /// Starts a handover. [`Self::poll`] must follow.
+    #[must_use]
+    pub fn new(request: HandoverRequest, now_ms: u64) -> Self {
         Self {
-            shared: Arc::clone(shared),
-            shutdown: Arc::clone(shutdown),
-            waker: waker.clone(),
-            events: events.clone(),
-            in_progress: Arc::default(),
+            request,
+            phase: HandoverPhase::AwaitingCandidate,
+            deadline_ms: now_ms + request.candidate_timeout_ms,
+            final_offset: 0,
+            actions: VecDeque::new(),
         }
     }
 
-    pub(crate) fn wake_cores(&self) {
-        self.waker.wake_all();
+    /// Takes the next action.
+    pub fn next_action(&mut self) -> Option<HandoverAction> {
+        self.actions.pop_front()
     }
 
-    /// Hands over to an in-sync replica: the given one, or any. If a write does not finish in time,
-    /// the node continues with `is_forced`, and otherwise aborts.
-    pub(crate) fn hand_over(
-        &self,
-        to: Option<NodeId>,
-        is_forced: bool,
-    ) -> Result<(), HandoverError> {
-        self.hand_over_within(to, is_forced, QUIESCE_TIMEOUT)
+    /// Handles an event. [`Self::poll`] must follow.
+    pub fn handle(&mut self, event: HandoverEvent) {
+        match event {
+            _ if self.phase != HandoverPhase::Electing => {}
+            HandoverEvent::Decided(Ok(())) => self.phase = HandoverPhase::Connecting,
+            HandoverEvent::Decided(Err(error)) => self.finish(Err(HandoverError::Election(error))),
+        }
     }
 
-    /// Carries out a client's `FAILOVER` on the primary of a failover group.
-    pub(crate) fn fail_over(&self, request: &FailoverRequest) -> Result<(), HandoverError> {
-        let view = self.shared.cluster.view().ok_or(HandoverError::NoReplica)?;
-        let group = own_group_if_primary(&view).ok_or(HandoverError::NoReplica)?;
-        let find_replica = |(host, port): &(String, u16)| {
-            let replicas = group.replicas.keys().filter_map(|node| view.topology.node(*node));
-            let mut named = replicas.filter(|node| {
-                let at = &node.addresses;
-                [&at.host, &at.hostname].iter().any(|name| name.eq_ignore_ascii_case(host))
-                    && *port > 0
-                    && [at.port, at.tls_port].contains(port)
-            });
-            named.next_back().map(|node| node.id).ok_or(HandoverError::UnknownTarget)
+    /// Advances by one phase, if the node's state or the time allows that.
+    pub fn poll(&mut self, input: &HandoverInput<'_>, now_ms: u64) {
+        let is_late = now_ms >= self.deadline_ms;
+        match self.phase {
+            HandoverPhase::AwaitingCandidate => {
+                let is_ready = input.in_sync_count > 0 && choose_candidate(input.view).is_some();
+                if is_ready || is_late || !has_live_replica(input.view) {
+                    self.actions.push_back(HandoverAction::PauseWrites);
+                    self.phase = HandoverPhase::Draining;
+                    self.deadline_ms = now_ms.saturating_add(self.request.drain_timeout_ms);
+                }
+            }
+            HandoverPhase::Draining => self.poll_draining(input, now_ms),
+            HandoverPhase::Electing if is_late => {
+                self.finish(Err(HandoverError::Election(ClusterChangeError::Undecided)));
+            }
+            HandoverPhase::Connecting if input.link_offset.is_some() || is_late => {
+                self.phase = HandoverPhase::AwaitingStream;
+                self.deadline_ms = self.deadline_ms.min(now_ms + FIRST_COMMAND_TIMEOUT_MS);
+            }
+            HandoverPhase::AwaitingStream
+                if input.link_offset > Some(self.final_offset) || is_late =>
+            {
+                self.finish(Ok(()));
+            }
+            _ => {}
+        }
+    }
+
+    fn poll_draining(&mut self, input: &HandoverInput<'_>, now_ms: u64) {
+        let view = input.view;
+        let is_deposed = view.topology.group_of(view.me).is_none_or(|of| of.primary != view.me);
+        if is_deposed {
+            return self.finish(Err(HandoverError::NoReplica));
+        }
+        let is_quiescent = input.is_quiescent;
+        if !(is_quiescent && input.are_replicas_caught_up) && now_ms < self.deadline_ms {
+            return;
+        }
+        if !is_quiescent && !self.request.is_forced {
+            return self.finish(Err(HandoverError::WritesTimedOut));
+        }
+        let target = self.request.target.or_else(|| choose_candidate(view));
+        let Some((node, group)) = target.zip(own_group_if_primary(view)) else {
+            return self.finish(Err(HandoverError::NoReplica));
         };
-        let to = request.target.as_ref().map(find_replica).transpose()?;
-        // The group would have no primary until the election of a dead node has timed out.
-        if to.is_some_and(|to| view.links.get(&to).is_none_or(|link| !link.is_up)) {
-            return Err(HandoverError::NoReplica);
-        }
-        self.hand_over_within(to, request.is_forced, request.timeout.unwrap_or(QUIESCE_TIMEOUT))
+        // The cluster rejects a target that is out of sync by then. This node may not learn of the
+        // election, and serve reads until its lease ends.
+        let (primary_epoch, is_forced, have_leases_ended) = (group.primary_epoch, false, false);
+        let entry =
+            TopologyEntry::ElectPrimary { node, primary_epoch, is_forced, have_leases_ended };
+        self.actions.push_back(HandoverAction::Propose(Box::new(entry)));
+        (self.phase, self.final_offset) = (HandoverPhase::Electing, input.offset);
+        self.deadline_ms = now_ms + ELECTION_TIMEOUT_MS;
     }
 
-    /// Like [`Self::hand_over`], with a time limit for the writes in progress.
-    fn hand_over_within(
-        &self,
-        to: Option<NodeId>,
-        is_forced: bool,
-        timeout: Duration,
-    ) -> Result<(), HandoverError> {
-        let Ok(_guard) = self.in_progress.try_lock() else {
-            return Err(HandoverError::InProgress);
-        };
-        let _pause = WritePauseGuard::new(self);
-        let started = Instant::now();
-        while !self.shutdown.for_handover.are_all_quiescent(self.shared.replicas.cores()) {
-            if started.elapsed() >= timeout && is_forced {
-                break;
-            }
-            if started.elapsed() >= timeout {
-                return Err(HandoverError::WritesTimedOut);
-            }
-            thread::sleep(POLL_INTERVAL);
-        }
-        if !self.shared.config().1.cluster.waits_for_replicas {
-            // No reply has waited for the replicas, so they may still lack acknowledged writes.
-            while !self.shared.replicas.are_all_caught_up() && started.elapsed() < timeout {
-                thread::sleep(POLL_INTERVAL);
-            }
-        }
-        let view = self.shared.cluster.view();
-        let candidate = view.as_deref().and_then(|view| {
-            Some((
-                to.or_else(|| choose_candidate(view))?,
-                own_group_if_primary(view)?.primary_epoch,
-            ))
-        });
-        let Some((node, primary_epoch)) = candidate else {
-            return Err(HandoverError::NoReplica);
-        };
-        // This primary's lease (its time-limited right to serve) may still be valid.
-        self.elect(TopologyEntry::ElectPrimary {
-            node,
-            primary_epoch,
-            is_forced: false,
-            have_leases_ended: false,
-        })
-        .map_err(HandoverError::Election)
-    }
-
-    /// Waits until the entry is applied, and until this node replicates the new primary.
-    fn elect(&self, entry: TopologyEntry) -> Result<(), ClusterChangeError> {
-        let (deadline, end) = (Instant::now() + ELECTION_TIMEOUT, self.shared.replicas.offset());
-        let (sender, receiver) = mpsc::channel();
-        // The receiver is gone if the result comes too late.
-        let sender = Box::new(move |result| drop(sender.send(result)));
-        let change = ControlEvent::ClusterChange(ClusterChange::Propose(entry), sender);
-        self.events.blocking_send(change).map_err(|_| ClusterChangeError::ShuttingDown)?;
-        receiver.recv_timeout(ELECTION_TIMEOUT).unwrap_or(Err(ClusterChangeError::Undecided))?;
-        while !self.shared.primary_link.is_up() && Instant::now() < deadline {
-            thread::sleep(POLL_INTERVAL);
-        }
-        // The new primary is serving once it continues the stream.
-        let deadline = deadline.min(Instant::now() + FIRST_COMMAND_TIMEOUT);
-        while self.shared.primary_link.status().received_offset <= end && Instant::now() < deadline
-        {
-            thread::sleep(POLL_INTERVAL);
-        }
-        Ok(())
-    }
-
-    /// Whether the node is the primary of a group with a live replica that may take over.
-    fn has_candidate(&self) -> bool {
-        let view = self.shared.cluster.view();
-        view.as_deref().is_some_and(|view| {
-            own_group_if_primary(view)
-                .is_some_and(|group| group.replicas.keys().any(|node| is_candidate(view, *node)))
-        })
-    }
-
-    /// Hands over to a replica before shutdown. If none is in sync it waits, because one may have
-    /// just started. The receiver gets whether one has taken over. Returns `None` if there is no
-    /// candidate.
-    pub(crate) fn start_shutdown_handover(&self, timeout: Duration) -> Option<Receiver<bool>> {
-        if !self.has_candidate() {
-            return None;
-        }
-        let (sender, receiver) = mpsc::channel();
-        let handover = self.clone();
-        let work = move || {
-            let deadline = Instant::now() + timeout.min(IN_SYNC_TIMEOUT);
-            let shared = &handover.shared;
-            let is_ready = || {
-                let candidate = shared.cluster.view().and_then(|view| choose_candidate(&view));
-                shared.replicas.in_sync_count() > 0 && candidate.is_some()
-            };
-            while !is_ready() && handover.has_candidate() && Instant::now() < deadline {
-                thread::sleep(POLL_INTERVAL);
-            }
-            if let Err(reason) = handover.hand_over(None, true) {
-                tracing::warn!("No replica takes over: {reason}");
-            }
-            // The node may have exited meanwhile.
-            let _ = sender.send(handover.shared.primary_link.is_up());
-        };
-        thread::Builder::new().name("handover".to_owned()).spawn(work).ok()?;
-        Some(receiver)
+    fn finish(&mut self, result: Result<(), HandoverError>) {
+        self.phase = HandoverPhase::Finished;
+        self.actions.push_back(HandoverAction::ResumeWrites);
+        self.actions.push_back(HandoverAction::Finish(result));
     }
 }

@@ -7,7 +7,7 @@
 
 mod boot_file;
 pub(super) mod election;
-pub(super) mod handover;
+pub mod handover;
 pub(super) mod health;
 pub mod incarnation;
 pub(super) mod lease;

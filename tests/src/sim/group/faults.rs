@@ -42,6 +42,8 @@ pub(super) enum FaultTrigger {
     Restarted,
     /// Any of these events.
     Change,
+    /// A primary that hands over has proposed the election.
+    HandingOver,
 }
 
 /// The node that a fault hits.
@@ -97,6 +99,10 @@ pub(super) enum GroupFault {
     Reset,
     /// An operator sends `CLUSTER FAILOVER FORCE` to a replica.
     Force,
+    /// An operator sends `CLUSTER FAILOVER` to a replica.
+    HandOver,
+    /// A member is stopped with SIGTERM, and restarts immediately.
+    Stop,
     Network(LinkKind, LinkDirection, LinkFault),
     /// Raft messages to the node take longer than a failover.
     Lag,
@@ -189,7 +195,10 @@ impl GroupObservation {
     /// Whether a trigger has fired since the previous observation.
     fn has_fired(self, trigger: FaultTrigger, before: Self) -> bool {
         match trigger {
-            FaultTrigger::Now | FaultTrigger::Soon | FaultTrigger::Later => false,
+            FaultTrigger::Now
+            | FaultTrigger::Soon
+            | FaultTrigger::Later
+            | FaultTrigger::HandingOver => false,
             FaultTrigger::Proposed => self.is_proposing,
             FaultTrigger::Joined => self.in_sync > before.in_sync,
             FaultTrigger::Removed => self.in_sync < before.in_sync,
@@ -219,12 +228,23 @@ impl SimGroup {
         for _ in 0..if is_scenario { rng.usize(..4) / 3 } else { rng.usize(2..7) } {
             steps.insert(rng.usize(..=steps.len()), random_step(&mut rng));
         }
+        self.run_steps(clients, &steps, is_scenario, &mut rng)
+    }
+
+    /// Injects these faults, then heals them. A scenario waits for a failover in between.
+    pub(super) fn run_steps(
+        &mut self,
+        clients: &mut GroupClients,
+        steps: &[FaultStep],
+        is_scenario: bool,
+        rng: &mut fastrand::Rng,
+    ) -> Result<(), String> {
         self.move_leader(clients)?;
         let mut roles: Vec<usize> = (0..self.members.len()).collect();
         rng.shuffle(&mut roles);
         roles.sort_by_key(|node| *node != self.primary());
         let initial = GroupObservation::observe(self);
-        for (trigger, target, fault) in steps {
+        for &(trigger, target, fault) in steps {
             self.wait_for(clients, trigger)?;
             let node = match target {
                 FaultTarget::Primary => roles[0],
@@ -270,7 +290,7 @@ impl SimGroup {
 
     /// Moves Raft leadership to a random node, rarely the primary. Losing both at once delays the
     /// failover until the lease has expired.
-    fn move_leader(&mut self, clients: &mut GroupClients) -> Result<(), String> {
+    pub(super) fn move_leader(&mut self, clients: &mut GroupClients) -> Result<(), String> {
         let [first, second] = [(); 2].map(|()| self.world.rng.usize(..self.nodes));
         let next = if first == self.primary() { second } else { first };
         let id = self.world.id(next);
@@ -299,6 +319,7 @@ impl SimGroup {
         let is_triggered = |group: &Self, _: &GroupClients| {
             let current = GroupObservation::observe(group);
             current.has_fired(trigger, std::mem::replace(&mut last, current))
+                || trigger == FaultTrigger::HandingOver && group.is_handover_proposed()
         };
         self.run_until(clients, wait_max_ms, is_triggered).map(drop)
     }
@@ -335,6 +356,8 @@ impl SimGroup {
                 }
             }
             GroupFault::Force => return self.force_failover(node),
+            GroupFault::HandOver => self.request_handover(node),
+            GroupFault::Stop => self.stop_orderly(node),
             GroupFault::Network(net, direction, link_fault) => {
                 self.degrade_network(node, net, direction, link_fault);
             }

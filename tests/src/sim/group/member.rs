@@ -24,7 +24,10 @@ use eagle_node::{
     },
 };
 
-use super::replica_link::{SimPrimaryConn, SimReplicaLink};
+use super::{
+    handover::SimHandover,
+    replica_link::{SimPrimaryConn, SimReplicaLink},
+};
 use crate::sim::{SimNode, SimParams};
 
 /// The kind of crash, which determines the data that survives.
@@ -56,7 +59,9 @@ pub(super) struct GroupMember {
     /// `None` while the node is down.
     replicas: Option<ReplicationSource>,
     pub(super) replica_link: SimReplicaLink,
-    config: Config,
+    pub(super) handover: Option<SimHandover>,
+    /// The configuration with which it starts.
+    pub(super) config: Config,
     /// Its cores and threads are suspended until this time. The control plane may still run.
     pub(super) wakes_ms: u64,
     roles: RoleTracker,
@@ -72,6 +77,8 @@ pub(super) struct GroupMember {
     pub(super) starts: u64,
     /// The number of snapshot files handed to replicas.
     snapshots_sent: usize,
+    /// The same, over all starts.
+    pub(super) full_syncs_sent: u64,
     /// The time of its last step.
     stepped_ms: u64,
     started_at: Instant,
@@ -117,6 +124,8 @@ impl GroupMember {
             crash: CrashKind::Emptied,
             starts: 0,
             snapshots_sent: 0,
+            full_syncs_sent: 0,
+            handover: None,
             stepped_ms: 0,
             started_at,
         }
@@ -152,7 +161,7 @@ impl GroupMember {
         self.crash = if self.replica_link.is_loading() { CrashKind::Emptied } else { crash };
         let is_backup = crash == CrashKind::Restored || self.incarnation.is_none();
         self.incarnation = Some(incarnation).filter(|_| !is_backup);
-        self.replicas = None;
+        (self.replicas, self.handover) = (None, None);
         if self.crash != CrashKind::Killed {
             self.replica_link.forget_position();
         }
@@ -275,6 +284,7 @@ impl GroupMember {
             replicas.handle_event(ReplEvent::SnapshotWritten(number, None), now);
         }
         for file in &self.sim.process.files[self.snapshots_sent..] {
+            self.full_syncs_sent += 1;
             let snapshots = vec![snapshot_file(&file.bytes)];
             replicas.handle_event(ReplEvent::SnapshotWritten(file.number, Some(snapshots)), now);
         }

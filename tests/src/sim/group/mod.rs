@@ -9,15 +9,16 @@
 //!
 //! | production code | simulated |
 //! | --- | --- |
-//! | control plane, election, lease, role; topology; in-sync set; replication stream and backlog; cores, commit gates and pools | |
+//! | control plane, election, lease, role, handover; topology; in-sync set; replication stream and backlog; cores, commit gates and pools | |
 //! | | the replica's threads for the link to its primary |
-//! | | not covered: handover before a graceful shutdown, and slot migration |
+//! | | not covered: slot migration |
 //!
 //! The first nodes are the members of the group. The others run only a control plane, and vote.
 //! [`faults`] injects faults, and [`clients`] checks each reply.
 
 pub mod clients;
 pub mod faults;
+mod handover;
 mod member;
 mod replica_link;
 mod scenarios;
@@ -42,6 +43,7 @@ use eagle_shard::slot::{SLOT_COUNT, SlotId};
 
 use self::{
     clients::GroupClients,
+    handover::HandoverOutcome,
     member::{BACKUP_GENERATION, CrashKind, GroupMember},
     replica_link::SimPrimaryConn,
 };
@@ -96,6 +98,7 @@ pub struct SimGroup {
     started_at: Instant,
     /// The remaining scenarios, with the next one last.
     scenarios: Vec<&'static [faults::FaultStep]>,
+    last_handover: Option<HandoverOutcome>,
     /// A log of the faults so far, one line each.
     fault_log: Vec<String>,
 }
@@ -111,6 +114,13 @@ impl SimGroup {
     #[must_use]
     pub fn failover_group(seed: u64) -> Self {
         Self::create(seed, true)
+    }
+
+    /// Sets `cluster-wait-for-replicas no` on all members, before they start.
+    #[must_use]
+    pub fn without_waiting_for_replicas(mut self) -> Self {
+        self.members.iter_mut().for_each(|member| member.config.cluster.waits_for_replicas = false);
+        self
     }
 
     fn create(seed: u64, is_failover_group: bool) -> Self {
@@ -152,6 +162,7 @@ impl SimGroup {
             uncommitted: Vec::new(),
             started_at,
             scenarios: Vec::new(),
+            last_handover: None,
             fault_log: Vec::new(),
         }
     }
@@ -443,7 +454,7 @@ impl SimGroup {
         !matches!(self.link_faults.get(&(from, to)), Some(LinkFault::Lost | LinkFault::Held))
     }
 
-    /// Steps a member: its cores, its replicas and its link to a primary.
+    /// Steps a member: its cores, its replicas, its link to a primary and its handover.
     fn step_node(&mut self, node: usize) -> Result<(), String> {
         if !self.is_awake(node) {
             return Ok(());
@@ -477,7 +488,7 @@ impl SimGroup {
                 self.send_upstream(node, (to, start), event, None);
             }
         }
-        Ok(())
+        self.step_handover(node)
     }
 
     fn now(&self) -> Instant {

@@ -195,6 +195,12 @@ impl SimReplicaLink {
         self.link.as_ref().map(|link| link.to)
     }
 
+    /// The offset that the link has received, if it is up.
+    pub(super) fn received_offset(&self) -> Option<u64> {
+        let is_up = self.link.as_ref().is_some_and(|link| link.is_streaming);
+        self.machine.as_ref().filter(|_| is_up).map(LinkMachine::received_offset)
+    }
+
     /// Takes the closed connections.
     pub(super) fn take_closed(&mut self) -> Vec<SimPrimaryConn> {
         std::mem::take(&mut self.closed)

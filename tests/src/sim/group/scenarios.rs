@@ -5,11 +5,12 @@ use super::faults::{
     FaultStep,
     FaultTarget::{Primary, ReplicaA, ReplicaB},
     FaultTrigger::{
-        Elected, Joined, Later, Loading, Now, Proposed, Removed, Restarted, Serving, Soon,
+        Elected, HandingOver, Joined, Later, Loading, Now, Proposed, Removed, Restarted, Serving,
+        Soon,
     },
     GroupFault::{
-        self, Down, Force, Heal, Kill, Lag, LoseData, Network, PauseWrites, Reset, Restore, Stall,
-        Unmount,
+        self, Down, Force, HandOver, Heal, Kill, Lag, LoseData, Network, PauseWrites, Reset,
+        Restore, Stall, Stop, Unmount,
     },
     LinkDirection, LinkKind,
 };
@@ -130,6 +131,27 @@ const LONG_LEASE: &[FaultStep] =
     &[(Now, Primary, CUT_OFF), (Now, ReplicaA, Force), (Elected, ReplicaA, Kill)];
 const LONG_LEASE_THREE_MEMBERS: &[FaultStep] =
     &[(Now, Primary, CUT_OFF), (Now, ReplicaA, Force), (Elected, ReplicaB, Force)];
+
+/// Faults during a handover.
+pub(super) const HANDOVERS: &[&[FaultStep]] = &[
+    // The old primary does not learn of the election, and has a lease.
+    &[(Now, ReplicaA, HandOver), (HandingOver, Primary, BUS_IN_LOST)],
+    // The target lags, or has left the in-sync set.
+    &[(Now, ReplicaA, NO_STREAM), (Soon, ReplicaA, HandOver)],
+    &[
+        (Now, ReplicaA, Reset),
+        (Now, ReplicaA, NO_STREAM),
+        (Removed, ReplicaA, NO_STREAM),
+        (Soon, ReplicaA, HandOver),
+    ],
+    // Either side fails before it learns of the election.
+    &[(Now, ReplicaA, HandOver), (HandingOver, ReplicaA, LoseData)],
+    &[(Now, Primary, Stop), (HandingOver, Primary, Kill)],
+    // The election is applied after the old primary has resumed writes.
+    &[(Now, Primary, BUS_OUT_HELD), (Now, ReplicaA, HandOver)],
+    // The primary stops while its replicas restart.
+    &[(Now, ReplicaA, Kill), (Now, ReplicaB, Kill), (Restarted, Primary, Stop)],
+];
 
 /// The scenarios that apply to a group. Those that apply to few groups are last, so they run first.
 pub(super) fn applicable(

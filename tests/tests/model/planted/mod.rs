@@ -5,10 +5,11 @@
 //!  the source ─▶ a copy, with each mutation behind a switch ─▶ one build ─▶ one run per mutation
 //! ```
 //!
-//! [`errors::MUTATIONS`], [`holds::MUTATIONS`], [`moves::MUTATIONS`] and [`replicas::MUTATIONS`]
-//! list the mutations. In the copy, `EAGLE_PLANTED` names the active one.
+//! Each submodule lists the mutations of one subject in its `MUTATIONS`. In the copy,
+//! `EAGLE_PLANTED` names the active one.
 
 mod errors;
+mod handover;
 mod holds;
 mod moves;
 mod replicas;
@@ -40,6 +41,7 @@ const EXCLUDED_DIRS: [&str; 3] = [".git", "target", "data"];
 fn all_mutations() -> impl Iterator<Item = &'static SourceMutation> {
     errors::MUTATIONS
         .iter()
+        .chain(handover::MUTATIONS)
         .chain(holds::MUTATIONS)
         .chain(moves::MUTATIONS)
         .chain(replicas::MUTATIONS)
