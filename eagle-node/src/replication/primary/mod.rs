@@ -103,6 +103,8 @@ pub enum ReplEvent {
     ReplicaConnected(SyncRequest, OwnedFd),
     /// A message from the link to this node's primary.
     Relayed(BacklogMessage),
+    /// The cluster has a new view, which may release replies.
+    ViewChanged,
     /// All cores have stopped. Responds with the backlog to save.
     Shutdown(Sender<Option<SavedBacklog>>),
     /// The RDB files of the snapshot with this number were written, or failed.
@@ -141,6 +143,9 @@ pub fn start(
     tls_connect: TlsConnectFn,
 ) -> io::Result<ReplSender> {
     let (sender, receiver) = mpsc::channel();
+    let views = sender.clone();
+    // The thread only exits with the process.
+    shared.cluster.on_change(move || drop(views.send(ReplEvent::ViewChanged)));
     let mut source = ReplicationSource::new(shared, wake_cores, saved, Instant::now());
     source.tls_connect = Some(tls_connect);
     thread::Builder::new().name("replicas".to_owned()).spawn(move || source.run(&receiver))?;
@@ -243,7 +248,7 @@ impl ReplicationSource {
         source
     }
 
-    /// Serves until the cores are gone.
+    /// Serves until the process exits.
     fn run(mut self, events: &Receiver<ReplEvent>) {
         loop {
             let wait = if self.links.iter().any(|link| link.is_socket_full) {
@@ -298,6 +303,7 @@ impl ReplicationSource {
                 self.accept_replica(handshake, socket);
             }
             ReplEvent::Relayed(relayed) => self.handle_relay_message(relayed),
+            ReplEvent::ViewChanged => self.refresh_group(),
             // The receiver is only gone if the shutdown has timed out.
             ReplEvent::Shutdown(reply_to) => drop(reply_to.send(self.save_backlog())),
             ReplEvent::SnapshotWritten(number, files) => self.on_snapshot_written(number, files),

@@ -25,8 +25,8 @@ use crate::{client::request_parser::InvalidRequest, shared::colocation::KeyColoc
 /// The delay before reconnecting, and the longest interval between acknowledgements.
 const HEARTBEAT_MS: u64 = 1000;
 /// The first and the longest delay before a group member reconnects. Its new primary needs a moment
-/// to learn of its promotion.
-const MEMBER_RETRY_MS_MIN: u64 = 5;
+/// to learn of its promotion, and then serves only when its replicas have connected.
+const MEMBER_RETRY_MS_MIN: u64 = 2;
 const MEMBER_RETRY_MS_MAX: u64 = 100;
 
 /// The first and the longest back-off.
@@ -427,7 +427,7 @@ impl LinkMachine {
 
     fn on_disconnected(&mut self, now_ms: u64) {
         self.stream.iter_mut().for_each(StreamBatcher::drop_incomplete);
-        self.retry_ms = (2 * self.retry_ms).min(MEMBER_RETRY_MS_MAX);
+        self.retry_ms = (self.retry_ms + self.retry_ms / 2).min(MEMBER_RETRY_MS_MAX);
         match self.phase {
             LinkPhase::Stopping => return,
             LinkPhase::Streaming(since_ms) => {
