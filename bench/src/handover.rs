@@ -1,12 +1,14 @@
 //! Measures the write pause during a planned failover: by `CLUSTER FAILOVER`, or before the primary
 //! shuts down. One client writes continuously. Like a client library, it follows redirects, and
-//! tries another node when its connection closes.
+//! tries another node when its connection closes. [`group`] does the same for a failover group.
+
+pub(crate) mod group;
 
 use std::{
     net::SocketAddr,
     sync::{
         Mutex,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     thread,
     time::{Duration, Instant},
@@ -25,6 +27,8 @@ use crate::server::{BenchServer, ServerProgram};
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long the client writes before and after.
 const WRITE_PERIOD: Duration = Duration::from_millis(500);
+/// The client's delay before it tries another node, once it has tried each.
+const RETRY_DELAY: Duration = Duration::from_millis(1);
 
 /// The state that the writer thread shares with the main thread.
 struct WriterState {
@@ -32,7 +36,20 @@ struct WriterState {
     nodes: Mutex<Vec<SocketAddr>>,
     /// The longest time between two acknowledged writes.
     pause: Mutex<Duration>,
+    /// The number of acknowledged writes.
+    writes: AtomicU64,
     should_stop: AtomicBool,
+}
+
+impl WriterState {
+    fn new(nodes: &[FailoverNode]) -> Self {
+        Self {
+            nodes: Mutex::new(nodes.iter().map(|node| node.server.address).collect()),
+            pause: Mutex::default(),
+            writes: AtomicU64::new(0),
+            should_stop: AtomicBool::new(false),
+        }
+    }
 }
 
 fn lock<T>(of: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
@@ -41,10 +58,14 @@ fn lock<T>(of: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 
 /// Writes until it is told to stop.
 fn write_until_stopped(state: &WriterState) {
-    let (mut client, mut next, mut last) = (None, 0, Instant::now());
+    let (mut client, mut next, mut failures, mut last) = (None, 0, 0, Instant::now());
     while !state.should_stop.load(Ordering::Relaxed) {
         let Some(connected) = &mut client else {
             let nodes = lock(&state.nodes).clone();
+            failures += 1;
+            if failures > nodes.len() {
+                thread::sleep(RETRY_DELAY);
+            }
             client = BlockingClient::connect(nodes[next % nodes.len()]).ok();
             next += 1;
             continue;
@@ -53,7 +74,8 @@ fn write_until_stopped(state: &WriterState) {
             Ok(Reply::Simple(_)) => {
                 let mut pause = lock(&state.pause);
                 *pause = last.elapsed().max(*pause);
-                last = Instant::now();
+                (failures, last) = (0, Instant::now());
+                state.writes.fetch_add(1, Ordering::Release);
             }
             Ok(Reply::Error(line)) if line.starts_with("MOVED ") => {
                 let address = line.rsplit(' ').next().and_then(|address| address.parse().ok());
@@ -92,12 +114,7 @@ pub(crate) fn measure(
 ) -> Result<ReportTable> {
     let mut table =
         ReportTable::new(&["another node takes over", "ms without a write, p50", "most"]);
-    let (count, addresses) = (nodes.len() - 1, nodes.iter().map(|node| node.server.address));
-    let state = WriterState {
-        nodes: Mutex::new(addresses.collect()),
-        pause: Mutex::default(),
-        should_stop: AtomicBool::new(false),
-    };
+    let (count, state) = (nodes.len() - 1, WriterState::new(&nodes));
     thread::scope(|scope| {
         scope.spawn(|| write_until_stopped(&state));
         let mut measure = || -> Result<()> {

@@ -116,6 +116,8 @@ enum BenchCommand {
     Text(search::text::TextArgs),
     /// The cost of replication for writers, compared with Valkey with and without WAIT
     Replicas(replicas::ReplicasArgs),
+    /// How long a failover group accepts no writes after its primary stops or is killed
+    Failover(handover::group::FailoverArgs),
     /// Slot migration: megabytes per second and client latency, compared with Valkey
     Moves(moves::MovesArgs),
     /// The cost of access control and TLS: CPU time per request
@@ -156,6 +158,7 @@ fn main() -> Result<()> {
         BenchCommand::Search(arguments) => search::run(&arguments),
         BenchCommand::Text(arguments) => search::text::run(&arguments),
         BenchCommand::Replicas(arguments) => replicas::run(&arguments),
+        BenchCommand::Failover(arguments) => handover::group::run(&arguments),
         BenchCommand::Moves(arguments) => moves::run(&arguments),
         BenchCommand::Security(arguments) => security::run(&arguments),
         BenchCommand::Report(arguments) => summary::run(&arguments),
