@@ -523,6 +523,10 @@ impl ControlPlane {
                 }
             }
             JoinState::Leaving { .. } if is_due => {
+                if !self.raft_member.has_live_leader() {
+                    // The leader sends nothing to a learner that it has removed.
+                    self.check_membership();
+                }
                 let slots = self.topology().slots_of(me);
                 let entry = match slots.is_empty() {
                     true => TopologyEntry::NodeForget { node: me },

@@ -336,3 +336,22 @@ fn injected_raft_bugs_are_detected() {
         assert!((0..100).any(finds), "{bug:?}");
     }
 }
+
+#[test]
+fn a_learner_leaves_although_it_misses_its_own_removal() {
+    // Its proposal reaches the leader, and no message comes back until it has been removed.
+    let run_ticks =
+        |sim: &mut SimCluster, ticks| (0..ticks).for_each(|_| sim.step().expect("no violation"));
+    let mut sim = SimCluster::new(0, 2, RaftBug::Nothing);
+    run_ticks(&mut sim, 1);
+    sim.meet(1, 1, 0).expect("no violation");
+    run_ticks(&mut sim, 30);
+    sim.results.clear();
+    sim.cut_links.insert((0, 1));
+    sim.propose(1, 2, ClusterChange::Reset { is_hard: false }).expect("no violation");
+    run_ticks(&mut sim, 20);
+    sim.cut_links.clear();
+    run_ticks(&mut sim, 20);
+    assert_eq!(sim.results, [(2, Ok(()))]);
+    assert_eq!(sim.topology(1).map(|topology| topology.nodes().count()), Some(1));
+}
