@@ -15,6 +15,7 @@
 //! | `query` | requests, the query language, matching and scores |
 //! | `aggregate` | `FT.AGGREGATE` and its cursors |
 //! | `exec` | the coordinator on the client's core, and each shard's part of a search |
+//! | `cold` | searches and indexing that wait for documents on the disk |
 //! | `error` | the errors of all these, and their reply texts |
 //!
 //! Invariants: a search sees every write that was acknowledged, and indexes keep no second copy of
@@ -26,6 +27,7 @@
 //! event loop.
 
 mod aggregate;
+mod cold;
 mod error;
 pub(crate) mod exec;
 mod index;

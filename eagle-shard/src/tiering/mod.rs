@@ -113,6 +113,7 @@ impl Shard {
         {
             self.fetch_value(request, key_index, found);
         }
+        self.fetch_for_reindexing(request, &request.args[key_index]);
     }
 
     /// Whether looking up a key needs no disk. It has no side effects.

@@ -162,6 +162,7 @@ fn start_disk_ops(core: &mut Core, now: TurnTime, actions: &mut CoreActions) {
     }
     // Some reads turn out to need no disk.
     waits.parked.wake(core.shard.take_fetched());
+    core.background_due |= waits.parked.has_woken();
     let is_idle = waits.is_empty() && !waits.has_retries;
     if is_idle && waits.all_cold_from_us.is_some_and(|from_us| from_us <= now.mono_us) {
         make_all_cold(&mut core.shard);

@@ -75,9 +75,11 @@ fn fetch_declared_keys(shard: &Shard, spec: &CommandSpec, args: Args<'_>, db: Db
 /// Fetches the records of a request of any kind.
 pub(super) fn fetch_request(shard: &Shard, request: &PeerRequest, args: Args<'_>, now: TurnTime) {
     let (spec, db) = (request.meta.spec, request.meta.db);
+    if let Some(part) = &request.search {
+        return shard.fetch_for_search(&part.request);
+    }
     match request.kind {
-        // A search waits for its documents by itself.
-        _ if request.search.is_some() || !shard.has_cold_data() => {}
+        _ if !shard.has_cold_data() => {}
         _ if request.shipped.is_some() => fetch_declared_keys(shard, spec, args, db),
         RequestKind::NodeCommand => fetch_declared_keys(shard, spec, args, db),
         // All shards then read at once, and a disk error refuses the command before it has begun.

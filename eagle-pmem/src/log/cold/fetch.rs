@@ -102,6 +102,11 @@ impl Log {
         !self.cold.scope.borrow().missing.is_empty()
     }
 
+    /// The size of the cold records that the current command has named, partly estimated.
+    pub fn fetched_bytes(&self) -> u64 {
+        self.cold.scope.borrow().records.iter().map(|(_, bytes)| bytes).sum()
+    }
+
     fn fetch_cold(&self, offset: PoolOffset) -> Option<Record<'_>> {
         let entry = self.cold.cache.borrow_mut().get_for_use(offset, self.sequence_at(offset));
         let record = match entry.filter(|entry| entry.is_fetched()) {

@@ -195,6 +195,11 @@ impl<'a> RowLoader<'a> {
         }
     }
 
+    /// Whether a row needs more than the index.
+    pub(crate) fn reads_documents(&self) -> bool {
+        self.reads_documents
+    }
+
     /// The row of a document, with its distances and score. `None` if the document is gone.
     pub(crate) fn row(
         &self,
@@ -321,6 +326,9 @@ pub(crate) struct PartialAggregation<'a> {
     loader: RowLoader<'a>,
     plan: InputPlan<'a>,
     pipeline: AggregatePipeline,
+    /// While documents may be on the disk: the same pipeline over the sort keys of all rows, also
+    /// of those that wait. It rejects rows that are not worth reading.
+    sort_keys: Option<AggregatePipeline>,
     /// The work of the expressions for one row.
     expression_work: usize,
     row: ResultRow,
@@ -329,11 +337,14 @@ pub(crate) struct PartialAggregation<'a> {
 impl<'a> PartialAggregation<'a> {
     /// The seed is for `RANDOM_SAMPLE`.
     pub(crate) fn new(loader: RowLoader<'a>, options: &AggregateOptions, seed: u64) -> Self {
-        let mut pipeline = AggregatePipeline::partial(&options.stages, loader.bytes_max, seed);
+        let new_pipeline = || AggregatePipeline::partial(&options.stages, loader.bytes_max, seed);
+        let mut pipeline = new_pipeline();
         let plan = pipeline.first_step().and_then(|step| InputPlan::choose(&loader, step));
         let before_group = options.stages.iter().take_while(|stage| !stage.is_group());
         let expression_len: usize = before_group.map(PipelineStage::expression_len).sum();
+        let may_wait = loader.reads_documents && loader.shard.has_cold_data();
         Self {
+            sort_keys: may_wait.then(new_pipeline),
             loader,
             plan: plan.unwrap_or(InputPlan::Rows),
             pipeline,
@@ -347,8 +358,9 @@ impl<'a> PartialAggregation<'a> {
         if matches!(self.plan, InputPlan::Columns(..)) { 256 } else { 8 }
     }
 
-    /// Adds matching documents. Returns the work done, which includes that of sending the result.
-    pub(crate) fn add(&mut self, documents: &[u32]) -> usize {
+    /// Adds matching documents. One that is on the disk goes to `cold` instead, as do all after it,
+    /// so that rows keep their order. Returns the work done, including that of sending the result.
+    pub(crate) fn add(&mut self, documents: &[u32], cold: &mut Vec<u32>) -> usize {
         if self.pipeline.error.is_some() {
             return DOCUMENT_WORK * documents.len();
         }
@@ -359,21 +371,29 @@ impl<'a> PartialAggregation<'a> {
                 self.pipeline.check_memory();
                 COLUMN_VALUE_WORK * documents.len() * (1 + inputs.len())
             }
-            _ => documents.iter().map(|document| self.add_row(*document)).sum(),
+            _ => documents.iter().map(|document| self.add_row(*document, cold)).sum(),
         };
         work + VALUE_WORK * (self.pipeline.group_updates() - updates)
             + self.pipeline.memory_bytes().saturating_sub(bytes) / 2
     }
 
-    fn add_row(&mut self, document: u32) -> usize {
+    fn add_row(&mut self, document: u32, cold: &mut Vec<u32>) -> usize {
         let no_properties = ResultRow::default();
         if let InputPlan::SortKeysFirst(keys) = &self.plan
-            && let Some(PipelineStep::Top(top)) = self.pipeline.first_step()
+            && let Some(PipelineStep::Top(top)) =
+                self.sort_keys.as_mut().unwrap_or(&mut self.pipeline).first_step()
             && let Some(work) = keys.load(document, &no_properties, &mut self.row)
-            && !top.accepts(&self.row)
         {
-            self.pipeline.total += 1;
-            return work;
+            if !top.accepts(&self.row) {
+                self.pipeline.total += 1;
+                return work;
+            }
+            self.sort_keys.iter_mut().for_each(|keys| keys.push_borrowed(&mut self.row));
+        }
+        let RowLoader { shard, index, reads_documents, .. } = self.loader;
+        if reads_documents && (!cold.is_empty() || shard.is_document_cold(index, document)) {
+            cold.push(document);
+            return DOCUMENT_WORK;
         }
         let Some(work) = self.loader.load(document, &no_properties, &mut self.row) else {
             return DOCUMENT_WORK;

@@ -765,7 +765,7 @@ pub(crate) fn search_single_shard(shard: &mut Shard, call: &mut Call<'_>) -> Res
             SearchStep::Send(requests) => {
                 let responses: Vec<Vec<u8>> = requests
                     .into_iter()
-                    .map(|(_, request)| shard.handle_search_request(&request))
+                    .map(|(_, request)| shard.fetch_and_handle_search_request(&request))
                     .collect();
                 let response = |(index, response)| ReceivedResponse {
                     request: index,

@@ -41,6 +41,10 @@ const CANDIDATE_WORK: usize = 20;
 /// The position after the last candidate.
 const END: u32 = u32::MAX;
 
+/// Takes a batch of matches, and a list to which it adds those that are on the disk. Returns its
+/// work in work units.
+pub(super) type MatchCollector<'a> = &'a mut dyn FnMut(&[u32], &mut Vec<u32>) -> usize;
+
 /// What a slice works on.
 #[derive(Clone, Copy)]
 pub(super) struct ScanContext<'a> {
@@ -58,6 +62,8 @@ pub(super) struct MatchScan {
     next: u32,
     /// Documents that were taken from exact candidates because they have changed.
     changed: Vec<u32>,
+    /// Matches that are counted, but wait for their documents to come from the disk.
+    pub(super) cold: Vec<u32>,
     /// The document change count of the index when the scan began, and at its last slice.
     first_change_count: u64,
     change_count: u64,
@@ -132,6 +138,7 @@ impl MatchScan {
             candidates,
             next: 0,
             changed: Vec::new(),
+            cold: Vec::new(),
             first_change_count: index.doc_change_count(),
             change_count,
             graph_search,
@@ -148,7 +155,20 @@ impl MatchScan {
 
     /// Whether all candidates are done.
     pub(super) fn is_complete(&self) -> bool {
-        self.next == END && self.changed.is_empty() && self.graph_search.is_none()
+        !self.has_candidates() && self.cold.is_empty() && self.graph_search.is_none()
+    }
+
+    fn has_candidates(&self) -> bool {
+        self.next != END || !self.changed.is_empty()
+    }
+
+    /// Takes the matches that waited for the disk, without those that no longer match.
+    fn take_cold(&mut self, context: ScanContext<'_>, work: &mut usize) -> Vec<u32> {
+        let mut cold = std::mem::take(&mut self.cold);
+        cold.retain(|doc_id| {
+            !self.may_be_stale(context.index) || self.test(*doc_id, context, work)
+        });
+        cold
     }
 
     /// Whether a document may have stopped matching since it was found.
@@ -184,8 +204,11 @@ impl MatchScan {
     pub(super) fn advance(&mut self, context: ScanContext<'_>, mut work: usize) {
         self.catch_up(context);
         work += self.advance_graph_search(context);
+        for doc_id in self.take_cold(context, &mut work) {
+            work += self.rank(doc_id, context);
+        }
         let is_streaming = context.request.is_streaming();
-        while work < WORK_PER_SLICE && self.graph_search.is_none() && !self.is_complete() {
+        while work < WORK_PER_SLICE && self.graph_search.is_none() && self.has_candidates() {
             if is_streaming && self.top.hits.len() * DOC_READ_WORK > WORK_PER_SLICE {
                 break;
             }
@@ -198,19 +221,21 @@ impl MatchScan {
         }
     }
 
-    /// Hands the matches to `collect` in batches, until the slice's budget is used up. `collect`
-    /// returns the work that it has done.
+    /// Hands the matches to `collect` in batches, until the slice's budget is used up.
     pub(super) fn stream(
         &mut self,
         context: ScanContext<'_>,
         mut work: usize,
         batch_max: usize,
-        collect: &mut dyn FnMut(&[u32]) -> usize,
+        collect: MatchCollector<'_>,
     ) {
         self.catch_up(context);
         work += self.advance_graph_search(context);
-        let mut batch = Vec::new();
-        while work < WORK_PER_SLICE && self.graph_search.is_none() && !self.is_complete() {
+        let mut batch = self.take_cold(context, &mut work);
+        if !batch.is_empty() {
+            work += collect(&batch, &mut self.cold);
+        }
+        while work < WORK_PER_SLICE && self.graph_search.is_none() && self.has_candidates() {
             batch.clear();
             if let Some(doc_id) = self.changed.pop() {
                 batch.extend(self.test(doc_id, context, &mut work).then_some(doc_id));
@@ -230,7 +255,7 @@ impl MatchScan {
             if !batch.is_empty() {
                 batch.sort_unstable();
                 self.total += batch.len() as u64;
-                work += batch.len() + collect(&batch);
+                work += batch.len() + collect(&batch, &mut self.cold);
             }
         }
     }
@@ -247,6 +272,7 @@ impl MatchScan {
         }
         self.next = END;
         self.changed.clear();
+        self.cold.clear();
     }
 
     /// Continues the HNSW search. When it ends, only its results remain candidates. Returns the
@@ -402,7 +428,11 @@ impl MatchScan {
             work += knn.vector.bytes() / 16;
         }
         if let Some((name, _)) = &request.sort_by {
-            rank.sort_key = self.sort_key(name, document, rank.distance, context, &mut work);
+            let Some(key) = self.sort_key(name, document, rank.distance, context, &mut work) else {
+                self.cold.push(document);
+                return work;
+            };
+            rank.sort_key = key;
             if let RowValue::Text(text) = &rank.sort_key {
                 // So a slice copies about as many bytes as a response holds.
                 work += text.len() / 4;
@@ -411,6 +441,7 @@ impl MatchScan {
         work + self.top.offer(SearchHit::new(document, rank, index), index)
     }
 
+    /// `None` if it is in a document that is on the disk.
     fn sort_key(
         &self,
         name: &[u8],
@@ -418,21 +449,24 @@ impl MatchScan {
         knn_distance: f64,
         ScanContext { request, shard, index }: ScanContext<'_>,
         work: &mut usize,
-    ) -> RowValue {
+    ) -> Option<RowValue> {
         if request.query.knn.as_ref().is_some_and(|knn| knn.distance_name == name) {
-            return RowValue::Number(knn_distance);
+            return Some(RowValue::Number(knn_distance));
         }
         if let Some(distance) = self.matcher.distance(index, name, document) {
-            return RowValue::Number(distance);
+            return Some(RowValue::Number(distance));
         }
         let attribute = index.definition.attribute_index(name);
         if let Some(sorted) = attribute.and_then(|at| index.sort_value(at, document)) {
-            return sorted;
+            return Some(sorted);
         }
         *work += DOC_READ_WORK;
+        if shard.is_document_cold(index, document) {
+            return None;
+        }
         let source = index.key(document).and_then(|key| shard.document_source(key));
         let path = index.definition.field_path(name);
         let field = source.as_ref().and_then(|source| source.field(path));
-        field.map_or(RowValue::Null, |value| RowValue::Text(value.into_owned()))
+        Some(field.map_or(RowValue::Null, |value| RowValue::Text(value.into_owned())))
     }
 }

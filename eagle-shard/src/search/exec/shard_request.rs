@@ -224,7 +224,7 @@ impl ShardRequest {
     }
 
     /// The ID of the task that it continues.
-    pub(super) fn continued_task(&self) -> Option<u64> {
+    pub(crate) fn continued_task(&self) -> Option<u64> {
         match self {
             Self::Resume { task, .. } | Self::NextSlice(task) | Self::FinishEarly(task) => {
                 Some(*task)

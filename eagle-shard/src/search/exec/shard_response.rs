@@ -9,6 +9,7 @@
 
 use std::sync::Arc;
 
+use eagle_pmem::FetchOutcome;
 use eagle_resp::Args;
 
 use super::{
@@ -22,7 +23,11 @@ use crate::{
     search::{
         aggregate::input::{PartialAggregation, RowLoader},
         error::{CatalogError, ExecutionError, SearchError},
-        index::{DocumentIndex, failures::IndexingFailures, shard_indexes::LocalIndex},
+        index::{
+            DocumentIndex,
+            failures::IndexingFailures,
+            shard_indexes::{COLD_KEYS_STEP_RECORDS, LocalIndex},
+        },
         query::matcher::{TermStats, WEIGHTED_TERMS_MAX},
         text::tokenizer::{FIRST_PLAIN_TERM, edit_distance},
     },
@@ -173,7 +178,9 @@ impl Shard {
         self.set_time(call.now);
         self.stats.commands += 1;
         self.exec_options = ExecOptions { removes_expired: false, ..exec_options };
+        self.log.set_checks_reads(true);
         call.reply.bulk(&self.handle_search_request(request));
+        self.log.set_checks_reads(false);
     }
 
     /// Handles a request of the coordinator, and returns the encoded response.
@@ -181,6 +188,7 @@ impl Shard {
         self.index_dirty_keys();
         self.drop_abandoned_searches();
         let is_cancel = matches!(request, ShardRequest::Cancel(_));
+        self.index_cold_keys(COLD_KEYS_STEP_RECORDS);
         if !is_cancel && self.reindex_expired(EXPIRED_DOCS_PER_STEP) {
             return vec![b'.'];
         }
@@ -188,6 +196,13 @@ impl Shard {
             // `true`: it may wait briefly for the thread that loads saved indexes.
             self.search.receive_loaded_indexes(true);
             self.build_indexes(BUILD_STEP_BUDGET);
+            return vec![b'.'];
+        }
+        // `FT.INFO` does not wait for a build, but its counts include all earlier writes.
+        let is_info = matches!(request, ShardRequest::IndexStats(_));
+        if self.search.cold.has_keys()
+            && (request.needs_built_indexes() || is_info && !self.is_building_indexes())
+        {
             return vec![b'.'];
         }
         let response = match request {
@@ -217,6 +232,21 @@ impl Shard {
             ShardRequest::DeleteCursor { index, cursor } => self.delete_cursor(index, *cursor),
         };
         response.map_or_else(|error| encode_error(&error), |wire| wire.0)
+    }
+
+    /// The same without a runtime: performs the reads of cold documents itself.
+    pub(super) fn fetch_and_handle_search_request(&mut self, request: &ShardRequest) -> Vec<u8> {
+        let mut pins = None;
+        loop {
+            self.complete_reads();
+            match self.plan_fetch(pins.take(), |shard| shard.fetch_for_search(request)) {
+                FetchOutcome::Ready => return self.handle_search_request(request),
+                FetchOutcome::Waiting(pinned) => pins = Some(pinned),
+                FetchOutcome::Deferred | FetchOutcome::Failed | FetchOutcome::TooLarge => {
+                    return b"!IOERR A document cannot be read from the disk".to_vec();
+                }
+            }
+        }
     }
 
     fn local_index(&mut self, name: &[u8]) -> Result<&mut LocalIndex, SearchError> {
@@ -295,7 +325,9 @@ impl Shard {
             (None, false) => task.run_slice(self, index),
             (Some(_), true) => ResultSlice::default(),
             (Some(partial), false) => {
-                task.scan_matches(self, index, partial.batch_len(), &mut |batch| partial.add(batch))
+                task.scan_matches(self, index, partial.batch_len(), &mut |batch, cold| {
+                    partial.add(batch, cold)
+                })
             }
         };
         if !task.update_memory(&slice) {

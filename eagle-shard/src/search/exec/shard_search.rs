@@ -10,7 +10,8 @@
 //! If scoring needs them, the coordinator first sums the term statistics of all shards.
 //!
 //! Documents may change between slices, so each result is matched again when its fields are loaded.
-//! A document that matches throughout is always found.
+//! A document that matches throughout is always found. One that is on the disk is left for the next
+//! slice, whose request waits for it.
 //!
 //! The *coordinator* runs the search for the client, and merges the shards' results. *Expansion*
 //! finds the terms that match patterns such as `sea*`. The *scan* goes through the *candidates*, a
@@ -20,7 +21,7 @@ use std::{cmp::Ordering, sync::Arc};
 
 use super::{
     encoding::{WireReader, WireWriter},
-    match_scan::{MatchScan, ScanContext},
+    match_scan::{MatchCollector, MatchScan, ScanContext},
     memory::SearchMemory,
     result_fields::ResultReader,
     top_hits::SearchHit,
@@ -70,6 +71,10 @@ pub(crate) struct SearchTask {
     scan: Option<MatchScan>,
     /// The hits are cut to the best and sorted, with the best last.
     is_sorted: bool,
+    /// Its last slice has stopped at a hit whose document is on the disk.
+    awaits_hits: bool,
+    /// It has timed out, and has one more slice to load its hits from the disk.
+    is_finishing: bool,
     /// When its last slice was requested.
     pub(crate) last_used: UnixMs,
     memory: MemoryReservation,
@@ -262,6 +267,8 @@ impl SearchTask {
             expansion,
             scan: None,
             is_sorted: false,
+            awaits_hits: false,
+            is_finishing: false,
             last_used: now,
             memory: memory.searches.reserve(0),
             memory_limit: memory.limit,
@@ -283,8 +290,23 @@ impl SearchTask {
             <= self.memory_limit
     }
 
+    /// The documents on the disk that its next slice needs, the first needed first.
+    pub(crate) fn awaited_documents(&self) -> impl Iterator<Item = u32> {
+        let hit_count = if self.awaits_hits { WORK_PER_SLICE / DOC_READ_WORK } else { 0 };
+        self.scan.iter().flat_map(move |scan| {
+            // The hits of a streaming search are in their order, and others have the best last.
+            let (hits, is_streaming) = (&scan.top.hits, self.request.is_streaming());
+            let nth_hit = move |nth| &hits[if is_streaming { nth } else { hits.len() - 1 - nth }];
+            let hits = (0..hit_count.min(hits.len())).map(move |nth| nth_hit(nth).document);
+            scan.cold.iter().copied().chain(hits)
+        })
+    }
+
     /// Runs one slice.
     pub(crate) fn run_slice(&mut self, shard: &Shard, index: &DocumentIndex) -> ResultSlice {
+        if self.is_finishing {
+            return self.finish_early(shard, index);
+        }
         let (mut scan, work) = match self.resume(shard, index) {
             Ok(resumed) => resumed,
             Err(slice) => return slice,
@@ -296,14 +318,13 @@ impl SearchTask {
     }
 
     /// Runs one slice that neither ranks nor loads documents. It hands the doc IDs of the matches
-    /// to `collect`, in ascending batches of at most `batch_max`. That returns its work in work
-    /// units.
+    /// to `collect`, in ascending batches of at most `batch_max`.
     pub(crate) fn scan_matches(
         &mut self,
         shard: &Shard,
         index: &DocumentIndex,
         batch_max: usize,
-        collect: &mut dyn FnMut(&[u32]) -> usize,
+        collect: MatchCollector<'_>,
     ) -> ResultSlice {
         let (mut scan, work) = match self.resume(shard, index) {
             Ok(resumed) => resumed,
@@ -324,7 +345,12 @@ impl SearchTask {
         let context = ScanContext { request: &self.request, shard, index };
         scan.advance(context, 0);
         scan.stop_early(context);
-        ResultSlice { continuation_id: 0, ..self.build_slice(shard, index, &mut scan) }
+        let slice = self.build_slice(shard, index, &mut scan);
+        if self.awaits_hits && !std::mem::replace(&mut self.is_finishing, true) {
+            self.scan = Some(scan);
+            return slice;
+        }
+        ResultSlice { continuation_id: 0, ..slice }
     }
 
     /// Continues the expansion. Returns the scan and the work done, or else the response of a slice
@@ -382,7 +408,10 @@ impl SearchTask {
         }
         let mut slice = ResultSlice { total: scan.total, ..ResultSlice::default() };
         if scan.is_complete() || self.request.is_streaming() {
-            self.read_fields(shard, index, scan, &mut slice);
+            self.awaits_hits = !self.read_fields(shard, index, scan, &mut slice);
+        }
+        if self.request.is_streaming() {
+            scan.top.hits.reverse();
         }
         if !(scan.is_complete() && scan.top.hits.is_empty()) {
             slice.continuation_id = self.id;
@@ -398,20 +427,16 @@ impl SearchTask {
         slice
     }
 
-    /// Loads the fields of hits until the slice's budget is used up.
+    /// Loads the fields of hits until the slice's budget is used up. Returns false if it stops at a
+    /// document that is on the disk.
     fn read_fields(
         &self,
         shard: &Shard,
         index: &DocumentIndex,
         scan: &mut MatchScan,
         slice: &mut ResultSlice,
-    ) {
-        let highlight_terms = match &self.request.output {
-            RequestOutput::Documents(options) if !options.snippets.is_plain() => {
-                Some(HighlightTerms::new(&self.request.query, &self.request.definition))
-            }
-            _ => None,
-        };
+    ) -> bool {
+        let highlight_terms = self.highlight_terms();
         let rows = match &self.request.output {
             RequestOutput::Rows(options) => {
                 Some(RowLoader::new(&self.request, options, (shard, index), self.memory_limit))
@@ -424,11 +449,17 @@ impl SearchTask {
             }
             RequestOutput::Rows(_) => (true, false),
         };
+        let needs_documents = rows.as_ref().map_or(reads_documents, RowLoader::reads_documents);
         let (mut work, mut bytes) = (0, 0);
         while work < WORK_PER_SLICE
             && bytes < RESPONSE_BYTES_MAX
-            && let Some(SearchHit { document, rank, .. }) = scan.top.hits.pop()
+            && let Some(hit) = scan.top.hits.pop()
         {
+            if needs_documents && shard.is_document_cold(index, hit.document) {
+                scan.top.hits.push(hit);
+                return false;
+            }
+            let SearchHit { document, rank, .. } = hit;
             work += if reads_documents { DOC_READ_WORK } else { KEY_WORK };
             // The doc ID may have been reused meanwhile, for a document that was indexed later.
             let is_same = index.docs.indexed_at_ms(document) == rank.indexed_at_ms;
@@ -466,6 +497,13 @@ impl SearchTask {
                 explanation,
             });
         }
+        true
+    }
+
+    fn highlight_terms(&self) -> Option<HighlightTerms> {
+        let RequestOutput::Documents(options) = &self.request.output else { return None };
+        let terms = || HighlightTerms::new(&self.request.query, &self.request.definition);
+        (!options.snippets.is_plain()).then(terms)
     }
 
     /// The named distances that the query yields.

@@ -17,6 +17,8 @@
 
 use std::{ops::Range, sync::Arc};
 
+use eagle_pmem::PoolOffset;
+
 use super::{DocumentIndex, document_source::DocumentSource, inverted_index::ActiveSearches};
 use crate::{
     call::{DbId, UnixMs},
@@ -24,6 +26,7 @@ use crate::{
     keyspace::change::{EventClass, KeyEvent},
     search::{
         aggregate::cursor::AggregateCursor,
+        cold::indexing::ColdIndexing,
         exec::{memory::SearchMemory, shard_search::SearchTask},
         persistence::{
             file::fingerprint,
@@ -43,6 +46,8 @@ pub(crate) const INDEXED_DB: DbId = DbId(0);
 const GRAPH_STEP_RECORDS: usize = 100;
 /// The budget cost of indexing a document, which takes longer than finding it.
 pub(crate) const RECORDS_PER_DOCUMENT: usize = 4;
+/// The budget for queued cold keys after writes, and for each request of a search.
+pub(crate) const COLD_KEYS_STEP_RECORDS: usize = 400;
 /// The number of documents that can be freed in the time of one record.
 const DOCUMENTS_PER_RECORD: usize = 4;
 /// How long a search task waits for its coordinator, in milliseconds.
@@ -98,6 +103,8 @@ pub(crate) struct LocalIndex {
     pub(crate) build: Option<DashCursor>,
     /// The number of keys scanned since the build started.
     pub(crate) scanned_keys: u64,
+    /// The records of keys in the buckets at the cursor that are done, while others are on disk.
+    pub(crate) handled_keys: Vec<PoolOffset>,
     /// When it was last searched or got a document.
     pub(crate) last_used: UnixMs,
     /// It has scanned the existing keys, unlike a new index with `SKIPINITIALSCAN`.
@@ -114,6 +121,7 @@ impl LocalIndex {
             index: DocumentIndex::new(definition),
             build: None,
             scanned_keys: 0,
+            handled_keys: Vec::new(),
             last_used: now,
             has_scanned: false,
             restore: None,
@@ -141,6 +149,7 @@ impl LocalIndex {
     /// Starts indexing the existing keys.
     fn build(&mut self) {
         (self.build, self.scanned_keys) = (Some(DashCursor::START), 0);
+        self.handled_keys.clear();
         self.restore.iter_mut().for_each(|restore| restore.needs_scan = true);
     }
 }
@@ -161,6 +170,7 @@ pub(crate) struct LocalIndexes {
     pub(crate) has_file: bool,
     /// How often a key was indexed.
     pub(crate) indexed_keys: u64,
+    pub(crate) cold: ColdIndexing,
     pub(crate) tasks: Vec<SearchTask>,
     pub(crate) cursors: Vec<AggregateCursor>,
     pub(crate) memory: SearchMemory,
@@ -214,6 +224,11 @@ impl LocalIndexes {
         self.indexes.iter_mut().find(|local| local.index.definition.id == index_id)
     }
 
+    /// The position of that index.
+    pub(crate) fn position(&self, index_id: u64) -> Option<usize> {
+        self.indexes.iter().position(|local| local.index.definition.id == index_id)
+    }
+
     fn apply_catalog(&mut self, catalog: &Arc<IndexCatalog>, is_startup: bool, now: UnixMs) {
         let mut old = std::mem::take(&mut self.indexes);
         self.save = None;
@@ -254,9 +269,26 @@ impl LocalIndexes {
         self.catalog = Arc::clone(catalog);
     }
 
-    /// Reindexes a key in the indexes at these positions.
+    /// Reindexes a key in the indexes at these positions: now, or once it has come from the disk.
     pub(crate) fn reindex_key(&mut self, shard: &Shard, key: &[u8], positions: Range<usize>) {
-        let source = shard.document_source(key);
+        if self.must_fetch(shard) {
+            let is_covered = |local: &LocalIndex| local.index.definition.covers_key(key);
+            if !self.indexes[positions.clone()].iter().any(is_covered)
+                || self.queue_if_cold(shard, key, positions.clone())
+            {
+                return;
+            }
+        }
+        self.index_source(shard, (key, shard.document_source(key)), positions);
+    }
+
+    /// Indexes a key's document, or removes the key if it has none.
+    pub(crate) fn index_source(
+        &mut self,
+        shard: &Shard,
+        (key, source): (&[u8], Option<DocumentSource<'_>>),
+        positions: Range<usize>,
+    ) {
         let expires_at = source.as_ref().and_then(|_| shard.document_expiry(key));
         let active_searches = self.active_searches();
         for at in positions {
@@ -375,6 +407,20 @@ impl Shard {
         }
         keys.iter().for_each(|key| search.reindex_key(self, key, 0..search.indexes.len()));
         self.search = search;
+        self.index_cold_keys(COLD_KEYS_STEP_RECORDS);
+    }
+
+    /// Continues with the keys whose documents were on the disk, for about `records` records.
+    /// Returns the budget used.
+    #[inline]
+    pub(crate) fn index_cold_keys(&mut self, records: usize) -> usize {
+        if self.search.cold.is_idle() {
+            return 0;
+        }
+        let mut search = std::mem::take(&mut self.search);
+        let done = search.index_cold_keys(self, records);
+        self.search = search;
+        done
     }
 
     /// Reindexes up to `count` documents that have expired or have an expired field. Returns
@@ -383,6 +429,9 @@ impl Shard {
         let now = self.now;
         if count > 0 && !self.search.indexes.iter().any(|local| local.index.docs.has_expired(now)) {
             return false;
+        }
+        if self.search.cold.is_full() {
+            return true;
         }
         let mut search = std::mem::take(&mut self.search);
         let mut done = 0;
@@ -430,7 +479,8 @@ impl Shard {
 
     /// Whether background work can continue a build.
     pub(crate) fn has_build_work(&self) -> bool {
-        self.search.indexes.iter().any(|local| local.build.is_some() && !local.is_loading())
+        let is_building = |local: &LocalIndex| local.build.is_some() && !local.is_loading();
+        !self.search.cold.is_waiting && self.search.indexes.iter().any(is_building)
     }
 
     /// Continues building indexes for about `records` records, unless the shard is still replaying
@@ -439,39 +489,60 @@ impl Shard {
         if self.replay.is_some() {
             return 0;
         }
+        self.continue_tail_scan();
         self.search.receive_loaded_indexes(false);
+        let (mut done, mut keys) = (self.index_cold_keys(records), Vec::new());
         if !self.is_building_indexes() {
-            return 0;
+            return done;
         }
         let mut search = std::mem::take(&mut self.search);
-        let (mut done, mut keys) = (0, Vec::new());
+        let mut is_waiting = false;
         for at in 0..search.indexes.len() {
             if search.indexes[at].build.is_some() {
                 search.indexes[at].last_used = self.now;
             }
             done += self.catch_up_index(&mut search, at, records.saturating_sub(done));
             while done < records
-                && let LocalIndex {
-                    index, build: Some(cursor), scanned_keys, restore: None, ..
-                } = &mut search.indexes[at]
+                && !search.cold.is_full()
+                && let LocalIndex { build: Some(cursor), restore: None, .. } = search.indexes[at]
             {
-                let definition = &index.definition;
-                let next = self.scan(INDEXED_DB, *cursor, self.now, |key, kind| {
-                    *scanned_keys += 1;
-                    done += 1;
-                    let wanted = if definition.is_json { DOCUMENT.name } else { HASH.name };
-                    if kind == wanted && definition.covers_key(key) {
-                        keys.push(Box::<[u8]>::from(key));
-                    }
-                });
-                done += 1 + RECORDS_PER_DOCUMENT * keys.len();
+                let step = match search.must_fetch(self) {
+                    true => search.build_from_cold_keys(self, at, cursor),
+                    false => Some(self.scan_bucket(&mut search.indexes[at], cursor, &mut keys)),
+                };
+                is_waiting |= step.is_none();
+                let Some((next, used)) = step else { break };
+                done += used;
                 search.indexes[at].has_scanned |= next == DashCursor::START;
                 search.indexes[at].build = Some(next).filter(|next| *next != DashCursor::START);
                 keys.drain(..).for_each(|key| search.reindex_key(self, &key, at..at + 1));
             }
         }
+        search.cold.is_waiting = is_waiting || search.cold.is_full();
         self.search = search;
-        done
+        // Starts the reads for the keys that were just queued.
+        done + self.index_cold_keys(records.saturating_sub(done))
+    }
+
+    /// Collects the keys of one bucket that an index covers. Returns the next cursor, and the
+    /// budget used once they are indexed.
+    fn scan_bucket(
+        &self,
+        local: &mut LocalIndex,
+        cursor: DashCursor,
+        keys: &mut Vec<Box<[u8]>>,
+    ) -> (DashCursor, usize) {
+        let (definition, mut scanned) = (&local.index.definition, 0);
+        let wanted = if definition.is_json { DOCUMENT.name } else { HASH.name };
+        let next = self.scan(INDEXED_DB, cursor, self.now, |key, kind| {
+            scanned += 1;
+            if kind == wanted && definition.covers_key(key) {
+                keys.push(key.into());
+            }
+        });
+        local.scanned_keys += scanned as u64;
+        local.handled_keys.clear();
+        (next, 1 + scanned + RECORDS_PER_DOCUMENT * keys.len())
     }
 
     /// Whether any HNSW graph has pending work.
@@ -530,27 +601,40 @@ impl Shard {
     }
 
     /// Up to `count` document keys of an index, to be deleted with it, and whether there may be
-    /// more.
+    /// more. Keys on the disk are fetched for a later call, unless `count` is `usize::MAX`: that
+    /// caller needs all at once, and cannot wait.
     #[must_use]
     pub fn indexed_keys(&mut self, name: &[u8], count: usize) -> (Vec<Box<[u8]>>, bool) {
+        self.search.cold.may_stall = count == usize::MAX;
+        let keys = self.next_indexed_keys(name, count);
+        self.search.cold.may_stall = false;
+        keys
+    }
+
+    fn next_indexed_keys(&mut self, name: &[u8], count: usize) -> (Vec<Box<[u8]>>, bool) {
         self.index_dirty_keys();
         self.search.receive_loaded_indexes(true);
         let has_built = self.build_indexes(count.saturating_mul(2)) > 0;
         if has_built
             || self.is_building_indexes() && self.replay.is_none()
             || self.reindex_expired(count)
+            || self.search.cold.has_keys() && self.replay.is_none()
         {
             return (Vec::new(), true);
         }
         let Some(id) = self.search.catalog.find(name).map(|definition| definition.id) else {
             return (Vec::new(), false);
         };
-        let Some(LocalIndex { index, .. }) = self.search.find(id) else {
-            return (Vec::new(), false);
-        };
+        let Some(at) = self.search.position(id) else { return (Vec::new(), false) };
+        let mut search = std::mem::take(&mut self.search);
+        let index = &search.indexes[at].index;
         let live = index.docs.live.iter().filter_map(|id| index.key(id));
-        let keys: Vec<Box<[u8]>> = live.take(count).map(Box::from).collect();
-        let has_more = index.len() > keys.len() as u64;
+        let mut keys: Vec<Box<[u8]>> = live.take(count).map(Box::from).collect();
+        if search.must_fetch(self) {
+            search.retain_fetched_keys(self, at, &mut keys);
+        }
+        let has_more = search.indexes[at].index.len() > keys.len() as u64;
+        self.search = search;
         (keys, has_more)
     }
 }

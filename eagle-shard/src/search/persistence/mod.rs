@@ -11,7 +11,8 @@
 //! | `codec` | how a structure is written in chunks |
 //! | `file` | the file's layout and checksums |
 //! | `save` | writing the indexes, and how much of them is unsaved |
-//! | `restore` | loading them, and applying the log's tail |
+//! | `restore` | loading them, and bringing them up to date |
+//! | `tail` | finding the keys that were written after the save |
 //!
 //! Invariant: the file is only a cache. Whether it is missing, damaged, outdated or of another
 //! pool, the indexes end up equal to the keys.
@@ -23,5 +24,6 @@ pub(super) mod codec;
 pub(super) mod file;
 pub(super) mod restore;
 pub(super) mod save;
+mod tail;
 #[cfg(test)]
 mod tests;

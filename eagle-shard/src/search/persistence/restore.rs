@@ -14,7 +14,6 @@
 //! insert it into its HNSW graph. Budgets count *records*: the time to process one log record.
 
 use std::{
-    collections::HashSet,
     io::{Read, Seek},
     sync::{
         Arc,
@@ -23,15 +22,14 @@ use std::{
     time::Duration,
 };
 
-use eagle_pmem::{CollectionId, LogMark, RecordKind};
+use eagle_pmem::LogMark;
 
 use super::{
     codec::ChunkedPersistence,
     file::{FileReader, IndexFooter, fingerprint},
+    tail::TailScan,
 };
 use crate::{
-    keyspace::offset_of,
-    persistence::tombstones::SHARED_TAG,
     search::{
         index::{
             DocumentIndex,
@@ -40,13 +38,11 @@ use crate::{
         schema::IndexDefinition,
     },
     shard::Shard,
-    value::{DOCUMENT, HASH, ValueType},
+    value::{DOCUMENT, HASH},
 };
 
-/// The most keys that are remembered for an index, and the most records of the log's tail that are
-/// read. Beyond either, all documents are compared instead.
+/// The most keys that are remembered for an index. Beyond that, all documents are compared.
 const KEYS_MAX: usize = 1 << 20;
-const TAIL_RECORDS_MAX: usize = 4 << 20;
 /// How long a step of a waiting search blocks for the loader: as long as a step of a build takes.
 /// Otherwise the search would spin, and take the CPU from the loader.
 const LOADER_WAIT: Duration = Duration::from_micros(250);
@@ -59,7 +55,7 @@ pub(crate) struct IndexRestore {
     /// The keys to index again.
     keys: Vec<Box<[u8]>>,
     /// The next document whose key must be looked up.
-    next_lookup: Option<u32>,
+    pub(super) next_lookup: Option<u32>,
     /// All keys must be scanned.
     pub(crate) needs_scan: bool,
 }
@@ -86,8 +82,9 @@ impl IndexRestore {
 /// The shard's side of a load in progress.
 #[derive(Debug)]
 pub(crate) struct LoaderHandle {
-    /// The file's mark, until the log's tail has been read.
-    mark: Option<LogMark>,
+    /// The file's mark, until the log's tail is being read.
+    pub(super) mark: Option<LogMark>,
+    pub(super) tail: Option<TailScan>,
     loaded: Receiver<DocumentIndex>,
 }
 
@@ -136,13 +133,15 @@ impl<R: Read + Seek> IndexLoader<R> {
 }
 
 impl LocalIndexes {
-    fn restores(&mut self) -> impl Iterator<Item = (&IndexDefinition, &mut IndexRestore)> {
+    pub(super) fn restores(
+        &mut self,
+    ) -> impl Iterator<Item = (&IndexDefinition, &mut IndexRestore)> {
         self.indexes
             .iter_mut()
             .filter_map(|local| Some((&*local.index.definition, local.restore.as_deref_mut()?)))
     }
 
-    fn add_restored_key(&mut self, key: &[u8]) {
+    pub(super) fn add_restored_key(&mut self, key: &[u8]) {
         let covering = self.restores().filter(|(definition, _)| definition.covers_key(key));
         covering.for_each(|(_, restore)| restore.add_key(key));
     }
@@ -150,7 +149,8 @@ impl LocalIndexes {
     /// Takes the indexes that the loader has finished. Once it has ended, the others are built.
     pub(crate) fn receive_loaded_indexes(&mut self, may_wait: bool) {
         let mut wait = if may_wait { LOADER_WAIT } else { Duration::ZERO };
-        while let Some(loader) = self.loader.as_ref().filter(|loader| loader.mark.is_none()) {
+        let has_read_tail = |loader: &&LoaderHandle| loader.mark.is_none() && loader.tail.is_none();
+        while let Some(loader) = self.loader.as_ref().filter(has_read_tail) {
             match loader.loaded.recv_timeout(std::mem::take(&mut wait)) {
                 Ok(index) => self.install(index),
                 Err(RecvTimeoutError::Timeout) => return,
@@ -189,7 +189,7 @@ impl Shard {
         self.search.saved_file = Some(SavedFile {
             indexes: header.fingerprints.into_iter().zip(footers.iter().map(compares)).collect(),
             definitions: wanted,
-            loader: LoaderHandle { mark: Some(header.mark), loaded },
+            loader: LoaderHandle { mark: Some(header.mark), tail: None, loaded },
         });
         self.attach_saved_indexes();
         let is_of_use = self.search.saved_file.is_some() || self.search.loader.is_some();
@@ -233,74 +233,6 @@ impl Shard {
         self.search.restores().for_each(|(_, restore)| restore.compare_all());
     }
 
-    /// Finds the keys that were written after the indexes were saved. That works best at the end
-    /// of the replay, before compaction can drop any record.
-    pub(crate) fn read_tail_for_indexes(&mut self, is_just_recovered: bool) {
-        let Some(mark) = self.search.loader.as_mut().and_then(|loader| loader.mark.take()) else {
-            return;
-        };
-        if self.collect_tail_keys(&mark, is_just_recovered).is_none() {
-            self.distrust_saved_indexes();
-        }
-    }
-
-    /// `None` if the log does not tell all changed keys.
-    fn collect_tail_keys(&mut self, mark: &LogMark, is_just_recovered: bool) -> Option<()> {
-        let (search, log, mut records) = (&mut self.search, &self.log, 0);
-        let database = &self.databases[usize::from(INDEXED_DB.0)];
-        // The parts of large values do not have their key.
-        let (mut changed_values, mut known_values) = (HashSet::new(), HashSet::new());
-        for mut walk in log.walks_since(mark, is_just_recovered)? {
-            while let Some(found) = log.walk_next(&mut walk) {
-                let (record, is_tombstone) =
-                    (found.record, found.record.kind() == RecordKind::Tombstone);
-                records = Some(records + 1).filter(|records| *records <= TAIL_RECORDS_MAX)?;
-                let is_indexed = record.db() == database.stored_db;
-                // A shared tombstone removes several keys without naming them. The tag of any other
-                // tombstone is the kind of the record that it deletes.
-                if is_tombstone && record.tag() == SHARED_TAG {
-                    let restores = search.restores().filter(|_| is_indexed);
-                    restores.for_each(|(_, restore)| restore.next_lookup = Some(0));
-                    continue;
-                }
-                match if is_tombstone {
-                    RecordKind::from_byte(record.tag())?
-                } else {
-                    record.kind()
-                } {
-                    // These have a key: a string, a small collection, or a large value's *head*.
-                    RecordKind::String | RecordKind::Packed | RecordKind::Head if is_indexed => {
-                        search.add_restored_key(record.key());
-                        known_values.extend(record.id().filter(|_| !is_tombstone));
-                    }
-                    // These are parts of a value or changes to it, matched here by the value's ID.
-                    RecordKind::Element
-                    | RecordKind::Patch
-                    | RecordKind::Chunk
-                    | RecordKind::Trim => {
-                        changed_values.insert(record.id()?);
-                    }
-                    RecordKind::Flush if is_indexed => return None,
-                    // Without a value, it only carries a replica's position.
-                    RecordKind::Swap if !record.value().is_empty() => return None,
-                    _ => {}
-                }
-            }
-        }
-        changed_values.retain(|id: &CollectionId| !known_values.contains(id));
-        if changed_values.is_empty() {
-            return Some(());
-        }
-        let entries = database.key_index.iter().map(|(_, entry)| entry);
-        for entry in entries.filter(|entry| entry.tag() != ValueType::String.tag()) {
-            let head = log.read(offset_of(entry));
-            if head.id().is_some_and(|id| changed_values.contains(&id)) {
-                search.add_restored_key(head.key());
-            }
-        }
-        Some(())
-    }
-
     /// Continues to bring the loaded index at a position up to date, for about `records` records.
     /// Returns the budget used.
     pub(crate) fn catch_up_index(
@@ -310,7 +242,7 @@ impl Shard {
         records: usize,
     ) -> usize {
         let mut done = 0;
-        while done < records {
+        while done < records && !search.cold.is_full() {
             let local = &mut search.indexes[at];
             let Some(restore) = local.restore.as_mut().filter(|restore| restore.is_loaded) else {
                 break;
@@ -342,7 +274,11 @@ impl Shard {
         done
     }
 
+    /// Whether a key is known to have a document of this kind. One on the disk is not.
     fn has_document(&self, key: &[u8], is_json: bool) -> bool {
+        if !self.is_key_in_memory(INDEXED_DB, self.key(key).hashed) {
+            return false;
+        }
         let wanted = if is_json { DOCUMENT.name } else { HASH.name };
         let found = self.find_visible(INDEXED_DB, self.key(key), self.now);
         found.is_some_and(|found| found.value_type().type_name() == wanted)

@@ -129,13 +129,15 @@ impl Shard {
     }
 
     /// Starts a save, which background work continues. Returns false if there is no index, or if an
-    /// operation is half done: the log's replay, the loading of saved indexes, or a write in
-    /// several parts.
+    /// operation is half done: the log's replay, the loading of saved indexes, a write in several
+    /// parts, or the indexing of a document that is on the disk.
     pub fn start_index_save(&mut self) -> bool {
         self.index_dirty_keys();
         let (search, pool_id) = (&mut self.search, self.config.pool_id);
-        let is_ready =
-            self.replay.is_none() && self.pending_imports.is_empty() && search.loader.is_none();
+        let is_ready = self.replay.is_none()
+            && self.pending_imports.is_empty()
+            && search.loader.is_none()
+            && !search.cold.has_keys();
         let (true, Some(first), Some(mark)) = (is_ready, search.indexes.first(), self.log.mark())
         else {
             return false;

@@ -1,0 +1,107 @@
+//! Search over *cold* documents, which are on the disk and not in memory ([`crate::tiering`]).
+//! Indexes are always in memory, so only loading fields and indexing a document need the disk.
+//!
+//! A search runs in *slices*, steps of bounded work. A slice sets aside the documents that are
+//! cold, and the request for the next slice waits for them like any command. Its *planner* is here.
+//!
+//! | module | contents |
+//! | --- | --- |
+//! | `indexing` | the keys that wait to be indexed, and the scan that builds an index |
+
+pub(super) mod indexing;
+
+use super::{
+    exec::shard_request::ShardRequest,
+    index::{DocumentIndex, shard_indexes::INDEXED_DB},
+    schema::IndexDefinition,
+};
+use crate::{
+    keyspace::FoundKey,
+    shard::Shard,
+    tiering::FetchRequest,
+    value::{DOCUMENT, HASH, large_collection_id},
+};
+
+/// The documents of a slice are fetched until their records have this size. So large documents are
+/// fetched one at a time, and a search fails only if a single one exceeds the cache.
+const SLICE_FETCH_BYTES: u64 = 128 << 10;
+/// A write waits for its document only if that has at most this many records.
+const WRITE_FETCH_RECORDS_MAX: usize = 128;
+
+impl Shard {
+    /// The planner for a request of a search: fetches the documents that its last slice has set
+    /// aside.
+    pub fn fetch_for_search(&self, request: &ShardRequest) {
+        let search = &self.search;
+        let Some(task) = search.tasks.iter().find(|task| Some(task.id) == request.continued_task())
+        else {
+            return;
+        };
+        let Some(at) = search.position(task.request.definition.id) else { return };
+        task.awaited_documents()
+            .take_while(|_| self.log.fetched_bytes() < SLICE_FETCH_BYTES)
+            .filter_map(|doc_id| search.indexes[at].index.key(doc_id))
+            .for_each(|key| self.fetch_document(key));
+    }
+
+    /// The planner for a key that a command writes: fetches what indexing it will read. So writers
+    /// cannot get ahead of the indexes, which would make searches wait indefinitely.
+    #[inline]
+    pub(crate) fn fetch_for_reindexing(&self, request: &FetchRequest<'_>, key: &[u8]) {
+        if self.search.indexes.is_empty()
+            || request.db != INDEXED_DB
+            || !request.spec.writes()
+            || matches!(request.spec.name, "del" | "unlink")
+        {
+            return;
+        }
+        let definitions = self.search.indexes.iter().map(|local| &*local.index.definition);
+        for definition in definitions.filter(|definition| definition.covers_key(key)) {
+            self.fetch_indexed_fields(key, definition, WRITE_FETCH_RECORDS_MAX);
+        }
+    }
+
+    /// Whether loading the fields of a document needs the disk.
+    #[inline]
+    pub(super) fn is_document_cold(&self, index: &DocumentIndex, doc_id: u32) -> bool {
+        !self
+            .is_in_memory(|| index.key(doc_id).into_iter().for_each(|key| self.fetch_document(key)))
+    }
+
+    /// Whether the records that `plan` fetches are in memory. It starts no read.
+    #[inline]
+    fn is_in_memory(&self, plan: impl FnOnce()) -> bool {
+        if !self.has_cold_data() {
+            return true;
+        }
+        self.log.begin_fetch();
+        plan();
+        !self.log.has_missing_records()
+    }
+
+    fn fetch_document(&self, key: &[u8]) {
+        if let Some(id) =
+            self.fetch_document_key(key).and_then(|found| large_collection_id(self.record(found)))
+        {
+            self.collections.get(id).fetch_all(&self.log);
+        }
+    }
+
+    /// Fetches what indexing a key reads, unless that is more than `records_max` records.
+    fn fetch_indexed_fields(&self, key: &[u8], _definition: &IndexDefinition, records_max: usize) {
+        if let Some(id) =
+            self.fetch_document_key(key).and_then(|found| large_collection_id(self.record(found)))
+            && self.collections.get(id).len() <= records_max
+        {
+            self.collections.get(id).fetch_all(&self.log);
+        }
+    }
+
+    /// Fetches a key. Returns it if it is in memory, has not expired, and is a hash or a JSON
+    /// document.
+    fn fetch_document_key(&self, key: &[u8]) -> Option<FoundKey> {
+        let found = self.fetch_key(INDEXED_DB, self.key(key))?;
+        let is_document = [HASH.name, DOCUMENT.name].contains(&found.value_type().type_name());
+        (is_document && !self.has_expired(found, self.now)).then_some(found)
+    }
+}
