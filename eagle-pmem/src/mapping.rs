@@ -222,6 +222,18 @@ impl PoolMapping {
     }
 }
 
+/// Drops a buffer, and returns its whole pages to the system.
+pub(crate) fn discard_buffer(mut buffer: Vec<u8>) {
+    let start = buffer.as_mut_ptr();
+    let bytes = start.addr() as u64..(start.addr() + buffer.capacity()) as u64;
+    let pages = releasable_pages(bytes.start, bytes, system::page_bytes() as u64);
+    if cfg!(not(miri)) && !pages.is_empty() {
+        let (first, len) = (start.with_addr(pages.start as usize), pages.end - pages.start);
+        // SAFETY: the pages are within the buffer, whose contents are not read again.
+        unsafe { libc::madvise(first.cast(), len as usize, libc::MADV_DONTNEED) };
+    }
+}
+
 /// The pages that end within `slice` and have no byte before `free_start`.
 fn releasable_pages(free_start: u64, slice: Range<u64>, page: u64) -> Range<u64> {
     (slice.start / page * page).max(free_start.next_multiple_of(page))..slice.end / page * page

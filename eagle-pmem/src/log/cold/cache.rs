@@ -24,6 +24,8 @@ const SHARED_COPY_BYTES_MAX: usize = BLOCK_BYTES / 8;
 const PREFIX_BYTES: usize = size_of::<u64>();
 /// The entries are spread over this many tables, so that growing one takes little time.
 const TABLES: usize = 64;
+/// A table that is mostly empty shrinks, down to about this many entries.
+const TABLE_CAPACITY_MIN: usize = 64;
 /// The average memory of an entry, in a table that is between 44 and 88 % full.
 const ENTRY_BYTES: u64 = (size_of::<(PoolOffset, CacheEntry)>() as u64 + 1) * 3 / 2;
 /// The limit on an entry's count of uses. It survives one eviction less than that.
@@ -95,6 +97,8 @@ pub(super) struct RecordCache {
     blocks: VecDeque<CacheBlock>,
     /// The number of the block that takes further copies.
     open_block: Option<u64>,
+    /// The buffer of an evicted block, for the next one. It is not counted.
+    spare: Option<Vec<u8>>,
     blocks_created: u64,
     block_bytes: u64,
     /// How often a copy was used again.
@@ -196,7 +200,12 @@ impl RecordCache {
     /// Removes an entry, unless it is pinned.
     pub(super) fn forget(&mut self, offset: PoolOffset) {
         if self.get_mut(offset).is_some_and(|entry| !entry.is_pinned()) {
-            self.tables[table_of(offset)].remove(&offset);
+            let table = &mut self.tables[table_of(offset)];
+            table.remove(&offset);
+            let len = table.len();
+            if len < table.capacity() / 4 && table.capacity() > TABLE_CAPACITY_MIN {
+                table.shrink_to(2 * len);
+            }
             self.entry_count -= 1;
         }
     }
@@ -208,7 +217,9 @@ impl RecordCache {
         let has_room = |block: &CacheBlock| block.bytes.capacity() - block.bytes.len() >= len;
         let open = self.open_block.filter(|_| is_shared).and_then(|number| self.position(number));
         let position = open.filter(|at| has_room(&self.blocks[*at])).unwrap_or_else(|| {
-            let bytes = Vec::with_capacity(if is_shared { BLOCK_BYTES } else { len });
+            let capacity = if is_shared { BLOCK_BYTES } else { len };
+            let spare = self.spare.take_if(|_| is_shared);
+            let bytes = spare.unwrap_or_else(|| Vec::with_capacity(capacity));
             self.blocks_created += 1;
             self.block_bytes += bytes.capacity() as u64;
             self.open_block = if is_shared { Some(self.blocks_created) } else { self.open_block };
@@ -266,7 +277,19 @@ impl RecordCache {
             let moved = self.append(offset, record.as_bytes());
             self.get_mut(offset).expect("it was found above").copy = Some(moved);
         }
+        self.recycle(block.bytes);
         has_unpinned
+    }
+
+    /// Keeps the buffer of an evicted block, or returns its pages to the system. The allocator
+    /// would keep them, while extents take the cache's place in memory.
+    fn recycle(&mut self, mut bytes: Vec<u8>) {
+        bytes.clear();
+        if self.spare.is_none() && bytes.capacity() == BLOCK_BYTES {
+            self.spare = Some(bytes);
+        } else {
+            crate::mapping::discard_buffer(bytes);
+        }
     }
 
     /// Drops all that is neither pinned nor being read.
