@@ -77,6 +77,7 @@ use crate::stage::Stage;
 use crate::superblock::Superblock;
 use crate::sync::LogSyncState;
 use cold::ColdState;
+use compact::ExtentSampler;
 use dead::DeadBitmaps;
 use pin::PinState;
 use std::collections::BTreeSet;
@@ -351,6 +352,7 @@ pub struct Log {
     committed_position: LogPosition,
     unwritten_ranges: Vec<Range<u64>>,
     dead_bitmaps: DeadBitmaps,
+    sampler: ExtentSampler,
     /// The state of the superblock, if the log has one.
     superblock_state: Option<Box<SuperblockState>>,
     /// Transactions that are not known to be durable on all shards, so a crash may roll them back.
@@ -415,6 +417,7 @@ impl Log {
             committed_position: LogPosition::default(),
             unwritten_ranges: Vec::new(),
             dead_bitmaps: DeadBitmaps::new(config.extent_bytes),
+            sampler: ExtentSampler::default(),
             superblock_state: None,
             unstable_transactions: UnstableTransactions::default(),
             backing_bytes_allocated: 0,
@@ -594,8 +597,12 @@ impl Log {
     fn free_extent(&mut self, id: ExtentId) {
         let extent = self.extents.get(id);
         debug_assert_eq!(extent.live_bytes, 0);
-        self.bytes_used -= extent.used_bytes;
         let extent = *extent;
+        if self.is_tiered() && self.pins.is_pinned(extent.sequence) {
+            // It stays until the snapshot ends, and no longer counts as memory.
+            self.make_cold(id);
+        }
+        self.bytes_used -= extent.used_bytes;
         let freed = self.extents.free(id);
         self.dead_bitmaps.clear_extents(freed.clone());
         self.forget_residency(freed.clone(), &extent);

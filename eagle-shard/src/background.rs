@@ -5,7 +5,8 @@
 //! down to its bound (and, beyond the budget, in step with appends); save and build search
 //! indexes, link vectors and free dropped indexes; age the keys' LRU/LFU access stamps; return the
 //! memory of free extents to the OS (all of it when the shard is idle). A slice of 100 records
-//! takes about 10 to 50 us.
+//! takes about 10 to 50 us. Nothing here waits for a record that is only on disk
+//! ([`crate::tiering::walker`]).
 //!
 //! A shard's data are *records* in an append-only log, which is allocated in fixed-size *extents*.
 //! A record is *dead* once it is replaced or deleted, and compaction reclaims its space. A
@@ -71,10 +72,15 @@ impl Shard {
         self.exec_options.is_replicated = false;
         // Frees the extents that were kept only for a reader on another thread.
         self.log.update_pins();
+        self.begin_cold_slice();
+        self.move_data_to_disk();
         let mut left = budget.records;
         if !self.lazy_free.is_empty() {
             left = left.saturating_sub(self.sweep_lazy_free(left));
         }
+        // Work that may wait for the disk for minutes takes at most half of what is left.
+        let cold_work = self.run_cold_work(now, left.div_ceil(2));
+        left = left.saturating_sub(cold_work);
         if self.active_expire {
             left = left.saturating_sub(self.sweep_expired(now, left));
             left = left.saturating_sub(self.expire_fields(now, left));
@@ -98,6 +104,7 @@ impl Shard {
         let has_more = self.release_free_memory(left);
         self.update_flush_state(has_more);
         let has_more_work = left == 0
+            || cold_work > 0
             || has_more
             || is_behind
             || self.checkpoint_has_more()

@@ -48,6 +48,7 @@ use crate::{
     search::LocalIndexes,
     slot::{SlotBits, SlotId},
     spec::CommandRunner,
+    tiering::walker::ColdWalker,
     value::{
         EncodingLimits, ValueType,
         collection::timed::FieldExpirySchedule,
@@ -272,6 +273,7 @@ pub struct Shard {
     pub(crate) checkpoint_requested: bool,
     pub(crate) incomplete_key_records: Vec<PoolOffset>,
     pub(crate) scrubber: LogScrubber,
+    pub(crate) walker: ColdWalker,
     /// Keys whose values a crash may roll back.
     pub(crate) eviction_exempt_keys: ProtectedKeys,
     /// Slots whose keys are stored here but belong to another shard: see
@@ -381,6 +383,7 @@ impl Shard {
             checkpoint_requested: false,
             incomplete_key_records: Vec::new(),
             scrubber: LogScrubber::default(),
+            walker: ColdWalker::default(),
             eviction_exempt_keys: ProtectedKeys::default(),
             foreign_slots: None,
             config,

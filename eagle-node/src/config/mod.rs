@@ -101,6 +101,8 @@ pub struct Config {
     pub accept_damage: bool,
     /// Whether records leave memory at `maxmemory`, and are read from the pool when needed.
     pub tiering: bool,
+    /// Megabytes of cold data that each shard may load per second for background work.
+    pub tiering_mb_per_second: u32,
     /// Megabytes of records that each shard re-reads and verifies per second.
     pub scrub_mb_per_second: u32,
     /// The I/O backend, as configured.
@@ -538,6 +540,7 @@ fn blank_config() -> Config {
         checkpoint_bytes: 0,
         accept_damage: false,
         tiering: false,
+        tiering_mb_per_second: 0,
         scrub_mb_per_second: 0,
         io_backend: IoBackendChoice::Auto,
         spin_us: 0,

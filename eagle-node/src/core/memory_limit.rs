@@ -15,6 +15,9 @@
 //! together instead ([`crate::shared::budget`]). After a FLUSHALL no core evicts newer keys,
 //! although the flushed memory takes some time to be freed.
 //!
+//! With tiering, a core moves data to the disk instead of evicting it, at the end of each turn. A
+//! replica does that even if it ignores `maxmemory` otherwise.
+//!
 //! [`crate::core::admission`] decides whether a write runs, waits or is refused.
 
 use eagle_resp::{Args, Protocol};
@@ -94,18 +97,21 @@ impl Core {
 
     /// Publishes this core's usage to the budget, and gives the shard the node's headroom.
     pub(crate) fn update_memory_budget(&mut self) {
-        if self.config.memory_limit() == 0 {
+        let is_tiered = self.shard.is_tiered();
+        let maxmemory = if is_tiered { self.config.maxmemory } else { self.config.memory_limit() };
+        if maxmemory == 0 {
             return self.shard.set_memory_budget(None);
         }
         // Without locks, no key needs protection from eviction.
         if self.ongoing.locks.is_empty() {
             self.shard.unprotect_keys();
         }
-        let limit = self.shared.data_memory_limit(self.config.memory_limit());
+        let limit = self.shared.data_memory_limit(maxmemory);
         let reclaimable = self.shard.evict_ability(limit);
         let usage = CoreUsage {
             bytes: self.shard.memory_bytes() + self.sessions.sessions_bytes(),
             pending_free_bytes: self.shard.bytes_freed_by_sync(),
+            index_bytes: if is_tiered { self.shard.untierable_bytes() } else { 0 },
             can_free: self.shard.can_free_memory(),
             // During shutdown, a core does no background work.
             evict_ability: match self.draining {
@@ -137,6 +143,10 @@ impl Core {
             is_sweeping,
             shard_allowance,
         }));
+        if is_tiered {
+            let applies_policy = self.config.memory_limit() > 0;
+            self.shard.set_node_index_bytes(self.shared.budget.index_bytes(), applies_policy);
+        }
     }
 
     /// Takes part in a shrink round if `headroom` shows that `limit` is exceeded. Returns how many
@@ -168,6 +178,13 @@ impl Core {
     /// Updates the memory accounting at the end of a turn.
     pub(crate) fn end_turn_memory_accounting(&mut self, now: TurnTime) {
         self.update_memory_budget();
+        // Reads fill the cache even while no background work may run.
+        if self.shard.is_tiered() {
+            if self.shard.move_data_to_disk() {
+                self.update_memory_budget();
+            }
+            self.request_remote_eviction();
+        }
         self.metrics.memory.is_headroom_fresh = false;
         self.shared
             .budget

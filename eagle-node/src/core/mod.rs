@@ -636,12 +636,12 @@ impl Core {
         self.shard.set_eviction(self.config.eviction());
         self.durability.sync_mode = self.config.sync();
         self.metrics.stats.track_latency(self.config.latency_tracking);
-        self.update_memory_budget();
         self.update_served_slots();
         self.update_active_expiry();
         self.shard.set_packed_limits(self.config.packed_limits());
         self.shard.set_hll_sparse_bytes_max(self.config.hll_sparse_max_bytes as usize);
         shard_config::apply(&mut self.shard, &self.config);
+        self.update_memory_budget();
         self.update_client_limit();
         self.ongoing.keyspace_events.notify_flags = self.config.notify_flags();
         self.update_change_filter();

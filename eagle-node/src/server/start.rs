@@ -157,8 +157,9 @@ pub(super) fn open_pools(
     // Per-shard ports can only be announced for contiguous slots.
     let slot_map =
         if config.cluster.first_shard_port > 0 { SlotMap::Blocks } else { SlotMap::Modulo };
-    let extent_bytes = extent_bytes(config.maxmemory, cores)
-        .min(pool_extent_bytes_max(config.pool_size_max, cores));
+    let size_for = if config.tiering { tiered_extent_bytes } else { extent_bytes };
+    let extent_bytes =
+        size_for(config.maxmemory, cores).min(pool_extent_bytes_max(config.pool_size_max, cores));
     // The pools store a digest of the `together` patterns. If it or the number of shards changes,
     // the keys are redistributed.
     let colocation_digest =
@@ -208,6 +209,16 @@ pub(super) fn run_import(
     let Err(error) = result else { return Ok(()) };
     tracing::error!("The interrupted full sync cannot be loaded: {error}");
     ImportPlan::find(&config, true, true)?.map_or(Err(error), |plan| plan.run(loopback, shared))
+}
+
+/// The extent size with tiering. A shard's share of `maxmemory` must hold some extents. But each
+/// one in memory may be a mapping of its own, and a process gets only 65,530 by default.
+fn tiered_extent_bytes(maxmemory: u64, shards: u16) -> usize {
+    const EXTENTS_PER_SHARE_MIN: u64 = 16;
+    const EXTENTS_IN_MEMORY_MAX: u64 = 16_384;
+    let limit = if maxmemory == 0 { 1 << 30 } else { maxmemory };
+    let usual = (limit / u64::from(shards) / EXTENTS_PER_SHARE_MIN).clamp(256 << 10, 1 << 20);
+    1 << usual.max(limit / EXTENTS_IN_MEMORY_MAX).min(8 << 20).ilog2()
 }
 
 /// The maximum size of an extent (the log's unit of allocation) that gives a small pool enough

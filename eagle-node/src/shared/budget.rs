@@ -29,6 +29,8 @@ pub struct NodeMemoryBudget {
     used_bytes: AtomicU64,
     /// Bytes of the total that will be freed automatically, once storage is written or synced.
     pending_free_bytes: AtomicU64,
+    /// With tiering, bytes of the total that cannot move to the disk.
+    index_bytes: AtomicU64,
     /// The number of cores that can free memory.
     freeing_cores: AtomicU32,
     /// The number of cores with at least each eviction level, in the order of [`EVICT_LEVELS`].
@@ -87,9 +89,11 @@ pub struct CoreUsage {
     pub bytes: u64,
     /// Bytes that will be freed once its storage is written and synced.
     pub pending_free_bytes: u64,
+    /// With tiering, the bytes that cannot move to the disk.
+    pub index_bytes: u64,
     /// Whether it can free memory.
     pub can_free: bool,
-    /// How much it can free by eviction.
+    /// How much it can free by eviction or, with tiering, by moving data to the disk.
     pub evict_ability: EvictAbility,
     /// Whether some of it was flushed, and will be freed automatically.
     pub is_freeing_flushed: bool,
@@ -113,6 +117,10 @@ impl NodeMemoryBudget {
                 usage.pending_free_bytes.wrapping_sub(before.pending_free_bytes),
                 Ordering::Relaxed,
             );
+        }
+        if before.index_bytes != usage.index_bytes {
+            let change = usage.index_bytes.wrapping_sub(before.index_bytes);
+            self.index_bytes.fetch_add(change, Ordering::Relaxed);
         }
         // Update this last, so that a core that sees new keys also sees that they can be evicted.
         if before.bytes != usage.bytes {
@@ -200,6 +208,11 @@ impl NodeMemoryBudget {
         self.used_bytes.load(Ordering::Acquire)
     }
 
+    /// With tiering, the bytes of all cores that cannot move to the disk.
+    pub fn index_bytes(&self) -> u64 {
+        self.index_bytes.load(Ordering::Relaxed)
+    }
+
     /// The bytes that will be freed automatically on cores other than the one that published
     /// `usage`.
     pub fn pending_free_elsewhere(&self, usage: CoreUsage) -> u64 {
@@ -268,12 +281,14 @@ mod tests {
             let usage = CoreUsage {
                 bytes,
                 pending_free_bytes,
+                index_bytes: bytes / 2,
                 can_free,
                 evict_ability,
                 is_freeing_flushed,
             };
             budget.replace(std::mem::replace(&mut usages[core], usage), usage);
             assert_eq!(budget.used_bytes(), usages[0].bytes + usages[1].bytes);
+            assert_eq!(budget.index_bytes(), usages[0].index_bytes + usages[1].index_bytes);
             assert_eq!(budget.pending_free_elsewhere(usages[0]), usages[1].pending_free_bytes);
             assert_eq!(budget.can_free_elsewhere(usages[0]), usages[1].can_free);
             assert_eq!(budget.can_free_elsewhere(usages[1]), usages[0].can_free);

@@ -12,13 +12,31 @@
 //! A walk must be completed. Tombstones are in no index: one is live until a walk reaches and moves
 //! it, so a second walk over the same extent would treat the tombstones that the first one moved as
 //! live.
+//!
+//! A pool that is partly on disk may have hundreds of thousands of extents. Searches then examine a
+//! *sample*, every nth extent, and the next sample only if they find nothing.
 
+use super::tombstone::TombstoneFloors;
 use super::{AppendTarget, Log};
 use crate::error::LogFull;
-use crate::extent::{Extent, ExtentId};
+use crate::extent::{Extent, ExtentId, ExtentState};
 use crate::layout::{RECORD_ALIGN, record_header};
 use crate::offset::PoolOffset;
 use crate::record::{Record, RecordKind, RecordLayout};
+use std::cell::Cell;
+
+/// The minimum size of a sample, in extents.
+const SAMPLE_EXTENTS: usize = 1024;
+
+/// The state of the searches that examine samples.
+#[derive(Default)]
+pub(super) struct ExtentSampler {
+    /// The number of samples taken for a victim, and for obsolete tombstones.
+    victim_round: Cell<usize>,
+    pub(super) tombstone_round: Cell<usize>,
+    /// Earlier tombstone floors, and how often they may still be used.
+    pub(super) floors: Cell<Option<(TombstoneFloors, usize)>>,
+}
 
 /// How to choose among the extents that have enough dead bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -93,6 +111,9 @@ impl Log {
             }
         }
         let extent = *self.extents.get(id);
+        if self.is_extent_unreadable(id) {
+            return None;
+        }
         if !self.is_sealed_and_durable(&extent) {
             let is_unsynced =
                 self.durability.as_ref().is_some_and(|sync| !sync.synced.covers(extent.sequence));
@@ -153,13 +174,43 @@ impl Log {
         let is_candidate = |id: ExtentId, extent: &Extent| {
             let unused = self.bytes_unused(extent);
             let dead = floors.bytes_dead(id, extent) + unused;
-            self.is_sealed_and_durable(extent)
+            self.can_walk(id)
                 && !(skips_pinned && self.pins.is_pinned(extent.sequence))
                 && dead > 0
                 && dead * 100 >= (extent.used_bytes + unused) * u64::from(dead_percent_min)
         };
-        let candidates = self.extents.iter().filter(|(id, extent)| is_candidate(*id, extent));
-        candidates.max_by(|a, b| score(a.0, a.1).total_cmp(&score(b.0, b.1))).map(|(id, _)| id)
+        (0..self.sample_count()).find_map(|_| {
+            let sample = self.next_sample(&self.sampler.victim_round);
+            let candidates = sample.filter(|(id, extent)| is_candidate(*id, extent));
+            candidates.max_by(|a, b| score(a.0, a.1).total_cmp(&score(b.0, b.1))).map(|(id, _)| id)
+        })
+    }
+
+    /// Whether an extent may be compacted, and is not known to be unreadable.
+    pub fn can_walk(&self, id: ExtentId) -> bool {
+        self.is_compactable(id) && !self.is_extent_unreadable(id)
+    }
+
+    /// The number of samples that cover all extents.
+    pub(super) fn sample_count(&self) -> usize {
+        if self.has_cold_data() { (self.extents.len() / SAMPLE_EXTENTS).max(1) } else { 1 }
+    }
+
+    /// The sealed extents of the sample after `round`.
+    pub(super) fn next_sample(
+        &self,
+        round: &Cell<usize>,
+    ) -> impl Iterator<Item = (ExtentId, &Extent)> {
+        let count = self.sample_count();
+        round.set((round.get() + 1) % count);
+        let indexes = (round.get() as u32..self.extents.len() as u32).step_by(count);
+        let sample = indexes.map(ExtentId::from_index).map(|id| (id, self.extents.get(id)));
+        sample.filter(|(_, extent)| extent.state == ExtentState::Sealed)
+    }
+
+    /// The offset of an extent's first record.
+    pub fn first_record(&self, id: ExtentId) -> PoolOffset {
+        PoolOffset::from_byte_offset(self.extents.records_start(id))
     }
 
     /// The bytes that a previous process left unused in an extent, if it is underfilled.
@@ -169,9 +220,7 @@ impl Log {
 
     /// Whether any extent that a previous process left half empty can be compacted.
     pub fn has_underfilled_extents(&self) -> bool {
-        self.extents
-            .iter()
-            .any(|(_, extent)| extent.is_underfilled && self.is_sealed_and_durable(extent))
+        self.extents.iter().any(|(id, extent)| extent.is_underfilled && self.can_walk(id))
     }
 
     /// Starts a walk over the records of an extent.

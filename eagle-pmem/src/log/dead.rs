@@ -13,7 +13,7 @@
 //! Invariant: a marked record is dead, and its bits give its length. An unmarked record may also be
 //! dead: one that died before the pool was opened, an element of a deleted collection, one that is
 //! longer than its extent, or an internal record (the log's own metadata). The bitmap takes 1/64 of
-//! each extent that has dead records, and is freed with it.
+//! each extent that has dead records, and is freed with it, or when the extent leaves memory.
 
 use super::{ExtentWalk, Log, prefetch_line};
 use crate::layout::{RECORD_ALIGN, record_header};
@@ -128,6 +128,7 @@ impl Log {
         }
         let bitmap = match self.dead_bitmaps.extents.get_mut(extent) {
             Some(Some(bitmap)) => bitmap,
+            _ if self.cold.is_on_disk(extent as u32) => return,
             _ => self.dead_bitmaps.allocate(extent),
         };
         set_bits(bitmap, first, (len / BYTES_PER_BIT) as usize - 1);

@@ -10,11 +10,11 @@
 //!  next_file_scrub_range ─▶ pages of one extent ─▶ the caller reads them ─▶ find_mismatch
 //! ```
 //!
-//! Only sealed, fully synced extents are compared. Nothing writes to one until it is freed, which
-//! is checked when the read completes. The header, records and seal (end marker) are compared; the
-//! bytes after them are left over from earlier uses, and differ between memory and file. Memory is
-//! verified by its own scrub ([`Log::scrub`]), which reads through the page cache where the file is
-//! mapped.
+//! Only sealed, fully synced extents in memory are compared. Nothing writes to one until it is
+//! freed, which is checked when the read completes. The header, records and seal (end marker) are
+//! compared; the bytes after them are left over from earlier uses, and differ between memory and
+//! file. Memory is verified by its own scrub ([`Log::scrub`]), which reads through the page cache
+//! where the file is mapped.
 
 use super::Log;
 use crate::domain::PersistenceDomain;
@@ -95,6 +95,7 @@ impl Log {
         extent.state == ExtentState::Sealed
             && extent.sequence == sequence
             && self.is_sealed_and_durable(extent)
+            && !self.is_extent_cold(id)
     }
 
     /// The offset after an extent's seal.

@@ -10,6 +10,7 @@
 //! more keys for the same space.
 
 use super::{AppendTarget, Log};
+use crate::extent::{Extent, ExtentId, ExtentState};
 use crate::layout::ExtentKind;
 
 impl Log {
@@ -43,6 +44,14 @@ impl Log {
             .saturating_sub(open.map(|open| open.used_bytes - open.live_bytes).sum())
     }
 
+    /// The size of the extents that were opened since the last sync.
+    pub fn bytes_opened_since_sync(&self) -> u64 {
+        let opened = self.durability.as_ref().map_or(0, |sync| {
+            self.extents.next_sequence().saturating_sub(sync.synced.next_sequence.max(1))
+        });
+        opened * self.extents.extent_bytes()
+    }
+
     /// The counter for an extent's dead bytes, or `None` if they can be compacted.
     #[inline]
     pub(super) fn pending_dead_counter(
@@ -62,7 +71,12 @@ impl Log {
     pub(super) fn recount_pending_dead(&mut self) {
         let Some(synced) = self.durability.as_ref().map(|sync| sync.synced) else { return };
         let (mut unsynced, mut unstable) = (0, 0);
-        for (_, extent) in self.extents.iter() {
+        // Extents that are only on disk are synced and stable, and may be very many.
+        let ids = (0..self.extents.len() as u32).map(ExtentId::from_index);
+        let in_memory = ids.filter(|id| !self.is_extent_cold(*id)).map(|id| self.extents.get(id));
+        let is_head =
+            |extent: &&Extent| matches!(extent.state, ExtentState::Open | ExtentState::Sealed);
+        for extent in in_memory.filter(is_head) {
             if !synced.covers(extent.sequence) {
                 unsynced += extent.used_bytes - extent.live_bytes;
             } else if !self.is_sealed_and_durable(extent) {

@@ -153,6 +153,11 @@ impl Log {
         view
     }
 
+    /// Whether any guard pins records.
+    pub fn has_guards(&self) -> bool {
+        self.pins.has_guards()
+    }
+
     /// The guard of a view.
     pub fn view_guard(&self) -> Option<&PinGuard> {
         self.view_guard.as_ref()

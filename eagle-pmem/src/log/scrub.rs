@@ -5,7 +5,8 @@
 //!
 //! It reads memory: after opening, the file's pages in the page cache, and later the log's own.
 //! Whether the file still matches is checked by comparing the two (`file_scrub`). After an invalid
-//! record, the rest of its extent is skipped.
+//! record, the rest of its extent is skipped. So is an extent that is only on disk, which the
+//! caller may load and pass to [`Log::verify_extent`].
 //!
 //! Long values of a purely in-memory log get their deferred checksums here
 //! ([`Log::append_with_deferred_crc`]).
@@ -33,6 +34,8 @@ pub struct ScrubResult {
     pub bytes: u64,
     /// An invalid record and the sequence of its extent. The step ended there.
     pub damage: Option<(PoolOffset, u64, RecordError)>,
+    /// An extent that was skipped because it is only on disk. The step ended there.
+    pub skipped_cold: Option<ExtentId>,
     /// The pass is complete; the next step starts at the first extent.
     pub is_pass_done: bool,
 }
@@ -59,6 +62,11 @@ impl Log {
                 *cursor = ScrubCursor { extent: cursor.extent + 1, ..ScrubCursor::default() };
                 continue;
             }
+            if self.is_extent_cold(id) {
+                result.skipped_cold = Some(id).filter(|id| !self.is_extent_unreadable(*id));
+                *cursor = ScrubCursor { extent: cursor.extent + 1, ..ScrubCursor::default() };
+                break;
+            }
             let offset = PoolOffset::from_byte_offset(cursor.next_offset);
             if let Err(error) = self.verify(offset) {
                 result.damage = Some((offset, extent.sequence, error));
@@ -77,6 +85,20 @@ impl Log {
             result.bytes += len;
         }
         result
+    }
+
+    /// Verifies all records of an extent that is in memory.
+    ///
+    /// # Errors
+    /// The first invalid record.
+    pub fn verify_extent(&self, id: ExtentId) -> Result<(), (PoolOffset, RecordError)> {
+        let mut at = self.extents.records_start(id);
+        while at < self.extents.records_end(id) {
+            let offset = PoolOffset::from_byte_offset(at);
+            self.verify(offset).map_err(|error| (offset, error))?;
+            at += self.read(offset).stored_bytes().max(RECORD_ALIGN) as u64;
+        }
+        Ok(())
     }
 }
 

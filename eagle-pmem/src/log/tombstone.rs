@@ -28,6 +28,11 @@ impl Log {
     /// The earliest first death in any other extent. Tombstones with lower versions may be dropped
     /// from `except`.
     pub fn tombstone_floor(&self, except: ExtentId) -> u64 {
+        if self.sample_count() > 1 {
+            // An extent that is walked gets no further tombstones.
+            let has_tombstones = self.extents.get(except).tombstone_bytes > 0;
+            return if has_tombstones { self.tombstone_floors().excluding(except) } else { 0 };
+        }
         let others = self.extents.iter().filter(|(id, _)| *id != except);
         others
             .map(|(_, extent)| extent.first_death_version)
@@ -42,7 +47,7 @@ impl Log {
         let earliest = |(_, extent): &(ExtentId, &Extent)| extent.first_death_version;
         let (id, extent) = self.extents.iter().min_by_key(earliest)?;
         let has_dead = extent.first_death_version != u64::MAX;
-        (has_dead && self.is_sealed_and_durable(extent)).then_some(id)
+        (has_dead && self.can_walk(id)).then_some(id)
     }
 
     /// Drops a tombstone that a walk found to be obsolete.
@@ -93,8 +98,8 @@ impl Log {
                 && self.is_sealed_and_durable(extent)
                 && extent.tombstone_version_max < floors.excluding(*id)
         };
-        let obsolete: Vec<ExtentId> =
-            self.extents.iter().filter(is_obsolete).map(|(id, _)| id).collect();
+        let sample = self.next_sample(&self.sampler.tombstone_round);
+        let obsolete: Vec<ExtentId> = sample.filter(is_obsolete).map(|(id, _)| id).collect();
         for id in &obsolete {
             let extent = self.extents.get_mut(*id);
             let bytes = std::mem::take(&mut extent.live_bytes);
@@ -163,7 +168,24 @@ impl Log {
 
     /// The two lowest first deaths of all extents, with the extent of the lower one. This gives the
     /// floor for every extent at once.
+    ///
+    /// Where searches examine samples, they are computed once per round of samples. No record dies
+    /// before the present, so floors that are capped there stay valid, and are merely too low.
     pub(super) fn tombstone_floors(&self) -> TombstoneFloors {
+        let (count, cached) = (self.sample_count(), self.sampler.floors.take());
+        if count == 1 || self.bytes_tombstones == 0 || !self.is_recovered() {
+            return self.current_floors();
+        }
+        let (floors, uses) = cached.filter(|(_, uses)| *uses > 0).unwrap_or_else(|| {
+            let (floors, now) = (self.current_floors(), self.latest_version());
+            let (lowest, second) = (floors.lowest.min(now), floors.second.min(now));
+            (TombstoneFloors { lowest, second, ..floors }, count)
+        });
+        self.sampler.floors.set(Some((floors, uses - 1)));
+        floors
+    }
+
+    fn current_floors(&self) -> TombstoneFloors {
         let mut floors =
             TombstoneFloors { holder: None, lowest: self.first_death_of_freed(), second: u64::MAX };
         if self.bytes_tombstones == 0 {

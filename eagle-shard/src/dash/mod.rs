@@ -96,6 +96,7 @@ pub struct Dash {
     /// was started.
     image_writer: Option<Box<ImageWriter>>,
     last_checkpoint: u32,
+    has_postponed_splits: bool,
 }
 
 /// A detached index that serves no more lookups and is freed incrementally.
@@ -249,12 +250,12 @@ impl Dash {
 
     /// Adds an entry for a key that is not in the index. `rehash` returns the key hash for an entry
     /// in the index. It is called for each entry of a segment at its seventh split, and then at
-    /// every sixth.
-    pub fn insert(
+    /// every sixth. If it returns `None`, the split is postponed ([`Dash::has_postponed_splits`]).
+    pub fn insert<H: Into<Option<KeyHash>>>(
         &mut self,
         hashed: HashedKey,
         entry: IndexEntry,
-        mut rehash: impl FnMut(IndexEntry) -> KeyHash,
+        mut rehash: impl FnMut(IndexEntry) -> H,
     ) -> EntryPos {
         let (position, fingerprint) = (hashed.position(), hashed.hash.fingerprint());
         self.len += 1;
@@ -268,7 +269,7 @@ impl Dash {
             {
                 return EntryPos { segment, bucket: bucket as u32, entry_index: entry_index as u8 };
             }
-            self.grow_or_split(segment, &mut rehash);
+            self.grow_or_split(segment, &mut |entry| rehash(entry).into());
         }
     }
 

@@ -49,13 +49,18 @@ impl Segment {
     }
 
     /// Rehashes every key, so that each entry caches the hash bits that follow the segment's
-    /// prefix.
-    pub(super) fn refresh_cached_bits(&mut self, rehash: &mut dyn FnMut(IndexEntry) -> KeyHash) {
+    /// prefix. Returns false, with nothing changed, if a hash is not available.
+    pub(super) fn refresh_cached_bits(
+        &mut self,
+        rehash: &mut dyn FnMut(IndexEntry) -> Option<KeyHash>,
+    ) -> bool {
+        let hashes: Option<Vec<KeyHash>> = self.entries().map(|(_, entry)| rehash(entry)).collect();
+        let Some(mut hashes) = hashes.map(Vec::into_iter) else { return false };
         let root = self.first_position().root_index();
         for bucket in &mut *self.buckets {
             for entry_index in bucket.occupied() {
                 let entry = bucket.entry(entry_index);
-                let position = HashPosition::new(root, rehash(entry));
+                let position = HashPosition::new(root, hashes.next().expect("one for each entry"));
                 debug_assert!(
                     self.depth == 0 || (position.0 ^ self.prefix) >> (64 - self.depth) == 0
                 );
@@ -66,6 +71,7 @@ impl Segment {
             }
         }
         self.cached_bits_start = self.depth;
+        true
     }
 
     /// Splits a segment into halves. `can_split_without_rehash` must be true.

@@ -8,6 +8,7 @@
 //! A segment that cannot take another entry gets more buckets, through the size classes of
 //! `rebuild`. At full size it is split, which touches no other segment. Limits on depth and
 //! directory sparseness stop the splitting for colliding hashes, which get a larger stash instead.
+//! So does a segment whose split needs keys that are not in memory, until the caller has read them.
 //! As entries are removed, a segment merges with its buddy or is rebuilt with fewer buckets. The
 //! thresholds are far enough apart that a table whose size oscillates is not rebuilt each time.
 
@@ -16,7 +17,7 @@ use super::cursor::DEPTH_MAX;
 use super::hash::{HashPosition, KeyHash, ROOT_BITS};
 use super::rebuild::{BUCKETS_MAX, SIZE_CLASSES, size_class_for};
 use super::segment::Segment;
-use super::{Dash, IndexEntry};
+use super::{Dash, IndexEntry, SegmentId};
 
 /// A segment that overflows is grown if it is at least this full, in percent. Otherwise its entries
 /// are concentrated in few buckets, and a split separates them better.
@@ -75,25 +76,77 @@ impl Dash {
     /// Takes one step towards fitting another entry: gives the segment more buckets, splits it
     /// (both within limits), or enlarges its stash.
     #[cold]
-    pub(super) fn grow_or_split(&mut self, id: u32, rehash: &mut dyn FnMut(IndexEntry) -> KeyHash) {
+    pub(super) fn grow_or_split(
+        &mut self,
+        id: u32,
+        rehash: &mut dyn FnMut(IndexEntry) -> Option<KeyHash>,
+    ) {
         let segment = &mut self.segments[id as usize];
         let (first, depth) = (segment.first_position(), segment.depth());
         let may_split = depth < DEPTH_MAX && self.directories.may_split(first, depth);
         let is_skewed = segment.count() * 100 < segment.capacity() * GROW_FILL_PERCENT_MIN;
-        if !(segment.is_full_size() || is_skewed && may_split) {
-            let grown = segment.grown();
-            self.replace(id, grown);
-        } else if may_split {
-            if !segment.can_split_without_rehash() {
-                segment.refresh_cached_bits(rehash);
-            }
-            let (lower, upper) = segment.split();
-            self.replace(id, lower);
-            let upper = self.add(upper);
-            self.directories.split(first, depth, upper);
-        } else {
+        if may_split
+            && (segment.is_full_size() || is_skewed)
+            && (segment.can_split_without_rehash() || segment.refresh_cached_bits(rehash))
+        {
+            self.split(id);
+        } else if segment.is_full_size() {
             let larger = segment.with_larger_stash();
             self.replace(id, larger);
+            self.has_postponed_splits |= may_split;
+        } else {
+            let grown = segment.grown();
+            self.replace(id, grown);
+        }
+    }
+
+    fn split(&mut self, id: u32) {
+        let segment = &self.segments[id as usize];
+        let (first, depth) = (segment.first_position(), segment.depth());
+        let (lower, upper) = segment.split();
+        self.replace(id, lower);
+        let upper = self.add(upper);
+        self.directories.split(first, depth, upper);
+    }
+
+    /// Whether a segment may have got a larger stash because the hashes for its split were not
+    /// available.
+    #[inline]
+    pub fn has_postponed_splits(&self) -> bool {
+        self.has_postponed_splits
+    }
+
+    /// The first such segment that `is_wanted` accepts. If there is none,
+    /// [`Dash::has_postponed_splits`] becomes false.
+    pub fn next_postponed_split(
+        &mut self,
+        is_wanted: impl Fn(SegmentId) -> bool,
+    ) -> Option<SegmentId> {
+        let mut all = (0..self.segments.len() as u32).map(SegmentId);
+        let found = all.find(|id| self.is_split_postponed(*id) && is_wanted(*id));
+        self.has_postponed_splits = found.is_some();
+        found
+    }
+
+    fn is_split_postponed(&self, id: SegmentId) -> bool {
+        self.segments.get(id.0 as usize).is_some_and(|segment| {
+            segment.buckets().len() > BUCKETS_MAX
+                && !segment.can_split_without_rehash()
+                && segment.depth() < DEPTH_MAX
+                && self.directories.may_split(segment.first_position(), segment.depth())
+        })
+    }
+
+    /// Splits such a segment, if it still is one. `rehash` returns the key hash for an entry.
+    pub fn finish_postponed_split(
+        &mut self,
+        id: SegmentId,
+        mut rehash: impl FnMut(IndexEntry) -> KeyHash,
+    ) {
+        if self.is_split_postponed(id) {
+            self.save_image_before_change(id.0);
+            self.segments[id.0 as usize].refresh_cached_bits(&mut |entry| Some(rehash(entry)));
+            self.split(id.0);
         }
     }
 

@@ -8,7 +8,8 @@
 //! `FLUSHDB` moves the database's whole index to the lazy-free queue. Background work goes through
 //! it segment by segment and marks the records as dead in the log. Until then they count as live,
 //! and the compactor could not look them up, so it waits until the queue is empty. When all
-//! databases are empty, the log is simply cleared.
+//! databases are empty, the log is simply cleared. Records that are only on disk are set aside
+//! ([`crate::tiering::walker::dead_records`]).
 //!
 //! `SWAPDB` swaps two databases' indexes, along with the database numbers that are stored in their
 //! records (see [`crate::keyspace`]).
@@ -29,6 +30,7 @@ use crate::{
     keyspace::offset_of,
     persistence::checkpoint::active_checkpoint_job,
     shard::Shard,
+    tiering::walker::dead_records::ColdDeadRecords,
     value::{ValueType, tree::RankTree},
 };
 
@@ -55,6 +57,8 @@ pub(crate) enum LazyFreeItem {
 #[derive(Default)]
 pub(crate) struct LazyFreeQueue {
     items: Vec<LazyFreeItem>,
+    /// The records of former items that are only on disk. Nothing else has to wait for them.
+    pub(crate) cold: ColdDeadRecords,
     /// Total memory in bytes.
     bytes: usize,
 }
@@ -81,13 +85,14 @@ impl LazyFreeQueue {
         self.bytes -= item.map_or(0, |item| item.bytes());
     }
 
+    /// Whether no item is left. Records that are only on disk may be.
     pub(crate) fn is_empty(&self) -> bool {
         self.items.is_empty()
     }
 
     /// Memory usage in bytes. O(1).
     pub(crate) fn bytes(&self) -> usize {
-        self.bytes
+        self.bytes + self.cold.memory_bytes()
     }
 
     /// Writes up to `segments` more segments of tables that were flushed since a checkpoint
@@ -137,7 +142,7 @@ impl LazyFreeQueue {
 
     /// All records that still count as alive.
     pub(crate) fn offsets(&self) -> impl Iterator<Item = PoolOffset> {
-        self.items.iter().flat_map(|item| {
+        let queued = self.items.iter().flat_map(|item| {
             let (table, chunks) = match item {
                 LazyFreeItem::Table(detached) => (Some(detached), None),
                 LazyFreeItem::RecordOffsets(chunks) => (None, Some(chunks)),
@@ -147,7 +152,8 @@ impl LazyFreeQueue {
                 table.into_iter().flat_map(DetachedTable::entries).map(IndexEntry::offset);
             let chunks = chunks.into_iter().flatten().copied();
             entries.chain(chunks).filter(|raw| *raw != 0).map(PoolOffset::from_raw)
-        })
+        });
+        queued.chain(self.cold.offsets())
     }
 }
 
@@ -210,6 +216,7 @@ impl Shard {
             self.databases.swap_databases(usize::from(first.0), usize::from(second.0));
             return Err(error);
         }
+        self.walker.expiries.repeat_walks(&self.log);
         self.notify_database(first, KeyEvent::SWAPPED);
         self.notify_database(second, KeyEvent::SWAPPED);
         Ok(())
@@ -244,7 +251,7 @@ impl Shard {
         let parts = RecordParts { db: stored_db, ..RecordParts::new(RecordKind::Flush, &[], &[]) };
         let offset = self.log.append(&parts);
         if let Some(before) = self.databases[usize::from(db.0)].flush_record.replace(offset) {
-            self.log.mark_dead(before);
+            self.mark_dead_lazily(before);
         }
     }
 
@@ -266,10 +273,11 @@ impl Shard {
                 Some(LazyFreeItem::RecordOffsets(chunks)) => {
                     let rest = chunks.len().saturating_sub(units - done);
                     done += chunks.len() - rest;
-                    for raw in chunks.drain(rest..).filter(|raw| *raw != 0) {
-                        self.log.mark_dead(PoolOffset::from_raw(raw));
+                    let last: SmallVec<[u64; 64]> = chunks.drain(rest..).collect();
+                    for raw in last.into_iter().filter(|raw| *raw != 0) {
+                        self.mark_dead_lazily(PoolOffset::from_raw(raw));
                     }
-                    if chunks.is_empty() {
+                    if rest == 0 {
                         self.lazy_free.pop();
                     }
                 }
@@ -316,11 +324,13 @@ impl Shard {
                 self.log.prefetch(offset_of(*ahead));
             }
             // The entries of elements have the tag of a value without dependent records.
-            self.drop_dependent_records(
-                ValueType::from_entry(&self.log, *entry),
-                offset_of(*entry),
-            );
-            self.log.mark_dead(offset_of(*entry));
+            let offset = offset_of(*entry);
+            if entry.tag() == ValueType::String.tag() {
+                self.mark_dead_lazily(offset);
+            } else if !self.defer_cold_owner(offset) {
+                self.drop_dependent_records(ValueType::from_entry(&self.log, *entry), offset);
+                self.log.mark_dead(offset);
+            }
         }
     }
 }

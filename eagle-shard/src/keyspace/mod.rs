@@ -513,7 +513,7 @@ impl Shard {
             .with_access_stamp(self.evictor.metric().initial_stamp(self.idle_clock))
             .with_expiry(expiry.is_some());
         let (log, seed) = (&self.log, self.config.seed);
-        let rehash = |entry: IndexEntry| KeyHash::of(seed, log.read(offset_of(entry)).key());
+        let rehash = |entry| Some(KeyHash::of(seed, log.try_read(offset_of(entry))?.key()));
         let database = &mut self.databases[usize::from(db.0)];
         let pos = database.key_index.insert(key.hashed, entry, rehash);
         if let Some(at) = expiry {

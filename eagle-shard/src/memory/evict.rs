@@ -24,6 +24,8 @@
 //! sample taken before the walk ([`EvictThreshold`]). Keys are evicted one by one only if few are
 //! evictable, or while no extent is synced.
 
+mod cold;
+
 use std::cmp::Reverse;
 
 use eagle_pmem::ExtentId;
@@ -148,6 +150,9 @@ pub(crate) struct KeyEvictor {
     metric: AccessMetric,
     /// The coldest last.
     candidate_pool: Vec<EvictCandidate>,
+    /// Chosen victims, and sampled keys without a coldness, whose records are being read (`cold`).
+    victims: Vec<EvictCandidate>,
+    unrated: Vec<EvictCandidate>,
     /// Where to resume the search for keys with an expiry when sampling finds none.
     expiry_cursor: (u16, SegmentId),
     /// The last search for a victim found only keys in slots of other nodes.
@@ -232,6 +237,10 @@ impl Shard {
         else {
             return false;
         };
+        if policy.order == EvictionOrder::Ttl && self.log.has_cold_data() {
+            // A threshold would take hundreds of reads.
+            return false;
+        }
         let count = |of: fn(&Database) -> usize| self.databases.iter().map(of).sum::<usize>();
         !policy.volatile
             || count(|database| database.expiring_keys) * 2
@@ -258,7 +267,7 @@ impl Shard {
         if policy.order == EvictionOrder::Random {
             // Extents are chosen uniformly, so every key is equally likely to be evicted.
             let mut extents: Vec<ExtentId> = seen.into_iter().map(|(.., extent)| extent).collect();
-            extents.retain(|extent| self.log.is_compactable(*extent));
+            extents.retain(|extent| self.log.can_walk(*extent));
             extents.sort_unstable();
             extents.dedup();
             return Some((
@@ -271,10 +280,8 @@ impl Shard {
         seen.truncate((seen.len() / self.evictor.config.samples.max(2)).max(1));
         let coldness = seen.last()?.0;
         let votes = |extent: ExtentId| seen.iter().filter(|(.., other)| *other == extent).count();
-        let extents = seen
-            .iter()
-            .map(|(.., extent)| *extent)
-            .filter(|extent| self.log.is_compactable(*extent));
+        let extents =
+            seen.iter().map(|(.., extent)| *extent).filter(|extent| self.log.can_walk(*extent));
         // `max_by_key` returns the last maximum, so iterate from youngest to oldest.
         let victim = extents.rev().max_by_key(|extent| votes(*extent));
         Some((EvictThreshold { policy, coldness, sampled_at }, victim))
@@ -298,6 +305,9 @@ impl Shard {
         };
         if !self.can_evict_now() {
             return false;
+        }
+        if self.log.has_cold_data() {
+            return self.evict_one_with_cold_data(policy);
         }
         let mut tries = 0;
         while self.eviction_exempt_keys.is_empty() && self.foreign_slots.is_none()
@@ -338,11 +348,8 @@ impl Shard {
         policy: EvictPolicy,
         candidate: &EvictCandidate,
     ) -> Option<FoundKey> {
-        let key_index = &self.databases[usize::from(candidate.db)].key_index;
-        let entry = key_index.try_entry(candidate.pos)?;
-        let is_same =
-            entry.offset() == candidate.offset && (entry.has_expiry() || !policy.volatile);
-        let is_cold = is_same && self.coldness(policy.order, entry) >= candidate.coldness;
+        let entry = self.unchanged_entry(policy, candidate)?;
+        let is_cold = self.coldness(policy.order, entry) >= candidate.coldness;
         let is_cold =
             is_cold && !self.is_exempt_from_eviction(self.log.read(offset_of(entry)).key());
         is_cold.then(|| FoundKey::new(&self.log, candidate.pos, entry))
@@ -390,8 +397,13 @@ impl Shard {
         // Start at a random key, so that ties do not always favour the first in a bucket.
         let (head, tail) = found.split_at(self.rng.usize(..found.len().max(1)));
         for (pos, entry) in tail.iter().chain(head) {
-            let coldness = self.coldness(order, *entry);
-            self.evictor.offer(EvictCandidate { db, pos: *pos, offset: entry.offset(), coldness });
+            let sample = EvictCandidate { db, pos: *pos, offset: entry.offset(), coldness: 0 };
+            if order != EvictionOrder::Ttl || self.log.try_read(offset_of(*entry)).is_some() {
+                let coldness = self.coldness(order, *entry);
+                self.evictor.offer(EvictCandidate { coldness, ..sample });
+            } else if self.evictor.unrated.len() < cold::UNRATED_MAX {
+                self.evictor.unrated.push(sample);
+            }
         }
         found.len()
     }

@@ -5,6 +5,8 @@
 //! expiry in their due buckets, removes the expired ones and recomputes the bounds. A round starts
 //! every [`EXPIRY_ROUND_MS`], so on a mostly idle core an expired key is removed within twice that
 //! time. Reads never return an expired key, swept or not ([`Shard::find`]).
+//!
+//! Keys that are only on disk are left to [`crate::tiering::walker`].
 
 use std::sync::Arc;
 
@@ -17,6 +19,7 @@ use crate::{
     keyspace::{FoundKey, change::KeyEvent},
     shard::Shard,
     slot::{SlotBits, SlotId},
+    tiering::walker::Availability,
 };
 
 /// Interval between the starts of two rounds, in milliseconds.
@@ -88,12 +91,17 @@ impl Shard {
         records.clear();
         records.extend(key_index.due_entries(segment, now.0).map(|entry| entry.offset()));
         let (mut read, mut expired_count, mut is_done) = (0, 0, true);
+        let keys = key_index.len();
         key_index.update_due_bounds(segment, now.0, |entry| {
             if let Some(ahead) = records.get(read + PREFETCH_DISTANCE) {
                 self.log.prefetch(PoolOffset::from_raw(*ahead));
             }
             read += 1;
-            let record = self.log.read(PoolOffset::from_raw(entry.offset()));
+            let offset = PoolOffset::from_raw(entry.offset());
+            if self.log.is_cold(offset) {
+                return Some(self.walker.expiries.bound_for(&self.log, offset, keys, now));
+            }
+            let record = self.log.read(offset);
             let expiry = record.expiry().expect("its index word has the expiry flag");
             // A key stays if a crash may still roll back its last write, or if its slot is
             // *foreign*: owned by another shard.
@@ -102,7 +110,11 @@ impl Shard {
             let is_foreign = |foreign: &Arc<SlotBits>| foreign.contains(SlotId::of(record.key()));
             let is_exempt_from_eviction =
                 is_exempt_from_eviction || self.foreign_slots.as_ref().is_some_and(is_foreign);
-            if expiry > now.0 || is_exempt_from_eviction {
+            if expiry > now.0
+                || is_exempt_from_eviction
+                || Availability::fetch_with_patch(&self.log, &self.patches, offset)
+                    != Availability::Ready
+            {
                 return Some(expiry);
             }
             if expired_count == budget {

@@ -377,7 +377,8 @@ impl Shard {
                 DefragmentStep::Wait => return Some(false),
             };
         }
-        self.reclaim(RECORDS_PER_RECLAIM_CALL, ReclaimUrgency::ForWrite).map(|_| true)
+        let has_worked = self.reclaim(RECORDS_PER_RECLAIM_CALL, ReclaimUrgency::ForWrite).is_some();
+        (has_worked || self.walker.awaits_disk).then_some(has_worked)
     }
 
     /// Whether waiting writers do not fit and no space is about to be freed, because the free
@@ -487,6 +488,8 @@ impl Shard {
             .max(COMPACT_BELOW_FREE_EXTENTS as u64 * self.config.extent_size as u64);
         self.log.has_pending_free()
             || !self.lazy_free.is_empty()
+            || !self.lazy_free.cold.is_empty()
+            || self.compactor.is_compacting() && self.log.has_cold_data()
             || usage.bytes_dead > threshold
             || self.snapshot_pins_space()
     }

@@ -43,7 +43,10 @@
 //! Memory is freed by compacting dead records. While few are dead, keys are evicted if the policy
 //! allows it, and the next compaction reclaims them. So no key is evicted while
 //! [`DEAD_PERCENT_TOLERATED`] or more of the log can be reclaimed without eviction.
+//!
+//! With tiering, other rules apply to memory (`tiered`), and these only to the pool.
 
+use super::tiered::TieredLimit;
 use crate::{call::UnixMs, error::Error, persistence::compact::ReclaimUrgency, shard::Shard};
 
 /// Records that the compactor examines between two checks of free memory.
@@ -98,9 +101,11 @@ const EVICTION_WORK: usize = 8;
 /// A shard's view of the memory limit.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct MemoryLimit {
+    /// `None` with tiering.
     budget: Option<MemoryBudget>,
-    /// The log's size when `budget` was reported.
-    log_bytes: u64,
+    pub(super) tiered: TieredLimit,
+    /// The log's size when the budget was reported.
+    pub(super) log_bytes: u64,
     /// Dead bytes when compaction last failed to reclaim any.
     unreclaimable_dead_bytes: u64,
     /// Bytes that writers have used and not yet freed.
@@ -162,18 +167,21 @@ impl Shard {
         );
         let unreclaimable_dead_bytes =
             self.memory_limit.unreclaimable_dead_bytes.min(self.dead_bytes());
+        let is_tiered = self.log.is_tiered();
+        self.set_tiered_budget(budget.filter(|_| is_tiered));
         self.memory_limit = MemoryLimit {
-            budget,
+            budget: budget.filter(|_| !is_tiered),
             log_bytes: self.log_bytes(),
             unreclaimable_dead_bytes,
             ..self.memory_limit
         };
     }
 
-    /// Bytes that become free once the disk is written and synced.
+    /// Bytes that become free once the disk is written and synced. With tiering they count as
+    /// used until then.
     #[must_use]
     pub fn bytes_freed_by_sync(&self) -> u64 {
-        self.log.bytes_reclaim_pending()
+        if self.log.is_tiered() { 0 } else { self.log.bytes_reclaim_pending() }
     }
 
     /// The node's free bytes as far as this shard knows; negative above the limit.
@@ -202,7 +210,7 @@ impl Shard {
     #[inline]
     #[must_use]
     pub fn can_admit_now(&self) -> bool {
-        !self.must_evict_for_pool() && self.has_memory()
+        !self.must_evict_for_pool() && self.has_memory() && !self.is_index_full()
     }
 
     #[inline]
@@ -220,6 +228,9 @@ impl Shard {
         if self.must_evict_for_pool() {
             self.free_pool_space(WORK_MAX);
         }
+        if self.is_index_full() {
+            return self.admit_with_full_index();
+        }
         if self.has_memory() { Ok(()) } else { self.free_memory_for_write(bytes) }
     }
 
@@ -236,7 +247,9 @@ impl Shard {
     /// What eviction can free on this shard, given the node's `limit` in bytes.
     #[must_use]
     pub fn evict_ability(&self, limit: u64) -> EvictAbility {
-        if !self.can_evict_eventually() {
+        if self.log.is_tiered() {
+            self.tiering_ability(limit)
+        } else if !self.can_evict_eventually() {
             // Keys in foreign slots, which another shard owns, are never evicted.
             let has_leftovers =
                 self.foreign_slots.is_none() && self.log_bytes() > EMPTY_LOG_BYTES_MAX;
@@ -276,12 +289,16 @@ impl Shard {
         };
         self.memory_limit.budget.is_some_and(is_short)
             && (self.defers_eviction() || !self.can_evict_now() || !self.can_evict_eventually())
+            || self.needs_others_to_move_data()
     }
 
     /// Whether writers should wait, because the limit is exceeded and other shards are evicting.
     #[inline]
     #[must_use]
     pub fn awaits_memory(&self) -> bool {
+        if self.log.is_tiered() {
+            return self.awaits_tiering();
+        }
         !self.exceeds_by_less_than(EXCESS_DIVISOR)
             && self.needs_other_shards()
             && !self.has_shrunk_enough()
@@ -289,10 +306,13 @@ impl Shard {
     }
 
     /// Whether writers should wait, because dead records that cannot be compacted yet exceed the
-    /// limit by far.
+    /// limit by far, or because tiering lags.
     #[inline]
     #[must_use]
     pub fn has_compaction_backlog(&self) -> bool {
+        if self.log.is_tiered() {
+            return self.has_tiering_backlog();
+        }
         self.memory_limit.budget.is_some_and(|budget| {
             let backlog_max =
                 (budget.limit / LAG_EXCESS_DIVISOR).max(PENDING_DEAD_BYTES_MIN) as i64;
@@ -305,12 +325,18 @@ impl Shard {
     /// Whether the shard can free memory on request.
     #[must_use]
     pub fn can_free_memory(&self) -> bool {
-        !self.lazy_free.is_empty() || self.can_evict_now() || self.has_dead_space_grown()
+        !self.log.is_tiered()
+            && (!self.lazy_free.is_empty() || self.can_evict_now() || self.has_dead_space_grown())
     }
 
     /// Whether memory should and can be freed ahead of writers.
     #[must_use]
     pub fn should_free_memory(&self) -> bool {
+        // The end of a read makes background work due.
+        self.has_tiering_work() || !self.walker.awaits_disk && self.should_evict_or_compact()
+    }
+
+    fn should_evict_or_compact(&self) -> bool {
         let is_short = self
             .memory_limit
             .budget
@@ -369,6 +395,7 @@ impl Shard {
             |budget: MemoryBudget| self.log.bytes_reclaim_pending() as i64 > budget.headroom();
         self.compactor.is_space_low() && self.log.bytes_reclaim_pending() > 0
             || self.memory_limit.budget.is_some_and(is_significant)
+            || self.needs_sync_for_tiering()
             || self.has_much_pending_dead_space() && self.is_log_space_low()
     }
 
@@ -380,6 +407,7 @@ impl Shard {
             && (self.compactor.has_writers_awaiting_space
                 || self.is_memory_short() && self.memory_limit.budget.is_some_and(is_significant)
                 || self.has_much_pending_dead_space() && self.is_log_space_low())
+            || self.awaits_durable_extents() && self.log.has_unstable_transactions()
     }
 
     /// Whether a quarter of the limit or less is left.
@@ -394,7 +422,7 @@ impl Shard {
     pub(crate) fn free_memory_ahead(&mut self, records: usize) -> usize {
         let mut done = if self.must_evict_for_pool() { self.free_pool_space(records) } else { 0 };
         let Some(budget) = self.memory_limit.budget else {
-            return done;
+            return done + self.evict_for_index(records.saturating_sub(done));
         };
         if !self.is_memory_short() || self.awaits_sweep() {
             self.memory_limit.evictions_due = 0;
@@ -444,8 +472,9 @@ impl Shard {
             {
                 return Some(RECORDS_PER_RECLAIM_CALL);
             }
-            // Compaction itself is out of space, so more dead records would not help.
-            if self.log.has_pending_free() || self.log.bytes_pinned() > 0 {
+            // Compaction itself is out of space or waits, so more dead records would not help.
+            if self.walker.awaits_disk || self.log.has_pending_free() || self.log.bytes_pinned() > 0
+            {
                 return None;
             }
         }
@@ -498,6 +527,7 @@ impl Shard {
     fn will_free_memory(&self) -> bool {
         let Some(budget) = self.memory_limit.budget else { return true };
         self.has_shrunk_enough()
+            || self.walker.awaits_disk && self.exceeds_by_less_than(LAG_EXCESS_DIVISOR)
             || budget.others_can_evict.max(self.evict_ability(budget.limit)) > EvictAbility::Nothing
             || budget.others_can_free && self.exceeds_by_less_than(LAG_EXCESS_DIVISOR)
     }
@@ -519,6 +549,7 @@ impl Shard {
         }
         match self.reclaim(RECORDS_PER_RECLAIM_CALL, ReclaimUrgency::MemoryLimit) {
             Some(bytes) => Some((bytes as u64, RECORDS_PER_RECLAIM_CALL)),
+            None if self.walker.awaits_disk => None,
             None => self.evict_if_allowed().or_else(|| {
                 self.memory_limit.unreclaimable_dead_bytes = self.dead_bytes();
                 None
@@ -531,11 +562,12 @@ impl Shard {
         if self.may_evict() { self.evict_step() } else { None }
     }
 
-    fn evict_step(&mut self) -> Option<(u64, usize)> {
-        if self.evicts_during_compaction()
-            && let Some(bytes) = self.reclaim(RECORDS_PER_RECLAIM_CALL, ReclaimUrgency::Evicting)
-        {
-            return Some((bytes as u64, RECORDS_PER_RECLAIM_CALL));
+    pub(super) fn evict_step(&mut self) -> Option<(u64, usize)> {
+        if self.evicts_during_compaction() {
+            let reclaimed = self.reclaim(RECORDS_PER_RECLAIM_CALL, ReclaimUrgency::Evicting);
+            if reclaimed.is_some() || self.walker.awaits_disk {
+                return reclaimed.map(|bytes| (bytes as u64, RECORDS_PER_RECLAIM_CALL));
+            }
         }
         let is_evicted = self.evict_one();
         self.flush_tombstones();
@@ -545,7 +577,7 @@ impl Shard {
     /// Dead bytes that the compactor has not processed yet and can reclaim.
     fn dead_bytes(&self) -> u64 {
         // The compactor also processes live records: those of transactions that are not stable yet.
-        let dead = self.log.usage().bytes_dead;
+        let dead = self.log.usage().bytes_dead + self.lazy_free.cold.estimated_bytes();
         dead.saturating_sub(self.compactor.bytes_walked(&self.log))
             .saturating_sub(self.log.bytes_dead_pending())
     }
@@ -553,14 +585,14 @@ impl Shard {
     /// Whether there is enough dead space that no eviction is needed.
     fn has_much_dead_space(&self) -> bool {
         self.has_dead_space_grown()
-            && self.dead_bytes() * 100 > self.log_bytes() * DEAD_PERCENT_TOLERATED
+            && self.dead_bytes() * 100 > self.stored_bytes() * DEAD_PERCENT_TOLERATED
     }
 
     /// The same, for dead records that can be compacted after the next sync, or once transactions
     /// are stable.
     fn has_much_pending_dead_space(&self) -> bool {
-        let threshold =
-            (self.log_bytes() * DEAD_PERCENT_TOLERATED / 100).max(self.config.extent_size as u64);
+        let threshold = (self.stored_bytes() * DEAD_PERCENT_TOLERATED / 100)
+            .max(self.config.extent_size as u64);
         self.log.bytes_dead_pending() > threshold
             && self.log.bytes_dead_pending_sealed() > threshold
     }
@@ -581,16 +613,23 @@ impl Shard {
             .is_none_or(|budget| self.free_memory_bytes() > -((budget.limit / divisor) as i64))
     }
 
+    /// The log's memory. With tiering, the extent of a walk may be on disk, and counts while not.
     #[inline]
     fn log_bytes(&self) -> u64 {
-        self.log.memory_bytes() - self.compactor.bytes_walked(&self.log)
+        let walked = if self.log.is_tiered() { 0 } else { self.compactor.bytes_walked(&self.log) };
+        self.log.memory_bytes() - walked
+    }
+
+    /// The size of the log, including what is only on disk.
+    fn stored_bytes(&self) -> u64 {
+        if self.log.is_tiered() { self.log.usage().bytes_used } else { self.log_bytes() }
     }
 }
 
 impl MemoryBudget {
     /// The bytes kept free ahead of writers.
     #[inline]
-    fn headroom(self) -> i64 {
+    pub(super) fn headroom(self) -> i64 {
         (self.limit / HEADROOM_DIVISOR).min(HEADROOM_BYTES_MAX) as i64
     }
 }

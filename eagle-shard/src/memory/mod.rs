@@ -6,3 +6,4 @@ pub(crate) mod expire;
 pub mod free_space;
 pub(crate) mod limit;
 pub mod reservation;
+mod tiered;

@@ -106,7 +106,7 @@ impl Shard {
     pub fn can_checkpoint(&self) -> bool {
         self.replay.is_none()
             && self.pending_imports.is_empty()
-            && !self.compactor.is_compacting()
+            && !self.compactor.has_partial_walk()
             && self.log.is_format_version_durable()
     }
 

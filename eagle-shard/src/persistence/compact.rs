@@ -25,19 +25,24 @@
 //!  a snapshot is written        the busy limit, per extent    one that the snapshot does not pin
 //!  a few extents                none (`free_space`: paid by bytes)  greedy
 //! ```
+//!
+//! Extents that are only on disk have other thresholds ([`crate::tiering::walker`]).
+
+mod relocate;
+
+use std::ops::ControlFlow;
 
 use eagle_pmem::{
     CollectionId, CompactionPolicy, ExtentId, ExtentWalk, Log, PoolOffset, Record, RecordKind,
     WalkedRecord as Scanned,
 };
 
+use self::relocate::MoveBlocked;
 use crate::{
-    call::{DbId, UnixMs},
-    dash::{HashedKey, IndexEntry, LookupHint},
-    keyspace::FoundKey,
+    call::UnixMs,
+    dash::{HashedKey, LookupHint},
     memory::{evict::EvictThreshold, free_space::Placement, limit::DEAD_PERCENT_TOLERATED},
     shard::Shard,
-    value::large::ChunkId,
 };
 use smallvec::SmallVec;
 
@@ -116,6 +121,8 @@ pub(crate) struct LogCompactor {
     walk: Option<ExtentWalk>,
     /// The last record that the walk has processed.
     last_processed: Option<PoolOffset>,
+    /// A walk was given up halfway, because its extent could no longer be read.
+    has_abandoned_walk: bool,
     /// Tombstones below this *version* (number in the order of appends) may be dropped on the walk.
     tombstone_floor: u64,
     /// Selects the keys to evict while the walk frees space.
@@ -234,7 +241,7 @@ impl LogCompactor {
     }
 
     /// Whether writers are out of space, or nearly so.
-    fn is_needed(&self) -> bool {
+    pub(crate) fn is_needed(&self) -> bool {
         self.is_space_low || self.needed_bytes > 0
     }
 
@@ -247,6 +254,27 @@ impl LogCompactor {
     /// Whether a walk is in progress.
     pub(crate) fn is_compacting(&self) -> bool {
         self.walk.is_some()
+    }
+
+    /// The extent of that walk.
+    pub(crate) fn extent(&self) -> Option<ExtentId> {
+        self.walk.map(|walk| walk.extent())
+    }
+
+    /// Whether an extent is partly compacted, which a checkpoint cannot record.
+    pub(crate) fn has_partial_walk(&self) -> bool {
+        self.is_compacting() || self.has_abandoned_walk
+    }
+
+    /// Gives up the walk. If it has processed a record, its extent must not be walked again.
+    pub(crate) fn abandon_walk(&mut self) {
+        self.walk = None;
+        self.has_abandoned_walk |= self.last_processed.take().is_some();
+    }
+
+    /// Whether writers have appended megabytes for which no compaction has been done yet.
+    pub(crate) fn is_far_behind(&self) -> bool {
+        self.debt > DEBT_BYTES_MAX / 2
     }
 
     /// The walk's extent and the last record processed in it.
@@ -262,9 +290,13 @@ impl Shard {
     pub(crate) fn wants_compaction(&self, is_idle: bool) -> bool {
         let usage = self.log.usage();
         let is_short = self.is_log_space_low() || self.is_memory_short();
+        let tiered_percent = self.tiered_dead_percent_max();
         let percent = match is_idle {
             // The threshold below which writes are rejected.
             _ if self.compactor.is_needed() => DEAD_PERCENT_MIN.into(),
+            _ if tiered_percent.is_some() => {
+                tiered_percent.filter(|_| !is_short).unwrap_or(DEAD_PERCENT_MAX_EAGER)
+            }
             true if self.compactor.is_quiet => self.quiet_dead_percent_max(),
             false if !is_short => self.busy_dead_percent_max(),
             _ => DEAD_PERCENT_MAX_EAGER,
@@ -272,6 +304,8 @@ impl Shard {
         let has_dead =
             usage.extents as u64 > EXTENTS_MIN && usage.bytes_dead * 100 > usage.bytes * percent;
         has_dead
+            // Otherwise its extent would be loaded twice.
+            || tiered_percent.is_some() && self.compactor.is_compacting()
             || self.has_many_tombstones()
             || self.compactor.is_space_low() && self.log.has_underfilled_extents()
     }
@@ -376,11 +410,31 @@ impl Shard {
     }
 
     /// Processes about `records` records that are or may be dead. Returns the progress in
-    /// reclaimable bytes, or `None` if nothing can be done.
+    /// reclaimable bytes, or `None` if nothing can be done, or not before a read has ended
+    /// (`ColdWalker::awaits_disk`).
     pub(crate) fn reclaim(&mut self, records: usize, urgency: ReclaimUrgency) -> Option<usize> {
-        if !self.lazy_free.is_empty() {
-            let live = self.log.usage().bytes_live;
+        self.walker.awaits_disk = false;
+        // A handler may be running, but this reads only what is really in memory.
+        let checked = self.log.set_checks_reads(false);
+        let reclaimed = self.reclaim_step(records, urgency);
+        self.log.set_checks_reads(checked);
+        self.walker.awaits_disk |= reclaimed.is_none()
+            && urgency != ReclaimUrgency::Evicting
+            && !self.lazy_free.cold.is_empty();
+        reclaimed
+    }
+
+    fn reclaim_step(&mut self, records: usize, urgency: ReclaimUrgency) -> Option<usize> {
+        let live = self.log.usage().bytes_live;
+        let has_worked = if self.lazy_free.is_empty() {
+            urgency != ReclaimUrgency::Background
+                && !self.lazy_free.cold.is_empty()
+                && self.free_cold_records(records, true) > 0
+        } else {
             self.sweep_lazy_free(records);
+            true
+        };
+        if has_worked {
             return Some((live - self.log.usage().bytes_live) as usize);
         }
         if urgency != ReclaimUrgency::Background {
@@ -425,6 +479,9 @@ impl Shard {
             Some(walk) => walk,
             None => self.pick_and_start_walk(urgency)?,
         };
+        if let ControlFlow::Break(reclaimed) = self.prepare_walk(&walk) {
+            return reclaimed;
+        }
         let (mut reclaimed, mut done) = (0, 0);
         while done < records {
             let moved = self.stats.moved_bytes;
@@ -446,7 +503,8 @@ impl Shard {
     /// Finishes the current walk, as far as free space allows.
     pub(crate) fn finish_compaction(&mut self) {
         while self.compactor.is_compacting()
-            && self.reclaim(RECORDS_PER_RECLAIM_CALL, ReclaimUrgency::ForDelete).is_some()
+            && (self.reclaim(RECORDS_PER_RECLAIM_CALL, ReclaimUrgency::ForDelete).is_some()
+                || self.walker.awaits_disk && self.finish_walk_reads())
         {}
     }
 
@@ -475,13 +533,15 @@ impl Shard {
                 self.log.pick_victim(CompactionPolicy::GreedyUnpinned, DEAD_PERCENT_MIN)
             }
             ReclaimUrgency::MemoryLimit => self.victim_at_memory_limit(),
+            ReclaimUrgency::Background if !self.may_start_background_walk() => return None,
             ReclaimUrgency::Background
                 if self.log.compaction_skips_pinned() && !self.compactor.is_needed() =>
             {
                 Some(self.victim_during_snapshot()?)
             }
             ReclaimUrgency::Background => {
-                let percent = if self.compactor.is_quiet {
+                let percent = if self.compactor.is_quiet && self.tiered_dead_percent_max().is_none()
+                {
                     self.quiet_dead_percent_max()
                 } else {
                     DEAD_PERCENT_MAX_EAGER
@@ -501,11 +561,15 @@ impl Shard {
             let is_due = urgency == ReclaimUrgency::ForDelete || self.has_many_tombstones();
             self.log.extent_blocking_tombstones().filter(|_| is_due)
         })?;
+        if urgency == ReclaimUrgency::Background && self.is_compaction_throttled() {
+            self.charge_load(extent);
+        }
         Some(self.start_walk(extent))
     }
 
     pub(crate) fn start_walk(&mut self, extent: ExtentId) -> ExtentWalk {
         self.compactor.last_processed = None;
+        self.require_verification(extent);
         self.compactor.tombstone_floor = self.log.tombstone_floor(extent);
         *self.compactor.walk.insert(self.log.start_walk(extent))
     }
@@ -529,7 +593,7 @@ impl Shard {
         self.compactor.last_processed = None;
     }
 
-    /// Compacts the next batch of a walk; `None` if there is no space to move its first record.
+    /// Compacts the next batch of a walk; `None` if its first record cannot be moved yet.
     fn compact_batch(&mut self, walk: &mut ExtentWalk) -> Option<BatchResult> {
         let batch = self.next_batch(walk);
         for candidate in &batch.candidates {
@@ -545,7 +609,7 @@ impl Shard {
                     self.stats.moved_bytes += candidate.bytes as u64;
                 }
                 Ok(false) => dead += candidate.bytes,
-                Err(eagle_pmem::LogFull { .. }) => {
+                Err(MoveBlocked) => {
                     *walk = candidate.before;
                     return (moved || dead > 0).then_some(BatchResult {
                         records: batch.records,
@@ -629,106 +693,6 @@ impl Shard {
                 self.databases[db].key_index.prefetch_entries(at);
             }
         }
-    }
-
-    /// Relocates a record if it is still referenced. Returns whether it is.
-    fn move_if_alive(&mut self, candidate: &MoveCandidate) -> Result<bool, eagle_pmem::LogFull> {
-        let &MoveCandidate { offset, version, kind, .. } = candidate;
-        match kind {
-            RecordKind::String | RecordKind::Packed | RecordKind::Head => {
-                self.move_key_record(candidate)
-            }
-            RecordKind::Element => self.move_element(candidate),
-            RecordKind::Patch => {
-                let pos = candidate.lookup_hint.and_then(|at| self.patches.find_offset(at, offset));
-                let Some(pos) = pos else {
-                    return Ok(false);
-                };
-                let moved = self.log.relocate(offset, version)?;
-                self.patches.on_moved(pos, moved);
-                Ok(true)
-            }
-            RecordKind::Chunk => {
-                let chunk = self.log.read(offset);
-                let pos =
-                    ChunkId::from_record(chunk).filter(|_| self.large_strings.owns(chunk, offset));
-                let Some(pos) = pos else {
-                    if self.large_strings.take_spare(offset) {
-                        self.log.mark_dead(offset);
-                    }
-                    return Ok(false);
-                };
-                let moved = self.log.relocate(offset, version)?;
-                self.large_strings.on_moved(pos, moved);
-                Ok(true)
-            }
-            RecordKind::Flush => {
-                let Some(db) = self.database_index(candidate.stored_db) else {
-                    return Ok(false);
-                };
-                if self.databases[db].flush_record != Some(offset) {
-                    return Ok(false);
-                }
-                self.databases[db].flush_record = Some(self.log.relocate(offset, version)?);
-                Ok(true)
-            }
-            RecordKind::Swap => {
-                if self.swap_record != Some(offset) {
-                    return Ok(false);
-                }
-                self.swap_record = Some(self.log.relocate(offset, version)?);
-                Ok(true)
-            }
-            RecordKind::Tombstone if version < self.compactor.tombstone_floor => {
-                self.log.drop_tombstone(offset);
-                Ok(false)
-            }
-            RecordKind::Tombstone => self.log.relocate(offset, version).map(|_| true),
-            // Records that the log itself manages.
-            RecordKind::Meta | RecordKind::Prepare | RecordKind::Commit => Ok(false),
-            _ => unreachable!("the shard wrote a record of another kind"),
-        }
-    }
-
-    fn move_key_record(&mut self, candidate: &MoveCandidate) -> Result<bool, eagle_pmem::LogFull> {
-        let (Some(lookup_hint), Some(db)) =
-            (candidate.lookup_hint, self.database_index(candidate.stored_db))
-        else {
-            return Ok(false);
-        };
-        let offset = candidate.offset;
-        let key_index = &self.databases[db].key_index;
-        let Some(pos) =
-            key_index.find_at(lookup_hint, |entry: IndexEntry| entry.offset() == offset.raw())
-        else {
-            return Ok(false);
-        };
-        let entry = key_index.entry(pos);
-        if let Some(threshold) = self.compactor.evict_threshold
-            && self.should_evict(threshold, entry)
-            && self.evict(DbId(db as u16), FoundKey::new(&self.log, pos, entry))
-        {
-            return Ok(false);
-        }
-        let moved = self.log.relocate(offset, candidate.version)?;
-        self.databases[db].key_index.set(pos, entry.with_offset(moved.raw()));
-        Ok(true)
-    }
-
-    fn move_element(&mut self, candidate: &MoveCandidate) -> Result<bool, eagle_pmem::LogFull> {
-        let (Some(at), Some(id)) = (candidate.lookup_hint, candidate.element_of) else {
-            return Ok(false);
-        };
-        // The collection may have been evicted, earlier in this batch, since it was located.
-        let elements = self.collections.find(id);
-        let Some(pos) = elements.and_then(|elements| elements.find_offset(at, candidate.offset))
-        else {
-            return Ok(false);
-        };
-        let moved = self.log.relocate(candidate.offset, candidate.version)?;
-        let log = &self.log;
-        self.collections.change(id, |elements| elements.on_moved(log, pos, moved));
-        Ok(true)
     }
 
     /// The live tombstones: all except those that the walk has processed.

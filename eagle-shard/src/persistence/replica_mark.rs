@@ -70,7 +70,7 @@ impl Shard {
         self.reserve_with_headroom(parts.bytes())?;
         let offset = self.log.append(&parts);
         if let Some(before) = self.swap_record.replace(offset) {
-            self.log.mark_dead(before);
+            self.mark_dead_lazily(before);
         }
         Ok(())
     }

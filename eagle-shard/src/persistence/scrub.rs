@@ -7,13 +7,14 @@
 //!
 //! It has two parts. Background work verifies the records in memory. If memory is only a copy of
 //! the file, the file is also compared with it: the shard names the next byte range, and the I/O
-//! layer supplies its contents at the same rate.
+//! layer supplies its contents at the same rate. With tiering, an extent that is only in the file
+//! is loaded, verified as a whole, and dropped again.
 
 use std::{collections::HashSet, ops::Range};
 
-use eagle_pmem::{FileScrubCursor, ScrubCursor};
+use eagle_pmem::{ExtentId, FileScrubCursor, ScrubCursor};
 
-use crate::{call::UnixMs, shard::Shard};
+use crate::{call::UnixMs, shard::Shard, tiering::walker::Availability};
 
 /// Maximum bytes read per scrub step: about 20 us.
 const SLICE_BYTES_MAX: u64 = 64 << 10;
@@ -46,6 +47,10 @@ pub(crate) struct LogScrubber {
     credit: u64,
     last_slice_at: UnixMs,
     file_cursor: FileScrubCursor,
+    /// The next extent to verify, with its sequence, if it was only on disk.
+    cold_extent: Option<(ExtentId, u64)>,
+    /// The bytes of the last such extent that the allowance has not covered yet, in thousandths.
+    debt: u64,
     /// Corruption already found, by byte offset and extent sequence.
     known_damage: HashSet<(u64, u64)>,
     /// Corruption that is not reported yet: offset and description.
@@ -75,11 +80,17 @@ impl Shard {
         let passed_ms = now.0.saturating_sub(scrub.last_slice_at.0).min(1000);
         scrub.last_slice_at = now;
         let earned = scrub.bytes_per_second.saturating_mul(passed_ms);
+        let repaid = earned.min(scrub.debt);
+        scrub.debt -= repaid;
+        let earned = earned - repaid;
         scrub.credit =
             scrub.credit.saturating_add(earned).min(scrub.bytes_per_second.saturating_mul(1000));
         let bytes = (scrub.credit / 1000).min(SLICE_BYTES_MAX);
         if bytes == 0 {
             return false;
+        }
+        if let Some((id, sequence)) = scrub.cold_extent {
+            return self.scrub_cold_extent(id, sequence);
         }
         let done = self.log.scrub(&mut scrub.position, bytes);
         scrub.credit =
@@ -90,7 +101,29 @@ impl Shard {
         if let Some((offset, sequence, error)) = done.damage {
             scrub.record_damage(offset.byte_offset(), sequence, || error.to_string());
         }
+        // Without tiering it is about to be loaded, and the next pass verifies it.
+        let cold_extent = done.skipped_cold.filter(|_| self.log.is_tiered());
+        scrub.cold_extent = cold_extent.map(|id| (id, self.log.extent(id).sequence()));
         scrub.credit / 1000 >= SLICE_BYTES_MAX
+    }
+
+    /// The same for an extent that was only on disk when the scrub reached it.
+    fn scrub_cold_extent(&mut self, id: ExtentId, sequence: u64) -> bool {
+        let extent = *self.log.extent(id);
+        if extent.sequence() == sequence {
+            self.require_verification(id);
+            if self.load_extent(id) == Availability::Pending {
+                return false;
+            }
+            self.unload_extent(id);
+            let (scrub, cost) = (&mut self.scrubber, extent.bytes_used() * 1000);
+            scrub.stats.records += extent.record_count();
+            scrub.stats.bytes += extent.bytes_used();
+            scrub.debt = cost.saturating_sub(scrub.credit);
+            scrub.credit = scrub.credit.saturating_sub(cost);
+        }
+        self.scrubber.cold_extent = None;
+        self.scrubber.credit / 1000 >= SLICE_BYTES_MAX
     }
 
     /// The next range of the pool file to compare with memory: whole pages, up to `bytes_max`. The
@@ -130,7 +163,12 @@ impl Shard {
 
 impl LogScrubber {
     /// Counts corruption and queues its report, unless it is already known.
-    fn record_damage(&mut self, byte: u64, sequence: u64, describe: impl FnOnce() -> String) {
+    pub(crate) fn record_damage(
+        &mut self,
+        byte: u64,
+        sequence: u64,
+        describe: impl FnOnce() -> String,
+    ) {
         if self.known_damage.insert((byte, sequence)) {
             self.stats.damaged += 1;
             self.unreported.push((byte, describe()));

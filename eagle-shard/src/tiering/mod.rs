@@ -13,10 +13,12 @@
 //! | `disk` | the runtime's interface: the reads to perform, and their results |
 //! | `values` | the planner for the elements and chunks of large values |
 //! | `keyspace` | the planner for keys that a command does not declare |
+//! | `walker` | background work: compaction, expiry, lazy freeing and index splits |
 
 mod disk;
 mod keyspace;
 mod values;
+pub(crate) mod walker;
 
 use eagle_pmem::{FetchOutcome, RecordKind, RecordPins};
 use eagle_resp::Args;

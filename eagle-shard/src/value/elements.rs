@@ -31,6 +31,7 @@ use eagle_pmem::{
 
 use std::{cell::Cell, cmp::Ordering};
 
+mod background;
 mod collection_table;
 mod prefetch;
 pub(crate) mod sequence;
@@ -227,7 +228,13 @@ impl ElementTable {
             && self.order.is_in_ordered_index(record)
         {
             let key = self.order.rank_key(record.key(), record.value());
-            let removed = tree.remove(TreeProbe { key, compare: &compare(log, record.key()) });
+            // Fields expire from the front and often tie, and their neighbours may be on disk.
+            let is_first = log.has_cold_data()
+                && tree.iter_from(0).next().is_some_and(|first| first.offset() == offset);
+            let (by_item, by_offset) =
+                (compare(log, record.key()), |other| (other != offset).cmp(&false));
+            let compare: &dyn Fn(_) -> _ = if is_first { &by_offset } else { &by_item };
+            let removed = tree.remove(TreeProbe { key, compare });
             debug_assert_eq!(removed.map(TreeEntry::offset), Some(offset));
             self.adjust_loose_count(record.tag(), -1);
         }
@@ -458,7 +465,7 @@ impl ElementTable {
 
     fn insert(&mut self, log: &Log, hashed: HashedKey, offset: PoolOffset) {
         let seed = self.seed;
-        let rehash = |entry| KeyHash::of(seed, log.read(offset_of(entry)).key());
+        let rehash = |entry| Some(KeyHash::of(seed, log.try_read(offset_of(entry))?.key()));
         self.field_index.insert(hashed, IndexEntry::new(offset.raw(), 0), rehash);
     }
 

@@ -21,9 +21,11 @@ use std::{cmp::Ordering, ops::Range};
 use eagle_pmem::PoolOffset;
 
 mod image;
+mod relocate;
 
 pub(crate) use image::TreeImageLoader;
 use image::TreeImageWriter;
+pub(crate) use relocate::LeafPos;
 
 /// Entries of a leaf, at most.
 const LEAF_MAX: usize = 64;
@@ -437,11 +439,7 @@ impl RankTree {
     /// # Panics
     /// If there is none.
     pub(crate) fn on_moved(&mut self, probe: TreeProbe<'_>, offset: PoolOffset) {
-        let mut node = &self.root;
-        while let TreeNode::Branch(children) = node {
-            node = &children[self.leaves.choose(children, probe)].node;
-        }
-        let TreeNode::Leaf(leaf) = *node else { unreachable!("the loop ends at a leaf") };
+        let leaf = self.leaf_of(probe);
         let entries = &mut self.leaves.get_mut(leaf).entries;
         let at = probe.position(entries);
         entries[at] = entries[at].with_offset(offset);

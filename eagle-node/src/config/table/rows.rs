@@ -144,6 +144,12 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         .long("With 'yes', data that does not fit in 'maxmemory' stays on the disk, and is read \
                when a command needs it. 'pool-size-max' then limits the data. The pool must be a \
                file."),
+    live("tiering-mb-per-second", ValueFormat::Integer(1, 100_000), "64",
+        ConfigField::U32(|c| &mut c.tiering_mb_per_second),
+        "MB a second that each shard reads to clean up")
+        .long("With 'tiering', how many megabytes a second each shard reads from the disk to \
+               remove expired keys and to reclaim space. It reads more while writers need the \
+               space."),
     live("checkpoint-bytes", ValueFormat::Memory(0, MAX), "48mb",
         ConfigField::U64(|c| &mut c.checkpoint_bytes),
         "new data after which a pool's index is saved")

@@ -10,6 +10,7 @@
 //! | the space of evicted or overwritten values | it is synced | 10 s, in a cache 60 s; then they are refused |
 //! | space that a snapshot pins | the snapshot ends | 5 s, or 1 s if the data fills half of the pool; then the snapshot fails |
 //! | memory | other shards have evicted, or dead records can be compacted | 1 s; then they proceed anyway |
+//! | with tiering: memory, or compaction | data has moved to the disk, or compaction has caught up | 1 s; the same |
 //!
 //! Deletes also wait if a full disk has no space for them yet. After startup, the first syncs free
 //! it.

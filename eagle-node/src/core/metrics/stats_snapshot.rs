@@ -55,7 +55,8 @@ impl Core {
             pool_allocated_bytes: self.shard().pool_file().map_or(0, PoolFile::allocated_bytes),
             has_storage_failed: self.has_storage_failed(),
             lacks_storage_space: self.lacks_storage_space(),
-            lacks_memory: self.shard().free_memory_bytes() < 0,
+            lacks_memory: self.shard().free_memory_bytes() < 0
+                || self.shard().rejects_writes_for_index(),
             recovery: recovery_stats(&self.shard),
             scrub: self.shard().scrub_stats(),
             cold: self.shard().cold_stats(),

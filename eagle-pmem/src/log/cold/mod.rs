@@ -131,6 +131,11 @@ impl ColdState {
         self.residency.get(index as usize).copied().unwrap_or(Residency::InMemory)
     }
 
+    /// Whether the extent with this index is cold.
+    pub(super) fn is_on_disk(&self, index: u32) -> bool {
+        self.residency_of(index) != Residency::InMemory
+    }
+
     fn set_residency(&mut self, extents: Range<u32>, residency: Residency) {
         let len = self.residency.len().max(extents.end as usize);
         self.residency.resize(len, Residency::InMemory);
@@ -328,12 +333,20 @@ impl Log {
                 self.cold.reads.get_mut().drop_from_page_cache(bytes);
             }
         }
+        self.dead_bitmaps.clear_extents(indexes.clone());
         self.cold.set_residency(indexes, Residency::Cold);
         self.cold.kept.retain(|(kept, _)| *kept != id);
         self.cold.cold_extents += 1;
         self.cold.stats.cold_bytes += self.extents.get(id).used_bytes;
         self.update_in_place_limit();
         true
+    }
+
+    /// Makes a damaged extent cold, and never loads it again. Its records can still be fetched.
+    pub fn mark_unreadable(&mut self, id: ExtentId) {
+        if self.is_extent_cold(id) || self.make_cold(id) {
+            self.cold.set_residency(self.indexes_of(id), Residency::Unreadable);
+        }
     }
 
     /// Whether an extent is in memory. If so, it stays for a while; if not, loading it starts.

@@ -24,7 +24,7 @@
 //! checkpoint only when the log is synced up to the cut ([`Shard::checkpoint_position`]); otherwise
 //! the index could point at records lost in a power failure.
 
-use eagle_pmem::{CheckpointBlocks, CollectionId, LogPosition};
+use eagle_pmem::{CheckpointBlocks, CollectionId, LogPosition, PoolOffset};
 
 use super::{BLOCK_DEAD_RECORDS, BLOCK_LOG, BLOCK_SHARD, HAS_ORPHAN_CHUNKS, u64s_to_bytes};
 use crate::{
@@ -155,7 +155,10 @@ impl Shard {
                 }
                 done += RECORDS_PER_SEGMENT;
             }
-            if self.can_checkpoint() && self.lazy_free.is_empty() {
+            if self.can_checkpoint()
+                && self.lazy_free.is_empty()
+                && self.lazy_free.cold.fits_checkpoint()
+            {
                 self.start_checkpoint();
             }
         }
@@ -180,9 +183,11 @@ impl Shard {
         let mut blocks = CheckpointBlocks::with_header(self.config.pool_id);
         blocks.add_block(BLOCK_LOG, &[&self.log.log_state().to_bytes()]);
         let mut job = self.start_images(blocks);
-        if self.large_strings.has_partly_received() {
-            // Tells recovery to drop the chunks of a string that never gets its key.
-            job.blocks.add_block(BLOCK_DEAD_RECORDS, &[&u64s_to_bytes(&[HAS_ORPHAN_CHUNKS])]);
+        // Tells recovery to drop the chunks of a string that never gets its key.
+        let orphan = self.large_strings.has_partly_received().then_some(HAS_ORPHAN_CHUNKS);
+        let dead: Vec<u64> = self.lazy_free.offsets().map(PoolOffset::raw).chain(orphan).collect();
+        if !dead.is_empty() {
+            job.blocks.add_block(BLOCK_DEAD_RECORDS, &[&u64s_to_bytes(&dead)]);
         }
         self.checkpoint_job = Some(Box::new(job));
     }

@@ -26,6 +26,7 @@ use crate::{
     keyspace::{FoundKey, NewValue, change::KeyEvent},
     rdb::ExpiringField,
     shard::Shard,
+    tiering::walker::Availability,
     value::{EXPIRING_HASH, HASH, large_collection_id},
 };
 
@@ -38,6 +39,10 @@ const SCHEDULED_HASHES_MAX: usize = 1_000_000;
 /// Delay before background work retries fields that it could not remove, in milliseconds.
 const RETRY_MS: u64 = 1000;
 
+/// The hashes whose reads background work awaits at a time, and the fields of each.
+const PENDING_HASHES_MAX: usize = 32;
+const FETCHED_FIELDS_MAX: usize = 64;
+
 /// The schedule on which background work checks hashes with expiring fields.
 #[derive(Debug, Default)]
 pub(crate) struct FieldExpirySchedule {
@@ -49,7 +54,7 @@ pub(crate) struct FieldExpirySchedule {
 impl FieldExpirySchedule {
     /// Schedules a hash for `time`, unless it is scheduled earlier.
     fn schedule(&mut self, time: UnixMs, db: DbId, key: &[u8]) {
-        let (key, is_full) = (Box::<[u8]>::from(key), self.times.len() >= SCHEDULED_HASHES_MAX);
+        let (key, is_full) = (Box::<[u8]>::from(key), self.is_full());
         let scheduled = self.times.get(&(db, key.clone())).copied();
         if scheduled.is_some_and(|scheduled| scheduled <= time) || (scheduled.is_none() && is_full)
         {
@@ -60,6 +65,11 @@ impl FieldExpirySchedule {
         }
         self.times.insert((db, key.clone()), time);
         self.due.insert((time, db, key));
+    }
+
+    /// Whether no further hash can be scheduled.
+    pub(crate) fn is_full(&self) -> bool {
+        self.times.len() >= SCHEDULED_HASHES_MAX
     }
 
     /// Whether a hash is scheduled.
@@ -340,6 +350,11 @@ impl Shard {
         now: UnixMs,
     ) {
         for offset in hashes {
+            if self.log.is_cold(offset) {
+                // A walk over its extent schedules it.
+                self.walker.expiries.note(&self.log, offset);
+                continue;
+            }
             let key = self.log.read(offset).key();
             if !self.field_expiries.is_scheduled(db, key) {
                 self.field_expiries.schedule(now, db, key);
@@ -350,12 +365,20 @@ impl Shard {
     /// Removes expired fields from due hashes, with a budget of about `budget` fields or hashes.
     /// Returns the budget used.
     pub(crate) fn expire_fields(&mut self, now: UnixMs, budget: usize) -> usize {
-        let mut done = 0;
+        let (mut done, mut pending) = (0, Vec::new());
+        let fields_max = if self.log.has_cold_data() { FETCHED_FIELDS_MAX } else { usize::MAX };
         while done < budget
+            && pending.len() < PENDING_HASHES_MAX
             && let Some((db, bytes)) = self.field_expiries.pop_due(now)
         {
+            let limit = fields_max.min(budget - done);
+            let availability = self.fetch_due_fields(db, &bytes, limit);
+            if availability == Availability::Pending {
+                pending.push((db, bytes));
+                continue;
+            }
             // A crash may still roll back its last write, or another shard owns its slot.
-            if self.is_exempt_from_eviction(&bytes) {
+            if availability == Availability::Unreadable || self.is_exempt_from_eviction(&bytes) {
                 self.field_expiries.schedule(UnixMs(now.0 + RETRY_MS), db, &bytes);
                 done += 1;
                 continue;
@@ -367,7 +390,7 @@ impl Shard {
                 done += 1;
                 continue;
             };
-            let removed = self.remove_due_fields(db, key, found, budget - done);
+            let removed = self.remove_due_fields(db, key, found, limit);
             done += removed + 1;
             if let Some(next) =
                 self.find(db, key, now).and_then(|found| self.earliest_field_expiry(found))
@@ -380,10 +403,13 @@ impl Shard {
                 );
             }
         }
+        // They come first, while their records are still cached.
+        pending.iter().for_each(|(db, key)| self.field_expiries.schedule(UnixMs(0), *db, key));
         done
     }
 }
 
+mod cold;
 mod count;
 #[cfg(test)]
 mod tests;

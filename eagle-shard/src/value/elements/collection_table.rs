@@ -5,7 +5,7 @@
 //! file with a saved copy of the index, which makes a start fast. A table's copy in it is its
 //! *image*, which is written by *segments* (groups of buckets).
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 
 use eagle_pmem::{CheckpointBlocks, CollectionId, Log, PoolOffset, RecordKind};
 
@@ -31,6 +31,8 @@ pub(crate) struct CollectionTable {
     elements_bytes: usize,
     /// The checkpoint in progress.
     checkpoint: Option<CheckpointCut>,
+    /// The collections whose tables may have postponed a split.
+    postponed_splits: BTreeSet<CollectionId>,
 }
 
 impl CollectionTable {
@@ -113,7 +115,21 @@ impl CollectionTable {
         let before = elements.bytes();
         let result = change(elements);
         self.elements_bytes = self.elements_bytes + elements.bytes() - before;
+        if elements.field_index.has_postponed_splits() {
+            self.postponed_splits.insert(id);
+        }
         result
+    }
+
+    /// A collection whose table has postponed a split ([`Dash::has_postponed_splits`]).
+    pub(crate) fn with_postponed_splits(&mut self) -> Option<CollectionId> {
+        loop {
+            let id = *self.postponed_splits.first()?;
+            if self.find(id).is_some_and(|elements| elements.field_index.has_postponed_splits()) {
+                return Some(id);
+            }
+            self.postponed_splits.pop_first();
+        }
     }
 
     /// Swaps the *outline* of a JSON document, the index of its large containers. It is not part of

@@ -318,7 +318,11 @@ impl Shard {
     /// The same for the string with this id.
     pub(in crate::value) fn drop_chunks(&mut self, id: CollectionId) {
         let records = self.large_strings.remove(id);
-        if records.len() > INLINE_FREE_RECORDS_MAX {
+        let is_cold =
+            |raw: &u64| *raw != HOLE && self.log.try_read(PoolOffset::from_raw(*raw)).is_none();
+        if records.len() > INLINE_FREE_RECORDS_MAX
+            || self.log.has_cold_data() && records.iter().any(is_cold)
+        {
             self.lazy_free.push(LazyFreeItem::RecordOffsets(records));
             return;
         }

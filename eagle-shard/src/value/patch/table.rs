@@ -14,6 +14,7 @@ use crate::{
     dash::{Dash, EntryPos, HashedKey, IndexEntry, KeyHash, LookupHint},
     keyspace::offset_of,
     persistence::checkpoint::{CheckpointCut, PATCH_TABLE_ID},
+    tiering::walker::Availability,
 };
 
 /// The number of cached lookups.
@@ -91,7 +92,7 @@ impl PatchTable {
     ) -> Option<PoolOffset> {
         let Some(pos) = self.find(log, id) else {
             let seed = self.seed;
-            let rehash = |entry| hashed(seed, id_of(log.read(offset_of(entry)))).hash;
+            let rehash = |entry| Some(hashed(seed, id_of(log.try_read(offset_of(entry))?)).hash);
             self.table.insert(hashed(seed, id), IndexEntry::new(offset.raw(), 0), rehash);
             self.recent = Default::default();
             return None;
@@ -99,6 +100,16 @@ impl PatchTable {
         let entry = self.table.entry(pos);
         self.table.set(pos, entry.with_offset(offset.raw()));
         Some(offset_of(entry))
+    }
+
+    /// For background work: fetches all records that looking up the patch for an id may read.
+    pub(crate) fn fetch_ahead(&self, log: &Log, id: CollectionId) -> Availability {
+        let mut availability = Availability::Ready;
+        self.table.find(hashed(self.seed, id), |entry| {
+            availability = availability.max(Availability::fetch(log, offset_of(entry)));
+            false
+        });
+        availability
     }
 
     /// Removes the patch for an id. The caller must mark the returned record as dead.
@@ -124,6 +135,17 @@ impl PatchTable {
     /// The table, for a checkpoint.
     pub(crate) const fn table(&self) -> &Dash {
         &self.table
+    }
+
+    /// The table, for a split.
+    pub(crate) fn table_mut(&mut self) -> &mut Dash {
+        self.recent = Default::default();
+        &mut self.table
+    }
+
+    /// The hash by which the table finds a patch.
+    pub(crate) fn hash_of(&self, patch: Record<'_>) -> KeyHash {
+        hashed(self.seed, id_of(patch)).hash
     }
 
     /// Starts an *image*: a copy of the table for a *checkpoint*, the file that makes a start fast.

@@ -1,0 +1,102 @@
+//! Compaction of *cold* extents, which are only in the log's file.
+//!
+//! An *extent* is the log's unit of allocation, and a *walk* is compaction's pass over its records.
+//! With tiering, dead space takes disk and not memory, and each walk first reads its whole extent.
+//! So more dead space is allowed, whether or not the core is idle:
+//!
+//! ```text
+//!  dead space in the pool                  compaction
+//!  up to DEAD_PERCENT_MAX                  none, unless the pool is low on space
+//!  above                                   at most tiering-mb-per-second
+//!  above UNTHROTTLED_DEAD_PERCENT          keeps pace with writers
+//!  above BACKLOG_DEAD_PERCENT              writers wait for it
+//! ```
+
+use std::ops::ControlFlow;
+
+use eagle_pmem::ExtentWalk;
+
+use super::Availability;
+use crate::shard::Shard;
+
+/// The three bounds on dead bytes, in percent of the pool. With uniform overwrites, the first costs
+/// about half a copied byte per byte written.
+const DEAD_PERCENT_MAX: u64 = 40;
+const UNTHROTTLED_DEAD_PERCENT: u64 = 45;
+const BACKLOG_DEAD_PERCENT: u64 = 55;
+
+/// Removed records that one call marks dead before the walk goes on.
+const DEAD_RECORDS_PER_CALL: usize = 64;
+
+impl Shard {
+    /// The bound on dead bytes in percent, if tiering has moved data to the disk.
+    pub(crate) fn tiered_dead_percent_max(&self) -> Option<u64> {
+        (self.log.is_tiered() && self.log.has_cold_data()).then_some(DEAD_PERCENT_MAX)
+    }
+
+    fn has_dead_percent(&self, percent: u64) -> bool {
+        let usage = self.log.usage();
+        usage.bytes_dead * 100 > usage.bytes * percent
+    }
+
+    /// Whether the rate limit applies to the next background walk.
+    pub(crate) fn is_compaction_throttled(&self) -> bool {
+        let are_writers_ahead = !self.is_quiet() && self.has_dead_percent(UNTHROTTLED_DEAD_PERCENT);
+        !self.compactor.is_needed() && !self.compactor.is_nearly_full() && !are_writers_ahead
+    }
+
+    /// Whether a background walk may start now.
+    pub(crate) fn may_start_background_walk(&self) -> bool {
+        !self.log.has_cold_data() || self.may_load() || !self.is_compaction_throttled()
+    }
+
+    /// Whether writers should wait, because they create dead space faster than the disk delivers
+    /// the extents to compact.
+    pub(crate) fn is_cold_compaction_behind(&self) -> bool {
+        self.compactor.is_compacting()
+            && self.compactor.is_far_behind()
+            && self.log.has_cold_data()
+            && self.has_dead_percent(BACKLOG_DEAD_PERCENT)
+    }
+
+    /// Does what must precede the next records of a walk: loads its extent, and marks the removed
+    /// records in it dead, which the walk could not look up. Breaks with the result for
+    /// [`Shard::reclaim`] until that is done.
+    pub(crate) fn prepare_walk(&mut self, walk: &ExtentWalk) -> ControlFlow<Option<usize>> {
+        let id = walk.extent();
+        if self.log.extent(id).sequence() != walk.sequence() {
+            return ControlFlow::Continue(());
+        }
+        match self.load_extent(id) {
+            Availability::Ready if !self.lazy_free.cold.has_extent(id) => ControlFlow::Continue(()),
+            Availability::Ready => {
+                let live = self.log.usage().bytes_live;
+                let has_worked = self.free_cold_records_of(id, DEAD_RECORDS_PER_CALL) > 0;
+                self.walker.awaits_disk = !has_worked;
+                let freed = (live - self.log.usage().bytes_live) as usize;
+                ControlFlow::Break(has_worked.then_some(freed))
+            }
+            Availability::Pending => {
+                self.walker.awaits_disk = true;
+                ControlFlow::Break(None)
+            }
+            Availability::Unreadable => {
+                self.compactor.abandon_walk();
+                // If the log could not exclude it, another attempt would pick it again.
+                ControlFlow::Break(self.log.is_extent_unreadable(id).then_some(0))
+            }
+        }
+    }
+
+    /// Before shutdown: drops a walk that still waits for its extent, or else waits for the disk.
+    /// Returns whether there is anything new to walk.
+    pub(crate) fn finish_walk_reads(&mut self) -> bool {
+        if self.compactor.last_processed(&self.log).is_none() {
+            self.compactor.abandon_walk();
+            return false;
+        }
+        let has_reads = self.log.has_disk_ops();
+        self.log.complete_reads();
+        has_reads
+    }
+}

@@ -1,0 +1,274 @@
+//! Active expiry of *cold* keys, whose records are only in the log's file.
+//!
+//! The sweep over the index ([`crate::memory::expire`]) reads a few dozen records for each expired
+//! key, so it skips cold ones. Instead it *notes* their *extent*, the log's unit of allocation. A
+//! newly noted extent is due at once. It is loaded and *walked*: the expired keys in it are
+//! removed, and the others tell when it is due again. The walk also schedules the hashes with
+//! expiring fields.
+//!
+//! Notes are lost in a restart, but the index's bounds on expiry times are not. So a bucket with a
+//! cold key stays due from time to time, and notes its extent again.
+
+use std::collections::BTreeSet;
+
+use eagle_pmem::{ExtentId, ExtentWalk, Log, PoolOffset, RecordKind};
+
+use super::Availability;
+use crate::{
+    call::{DbId, UnixMs},
+    dash::HashedKey,
+    keyspace::{FoundKey, change::KeyEvent},
+    shard::Shard,
+};
+
+/// An extent is due again when one in this many of its keys with an expiry has expired, or when the
+/// first has been for [`DELAY_MS_MAX`].
+const KEYS_PER_EXPIRED_KEY: usize = 16;
+const DELAY_MS_MAX: u64 = 60_000;
+/// The minimum interval between two walks of an extent, and between two sweeps of a bucket for its
+/// cold keys, in milliseconds.
+const INTERVAL_MS_MIN: u64 = 1_000;
+/// The interval of those sweeps grows by a millisecond per this many keys, so that they take about
+/// 2 % of the core, up to [`DELAY_MS_MAX`].
+const KEYS_PER_INTERVAL_MS: u64 = 1_000;
+/// When a key that has expired but must stay is tried again, in milliseconds.
+const RETRY_MS: u64 = 5_000;
+/// The records that a walk looks ahead while it waits for a read.
+const LOOKAHEAD_RECORDS: usize = 64;
+
+/// A walk in progress.
+struct ExpiryWalk {
+    position: ExtentWalk,
+    /// When the keys that it has kept expire.
+    expiries: Vec<u64>,
+    was_cold: bool,
+}
+
+/// What a walk did with a record.
+enum Visit {
+    /// It is dead now, or never expires.
+    Done,
+    /// It must be visited again at this time.
+    Later(u64),
+    /// Another record must be read first.
+    Pending,
+}
+
+/// When the noted extents are due.
+#[derive(Default)]
+pub(crate) struct ExtentExpiries {
+    /// By extent: its sequence when it was noted, or 0, and its time.
+    by_extent: Vec<(u64, u64)>,
+    /// The same by time, except for the extent that is being walked.
+    schedule: BTreeSet<(u64, ExtentId)>,
+    walk: Option<ExpiryWalk>,
+}
+
+impl ExtentExpiries {
+    /// Whether no extent is waiting for a walk.
+    #[inline]
+    pub(crate) fn is_empty(&self) -> bool {
+        self.schedule.is_empty() && self.walk.is_none()
+    }
+
+    /// Notes the extent of a cold record, and returns when it is due.
+    pub(crate) fn note(&mut self, log: &Log, offset: PoolOffset) -> u64 {
+        let id = log.extent_of(offset);
+        let sequence = log.extent(id).sequence();
+        match self.by_extent.get(id.raw() as usize) {
+            Some((noted, due_ms)) if *noted == sequence => *due_ms,
+            _ => {
+                self.set(id, sequence, 0);
+                0
+            }
+        }
+    }
+
+    /// The expiry bound that stands in for a cold record in a table of `keys` keys. Notes its
+    /// extent.
+    pub(crate) fn bound_for(
+        &mut self,
+        log: &Log,
+        offset: PoolOffset,
+        keys: usize,
+        now: UnixMs,
+    ) -> u64 {
+        let interval_ms = (keys as u64 / KEYS_PER_INTERVAL_MS).clamp(INTERVAL_MS_MIN, DELAY_MS_MAX);
+        self.note(log, offset).max(now.0 + interval_ms).min(UnixMs::MAX.0)
+    }
+
+    /// Sets when an extent is due; `u64::MAX` for never.
+    fn set(&mut self, id: ExtentId, sequence: u64, due_ms: u64) {
+        let index = id.raw() as usize;
+        self.by_extent.resize(self.by_extent.len().max(index + 1), (0, 0));
+        let (_, before_ms) = std::mem::replace(&mut self.by_extent[index], (sequence, due_ms));
+        self.schedule.remove(&(before_ms, id));
+        if due_ms < u64::MAX {
+            self.schedule.insert((due_ms, id));
+        }
+    }
+
+    /// Makes all noted extents due, because the databases of their hashes have changed.
+    pub(crate) fn repeat_walks(&mut self, log: &Log) {
+        if self.by_extent.is_empty() {
+            return;
+        }
+        self.walk = None;
+        for (id, extent) in log.extents() {
+            let noted = self.by_extent.get(id.raw() as usize);
+            if noted.is_some_and(|(sequence, _)| *sequence == extent.sequence()) {
+                self.set(id, extent.sequence(), 0);
+            }
+        }
+    }
+
+    /// Removes an extent that is due from the schedule.
+    fn pop_due(&mut self, log: &Log, now: UnixMs) -> Option<ExtentId> {
+        loop {
+            self.schedule.first().filter(|(due_ms, _)| *due_ms <= now.0)?;
+            let (_, id) = self.schedule.pop_first()?;
+            if self.by_extent[id.raw() as usize].0 == log.extent(id).sequence() {
+                return Some(id);
+            }
+        }
+    }
+}
+
+impl ExpiryWalk {
+    /// When its extent is due again. Reading an extent for each single key would keep the disk
+    /// busy.
+    fn next_due_ms(&mut self, now: UnixMs) -> u64 {
+        let Some(first) = self.expiries.iter().copied().min() else { return u64::MAX };
+        let nth = self.expiries.len() / KEYS_PER_EXPIRED_KEY;
+        let (_, many, _) = self.expiries.select_nth_unstable(nth);
+        (*many).min(first + DELAY_MS_MAX).max(now.0 + INTERVAL_MS_MIN)
+    }
+}
+
+impl Shard {
+    /// Walks due extents, with a budget of about `budget` records. Returns the budget used.
+    pub(super) fn expire_cold_keys(&mut self, now: UnixMs, budget: usize) -> usize {
+        let mut done = 0;
+        while done < budget && !self.walker.expiries.is_empty() {
+            let walk = self.walker.expiries.walk.take();
+            let Some(mut walk) = walk.or_else(|| self.start_expiry_walk(now)) else { break };
+            let (id, sequence) = (walk.position.extent(), walk.position.sequence());
+            if self.log.extent(id).sequence() != sequence {
+                continue;
+            }
+            let (used, is_finished) = match self.load_extent(id) {
+                Availability::Ready => self.continue_expiry_walk(&mut walk, now, budget - done),
+                Availability::Pending => (0, false),
+                // Its keys are removed when a command finds them expired.
+                Availability::Unreadable => continue,
+            };
+            done += used;
+            if !is_finished {
+                self.walker.expiries.walk = Some(walk);
+                break;
+            }
+            self.end_expiry_walk(walk, now);
+        }
+        done
+    }
+
+    fn start_expiry_walk(&mut self, now: UnixMs) -> Option<ExpiryWalk> {
+        if self.log.has_cold_data() && !self.may_load() {
+            return None;
+        }
+        let id = self.walker.expiries.pop_due(&self.log, now)?;
+        self.charge_load(id);
+        self.require_verification(id);
+        let (position, was_cold) = (self.log.start_walk(id), self.log.is_extent_cold(id));
+        Some(ExpiryWalk { position, expiries: Vec::new(), was_cold })
+    }
+
+    fn end_expiry_walk(&mut self, mut walk: ExpiryWalk, now: UnixMs) {
+        let (id, sequence) = (walk.position.extent(), walk.position.sequence());
+        if self.log.extent(id).sequence() != sequence {
+            return;
+        }
+        if !self.log.is_tiered() {
+            // It stays in memory, so the sweep takes over.
+            return self.walker.expiries.set(id, 0, u64::MAX);
+        }
+        self.walker.expiries.set(id, sequence, walk.next_due_ms(now));
+        if walk.was_cold {
+            self.unload_extent(id);
+        }
+    }
+
+    /// Visits up to `budget` records. Returns how many, and whether the walk is at its end.
+    fn continue_expiry_walk(
+        &mut self,
+        walk: &mut ExpiryWalk,
+        now: UnixMs,
+        budget: usize,
+    ) -> (usize, bool) {
+        let (mut position, mut done, mut ahead) = (walk.position, 0, 0);
+        let mut is_finished = false;
+        while done < budget && ahead < LOOKAHEAD_RECORDS {
+            let Some(offset) = self.log.walk_next(&mut position).map(|found| found.offset) else {
+                is_finished = ahead == 0;
+                break;
+            };
+            match self.visit_for_expiry(offset, now) {
+                // The walk resumes at the first record that waits. The next ones start their reads.
+                visit if ahead > 0 || matches!(visit, Visit::Pending) => ahead += 1,
+                visit => {
+                    if let Visit::Later(time) = visit {
+                        walk.expiries.push(time);
+                    }
+                    (walk.position, done) = (position, done + 1);
+                }
+            }
+        }
+        self.flush_tombstones();
+        (done, is_finished)
+    }
+
+    /// Removes the key of a record if it has expired.
+    fn visit_for_expiry(&mut self, offset: PoolOffset, now: UnixMs) -> Visit {
+        let Some((db, hashed, found)) = self.find_owner(offset) else { return Visit::Done };
+        let record = self.log.read(offset);
+        let expiry = record.expiry().unwrap_or(u64::MAX);
+        if expiry <= now.0 && !self.is_exempt_from_eviction(record.key()) {
+            match Availability::fetch_with_patch(&self.log, &self.patches, offset) {
+                Availability::Pending => return Visit::Pending,
+                Availability::Ready
+                    if self.remove_deferring_tombstone(db, hashed, found, KeyEvent::EXPIRED) =>
+                {
+                    self.stats.expired += 1;
+                    return Visit::Done;
+                }
+                Availability::Ready | Availability::Unreadable => {}
+            }
+        }
+        if !self.log.is_tiered() {
+            self.databases[usize::from(db.0)].key_index.record_expiry(found.pos, expiry);
+        }
+        let mut time = if expiry <= now.0 { now.0 + RETRY_MS } else { expiry };
+        if Self::is_expiring_hash(found) {
+            self.schedule_expiring_hashes(db, std::iter::once(offset), now);
+            if self.field_expiries.is_full() {
+                time = time.min(now.0 + DELAY_MS_MAX);
+            }
+        }
+        if time == u64::MAX { Visit::Done } else { Visit::Later(time) }
+    }
+
+    /// The key whose current record this is, unless it is a string without an expiry.
+    fn find_owner(&self, offset: PoolOffset) -> Option<(DbId, HashedKey, FoundKey)> {
+        let record = self.log.read(offset);
+        match record.kind() {
+            RecordKind::String if record.expiry().is_some() => {}
+            RecordKind::Packed | RecordKind::Head => {}
+            _ => return None,
+        }
+        let db = self.database_index(record.db())?;
+        let hashed = HashedKey::of_key(self.config.seed, record.key());
+        let key_index = &self.databases[db].key_index;
+        let pos = key_index.find(hashed, |entry| entry.offset() == offset.raw())?;
+        Some((DbId(db as u16), hashed, FoundKey::new(&self.log, pos, key_index.entry(pos))))
+    }
+}

@@ -1,0 +1,250 @@
+//! Random writes against a shard in memory, while extents become cold at random, reads end late,
+//! and the disk crashes during background work.
+
+use eagle_pmem::MappedCheckpoint;
+use eagle_shard::{
+    DataDigest,
+    call::{DbId, UnixMs},
+    shard::Shard,
+};
+use eagle_tests::{
+    crash_storage::{CommitOutcome, CrashStorage, FileStorage, InjectedBug},
+    seeds,
+};
+use fastrand::Rng;
+
+use super::{Argv, Host, config, with_value, words};
+
+const DATABASES: [DbId; 2] = [DbId(0), DbId(1)];
+const CAPACITY_BYTES: u64 = 64 << 20;
+
+fn digests(shard: &Shard, now: UnixMs) -> [DataDigest; 2] {
+    DATABASES.map(|db| shard.digest(db, now))
+}
+
+fn random_command(rng: &mut Rng) -> Argv {
+    let (small, large, ms) = (rng.u16(0..400), rng.u8(0..4), rng.u32(1..20_000));
+    let kind =
+        ["string", "packed", "timed", "chunks", "fields", "scores", "items"][rng.usize(0..7)];
+    let any = if rng.bool() { format!("{kind}:{large}") } else { format!("{kind}:{small}") };
+    let mut list = |count: usize, item: &dyn Fn(u16) -> String| {
+        (0..count).map(|_| item(rng.u16(0..400))).collect::<Vec<_>>().join(" ")
+    };
+    let (names, long) = (list(20, &|field| format!("f{field}")), "x".repeat(100));
+    let pairs = list(40, &|field| format!("f{field} {long}"));
+    let short_pairs = list(30, &|field| format!("f{} {}", field % 60, &long[..40]));
+    let scores = list(60, &|member| format!("{} {long}{member}", member % 2));
+    match rng.u8(0..40) {
+        0..10 => with_value(&format!("SET string:{small}"), rng.usize(0..4000)),
+        10..16 => with_value(&format!("PSETEX string:{small} {ms}"), rng.usize(0..4000)),
+        16..18 => words(&format!("HSET packed:{} {short_pairs}", small % 40)),
+        18..22 => with_value(&format!("HSET packed:{} f{}", small % 40, ms % 60), rng.usize(0..40)),
+        22..24 => words(&format!("HSETEX timed:{small} PX {ms} FIELDS 1 f{large} value")),
+        24 => with_value(&format!("SET chunks:{large}"), rng.usize(70_000..300_000)),
+        25..27 => words(&format!("HSET fields:{large} {pairs}")),
+        27..29 => words(&format!("HPEXPIRE fields:{large} {ms} FIELDS 20 {names}")),
+        29..31 => words(&format!("ZADD scores:{large} {scores}")),
+        31..33 => words(&format!("RPUSH items:{large} {pairs}")),
+        33..37 => words(&format!("PEXPIRE {any} {ms}")),
+        37 => words(&format!("UNLINK {any}")),
+        _ => words(&format!("DEL {any}")),
+    }
+}
+
+struct Fixture {
+    host: Host,
+    model: Host,
+    storage: FileStorage,
+    checkpoint: Option<Vec<u8>>,
+    partial_checkpoint: Vec<u8>,
+    /// The extents that were loaded and the records that were moved, up to the last crash.
+    loads: u64,
+    moved: u64,
+}
+
+impl Fixture {
+    fn new(seed: u64) -> Self {
+        let volatile = || Shard::new(config(CAPACITY_BYTES)).expect("a small shard");
+        let mut fixture = Self {
+            host: Host::new(volatile(), seed),
+            model: Host::new(volatile(), seed),
+            storage: FileStorage::new(config(CAPACITY_BYTES), InjectedBug::None),
+            checkpoint: None,
+            partial_checkpoint: Vec::new(),
+            loads: 0,
+            moved: 0,
+        };
+        fixture.open();
+        fixture
+    }
+
+    fn open(&mut self) {
+        let pool_id = self.host.shard.config().pool_id;
+        let checkpoint = self
+            .checkpoint
+            .as_ref()
+            .map(|bytes| MappedCheckpoint::from_bytes(bytes, pool_id).expect("it is whole"));
+        self.loads += self.host.shard.cold_stats().extent_loads;
+        self.moved += self.host.shard.stats.moved_records;
+        self.host.shard = self.storage.open(checkpoint.as_ref()).expect("it opens");
+        self.host.in_flight.clear();
+        self.partial_checkpoint.clear();
+        while self.host.shard.load_progress().is_some() {
+            self.host.shard.continue_loading(self.host.now, 10_000).expect("nothing is damaged");
+            self.host.complete_all_reads();
+            if self.host.shard.load_progress().is_none_or(|at| at.bytes_done == at.bytes_total) {
+                self.commit(true, false);
+            }
+        }
+        // Without tiering, this is a start with a cold page cache.
+        self.host.shard.set_tiering(self.host.rng.u8(0..4) > 0);
+        self.host.shard.set_tiering_rate(8 << 20);
+        self.host.shard.set_scrub_rate(100 << 10);
+        self.compare();
+    }
+
+    fn commit(&mut self, must_sync: bool, may_crash: bool) -> CommitOutcome {
+        let Host { shard, rng, .. } = &mut self.host;
+        if shard.next_growth().is_some() {
+            shard.on_grown().expect("a simulated disk grows");
+        }
+        self.storage.commit(shard, must_sync, may_crash, rng)
+    }
+
+    fn compare(&mut self) {
+        let now = self.host.now;
+        assert_eq!(self.host.inspect(|shard| digests(shard, now)), digests(&self.model.shard, now));
+        self.host.check();
+    }
+
+    fn write(&mut self) {
+        let db = DATABASES[usize::from(self.host.rng.u8(0..4) == 0)];
+        self.model.now = self.host.now;
+        match self.host.rng.u16(0..600) {
+            0 => [&mut self.host, &mut self.model].into_iter().for_each(|host| {
+                host.shard.flush_db(db).expect("there is space");
+            }),
+            1 => [&mut self.host, &mut self.model].into_iter().for_each(|host| {
+                host.inspect(|shard| shard.swap_dbs(DbId(0), DbId(1))).expect("there is space");
+            }),
+            _ => {
+                let argv = random_command(&mut self.host.rng);
+                let (reply, expected) =
+                    (self.host.execute(db, &argv), self.model.execute(db, &argv));
+                // A hash whose fields have all expired is a key until background work removes it.
+                let may_be_empty = argv.len() <= 3
+                    && (argv[1].starts_with(b"timed") || argv[1].starts_with(b"fields"));
+                assert!(
+                    reply == expected || may_be_empty,
+                    "{:?}",
+                    String::from_utf8_lossy(&argv[1])
+                );
+            }
+        }
+    }
+
+    /// Lets time pass, makes extents cold, ends some reads, and does background work.
+    fn step(&mut self, ms: u64) {
+        let host = &mut self.host;
+        host.now.0 += ms;
+        host.shard.age_loaded_extents();
+        match host.rng.u8(0..12) {
+            0 => host.shard.make_extents_cold(|_| host.rng.bool()),
+            1..4 => host.shard.make_unused_extents_cold(),
+            _ => {}
+        }
+        // A limit of this size also empties the cache.
+        host.maxmemory = Some(1 << 20).filter(|_| host.shard.is_tiered() && host.rng.u8(0..4) == 0);
+        host.report_budget();
+        host.shard.set_node_index_bytes(0, true);
+        for _ in 0..3 {
+            host.complete_reads(Rng::bool);
+            let records = host.rng.usize(0..400);
+            host.background(records);
+        }
+    }
+
+    fn advance_checkpoint(&mut self) {
+        self.partial_checkpoint.extend(self.host.shard.take_checkpoint_bytes());
+        if self.host.shard.is_checkpoint_complete() {
+            self.commit(true, false);
+            self.host.shard.end_checkpoint();
+            self.checkpoint = Some(std::mem::take(&mut self.partial_checkpoint));
+        } else if !self.host.shard.is_checkpoint_requested() && self.host.rng.u8(0..10) == 0 {
+            self.host.shard.request_checkpoint();
+        }
+    }
+
+    /// Crashes during background work, whose commits change nothing that clients see.
+    fn crash(&mut self) {
+        self.commit(true, false);
+        for _ in 0..self.host.rng.u8(1..8) {
+            self.step(20);
+            if !matches!(self.commit(false, true), CommitOutcome::Written | CommitOutcome::Synced) {
+                break;
+            }
+        }
+        let is_killed = self.host.rng.bool();
+        self.storage.crash(&self.host.shard, is_killed, &mut self.host.rng);
+        self.open();
+    }
+
+    /// Asserts that background work alone removes all that has expired, and frees its space.
+    fn expire_all(&mut self) {
+        self.model.now = UnixMs(self.host.now.0 + 30_000);
+        // Two passes of aging find the hashes that are not scheduled.
+        for _ in 0..6 {
+            self.model.now.0 += 40_000;
+            self.model.background(1_000_000);
+        }
+        let fields = |shard: &Shard| shard.count_expiring_hashes().values().sum::<u64>();
+        let expected = self.model.shard.usage();
+        assert_eq!((expected.expires, fields(&self.model.shard)), (0, 0));
+        self.host.now.0 += 30_000;
+        for _ in 0..3000 {
+            self.step(100);
+            self.commit(false, false);
+            let usage = self.host.shard.usage();
+            let is_freed = usage.log_live_bytes < expected.log_live_bytes * 11 / 10 + (256 << 10);
+            if usage.keys == expected.keys && is_freed && fields(&self.host.shard) == 0 {
+                return self.compare();
+            }
+        }
+        panic!("{:?} is left, and not {expected:?}", self.host.shard.usage());
+    }
+}
+
+#[test]
+fn background_work_on_cold_extents_never_stalls_and_survives_crashes() {
+    // Replies and data match the model, the accounting is exact, and all expired keys go.
+    let (mut loads, mut moved) = (0, 0);
+    for seed in seeds(0..12) {
+        #[expect(clippy::print_stderr, reason = "the seed repeats a failure")]
+        {
+            eprintln!("EAGLE_SEED={seed}");
+        }
+        let mut fixture = Fixture::new(seed);
+        for _ in 0..200 {
+            (0..fixture.host.rng.u8(0..16)).for_each(|_| fixture.write());
+            let ms = fixture.host.rng.u64(0..200);
+            fixture.step(ms);
+            fixture.advance_checkpoint();
+            fixture.commit(false, false);
+            match fixture.host.rng.u8(0..80) {
+                0 => fixture.compare(),
+                1 => fixture.crash(),
+                2..5 if fixture.host.shard.has_cold_data()
+                    && !fixture.host.shard.can_checkpoint() =>
+                {
+                    // A compaction walk is in progress.
+                    fixture.crash();
+                }
+                _ => {}
+            }
+        }
+        fixture.expire_all();
+        fixture.crash();
+        (loads, moved) = (loads + fixture.loads, moved + fixture.moved);
+    }
+    assert!(loads > 10 && moved > 100, "{loads} extents were loaded, and {moved} records moved");
+}
