@@ -111,6 +111,8 @@ pub(super) struct ColdState {
     /// By extent index, the bodies of runs included. Extents beyond the end are in memory.
     residency: Vec<Residency>,
     cold_extents: usize,
+    /// Without it no disk operation can be queued, which is checked in each turn of the owner.
+    was_ever_cold: bool,
     /// With tiering: the extents in memory, in the order in which they leave. Some are stale.
     eviction_queue: VecDeque<QueuedExtent>,
     /// Extents that background work is using, with their remaining ticks.
@@ -297,6 +299,7 @@ impl Log {
     fn update_in_place_limit(&mut self) {
         let has_cold_data = self.cold.cold_extents > 0 || self.cold.all_cold_before.is_some();
         self.in_place_limit = if has_cold_data { 0 } else { self.mapping.len() };
+        self.cold.was_ever_cold |= has_cold_data;
         if !has_cold_data {
             self.cold.cache.get_mut().clear_unpinned();
         }

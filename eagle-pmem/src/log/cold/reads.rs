@@ -226,7 +226,7 @@ impl Log {
     /// Whether [`Log::next_disk_op`] has something to do.
     #[inline]
     pub fn has_disk_ops(&self) -> bool {
-        self.cold.reads.borrow().startable().is_some()
+        self.cold.was_ever_cold && self.cold.reads.borrow().startable().is_some()
     }
 
     /// The next operation to start, with its number. Numbers are below 256, and are reused. A read
