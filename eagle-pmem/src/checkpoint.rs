@@ -40,6 +40,8 @@ const BLOCK_HEADER_BYTES: usize = 16;
 const BLOCK_ALIGN: u64 = 64;
 /// The kind of the end block, whose payload is the number of preceding blocks.
 const BLOCK_KIND_END: u8 = 0;
+/// How much of a transient checkpoint a sequential reader keeps mapped.
+const TRANSIENT_BYTES_MAX: usize = 1 << 20;
 
 /// Writes a checkpoint block by block. It becomes visible only after [`CheckpointWriter::finish`].
 #[derive(Debug)]
@@ -173,6 +175,9 @@ pub struct MappedCheckpoint {
 enum CheckpointBytes {
     #[cfg(not(miri))]
     Mapped(memmap2::Mmap),
+    /// A mapping whose pages are unmapped soon after they are read.
+    #[cfg(not(miri))]
+    Transient(memmap2::Mmap),
     /// A buffer that is aligned like a mapping, and its length in bytes.
     Owned(Vec<AlignedLine>, usize),
 }
@@ -205,15 +210,33 @@ impl MappedCheckpoint {
         Ok(Self::validate(CheckpointBytes::Mapped(mapped), pool_id))
     }
 
-    /// Opens the checkpoint in an anonymous file. `None` if it is invalid or of another pool.
+    /// Opens the checkpoint in an anonymous file. `None` if it is invalid or of another pool. If it
+    /// `is_transient`, little of it stays resident ([`MappedCheckpoint::unmap_pages`]).
     ///
     /// # Errors
     /// If the file cannot be mapped.
     #[cfg(not(miri))]
-    pub fn from_file(file: &File, pool_id: u64) -> io::Result<Option<Self>> {
+    pub fn from_file(file: &File, pool_id: u64, is_transient: bool) -> io::Result<Option<Self>> {
         // SAFETY: no other process can open the file, and its writer has finished.
         let mapped = unsafe { memmap2::Mmap::map(file) }?;
-        Ok(Self::validate(CheckpointBytes::Mapped(mapped), pool_id))
+        let bytes = if is_transient { CheckpointBytes::Transient } else { CheckpointBytes::Mapped };
+        Ok(Self::validate(bytes(mapped), pool_id))
+    }
+
+    /// Unmaps the pages of a transient checkpoint. They stay in the page cache.
+    pub fn unmap_pages(&self) {
+        #[cfg(not(miri))]
+        if let CheckpointBytes::Transient(mapped) = &*self.bytes {
+            // SAFETY: the mapping is read-only, so a later read finds the same bytes.
+            let _unadvised = unsafe { mapped.unchecked_advise(memmap2::UncheckedAdvice::DontNeed) };
+        }
+    }
+
+    /// The same, now and then, for a reader that advances from offset `from` to `to`.
+    fn unmap_pages_behind(&self, from: usize, to: usize) {
+        if from / TRANSIENT_BYTES_MAX != to / TRANSIENT_BYTES_MAX {
+            self.unmap_pages();
+        }
     }
 
     /// Durably removes the checkpoint at `path`, if there is one.
@@ -274,6 +297,7 @@ impl MappedCheckpoint {
                 return is_complete.then_some(checkpoint);
             }
             count += 1;
+            checkpoint.unmap_pages_behind(at, next);
             at = next;
         }
     }
@@ -283,6 +307,7 @@ impl MappedCheckpoint {
         let mut at = FILE_HEADER_BYTES;
         std::iter::from_fn(move || {
             let (kind, payload, next) = block_at(self.bytes(), at)?;
+            self.unmap_pages_behind(at, next);
             at = next;
             (kind != BLOCK_KIND_END).then_some((kind, payload))
         })
@@ -292,7 +317,7 @@ impl MappedCheckpoint {
     pub fn bytes(&self) -> &[u8] {
         match &*self.bytes {
             #[cfg(not(miri))]
-            CheckpointBytes::Mapped(mapped) => mapped,
+            CheckpointBytes::Mapped(mapped) | CheckpointBytes::Transient(mapped) => mapped,
             // SAFETY: `AlignedLine` has no padding, and `lines` holds at least `len` bytes.
             CheckpointBytes::Owned(lines, len) => unsafe {
                 std::slice::from_raw_parts(lines.as_ptr().cast(), *len)

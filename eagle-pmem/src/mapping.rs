@@ -19,6 +19,8 @@
 //! The range gets the NUMA policy of the thread that reserves it, so its pages are on that thread's
 //! node whichever thread writes them first.
 
+mod page_cache;
+
 use crate::error::PoolError;
 use std::ops::Range;
 pub(crate) use system::{SharedMapMode, probe_sync};

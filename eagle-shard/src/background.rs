@@ -74,6 +74,7 @@ impl Shard {
         self.log.update_pins();
         self.begin_cold_slice();
         self.move_data_to_disk();
+        self.log.load_cold_extents();
         let mut left = budget.records;
         if !self.lazy_free.is_empty() {
             left = left.saturating_sub(self.sweep_lazy_free(left));
@@ -99,6 +100,7 @@ impl Shard {
         left = left.saturating_sub(self.insert_pending_vectors(left));
         left = left.saturating_sub(self.free_dropped_indexes(left));
         left = left.saturating_sub(self.age_access_stamps(left));
+        left = left.saturating_sub(self.search_orphans(left));
         // Verifies some checksums. True if the scrub's next step is already due.
         let is_behind = self.scrub_slice(now);
         let has_more = self.release_free_memory(left);

@@ -40,7 +40,7 @@ use crate::{
         checkpoint::CheckpointJob,
         compact::LogCompactor,
         recovery::ProtectedKeys,
-        replay::{LogReplay, log_config},
+        replay::{LogReplay, OrphanSearch, log_config},
         scrub::LogScrubber,
         snapshot::SnapshotCut,
         tombstones::PendingTombstone,
@@ -272,6 +272,8 @@ pub struct Shard {
     /// Whether a checkpoint should start as soon as possible.
     pub(crate) checkpoint_requested: bool,
     pub(crate) incomplete_key_records: Vec<PoolOffset>,
+    /// The search for values without a key that the recovery has left to background work.
+    pub(crate) orphan_search: Option<Box<OrphanSearch>>,
     pub(crate) scrubber: LogScrubber,
     pub(crate) walker: ColdWalker,
     /// Keys whose values a crash may roll back.
@@ -382,6 +384,7 @@ impl Shard {
             checkpoint_number: 0,
             checkpoint_requested: false,
             incomplete_key_records: Vec::new(),
+            orphan_search: None,
             scrubber: LogScrubber::default(),
             walker: ColdWalker::default(),
             eviction_exempt_keys: ProtectedKeys::default(),
@@ -678,12 +681,10 @@ impl Shard {
             add(offset, "flushed record");
         });
         let collections = heads + self.pending_imports.len();
-        assert_eq!(
-            collections,
-            self.collections.len(),
-            "each collection has one head or is still to get it"
-        );
-        assert_eq!(patched, self.patches.len(), "each patch has one base");
+        if !self.is_searching_orphans() {
+            assert_eq!(collections, self.collections.len(), "each collection has or gets one head");
+            assert_eq!(patched, self.patches.len(), "each patch has one base");
+        }
         assert_eq!(strings, self.large_strings.head_count(), "each large string has one head");
         self.tombstones().for_each(|offset| add(offset, "tombstone"));
         self.log.check(|offset| alive.contains_key(&offset))

@@ -7,8 +7,10 @@ use eagle_shard::{error::Error, shard::ShardStats};
 
 use crate::{
     config::{
-        Config,
+        Config, TIERING_NEEDS_FILE,
+        format::DirectiveError,
         loadmodule::directive_value,
+        set::{ConfigSetError, SetFailure},
         table::{self, ConfigField},
     },
     core::{
@@ -74,6 +76,16 @@ fn set_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, E
         return Err(Error::Syntax);
     }
     let pairs: Vec<(&[u8], &[u8])> = args.chunks_exact(2).map(|pair| (pair[0], pair[1])).collect();
+    // With `pool auto`, only the shard knows that its pool is on persistent memory.
+    let enables_tiering = |(name, value): &(&[u8], &[u8])| {
+        name.eq_ignore_ascii_case(b"tiering") && value.eq_ignore_ascii_case(b"yes")
+    };
+    if core.shard().persistence_domain().is_dax() && pairs.iter().any(enables_tiering) {
+        let failure = SetFailure::InvalidValue(DirectiveError::NotAvailable(TIERING_NEEDS_FILE));
+        let error = ConfigSetError::Rejected(b"tiering".to_vec(), failure);
+        reply_error(core, call, format!("ERR {error}").as_bytes());
+        return Ok(StartOutcome::Replied);
+    }
     // Some directives must first take effect outside the cores, which may fail.
     if Config::needs_runtime(&pairs) {
         let pairs = call.args.iter().skip(2).collect();

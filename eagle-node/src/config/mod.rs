@@ -56,6 +56,10 @@ use crate::{
     config::table::TABLE,
 };
 
+/// Why `tiering yes` is refused without a pool, or with one on persistent memory.
+pub(crate) const TIERING_NEEDS_FILE: &str =
+    "it needs a pool that is an ordinary file; start with 'pool file'";
+
 /// All settings. A change publishes a modified clone, so readers never see a partial update.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
@@ -371,6 +375,9 @@ impl Config {
                 "appendonly",
                 "with 'pool none' nothing is kept, so the only value is 'no'",
             ));
+        }
+        if self.tiering && matches!(self.pool, PoolMode::None | PoolMode::Dax) {
+            return Err(("tiering", TIERING_NEEDS_FILE));
         }
         if self.cluster.is_enabled && !self.colocated_patterns.is_empty() {
             return Err((

@@ -303,7 +303,7 @@ impl PoolSet {
         numa_nodes: &[Option<usize>],
         (params, patterns): (NewPoolParams, &[String]),
         config: &ShardConfig,
-        accept_damage: bool,
+        node_config: &Config,
     ) -> Result<(), StartError> {
         let Some((_, first)) = self.existing_pools.first() else {
             return Ok(());
@@ -346,7 +346,8 @@ impl PoolSet {
             superblock,
             colocation,
             config,
-            accept_damage,
+            accept_damage: node_config.accept_damage,
+            is_tiered: node_config.tiering,
         }
         .run()?;
         self.existing_pools = find_in_dirs(&self.dirs)?;

@@ -43,8 +43,10 @@ const MARKER_FILE: &str = "eagle.dealt";
 const TEMP_EXTENSION: &str = "dealt";
 /// Bytes written to a new pool between two syncs, so that the last one is short.
 const BYTES_PER_SYNC: u64 = 64 << 20;
-/// Keys between two commits of the new pools.
-const KEYS_PER_COMMIT: usize = 4096;
+/// The same with tiering, where only synced records can leave memory.
+const TIERED_BYTES_PER_SYNC: u64 = 4 << 20;
+/// The size of the values that are moved between two commits of the new pools.
+const BYTES_PER_COMMIT: usize = 1 << 20;
 /// Records loaded between two reads of the clock.
 const RECORDS_PER_LOAD_CALL: usize = 100_000;
 
@@ -64,6 +66,8 @@ pub(super) struct ReshardJob<'a> {
     pub(super) config: ShardConfig,
     /// Whether corruption in the existing pools is accepted.
     pub(crate) accept_damage: bool,
+    /// Whether the data may be larger than memory.
+    pub(super) is_tiered: bool,
 }
 
 /// A new pool and its shard.
@@ -145,8 +149,9 @@ impl ReshardJob<'_> {
             PoolFile::create(&path, &superblock).map_err(|error| pool_error(&path, &error))?;
         let config = ShardConfig { index: shard, shard_count: shards, ..self.config.clone() };
         // No checkpoint. `true` accepts damage, which a new pool cannot have.
-        let shard = Shard::with_pool(&config, pool, None, true)
+        let mut shard = Shard::with_pool(&config, pool, None, true)
             .map_err(|error| pool_error(&path, &error))?;
+        shard.set_tiering(self.is_tiered);
         let file =
             File::options().write(true).open(&path).map_err(|error| file_error(&path, &error))?;
         let mut targets = TargetPool { shard, file, unsynced_bytes: 0 };
@@ -169,6 +174,7 @@ impl ReshardJob<'_> {
         let mut shard =
             Shard::with_pool(&self.config, pool, checkpoint.as_ref(), self.accept_damage)
                 .map_err(|error| pool_error(path, &error))?;
+        shard.set_tiering(self.is_tiered);
         // Tells the shard which of its cross-shard transactions have committed.
         transactions.resolve(number, &mut shard);
         while shard.load_progress().is_some_and(|loading| loading.bytes_done < loading.bytes_total)
@@ -180,27 +186,28 @@ impl ReshardJob<'_> {
         shard
             .continue_loading(now, RECORDS_PER_LOAD_CALL)
             .map_err(|error| pool_error(path, &error))?;
-        let mut keys = 0;
+        let (mut keys, mut uncommitted_bytes) = (0, 0);
         for db in (0..self.config.databases).map(DbId) {
             shard.try_for_each_key(db, |key, found| {
                 let to = self.colocation.shard_of(key, shard.key(key).hashed.slot).index();
-                let target = &mut targets[to].shard;
                 // A large value is copied in several slices. `true` replaces an existing key.
                 let mut next = Some(ExportCursor::START);
                 while let Some(cursor) = next {
                     let exported = shard.export(found, cursor);
                     next = ExportedValue::next_slice(exported.as_bytes());
+                    let target = &mut targets[to].shard;
                     let key = target.key(key);
                     target
                         .import(db, key, &exported, true, now)
                         .map_err(|_| out_of_space(&self.new_paths[to]))?;
+                    uncommitted_bytes += key.bytes.len() + exported.as_bytes().len();
+                    if uncommitted_bytes >= BYTES_PER_COMMIT {
+                        uncommitted_bytes = 0;
+                        commit_all(targets, &self.new_paths)?;
+                    }
                 }
                 keys += 1;
-                if keys % KEYS_PER_COMMIT == 0 {
-                    commit_all(targets, &self.new_paths)
-                } else {
-                    Ok(())
-                }
+                Ok::<(), StartError>(())
             })?;
         }
         commit_all(targets, &self.new_paths)?;
@@ -253,7 +260,8 @@ impl TargetPool {
             self.file.write_all_at(self.shard.pool_bytes(range), start)?;
         }
         self.shard.on_written(position);
-        if self.unsynced_bytes >= BYTES_PER_SYNC {
+        let is_tiered = self.shard.is_tiered();
+        if self.unsynced_bytes >= if is_tiered { TIERED_BYTES_PER_SYNC } else { BYTES_PER_SYNC } {
             self.sync()?;
         }
         Ok(is_all)
@@ -264,6 +272,12 @@ impl TargetPool {
         self.file.sync_data()?;
         self.shard.end_sync(marker);
         self.unsynced_bytes = 0;
+        if self.shard.is_tiered() {
+            self.shard.make_extents_cold(|_| true);
+            // An import reads the keys whose hashes resemble its own.
+            self.shard.release_cold_pages();
+            self.shard.complete_reads();
+        }
         Ok(())
     }
 

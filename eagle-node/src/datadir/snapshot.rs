@@ -130,7 +130,8 @@ impl FrozenShards {
             catalog: cuts().next().map(|cut| Arc::clone(&cut.catalog)).unwrap_or_default(),
         };
         for CoreParts { cut, index, .. } in gathered {
-            let image = MappedCheckpoint::from_file(&index, cut.log_position.pool_id)?;
+            let image =
+                MappedCheckpoint::from_file(&index, cut.log_position.pool_id, cut.is_tiered())?;
             let frozen = image.and_then(|image| FrozenShard::open(cut, &image));
             let frozen =
                 frozen.ok_or_else(|| io::Error::other("the index of a shard is damaged"))?;

@@ -20,6 +20,7 @@ use super::MainEvent;
 use crate::{
     client::LoopbackListener,
     cluster::driver::PublishSender,
+    config::TIERING_NEEDS_FILE,
     core::{Core, CoreConfig, durability::commit_gate::CommitMode, rpc::message::PeerMessage},
     datadir::{
         pools::{self, Pool},
@@ -105,6 +106,9 @@ impl CoreThreadArgs {
         let id = config.id;
         let core_error = |reason: String| StartError::Core { core: id.0, reason };
         let (shard, growth_file) = open_shard(pool, &config, shared.config().1.accept_damage)?;
+        if shared.config().1.tiering && shard.persistence_domain().is_dax() {
+            return Err(core_error(format!("tiering is refused: {TIERING_NEEDS_FILE}")));
+        }
         let file = shard.pool_file().map(|file| file.as_fd().try_clone_to_owned()).transpose();
         let file = file.map_err(|error| core_error(error.to_string()))?;
         let checkpoint = shard

@@ -174,7 +174,7 @@ pub(super) fn open_pools(
             &numa_nodes,
             (params, &config.colocated_patterns),
             &shard,
-            config.accept_damage,
+            config,
         )?;
     }
     let has_data = pool_set.as_ref().is_some_and(PoolSet::has_data);

@@ -12,8 +12,8 @@
 //!
 //! A guard pins all extents that were opened before it. While it lives, no byte that was appended
 //! before it changes:
-//! - An extent that was open or sealed at that time waits when it is freed. It keeps its memory and
-//!   header.
+//! - An extent that was open or sealed at that time waits when it is freed. It keeps its header,
+//!   and without tiering its memory.
 //! - Records in such an extent are not changed in place.
 //!
 //! Extents that were opened later are reused as usual. So a guard costs at most the space that the
@@ -79,6 +79,8 @@ pub(super) struct PinState {
     guards: Vec<(u64, Arc<GuardFlags>)>,
     /// Freed extents that wait for a guard, with their former accounting.
     freed_but_pinned: Vec<(Range<u32>, Extent)>,
+    /// How many of them, from the first, have given up their memory with tiering.
+    released_count: usize,
     /// If set, only [`Log::recall_guards`] recalls the guards.
     defers_recall: bool,
 }
@@ -149,6 +151,7 @@ impl Log {
         let mut view = Self::from_parts(config, self.mapping.share(), extents);
         view.pins.pinned_below = u64::MAX;
         view.position = self.position;
+        self.prepare_view(&mut view);
         view.view_guard = Some(self.pin_records());
         view
     }
@@ -185,13 +188,20 @@ impl Log {
             let (waiting, free) = std::mem::take(&mut self.pins.freed_but_pinned)
                 .into_iter()
                 .partition(|(_, extent): &(_, Extent)| extent.sequence < pinned_below);
-            self.pins.freed_but_pinned = waiting;
+            (self.pins.freed_but_pinned, self.pins.released_count) = (waiting, 0);
             for (freed, extent) in free {
+                self.load_unpinned_headers(freed.clone());
                 if self.durability.is_none() {
                     freed.clone().for_each(|index| self.extents.make_reusable_resident(index));
                 }
                 self.queue_freed(freed, &extent);
             }
+        }
+        while let Some((freed, extent)) = self.pins.freed_but_pinned.get(self.pins.released_count)
+            && let (freed, sequence) = (freed.clone(), extent.sequence)
+            && self.release_pinned_memory(&freed, sequence)
+        {
+            self.pins.released_count += 1;
         }
         let pins = &self.pins;
         if !pins.defers_recall && !pins.freed_but_pinned.is_empty() && self.extents.is_nearly_full()

@@ -132,6 +132,10 @@ pub struct RecoveryScan {
     stale_extents: StaleExtents,
     /// Extents with lower sequences are covered by the checkpoint, or were free.
     checkpoint_next_sequence: u64,
+    /// Records with lower versions were appended before the checkpoint.
+    checkpoint_next_version: u64,
+    /// By extent index, the offset up to which the checkpoint covers its records.
+    checkpointed_ends: Vec<u64>,
     /// Record versions by offset, for the extents in which they were needed.
     ordinals: HashMap<ExtentId, HashMap<u64, u64>>,
 }
@@ -150,6 +154,11 @@ impl RecoveryScan {
     /// The extents that have been freed or reused since the checkpoint.
     pub const fn stale_extents(&self) -> &StaleExtents {
         &self.stale_extents
+    }
+
+    /// Whether a record with this version was appended before the checkpoint.
+    pub const fn is_before_checkpoint(&self, version: u64) -> bool {
+        version < self.checkpoint_next_version
     }
 
     /// The bytes of extents read so far, and the total to read.
@@ -235,6 +244,9 @@ impl Log {
             holes.into_iter().for_each(|hole| log.mapping.release_pages(hole));
         }
         log.superblock_state = Some(Box::new(SuperblockState::new(file.superblock())));
+        if !file.is_new() {
+            log.begin_file_reads();
+        }
         log.file = Some(file);
         log.check_free_space();
         Ok(log)
@@ -338,6 +350,8 @@ impl Log {
             checkpointed: HashMap::new(),
             stale_extents: StaleExtents::default(),
             checkpoint_next_sequence: 0,
+            checkpoint_next_version: 0,
+            checkpointed_ends: Vec::new(),
             ordinals: HashMap::new(),
         };
         let headers = self.find_headers();
@@ -379,6 +393,7 @@ impl Log {
     pub fn apply_verdict(&mut self, scan: &mut RecoveryScan, verdict: &RecoveryVerdict) {
         let tail = scan.tail_survey.take().expect("a recovery is decided once");
         self.plan_reads(&tail, verdict, scan);
+        self.choose_scan_reads();
         scan.bytes_total = scan.planned.len() as u64 * self.extents.extent_bytes();
         let drops_nothing = scan.dropped_extents.is_empty() && scan.already_freed.is_empty();
         let is_clean = drops_nothing && scan.headerless.is_empty() && scan.report.damage.is_empty();
@@ -410,7 +425,12 @@ impl Log {
         scan.version_max = scan.version_max.max(state.next_version.saturating_sub(1));
         (scan.checkpointed, scan.stale_extents) = self.checkpointed_extents(state);
         scan.checkpoint_next_sequence = state.next_sequence;
+        scan.checkpoint_next_version = state.next_version;
+        scan.checkpointed_ends = vec![0; self.extents.len()];
         for (id, checkpointed) in &scan.checkpointed {
+            let run = id.index()..id.index() + self.extents.get(*id).run_len as usize;
+            let end = self.extents.records_start(*id) + checkpointed.used_bytes;
+            scan.checkpointed_ends[run].fill(end);
             checkpointed.apply(self.extents.get_mut(*id));
             self.bytes_used += checkpointed.used_bytes;
             self.bytes_live += checkpointed.live_bytes;
@@ -445,6 +465,7 @@ impl Log {
                 Some(reader) => reader,
                 None => {
                     let planned = *scan.planned.get(scan.next_planned)?;
+                    self.read_extents_ahead((&scan.planned, scan.next_planned), |next| next.id);
                     scan.next_planned += 1;
                     let (used, records) = planned.checkpointed;
                     ExtentReader::new(self, planned.id, planned.durable_bytes, planned.read_limit)

@@ -142,7 +142,10 @@ impl Log {
 
     /// Accounts for a record that recovery found dead.
     pub(super) fn account_recovered_death(&mut self, offset: PoolOffset) {
-        self.set_dead_bits(offset);
+        // With tiering all recovered extents begin cold, and those have no bitmap.
+        if !self.is_tiered() {
+            self.set_dead_bits(offset);
+        }
         let record = self.read(offset);
         if !needs_tombstone(record.kind()) {
             return;

@@ -27,6 +27,7 @@ use crate::{
     dash::DashCursor,
     error::Error,
     keyspace::{FoundKey, offset_of},
+    persistence::file_order::{FileOrderCursor, VALUE_BYTES},
     shard::Shard,
     value::{
         EntryRef, StringEncoding, ValueType,
@@ -207,8 +208,16 @@ impl Shard {
         db: DbId,
         mut each: impl FnMut(&[u8], FoundKey) -> Result<(), E>,
     ) -> Result<(), E> {
-        for (pos, entry) in self.databases[usize::from(db.0)].key_index.iter() {
-            each(self.log.read(offset_of(entry)).key(), FoundKey::new(&self.log, pos, entry))?;
+        let key_index = &self.databases[usize::from(db.0)].key_index;
+        if !self.log.reads_from_disk() {
+            return key_index.iter().try_for_each(|(pos, entry)| {
+                each(self.log.read(offset_of(entry)).key(), FoundKey::new(&self.log, pos, entry))
+            });
+        }
+        let mut cursor = FileOrderCursor::new(key_index.len(), VALUE_BYTES, || key_index.iter());
+        let mut batch = Vec::new();
+        while cursor.next_keys(self, &mut batch) {
+            batch.iter().try_for_each(|found| each(self.record(*found).key(), *found))?;
         }
         Ok(())
     }

@@ -11,6 +11,7 @@
 //!  BLOCK_SHARD    seed, highest id, last swap; per database its stored number, last flush, key count
 //!  BLOCK_SEGMENT  table id (a database, the patch table, or a collection), a segment of its index
 //!  BLOCK_ORDERED_LEAF    a leaf of the ordered index of a collection (`value::tree::image`)
+//!  BLOCK_LOOSE_COUNTS    a list or stream: id, number of unpacked items at each end
 //!  BLOCK_STRING          a large string: id, offsets of its chunks, hash of each chunk
 //!  BLOCK_STRING_PATCHES  the same for the patches of its chunks, if any has one
 //!  BLOCK_DEAD_RECORDS    offsets of dead records that are not yet counted as dead
@@ -37,8 +38,9 @@ use eagle_pmem::{
 };
 
 use crate::{
-    dash::{Dash, ImageLoader, image::BLOCK_SEGMENT},
+    dash::{Dash, ImageLoader, IndexEntry, image::BLOCK_SEGMENT},
     keyspace::{flush::LazyFreeItem, offset_of},
+    persistence::replay::ValueChanges,
     shard::Shard,
     value::{
         order::ElementOrder,
@@ -55,10 +57,11 @@ pub(crate) const BLOCK_STRING: u8 = 4;
 const BLOCK_DEAD_RECORDS: u8 = 5;
 pub(crate) const BLOCK_ORDERED_LEAF: u8 = 6;
 pub(crate) const BLOCK_STRING_PATCHES: u8 = 7;
+pub(crate) const BLOCK_LOOSE_COUNTS: u8 = 8;
 
-/// In the list of dead records, marks that some string is only partly received, and has chunks but
-/// no head record with its key. If it never gets one, the next recovery must drop it.
-const HAS_ORPHAN_CHUNKS: u64 = 0;
+/// In the list of dead records, marks that some value may have no record with its key: a string is
+/// only partly received, or the search for such values is unfinished. The next recovery drops them.
+const HAS_ORPHANS: u64 = 0;
 
 /// Table ids below this are database indexes, except the last, which is the patch table. The rest
 /// are collection ids.
@@ -78,6 +81,8 @@ pub(crate) struct CheckpointIndex {
     collections: Vec<(CollectionId, Dash)>,
     /// For each ordered collection, its order and its ordered entries.
     ordered_indexes: Vec<(CollectionId, ElementOrder, Vec<TreeEntry>)>,
+    /// By collection id. Older releases did not write them.
+    loose_counts: HashMap<u64, [u32; 2]>,
     patches: Dash,
     strings: Vec<CheckpointString>,
     dead: Vec<u64>,
@@ -89,6 +94,20 @@ struct CheckpointString {
     are_patches: bool,
     offsets: Vec<u64>,
     hashes: Vec<u64>,
+}
+
+impl CheckpointString {
+    fn parse(kind: u8, payload: &[u8]) -> Option<Self> {
+        let words = bytes_to_u64s(payload)?;
+        let (id, words) = words.split_first()?;
+        let (offsets, hashes) = words.split_at(words.len() / 2);
+        (offsets.len() == hashes.len()).then_some(Self {
+            id: parse_id(*id)?,
+            are_patches: kind == BLOCK_STRING_PATCHES,
+            offsets: offsets.to_vec(),
+            hashes: hashes.to_vec(),
+        })
+    }
 }
 
 struct CheckpointDatabase {
@@ -151,10 +170,17 @@ impl Shard {
         for (id, order, tree) in self.collections.ordered_indexes() {
             tree.write_images(id, order, |leaf| to.add_block(BLOCK_ORDERED_LEAF, &[leaf]))?;
         }
+        for block in self.collections.loose_counts_blocks() {
+            to.add_block(BLOCK_LOOSE_COUNTS, &[&block])?;
+        }
         self.large_strings.write_blocks(|kind, payload| to.add_block(kind, payload))?;
-        let orphan = self.large_strings.has_partly_received().then_some(HAS_ORPHAN_CHUNKS);
+        let orphan = self.may_have_orphans().then_some(HAS_ORPHANS);
         let dead: Vec<u64> = self.lazy_free.offsets().map(PoolOffset::raw).chain(orphan).collect();
         to.add_block(BLOCK_DEAD_RECORDS, &[&u64s_to_bytes(&dead)])
+    }
+
+    fn may_have_orphans(&self) -> bool {
+        self.large_strings.has_partly_received() || self.orphan_search.is_some()
     }
 
     fn shard_block(&self) -> Vec<u8> {
@@ -174,7 +200,12 @@ impl Shard {
 
     /// Restores a checkpoint, without its stale entries. The databases are ordered by their stored
     /// number until the last swap is applied.
-    pub(crate) fn restore_checkpoint(&mut self, loaded: CheckpointIndex, stale: &StaleExtents) {
+    pub(crate) fn restore_checkpoint(
+        &mut self,
+        loaded: CheckpointIndex,
+        stale: &StaleExtents,
+    ) -> ValueChanges {
+        let mut changes = ValueChanges::new(loaded.collection_id_max, !loaded.dead.is_empty());
         self.was_restored_from_checkpoint = true;
         self.collection_id_max = loaded.collection_id_max;
         let log = &self.log;
@@ -183,29 +214,35 @@ impl Shard {
         self.swap_record = fresh(loaded.swap_record);
         self.databases.ensure_allocated(loaded.databases.len());
         for (own, mut database) in self.databases.iter_mut().zip(loaded.databases) {
-            let expires = database.expiring_keys.saturating_sub(remove_stale(
-                &mut database.key_index,
-                log,
-                stale,
-            ));
+            let mut expires = database.expiring_keys;
+            remove_stale(&mut database.key_index, log, stale, |entry| {
+                expires = expires.saturating_sub(entry.has_expiry().into());
+                changes.on_stale_key(entry);
+            });
             (own.flush_record, own.expiring_keys) = (fresh(database.flush_record), expires);
             own.key_index = database.key_index;
         }
         for (id, mut key_index) in loaded.collections {
-            remove_stale(&mut key_index, log, stale);
+            remove_stale(&mut key_index, log, stale, drop);
             self.collections.restore(id, self.config.seed, key_index);
         }
         for (id, order, mut entries) in loaded.ordered_indexes {
+            let (len, loose_counts) = (entries.len(), loaded.loose_counts.get(&id.raw()).copied());
             entries.retain(|entry| !log.is_stale(stale, entry.offset()));
-            self.collections.restore_ordered_index(id, order, &entries);
+            if order == ElementOrder::Position {
+                changes.on_restored_sequence(id, loose_counts.is_some(), entries.len() < len);
+            }
+            let loose_counts = loose_counts.unwrap_or_default();
+            self.collections.restore_ordered_index(id, order, &entries, loose_counts);
         }
         let mut patches = loaded.patches;
-        remove_stale(&mut patches, log, stale);
+        remove_stale(&mut patches, log, stale, drop);
         self.patches.restore(patches);
         let keep = |raw: &u64| *raw == 0 || !log.is_stale(stale, PoolOffset::from_raw(*raw));
         for CheckpointString { id, are_patches, mut offsets, mut hashes } in loaded.strings {
             for (raw, hash) in offsets.iter_mut().zip(&mut hashes).filter(|(raw, _)| !keep(raw)) {
                 (*raw, *hash) = (0, 0);
+                changes.on_stale_chunk();
             }
             self.large_strings.restore(id, are_patches, offsets, hashes);
         }
@@ -213,6 +250,7 @@ impl Shard {
         if !dead.is_empty() {
             self.lazy_free.push(LazyFreeItem::RecordOffsets(dead));
         }
+        changes
     }
 }
 
@@ -282,23 +320,16 @@ impl CheckpointIndex {
                     }
                 }
                 (BLOCK_STRING | BLOCK_STRING_PATCHES, Some(loaded)) => {
-                    let words = bytes_to_u64s(payload)?;
-                    let (id, words) = words.split_first()?;
-                    let (offsets, hashes) = words.split_at(words.len() / 2);
-                    if offsets.len() != hashes.len() {
-                        return None;
-                    }
-                    loaded.strings.push(CheckpointString {
-                        id: parse_id(*id)?,
-                        are_patches: kind == BLOCK_STRING_PATCHES,
-                        offsets: offsets.to_vec(),
-                        hashes: hashes.to_vec(),
-                    });
+                    loaded.strings.push(CheckpointString::parse(kind, payload)?);
                 }
                 // The snapshot reader builds the ordered indexes that it needs.
                 (BLOCK_ORDERED_LEAF, Some(_)) if log.is_none() => {}
                 (BLOCK_ORDERED_LEAF, Some(_)) => {
                     TreeImageLoader::add(&mut ordered_indexes, payload)?;
+                }
+                (BLOCK_LOOSE_COUNTS, Some(loaded)) => {
+                    let [id, first, last] = bytes_to_u64s(payload)?.try_into().ok()?;
+                    loaded.loose_counts.insert(id, [first.try_into().ok()?, last.try_into().ok()?]);
                 }
                 (BLOCK_DEAD_RECORDS, Some(loaded)) => loaded.dead = bytes_to_u64s(payload)?,
                 _ => return None,
@@ -351,6 +382,7 @@ impl CheckpointIndex {
             databases: rows.iter().map(database).collect::<Option<_>>()?,
             collections: Vec::new(),
             ordered_indexes: Vec::new(),
+            loose_counts: HashMap::new(),
             patches: Dash::new(),
             strings: Vec::new(),
             dead: Vec::new(),
@@ -365,17 +397,22 @@ pub fn checkpoint_database_count(checkpoint: &MappedCheckpoint) -> Option<u16> {
     u16::try_from(*bytes_to_u64s(payload)?.get(SHARD_WORDS - 1)?).ok()
 }
 
-/// Removes entries that point into stale extents. Returns how many of them had an expiry.
-fn remove_stale(key_index: &mut Dash, log: &eagle_pmem::Log, stale: &StaleExtents) -> usize {
-    let mut expires = 0;
+/// Removes the entries that point into stale extents, and passes each to `on_removed`.
+fn remove_stale(
+    key_index: &mut Dash,
+    log: &eagle_pmem::Log,
+    stale: &StaleExtents,
+    mut on_removed: impl FnMut(IndexEntry),
+) {
     if !stale.is_empty() {
         key_index.retain(|entry| {
             let is_stale = log.is_stale(stale, offset_of(entry));
-            expires += usize::from(is_stale && entry.has_expiry());
+            if is_stale {
+                on_removed(entry);
+            }
             !is_stale
         });
     }
-    expires
 }
 
 fn write_table(

@@ -3,6 +3,7 @@
 
 pub(crate) mod checkpoint;
 pub(crate) mod compact;
+pub(crate) mod file_order;
 pub mod recovery;
 mod reload;
 pub(crate) mod replay;

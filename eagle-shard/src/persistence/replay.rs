@@ -16,8 +16,11 @@
 //! The shard must not serve clients before the last slice. After it, the state is that of the last
 //! complete *commit* (batch of writes).
 
+mod changes;
 mod classify;
+mod orphan_search;
 mod orphans;
+mod read_ahead;
 
 use std::{collections::HashMap, io};
 
@@ -26,7 +29,11 @@ use eagle_pmem::{
     RecoveryReport, RecoveryScan, SimulatedPmem,
 };
 
-use super::{checkpoint::CheckpointIndex, recovery};
+use super::{
+    checkpoint::CheckpointIndex,
+    file_order::{KEY_BYTES, in_read_order},
+    recovery,
+};
 use crate::{
     call::UnixMs,
     dash::{Dash, HashedKey, IndexEntry, KeyHash, LookupHint},
@@ -34,7 +41,9 @@ use crate::{
     shard::{Shard, ShardConfig},
     value::{ValueType, large::ChunkId},
 };
+pub(crate) use changes::ValueChanges;
 use classify::classify;
+pub(crate) use orphan_search::OrphanSearch;
 
 /// Bits of the log's size hint that hold the key count. The higher bits hold the stored database
 /// number.
@@ -43,6 +52,8 @@ const HINT_KEYS_MAX: u64 = (1 << HINT_KEYS_BITS) - 1;
 
 /// Records that are looked up together.
 const BATCH_RECORDS: usize = 32;
+/// The same if the records that they replace are read from the disk.
+const DISK_BATCH_RECORDS: usize = 1024;
 
 /// The progress of a recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,6 +74,8 @@ pub(crate) struct LogReplay {
     tombstones: Vec<TombstoneEntry>,
     /// Tombstones that each cover many expired or evicted keys, with their versions.
     shared_tombstones: Vec<(PoolOffset, u64)>,
+    /// What has changed since the checkpoint; `None` without one.
+    changes: Option<ValueChanges>,
     /// Whether the head record of a collection or a large string was found.
     has_heads: bool,
     /// Whether a key of an extended type, such as a JSON document, was found.
@@ -240,9 +253,9 @@ impl Shard {
         accept_damage: bool,
     ) -> Self {
         let mut shard = Self::with_log(config, log);
-        match loaded {
-            Some(loaded) => shard.restore_checkpoint(loaded, scan.stale_extents()),
-            None => shard.reserve_as_hinted(scan.index_size_hint()),
+        let changes = loaded.map(|loaded| shard.restore_checkpoint(loaded, scan.stale_extents()));
+        if changes.is_none() {
+            shard.reserve_as_hinted(scan.index_size_hint());
         }
         let markers = shard
             .databases
@@ -257,6 +270,7 @@ impl Shard {
             last_swap,
             tombstones,
             shared_tombstones,
+            changes,
             has_heads: false,
             has_extended_types: false,
             accept_damage,
@@ -335,13 +349,20 @@ impl Shard {
         let Some(mut replay) = self.replay.take() else {
             return Ok(());
         };
-        let mut left = records;
+        let batch_len = if self.log.reads_from_disk() { DISK_BATCH_RECORDS } else { BATCH_RECORDS };
+        let (mut left, mut batch) = (records, Vec::with_capacity(batch_len));
         loop {
-            let count = self.replay_batch(&mut replay)?;
-            if count < BATCH_RECORDS {
+            self.scan_batch(&mut replay.scan, &mut batch, batch_len)?;
+            if self.log.reads_from_disk() {
+                self.read_replaced_records_ahead(&batch);
+            }
+            for part in batch.chunks_mut(BATCH_RECORDS) {
+                self.apply_batch(part, &mut replay);
+            }
+            if batch.len() < batch_len {
                 return self.end_replay(*replay);
             }
-            left = left.saturating_sub(count);
+            left = left.saturating_sub(batch_len);
             if left == 0 {
                 self.replay = Some(replay);
                 return Ok(());
@@ -349,41 +370,47 @@ impl Shard {
         }
     }
 
-    /// Applies the next batch of records. Fewer than [`BATCH_RECORDS`] means that the scan has
-    /// ended.
-    fn replay_batch(&mut self, replay: &mut LogReplay) -> Result<usize, ReplayError> {
-        let mut batch = [None; BATCH_RECORDS];
-        let mut count = 0;
-        while count < BATCH_RECORDS {
-            let Some(found) = self.log.scan_next(&mut replay.scan) else { break };
+    /// Replaces `batch` by the next `len` records. Fewer means that the scan has ended.
+    fn scan_batch(
+        &mut self,
+        scan: &mut RecoveryScan,
+        batch: &mut Vec<ReplayedRecord>,
+        len: usize,
+    ) -> Result<(), ReplayError> {
+        batch.clear();
+        while batch.len() < len {
+            let Some(found) = self.log.scan_next(scan) else { break };
             let replayed = classify(&found, self.config.seed, self.config.databases)?;
             if let (RecordOwner::Database(db), Some(hashed)) = (replayed.owner, replayed.hashed) {
                 self.databases[db].key_index.prefetch_segment(hashed);
             }
-            batch[count] = Some(replayed);
-            count += 1;
+            batch.push(replayed);
         }
-        for replayed in batch.iter_mut().flatten() {
+        Ok(())
+    }
+
+    fn apply_batch(&mut self, batch: &mut [ReplayedRecord], replay: &mut LogReplay) {
+        for replayed in batch.iter_mut() {
             if let (RecordOwner::Database(db), Some(hashed)) = (replayed.owner, replayed.hashed) {
                 replayed.hint = Some(self.databases[db].key_index.locate(hashed));
             }
         }
-        for replayed in batch.iter().flatten() {
+        for replayed in &*batch {
             if let (RecordOwner::Database(db), Some(at)) = (replayed.owner, replayed.hint) {
                 self.databases[db].key_index.prefetch_insert(at);
             }
         }
-        for replayed in batch.iter().flatten() {
+        for replayed in &*batch {
             if let (RecordOwner::Database(db), Some(at)) = (replayed.owner, replayed.hint)
                 && let Some(entry) = self.databases[db].key_index.likely_match(at)
             {
                 self.log.prefetch(offset_of(entry));
             }
         }
-        for replayed in batch.iter().flatten() {
+        for replayed in &*batch {
+            self.note_change(replayed, replay);
             self.apply_record(replayed, replay);
         }
-        Ok(count)
     }
 
     fn apply_record(&mut self, replayed: &ReplayedRecord, replay: &mut LogReplay) {
@@ -478,11 +505,17 @@ impl Shard {
             return Err(ReplayError::Damaged(Box::new(replay.scan.report().clone())));
         }
         self.apply_flushes(&mut replay);
-        self.apply_shared_tombstones(&replay.shared_tombstones, &mut replay.scan);
+        self.apply_shared_tombstones(&std::mem::take(&mut replay.shared_tombstones), &mut replay);
         self.remove_tombstones(&replay.tombstones);
+        // From the disk, only the values that have changed since the checkpoint are read.
+        let is_selective = self.log.reads_from_disk() && replay.scan.report().damage.is_empty();
+        let changes = replay.changes.take().filter(|_| is_selective);
         // List items and stream entries that were later packed into a shared record have no
         // tombstones.
-        self.collections.drop_packed_loose_records(&mut self.log);
+        self.collections.drop_packed_loose_records(&mut self.log, |log, id, offset| {
+            !log.is_checkpointed(&replay.scan, offset)
+                || changes.as_ref().is_none_or(|changes| changes.may_be_loose(id, offset))
+        });
         self.apply_swap(&replay)?;
         // Without such values there is no need to scan all keys.
         let has_large =
@@ -494,9 +527,11 @@ impl Shard {
             || !replay.scan.stale_extents().is_empty()
             || !self.lazy_free.is_empty();
         if has_dependent_records && is_newer || !report.damage.is_empty() {
-            self.drop_orphans(&mut replay)?;
+            self.drop_orphans(&mut replay, changes.as_ref())?;
         }
-        self.collections.build_ordered_indexes(&self.log);
+        self.collections.build_ordered_indexes(&self.log, |id| {
+            changes.as_ref().is_none_or(|changes| changes.needs_loose_count(id))
+        });
         let damage = &replay.scan.report().damage;
         let quarantine = if damage.is_empty() {
             Ok(None)
@@ -520,25 +555,26 @@ impl Shard {
     fn apply_flushes(&mut self, replay: &mut LogReplay) {
         for (stored_db, (marker, version)) in std::mem::take(&mut replay.last_flushes) {
             let Some(db) = self.database_index(stored_db) else { continue };
-            let (log, seed, scan) = (&mut self.log, self.config.seed, &mut replay.scan);
+            let (log, seed) = (&mut self.log, self.config.seed);
             let database = &mut self.databases[db];
             database.flush_record = Some(marker);
-            if version == 0 {
-                // The flush record comes from a checkpoint, whose index has none of the flushed
-                // keys.
+            if version == 0 || replay.scan.is_before_checkpoint(version) {
+                // The checkpoint's index has none of the flushed keys, and compaction moves none.
                 continue;
             }
+            let (key_index, scan) = (&database.key_index, &mut replay.scan);
             let is_dead = |entry: &IndexEntry| log.is_newer(scan, version, offset_of(*entry));
-            let dead: Vec<IndexEntry> =
-                database.key_index.iter().map(|(_, entry)| entry).filter(is_dead).collect();
-            for entry in dead {
+            let entries = in_read_order(log, (key_index.len(), KEY_BYTES), || key_index.iter());
+            let dead: Vec<IndexEntry> = entries.map(|(_, entry)| entry).filter(is_dead).collect();
+            for (at, &entry) in dead.iter().enumerate() {
+                log.read_ahead_at((&dead, at), |entry| offset_of(*entry), KEY_BYTES);
                 let hashed = HashedKey::of_key(seed, log.read(offset_of(entry)).key());
                 remove_if(&mut database.key_index, hashed, |other| {
                     other.offset() == entry.offset()
                 });
                 database.expiring_keys -= usize::from(entry.has_expiry());
                 if !is_tombstone(log, entry) {
-                    log.mark_recovered_superseded(offset_of(entry));
+                    replay.supersede(log, offset_of(entry));
                 }
             }
         }
@@ -628,7 +664,7 @@ impl ReplayTarget<'_> {
             return (had_expiry, had_expiry);
         }
         if let Some(old) = old.filter(|old| !is_tombstone(log, *old)) {
-            log.mark_recovered_superseded(offset_of(old));
+            replay.supersede(log, offset_of(old));
         }
         if replayed.value_type.is_none() {
             replay.tombstones.push(TombstoneEntry {

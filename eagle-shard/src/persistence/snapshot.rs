@@ -15,6 +15,8 @@
 //! segment, and each segment before it changes. A shard built on both has the keys of the cut, so
 //! the normal command code reads its values and no second reader of the formats is needed.
 //!
+//! If part of the log is only on disk, the keys are read in file order ([`super::file_order`]).
+//!
 //! This works with and without persistence. Without it, values are not modified in place until the
 //! snapshot ends.
 
@@ -29,6 +31,9 @@ use crate::{
     call::{DbId, UnixMs},
     dash::Dash,
     keyspace::FoundKey,
+    persistence::file_order::{
+        FileOrderCursor, KEY_BYTES, LocatedEntry, VALUE_BYTES, in_read_order,
+    },
     rdb::{
         self,
         format::{AUX_PRODUCERS, RdbWriter, ShardCut},
@@ -36,7 +41,7 @@ use crate::{
     search::IndexCatalog,
     shard::{Shard, ShardConfig},
     slot::SlotBits,
-    value::{BLOOM, DOCUMENT, HASH, LIST, STREAM, large_collection_id},
+    value::{BLOOM, DOCUMENT, EXPIRING_HASH, HASH, LIST, STREAM, ValueType, large_collection_id},
 };
 
 /// Prefetch distance, in records.
@@ -44,6 +49,8 @@ const PREFETCH_DISTANCE: usize = 16;
 /// Size of the batches in which keys are sorted by record offset. In index order each record would
 /// be a cache and TLB miss, which took half of a snapshot's time.
 const SORT_BATCH_KEYS: usize = 1 << 18;
+/// With tiering, the pages of the index are unmapped after this many entries: about 1 MiB.
+const MAPPED_ENTRIES_MAX: usize = 1 << 16;
 
 /// The data that the snapshot reader gets at the cut. The index follows later.
 pub struct SnapshotCut {
@@ -162,6 +169,12 @@ impl Shard {
 }
 
 impl SnapshotCut {
+    /// Whether the reader must keep little in memory, because the data may be larger than that.
+    #[must_use]
+    pub fn is_tiered(&self) -> bool {
+        self.log.unmaps_read_pages()
+    }
+
     /// A handle that signals when the shard needs the space that the snapshot pins. The snapshot
     /// must then be dropped soon.
     ///
@@ -174,7 +187,11 @@ impl SnapshotCut {
 }
 
 /// A read-only shard with the state at the cut.
-pub struct FrozenShard(Shard);
+pub struct FrozenShard {
+    shard: Shard,
+    /// The file from which its index is served.
+    index: MappedCheckpoint,
+}
 
 impl std::fmt::Debug for FrozenShard {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -189,7 +206,7 @@ impl FrozenShard {
         let mut shard = Shard::with_log(cut.config, cut.log);
         shard.now = cut.taken_at;
         shard.restore_snapshot_index(index)?;
-        Some(Self(shard))
+        Some(Self { shard, index: index.clone() })
     }
 
     /// Also writes keys and fields that appear expired. A full sync needs them, because the
@@ -197,17 +214,16 @@ impl FrozenShard {
     /// if they come from a server that is ahead of this one, as on a replica or in a slot
     /// migration.
     pub fn include_expired(&mut self) {
-        self.0.now = UnixMs(0);
+        self.shard.now = UnixMs(0);
     }
 
     /// Whether any hash field has an expiry. Examines every hash that may have one.
     #[must_use]
     pub fn has_field_expiries(&self) -> bool {
-        let shard = &self.0;
-        shard.databases.iter().flat_map(|database| database.key_index.iter()).any(|(pos, entry)| {
-            let found = FoundKey::new(&shard.log, pos, entry);
+        let shard = &self.shard;
+        self.keys_with_tag_of(EXPIRING_HASH.value_type).any(|found| {
             Shard::is_expiring_hash(found)
-                && !(entry.has_expiry() && shard.has_expired(found, shard.now))
+                && !(found.entry.has_expiry() && shard.has_expired(found, shard.now))
                 && shard.entries(&HASH, found).is_ok_and(|hash| hash.has_expiries())
         })
     }
@@ -216,8 +232,9 @@ impl FrozenShard {
     #[must_use]
     pub fn module_types(&self) -> Vec<rdb::ModuleType> {
         let mut types = Vec::new();
-        for (pos, entry) in self.0.databases.iter().flat_map(|database| database.key_index.iter()) {
-            let module_type = match FoundKey::new(&self.0.log, pos, entry).value_type() {
+        // All module types have the same tag.
+        for found in self.keys_with_tag_of(DOCUMENT.value_type) {
+            let module_type = match found.value_type() {
                 value_type if value_type == DOCUMENT.value_type => rdb::ModuleType::Json,
                 value_type if value_type == BLOOM.value_type => rdb::ModuleType::Bloom,
                 _ => continue,
@@ -229,9 +246,21 @@ impl FrozenShard {
         types
     }
 
+    /// The keys whose index entries have the tag of this type.
+    fn keys_with_tag_of(&self, value_type: ValueType) -> impl Iterator<Item = FoundKey> {
+        let (log, tag) = (&self.shard.log, value_type.tag());
+        let entries = self.shard.databases.iter().flat_map(move |database| {
+            let key_index = &database.key_index;
+            let tagged =
+                move || entries_of(key_index, &self.index).filter(move |(_, at)| at.tag() == tag);
+            in_read_order(log, (key_index.len(), KEY_BYTES), tagged)
+        });
+        entries.map(|(pos, entry)| FoundKey::new(log, pos, entry))
+    }
+
     /// Excludes the keys of these slots from the output.
     pub fn exclude_slots(&mut self, slots: Option<Arc<SlotBits>>) {
-        self.0.set_foreign_slots(slots);
+        self.shard.set_foreign_slots(slots);
     }
 
     /// Writes all keys that had not expired at the cut. Calls `on_key` for each key visited.
@@ -243,13 +272,15 @@ impl FrozenShard {
         file: &mut RdbWriter<W>,
         mut on_key: impl FnMut(),
     ) -> io::Result<()> {
-        for db in (0..self.0.databases.len() as u16).map(DbId) {
+        for db in (0..self.shard.databases.len() as u16).map(DbId) {
             // Take the index out, since the ordered indexes of collections are built and dropped
             // meanwhile.
-            let key_index =
-                std::mem::replace(&mut self.0.databases[usize::from(db.0)].key_index, Dash::new());
+            let key_index = std::mem::replace(
+                &mut self.shard.databases[usize::from(db.0)].key_index,
+                Dash::new(),
+            );
             let written = self.write_database(db, &key_index, file, &mut on_key);
-            self.0.databases[usize::from(db.0)].key_index = key_index;
+            self.shard.databases[usize::from(db.0)].key_index = key_index;
             written?;
         }
         Ok(())
@@ -262,28 +293,49 @@ impl FrozenShard {
         file: &mut RdbWriter<W>,
         on_key: &mut impl FnMut(),
     ) -> io::Result<()> {
+        let (mut sorted, index) = (Vec::new(), self.index.clone());
+        if self.shard.log.reads_from_disk() {
+            let entries = || entries_of(key_index, &index);
+            let mut cursor = FileOrderCursor::new(key_index.len(), VALUE_BYTES, entries);
+            while cursor.next_keys(&self.shard, &mut sorted) {
+                self.write_keys(db, &sorted, file, on_key)?;
+                index.unmap_pages();
+            }
+            return Ok(());
+        }
         let mut entries = key_index.iter();
-        let mut sorted: Vec<FoundKey> = Vec::new();
         loop {
             sorted.clear();
-            let found = |(pos, entry)| FoundKey::new(&self.0.log, pos, entry);
+            let found = |(pos, entry)| FoundKey::new(&self.shard.log, pos, entry);
             sorted.extend(entries.by_ref().take(SORT_BATCH_KEYS).map(found));
             if sorted.is_empty() {
                 return Ok(());
             }
             sorted.sort_unstable_by_key(|found| found.offset().raw());
-            for (nth, found) in sorted.iter().enumerate() {
-                if let Some(ahead) = sorted.get(nth + PREFETCH_DISTANCE) {
-                    self.0.log.prefetch(ahead.offset());
-                }
-                let has_expired =
-                    found.entry.has_expiry() && self.0.has_expired(*found, self.0.now);
-                if !has_expired && !self.0.is_foreign_key(self.0.log.read(found.offset()).key()) {
-                    self.write_key(db, *found, file)?;
-                }
-                on_key();
-            }
+            self.write_keys(db, &sorted, file, on_key)?;
         }
+    }
+
+    fn write_keys<W: Write>(
+        &mut self,
+        db: DbId,
+        keys: &[FoundKey],
+        file: &mut RdbWriter<W>,
+        on_key: &mut impl FnMut(),
+    ) -> io::Result<()> {
+        for (nth, found) in keys.iter().enumerate() {
+            if let Some(ahead) = keys.get(nth + PREFETCH_DISTANCE) {
+                self.shard.log.prefetch(ahead.offset());
+            }
+            let has_expired =
+                found.entry.has_expiry() && self.shard.has_expired(*found, self.shard.now);
+            if !has_expired && !self.shard.is_foreign_key(self.shard.log.read(found.offset()).key())
+            {
+                self.write_key(db, *found, file)?;
+            }
+            on_key();
+        }
+        Ok(())
     }
 
     fn write_key<W: Write>(
@@ -292,7 +344,7 @@ impl FrozenShard {
         found: FoundKey,
         file: &mut RdbWriter<W>,
     ) -> io::Result<()> {
-        let shard = &mut self.0;
+        let shard = &mut self.shard;
         let is_ordered =
             [LIST.value_type, STREAM.value_type, DOCUMENT.value_type].contains(&found.value_type());
         let id =
@@ -314,6 +366,19 @@ impl FrozenShard {
         }
         file.end_key()
     }
+}
+
+/// The entries of a table that is served from `index`, whose pages are unmapped on the way.
+fn entries_of<'a>(
+    table: &'a Dash,
+    index: &'a MappedCheckpoint,
+) -> impl Iterator<Item = LocatedEntry> {
+    table.iter().enumerate().map(|(nth, entry)| {
+        if nth.is_multiple_of(MAPPED_ENTRIES_MAX) {
+            index.unmap_pages();
+        }
+        entry
+    })
 }
 
 #[cfg(test)]

@@ -23,10 +23,10 @@
 //! `DEL` still writes tombstones with the full key, so that an acknowledged delete never depends on
 //! a hash.
 
-use eagle_pmem::{PoolOffset, RecordKind, RecordParts, RecoveryScan, layout::record_bytes_max};
+use eagle_pmem::{PoolOffset, RecordKind, RecordParts, layout::record_bytes_max};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::replay::is_tombstone;
+use super::replay::{LogReplay, is_tombstone};
 use crate::{
     call::DbId,
     dash::{HashedKey, IndexEntry, KeyHash},
@@ -132,7 +132,7 @@ impl Shard {
     pub(crate) fn apply_shared_tombstones(
         &mut self,
         shared: &[(PoolOffset, u64)],
-        scan: &mut RecoveryScan,
+        replay: &mut LogReplay,
     ) {
         let seed = self.config.seed;
         for (offset, version) in shared {
@@ -152,10 +152,10 @@ impl Shard {
                 };
                 let Some(pos) = key_index.find(signature.hashed, is_match) else { continue };
                 let entry = key_index.entry(pos);
-                if self.log.is_older(scan, offset_of(entry), *version) {
+                if self.log.is_older(&mut replay.scan, offset_of(entry), *version) {
                     self.databases[db].key_index.remove(pos, signature.hashed);
                     self.databases[db].expiring_keys -= usize::from(entry.has_expiry());
-                    self.log.mark_recovered_superseded(offset_of(entry));
+                    replay.supersede(&mut self.log, offset_of(entry));
                 }
             }
         }
@@ -193,6 +193,11 @@ impl KeySignature {
         let hashed = HashedKey { slot, hash: KeyHash::from_raw(u64::from_le_bytes(*hash)) };
         Self { hashed, check: rest & CHECK_MAX }
     }
+}
+
+/// The hashes of the keys in the value of a shared tombstone.
+pub(crate) fn hashed_keys(value: &[u8]) -> impl Iterator<Item = HashedKey> {
+    value.as_chunks().0.iter().map(|bytes| KeySignature::parse(bytes).hashed)
 }
 
 /// Whether a record's value is a valid shared tombstone.

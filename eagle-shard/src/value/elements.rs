@@ -34,6 +34,7 @@ use std::{cell::Cell, cmp::Ordering};
 mod background;
 mod collection_table;
 mod prefetch;
+mod recovery;
 pub(crate) mod sequence;
 
 pub(crate) use self::collection_table::CollectionTable;
@@ -275,13 +276,7 @@ impl ElementTable {
     /// Builds the ordered index after a replay, unless the checkpoint had it. If replay found no
     /// element, the first one gives the order.
     fn build_ordered_index(&mut self, log: &Log) {
-        let is_complete = |tree: &RankTree| match self.order {
-            // Watermarks and *deletion bitmaps*, which mark the deleted items of a node, are not in
-            // the ordered index.
-            ElementOrder::Position | ElementOrder::Expiry => true,
-            _ => tree.len() == self.field_index.len(),
-        };
-        if self.try_ordered_index().is_some_and(is_complete) {
+        if self.has_complete_ordered_index() {
             return self.count_loose(log);
         }
         let first = self.field_index.iter().next().map(|(_, entry)| log.read(offset_of(entry)));
@@ -290,7 +285,7 @@ impl ElementTable {
             return;
         }
         let mut entries: Vec<TreeEntry> = self
-            .records_with_offsets(log)
+            .records_in_read_order(log)
             .filter(|(_, record)| self.order.is_in_ordered_index(*record))
             .map(|(offset, record)| {
                 let ranked =

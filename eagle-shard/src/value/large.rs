@@ -408,7 +408,7 @@ impl LargeStrings {
     }
 
     /// The record offset of a chunk or patch, if it has one.
-    pub(super) fn offset(&self, chunk_id: ChunkId) -> Option<PoolOffset> {
+    pub(crate) fn offset(&self, chunk_id: ChunkId) -> Option<PoolOffset> {
         self.table(chunk_id)?.get(chunk_id.index)
     }
 
@@ -428,7 +428,7 @@ impl LargeStrings {
     }
 
     /// The offsets of a string's records.
-    fn records_of(&self, id: CollectionId) -> impl Iterator<Item = PoolOffset> {
+    pub(crate) fn records_of(&self, id: CollectionId) -> impl Iterator<Item = PoolOffset> {
         self.strings[&id].records()
     }
 }

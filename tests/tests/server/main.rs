@@ -14,6 +14,7 @@ mod cluster_faults;
 mod cluster_healing;
 mod cluster_operation;
 mod cluster_restore;
+mod cold_start;
 mod command_stats;
 mod convergence;
 mod deployment;

@@ -11,7 +11,8 @@
 //! The addresses of a cold extent map the file, without resident pages. So any read still gets the
 //! right bytes, also on a snapshot's thread, but waits for the disk in a page fault. [`Log::read`]
 //! counts that as a *stall*. To avoid stalls, a command fetches its records first (`fetch`), and
-//! background work loads whole extents. The log's owner performs the I/O (`reads`).
+//! background work loads whole extents. The log's owner performs the I/O (`reads`). Recovery
+//! and snapshots may wait for the disk (`blocking`), and extents may begin cold (`start`).
 //!
 //! Invariants:
 //! - Only an extent that may be compacted becomes cold, so no durability depends on this module.
@@ -20,9 +21,11 @@
 //!   sequence.
 //! - Copies leave the cache only through `&mut Log`, and never while they are pinned.
 
+mod blocking;
 mod cache;
 mod fetch;
 mod reads;
+mod start;
 
 pub use fetch::{FetchOutcome, RecordPins};
 pub use reads::{DiskOp, ReadFailure};
@@ -32,9 +35,11 @@ use crate::domain::PersistenceDomain;
 use crate::extent::{Extent, ExtentId, ExtentState};
 use crate::offset::PoolOffset;
 use crate::record::Record;
+use blocking::{BlockingReads, ViewFlags};
 use cache::RecordCache;
 use fetch::FetchScope;
 use reads::ReadQueue;
+use start::ColdStart;
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -122,6 +127,10 @@ pub(super) struct ColdState {
     reads: RefCell<ReadQueue>,
     stats: ColdStats,
     stalls: Cell<u64>,
+    /// Set while this log's reader may wait for the disk.
+    blocking: Option<Box<BlockingReads>>,
+    views: Vec<ViewFlags>,
+    start: ColdStart,
     /// For tests: the records before this mark count as cold while `checks_reads` is set.
     all_cold_before: Option<AppendMark>,
     checks_reads: Cell<bool>,
@@ -188,6 +197,7 @@ impl Log {
         if std::mem::replace(&mut self.cold.is_tiered, is_tiered) == is_tiered {
             return;
         }
+        self.cold.start.loads_all = !is_tiered;
         self.cold.eviction_queue.clear();
         let in_memory = self.extents.iter().filter(|(id, _)| !self.is_extent_cold(*id));
         let mut in_memory: Vec<_> = in_memory.map(|(id, extent)| (extent.sequence, id)).collect();
@@ -238,6 +248,9 @@ impl Log {
     /// [`Log::read`] while some extents are cold.
     #[inline(never)]
     pub(super) fn read_with_cold_data(&self, offset: PoolOffset) -> Record<'_> {
+        if self.reads_from_disk() {
+            return self.read_blocking(offset);
+        }
         self.read_if_in_memory(offset).unwrap_or_else(|| {
             self.cold.stalls.set(self.cold.stalls.get() + 1);
             assert!(!aborts_on_stall(), "a cold record at {offset:?} was not fetched");
@@ -298,7 +311,8 @@ impl Log {
 
     fn update_in_place_limit(&mut self) {
         let has_cold_data = self.cold.cold_extents > 0 || self.cold.all_cold_before.is_some();
-        self.in_place_limit = if has_cold_data { 0 } else { self.mapping.len() };
+        let checks_reads = has_cold_data || self.unmaps_read_pages();
+        self.in_place_limit = if checks_reads { 0 } else { self.mapping.len() };
         self.cold.was_ever_cold |= has_cold_data;
         if !has_cold_data {
             self.cold.cache.get_mut().clear_unpinned();
@@ -332,6 +346,7 @@ impl Log {
             for index in indexes.clone() {
                 self.remapped_extents.remove(&index);
             }
+            self.set_unmappable_in_views(&indexes, self.extents.get(id).sequence, true);
             if self.cold.is_tiered {
                 self.cold.reads.get_mut().drop_from_page_cache(bytes);
             }
@@ -357,6 +372,8 @@ impl Log {
         match self.cold.residency_of(id.raw()) {
             Residency::InMemory if self.may_evict() => self.cold.keep(id),
             Residency::Cold => {
+                let sequence = self.extents.get(id).sequence;
+                self.set_unmappable_in_views(&self.indexes_of(id), sequence, false);
                 self.cold.set_residency(self.indexes_of(id), Residency::Loading);
                 self.queue_load(id);
             }

@@ -127,7 +127,7 @@ pub(super) struct ReadQueue {
     free_numbers: Vec<u32>,
     in_flight_counts: [usize; QUEUES],
     /// The extents that are queued for loading or being loaded.
-    loads: usize,
+    pub(super) loads: usize,
     /// The pinned records whose reads have ended.
     fetched: Vec<PoolOffset>,
     failures: Vec<ReadFailure>,

@@ -28,6 +28,7 @@ impl Log {
             scan.reader.is_none() && scan.next_planned == scan.planned.len(),
             "the scan must be complete"
         );
+        let was_unmapping = self.end_scan_reads();
         self.next_version = self.next_version.max(scan.version_max + 1);
         self.recovered_tail.version = scan.version_max;
         // Extents whose headers were never written may have left records, which must not verify
@@ -70,6 +71,9 @@ impl Log {
             if extent.live_bytes == 0 && !scan.unsealed_extents.contains(&id) {
                 self.free_extent(id);
             }
+        }
+        if was_unmapping {
+            self.unmap_unchanged_extents();
         }
         (scan.report, scan.collection_id_max)
     }
@@ -154,8 +158,9 @@ impl Log {
         );
         let is_mark_due = std::mem::take(&mut sync.needs_sequence_mark);
         sync.is_recovered = seals.is_empty() && headers.is_empty() && !is_mark_due;
-        if sync.is_recovered {
-            return;
+        self.end_file_reads();
+        if self.is_recovered() {
+            return self.begin_serving_cold();
         }
         self.position.advance(RECORD_ALIGN as u64);
         for id in headers {

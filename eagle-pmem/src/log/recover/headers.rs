@@ -173,7 +173,8 @@ impl Log {
         let (mut torn_invalid, mut truncated) = (vec![false; count as usize], Vec::new());
         for index in 0..count {
             let id = ExtentId::from_index(index);
-            let bytes = self.header_bytes(id);
+            let (bytes, start) = (self.header_bytes(id), self.extents.start_offset(id));
+            self.track_read(start..start + 1);
             let fits = |header: &ExtentHeader| {
                 u64::from(index) + u64::from(header.run_len) <= u64::from(count)
             };
@@ -209,7 +210,9 @@ impl Log {
             .chain(truncated.iter().filter_map(|headerless| headerless.sequence))
             .max()
             .unwrap_or(0);
-        let headerless = blank.into_iter().filter(|id| !covered[id.index()]).map(|id| {
+        blank.retain(|id| !covered[id.index()]);
+        blank.iter().for_each(|id| self.read_bytes_ahead(self.unused_prefix(*id)));
+        let headerless = blank.into_iter().map(|id| {
             let has_trace = looks_like_header(self.header_bytes(id), pool_id);
             let trace = if has_trace { HeaderTrace::Damaged } else { HeaderTrace::Absent };
             HeaderlessExtent { id, sequence: self.sequence_by_records(id, highest), trace }
@@ -236,13 +239,19 @@ impl Log {
         bytes.try_into().expect("a header's bytes")
     }
 
+    /// The part of an extent that is zeros if it was never used.
+    fn unused_prefix(&self, id: ExtentId) -> Range<u64> {
+        let (start, end) = (self.extents.records_start(id), self.extents.start_offset(id));
+        start..(end + self.extents.extent_bytes()).min(start + UNUSED_ZERO_PREFIX_BYTES)
+    }
+
     /// Infers an extent's sequence from two consecutive records that agree on it.
     fn sequence_by_records(&self, id: ExtentId, highest: u64) -> Option<u64> {
         let end = self.extents.start_offset(id) + self.extents.extent_bytes();
         let mut at = self.extents.records_start(id);
         // Records fill an extent from its start, so if that is empty, it never had any.
-        let beginning = self.mapping.bytes(at..end.min(at + UNUSED_ZERO_PREFIX_BYTES));
-        if beginning.iter().all(|byte| *byte == 0) {
+        self.track_read(self.unused_prefix(id));
+        if self.mapping.bytes(self.unused_prefix(id)).iter().all(|byte| *byte == 0) {
             return None;
         }
         let mut budget = CHECKSUM_BUDGET_EXTENTS * self.extents.extent_bytes();

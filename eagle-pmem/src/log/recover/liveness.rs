@@ -15,7 +15,17 @@ use crate::offset::PoolOffset;
 use crate::record::RecordKind;
 use std::collections::HashMap;
 
+/// The number of extents whose ordinals are kept. They are needed for one extent after another.
+const ORDINAL_TABLES_MAX: usize = 16;
+
 impl Log {
+    /// Whether the checkpoint covers this record, so that the scan does not return it.
+    #[inline]
+    pub fn is_checkpointed(&self, scan: &RecoveryScan, offset: PoolOffset) -> bool {
+        let (byte, ends) = (offset.byte_offset(), &scan.checkpointed_ends);
+        ends.get(self.extents.index_of(byte) as usize).is_some_and(|end| byte < *end)
+    }
+
     /// Marks a recovered record with this version as live, as far as the scan has got.
     pub fn mark_recovered_live(&mut self, offset: PoolOffset, version: u64) {
         let record = self.read(offset);
@@ -70,8 +80,14 @@ impl Log {
 
     /// The version of a record without an explicit one: its extent's base plus its ordinal.
     fn implicit_version(&self, scan: &mut RecoveryScan, id: ExtentId, offset: PoolOffset) -> u64 {
+        let is_full = self.unmaps_read_pages() && scan.ordinals.len() >= ORDINAL_TABLES_MAX;
+        if is_full && !scan.ordinals.contains_key(&id) {
+            scan.ordinals.clear();
+        }
         let ordinals = scan.ordinals.entry(id).or_insert_with(|| {
             let used = self.extents.get(id).used_bytes;
+            let records = self.extents.records_start(id)..self.extents.records_end(id);
+            self.read_bytes_ahead(records.clone());
             // All `used` bytes must be valid, and no more are read.
             let mut reader = ExtentReader::new(self, id, Some(used), Some(used));
             let mut ordinals = HashMap::new();
@@ -81,9 +97,11 @@ impl Log {
                         ordinals.insert(offset.raw(), version);
                     }
                     ReadStep::Gap { .. } => {}
-                    ReadStep::ExtentEnd(_) => return ordinals,
+                    ReadStep::ExtentEnd(_) => break,
                 }
             }
+            self.track_read(records);
+            ordinals
         });
         ordinals.get(&offset.raw()).copied().unwrap_or(0)
     }

@@ -165,19 +165,21 @@ impl Log {
         let (surveys, marks) = (HashMap::new(), Vec::new());
         let mut tail =
             TailSurvey { headers, ordered_extents, surveys, sync_marker: None, end: None, marks };
-        let mut group = None;
-        for at in 0..tail.ordered_extents.len() {
-            let (id, header) = tail.ordered_extents[at];
-            if tail.is_fully_durable(&header)
-                || scan.is_fully_checkpointed(id)
-                || scan.was_free_at_checkpoint(id, &header)
-            {
+        let needs_survey = |(_, (id, header)): &(usize, (ExtentId, ExtentHeader))| {
+            !tail.is_fully_durable(header)
+                && !scan.is_fully_checkpointed(*id)
+                && !scan.was_free_at_checkpoint(*id, header)
+        };
+        let unsynced: Vec<_> =
+            tail.ordered_extents.iter().copied().enumerate().filter(needs_survey).collect();
+        let (mut group, mut next_at) = (None, 0);
+        for (nth, &(at, (id, header))) in unsynced.iter().enumerate() {
+            self.read_extents_ahead((&unsynced, nth), |(_, (id, _))| *id);
+            // A group continues only from one appended extent into the next.
+            if at != next_at || is_compacted(&header) {
                 group = None;
-                continue;
             }
-            if is_compacted(&header) {
-                group = None;
-            }
+            next_at = at + 1;
             let survey = self.survey_extent((at, id), &mut group, &mut tail.marks, scan);
             tail.sync_marker = survey.sync_marker.or(tail.sync_marker);
             tail.surveys.insert(id, survey);

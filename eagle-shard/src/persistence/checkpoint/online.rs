@@ -26,7 +26,7 @@
 
 use eagle_pmem::{CheckpointBlocks, CollectionId, LogPosition, PoolOffset};
 
-use super::{BLOCK_DEAD_RECORDS, BLOCK_LOG, BLOCK_SHARD, HAS_ORPHAN_CHUNKS, u64s_to_bytes};
+use super::{BLOCK_DEAD_RECORDS, BLOCK_LOG, BLOCK_SHARD, HAS_ORPHANS, u64s_to_bytes};
 use crate::{
     dash::DetachedTable, persistence::compact::ReclaimUrgency, shard::Shard, value::tree::RankTree,
 };
@@ -183,8 +183,7 @@ impl Shard {
         let mut blocks = CheckpointBlocks::with_header(self.config.pool_id);
         blocks.add_block(BLOCK_LOG, &[&self.log.log_state().to_bytes()]);
         let mut job = self.start_images(blocks);
-        // Tells recovery to drop the chunks of a string that never gets its key.
-        let orphan = self.large_strings.has_partly_received().then_some(HAS_ORPHAN_CHUNKS);
+        let orphan = self.may_have_orphans().then_some(HAS_ORPHANS);
         let dead: Vec<u64> = self.lazy_free.offsets().map(PoolOffset::raw).chain(orphan).collect();
         if !dead.is_empty() {
             job.blocks.add_block(BLOCK_DEAD_RECORDS, &[&u64s_to_bytes(&dead)]);

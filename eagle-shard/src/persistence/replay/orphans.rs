@@ -7,73 +7,56 @@
 //! of one collection (the tombstone of the old name was lost; likewise for a patch base). Such keys
 //! are removed from the index immediately, and get a tombstone as soon as the log accepts appends,
 //! so that no older value comes back.
+//!
+//! Finding all of them takes the key records of all collections. A start that reads from the disk
+//! examines only the values that have changed since the checkpoint ([`super::changes`]), and leaves
+//! the rest to background work ([`super::orphan_search`]).
 
 use std::collections::HashMap;
 
-use eagle_pmem::{CollectionId, PoolOffset, RecordKind};
+use eagle_pmem::{CollectionId, Log, PoolOffset, RecordKind};
 
-use super::{LogReplay, ReplayError, remove_if};
+use super::{LogReplay, OrphanSearch, ReplayError, ValueChanges, remove_if};
 use crate::{
     dash::{HashedKey, IndexEntry},
     keyspace::{flush::LazyFreeItem, offset_of},
+    persistence::file_order::{KEY_BYTES, VALUE_BYTES, in_read_order, read_ahead_unsorted},
     shard::Shard,
     value::{ValueType, is_collection_head},
 };
 
-/// The head records of collections or large strings, or patch bases, by id: the database and index
-/// entry of each.
-type HeadRecords = HashMap<CollectionId, (usize, IndexEntry)>;
+/// The number of patches that are read ahead together.
+const READ_AHEAD_PATCHES: usize = 1024;
+
+/// A key's database and index entry.
+type KeyEntry = (usize, IndexEntry);
+
+/// The keys of head records or patch bases, by id.
+type HeadRecords = HashMap<CollectionId, KeyEntry>;
+
+/// The keys whose values have further records.
+#[derive(Default)]
+struct FoundHeads {
+    collections: HeadRecords,
+    strings: HeadRecords,
+    bases: HeadRecords,
+    /// The keys that must be dropped.
+    incomplete: Vec<KeyEntry>,
+}
 
 impl Shard {
     /// Drops records without a head, and heads with missing parts. The latter is an error unless
-    /// damage is accepted.
-    pub(super) fn drop_orphans(&mut self, replay: &mut LogReplay) -> Result<(), ReplayError> {
-        let (mut collections, mut strings, mut bases) =
-            (HeadRecords::new(), HeadRecords::new(), HeadRecords::new());
-        let mut incomplete = Vec::new();
-        for (db, database) in self.databases.iter().enumerate() {
-            for (_, entry) in database
-                .key_index
-                .iter()
-                .filter(|(_, entry)| entry.tag() != ValueType::String.tag())
-            {
-                let head = self.log.read(offset_of(entry));
-                let Some(id) = head.id() else { continue };
-                let heads = match head.kind() {
-                    RecordKind::Packed => &mut bases,
-                    _ if is_collection_head(head) => &mut collections,
-                    _ => &mut strings,
-                };
-                if let Some((db, older)) = heads.insert(id, (db, entry)) {
-                    // A record's version is its number in the order of appends.
-                    let mut version =
-                        |entry| self.log.recovered_version(&mut replay.scan, offset_of(entry));
-                    let is_newer = version(entry) > version(older);
-                    incomplete.extend(if is_newer {
-                        Some((db, older))
-                    } else {
-                        heads.insert(id, (db, older))
-                    });
-                }
-            }
-        }
-        let tables = &self.collections;
-        take_incomplete(&mut collections, &mut incomplete, |id, _| {
-            tables.find(id).is_some_and(|elements| elements.len() > 0)
-        });
-        let (large, patches, log) = (&mut self.large_strings, &mut self.patches, &self.log);
-        take_incomplete(&mut strings, &mut incomplete, |_, entry| {
-            large.replay_head(log.read(offset_of(entry)))
-        });
-        take_incomplete(&mut bases, &mut incomplete, |_, entry| {
-            patches.matches_base(
-                log,
-                log.read(offset_of(entry)),
-                ValueType::from_entry(log, entry).items_per_entry(),
-            )
-        });
-        let patches = patches.retain(log, |id| bases.contains_key(&id));
-        if let Some((_, entry)) = incomplete.first()
+    /// damage is accepted. With `changes`, only the values that they concern are examined.
+    pub(super) fn drop_orphans(
+        &mut self,
+        replay: &mut LogReplay,
+        changes: Option<&ValueChanges>,
+    ) -> Result<(), ReplayError> {
+        let checks_all_strings = changes.is_none_or(ValueChanges::may_have_lost_string_records)
+            && !self.large_strings.is_empty();
+        let mut heads = self.find_heads(replay, changes, checks_all_strings);
+        self.take_incomplete_heads(&mut heads, changes);
+        if let Some((_, entry)) = heads.incomplete.first()
             && !replay.accept_damage
         {
             return Err(ReplayError::Record {
@@ -81,19 +64,145 @@ impl Shard {
                 reason: "not the parts that it was written with",
             });
         }
-        for (db, entry) in incomplete {
+        for (db, entry) in heads.incomplete {
             self.drop_incomplete_key(db, entry);
         }
-        if !patches.is_empty() {
-            self.lazy_free.push(LazyFreeItem::RecordOffsets(patches));
-        }
-        for dead in self.collections.retain(|id| collections.contains_key(&id)) {
+        let is_orphan = |heads: &HeadRecords, id| {
+            changes.is_none_or(|changes| changes.has_no_checkpointed_head(id))
+                && !heads.contains_key(&id)
+        };
+        let mut ids = changes.map_or_else(|| self.patch_ids(), ValueChanges::affected_base_ids);
+        ids.retain(|id| is_orphan(&heads.bases, *id));
+        self.drop_patches(&ids);
+        for dead in self.collections.retain(|id| !is_orphan(&heads.collections, id)) {
             self.lazy_free.push(dead);
         }
-        for chunks in self.large_strings.retain(|id| strings.contains_key(&id)) {
+        let keeps = |id| match checks_all_strings {
+            true => heads.strings.contains_key(&id),
+            false => !is_orphan(&heads.strings, id),
+        };
+        for chunks in self.large_strings.retain(keeps) {
             self.lazy_free.push(LazyFreeItem::RecordOffsets(chunks));
         }
+        if let Some(changes) = changes.filter(|changes| changes.may_have_lost_heads())
+            && self.collections.len() + self.patches.len() > 0
+        {
+            self.orphan_search = Some(Box::new(OrphanSearch::new(changes.checkpoint_id_max())));
+        }
         Ok(())
+    }
+
+    /// Reads the heads: all, or those written since the checkpoint and perhaps those of strings.
+    fn find_heads(
+        &self,
+        replay: &mut LogReplay,
+        changes: Option<&ValueChanges>,
+        checks_all_strings: bool,
+    ) -> FoundHeads {
+        let (mut heads, log) = (FoundHeads::default(), &self.log);
+        let is_wanted = |entry: IndexEntry| match changes {
+            None => entry.tag() != ValueType::String.tag(),
+            Some(_) => entry.tag() == ValueType::LargeString.tag(),
+        };
+        let scans_index = changes.is_none() || checks_all_strings;
+        for (db, database) in self.databases.iter().enumerate().filter(|_| scans_index) {
+            let wanted = || database.key_index.iter().filter(|(_, entry)| is_wanted(*entry));
+            for (_, entry) in in_read_order(log, (database.key_index.len(), KEY_BYTES), wanted) {
+                self.add_head(&mut heads, (db, entry), replay);
+            }
+        }
+        for offset in changes.into_iter().flat_map(ValueChanges::replayed_heads) {
+            if let Some((db, entry)) = self.key_entry_at(offset)
+                && !(scans_index && is_wanted(entry))
+            {
+                self.add_head(&mut heads, (db, entry), replay);
+            }
+        }
+        heads
+    }
+
+    /// The key whose record is at this offset, unless the record is dead.
+    pub(super) fn key_entry_at(&self, offset: PoolOffset) -> Option<KeyEntry> {
+        let record = self.log.read(offset);
+        let db = self.database_index(record.db())?;
+        let (key_index, hashed) = (&self.databases[db].key_index, self.key(record.key()).hashed);
+        let pos = key_index.find(hashed, |entry| entry.offset() == offset.raw())?;
+        Some((db, key_index.entry(pos)))
+    }
+
+    fn add_head(&self, found: &mut FoundHeads, (db, entry): KeyEntry, replay: &mut LogReplay) {
+        let head = self.log.read(offset_of(entry));
+        let Some(id) = head.id() else { return };
+        let heads = match head.kind() {
+            // With tiering there may be no memory for all bases. Only damage duplicates one.
+            RecordKind::Packed
+                if self.log.is_tiered()
+                    && replay.scan.report().damage.is_empty()
+                    && !self.patches.may_contain(id) =>
+            {
+                return;
+            }
+            RecordKind::Packed => &mut found.bases,
+            _ if is_collection_head(head) => &mut found.collections,
+            _ => &mut found.strings,
+        };
+        if let Some((db, older)) = heads.insert(id, (db, entry)) {
+            // A record's version is its number in the order of appends.
+            let mut version =
+                |entry| self.log.recovered_version(&mut replay.scan, offset_of(entry));
+            let is_newer = version(entry) > version(older);
+            found.incomplete.extend(if is_newer {
+                Some((db, older))
+            } else {
+                heads.insert(id, (db, older))
+            });
+        }
+    }
+
+    /// Moves the heads with missing parts to `heads.incomplete`.
+    fn take_incomplete_heads(&mut self, heads: &mut FoundHeads, changes: Option<&ValueChanges>) {
+        let (tables, incomplete) = (&self.collections, &mut heads.incomplete);
+        heads.collections.retain(|id, key| {
+            let is_complete = tables.find(*id).is_some_and(|elements| elements.len() > 0);
+            incomplete.extend((!is_complete).then_some(*key));
+            is_complete
+        });
+        let (large, patches, log) = (&mut self.large_strings, &self.patches, &self.log);
+        take_incomplete(
+            log,
+            (&mut heads.strings, KEY_BYTES),
+            incomplete,
+            |_| true,
+            |entry| large.replay_head(log.read(offset_of(entry))),
+        );
+        // A base with an older id was only moved, and its patch may be anywhere on the disk.
+        let is_new = |id: CollectionId| changes.is_none_or(|changes| changes.is_new(id));
+        take_incomplete(log, (&mut heads.bases, VALUE_BYTES), incomplete, is_new, |entry| {
+            let items_per_entry = ValueType::from_entry(log, entry).items_per_entry();
+            patches.matches_base(log, log.read(offset_of(entry)), items_per_entry)
+        });
+    }
+
+    /// The ids of all patches.
+    fn patch_ids(&self) -> Vec<CollectionId> {
+        let table = self.patches.table();
+        let entries = in_read_order(&self.log, (table.len(), KEY_BYTES), || table.iter());
+        entries.filter_map(|(_, entry)| self.log.read(offset_of(entry)).id()).collect()
+    }
+
+    /// Drops the patches of those of these bases that have one.
+    fn drop_patches(&mut self, ids: &[CollectionId]) {
+        let (mut dead, mut candidates) = (Vec::new(), Vec::new());
+        for batch in ids.chunks(READ_AHEAD_PATCHES) {
+            candidates.clear();
+            batch.iter().for_each(|id| self.patches.collect_candidates(*id, &mut candidates));
+            read_ahead_unsorted(&self.log, &mut candidates, KEY_BYTES);
+            let removed = batch.iter().filter_map(|id| self.patches.remove(&self.log, *id));
+            dead.extend(removed.map(PoolOffset::raw));
+        }
+        if !dead.is_empty() {
+            self.lazy_free.push(LazyFreeItem::RecordOffsets(dead));
+        }
     }
 
     /// Removes a key with missing parts from the index. Its tombstone is written later.
@@ -133,17 +242,22 @@ impl Shard {
     }
 }
 
-/// Moves incomplete heads to `incomplete`.
+/// Moves the heads that need a check and fail it to `incomplete`. The check reads `record_bytes` of
+/// a head's record.
 fn take_incomplete(
-    heads: &mut HeadRecords,
-    incomplete: &mut Vec<(usize, IndexEntry)>,
-    mut is_complete: impl FnMut(CollectionId, IndexEntry) -> bool,
+    log: &Log,
+    (heads, record_bytes): (&mut HeadRecords, u64),
+    incomplete: &mut Vec<KeyEntry>,
+    needs_check: impl Fn(CollectionId) -> bool,
+    mut is_complete: impl FnMut(IndexEntry) -> bool,
 ) {
-    heads.retain(|id, (db, entry)| {
-        let complete = is_complete(*id, *entry);
-        if !complete {
-            incomplete.push((*db, *entry));
+    let checked = heads.iter().filter(|(id, _)| needs_check(**id));
+    let mut checked: Vec<_> = checked.map(|(id, (_, entry))| (*id, *entry)).collect();
+    checked.sort_unstable_by_key(|(_, entry)| entry.offset());
+    for (at, (id, entry)) in checked.iter().enumerate() {
+        log.read_ahead_at((&checked, at), |(_, entry)| offset_of(*entry), record_bytes);
+        if !is_complete(*entry) {
+            incomplete.extend(heads.remove(id));
         }
-        complete
-    });
+    }
 }

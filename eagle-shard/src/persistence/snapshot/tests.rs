@@ -169,9 +169,12 @@ fn compare(in_place: bool, seed: u64) {
             has_checksum: true,
         };
         let mut frozen = FrozenShard::open(cut, &index).expect("the index is the one of the cut");
-        frozen.0.collections.build_ordered_indexes(&frozen.0.log);
+        let ids: Vec<_> = frozen.shard.collections.tables().map(|(id, _)| id).collect();
+        for id in ids {
+            frozen.shard.collections.build_ordered_index(&frozen.shard.log, id);
+        }
         let frozen_digests: Vec<DataDigest> =
-            (0..DATABASES).map(|db| frozen.0.digest(DbId(db), now)).collect();
+            (0..DATABASES).map(|db| frozen.shard.digest(DbId(db), now)).collect();
         assert_eq!(frozen_digests, digests, "round {round}, in place: {in_place}, seed {seed}");
         let mut file = RdbWriter::begin(Vec::new(), &header);
         let mut keys = 0;

@@ -119,7 +119,8 @@ impl Shard {
         let key_index = &self.databases[usize::from(INDEXED_DB.0)].key_index;
         let entries = key_index.iter().map(|(_, entry)| entry);
         for entry in entries.filter(|entry| entry.tag() != ValueType::String.tag()) {
-            let Some(head) = self.log.try_read(offset_of(entry)) else {
+            let head = (!self.log.reads_from_disk()).then(|| self.log.try_read(offset_of(entry)));
+            let Some(head) = head.flatten() else {
                 // The keys must come from the disk, for which the scan of a build can wait.
                 return self.search.restores().for_each(|(_, restore)| restore.needs_scan = true);
             };

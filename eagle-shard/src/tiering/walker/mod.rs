@@ -135,7 +135,7 @@ impl Shard {
 
     /// Whether the rate limit allows another load. Without tiering there is none, because all
     /// extents are being loaded anyway.
-    fn may_load(&self) -> bool {
+    pub(crate) fn may_load(&self) -> bool {
         !self.log.is_tiered() || self.walker.bytes_per_second == 0 || self.walker.credit >= 0
     }
 

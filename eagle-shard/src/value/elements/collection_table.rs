@@ -13,7 +13,10 @@ use super::ElementTable;
 use crate::{
     dash::Dash,
     keyspace::{flush::LazyFreeItem, offset_of},
-    persistence::checkpoint::{CheckpointCut, FIRST_COLLECTION_TABLE_ID},
+    persistence::{
+        checkpoint::{BLOCK_LOOSE_COUNTS, CheckpointCut, FIRST_COLLECTION_TABLE_ID},
+        file_order::{KEY_BYTES, read_ahead_unsorted},
+    },
     value::{
         by_id::IdMap,
         document::outline::DocumentOutline,
@@ -22,6 +25,9 @@ use crate::{
         tree::{RankTree, TreeEntry},
     },
 };
+
+/// The number of collections whose ends are read ahead together after a replay.
+const READ_AHEAD_COLLECTIONS: usize = 256;
 
 /// The large collections of a shard, by id.
 #[derive(Default)]
@@ -159,22 +165,46 @@ impl CollectionTable {
         self.change(id, change);
     }
 
-    /// Drops the replayed *loose* records (single list items or stream entries) that were later
-    /// packed into a shared record.
-    pub(crate) fn drop_packed_loose_records(&mut self, log: &mut Log) {
+    /// Drops the *loose* records (single list items or stream entries) that replay has found to be
+    /// packed into a shared record. Only those for which `may_be_loose` holds are read.
+    pub(crate) fn drop_packed_loose_records(
+        &mut self,
+        log: &mut Log,
+        may_be_loose: impl Fn(&Log, CollectionId, PoolOffset) -> bool,
+    ) {
         for elements in self.by_id.values_mut().filter(|elements| elements.has_new_watermark) {
-            let before = elements.bytes();
-            elements.drop_packed_loose_records(log);
+            let (before, id) = (elements.bytes(), elements.id);
+            let mut candidates: Vec<PoolOffset> =
+                elements.offsets().filter(|offset| may_be_loose(log, id, *offset)).collect();
+            candidates.sort_unstable();
+            elements.drop_packed_loose_records(log, &candidates);
             self.elements_bytes = self.elements_bytes + elements.bytes() - before;
         }
     }
 
-    /// Builds the ordered indexes of all collections after a replay.
-    pub(crate) fn build_ordered_indexes(&mut self, log: &Log) {
-        for elements in self.by_id.values_mut() {
-            let before = elements.bytes();
-            elements.build_ordered_index(log);
-            self.elements_bytes = self.elements_bytes + elements.bytes() - before;
+    /// Builds the missing ordered indexes after a replay, and counts the loose records of the
+    /// collections for which `needs_count` holds.
+    pub(crate) fn build_ordered_indexes(
+        &mut self,
+        log: &Log,
+        needs_count: impl Fn(CollectionId) -> bool,
+    ) {
+        // Replay or the checkpoint has told the order of each collection that has one.
+        let ordered = self.by_id.values_mut().filter(|table| table.order != ElementOrder::None);
+        let mut unfinished: Vec<_> = ordered
+            .filter(|table| !table.has_complete_ordered_index() || needs_count(table.id))
+            .collect();
+        for batch in unfinished.chunks_mut(READ_AHEAD_COLLECTIONS) {
+            if log.reads_from_disk() {
+                let mut ends: Vec<_> =
+                    batch.iter().flat_map(|table| table.end_offsets(1)).collect();
+                read_ahead_unsorted(log, &mut ends, KEY_BYTES);
+            }
+            for elements in batch {
+                let before = elements.bytes();
+                elements.build_ordered_index(log);
+                self.elements_bytes = self.elements_bytes + elements.bytes() - before;
+            }
         }
     }
 
@@ -207,15 +237,22 @@ impl CollectionTable {
             .filter_map(|(id, elements)| Some((*id, elements.order, elements.try_ordered_index()?)))
     }
 
+    /// The checkpoint blocks with the numbers of loose records.
+    pub(crate) fn loose_counts_blocks(&self) -> impl Iterator<Item = Vec<u8>> {
+        self.by_id.values().filter_map(|elements| elements.loose_counts_block())
+    }
+
     /// Restores a collection's ordered index from a checkpoint. Replay then maintains it.
     pub(crate) fn restore_ordered_index(
         &mut self,
         id: CollectionId,
         order: ElementOrder,
         entries: &[TreeEntry],
+        loose_counts: [u32; 2],
     ) {
         if self.by_id.contains_key(&id) {
             self.change(id, |elements| {
+                elements.loose_counts = loose_counts;
                 (elements.order, elements.ordered_index) =
                     (order, Some(Box::new(RankTree::from_sorted(entries))));
             });
@@ -317,8 +354,10 @@ fn start_collection_image(checkpoint: Option<CheckpointCut>, elements: &mut Elem
         elements
             .field_index
             .start_image(checkpoint.number, FIRST_COLLECTION_TABLE_ID + elements.id.raw());
+        let loose_counts = elements.loose_counts_block();
         if let Some(tree) = &mut elements.ordered_index {
             tree.start_image(checkpoint.number, elements.id, elements.order);
+            loose_counts.iter().for_each(|block| tree.add_to_image(BLOCK_LOOSE_COUNTS, block));
         }
     }
 }

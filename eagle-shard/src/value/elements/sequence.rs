@@ -27,6 +27,7 @@ use smallvec::SmallVec;
 use super::{ElementTable, PREFETCH_DISTANCE, compare, element_bytes_max};
 use crate::{
     keyspace::offset_of,
+    persistence::file_order::KEY_BYTES,
     value::{
         collection::EntryRef,
         node::{
@@ -409,7 +410,7 @@ impl ElementTable {
     pub(super) fn adjust_loose_count(&mut self, tag: u8, change: i32) {
         if let Some(end) = SequenceEnd::from_loose_tag(tag) {
             let count = &mut self.loose_counts[end as usize];
-            // The counts are corrected after replay.
+            // A replay may start from counts that are too low, and corrects them at its end.
             *count = count.saturating_add_signed(change);
         }
     }
@@ -528,8 +529,8 @@ impl ElementTable {
         self.put_tagged(log, &[end.loose_tag()], (WATERMARK_TAG, watermark));
     }
 
-    /// The same after a replay, for all replayed records.
-    pub(super) fn drop_packed_loose_records(&mut self, log: &mut Log) {
+    /// The same after a replay, for those of the `candidates` that are loose.
+    pub(super) fn drop_packed_loose_records(&mut self, log: &mut Log, candidates: &[PoolOffset]) {
         self.has_new_watermark = false;
         let watermarks = [SequenceEnd::First, SequenceEnd::Last]
             .map(|end| self.watermark(log, end).map(<[u8]>::to_vec));
@@ -541,9 +542,11 @@ impl ElementTable {
                     .is_some_and(|watermark| is_dead(end, record.key(), watermark))
             })
         };
-        let all = self.field_index.iter().map(|(_, index_entry)| offset_of(index_entry));
-        let dead: Vec<PoolOffset> = all.filter(|offset| is_dead(log.read(*offset))).collect();
-        for offset in dead {
+        for (at, &offset) in candidates.iter().enumerate() {
+            log.read_ahead_at((candidates, at), |offset| *offset, KEY_BYTES);
+            if !is_dead(log.read(offset)) {
+                continue;
+            }
             let field = log.read(offset).key().to_vec();
             self.detach(log, &field);
             log.mark_recovered_superseded(offset);

@@ -13,7 +13,10 @@ use super::{super::packed::PackedView, PatchedView};
 use crate::{
     dash::{Dash, EntryPos, HashedKey, IndexEntry, KeyHash, LookupHint},
     keyspace::offset_of,
-    persistence::checkpoint::{CheckpointCut, PATCH_TABLE_ID},
+    persistence::{
+        checkpoint::{CheckpointCut, PATCH_TABLE_ID},
+        file_order::collect_candidates,
+    },
     tiering::walker::Availability,
 };
 
@@ -119,12 +122,14 @@ impl PatchTable {
         Some(offset_of(self.table.remove(pos, hashed(self.seed, id))))
     }
 
-    /// Removes the patches that `keep` rejects, and returns their raw offsets for
-    /// [`crate::keyspace::flush::LazyFreeItem`].
-    pub(crate) fn retain(&mut self, log: &Log, keep: impl Fn(CollectionId) -> bool) -> Vec<u64> {
-        let ids = self.offsets().map(|offset| id_of(log.read(offset)));
-        let dropped: Vec<CollectionId> = ids.filter(|id| !keep(*id)).collect();
-        dropped.into_iter().filter_map(|id| self.remove(log, id)).map(PoolOffset::raw).collect()
+    /// Whether an id may have a patch. This reads no record.
+    pub(crate) fn may_contain(&self, id: CollectionId) -> bool {
+        self.table.find(hashed(self.seed, id), |_| true).is_some()
+    }
+
+    /// Adds the records that looking up the patch for an id may read.
+    pub(crate) fn collect_candidates(&self, id: CollectionId, offsets: &mut Vec<PoolOffset>) {
+        collect_candidates(&self.table, hashed(self.seed, id), offsets);
     }
 
     /// The offsets of all patches.

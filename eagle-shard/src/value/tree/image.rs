@@ -101,6 +101,12 @@ impl RankTree {
             Some(Box::new(TreeImageWriter { number, id, order, next: 0, blocks }));
     }
 
+    /// Adds a block of another kind to the image that was just started.
+    pub(crate) fn add_to_image(&mut self, kind: u8, payload: &[u8]) {
+        let image_writer = self.leaves.image_writer.as_mut().expect("an image is in progress");
+        image_writer.blocks.add_block(kind, &[payload]);
+    }
+
     /// Writes more leaves, with a budget of `segments` table segments, and appends all blocks
     /// written since the last slice to `to`. Returns the budget used; less than given means that
     /// the image is complete. Does nothing if no image is in progress.

@@ -16,6 +16,7 @@
 
 #![allow(clippy::print_stderr, reason = "a random test prints the seed that repeats it")]
 
+mod cold_recovery;
 mod incoming_strings;
 mod workloads;
 
@@ -99,6 +100,10 @@ struct CrashFixture<K> {
     /// The patches written and folded before the last crash.
     patches: (u64, u64),
     workload: CrashWorkload,
+    /// Whether each recovery reads as from the disk, and the number of those that left a search for
+    /// orphans to background work.
+    recovers_cold: bool,
+    orphan_searches: u32,
     /// Large strings that are still being received.
     incoming: Vec<incoming_strings::IncomingValue>,
     now: UnixMs,
@@ -190,6 +195,8 @@ impl<K: CrashStorage> CrashFixture<K> {
             synced_to: LogPosition::default(),
             patches: (0, 0),
             workload,
+            recovers_cold: false,
+            orphan_searches: 0,
             incoming: Vec::new(),
             now: START,
             dir: tempfile::tempdir().expect("a directory"),
@@ -387,6 +394,7 @@ impl<K: CrashStorage> CrashFixture<K> {
             self.patches =
                 (written + self.shard.stats.patches, folded + self.shard.stats.merged_patches);
             self.shard = self.storage.open(checkpoint.as_ref())?;
+            self.shard.set_tiering(self.recovers_cold);
             self.incoming.clear();
             if self.rng.u8(0..4) == 0 {
                 self.storage.crash_soon(&mut self.rng);
@@ -417,6 +425,9 @@ impl<K: CrashStorage> CrashFixture<K> {
             let may_crash = self.rng.u8(0..4) == 0;
             if self.finish_recovery(may_crash) {
                 self.shard.check().map_err(|error| error.to_string())?;
+                if self.recovers_cold {
+                    self.after_cold_recovery()?;
+                }
                 self.model = model;
                 (self.written, self.synced) = (count, count);
                 return Ok(());
@@ -433,6 +444,7 @@ impl<K: CrashStorage> CrashFixture<K> {
             }
             let budget = WorkBudget { records: self.rng.usize(0..300), is_idle: self.rng.bool() };
             self.shard.run_background(self.now, budget);
+            self.shard.complete_reads();
             let must_crash = !self.advance_checkpoint();
             if let Some(ranges) = self.shard.next_punch() {
                 self.storage.zero(&ranges);

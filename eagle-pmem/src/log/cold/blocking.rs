@@ -1,0 +1,257 @@
+//! Blocking reads of cold records, for the readers that may wait for the disk: recovery,
+//! resharding, and the thread of a snapshot.
+//!
+//! They read through the mapping, where a page fault costs a round trip to the disk. So they name
+//! the records that come next, and the kernel reads those in parallel. With tiering they read more
+//! than fits in memory, so [`Log::read`] notes what it has touched, and unmaps it soon after.
+//!
+//! An *extent* is the log's unit of allocation, and gets a new *sequence* number each time it is
+//! opened. A snapshot reads a *view* of the log, which shares its mapping and *pins* its extents:
+//! they are neither changed nor reused.
+//!
+//! Invariant: only pages that map the file, and that this process has not changed, are unmapped. A
+//! pinned extent that maps the file keeps doing so while the view exists.
+
+use crate::extent::ExtentId;
+use crate::layout::SUPERBLOCKS_BYTES;
+use crate::log::Log;
+use crate::offset::PoolOffset;
+use crate::record::Record;
+use std::cell::RefCell;
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+
+/// The size of the *window* of cached pages that the kernel maps at one fault.
+const WINDOW_BYTES: u64 = 64 << 10;
+/// The number of windows that a reader keeps mapped: 2 MiB.
+const MAPPED_WINDOWS_MAX: usize = 32;
+/// Touched extents that are at most this far apart are unmapped by one system call.
+const UNMAP_GAP_BYTES_MAX: u64 = 16 << 20;
+/// The number of records for which reads are started together.
+const READ_AHEAD_RECORDS: usize = 256;
+/// Records that are at most this far apart share a read.
+const MERGED_GAP_BYTES: u64 = 16 << 10;
+/// How far a reader of whole extents reads ahead.
+const READ_AHEAD_BYTES: u64 = 16 << 20;
+
+/// The state of a log whose reads may wait for the disk.
+#[derive(Default)]
+pub(super) struct BlockingReads {
+    /// `None` if the pages that it reads stay mapped.
+    unmappable: Option<UnmappableExtents>,
+    /// The windows that it has touched since it last unmapped any.
+    windows: RefCell<Vec<u64>>,
+}
+
+/// The extents whose pages a reader may unmap.
+pub(super) enum UnmappableExtents {
+    /// Nothing was written to the mapping yet.
+    All,
+    /// A flag for each index.
+    Flagged(Arc<[AtomicBool]>),
+}
+
+/// What a log shares with one of its views.
+pub(super) struct ViewFlags {
+    /// The view pins the extents with lower sequences.
+    pinned_below: u64,
+    unmappable: Weak<[AtomicBool]>,
+}
+
+impl BlockingReads {
+    /// A reader that unmaps the pages of these extents behind it.
+    pub(super) fn unmapping(extents: UnmappableExtents) -> Self {
+        Self { unmappable: Some(extents), ..Self::default() }
+    }
+}
+
+impl UnmappableExtents {
+    fn contains(&self, index: u32) -> bool {
+        match self {
+            Self::All => true,
+            Self::Flagged(flags) => {
+                flags.get(index as usize).is_some_and(|flag| flag.load(Ordering::Acquire))
+            }
+        }
+    }
+}
+
+impl Log {
+    /// Whether this log's reader waits for the disk, and so should read in file order and ahead.
+    #[inline]
+    pub fn reads_from_disk(&self) -> bool {
+        self.cold.blocking.is_some()
+    }
+
+    /// Whether its reader unmaps what it has read, to stay within a memory limit.
+    #[inline]
+    pub fn unmaps_read_pages(&self) -> bool {
+        self.cold.blocking.as_ref().is_some_and(|reads| reads.unmappable.is_some())
+    }
+
+    pub(super) fn set_blocking_reads(&mut self, reads: Option<BlockingReads>) {
+        self.unmap_read_pages();
+        self.cold.blocking = reads.map(Box::new);
+        self.update_in_place_limit();
+    }
+
+    /// Starts reading the first `record_bytes` of these records, which should be sorted. Does
+    /// nothing unless [`Log::reads_from_disk`].
+    pub fn read_ahead(&self, offsets: impl IntoIterator<Item = PoolOffset>, record_bytes: u64) {
+        if !self.reads_from_disk() {
+            return;
+        }
+        let mut merged = 0..0;
+        for start in offsets.into_iter().map(PoolOffset::byte_offset) {
+            if !merged.is_empty() && (merged.start..=merged.end + MERGED_GAP_BYTES).contains(&start)
+            {
+                merged.end = merged.end.max(start + record_bytes);
+            } else {
+                self.read_bytes_ahead(std::mem::replace(&mut merged, start..start + record_bytes));
+            }
+        }
+        self.read_bytes_ahead(merged);
+    }
+
+    /// The same for a loop over many items, which calls this with each index before it reads that
+    /// item's record.
+    #[inline]
+    pub fn read_ahead_at<T>(
+        &self,
+        (items, at): (&[T], usize),
+        offset_of: impl Fn(&T) -> PoolOffset,
+        record_bytes: u64,
+    ) {
+        if at.is_multiple_of(READ_AHEAD_RECORDS) {
+            let first = if at == 0 { 0 } else { at + READ_AHEAD_RECORDS };
+            let next = items.iter().take(at + 2 * READ_AHEAD_RECORDS).skip(first);
+            self.read_ahead(next.map(offset_of), record_bytes);
+        }
+    }
+
+    /// The same for a loop over whole extents.
+    pub(in crate::log) fn read_extents_ahead<T>(
+        &self,
+        (items, at): (&[T], usize),
+        id_of: impl Fn(&T) -> ExtentId,
+    ) {
+        let count = (READ_AHEAD_BYTES / self.extents.extent_bytes()).max(2) as usize;
+        let first = if at == 0 { 0 } else { at + count - 1 };
+        for id in items.iter().take(at + count).skip(first).map(id_of) {
+            self.read_bytes_ahead(self.byte_range(&self.indexes_of(id)));
+        }
+    }
+
+    /// The same for a range of the file.
+    pub(in crate::log) fn read_bytes_ahead(&self, range: Range<u64>) {
+        if self.reads_from_disk() && !range.is_empty() {
+            self.mapping.read_ahead(range);
+        }
+    }
+
+    /// [`Log::read`] for a reader that unmaps what it has read.
+    pub(super) fn read_blocking(&self, offset: PoolOffset) -> Record<'_> {
+        let record = self.read_in_place(offset);
+        self.track_read(offset.byte_offset()..offset.byte_offset() + record.stored_bytes() as u64);
+        record
+    }
+
+    /// Notes that a range was read, and unmaps the earlier ones if there are too many.
+    pub(in crate::log) fn track_read(&self, range: Range<u64>) {
+        let Some(reads) = self.cold.blocking.as_ref().filter(|_| self.unmaps_read_pages()) else {
+            return;
+        };
+        for window in range.start / WINDOW_BYTES..range.end.div_ceil(WINDOW_BYTES) {
+            if reads.windows.borrow().iter().rev().any(|touched| *touched == window) {
+                continue;
+            }
+            if reads.windows.borrow().len() == MAPPED_WINDOWS_MAX {
+                self.unmap_read_pages();
+            }
+            reads.windows.borrow_mut().push(window);
+        }
+    }
+
+    /// Unmaps the extents around the touched windows.
+    fn unmap_read_pages(&self) {
+        let Some(BlockingReads { unmappable: Some(unmappable), windows }) =
+            self.cold.blocking.as_deref()
+        else {
+            return;
+        };
+        let mut windows = windows.borrow_mut();
+        windows.sort_unstable();
+        let gap_max = UNMAP_GAP_BYTES_MAX / WINDOW_BYTES;
+        let index_of = |byte: u64| self.extents.index_of(byte.max(SUPERBLOCKS_BYTES as u64));
+        for near in windows.chunk_by(|one, next| next - one <= gap_max) {
+            // The kernel aligns its windows by address, so they may reach into the neighbours.
+            let first = index_of(near[0].saturating_sub(1) * WINDOW_BYTES);
+            let last = index_of((near[near.len() - 1] + 2) * WINDOW_BYTES);
+            let indexes: Vec<u32> = (first..=last).filter(|at| unmappable.contains(*at)).collect();
+            for adjacent in indexes.chunk_by(|one, next| one + 1 == *next) {
+                let bytes = self.byte_range(&(adjacent[0]..adjacent[adjacent.len() - 1] + 1));
+                // SAFETY: these extents map the file and are unchanged, as the module requires.
+                unsafe { self.mapping.unmap_clean_pages(bytes) };
+            }
+        }
+        windows.clear();
+    }
+
+    /// Prepares a new view for reading cold records.
+    pub(in crate::log) fn prepare_view(&mut self, view: &mut Self) {
+        if self.cold.cold_extents == 0 && !self.cold.is_tiered {
+            return;
+        }
+        let mut reads = BlockingReads::default();
+        if self.cold.is_tiered && self.file.is_some() {
+            // Extents may become cold later, up to the end of the file.
+            view.mapping.extend_file_len(self.backing_bytes());
+            let is_cold = |index| self.is_extent_cold(ExtentId::from_index(index));
+            let flags: Arc<[AtomicBool]> =
+                (0..self.extents.len() as u32).map(|index| is_cold(index).into()).collect();
+            let (pinned_below, unmappable) = (self.extents.next_sequence(), Arc::downgrade(&flags));
+            self.cold.views.retain(|view| view.unmappable.strong_count() > 0);
+            self.cold.views.push(ViewFlags { pinned_below, unmappable });
+            reads = BlockingReads::unmapping(UnmappableExtents::Flagged(flags));
+        }
+        view.set_blocking_reads(Some(reads));
+    }
+
+    /// Tells the views that pin an extent whether they may unmap its pages. They may once it maps
+    /// the file, and should not while this log counts it as in memory.
+    pub(super) fn set_unmappable_in_views(&self, indexes: &Range<u32>, sequence: u64, may: bool) {
+        let views = self.cold.views.iter().filter(|view| sequence < view.pinned_below);
+        for flags in views.filter_map(|view| view.unmappable.upgrade()) {
+            let flags = flags.iter().take(indexes.end as usize).skip(indexes.start as usize);
+            flags.for_each(|flag| flag.store(may, Ordering::Release));
+        }
+    }
+
+    /// With tiering, replaces the memory of a freed extent that is still pinned by the file, once
+    /// that has all its records. Returns false if it must be tried again after a sync.
+    pub(in crate::log) fn release_pinned_memory(
+        &mut self,
+        indexes: &Range<u32>,
+        sequence: u64,
+    ) -> bool {
+        let (Some(file), Some(sync)) = (&self.file, &self.durability) else { return false };
+        if !self.cold.is_tiered || !sync.synced.covers(sequence) {
+            return false;
+        }
+        if self.mapping.remap_to_file(file.file(), self.byte_range(indexes)) {
+            for index in indexes.clone() {
+                self.remapped_extents.remove(&index);
+            }
+            self.set_unmappable_in_views(indexes, sequence, true);
+        }
+        true
+    }
+
+    /// Loads the headers of extents that are no longer pinned, which are about to be invalidated.
+    pub(in crate::log) fn load_unpinned_headers(&mut self, indexes: Range<u32>) {
+        if self.cold.is_tiered {
+            indexes.for_each(|index| self.queue_header_load(ExtentId::from_index(index)));
+        }
+    }
+}
