@@ -83,6 +83,8 @@ pub struct StageOwner {
 pub struct Stage {
     memory: StageMemory,
     half_bytes: usize,
+    /// The part of each half that is used.
+    usable_bytes: usize,
     /// The half that receives commits, and its end.
     current: usize,
     end: usize,
@@ -190,13 +192,39 @@ impl Stage {
         put(field::POOL_ID, &owner.pool_id.to_le_bytes());
         put(field::BOOT_ID, &owner.boot_id);
         memory.publish(field::MAGIC, MAGIC);
-        Self { memory, half_bytes, current: 0, end: 0, generation: 0, is_writing: false }
+        let usable_bytes = half_bytes;
+        Self {
+            memory,
+            half_bytes,
+            usable_bytes,
+            current: 0,
+            end: 0,
+            generation: 0,
+            is_writing: false,
+        }
     }
 
     /// The bytes that the next process would find.
     #[must_use]
     pub fn contents(&self) -> &[u8] {
         self.memory.bytes()
+    }
+
+    /// Uses about `bytes` of memory at most from now on. What is staged stays.
+    pub(crate) fn set_memory_limit(&mut self, bytes: usize) {
+        let usable = (bytes / 2).max(2 * DRAIN_THRESHOLD_BYTES).min(self.half_bytes);
+        #[cfg(not(miri))]
+        if let (StageMemory::File(map), true) = (&self.memory, usable < self.usable_bytes) {
+            // SAFETY: the mapping is shared, so its pages keep their contents in the page cache.
+            let _unadvised = unsafe { map.unchecked_advise(memmap2::UncheckedAdvice::DontNeed) };
+        }
+        self.usable_bytes = usable;
+    }
+
+    /// The most memory that it uses, in bytes.
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        HEADER_BYTES + 2 * self.usable_bytes
     }
 
     /// Stages a commit: these ranges of the pool, whose bytes `bytes_of` returns. Returns false,
@@ -209,7 +237,7 @@ impl Stage {
         let entry_bytes = |range: &Range<u64>| {
             ENTRY_HEADER_BYTES + ((range.end - range.start) as usize).next_multiple_of(8)
         };
-        if self.end + ranges.iter().map(entry_bytes).sum::<usize>() > self.half_bytes {
+        if self.end + ranges.iter().map(entry_bytes).sum::<usize>() > self.usable_bytes {
             return false;
         }
         let start = HEADER_BYTES + self.current * self.half_bytes;
@@ -228,7 +256,7 @@ impl Stage {
 
     /// Whether its contents should be written now.
     pub(crate) fn should_drain(&self) -> bool {
-        self.end >= DRAIN_THRESHOLD_BYTES.min(self.half_bytes / 2)
+        self.end >= DRAIN_THRESHOLD_BYTES.min(self.usable_bytes / 2)
     }
 
     /// Starts writing everything that was staged so far.

@@ -108,8 +108,9 @@ impl Core {
         }
         let limit = self.shared.data_memory_limit(maxmemory);
         let reclaimable = self.shard.evict_ability(limit);
+        let overhead = if is_tiered { self.shard.tiering_overhead_bytes() } else { 0 };
         let usage = CoreUsage {
-            bytes: self.shard.memory_bytes() + self.sessions.sessions_bytes(),
+            bytes: self.shard.memory_bytes() + overhead + self.sessions.sessions_bytes(),
             pending_free_bytes: self.shard.bytes_freed_by_sync(),
             index_bytes: if is_tiered { self.shard.untierable_bytes() } else { 0 },
             can_free: self.shard.can_free_memory(),

@@ -61,6 +61,11 @@ impl Log {
         self.stage.as_ref()
     }
 
+    /// Limits the stage's memory to about `bytes`.
+    pub fn limit_stage(&mut self, bytes: usize) {
+        self.stage.iter_mut().for_each(|stage| stage.set_memory_limit(bytes));
+    }
+
     /// Whether the stage is so full that its contents should be written.
     pub fn should_drain_stage(&self) -> bool {
         self.stage.as_ref().is_some_and(Stage::should_drain)

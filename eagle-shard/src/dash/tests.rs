@@ -366,7 +366,7 @@ fn an_empty_or_small_table_is_small() {
     for n in 0..1_000 {
         let element = KeyHash::of(1, &n.to_string().into_bytes());
         keys.insert(uniform(n), IndexEntry::new(n, 0), |word| uniform(word.offset()).hash);
-        elements.insert(HashedKey::of_element(element), IndexEntry::new(n, 0), |_| {
+        elements.insert(HashedKey::of_element(element), IndexEntry::new(n, 0), |_| -> KeyHash {
             unreachable!("read at so small a size")
         });
     }
@@ -427,7 +427,7 @@ fn index_bytes_per_key_are_bounded() {
         while dash.len() < thousands * 1_000 {
             let hashed =
                 HashedKey::of_key(5, format!("key:{:010}", rng.u64(..10_000_000_000)).as_bytes());
-            dash.insert(hashed, IndexEntry::new(dash.len() as u64, 0), |_| {
+            dash.insert(hashed, IndexEntry::new(dash.len() as u64, 0), |_| -> KeyHash {
                 unreachable!("read at so small a depth")
             });
         }

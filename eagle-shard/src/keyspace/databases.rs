@@ -187,9 +187,7 @@ mod tests {
         let insert = |databases: &mut DatabaseList, db: usize, keys: u64| {
             for number in 0..keys {
                 let hashed = HashedKey::of_key(1, &number.to_le_bytes());
-                databases[db].key_index.insert(hashed, IndexEntry::new(number + 1, 0), |_| {
-                    unreachable!("few entries are not hashed again")
-                });
+                databases[db].key_index.insert(hashed, IndexEntry::new(number + 1, 0), |_| None);
             }
         };
         insert(&mut databases, 3, 10);

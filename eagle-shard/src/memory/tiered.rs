@@ -14,6 +14,8 @@
 //!  INDEX_PERCENT_SHRINK             keys are evicted until it takes less  the same
 //! ```
 
+use eagle_pmem::Stage;
+
 use super::limit::{EvictAbility, MemoryBudget};
 use crate::{error::Error, shard::Shard};
 
@@ -33,6 +35,8 @@ const EXCESS_DIVISOR: u64 = 32;
 const SURPLUS_PERCENT: u64 = 75;
 /// A sync is due when a shard's share divided by this is not synced.
 const UNSYNCED_DIVISOR: u64 = 8;
+/// The stage may take a shard's share divided by this.
+const STAGE_DIVISOR: u64 = 16;
 /// A shard keeps this many extents in memory, whatever the limit: two open ones, one for
 /// compaction, and one for expiry or the cache.
 const RESIDENT_EXTENTS_MIN: u64 = 4;
@@ -64,7 +68,15 @@ impl Shard {
     /// The memory that tiering cannot free, in bytes.
     #[must_use]
     pub fn untierable_bytes(&self) -> u64 {
-        (self.databases.index_bytes() + self.other_bytes()) as u64
+        (self.databases.index_bytes() + self.other_bytes() + self.field_expiries.bytes()) as u64
+    }
+
+    /// The memory that counts with tiering in addition to [`Shard::memory_bytes`], because it is
+    /// large beside a small limit: the schedule of field expiries, and the *stage*, which holds
+    /// commits until they are written.
+    #[must_use]
+    pub fn tiering_overhead_bytes(&self) -> u64 {
+        (self.field_expiries.bytes() + self.log.stage().map_or(0, Stage::memory_bytes)) as u64
     }
 
     /// Reports the [`Shard::untierable_bytes`] of the whole node, after each
@@ -90,9 +102,12 @@ impl Shard {
 
     /// Sets the budget that tiering enforces, if any.
     pub(super) fn set_tiered_budget(&mut self, budget: Option<MemoryBudget>) {
-        if budget.is_none() && self.memory_limit.tiered.budget.is_some() {
+        if let Some(budget) = budget {
+            self.log.limit_stage((self.share_of(budget.limit) / STAGE_DIVISOR) as usize);
+        } else if self.memory_limit.tiered.budget.is_some() {
             self.memory_limit.tiered = TieredLimit::default();
             self.log.set_fetch_bytes_max(u64::MAX);
+            self.log.limit_stage(usize::MAX);
         }
         self.memory_limit.tiered.budget = budget;
     }

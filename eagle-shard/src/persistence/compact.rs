@@ -54,7 +54,7 @@ const DEAD_PERCENT_MAX_BUSY: u64 = 35;
 /// of 0.82.
 const DEAD_PERCENT_MAX_BUSY_ON_DISK: u64 = 50;
 /// The same when memory is short or the core idle.
-const DEAD_PERCENT_MAX_EAGER: u64 = 18;
+pub(crate) const DEAD_PERCENT_MAX_EAGER: u64 = 18;
 /// The same on an idle core without recent appends. Copying then delays no client and causes no
 /// wear in memory. The last bytes reclaimed cost about fifty copied bytes each, once.
 const DEAD_PERCENT_MAX_QUIET: u64 = 2;
@@ -291,14 +291,12 @@ impl Shard {
         let usage = self.log.usage();
         let is_short = self.is_log_space_low() || self.is_memory_short();
         let tiered_percent = self.tiered_dead_percent_max();
-        let percent = match is_idle {
+        let percent = match (tiered_percent, is_idle) {
             // The threshold below which writes are rejected.
             _ if self.compactor.is_needed() => DEAD_PERCENT_MIN.into(),
-            _ if tiered_percent.is_some() => {
-                tiered_percent.filter(|_| !is_short).unwrap_or(DEAD_PERCENT_MAX_EAGER)
-            }
-            true if self.compactor.is_quiet => self.quiet_dead_percent_max(),
-            false if !is_short => self.busy_dead_percent_max(),
+            (Some(percent), _) => percent,
+            (None, true) if self.compactor.is_quiet => self.quiet_dead_percent_max(),
+            (None, false) if !is_short => self.busy_dead_percent_max(),
             _ => DEAD_PERCENT_MAX_EAGER,
         };
         let has_dead =

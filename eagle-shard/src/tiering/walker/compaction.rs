@@ -6,18 +6,20 @@
 //!
 //! ```text
 //!  dead space in the pool                  compaction
-//!  up to DEAD_PERCENT_MAX                  none, unless the pool is low on space
+//!  up to DEAD_PERCENT_MAX                  none
 //!  above                                   at most tiering-mb-per-second
 //!  above UNTHROTTLED_DEAD_PERCENT          keeps pace with writers
 //!  above BACKLOG_DEAD_PERCENT              writers wait for it
 //! ```
+//!
+//! In a pool that is low on space, compaction starts earlier and keeps pace with writers.
 
 use std::ops::ControlFlow;
 
 use eagle_pmem::ExtentWalk;
 
 use super::Availability;
-use crate::shard::Shard;
+use crate::{persistence::compact::DEAD_PERCENT_MAX_EAGER, shard::Shard};
 
 /// The three bounds on dead bytes, in percent of the pool. With uniform overwrites, the first costs
 /// about half a copied byte per byte written.
@@ -25,13 +27,26 @@ const DEAD_PERCENT_MAX: u64 = 40;
 const UNTHROTTLED_DEAD_PERCENT: u64 = 45;
 const BACKLOG_DEAD_PERCENT: u64 = 55;
 
+/// The pool is low on space when less than this percentage of it is free.
+const LOW_SPACE_PERCENT: u64 = 10;
+
 /// Removed records that one call marks dead before the walk goes on.
 const DEAD_RECORDS_PER_CALL: usize = 64;
 
 impl Shard {
     /// The bound on dead bytes in percent, if tiering has moved data to the disk.
     pub(crate) fn tiered_dead_percent_max(&self) -> Option<u64> {
-        (self.log.is_tiered() && self.log.has_cold_data()).then_some(DEAD_PERCENT_MAX)
+        let percent =
+            || if self.is_pool_filling() { DEAD_PERCENT_MAX_EAGER } else { DEAD_PERCENT_MAX };
+        (self.log.is_tiered() && self.log.has_cold_data()).then(percent)
+    }
+
+    /// Whether the pool is low on space. Nothing is set aside for a snapshot: in a pool of twice
+    /// the data that would always be so, and compaction would copy four times as much.
+    fn is_pool_filling(&self) -> bool {
+        let usage = self.log.usage();
+        let left = usage.bytes_max.saturating_sub(usage.bytes + self.log.bytes_pinned());
+        left * 100 < usage.bytes_max * LOW_SPACE_PERCENT
     }
 
     fn has_dead_percent(&self, percent: u64) -> bool {
@@ -41,7 +56,8 @@ impl Shard {
 
     /// Whether the rate limit applies to the next background walk.
     pub(crate) fn is_compaction_throttled(&self) -> bool {
-        let are_writers_ahead = !self.is_quiet() && self.has_dead_percent(UNTHROTTLED_DEAD_PERCENT);
+        let are_writers_ahead = !self.is_quiet()
+            && (self.has_dead_percent(UNTHROTTLED_DEAD_PERCENT) || self.is_pool_filling());
         !self.compactor.is_needed() && !self.compactor.is_nearly_full() && !are_writers_ahead
     }
 

@@ -67,6 +67,12 @@ impl FieldExpirySchedule {
         self.due.insert((time, db, key));
     }
 
+    /// Its approximate memory in bytes, for keys of a usual length.
+    pub(crate) fn bytes(&self) -> usize {
+        const HASH_BYTES: usize = 200;
+        self.times.len() * HASH_BYTES
+    }
+
     /// Whether no further hash can be scheduled.
     pub(crate) fn is_full(&self) -> bool {
         self.times.len() >= SCHEDULED_HASHES_MAX

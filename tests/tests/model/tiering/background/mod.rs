@@ -16,6 +16,7 @@ use fastrand::Rng;
 
 const START: UnixMs = UnixMs(1_700_000_000_000);
 const EXTENT_BYTES: usize = 128 << 10;
+const EIO: i32 = 5;
 
 type Argv = Vec<Vec<u8>>;
 
@@ -44,6 +45,8 @@ struct Host {
     rng: Rng,
     maxmemory: Option<u64>,
     in_flight: Vec<(u32, DiskOp)>,
+    /// The share of reads and loads that fail, in percent.
+    failure_percent: u8,
     /// What [`Host::write`] has written.
     file: Vec<u8>,
     /// The stalls that the test's own checks have caused.
@@ -53,8 +56,18 @@ struct Host {
 impl Host {
     fn new(shard: Shard, seed: u64) -> Self {
         let (lookup, rng) = (SpecLookup::new(command::all_commands()), Rng::with_seed(seed));
-        let (maxmemory, in_flight, file) = Default::default();
-        Self { shard, lookup, now: START, rng, maxmemory, in_flight, file, expected_stalls: 0 }
+        let (maxmemory, in_flight, file, failure_percent, expected_stalls) = Default::default();
+        Self {
+            shard,
+            lookup,
+            now: START,
+            rng,
+            maxmemory,
+            in_flight,
+            file,
+            failure_percent,
+            expected_stalls,
+        }
     }
 
     /// A tiered shard on a disk that never crashes.
@@ -110,7 +123,8 @@ impl Host {
                 DiskOp::Read(range) => self.shard.pool_bytes(range).to_vec(),
                 _ => Vec::new(),
             };
-            self.shard.finish_disk_op(number, Ok(&bytes));
+            let fails = self.rng.u8(0..100) < self.failure_percent;
+            self.shard.finish_disk_op(number, if fails { Err(EIO) } else { Ok(&bytes) });
         }
         self.shard.take_fetched().for_each(drop);
     }

@@ -60,10 +60,16 @@ struct Fixture {
     /// The extents that were loaded and the records that were moved, up to the last crash.
     loads: u64,
     moved: u64,
+    /// The crashes during a compaction walk.
+    walk_crashes: u32,
+    /// Whether reads fail. Records that nothing refers to may then count as live.
+    has_failures: bool,
 }
 
 impl Fixture {
+    #[expect(clippy::print_stderr, reason = "the seed repeats a failure")]
     fn new(seed: u64) -> Self {
+        eprintln!("EAGLE_SEED={seed}");
         let volatile = || Shard::new(config(CAPACITY_BYTES)).expect("a small shard");
         let mut fixture = Self {
             host: Host::new(volatile(), seed),
@@ -73,6 +79,8 @@ impl Fixture {
             partial_checkpoint: Vec::new(),
             loads: 0,
             moved: 0,
+            walk_crashes: 0,
+            has_failures: false,
         };
         fixture.open();
         fixture
@@ -88,6 +96,7 @@ impl Fixture {
         self.moved += self.host.shard.stats.moved_records;
         self.host.shard = self.storage.open(checkpoint.as_ref()).expect("it opens");
         self.host.in_flight.clear();
+        self.host.failure_percent = 0;
         self.partial_checkpoint.clear();
         while self.host.shard.load_progress().is_some() {
             self.host.shard.continue_loading(self.host.now, 10_000).expect("nothing is damaged");
@@ -100,6 +109,7 @@ impl Fixture {
         self.host.shard.set_tiering(self.host.rng.u8(0..4) > 0);
         self.host.shard.set_tiering_rate(8 << 20);
         self.host.shard.set_scrub_rate(100 << 10);
+        self.host.failure_percent = if self.has_failures { 5 } else { 0 };
         self.compare();
     }
 
@@ -114,7 +124,9 @@ impl Fixture {
     fn compare(&mut self) {
         let now = self.host.now;
         assert_eq!(self.host.inspect(|shard| digests(shard, now)), digests(&self.model.shard, now));
-        self.host.check();
+        if !self.has_failures {
+            self.host.check();
+        }
     }
 
     fn write(&mut self) {
@@ -129,8 +141,11 @@ impl Fixture {
             }),
             _ => {
                 let argv = random_command(&mut self.host.rng);
-                let (reply, expected) =
-                    (self.host.execute(db, &argv), self.model.execute(db, &argv));
+                let reply = self.host.execute(db, &argv);
+                if reply == b"-Failed" && self.has_failures {
+                    return;
+                }
+                let expected = self.model.execute(db, &argv);
                 // A hash whose fields have all expired is a key until background work removes it.
                 let may_be_empty = argv.len() <= 3
                     && (argv[1].starts_with(b"timed") || argv[1].starts_with(b"fields"));
@@ -184,9 +199,30 @@ impl Fixture {
                 break;
             }
         }
+        self.walk_crashes += u32::from(self.is_compacting_cold_data());
         let is_killed = self.host.rng.bool();
         self.storage.crash(&self.host.shard, is_killed, &mut self.host.rng);
         self.open();
+    }
+
+    fn is_compacting_cold_data(&self) -> bool {
+        self.host.shard.has_cold_data() && !self.host.shard.can_checkpoint()
+    }
+
+    fn run(&mut self, steps: usize) {
+        for _ in 0..steps {
+            (0..self.host.rng.u8(0..16)).for_each(|_| self.write());
+            let ms = self.host.rng.u64(0..200);
+            self.step(ms);
+            self.advance_checkpoint();
+            self.commit(false, false);
+            match self.host.rng.u8(0..80) {
+                0 => self.compare(),
+                1 => self.crash(),
+                2..8 if self.is_compacting_cold_data() => self.crash(),
+                _ => {}
+            }
+        }
     }
 
     /// Asserts that background work alone removes all that has expired, and frees its space.
@@ -217,34 +253,27 @@ impl Fixture {
 #[test]
 fn background_work_on_cold_extents_never_stalls_and_survives_crashes() {
     // Replies and data match the model, the accounting is exact, and all expired keys go.
-    let (mut loads, mut moved) = (0, 0);
+    let (mut loads, mut moved, mut walk_crashes) = (0, 0, 0);
     for seed in seeds(0..12) {
-        #[expect(clippy::print_stderr, reason = "the seed repeats a failure")]
-        {
-            eprintln!("EAGLE_SEED={seed}");
-        }
         let mut fixture = Fixture::new(seed);
-        for _ in 0..200 {
-            (0..fixture.host.rng.u8(0..16)).for_each(|_| fixture.write());
-            let ms = fixture.host.rng.u64(0..200);
-            fixture.step(ms);
-            fixture.advance_checkpoint();
-            fixture.commit(false, false);
-            match fixture.host.rng.u8(0..80) {
-                0 => fixture.compare(),
-                1 => fixture.crash(),
-                2..5 if fixture.host.shard.has_cold_data()
-                    && !fixture.host.shard.can_checkpoint() =>
-                {
-                    // A compaction walk is in progress.
-                    fixture.crash();
-                }
-                _ => {}
-            }
-        }
+        fixture.run(200);
         fixture.expire_all();
         fixture.crash();
         (loads, moved) = (loads + fixture.loads, moved + fixture.moved);
+        walk_crashes += fixture.walk_crashes;
     }
     assert!(loads > 10 && moved > 100, "{loads} extents were loaded, and {moved} records moved");
+    assert!(walk_crashes > 0 || std::env::var_os("EAGLE_SEED").is_some(), "no crash hit a walk");
+}
+
+#[test]
+fn failed_reads_of_background_work_lose_nothing() {
+    // One read or load in twenty fails. Background work goes on with the rest.
+    for seed in seeds(0..4) {
+        let mut fixture = Fixture::new(seed);
+        (fixture.has_failures, fixture.host.failure_percent) = (true, 5);
+        fixture.run(200);
+        fixture.compare();
+        fixture.crash();
+    }
 }
