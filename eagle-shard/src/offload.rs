@@ -46,6 +46,7 @@ use crate::{
             store::{OFFLOAD_BYTES, fits_one_record},
             subtree::SubtreeReader,
         },
+        fetch::ValueFetcher,
         large_collection_id,
     },
 };
@@ -59,6 +60,10 @@ const REPLY_PIECE_BYTES: usize = 256 << 10;
 /// Copies of its document that a command holds in memory, and its overhead in bytes per token.
 const DOCUMENT_COPIES: usize = 3;
 const TOKEN_BYTES: usize = 24;
+
+/// Records of a document that are read from the disk ahead of its copy.
+const READ_AHEAD_RECORDS: usize = 64;
+const READ_FAILED: Error = Error::Message(crate::tiering::READ_FAILED);
 
 /// The kind of value that a key holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -81,6 +86,8 @@ struct KeyCopy {
     document: SubtreeReader,
     /// The finished copy, if commands share it.
     shared: Option<Arc<JsonDocument>>,
+    /// A record could not be read from the disk.
+    has_failed: bool,
 }
 
 /// The part of its key's value that a command reads.
@@ -177,6 +184,8 @@ pub struct OffloadedResult {
     pub garbage: Vec<u8>,
     /// Whether the reply exceeded its size limit.
     pub is_truncated: bool,
+    /// A record could not be read from the disk, so the result is an error whatever the key holds.
+    has_failed: bool,
 }
 
 impl fmt::Debug for OffloadedCommand {
@@ -225,6 +234,7 @@ impl OffloadedCommand {
             reply: Vec::new(),
             garbage: Vec::new(),
             is_truncated: false,
+            has_failed: copy.has_failed,
             command: self,
         };
         let shard = result.command.temp_shard_with(copy);
@@ -279,6 +289,9 @@ const TEMP_SHARD_DB: DbId = DbId(0);
 impl OffloadedCommand {
     /// Builds a temporary shard that holds only the copy of the command's key.
     fn temp_shard_with(&mut self, copy: KeyCopy) -> Result<Shard, Error> {
+        if copy.has_failed {
+            return Err(READ_FAILED);
+        }
         let (extent_size, capacity_max) = (256 << 10, 64 << 20);
         let config =
             ShardConfig { databases: 1, extent_size, capacity_max, ..ShardConfig::default() };
@@ -377,7 +390,7 @@ impl OffloadedResult {
         write_error(error, self.command.protocol, &mut out);
         (self.buffered_write, self.events, self.reply) =
             (OffloadedWrite::Nothing, Vec::new(), vec![out]);
-        self.is_truncated = false;
+        (self.is_truncated, self.has_failed) = (false, error == READ_FAILED);
     }
 }
 
@@ -470,11 +483,31 @@ impl Shard {
         (found, stored)
     }
 
+    /// Fetches the key of a command. Returns whether it is in memory.
+    fn fetch_offloaded_key(&self, command: &OffloadedCommand, fetcher: &ValueFetcher<'_>) -> bool {
+        let key = self.key(command.key_name());
+        fetcher.has_all(|| _ = self.fetch_key_by(command.db, key, |offset| fetcher.record(offset)))
+    }
+
+    /// Fetches what applying a result will read.
+    fn fetch_for_result(&self, result: &OffloadedResult, fetcher: &ValueFetcher<'_>) {
+        if self.fetch_offloaded_key(&result.command, fetcher)
+            && let OffloadedWrite::Tokens { range, tokens } = &result.buffered_write
+            && let StoredValue::Large(id) = result.command.copy.stored
+            && self.is_copy_current(result)
+        {
+            let tokens: Vec<&[u8]> = tokens.iter().map(Vec::as_slice).collect();
+            self.fetch_splice(fetcher, id, range.clone(), &tokens);
+        }
+    }
+
     /// Estimates the memory that a command takes while it runs, in bytes: for the copy of its
     /// document, its parsed arguments, and a reply or a new document.
     #[must_use]
     pub fn offload_memory(&self, command: &OffloadedCommand) -> usize {
-        let document = match (self.stored_value(command).1, &command.needs) {
+        let is_known = self.is_key_in_memory(command.db, self.key(command.key_name()).hashed);
+        let stored = if is_known { self.stored_value(command).1 } else { StoredValue::Nothing };
+        let document = match (stored, &command.needs) {
             (StoredValue::Large(id), OffloadNeeds::Subtree(_)) => {
                 let tokens = self.collections.get(id);
                 DOCUMENT_COPIES * tokens.memory_usage(&self.log) + TOKEN_BYTES * tokens.len()
@@ -484,8 +517,17 @@ impl Shard {
         document + 2 * DOCUMENT_COPIES * command.args.as_args().bytes_len()
     }
 
-    /// Copies one slice of the value of a command's key. Returns whether more remains.
+    /// Copies one slice of the value of a command's key. Returns whether more remains. The slice
+    /// ends early at a record that is only on disk.
     pub fn copy_offload_slice(&self, command: &mut OffloadedCommand) -> bool {
+        let fetcher = ValueFetcher::for_background(&self.log);
+        let has_more =
+            !self.fetch_offloaded_key(command, &fetcher) || self.copy_fetched(command, &fetcher);
+        command.copy.has_failed = fetcher.has_failed();
+        has_more && !command.copy.has_failed
+    }
+
+    fn copy_fetched(&self, command: &mut OffloadedCommand, fetcher: &ValueFetcher<'_>) -> bool {
         let (found, stored) = self.stored_value(command);
         if stored != command.copy.stored {
             // This is the first slice, or the key has expired since.
@@ -501,7 +543,12 @@ impl Shard {
         let Ok(tokens) = self.entries(&DOCUMENT, found) else { return false };
         let document = &mut command.copy.document;
         let before = document.work();
+        let tokens = if self.has_cold_data() { tokens.with_fetcher(fetcher) } else { tokens };
         let has_more = document.read_slice(prefix, &tokens, COPY_SLICE_TOKENS_AND_BYTES);
+        if let Some(elements) = tokens.element_fetcher().filter(|_| !fetcher.is_complete()) {
+            let ahead = elements.entries_of(document.scanned_tokens()..tokens.len());
+            ahead.take(READ_AHEAD_RECORDS).for_each(|entry| _ = elements.element(entry));
+        }
         self.count_document_bytes(document.work() - before);
         has_more
     }
@@ -509,8 +556,9 @@ impl Shard {
     /// Whether the key still holds the value that was copied, and the copy was sufficient.
     #[must_use]
     pub fn is_copy_current(&self, result: &OffloadedResult) -> bool {
+        let command = &result.command;
         !matches!(result.buffered_write, OffloadedWrite::NeedsWholeDocument)
-            && self.stored_value(&result.command).1 == result.command.copy.stored
+            && (result.has_failed || self.stored_value(command).1 == command.copy.stored)
     }
 
     /// Writes one slice of a large document that a command has produced. Returns whether more
@@ -524,6 +572,22 @@ impl Shard {
         result: &mut OffloadedResult,
         can_wait_for_space: bool,
     ) -> Result<bool, Error> {
+        if self.write_document_slice(result, can_wait_for_space)? {
+            return Ok(true);
+        }
+        // The result is applied next, so its records must be in memory now.
+        let fetcher = ValueFetcher::for_background(&self.log);
+        if self.has_cold_data() {
+            self.fetch_for_result(result, &fetcher);
+        }
+        if fetcher.has_failed() { Err(READ_FAILED) } else { Ok(!fetcher.is_complete()) }
+    }
+
+    fn write_document_slice(
+        &mut self,
+        result: &mut OffloadedResult,
+        can_wait_for_space: bool,
+    ) -> Result<bool, Error> {
         let OffloadedResult {
             command,
             buffered_write: OffloadedWrite::Document { document, next, .. },
@@ -532,7 +596,7 @@ impl Shard {
         else {
             return Ok(false);
         };
-        if fits_one_record(document) {
+        if *next == document.len() || fits_one_record(document) {
             return Ok(false);
         }
         let (db, key) = (command.db, self.key(command.key_name()));
@@ -592,6 +656,9 @@ impl Shard {
         key: KeyRef<'_>,
         written: OffloadedWrite,
     ) -> Result<Vec<u8>, Error> {
+        if matches!(written, OffloadedWrite::Nothing) {
+            return Ok(Vec::new());
+        }
         let old = self.find_even_if_expired(db, key);
         match written {
             OffloadedWrite::Nothing | OffloadedWrite::NeedsWholeDocument => {}
@@ -603,7 +670,14 @@ impl Shard {
             }
             OffloadedWrite::Tokens { range, tokens } => {
                 let tokens: Vec<&[u8]> = tokens.iter().map(Vec::as_slice).collect();
-                self.splice_document(db, old.expect("it was copied"), range, &tokens)?;
+                let found = old.expect("it was copied");
+                // Updating the outline would read tokens that were not fetched.
+                if let Some(id) =
+                    large_collection_id(self.record(found)).filter(|_| self.has_cold_data())
+                {
+                    self.collections.replace_outline(id, None);
+                }
+                self.splice_document(db, found, range, &tokens)?;
             }
             OffloadedWrite::Document { document, expiry, next: 0 } => {
                 self.put_document(db, key, old, &document, expiry)?;

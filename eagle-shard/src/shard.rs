@@ -48,7 +48,7 @@ use crate::{
     search::LocalIndexes,
     slot::{SlotBits, SlotId},
     spec::CommandRunner,
-    tiering::walker::ColdWalker,
+    tiering::{PendingScans, walker::ColdWalker},
     value::{
         EncodingLimits, ValueType,
         collection::timed::FieldExpirySchedule,
@@ -249,8 +249,11 @@ pub struct Shard {
     pub(crate) idle_clock: UnixMs,
     /// How far it is ahead of `now`, in milliseconds; wraps around.
     idle_clock_ahead_ms: u64,
-    /// Randomness for `RANDOMKEY` and similar commands, seeded from the configuration.
+    /// Randomness for `SRANDMEMBER` and similar commands, seeded from the configuration.
     pub(crate) rng: fastrand::Rng,
+    /// The same for `RANDOMKEY`, whose pick other commands must not change while it waits for the
+    /// disk.
+    pub(crate) random_key_rng: fastrand::Rng,
     /// The slot whose keys were last requested, and where that scan ended.
     pub(crate) last_slot_scan: Option<(SlotId, DashCursor)>,
     error_line: String,
@@ -305,6 +308,8 @@ pub struct Shard {
     pub(crate) value_defaults: ValueDefaults,
     /// The oldest pending entries of large streams.
     pub(crate) delivery_index: RefCell<DeliveryIndex>,
+    /// The progress of commands that read many keys from the disk.
+    pub(crate) pending_scans: RefCell<PendingScans>,
     /// Values that the current command has fetched from other shards.
     pub(crate) fetched_values: FetchedValues,
     /// Whether active expiry is enabled.
@@ -355,6 +360,7 @@ impl Shard {
             now: UnixMs(0),
             idle_clock: UnixMs(0),
             idle_clock_ahead_ms: 0,
+            random_key_rng: fastrand::Rng::with_seed(!rng.get_seed()),
             rng,
             last_slot_scan: None,
             error_line: String::new(),
@@ -369,6 +375,7 @@ impl Shard {
             removed_stream_ids: Vec::new(),
             value_defaults: ValueDefaults::STANDARD,
             delivery_index: RefCell::default(),
+            pending_scans: RefCell::default(),
             fetched_values: FetchedValues::default(),
             active_expire: true,
             eviction_enabled: true,

@@ -17,6 +17,7 @@
 //! layer above the shards, which routes commands and runs those that need no shard.
 
 mod effect;
+mod planner;
 mod traits;
 
 use std::ops::Range;
@@ -25,6 +26,7 @@ use eagle_resp::{Args, number};
 
 pub use self::{
     effect::{BloomArgs, ReplEffect},
+    planner::{KeyspacePlanner, ValuePlanner, ValueReads},
     traits::{ClusterCheck, CommandTraits, IndexAccess, SecretArgs, TimeClass, VariableFlagsFn},
 };
 use crate::{call::Call, error::Error, shard::Shard};
@@ -88,6 +90,10 @@ pub struct CommandSpec {
     pub variable_flags: Option<VariableFlagsFn>,
     /// Rejects requests that are invalid in cluster mode.
     pub cluster_check: Option<ClusterCheck>,
+    /// Which records of a large value it reads.
+    pub value_reads: ValueReads,
+    /// Fetches what it reads under keys that are not in `keys`, or are in another database.
+    pub keyspace_planner: Option<KeyspacePlanner>,
     /// Its handler.
     pub run: CommandRunner,
 }
@@ -676,6 +682,8 @@ impl CommandSpec {
         secret_args: SecretArgs::None,
         variable_flags: None,
         cluster_check: None,
+        value_reads: ValueReads::All,
+        keyspace_planner: None,
         run: CommandRunner::Node,
     };
 
@@ -714,6 +722,15 @@ impl CommandSpec {
         let stores = |range: &&KeySpec| range.access.contains(KeyFlags::OW);
         let mut targets = self.keys.iter().filter(stores).flat_map(|range| range.indices(args));
         targets.next().or_else(|| self.first_key(args))
+    }
+
+    /// Whether the command may read the value of the key at this index, unlike one that it only
+    /// overwrites.
+    #[must_use]
+    pub fn reads_value(&self, args: Args<'_>, index: usize) -> bool {
+        let is_blind = |keys: &&KeySpec| keys.access.contains(KeyFlags::OW);
+        let mut blind = self.keys.iter().filter(is_blind);
+        !blind.any(|keys| self.keys.len() == 1 || keys.indices(args).any(|at| at == index))
     }
 
     /// Whether the command may change data.

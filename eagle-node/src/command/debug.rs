@@ -46,7 +46,7 @@ const MOVE_US_MAX: u64 = 1_000_000;
 const SLEEP_MS_MAX: f64 = 1e12;
 
 pub(super) const HANDLERS: &[(&str, NodeHandler)] =
-    &[("debug", NodeHandler::AllCoresDelayed { begin, per_core, merge })];
+    &[("debug", NodeHandler::AllCoresPlanned { begin, plan, per_core, merge })];
 
 const HELP: &[&str] = &[
     "CHANGE-REPL-ID",
@@ -212,7 +212,8 @@ fn begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error
         Some(DebugTask::MoveClient(_, to)) if !(0..core.cores().into()).contains(&to) => {
             Err(Error::Message("ERR no such core"))
         }
-        Some(DebugTask::Digest) => Ok(fan_out_atomically(call.session)),
+        // A value that is read from the disk in rounds must not change meanwhile.
+        Some(DebugTask::Digest | DebugTask::ValueDigests) => Ok(fan_out_atomically(call.session)),
         Some(DebugTask::RewriteFile) => config::rewrite(core, true),
         Some(_) => Ok(StartOutcome::FanOut),
         None => run_locally(core, call).map(|()| StartOutcome::Replied),
@@ -326,6 +327,22 @@ fn inject_storage_fault(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), 
     core.shared().faults.set(fault, only_core);
     call.reply.ok();
     Ok(())
+}
+
+fn plan(core: &Core, call: &CoreCall<'_>) {
+    let (shard, now) = (core.shard(), call.now.unix);
+    let mut keys =
+        call.args.iter().skip(2).filter(|key| core.owns_key(key)).map(|key| shard.key(key));
+    match DebugTask::parse_validated(call.args) {
+        DebugTask::Digest => {
+            let mut databases =
+                (0..core.config().databases).map(DbId).filter(|db| shard.len(*db) > 0);
+            databases.all(|db| shard.fetch_digest(db, now));
+        }
+        DebugTask::ValueDigests => _ = keys.all(|key| shard.fetch_value_digest(call.db, key, now)),
+        DebugTask::Object => keys.for_each(|key| shard.fetch_description(call.db, key)),
+        _ => {}
+    }
 }
 
 fn per_core(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {

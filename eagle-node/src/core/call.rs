@@ -69,6 +69,17 @@ pub enum NodeHandler {
         /// Writes the reply, and returns its delay.
         merge: fn(&mut Core, &MergeCall<'_>, Vec<CoreReport>, &mut Reply<'_>) -> Option<ReplyDelay>,
     },
+    /// Like [`Self::AllCoresDelayed`], for a command that reads records which may be on the disk.
+    AllCoresPlanned {
+        /// Validates the arguments and does the work that is needed only once.
+        begin: fn(&mut Core, &mut NodeCall<'_>) -> Result<StartOutcome, Error>,
+        /// Fetches what `per_core` will read ([`eagle_shard::tiering`]).
+        plan: fn(&Core, &CoreCall<'_>),
+        /// Runs on each core.
+        per_core: fn(&mut Core, &CoreCall<'_>) -> CoreReport,
+        /// Writes the reply, and returns its delay.
+        merge: fn(&mut Core, &MergeCall<'_>, Vec<CoreReport>, &mut Reply<'_>) -> Option<ReplyDelay>,
+    },
 }
 
 /// How an all-cores command proceeds after its `begin` handler. To *fan out* is to run `per_core`
@@ -258,6 +269,8 @@ pub enum ReportPayload {
         /// The clients among them.
         victims: Vec<ConnId>,
     },
+    /// The core's records could not be fetched. This error line is the reply.
+    FetchFailed(&'static str),
     /// The report follows when all writes that the core has started have finished: for `CLIENT
     /// PAUSE`.
     WhenQuiescent,

@@ -418,7 +418,7 @@ impl Core {
             (Some(NodeHandler::HashImport), _) => {
                 self.import_hash(session, context, resolved.owner, row)
             }
-            (Some(NodeHandler::AllCores { .. }), _)
+            (Some(NodeHandler::AllCores { .. } | NodeHandler::AllCoresPlanned { .. }), _)
                 if self.lacks_broadcast_credit(session, args) =>
             {
                 DispatchFlow::Wait

@@ -1,10 +1,10 @@
 //! Command metadata of MEMORY.
 
 use eagle_shard::{
-    command::memory::usage,
+    command::memory::{plan_usage, usage},
     spec::{
         CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec,
-        MultiKeyPlan,
+        MultiKeyPlan, ValueReads,
     },
 };
 
@@ -67,6 +67,7 @@ pub(crate) const SPECS: &[CommandSpec] = &[CommandSpec {
             route: CommandRoute::Keys(MultiKeyPlan::Single),
             complexity: "O(N) where N is the number of samples.",
             summary: "Estimates the memory usage of a key.",
+            value_reads: ValueReads::Planned(plan_usage),
             run: CommandRunner::Shard(usage),
             ..MEMORY
         },

@@ -20,7 +20,7 @@ use crate::{
     shard::Shard,
     spec::{
         AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
-        DeprecationInfo, KeyFlags, KeySpec, MultiKeyPlan, ReplEffect, TimeClass,
+        DeprecationInfo, KeyFlags, KeySpec, MultiKeyPlan, ReplEffect, TimeClass, ValueReads,
     },
 };
 
@@ -54,6 +54,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
                   until an element is available otherwise. Deletes the list if the last element \
                   was moved.",
         route: CommandRoute::Keys(MultiKeyPlan::BlockingMove),
+        value_reads: ValueReads::Planned(list::lmove::plan_move),
         run: CommandRunner::Shard(blmove),
         ..LIST_DEFAULTS
     },
@@ -72,6 +73,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
                   returns them. Blocks until the elements are available otherwise. Deletes the \
                   source list if it becomes empty.",
         route: CommandRoute::Keys(MultiKeyPlan::BlockingMove),
+        value_reads: ValueReads::Planned(list::lmove::plan_move),
         run: CommandRunner::Shard(blmove),
         ..LIST_DEFAULTS
     },
@@ -87,6 +89,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
                      returned.",
         summary: "Pops the first element from one of multiple lists. Blocks until an element is \
                   available otherwise. Deletes the list if the last element was popped.",
+        value_reads: ValueReads::Planned(list::pop::plan_pop_many),
         run: CommandRunner::Shard(blmpop),
         ..LIST_DEFAULTS
     },
@@ -102,6 +105,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         summary: "Removes and returns the first element in a list. Blocks until an element is \
                   available otherwise. Deletes the list if the last element was popped.",
         history: &[("6.0.0", "`timeout` is interpreted as a double instead of an integer.")],
+        value_reads: ValueReads::Planned(|value, _| list::pop::plan_pop(value, None, true)),
         run: CommandRunner::Shard(blpop),
         ..LIST_DEFAULTS
     },
@@ -117,6 +121,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         summary: "Removes and returns the last element in a list. Blocks until an element is \
                   available otherwise. Deletes the list if the last element was popped.",
         history: &[("6.0.0", "`timeout` is interpreted as a double instead of an integer.")],
+        value_reads: ValueReads::Planned(|value, _| list::pop::plan_pop(value, None, false)),
         run: CommandRunner::Shard(brpop),
         ..LIST_DEFAULTS
     },
@@ -139,6 +144,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
             replaced_by: "`BLMOVE` with the `RIGHT` and `LEFT` arguments",
         }),
         route: CommandRoute::Keys(MultiKeyPlan::BlockingMove),
+        value_reads: ValueReads::Planned(list::lmove::plan_move),
         run: CommandRunner::Shard(brpoplpush),
         ..LIST_DEFAULTS
     },
@@ -155,6 +161,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         summary: "Removes and returns a member by score from one or more sorted sets. Blocks until \
                   a member is available otherwise. Deletes the sorted set if the last element was \
                   popped.",
+        value_reads: ValueReads::Planned(sorted_set::pop::plan_pop_many),
         run: CommandRunner::Shard(bzmpop),
         ..SORTED_SET_DEFAULTS
     },
@@ -171,6 +178,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
                   sets. Blocks until a member available otherwise.  Deletes the sorted set if the \
                   last element was popped.",
         history: &[("6.0.0", "`timeout` is interpreted as a double instead of an integer.")],
+        value_reads: ValueReads::Planned(|value, _| sorted_set::pop::plan_pop(value, None, true)),
         run: CommandRunner::Shard(bzpopmax),
         ..SORTED_SET_DEFAULTS
     },
@@ -187,6 +195,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
                   sets. Blocks until a member is available otherwise. Deletes the sorted set if \
                   the last element was popped.",
         history: &[("6.0.0", "`timeout` is interpreted as a double instead of an integer.")],
+        value_reads: ValueReads::Planned(|value, _| sorted_set::pop::plan_pop(value, None, false)),
         run: CommandRunner::Shard(bzpopmin),
         ..SORTED_SET_DEFAULTS
     },

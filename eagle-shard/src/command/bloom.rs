@@ -20,8 +20,9 @@ use crate::{
     shard::Shard,
     spec::{
         AclCategories, BloomArgs, CommandFlags, CommandGroup, CommandRoute, CommandRunner,
-        CommandSpec, KeyFlags, KeySpec, MultiKeyPlan, ReplEffect, TimeClass,
+        CommandSpec, KeyFlags, KeySpec, MultiKeyPlan, ReplEffect, TimeClass, ValueReads,
     },
+    tiering::PlannedValue,
     value::{
         BLOOM,
         bloom::{BloomAdd, BloomChain, BloomFilter},
@@ -62,6 +63,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Creates a new Bloom Filter",
+        value_reads: ValueReads::Planned(|value, _| open_planned(value).map(drop)),
         run: CommandRunner::Shard(reserve),
         ..WRITE_DEFAULTS
     },
@@ -72,6 +74,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         arity: 3,
         complexity: SINGLE_COMPLEXITY,
         summary: "Adds an item to a Bloom Filter",
+        value_reads: ValueReads::Planned(|value, call| plan_add(value, call, 2)),
         run: CommandRunner::Shard(add),
         ..WRITE_DEFAULTS
     },
@@ -82,6 +85,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         complexity: MULTI_COMPLEXITY,
         summary: "Adds one or more items to a Bloom Filter. A filter will be created if it does \
                   not exist",
+        value_reads: ValueReads::Planned(|value, call| plan_add(value, call, 2)),
         run: CommandRunner::Shard(madd),
         ..WRITE_DEFAULTS
     },
@@ -94,6 +98,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         complexity: MULTI_COMPLEXITY,
         summary: "Adds one or more items to a Bloom Filter. A filter will be created if it does \
                   not exist",
+        value_reads: ValueReads::Planned(plan_insert),
         run: CommandRunner::Shard(insert),
         ..WRITE_DEFAULTS
     },
@@ -103,6 +108,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         arity: 3,
         complexity: SINGLE_COMPLEXITY,
         summary: "Checks whether an item exists in a Bloom Filter",
+        value_reads: ValueReads::Planned(plan_exists),
         run: CommandRunner::Shard(exists),
         ..READ_DEFAULTS
     },
@@ -111,6 +117,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         syntax: "key item...",
         complexity: MULTI_COMPLEXITY,
         summary: "Checks whether one or more items exist in a Bloom Filter",
+        value_reads: ValueReads::Planned(plan_exists),
         run: CommandRunner::Shard(mexists),
         ..READ_DEFAULTS
     },
@@ -121,6 +128,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Returns information about a Bloom Filter",
+        value_reads: ValueReads::Planned(|value, _| open_planned(value).map(drop)),
         run: CommandRunner::Shard(info),
         ..READ_DEFAULTS
     },
@@ -131,6 +139,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Returns the cardinality of a Bloom filter",
+        value_reads: ValueReads::Planned(|value, _| open_planned(value).map(drop)),
         run: CommandRunner::Shard(card),
         ..READ_DEFAULTS
     },
@@ -140,6 +149,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         arity: 3,
         complexity: "O(n), where n is the capacity",
         summary: "Begins an incremental save of the bloom filter",
+        value_reads: ValueReads::Planned(plan_scandump),
         run: CommandRunner::Shard(scandump),
         ..READ_DEFAULTS
     },
@@ -149,6 +159,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         arity: 4,
         complexity: "O(n), where n is the capacity",
         summary: "Restores a filter previously saved using SCANDUMP",
+        value_reads: ValueReads::Planned(plan_loadchunk),
         run: CommandRunner::Shard(loadchunk),
         ..WRITE_DEFAULTS
     },
@@ -556,4 +567,45 @@ fn loadchunk(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     save(shard, (call, key), found, &changes)?;
     call.reply.ok();
     Ok(())
+}
+
+/// Opens the filter chain for a planner, where a chunk that is missing has no bit set.
+fn open_planned<'v>(value: &'v PlannedValue<'_>) -> Result<BloomFilter<'v>, Error> {
+    BloomFilter::open(value.entries(&BLOOM)?).ok_or(BAD_DATA)
+}
+
+/// The planner of [`add_all`].
+fn plan_add(value: &PlannedValue<'_>, call: &Call<'_>, first: usize) -> Result<(), Error> {
+    let mut filters = open_planned(value)?;
+    call.args.iter().skip(first).for_each(|item| _ = filters.add(item));
+    Ok(())
+}
+
+fn plan_insert(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let options = call.args.iter().skip(2).take_while(|arg| !is_keyword(arg, "ITEMS"));
+    plan_add(value, call, 2 + options.count() + 1)
+}
+
+fn plan_exists(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let filters = open_planned(value)?;
+    call.args.iter().skip(2).for_each(|item| _ = filters.contains(item));
+    Ok(())
+}
+
+/// Fetches up to `len` bytes of one filter from a dump position on.
+fn fetch_dumped(value: &PlannedValue<'_>, position: i64, len: u64) -> Result<(), Error> {
+    let filters = open_planned(value)?;
+    let location = u64::try_from(position).ok().and_then(|at| locate(&filters.chain, at));
+    let (sub_filter, byte, left) = location.ok_or(BAD_DATA)?;
+    _ = filters.read(sub_filter, byte as usize, left.min(len) as usize);
+    Ok(())
+}
+
+fn plan_scandump(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    fetch_dumped(value, integer(call.arg(2)?).unwrap_or(0), DUMP_CHUNK_MAX)
+}
+
+fn plan_loadchunk(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let len = call.arg(3)?.len();
+    fetch_dumped(value, integer(call.arg(2)?)?.saturating_sub(len as i64), len as u64)
 }

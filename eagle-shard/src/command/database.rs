@@ -10,6 +10,7 @@ use super::{
 use crate::{
     call::{Call, DbId},
     error::Error,
+    persistence::replica_mark::plan_swap_record,
     shard::Shard,
     spec::{
         AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
@@ -29,6 +30,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Returns the number of keys in the database.",
+        keyspace_planner: Some(plan_size),
         run: CommandRunner::Shard(dbsize),
         ..GENERIC_DEFAULTS
     },
@@ -85,6 +87,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(N) where N is the count of clients watching or blocking on keys from both \
                      databases.",
         summary: "Swaps two Redis databases.",
+        keyspace_planner: Some(plan_swap_record),
         run: CommandRunner::Shard(swapdb),
         ..GENERIC_DEFAULTS
     },
@@ -134,5 +137,10 @@ fn swapdb(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     };
     shard.swap_dbs(database(first)?, database(second)?)?;
     call.reply.ok();
+    Ok(())
+}
+
+fn plan_size(shard: &Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    shard.fetch_foreign_counts(call.db);
     Ok(())
 }

@@ -133,6 +133,13 @@ impl Shard {
     /// Adds the effect of a command that has just modified this shard. Call it before
     /// [`Shard::take_changes`].
     pub fn write_effect(&self, executed: &ExecutedCommand<'_>, out: &mut EffectBuffer) {
+        // The command's planner has fetched these records too.
+        let checked = self.log.set_checks_reads(true);
+        self.propagate_command(executed, out);
+        self.log.set_checks_reads(checked);
+    }
+
+    fn propagate_command(&self, executed: &ExecutedCommand<'_>, out: &mut EffectBuffer) {
         let args = executed.args;
         match executed.spec.repl_effect {
             ReplEffect::Nothing => {}

@@ -24,6 +24,7 @@ use crate::{
     dash::DashCursor,
     error::Error,
     shard::Shard,
+    tiering::PlannedValue,
     value::{CollectionType, CollectionView, EntryRef, HASH, decode_score, order::ElementOrder},
 };
 
@@ -201,4 +202,72 @@ impl SampleRequest {
         }
         reply.break_if_truncated()
     }
+}
+
+/// The planner of a command whose arguments after the key are members.
+pub(super) fn plan_lookups(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    value.any_entries()?.fetch_items(call.args.from(2).iter());
+    Ok(())
+}
+
+/// The planner of a command that removes those members.
+pub(super) fn plan_removal(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    value.any_entries()?.fetch_removal(call.args.from(2).iter());
+    Ok(())
+}
+
+/// The planner of [`scan`].
+pub(super) fn plan_scan(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let cursor = scan::parse_cursor(call.arg(2)?).ok_or(Error::InvalidCursor)?;
+    let (_, wanted) = scan::ScanFilter::parse_elements(OptionParser::new(call.args, 3), true)?;
+    let entries = value.any_entries()?;
+    scan::visit_buckets(cursor, wanted, |cursor, visited| {
+        let next = entries.fetch_bucket(cursor, visited);
+        scan::limit_round(entries.is_fetched(), *visited, next)
+    });
+    Ok(())
+}
+
+/// The planner of [`random`].
+pub(super) fn plan_random(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let count = call.args.get(2).map_or(Ok(-1), args::integer)?;
+    let wanted = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
+    value.any_entries()?.fetch_random(wanted, count >= 0);
+    Ok(())
+}
+
+/// The argument indices of the keys that a command over several sets reads.
+fn source_indices<'a>(call: &Call<'a>) -> impl Iterator<Item = usize> + use<'a> {
+    call.spec.keys.last().map(|keys| keys.indices(call.args)).into_iter().flatten()
+}
+
+/// The planner of an intersection, which looks up the members of the smallest set in the others.
+pub(super) fn plan_intersection(
+    value: &PlannedValue<'_>,
+    call: &mut Call<'_>,
+) -> Result<(), Error> {
+    let sets = source_indices(call).map(|at| value.other_entries(&call.args[at]));
+    let sets: Vec<_> = sets.collect();
+    // With a key that is missing or of another type, nothing is read.
+    let sets = sets.into_iter().collect::<Option<Vec<_>>>().unwrap_or_default();
+    let (own, smallest) = (value.any_entries()?, sets.iter().min_by_key(|set| set.len()));
+    match smallest {
+        Some(smallest) if smallest.len() < own.len() => smallest.fetch_in(&own),
+        Some(_) => own.fetch_all(),
+        None => {}
+    }
+    Ok(())
+}
+
+/// The planner of a difference, which looks up the members of the first set in the others, unless
+/// those are small.
+pub(super) fn plan_difference(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let (own, count) = (value.any_entries()?, source_indices(call).count());
+    let first = source_indices(call).next().and_then(|at| value.other_entries(&call.args[at]));
+    match first {
+        Some(first) if first.len() * count < own.len() => first.fetch_in(&own),
+        Some(_) => own.fetch_all(),
+        None => {}
+    }
+    Ok(())
 }

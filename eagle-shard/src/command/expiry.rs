@@ -16,7 +16,10 @@ use crate::{
     error::Error,
     keyspace::change::KeyEvent,
     shard::Shard,
-    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect, TimeClass},
+    spec::{
+        CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect, TimeClass,
+        ValueReads,
+    },
 };
 
 pub(super) const COMMANDS: &[CommandSpec] = &[
@@ -32,6 +35,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         time_class: TimeClass::Constant,
         summary: "Sets the expiration time of a key in seconds.",
         history: &[("7.0.0", "Added options: `NX`, `XX`, `GT` and `LT`.")],
+        value_reads: ValueReads::Head,
         run: CommandRunner::Shard(expire),
         ..GENERIC_DEFAULTS
     },
@@ -47,6 +51,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         time_class: TimeClass::Constant,
         summary: "Sets the expiration time of a key in milliseconds.",
         history: &[("7.0.0", "Added options: `NX`, `XX`, `GT` and `LT`.")],
+        value_reads: ValueReads::Head,
         run: CommandRunner::Shard(pexpire),
         ..GENERIC_DEFAULTS
     },
@@ -62,6 +67,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         time_class: TimeClass::Constant,
         summary: "Sets the expiration time of a key to a Unix timestamp.",
         history: &[("7.0.0", "Added options: `NX`, `XX`, `GT` and `LT`.")],
+        value_reads: ValueReads::Head,
         run: CommandRunner::Shard(expireat),
         ..GENERIC_DEFAULTS
     },
@@ -77,6 +83,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         time_class: TimeClass::Constant,
         summary: "Sets the expiration time of a key to a Unix milliseconds timestamp.",
         history: &[("7.0.0", "Added options: `NX`, `XX`, `GT` and `LT`.")],
+        value_reads: ValueReads::Head,
         run: CommandRunner::Shard(pexpireat),
         ..GENERIC_DEFAULTS
     },
@@ -92,6 +99,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         time_class: TimeClass::Constant,
         summary: "Returns the expiration time in seconds of a key.",
         history: &[("2.8.0", "Added the -2 reply.")],
+        value_reads: ValueReads::Head,
         run: CommandRunner::Shard(ttl),
         ..GENERIC_DEFAULTS
     },
@@ -107,6 +115,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         time_class: TimeClass::Constant,
         summary: "Returns the expiration time in milliseconds of a key.",
         history: &[("2.8.0", "Added the -2 reply.")],
+        value_reads: ValueReads::Head,
         run: CommandRunner::Shard(pttl),
         ..GENERIC_DEFAULTS
     },
@@ -120,6 +129,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Returns the expiration time of a key as a Unix timestamp.",
+        value_reads: ValueReads::Head,
         run: CommandRunner::Shard(expiretime),
         ..GENERIC_DEFAULTS
     },
@@ -133,6 +143,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Returns the expiration time of a key as a Unix milliseconds timestamp.",
+        value_reads: ValueReads::Head,
         run: CommandRunner::Shard(pexpiretime),
         ..GENERIC_DEFAULTS
     },
@@ -147,6 +158,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Removes the expiration time of a key.",
+        value_reads: ValueReads::Head,
         run: CommandRunner::Shard(persist),
         ..GENERIC_DEFAULTS
     },

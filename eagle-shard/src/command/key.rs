@@ -18,7 +18,7 @@ use crate::{
     shard::Shard,
     spec::{
         CommandFlags, CommandRoute, CommandRunner, CommandSpec, CommandTraits, DatabaseAccess,
-        KeyFlags, KeySpec, MultiKeyPlan, ReplyMerge, TimeClass,
+        KeyFlags, KeySpec, MultiKeyPlan, ReplyMerge, TimeClass, ValueReads,
     },
 };
 
@@ -37,6 +37,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
                      O(M) where M is the number of elements in the list, set, sorted set or hash. \
                      Removing a single key that holds a string value is O(1).",
         summary: "Deletes one or more keys.",
+        value_reads: ValueReads::Head,
         run: CommandRunner::Shard(del),
         ..GENERIC_DEFAULTS
     },
@@ -54,6 +55,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
                      of allocations the deleted objects where composed of.",
         time_class: TimeClass::NearlyConstant,
         summary: "Asynchronously deletes one or more keys.",
+        value_reads: ValueReads::Head,
         run: CommandRunner::Shard(unlink),
         ..GENERIC_DEFAULTS
     },
@@ -69,6 +71,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(N) where N is the number of keys to check.",
         summary: "Determines whether one or more keys exist.",
         history: &[("3.0.3", "Accepts multiple `key` arguments.")],
+        value_reads: ValueReads::Head,
         run: CommandRunner::Shard(exists),
         ..GENERIC_DEFAULTS
     },
@@ -85,6 +88,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(N) where N is the number of keys that will be touched.",
         summary: "Returns the number of existing keys out of those specified after updating the \
                   time they were last accessed.",
+        value_reads: ValueReads::Head,
         run: CommandRunner::Shard(touch),
         ..GENERIC_DEFAULTS
     },
@@ -98,6 +102,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Determines the type of value stored at a key.",
+        value_reads: ValueReads::Head,
         run: CommandRunner::Shard(type_of),
         ..GENERIC_DEFAULTS
     },
@@ -112,6 +117,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Renames a key and overwrites the destination.",
+        value_reads: ValueReads::Head,
         run: CommandRunner::Shard(rename),
         ..GENERIC_DEFAULTS
     },
@@ -132,6 +138,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
             "The command no longer returns an error when source and destination names are the \
              same.",
         )],
+        value_reads: ValueReads::Head,
         run: CommandRunner::Shard(renamenx),
         ..GENERIC_DEFAULTS
     },
@@ -152,6 +159,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(N) worst case for collections, where N is the number of nested items. O(1) \
                      for string values.",
         summary: "Copies the value of a key to a new key.",
+        keyspace_planner: Some(plan_copy),
         run: CommandRunner::Shard(copy),
         ..GENERIC_DEFAULTS
     },
@@ -167,6 +175,8 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Moves a key to another database.",
+        value_reads: ValueReads::Head,
+        keyspace_planner: Some(plan_move),
         run: CommandRunner::Shard(move_key),
         ..GENERIC_DEFAULTS
     },
@@ -319,5 +329,17 @@ fn move_key(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         shard.notify(to, key, KeyEvent::MOVE_TO);
     }
     call.reply.integer(i64::from(found.is_some()));
+    Ok(())
+}
+
+fn plan_copy(shard: &Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    let to = parse_copy(call.args, call.db, shard.config().databases)?;
+    shard.fetch_key(to.db, shard.key(call.arg(2)?));
+    Ok(())
+}
+
+fn plan_move(shard: &Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    let to = args::database(call.arg(2)?, shard.config().databases)?;
+    shard.fetch_key(to, shard.key(call.arg(1)?));
     Ok(())
 }

@@ -2,7 +2,9 @@
 //! `MEMORY`.
 
 use super::first_key_at;
-use crate::{call::Call, command::args::is_keyword, error::Error, shard::Shard};
+use crate::{
+    call::Call, command::args::is_keyword, error::Error, shard::Shard, tiering::PlannedValue,
+};
 
 /// `MEMORY USAGE key [SAMPLES count]`: replies with the bytes of the key's log records plus its
 /// share of the hash index. These are exact, so `SAMPLES` is ignored.
@@ -27,5 +29,14 @@ pub fn usage(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         Some(found) => call.reply.integer(shard.memory_usage(found) as i64),
         None => call.reply.null(),
     }
+    Ok(())
+}
+
+/// The planner of [`usage`].
+///
+/// # Errors
+/// None.
+pub fn plan_usage(value: &PlannedValue<'_>, _: &mut Call<'_>) -> Result<(), Error> {
+    value.fetch_memory_sample();
     Ok(())
 }

@@ -11,8 +11,10 @@ use crate::{
     shard::Shard,
     spec::{
         AclCategories, CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec,
-        TimeClass,
+        TimeClass, ValueReads,
     },
+    tiering::PlannedValue,
+    value::LIST,
 };
 
 /// Integers below this are shared in Redis (`OBJ_SHARED_INTEGERS`).
@@ -70,6 +72,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[CommandSpec {
             complexity: "O(1)",
             time_class: TimeClass::Constant,
             summary: "Returns the reference count of a value of a key.",
+            value_reads: ValueReads::Planned(plan_encoding),
             run: CommandRunner::Shard(refcount),
             ..GENERIC_DEFAULTS
         },
@@ -84,6 +87,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[CommandSpec {
             complexity: "O(1)",
             time_class: TimeClass::Constant,
             summary: "Returns the internal encoding of a Redis object.",
+            value_reads: ValueReads::Planned(plan_encoding),
             run: CommandRunner::Shard(encoding),
             ..GENERIC_DEFAULTS
         },
@@ -98,6 +102,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[CommandSpec {
             complexity: "O(1)",
             time_class: TimeClass::Constant,
             summary: "Returns the time since the last access to a Redis object.",
+            value_reads: ValueReads::Head,
             run: CommandRunner::Shard(idletime),
             ..GENERIC_DEFAULTS
         },
@@ -112,6 +117,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[CommandSpec {
             complexity: "O(1)",
             time_class: TimeClass::Constant,
             summary: "Returns the logarithmic access frequency counter of a Redis object.",
+            value_reads: ValueReads::Head,
             run: CommandRunner::Shard(freq),
             ..GENERIC_DEFAULTS
         },
@@ -185,4 +191,10 @@ fn find_object(shard: &mut Shard, call: &mut Call<'_>) -> Result<Option<FoundKey
         }
     }
     Ok(found)
+}
+
+/// Only the encoding of a list depends on its items.
+fn plan_encoding(value: &PlannedValue<'_>, _: &mut Call<'_>) -> Result<(), Error> {
+    value.shard.is_quicklist(value.entries(&LIST)?);
+    Ok(())
 }

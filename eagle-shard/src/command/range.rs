@@ -12,8 +12,9 @@ use crate::{
     shard::Shard,
     spec::{
         CommandFlags, CommandRunner, CommandSpec, CommandTraits, DeprecationInfo, KeyFlags,
-        KeySpec, TimeClass,
+        KeySpec, TimeClass, ValueReads,
     },
+    tiering::PlannedValue,
     value::StringEncoding,
 };
 
@@ -31,6 +32,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
                      reallocation.",
         time_class: TimeClass::NearlyConstant,
         summary: "Appends a string to the value of a key. Creates the key if it doesn't exist.",
+        value_reads: ValueReads::Planned(plan_append),
         run: CommandRunner::Shard(append),
         ..STRING_DEFAULTS
     },
@@ -44,6 +46,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Returns the length of a string value.",
+        value_reads: ValueReads::Head,
         run: CommandRunner::Shard(strlen),
         ..STRING_DEFAULTS
     },
@@ -60,6 +63,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
                      for small strings.",
         summary: "Returns a substring of the string stored at a key.",
         traits: CommandTraits::REPLY_IS_STORED_STRING,
+        value_reads: ValueReads::Planned(plan_getrange),
         run: CommandRunner::Shard(getrange),
         ..STRING_DEFAULTS
     },
@@ -77,6 +81,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         summary: "Returns a substring from a string value.",
         deprecated: Some(DeprecationInfo { since: "2.0.0", replaced_by: "`GETRANGE`" }),
         traits: CommandTraits::REPLY_IS_STORED_STRING,
+        value_reads: ValueReads::Planned(plan_getrange),
         run: CommandRunner::Shard(substr),
         ..STRING_DEFAULTS
     },
@@ -93,6 +98,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         time_class: TimeClass::NearlyConstant,
         summary: "Overwrites a part of a string value with another by an offset. Creates the key \
                   if it doesn't exist.",
+        value_reads: ValueReads::Planned(plan_setrange),
         run: CommandRunner::Shard(setrange),
         ..STRING_DEFAULTS
     },
@@ -184,6 +190,22 @@ fn setrange(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     }
     call.reply.integer(len as i64);
     Ok(())
+}
+
+fn plan_append(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let len = value.string()?.len();
+    value.fetch_bytes(len..len + call.arg(2)?.len())
+}
+
+fn plan_getrange(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let (start, end) = (args::integer(call.arg(2)?)?, args::integer(call.arg(3)?)?);
+    let (start, end) = clamp_range(start, end, value.string()?.len()).unwrap_or_default();
+    value.fetch_bytes(start..end)
+}
+
+fn plan_setrange(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let at = usize::try_from(args::integer(call.arg(2)?)?).map_err(|_| Error::OffsetOutOfRange)?;
+    value.fetch_bytes(at..at.saturating_add(call.arg(3)?.len()))
 }
 
 #[cfg(test)]

@@ -48,6 +48,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(N) with N being the number of keys in the database, under the assumption \
                      that the key names in the database and the given pattern have limited length.",
         summary: "Returns all key names that match a pattern.",
+        keyspace_planner: Some(plan_keys),
         run: CommandRunner::Shard(keys),
         ..GENERIC_DEFAULTS
     },
@@ -65,6 +66,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         time_class: TimeClass::NearlyConstant,
         summary: "Iterates over the key names in the database.",
         history: &[("6.0.0", "Added the `TYPE` subcommand.")],
+        keyspace_planner: Some(plan_scan),
         run: CommandRunner::Shard(scan),
         ..GENERIC_DEFAULTS
     },
@@ -78,12 +80,18 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Returns a random key name from the database.",
+        keyspace_planner: Some(plan_random_key),
         run: CommandRunner::Shard(randomkey),
         ..GENERIC_DEFAULTS
     },
 ];
 
 fn keys(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    if let Some(keys) = shard.take_matching_keys(call.db, call.arg(1)?, call.now)? {
+        call.reply.array(keys.len());
+        keys.iter().for_each(|key| call.reply.bulk(key));
+        return Ok(());
+    }
     let filter = ScanFilter { pattern: pattern(call.arg(1)?), ..ScanFilter::default() };
     let reply = &mut call.reply;
     let (header, mut count) = (reply.defer_header(), 0);
@@ -108,6 +116,7 @@ pub static SHARD_SCAN: CommandSpec = CommandSpec {
     arity: -2,
     flags: CommandFlags::READONLY,
     route: CommandRoute::Cursor,
+    keyspace_planner: Some(plan_scan),
     run: CommandRunner::Shard(scan_part),
     ..GENERIC_DEFAULTS
 };
@@ -333,6 +342,7 @@ pub static SHARD_RANDOMKEY: CommandSpec = CommandSpec {
     arity: 1,
     flags: CommandFlags::READONLY,
     route: CommandRoute::Random,
+    keyspace_planner: Some(plan_random_key),
     run: CommandRunner::Shard(random_part),
     ..GENERIC_DEFAULTS
 };
@@ -348,6 +358,65 @@ fn randomkey(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         Some(key) => call.reply.bulk(key),
         None => call.reply.null(),
     }
+    Ok(())
+}
+
+fn plan_keys(shard: &Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    // Only with tiering does the node hold the lock on all keys, which reading in rounds needs.
+    if shard.is_tiered() {
+        let filter = ScanFilter { pattern: pattern(call.arg(1)?), ..ScanFilter::default() };
+        shard.fetch_matching_keys(call.db, call.arg(1)?, |key| filter.matches_name(key));
+    } else {
+        shard.fetch_all_keys(call.db);
+    }
+    Ok(())
+}
+
+fn plan_scan(shard: &Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    fetch_scan(shard, (call.db, None), call.args, call.now)
+}
+
+/// Fetches what a `SCAN` or [`scan_slots`] will read, or with a slot [`scan_slot`].
+///
+/// # Errors
+/// The arguments are invalid.
+pub fn fetch_scan(
+    shard: &Shard,
+    (db, slot): (DbId, Option<SlotId>),
+    args: Args<'_>,
+    now: UnixMs,
+) -> Result<(), Error> {
+    let cursor = args.get(1).and_then(parse_cursor).ok_or(Error::InvalidCursor)?;
+    // The scan of a slot begins again if its cursor is invalid.
+    let cursor = if slot.is_some() && DashCursor::from_raw(cursor).is_none() { 0 } else { cursor };
+    let mut is_fetched = true;
+    visit_buckets(cursor, parse_count(args)?, |cursor, visited| {
+        let next = shard.fetch_bucket((db, slot), cursor, now, |is_visible| {
+            *visited += usize::from(is_visible != Some(false));
+            is_fetched &= is_visible.is_some();
+        });
+        limit_round(is_fetched, *visited, next)
+    });
+    Ok(())
+}
+
+/// Continues the planning of a scan at `next`. But a round with missing records ends after about
+/// 65,536 entries, so that a huge `COUNT` is refused before all of its reads are queued.
+pub(super) fn limit_round(
+    is_fetched: bool,
+    visited: usize,
+    next: DashCursor,
+) -> ControlFlow<(), DashCursor> {
+    const ENTRIES_MAX: usize = 64 << 10;
+    if is_fetched || visited < ENTRIES_MAX {
+        ControlFlow::Continue(next)
+    } else {
+        ControlFlow::Break(())
+    }
+}
+
+fn plan_random_key(shard: &Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    shard.fetch_random_key(call.db, call.now);
     Ok(())
 }
 

@@ -28,8 +28,9 @@ use crate::{
     slot::SlotId,
     spec::{
         AclCategories, CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec,
-        MultiKeyPlan, ReplEffect,
+        MultiKeyPlan, ReplEffect, ValueReads,
     },
+    tiering::PlannedValue,
     value::{self, packed::PackedItems},
 };
 
@@ -84,6 +85,7 @@ const SORT_DEFAULTS: CommandSpec = CommandSpec {
         .union(AclCategories::DANGEROUS),
     complexity: COMPLEXITY,
     route: CommandRoute::Keys(MultiKeyPlan::Fetch),
+    keyspace_planner: Some(plan_patterns),
     run: CommandRunner::Shard(sort),
     ..GENERIC_DEFAULTS
 };
@@ -97,6 +99,7 @@ pub static FETCH_SORT_VALUES: CommandSpec = CommandSpec {
     arity: -3,
     flags: CommandFlags::READONLY,
     keys: &[KeySpec::rest(1, 2, KeyFlags::RO_ACCESS)],
+    value_reads: ValueReads::Planned(plan_values),
     run: CommandRunner::Shard(values),
     ..GENERIC_DEFAULTS
 };
@@ -465,6 +468,40 @@ fn store_result(
         _ => {}
     }
     call.reply.integer(items.len() as i64);
+    Ok(())
+}
+
+/// Fetches the keys that the patterns name for the elements.
+fn plan_patterns(shard: &Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    let query = SortOptions::parse(call.args, call.spec.writes())?;
+    let patterns: Vec<_> = query.weights().into_iter().chain(query.get.iter().copied()).collect();
+    let found = shard.fetch_key(call.db, shard.key(call.arg(1)?));
+    let Some(found) = found.filter(|_| !patterns.is_empty()) else { return Ok(()) };
+    let source = PlannedValue::new(shard, call, 1, found);
+    let elements = source.any_entries()?;
+    let is_large_list = elements.is_multi_record() && source.entries(&value::LIST).is_ok();
+    elements.for_each(|(item, value)| {
+        let element = if is_large_list { value } else { item };
+        for derived in patterns.iter().filter_map(|pattern| DerivedKey::new(pattern, element)) {
+            if let Some(found) = shard.fetch_key(call.db, shard.key(&derived.key)) {
+                // A key of another type counts as missing.
+                let _ = fetch_derived(&PlannedValue::new(shard, call, 0, found), &derived.field);
+            }
+        }
+    });
+    Ok(())
+}
+
+fn plan_values(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    fetch_derived(value, call.arg(value.key_index + 1)?)
+}
+
+/// Fetches what [`read_derived`] reads of a value.
+fn fetch_derived(value: &PlannedValue<'_>, field: &[u8]) -> Result<(), Error> {
+    if field.is_empty() {
+        return value.fetch_bytes(0..usize::MAX);
+    }
+    _ = value.entries(&value::HASH)?.get(field);
     Ok(())
 }
 

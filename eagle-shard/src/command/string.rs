@@ -23,8 +23,9 @@ use crate::{
     shard::Shard,
     spec::{
         CommandFlags, CommandRunner, CommandSpec, CommandTraits, DeprecationInfo, KeyFlags,
-        KeySpec, ReplEffect, TimeClass,
+        KeySpec, ReplEffect, TimeClass, ValueReads,
     },
+    tiering::PlannedValue,
     value::StringEncoding,
 };
 
@@ -68,6 +69,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
             ("8.4.0", "Added 'IFEQ', 'IFNE', 'IFDEQ', 'IFDNE' options."),
         ],
         traits: CommandTraits::STORES_LAST_ARG,
+        value_reads: ValueReads::Planned(plan_set),
         run: CommandRunner::Shard(set),
         ..STRING_DEFAULTS
     },
@@ -375,6 +377,14 @@ fn store_string(
     }
     if has_passed {
         shard.notify(call.db, key, KeyEvent::EXPIRED);
+    }
+    Ok(())
+}
+
+fn plan_set(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let options = SetOptions::parse(OptionParser::new(call.args, 3))?;
+    if options.get || matches!(options.condition, SetCondition::If(_)) {
+        value.fetch_bytes(0..usize::MAX)?;
     }
     Ok(())
 }

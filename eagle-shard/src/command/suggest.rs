@@ -28,9 +28,10 @@ use crate::{
     shard::Shard,
     spec::{
         AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
-        KeyFlags, KeySpec, MultiKeyPlan, TimeClass,
+        KeyFlags, KeySpec, MultiKeyPlan, TimeClass, ValueReads,
     },
-    value::{CollectionView, RankBound, SORTED_SET},
+    tiering::PlannedValue,
+    value::{CollectionView, RankBound, SORTED_SET, ScoreBytes},
 };
 
 /// The default number of results.
@@ -62,6 +63,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::RW_UPDATE)],
         complexity: "O(log(N)) where N is the number of suggestions",
         summary: "Adds a suggestion string to an auto-complete suggestion dictionary",
+        value_reads: ValueReads::Planned(plan_add),
         run: CommandRunner::Shard(add),
         ..SUGGESTION_DEFAULTS
     },
@@ -73,6 +75,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         complexity: "O(log(N)+M) where M is the number of suggestions with the prefix",
         summary: "Gets completion suggestions for a prefix",
+        value_reads: ValueReads::Planned(plan_get),
         run: CommandRunner::Shard(get),
         ..SUGGESTION_DEFAULTS
     },
@@ -84,6 +87,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::RW.union(KeyFlags::DELETE))],
         complexity: "O(log(N)) where N is the number of suggestions",
         summary: "Deletes a string from a suggestion index",
+        value_reads: ValueReads::Planned(plan_delete),
         run: CommandRunner::Shard(delete),
         ..SUGGESTION_DEFAULTS
     },
@@ -96,6 +100,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Gets the size of an auto-complete suggestion dictionary",
+        value_reads: ValueReads::Head,
         run: CommandRunner::Shard(len),
         ..SUGGESTION_DEFAULTS
     },
@@ -166,22 +171,15 @@ fn find_member(set: &CollectionView<'_>, prefix: &[u8]) -> Option<Vec<u8>> {
 }
 
 fn add(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let (text, mut score) = (call.arg(2)?, score(call.arg(3)?)?);
-    let (increments, payload) = parse_add_options(call.args)?;
+    let (text, score) = (call.arg(2)?, score(call.arg(3)?)?);
+    let options = parse_add_options(call.args)?;
     if text.contains(&TEXT_TERMINATOR) {
         return Err(Error::Message("ERR Invalid string: it has a zero byte"));
     }
     let key = first_key_at(shard, call, 1)?;
     let found = shard.find(call.db, key, call.now);
     let set = found.map(|found| shard.entries(&SORTED_SET, found)).transpose()?;
-    let prefix = member_prefix(text);
-    let old = set.and_then(|set| find_member(&set, &prefix));
-    let existing = old.as_deref().and_then(SuggestionEntry::decode);
-    if increments {
-        score += existing.as_ref().map_or(0.0, |existing| existing.score);
-    }
-    let payload = payload.or(existing.map(|existing| existing.payload)).unwrap_or_default();
-    let member = [&prefix[..], &score.to_le_bytes(), payload].concat();
+    let (old, member) = updated_member(set, text, score, options);
     if old.as_ref() != Some(&member) {
         let mut scored = ScoredMembers::default();
         scored.push(&member, 0.0);
@@ -199,6 +197,24 @@ fn add(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let set = found.map(|found| shard.entries(&SORTED_SET, found)).transpose()?;
     call.reply.integer(set.map_or(0, |set| set.len()) as i64);
     Ok(())
+}
+
+/// The member that stores a text, if there is one, and the member that replaces it.
+fn updated_member(
+    set: Option<CollectionView<'_>>,
+    text: &[u8],
+    mut score: f64,
+    (increments, payload): (bool, Option<&[u8]>),
+) -> (Option<Vec<u8>>, Vec<u8>) {
+    let prefix = member_prefix(text);
+    let old = set.and_then(|set| find_member(&set, &prefix));
+    let existing = old.as_deref().and_then(SuggestionEntry::decode);
+    if increments {
+        score += existing.as_ref().map_or(0.0, |existing| existing.score);
+    }
+    let payload = payload.or(existing.map(|existing| existing.payload)).unwrap_or_default();
+    let member = [&prefix[..], &score.to_le_bytes(), payload].concat();
+    (old, member)
 }
 
 /// Parses `INCR` and `PAYLOAD`.
@@ -367,6 +383,33 @@ fn get(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         } else if with_payloads {
             call.reply.bulk(&payload);
         }
+    }
+    Ok(())
+}
+
+fn plan_add(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let (set, options) = (value.entries(&SORTED_SET)?, parse_add_options(call.args)?);
+    let (old, member) = updated_member(Some(set), call.arg(2)?, score(call.arg(3)?)?, options);
+    if let Some(elements) = set.element_fetcher().filter(|_| set.is_fetched()) {
+        let mut changes = elements.changes();
+        changes.remove(&member);
+        changes.insert(&member, ScoreBytes::encode(0.0).as_slice());
+        old.iter().for_each(|old| _ = changes.remove(old));
+        changes.finish();
+    }
+    Ok(())
+}
+
+fn plan_delete(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let set = value.entries(&SORTED_SET)?;
+    set.fetch_removal(find_member(&set, &member_prefix(call.arg(2)?)).as_deref().into_iter());
+    Ok(())
+}
+
+fn plan_get(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let is_fuzzy = call.args.iter().skip(3).any(|option| is_keyword(option, "FUZZY"));
+    if call.arg(2)?.len() < QUERY_BYTES_MAX {
+        search(&value.entries(&SORTED_SET)?, &lower_case(call.arg(2)?), is_fuzzy, 0);
     }
     Ok(())
 }

@@ -11,7 +11,7 @@
 //! No state is kept between calls, and a client may send any number.
 
 use super::hash::{BUCKET_SELECT_BITS, HashPosition};
-use super::{Dash, EntryPos, IndexEntry};
+use super::{Dash, EntryPos, HashedKey, IndexEntry};
 
 /// Width of a cursor. That leaves 11 of the 53 bits that Redis clients support for the shard
 /// number.
@@ -41,6 +41,12 @@ impl DashCursor {
 
     pub(super) const fn at(number: u64) -> DashCursor {
         DashCursor(number)
+    }
+
+    /// Whether a scan that has reached this cursor has visited the place of a key.
+    #[must_use]
+    pub fn has_passed(self, key: HashedKey) -> bool {
+        key.position() < self.position()
     }
 
     fn position(self) -> HashPosition {

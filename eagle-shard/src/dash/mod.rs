@@ -36,6 +36,8 @@ mod slots;
 mod tests;
 mod word;
 
+use std::cell::RefCell;
+
 pub use cursor::{CURSOR_BITS, DashCursor};
 pub use hash::{HashedKey, KeyHash};
 pub use image::ImageLoader;
@@ -91,7 +93,7 @@ pub struct Dash {
     vacant_segments: Vec<u32>,
     len: usize,
     segment_bytes: usize,
-    slot_counts: SlotCounts,
+    slot_counts: RefCell<SlotCounts>,
     /// The checkpoint image (serialized copy) being written, and the last checkpoint for which one
     /// was started.
     image_writer: Option<Box<ImageWriter>>,
@@ -150,12 +152,13 @@ impl Dash {
             + self.directories.bytes()
             + self.segments.capacity() * size_of::<Segment>()
             + self.vacant_segments.capacity() * size_of::<u32>()
-            + self.slot_counts.bytes()
+            + self.slot_counts.borrow().bytes()
     }
 
     /// Empties the index. Returns the old contents, so that the caller can drop them later.
     pub fn clear(&mut self) -> Dash {
-        let empty = Dash { slot_counts: self.slot_counts.for_empty_index(), ..Dash::default() };
+        let slot_counts = RefCell::new(self.slot_counts.get_mut().for_empty_index());
+        let empty = Dash { slot_counts, ..Dash::default() };
         std::mem::replace(self, empty)
     }
 
@@ -259,7 +262,7 @@ impl Dash {
     ) -> EntryPos {
         let (position, fingerprint) = (hashed.position(), hashed.hash.fingerprint());
         self.len += 1;
-        self.slot_counts.add(hashed.slot);
+        self.slot_counts.get_mut().add(hashed, 1);
         loop {
             let segment =
                 self.directories.get(position).unwrap_or_else(|| self.init_root(position));
@@ -278,7 +281,7 @@ impl Dash {
         self.save_image_before_change(pos.segment);
         let entry = self.segments[pos.segment as usize].remove(pos.in_segment());
         self.len -= 1;
-        self.slot_counts.subtract(hashed.slot);
+        self.slot_counts.get_mut().add(hashed, -1);
         self.after_removal(pos.segment);
         entry
     }

@@ -21,6 +21,7 @@ use crate::{
     error::Error,
     keyspace::{FoundKey, NewValue},
     shard::Shard,
+    tiering::PlannedValue,
     value::{
         ValueType,
         large::{HEAD_VALUE_BYTES, large_string_bytes_max},
@@ -270,5 +271,22 @@ impl Shard {
             self.finish_import(to.0, to.1, value_type, expiry);
         }
         Ok(next)
+    }
+}
+
+impl PlannedValue<'_> {
+    /// Fetches what [`Shard::copy_slice`] will read of this value and of its partial copy.
+    pub(crate) fn fetch_copy(&self, to: (DbId, KeyRef<'_>), cursor: ExportCursor) {
+        let Some(source) = self.elements() else { return self.fetch_all() };
+        let records = source.slice(cursor.cursor(), (SLICE_ELEMENTS, SLICE_BYTES));
+        let id = self.shard.pending_import(to.0, to.1, self.collection_id());
+        if let Some(id) = id.filter(|_| cursor != ExportCursor::START) {
+            let mut changes = self.shard.collections.get(id).with_fetcher(source.fetcher).changes();
+            for record in records {
+                let is_ordered = source.table.order().is_in_ordered_index(record);
+                changes.insert_copy(record.key(), record.value(), is_ordered);
+            }
+            changes.finish();
+        }
     }
 }

@@ -5,17 +5,21 @@
 //! XOR. The algorithm is Redis' (`src/debug.c: computeDatasetDigest`), so a Redis with the same
 //! keys has the same digest. Expired keys are excluded.
 
+mod rounds;
+
 use std::{fmt, ops::ControlFlow};
 
 use sha1::{Digest as _, Sha1};
 
+pub(crate) use self::rounds::PendingDigests;
 use crate::{
     call::{DbId, UnixMs},
-    keyspace::{FoundKey, offset_of},
+    keyspace::FoundKey,
     shard::Shard,
     value::{
-        self, CollectionView, decode_score,
+        self, CollectionType, CollectionView, EntryRef, decode_score,
         order::{ElementOrder, format_17g},
+        packed::PackedItems,
         stream::StreamId,
     },
 };
@@ -42,8 +46,20 @@ impl DataDigest {
 
     /// Adds the next item of a sequence.
     pub fn mix(&mut self, bytes: &[u8]) {
-        self.combine(bytes);
+        self.mix_hashed(Self(Sha1::digest(bytes).into()));
+    }
+
+    /// The same with the item's hash.
+    fn mix_hashed(&mut self, hash: Self) {
+        self.merge(hash);
         self.0 = Sha1::digest(self.0).into();
+    }
+
+    /// This digest with the type of a key's value mixed in.
+    fn with_type_of(mut self, found: FoundKey) -> Self {
+        let type_info = found.value_type().collection_type();
+        self.mix(&type_info.map_or(STRING, |type_info| type_info.redis_type).to_be_bytes());
+        self
     }
 
     /// Combines the digests of the non-empty databases, given in ascending order.
@@ -68,23 +84,30 @@ impl Shard {
     /// The digest of a database. Reads all of its keys.
     #[must_use]
     pub fn digest(&self, db: DbId, now: UnixMs) -> DataDigest {
+        if let Some(digest) = self.pending_scans().digests.take_database(db) {
+            return digest;
+        }
         let mut all = DataDigest::default();
         for (pos, entry) in self.databases[usize::from(db.0)].key_index.iter() {
-            let record = self.log.read(offset_of(entry));
-            if record.expiry().is_some_and(|at| at <= now.0) {
-                continue;
+            let found = FoundKey::new(&self.log, pos, entry);
+            if let Some(mut digest) = self.start_key_digest(found, now) {
+                self.digest_value(found, now, &mut digest);
+                all.combine(&digest.0);
             }
-            let (mut digest, found) = (DataDigest::default(), FoundKey::new(&self.log, pos, entry));
-            if Shard::is_expiring_hash(found)
-                && self.hash_at(found, now).is_some_and(|hash| hash.len() == 0)
-            {
-                continue;
-            }
-            digest.mix(record.key());
-            self.digest_value(found, now, &mut digest);
-            all.combine(&digest.0);
         }
         all
+    }
+
+    /// The digest of a key's name. `None` if the key or all of its fields have expired.
+    fn start_key_digest(&self, found: FoundKey, now: UnixMs) -> Option<DataDigest> {
+        if self.has_expired(found, now)
+            || self.hash_at(found, now).is_some_and(|hash| hash.len() == 0)
+        {
+            return None;
+        }
+        let mut digest = DataDigest::default();
+        digest.mix(self.record(found).key());
+        Some(digest)
     }
 
     /// The digest of a key's value and of whether it has an expiry.
@@ -101,54 +124,87 @@ impl Shard {
     }
 
     fn digest_value(&self, found: FoundKey, now: UnixMs, digest: &mut DataDigest) {
-        let type_info = found.value_type().collection_type();
-        digest.mix(&type_info.map_or(STRING, |type_info| type_info.redis_type).to_be_bytes());
-        if let Ok(string) = self.string(found) {
-            digest.mix(&string.to_vec());
-        }
-        if let Ok(stream) = self.stream(Some(found)) {
-            // All entries, forwards.
-            stream.range(StreamId::ZERO, StreamId::MAX, false, |id, fields| {
-                digest.mix(format!("{}.{}", id.ms, id.seq).as_bytes());
-                fields.iter().for_each(|item| digest.mix(item));
-                ControlFlow::Continue(())
-            });
-        } else if let Some(hash) = self.hash_at(found, now) {
-            hash.for_each_with_expiry(|(field, value), time| {
-                let mut pair = DataDigest::default();
-                pair.mix(field);
-                pair.mix(value);
-                if time.is_some() {
-                    pair.combine(b"!!hexpire!!");
-                }
-                digest.combine(&pair.0);
-            });
-        } else if let Some(type_info) = type_info
-            && let Ok(entries) = self.entries(type_info, found)
-        {
-            entries.for_each(|(item, value)| {
-                match (type_info.element_order, type_info.items_per_entry) {
-                    // The order of its items is part of a list. With several records, an entry is a
-                    // position and the item; in a single record, only the item.
-                    (ElementOrder::Position, _) => {
-                        return digest.mix(if entries.is_multi_record() { value } else { item });
-                    }
-                    (_, 1) => return digest.combine(item),
-                    _ => {}
-                }
-                let mut pair = DataDigest::default();
-                pair.mix(item);
-                match type_info.element_order {
-                    ElementOrder::Score => pair.mix(format_17g(decode_score(value)).as_bytes()),
-                    _ => pair.mix(value),
-                }
-                digest.combine(&pair.0);
-            });
-        }
+        let id = self.record(found).id();
+        let planned = id.and_then(|id| self.pending_scans().digests.take_value(id, *digest));
+        *digest = planned.unwrap_or_else(|| self.digest_content(found, now, *digest));
         if self.expiry(found).is_some() {
             digest.combine(b"!!expire!!");
         }
     }
+
+    /// A digest with the type and the content of a value added.
+    fn digest_content(&self, found: FoundKey, now: UnixMs, start: DataDigest) -> DataDigest {
+        let mut digest = start.with_type_of(found);
+        if let Ok(string) = self.string(found) {
+            digest.mix(&string.to_vec());
+        } else if let Ok(stream) = self.stream(Some(found)) {
+            // All entries, forwards.
+            stream.range(StreamId::ZERO, StreamId::MAX, false, |id, fields| {
+                digest_stream_entry(id, fields.iter(), &mut digest);
+                ControlFlow::Continue(())
+            });
+        } else if let Some(hash) = self.hash_at(found, now) {
+            hash.for_each_with_expiry(|entry, time| {
+                digest_entry(&value::HASH, entry, time.is_some(), &mut digest);
+            });
+        } else if let Some(type_info) = found.value_type().collection_type()
+            && let Ok(entries) = self.entries(type_info, found)
+        {
+            // The entry of a list in one record is only the item.
+            let is_item =
+                type_info.element_order == ElementOrder::Position && !entries.is_multi_record();
+            entries.for_each(|(item, value)| {
+                digest_entry(
+                    type_info,
+                    (item, if is_item { item } else { value }),
+                    false,
+                    &mut digest,
+                );
+            });
+        }
+        digest
+    }
+}
+
+fn digest_stream_entry<'f>(
+    id: StreamId,
+    fields: impl Iterator<Item = &'f [u8]>,
+    digest: &mut DataDigest,
+) {
+    digest.mix(format!("{}.{}", id.ms, id.seq).as_bytes());
+    fields.for_each(|item| digest.mix(item));
+}
+
+/// Adds an entry of a collection. That of a list is a position and the item.
+fn digest_entry(
+    type_info: &CollectionType,
+    (item, value): EntryRef<'_>,
+    has_expiry: bool,
+    digest: &mut DataDigest,
+) {
+    match (type_info.element_order, type_info.items_per_entry) {
+        // The order of its items is part of a list or stream.
+        (ElementOrder::Position, 1) => return digest.mix(value),
+        (ElementOrder::Position, _) => {
+            return digest_stream_entry(
+                StreamId::from_bytes(item),
+                PackedItems::from(value, 0),
+                digest,
+            );
+        }
+        (_, 1) => return digest.combine(item),
+        _ => {}
+    }
+    let mut pair = DataDigest::default();
+    pair.mix(item);
+    match type_info.element_order {
+        ElementOrder::Score => pair.mix(format_17g(decode_score(value)).as_bytes()),
+        _ => pair.mix(value),
+    }
+    if has_expiry {
+        pair.combine(b"!!hexpire!!");
+    }
+    digest.combine(&pair.0);
 }
 
 #[cfg(test)]

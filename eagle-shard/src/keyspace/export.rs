@@ -29,11 +29,13 @@ use crate::{
     keyspace::{FoundKey, offset_of},
     persistence::file_order::{FileOrderCursor, VALUE_BYTES},
     shard::Shard,
+    tiering::PlannedValue,
     value::{
         EntryRef, StringEncoding, ValueType,
         collection::timed::with_expiry_prefix,
         elements::{ElementTable, element_bytes_max},
-        large_collection_id,
+        fetch::ValueFetcher,
+        large_collection_id, node,
         order::ElementOrder,
         packed::PackedView,
         patch::PatchedView,
@@ -420,5 +422,36 @@ impl Shard {
         self.pending_imports
             .iter()
             .position(|pending| pending.db == db && *pending.key == *key.bytes)
+    }
+}
+
+impl PlannedValue<'_> {
+    /// Fetches what [`Shard::export`] will read.
+    pub(crate) fn fetch_export(&self, cursor: ExportCursor) {
+        match self.elements() {
+            Some(elements) => _ = elements.slice(cursor.0, (SLICE_ELEMENTS, SLICE_BYTES)),
+            None => self.fetch_all(),
+        }
+    }
+}
+
+impl Shard {
+    /// Fetches what importing a slice will read of the earlier ones.
+    pub(crate) fn fetch_import(&self, db: DbId, key: KeyRef<'_>, bytes: &[u8]) {
+        let id = self.pending_import(db, key, None);
+        let Some(id) = id.filter(|_| bytes.get(ENCODING_AT) == Some(&NEXT_SLICE)) else { return };
+        let Some(exported) = ExportedValue::from_bytes(bytes.to_vec()) else { return };
+        let (table, fetcher) = (self.collections.get(id), ValueFetcher::for_command(&self.log));
+        let (order, mut changes) = (table.order(), table.with_fetcher(&fetcher).changes());
+        for (field, value) in exported.elements() {
+            let is_ordered = match value.first() {
+                Some(tag) if order == ElementOrder::Position => {
+                    *tag == order.tag() || node::has_position(*tag)
+                }
+                _ => order.tag_and_value(value).0 == order.tag(),
+            };
+            changes.insert_copy(field, value, is_ordered);
+        }
+        changes.finish();
     }
 }

@@ -5,13 +5,15 @@
 
 use std::ops::ControlFlow;
 
+use eagle_pmem::Record;
+
 use crate::{
     call::{DbId, UnixMs},
     dash::{DashCursor, IndexEntry},
     keyspace::{FoundKey, offset_of},
     shard::Shard,
     slot::{SlotBits, SlotId},
-    value::ValueType,
+    value::{ValueType, fetch::ValueFetcher},
 };
 
 /// Maximum number of index entries that [`Shard::average_ttl_ms`] examines.
@@ -36,7 +38,36 @@ impl Shard {
         key_index.scan(cursor, |entry, _| self.emit_unexpired(entry, now, &mut emit))
     }
 
-    /// The same, with the memory usage of each key.
+    /// Fetches what [`Shard::scan`] or [`Shard::scan_slot`] will read, and returns the next cursor.
+    /// `emit` learns of each key whether it is visited; `None` if it is not in memory.
+    pub(crate) fn fetch_bucket(
+        &self,
+        (db, slot): (DbId, Option<SlotId>),
+        cursor: DashCursor,
+        now: UnixMs,
+        mut emit: impl FnMut(Option<bool>),
+    ) -> DashCursor {
+        let key_index = &self.databases[usize::from(db.0)].key_index;
+        let is_visited = |record: Record<'_>| {
+            self.is_listed(record, now) && slot.is_none_or(|slot| SlotId::of(record.key()) == slot)
+        };
+        let fetch = |entry, _| emit(self.log.fetch(offset_of(entry)).map(is_visited));
+        match slot {
+            Some(slot) => {
+                let cursor = Some(cursor).filter(|cursor| *cursor != DashCursor::START);
+                key_index.scan_slot(slot, cursor, fetch).unwrap_or(DashCursor::START)
+            }
+            None => key_index.scan(cursor, fetch),
+        }
+    }
+
+    /// Fetches the records of all keys of a database.
+    pub(crate) fn fetch_all_keys(&self, db: DbId) {
+        let entries = self.databases[usize::from(db.0)].key_index.iter();
+        ValueFetcher::for_command(&self.log).records(entries.map(|(_, entry)| offset_of(entry)));
+    }
+
+    /// Like [`Shard::scan`], with the memory usage of each key. It skips keys that are on disk.
     pub fn scan_sizes(
         &self,
         db: DbId,
@@ -46,6 +77,9 @@ impl Shard {
     ) -> DashCursor {
         let key_index = &self.databases[usize::from(db.0)].key_index;
         key_index.scan(cursor, |entry, pos| {
+            if !self.is_entry_in_memory(entry) {
+                return;
+            }
             let bytes = || self.memory_usage(FoundKey::new(&self.log, pos, entry));
             self.emit_unexpired(entry, now, &mut |key: &[u8], type_name| {
                 emit(key, type_name, bytes());
@@ -90,7 +124,8 @@ impl Shard {
     }
 
     /// Estimates the average TTL of the database's volatile keys, in milliseconds; `None` if the
-    /// sample has none. Keys are in hash order, so the first ones are a random sample.
+    /// sample has none. Keys are in hash order, so the first ones are a random sample. Those that
+    /// are only on disk are read for the next call.
     #[must_use]
     pub fn average_ttl_ms(&self, db: DbId, now: UnixMs) -> Option<u64> {
         let database = &self.databases[usize::from(db.0)];
@@ -99,8 +134,15 @@ impl Shard {
         }
         let expiring =
             database.key_index.iter().take(TTL_ENTRIES_MAX).filter(|(_, entry)| entry.has_expiry());
-        let ttls = expiring
-            .filter_map(|(_, entry)| self.log.read(offset_of(entry)).expiry()?.checked_sub(now.0));
+        let mut missing = 0;
+        let ttls = expiring.filter_map(|(_, entry)| {
+            let offset = offset_of(entry);
+            let is_wanted = missing < TTL_KEYS_MAX && self.log.can_fetch_ahead();
+            let record =
+                if is_wanted { self.log.fetch_ahead(offset) } else { self.log.try_read(offset) };
+            missing += usize::from(record.is_none());
+            record?.expiry()?.checked_sub(now.0)
+        });
         let (sum, count) =
             ttls.take(TTL_KEYS_MAX).fold((0u64, 0), |(sum, count), ttl| (sum + ttl, count + 1));
         sum.checked_div(count)
@@ -120,7 +162,7 @@ impl Shard {
         };
         let mut tries = 0;
         let found = loop {
-            let entry = key_index.entry(key_index.random(&mut self.rng)?);
+            let entry = key_index.entry(key_index.random(&mut self.random_key_rng)?);
             tries += 1;
             if is_visible(&entry) {
                 break Some(entry);
@@ -137,6 +179,35 @@ impl Shard {
         Some(log.read(offset_of(entry)).key())
     }
 
+    /// Fetches what [`Shard::random_key`] will read.
+    pub(crate) fn fetch_random_key(&self, db: DbId, now: UnixMs) {
+        let key_index = &self.databases[usize::from(db.0)].key_index;
+        let mut rng = self.random_key_rng.clone();
+        let picks = (0..RANDOM_TRIES).map_while(|_| key_index.random(&mut rng));
+        let all = key_index.iter().map(|(_, entry)| entry);
+        let mut offsets = picks.map(|pos| key_index.entry(pos)).chain(all).map(offset_of);
+        let mut skipped = 0;
+        while let Some(offset) = offsets.next() {
+            match self.log.fetch(offset) {
+                Some(record) if self.is_listed(record, now) => return,
+                Some(_) => skipped += 1,
+                // Each round doubles the number of keys.
+                None => return offsets.take(skipped).for_each(|next| _ = self.log.fetch(next)),
+            }
+        }
+    }
+
+    /// Whether the record of a key is in memory, with its patch if it may have one.
+    pub(crate) fn is_entry_in_memory(&self, entry: IndexEntry) -> bool {
+        let record = self.log.try_read(offset_of(entry));
+        record.is_some_and(|record| self.patches.fetch_for(record, |at| self.log.try_read(at)))
+    }
+
+    /// Whether a key has not expired, and is not in a foreign slot.
+    fn is_listed(&self, record: Record<'_>, now: UnixMs) -> bool {
+        record.expiry().is_none_or(|at| at > now.0) && !self.is_foreign_key(record.key())
+    }
+
     fn emit_unexpired(
         &self,
         entry: IndexEntry,
@@ -144,7 +215,7 @@ impl Shard {
         emit: &mut impl FnMut(&[u8], &'static str),
     ) {
         let record = self.log.read(offset_of(entry));
-        if record.expiry().is_none_or(|at| at > now.0) && !self.is_foreign_key(record.key()) {
+        if self.is_listed(record, now) {
             emit(record.key(), ValueType::from_entry(&self.log, entry).type_name());
         }
     }

@@ -49,6 +49,11 @@ impl Shard {
         }
     }
 
+    /// The planner of [`Self::count_foreign_keys`], which then finds no more to count.
+    pub(crate) fn fetch_foreign_counts(&self, db: DbId) {
+        self.iter_foreign_slots().all(|slot| self.fetch_slot_count(db, slot));
+    }
+
     fn iter_foreign_slots(&self) -> impl Iterator<Item = SlotId> {
         let foreign = self.foreign_slots.as_deref();
         foreign.into_iter().flat_map(|foreign| {
@@ -70,6 +75,10 @@ impl Shard {
         slots: impl Iterator<Item = SlotId>,
         count_max: usize,
     ) -> (Vec<Vec<u8>>, bool) {
+        let slots: Vec<SlotId> = slots.collect();
+        if let Some(listed) = self.take_keys_in_slots(db, &slots, count_max) {
+            return listed;
+        }
         let (mut keys, mut roots) = (Vec::new(), roots_max(self.len(db)));
         for slot in slots {
             if !self.databases[usize::from(db.0)].key_index.is_slot_counted(slot) {
@@ -98,6 +107,9 @@ impl Shard {
     /// Up to `count_max` keys of a slot. A client that migrates a slot calls this repeatedly and
     /// removes the keys, so the scan resumes where the last one for this slot ended.
     pub fn keys_in_slot(&mut self, db: DbId, slot: SlotId, count_max: usize) -> Vec<Vec<u8>> {
+        if let Some(keys) = self.take_keys_in_slot(db, slot, count_max) {
+            return keys;
+        }
         let count = self.len_in_slot(db, slot).min(count_max);
         let (key_index, log) = (&self.databases[usize::from(db.0)].key_index, &self.log);
         let search = |from: Option<DashCursor>| {

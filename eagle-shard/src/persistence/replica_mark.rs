@@ -31,11 +31,18 @@ pub static SET_REPLICA_MARK: CommandSpec = CommandSpec {
     arity: 3,
     flags: CommandFlags::WRITE,
     keys: &[KeySpec::one(1, KeyFlags::OW_UPDATE)],
+    keyspace_planner: Some(plan_swap_record),
     run: CommandRunner::Shard(set_mark),
     route: CommandRoute::Keys(MultiKeyPlan::Single),
     group: CommandGroup::Generic,
     ..CommandSpec::BLANK
 };
+
+/// The planner of a command that writes a swap record, and keeps a part of the last one.
+pub(crate) fn plan_swap_record(shard: &Shard, _: &mut Call<'_>) -> Result<(), Error> {
+    shard.swap_record.map(|offset| shard.log.fetch(offset));
+    Ok(())
+}
 
 fn set_mark(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let value = shard.swap_record.map(|offset| shard.log.read(offset).value().to_vec());

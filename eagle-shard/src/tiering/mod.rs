@@ -14,22 +14,33 @@
 //! | `values` | the planner for the elements and chunks of large values |
 //! | `keyspace` | the planner for keys that a command does not declare |
 //! | `walker` | background work: compaction, expiry, lazy freeing and index splits |
+//! | `listing` | `KEYS` and the queries for slots, which read in many rounds |
 
 mod disk;
 mod keyspace;
+mod listing;
 mod values;
 pub(crate) mod walker;
 
-use eagle_pmem::{FetchOutcome, RecordKind, RecordPins};
-use eagle_resp::Args;
+use eagle_pmem::{FetchOutcome, PoolOffset, Record, RecordKind, RecordPins};
+use eagle_resp::{Args, Protocol, Reply};
 
+pub(crate) use self::keyspace::{PendingScans, ReadAhead, TableScan};
+pub use self::values::PlannedValue;
 use crate::{
-    call::{DbId, KeyRef, UnixMs},
+    call::{Call, DbId, KeyRef, UnixMs},
     dash::HashedKey,
     keyspace::{FoundKey, offset_of},
     shard::Shard,
     spec::CommandSpec,
 };
+
+/// The error of a command whose record cannot be read, or is damaged.
+pub const READ_FAILED: &str =
+    "IOERR The command needs data that cannot be read from the disk. See the server's log.";
+/// The error of a command whose records do not fit in memory together.
+pub const TOO_LARGE: &str =
+    "OOM The command needs more data from the disk than 'maxmemory' allows.";
 
 /// A command whose records are to be fetched.
 #[derive(Clone, Copy, Debug)]
@@ -42,6 +53,15 @@ pub struct FetchRequest<'a> {
     pub db: DbId,
     /// The time at which it would run.
     pub now: UnixMs,
+}
+
+impl FetchRequest<'_> {
+    /// Runs a planner with a call whose reply is discarded.
+    fn with_call(&self, plan: impl FnOnce(&mut Call<'_>)) {
+        let (Self { spec, args, db, now }, mut out) = (*self, Vec::new());
+        let reply = Reply::new(&mut out, Protocol::Resp2);
+        plan(&mut Call { spec, args, db, now, first_key_hash: None, reply });
+    }
 }
 
 impl Shard {
@@ -129,19 +149,26 @@ impl Shard {
     /// Fetches a key's record, and its *patch* (the record of recent changes to a small
     /// collection). Returns the key, expired or not, if it exists and both are in memory.
     pub fn fetch_key(&self, db: DbId, key: KeyRef<'_>) -> Option<FoundKey> {
+        self.fetch_key_by(db, key, |offset| self.log.fetch(offset))
+    }
+
+    /// The same with another way to get a record that is in memory.
+    #[inline]
+    pub(crate) fn fetch_key_by<'s>(
+        &'s self,
+        db: DbId,
+        key: KeyRef<'_>,
+        fetch: impl Fn(PoolOffset) -> Option<Record<'s>>,
+    ) -> Option<FoundKey> {
         let key_index = &self.databases[usize::from(db.0)].key_index;
         // Only the record has the key, so a lookup reads the entries that merely look alike too.
         let mut is_complete = true;
         let pos = key_index.find(key.hashed, |entry| {
-            let record = self.log.fetch(offset_of(entry));
+            let record = fetch(offset_of(entry));
             is_complete &= record.is_some();
             record.is_some_and(|record| record.key() == key.bytes)
         })?;
         let found = FoundKey::new(&self.log, pos, key_index.entry(pos));
-        let record = self.record(found);
-        if let Some(id) = record.id().filter(|_| record.kind() == RecordKind::Packed) {
-            is_complete &= self.patches.fetch(&self.log, id);
-        }
-        is_complete.then_some(found)
+        (self.patches.fetch_for(self.record(found), fetch) && is_complete).then_some(found)
     }
 }

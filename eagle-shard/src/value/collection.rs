@@ -44,12 +44,17 @@ use crate::{
 };
 
 pub mod entries;
+pub(crate) mod fetch;
 pub mod list;
 mod members;
 pub mod ranked;
 pub(crate) mod timed;
 
 pub use entries::{CollectionView, EntryRef};
+
+/// With tiering, a collection up to this size stays packed however long its items are. A large one
+/// keeps about 650 bytes in memory, and takes a read for each element.
+const TIERED_PACKED_BYTES_MAX: usize = 16 << 10;
 
 impl PackedLimits {
     /// Whether a packed collection with `items_per_entry` items per entry is within these limits
@@ -182,12 +187,8 @@ impl Shard {
         let mut editor = std::mem::take(&mut self.packed_editor);
         self.load_packed(&mut editor, base);
         let before = editor.packed().len();
-        let added = if pack(
-            &mut editor,
-            type_info,
-            (type_info.packed_limits)(&self.config.packed_limits),
-            entries.clone(),
-        ) {
+        let limits = self.packed_limits_for(type_info, base, entries.clone());
+        let added = if pack(&mut editor, type_info, &limits, entries.clone()) {
             let added = (editor.packed().len() - before) / type_info.items_per_entry;
             if let Some(found) = base
                 && added == 0
@@ -204,6 +205,42 @@ impl Shard {
         };
         self.packed_editor = editor;
         added
+    }
+
+    /// The limits for adding entries to the packed collection of `base`, or to an empty one.
+    #[inline]
+    fn packed_limits_for<'p>(
+        &self,
+        type_info: &CollectionType,
+        base: Option<FoundKey>,
+        entries: impl Iterator<Item = EntryRef<'p>>,
+    ) -> PackedLimits {
+        let mut limits = *(type_info.packed_limits)(&self.config.packed_limits);
+        if self.is_tiered() {
+            let stored =
+                base.map_or(0, |found| self.record(found).value().len() + self.patch_bytes(found));
+            let added: usize = entries.map(|(item, value)| item.len() + value.len()).sum();
+            if stored + added <= TIERED_PACKED_BYTES_MAX {
+                limits.item_bytes_max = limits.item_bytes_max.max(TIERED_PACKED_BYTES_MAX);
+            }
+        }
+        limits
+    }
+
+    /// Whether a collection is only packed because of tiering: one of its items is too long.
+    pub(crate) fn is_packed_for_tiering(
+        &self,
+        type_info: &'static CollectionType,
+        found: FoundKey,
+    ) -> bool {
+        let is_hash = type_info.name == HASH.name;
+        let entries = self.entries(if is_hash { &HASH } else { type_info }, found);
+        let Some(entries) = entries.ok().filter(|_| self.is_tiered()) else { return false };
+        let mut longest = 0;
+        entries.for_each(|(item, value)| {
+            longest = longest.max(item.len()).max(if is_hash { value.len() } else { 0 });
+        });
+        longest > (type_info.packed_limits)(&self.config.packed_limits).item_bytes_max
     }
 
     /// Removes items and their values from a collection, and the key if none remain. Returns how
@@ -285,7 +322,7 @@ impl Shard {
         found: FoundKey,
         entries: impl Iterator<Item = EntryRef<'p>> + Clone,
     ) -> Result<Option<usize>, Error> {
-        let limits = *(type_info.packed_limits)(&self.config.packed_limits);
+        let limits = self.packed_limits_for(type_info, Some(found), entries.clone());
         let mut builder = std::mem::take(&mut self.patch_builder);
         let added =
             self.load_patch(found, &mut builder).and_then(|base| match type_info.items_per_entry {

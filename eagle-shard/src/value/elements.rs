@@ -33,11 +33,15 @@ use std::{cell::Cell, cmp::Ordering};
 
 mod background;
 mod collection_table;
+mod fetch;
 mod prefetch;
 mod recovery;
 pub(crate) mod sequence;
 
-pub(crate) use self::collection_table::CollectionTable;
+pub(crate) use self::{
+    collection_table::CollectionTable,
+    fetch::{ChangeFetcher, ElementFetcher},
+};
 use super::{
     ValueType,
     document::outline::DocumentOutline,
@@ -79,6 +83,9 @@ pub(crate) struct ElementTable {
     outline: Option<Box<DocumentOutline>>,
     /// What the approximate trimming of a stream has measured.
     pub(super) trim_hint: Cell<TrimHint>,
+    /// The state of the generator for its random picks. It is not the shard's, so that commands on
+    /// other keys do not change the picks of one that waits for the disk.
+    random_state: Cell<u64>,
 }
 
 impl ElementTable {
@@ -96,6 +103,7 @@ impl ElementTable {
             has_new_watermark: false,
             outline: None,
             trim_hint: Cell::default(),
+            random_state: Cell::new(seed),
         }
     }
 
@@ -125,6 +133,11 @@ impl ElementTable {
         (&mut self.field_index, self.seed)
     }
 
+    /// The hash table of its elements.
+    pub(crate) fn field_index(&self) -> &Dash {
+        &self.field_index
+    }
+
     pub(crate) fn hash_field(&self, field: &[u8]) -> HashedKey {
         HashedKey::of_element(KeyHash::of(self.seed, field))
     }
@@ -138,13 +151,6 @@ impl ElementTable {
     pub(crate) fn get<'l>(&self, log: &'l Log, field: &[u8]) -> Option<Record<'l>> {
         let pos = self.find(log, self.hash_field(field), field)?;
         Some(log.read(offset_of(self.field_index.entry(pos))))
-    }
-
-    /// Fetches the records of all elements for the current command.
-    pub(crate) fn fetch_all(&self, log: &Log) {
-        for (_, entry) in self.field_index.iter() {
-            log.fetch(offset_of(entry));
-        }
     }
 
     /// The records of all elements, in arbitrary order.
@@ -307,9 +313,16 @@ impl ElementTable {
     ///
     /// # Panics
     /// If there is none.
-    pub(crate) fn random<'l>(&self, log: &'l Log, rng: &mut fastrand::Rng) -> Record<'l> {
+    pub(crate) fn random<'l>(&self, log: &'l Log) -> Record<'l> {
+        let mut rng = fastrand::Rng::with_seed(self.random_state.get());
+        let offset = self.random_offset(&mut rng);
+        self.random_state.set(rng.get_seed());
+        log.read(offset)
+    }
+
+    fn random_offset(&self, rng: &mut fastrand::Rng) -> PoolOffset {
         let pos = self.field_index.random(rng).expect("a collection has elements");
-        log.read(offset_of(self.field_index.entry(pos)))
+        offset_of(self.field_index.entry(pos))
     }
 
     /// Continues a scan: visits the records of one bucket and returns the next cursor.
@@ -349,10 +362,11 @@ impl ElementTable {
         (cursor, copy_bytes)
     }
 
-    /// Memory of table and records in bytes, estimated from a sample.
+    /// Memory of table and records in bytes, estimated from those of a sample that are in memory.
     pub(crate) fn memory_usage(&self, log: &Log) -> usize {
         let (mut sampled, mut bytes) = (0, 0);
-        for record in self.records(log).take(MEMORY_SAMPLES) {
+        let sample = self.field_index.iter().take(MEMORY_SAMPLES);
+        for record in sample.filter_map(|(_, entry)| log.try_read(offset_of(entry))) {
             (sampled, bytes) = (sampled + 1, bytes + record.stored_bytes());
         }
         self.bytes() + bytes * self.field_index.len() / sampled.max(1)

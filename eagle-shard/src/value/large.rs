@@ -286,7 +286,14 @@ impl LargeStrings {
     /// Bytes of the records of the string with this head, and of their tables.
     pub(crate) fn memory_usage(&self, log: &Log, head: Record<'_>) -> usize {
         let string = &self.strings[&id_of(head)];
-        let bytes: usize = string.records().map(|offset| log.read(offset).stored_bytes()).sum();
+        let bytes_of = |table: &ChunkTable, unknown: usize| -> usize {
+            let records = (0..table.offsets.len()).filter_map(|index| table.get(index));
+            records
+                .map(|offset| log.try_read(offset).map_or(unknown, |record| record.stored_bytes()))
+                .sum()
+        };
+        // A chunk that is only on disk counts as full, and such a patch as empty.
+        let bytes = bytes_of(&string.chunks, CHUNK_BYTES) + bytes_of(&string.patches, 0);
         bytes + string.slots() * 2 * size_of::<u64>()
     }
 

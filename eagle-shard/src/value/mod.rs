@@ -17,6 +17,7 @@ pub mod collection;
 pub mod defaults;
 pub mod document;
 pub(crate) mod elements;
+pub(crate) mod fetch;
 pub mod incoming;
 pub(crate) mod integer;
 pub(crate) mod large;

@@ -14,7 +14,7 @@ use eagle_resp::{Reply, number};
 use smallvec::SmallVec;
 
 use super::{
-    LIST, ValueType,
+    CollectionView, LIST, ValueType,
     large::{CHUNK_BYTES, ChunkedSlice, LARGE_STRING_BYTES_MAX, large_string_bytes_max},
     large_collection_id,
     packed::PackedView,
@@ -177,10 +177,12 @@ impl Shard {
             let is_large = large_collection_id(record).is_some();
             // An index into `encodings`: packed in one record, packed as integers, or large.
             let at = match type_info.value_type == LIST.value_type {
-                true if self.is_quicklist(found, is_large) => 2,
+                true if self.entries(&LIST, found).is_ok_and(|list| self.is_quicklist(list)) => 2,
                 true => 0,
                 false if is_large => 2,
-                false => usize::from(PackedView::new(record.value()).has_integers()),
+                false if PackedView::new(record.value()).has_integers() => 1,
+                false if self.is_packed_for_tiering(type_info, found) => 2,
+                false => 0,
             };
             return type_info.encodings[at];
         }
@@ -192,15 +194,14 @@ impl Shard {
 
     /// Whether Redis would store a list as a quicklist. One that was *large* (stored in many
     /// records) stays so until it has shrunk to half of the limit.
-    fn is_quicklist(&self, found: FoundKey, was_large: bool) -> bool {
+    pub(crate) fn is_quicklist(&self, list: CollectionView<'_>) -> bool {
         const ITEM_BYTES_MIN: usize = 2;
-        let (limits, divisor) = (&self.config.packed_limits.list, if was_large { 2 } else { 1 });
+        let (limits, divisor) =
+            (&self.config.packed_limits.list, if list.is_multi_record() { 2 } else { 1 });
         let (entries_max, bytes_max) =
             (limits.entries_max / divisor, limits.item_bytes_max / divisor);
-        self.entries(&LIST, found).is_ok_and(|list| {
-            list.len() > entries_max.min(bytes_max / ITEM_BYTES_MIN)
-                || list.listpack_bytes() > bytes_max
-        })
+        list.len() > entries_max.min(bytes_max / ITEM_BYTES_MIN)
+            || list.exceeds_listpack_bytes(bytes_max)
     }
 
     /// The encoding of the string under a key, for a caller that writes it elsewhere.

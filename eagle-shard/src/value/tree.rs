@@ -22,10 +22,12 @@ use eagle_pmem::PoolOffset;
 
 mod image;
 mod relocate;
+mod ties;
 
 pub(crate) use image::TreeImageLoader;
 use image::TreeImageWriter;
 pub(crate) use relocate::LeafPos;
+pub(crate) use ties::{TracedOperation, TreeOperation};
 
 /// Entries of a leaf, at most.
 const LEAF_MAX: usize = 64;

@@ -12,6 +12,7 @@ use eagle_shard::{
 use super::{parse_slot, require_cluster_view};
 use crate::core::{
     Core,
+    blocked::timers::ReplyDelay,
     call::{
         CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome,
         reply_subcommand_arity_error,
@@ -19,12 +20,24 @@ use crate::core::{
     connection::Session,
 };
 
-pub(super) const COUNT: NodeHandler =
-    NodeHandler::AllCores { begin: count, per_core: count_each, merge: count_merge };
-pub(super) const GET: NodeHandler =
-    NodeHandler::AllCores { begin: get, per_core: get_each, merge: get_merge };
-pub(super) const STATS: NodeHandler =
-    NodeHandler::AllCores { begin: stats, per_core: stats_each, merge: stats_merge };
+pub(super) const COUNT: NodeHandler = NodeHandler::AllCoresPlanned {
+    begin: count,
+    plan: plan_count,
+    per_core: count_each,
+    merge: count_merge,
+};
+pub(super) const GET: NodeHandler = NodeHandler::AllCoresPlanned {
+    begin: get,
+    plan: plan_get,
+    per_core: get_each,
+    merge: get_merge,
+};
+pub(super) const STATS: NodeHandler = NodeHandler::AllCoresPlanned {
+    begin: stats,
+    plan: plan_stats,
+    per_core: stats_each,
+    merge: stats_merge,
+};
 
 /// Cluster mode has only database 0.
 const DB: DbId = DbId(0);
@@ -59,13 +72,25 @@ fn send_to_owner(core: &Core, session: &Session, slot: SlotId) -> StartOutcome {
     }
 }
 
+fn plan_count(core: &Core, call: &CoreCall<'_>) {
+    if let Ok(slot) = parse_slot(&call.args[2]) {
+        core.shard().fetch_slot_count(DB, slot);
+    }
+}
+
 fn count_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     let count = parse_slot(&call.args[2]).map_or(0, |slot| core.shard_mut().len_in_slot(DB, slot));
     CoreReport { core: core.id(), payload: ReportPayload::Counts(vec![count as u64]) }
 }
 
-fn count_merge(_: &mut Core, _: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut Reply<'_>) {
+fn count_merge(
+    _: &mut Core,
+    _: &MergeCall<'_>,
+    reports: Vec<CoreReport>,
+    reply: &mut Reply<'_>,
+) -> Option<ReplyDelay> {
     reply.integer(counts(reports).sum::<u64>() as i64);
+    None
 }
 
 fn counts(reports: Vec<CoreReport>) -> impl Iterator<Item = u64> {
@@ -88,6 +113,12 @@ fn number_of_keys(args: Args<'_>) -> Option<usize> {
     usize::try_from(number::parse_i64(&args[3])?).ok()
 }
 
+fn plan_get(core: &Core, call: &CoreCall<'_>) {
+    if let (Ok(slot), Some(count)) = (parse_slot(&call.args[2]), number_of_keys(call.args)) {
+        core.shard().fetch_keys_in_slot(DB, slot, count);
+    }
+}
+
 fn get_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     let keys = match (parse_slot(&call.args[2]), number_of_keys(call.args)) {
         (Ok(slot), Some(count)) => core.shard_mut().keys_in_slot(DB, slot, count),
@@ -96,12 +127,18 @@ fn get_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     CoreReport { core: core.id(), payload: ReportPayload::Names(keys) }
 }
 
-fn get_merge(_: &mut Core, _: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut Reply<'_>) {
+fn get_merge(
+    _: &mut Core,
+    _: &MergeCall<'_>,
+    reports: Vec<CoreReport>,
+    reply: &mut Reply<'_>,
+) -> Option<ReplyDelay> {
     for report in reports {
         let ReportPayload::Names(keys) = report.payload else { unreachable!("expected key names") };
         reply.array(keys.len());
         keys.iter().for_each(|key| reply.bulk(key));
     }
+    None
 }
 
 /// The slot selection of `CLUSTER SLOT-STATS`.
@@ -172,22 +209,29 @@ fn stats(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error
     }
 }
 
-/// Each reported number packs the slot into its upper 32 bits and the key count into the lower.
-fn stats_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
-    let filter = SlotStatsFilter::parse(call.args).ok().flatten();
+/// The selected slots that a core owns.
+fn selected_slots(core: &Core, args: Args<'_>) -> Vec<SlotId> {
+    let filter = SlotStatsFilter::parse(args).ok().flatten();
     let slots = require_cluster_view(core)
         .map(|(view, _)| view.topology.slots_of(view.me))
         .unwrap_or_default();
+    let is_selected = |slot: &SlotId| match &filter {
+        Some(SlotStatsFilter::Range(first, last)) => (*first..=*last).contains(&slot.get()),
+        _ => true,
+    };
+    slots.iter().filter(|slot| is_selected(slot) && core.core_of_slot(*slot) == core.id()).collect()
+}
+
+fn plan_stats(core: &Core, call: &CoreCall<'_>) {
+    selected_slots(core, call.args).into_iter().all(|slot| core.shard().fetch_slot_count(DB, slot));
+}
+
+/// Each reported number packs the slot into its upper 32 bits and the key count into the lower.
+fn stats_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     let mut counts = Vec::new();
-    for slot in slots.iter() {
-        let is_selected = match &filter {
-            Some(SlotStatsFilter::Range(first, last)) => (*first..=*last).contains(&slot.get()),
-            _ => true,
-        };
-        if is_selected && core.core_of_slot(slot) == core.id() {
-            let count = core.shard_mut().len_in_slot(DB, slot) as u64;
-            counts.push(u64::from(slot.get()) << 32 | count);
-        }
+    for slot in selected_slots(core, call.args) {
+        let count = core.shard_mut().len_in_slot(DB, slot) as u64;
+        counts.push(u64::from(slot.get()) << 32 | count);
     }
     CoreReport { core: core.id(), payload: ReportPayload::Counts(counts) }
 }
@@ -197,7 +241,7 @@ fn stats_merge(
     call: &MergeCall<'_>,
     reports: Vec<CoreReport>,
     reply: &mut Reply<'_>,
-) {
+) -> Option<ReplyDelay> {
     let split = |number: u64| (number >> 32, number & u64::from(u32::MAX));
     let mut slots: Vec<(u64, u64)> = counts(reports).map(split).collect();
     slots.sort_unstable();
@@ -215,4 +259,5 @@ fn stats_merge(
         reply.bulk(b"key-count");
         reply.integer(keys as i64);
     }
+    None
 }

@@ -22,6 +22,7 @@ use crate::{
     config::Config,
     core::{
         Core,
+        blocked::timers::ReplyDelay,
         call::{
             CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome,
             merge_ok, reply_error,
@@ -41,8 +42,12 @@ pub(super) const CANCEL: NodeHandler =
     NodeHandler::AllCores { begin: cancel, per_core: refresh_topology, merge: merge_ok };
 pub(super) const MIGRATION: NodeHandler =
     NodeHandler::AllCores { begin: migration, per_core: refresh_topology, merge: merge_migration };
-pub(super) const SYNC: NodeHandler =
-    NodeHandler::AllCores { begin: begin_syncslots, per_core: sync_each, merge: merge_sync };
+pub(super) const SYNC: NodeHandler = NodeHandler::AllCoresPlanned {
+    begin: begin_syncslots,
+    plan: plan_sync,
+    per_core: sync_each,
+    merge: merge_sync,
+};
 
 fn refresh_topology(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     core.update_cluster_view(call.now);
@@ -465,24 +470,43 @@ fn admit_source(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome
     Ok(StartOutcome::FanOut)
 }
 
-fn sync_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
-    if !is_keyword(&call.args[2], "LIST") {
-        return refresh_topology(core, call);
-    }
+/// The slots of `LIST` that a core owns, and the most keys to list.
+fn parse_list(core: &Core, call: &CoreCall<'_>) -> (Vec<SlotId>, usize) {
     let slots = std::str::from_utf8(&call.args[4]).ok().and_then(|text| text.parse().ok());
     let (slots, limit): (SlotSet, _) =
         (slots.unwrap_or_default(), number::parse_u64(&call.args[3]));
     let own: Vec<SlotId> =
         slots.iter().filter(|slot| core.core_of_slot(*slot) == core.id()).collect();
     let limit = limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(1);
+    (own, limit)
+}
+
+fn plan_sync(core: &Core, call: &CoreCall<'_>) {
+    if is_keyword(&call.args[2], "LIST") {
+        let (own, limit) = parse_list(core, call);
+        core.shard().fetch_keys_in_slots(DbId(0), &own, limit);
+    }
+}
+
+fn sync_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
+    if !is_keyword(&call.args[2], "LIST") {
+        return refresh_topology(core, call);
+    }
+    let (own, limit) = parse_list(core, call);
     let (keys, has_more) = core.shard_mut().keys_in_slots(DbId(0), own.into_iter(), limit);
     CoreReport { core: core.id(), payload: ReportPayload::SlotKeys(Ok((has_more.into(), keys))) }
 }
 
 /// Replies OK or, for LIST, with a flag for whether there may be more keys and a batch of keys.
-fn merge_sync(_: &mut Core, call: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut Reply<'_>) {
+fn merge_sync(
+    _: &mut Core,
+    call: &MergeCall<'_>,
+    reports: Vec<CoreReport>,
+    reply: &mut Reply<'_>,
+) -> Option<ReplyDelay> {
     if !is_keyword(&call.args[2], "LIST") {
-        return reply.ok();
+        reply.ok();
+        return None;
     }
     let (mut any_has_more, mut all_keys) = (0, Vec::new());
     for report in reports {
@@ -495,4 +519,5 @@ fn merge_sync(_: &mut Core, call: &MergeCall<'_>, reports: Vec<CoreReport>, repl
     reply.integer(any_has_more as i64);
     reply.array(all_keys.len());
     all_keys.iter().for_each(|key| reply.bulk(key));
+    None
 }

@@ -17,7 +17,7 @@ use eagle_shard::{
     call::DbId,
     command::{
         args::is_keyword,
-        scan::{parse_count, pattern_slot, scan_slot, scan_slots},
+        scan::{fetch_scan, parse_count, pattern_slot, scan_slot, scan_slots},
     },
     dash::CURSOR_BITS,
     error::Error,
@@ -28,6 +28,7 @@ use super::{parse_slot, require_cluster_view};
 use crate::{
     core::{
         Core,
+        blocked::timers::ReplyDelay,
         call::{
             CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome,
         },
@@ -38,7 +39,7 @@ use crate::{
 /// Shorter ranges are scanned slot by slot, which reads 1/256 of a shard's keys per slot.
 const RANGE_SLOTS_MIN: u16 = 256;
 
-pub(super) const SCAN: NodeHandler = NodeHandler::AllCores { begin, per_core, merge };
+pub(super) const SCAN: NodeHandler = NodeHandler::AllCoresPlanned { begin, plan, per_core, merge };
 
 /// A short hash tag for each slot: the first alphanumeric string that hashes to it.
 static SLOT_TAGS: LazyLock<Vec<String>> = LazyLock::new(|| {
@@ -160,6 +161,12 @@ impl ScanPosition {
         Self { first, last, fingerprint, core: CoreId(shard.unwrap_or(0)), cursor }
     }
 
+    /// The arguments of the shard's scan, in the form of a `SCAN` command.
+    fn scan_args(&self, request: &ClusterScanArgs) -> OwnedArgs {
+        let (cursor, options) = (self.cursor.to_string(), request.options.as_args());
+        [&options[0], cursor.as_bytes()].into_iter().chain(options.from(2).iter()).collect()
+    }
+
     /// The next cursor for the client, given the one that the shard returned.
     fn next_cursor(&self, request: &ClusterScanArgs, cores: u16, cursor: u64) -> String {
         let shard = if self.first == self.last { 0 } else { u64::from(self.core.0) };
@@ -190,6 +197,20 @@ fn begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error
     Ok(StartOutcome::Replied)
 }
 
+fn plan(core: &Core, call: &CoreCall<'_>) {
+    let request = ClusterScanArgs::parse(call.args).expect("validated before the fan-out");
+    let position =
+        ScanPosition::resolve(core, &request, request.slot.expect("the cursor has a slot"));
+    let slot = (position.first == position.last).then_some(position.first);
+    fetch_scan(
+        core.shard(),
+        (DbId(0), slot),
+        position.scan_args(&request).as_args(),
+        call.now.unix,
+    )
+    .expect("its options were validated before the fan-out");
+}
+
 /// Reports the keys, followed by the next cursor.
 fn per_core(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     let request = ClusterScanArgs::parse(call.args).expect("validated before the fan-out");
@@ -206,9 +227,7 @@ fn scan_shard(core: &Core, request: &ClusterScanArgs, now: TurnTime) -> (String,
         // The range has changed since the client's core chose this core.
         return (format_cursor(first, 0, 0), Vec::new());
     }
-    let (cursor, options) = (position.cursor.to_string(), request.options.as_args());
-    let args: OwnedArgs =
-        [&options[0], cursor.as_bytes()].into_iter().chain(options.from(2).iter()).collect();
+    let args = position.scan_args(request);
     let scanned = match first == last {
         true => scan_slot(core.shard(), (DbId(0), first), args.as_args(), now.unix),
         false => scan_slots(core.shard(), (DbId(0), first..=last), args.as_args(), now.unix),
@@ -217,7 +236,12 @@ fn scan_shard(core: &Core, request: &ClusterScanArgs, now: TurnTime) -> (String,
     (position.next_cursor(request, core.cores(), cursor), keys)
 }
 
-fn merge(_: &mut Core, _: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut Reply<'_>) {
+fn merge(
+    _: &mut Core,
+    _: &MergeCall<'_>,
+    reports: Vec<CoreReport>,
+    reply: &mut Reply<'_>,
+) -> Option<ReplyDelay> {
     for report in reports {
         let ReportPayload::Names(names) = report.payload else {
             unreachable!("one core has scanned")
@@ -225,6 +249,7 @@ fn merge(_: &mut Core, _: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut 
         let (next, keys) = names.split_last().expect("the report ends with the next cursor");
         write_reply(reply, next, keys);
     }
+    None
 }
 
 fn write_reply(reply: &mut Reply<'_>, cursor: &[u8], keys: &[Vec<u8>]) {

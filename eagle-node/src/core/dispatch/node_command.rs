@@ -49,9 +49,9 @@ impl Core {
             NodeHandler::Transaction | NodeHandler::Script { .. } | NodeHandler::HashImport => {
                 unreachable!("these handlers are dispatched earlier")
             }
-            NodeHandler::AllCores { begin, .. } | NodeHandler::AllCoresDelayed { begin, .. } => {
-                begin(self, &mut call)
-            }
+            NodeHandler::AllCores { begin, .. }
+            | NodeHandler::AllCoresDelayed { begin, .. }
+            | NodeHandler::AllCoresPlanned { begin, .. } => begin(self, &mut call),
         };
         let is_truncated = call.reply.is_truncated();
         let flow = match result {

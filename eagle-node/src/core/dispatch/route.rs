@@ -8,7 +8,7 @@
 
 use eagle_shard::{
     command::stream::wait,
-    spec::{CommandRoute, CommandSpec, MultiKeyPlan},
+    spec::{CommandRoute, CommandSpec, MultiKeyPlan, ReplyMerge},
 };
 
 use super::context::{DispatchFlow, RequestContext};
@@ -35,6 +35,13 @@ impl Session {
         }
         request
     }
+}
+
+/// Whether a command lists keys that may be on the disk (`KEYS`). That takes many rounds of reads,
+/// between which no key may change.
+#[inline]
+fn reads_in_rounds(core: &Core, spec: &CommandSpec) -> bool {
+    spec.route == CommandRoute::Broadcast(ReplyMerge::Concat) && core.config.tiering
 }
 
 impl Core {
@@ -64,6 +71,7 @@ impl Core {
                     | CommandRoute::Search(_)
             )
             && !self.flushes_stored_definitions(&context.meta)
+            && !reads_in_rounds(self, context.meta.spec)
         {
             return self.run_on_one_shard(session, context, owner);
         }
@@ -122,7 +130,9 @@ impl Core {
                         .unwrap_or_else(|| self.begin_split_command(session, context, merge))
                 }
             }
-            CommandRoute::Broadcast(_) if context.meta.spec.writes() => {
+            CommandRoute::Broadcast(_)
+                if context.meta.spec.writes() || reads_in_rounds(self, context.meta.spec) =>
+            {
                 self.start_on_all_shards(session, context)
             }
             CommandRoute::Broadcast(_) | CommandRoute::Cursor | CommandRoute::Random

@@ -377,7 +377,9 @@ impl Core {
     ) {
         let run = self.handler_of(table::row(request.meta.spec));
         let Some(
-            NodeHandler::AllCores { per_core, .. } | NodeHandler::AllCoresDelayed { per_core, .. },
+            NodeHandler::AllCores { per_core, .. }
+            | NodeHandler::AllCoresDelayed { per_core, .. }
+            | NodeHandler::AllCoresPlanned { per_core, .. },
         ) = run
         else {
             unreachable!("only a command of all cores asks for reports: {}", request.meta.spec.name)
@@ -385,7 +387,12 @@ impl Core {
         let (conn, db) = (request.conn, request.meta.db);
         let (request_id, request_bytes) = (request.request_id, args.bytes_len());
         let timer = self.metrics.call_times.start_request_timer(request, args);
-        let report = per_core(self, &call::CoreCall { args, now, from, conn, db });
+        let report = match (run, self.ongoing.disk_waits.take_failure()) {
+            (Some(NodeHandler::AllCoresPlanned { .. }), Some(line)) => {
+                call::CoreReport { core: self.id, payload: ReportPayload::FetchFailed(line) }
+            }
+            _ => per_core(self, &call::CoreCall { args, now, from, conn, db }),
+        };
         self.end_request_timer(from, request, args, timer);
         match report.payload {
             ReportPayload::WhenQuiescent => {

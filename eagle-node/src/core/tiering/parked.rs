@@ -144,20 +144,21 @@ pub(crate) fn park_request(
     args: Args<'_>,
     now: TurnTime,
 ) -> bool {
-    let (client, parked) = ((from, request.conn), &mut core.ongoing.disk_waits.parked);
-    let plan = |shard: &_| plan::fetch_request(shard, request, args, now);
+    let client = (from, request.conn);
+    let plan = |_: &_| plan::fetch_parked(core, from, (request, args), now);
     if !is_ordered(request.kind) {
         return false;
     }
-    if parked.contains(client) {
+    if core.ongoing.disk_waits.parked.contains(client) {
         core.shard.plan_lookahead(plan);
-        parked.push(client, request, args);
+        core.ongoing.disk_waits.parked.push(client, request, args);
         return true;
     }
     let readiness = core.shard.plan_fetch(None, plan).into();
     if readiness == Readiness::Ready {
         return false;
     }
+    let parked = &mut core.ongoing.disk_waits.parked;
     parked.push(client, request, args).began_on_primary = core.config.replica.primary.is_empty();
     match readiness {
         Readiness::Waits(pins) => parked.wait(client, pins),
@@ -226,10 +227,14 @@ pub(super) fn serve_woken(core: &mut Core, now: TurnTime) {
 fn serve_first(core: &mut Core, client: ClientId, now: TurnTime) -> bool {
     let parked = &mut core.ongoing.disk_waits.parked;
     let queue = parked.queues.get_mut(&client).expect("a woken client has a request");
+    let pins = queue.pins.take();
+    let queue = &core.ongoing.disk_waits.parked.queues[&client];
     let (request, args) = &queue.requests[0];
     let is_demoted = queue.began_on_primary && !core.config.replica.primary.is_empty();
-    let plan = |shard: &_| plan::fetch_request(shard, request, args.as_args(), now);
-    let failure = match core.shard.plan_fetch(queue.pins.take(), plan).into() {
+    let plan = |_: &_| plan::fetch_parked(core, client.0, (request, args.as_args()), now);
+    let readiness = core.shard.plan_fetch(pins, plan).into();
+    let parked = &mut core.ongoing.disk_waits.parked;
+    let failure = match readiness {
         Readiness::Ready => None,
         Readiness::Fails(line) => Some(line),
         Readiness::Waits(pins) => {

@@ -11,28 +11,22 @@ use eagle_shard::{
     shard::Shard,
     slot::SlotId,
     spec::CommandSpec,
-    tiering::FetchRequest,
+    tiering::{FetchRequest, READ_FAILED, TOO_LARGE},
 };
 
 use super::{DiskWaits, RETRY_GRACE_US, RETRY_US};
 use crate::{
     core::{
         Core,
-        call::NodeHandler,
+        call::{CoreCall, NodeHandler},
         connection::Session,
         dispatch::context::RequestContext,
         locks::table::LockWaiter,
         rpc::message::{PeerRequest, RequestKind},
     },
-    origin::TurnTime,
-    table::CommandRow,
+    origin::{CoreId, TurnTime},
+    table::{self, CommandRow},
 };
-
-/// The error of a command whose record cannot be read, or is damaged.
-const READ_FAILED: &str =
-    "IOERR The command needs data that cannot be read from the disk. See the server's log.";
-/// The error of a command whose records do not fit in memory together.
-const TOO_LARGE: &str = "OOM The command needs more data from the disk than 'maxmemory' allows.";
 
 /// Whether a request can be served.
 #[derive(Debug, PartialEq, Eq)]
@@ -98,6 +92,23 @@ pub(super) fn fetch_request(shard: &Shard, request: &PeerRequest, args: Args<'_>
             shard.fetch_for_command(spec, args, db, request.meta.effective_time(now).unix);
         }
         _ => {}
+    }
+}
+
+/// The same for a request that can be parked, which may be this core's part of a node command.
+pub(super) fn fetch_parked(
+    core: &Core,
+    from: CoreId,
+    (request, args): (&PeerRequest, Args<'_>),
+    now: TurnTime,
+) {
+    fetch_request(&core.shard, request, args, now);
+    if request.kind == RequestKind::NodeCommand
+        && core.shard.has_cold_data()
+        && let Some(NodeHandler::AllCoresPlanned { plan, .. }) =
+            core.handler_of(table::row(request.meta.spec))
+    {
+        plan(core, &CoreCall { args, now, from, conn: request.conn, db: request.meta.db });
     }
 }
 

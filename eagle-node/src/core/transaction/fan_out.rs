@@ -29,7 +29,7 @@ use crate::{
     core::{
         Core,
         blocked::{table::WakeOn, timers::ReplyDelay},
-        call::{CoreReport, MergeCall, NodeHandler},
+        call::{CoreReport, MergeCall, NodeHandler, ReportPayload},
         cluster::key_migration::MigratedKeys,
         connection::{CloseState, Session, StopReason, table::find_session},
         dispatch::context::{DispatchFlow, RequestContext, RequestMeta, copy_args},
@@ -596,14 +596,21 @@ impl Core {
         reports.sort_unstable_by_key(|report| report.core);
         let mut reply =
             Reply::with_limit(out, fan_out.meta.protocol, self.sessions.output_limit.bytes());
+        for report in &reports {
+            if let ReportPayload::FetchFailed(line) = report.payload {
+                reply.error_line(line);
+                return None;
+            }
+        }
         let delay = match self.handler_of(table::row(fan_out.meta.spec)) {
             Some(NodeHandler::AllCores { merge, .. }) => {
                 merge(self, &call, reports, &mut reply);
                 None
             }
-            Some(NodeHandler::AllCoresDelayed { merge, .. }) => {
-                merge(self, &call, reports, &mut reply)
-            }
+            Some(
+                NodeHandler::AllCoresDelayed { merge, .. }
+                | NodeHandler::AllCoresPlanned { merge, .. },
+            ) => merge(self, &call, reports, &mut reply),
             _ => unreachable!("{} gathers no reports", fan_out.meta.spec.name),
         };
         if reply.is_truncated() {

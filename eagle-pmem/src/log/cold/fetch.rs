@@ -77,6 +77,11 @@ impl Log {
         self.cold.scope.get_mut().bytes_max = bytes;
     }
 
+    /// How many bytes of cold records one command may need.
+    pub fn fetch_bytes_max(&self) -> u64 {
+        self.cold.scope.borrow().bytes_max
+    }
+
     /// Starts collecting the records of a command.
     pub fn begin_fetch(&self) {
         let scope = &mut *self.cold.scope.borrow_mut();

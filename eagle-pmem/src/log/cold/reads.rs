@@ -186,7 +186,7 @@ impl ReadQueue {
 
 impl Log {
     /// The mean size of the records in the extent of an offset.
-    pub(super) fn mean_record_bytes(&self, offset: PoolOffset) -> u64 {
+    pub fn mean_record_bytes(&self, offset: PoolOffset) -> u64 {
         let extent = self.extents.get(self.extent_of(offset));
         extent.used_bytes / extent.record_count.max(1)
     }

@@ -17,7 +17,8 @@ use crate::{
     error::Error,
     keyspace::change::KeyEvent,
     shard::Shard,
-    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, TimeClass},
+    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, TimeClass, ValueReads},
+    tiering::PlannedValue,
     value::StringRef,
 };
 
@@ -36,6 +37,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(1) for each subcommand specified",
         time_class: TimeClass::NearlyConstant,
         summary: "Performs arbitrary bitfield integer operations on strings.",
+        value_reads: ValueReads::Planned(plan_fields),
         run: CommandRunner::Shard(bitfield),
         ..BITMAP_DEFAULTS
     },
@@ -49,6 +51,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(1) for each subcommand specified",
         time_class: TimeClass::NearlyConstant,
         summary: "Performs arbitrary read-only bitfield integer operations on strings.",
+        value_reads: ValueReads::Planned(plan_fields),
         run: CommandRunner::Shard(bitfield_ro),
         ..BITMAP_DEFAULTS
     },
@@ -329,6 +332,13 @@ fn coalesce_ranges(changed: BTreeMap<usize, u8>) -> Vec<(usize, Vec<u8>)> {
         }
     }
     ranges
+}
+
+fn plan_fields(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let operations = parse(OptionParser::new(call.args, 2), value.shard.config().string_len_max)?;
+    operations.iter().try_for_each(|operation| {
+        value.fetch_bytes(operation.field.offset / 8..operation.last_byte() + 1)
+    })
 }
 
 #[cfg(test)]

@@ -18,8 +18,9 @@ use crate::{
     shard::Shard,
     spec::{
         AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
-        KeyFlags, KeySpec, MultiKeyPlan, TimeClass,
+        KeyFlags, KeySpec, MultiKeyPlan, TimeClass, ValueReads,
     },
+    tiering::PlannedValue,
     value::{StringEncoding, StringRef},
 };
 
@@ -47,6 +48,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         time_class: TimeClass::Constant,
         summary: "Sets or clears the bit at offset of the string value. Creates the key if it \
                   doesn't exist.",
+        value_reads: ValueReads::Planned(plan_bit),
         run: CommandRunner::Shard(setbit),
         ..BITMAP_DEFAULTS
     },
@@ -60,6 +62,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Returns a bit value by offset.",
+        value_reads: ValueReads::Planned(plan_bit),
         run: CommandRunner::Shard(getbit),
         ..BITMAP_DEFAULTS
     },
@@ -80,6 +83,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
                  BYTE.",
             ),
         ],
+        value_reads: ValueReads::Planned(|value, call| plan_range(value, call, 2)),
         run: CommandRunner::Shard(bitcount),
         ..BITMAP_DEFAULTS
     },
@@ -93,6 +97,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(N)",
         summary: "Finds the first set (1) or clear (0) bit in a string.",
         history: &[("7.0.0", "Added the `BYTE|BIT` option.")],
+        value_reads: ValueReads::Planned(|value, call| plan_range(value, call, 3)),
         run: CommandRunner::Shard(bitpos),
         ..BITMAP_DEFAULTS
     },
@@ -237,6 +242,19 @@ impl RangeUnit {
         let (start, end) = (resolve(start), resolve(end).min(len - 1));
         if start > end { 0..0 } else { start as usize * scale..(end as usize + 1) * scale }
     }
+}
+
+fn plan_bit(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let byte = parse_bit_offset(call.arg(2)?, value.shard)? / 8;
+    value.fetch_bytes(byte..byte + 1)
+}
+
+/// The planner of a command with an optional range from the argument `first` on.
+fn plan_range(value: &PlannedValue<'_>, call: &Call<'_>, first: usize) -> Result<(), Error> {
+    let start = call.args.get(first).map_or(Ok(0), args::integer)?;
+    let end = call.args.get(first + 1).map_or(Ok(-1), args::integer)?;
+    let bits = RangeUnit::parse(call.args.get(first + 2))?.range(value.string()?, start, end);
+    value.fetch_bytes(bits.start / 8..bits.end.div_ceil(8))
 }
 
 #[cfg(test)]

@@ -23,8 +23,9 @@ use crate::{
     shard::Shard,
     spec::{
         AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
-        KeyFlags, KeySpec, MultiKeyPlan, TimeClass,
+        KeyFlags, KeySpec, MultiKeyPlan, TimeClass, ValueReads,
     },
+    tiering::PlannedValue,
     value::{self, decode_score},
 };
 
@@ -52,6 +53,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         summary: "Adds one or more members to a geospatial index. The key is created if it doesn't \
                   exist.",
         history: &[("6.2.0", "Added the `CH`, `NX` and `XX` options.")],
+        value_reads: ValueReads::Planned(plan_add),
         run: CommandRunner::Shard(geoadd),
         ..GEO_DEFAULTS
     },
@@ -65,6 +67,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Returns the distance between two members of a geospatial index.",
+        value_reads: ValueReads::Planned(entries::plan_lookups),
         run: CommandRunner::Shard(geodist),
         ..GEO_DEFAULTS
     },
@@ -78,6 +81,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(1) for each member requested.",
         time_class: TimeClass::NearlyConstant,
         summary: "Returns members from a geospatial index as geohash strings.",
+        value_reads: ValueReads::Planned(entries::plan_lookups),
         run: CommandRunner::Shard(geohash),
         ..GEO_DEFAULTS
     },
@@ -91,6 +95,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(1) for each member requested.",
         time_class: TimeClass::NearlyConstant,
         summary: "Returns the longitude and latitude of members from a geospatial index.",
+        value_reads: ValueReads::Planned(entries::plan_lookups),
         run: CommandRunner::Shard(geopos),
         ..GEO_DEFAULTS
     },
@@ -125,7 +130,11 @@ fn format_distance(distance: f64) -> String {
     format!("{}.{:04}", parts / 10_000, parts % 10_000)
 }
 
-fn geoadd(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+/// A member and its score.
+type ScoredMember<'a> = (&'a [u8], f64);
+
+/// Parses the options and the members of `GEOADD`.
+fn parse_add<'a>(call: &Call<'a>) -> Result<(ZaddOptions, Vec<ScoredMember<'a>>), Error> {
     let (mut rules, mut first) = (ZaddOptions::default(), 2);
     while let Some(option) = call.args.get(first) {
         let flag = match option {
@@ -146,6 +155,16 @@ fn geoadd(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         |at| Ok((call.arg(at + 2)?, GeoCell::containing(parse_point(call, at)?, STEPS).score()));
     let members =
         (first..call.args.len()).step_by(3).map(member).collect::<Result<Vec<_>, Error>>()?;
+    Ok((rules, members))
+}
+
+fn plan_add(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let (rules, members) = parse_add(call)?;
+    sorted_set::fetch_members(value, rules, &members)
+}
+
+fn geoadd(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    let (rules, members) = parse_add(call)?;
     let added = sorted_set::add_members(shard, call, rules, &members)?;
     call.reply.integer(added.count(rules) as i64);
     Ok(())

@@ -26,9 +26,10 @@ use crate::{
     shard::Shard,
     spec::{
         CommandFlags, CommandRoute, CommandRunner, CommandSpec, DeprecationInfo, KeyFlags, KeySpec,
-        MultiKeyPlan, ReplEffect,
+        MultiKeyPlan, ReplEffect, ValueReads,
     },
-    value::RankBound,
+    tiering::PlannedValue,
+    value::{RankBound, SORTED_SET},
 };
 
 const RADIUS_COMPLEXITY: &str = "O(N+log(M)) where N is the number of elements inside the bounding box of \
@@ -65,6 +66,9 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
             since: "6.2.0",
             replaced_by: "`GEOSEARCH` and `GEOSEARCHSTORE` with the `BYRADIUS` argument",
         }),
+        value_reads: ValueReads::Planned(|value, call| {
+            plan_search(value, call, GeoCommand::Radius)
+        }),
         run: CommandRunner::Shard(georadius),
         ..GEO_DEFAULTS
     },
@@ -87,6 +91,9 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         deprecated: Some(DeprecationInfo {
             since: "6.2.0",
             replaced_by: "`GEOSEARCH` with the `BYRADIUS` argument",
+        }),
+        value_reads: ValueReads::Planned(|value, call| {
+            plan_search(value, call, GeoCommand::Radius)
         }),
         run: CommandRunner::Shard(georadius),
         ..GEO_DEFAULTS
@@ -118,6 +125,9 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
             replaced_by: "`GEOSEARCH` and `GEOSEARCHSTORE` with the `BYRADIUS` and `FROMMEMBER` \
                           arguments",
         }),
+        value_reads: ValueReads::Planned(|value, call| {
+            plan_search(value, call, GeoCommand::RadiusByMember)
+        }),
         run: CommandRunner::Shard(georadiusbymember),
         ..GEO_DEFAULTS
     },
@@ -140,6 +150,9 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
             since: "6.2.0",
             replaced_by: "`GEOSEARCH` with the `BYRADIUS` and `FROMMEMBER` arguments",
         }),
+        value_reads: ValueReads::Planned(|value, call| {
+            plan_search(value, call, GeoCommand::RadiusByMember)
+        }),
         run: CommandRunner::Shard(georadiusbymember),
         ..GEO_DEFAULTS
     },
@@ -159,6 +172,9 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         complexity: SHAPE_COMPLEXITY,
         summary: "Queries a geospatial index for members inside an area of a box or a circle.",
         history: &[("7.0.0", "Added support for uppercase unit names.")],
+        value_reads: ValueReads::Planned(|value, call| {
+            plan_search(value, call, GeoCommand::Search)
+        }),
         run: CommandRunner::Shard(geosearch),
         ..GEO_DEFAULTS
     },
@@ -181,6 +197,9 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         summary: "Queries a geospatial index for members inside an area of a box or a circle, \
                   optionally stores the result.",
         history: &[("7.0.0", "Added support for uppercase unit names.")],
+        value_reads: ValueReads::Planned(|value, call| {
+            plan_search(value, call, GeoCommand::SearchStore)
+        }),
         run: CommandRunner::Shard(geosearchstore),
         ..GEO_DEFAULTS
     },
@@ -538,4 +557,28 @@ fn geosearch(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 
 fn geosearchstore(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     run_search(shard, call, GeoCommand::SearchStore)
+}
+
+fn plan_search(
+    value: &PlannedValue<'_>,
+    call: &Call<'_>,
+    command: GeoCommand,
+) -> Result<(), Error> {
+    let set = value.entries(&SORTED_SET)?;
+    let source = ZsetSource::Local(set);
+    let query = GeoQuery::parse(call, command, Some(&source))?;
+    if query.validation_error(call, command).is_some() {
+        return Ok(());
+    }
+    if query.any {
+        query.find(&source);
+    } else if let Some(elements) = set.element_fetcher() {
+        // The ranks are known without the records, so all cells take one round.
+        for scores in query.shape.cells().into_iter().map(|cell| cell.score_range()) {
+            let [first, end] =
+                [scores.start, scores.end].map(|at| set.count_before(RankBound::Score(at)));
+            elements.ranks(first..end.max(first) + 1);
+        }
+    }
+    Ok(())
 }

@@ -14,8 +14,12 @@ use crate::{
     error::Error,
     keyspace::{FoundKey, change::KeyEvent},
     shard::Shard,
-    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect, TimeClass},
-    value,
+    spec::{
+        CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect, TimeClass,
+        ValueReads,
+    },
+    tiering::PlannedValue,
+    value::{self, collection::fetch::FieldChange},
 };
 
 const NOT_INTEGER: Error = Error::Message("ERR hash value is not an integer");
@@ -34,6 +38,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         time_class: TimeClass::Constant,
         summary: "Increments the integer value of a field in a hash by a number. Uses 0 as initial \
                   value if the field doesn't exist.",
+        value_reads: ValueReads::Planned(plan_increment),
         run: CommandRunner::Shard(hincrby),
         ..HASH_DEFAULTS
     },
@@ -49,6 +54,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         time_class: TimeClass::Constant,
         summary: "Increments the floating point value of a field by a number. Uses 0 as initial \
                   value if the field doesn't exist.",
+        value_reads: ValueReads::Planned(plan_increment),
         run: CommandRunner::Shard(hincrbyfloat),
         ..HASH_DEFAULTS
     },
@@ -102,4 +108,8 @@ fn find_field<'s>(
         None => None,
     };
     Ok((old, value))
+}
+
+fn plan_increment(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    super::fetch_fields(value, call, call.args.get(2).into_iter(), FieldChange::KeepExpiry)
 }

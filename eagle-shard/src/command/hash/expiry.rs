@@ -10,7 +10,7 @@
 use std::collections::HashSet;
 
 use super::{
-    HASH_DEFAULTS, existing_fields, find_for_write,
+    HASH_DEFAULTS, existing_fields, fetch_fields, find_for_write,
     options::{FieldCommand, FieldOptions, FieldTtl, parse_time},
 };
 use crate::{
@@ -22,8 +22,9 @@ use crate::{
     error::Error,
     keyspace::{FoundKey, change::KeyEvent},
     shard::Shard,
-    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect},
-    value,
+    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect, ValueReads},
+    tiering::PlannedValue,
+    value::{self, collection::fetch::FieldChange},
 };
 
 const FIELDS_COMPLEXITY: &str = "O(N) where N is the number of specified fields";
@@ -59,6 +60,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         syntax: "key seconds [condition: NX | XX | GT | LT] FIELDS {fields: numfields:integer \
                  field...}",
         summary: "Set expiry for hash field using relative time to expire (seconds)",
+        value_reads: ValueReads::Planned(|value, call| plan_expire(value, call, ExpiryFormat::EX)),
         run: CommandRunner::Shard(hexpire),
         ..TTL_WRITE_DEFAULTS
     },
@@ -68,12 +70,16 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         syntax: "key unix-time-seconds [condition: NX | XX | GT | LT] FIELDS {fields: \
                  numfields:integer field...}",
         summary: "Set expiry for hash field using an absolute Unix timestamp (seconds)",
+        value_reads: ValueReads::Planned(|value, call| {
+            plan_expire(value, call, ExpiryFormat::EXAT)
+        }),
         run: CommandRunner::Shard(hexpireat),
         ..TTL_WRITE_DEFAULTS
     },
     CommandSpec {
         name: "hexpiretime",
         summary: "Returns the expiration time of a hash field as a Unix timestamp, in seconds.",
+        value_reads: ValueReads::Planned(|value, call| plan_named(value, call, FieldChange::Read)),
         run: CommandRunner::Shard(hexpiretime),
         ..TTL_READ_DEFAULTS
     },
@@ -85,6 +91,9 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::RW_ACCESS_DELETE)],
         since: "8.0.0",
         summary: "Returns the value of a field and deletes it from the hash.",
+        value_reads: ValueReads::Planned(|value, call| {
+            plan_named(value, call, FieldChange::Remove)
+        }),
         run: CommandRunner::Shard(hgetdel),
         ..TTL_WRITE_DEFAULTS
     },
@@ -99,6 +108,9 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         since: "8.0.0",
         summary: "Get the value of one or more fields of a given hash key, and optionally set \
                   their expiration.",
+        value_reads: ValueReads::Planned(|value, call| {
+            plan_with_options(value, call, FieldCommand::Get)
+        }),
         run: CommandRunner::Shard(hgetex),
         ..TTL_WRITE_DEFAULTS
     },
@@ -108,6 +120,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         syntax: "key FIELDS {fields: numfields:integer field...}",
         arity: -5,
         summary: "Removes the expiration time for each specified field",
+        value_reads: ValueReads::Planned(plan_persist),
         run: CommandRunner::Shard(hpersist),
         ..TTL_WRITE_DEFAULTS
     },
@@ -117,6 +130,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         syntax: "key milliseconds [condition: NX | XX | GT | LT] FIELDS {fields: numfields:integer \
                  field...}",
         summary: "Set expiry for hash field using relative time to expire (milliseconds)",
+        value_reads: ValueReads::Planned(|value, call| plan_expire(value, call, ExpiryFormat::PX)),
         run: CommandRunner::Shard(hpexpire),
         ..TTL_WRITE_DEFAULTS
     },
@@ -126,12 +140,16 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         syntax: "key unix-time-milliseconds [condition: NX | XX | GT | LT] FIELDS {fields: \
                  numfields:integer field...}",
         summary: "Set expiry for hash field using an absolute Unix timestamp (milliseconds)",
+        value_reads: ValueReads::Planned(|value, call| {
+            plan_expire(value, call, ExpiryFormat::PXAT)
+        }),
         run: CommandRunner::Shard(hpexpireat),
         ..TTL_WRITE_DEFAULTS
     },
     CommandSpec {
         name: "hpexpiretime",
         summary: "Returns the expiration time of a hash field as a Unix timestamp, in msec.",
+        value_reads: ValueReads::Planned(|value, call| plan_named(value, call, FieldChange::Read)),
         run: CommandRunner::Shard(hpexpiretime),
         ..TTL_READ_DEFAULTS
     },
@@ -139,6 +157,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         name: "hpttl",
         tips: &["nondeterministic_output"],
         summary: "Returns the TTL in milliseconds of a hash field.",
+        value_reads: ValueReads::Planned(|value, call| plan_named(value, call, FieldChange::Read)),
         run: CommandRunner::Shard(hpttl),
         ..TTL_READ_DEFAULTS
     },
@@ -153,6 +172,9 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(N) where N is the number of fields being set.",
         summary: "Set the value of one or more fields of a given hash key, and optionally set \
                   their expiration.",
+        value_reads: ValueReads::Planned(|value, call| {
+            plan_with_options(value, call, FieldCommand::Set)
+        }),
         run: CommandRunner::Shard(hsetex),
         ..TTL_WRITE_DEFAULTS
     },
@@ -160,6 +182,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         name: "httl",
         tips: &["nondeterministic_output"],
         summary: "Returns the TTL in seconds of a hash field.",
+        value_reads: ValueReads::Planned(|value, call| plan_named(value, call, FieldChange::Read)),
         run: CommandRunner::Shard(httl),
         ..TTL_READ_DEFAULTS
     },
@@ -445,4 +468,41 @@ fn hsetex(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     }
     call.reply.integer(1);
     Ok(())
+}
+
+/// The planner of a command without options. Expired fields are removed even if the arguments are
+/// invalid, here and in the other planners.
+fn plan_named(value: &PlannedValue<'_>, call: &Call<'_>, change: FieldChange) -> Result<(), Error> {
+    fetch_fields(value, call, fields(call).unwrap_or_default().into_iter(), change)
+}
+
+fn plan_persist(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    plan_named(value, call, FieldChange::SetExpiry(None))
+}
+
+fn plan_expire(
+    value: &PlannedValue<'_>,
+    call: &mut Call<'_>,
+    format: ExpiryFormat,
+) -> Result<(), Error> {
+    let time = parse_time(call, format, call.arg(2)?).ok();
+    let options =
+        FieldOptions::parse(call, FieldCommand::Expire).ok().flatten().unwrap_or_default();
+    fetch_fields(value, call, options.field_args.into_iter(), FieldChange::SetExpiry(time))
+}
+
+fn plan_with_options(
+    value: &PlannedValue<'_>,
+    call: &mut Call<'_>,
+    command: FieldCommand,
+) -> Result<(), Error> {
+    let options = FieldOptions::parse(call, command).ok().flatten().unwrap_or_default();
+    let change = match options.ttl {
+        FieldTtl::ExpireAt(time) => FieldChange::SetExpiry(Some(time)),
+        FieldTtl::Keep => FieldChange::KeepExpiry,
+        FieldTtl::Unspecified if command == FieldCommand::Get => FieldChange::Read,
+        FieldTtl::Unspecified | FieldTtl::Persist => FieldChange::SetExpiry(None),
+    };
+    let step = if command == FieldCommand::Set { 2 } else { 1 };
+    fetch_fields(value, call, options.field_args.into_iter().step_by(step), change)
 }

@@ -18,9 +18,10 @@ use crate::{
     shard::Shard,
     spec::{
         AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
-        CommandTraits, DeprecationInfo, KeyFlags, KeySpec, MultiKeyPlan, TimeClass,
+        CommandTraits, DeprecationInfo, KeyFlags, KeySpec, MultiKeyPlan, TimeClass, ValueReads,
     },
-    value::{self, CollectionView, EntryRef},
+    tiering::PlannedValue,
+    value::{self, CollectionView, EntryRef, collection::fetch::FieldChange},
 };
 
 pub mod counter;
@@ -50,6 +51,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         time_class: TimeClass::NearlyConstant,
         summary: "Creates or modifies the value of a field in a hash.",
         history: &[("4.0.0", "Accepts multiple `field` and `value` arguments.")],
+        value_reads: ValueReads::Planned(plan_set),
         run: CommandRunner::Shard(hset),
         ..HASH_DEFAULTS
     },
@@ -66,6 +68,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
             since: "4.0.0",
             replaced_by: "`HSET` with multiple field-value pairs",
         }),
+        value_reads: ValueReads::Planned(plan_set),
         run: CommandRunner::Shard(hmset),
         ..HASH_DEFAULTS
     },
@@ -79,6 +82,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Sets the value of a field in a hash only when the field doesn't exist.",
+        value_reads: ValueReads::Planned(plan_set),
         run: CommandRunner::Shard(hsetnx),
         ..HASH_DEFAULTS
     },
@@ -93,6 +97,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         summary: "Deletes one or more fields and their values from a hash. Deletes the hash if no \
                   fields remain.",
         history: &[("2.4.0", "Accepts multiple `field` arguments.")],
+        value_reads: ValueReads::Planned(plan_delete),
         run: CommandRunner::Shard(hdel),
         ..HASH_DEFAULTS
     },
@@ -106,6 +111,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Returns the value of a field in a hash.",
+        value_reads: ValueReads::Planned(entries::plan_lookups),
         run: CommandRunner::Shard(hget),
         ..HASH_DEFAULTS
     },
@@ -118,6 +124,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         since: "2.0.0",
         complexity: "O(N) where N is the number of fields being requested.",
         summary: "Returns the values of all fields in a hash.",
+        value_reads: ValueReads::Planned(entries::plan_lookups),
         run: CommandRunner::Shard(hmget),
         ..HASH_DEFAULTS
     },
@@ -173,6 +180,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Returns the number of fields in a hash.",
+        value_reads: ValueReads::Head,
         run: CommandRunner::Shard(hlen),
         ..HASH_DEFAULTS
     },
@@ -186,6 +194,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Determines whether a field exists in a hash.",
+        value_reads: ValueReads::Planned(entries::plan_lookups),
         run: CommandRunner::Shard(hexists),
         ..HASH_DEFAULTS
     },
@@ -199,6 +208,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Returns the length of the value of a field.",
+        value_reads: ValueReads::Planned(entries::plan_lookups),
         run: CommandRunner::Shard(hstrlen),
         ..HASH_DEFAULTS
     },
@@ -404,4 +414,23 @@ fn hstrlen(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let len = value(shard, call)?.map_or(0, <[u8]>::len);
     call.reply.integer(len as i64);
     Ok(())
+}
+
+/// Fetches for a change of these fields, after [`find_for_write`].
+fn fetch_fields<'f>(
+    value: &PlannedValue<'_>,
+    call: &Call<'f>,
+    named: impl Iterator<Item = &'f [u8]>,
+    change: FieldChange,
+) -> Result<(), Error> {
+    value.entries(&value::HASH)?.fetch_fields(fields(call.args), named, change);
+    Ok(())
+}
+
+fn plan_set(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    fetch_fields(value, call, fields(call.args).step_by(2), FieldChange::SetExpiry(None))
+}
+
+fn plan_delete(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    fetch_fields(value, call, fields(call.args), FieldChange::Remove)
 }

@@ -7,7 +7,7 @@ use crate::{
     shard::Shard,
     spec::{
         CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, MultiKeyPlan,
-        TimeClass,
+        TimeClass, ValueReads,
     },
     value,
 };
@@ -26,6 +26,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         // A negative count can make the reply arbitrarily long, so the server may sample in
         // batches.
         route: CommandRoute::Keys(MultiKeyPlan::RandomFields),
+        value_reads: ValueReads::Planned(entries::plan_random),
         run: CommandRunner::Shard(hrandfield),
         ..HASH_DEFAULTS
     },
@@ -42,6 +43,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
                      the collection.",
         time_class: TimeClass::NearlyConstant,
         summary: "Iterates over fields and values of a hash.",
+        value_reads: ValueReads::Planned(entries::plan_scan),
         run: CommandRunner::Shard(hscan),
         ..HASH_DEFAULTS
     },

@@ -16,13 +16,16 @@
 
 use std::ops::{ControlFlow, Range};
 
+use eagle_resp::Args;
+
 use crate::{
     call::{Call, FetchedValues},
     command::{GENERIC_DEFAULTS, all_commands, args, first_key_at, set, sorted_set},
     error::Error,
     keyspace::FoundKey,
     shard::Shard,
-    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect},
+    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect, ValueReads},
+    tiering::PlannedValue,
     value::{self, StringRef, packed::write_item},
 };
 
@@ -33,6 +36,7 @@ pub static FETCH_VALUE: CommandSpec = CommandSpec {
     arity: 2,
     flags: CommandFlags::READONLY,
     keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
+    value_reads: ValueReads::Planned(plan_fetch),
     run: CommandRunner::Shard(fetch),
     ..GENERIC_DEFAULTS
 };
@@ -45,6 +49,8 @@ pub static WRITE_WITH_FETCHED: CommandSpec = CommandSpec {
     arity: -5,
     flags: CommandFlags::WRITE_DENYOOM,
     keys: &[KeySpec::counted(2, 1, KeyFlags::RW_ACCESS_UPDATE)],
+    value_reads: ValueReads::Head,
+    keyspace_planner: Some(plan_combine),
     run: CommandRunner::Shard(combine),
     ..GENERIC_DEFAULTS
 };
@@ -94,13 +100,19 @@ fn fetch(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-fn combine(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+/// The inner command of `#combine` with its arguments, and the fetched values.
+fn parse_combine<'a>(call: &Call<'a>) -> Result<(&'static CommandSpec, Args<'a>, Args<'a>), Error> {
     let at = 2 + call.spec.key_indices(call.args).count();
     let end = at + 1 + parse_usize(call.arg(at)?)?;
     let (command, fetched) = (call.args.first(end).from(at + 1), call.args.from(end));
     let name = command.get(0).ok_or(Error::Syntax)?;
     let spec =
         all_commands().find(|spec| args::is_keyword(name, spec.name)).ok_or(Error::Syntax)?;
+    Ok((spec, command, fetched))
+}
+
+fn combine(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    let (spec, command, fetched) = parse_combine(call)?;
     let CommandRunner::Shard(run) = spec.run else { return Err(Error::Syntax) };
     for at in (0..fetched.len()).step_by(2) {
         let (name, value) = (&fetched[at], fetched[at + 1].to_vec());
@@ -154,4 +166,27 @@ pub(crate) fn strings<'s>(
         (None, None) => Ok(None),
     };
     keys.zip(found).map(to_value).collect()
+}
+
+fn plan_fetch(value: &PlannedValue<'_>, _: &mut Call<'_>) -> Result<(), Error> {
+    let types = [&value::SORTED_SET, &value::LIST, &value::SET];
+    match types.into_iter().find_map(|type_info| value.entries(type_info).ok()) {
+        Some(entries) => entries.fetch_all(),
+        None => value.fetch_bytes(0..usize::MAX)?,
+    }
+    Ok(())
+}
+
+/// The inner command's planner does not know the fetched values, so its inputs are fetched whole.
+/// It looks up the keys of other shards here too.
+fn plan_combine(shard: &Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    let (spec, args, _) = parse_combine(call)?;
+    for index in spec.key_indices(args) {
+        if let Some(found) = shard.fetch_key(call.db, shard.key(&args[index]))
+            && spec.reads_value(args, index)
+        {
+            PlannedValue::new(shard, call, index, found).fetch_all();
+        }
+    }
+    Ok(())
 }

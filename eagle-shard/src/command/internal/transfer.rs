@@ -21,7 +21,8 @@ use crate::{
     error::Error,
     keyspace::change::{EventClass, KeyEvent},
     shard::Shard,
-    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect},
+    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect, ValueReads},
+    tiering::PlannedValue,
 };
 
 /// `#export key cursor`
@@ -31,6 +32,7 @@ pub static EXPORT: CommandSpec = CommandSpec {
     arity: 3,
     flags: CommandFlags::READONLY,
     keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
+    value_reads: ValueReads::Planned(plan_export),
     run: CommandRunner::Shard(export),
     ..GENERIC_DEFAULTS
 };
@@ -43,6 +45,7 @@ pub static IMPORT: CommandSpec = CommandSpec {
     arity: 5,
     flags: CommandFlags::WRITE_DENYOOM,
     keys: &[KeySpec::one(1, KeyFlags::OW_UPDATE)],
+    keyspace_planner: Some(plan_import),
     run: CommandRunner::Shard(import),
     ..GENERIC_DEFAULTS
 };
@@ -55,6 +58,7 @@ pub static DELETE_RENAMED: CommandSpec = CommandSpec {
     arity: 3,
     flags: CommandFlags::WRITE,
     keys: &[KeySpec::one(1, KeyFlags::RM_DELETE)],
+    value_reads: ValueReads::Head,
     run: CommandRunner::Shard(moved),
     ..GENERIC_DEFAULTS
 };
@@ -67,6 +71,8 @@ pub static COPY: CommandSpec = CommandSpec {
     arity: 6,
     flags: CommandFlags::WRITE_DENYOOM,
     keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS), KeySpec::one(2, KeyFlags::OW_UPDATE)],
+    value_reads: ValueReads::Planned(plan_copy),
+    keyspace_planner: Some(plan_copy_destination),
     run: CommandRunner::Shard(copy),
     ..GENERIC_DEFAULTS
 };
@@ -78,6 +84,7 @@ pub static ABORT_IMPORT: CommandSpec = CommandSpec {
     arity: 2,
     flags: CommandFlags::WRITE,
     keys: &[KeySpec::one(1, KeyFlags::RM_DELETE)],
+    value_reads: ValueReads::Head,
     run: CommandRunner::Shard(abandon),
     ..GENERIC_DEFAULTS
 };
@@ -175,5 +182,27 @@ fn abandon(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key_at(shard, call, 1)?;
     shard.abort_import(call.db, key);
     call.reply.ok();
+    Ok(())
+}
+
+fn plan_export(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    value.fetch_export(cursor(call.arg(2)?)?);
+    Ok(())
+}
+
+fn plan_import(shard: &Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    shard.fetch_import(call.db, shard.key(call.arg(1)?), call.arg(3)?);
+    Ok(())
+}
+
+fn plan_copy(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let db = args::database(call.arg(3)?, value.shard.config().databases)?;
+    value.fetch_copy((db, value.shard.key(call.arg(2)?)), cursor(call.arg(5)?)?);
+    Ok(())
+}
+
+fn plan_copy_destination(shard: &Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    let db = args::database(call.arg(3)?, shard.config().databases)?;
+    shard.fetch_key(db, shard.key(call.arg(2)?));
     Ok(())
 }

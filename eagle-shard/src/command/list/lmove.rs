@@ -24,8 +24,9 @@ use crate::{
     shard::Shard,
     spec::{
         CommandFlags, CommandRoute, CommandRunner, CommandSpec, DeprecationInfo, KeyFlags, KeySpec,
-        MultiKeyPlan, ReplEffect, TimeClass,
+        MultiKeyPlan, ReplEffect, TimeClass, ValueReads,
     },
+    tiering::PlannedValue,
     value,
 };
 
@@ -75,6 +76,7 @@ const LIST_MOVE_DEFAULTS: CommandSpec = CommandSpec {
     flags: CommandFlags::WRITE_DENYOOM,
     keys: &[KeySpec::one(1, KeyFlags::RW_ACCESS_DELETE), KeySpec::one(2, KeyFlags::RW_INSERT)],
     route: CommandRoute::Keys(MultiKeyPlan::MoveItem),
+    value_reads: ValueReads::Planned(plan_move),
     run: CommandRunner::Shard(|shard, call| move_between_lists(shard, call).map(drop)),
     ..LIST_DEFAULTS
 };
@@ -279,6 +281,36 @@ fn move_items(
         let range = range.start + moved..range.end + moved;
         shard.splice_list(call.db, source, Some(found), range, &[]).map(drop)
     })
+}
+
+/// The planner of [`move_between_lists`], for either list.
+pub(in crate::command) fn plan_move(
+    value: &PlannedValue<'_>,
+    call: &mut Call<'_>,
+) -> Result<(), Error> {
+    let (list_move, own) = (ListMove::parse(call.spec, call.args)?, value.entries(&value::LIST)?);
+    // Such a move is propagated as the whole list.
+    if list_move.is_many && call.arg(1)? == call.arg(2)? {
+        own.fetch_all();
+    }
+    let source = value.other(call.arg(1)?, &value::LIST);
+    let Some(source) = source.filter(|source| list_move.can_move(source.len())) else {
+        return Ok(());
+    };
+    let range = list_move.from.range(source.len(), list_move.count.min(source.len()));
+    let mut items = CopiedItems::new();
+    source.fetch_ranks(range.clone());
+    copy_items(&source, &range, &mut items);
+    if !source.is_fetched() {
+        return Ok(());
+    }
+    let items: SmallVec<[&[u8]; 1]> = items.iter().map(SmallVec::as_slice).collect();
+    own.fetch_push_pop_size(&items);
+    match value.key_index {
+        1 => value.fetch_splice(range, &[]),
+        _ => value.fetch_splice(list_move.to.range(own.len(), 0), &items),
+    }
+    Ok(())
 }
 
 #[cfg(test)]

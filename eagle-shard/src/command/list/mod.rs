@@ -23,8 +23,9 @@ use crate::{
     shard::Shard,
     spec::{
         AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
-        KeyFlags, KeySpec, MultiKeyPlan, TimeClass,
+        KeyFlags, KeySpec, MultiKeyPlan, TimeClass, ValueReads,
     },
+    tiering::PlannedValue,
     value::{self, CollectionView},
 };
 
@@ -51,6 +52,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(N) where N is the number of elements to traverse to get to the element at \
                      index. This makes asking for the first or the last element of the list O(1).",
         summary: "Returns an element from a list by its index.",
+        value_reads: ValueReads::Planned(plan_index),
         run: CommandRunner::Shard(lindex),
         ..LIST_DEFAULTS
     },
@@ -66,6 +68,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
                      can be considered O(1) and inserting somewhere on the right end (tail) is \
                      O(N).",
         summary: "Inserts an element before or after another element in a list.",
+        value_reads: ValueReads::Planned(plan_insert),
         run: CommandRunner::Shard(linsert),
         ..LIST_DEFAULTS
     },
@@ -79,6 +82,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Returns the length of a list.",
+        value_reads: ValueReads::Head,
         run: CommandRunner::Shard(llen),
         ..LIST_DEFAULTS
     },
@@ -94,6 +98,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         time_class: TimeClass::NearlyConstant,
         summary: "Prepends one or more elements to a list. Creates the key if it doesn't exist.",
         history: &[("2.4.0", "Accepts multiple `element` arguments.")],
+        value_reads: ValueReads::Planned(|value, call| plan_push(value, call, ListEnd::Left)),
         run: CommandRunner::Shard(lpush),
         ..LIST_DEFAULTS
     },
@@ -109,6 +114,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         time_class: TimeClass::NearlyConstant,
         summary: "Prepends one or more elements to a list only when the list exists.",
         history: &[("4.0.0", "Accepts multiple `element` arguments.")],
+        value_reads: ValueReads::Planned(|value, call| plan_push(value, call, ListEnd::Left)),
         run: CommandRunner::Shard(lpushx),
         ..LIST_DEFAULTS
     },
@@ -123,6 +129,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
                      from nearest end (HEAD or TAIL) for large lists; and N is the number of \
                      elements in the specified range.",
         summary: "Returns a range of elements from a list.",
+        value_reads: ValueReads::Planned(plan_range),
         run: CommandRunner::Shard(lrange),
         ..LIST_DEFAULTS
     },
@@ -136,6 +143,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(N) where N is the length of the list. Setting either the first or the last \
                      element of the list is O(1).",
         summary: "Sets the value of an element in a list by its index.",
+        value_reads: ValueReads::Planned(plan_set),
         run: CommandRunner::Shard(lset),
         ..LIST_DEFAULTS
     },
@@ -149,6 +157,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(N) where N is the number of elements to be removed by the operation.",
         summary: "Removes elements from both ends a list. Deletes the list if all elements were \
                   trimmed.",
+        value_reads: ValueReads::Planned(plan_trim),
         run: CommandRunner::Shard(ltrim),
         ..LIST_DEFAULTS
     },
@@ -164,6 +173,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         time_class: TimeClass::NearlyConstant,
         summary: "Appends one or more elements to a list. Creates the key if it doesn't exist.",
         history: &[("2.4.0", "Accepts multiple `element` arguments.")],
+        value_reads: ValueReads::Planned(|value, call| plan_push(value, call, ListEnd::Right)),
         run: CommandRunner::Shard(rpush),
         ..LIST_DEFAULTS
     },
@@ -179,6 +189,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         time_class: TimeClass::NearlyConstant,
         summary: "Appends an element to a list only when the list exists.",
         history: &[("4.0.0", "Accepts multiple `element` arguments.")],
+        value_reads: ValueReads::Planned(|value, call| plan_push(value, call, ListEnd::Right)),
         run: CommandRunner::Shard(rpushx),
         ..LIST_DEFAULTS
     },
@@ -410,5 +421,49 @@ fn ltrim(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         shard.notify_removal(call.db, key, KeyEvent::LTRIM);
     }
     call.reply.ok();
+    Ok(())
+}
+
+fn plan_push(value: &PlannedValue<'_>, call: &Call<'_>, end: ListEnd) -> Result<(), Error> {
+    let items: SmallVec<[&[u8]; 4]> = call.args.from(2).iter().collect();
+    value.fetch_splice(end.range(value.entries(&value::LIST)?.len(), 0), &items);
+    Ok(())
+}
+
+fn plan_range(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let list = value.entries(&value::LIST)?;
+    list.fetch_ranks(parse_range(call.arg(2)?, call.arg(3)?, list.len())?);
+    Ok(())
+}
+
+fn plan_index(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let list = value.entries(&value::LIST)?;
+    let at = index(call.arg(2)?, list.len())?.ok_or(INDEX_RANGE)?;
+    list.fetch_ranks(at..at + 1);
+    Ok(())
+}
+
+fn plan_set(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let at = index(call.arg(2)?, value.entries(&value::LIST)?.len())?.ok_or(INDEX_RANGE)?;
+    value.fetch_splice(at..at + 1, &[call.arg(3)?]);
+    Ok(())
+}
+
+fn plan_insert(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    if let Some(pivot) = search::find_item(value.entries(&value::LIST)?, call.arg(3)?) {
+        let at = pivot + usize::from(is_keyword(call.arg(2)?, "AFTER"));
+        value.fetch_splice(at..at, &[call.arg(4)?]);
+    }
+    Ok(())
+}
+
+fn plan_trim(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let len = value.entries(&value::LIST)?.len();
+    let kept = parse_range(call.arg(2)?, call.arg(3)?, len)?;
+    // Otherwise the key is deleted.
+    if !kept.is_empty() {
+        value.fetch_splice(0..kept.start, &[]);
+        value.fetch_splice(kept.end..len, &[]);
+    }
     Ok(())
 }

@@ -18,7 +18,9 @@ use crate::{
     shard::Shard,
     spec::{
         CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, MultiKeyPlan,
+        ValueReads,
     },
+    tiering::PlannedValue,
     value,
 };
 
@@ -35,6 +37,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         summary: "Returns multiple elements from a list after removing them. Deletes the list if \
                   the last element was popped.",
         route: CommandRoute::Keys(MultiKeyPlan::PopFirst),
+        value_reads: ValueReads::Planned(plan_pop_many),
         run: CommandRunner::Shard(lmpop),
         ..LIST_DEFAULTS
     },
@@ -49,6 +52,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         summary: "Returns the first elements in a list after removing it. Deletes the list if the \
                   last element was popped.",
         history: &[("6.2.0", "Added the `count` argument.")],
+        value_reads: ValueReads::Planned(|value, call| plan_pop(value, call.args.get(2), true)),
         run: CommandRunner::Shard(lpop),
         ..LIST_DEFAULTS
     },
@@ -63,6 +67,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         summary: "Returns and removes the last elements of a list. Deletes the list if the last \
                   element was popped.",
         history: &[("6.2.0", "Added the `count` argument.")],
+        value_reads: ValueReads::Planned(|value, call| plan_pop(value, call.args.get(2), false)),
         run: CommandRunner::Shard(rpop),
         ..LIST_DEFAULTS
     },
@@ -193,4 +198,26 @@ pub(in crate::command) fn pop_many(
     }
     call.reply.null_array();
     Ok(false)
+}
+
+/// The planner of a pop with an optional count.
+pub(in crate::command) fn plan_pop(
+    value: &PlannedValue<'_>,
+    count: Option<&[u8]>,
+    is_left: bool,
+) -> Result<(), Error> {
+    let count = count.map_or(Some(1), parse_i64).and_then(|count| usize::try_from(count).ok());
+    let (end, len) =
+        (if is_left { ListEnd::Left } else { ListEnd::Right }, value.entries(&value::LIST)?.len());
+    value.fetch_splice(end.range(len, count.ok_or(NEGATIVE)?.min(len)), &[]);
+    Ok(())
+}
+
+/// The planner of [`pop_many`].
+pub(in crate::command) fn plan_pop_many(
+    value: &PlannedValue<'_>,
+    call: &mut Call<'_>,
+) -> Result<(), Error> {
+    let where_at = call.spec.key_indices(call.args).last().ok_or(NO_KEYS)? + 1;
+    plan_pop(value, call.args.get(where_at + 2), is_keyword(call.arg(where_at)?, "LEFT"))
 }

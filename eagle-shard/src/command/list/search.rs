@@ -12,7 +12,8 @@ use crate::{
     error::Error,
     keyspace::change::KeyEvent,
     shard::Shard,
-    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec},
+    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ValueReads},
+    tiering::PlannedValue,
     value::{self, CollectionView},
 };
 
@@ -28,6 +29,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
                      When searching for elements near the head or the tail of the list, or when \
                      the MAXLEN option is provided, the command may run in constant time.",
         summary: "Returns the index of matching elements in a list.",
+        value_reads: ValueReads::Planned(plan_position),
         run: CommandRunner::Shard(lpos),
         ..LIST_DEFAULTS
     },
@@ -41,6 +43,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(N+M) where N is the length of the list and M is the number of elements \
                      removed.",
         summary: "Removes elements from a list. Deletes the list if the last element was removed.",
+        value_reads: ValueReads::Planned(plan_remove),
         run: CommandRunner::Shard(lrem),
         ..LIST_DEFAULTS
     },
@@ -86,33 +89,48 @@ fn for_each_match(
     });
 }
 
-fn lpos(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let (mut rank, mut count, mut limit) = (1, None, 0);
-    let mut options = OptionParser::new(call.args, 3);
-    let number = |text: &[u8], error: Error| {
-        eagle_resp::parse_i64(text).and_then(|number| usize::try_from(number).ok()).ok_or(error)
-    };
-    while let Some(option) = options.next() {
-        let value = options.value()?;
-        match option {
-            option if is_keyword(option, "RANK") => {
-                rank = args::integer(value)?;
-                if rank == i64::MIN {
-                    return Err(RANK_RANGE);
+/// The options of `LPOS`.
+#[derive(Clone, Copy)]
+struct PositionOptions {
+    rank: i64,
+    count: Option<usize>,
+    /// How many items are compared at most. 0 means all.
+    limit: usize,
+}
+
+impl PositionOptions {
+    fn parse(call: &Call<'_>) -> Result<Self, Error> {
+        let (mut rank, mut count, mut limit) = (1, None, 0);
+        let mut options = OptionParser::new(call.args, 3);
+        let number = |text: &[u8], error: Error| {
+            eagle_resp::parse_i64(text).and_then(|number| usize::try_from(number).ok()).ok_or(error)
+        };
+        while let Some(option) = options.next() {
+            let value = options.value()?;
+            match option {
+                option if is_keyword(option, "RANK") => {
+                    rank = args::integer(value)?;
+                    if rank == i64::MIN {
+                        return Err(RANK_RANGE);
+                    }
+                    if rank == 0 {
+                        return Err(RANK_ZERO);
+                    }
                 }
-                if rank == 0 {
-                    return Err(RANK_ZERO);
+                option if is_keyword(option, "COUNT") => {
+                    count = Some(number(value, NEGATIVE_COUNT)?);
                 }
+                option if is_keyword(option, "MAXLEN") => limit = number(value, NEGATIVE_LEN)?,
+                _ => return Err(Error::Syntax),
             }
-            option if is_keyword(option, "COUNT") => count = Some(number(value, NEGATIVE_COUNT)?),
-            option if is_keyword(option, "MAXLEN") => limit = number(value, NEGATIVE_LEN)?,
-            _ => return Err(Error::Syntax),
         }
+        Ok(Self { rank, count, limit })
     }
-    let key = first_key_at(shard, call, 1)?;
-    let (wanted, list) = (call.arg(2)?, list_for_read(shard, call, key)?);
-    let (mut matches, mut skipped) = (Vec::new(), rank.unsigned_abs() - 1);
-    if let Some(list) = list {
+
+    /// The indices of the matching items that these options select.
+    fn find(self, list: CollectionView<'_>, wanted: &[u8]) -> Vec<usize> {
+        let Self { rank, count, limit } = self;
+        let (mut matches, mut skipped) = (Vec::new(), rank.unsigned_abs() - 1);
         for_each_match(
             list,
             wanted,
@@ -128,9 +146,22 @@ fn lpos(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
                 if is_enough { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             },
         );
+        matches
     }
+}
+
+fn plan_position(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    PositionOptions::parse(call)?.find(value.entries(&value::LIST)?, call.arg(2)?);
+    Ok(())
+}
+
+fn lpos(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    let options = PositionOptions::parse(call)?;
+    let key = first_key_at(shard, call, 1)?;
+    let (wanted, list) = (call.arg(2)?, list_for_read(shard, call, key)?);
+    let matches = list.map_or_else(Vec::new, |list| options.find(list, wanted));
     let reply = &mut call.reply;
-    if count.is_some() {
+    if options.count.is_some() {
         reply.array(matches.len());
         matches.iter().for_each(|index| reply.integer(*index as i64));
     } else if let Some(index) = matches.first() {
@@ -155,30 +186,36 @@ fn lrem(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         call.reply.integer(0);
         return Ok(());
     };
-    let (limit, mut matches) = (count.unsigned_abs(), Vec::new());
-    for_each_match(
-        shard.entries(&value::LIST, found)?,
-        call.arg(3)?,
-        count < 0,
-        usize::MAX,
-        |index| {
-            matches.push(index);
-            if matches.len() as u64 == limit {
-                ControlFlow::Break(())
-            } else {
-                ControlFlow::Continue(())
-            }
-        },
-    );
-    matches.sort_unstable();
-    // Adjacent matches are removed as one range.
-    let runs: Vec<Range<usize>> =
-        matches.chunk_by(|a, b| a + 1 == *b).map(|run| run[0]..run[0] + run.len()).collect();
+    let runs = matching_ranges(shard.entries(&value::LIST, found)?, call.arg(3)?, count);
+    let removed: usize = runs.iter().map(Range::len).sum();
     shard.remove_list_ranges(call.db, key, found, &runs)?;
-    if !matches.is_empty() {
+    if removed > 0 {
         // Also emits `del` if the list became empty.
         shard.notify_removal(call.db, key, KeyEvent::LREM);
     }
-    call.reply.integer(matches.len() as i64);
+    call.reply.integer(removed as i64);
+    Ok(())
+}
+
+/// The ascending ranges of the items that `LREM` removes.
+fn matching_ranges(list: CollectionView<'_>, wanted: &[u8], count: i64) -> Vec<Range<usize>> {
+    let (limit, mut matches) = (count.unsigned_abs(), Vec::new());
+    for_each_match(list, wanted, count < 0, usize::MAX, |index| {
+        matches.push(index);
+        if matches.len() as u64 == limit {
+            ControlFlow::Break(())
+        } else {
+            ControlFlow::Continue(())
+        }
+    });
+    matches.sort_unstable();
+    matches.chunk_by(|a, b| a + 1 == *b).map(|run| run[0]..run[0] + run.len()).collect()
+}
+
+fn plan_remove(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let count = args::integer(call.arg(2)?)?;
+    for range in matching_ranges(value.entries(&value::LIST)?, call.arg(3)?, count) {
+        value.fetch_splice(range, &[]);
+    }
     Ok(())
 }

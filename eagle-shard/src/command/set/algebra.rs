@@ -22,6 +22,7 @@ use crate::{
     call::Call,
     command::{
         args::{OptionParser, is_keyword},
+        entries::{plan_difference, plan_intersection},
         hyperloglog::CardinalityEstimator,
     },
     error::Error,
@@ -29,6 +30,7 @@ use crate::{
     shard::Shard,
     spec::{
         CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, MultiKeyPlan,
+        ValueReads,
     },
     value,
 };
@@ -74,6 +76,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         name: "sinter",
         complexity: INTER_COMPLEXITY,
         summary: "Returns the intersect of multiple sets.",
+        value_reads: ValueReads::Planned(plan_intersection),
         run: CommandRunner::Shard(|shard, call| reply_members(shard, call, SetOperation::Inter)),
         ..READ_DEFAULTS
     },
@@ -82,6 +85,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         since: "7.0.0",
         complexity: INTER_COMPLEXITY,
         summary: "Returns the number of members of the intersect of multiple sets.",
+        value_reads: ValueReads::Planned(plan_intersection),
         run: CommandRunner::Shard(|shard, call| count(shard, call, SetOperation::Inter)),
         ..COUNT_DEFAULTS
     },
@@ -99,6 +103,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         since: "8.10.0",
         complexity: LINEAR_COMPLEXITY,
         summary: "Returns the number of members of the difference of multiple sets.",
+        value_reads: ValueReads::Planned(plan_difference),
         run: CommandRunner::Shard(|shard, call| count(shard, call, SetOperation::Diff)),
         ..COUNT_DEFAULTS
     },
@@ -106,6 +111,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         name: "sinterstore",
         complexity: INTER_COMPLEXITY,
         summary: "Stores the intersect of multiple sets in a key.",
+        value_reads: ValueReads::Planned(plan_intersection),
         run: CommandRunner::Shard(|shard, call| store_result(shard, call, SetOperation::Inter)),
         ..STORE_DEFAULTS
     },
@@ -127,6 +133,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         name: "sdiff",
         complexity: LINEAR_COMPLEXITY,
         summary: "Returns the difference of multiple sets.",
+        value_reads: ValueReads::Planned(plan_difference),
         run: CommandRunner::Shard(|shard, call| reply_members(shard, call, SetOperation::Diff)),
         ..READ_DEFAULTS
     },
@@ -134,6 +141,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         name: "sdiffstore",
         complexity: LINEAR_COMPLEXITY,
         summary: "Stores the difference of multiple sets in a key.",
+        value_reads: ValueReads::Planned(plan_difference),
         run: CommandRunner::Shard(|shard, call| store_result(shard, call, SetOperation::Diff)),
         ..STORE_DEFAULTS
     },

@@ -17,7 +17,7 @@ use crate::{
     shard::Shard,
     spec::{
         AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
-        KeyFlags, KeySpec, MultiKeyPlan, TimeClass,
+        KeyFlags, KeySpec, MultiKeyPlan, TimeClass, ValueReads,
     },
     value::{self, CollectionView, EntryRef},
 };
@@ -49,6 +49,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         time_class: TimeClass::NearlyConstant,
         summary: "Adds one or more members to a set. Creates the key if it doesn't exist.",
         history: &[("2.4.0", "Accepts multiple `member` arguments.")],
+        value_reads: ValueReads::Planned(entries::plan_lookups),
         run: CommandRunner::Shard(sadd),
         ..SET_DEFAULTS
     },
@@ -63,6 +64,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         summary: "Removes one or more members from a set. Deletes the set if the last member was \
                   removed.",
         history: &[("2.4.0", "Accepts multiple `member` arguments.")],
+        value_reads: ValueReads::Planned(entries::plan_lookups),
         run: CommandRunner::Shard(srem),
         ..SET_DEFAULTS
     },
@@ -76,6 +78,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Determines whether a member belongs to a set.",
+        value_reads: ValueReads::Planned(entries::plan_lookups),
         run: CommandRunner::Shard(sismember),
         ..SET_DEFAULTS
     },
@@ -88,6 +91,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         since: "6.2.0",
         complexity: "O(N) where N is the number of elements being checked for membership",
         summary: "Determines whether multiple members belong to a set.",
+        value_reads: ValueReads::Planned(entries::plan_lookups),
         run: CommandRunner::Shard(smismember),
         ..SET_DEFAULTS
     },
@@ -101,6 +105,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Returns the number of members in a set.",
+        value_reads: ValueReads::Head,
         run: CommandRunner::Shard(scard),
         ..SET_DEFAULTS
     },

@@ -3,14 +3,15 @@
 use super::{SET_DEFAULTS, distinct::MemberSet, first_key_at};
 use crate::{
     call::Call,
-    command::entries,
+    command::{args, entries},
     error::Error,
     keyspace::change::KeyEvent,
     shard::Shard,
     spec::{
         CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, MultiKeyPlan,
-        ReplEffect, TimeClass,
+        ReplEffect, TimeClass, ValueReads,
     },
+    tiering::PlannedValue,
     value,
 };
 
@@ -30,6 +31,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         summary: "Returns one or more random members from a set after removing them. Deletes the \
                   set if the last member was popped.",
         history: &[("3.2.0", "Added the `count` argument.")],
+        value_reads: ValueReads::Planned(plan_pop),
         run: CommandRunner::Shard(spop),
         ..SET_DEFAULTS
     },
@@ -48,6 +50,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         // A negative count can make the reply arbitrarily long, so the server may sample in
         // batches.
         route: CommandRoute::Keys(MultiKeyPlan::RandomFields),
+        value_reads: ValueReads::Planned(entries::plan_random),
         run: CommandRunner::Shard(srandmember),
         ..SET_DEFAULTS
     },
@@ -64,6 +67,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
                      the collection.",
         time_class: TimeClass::NearlyConstant,
         summary: "Iterates over members of a set.",
+        value_reads: ValueReads::Planned(entries::plan_scan),
         run: CommandRunner::Shard(sscan),
         ..SET_DEFAULTS
     },
@@ -124,5 +128,13 @@ fn spop(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         call.reply.set(popped.len());
     }
     popped.iter().for_each(|member| call.reply.bulk(member));
+    Ok(())
+}
+
+fn plan_pop(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let set = value.entries(&value::SET)?;
+    let count = call.args.get(2).map_or(Ok(1), args::integer)?;
+    let count = usize::try_from(count).map_err(|_| NOT_POSITIVE)?;
+    set.fetch_random_removal(count, call.args.len() > 2);
     Ok(())
 }

@@ -11,8 +11,9 @@ use crate::{
     shard::Shard,
     spec::{
         CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, MultiKeyPlan,
-        TimeClass,
+        TimeClass, ValueReads,
     },
+    tiering::PlannedValue,
     value,
 };
 
@@ -27,6 +28,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[CommandSpec {
     time_class: TimeClass::Constant,
     summary: "Moves a member from one set to another.",
     route: CommandRoute::Keys(MultiKeyPlan::MoveMember),
+    value_reads: ValueReads::Planned(plan_move),
     run: CommandRunner::Shard(smove),
     ..SET_DEFAULTS
 }];
@@ -66,5 +68,10 @@ fn smove(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         }
     }
     call.reply.integer(i64::from(is_member));
+    Ok(())
+}
+
+fn plan_move(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    value.entries(&value::SET)?.fetch_items(call.args.get(3).into_iter());
     Ok(())
 }

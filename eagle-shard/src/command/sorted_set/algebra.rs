@@ -19,12 +19,13 @@ use super::{
 use crate::{
     call::Call,
     command::args::{self, OptionParser, is_keyword},
+    command::entries::{plan_difference, plan_intersection},
     error::Error,
     keyspace::change::KeyEvent,
     shard::Shard,
     spec::{
         CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, MultiKeyPlan,
-        ReplEffect,
+        ReplEffect, ValueReads,
     },
 };
 
@@ -44,6 +45,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
                      the sets, N is the size of the first set, and K is the size of the result \
                      set.",
         summary: "Returns the difference between multiple sorted sets.",
+        value_reads: ValueReads::Planned(plan_difference),
         run: CommandRunner::Shard(zdiff),
         ..MULTI_KEY_DEFAULTS
     },
@@ -58,6 +60,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
                      the sets, N is the size of the first set, and K is the size of the result \
                      set.",
         summary: "Stores the difference of multiple sorted sets in a key.",
+        value_reads: ValueReads::Planned(plan_difference),
         run: CommandRunner::Shard(zdiffstore),
         ..MULTI_KEY_DEFAULTS
     },
@@ -74,6 +77,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
                      the resulting sorted set.",
         summary: "Returns the intersect of multiple sorted sets.",
         history: &[("8.8.0", "Added `COUNT` aggregate option.")],
+        value_reads: ValueReads::Planned(plan_intersection),
         run: CommandRunner::Shard(zinter),
         ..MULTI_KEY_DEFAULTS
     },
@@ -87,6 +91,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(N*K) worst case with N being the smallest input sorted set, K being the \
                      number of input sorted sets.",
         summary: "Returns the number of members of the intersect of multiple sorted sets.",
+        value_reads: ValueReads::Planned(plan_intersection),
         run: CommandRunner::Shard(zintercard),
         ..MULTI_KEY_DEFAULTS
     },
@@ -104,6 +109,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
                      the resulting sorted set.",
         summary: "Stores the intersect of multiple sorted sets in a key.",
         history: &[("8.8.0", "Added `COUNT` aggregate option.")],
+        value_reads: ValueReads::Planned(plan_intersection),
         run: CommandRunner::Shard(zinterstore),
         ..MULTI_KEY_DEFAULTS
     },

@@ -20,8 +20,9 @@ use crate::{
     shard::Shard,
     spec::{
         AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
-        KeyFlags, KeySpec, MultiKeyPlan, TimeClass,
+        KeyFlags, KeySpec, MultiKeyPlan, TimeClass, ValueReads,
     },
+    tiering::PlannedValue,
     value::{self, CollectionView, EntryRef, ScoreBytes, decode_score},
 };
 
@@ -57,6 +58,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
             ("3.0.2", "Added the `XX`, `NX`, `CH` and `INCR` options."),
             ("6.2.0", "Added the `GT` and `LT` options."),
         ],
+        value_reads: ValueReads::Planned(plan_add),
         run: CommandRunner::Shard(zadd),
         ..SORTED_SET_DEFAULTS
     },
@@ -70,6 +72,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Returns the number of members in a sorted set.",
+        value_reads: ValueReads::Head,
         run: CommandRunner::Shard(zcard),
         ..SORTED_SET_DEFAULTS
     },
@@ -82,6 +85,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         since: "1.2.0",
         complexity: "O(log(N)) where N is the number of elements in the sorted set.",
         summary: "Increments the score of a member in a sorted set.",
+        value_reads: ValueReads::Planned(plan_increment),
         run: CommandRunner::Shard(zincrby),
         ..SORTED_SET_DEFAULTS
     },
@@ -94,6 +98,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         since: "6.2.0",
         complexity: "O(N) where N is the number of members being requested.",
         summary: "Returns the score of one or more members in a sorted set.",
+        value_reads: ValueReads::Planned(entries::plan_lookups),
         run: CommandRunner::Shard(zmscore),
         ..SORTED_SET_DEFAULTS
     },
@@ -107,6 +112,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(log(N))",
         summary: "Returns the index of a member in a sorted set ordered by ascending scores.",
         history: &[("7.2.0", "Added the optional `WITHSCORE` argument.")],
+        value_reads: ValueReads::Planned(plan_rank),
         run: CommandRunner::Shard(zrank),
         ..SORTED_SET_DEFAULTS
     },
@@ -122,6 +128,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         summary: "Removes one or more members from a sorted set. Deletes the sorted set if all \
                   members were removed.",
         history: &[("2.4.0", "Accepts multiple elements.")],
+        value_reads: ValueReads::Planned(entries::plan_removal),
         run: CommandRunner::Shard(zrem),
         ..SORTED_SET_DEFAULTS
     },
@@ -135,6 +142,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(log(N))",
         summary: "Returns the index of a member in a sorted set ordered by descending scores.",
         history: &[("7.2.0", "Added the optional `WITHSCORE` argument.")],
+        value_reads: ValueReads::Planned(plan_rank),
         run: CommandRunner::Shard(zrevrank),
         ..SORTED_SET_DEFAULTS
     },
@@ -148,6 +156,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Returns the score of a member in a sorted set.",
+        value_reads: ValueReads::Planned(entries::plan_lookups),
         run: CommandRunner::Shard(zscore),
         ..SORTED_SET_DEFAULTS
     },
@@ -431,5 +440,31 @@ fn rank(shard: &mut Shard, call: &mut Call<'_>, is_reversed: bool) -> Result<(),
             }
         }
     }
+    Ok(())
+}
+
+/// Fetches what [`add_members`] will read.
+pub(super) fn fetch_members(
+    value: &PlannedValue<'_>,
+    options: ZaddOptions,
+    members: &[(&[u8], f64)],
+) -> Result<(), Error> {
+    let new_score = |before, score| options.apply(before, score).ok().flatten();
+    value.entries(&value::SORTED_SET)?.fetch_scores(members.iter().copied(), new_score);
+    Ok(())
+}
+
+fn plan_add(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let (options, first) = ZaddOptions::parse(call.args)?;
+    fetch_members(value, options, &parse_pairs(call.args.from(first))?)
+}
+
+fn plan_increment(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let options = ZaddOptions { increments: true, ..ZaddOptions::default() };
+    fetch_members(value, options, &parse_pairs(call.args.from(2))?)
+}
+
+fn plan_rank(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    value.entries(&value::SORTED_SET)?.fetch_rank(call.arg(2)?);
     Ok(())
 }

@@ -22,7 +22,9 @@ use crate::{
     shard::Shard,
     spec::{
         CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, MultiKeyPlan,
+        ValueReads,
     },
+    tiering::PlannedValue,
     value::{self, decode_score},
 };
 
@@ -39,6 +41,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         summary: "Returns the highest- or lowest-scoring members from one or more sorted sets \
                   after removing them. Deletes the sorted set if the last member was popped.",
         route: CommandRoute::Keys(MultiKeyPlan::PopFirst),
+        value_reads: ValueReads::Planned(plan_pop_many),
         run: CommandRunner::Shard(zmpop),
         ..SORTED_SET_DEFAULTS
     },
@@ -53,6 +56,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
                      being the number of elements popped.",
         summary: "Returns the highest-scoring members from a sorted set after removing them. \
                   Deletes the sorted set if the last member was popped.",
+        value_reads: ValueReads::Planned(|value, call| plan_pop(value, call.args.get(2), true)),
         run: CommandRunner::Shard(zpopmax),
         ..SORTED_SET_DEFAULTS
     },
@@ -67,6 +71,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
                      being the number of elements popped.",
         summary: "Returns the lowest-scoring members from a sorted set after removing them. \
                   Deletes the sorted set if the last member was popped.",
+        value_reads: ValueReads::Planned(|value, call| plan_pop(value, call.args.get(2), false)),
         run: CommandRunner::Shard(zpopmin),
         ..SORTED_SET_DEFAULTS
     },
@@ -241,4 +246,26 @@ pub(in crate::command) fn pop_many(
     }
     call.reply.null_array();
     Ok(false)
+}
+
+/// The planner of a pop with an optional count.
+pub(in crate::command) fn plan_pop(
+    value: &PlannedValue<'_>,
+    count: Option<&[u8]>,
+    is_max: bool,
+) -> Result<(), Error> {
+    let count = count.map_or(Some(1), parse_i64).and_then(|count| usize::try_from(count).ok());
+    let set = value.entries(&value::SORTED_SET)?;
+    let (count, len) = (count.ok_or(NEGATIVE)?.min(set.len()), set.len());
+    set.fetch_removed_ranks(if is_max { len - count..len } else { 0..count });
+    Ok(())
+}
+
+/// The planner of [`pop_many`].
+pub(in crate::command) fn plan_pop_many(
+    value: &PlannedValue<'_>,
+    call: &mut Call<'_>,
+) -> Result<(), Error> {
+    let where_at = call.spec.key_indices(call.args).last().ok_or(NO_KEYS)? + 1;
+    plan_pop(value, call.args.get(where_at + 2), is_keyword(call.arg(where_at)?, "MAX"))
 }

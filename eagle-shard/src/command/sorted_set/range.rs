@@ -29,8 +29,9 @@ use crate::{
     shard::Shard,
     spec::{
         CommandFlags, CommandRoute, CommandRunner, CommandSpec, DeprecationInfo, KeyFlags, KeySpec,
-        MultiKeyPlan,
+        MultiKeyPlan, ValueReads,
     },
+    tiering::PlannedValue,
     value::{self, RankBound},
 };
 
@@ -44,6 +45,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         since: "2.0.0",
         complexity: "O(log(N)) with N being the number of elements in the sorted set.",
         summary: "Returns the count of members in a sorted set that have scores within a range.",
+        value_reads: ValueReads::Head,
         run: CommandRunner::Shard(zcount),
         ..SORTED_SET_DEFAULTS
     },
@@ -56,6 +58,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         since: "2.8.9",
         complexity: "O(log(N)) with N being the number of elements in the sorted set.",
         summary: "Returns the number of members in a sorted set within a lexicographical range.",
+        value_reads: ValueReads::Planned(|value, call| plan_bounds(value, call, RangeKind::Lex)),
         run: CommandRunner::Shard(zlexcount),
         ..SORTED_SET_DEFAULTS
     },
@@ -71,6 +74,9 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
                      number of elements returned.",
         summary: "Returns members in a sorted set within a range of indexes.",
         history: &[("6.2.0", "Added the `REV`, `BYSCORE`, `BYLEX` and `LIMIT` options.")],
+        value_reads: ValueReads::Planned(|value, call| {
+            plan_range(value, call, RangeKind::Rank, false)
+        }),
         run: CommandRunner::Shard(zrange),
         ..SORTED_SET_DEFAULTS
     },
@@ -88,6 +94,9 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         deprecated: Some(DeprecationInfo {
             since: "6.2.0",
             replaced_by: "`ZRANGE` with the `BYLEX` argument",
+        }),
+        value_reads: ValueReads::Planned(|value, call| {
+            plan_range(value, call, RangeKind::Lex, false)
         }),
         run: CommandRunner::Shard(zrangebylex),
         ..SORTED_SET_DEFAULTS
@@ -108,6 +117,9 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
             since: "6.2.0",
             replaced_by: "`ZRANGE` with the `BYSCORE` argument",
         }),
+        value_reads: ValueReads::Planned(|value, call| {
+            plan_range(value, call, RangeKind::Score, false)
+        }),
         run: CommandRunner::Shard(zrangebyscore),
         ..SORTED_SET_DEFAULTS
     },
@@ -123,6 +135,9 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
                      number of elements stored into the destination key.",
         summary: "Stores a range of members from sorted set in a key.",
         route: CommandRoute::Keys(MultiKeyPlan::Fetch),
+        value_reads: ValueReads::Planned(|value, call| {
+            plan_range(value, call, RangeKind::Rank, false)
+        }),
         run: CommandRunner::Shard(zrangestore),
         ..SORTED_SET_DEFAULTS
     },
@@ -137,6 +152,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
                      number of elements removed by the operation.",
         summary: "Removes members in a sorted set within a lexicographical range. Deletes the \
                   sorted set if all members were removed.",
+        value_reads: ValueReads::Planned(|value, call| plan_bounds(value, call, RangeKind::Lex)),
         run: CommandRunner::Shard(zremrangebylex),
         ..SORTED_SET_DEFAULTS
     },
@@ -151,6 +167,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
                      number of elements removed by the operation.",
         summary: "Removes members in a sorted set within a range of indexes. Deletes the sorted \
                   set if all members were removed.",
+        value_reads: ValueReads::Planned(|value, call| plan_bounds(value, call, RangeKind::Rank)),
         run: CommandRunner::Shard(zremrangebyrank),
         ..SORTED_SET_DEFAULTS
     },
@@ -165,6 +182,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
                      number of elements removed by the operation.",
         summary: "Removes members in a sorted set within a range of scores. Deletes the sorted set \
                   if all members were removed.",
+        value_reads: ValueReads::Planned(|value, call| plan_bounds(value, call, RangeKind::Score)),
         run: CommandRunner::Shard(zremrangebyscore),
         ..SORTED_SET_DEFAULTS
     },
@@ -181,6 +199,9 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         deprecated: Some(DeprecationInfo {
             since: "6.2.0",
             replaced_by: "`ZRANGE` with the `REV` argument",
+        }),
+        value_reads: ValueReads::Planned(|value, call| {
+            plan_range(value, call, RangeKind::Rank, true)
         }),
         run: CommandRunner::Shard(zrevrange),
         ..SORTED_SET_DEFAULTS
@@ -200,6 +221,9 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
             since: "6.2.0",
             replaced_by: "`ZRANGE` with the `REV` and `BYLEX` arguments",
         }),
+        value_reads: ValueReads::Planned(|value, call| {
+            plan_range(value, call, RangeKind::Lex, true)
+        }),
         run: CommandRunner::Shard(zrevrangebylex),
         ..SORTED_SET_DEFAULTS
     },
@@ -218,6 +242,9 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         deprecated: Some(DeprecationInfo {
             since: "6.2.0",
             replaced_by: "`ZRANGE` with the `REV` and `BYSCORE` arguments",
+        }),
+        value_reads: ValueReads::Planned(|value, call| {
+            plan_range(value, call, RangeKind::Score, true)
         }),
         run: CommandRunner::Shard(zrevrangebyscore),
         ..SORTED_SET_DEFAULTS
@@ -555,5 +582,31 @@ fn remove_range(shard: &mut Shard, call: &mut Call<'_>, by: RangeKind) -> Result
     let removed =
         super::pop::remove_by_rank(shard, call, key, ranks.start, ranks.len(), false, event)?;
     call.reply.integer(removed.len() as i64);
+    Ok(())
+}
+
+/// The planner of a command that returns or stores a range.
+fn plan_range(
+    value: &PlannedValue<'_>,
+    call: &Call<'_>,
+    by: RangeKind,
+    is_reversed: bool,
+) -> Result<(), Error> {
+    let query = RangeQuery::parse(call, value.key_index + 1, by, is_reversed, true)?;
+    let set = value.entries(&value::SORTED_SET)?;
+    let (first, count) = query.resolve(&ZsetSource::Local(set));
+    let start = if query.is_reversed { first + 1 - count } else { first };
+    set.fetch_ranks(start..start + count);
+    Ok(())
+}
+
+/// The planner of a command that counts or removes a range.
+fn plan_bounds(value: &PlannedValue<'_>, call: &Call<'_>, by: RangeKind) -> Result<(), Error> {
+    let range = RangeSpec::parse(by, call.arg(2)?, call.arg(3)?)?;
+    let set = value.entries(&value::SORTED_SET)?;
+    let ranks = range.ranks(&ZsetSource::Local(set), false);
+    if call.spec.writes() {
+        set.fetch_removed_ranks(ranks);
+    }
     Ok(())
 }

@@ -8,7 +8,7 @@ use crate::{
     shard::Shard,
     spec::{
         CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, MultiKeyPlan,
-        TimeClass,
+        TimeClass, ValueReads,
     },
     value,
 };
@@ -27,6 +27,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         // A negative count can make the reply arbitrarily long, so the server may sample in
         // batches.
         route: CommandRoute::Keys(MultiKeyPlan::RandomFields),
+        value_reads: ValueReads::Planned(entries::plan_random),
         run: CommandRunner::Shard(zrandmember),
         ..SORTED_SET_DEFAULTS
     },
@@ -44,6 +45,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         time_class: TimeClass::NearlyConstant,
         summary: "Iterates over members and scores of a sorted set.",
         history: &[("8.0.0", "Added noscores option.")],
+        value_reads: ValueReads::Planned(entries::plan_scan),
         run: CommandRunner::Shard(zscan),
         ..SORTED_SET_DEFAULTS
     },

@@ -20,7 +20,11 @@ use crate::{
     error::Error,
     keyspace::{FoundKey, change::KeyEvent},
     shard::Shard,
-    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect, TimeClass},
+    spec::{
+        CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect, TimeClass,
+        ValueReads,
+    },
+    tiering::PlannedValue,
     value::stream::{
         ConsumerGroup, EntryFields, PendingEntry, StreamConsumer, StreamId, StreamView,
     },
@@ -41,6 +45,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
                      group.",
         summary: "Changes, or acquires, ownership of a message in a consumer group, as if the \
                   message was delivered a consumer group member.",
+        value_reads: ValueReads::Planned(plan_claim),
         run: CommandRunner::Shard(xclaim),
         ..STREAM_DEFAULTS
     },
@@ -62,6 +67,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
             "Added an element to the reply array, containing deleted entries the command cleared \
              from the PEL",
         )],
+        value_reads: ValueReads::Planned(plan_autoclaim),
         run: CommandRunner::Shard(xautoclaim),
         ..STREAM_DEFAULTS
     },
@@ -338,14 +344,22 @@ fn parse_autoclaim_options(call: &Call<'_>) -> Result<(usize, bool), Error> {
     Ok((count, just_ids))
 }
 
-fn xautoclaim(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let idle_ms_min = number::parse_i64(call.arg(4)?).ok_or(BAD_AUTO_IDLE)?;
-    let from = ids::parse_start(call.arg(5)?)?;
-    let (mut count, just_ids) = parse_autoclaim_options(call)?;
-    let Some((key, found, mut group)) = find_group(shard, call)? else { return Ok(()) };
-    let (mut stream, now_ms) = (shard.stream(Some(found))?, call.now.0);
-    let is_new = stream.consumer(group, call.arg(3)?).is_none();
-    let mut consumer = claiming_consumer(&mut stream, &mut group, call)?;
+/// The pending entries that `XAUTOCLAIM` has selected.
+struct AutoclaimScan {
+    claimed: Vec<(StreamId, PendingEntry)>,
+    /// Those that the stream no longer has.
+    deleted: Vec<StreamId>,
+    /// Where the next scan begins.
+    next: StreamId,
+}
+
+fn scan_pending(
+    stream: &StreamView<'_>,
+    group: ConsumerGroup,
+    (from, mut count): (StreamId, usize),
+    idle_ms_min: i64,
+    now_ms: u64,
+) -> AutoclaimScan {
     let (mut claimed, mut deleted, mut next) = (Vec::new(), Vec::new(), StreamId::ZERO);
     let mut attempts = count.saturating_mul(ATTEMPTS_FACTOR);
     stream.for_each_pending(group, from, |id, pending| {
@@ -363,6 +377,19 @@ fn xautoclaim(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         }
         ControlFlow::Continue(())
     });
+    AutoclaimScan { claimed, deleted, next }
+}
+
+fn xautoclaim(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    let idle_ms_min = number::parse_i64(call.arg(4)?).ok_or(BAD_AUTO_IDLE)?;
+    let from = ids::parse_start(call.arg(5)?)?;
+    let (count, just_ids) = parse_autoclaim_options(call)?;
+    let Some((key, found, mut group)) = find_group(shard, call)? else { return Ok(()) };
+    let (mut stream, now_ms) = (shard.stream(Some(found))?, call.now.0);
+    let is_new = stream.consumer(group, call.arg(3)?).is_none();
+    let mut consumer = claiming_consumer(&mut stream, &mut group, call)?;
+    let AutoclaimScan { claimed, deleted, next } =
+        scan_pending(&stream, group, (from, count), idle_ms_min, now_ms);
     deleted.iter().for_each(|id| stream.remove_pending(group, *id));
     for (id, pending) in &claimed {
         let delivery_count = pending.delivery_count_after(u64::from(!just_ids));
@@ -392,4 +419,49 @@ fn xautoclaim(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         if is_new { KeyEvent::XGROUP_CREATECONSUMER } else { KeyEvent::INTERNAL },
     );
     Ok(())
+}
+
+/// Fetches for claiming these entries, as if all were pending and idle.
+fn fetch_claims(
+    mut stream: StreamView<'_>,
+    call: &Call<'_>,
+    mut group: ConsumerGroup,
+    (ids, keeps_deleted): (&[StreamId], bool),
+) -> Result<(), Error> {
+    let consumer = claiming_consumer(&mut stream, &mut group, call)?;
+    for id in ids {
+        if stream.entry(*id).is_some() || keeps_deleted {
+            stream.set_pending(
+                group,
+                *id,
+                PendingEntry { consumer: consumer.number, ..PendingEntry::default() },
+            );
+        } else {
+            stream.remove_pending(group, *id);
+        }
+    }
+    stream.set_group(call.arg(2)?, group);
+    stream.set_consumer(group, call.arg(3)?, consumer);
+    if stream.is_fetched() {
+        stream.fetch_changes(Some(ids));
+    }
+    Ok(())
+}
+
+fn plan_claim(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let stream = value.stream()?;
+    let Some(group) = stream.group(call.arg(2)?) else { return Ok(()) };
+    let ids: Vec<_> = call.args.from(5).iter().map_while(|text| ids::parse(text, 0).ok()).collect();
+    let options = ClaimOptions::parse(call, 5 + ids.len())?.ok_or(Error::Syntax)?;
+    fetch_claims(stream, call, group, (&ids, options.keeps_deleted))
+}
+
+fn plan_autoclaim(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let idle_ms_min = number::parse_i64(call.arg(4)?).ok_or(BAD_AUTO_IDLE)?;
+    let (from, (count, _)) = (ids::parse_start(call.arg(5)?)?, parse_autoclaim_options(call)?);
+    let stream = value.stream()?;
+    let Some(group) = stream.group(call.arg(2)?) else { return Ok(()) };
+    let scan = scan_pending(&stream, group, (from, count), idle_ms_min, call.now.0);
+    let ids: Vec<_> = scan.claimed.into_iter().map(|(id, _)| id).chain(scan.deleted).collect();
+    fetch_claims(stream, call, group, (&ids, false))
 }

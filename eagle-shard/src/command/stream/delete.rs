@@ -15,7 +15,11 @@ use crate::{
     error::Error,
     keyspace::change::KeyEvent,
     shard::Shard,
-    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect, TimeClass},
+    spec::{
+        CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect, TimeClass,
+        ValueReads,
+    },
+    tiering::PlannedValue,
     value::stream::{StreamId, StreamView},
 };
 
@@ -31,6 +35,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
                      size.",
         time_class: TimeClass::NearlyConstant,
         summary: "Returns the number of messages after removing them from a stream.",
+        value_reads: ValueReads::Planned(plan_delete),
         run: CommandRunner::Shard(xdel),
         ..STREAM_DEFAULTS
     },
@@ -46,6 +51,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
                      size.",
         time_class: TimeClass::NearlyConstant,
         summary: "Deletes one or multiple entries from the stream.",
+        value_reads: ValueReads::Planned(|value, call| plan_delete_all(value, call, None)),
         run: CommandRunner::Shard(xdelex),
         ..STREAM_DEFAULTS
     },
@@ -61,6 +67,9 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         time_class: TimeClass::NearlyConstant,
         summary: "Acknowledges and conditionally deletes one or multiple entries for a stream \
                   consumer group.",
+        value_reads: ValueReads::Planned(|value, call| {
+            plan_delete_all(value, call, call.args.get(2))
+        }),
         run: CommandRunner::Shard(xackdel),
         ..STREAM_DEFAULTS
     },
@@ -198,5 +207,34 @@ fn delete_all(shard: &mut Shard, call: &mut Call<'_>, group: Option<&[u8]>) -> R
     }
     call.reply.array(replies.len());
     replies.iter().for_each(|reply| call.reply.integer(*reply));
+    Ok(())
+}
+
+fn plan_delete(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let mut stream = value.stream()?;
+    for text in call.args.from(2).iter() {
+        stream.remove(ids::parse(text, 0)?);
+    }
+    stream.set_metadata(stream.metadata());
+    stream.fetch_changes(None);
+    Ok(())
+}
+
+/// Plans as if each entry were pending in the group.
+fn plan_delete_all(
+    value: &PlannedValue<'_>,
+    call: &Call<'_>,
+    group: Option<&[u8]>,
+) -> Result<(), Error> {
+    let (policy, ids) = parse(call.args, 2 + usize::from(group.is_some()))?;
+    let mut stream = value.stream()?;
+    let (groups, acked) = (stream.all_groups(), group.and_then(|name| stream.group(name)));
+    for id in ids {
+        _ = stream.contains(id);
+        acked.into_iter().for_each(|group| stream.remove_pending(group, id));
+        delete_entry(&mut stream, id, policy, &groups);
+    }
+    stream.set_metadata(stream.metadata());
+    stream.fetch_changes((policy == RefPolicy::DelRef).then_some(&[]));
     Ok(())
 }

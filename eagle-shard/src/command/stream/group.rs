@@ -15,8 +15,9 @@ use crate::{
     shard::Shard,
     spec::{
         AclCategories, CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec,
-        TimeClass,
+        TimeClass, ValueReads,
     },
+    tiering::PlannedValue,
     value::stream::{ConsumerGroup, StreamId},
 };
 
@@ -42,6 +43,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[CommandSpec {
             time_class: TimeClass::Constant,
             summary: "Creates a consumer group.",
             history: &[("7.0.0", "Added the `entries_read` named argument.")],
+            value_reads: ValueReads::Planned(plan_group),
             run: CommandRunner::Shard(create),
             ..STREAM_DEFAULTS
         },
@@ -55,6 +57,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[CommandSpec {
             complexity: "O(1)",
             time_class: TimeClass::Constant,
             summary: "Creates a consumer in a consumer group.",
+            value_reads: ValueReads::Planned(plan_consumer),
             run: CommandRunner::Shard(create_consumer),
             ..STREAM_DEFAULTS
         },
@@ -68,6 +71,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[CommandSpec {
             complexity: "O(1)",
             time_class: TimeClass::Constant,
             summary: "Deletes a consumer from a consumer group.",
+            value_reads: ValueReads::Planned(plan_removal),
             run: CommandRunner::Shard(delete_consumer),
             ..STREAM_DEFAULTS
         },
@@ -81,6 +85,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[CommandSpec {
             complexity: "O(N) where N is the number of entries in the group's pending entries list \
                          (PEL).",
             summary: "Destroys a consumer group.",
+            value_reads: ValueReads::Planned(plan_removal),
             run: CommandRunner::Shard(destroy),
             ..STREAM_DEFAULTS
         },
@@ -107,6 +112,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[CommandSpec {
             time_class: TimeClass::Constant,
             summary: "Sets the last-delivered ID of a consumer group.",
             history: &[("7.0.0", "Added the optional `entries_read` argument.")],
+            value_reads: ValueReads::Planned(plan_group),
             run: CommandRunner::Shard(set_id),
             ..STREAM_DEFAULTS
         },
@@ -309,5 +315,29 @@ fn delete_consumer(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> 
         shard.notify(call.db, key, KeyEvent::XGROUP_DELCONSUMER);
     }
     call.reply.integer(pending as i64);
+    Ok(())
+}
+
+fn plan_group(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let mut stream = value.stream()?;
+    stream.add_group(call.arg(3)?, StreamId::ZERO, None);
+    stream.fetch_changes(None);
+    Ok(())
+}
+
+fn plan_consumer(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let (mut stream, name) = (value.stream()?, call.arg(3)?);
+    if let Some(mut group) = stream.group(name) {
+        stream.add_consumer((name, &mut group), call.arg(4)?, call.now.0);
+        stream.fetch_changes(None);
+    }
+    Ok(())
+}
+
+fn plan_removal(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let (stream, name) = (value.stream()?, call.arg(3)?);
+    if let Some(group) = stream.group(name) {
+        stream.fetch_group_removal((name, group), call.args.get(4));
+    }
     Ok(())
 }

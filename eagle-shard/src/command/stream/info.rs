@@ -21,8 +21,9 @@ use crate::{
     shard::Shard,
     spec::{
         AclCategories, CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec,
-        TimeClass,
+        TimeClass, ValueReads,
     },
+    tiering::PlannedValue,
     value::stream::{ConsumerGroup, StreamConsumer, StreamId, StreamView},
 };
 
@@ -48,6 +49,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[CommandSpec {
             time_class: TimeClass::Constant,
             summary: "Returns a list of the consumers in a consumer group.",
             history: &[("7.2.0", "Added the `inactive` field, and changed the meaning of `idle`.")],
+            value_reads: ValueReads::Planned(|value, call| reply_consumers(&value.stream()?, call)),
             run: CommandRunner::Shard(consumers),
             ..STREAM_DEFAULTS
         },
@@ -62,6 +64,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[CommandSpec {
             time_class: TimeClass::Constant,
             summary: "Returns a list of the consumer groups of a stream.",
             history: &[("7.0.0", "Added the `entries-read` and `lag` fields")],
+            value_reads: ValueReads::Planned(plan_groups),
             run: CommandRunner::Shard(groups),
             ..STREAM_DEFAULTS
         },
@@ -97,6 +100,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[CommandSpec {
                 ("7.2.0", "Added the `active-time` field, and changed the meaning of `seen-time`."),
                 ("8.6.0", "Added fields of idempotent IDs."),
             ],
+            value_reads: ValueReads::Planned(|value, call| reply_stream(&value.stream()?, 1, call)),
             run: CommandRunner::Shard(stream),
             ..STREAM_DEFAULTS
         },
@@ -146,7 +150,17 @@ fn write_optional_field(name: &str, value: Option<i64>, reply: &mut Reply<'_>) {
 fn groups(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key_at(shard, call, 2)?;
     let stream = open_stream(shard, call, key)?.ok_or(Error::NoSuchKey)?;
-    let (progress, reply) = (GroupProgress::new(&stream), &mut call.reply);
+    write_group_summaries(&stream, &mut call.reply);
+    Ok(())
+}
+
+fn plan_groups(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    write_group_summaries(&value.stream()?, &mut call.reply);
+    Ok(())
+}
+
+fn write_group_summaries(stream: &StreamView<'_>, reply: &mut Reply<'_>) {
+    let progress = GroupProgress::new(stream);
     reply.array(stream.group_count());
     stream.for_each_group(|name, group| {
         reply.map(6);
@@ -156,7 +170,6 @@ fn groups(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         write_integer_field("pending", stream.pending_count(group) as i64, reply);
         write_progress(&progress, group, reply);
     });
-    Ok(())
 }
 
 fn write_progress(progress: &GroupProgress, group: ConsumerGroup, reply: &mut Reply<'_>) {
@@ -166,12 +179,16 @@ fn write_progress(progress: &GroupProgress, group: ConsumerGroup, reply: &mut Re
 }
 
 fn consumers(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let (key, group_name) = (first_key_at(shard, call, 2)?, call.arg(3)?);
-    let stream = open_stream(shard, call, key)?.ok_or(Error::NoSuchKey)?;
+    let key = first_key_at(shard, call, 2)?;
+    reply_consumers(&open_stream(shard, call, key)?.ok_or(Error::NoSuchKey)?, call)
+}
+
+fn reply_consumers(stream: &StreamView<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let (key, group_name) = (call.arg(2)?, call.arg(3)?);
     let Some(group) = stream.group(group_name) else {
         reply_no_group(
             call,
-            [b"No such consumer group '", group_name, b"' for key name '", key.bytes, b"'"],
+            [b"No such consumer group '", group_name, b"' for key name '", key, b"'"],
         );
         return Ok(());
     };
@@ -197,7 +214,10 @@ fn stream(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key_at(shard, call, 2)?;
     // Entries per node: `stream-node-max-entries`.
     let node = shard.config().packed_limits.stream.entries_max.max(1);
-    let stream = open_stream(shard, call, key)?.ok_or(Error::NoSuchKey)?;
+    reply_stream(&open_stream(shard, call, key)?.ok_or(Error::NoSuchKey)?, node, call)
+}
+
+fn reply_stream(stream: &StreamView<'_>, node: usize, call: &mut Call<'_>) -> Result<(), Error> {
     let has = |at: usize, name: &str| call.args.get(at).is_some_and(|arg| is_keyword(arg, name));
     let full_count = match call.args.len() {
         3 => None,
@@ -231,8 +251,8 @@ fn stream(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     if let Some(count) = full_count {
         reply.bulk(b"entries");
         // `false`: oldest first.
-        range::write(&stream, (StreamId::ZERO, StreamId::MAX), false, count, reply);
-        write_groups(&stream, count, reply);
+        range::write(stream, (StreamId::ZERO, StreamId::MAX), false, count, reply);
+        write_groups(stream, count, reply);
         return Ok(());
     }
     write_integer_field("groups", stream.group_count() as i64, reply);

@@ -29,8 +29,9 @@ use crate::{
     shard::Shard,
     spec::{
         AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
-        KeyFlags, KeySpec, MultiKeyPlan, ReplEffect, TimeClass,
+        KeyFlags, KeySpec, MultiKeyPlan, ReplEffect, TimeClass, ValueReads,
     },
+    tiering::PlannedValue,
     value::stream::{FIELDS_BYTES_MAX, IdempotencyKey, StreamId, StreamView, encode_fields},
 };
 
@@ -86,6 +87,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
             ("8.2.0", "Added the `KEEPREF`, `DELREF` and `ACKED` options."),
             ("8.6.0", "Added the `IDMP` and `IDMPAUTO` options."),
         ],
+        value_reads: ValueReads::Planned(plan_add),
         run: CommandRunner::Shard(xadd),
         ..STREAM_DEFAULTS
     },
@@ -99,6 +101,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Return the number of messages in a stream.",
+        value_reads: ValueReads::Planned(|value, _| value.stream().map(|stream| _ = stream.len())),
         run: CommandRunner::Shard(xlen),
         ..STREAM_DEFAULTS
     },
@@ -120,6 +123,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
             ("6.2.0", "Added the `MINID` trimming strategy and the `LIMIT` option."),
             ("8.2.0", "Added the `KEEPREF`, `DELREF` and `ACKED` options."),
         ],
+        value_reads: ValueReads::Planned(plan_trim),
         run: CommandRunner::Shard(xtrim),
         ..STREAM_DEFAULTS
     },
@@ -135,6 +139,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         time_class: TimeClass::Constant,
         summary: "An internal command for replicating stream values.",
         history: &[("7.0.0", "Added the `entries_added` and `max_deleted_entry_id` arguments.")],
+        value_reads: ValueReads::Planned(plan_set_id),
         run: CommandRunner::Shard(xsetid),
         ..STREAM_DEFAULTS
     },
@@ -401,5 +406,60 @@ fn xsetid(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     shard.change_stream(call.db, key, Some(old), &changes)?;
     shard.notify(call.db, key, KeyEvent::XSETID);
     call.reply.ok();
+    Ok(())
+}
+
+/// Plans as if the entry were new. For a duplicate, that reads more.
+fn plan_add(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let ((options, id, fields), mut stream) = (parse_xadd(call, true)?, value.stream()?);
+    let meta = stream.metadata();
+    let name = producers::idempotent_id(options.idmp, fields);
+    let sent = options.idmp.map(|(producer, _)| IdempotencyKey { producer, id: &name });
+    sent.map(|sent| stream.find_duplicate(sent, 0));
+    stream.set_metadata(meta);
+    let id = new_id(id, meta.last_id, call.now.0).ok().filter(|_| stream.is_fetched());
+    let Some(id) = id else {
+        stream.fetch_changes(None);
+        return Ok(());
+    };
+    let limits = value.shard.config().packed_limits.stream;
+    let trimmed =
+        options.trim.map_or(0, |trim| trim.entries_to_trim(&stream, Some((id, fields)), &limits));
+    let is_plain = sent.is_none()
+        && (trimmed == 0 || options.policy == RefPolicy::KeepRef && trimmed <= stream.len());
+    let change = stream.plan_end_change(trimmed, Some((id, fields.bytes_len() + 5 * fields.len())));
+    match change.filter(|_| is_plain) {
+        Some(change) => stream.fetch_end_change(change, Some(id), options.trim.is_some()),
+        None if stream.is_fetched() => {
+            add_and_trim(&mut stream, &options, (id, fields), trimmed);
+            sent.into_iter().for_each(|sent| stream.track_idempotent(sent, id, call.now.0));
+            stream.fetch_changes(options.trim.map(|_| &[][..]));
+        }
+        None => {}
+    }
+    Ok(())
+}
+
+fn plan_trim(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let (options, mut stream) =
+        (trim::TrimOptions::parse_executed(call.args, false)?, value.stream()?);
+    let (trim, limits) =
+        (options.trim.ok_or(Error::Syntax)?, value.shard.config().packed_limits.stream);
+    let trimmed = trim.entries_to_trim(&stream, None, &limits);
+    match stream.plan_end_change(trimmed, None).filter(|_| options.policy == RefPolicy::KeepRef) {
+        Some(change) => stream.fetch_end_change(change, None, true),
+        None => {
+            trim.apply(&mut stream, trimmed, options.policy);
+            stream.fetch_changes(Some(&[]));
+        }
+    }
+    Ok(())
+}
+
+fn plan_set_id(value: &PlannedValue<'_>, _: &mut Call<'_>) -> Result<(), Error> {
+    let mut stream = value.stream()?;
+    let _ = (stream.len(), stream.last_id());
+    stream.set_metadata(stream.metadata());
+    stream.fetch_changes(None);
     Ok(())
 }

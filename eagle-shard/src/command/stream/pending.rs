@@ -18,7 +18,8 @@ use crate::{
     error::Error,
     keyspace::change::KeyEvent,
     shard::Shard,
-    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, TimeClass},
+    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, TimeClass, ValueReads},
+    tiering::PlannedValue,
     value::stream::{ConsumerGroup, PendingEntry, StreamConsumer, StreamId, StreamView},
 };
 
@@ -34,6 +35,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         time_class: TimeClass::NearlyConstant,
         summary: "Returns the number of messages that were successfully acknowledged by the \
                   consumer group member of a stream.",
+        value_reads: ValueReads::Planned(plan_ack),
         run: CommandRunner::Shard(xack),
         ..STREAM_DEFAULTS
     },
@@ -54,6 +56,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         summary: "Returns the information and entries from a stream consumer group's pending \
                   entries list.",
         history: &[("6.2.0", "Added the `IDLE` option and exclusive range intervals.")],
+        value_reads: ValueReads::Planned(plan_pending),
         run: CommandRunner::Shard(xpending),
         ..STREAM_DEFAULTS
     },
@@ -232,4 +235,24 @@ pub(super) fn for_each_pending_of_consumer(
         Some(pending) => emit(id, pending),
         None => ControlFlow::Continue(()),
     });
+}
+
+fn plan_ack(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let mut stream = value.stream()?;
+    let Some(group) = stream.group(call.arg(2)?) else { return Ok(()) };
+    for text in call.args.from(3).iter() {
+        stream.remove_pending(group, ids::parse(text, 0)?);
+    }
+    stream.fetch_changes(None);
+    Ok(())
+}
+
+fn plan_pending(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let (filter, stream) = (PendingFilter::parse(call)?, value.stream()?);
+    let Some(group) = stream.group(call.arg(2)?) else { return Ok(()) };
+    match filter {
+        None => write_summary(&stream, group, &mut call.reply),
+        Some(filter) => write_filtered(&stream, group, &filter, call.now.0, &mut call.reply),
+    }
+    Ok(())
 }

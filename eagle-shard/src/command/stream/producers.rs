@@ -22,7 +22,11 @@ use crate::{
     error::Error,
     keyspace::change::KeyEvent,
     shard::Shard,
-    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect, TimeClass},
+    spec::{
+        CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect, TimeClass,
+        ValueReads,
+    },
+    tiering::PlannedValue,
     value::stream::{IdempotencyKey, producers::derive_idempotency_id},
 };
 
@@ -38,6 +42,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Sets the IDMP configuration parameters for a stream.",
+        value_reads: ValueReads::Planned(plan_configure),
         run: CommandRunner::Shard(xcfgset),
         ..STREAM_DEFAULTS
     },
@@ -53,6 +58,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         time_class: TimeClass::Constant,
         summary: "An internal command for replicating the idempotent IDs of a stream.",
         is_internal: true,
+        value_reads: ValueReads::Planned(plan_record),
         run: CommandRunner::Shard(xidmprecord),
         ..STREAM_DEFAULTS
     },
@@ -151,5 +157,23 @@ fn xidmprecord(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     apply_changes(shard, call, key, Some(old), &changes)?;
     shard.notify(call.db, key, KeyEvent::INTERNAL);
     call.reply.ok();
+    Ok(())
+}
+
+fn plan_configure(value: &PlannedValue<'_>, _: &mut Call<'_>) -> Result<(), Error> {
+    let mut stream = value.stream()?;
+    stream.clear_producers();
+    stream.set_metadata(stream.metadata());
+    stream.fetch_changes(None);
+    Ok(())
+}
+
+fn plan_record(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let idmp = IdempotencyKey { producer: call.arg(2)?, id: call.arg(3)? };
+    let (id, mut stream) = (ids::parse(call.arg(4)?, 0)?, value.stream()?);
+    let _ = (stream.contains(id), stream.find_duplicate(idmp, 0));
+    stream.set_metadata(stream.metadata());
+    stream.track_idempotent(idmp, id, call.now.0);
+    stream.fetch_changes(None);
     Ok(())
 }

@@ -15,7 +15,8 @@ use crate::{
     },
     error::Error,
     shard::Shard,
-    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec},
+    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ValueReads},
+    tiering::PlannedValue,
     value::stream::{EntryFields, StreamId, StreamView},
 };
 
@@ -32,6 +33,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
                      it O(1).",
         summary: "Returns the messages from a stream within a range of IDs.",
         history: &[("6.2.0", "Added exclusive ranges.")],
+        value_reads: ValueReads::Planned(|value, call| plan_range(value, call, [2, 3], false)),
         run: CommandRunner::Shard(xrange),
         ..STREAM_DEFAULTS
     },
@@ -47,6 +49,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
                      O(1).",
         summary: "Returns the messages from a stream within a range of IDs in reverse order.",
         history: &[("6.2.0", "Added exclusive ranges.")],
+        value_reads: ValueReads::Planned(|value, call| plan_range(value, call, [3, 2], true)),
         run: CommandRunner::Shard(xrevrange),
         ..STREAM_DEFAULTS
     },
@@ -138,6 +141,18 @@ fn reply_range(
     is_reverse: bool,
 ) -> Result<(), Error> {
     let range = (ids::parse_start(call.arg(start)?)?, ids::parse_end(call.arg(end)?)?);
+    let limit = parse_limit(call)?;
+    let key = first_key_at(shard, call, 1)?;
+    match (open_stream(shard, call, key)?, limit) {
+        (None, _) => call.reply.array(0),
+        (Some(_), Some(0)) => call.reply.null_array(),
+        (Some(stream), _) => write(&stream, range, is_reverse, limit.unwrap_or(0), &mut call.reply),
+    }
+    Ok(())
+}
+
+/// Parses the `COUNT` option.
+fn parse_limit(call: &Call<'_>) -> Result<Option<usize>, Error> {
     let mut limit = None;
     let mut options = OptionParser::new(call.args, 4);
     while let Some(option) = options.next() {
@@ -146,11 +161,33 @@ fn reply_range(
         }
         limit = Some(count(options.value()?)?);
     }
-    let key = first_key_at(shard, call, 1)?;
-    match (open_stream(shard, call, key)?, limit) {
-        (None, _) => call.reply.array(0),
-        (Some(_), Some(0)) => call.reply.null_array(),
-        (Some(stream), _) => write(&stream, range, is_reverse, limit.unwrap_or(0), &mut call.reply),
+    Ok(limit)
+}
+
+fn plan_range(
+    value: &PlannedValue<'_>,
+    call: &Call<'_>,
+    [start, end]: [usize; 2],
+    is_reverse: bool,
+) -> Result<(), Error> {
+    let range = (ids::parse_start(call.arg(start)?)?, ids::parse_end(call.arg(end)?)?);
+    let limit = parse_limit(call)?;
+    if limit != Some(0) {
+        fetch(&value.stream()?, range, is_reverse, limit.unwrap_or(0));
     }
     Ok(())
+}
+
+/// Fetches what [`write()`] reads.
+pub(super) fn fetch(
+    stream: &StreamView<'_>,
+    (from, to): (StreamId, StreamId),
+    is_reverse: bool,
+    count: usize,
+) {
+    let mut visited = 0;
+    stream.range(from, to, is_reverse, |_, _| {
+        visited += 1;
+        if visited == count { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    });
 }

@@ -22,8 +22,9 @@ use crate::{
     shard::Shard,
     spec::{
         CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, MultiKeyPlan,
-        ReplEffect, stream_keys,
+        ReplEffect, ValueReads, stream_keys,
     },
+    tiering::PlannedValue,
     value::stream::{
         ConsumerGroup, PendingEntry, StreamChanges, StreamConsumer, StreamId, StreamMeta,
         StreamView,
@@ -48,6 +49,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
             ("8.10.0", "Added the `MAXCOUNT` and `MAXSIZE` options."),
         ],
         route: CommandRoute::Keys(MultiKeyPlan::Streams),
+        value_reads: ValueReads::Planned(plan_read),
         run: CommandRunner::Shard(xread),
         ..STREAM_DEFAULTS
     },
@@ -73,6 +75,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
             ("8.10.0", "Added the `MAXCOUNT` and `MAXSIZE` options."),
         ],
         route: CommandRoute::Keys(MultiKeyPlan::Streams),
+        value_reads: ValueReads::Planned(plan_read_group),
         run: CommandRunner::Shard(xreadgroup),
         ..STREAM_DEFAULTS
     },
@@ -87,6 +90,7 @@ pub static CHECK_XREADGROUP: CommandSpec = CommandSpec {
     arity: -7,
     flags: CommandFlags::READONLY,
     keys: &[KeySpec::streams(4, KeyFlags::RO_ACCESS)],
+    value_reads: ValueReads::Planned(plan_check),
     run: CommandRunner::Shard(check),
     ..STREAM_DEFAULTS
 };
@@ -227,6 +231,11 @@ impl<'a> XreadRequest<'a> {
             };
         }
         Err(Error::Syntax)
+    }
+
+    /// The most entries that one stream may yield.
+    fn count_max(&self) -> usize {
+        if self.count == 0 { self.budget.entries } else { self.count.min(self.budget.entries) }
     }
 
     /// The keyspace event for reading a stream, which may create a consumer.
@@ -657,4 +666,45 @@ impl GroupProgress {
         };
         read.map(|read| added.saturating_sub(read) as i64)
     }
+}
+
+fn plan_read(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let (request, stream) = (XreadRequest::parse(call.args, false)?, value.stream()?);
+    let last = stream.last_id();
+    let after = match call.arg(value.key_index + request.keys.len())? {
+        b"$" => stream.metadata().last_id,
+        b"+" => last.previous().unwrap_or(stream.metadata().last_id),
+        text => ids::parse(text, 0)?,
+    };
+    if let Some(from) = after.next().filter(|from| last >= *from) {
+        range::fetch(&stream, (from, StreamId::MAX), false, request.count_max());
+    }
+    Ok(())
+}
+
+fn plan_check(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let (name, _) =
+        XreadRequest::parse(call.args, true)?.group_and_consumer.ok_or(MISSING_GROUP)?;
+    _ = value.stream()?.group(name);
+    Ok(())
+}
+
+fn plan_read_group(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    plan_check(value, call)?;
+    // The propagation looks for the pending entries even if there are none.
+    let request = XreadRequest { no_ack: false, ..XreadRequest::parse(call.args, true)? };
+    let (key, mut stream) = (call.arg(value.key_index)?, value.stream()?);
+    // A repeated stream continues from the changes of its first read.
+    if request.keys.clone().any(|at| at < value.key_index && &call.args[at] == key) {
+        value.fetch_all();
+    }
+    let after = match call.arg(value.key_index + request.keys.len())? {
+        b">" => None,
+        text => Some(ids::parse(text, 0)?),
+    };
+    deliver(&mut stream, call, &request, (key, after), &mut { request.budget });
+    if stream.is_fetched() {
+        stream.fetch_changes(None);
+    }
+    Ok(())
 }

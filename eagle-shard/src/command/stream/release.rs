@@ -20,7 +20,11 @@ use crate::{
     error::Error,
     keyspace::change::KeyEvent,
     shard::Shard,
-    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect, TimeClass},
+    spec::{
+        CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect, TimeClass,
+        ValueReads,
+    },
+    tiering::PlannedValue,
     value::stream::{PendingEntry, StreamId},
 };
 
@@ -37,6 +41,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[CommandSpec {
     time_class: TimeClass::NearlyConstant,
     summary: "Releases pending messages back to the group's PEL without acknowledging them, making \
               them available for re-delivery.",
+    value_reads: ValueReads::Planned(plan_release),
     run: CommandRunner::Shard(xnack),
     ..STREAM_DEFAULTS
 }];
@@ -155,5 +160,20 @@ fn xnack(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         shard.notify(call.db, key, KeyEvent::INTERNAL);
     }
     call.reply.integer(released);
+    Ok(())
+}
+
+fn plan_release(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let (mut stream, name) = (value.stream()?, call.arg(2)?);
+    let Some(group) = stream.group(name) else { return Ok(()) };
+    let request = NackRequest::parse(call.args)?.map_err(|_| Error::Syntax)?;
+    let released = PendingEntry { consumer: PendingEntry::NO_CONSUMER, ..PendingEntry::default() };
+    for id in request.ids {
+        if stream.pending(group, id).is_some() || request.is_forced && stream.contains(id) {
+            stream.set_pending(group, id, released);
+        }
+    }
+    stream.set_group(name, group);
+    stream.fetch_changes(None);
     Ok(())
 }

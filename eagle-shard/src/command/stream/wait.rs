@@ -13,7 +13,8 @@ use crate::{
     call::{Call, DbId, KeyRef, UnixMs},
     error::Error,
     shard::Shard,
-    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, stream_keys},
+    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ValueReads, stream_keys},
+    tiering::PlannedValue,
     value::stream::{IdText, StreamId},
 };
 
@@ -26,6 +27,7 @@ pub static CHECK_READY: CommandSpec = CommandSpec {
     arity: -4,
     flags: CommandFlags::READONLY,
     keys: &[KeySpec::streams(1, KeyFlags::RO_ACCESS)],
+    value_reads: ValueReads::Planned(plan_check),
     run: CommandRunner::Shard(check_ready),
     ..STREAM_DEFAULTS
 };
@@ -37,6 +39,7 @@ pub static LAST_ID: CommandSpec = CommandSpec {
     arity: 2,
     flags: CommandFlags::READONLY,
     keys: &[KeySpec::one(1, KeyFlags::RO)],
+    value_reads: ValueReads::Planned(|value, _| value.stream().map(|stream| _ = stream.metadata())),
     run: CommandRunner::Shard(reply_last_id),
     ..STREAM_DEFAULTS
 };
@@ -130,6 +133,18 @@ fn check_ready(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     match ready_in_ms {
         Some(ms) => call.reply.integer(i64::try_from(ms).unwrap_or(i64::MAX)),
         None => call.reply.null(),
+    }
+    Ok(())
+}
+
+fn plan_check(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let (request, stream) = (XreadRequest::parse_either(call.args)?, value.stream()?);
+    let group = request.group_and_consumer.and_then(|(group, _)| stream.group(group));
+    let (_, last) = (stream.metadata(), stream.last_id());
+    if let Some((group, idle_ms)) = group.zip(request.claim_idle_ms)
+        && last <= group.last_delivered
+    {
+        claim::idle_in_ms(&stream, group, idle_ms, call.now.0);
     }
     Ok(())
 }

@@ -19,7 +19,7 @@ use crate::{
     keyspace::FoundKey,
     shard::Shard,
     tiering::FetchRequest,
-    value::{DOCUMENT, HASH, large_collection_id},
+    value::{DOCUMENT, HASH, fetch::ValueFetcher, large_collection_id},
 };
 
 /// The documents of a slice are fetched until their records have this size. So large documents are
@@ -83,7 +83,7 @@ impl Shard {
         if let Some(id) =
             self.fetch_document_key(key).and_then(|found| large_collection_id(self.record(found)))
         {
-            self.collections.get(id).fetch_all(&self.log);
+            self.collections.get(id).with_fetcher(&ValueFetcher::for_command(&self.log)).all();
         }
     }
 
@@ -93,7 +93,7 @@ impl Shard {
             self.fetch_document_key(key).and_then(|found| large_collection_id(self.record(found)))
             && self.collections.get(id).len() <= records_max
         {
-            self.collections.get(id).fetch_all(&self.log);
+            self.collections.get(id).with_fetcher(&ValueFetcher::for_command(&self.log)).all();
         }
     }
 

@@ -19,7 +19,8 @@ use crate::{
     dash::DashCursor,
     value::{
         CollectionType,
-        elements::{ElementTable, PREFETCH_DISTANCE},
+        elements::{ElementFetcher, ElementTable, PREFETCH_DISTANCE},
+        fetch::ValueFetcher,
         integer,
         order::ElementOrder,
         packed::PackedView,
@@ -29,7 +30,7 @@ use crate::{
 };
 
 /// How many random picks may hit expired elements before falling back to a scan.
-const RANDOM_PICKS_MAX: usize = 64;
+pub(super) const RANDOM_PICKS_MAX: usize = 64;
 
 /// An item and its value.
 pub type EntryRef<'a> = (&'a [u8], &'a [u8]);
@@ -42,6 +43,8 @@ pub struct CollectionView<'a> {
     /// For a hash with expiring fields: the time at which it is viewed. Expired fields and the
     /// expiry prefixes are hidden.
     visible_at: Option<UnixMs>,
+    /// If set, records that are only on disk are requested, and their entries count as absent.
+    fetcher: Option<&'a ValueFetcher<'a>>,
 }
 
 #[derive(Clone, Copy)]
@@ -61,6 +64,7 @@ impl<'a> CollectionView<'a> {
             items_per_entry: type_info.items_per_entry,
             repr: CollectionRepr::Packed(packed),
             visible_at: None,
+            fetcher: None,
         }
     }
 
@@ -70,6 +74,7 @@ impl<'a> CollectionView<'a> {
             items_per_entry: type_info.items_per_entry,
             repr: CollectionRepr::Patched(patched),
             visible_at: None,
+            fetcher: None,
         }
     }
 
@@ -83,12 +88,36 @@ impl<'a> CollectionView<'a> {
             items_per_entry: type_info.items_per_entry,
             repr: CollectionRepr::Large(elements, log),
             visible_at: None,
+            fetcher: None,
         }
     }
 
     /// The client's view of a hash with expiring fields at `now`.
     pub(crate) fn visible_at(self, now: UnixMs) -> Self {
         Self { visible_at: Some(now), ..self }
+    }
+
+    /// The same view for a planner ([`crate::value::fetch`]). It supports lookups by item and
+    /// by bound, and iteration in any order or by rank.
+    pub(crate) fn with_fetcher(self, fetcher: &'a ValueFetcher<'a>) -> Self {
+        Self { fetcher: Some(fetcher), ..self }
+    }
+
+    /// The elements of a large collection, if the view has a fetcher.
+    #[inline]
+    pub(crate) fn element_fetcher(&self) -> Option<ElementFetcher<'a>> {
+        let fetcher = self.fetcher?;
+        Some(self.elements()?.with_fetcher(fetcher))
+    }
+
+    /// The time at which a hash with expiring fields is viewed.
+    pub(super) const fn visible_time(&self) -> Option<UnixMs> {
+        self.visible_at
+    }
+
+    /// Whether an element is not an expired field.
+    pub(super) fn is_visible(&self, record: Record<'_>) -> bool {
+        self.visible_value(record.value(), record.tag() == ElementOrder::Expiry.tag()).is_some()
     }
 
     /// A value without its expiry prefix; `None` if the field has expired.
@@ -266,6 +295,11 @@ impl<'a> CollectionView<'a> {
 
     /// The fields of an entry of a stream, by its key.
     pub(crate) fn stream_entry(&self, key: &[u8]) -> Option<Cow<'a, [u8]>> {
+        if let Some(elements) = self.element_fetcher()
+            && !elements.fetcher.has_all(|| _ = (elements.field(key), elements.stream_entry(key)))
+        {
+            return None;
+        }
         match self.repr {
             CollectionRepr::Large(elements, log) => elements.stream_entry(log, key),
             _ => self.get(key).map(Cow::Borrowed),
@@ -274,13 +308,18 @@ impl<'a> CollectionView<'a> {
 
     /// Whether this is a large stream, to which an entry with this key can be appended.
     pub(in crate::value) fn is_after_all(&self, key: &[u8]) -> bool {
-        matches!(self.repr, CollectionRepr::Large(elements, log) if elements.is_after_all(log, key))
+        let CollectionRepr::Large(elements, log) = self.repr else { return false };
+        self.element_fetcher().is_none_or(ElementFetcher::stream_end)
+            && elements.is_after_all(log, key)
     }
 
     /// Whether a stream has an entry with this key.
     pub(crate) fn has_stream_entry(&self, key: &[u8]) -> bool {
         match self.repr {
-            CollectionRepr::Large(elements, log) => elements.find_entry(log, key).1.is_some(),
+            CollectionRepr::Large(elements, log) => {
+                self.element_fetcher().is_none_or(|elements| elements.stream_entry(key))
+                    && elements.find_entry(log, key).1.is_some()
+            }
             _ => self.contains(key),
         }
     }
@@ -313,7 +352,10 @@ impl<'a> CollectionView<'a> {
                 if self.items_per_entry > 1 { after } else { Some(&[][..]) }
             }
             CollectionRepr::Large(elements, log) => {
-                let record = elements.get(log, item)?;
+                let record = match self.fetcher {
+                    None => elements.get(log, item)?,
+                    Some(fetcher) => elements.with_fetcher(fetcher).field(item)?,
+                };
                 return Some((record.value(), record.tag() == ElementOrder::Expiry.tag()));
             }
         };
@@ -369,6 +411,9 @@ impl<'a> CollectionView<'a> {
 
     /// Like [`Self::for_each`], until `emit` breaks.
     pub fn try_for_each(&self, mut emit: impl FnMut(EntryRef<'_>) -> ControlFlow<()>) {
+        if self.element_fetcher().is_some_and(|elements| !elements.all()) {
+            return;
+        }
         let mut emit = |(item, value): EntryRef<'_>, has_expiry_prefix| match self
             .visible_value(value, has_expiry_prefix)
         {
@@ -433,7 +478,7 @@ impl<'a> CollectionView<'a> {
     /// A random entry in its stored encoding.
     fn random_entry(&self, rng: &mut fastrand::Rng) -> EntryRef<'a> {
         if let CollectionRepr::Large(elements, log) = self.repr {
-            return self.random_element(elements, log, rng);
+            return self.random_element(elements, log);
         }
         let (expired_count, len) = (self.expired_count(), self.len());
         let entry = self.packed_entries().nth(expired_count + rng.usize(..len));
@@ -441,19 +486,14 @@ impl<'a> CollectionView<'a> {
         (item, self.visible_value(value, true).expect("expired ones are the first"))
     }
 
-    fn random_element(
-        &self,
-        elements: &'a ElementTable,
-        log: &'a Log,
-        rng: &mut fastrand::Rng,
-    ) -> EntryRef<'a> {
+    fn random_element(&self, elements: &'a ElementTable, log: &'a Log) -> EntryRef<'a> {
         let visible = |record: Record<'a>| {
             let value =
                 self.visible_value(record.value(), record.tag() == ElementOrder::Expiry.tag())?;
             Some((record.key(), value))
         };
         // Most fields may have expired and not been removed by background work yet.
-        let picked = (0..RANDOM_PICKS_MAX).find_map(|_| visible(elements.random(log, rng)));
+        let picked = (0..RANDOM_PICKS_MAX).find_map(|_| visible(elements.random(log)));
         picked
             .or_else(|| elements.records(log).find_map(visible))
             .expect("a collection has entries")

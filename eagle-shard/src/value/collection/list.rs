@@ -249,15 +249,15 @@ impl CollectionView<'_> {
         }
     }
 
-    /// The size that the list would have as a Redis listpack, in bytes.
-    pub(crate) fn listpack_bytes(&self) -> usize {
+    /// Whether the list would have more than this many bytes as a Redis listpack.
+    pub(crate) fn exceeds_listpack_bytes(&self, bytes_max: usize) -> bool {
         const HEADER_BYTES: usize = 7;
         let mut bytes = HEADER_BYTES;
         self.for_each_list_item(0, false, |item| {
             bytes += listpack_entry_bytes(item);
-            ControlFlow::Continue(())
+            if bytes > bytes_max { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         });
-        bytes
+        bytes > bytes_max
     }
 }
 

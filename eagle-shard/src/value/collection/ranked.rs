@@ -16,6 +16,7 @@ use super::{
 };
 use crate::value::{
     PackedLimits,
+    elements::ElementFetcher,
     order::{ElementOrder, decode_score, score_key},
     packed::{self, PackedEditor, PackedView},
     patch::PatchBuilder,
@@ -158,6 +159,23 @@ impl RankBound<'_> {
         self.is_after_scored(entry.0, decode_score(entry.1))
     }
 
+    /// Fetches what finding the bound in a large collection reads. Returns whether that is in
+    /// memory.
+    fn fetch(self, elements: ElementFetcher<'_>) -> bool {
+        let compare = |member: &[u8]| match self.is_after_scored(member, 0.0) {
+            true => Ordering::Less,
+            false => Ordering::Greater,
+        };
+        match self {
+            Self::Score(_) | Self::AfterScore(_) => true,
+            Self::Position(key) => elements.rank_of_key(key),
+            Self::Item(_) | Self::AfterItem(_) => {
+                let first = elements.table.ordered_index().iter_from(0).next();
+                elements.rank(first_key(first), compare).is_some()
+            }
+        }
+    }
+
     /// Whether the bound is after a member with this score.
     pub(crate) fn is_after_scored(self, member: &[u8], score: f64) -> bool {
         match self {
@@ -184,6 +202,9 @@ impl<'a> CollectionView<'a> {
             });
             return count;
         };
+        if self.element_fetcher().is_some_and(|elements| !bound.fetch(elements)) {
+            return 0;
+        }
         if let RankBound::Position(key) = bound {
             return elements.rank_of_key(log, key);
         }
@@ -237,6 +258,9 @@ impl<'a> CollectionView<'a> {
     ) {
         if rank >= self.len() {
             return;
+        }
+        if let Some(elements) = self.element_fetcher() {
+            return elements.for_each_from_rank(rank, is_reverse, emit);
         }
         // The caller knows whether it broke off.
         let _ = match self.repr() {

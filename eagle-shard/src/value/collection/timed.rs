@@ -31,7 +31,7 @@ use crate::{
 };
 
 /// Length of the expiry prefix of a value.
-pub(in crate::value) const EXPIRY_PREFIX_BYTES: usize = 8;
+pub(crate) const EXPIRY_PREFIX_BYTES: usize = 8;
 
 /// Maximum number of scheduled hashes.
 const SCHEDULED_HASHES_MAX: usize = 1_000_000;
@@ -99,7 +99,7 @@ pub(in crate::value) fn expiry_key(value: &[u8]) -> u64 {
 }
 
 /// The expiry in a value's prefix, if its field expires.
-pub(super) fn parse_expiry(value: &[u8]) -> Option<UnixMs> {
+pub(crate) fn parse_expiry(value: &[u8]) -> Option<UnixMs> {
     Some(UnixMs(expiry_key(value))).filter(|time| *time < UnixMs::MAX)
 }
 

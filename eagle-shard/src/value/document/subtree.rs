@@ -102,6 +102,11 @@ impl SubtreeReader {
         !self.is_done
     }
 
+    /// The index of the next token.
+    pub(crate) fn scanned_tokens(&self) -> usize {
+        self.scanned
+    }
+
     /// Bytes and tokens processed.
     pub(crate) fn work(&self) -> usize {
         self.bytes.len() + self.scanned

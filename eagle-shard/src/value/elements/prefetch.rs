@@ -75,7 +75,7 @@ impl Shard {
         let entry = table.likely_match(table.locate(key))?;
         match ValueType::from_number(entry.tag()) {
             ValueType::Collection(_) => {
-                self.collections.find(self.log.read(offset_of(entry)).id()?)
+                self.collections.find(self.log.try_read(offset_of(entry))?.id()?)
             }
             ValueType::String | ValueType::LargeString => None,
         }

@@ -18,6 +18,7 @@
 
 use std::{
     borrow::Cow,
+    cmp::Ordering,
     ops::{ControlFlow, Range},
 };
 
@@ -42,6 +43,8 @@ use crate::{
 /// deletion bitmap.
 pub(crate) const REMOVAL_BYTES_MAX: usize = 2 * record_bytes_max(24, 0);
 
+/// The key of the lowest ID that a stream entry can have.
+pub(crate) const FIRST_ENTRY: [u8; 16] = 1_u128.to_be_bytes();
 /// A list with fewer items is short. A loose item takes about 70 bytes more than one in a node, so
 /// 64 of them add about a byte per item to a list of this length.
 const SHORT_LIST_ITEMS: usize = 4096;
@@ -92,7 +95,7 @@ impl ElementTable {
 
     /// The node of an entry in the ordered index, if it is one.
     #[inline]
-    fn node<'l>(&self, log: &'l Log, entry: TreeEntry) -> Option<NodeView<'l>> {
+    pub(super) fn node<'l>(&self, log: &'l Log, entry: TreeEntry) -> Option<NodeView<'l>> {
         let record = log.read(entry.offset());
         (record.tag() == NODE_TAG).then(|| {
             let is_intact = NodeView::stored_count(record) == entry.weight();
@@ -235,9 +238,23 @@ impl ElementTable {
         plan
     }
 
+    /// The number of items with the rank key 0, and the element with the last of them.
+    pub(crate) fn last_with_key_zero(&self) -> Option<(usize, TreeEntry)> {
+        let tree = self.ordered_index();
+        let count = tree.rank(TreeProbe { key: 0, compare: &|_| Ordering::Less });
+        Some((count, tree.rev_iter_from(count.checked_sub(1)?).next()?))
+    }
+
     /// The number of items before a key.
     pub(crate) fn rank_of_key(&self, log: &Log, key: &[u8]) -> usize {
-        const FIRST_ENTRY: [u8; 16] = 1_u128.to_be_bytes();
+        // All items before the entries are ties of the first ID. Usually no entry is, and then one
+        // record tells the rank.
+        if key == FIRST_ENTRY
+            && let Some((rank, last)) = self.last_with_key_zero()
+            && log.read(last.offset()).key() < key
+        {
+            return rank;
+        }
         // Only an entry that may follow another can be inside a node.
         if node::is_stream_entry_key(key) && key != FIRST_ENTRY {
             return self.find_entry(log, key).0;

@@ -1,9 +1,12 @@
 //! Zero-copy reads of a large string, as byte slices of its 64 KiB chunks and of their patches
 //! (records of recent changes).
 
+use std::ops::Range;
+
 use eagle_pmem::{Log, PoolOffset};
 
 use super::{CHUNK_BYTES, HOLE, patch::ChunkPatch};
+use crate::value::fetch::ValueFetcher;
 
 /// The contents of a *hole*: a chunk that was never written.
 pub(crate) static ZEROS: [u8; CHUNK_BYTES] = [0; CHUNK_BYTES];
@@ -57,6 +60,20 @@ impl<'a> ChunkedSlice<'a> {
             at += piece.len();
             Some(piece)
         })
+    }
+
+    /// Fetches the records of the bytes of a range that are in the slice.
+    pub(crate) fn fetch(&self, fetcher: &ValueFetcher<'_>, range: Range<usize>) {
+        // A write beyond the end may change the last chunk.
+        let end = range.end.min(self.end.next_multiple_of(CHUNK_BYTES) - self.start);
+        if range.start < end {
+            let indices =
+                (self.start + range.start) / CHUNK_BYTES..(self.start + end).div_ceil(CHUNK_BYTES);
+            let raw = indices.flat_map(|index| [self.chunks.get(index), self.patches.get(index)]);
+            fetcher.records(
+                raw.flatten().filter(|raw| **raw != HOLE).map(|raw| PoolOffset::from_raw(*raw)),
+            );
+        }
     }
 
     /// A reader for a chunk, starting at byte `from`.

@@ -74,12 +74,17 @@ impl PatchTable {
         pos
     }
 
-    /// Fetches the records that looking up the patch for an id reads. Returns whether they are all
-    /// in memory.
-    pub(crate) fn fetch(&self, log: &Log, id: CollectionId) -> bool {
+    /// Passes the records that looking up the patch of a key's record reads to `fetch`. Returns
+    /// whether they are all in memory.
+    pub(crate) fn fetch_for<'l>(
+        &self,
+        base: Record<'_>,
+        fetch: impl Fn(PoolOffset) -> Option<Record<'l>>,
+    ) -> bool {
+        let Some(id) = base.id().filter(|_| base.kind() == RecordKind::Packed) else { return true };
         let mut is_complete = true;
         self.table.find(hashed(self.seed, id), |entry| {
-            let record = log.fetch(offset_of(entry));
+            let record = fetch(offset_of(entry));
             is_complete &= record.is_some();
             record.is_some_and(|record| record.id() == Some(id))
         });

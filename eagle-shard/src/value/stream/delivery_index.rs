@@ -41,7 +41,7 @@ impl DeliveryOrder {
 }
 
 /// The oldest pending entries of a group.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct DeliveryWindow {
     entries: BTreeSet<DeliveryOrder>,
     capacity: usize,
@@ -101,7 +101,7 @@ impl DeliveryWindow {
                 }
                 None => stale.push(*order),
             }
-            if found.len() == count {
+            if found.len() == count || !stream.is_fetched() && stale.len() >= count {
                 break;
             }
         }
@@ -168,17 +168,29 @@ impl StreamView<'_> {
     ) -> Vec<(StreamId, PendingEntry)> {
         let pending_count = self.pending_count(group);
         let is_cached = pending_count > WINDOW_LEN_MIN;
+        // A planner must leave the handler the windows that it has used itself.
+        let is_planner = self.element_fetcher().is_some();
+        if !self.is_fetched() {
+            return Vec::new();
+        }
         let mut index =
             self.delivery_index.filter(|_| is_cached).map(|(id, all)| (id, all.borrow_mut()));
         if let Some((id, index)) = &mut index
             && let Some(window) = index.0.get_mut(&(*id, group.number))
-            && let Some(found) = window.oldest(self, group, until_ms, count)
+            && let Some(found) = match is_planner {
+                true => window.clone().oldest(self, group, until_ms, count),
+                false => window.oldest(self, group, until_ms, count),
+            }
         {
             return found;
         }
         let capacity = (pending_count / WINDOW_DIVISOR).clamp(WINDOW_LEN_MIN, WINDOW_LEN_MAX);
         let mut window = DeliveryWindow::scan(self, group, capacity.max(count));
-        let found = window.oldest(self, group, until_ms, count).expect("the window is long enough");
+        let found = window.oldest(self, group, until_ms, count);
+        if is_planner {
+            return found.unwrap_or_default();
+        }
+        let found = found.expect("the window is long enough");
         if let Some((id, index)) = &mut index {
             while window.entries.len() > capacity {
                 window.end = window.entries.pop_last();

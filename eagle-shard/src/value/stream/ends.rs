@@ -54,6 +54,17 @@ impl StreamView<'_> {
         can_append.then_some(EndChange { stream, trimmed: first..first + trimmed })
     }
 
+    /// Fetches what a planned change will read ([`crate::value::fetch`]). `is_counted` is whether
+    /// the command's propagation counts the entries afterwards.
+    pub(crate) fn fetch_end_change(
+        &self,
+        change: EndChange,
+        new: Option<StreamId>,
+        is_counted: bool,
+    ) {
+        self.fetch_ends(change.trimmed, new, is_counted);
+    }
+
     /// The number of entries from [`Self::set_trim_hint`], or 0 if it is not valid. `None` if the
     /// stream is not large, and so keeps no hint.
     #[must_use]
@@ -66,7 +77,10 @@ impl StreamView<'_> {
 
     /// Notes how many entries are trimmed together next, once `trimmed` others are removed.
     pub fn set_trim_hint(&self, limits: &PackedLimits, trimmed: usize, entries: usize) {
-        if let Some(elements) = self.entries.and_then(|entries| entries.elements()) {
+        // A planner must leave the handler the hint that it has used itself.
+        if let Some(elements) = self.entries.and_then(|entries| entries.elements())
+            && self.element_fetcher().is_none()
+        {
             let removed_count = self.removed_count().wrapping_add(trimmed as u64);
             let limits = (limits.entries_max, limits.item_bytes_max);
             elements.trim_hint.set(TrimHint { removed_count, limits, entries });

@@ -24,12 +24,14 @@ use eagle_pmem::CollectionId;
 
 use super::{
     CollectionView, RankBound,
+    fetch::ValueFetcher,
     packed::{PackedItems, write_item},
 };
 
 mod change;
 mod delivery_index;
 mod ends;
+mod fetch;
 mod id;
 pub mod item;
 pub mod producers;
@@ -88,6 +90,11 @@ impl<'a> StreamView<'a> {
             first_entry_rank: OnceCell::new(),
             delivery_index: None,
         }
+    }
+
+    /// The same view for a planner ([`crate::value::fetch`]).
+    pub(crate) fn with_fetcher(self, fetcher: &'a ValueFetcher<'a>) -> Self {
+        Self { entries: self.entries.map(|entries| entries.with_fetcher(fetcher)), ..self }
     }
 
     /// The command's changes.

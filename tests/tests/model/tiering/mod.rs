@@ -1,4 +1,7 @@
 //! Data that is on the disk and not in memory.
 
 mod background;
+mod cold_pair;
+mod planners;
 mod requests;
+mod whole_keyspace;

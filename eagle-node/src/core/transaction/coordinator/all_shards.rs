@@ -4,6 +4,7 @@
 //! ```text
 //!  FLUSHALL, SWAPDB   lock everything ─▶ run it everywhere ─▶ unlock, reply
 //!  BGSAVE             lock everything ─▶ each shard fixes the snapshot's point in time (#cut)
+//!  KEYS with tiering  lock everything ─▶ each lists its keys, in rounds of reads
 //!  RANDOMKEY          lock everything ─▶ each counts its keys and picks one ─▶ pick among those
 //!  SCAN               the cursor's shard alone ─┬─ that is enough: reply
 //!                                               └─ lock it and the later shards ─▶ a part from each
@@ -23,7 +24,7 @@ use eagle_shard::{
         self as data,
         scan::{parse_count, parse_cursor},
     },
-    spec::{CommandRoute, CommandRunner},
+    spec::{CommandRoute, CommandRunner, ReplyMerge},
 };
 
 use super::{
@@ -38,7 +39,8 @@ use crate::{
         locks::acquire::LockedKeys,
         rpc::message::RequestKind,
         transaction::fan_out::{
-            FanOutKind, bulk_number, element_len, reply_array_header, reply_bulk, reply_integer,
+            FanOutKind, bulk_number, element_len, merge_parts, reply_array_header, reply_bulk,
+            reply_integer,
         },
     },
     origin::{CoreId, TurnTime},
@@ -143,6 +145,11 @@ pub(super) async fn run(command: &StepContext) -> StepsOutcome {
             reply
         }
         CommandRoute::Random => pick_random_key(&parts, command.random).to_vec(),
+        CommandRoute::Broadcast(merge @ ReplyMerge::Concat) => {
+            let mut reply = Vec::new();
+            merge_parts(merge, &[], &parts, command.meta.protocol, &mut reply);
+            reply
+        }
         _ => parts.swap_remove(0),
     })
 }

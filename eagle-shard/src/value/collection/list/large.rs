@@ -16,6 +16,8 @@
 //! *watermark* of an end is the position up to which loose records were packed, and so are dead. A
 //! *group* of records is atomic with respect to a crash.
 
+mod fetch;
+
 use std::ops::{ControlFlow, Range};
 
 use eagle_pmem::{CollectionId, layout::record_bytes_max};
