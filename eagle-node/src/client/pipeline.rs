@@ -32,7 +32,7 @@ use socket2::Socket;
 use self::replay::ReplayState;
 use super::{
     LoopbackListeners,
-    connection::{ServerConnection, is_timeout},
+    connection::{STOP_POLL_INTERVAL, ServerConnection, is_timeout},
     request_parser::split_args,
 };
 use crate::os::poll::poll_sockets;
@@ -235,6 +235,19 @@ impl CommandPipeline {
         match connection.receive() {
             Ok(()) => connection.drain_replies(|reply| state.process_reply(reply)),
             Err(error) => state.is_closed |= !is_timeout(&error),
+        }
+    }
+
+    /// Waits for the replies to all requests that were written, whatever they are. For a pipeline
+    /// without a reader thread.
+    pub(crate) fn discard_replies(&mut self, is_stopped: impl Fn() -> bool) {
+        let written = self.awaiting_replies.back().map_or(0, |(last, _)| *last);
+        let is_pending = |state: &ReplyState| state.count < written && !state.is_closed;
+        while is_pending(&self.replies.lock())
+            && !is_stopped()
+            && poll_sockets([(self.socket(), true, false)], Some(STOP_POLL_INTERVAL)).is_ok()
+        {
+            self.read_replies();
         }
     }
 

@@ -88,6 +88,8 @@ pub struct ReplyQueue {
     /// Bytes passed to the runtime that the kernel has not accepted yet.
     in_flight_bytes: usize,
     mute: MuteMode,
+    /// Whether any reply was an error since the last call of `rotate_errors`, and before it.
+    has_error: [bool; 2],
 }
 
 impl ReplyQueue {
@@ -104,12 +106,21 @@ impl ReplyQueue {
             }
             let from = self.out.len();
             let gate = write(&mut self.out);
+            self.has_error[0] |= self.out.get(from) == Some(&b'-');
             self.add_gate(from, gate);
         } else {
             let start = self.parked.len();
             let gate = write(&mut self.parked);
+            self.has_error[0] |= self.parked.get(start) == Some(&b'-');
             self.slots.push_back(ReplySlot::Ready { start, end: self.parked.len(), gate });
         }
+    }
+
+    /// Whether any reply was an error since the last call but one.
+    pub(crate) fn rotate_errors(&mut self) -> bool {
+        let [recent, earlier] = self.has_error;
+        self.has_error = [false, recent];
+        recent || earlier
     }
 
     /// Grows or rotates `out` once it holds many bytes.
@@ -248,6 +259,7 @@ impl ReplyQueue {
         self.pending_effects -= u32::from(has_effect);
         self.pending_writes -= usize::from(writes);
         self.pending_count -= 1;
+        self.has_error[0] |= reply.first() == Some(&b'-');
         let (reply, gate) = if is_muted { (&[][..], None) } else { (reply, gate) };
         if index > 0 {
             let start = self.parked.len();

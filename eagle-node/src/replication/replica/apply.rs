@@ -65,8 +65,12 @@ impl BatchApplier {
         Ok(is_applied)
     }
 
-    /// Closes the connections. Errors of the commands in flight no longer matter.
+    /// Closes the connections, once no command can take effect any more: one that waits on its
+    /// shard must not follow a full sync, or the writes of clients. Their errors no longer matter.
     pub(super) fn close(&mut self) {
+        for pipeline in self.pipelines.iter_mut().flatten() {
+            pipeline.discard_replies(|| self.listeners.is_closed());
+        }
         self.in_flight.clear();
         self.pipelines.fill_with(|| None);
     }

@@ -40,6 +40,7 @@ const BATCH_BYTES: usize = 64 << 10;
 const SYNCED_BATCH_BYTES: usize = 512 << 10;
 /// A smaller batch keeps growing until the one before it has been applied.
 const PIPELINED_BYTES_MIN: usize = 16 << 10;
+/// A mark only knows of errors in its own batch and the one before it.
 const IN_FLIGHT_MAX: usize = 2;
 /// The position is saved again after this many bytes without a write, such as Pub/Sub messages.
 const UNMARKED_BYTES_MAX: u64 = 64 << 10;

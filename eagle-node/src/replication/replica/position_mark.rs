@@ -14,7 +14,7 @@
 //! token of the saved position count.
 
 use super::relay::ReplPosition;
-use crate::shared::cluster::pool_positions::ReplicaMark;
+use crate::shared::cluster::pool_positions::{MARK_AFTER_ERROR, ReplicaMark};
 
 /// The position of the data before the first mark with this token.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,19 +26,24 @@ pub struct SavedPosition {
 }
 
 impl SavedPosition {
-    /// The position of recovered data, given the last mark of each shard.
+    /// The position of recovered data, given the last mark of each shard. `None` if a command of
+    /// the last batches has failed, so that the data may have diverged.
     #[must_use]
-    pub fn advanced_by<'a>(&self, marks: impl IntoIterator<Item = &'a [u8]>) -> ReplPosition {
-        let mut position = self.position.clone();
+    pub fn advanced_by<'a>(
+        &self,
+        marks: impl IntoIterator<Item = &'a [u8]>,
+    ) -> Option<ReplPosition> {
+        let (mut position, mut has_failed) = (self.position.clone(), false);
         for mark in marks {
             let ([token, last_write, end, db], []) = mark.as_chunks::<8>() else { continue };
             let [token, last_write, end, db] =
                 [token, last_write, end, db].map(|word| u64::from_le_bytes(*word));
             if token == self.token && end > position.end {
                 position = ReplPosition { last_write, end, db, ..position };
+                has_failed = mark.last().is_some_and(|last| last & MARK_AFTER_ERROR != 0);
             }
         }
-        position
+        (!has_failed).then_some(position)
     }
 }
 

@@ -124,7 +124,11 @@ impl ResumeFile {
         let ResumeRecord { token, replication_id, last_write, end, db, .. } = record;
         let position = ReplPosition { id: replication_id.into(), last_write, end, db };
         let marks = pools.iter().filter_map(|pool| pool.recovered_mark.as_ref());
-        Some(SavedPosition { token, position }.advanced_by(marks.map(|mark| &mark[..])))
+        let recovered = SavedPosition { token, position }.advanced_by(marks.map(|mark| &mark[..]));
+        if recovered.is_none() {
+            tracing::warn!("A command of the primary has failed here, so a full sync is needed");
+        }
+        recovered
     }
 
     /// Stores a position, or forgets the stored one.

@@ -13,6 +13,8 @@ use crate::origin::CoreId;
 
 /// The bytes with which a replica marks its position in the primary's stream.
 pub type ReplicaMark = [u8; 32];
+/// This bit of a mark's last byte says that a command before it has failed.
+pub const MARK_AFTER_ERROR: u8 = 0x80;
 
 /// The position that a core publishes for its pool. A `LogTail` identifies the last record up to
 /// some point.

@@ -236,7 +236,9 @@ impl SimReplicaLink {
             && let Some(saved) = &self.saved
         {
             let marks = sim.cores.iter().map(|core| core.shard().replica_mark());
-            relay(replicas, BacklogMessage::Recovered(saved.advanced_by(marks)), now);
+            if let Some(position) = saved.advanced_by(marks) {
+                relay(replicas, BacklogMessage::Recovered(position), now);
+            }
         }
     }
 
