@@ -19,7 +19,10 @@ const PROBE_BYTES: usize = 64 << 10;
 
 /// Whether overwriting this file never needs new space, whatever happens to the file meanwhile. The
 /// file is empty before and after.
-pub(crate) fn overwrites_in_place(file: &File) -> io::Result<bool> {
+///
+/// # Errors
+/// On an I/O error.
+pub fn overwrites_in_place(file: &File) -> io::Result<bool> {
     Ok(!COPY_ON_WRITE.contains(&file_system(file)?.f_type) && !shares_blocks(file)?)
 }
 

@@ -380,6 +380,7 @@ fn stats(node: &InfoContext<'_>, text: &mut String) {
     write_field(text, "sync_full", replicas.full_syncs.load(Ordering::Relaxed));
     write_field(text, "sync_partial_ok", replicas.partial_resyncs.load(Ordering::Relaxed));
     write_field(text, "sync_partial_err", replicas.refused_resyncs.load(Ordering::Relaxed));
+    write_field(text, "eagle_sync_rewinds", replicas.rewinds.load(Ordering::Relaxed));
     write_field(text, "expired_subkeys", metrics.shard.expired_fields);
     write_stat(text, metrics, &stats::EXPIRED_KEYS);
     write_field(text, "expired_stale_perc", "0.00");
@@ -496,6 +497,10 @@ fn replication(node: &InfoContext<'_>, text: &mut String) {
     }
     write_field(text, "master_failover_state", node.shared.primary_link.failover.get().name());
     let replication_id = node.shared.replication_id.get();
+    if primary.is_empty() && stream.carries_own_changes {
+        let is_ready = node.shared.key_journal.covers(&replication_id.id);
+        write_field(text, "eagle_rewind_ready", u8::from(is_ready));
+    }
     let (before, end) = replication_id.previous.unzip();
     write_field(text, "master_replid", replication_id.id);
     write_field(text, "master_replid2", before.unwrap_or_else(|| "0".repeat(40).into()));
@@ -554,6 +559,7 @@ fn primary_link_lines(node: &InfoContext<'_>, host: &str, port: &str, text: &mut
     write_stat(text, &link, &stats::LINK_LAG_BYTES);
     write_field(text, "eagle_link_copies", link.full_syncs);
     write_field(text, "eagle_link_resumptions", link.partial_resyncs);
+    write_field(text, "eagle_link_rewinds", link.rewinds);
     write_stat(text, &link, &stats::LINK_DIVERGENCES);
     write_stat(text, &link, &stats::LINK_FAILED_FULL_SYNCS);
     write_field(text, "eagle_link_backoff_ms", link.retry_unix_ms.saturating_sub(node.now.unix.0));

@@ -36,6 +36,7 @@ pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
 fn psync(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     if call.args.get(3).is_some_and(|arg| is_keyword(arg, "FAILOVER")) && !call.session.is_replica()
     {
+        call.session.handshake().is_former_primary = true;
         return promote(core, call.args);
     }
     attach_replica(core, call, Some(parse_psync_position(call.args)?))
@@ -121,7 +122,8 @@ fn attach_replica(
 }
 
 /// Besides Redis' options: `eagle-node` gives a cluster node's ID and the config epoch at which its
-/// primary was elected, and `eagle-slots` limits the snapshot to the slots of a migration.
+/// primary was elected, `eagle-slots` limits the snapshot to the slots of a migration, and
+/// `eagle-rewind` names the keys in which a former primary may differ.
 fn replconf(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     let args: Vec<&[u8]> = call.args.iter().skip(1).collect();
     if args.len() % 2 == 1 {
@@ -146,11 +148,7 @@ fn replconf(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
             name if is_keyword(name, "ip-address") => {
                 handshake.ip = String::from_utf8_lossy(value).into_owned();
             }
-            name if is_keyword(name, "capa") => {
-                handshake.supports_psync2 |= is_keyword(value, "psync2");
-                handshake.is_eagledb |= is_keyword(value, "eagledb");
-                handshake.is_redis_8 |= is_keyword(value, "rdb-channel-repl");
-            }
+            name if is_keyword(name, "capa") => add_capability(handshake, value),
             name if is_keyword(name, "rdb-only") => {
                 handshake.wants_snapshot_only = number::parse_i64(value) == Some(1);
             }
@@ -178,6 +176,7 @@ fn replconf(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
                 // No reply: the replica expects none.
                 return Ok(());
             }
+            name if is_keyword(name, "eagle-rewind") => handshake.request_rewind(value),
             name if is_keyword(name, "eagle-leaves") => return detach_replica(core, call),
             // Only a primary sends GETACK.
             name if is_keyword(name, "getack") => return Ok(()),
@@ -191,6 +190,12 @@ fn replconf(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
         call.reply.ok();
     }
     Ok(())
+}
+
+fn add_capability(handshake: &mut ReplicaHandshake, name: &[u8]) {
+    handshake.supports_psync2 |= is_keyword(name, "psync2");
+    handshake.is_eagledb |= is_keyword(name, "eagledb");
+    handshake.is_redis_8 |= is_keyword(name, "rdb-channel-repl");
 }
 
 /// The replica is shutting down and reads no reply.

@@ -313,7 +313,10 @@ impl TestNode {
 
     /// Marks the link to the primary as up and synced.
     pub(super) fn link_up(&self) {
-        self.cores[0].shared().primary_link.mark_up(true);
+        self.cores[0]
+            .shared()
+            .primary_link
+            .mark_up(crate::shared::replication::primary_link::SyncKind::Full);
     }
 
     fn change_cluster(&self, cluster_change: &ClusterChange) -> Result<(), String> {

@@ -254,7 +254,7 @@ impl Core {
         core.refresh_index_definitions(true);
         shard_config::apply(&mut core.shard, &core.config);
         core.ongoing.keyspace_events.notify_flags = core.config.notify_flags();
-        core.update_change_filter();
+        replication::journal::resume(&mut core);
         core.refresh_replication_stream();
         core
     }
@@ -369,6 +369,7 @@ impl Core {
         self.end_turn_memory_accounting(now);
         self.poll_snapshot(now, actions);
         self.evict_clients(actions);
+        replication::journal::end_turn(self);
         self.flush_replication_stream(actions);
         actions.ack_waits.append(&mut self.ongoing.ack_waits);
         self.flush_cluster_broadcast(actions);

@@ -17,7 +17,7 @@ use crate::{
             watch::WatchedKeys,
         },
         offload::{OffloadArgsInInput, OffloadQueue},
-        replication::{ReplicationStream, local_keys::ReplicaLocalKeys},
+        replication::{ReplicationStream, journal::JournalRecorder, local_keys::ReplicaLocalKeys},
         tiering::DiskWaits,
         transaction::{
             busy_script::BusyKeys,
@@ -86,6 +86,8 @@ pub(crate) struct OngoingWork {
     pub keyspace_events: KeyspaceEvents,
     /// The replication stream of this core.
     pub replication: ReplicationStream,
+    /// Records the keys that change on a primary.
+    pub journal: JournalRecorder,
     /// Keys that clients cache (`CLIENT TRACKING`).
     pub tracking: TrackingTable,
     /// Keys with an expiry that clients have written on a writable replica.

@@ -57,6 +57,8 @@ use crate::{
     shared::{SharedState, replication::replicas::SyncFormats},
 };
 
+mod rewind;
+
 /// How often the thread checks whether a snapshot that it waits for was cancelled.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Bytes between syncs, so that the final sync is short.
@@ -239,6 +241,10 @@ impl SnapshotWriter {
         let (mut cuts, wanted) =
             (FrozenShards::open(gathered)?, self.shared.replicas.sync_formats());
         cuts.shards.iter_mut().for_each(FrozenShard::include_expired);
+        let mut files = Vec::new();
+        if wanted.contains(SyncFormats::REWIND) {
+            files.extend(self.write_rewind(snapshot_id, &mut cuts, config)?);
+        }
         let with_keys = wanted & SyncFormats::WITH_KEYS;
         let required_features = if with_keys.is_empty() {
             ReplicaFeatures::default()
@@ -263,7 +269,6 @@ impl SnapshotWriter {
             (SyncFormats::NOTHING, RdbFormat::Plain),
         ]);
         formats.retain(|(serves, _)| wanted.intersects(*serves));
-        let mut files = Vec::new();
         for (nth, (serves, format)) in (1..).zip(&formats) {
             let is_slot_subset = *serves == SyncFormats::SLOTS;
             let has_keys = is_slot_subset || serves.intersects(SyncFormats::WITH_KEYS);

@@ -22,6 +22,7 @@ use super::{
     aof,
     error::ImportError,
     rdb::{self, LoadOptions, LoadSummary},
+    sync_files::{REWIND_MARKER, SNAPSHOT_FILE, delete_rewound_data},
 };
 use crate::{
     client::{LoopbackListeners, sharded_loader::ShardedLoader},
@@ -37,6 +38,8 @@ enum ImportSource {
     Snapshot(PathBuf),
     /// The files of an AOF, and the path that identifies it.
     Aof(Vec<PathBuf>, PathBuf),
+    /// The RDB of an interrupted rewind, which replaces only some keys.
+    Rewind(PathBuf),
     /// The source of an interrupted import no longer exists.
     Missing(PathBuf),
 }
@@ -106,14 +109,17 @@ impl ImportSource {
 
     fn path(&self) -> &Path {
         match self {
-            Self::Snapshot(path) | Self::Aof(_, path) | Self::Missing(path) => path,
+            Self::Snapshot(path)
+            | Self::Aof(_, path)
+            | Self::Rewind(path)
+            | Self::Missing(path) => path,
         }
     }
 
     fn bytes(&self) -> u64 {
         let len = |path: &PathBuf| fs::metadata(path).map_or(0, |metadata| metadata.len());
         match self {
-            Self::Snapshot(path) => len(path),
+            Self::Snapshot(path) | Self::Rewind(path) => len(path),
             Self::Aof(files, _) => files.iter().map(len).sum(),
             Self::Missing(_) => 0,
         }
@@ -152,6 +158,9 @@ impl ImportPlan {
             Some(Self { source, is_retry, has_persistence, bytes })
         };
         if has_persistence && let Some(text) = read_import_marker(dir) {
+            if text == REWIND_MARKER && has_data && dir.join(SNAPSHOT_FILE).exists() {
+                return Ok(plan(ImportSource::Rewind(dir.join(SNAPSHOT_FILE)), true));
+            }
             let is_full_sync = text.starts_with(super::FULL_SYNC_MARKER);
             let path = PathBuf::from(text);
             return Ok(plan(
@@ -231,7 +240,11 @@ impl ImportPlan {
         let mut loader = ShardedLoader::open(listeners, config.import.skips_unknown)?;
         if self.is_retry {
             tracing::warn!("An import was interrupted. It begins again");
-            loader.delete_all_data()?;
+            if let ImportSource::Rewind(_) = self.source {
+                delete_rewound_data(Path::new(&config.dir), config.databases, &mut loader)?;
+            } else {
+                loader.delete_all_data()?;
+            }
         }
         let path = self.source.path().display();
         let options = LoadOptions {
@@ -248,7 +261,7 @@ impl ImportPlan {
                 );
                 LoadSummary::default()
             }
-            ImportSource::Snapshot(path) => {
+            ImportSource::Snapshot(path) | ImportSource::Rewind(path) => {
                 let file =
                     File::open(path).map_err(|error| ImportError::unreadable(path, error))?;
                 rdb::load(&file, path, &mut loader, options)?

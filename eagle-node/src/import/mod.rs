@@ -8,6 +8,7 @@ pub(crate) mod error;
 pub(crate) mod files;
 pub(crate) mod rdb;
 pub(crate) mod rdb_reader;
+pub(crate) mod sync_files;
 
 /// The prefix of the text in the file `eagle.importing` while a full sync is being loaded.
 pub(crate) const FULL_SYNC_MARKER: &str = "a copy of ";

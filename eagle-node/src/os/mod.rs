@@ -10,6 +10,7 @@ pub(crate) mod entropy;
 pub(crate) mod host;
 pub(crate) mod listen_addresses;
 pub(crate) mod listener;
+pub(crate) mod mapped_words;
 pub(crate) mod oom;
 pub(crate) mod poll;
 pub mod ring_mesh;

@@ -268,7 +268,7 @@ impl ServerNode {
         let cluster =
             ClusterHandle::start(&shared, &loopback, recorder, clock, (&shutdown, &waker))?;
         let cluster = cluster.map(Arc::new);
-        let resume = resume::open(pool_set.as_ref(), &pools, &shared.config().1);
+        let resume = resume::open(pool_set.as_ref(), &pools, &shared);
         let (replicas, snapshots, job_context) =
             start_services(&shared, loopback, cluster, &shutdown, &waker, (saved_backlog, resume))
                 .map_err(|error| StartError::System { operation: "start a thread", error })?;

@@ -25,7 +25,7 @@ use crate::{
         pools::{NewPoolParams, Pool, PoolSet},
         snapshot,
     },
-    import::{error::ImportError, files::ImportPlan},
+    import::{error::ImportError, files::ImportPlan, sync_files::remove_sync_snapshot},
     origin::{CoreId, TurnTime},
     os::{
         address_space,
@@ -41,10 +41,7 @@ use crate::{
     },
     replication::{
         primary::{self, ReplEvent},
-        replica::{
-            ReplicaController, WritePause, relay::RelayFn, remove_sync_snapshot,
-            resume_file::ResumeFile,
-        },
+        replica::{ReplicaController, WritePause, relay::RelayFn, resume_file::ResumeFile},
     },
     runtime::ring::IoBackend,
     shared::{

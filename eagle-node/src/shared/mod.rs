@@ -36,7 +36,7 @@ use eagle_shard::{call::UnixMs, search::IndexCatalog};
 use self::{
     cluster::pool_positions,
     replication::{
-        primary_link::PrimaryLinkState, replicas::ReplicaRegistry,
+        key_journal::KeyJournal, primary_link::PrimaryLinkState, replicas::ReplicaRegistry,
         replication_id::SharedReplicationId,
     },
 };
@@ -94,6 +94,8 @@ pub struct SharedState {
     pub epochs: EpochTracker,
     /// The state of the link to this node's primary.
     pub primary_link: PrimaryLinkState,
+    /// The keys that this node has changed as a primary.
+    pub key_journal: KeyJournal,
     /// The heartbeats of the cores.
     pub heartbeat: CoreHeartbeats,
     /// Decides with each core's own policy whether a transaction holds cores.
@@ -222,6 +224,7 @@ impl SharedState {
             budget: NodeMemoryBudget::default(),
             loading: LoadingProgress::default(),
             pool_positions: pool_positions::PoolPositions::default(),
+            key_journal: KeyJournal::default(),
             epochs: EpochTracker::default(),
             primary_link: PrimaryLinkState::default(),
             heartbeat: CoreHeartbeats::default(),

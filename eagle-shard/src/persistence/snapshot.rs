@@ -286,6 +286,25 @@ impl FrozenShard {
         Ok(())
     }
 
+    /// How slots are assigned to the node's shards.
+    #[must_use]
+    pub fn slot_map(&self) -> eagle_pmem::SlotMap {
+        self.shard.config.slot_map
+    }
+
+    /// Writes a key, if the shard has it. It may have expired.
+    ///
+    /// # Errors
+    /// Writing the file failed.
+    pub fn write_named<W: Write>(
+        &mut self,
+        (db, key): (DbId, &[u8]),
+        file: &mut RdbWriter<W>,
+    ) -> io::Result<()> {
+        let found = self.shard.find_even_if_expired(db, self.shard.key(key));
+        found.map_or(Ok(()), |found| self.write_key(db, found, file))
+    }
+
     fn write_database<W: Write>(
         &mut self,
         db: DbId,

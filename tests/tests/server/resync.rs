@@ -1,6 +1,8 @@
 //! Tests that a replica resumes after `kill -9` and applies each command exactly once, and that it
 //! takes a full sync when its position is in doubt.
 
+pub(crate) mod rewind;
+
 use std::{
     fs, thread,
     time::{Duration, Instant},
@@ -259,6 +261,29 @@ fn a_replica_in_doubt_takes_a_full_sync() {
 }
 
 #[test]
+fn a_batch_with_a_failed_command_is_not_trusted_after_a_crash() {
+    // The file of before the failure is put back, as if the link had never read the error. The
+    // command fails on the shard of the batch's first key, and on the other one.
+    let (primary, mut replica) = start_pair(2);
+    let path = replica.dir().join("eagle.resume");
+    for (full_syncs, key) in (2..).zip(["b", "c", "d"]) {
+        call(&primary, "INCR a");
+        await_offset(&replica, number(&primary, "master_repl_offset"));
+        assert_eq!(call(&replica, "CONFIG SET proto-max-bulk-len 1mb"), "OK");
+        // It cannot repair itself before it is killed.
+        assert_eq!(call(&replica, "CONFIG SET masteruser nobody masterauth wrong"), "OK");
+        let before = fs::read(&path).expect("the position is recorded");
+        let mut conn = RawClient::connect(primary.address());
+        for line in ["MULTI", "INCR a", &format!("SETRANGE {key} 1100000 x"), "INCR a", "EXEC"] {
+            conn.call(&line.split(' ').collect::<Vec<_>>());
+        }
+        wait_until(&replica, "it diverges", || number(&replica, "eagle_link_divergences") == 1);
+        replica = crash(replica, &primary, &[], || fs::write(&path, before).expect("a file"));
+        assert_converges(&primary, &replica, full_syncs, key);
+    }
+}
+
+#[test]
 fn the_backlog_for_a_replica_that_is_away_is_kept_on_disk() {
     // The replica misses several times the default `repl-backlog-size`.
     let (primary, replica) = start_pair(2);
@@ -295,10 +320,9 @@ fn a_replica_that_is_killed_during_a_full_sync_is_not_left_empty() {
     wait_until(&replica, "the snapshot is removed", || !dir.path().join("eagle.sync").exists());
 }
 
-#[test]
-fn a_killed_cluster_replica_rejoins_without_a_full_sync() {
-    // It is killed under load, while the replies of its primary wait for it.
-    let mut cluster = TestCluster::start(3, &DEBUG);
+/// A cluster of a primary, which is the first node, and two replicas.
+fn start_cluster(arguments: &[&str]) -> TestCluster {
+    let cluster = TestCluster::start(3, &[&DEBUG[..], arguments].concat());
     let expect_ok = |node: usize, line: &str| {
         let server = &cluster.nodes[node].process;
         wait_until(server, line, || call(server, line) == "OK");
@@ -309,6 +333,13 @@ fn a_killed_cluster_replica_rejoins_without_a_full_sync() {
         expect_ok(node, &meet);
         expect_ok(node, &format!("CLUSTER REPLICATE {}", cluster.id(0)));
     }
+    cluster
+}
+
+#[test]
+fn a_killed_cluster_replica_rejoins_without_a_full_sync() {
+    // It is killed under load, while the replies of its primary wait for it.
+    let mut cluster = start_cluster(&[]);
     let (first, others) = cluster.nodes.split_at_mut(1);
     let (primary, mut rng) = (&first[0].process, Rng::with_seed(3));
     let await_in_sync = || {

@@ -43,8 +43,9 @@ impl ClusterThread {
         let (loading, link) = (&self.shared.loading, self.shared.primary_link.status());
         let has_stored = loading.keys() > 0 && !report.are_disabled;
         // The node has loaded no keys, and has never synced from a primary.
-        let are_empty =
-            !loading.is_loading() && !has_stored && link.full_syncs + link.partial_resyncs == 0;
+        let are_empty = !loading.is_loading()
+            && !has_stored
+            && link.full_syncs + link.partial_resyncs + link.rewinds == 0;
         if !loading.is_loading() {
             let has_definitions = self.shared.libraries.load().iter().len() > 0
                 || !self.shared.index_definitions.load().is_empty();

@@ -512,5 +512,6 @@ impl Session {
             + tracking_bytes
             + own
             + self.fieldsets.memory()
+            + self.rewind_request_bytes()
     }
 }

@@ -10,6 +10,7 @@ use crate::{
         Core,
         durability::{DurabilityContext, DurabilityState},
         event::{CoreActions, StorageOpKind},
+        replication::journal,
     },
     origin::TurnTime,
     shared::heartbeat::ServiceFault,
@@ -21,6 +22,8 @@ impl Core {
         &mut self,
         now: TurnTime,
     ) -> (&mut DurabilityState, DurabilityContext<'_>) {
+        // Expirations and evictions may be committed before they are propagated.
+        journal::record_changed_keys(self);
         let context = DurabilityContext {
             id: self.id,
             shard: &mut self.shard,

@@ -126,7 +126,7 @@ impl Core {
         {
             wanted |= EventClass::CHANGE;
         }
-        if self.ongoing.replication.is_on() {
+        if self.ongoing.replication.is_on() || self.ongoing.journal.is_on() {
             wanted |= EventClass::CHANGE | EventClass::INTERNAL | EventClass::FIELD;
         }
         if self.is_writable_replica() {
@@ -151,6 +151,7 @@ impl Core {
     /// Distributes the changes that the shard has reported.
     #[cold]
     pub(crate) fn notify_changes(&mut self) {
+        crate::core::replication::journal::record_changed_keys(self);
         let mut changes = std::mem::take(&mut self.ongoing.keyspace_events.changes);
         self.shard.take_changes(&mut changes);
         let published = self.ongoing.keyspace_events.notify_flags.classes();

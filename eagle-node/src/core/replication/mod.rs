@@ -16,6 +16,7 @@
 //!
 //! While there is no replica, the shard reports no changes for this.
 
+pub(crate) mod journal;
 pub(crate) mod local_keys;
 pub mod replica_gate;
 pub mod session;
@@ -34,6 +35,7 @@ use crate::{
         transaction::snapshot::NO_CLIENT,
     },
     origin::{ConnId, CoreId},
+    shared::replication::key_journal::JournalPoint,
 };
 
 /// The placeholder transaction ID of a single command whose effect takes several events.
@@ -48,6 +50,8 @@ pub struct StreamBatch {
     pub events: Vec<(StreamEvent, usize)>,
     /// Its sequence number, if replies wait for replicas to acknowledge it.
     pub batch_id: Option<StreamBatchId>,
+    /// A point of the core's key journal, whose changes are in the stream after this batch.
+    pub journal_point: Option<JournalPoint>,
 }
 
 /// Identifies a batch whose acknowledgement a core waits for.
@@ -285,6 +289,7 @@ impl Core {
         if self.shared.replicas.is_full_sync_snapshot(number) {
             self.ongoing.replication.is_on = true;
             self.ongoing.replication.add(StreamEvent::SnapshotCut(number));
+            self.ongoing.journal.restart_points();
             self.update_change_filter();
         }
     }
@@ -385,7 +390,7 @@ impl Core {
             number,
             generation,
         });
-        if !has_events && batch_id.is_none() {
+        if !has_events && batch_id.is_none() && pending.journal_point.is_none() {
             return;
         }
         // False if too many bytes already wait for the replication thread.

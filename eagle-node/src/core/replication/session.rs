@@ -19,6 +19,9 @@ use crate::{
     topology::{NodeId, SlotSet},
 };
 
+/// The largest request for a rewind.
+pub const REWIND_BYTES_MAX: usize = 16 << 20;
+
 /// The information that a replica has sent in its handshake.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReplicaHandshake {
@@ -52,6 +55,10 @@ pub struct ReplicaHandshake {
     pub slots: SlotSet,
     /// It is a thread of this node, and reads the full sync file itself instead of receiving it.
     pub reads_snapshot_file: bool,
+    /// It was the primary of this server, and says so.
+    pub is_former_primary: bool,
+    /// Its encoded request for a rewind, which it prefers to a full sync.
+    pub rewind_request: Option<Arc<[u8]>>,
     /// It is attached to the replication stream.
     pub(crate) is_attached: bool,
     /// The session only describes the link to this server's own primary.
@@ -59,6 +66,12 @@ pub struct ReplicaHandshake {
 }
 
 impl ReplicaHandshake {
+    /// Stores the request of a former primary. One that is too large gets a full sync.
+    pub(crate) fn request_rewind(&mut self, request: &[u8]) {
+        self.is_former_primary = true;
+        self.rewind_request = (request.len() <= REWIND_BYTES_MAX).then(|| request.into());
+    }
+
     /// Whether it is a server that loads the data and may not support all types. Tools only store
     /// or parse the data.
     #[must_use]
@@ -111,6 +124,12 @@ impl Session {
         self.replica_handshake.get_or_insert_default()
     }
 
+    /// The memory of the peer's request for a rewind, in bytes.
+    pub(crate) fn rewind_request_bytes(&self) -> usize {
+        let request = self.replica_handshake.as_ref().and_then(|of| of.rewind_request.as_ref());
+        request.map_or(0, |request| request.len())
+    }
+
     /// Whether the peer is an attached replica.
     #[must_use]
     pub fn is_replica(&self) -> bool {
@@ -137,6 +156,7 @@ impl Session {
         let info = self.handshake();
         (info.is_attached, info.peer_ip, info.user) = (true, peer_ip, user);
         let handshake = info.clone();
+        info.rewind_request = None;
         let ip = if info.ip.is_empty() { info.peer_ip.clone() } else { info.ip.clone() };
         SyncRequest { conn: self.conn, client: self.id, ip, handshake, psync_position }
     }

@@ -44,6 +44,8 @@ pub(super) struct FullSyncState {
     pub(super) formats: SyncFormats,
     /// The slots of a snapshot for a slot migration.
     pub(super) slots: SlotSet,
+    /// The client ID of the former primary whose rewind it is for.
+    pub(super) rewound_client: Option<u64>,
     pub(super) files: Vec<(SyncFormats, SyncRdb)>,
     pub(super) is_written: bool,
 }
@@ -52,12 +54,20 @@ impl FullSyncState {
     /// The RDB in the format that a replica needs, if it is written.
     fn rdb_for(&self, link: &ReplicaLink) -> Option<SyncRdb> {
         let matching = self.files.iter().find(|(formats, _)| formats.contains(link.rdb_format));
-        matching.filter(|_| self.has_slots_for(link)).map(|(_, rdb)| rdb.clone())
+        matching.filter(|_| self.has_keys_for(link)).map(|(_, rdb)| rdb.clone())
     }
 
-    /// Whether the snapshot has the slots that the replica wants.
-    fn has_slots_for(&self, link: &ReplicaLink) -> bool {
+    /// Whether the snapshot has the keys that the replica wants.
+    fn has_keys_for(&self, link: &ReplicaLink) -> bool {
+        if link.awaits_rewind() {
+            return self.is_rewind_of(link);
+        }
         link.is_replica() || link.sync_request.handshake.slots == self.slots
+    }
+
+    /// Whether the replica waits for this snapshot to be rewound.
+    pub(super) fn is_rewind_of(&self, link: &ReplicaLink) -> bool {
+        link.awaits_rewind() && self.rewound_client == Some(link.sync_request.client)
     }
 }
 
@@ -149,12 +159,7 @@ impl ReplicationSource {
             self.limits.backoff_end = self.now + self.limits.backoff;
             self.limits.backoff = (2 * self.limits.backoff).clamp(BACKOFF_MIN, BACKOFF_MAX);
             self.full_sync.offset = None;
-            return self.links.retain(|link| {
-                !matches!(
-                    link.state,
-                    ReplicaState::WaitSnapshotStart | ReplicaState::WaitSnapshotEnd
-                )
-            });
+            return self.links.retain(|link| !link.awaits_snapshot());
         };
         self.limits.backoff = Duration::ZERO;
         if self.full_sync.snapshot_id == number && self.full_sync.offset.is_some() {
@@ -165,6 +170,7 @@ impl ReplicationSource {
                 });
             self.full_sync.files = files.collect();
         }
+        self.give_up_failed_rewind();
         self.schedule_full_syncs();
     }
 
@@ -175,9 +181,7 @@ impl ReplicationSource {
         let offset =
             self.full_sync.offset.filter(|offset| self.is_active && self.backlog.contains(*offset));
         let (mut wanted, mut slots) = (SyncFormats::empty(), SlotSet::default());
-        let is_waiting = |link: &&mut ReplicaLink| {
-            matches!(link.state, ReplicaState::WaitSnapshotStart | ReplicaState::WaitSnapshotEnd)
-        };
+        let is_waiting = |link: &&mut ReplicaLink| link.awaits_snapshot();
         let (in_sync, limits) = (&self.group_state.in_sync, &mut self.limits);
         limits.has_deferred_replica = false;
         for link in self.links.iter_mut().filter(is_waiting) {
@@ -195,7 +199,10 @@ impl ReplicationSource {
                 (Some(rdb), Some(offset)) => {
                     link.start_snapshot(offset);
                     if limits.may_load(link, &rdb, now) {
-                        self.shared.replicas.full_syncs.fetch_add(1, Ordering::Relaxed);
+                        let stats = &self.shared.replicas;
+                        let count =
+                            if link.awaits_rewind() { &stats.rewinds } else { &stats.full_syncs };
+                        count.fetch_add(1, Ordering::Relaxed);
                         self.may_resync |= link.can_resync();
                         link.start_rdb_transfer(&id, rdb, now);
                         self.rejections.remove(&link.name());
@@ -204,7 +211,7 @@ impl ReplicationSource {
                 (None, Some(offset))
                     if !state.is_written
                         && state.formats.contains(link.rdb_format)
-                        && state.has_slots_for(link) =>
+                        && state.has_keys_for(link) =>
                 {
                     link.start_snapshot(offset);
                 }

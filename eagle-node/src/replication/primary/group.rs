@@ -103,10 +103,7 @@ impl ReplicationSource {
         self.links.retain(|link| {
             let is_reincarnated =
                 |node| group_state.in_sync.has_new_incarnation(&view.topology, node);
-            let has_nothing = matches!(
-                link.state,
-                ReplicaState::WaitSnapshotStart | ReplicaState::WaitSnapshotEnd
-            );
+            let has_nothing = link.awaits_snapshot();
             has_nothing || !link.sync_request.handshake.node.is_some_and(is_reincarnated)
         });
         let before = group_state.in_sync.elected_epoch();
@@ -169,6 +166,8 @@ impl ReplicationSource {
             let last_ack_ms =
                 live_link.map_or(now_ms, |link| self.group_state.elapsed_ms(link.acked_at));
             self.group_state.in_sync.record_ack(node, offset, last_ack_ms);
+            let awaits_rewind = link.is_some_and(ReplicaLink::awaits_rewind);
+            self.group_state.in_sync.set_awaits_snapshot(node, awaits_rewind);
             if link.is_some() {
                 self.group_state.in_sync.mark_connected(node);
             }

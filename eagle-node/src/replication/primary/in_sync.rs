@@ -53,6 +53,8 @@ struct ReplicaProgress {
     is_leaving: bool,
     /// It has connected since the election, so it knows of the election and is not a primary.
     has_connected: bool,
+    /// It waits for a snapshot, which it only gets once it is out of sync.
+    awaits_snapshot: bool,
 }
 
 /// A change of the in-sync set that this node has proposed.
@@ -206,6 +208,14 @@ impl InSyncSet {
         }
     }
 
+    /// Records whether a replica waits for a snapshot. It is then removed at once, because replies
+    /// would wait for it in vain.
+    pub(super) fn set_awaits_snapshot(&mut self, node: NodeId, awaits_snapshot: bool) {
+        if let Some(progress) = self.replicas.get_mut(&node) {
+            progress.awaits_snapshot = awaits_snapshot;
+        }
+    }
+
     /// Whether the previous primary has stopped serving reads.
     pub(super) fn is_sole_primary(&self, now_ms: u64) -> bool {
         self.previous_primary().is_none_or(|previous| !self.may_serve(previous, now_ms))
@@ -316,6 +326,7 @@ impl InSyncSet {
             self.replicas.get(node).is_none_or(|progress| {
                 let silent_ms = now_ms.saturating_sub(progress.last_heard_ms);
                 progress.is_leaving
+                    || progress.awaits_snapshot
                     || silent_ms
                         >= if progress.offset.is_none() {
                             DISCONNECT_TIMEOUT_MS

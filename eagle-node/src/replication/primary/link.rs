@@ -30,7 +30,7 @@ use super::{
 };
 use crate::{
     config::OutputLimit, core::replication::session::SyncRequest,
-    shared::replication::replicas::SyncFormats,
+    replication::rewind::PAYLOAD_PREFIX, shared::replication::replicas::SyncFormats,
 };
 
 /// Bytes read from an RDB file at once.
@@ -175,6 +175,11 @@ impl ReplicaLink {
         self.sync_request.psync_position.is_some() && is_replica
     }
 
+    /// Whether its snapshot has not been written.
+    pub(super) fn awaits_snapshot(&self) -> bool {
+        matches!(self.state, ReplicaState::WaitSnapshotStart | ReplicaState::WaitSnapshotEnd)
+    }
+
     /// Whether it is a real replica, not a slot migration.
     pub(super) fn is_replica(&self) -> bool {
         self.sync_request.handshake.slots.is_empty()
@@ -216,7 +221,9 @@ impl ReplicaLink {
             (self.state, self.last_heard, self.local_rdb) = (ReplicaState::Online, now, Some(rdb));
             return;
         }
-        self.queue_line(&format!("${}\r\n", rdb.len));
+        self.sync_request.handshake.rewind_request = None;
+        let prefix = if self.rdb_format == SyncFormats::REWIND { PAYLOAD_PREFIX } else { "$" };
+        self.queue_line(&format!("{prefix}{}\r\n", rdb.len));
         self.state = ReplicaState::SendRdb(rdb, 0);
     }
 

@@ -33,6 +33,7 @@ pub mod merge;
 pub mod probe;
 mod relayed_stream;
 mod retention;
+mod rewind;
 mod saved_backlog;
 mod spill;
 mod wait_requests;
@@ -41,6 +42,7 @@ use std::{
     collections::HashMap,
     fs::File,
     io,
+    ops::Range,
     os::fd::OwnedFd,
     sync::{
         Arc,
@@ -63,7 +65,10 @@ use self::{
     retention::BacklogClaims,
     wait_requests::WaitRequests,
 };
-use super::replica::relay::BacklogMessage;
+use super::{
+    replica::relay::BacklogMessage,
+    rewind::{changed_keys::RewindJob, journal_file},
+};
 use crate::{
     client::TlsConnectFn,
     config::{Config, OutputLimit},
@@ -109,6 +114,10 @@ pub enum ReplEvent {
     Shutdown(Sender<Option<SavedBacklog>>),
     /// The RDB files of the snapshot with this number were written, or failed.
     SnapshotWritten(u64, Option<Vec<WrittenRdb>>),
+    /// Responds with the rewind that waits for the snapshot with this number, if there is one.
+    RewindJob(u64, Sender<RewindJob>),
+    /// For that rewind, responds with the first bytes of a range of the stream, if it has them.
+    ReadBacklog(u64, Range<u64>, Sender<Vec<u8>>),
 }
 
 /// An RDB file written for full syncs.
@@ -307,6 +316,8 @@ impl ReplicationSource {
             // The receiver is only gone if the shutdown has timed out.
             ReplEvent::Shutdown(reply_to) => drop(reply_to.send(self.save_backlog())),
             ReplEvent::SnapshotWritten(number, files) => self.on_snapshot_written(number, files),
+            ReplEvent::RewindJob(number, reply_to) => self.send_rewind_job(number, &reply_to),
+            ReplEvent::ReadBacklog(number, range, to) => self.send_backlog(number, range, &to),
         }
     }
 
@@ -368,6 +379,7 @@ impl ReplicationSource {
             self.publish_caught_up();
         }
         self.publish_offset(batch.bytes.len());
+        batch.journal_point.iter().for_each(|point| self.store_journal_point(point));
         // The core holds the replies of this batch until the in-sync replicas have it.
         if let Some(batch_id) = batch.batch_id {
             self.add_pending_batch(batch_id);
@@ -431,23 +443,22 @@ impl ReplicationSource {
         }
         if !self.is_active || self.is_relayed {
             self.shared.replication_id.reset();
-            self.links.retain(|link| {
-                matches!(
-                    link.state,
-                    ReplicaState::WaitSnapshotStart | ReplicaState::WaitSnapshotEnd
-                )
-            });
+            self.links.retain(ReplicaLink::awaits_snapshot);
             (self.is_active, self.is_relayed, self.merger) = (true, false, StreamMerger::default());
             // A replica that has applied nothing reports 0, so no snapshot may be at that offset.
             self.backlog = Backlog::starting_at(self.backlog.end().max(1));
             self.last_write_offset = self.backlog.end();
         }
         self.merger.reset_selected_db();
+        let formats = self.shared.replicas.sync_formats();
+        let rewound = self.links.iter().find(|link| link.awaits_rewind());
+        let rewound = rewound.filter(|_| formats.contains(SyncFormats::REWIND));
         self.full_sync = FullSyncState {
             is_in_progress: true,
             snapshot_id,
             offset: Some(self.backlog.end()),
-            formats: self.shared.replicas.sync_formats(),
+            formats,
+            rewound_client: rewound.map(|link| link.sync_request.client),
             slots: self.next_snapshot_slots.clone(),
             ..FullSyncState::default()
         };
@@ -503,9 +514,18 @@ impl ReplicationSource {
             stats
                 .refused_resyncs
                 .fetch_add(u64::from(requested_position.is_some()), Ordering::Relaxed);
-            if !is_quiet {
+            if self.can_rewind(&link) {
+                tracing::info!("Rewind requested by the former primary {name}");
+                link.rdb_format = SyncFormats::REWIND;
+            } else if !is_quiet {
                 tracing::info!("Full resync requested by replica {name}");
             }
+        }
+        if link.rdb_format != SyncFormats::REWIND {
+            link.sync_request.handshake.rewind_request = None;
+        }
+        if link.resumes_after_restart() {
+            journal_file::request(&shared);
         }
         self.links.push(link);
         self.schedule_full_syncs();

@@ -17,7 +17,7 @@
 //! `is_active` means that it has a stream, and `is_relayed` that the stream is its primary's. A
 //! *cut* is the point in time of a full sync's snapshot.
 
-use super::{Backlog, ReplicaLink, ReplicaState, ReplicationSource, StreamMerger};
+use super::{Backlog, ReplicaLink, ReplicationSource, StreamMerger};
 use crate::{
     replication::replica::relay::{BacklogMessage, ReplPosition, StreamChunk},
     shared::replication::replication_id::ReplicationId,
@@ -45,6 +45,7 @@ impl ReplicationSource {
             BacklogMessage::BecomePrimary(reply_to) => {
                 self.refresh_group();
                 self.become_primary();
+                self.claim_for_former_primary();
                 self.group_state.in_sync.become_primary(self.backlog.end());
                 let _ = reply_to.send(());
             }
@@ -86,12 +87,7 @@ impl ReplicationSource {
         }
         let repl_id = self.shared.replication_id.get();
         if !self.is_active || !self.backlog.contains(chunk.start_offset) {
-            self.links.retain(|link| {
-                matches!(
-                    link.state,
-                    ReplicaState::WaitSnapshotStart | ReplicaState::WaitSnapshotEnd
-                )
-            });
+            self.links.retain(ReplicaLink::awaits_snapshot);
             (self.is_active, self.is_relayed) = (true, true);
             self.backlog = Backlog::starting_at(chunk.start_offset);
             self.shared
@@ -115,10 +111,7 @@ impl ReplicationSource {
     }
 
     fn disconnect_replicas(&mut self, predicate: impl Fn(&ReplicaLink) -> bool) {
-        let is_waiting = |link: &ReplicaLink| {
-            matches!(link.state, ReplicaState::WaitSnapshotStart | ReplicaState::WaitSnapshotEnd)
-        };
-        self.links.retain(|link| is_waiting(link) || !predicate(link));
+        self.links.retain(|link| link.awaits_snapshot() || !predicate(link));
     }
 
     /// Makes this node a replica. Returns the position of its data.

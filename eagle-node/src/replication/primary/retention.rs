@@ -8,7 +8,8 @@
 //! - While it is away, older parts of the backlog are spilled to disk ([`super::spill`]).
 //!
 //! A replica keeps a claim for each member of its group (a primary with its replicas) that is out
-//! of sync, because it may be the primary when that member returns.
+//! of sync, because it may be the primary when that member returns. A new primary keeps one for its
+//! predecessor, whose rewind needs the stream since the promotion.
 
 use std::{
     collections::BTreeMap,
@@ -26,6 +27,9 @@ const UNACKNOWLEDGED_BYTES_MAX: u64 = 16 << 20;
 const EXTENDED_BACKLOG_BYTES: u64 = 256 << 20;
 /// It takes at most this fraction of `maxmemory`, and of the memory that the process may use.
 const MEMORY_DIVISOR: u64 = 10;
+/// How much of the stream is kept for a former primary outside a group. It may never return, or may
+/// be a Redis.
+const FORMER_PRIMARY_BYTES_MAX: u64 = 1 << 30;
 /// How long a replica may be away.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a member's claim outlasts its link while the topology still has it in sync.
@@ -39,6 +43,7 @@ const RESUME_MARGIN_BYTES: u64 = 512 << 10;
 enum Claimant {
     Member(NodeId),
     Address(String),
+    FormerPrimary,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -77,6 +82,19 @@ impl ReplicationSource {
         group.members().filter(|node| *node != view.me && !group.in_sync.contains(node)).collect()
     }
 
+    /// Keeps the stream for the servers that will replicate this one after its promotion.
+    pub(super) fn claim_for_former_primary(&mut self) {
+        let claim = Claim { offset: Some(self.backlog.end()), renewed: self.now };
+        let Some(view) = self.shared.cluster.view() else {
+            self.claims.0.extend(self.is_active.then_some((Claimant::FormerPrimary, claim)));
+            return;
+        };
+        let previous = view.topology.group_of(view.me).and_then(|group| group.previous_primary);
+        if let Some(node) = previous.filter(|node| *node != view.me && self.is_active) {
+            self.claims.0.insert(Claimant::Member(node), claim);
+        }
+    }
+
     /// Drops or spills the parts of the backlog that need not stay in memory.
     pub(super) fn trim_backlog(&mut self, config: &Config) {
         self.update_claims();
@@ -110,6 +128,8 @@ impl ReplicationSource {
             let lost = claims.values_mut();
             lost.for_each(|claim| claim.offset = claim.offset.filter(|at| backlog.contains(*at)));
         }
+        let has_returned =
+            self.links.iter().any(|link| link.sync_request.handshake.is_former_primary);
         claims.retain(|claimant, claim| {
             let is_recent = now - claim.renewed < CLAIM_TIMEOUT;
             claim.offset = claim.offset.filter(|at| is_recent && backlog.can_resume_at(*at));
@@ -118,6 +138,9 @@ impl ReplicationSource {
                 Claimant::Member(node) if absent.contains(node) => true,
                 Claimant::Member(_) => claim.offset.is_some() && now - claim.renewed < SYNC_GRACE,
                 Claimant::Address(_) => claim.offset.is_some(),
+                Claimant::FormerPrimary => claim.offset.is_some_and(|offset| {
+                    !has_returned && backlog.end() - offset <= FORMER_PRIMARY_BYTES_MAX
+                }),
             }
         });
         for node in absent {
@@ -131,7 +154,7 @@ impl ReplicationSource {
                 // A replica that has just resumed still has its old claim.
                 ReplicaState::Online if link.acked_offsets[0].is_none() => continue,
                 ReplicaState::Online => Some(link.applied_offset),
-                _ => None,
+                _ => link.rewind_request().map(|request| request.offset),
             };
             claims.insert(claimant, Claim { offset, renewed: now });
         }
@@ -141,6 +164,11 @@ impl ReplicationSource {
         if config.replica.backlog_bytes != DEFAULT_BACKLOG_BYTES {
             return config.replica.backlog_bytes;
         }
+        self.spare_memory_bytes(config)
+    }
+
+    /// The memory that the return of a replica may take, in bytes.
+    pub(super) fn spare_memory_bytes(&self, config: &Config) -> u64 {
         let limits = [config.maxmemory, self.shared.host.usable_bytes];
         let limits = limits.into_iter().filter(|bytes| *bytes > 0);
         limits

@@ -26,6 +26,12 @@ pub(crate) enum LinkError {
     },
     TruncatedRdb,
     InvalidRdb(RdbError),
+    /// The list of keys of a rewind is damaged.
+    InvalidKeyList,
+    /// This node may have changed keys since it requested a rewind.
+    ChangedDuringRewind,
+    /// The primary of this node's group has not taken over its role yet.
+    NotPromoted,
     /// The RDB has keys in a database that this node lacks.
     MissingDatabase {
         number: u64,
@@ -52,6 +58,9 @@ impl fmt::Display for LinkError {
             Self::InvalidRdbHeader { line } => write!(f, "it says '{line}' in place of a copy"),
             Self::TruncatedRdb => f.write_str("it closed the connection in the midst of the copy"),
             Self::InvalidRdb(error) => write!(f, "its copy is refused: {error}"),
+            Self::InvalidKeyList => f.write_str("its list of changed keys is damaged"),
+            Self::ChangedDuringRewind => f.write_str("the data here may have changed meanwhile"),
+            Self::NotPromoted => f.write_str("it is not the primary yet"),
             Self::MissingDatabase { number } => write!(
                 f,
                 "it has keys in database {number}: start this node with '--databases {}'",

@@ -5,6 +5,8 @@
 //!  $1234    that many bytes       $EOF:<40 bytes>    up to the same 40 bytes
 //! ```
 //!
+//! A rewind ([`crate::replication::rewind`]) takes the same steps, but replaces only some keys.
+//!
 //! With pools, the RDB is the file `eagle.sync`, which is synced before the local data is deleted.
 //! A start after a crash loads it again. So the node always has its old data or the new.
 //!
@@ -29,25 +31,25 @@ use crate::{
         files::{has_import_marker, remove_import_marker, unix_ms, write_import_marker},
         rdb::{self, LoadOptions},
         rdb_reader::{self, FileRange, RdbItemSink},
+        sync_files::{
+            KEY_LIST_FILE, REWIND_MARKER, SNAPSHOT_FILE, delete_rewound_data, remove_sync_snapshot,
+        },
     },
     os::temp_file,
+    replication::rewind::PAYLOAD_PREFIX,
+    shared::replication::{key_list::decode_keys, primary_link::SyncKind},
 };
 
-/// The file with the RDB, in the node's directory.
-const SNAPSHOT_FILE: &str = "eagle.sync";
+/// Bytes that are read at once.
+const CHUNK_BYTES: usize = 256 << 10;
 
-/// Removes the RDB of a full sync from the node's directory. Returns whether there was one.
-pub(crate) fn remove_sync_snapshot(dir: &Path) -> bool {
-    fs::remove_file(dir.join(SNAPSHOT_FILE)).is_ok()
-}
-
-/// Receives and loads a full sync. Returns the spool, a file that buffers the following commands,
-/// which start at `offset`.
+/// Receives and loads a full sync or a rewind. Returns the spool, a file that buffers the following
+/// commands, which start at `offset`.
 pub(super) fn full_sync(
     link: &mut PrimaryLink,
     connection: &mut ServerConnection,
     offset: u64,
-) -> Result<StreamSpool, LinkError> {
+) -> Result<(StreamSpool, SyncKind), LinkError> {
     let config = link.context.shared.config().1;
     tracing::info!("Copying the data of {}", link.primary);
     let dir = Path::new(&config.dir);
@@ -69,26 +71,30 @@ fn replace_data(
     connection: &mut ServerConnection,
     mut file: File,
     offset: u64,
-) -> Result<StreamSpool, LinkError> {
+) -> Result<(StreamSpool, SyncKind), LinkError> {
     let (config, shared) = (link.context.shared.config().1, link.context.shared.clone());
-    let bytes = receive(link, connection, &mut file)?;
+    let (has_persistence, dir) = (config.pool != PoolMode::None, Path::new(&config.dir));
+    let (bytes, kind) = receive(link, connection, &mut file, dir)?;
     // Nothing has been applied yet, so it acknowledges offset 0.
     let spool = StreamSpool::start(connection, &shared, (0, offset))?;
     let (databases, skips_unknown) = (config.databases, config.import.skips_unknown);
     let verifier = RdbVerifier { databases, skips_unknown };
     verify_rdb(&file, link.context.listeners.cores(), verifier, !config.rdbchecksum)?;
-    let (has_persistence, dir) = (config.pool != PoolMode::None, Path::new(&config.dir));
     if has_persistence {
         file.sync_data()?;
+    }
+    if kind == SyncKind::Rewind && !link.context.follows_stream_exactly(&shared.config().1) {
+        return Err(LinkError::ChangedDuringRewind);
     }
     link.discard_stream(&config)?;
     if has_persistence {
         // A start that finds this marker file treats the stored data as incomplete.
-        write_import_marker(dir, &dir.join(SNAPSHOT_FILE).display().to_string())?;
+        let path = dir.join(SNAPSHOT_FILE).display().to_string();
+        write_import_marker(dir, if kind == SyncKind::Rewind { REWIND_MARKER } else { &path })?;
     }
     let text = format!("{FULL_SYNC_MARKER}{}", link.primary);
     shared.loading.begin_import(bytes, unix_ms());
-    let loaded = load(link, &file, &text, has_persistence);
+    let loaded = load(link, &file, &text, kind);
     if let Err(reason) = &loaded {
         // A partial snapshot must not pass as complete.
         tracing::error!(
@@ -109,23 +115,24 @@ fn replace_data(
     // The primary is notified only once clients can read the data on each core.
     ShardedLoader::open(&link.context.listeners, false)
         .and_then(|mut loader| loader.ping_all_cores())?;
-    tracing::info!("Copied {keys} keys of {}", link.primary);
-    Ok(spool)
+    let which =
+        if kind == SyncKind::Rewind { ": those that have changed since the failover" } else { "" };
+    tracing::info!("Copied {keys} keys of {}{which}", link.primary);
+    Ok((spool, kind))
 }
 
-fn load(
-    link: &PrimaryLink,
-    file: &File,
-    name: &str,
-    has_persistence: bool,
-) -> Result<u64, ImportError> {
+fn load(link: &PrimaryLink, file: &File, name: &str, kind: SyncKind) -> Result<u64, ImportError> {
     let config = link.context.shared.config().1;
     let mut loader = ShardedLoader::open(&link.context.listeners, config.import.skips_unknown)?;
     // From here on no core serves clients.
     loader.ping_all_cores()?;
     link.context.shared.primary_link.set_local_writes(false);
     link.context.shared.primary_link.mark_no_data();
-    loader.delete_all_data()?;
+    if kind == SyncKind::Rewind {
+        delete_rewound_data(Path::new(&config.dir), config.databases, &mut loader)?;
+    } else {
+        loader.delete_all_data()?;
+    }
     let options = LoadOptions {
         skips_unknown: config.import.skips_unknown,
         ignores_checksums: !config.rdbchecksum,
@@ -138,54 +145,88 @@ fn load(
     if !loaded.unknown_types.is_empty() {
         tracing::warn!("Left out (skip-unknown): {}", loaded.unknown_list());
     }
-    if has_persistence {
+    if config.pool != PoolMode::None {
         loader.wait_until_durable()?;
     }
     Ok(loaded.keys)
 }
 
-/// Receives the RDB into a file, and returns its length.
+/// Receives the RDB into a file, and the key list of a rewind into another. Returns the length of
+/// the RDB.
 fn receive(
     link: &PrimaryLink,
     connection: &mut ServerConnection,
     file: &mut File,
-) -> Result<u64, LinkError> {
+    dir: &Path,
+) -> Result<(u64, SyncKind), LinkError> {
     let header = connection.read_line()?;
-    let (mut chunk, mut bytes) = (vec![0; 256 << 10], 0);
+    let invalid = || LinkError::InvalidRdbHeader { line: header.clone() };
+    let length_after = |prefix| header.strip_prefix(prefix).and_then(|len| len.parse::<u64>().ok());
     if let Some(end) = header.strip_prefix("$EOF:") {
-        let end = end.as_bytes();
-        let mut last = Vec::new();
-        loop {
-            let read = connection.read(&mut chunk)?;
-            if read == 0 {
-                return Err(LinkError::TruncatedRdb);
-            }
-            file.write_all(&chunk[..read])?;
-            bytes += read as u64;
-            last.extend_from_slice(&chunk[read.saturating_sub(end.len())..read]);
-            last.drain(..last.len().saturating_sub(end.len()));
-            link.context.shared.primary_link.record_sync_progress(bytes, 0);
-            if last == end {
-                bytes -= end.len() as u64;
-                file.set_len(bytes)?;
-                break;
-            }
+        return Ok((receive_until(link, connection, file, end.as_bytes())?, SyncKind::Full));
+    }
+    let Some(total) = length_after(PAYLOAD_PREFIX).filter(|_| link.has_requested_rewind) else {
+        let total = length_after("$").ok_or_else(invalid)?;
+        return receive_exactly(link, connection, file, total).map(|()| (total, SyncKind::Full));
+    };
+    let mut list_len = [0; 8];
+    receive_exactly(link, connection, &mut &mut list_len[..], 8)?;
+    let list_len = u64::from_le_bytes(list_len);
+    let rdb_len = total.checked_sub(list_len.saturating_add(8)).ok_or_else(invalid)?;
+    let mut list = File::create_new(dir.join(KEY_LIST_FILE))?;
+    receive_exactly(link, connection, &mut list, list_len)?;
+    receive_exactly(link, connection, file, rdb_len)?;
+    if decode_keys(&fs::read(dir.join(KEY_LIST_FILE))?).is_none() {
+        return Err(LinkError::InvalidKeyList);
+    }
+    list.sync_data()?;
+    Ok((rdb_len, SyncKind::Rewind))
+}
+
+fn receive_exactly(
+    link: &PrimaryLink,
+    connection: &mut ServerConnection,
+    into: &mut impl Write,
+    total: u64,
+) -> Result<(), LinkError> {
+    let (mut chunk, mut bytes) = (vec![0; CHUNK_BYTES], 0);
+    while bytes < total {
+        let limit = usize::try_from(total - bytes).unwrap_or(usize::MAX).min(chunk.len());
+        let read = connection.read(&mut chunk[..limit])?;
+        if read == 0 {
+            return Err(LinkError::TruncatedRdb);
         }
-    } else {
-        let total = header.strip_prefix('$').and_then(|len| len.parse::<u64>().ok());
-        let Some(total) = total else { return Err(LinkError::InvalidRdbHeader { line: header }) };
-        while bytes < total {
-            let limit = usize::try_from(total - bytes).unwrap_or(usize::MAX).min(chunk.len());
-            let read = connection.read(&mut chunk[..limit])?;
-            if read == 0 {
-                return Err(LinkError::TruncatedRdb);
-            }
-            file.write_all(&chunk[..read])?;
-            bytes += read as u64;
-            link.context.shared.primary_link.record_sync_progress(bytes, total);
+        into.write_all(&chunk[..read])?;
+        bytes += read as u64;
+        link.context.shared.primary_link.record_sync_progress(bytes, total);
+    }
+    Ok(())
+}
+
+/// Receives the bytes before a delimiter, and returns their number.
+fn receive_until(
+    link: &PrimaryLink,
+    connection: &mut ServerConnection,
+    file: &mut File,
+    end: &[u8],
+) -> Result<u64, LinkError> {
+    let (mut chunk, mut bytes, mut last) = (vec![0; CHUNK_BYTES], 0, Vec::new());
+    loop {
+        let read = connection.read(&mut chunk)?;
+        if read == 0 {
+            return Err(LinkError::TruncatedRdb);
+        }
+        file.write_all(&chunk[..read])?;
+        bytes += read as u64;
+        last.extend_from_slice(&chunk[read.saturating_sub(end.len())..read]);
+        last.drain(..last.len().saturating_sub(end.len()));
+        link.context.shared.primary_link.record_sync_progress(bytes, 0);
+        if last == end {
+            bytes -= end.len() as u64;
+            file.set_len(bytes)?;
+            return Ok(bytes);
         }
     }
-    Ok(bytes)
 }
 
 /// Verifies the RDB before any local data is changed.

@@ -1,7 +1,10 @@
 //! The requests with which a replica introduces itself to its primary, before `PSYNC`.
 
 use super::{error::LinkError, link_machine::PrimaryHandshake};
-use crate::{client::connection::ServerConnection, config::Config, shared::SharedState};
+use crate::{
+    client::connection::ServerConnection, config::Config, replication::rewind::RewindRequest,
+    shared::SharedState,
+};
 
 /// The version that the node reports, since it reads everything that Valkey 9.0 writes. Valkey only
 /// sends expiring hash fields to replicas that report 9 or later.
@@ -49,16 +52,35 @@ pub(super) fn introduce(
     Ok(())
 }
 
-/// Asks where the primary's history has branched, or will branch if it `is_promoted` next.
+/// Asks where the primary's history has branched, or will branch if it `is_promoted` next. With
+/// `must_be_primary`, a server that is still a replica is an error.
 pub(super) fn request_history(
     connection: &mut ServerConnection,
     is_promoted: bool,
+    must_be_primary: bool,
 ) -> Result<PrimaryHandshake, LinkError> {
     let info = connection.request_info("replication")?;
+    if must_be_primary && info.value("role") == Some("slave") {
+        return Err(LinkError::NotPromoted);
+    }
     let previous_end = info.number("second_repl_offset").and_then(|next| next.checked_sub(1));
     Ok(PrimaryHandshake {
         previous_id: info.value("master_replid2").map(Into::into).zip(previous_end),
         promotion_offset: is_promoted.then(|| info.number("slave_repl_offset").unwrap_or(0)),
         ..PrimaryHandshake::default()
     })
+}
+
+/// Offers a rewind, if the primary has taken over from this node. Returns whether it was accepted.
+/// The primary still prefers a partial resync.
+pub(super) fn offer_rewind(
+    connection: &mut ServerConnection,
+    shared: &SharedState,
+    primary: &PrimaryHandshake,
+) -> Result<bool, LinkError> {
+    let branch = primary.previous_id.as_ref().map(|(id, offset)| (&**id, *offset));
+    let Some(request) = branch.and_then(|branch| RewindRequest::encode_own(shared, branch)) else {
+        return Ok(false);
+    };
+    Ok(connection.call_for_line(&[b"REPLCONF", b"eagle-rewind", &request])?.starts_with('+'))
 }

@@ -42,7 +42,10 @@ use crate::{
     config::{Config, PoolMode, SyncMode},
     import::files::unix_ms,
     os::{entropy::entropy, poll::poll_sockets},
-    shared::{colocation::KeyColocation, replication::primary_link::PrimaryConnection},
+    shared::{
+        colocation::KeyColocation,
+        replication::primary_link::{PrimaryConnection, SyncKind},
+    },
 };
 
 /// Bytes of the stream that are read at once.
@@ -68,6 +71,10 @@ pub(super) struct PrimaryLink {
     fsync_tracker: Option<FsyncTracker>,
     /// During `FAILOVER`: whether the new primary must still be asked to promote itself.
     promotion: TargetPromotionState,
+    /// The primary may send a rewind on this connection.
+    pub(super) has_requested_rewind: bool,
+    /// What the last snapshot was for.
+    loaded_kind: SyncKind,
     /// Why the last connection has ended, and the last such reason that was logged.
     down_reason: String,
     logged_reason: String,
@@ -106,6 +113,8 @@ pub(super) fn run_link(
             spool: None,
             fsync_tracker: None,
             promotion,
+            has_requested_rewind: false,
+            loaded_kind: SyncKind::Full,
             down_reason: String::new(),
             logged_reason: String::new(),
             chunk: vec![0; CHUNK_BYTES],
@@ -302,10 +311,17 @@ impl PrimaryLink {
         handshake::introduce(&mut connection, config, shared, &self.primary)?;
         self.connected_unix_ms = unix_ms();
         let is_promoted = self.promotion != TargetPromotionState::NotNeeded;
-        let mut primary = match self.machine.has_position() {
-            true => handshake::request_history(&mut connection, is_promoted)?,
+        let has_position = self.machine.has_position();
+        let may_rewind =
+            shared.key_journal.has_points() && self.context.follows_stream_exactly(config);
+        // A member learns of an election before the winner's stream has branched.
+        let needs_branch = !has_position && shared.cluster.view().is_some();
+        let mut primary = match has_position || may_rewind {
+            true => handshake::request_history(&mut connection, is_promoted, needs_branch)?,
             false => Default::default(),
         };
+        self.has_requested_rewind =
+            may_rewind && handshake::offer_rewind(&mut connection, shared, &primary)?;
         primary.timeout_ms = connection.timeout.as_millis() as u64;
         self.connection = Some(connection);
         self.handle(LinkEvent::Connected(primary))
@@ -334,7 +350,8 @@ impl PrimaryLink {
 
     fn load_full_sync(&mut self, offset: u64) -> Result<(), LinkError> {
         let Some(mut connection) = self.connection.take() else { return Ok(()) };
-        let spool = full_sync::full_sync(self, &mut connection, offset)?;
+        let (spool, kind) = full_sync::full_sync(self, &mut connection, offset)?;
+        self.loaded_kind = kind;
         (self.connection, self.spool) = (Some(connection), Some(SpoolReader::new(spool)));
         self.handle(LinkEvent::FullSyncLoaded)
     }
@@ -354,7 +371,7 @@ impl PrimaryLink {
 
     /// The stream cannot be applied here. Only a full sync can repair the data.
     fn diverge(&mut self, error: PipelineError) -> LinkError {
-        // A failed command is in a transaction with a mark, which a restart must not trust.
+        // Not every failure is an error reply, which the marks would record.
         self.context.save_position(None);
         self.close_pipelines();
         if self.is_stopped() && !self.context.listeners.is_closed() {
@@ -434,7 +451,7 @@ impl PrimaryLink {
         let (state, peer) = (&shared.primary_link, connection.peer.clone());
         state.set_connection(Some(&PrimaryConnection { id, peer, fd, created_unix_ms }));
         state.set_primary_id(Some(&position.id));
-        state.mark_up(was_full_sync);
+        state.mark_up(if was_full_sync { self.loaded_kind } else { SyncKind::Partial });
         Ok(())
     }
 

@@ -50,7 +50,6 @@ use std::{
     time::Duration,
 };
 
-pub(crate) use self::full_sync::remove_sync_snapshot;
 use self::{
     cluster_role::GroupRole,
     relay::RelayFn,

@@ -33,9 +33,10 @@ pub struct PrimaryLinkState {
     /// The received and total bytes of the snapshot; the total is 0 if unknown.
     sync_bytes: AtomicU64,
     sync_total_bytes: AtomicU64,
-    /// The number of full syncs and of partial resyncs so far.
+    /// The number of full syncs, of partial resyncs and of rewinds so far.
     full_syncs: AtomicU64,
     partial_resyncs: AtomicU64,
+    rewinds: AtomicU64,
     /// The reason why the link is down.
     down_reason: RcuCell<Arc<str>>,
     /// How often a replicated command could not be applied.
@@ -79,6 +80,7 @@ impl Default for PrimaryLinkState {
             sync_total_bytes: AtomicU64::default(),
             full_syncs: AtomicU64::default(),
             partial_resyncs: AtomicU64::default(),
+            rewinds: AtomicU64::default(),
             down_reason: RcuCell::new("".into()),
             divergences: AtomicU64::default(),
             failed_full_syncs: AtomicU64::default(),
@@ -87,6 +89,17 @@ impl Default for PrimaryLinkState {
             failover: FailoverStatus::default(),
         }
     }
+}
+
+/// How a replica has reached its primary's stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SyncKind {
+    /// It has loaded all data.
+    Full,
+    /// It has continued where it was.
+    Partial,
+    /// It was the primary, and has loaded the keys that may differ.
+    Rewind,
 }
 
 /// A snapshot of the link's state.
@@ -112,6 +125,8 @@ pub struct LinkStatus {
     pub full_syncs: u64,
     /// The number of partial resyncs so far.
     pub partial_resyncs: u64,
+    /// The number of rewinds so far.
+    pub rewinds: u64,
     /// The reason why the link is down.
     pub down_reason: Arc<str>,
     /// How often a replicated command could not be applied.
@@ -231,6 +246,7 @@ impl PrimaryLinkState {
             sync_total_bytes: number(&self.sync_total_bytes),
             full_syncs: number(&self.full_syncs),
             partial_resyncs: number(&self.partial_resyncs),
+            rewinds: number(&self.rewinds),
             down_reason: (*self.down_reason.load()).clone(),
             divergences: number(&self.divergences),
             failed_full_syncs: number(&self.failed_full_syncs),
@@ -250,10 +266,14 @@ impl PrimaryLinkState {
             self.down_reason.update(|_| Ok(down_reason.into()));
     }
 
-    /// Marks the link as up, after a full sync or a partial resync.
-    pub(crate) fn mark_up(&self, was_full_sync: bool) {
-        (if was_full_sync { &self.full_syncs } else { &self.partial_resyncs })
-            .fetch_add(1, Ordering::Relaxed);
+    /// Marks the link as up.
+    pub(crate) fn mark_up(&self, after: SyncKind) {
+        let counter = match after {
+            SyncKind::Full => &self.full_syncs,
+            SyncKind::Partial => &self.partial_resyncs,
+            SyncKind::Rewind => &self.rewinds,
+        };
+        counter.fetch_add(1, Ordering::Relaxed);
         self.is_syncing.store(false, Ordering::Relaxed);
         self.has_data.store(true, Ordering::Release);
         self.is_up.store(true, Ordering::Release);

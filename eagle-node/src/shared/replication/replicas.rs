@@ -35,6 +35,8 @@ bitflags::bitflags! {
         const NOTHING = 1 << 4;
         /// The keys of some slots, for a migration target.
         const SLOTS = 1 << 5;
+        /// The keys in which a former primary may differ.
+        const REWIND = 1 << 6;
     }
 }
 
@@ -125,6 +127,8 @@ pub struct ReplicaRegistry {
     pub partial_resyncs: AtomicU64,
     /// See [`Self::full_syncs`].
     pub refused_resyncs: AtomicU64,
+    /// The number of former primaries that got only their differing keys.
+    pub rewinds: AtomicU64,
 }
 
 impl Default for ReplicaRegistry {
@@ -153,6 +157,7 @@ impl Default for ReplicaRegistry {
             full_syncs: AtomicU64::default(),
             partial_resyncs: AtomicU64::default(),
             refused_resyncs: AtomicU64::default(),
+            rewinds: AtomicU64::default(),
         }
     }
 }

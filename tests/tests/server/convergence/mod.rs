@@ -165,6 +165,37 @@ fn run_chain(
 }
 
 #[test]
+fn a_rewind_undoes_every_command_with_keys() {
+    // After each failover both servers take writes. Then the former primary becomes the replica.
+    if !crate::resync::rewind::can_keep_journal() {
+        return;
+    }
+    let sink = eagledb(1, "none");
+    for seed in seeds(0..1) {
+        let servers = [2, 3].map(|shards| eagledb(1 + (seed + shards) % 3, "file"));
+        let mut workload = WriteWorkload::new(seed, sink.port(), |spec| {
+            !spec.keys.is_empty() && spec.group != eagle_shard::spec::CommandGroup::Search
+        });
+        replicate(&servers[1], &servers[0]);
+        for round in 0..workload.groups().len().div_ceil(2) {
+            let [former, successor] = [round, round + 1].map(|at| &servers[at % 2]);
+            wait_until(former, "it keeps a journal", || info(former, "eagle_rewind_ready") == "1");
+            workload.run_burst(&mut RawClient::connect(former.address()), COMMANDS / 2);
+            catch_up(former, successor);
+            assert_eq!(send_command(successor, "REPLICAOF NO ONE"), "OK");
+            let full_syncs = counter(successor, "sync_full");
+            for server in [former, successor] {
+                workload.run_burst(&mut RawClient::connect(server.address()), COMMANDS / 2);
+            }
+            replicate(former, successor);
+            catch_up(successor, former);
+            assert_same(successor, former, &workload, seed);
+            assert_full_syncs(successor, former, full_syncs, seed);
+        }
+    }
+}
+
+#[test]
 fn replicas_converge_with_their_primary() {
     // With one, two and three shards in each role, with and without pools. The first seed continues
     // until every command has succeeded.

@@ -1,0 +1,192 @@
+//! A core's part in the key journal ([`crate::shared::replication::key_journal`]): it records the
+//! keys that change, and finds the *points* before which all changes are settled.
+//!
+//! ```text
+//!  key changes ─▶ journal ─▶ it is unlocked ─▶ the log is written ─▶ point, after the stream's batch
+//! ```
+//!
+//! A transaction is committed and propagated before its keys are unlocked. So a key that is still
+//! locked at a point is recorded again after it.
+//!
+//! Recording starts when the node has replicas. It continues without them, also after a restart,
+//! for as long as the points may serve a rewind.
+
+use eagle_pmem::LogPosition;
+use eagle_shard::{
+    call::DbId,
+    keyspace::change::{EventClass, KeyEvent},
+};
+
+use crate::{
+    core::Core,
+    shared::replication::key_journal::{CoreJournal, JournalPoint},
+};
+
+/// While keys are locked, a point is attempted after this many words of the journal.
+const LOCKED_INTERVAL_WORDS: u64 = 2048;
+/// The most locked keys that are recorded again for a point.
+const LOCKED_KEYS_MAX: usize = 128;
+/// A point that is this many words ahead of the last is sent even if the stream has nothing else.
+const UNSENT_WORDS_MAX: u64 = 128;
+
+/// The state of a core's journal.
+#[derive(Debug, Default)]
+pub(crate) struct JournalRecorder {
+    is_on: bool,
+    /// The points of the last process have not been compared with the recovered log.
+    is_unverified: bool,
+    /// The position of the last point. `None` if a transaction may have changes that are not
+    /// recorded after it.
+    settled: Option<u64>,
+    last_attempt: u64,
+    /// A point that waits until the log is written up to this position.
+    unwritten: Option<(LogPosition, JournalPoint)>,
+    ready: Option<JournalPoint>,
+    /// The position of the last point that was sent. `None` if the stream has had none.
+    sent: Option<u64>,
+}
+
+impl JournalRecorder {
+    /// Whether changes are recorded.
+    #[inline]
+    pub(crate) fn is_on(&self) -> bool {
+        self.is_on
+    }
+
+    /// The stream may have a new replication ID, which needs its own first point.
+    pub(super) fn restart_points(&mut self) {
+        self.sent = None;
+    }
+
+    fn check_written(&mut self, written: LogPosition) {
+        if let Some((_, point)) = self.unwritten.take_if(|(position, _)| *position <= written) {
+            self.ready = Some(point);
+        }
+    }
+}
+
+/// Continues the journal of the last process, and sets which changes a new core's shard reports.
+pub(crate) fn resume(core: &mut Core) {
+    let journal = core.shared.key_journal.of_core(core.id);
+    let is_on = journal.is_some_and(|it| it.has_points()) && !core.shard.commits_immediately();
+    if let Some(journal) = journal.filter(|_| !is_on) {
+        journal.invalidate();
+    }
+    core.ongoing.journal = JournalRecorder { is_on, is_unverified: is_on, ..Default::default() };
+    core.update_change_filter();
+}
+
+/// Records the keys of the changes that the shard has reported. This must precede their commit.
+#[inline]
+pub(crate) fn record_changed_keys(core: &mut Core) {
+    if core.ongoing.journal.is_on && core.shard.has_changes() {
+        append_changed_keys(core);
+    }
+}
+
+fn append_changed_keys(core: &mut Core) {
+    let Some(journal) = core.shared.key_journal.of_core(core.id) else { return };
+    let mut previous = None;
+    for change in core.shard.changes().iter() {
+        if !change.event.class.intersects(EventClass::CHANGE.union(EventClass::INTERNAL)) {
+            continue;
+        }
+        let key = Some((change.db, change.key));
+        if change.key.is_empty() && [KeyEvent::FLUSHED, KeyEvent::SWAPPED].contains(&change.event) {
+            journal.invalidate();
+        } else if std::mem::replace(&mut previous, key) == key
+            || journal.append(change.db, change.key)
+        {
+            continue;
+        }
+        core.ongoing.journal.settled = None;
+    }
+}
+
+/// At the end of a turn, starts or stops recording, and adds a point to the stream's batch.
+#[inline]
+pub(crate) fn end_turn(core: &mut Core) {
+    if core.ongoing.journal.is_on || core.ongoing.replication.is_on {
+        advance(core);
+    }
+}
+
+fn advance(core: &mut Core) {
+    let Some(journal) = core.shared.key_journal.of_core(core.id) else { return };
+    if core.durability.is_recovering() {
+        return;
+    }
+    let is_source = core.ongoing.replication.is_on && core.config.replica.primary.is_empty();
+    let recorder = &mut core.ongoing.journal;
+    if std::mem::take(&mut recorder.is_unverified) {
+        let recovered = core.shard.recovered_tail();
+        let is_damaged = !core.shard.recovery_report().damage.is_empty();
+        if is_damaged || journal.required_tails().any(|tail| recovered.is_before(tail)) {
+            journal.invalidate();
+        }
+    }
+    // On persistent memory a change is durable before its key could be recorded.
+    let is_on = is_source && !core.shard.commits_immediately()
+        || recorder.is_on && !core.shared.primary_link.is_up() && journal.has_points();
+    if is_on != recorder.is_on {
+        journal.invalidate();
+        *recorder = JournalRecorder { is_on, ..JournalRecorder::default() };
+        core.update_change_filter();
+    }
+    if is_on && is_source {
+        add_point(core);
+    } else {
+        core.ongoing.journal.restart_points();
+    }
+}
+
+fn add_point(core: &mut Core) {
+    let Some(journal) = core.shared.key_journal.of_core(core.id) else { return };
+    let (written, end) = (core.durability.gate.watermarks().written, journal.end());
+    let is_unlocked = core.ongoing.locks.is_empty()
+        && core.ongoing.transactions.is_empty()
+        && core.ongoing.replication.deferred_deletions.is_empty();
+    let recorder = &mut core.ongoing.journal;
+    recorder.check_written(written);
+    let lacks_point = recorder.sent.is_none() && recorder.ready.is_none();
+    if recorder.unwritten.is_none()
+        && (lacks_point || recorder.settled != Some(end))
+        && (is_unlocked || end >= recorder.last_attempt + LOCKED_INTERVAL_WORDS)
+    {
+        recorder.last_attempt = end;
+        if is_unlocked || record_locked_keys_again(core, journal).is_some() {
+            let tail = core.shard.log_tail().unwrap_or_default();
+            let point = JournalPoint { core: core.id, position: end, tail };
+            let recorder = &mut core.ongoing.journal;
+            recorder.settled = Some(end);
+            recorder.unwritten = Some((core.shard.log_position(), point));
+            recorder.check_written(written);
+        }
+    }
+    let (recorder, stream) = (&mut core.ongoing.journal, &mut core.ongoing.replication);
+    let is_due = |point: &mut JournalPoint| {
+        !stream.is_flushed()
+            || recorder.sent.is_none_or(|sent| point.position >= sent + UNSENT_WORDS_MAX)
+    };
+    if let Some(point) = recorder.ready.take_if(is_due) {
+        (recorder.sent, stream.pending.journal_point) = (Some(point.position), Some(point));
+    }
+}
+
+/// Appends the keys since the last point that are still locked. `None` if there is no point to
+/// be had that way.
+fn record_locked_keys_again(core: &Core, journal: CoreJournal<'_>) -> Option<()> {
+    let (locks, stream) = (&core.ongoing.locks, &core.ongoing.replication);
+    (!locks.is_empty() && stream.deferred_deletions.is_empty()).then_some(())?;
+    let mut locked: Vec<(u64, DbId, Vec<u8>)> = Vec::new();
+    journal.visit_keys(core.ongoing.journal.settled?, |db, key| {
+        let hash = core.hash_key(key).hashed.hash.raw();
+        let is_same =
+            |known: &(u64, DbId, Vec<u8>)| (known.0, known.1, &*known.2) == (hash, db, key);
+        if locks.is_locked(hash) && !locked.iter().any(is_same) {
+            locked.push((hash, db, key.to_vec()));
+        }
+        (locked.len() <= LOCKED_KEYS_MAX).then_some(())
+    })?;
+    locked.iter().all(|(_, db, key)| journal.append(*db, key)).then_some(())
+}
