@@ -290,8 +290,7 @@ impl SnapshotWriter {
     /// Reports that the RDB files for replicas are written, or failed.
     fn send_to_replication(&self, snapshot_id: u64, files: Option<Vec<WrittenRdb>>) {
         self.shared.snapshots.end_for_full_sync();
-        // The thread only exits with the process.
-        let _ = self.replicas.send(ReplEvent::SnapshotWritten(snapshot_id, files));
+        self.replicas.send(ReplEvent::SnapshotWritten(snapshot_id, files));
         self.waker.wake_all();
     }
 

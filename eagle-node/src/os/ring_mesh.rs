@@ -183,6 +183,13 @@ impl CoreWaker {
         cores.for_each(|core| self.sleep_states[core.index()].wake());
     }
 
+    /// The same as [`Self::wake_all`] for one core, or with `None` for all.
+    pub fn signal(&self, core: Option<CoreId>) {
+        let Some(core) = core else { return self.wake_all() };
+        fence(Ordering::SeqCst);
+        signal_eventfd(&self.sleep_states[core.index()].eventfd);
+    }
+
     /// Signals every core, asleep or not. Each core's next turn sees everything stored before this
     /// call.
     pub fn wake_all(&self) {

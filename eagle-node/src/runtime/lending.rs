@@ -321,8 +321,7 @@ impl CoreAccess for CoreHolder {
     }
 
     fn propagate(&mut self, batch: StreamBatch) {
-        // The thread only exits with the process.
-        let _ = self.handles.replicas.send(ReplEvent::Batch(batch));
+        self.handles.replicas.deliver(ReplEvent::Batch(batch));
     }
 
     fn release(&mut self, id: CoreId, mut needs_own_thread: bool) {
@@ -351,8 +350,7 @@ impl CoreAccess for CoreHolder {
 pub(super) fn propagate_to_replicas(actions: &mut CoreActions, handles: &NodeHandles) {
     let stream = actions.replication_batches.drain(..).map(ReplEvent::Batch);
     for event in stream.chain(actions.ack_waits.drain(..).map(ReplEvent::WaitRequest)) {
-        // The thread only exits with the process.
-        let _ = handles.replicas.send(event);
+        handles.replicas.deliver(event);
     }
 }
 

@@ -199,7 +199,8 @@ fn start_services(
     (saved_backlog, resume_file): (Option<SavedBacklog>, Option<ResumeFile>),
 ) -> io::Result<(ReplSender, SnapshotSender, JobContext)> {
     let (cores, core_waker) = (shared.config().1.shards, waker.clone());
-    let replicas = start::start_replication(shared, move || core_waker.wake_all(), saved_backlog)?;
+    let replicas =
+        start::start_replication(shared, move |core| core_waker.signal(core), saved_backlog)?;
     let snapshots = snapshot::start(cores, shared.clone(), waker.clone(), replicas.clone())?;
     let replica_controller =
         start::start_replica_controller(&loopback, shared, &replicas, shutdown, resume_file)?;

@@ -293,7 +293,7 @@ impl ServerNode {
         // `false`: as for `WAIT`, the replicas need not have synced.
         let acks = AckCounter::new(usize::MAX, false);
         // The thread only exits with the process.
-        let _ = self.handles.replicas.send(ReplEvent::WaitRequest(acks.clone()));
+        self.handles.replicas.send(ReplEvent::WaitRequest(acks.clone()));
         acks
     }
 
@@ -357,11 +357,11 @@ impl ServerNode {
             recorder.close();
         }
         let (sender, receiver) = mpsc::channel();
-        if self.handles.shutdown.persisted_cores.load(Ordering::Acquire) == self.cores
-            && self.handles.replicas.send(ReplEvent::Shutdown(sender)).is_ok()
-            && let Ok(Some(backlog)) = receiver.recv_timeout(BACKLOG_TIMEOUT)
-        {
-            pools.save_backlog(&backlog);
+        if self.handles.shutdown.persisted_cores.load(Ordering::Acquire) == self.cores {
+            self.handles.replicas.send(ReplEvent::Shutdown(sender));
+            if let Ok(Some(backlog)) = receiver.recv_timeout(BACKLOG_TIMEOUT) {
+                pools.save_backlog(&backlog);
+            }
         }
     }
 

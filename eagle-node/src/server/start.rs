@@ -277,10 +277,10 @@ pub(super) fn start_position_recorder(
         })
 }
 
-/// Starts the replication thread. `wake_cores` wakes all cores.
+/// Starts the replication thread. `wake_cores` wakes a core, or all of them.
 pub(super) fn start_replication(
     shared: &Arc<SharedState>,
-    wake_cores: impl Fn() + Send + 'static,
+    wake_cores: impl Fn(Option<CoreId>) + Send + 'static,
     saved_backlog: Option<primary::SavedBacklog>,
 ) -> io::Result<primary::ReplSender> {
     primary::start(shared.clone(), Box::new(wake_cores), saved_backlog, tls_proxy::connect)
@@ -321,8 +321,7 @@ pub(super) fn start_replica_controller(
 
 fn relay_to(repl_sender: &primary::ReplSender) -> RelayFn {
     let sender = repl_sender.clone();
-    // The thread only exits with the process.
-    Arc::new(move |message| drop(sender.send(ReplEvent::Relayed(message))))
+    Arc::new(move |message| sender.deliver(ReplEvent::Relayed(message)))
 }
 
 /// Starts the slot migration threads, in a cluster.

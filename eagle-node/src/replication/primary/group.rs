@@ -16,6 +16,8 @@ use std::{
     time::Instant,
 };
 
+use smallvec::SmallVec;
+
 use super::{ReplicaLink, ReplicaState, ReplicationSource, in_sync::InSyncSet};
 use crate::{
     core::replication::StreamBatchId,
@@ -209,7 +211,7 @@ impl ReplicationSource {
                 self.shared.cluster.confirm_election(epoch);
                 is_confirmed = true;
             }
-            let mut has_released = false;
+            let mut released = SmallVec::<[CoreId; 16]>::new();
             while group_state
                 .pending_batches
                 .front()
@@ -217,10 +219,12 @@ impl ReplicationSource {
                 && let Some((_, batch_id)) = group_state.pending_batches.pop_front()
             {
                 self.shared.replicas.set_acked_batch(batch_id.core, batch_id.number);
-                has_released = true;
+                released.extend((!released.contains(&batch_id.core)).then_some(batch_id.core));
             }
-            if has_released || is_confirmed {
-                (self.wake_cores)();
+            if is_confirmed {
+                (self.wake_cores)(None);
+            } else {
+                released.into_iter().for_each(|core| (self.wake_cores)(Some(core)));
             }
         }
         let is_gated = group_state.gated_cores.len() >= self.shared.replicas.cores()

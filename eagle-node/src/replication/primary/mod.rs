@@ -1,5 +1,6 @@
 //! The primary side of replication. Replicas may be Redis, Valkey, EagleDB, or tools that speak the
-//! same protocol. One thread serves them all, so that no core waits for a replica.
+//! same protocol. One thread serves them all, so that no core waits for a replica. A core that has
+//! only a few writes does that thread's work for them itself (`driver`).
 //!
 //! ```text
 //!   core 0 ─▶ effects ─┐                       ┌─▶ replica: full sync, then the stream
@@ -25,6 +26,7 @@
 
 pub mod backlog;
 mod compatibility;
+mod driver;
 mod full_sync;
 mod group;
 mod in_sync;
@@ -44,16 +46,10 @@ use std::{
     io,
     ops::Range,
     os::fd::OwnedFd,
-    sync::{
-        Arc,
-        atomic::Ordering,
-        mpsc::{self, Receiver, RecvTimeoutError, Sender},
-    },
-    thread,
+    sync::{Arc, atomic::Ordering, mpsc::Sender},
     time::{Duration, Instant},
 };
 
-pub use self::saved_backlog::SavedBacklog;
 use self::{
     backlog::Backlog,
     compatibility::CompatibilityCheck,
@@ -65,6 +61,7 @@ use self::{
     retention::BacklogClaims,
     wait_requests::WaitRequests,
 };
+pub use self::{driver::ReplSender, saved_backlog::SavedBacklog};
 use super::{
     replica::relay::BacklogMessage,
     rewind::{changed_keys::RewindJob, journal_file},
@@ -74,6 +71,7 @@ use crate::{
     config::{Config, OutputLimit},
     core::replication::{StreamBatch, StreamEvent, session::SyncRequest},
     import::files::unix_ms,
+    origin::CoreId,
     shared::{
         SharedState,
         replication::{
@@ -87,8 +85,6 @@ use eagle_resp::encode;
 
 /// How often limits and timeouts are checked.
 const CRON_INTERVAL: Duration = Duration::from_millis(100);
-/// How long the thread sleeps while a socket is full.
-const FULL_SOCKET_SLEEP: Duration = Duration::from_millis(1);
 /// How often a keepalive is sent to a replica that waits for its full sync.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a repeatedly rejected replica is logged.
@@ -133,11 +129,8 @@ pub struct WrittenRdb {
     pub required_features: ReplicaFeatures,
 }
 
-/// Sends messages to the replication thread.
-pub type ReplSender = Sender<ReplEvent>;
-
-/// Wakes all cores.
-type WakeCoresFn = Box<dyn Fn() + Send>;
+/// Wakes a core, or all of them.
+type WakeCoresFn = Box<dyn Fn(Option<CoreId>) + Send>;
 
 /// Starts the replication thread. It calls `wake_cores` when clients have enough replicas. `saved`
 /// is the backlog saved by the last process, if the data is unchanged since. `tls_connect` is for
@@ -151,13 +144,11 @@ pub fn start(
     saved: Option<SavedBacklog>,
     tls_connect: TlsConnectFn,
 ) -> io::Result<ReplSender> {
-    let (sender, receiver) = mpsc::channel();
-    let views = sender.clone();
-    // The thread only exits with the process.
-    shared.cluster.on_change(move || drop(views.send(ReplEvent::ViewChanged)));
-    let mut source = ReplicationSource::new(shared, wake_cores, saved, Instant::now());
+    let mut source = ReplicationSource::new(shared.clone(), wake_cores, saved, Instant::now());
     source.tls_connect = Some(tls_connect);
-    thread::Builder::new().name("replicas".to_owned()).spawn(move || source.run(&receiver))?;
+    let sender = ReplSender::start(source)?;
+    let views = sender.clone();
+    shared.cluster.on_change(move || views.send(ReplEvent::ViewChanged));
     Ok(sender)
 }
 
@@ -215,7 +206,7 @@ impl std::fmt::Debug for ReplicationSource {
 }
 
 impl ReplicationSource {
-    /// Starts without replicas. `wake_cores` wakes all cores when clients have enough replicas.
+    /// Starts without replicas. `wake_cores` wakes cores when clients have enough replicas.
     /// `saved` is the backlog saved by the last process, if the data is unchanged since.
     #[must_use]
     pub fn new(
@@ -257,42 +248,23 @@ impl ReplicationSource {
         source
     }
 
-    /// Serves until the process exits.
-    fn run(mut self, events: &Receiver<ReplEvent>) {
-        loop {
-            let wait = if self.links.iter().any(|link| link.is_socket_full) {
-                FULL_SOCKET_SLEEP
-            } else {
-                CRON_INTERVAL
-            };
-            match events.recv_timeout(if self.is_idle() { KEEPALIVE_INTERVAL } else { wait }) {
-                Ok(events) => self.handle_event(events, Instant::now()),
-                Err(RecvTimeoutError::Timeout) => {}
-                Err(RecvTimeoutError::Disconnected) => return,
-            }
-            // Handles queued messages as well, so that their output is sent together.
-            let now = Instant::now();
-            for _ in 0..1024 {
-                let Ok(events) = events.try_recv() else { break };
-                self.handle_event(events, now);
-            }
-            self.poll(Instant::now());
-        }
-    }
-
-    /// Releases replies whose writes the replicas have, and sends pending data.
+    /// Releases replies whose writes the replicas have, sends pending data, and checks limits.
     pub fn poll(&mut self, now: Instant) {
         self.now = now;
         if self.shared.replicas.take_overflow() || self.merger.buffered_bytes() > QUEUED_BYTES_MAX {
             self.free_backlog("writes outpaced their propagation");
         }
-        self.resolve_wait_requests();
-        self.update_in_sync_set();
-        self.send_to_replicas();
+        self.release_and_send();
         if now - self.last_cron >= CRON_INTERVAL {
             self.last_cron = now;
             self.run_cron();
         }
+    }
+
+    fn release_and_send(&mut self) {
+        self.resolve_wait_requests();
+        self.update_in_sync_set();
+        self.send_to_replicas();
     }
 
     fn is_idle(&self) -> bool {
@@ -420,7 +392,7 @@ impl ReplicationSource {
             // A transaction after the reply reads this.
             self.publish_info();
             self.shared.replicas.signal_satisfied_waits();
-            (self.wake_cores)();
+            (self.wake_cores)(None);
         }
         if self.wait_requests.take_needs_getack() {
             self.request_acks();
@@ -716,7 +688,7 @@ mod tests {
     fn a_cluster_replica_that_cannot_be_served_gets_an_error_and_is_disconnected() {
         // The core keeps its own descriptor of the socket, so closing this thread's ends nothing.
         let (shared, now) = (SharedState::new(Config::default(), 1, 0, 0), Instant::now());
-        let mut source = ReplicationSource::new(Arc::new(shared), Box::new(|| ()), None, now);
+        let mut source = ReplicationSource::new(Arc::new(shared), Box::new(|_| ()), None, now);
         let (mut replica, core_socket) = UnixStream::pair().expect("sockets");
         let node = Some(NodeId::new([1; 20]));
         let request = SyncRequest {

@@ -27,7 +27,14 @@ impl ReplicationSource {
     /// Handles a message from the link to this node's primary.
     pub(super) fn handle_relay_message(&mut self, message: BacklogMessage) {
         match message {
-            BacklogMessage::Chunk(chunk) => self.append_relayed(&chunk),
+            BacklogMessage::Chunk(chunk) => {
+                let is_continued = self.is_active && chunk.start_offset == self.backlog.end();
+                self.append_relayed(&chunk);
+                if is_continued {
+                    // The rest of `INFO` is refreshed periodically.
+                    return self.publish_offset(0);
+                }
+            }
             // After a clean shutdown, the saved backlog is at least as recent.
             BacklogMessage::Recovered(_) if self.is_active => {}
             BacklogMessage::Recovered(position) => {

@@ -6,6 +6,8 @@ use std::{
     fmt,
     ops::Range,
     sync::{Arc, mpsc},
+    thread,
+    time::Duration,
 };
 
 use ahash::AHashSet;
@@ -22,6 +24,9 @@ use crate::{
 
 /// The memory that a key takes in the set, besides its bytes.
 const KEY_OVERHEAD_BYTES: u64 = 80;
+
+/// How long to wait for a part of the backlog that is being written to disk.
+const SPILL_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Commands without keys that change none. All function libraries are part of the snapshot.
 const KEYLESS_COMMANDS: [&str; 7] =
@@ -76,7 +81,7 @@ impl ChangedKeys {
         catalog: &IndexCatalog,
     ) -> Result<Self, RewindError> {
         let (sender, receiver) = mpsc::channel();
-        let _ = replication.send(ReplEvent::RewindJob(snapshot_id, sender));
+        replication.send(ReplEvent::RewindJob(snapshot_id, sender));
         let job = receiver.recv().map_err(|_| RewindError::BacklogLost)?;
         let request = RewindRequest::decode(&job.request).ok_or(RewindError::InvalidRequest)?;
         if request.definitions != catalog.dump() {
@@ -89,8 +94,11 @@ impl ChangedKeys {
         let mut left = job.stream;
         while !left.is_empty() {
             let (sender, receiver) = mpsc::channel();
-            let _ = replication.send(ReplEvent::ReadBacklog(snapshot_id, left.clone(), sender));
+            replication.send(ReplEvent::ReadBacklog(snapshot_id, left.clone(), sender));
             let bytes = receiver.recv().map_err(|_| RewindError::BacklogLost)?;
+            if bytes.is_empty() {
+                thread::sleep(SPILL_POLL_INTERVAL);
+            }
             left.start += bytes.len() as u64;
             parser.extend(&bytes);
             while let Some(command) = parser.next().map_err(|_| RewindError::BacklogLost)? {

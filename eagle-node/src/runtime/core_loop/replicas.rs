@@ -51,9 +51,7 @@ impl CoreLoop {
             self.connections.revoke_direct_io(replica.conn);
             match socket {
                 Ok(socket) => {
-                    // The thread only exits with the process.
-                    let _ =
-                        self.handles.replicas.send(ReplEvent::ReplicaConnected(replica, socket));
+                    self.handles.replicas.send(ReplEvent::ReplicaConnected(replica, socket));
                 }
                 Err(error) => {
                     tracing::warn!("Closed replica {}: {error}", replica.ip);

@@ -209,7 +209,7 @@ impl GroupMember {
         shared.cluster.publish(control_plane.view());
         self.roles = RoleTracker::at_start(&shared, None, false);
         self.replicas =
-            Some(ReplicationSource::new(shared, Box::new(|| ()), None, self.started_at));
+            Some(ReplicationSource::new(shared, Box::new(|_| ()), None, self.started_at));
         Ok(())
     }
 
