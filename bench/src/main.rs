@@ -51,6 +51,7 @@ mod replies;
 mod report;
 mod requests;
 mod restart;
+mod resync;
 mod search;
 mod security;
 mod server;
@@ -118,6 +119,8 @@ enum BenchCommand {
     Replicas(replicas::ReplicasArgs),
     /// How long a failover group accepts no writes after its primary stops or is killed
     Failover(handover::group::FailoverArgs),
+    /// How long a killed replica or primary takes to be in sync again
+    Resync(resync::ResyncArgs),
     /// Slot migration: megabytes per second and client latency, compared with Valkey
     Moves(moves::MovesArgs),
     /// The cost of access control and TLS: CPU time per request
@@ -159,6 +162,7 @@ fn main() -> Result<()> {
         BenchCommand::Text(arguments) => search::text::run(&arguments),
         BenchCommand::Replicas(arguments) => replicas::run(&arguments),
         BenchCommand::Failover(arguments) => handover::group::run(&arguments),
+        BenchCommand::Resync(arguments) => resync::run(&arguments),
         BenchCommand::Moves(arguments) => moves::run(&arguments),
         BenchCommand::Security(arguments) => security::run(&arguments),
         BenchCommand::Report(arguments) => summary::run(&arguments),

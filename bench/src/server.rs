@@ -149,7 +149,17 @@ impl BenchServer {
         cores: &[CpuId],
         dir: Rc<TempDir>,
     ) -> Result<Self> {
-        let address = SocketAddr::from((program.host.address, free_port()?));
+        Self::launch_at(program, cores, dir, free_port()?)
+    }
+
+    /// The same on a given port.
+    pub(crate) fn launch_at(
+        program: &ServerProgram,
+        cores: &[CpuId],
+        dir: Rc<TempDir>,
+        port: u16,
+    ) -> Result<Self> {
+        let address = SocketAddr::from((program.host.address, port));
         let output = File::create(dir.path().join("output"))?;
         let child = program.spawn(address, dir.path(), cores, output)?;
         Ok(Self { name: program.name.clone(), address, child, dir })

@@ -279,7 +279,7 @@ mod tests {
         let core = journal.of_core(CoreId(0)).expect("it is attached");
         let (mut keys, mut invalid_before) = (Vec::new(), 0);
         core.invalidate();
-        for offset in 0..12_000 {
+        for offset in 0..12_000_usize {
             let point =
                 JournalPoint { core: CoreId(0), position: core.end(), tail: LogTail::default() };
             core.store_point(&point, &id, offset as u64);
@@ -289,7 +289,7 @@ mod tests {
                 invalid_before = offset + 1;
             }
             if offset % 211 == 0 {
-                let (age, mut found) = (1 << rng.u32(..14), Vec::new());
+                let (age, mut found) = (1_usize << rng.u32(..14), Vec::new());
                 let since = offset.saturating_sub(age);
                 let visit = |db, key: &[u8]| found.push((db, key.to_vec()));
                 match journal.visit_keys_since((&id, since as u64), visit) {
