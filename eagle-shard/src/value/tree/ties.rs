@@ -44,6 +44,7 @@ struct TieVisitor<'a> {
     tree: &'a RankTree,
     /// Sorted.
     keys: Vec<u64>,
+    has_inserts: bool,
     emit: &'a mut dyn FnMut(PoolOffset),
 }
 
@@ -83,7 +84,8 @@ impl RankTree {
         operations.sort_unstable_by(|a, b| a.path.cmp(&b.path));
         let removals = count(&operations, TreeOperation::Remove);
         let by_leaf = || operations.chunk_by(|a, b| a.leaf == b.leaf);
-        let mut visitor = TieVisitor { tree: self, keys, emit };
+        let has_inserts = count(&operations, TreeOperation::Insert) > 0;
+        let mut visitor = TieVisitor { tree: self, keys, has_inserts, emit };
         if by_leaf().any(|group| self.may_restructure(group, removals)) {
             return visitor.visit_subtree(&self.root, &operations, 0);
         }
@@ -173,7 +175,7 @@ impl TieVisitor<'_> {
         }
     }
 
-    /// Visits a leaf, and the neighbours that it may be merged with.
+    /// Visits a leaf, and the neighbours that it may be merged with or leave its inserts to.
     fn visit_leaf(&mut self, leaf: u32, operations: &[TracedOperation]) {
         let (leaves, removals) = (&self.tree.leaves, count(operations, TreeOperation::Remove));
         let own = leaves.get(leaf);
@@ -181,9 +183,19 @@ impl TieVisitor<'_> {
         if removals == 0 {
             return;
         }
+        // Once its first entry is gone, a position before the second belongs to the previous leaf.
+        if self.has_inserts && operations.iter().any(|traced| traced.index == 0) {
+            let other = if own.prev == NO_LEAF { own.next } else { own.prev };
+            if other != NO_LEAF {
+                self.visit(&leaves.get(other).entries);
+            }
+        }
+        // A part of a split leaf may be of any size.
+        let may_split = own.entries.len() + count(operations, TreeOperation::Insert) > LEAF_MAX;
+        let len_min = if may_split { 0 } else { own.entries.len().saturating_sub(removals) };
         let sides: [fn(&TreeLeaf) -> u32; 2] = [|leaf| leaf.prev, |leaf| leaf.next];
         for neighbour in sides {
-            let (mut at, mut len) = (neighbour(own), own.entries.len().saturating_sub(removals));
+            let (mut at, mut len) = (neighbour(own), len_min);
             while at != NO_LEAF && len + leaves.get(at).entries.len() <= MERGED_LEN_MAX {
                 self.visit(&leaves.get(at).entries);
                 (at, len) = (neighbour(leaves.get(at)), len + leaves.get(at).entries.len());
