@@ -43,6 +43,8 @@ pub(crate) struct BusLinkStatus {
     pub(crate) unsent_bytes: AtomicU64,
     /// Frames are being dropped, because the other node does not read.
     is_full: AtomicBool,
+    /// The other node has sent a heartbeat since the last attempt to connect failed.
+    is_heard: AtomicBool,
 }
 
 /// A node's outgoing links.
@@ -104,6 +106,14 @@ impl BusLinks {
         (queue, status)
     }
 
+    /// The node at this address runs, so the next frame for it need not wait for the end of a
+    /// back-off. A restarted node serves only once the Raft leader has reached it.
+    pub(crate) fn record_heartbeat(&self, from: &NodeAddress) {
+        if let Some(status) = self.status(from) {
+            status.is_heard.store(true, Ordering::Relaxed);
+        }
+    }
+
     /// Closes all links except those to these addresses.
     pub(crate) fn retain(&mut self, addresses: &[NodeAddress]) {
         self.links.retain(|address, _| addresses.contains(address));
@@ -127,8 +137,12 @@ impl BusLink {
     /// Connects whenever there is something to send, until the link is dropped.
     async fn run(mut self) {
         let mut delay = RECONNECT_DELAYS[0];
-        let mut was_reached = true;
-        while let Some(frame) = self.next_frame().await {
+        let (mut was_reached, mut next) = (true, None);
+        loop {
+            if next.is_none() {
+                next = self.next_frame().await;
+            }
+            let Some(frame) = next.take() else { return };
             match self.bus.connect(&self.to).await {
                 Ok(connection) => {
                     (delay, was_reached) = (RECONNECT_DELAYS[0], true);
@@ -150,7 +164,13 @@ impl BusLink {
                         tracing::warn!("Node {} cannot be reached: {error}", self.to);
                     }
                     let deadline = Instant::now() + delay;
-                    while let Ok(Some(_)) = timeout_at(deadline, self.next_frame()).await {}
+                    self.status.is_heard.store(false, Ordering::Relaxed);
+                    while let Ok(Some(frame)) = timeout_at(deadline, self.next_frame()).await {
+                        if self.status.is_heard.load(Ordering::Relaxed) {
+                            next = Some(frame);
+                            break;
+                        }
+                    }
                     delay = (delay * 2).min(RECONNECT_DELAYS[1]);
                 }
             }

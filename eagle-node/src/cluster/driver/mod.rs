@@ -575,6 +575,7 @@ impl ClusterThread {
                 self.last_heard.insert(node, unix_ms());
                 // An older release does not send its address.
                 if from.port > 0 {
+                    self.links.record_heartbeat(&from);
                     self.control_plane.on_peer_alive(cluster, node, from);
                 }
             }
