@@ -336,6 +336,9 @@ pub struct Log {
     /// Bytes that are reserved for the log's internal records.
     held_bytes: u64,
     open_group: Option<OpenGroup>,
+    /// The record that [`Log::append_or_replace`] wrote last, and the start of its group. Cleared
+    /// when the end of the log is recorded somewhere.
+    replaceable: std::cell::Cell<Option<(PoolOffset, Option<LogPosition>)>>,
     /// Ranges written since the last commit, excluding records whose checksums are pending.
     dirty_ranges: Vec<Range<u64>>,
     /// Whether `dirty_ranges` was returned to the caller and must be cleared.
@@ -408,6 +411,7 @@ impl Log {
             extents_max_with_headroom: extents_max,
             held_bytes: 0,
             open_group: None,
+            replaceable: None.into(),
             dirty_ranges: Vec::new(),
             are_dirty_ranges_taken: false,
             remapped_extents: BTreeSet::new(),

@@ -1,13 +1,72 @@
 //! In-place updates of records. They are allowed only if the log is purely in memory (not
 //! recoverable) and no snapshot reads the record, so that the old contents are never needed.
+//!
+//! A recoverable log can only replace its last record before the commit
+//! ([`Log::append_or_replace`]). Any prefix of the log is then still a state that existed.
 
-use super::Log;
 use super::append::copy_pieces;
+use super::{AppendTarget, Log};
 use crate::layout::{RECORD_ALIGN, record_header};
-use crate::offset::PoolOffset;
+use crate::offset::{LogPosition, PoolOffset};
 use crate::record::{EXPIRY_MS_MAX, RecordLayout, RecordParts};
 
 impl Log {
+    /// Appends the successor of `old`, and marks `old` as dead. If [`Log::can_replace`] it, the new
+    /// record takes its place instead, so that consecutive changes of one value in a batch leave a
+    /// single record. Returns the new record's offset.
+    ///
+    /// # Panics
+    /// As [`Log::append`].
+    #[inline]
+    pub fn append_or_replace(&mut self, old: PoolOffset, parts: &RecordParts<'_>) -> PoolOffset {
+        let is_replaced = self.can_replace(old) && self.remove_last_record(old, parts.bytes());
+        let offset = self.append(parts);
+        if !is_replaced {
+            self.mark_dead(old);
+        }
+        self.replaceable.set(Some((offset, self.group_start())));
+        offset
+    }
+
+    /// Whether a record from [`Log::append_or_replace`] is still the last one, is not committed,
+    /// and belongs to the group that is open now, or like its successor to none.
+    #[inline]
+    pub fn can_replace(&self, offset: PoolOffset) -> bool {
+        let cursor = &self.append_cursors[AppendTarget::Appended as usize];
+        self.replaceable.get() == Some((offset, self.group_start()))
+            && !self.is_checksummed(offset)
+            && offset.byte_offset() + self.read(offset).stored_bytes() as u64 == cursor.next
+    }
+
+    /// Prevents the replacement of the last record, because the caller records where the log ends.
+    pub(super) fn keep_last_record(&self) {
+        self.replaceable.set(None);
+    }
+
+    /// The position at which the open group has started.
+    fn group_start(&self) -> Option<LogPosition> {
+        self.open_group.map(|group| group.start_position)
+    }
+
+    /// Undoes the allocation of the last record, if one of `len` bytes then fits in its place.
+    fn remove_last_record(&mut self, last: PoolOffset, len: usize) -> bool {
+        let cursor = &mut self.append_cursors[AppendTarget::Appended as usize];
+        let (start, end) = (last.byte_offset(), cursor.next);
+        if start + len as u64 > cursor.fast_path_end {
+            return false;
+        }
+        cursor.next = start;
+        let extent = self.extents.get_mut(cursor.extent);
+        extent.used_bytes -= end - start;
+        extent.live_bytes -= end - start;
+        extent.record_count -= 1;
+        self.bytes_used -= end - start;
+        self.bytes_live -= end - start;
+        // A shorter record leaves no remainder after the end of the log.
+        self.mapping.bytes_mut(end.min(start + len as u64)..end).fill(0);
+        true
+    }
+
     /// Replaces a record's value in place, if the log allows it and the record's stored size stays
     /// the same. Otherwise changes nothing and returns false.
     pub fn overwrite_value(&mut self, offset: PoolOffset, value: &[&[u8]]) -> bool {
@@ -152,10 +211,51 @@ impl Log {
 #[cfg(test)]
 mod tests {
     use super::*;
+
     use crate::{LogConfig, RecordKind};
 
     fn log(is_recoverable: bool) -> Log {
         Log::anonymous(LogConfig { is_recoverable, ..LogConfig::new(1, 4 << 20) }).unwrap()
+    }
+
+    #[test]
+    fn only_the_uncommitted_last_record_of_the_same_group_is_replaced() {
+        let write = |log: &mut Log, old, len| {
+            log.append_or_replace(
+                old,
+                &RecordParts::new(RecordKind::String, b"k", &[&vec![7; len]]),
+            )
+        };
+        // What happens between two changes, whether a group is open before, and the outcome.
+        type Step = fn(&mut Log);
+        let cases: [(Step, bool, bool); 9] = [
+            (|_| {}, false, true),
+            (|_| {}, true, true),
+            (Log::begin_unbounded_group, false, false),
+            (Log::end_group, true, false),
+            (|log| _ = log.commit(), false, false),
+            (|log| _ = log.mark(), false, false),
+            (|log| _ = log.log_state(), false, false),
+            (|log| _ = log.pin_records(), false, false),
+            (|log| _ = log.append(&RecordParts::new(RecordKind::String, b"", &[])), false, false),
+        ];
+        for (nth, (between, is_grouped, is_replaced)) in cases.into_iter().enumerate() {
+            for len in [0, 100, 300] {
+                let mut log = log(true);
+                let first = log.append(&RecordParts::new(RecordKind::String, b"k", &[]));
+                if is_grouped {
+                    log.begin_unbounded_group();
+                }
+                let second = write(&mut log, first, 100);
+                between(&mut log);
+                let third = write(&mut log, second, len);
+                assert_eq!((second == first, third == second), (false, is_replaced), "case {nth}");
+                log.end_group();
+                log.commit();
+                assert_eq!(log.read(third).value(), vec![7; len]);
+                log.check(|offset| offset == third || log.read(offset).key().is_empty()).unwrap();
+            }
+        }
     }
 
     #[test]

@@ -142,6 +142,7 @@ impl Log {
     /// Within an atomic group of records.
     pub fn log_state(&self) -> LogState {
         assert!(self.open_group.is_none(), "not allowed within a group");
+        self.keep_last_record();
         let open = &self.append_cursors[super::AppendTarget::Appended as usize];
         let next_version = if open.is_closed() {
             self.next_version

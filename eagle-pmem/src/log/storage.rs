@@ -494,6 +494,7 @@ impl Log {
 
     /// The sync progress once everything appended so far is durable.
     fn sync_progress(&self) -> SyncPoint {
+        self.keep_last_record();
         let open_extents = self.append_cursors.map(|cursor| match cursor.is_closed() {
             true => (0, 0),
             false => {

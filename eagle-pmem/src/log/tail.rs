@@ -45,6 +45,7 @@ impl Log {
     /// appending.
     #[inline]
     pub fn tail(&self) -> Option<LogTail> {
+        self.keep_last_record();
         let open = &self.append_cursors[AppendTarget::Appended as usize];
         if open.is_closed() {
             return None;
@@ -73,6 +74,7 @@ impl Log {
         if self.open_group.is_some() {
             return None;
         }
+        self.keep_last_record();
         // Each place is an extent, its sequence and an offset. No extent has the sequence 0.
         let place = |id: ExtentId, at| [u64::from(id.raw()), self.extents.get(id).sequence, at];
         let [appended, compacted] = self

@@ -99,7 +99,7 @@ pub(crate) fn offset_of(entry: IndexEntry) -> PoolOffset {
 
 /// Compares two keys. Inlined for keys of 8 to 32 bytes, which most are.
 #[inline(always)]
-fn keys_equal(one: &[u8], other: &[u8]) -> bool {
+pub(crate) fn keys_equal(one: &[u8], other: &[u8]) -> bool {
     if one.len() != other.len() {
         return false;
     }
@@ -465,6 +465,17 @@ impl Shard {
         }
         let may_have_moved = reserve(self, parts.bytes())?;
         let old = if may_have_moved { old.map(|_| self.find_after_reserve(db, key)) } else { old };
+        if new.kind == RecordKind::Packed
+            && let Some(found) = old
+            && found.value_type() == new.value_type
+            && !new.value_type.is_extended()
+            && self.is_single_record(found)
+        {
+            // Each change rewrites the whole collection, so a pipeline would fill the log.
+            let offset = self.log.append_or_replace(found.offset(), &parts);
+            self.update_entry(db, found, found.entry.with_offset(offset.raw()), new.expiry);
+            return Ok(());
+        }
         let offset = self.log.append(&parts);
         self.link_record(db, key, old, offset, new.value_type, new.expiry);
         Ok(())

@@ -53,7 +53,7 @@ use super::{
 use crate::{
     call::{DbId, KeyRef, UnixMs},
     dash::{Dash, DashCursor, EntryPos, HashedKey, IndexEntry, KeyHash, LookupHint},
-    keyspace::{FoundKey, NewValue, offset_of},
+    keyspace::{FoundKey, NewValue, keys_equal, offset_of},
     shard::Shard,
 };
 
@@ -143,7 +143,7 @@ impl ElementTable {
     }
 
     fn find(&self, log: &Log, hashed: HashedKey, field: &[u8]) -> Option<EntryPos> {
-        self.field_index.find(hashed, |entry| log.read(offset_of(entry)).key() == field)
+        self.field_index.find(hashed, |entry| keys_equal(log.read(offset_of(entry)).key(), field))
     }
 
     /// The record of a field.
@@ -399,6 +399,11 @@ impl ElementTable {
         {
             // Its place and weight in the ordered index stay the same.
             if !log.overwrite(offset_of(entry), &parts) {
+                if tag == node::DELETION_BITMAP_TAG {
+                    let offset = log.append_or_replace(offset_of(entry), &parts);
+                    self.field_index.set(pos, entry.with_offset(offset.raw()));
+                    return false;
+                }
                 let offset = log.append(&parts);
                 self.on_moved(log, pos, offset);
                 log.mark_dead(offset_of(entry));

@@ -237,6 +237,13 @@ impl<'a> NodeView<'a> {
         })
     }
 
+    /// The item of a list that has this bit in a bitmap.
+    #[inline]
+    pub(crate) fn item_of_bit(self, bit: u64) -> &'a [u8] {
+        let item = PackedItems::from(self.value, HEADER_BYTES).nth(bit.trailing_zeros() as usize);
+        item.expect("the bit is that of an item")
+    }
+
     fn entries(self) -> NodeEntries<'a> {
         NodeEntries::new(self.key, &self.value[HEADER_BYTES..])
     }

@@ -21,7 +21,7 @@
 //! **One patch, not a chain.** A change writes a patch with everything that changed since the base,
 //! and the previous patch is dead. So a read always needs two records; the newest patch of an id is
 //! correct wherever it is in the log, and in any scan order; and any state that corruption may
-//! bring back really existed.
+//! bring back really existed. Consecutive changes in one commit leave only their last patch.
 //!
 //! **Merging.** Each base record has a new id, so a patch can only apply to its own base. When the
 //! patches written since (`written`, in record bytes) would total more than the base, the whole is
@@ -187,6 +187,24 @@ impl<'a> PatchedView<'a> {
     #[inline]
     pub(crate) fn has_integers(self) -> bool {
         self.base.has_integers()
+    }
+
+    /// The item at an index, which must exist. `base_item` returns one of the base.
+    #[inline]
+    pub(crate) fn item(
+        self,
+        mut index: usize,
+        base_item: impl FnOnce(PackedView<'a>, usize) -> &'a [u8],
+    ) -> &'a [u8] {
+        let mut kept = 0;
+        for (splice, mut inserted) in splices(self.patch) {
+            let Some(within) = index.checked_sub(splice.at - kept) else { break };
+            if within < splice.inserted {
+                return inserted.nth(within).expect("a splice has its items");
+            }
+            (index, kept) = (within - splice.inserted, splice.at + splice.removed);
+        }
+        base_item(self.base, kept + index)
     }
 
     /// Appends it to `out` as a packed collection without a patch.
@@ -426,7 +444,12 @@ impl Shard {
             ..RecordParts::new(RecordKind::Patch, &[], &[])
         };
         let value: &[&[u8]] = &[&builder.bytes];
-        let written = builder.total_patch_bytes() + RecordParts { value, ..parts }.bytes();
+        let before = self.patches.offset(&self.log, id);
+        // A patch that this one replaces in the log is never written out.
+        let replaced = before.filter(|before| self.log.can_replace(*before));
+        let replaced_bytes = replaced.map_or(0, |patch| self.log.read(patch).stored_bytes());
+        let written = builder.total_patch_bytes().saturating_sub(replaced_bytes)
+            + RecordParts { value, ..parts }.bytes();
         if written > base.stored_bytes() || builder.is_too_large(PackedView::new(base.value())) {
             return Ok(false);
         }
@@ -435,10 +458,7 @@ impl Shard {
         let parts = RecordParts { value, ..parts };
         let may_have_moved = reserve(self, parts.bytes())?;
         let found = if may_have_moved { self.find_after_reserve(db, key) } else { found };
-        let offset = self.log.append(&parts);
-        if let Some(before) = self.patches.set(&self.log, id, offset) {
-            self.log.mark_dead(before);
-        }
+        self.patches.append(&mut self.log, id, &parts);
         self.stats.patches += 1;
         self.record_access(db, found);
         Ok(true)

@@ -4,7 +4,7 @@
 
 use std::sync::LazyLock;
 
-use eagle_shard::{command::list::lmove::ListMove, spec::CommandSpec};
+use eagle_shard::{call::KeyRef, command::list::lmove::ListMove, spec::CommandSpec};
 
 use super::{
     command::CommandBuffers,
@@ -36,7 +36,11 @@ pub(crate) fn run(
     let (index, pop) = if list_move.pops_head() { (&b"0"[..], lpop) } else { (&b"-1"[..], rpop) };
     let push = if list_move.pushes_to_head() { lpush } else { rpush };
     buffers.parts.resize_with(buffers.parts.len().max(1), Vec::new);
-    let CommandBuffers { parts, step, reply } = buffers;
+    let CommandBuffers { parts, step, reply, .. } = buffers;
+    let ((owner, hashed), item) = (footprint.keys()[0], &mut parts[0]);
+    let (shard, source) =
+        (&direct::inspect(home, owner).shard, KeyRef { bytes: &context.args[1], hashed });
+    let is_list = list_move.peek(shard, context.meta.db, source, context.now.unix, item);
     let mut position = None;
     // Key 0 is the source, and key 1 the destination.
     let mut call = |spec: &'static CommandSpec, key: usize, last: Option<&[u8]>, out: &mut _| {
@@ -50,19 +54,21 @@ pub(crate) fn run(
         let called = direct::call(home, owner, &step, out).expect("a step's response has no limit");
         position = direct::later(position, called);
     };
-    // The item, a null and an error are each the command's reply.
-    call(read, 0, Some(index), reply);
-    if let Some(item) = reply_bulk(reply) {
-        // Pushes first, so that nothing has changed if that fails.
-        let response = &mut parts[0];
-        call(push, 1, Some(item), response);
-        if response.first() != Some(&b'-') {
-            response.clear();
-            call(pop, 0, None, response);
-        }
-        if response.first() == Some(&b'-') {
-            std::mem::swap(reply, response);
-        }
+    if !is_list {
+        // This removes an expired key. A null or an error is the command's reply.
+        call(read, 0, Some(index), reply);
+        let Some(found) = reply_bulk(reply) else { return position };
+        item.extend_from_slice(found);
+        reply.clear();
+    }
+    // Pushes first, so that nothing has changed if that fails.
+    call(push, 1, Some(item), reply);
+    if reply.first() == Some(&b'-') {
+        // The error shows that the source has items, so it waits like a read.
+        call(read, 0, Some(index), item);
+    } else {
+        reply.clear();
+        call(pop, 0, None, reply);
     }
     position
 }

@@ -15,7 +15,7 @@
 use eagle_resp::{Args, Reply, parse_i64};
 use smallvec::SmallVec;
 
-use super::{CopiedItems, LIST_DEFAULTS, ListEnd, copy_items, list_for_write};
+use super::{CopiedItems, LIST_DEFAULTS, ListEnd, copy_items};
 use crate::{
     call::{Call, DbId, KeyRef, UnixMs},
     command::{args::is_keyword, first_key_at},
@@ -27,7 +27,7 @@ use crate::{
         MultiKeyPlan, ReplEffect, TimeClass, ValueReads,
     },
     tiering::PlannedValue,
-    value,
+    value::{self, CollectionView, collection::list::push_pop_bytes_max},
 };
 
 pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
@@ -154,6 +154,21 @@ impl ListMove {
         }
     }
 
+    /// Appends the first item that it would take from the source to `out`, without side effects.
+    /// Returns false if the source is not a list.
+    pub fn peek(
+        self,
+        shard: &Shard,
+        db: DbId,
+        source: KeyRef<'_>,
+        now: UnixMs,
+        out: &mut Vec<u8>,
+    ) -> bool {
+        let found = shard.find_visible(db, source, now);
+        let pop = found.and_then(|found| shard.plan_pop(source, found, self.pops_head()).ok());
+        pop.map(|pop| out.extend_from_slice(&pop.item)).is_some()
+    }
+
     /// Puts the items in the order that they have at the destination.
     pub fn arrange<T>(self, items: &mut [T]) {
         if self.is_one_by_one && self.from == self.to {
@@ -230,6 +245,9 @@ pub(in crate::command) fn move_between_lists(
     let list_move = ListMove::parse(call.spec, call.args)?;
     let (source, destination) = (first_key_at(shard, call, 1)?, shard.key(call.arg(2)?));
     let found = shard.find(call.db, source, call.now);
+    if let Some(found) = found.filter(|_| !list_move.is_many && source.bytes != destination.bytes) {
+        return move_one_item(shard, call, list_move, (source, found), destination).map(|()| true);
+    }
     let list = found.map(|found| shard.entries(&value::LIST, found)).transpose()?;
     let Some((found, list)) = found.zip(list.filter(|list| list_move.can_move(list.len()))) else {
         list_move.write_reply(&[], &mut call.reply);
@@ -261,25 +279,68 @@ fn move_items(
     destination: KeyRef<'_>,
     items: &[&[u8]],
 ) -> Result<(), Error> {
-    // Push first, so that nothing has changed if memory runs out.
-    let (old, to_len) = list_for_write(shard, call, destination)?
-        .map_or((None, 0), |(found, len)| (Some(found), len));
-    let bytes = shard.push_pop_bytes_max(source, Some(found), items)
-        + shard.push_pop_bytes_max(destination, old, items);
-    // Reserving log space may compact the log, so the keys are looked up again. Both changes
-    // survive a crash together or not at all.
-    let may_have_moved = shard.reserve_space(bytes)?;
-    shard.atomically(bytes, |shard| {
-        let old = old.map(|old| {
-            if may_have_moved { shard.find_after_reserve(call.db, destination) } else { old }
-        });
-        shard.splice_list(call.db, destination, old, list_move.to.range(to_len, 0), items)?;
+    let source_bytes =
+        push_pop_bytes_max(source, Some(&shard.entries(&value::LIST, found)?), items);
+    push_and_remove(shard, call, (destination, list_move.to, items), source_bytes, |shard| {
         let found = shard.find_after_reserve(call.db, source);
         // Within one list, the new items may precede the old ones.
         let is_before = source.bytes == destination.bytes && list_move.to == ListEnd::Left;
         let moved = if is_before { items.len() } else { 0 };
         let range = range.start + moved..range.end + moved;
         shard.splice_list(call.db, source, Some(found), range, &[]).map(drop)
+    })
+}
+
+/// Moves one item to another list, and replies with it.
+fn move_one_item(
+    shard: &mut Shard,
+    call: &mut Call<'_>,
+    list_move: ListMove,
+    (source, found): (KeyRef<'_>, FoundKey),
+    destination: KeyRef<'_>,
+) -> Result<(), Error> {
+    let (db, pop) = (call.db, shard.plan_pop(source, found, list_move.pops_head())?);
+    push_and_remove(
+        shard,
+        call,
+        (destination, list_move.to, &[&pop.item]),
+        pop.bytes_max,
+        |shard| {
+            // The push may have moved its index entry.
+            let found =
+                shard.find_even_if_expired(db, source).expect("a push removes no other key");
+            shard.apply_pop(db, source, found, &pop)
+        },
+    )?;
+    shard.notify(db, destination, list_move.to.push_event());
+    shard.notify_removal(db, source, list_move.from.pop_event());
+    call.reply.bulk(&pop.item);
+    Ok(())
+}
+
+/// Pushes items onto an end of a list, and then runs `remove`, which appends at most
+/// `removal_bytes`. Both changes survive a crash together or not at all. The push comes first, so
+/// that nothing has changed if memory runs out.
+#[inline]
+fn push_and_remove(
+    shard: &mut Shard,
+    call: &Call<'_>,
+    (key, end, items): (KeyRef<'_>, ListEnd, &[&[u8]]),
+    removal_bytes: usize,
+    remove: impl FnOnce(&mut Shard) -> Result<(), Error>,
+) -> Result<(), Error> {
+    let old = shard.find(call.db, key, call.now);
+    let list = old.map(|found| shard.entries(&value::LIST, found)).transpose()?;
+    let len = list.as_ref().map_or(0, CollectionView::len);
+    let bytes = removal_bytes + push_pop_bytes_max(key, list.as_ref(), items);
+    // Reserving log space may compact the log, so the key is looked up again.
+    let may_have_moved = shard.reserve_space(bytes)?;
+    shard.atomically(bytes, |shard| {
+        let current =
+            |old| if may_have_moved { shard.find_after_reserve(call.db, key) } else { old };
+        let list = old.map(|old| (current(old), len));
+        shard.splice_list_of_len(call.db, key, list, end.range(len, 0), items)?;
+        remove(shard)
     })
 }
 

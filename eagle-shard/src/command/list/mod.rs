@@ -316,8 +316,7 @@ fn push(
         // Each item goes before the previous one.
         items.reverse();
     }
-    let len =
-        shard.splice_list(call.db, key, list.map(|list| list.0), end.range(len, 0), &items)?;
+    let len = shard.splice_list_of_len(call.db, key, list, end.range(len, 0), &items)?;
     shard.notify(call.db, key, end.push_event());
     call.reply.integer(len as i64);
     Ok(())

@@ -86,6 +86,12 @@ fn pop_items(
     count: usize,
 ) -> Result<Option<CopiedItems>, Error> {
     let Some(found) = shard.find(call.db, key, call.now) else { return Ok(None) };
+    if count == 1 {
+        let pop = shard.plan_pop(key, found, end == ListEnd::Left)?;
+        shard.apply_pop(call.db, key, found, &pop)?;
+        shard.notify_removal(call.db, key, end.pop_event());
+        return Ok(Some(CopiedItems::from_buf([pop.item])));
+    }
     let (list, mut popped) = (shard.entries(&value::LIST, found)?, CopiedItems::new());
     let range = end.range(list.len(), count.min(list.len()));
     if range.is_empty() {

@@ -34,6 +34,7 @@ use crate::{
 };
 
 mod large;
+mod pop;
 
 /// Maximum size of a packed list in bytes.
 const PACKED_BYTES_MAX: usize = 16 << 10;
@@ -61,10 +62,21 @@ impl Shard {
         range: Range<usize>,
         items: &[&[u8]],
     ) -> Result<usize, Error> {
-        let splice = ListSplice { range, items };
-        let before =
-            old.map_or(Ok(0), |found| self.entries(&LIST, found).map(|list| list.len()))?;
-        let len = before + items.len() - splice.range.len();
+        let len = |found| self.entries(&LIST, found).map(|list| (found, list.len()));
+        self.splice_list_of_len(db, key, old.map(len).transpose()?, range, items)
+    }
+
+    /// The same for a key that is known to hold a list of this length, if it exists.
+    pub(crate) fn splice_list_of_len(
+        &mut self,
+        db: DbId,
+        key: KeyRef<'_>,
+        list: Option<(FoundKey, usize)>,
+        range: Range<usize>,
+        items: &[&[u8]],
+    ) -> Result<usize, Error> {
+        let (splice, (old, before)) = (ListSplice { range, items }, list.unzip());
+        let len = before.unwrap_or(0) + items.len() - splice.range.len();
         if let Some(found) = old {
             if len == 0 {
                 self.remove(db, key, found);
@@ -156,20 +168,6 @@ impl Shard {
         self.splice_list(db, key, Some(found), all, &kept).map(drop)
     }
 
-    /// The most that pushing or popping these items may append.
-    pub(crate) fn push_pop_bytes_max(
-        &self,
-        key: KeyRef<'_>,
-        old: Option<FoundKey>,
-        items: &[&[u8]],
-    ) -> usize {
-        let each = |item: &&[u8]| 4 * element_bytes_max(item, &[]) + REMOVAL_BYTES_MAX;
-        let list = old.and_then(|found| self.entries(&LIST, found).ok());
-        2 * record_bytes_max(key.bytes.len(), 0)
-            + list.map_or(0, |list| list.repack_bytes_max(items))
-            + items.iter().map(each).sum::<usize>()
-    }
-
     /// Splices with a patch. Returns false, with nothing changed, if a full rewrite is needed.
     fn patch_list(
         &mut self,
@@ -201,6 +199,18 @@ impl Shard {
         self.patch_builder = builder;
         done
     }
+}
+
+/// The most that pushing these items to a list, or popping them from it, may append.
+pub(crate) fn push_pop_bytes_max(
+    key: KeyRef<'_>,
+    list: Option<&CollectionView<'_>>,
+    items: &[&[u8]],
+) -> usize {
+    let each = |item: &&[u8]| 4 * element_bytes_max(item, &[]) + REMOVAL_BYTES_MAX;
+    2 * record_bytes_max(key.bytes.len(), 0)
+        + list.map_or(0, |list| list.repack_bytes_max(items))
+        + items.iter().map(each).sum::<usize>()
 }
 
 /// Splices a packed list. Returns false, leaving it in an unspecified state, if it must become

@@ -68,6 +68,13 @@ pub(crate) struct PlannedRemoval {
     has_deletion_bitmap: bool,
 }
 
+impl PlannedRemoval {
+    /// Whether it appends one record, which is atomic without a group.
+    pub(crate) fn is_single_record(&self) -> bool {
+        self.deleted.is_some() || !self.has_deletion_bitmap
+    }
+}
+
 /// An entry of a stream: its key and its fields.
 type OwnedEntry = (ElementKey, Vec<u8>);
 
@@ -182,6 +189,24 @@ impl ElementTable {
             }
         }
         plan
+    }
+
+    /// The item of a list at a rank, and the plan for its removal.
+    pub(crate) fn plan_item_removal<'l>(
+        &self,
+        log: &'l Log,
+        rank: usize,
+    ) -> (&'l [u8], PlannedRemoval) {
+        let (within, mut entries) = self.ordered_index().iter_from_item(rank);
+        let entry = entries.next().expect("an item of the list");
+        let record = log.read(entry.offset());
+        let field = ElementKey::from_slice(record.key());
+        let whole = PlannedRemoval { field, deleted: None, count: 1, has_deletion_bitmap: false };
+        let Some(node) = self.node(log, entry) else { return (record.value(), whole) };
+        let bit = node.bits(&(within..within + 1));
+        let deleted = (entry.weight() > 1).then_some(node.deleted_bits | bit);
+        let has_deletion_bitmap = node.deleted_bits > 0;
+        (node.item_of_bit(bit), PlannedRemoval { deleted, has_deletion_bitmap, ..whole })
     }
 
     /// Adds a range of one element's items to a plan.

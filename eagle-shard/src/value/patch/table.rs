@@ -7,9 +7,14 @@
 
 use std::cell::Cell;
 
-use eagle_pmem::{CheckpointBlocks, CollectionId, Log, PoolOffset, Record, RecordKind};
+use eagle_pmem::{
+    CheckpointBlocks, CollectionId, Log, PoolOffset, Record, RecordKind, RecordParts,
+};
 
-use super::{super::packed::PackedView, PatchedView};
+use super::{
+    super::packed::{PackedItems, PackedView},
+    PatchedView,
+};
 use crate::{
     dash::{Dash, EntryPos, HashedKey, IndexEntry, KeyHash, LookupHint},
     keyspace::offset_of,
@@ -26,6 +31,18 @@ const RECENT_COUNT: usize = 16;
 /// An id, and the entry of its patch if it has one.
 type PatchLookup = (CollectionId, Option<EntryPos>);
 
+/// A cursor is at a multiple of this index, so that it also serves a few pops from the tail.
+const CURSOR_STRIDE: usize = 8;
+
+/// An item of a base, which never changes. Packed items can only be skipped forwards.
+#[derive(Clone, Copy)]
+struct BaseCursor {
+    id: CollectionId,
+    index: usize,
+    /// Its offset in the base's value.
+    at: usize,
+}
+
 /// The newest patch of each base, by the base's id.
 pub(crate) struct PatchTable {
     seed: u64,
@@ -33,11 +50,13 @@ pub(crate) struct PatchTable {
     /// Where recent lookups have found their entries, by id. One command looks its patch up several
     /// times. Cleared whenever entries may move.
     recent: [Cell<Option<PatchLookup>>; RECENT_COUNT],
+    /// Where recent calls of [`Self::base_item`] have read, by id.
+    cursors: [Cell<Option<BaseCursor>>; RECENT_COUNT],
 }
 
 impl PatchTable {
     pub(crate) fn new(seed: u64) -> Self {
-        Self { seed, table: Dash::new(), recent: Default::default() }
+        Self { seed, table: Dash::new(), recent: Default::default(), cursors: Default::default() }
     }
 
     /// The number of patches.
@@ -120,6 +139,37 @@ impl PatchTable {
         availability
     }
 
+    /// Writes the newest patch for an id, and discards the previous one. Space must be reserved.
+    pub(crate) fn append(&mut self, log: &mut Log, id: CollectionId, patch: &RecordParts<'_>) {
+        let Some(pos) = self.find(log, id) else {
+            let offset = log.append(patch);
+            self.set(log, id, offset);
+            return;
+        };
+        let before = offset_of(self.table.entry(pos));
+        let offset = log.append_or_replace(before, patch);
+        if offset != before {
+            self.on_moved(pos, offset);
+        }
+    }
+
+    /// The item at an index of the base with this id. Fast if it is near the last one read there.
+    pub(crate) fn base_item<'b>(
+        &self,
+        id: CollectionId,
+        base: PackedView<'b>,
+        index: usize,
+    ) -> &'b [u8] {
+        let (slot, mut items) = (&self.cursors[id.raw() as usize % RECENT_COUNT], base.items());
+        let (mut passed, within) = (0, index % CURSOR_STRIDE);
+        if let Some(cursor) = slot.get().filter(|cursor| cursor.id == id && cursor.index <= index) {
+            (items, passed) = (PackedItems::from(items.bytes(), cursor.at), cursor.index);
+        }
+        items.advance(index - within - passed);
+        slot.set(Some(BaseCursor { id, index: index - within, at: items.at() }));
+        items.nth(within).expect("the index is within the base")
+    }
+
     /// Removes the patch for an id. The caller must mark the returned record as dead.
     pub(crate) fn remove(&mut self, log: &Log, id: CollectionId) -> Option<PoolOffset> {
         let pos = self.find(log, id)?;
@@ -185,7 +235,7 @@ impl PatchTable {
 
     /// Restores the table from a checkpoint.
     pub(crate) fn restore(&mut self, table: Dash) {
-        (self.table, self.recent) = (table, Default::default());
+        *self = Self { table, ..Self::new(self.seed) };
     }
 
     /// Rebuilds the table from the records that it points at.

@@ -22,7 +22,7 @@ use crate::{
 };
 
 impl CollectionView<'_> {
-    /// Fetches what [`Shard::push_pop_bytes_max`] reads for these items.
+    /// Fetches what `list::push_pop_bytes_max` reads for these items.
     pub(crate) fn fetch_push_pop_size(&self, items: &[&[u8]]) {
         let Some(elements) = self.element_fetcher() else { return };
         for end in [SequenceEnd::First, SequenceEnd::Last] {
