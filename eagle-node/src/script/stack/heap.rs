@@ -114,7 +114,13 @@ impl LuaHeap {
             && !block.is_null()
         {
             // SAFETY: `free` has stored the next address in this aligned block.
-            list.set(unsafe { block.cast::<*mut u8>().read() });
+            let next = unsafe { block.cast::<*mut u8>().read() };
+            list.set(next);
+            // The collector has freed it long ago, so it is unlikely to be in a CPU cache.
+            if !next.is_null() {
+                // SAFETY: a free block is mapped, and nothing refers to it.
+                eagle_pmem::prefetch_slice(unsafe { std::slice::from_raw_parts(next, 1) });
+            }
             return block;
         }
         self.allocate_new(size)
