@@ -30,6 +30,9 @@ pub(crate) const LINGER_US: u64 = 100;
 /// The same for pipelining clients on a crowded core (one that also serves many interactive
 /// clients): about forty turns, because the other clients wait during each send.
 const LINGER_CROWDED_US: u64 = 400;
+/// The same while several replies are pending. Such a client pipelines, so the other cores have
+/// long turns, and it is unlikely to proceed with a part of the replies.
+const LINGER_PIPELINE_US: u64 = 500;
 /// Replies larger than this are sent immediately.
 const LINGER_BYTES_MAX: usize = 16 << 10;
 /// The hard cap on a connection's unexecuted input, regardless of configuration. The decoder uses
@@ -301,8 +304,12 @@ fn update_linger(session: &mut Session, is_crowded: bool, now: TurnTime) -> Ling
     } else if session.output_timers.linger_until_us == 0
         && session.replies.unsent_bytes() < LINGER_BYTES_MAX
     {
-        session.output_timers.linger_until_us =
-            now.mono_us + if is_pipelining { LINGER_CROWDED_US } else { LINGER_US };
+        let linger_us = match session.replies.pending_count() {
+            _ if is_pipelining => LINGER_CROWDED_US,
+            0 | 1 => LINGER_US,
+            _ => LINGER_PIPELINE_US,
+        };
+        session.output_timers.linger_until_us = now.mono_us + linger_us;
         LingerState::Starts
     } else if session.output_timers.linger_until_us > now.mono_us {
         LingerState::Continues
