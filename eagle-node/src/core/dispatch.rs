@@ -66,6 +66,8 @@ const PROTECTED_MODE_DENIED: &str = "DENIED EagleDB is running in protected mode
                                      protected mode: send 'CONFIG SET protected-mode no' from the \
                                      loopback interface, or start the server with \
                                      '--protected-mode no'.";
+/// An `EXEC` with up to this many commands is short.
+const SHORT_EXEC_COMMANDS: usize = 8;
 /// The maximum capacity of the reply buffer that a core reuses for node commands.
 const SCRATCH_CAPACITY_MAX: usize = 64 << 10;
 
@@ -200,13 +202,18 @@ impl Core {
         decoded_batch.extend(
             (0..requests.len()).map(|index| self.resolve_request(requests.args(index, bytes))),
         );
-        if decoded_batch.len() > 1 {
+        // The keys of a short `EXEC` were prefetched when its commands were queued.
+        let is_exec = session.is_executing_exec_queue();
+        if decoded_batch.len() > if is_exec { SHORT_EXEC_COMMANDS } else { 1 } {
             self.prefetch_batch(session.db, &decoded_batch, requests, bytes);
         }
         let mut result = (requests.len(), DispatchFlow::Next);
         let (batch, mut from) =
             (SampledBatch::new(&decoded_batch, requests, bytes, streamed_bytes), 0);
-        self.metrics.timing.start_batch(decoded_batch.len());
+        match is_exec {
+            true => self.metrics.timing.start_nested_batch(),
+            false => self.metrics.timing.start_batch(decoded_batch.len()),
+        }
         let is_logged = log::logs_requests();
         for (index, resolved) in decoded_batch.iter().enumerate() {
             let args = requests.args(index, bytes);

@@ -14,7 +14,7 @@
 use eagle_resp::Args;
 use eagle_shard::spec::{CommandFlags, CommandRunner, CommandSpec, TimeClass};
 
-use super::timing::Stopwatch;
+use super::timing::{Stopwatch, is_transaction_control};
 use crate::{
     core::{
         Core,
@@ -176,6 +176,7 @@ impl CallTimes {
 fn takes_constant_time(spec: &CommandSpec) -> bool {
     matches!(spec.run, CommandRunner::Shard(_))
         && (spec.flags.contains(CommandFlags::FAST) || spec.time_class != TimeClass::Variable)
+        || is_transaction_control(spec)
 }
 
 impl FanOutTable {
@@ -227,7 +228,8 @@ impl Core {
             && session.replies.pending_count() <= pending_before
             || session.is_preparing();
         if let Some(timer) = timer
-            && (!is_finished || matches!(row.spec.run, CommandRunner::Node))
+            && (!is_finished
+                || matches!(row.spec.run, CommandRunner::Node) && !is_transaction_control(row.spec))
         {
             return self.end_long_dispatch_timer(session, row, timer, is_finished);
         }

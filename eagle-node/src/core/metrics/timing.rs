@@ -34,7 +34,8 @@ use std::ops::Range;
 
 use eagle_resp::{Args, ArgsBatch};
 use eagle_shard::spec::{
-    CommandFlags, CommandRoute, CommandRunner, CommandSpec, CommandTraits, MultiKeyPlan, TimeClass,
+    CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec, CommandTraits,
+    MultiKeyPlan, TimeClass,
 };
 
 use super::slowlog::{self, CommandLogEntry, CommandLogKind};
@@ -175,6 +176,12 @@ impl TimingSamples {
         }
     }
 
+    /// Starts the commands of an `EXEC`, which are sampled like the batch that it came in.
+    #[inline]
+    pub(crate) fn start_nested_batch(&mut self) {
+        self.start_batch(if self.samples_each { 1 } else { usize::MAX });
+    }
+
     /// Stops timing: the following time belongs to no command.
     #[inline]
     pub(crate) fn suspend(&mut self) {
@@ -263,13 +270,25 @@ fn is_quick(spec: &CommandSpec) -> bool {
     let one_shard = matches!(spec.run, CommandRunner::Shard(_))
         && matches!(
             spec.route,
-            CommandRoute::Keys(MultiKeyPlan::Single | MultiKeyPlan::RandomFields)
-                | CommandRoute::Split(_)
+            CommandRoute::Keys(
+                MultiKeyPlan::Single
+                    | MultiKeyPlan::RandomFields
+                    | MultiKeyPlan::MoveItem
+                    | MultiKeyPlan::MoveMember
+            ) | CommandRoute::Split(_)
         );
     one_shard
         && (spec.flags.contains(CommandFlags::FAST)
             || spec.time_class != TimeClass::Variable
             || spec.traits.contains(CommandTraits::BOUNDED_BY_REPLY))
+        || is_transaction_control(spec)
+}
+
+/// Whether a command is `MULTI`, `DISCARD` or `UNWATCH`, which only change their session.
+pub(super) fn is_transaction_control(spec: &CommandSpec) -> bool {
+    spec.group == CommandGroup::Transactions
+        && spec.flags.contains(CommandFlags::FAST)
+        && spec.keys.is_empty()
 }
 
 /// The cost of a slow or large command, or of one shard's part of it, reported to the client's core
