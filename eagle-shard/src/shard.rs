@@ -512,6 +512,14 @@ impl Shard {
         }
     }
 
+    /// The same for a record that will not be replaced.
+    #[inline]
+    pub fn prefetch_record_for_read(&self, db: DbId, at: LookupHint) {
+        if let Some(entry) = self.databases[usize::from(db.0)].key_index.likely_match(at) {
+            self.log.prefetch(offset_of(entry));
+        }
+    }
+
     /// Closes the log records since the last commit as one batch. Returns the data to make durable,
     /// and the position that its replies must wait for.
     pub fn commit(&mut self) -> LogCommit<'_> {

@@ -693,7 +693,7 @@ impl Core {
     /// Whether this core owns a key.
     #[must_use]
     pub fn owns_key(&self, key: &[u8]) -> bool {
-        self.owning_core(&self.hash_key(key)) == self.id
+        self.colocation.shard_of_key(key) == self.id
     }
 
     fn owning_core(&self, key: &KeyRef<'_>) -> CoreId {

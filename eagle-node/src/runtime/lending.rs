@@ -57,13 +57,14 @@ pub(crate) fn create_lenders(numa_nodes: impl Iterator<Item = Option<usize>>) ->
     };
     let offers: Arc<[CoreOffer]> = numa_nodes.map(new_offer).collect();
     let locks = Arc::new(CoreLocks::new(offers.len()));
-    let has_own_cpu = thread::available_parallelism().is_ok_and(|cpus| cpus.get() >= offers.len());
+    let cpus = thread::available_parallelism()
+        .map_or(1, |cpus| u16::try_from(cpus.get()).unwrap_or(u16::MAX));
     let endpoint = |id| CoreLender {
         id,
         offers: offers.clone(),
         locks: locks.clone(),
         borrow_stats: vec![BorrowStats::default(); offers.len()],
-        has_own_cpu,
+        cpus,
         is_closed: false,
     };
     (0..).map(CoreId).take(offers.len()).map(endpoint).collect()
@@ -78,8 +79,8 @@ pub(crate) struct CoreLender {
     locks: Arc<CoreLocks>,
     /// Indexed by core.
     borrow_stats: Vec<BorrowStats>,
-    /// The process has a CPU for each core.
-    pub(super) has_own_cpu: bool,
+    /// The number of CPUs that the process may use.
+    pub(super) cpus: u16,
     is_closed: bool,
 }
 

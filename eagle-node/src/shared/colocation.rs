@@ -43,6 +43,12 @@ impl KeyColocation {
         self.shard_of_slot(tag.unwrap_or(slot))
     }
 
+    /// The shard of a key whose slot is not known yet.
+    #[must_use]
+    pub fn shard_of_key(&self, key: &[u8]) -> CoreId {
+        self.shard_of(key, SlotId::of(key))
+    }
+
     /// The shard of the keys whose tag has this slot.
     #[inline]
     #[must_use]

@@ -158,6 +158,8 @@ pub fn all_commands() -> impl Iterator<Item = &'static CommandSpec> {
 pub static DEL: &CommandSpec = find_spec(key::COMMANDS, "del");
 /// `EXISTS`, for commands that look for keys on several shards.
 pub static EXISTS: &CommandSpec = find_spec(key::COMMANDS, "exists");
+/// `MGET`, whose keys the node may read one by one ([`multi_key::try_read_key`]).
+pub static MGET: &CommandSpec = find_spec(multi_key::COMMANDS, "mget");
 /// `MSET`, for commands that set keys on several shards.
 pub static MSET: &CommandSpec = find_spec(multi_key::COMMANDS, "mset");
 
@@ -246,34 +248,37 @@ fn for_each_key<'a>(
         let hashed = first_key_hash.unwrap_or_else(|| shard.key(bytes).hashed);
         return visit(shard, 1, KeyRef { bytes, hashed });
     }
-    let mut keys = args.iter().enumerate().skip(1).step_by(step);
     if !shard.prefetched_keys.is_empty() {
-        return keys.enumerate().try_for_each(|(nth, (index, bytes))| {
-            let hashed = shard.prefetched_keys[nth];
-            visit(shard, index, KeyRef { bytes, hashed })
+        return (0..shard.prefetched_keys.len()).try_for_each(|nth| {
+            let (index, hashed) = (1 + nth * step, shard.prefetched_keys[nth]);
+            visit(shard, index, KeyRef { bytes: args.get(index).ok_or(Error::Syntax)?, hashed })
         });
     }
-    let mut first_key_hash = first_key_hash;
-    loop {
-        let mut batch: SmallVec<[(usize, KeyRef<'a>, LookupHint); PREFETCH_BATCH]> =
-            SmallVec::new();
-        for (index, bytes) in keys.by_ref().take(PREFETCH_BATCH) {
-            let hashed = first_key_hash.take().unwrap_or_else(|| shard.key(bytes).hashed);
-            batch.push((index, KeyRef { bytes, hashed }, shard.prefetch_bucket(db, hashed)));
+    let (mut first_key_hash, mut next) = (first_key_hash, 1);
+    while next < args.len() {
+        let (first, mut batch) =
+            (next, SmallVec::<[(HashedKey, LookupHint); PREFETCH_BATCH]>::new());
+        while next < args.len() && batch.len() < PREFETCH_BATCH {
+            let hashed = first_key_hash.take().unwrap_or_else(|| shard.key(&args[next]).hashed);
+            batch.push((hashed, shard.prefetch_bucket(db, hashed)));
+            next += step;
         }
-        for (_, _, at) in &batch {
+        for (_, at) in &batch {
             shard.prefetch_entries(db, *at);
         }
-        for (_, _, at) in &batch {
+        for (_, at) in &batch {
             shard.prefetch_record(db, *at);
         }
-        for (index, key, _) in &batch {
-            visit(shard, *index, *key)?;
-        }
-        if batch.len() < PREFETCH_BATCH {
-            return Ok(());
+        for (nth, (hashed, _)) in batch.iter().enumerate() {
+            let index = first + nth * step;
+            visit(
+                shard,
+                index,
+                KeyRef { bytes: args.get(index).ok_or(Error::Syntax)?, hashed: *hashed },
+            )?;
         }
     }
+    Ok(())
 }
 
 #[cfg(test)]

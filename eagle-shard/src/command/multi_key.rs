@@ -7,7 +7,7 @@
 //! `ReplEffect::SetStrings` replicates each key as a `SET`. A reply is *truncated* once it exceeds
 //! the client's output limit.
 
-use eagle_resp::{Args, OwnedArgs};
+use eagle_resp::{Args, OwnedArgs, Reply};
 
 use super::{
     STRING_DEFAULTS,
@@ -18,7 +18,7 @@ use crate::{
     call::{Call, DbId, KeyRef, UnixMs},
     error::Error,
     keyspace::{FoundKey, change::KeyEvent},
-    shard::Shard,
+    shard::{ExecOptions, Shard},
     spec::{
         CommandFlags, CommandRoute, CommandRunner, CommandSpec, CommandTraits, KeyFlags, KeySpec,
         MultiKeyPlan, ReplEffect, ReplyMerge,
@@ -103,6 +103,36 @@ fn mget(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         if reply.is_truncated() { Err(Error::OutOfRange) } else { Ok(()) }
     });
     if reply.is_truncated() { Ok(()) } else { result }
+}
+
+/// Starts a shard's part of an `MGET` whose keys are read with [`try_read_key`].
+#[inline]
+pub fn begin_reads(shard: &mut Shard, now: UnixMs, options: ExecOptions) {
+    shard.set_time(now);
+    shard.stats.commands += 1;
+    shard.exec_options = options;
+}
+
+/// Appends the element of one key to the reply of an `MGET`. Returns false, and does nothing, if
+/// that is a null with a side effect: the key has expired, or its miss is an event.
+#[inline]
+pub fn try_read_key(shard: &mut Shard, db: DbId, key: KeyRef<'_>, reply: &mut Reply<'_>) -> bool {
+    match shard.find_even_if_expired(db, key) {
+        Some(found) if !(found.entry.has_expiry() && shard.has_expired(found, shard.now)) => {
+            shard.stats.hits += 1;
+            let found = shard.record_access(db, found);
+            match shard.string(found) {
+                Ok(string) => string.write_bulk(reply),
+                Err(_) => reply.null(),
+            }
+        }
+        None if !shard.records_misses() => {
+            shard.stats.misses += 1;
+            reply.null();
+        }
+        _ => return false,
+    }
+    true
 }
 
 const BAD_COUNT: Error = Error::Message("ERR invalid numkeys value");

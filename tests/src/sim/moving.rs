@@ -63,7 +63,7 @@ impl SimNode {
     pub fn enable_moves(&mut self, interval: u64) {
         let mut rng = fastrand::Rng::with_seed(self.params.seed ^ 0x3043);
         for core in 0..self.cores.len() {
-            moves::enable(&mut self.cores[core], true);
+            moves::enable(&mut self.cores[core], u16::MAX);
             (0..rng.usize(1..4)).for_each(|_| self.reserve_id(core));
         }
         (self.moving.rng, self.moving.interval) = (Some(rng), interval);

@@ -3,9 +3,8 @@
 use eagle_resp::{Args, OwnedArgs, Protocol};
 use eagle_shard::{
     call::{DbId, UnixMs},
-    dash::HashedKey,
+    dash::{HashedKey, KeyHash},
     memory::free_space::WriteSize,
-    shard::hash_key,
     spec::CommandSpec,
 };
 
@@ -123,8 +122,7 @@ impl RequestContext<'_> {
     pub(crate) fn key_hashes(&self, seed: u64) -> impl Iterator<Item = u64> {
         let mut first = self.meta.first_key;
         self.meta.spec.key_indices(self.args).map(move |index| {
-            let hashed = first.take().unwrap_or_else(|| hash_key(seed, &self.args[index]));
-            hashed.hash.raw()
+            first.take().map_or_else(|| KeyHash::of(seed, &self.args[index]), |key| key.hash).raw()
         })
     }
 }

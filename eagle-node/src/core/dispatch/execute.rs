@@ -315,7 +315,7 @@ impl Core {
 
     /// The durable position that the reply to an executed command waits for.
     #[inline]
-    fn reply_durable_position(
+    pub(crate) fn reply_durable_position(
         &mut self,
         context: &RequestContext<'_>,
         in_log_transaction: bool,

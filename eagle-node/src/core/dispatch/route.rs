@@ -87,7 +87,12 @@ impl Core {
         owner: CoreId,
         waits: bool,
     ) -> DispatchFlow {
-        if steering::observe_command(self, session, &context, owner) {
+        let has_single_owner = match context.meta.spec.route {
+            CommandRoute::Keys(MultiKeyPlan::Single) => true,
+            CommandRoute::Keys(_) | CommandRoute::Split(_) => self.has_single_owner(context, owner),
+            _ => false,
+        };
+        if steering::observe_command(self, session, &context, has_single_owner.then_some(owner)) {
             return DispatchFlow::Wait;
         }
         match context.meta.spec.route {
@@ -111,17 +116,14 @@ impl Core {
             }
             CommandRoute::Keys(MultiKeyPlan::Single | MultiKeyPlan::RandomFields)
             | CommandRoute::Local => self.run_on_one_shard(session, context, owner),
-            _ if waits && self.has_single_owner(context, owner) => {
-                self.start_blocking_command(session, &context, owner)
-            }
-            CommandRoute::Keys(_) if self.has_single_owner(context, owner) => {
+            _ if waits && has_single_owner => self.start_blocking_command(session, &context, owner),
+            CommandRoute::Keys(_) if has_single_owner => {
                 hold::command::decline(self, session, context.now)
                     .unwrap_or_else(|| self.run_on_one_shard(session, context, owner))
             }
             CommandRoute::Keys(steps) => self.start_multi_step(session, context, steps),
             CommandRoute::Split(merge) => {
-                let is_single =
-                    self.ongoing.sharded_batch.is_none() && self.has_single_owner(context, owner);
+                let is_single = self.ongoing.sharded_batch.is_none() && has_single_owner;
                 if is_single || !context.meta.spec.keys_are_complete(context.args) {
                     hold::command::decline(self, session, context.now)
                         .unwrap_or_else(|| self.run_on_one_shard(session, context, owner))
@@ -158,12 +160,9 @@ impl Core {
     }
 
     fn has_single_owner(&self, context: RequestContext<'_>, owner: CoreId) -> bool {
-        context
-            .meta
-            .spec
-            .key_indices(context.args)
-            .skip(1)
-            .all(|index| self.owning_core(&self.hash_key(&context.args[index])) == owner)
+        let keys = context.meta.spec.key_indices(context.args).skip(1);
+        keys.filter_map(|index| context.args.get(index))
+            .all(|key| self.colocation.shard_of_key(key) == owner)
     }
 
     fn run_on_one_shard(

@@ -8,7 +8,9 @@ use super::{
     batch::{self, ArgumentSize},
     core_at,
     direct::{self, HoldOutcome, TransactionFootprint},
-    policy, use_core,
+    policy,
+    split::SplitBuffers,
+    use_core,
 };
 use crate::{
     core::{
@@ -35,13 +37,15 @@ pub(crate) struct CommandBuffers {
     pub(super) parts: Vec<Vec<u8>>,
     /// The arguments of a step.
     pub(super) step: OwnedArgs,
+    /// The keys of a split command, by shard.
+    pub(super) split: SplitBuffers,
     /// The reply to the client.
     pub(crate) reply: Vec<u8>,
 }
 
 /// Takes the empty buffers. [`DirectCommand::end`] returns them.
-pub(crate) fn take_buffers(home: &mut Core) -> CommandBuffers {
-    std::mem::take(&mut home.hold.buffers)
+pub(crate) fn take_buffers(home: &mut Core) -> Box<CommandBuffers> {
+    home.hold.buffers.take().unwrap_or_default()
 }
 
 /// The transaction that a command belongs to.
@@ -171,7 +175,7 @@ impl DirectCommand<'_> {
         self,
         home: &mut Core,
         session: &mut Session,
-        mut buffers: CommandBuffers,
+        mut buffers: Box<CommandBuffers>,
         outcome: Result<Option<DurablePosition>, NoReply>,
     ) -> DispatchFlow {
         let Self { context, footprint, mode } = self;
@@ -199,7 +203,8 @@ impl DirectCommand<'_> {
         if buffers.step.memory_bytes() > RETAINED_BYTES_MAX {
             buffers.step = OwnedArgs::default();
         }
-        home.hold.buffers = buffers;
+        buffers.split.release_if_large();
+        home.hold.buffers = Some(buffers);
         if is_finished { DispatchFlow::Next } else { DispatchFlow::Stop }
     }
 

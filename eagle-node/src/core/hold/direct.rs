@@ -441,7 +441,7 @@ pub(crate) fn before_command(
 
 /// A core of the transaction, which is about to be called.
 #[inline]
-fn open(home: &mut Core, id: CoreId, now: TurnTime) -> &mut Core {
+pub(super) fn open(home: &mut Core, id: CoreId, now: TurnTime) -> &mut Core {
     let transaction = current(home);
     assert!(transaction.cores.contains(id), "a transaction only uses the shards of its keys");
     if transaction.called.contains(id) {

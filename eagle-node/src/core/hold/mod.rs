@@ -28,6 +28,7 @@
 //! | `command` | a multi-shard command as such a transaction, or as a part of one |
 //! | `batch` | one commit for consecutive transactions of a pipeline |
 //! | `split` | `MSET`, `MGET` and the other commands that are split by key |
+//! | `mget` | `MGET`, which usually needs no splitting |
 //! | `list_move` | `LMOVE` |
 //!
 //! `home` is the holder's own core. `runtime::lending` passes cores between threads.
@@ -36,6 +37,7 @@ pub(crate) mod batch;
 pub(crate) mod command;
 pub(crate) mod direct;
 pub(crate) mod list_move;
+mod mget;
 pub(crate) mod policy;
 pub(crate) mod split;
 
@@ -111,7 +113,7 @@ pub(crate) struct HoldState {
     pub(super) node_load: u32,
     pub(super) script_costs: ScriptCosts,
     batch: TransactionBatch,
-    buffers: CommandBuffers,
+    buffers: Option<Box<CommandBuffers>>,
 }
 
 impl HoldState {

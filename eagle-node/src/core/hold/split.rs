@@ -6,13 +6,18 @@
 //! the command would lock and write. A *part* is one shard's share of the command.
 
 use eagle_resp::ArgRange;
-use eagle_shard::{call::DbId, dash::HashedKey, memory::free_space::WriteSize, spec::ReplyMerge};
-use smallvec::{SmallVec, smallvec};
+use eagle_shard::{
+    dash::{HashedKey, LookupHint},
+    memory::free_space::WriteSize,
+    spec::ReplyMerge,
+};
+use smallvec::SmallVec;
 
 use super::{
     command::{self, CommandBuffers, DirectCommand},
     core_at,
     direct::{self, TransactionFootprint},
+    mget,
     policy::{DIRECT_BYTES_MAX, DIRECT_ITEMS_MAX},
 };
 use crate::{
@@ -35,6 +40,27 @@ use crate::{
 const PREFETCHED_KEYS_MAX: usize = 32;
 /// Ends a list of keys.
 const NO_KEY: u32 = u32::MAX;
+
+/// The vectors that are reused for each split command.
+#[derive(Debug, Default)]
+pub(super) struct SplitBuffers {
+    /// For each key: where its lookup has got, the next key of its shard, and its part's number.
+    located: Vec<LookupHint>,
+    next_keys: Vec<u32>,
+    key_parts: Vec<u16>,
+    /// The arguments of a part, and the hashes of its keys.
+    ranges: Vec<ArgRange>,
+    hashes: Vec<HashedKey>,
+}
+
+impl SplitBuffers {
+    /// Frees the vectors after a script's command with very many keys.
+    pub(super) fn release_if_large(&mut self) {
+        if self.next_keys.len() > 2 * DIRECT_ITEMS_MAX {
+            *self = Self::default();
+        }
+    }
+}
 
 /// Runs a split command directly. `None` if it must lock its keys.
 pub(crate) fn run(
@@ -65,23 +91,38 @@ pub(crate) fn run(
         Err(flow) => return flow,
     };
     let mut buffers = command::take_buffers(home);
-    let outcome = run_parts(home, context, &footprint, merge, &mut buffers);
+    let is_prefetched = footprint.keys().len() <= PREFETCHED_KEYS_MAX;
+    if is_prefetched {
+        prefetch(home, &context.meta, footprint.keys(), &mut buffers.split.located);
+    }
+    let outcome = if is_prefetched && mget::applies(home, &context.meta) {
+        mget::run(home, context, &footprint, &mut buffers.reply)
+    } else {
+        run_parts(home, context, &footprint, (merge, is_prefetched), &mut buffers)
+    };
     Some(
         DirectCommand { context, footprint: &footprint, mode }.end(home, session, buffers, outcome),
     )
 }
 
 /// Prefetches the records of keys on held cores, in the stages of `Core::prefetch`.
-fn prefetch(home: &mut Core, db: DbId, keys: &[(CoreId, HashedKey)]) {
-    let mut located: SmallVec<[_; PREFETCHED_KEYS_MAX]> = SmallVec::new();
-    for (id, key) in keys {
-        located.push(core_at(home, *id).shard.prefetch_bucket(db, *key));
-    }
-    for ((id, _), at) in keys.iter().zip(&located) {
+fn prefetch(
+    home: &mut Core,
+    meta: &RequestMeta,
+    keys: &[(CoreId, HashedKey)],
+    located: &mut Vec<LookupHint>,
+) {
+    let (db, writes) = (meta.db, meta.spec.writes());
+    located.clear();
+    located.extend(keys.iter().map(|(id, key)| core_at(home, *id).shard.prefetch_bucket(db, *key)));
+    for ((id, _), at) in keys.iter().zip(&*located) {
         core_at(home, *id).shard.prefetch_entries(db, *at);
     }
-    for ((id, _), at) in keys.iter().zip(&located) {
-        core_at(home, *id).shard.prefetch_record(db, *at);
+    for ((id, _), at) in keys.iter().zip(&*located) {
+        match writes {
+            true => core_at(home, *id).shard.prefetch_record(db, *at),
+            false => core_at(home, *id).shard.prefetch_record_for_read(db, *at),
+        }
     }
 }
 
@@ -91,29 +132,26 @@ fn run_parts(
     home: &mut Core,
     context: &RequestContext<'_>,
     footprint: &TransactionFootprint,
-    merge: ReplyMerge,
+    (merge, is_prefetched): (ReplyMerge, bool),
     buffers: &mut CommandBuffers,
 ) -> Result<Option<DurablePosition>, NoReply> {
     let (spec, args, keys) = (context.meta.spec, context.args, footprint.keys());
-    let (cores, is_prefetched) = (footprint.cores(), keys.len() <= PREFETCHED_KEYS_MAX);
-    if is_prefetched {
-        prefetch(home, context.meta.db, keys);
-    }
+    let (cores, SplitBuffers { next_keys, key_parts, ranges, hashes, .. }) =
+        (footprint.cores(), &mut buffers.split);
     // Links the keys of each core in a list. Searching for them would mispredict many branches.
     let mut first_keys = [NO_KEY; CoreSet::CORES_MAX as usize];
-    let mut next_keys: SmallVec<[u32; 16]> = smallvec![NO_KEY; keys.len()];
+    next_keys.resize(keys.len(), NO_KEY);
     for (nth, (owner, _)) in keys.iter().enumerate().rev() {
         next_keys[nth] = std::mem::replace(&mut first_keys[owner.index()], nth as u32);
     }
-    let mut key_parts: SmallVec<[u16; 16]> = smallvec![0; keys.len()];
+    key_parts.resize(keys.len(), 0);
     buffers.parts.resize_with(buffers.parts.len().max(cores.len()), Vec::new);
     let (first, step) = (usize::from(spec.keys[0].first), usize::from(spec.keys[0].step));
     let trailing = &args.ranges()[spec.keys[0].trailing_args(args.len())];
     let (mut bytes_left, mut outcome) = (home.sessions.output_limit.bytes(), Ok(None));
-    let mut ranges: SmallVec<[ArgRange; 32]> = smallvec![args.range(0)];
-    let mut hashes: SmallVec<[HashedKey; 16]> = SmallVec::new();
     for ((number, core), out) in (0..).zip(cores.iter()).zip(&mut buffers.parts) {
-        ranges.truncate(1);
+        ranges.clear();
+        ranges.push(args.range(0));
         hashes.clear();
         let mut nth = first_keys[core.index()] as usize;
         while let Some((_, key)) = keys.get(nth) {
@@ -124,7 +162,7 @@ fn run_parts(
         trailing.iter().for_each(|range| ranges.push(*range));
         let part = RequestContext {
             meta: RequestMeta { first_key: Some(hashes[0]), ..context.meta },
-            args: args.with_ranges(&ranges),
+            args: args.with_ranges(ranges),
             reply_bytes_max: bytes_left,
             now: context.now,
         };
@@ -135,7 +173,7 @@ fn run_parts(
     }
     if outcome.is_ok() {
         let parts = &buffers.parts[..cores.len()];
-        merge_parts(merge, &key_parts, parts, context.meta.protocol, &mut buffers.reply);
+        merge_parts(merge, key_parts, parts, context.meta.protocol, &mut buffers.reply);
     }
     outcome
 }

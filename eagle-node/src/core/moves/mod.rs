@@ -73,6 +73,8 @@ pub type MovedSocket = Box<dyn Any + Send>;
 pub(crate) struct MoveState {
     is_enabled: bool,
     pub(super) has_own_cpus: bool,
+    /// The CPUs of the process, at least 1.
+    cpus: u16,
     departures: Vec<Departure>,
     /// When the departures are retried, in monotonic microseconds.
     pub(super) poll_us: Option<u64>,
@@ -136,10 +138,11 @@ impl Session {
     }
 }
 
-/// Lets connections move to and from a core. `has_own_cpus`: each core has a CPU of its own.
-pub fn enable(core: &mut Core, has_own_cpus: bool) {
+/// Lets connections move to and from a core. `cpus` is the number of the process's CPUs.
+pub fn enable(core: &mut Core, cpus: u16) {
     core.shared.moves.init(core.cores);
-    (core.sessions.moves.is_enabled, core.sessions.moves.has_own_cpus) = (true, has_own_cpus);
+    let moves = &mut core.sessions.moves;
+    (moves.is_enabled, moves.has_own_cpus, moves.cpus) = (true, cpus >= core.cores, cpus.max(1));
 }
 
 /// Sets an unused connection ID aside for one arrival, which [`CoreActions::move_in`] reports.

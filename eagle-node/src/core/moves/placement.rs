@@ -6,10 +6,13 @@
 //! | use one shard | that shard's core | that thread is half busy, and busier than its own |
 //! | use several shards, or are short transactions on changing shards | the *gathering* core | that thread is half busy, and the node has enough CPUs to gain from more threads |
 //! | may use any key | the gathering core | |
-//! | use single keys of many shards | it stays | |
+//! | use single keys of many shards | it stays | there are more cores than CPUs: then it goes to a *batching* core |
 //!
 //! Requests on several shards *hold* the other cores ([`crate::core::hold`]). That is cheapest if
 //! one thread makes all holds, because it keeps the cores from one request to the next.
+//!
+//! Each CPU has one batching core. Threads that share a CPU gain nothing from having connections
+//! each, whereas one thread with all of them sends fewer and larger messages.
 //!
 //! A saturated thread *sheds* the connections that placement has brought or kept there, to threads
 //! that are less than half as busy. It keeps those whose requests may use any key, because these
@@ -73,6 +76,8 @@ pub trait NodeView {
     /// The core on which connections gather. `None` if this connection cannot hold cores.
     fn gathering_core(&self) -> Option<CoreId>;
 
+    /// The batching core for this connection, if it has one and is not there.
+    fn batching_core(&self) -> Option<CoreId>;
     /// A random core, if the connection's core may shed another connection now.
     fn shed_candidate(&self) -> Option<CoreId>;
 }
@@ -159,9 +164,17 @@ impl ConnectionPlacement {
 
     /// Ends a window, and decides whether the connection moves.
     pub fn decide(&mut self, node: &impl NodeView, now_us: u64) -> Option<MoveDecision> {
-        let majority = self.mix.majority();
+        let (majority, is_significant) =
+            (self.mix.majority(), self.mix.total >= SIGNIFICANT_WINDOW);
         self.skip();
-        let decision = (now_us >= self.paused_until_us).then(|| self.choose(majority, node))??;
+        if now_us < self.paused_until_us {
+            return None;
+        }
+        let batching_core = node.batching_core().filter(|_| is_significant && majority.is_none());
+        let decision = match batching_core {
+            Some(to) => MoveDecision { to, is_shed: false },
+            None => self.choose(majority, node)?,
+        };
         if now_us >= self.paused_until_us + SETTLED_US {
             self.moves = 0;
         }
@@ -210,6 +223,7 @@ mod tests {
     use super::{RequestReach::*, *};
 
     /// The connection is on core 1, connections gather on core 0, and shed ones go to the last.
+    /// There are four CPUs.
     struct FixedNode<'a>(&'a [u8]);
 
     impl NodeView for FixedNode<'_> {
@@ -222,7 +236,7 @@ mod tests {
         }
 
         fn has_own_cpus(&self) -> bool {
-            true
+            self.0.len() <= 4
         }
 
         fn load(&self, id: CoreId) -> u8 {
@@ -231,6 +245,10 @@ mod tests {
 
         fn gathering_core(&self) -> Option<CoreId> {
             Some(CoreId(0))
+        }
+
+        fn batching_core(&self) -> Option<CoreId> {
+            (!self.has_own_cpus()).then_some(CoreId(0))
         }
 
         fn shed_candidate(&self) -> Option<CoreId> {
@@ -276,6 +294,13 @@ mod tests {
         let mut next = || if rng.u8(..10) == 0 { Several } else { Shard(CoreId(rng.u16(..2))) };
         assert_eq!(moves(&[0, 0], &mut next), []);
         assert_eq!(moves(&[0, 100, 0], &mut next), []);
+    }
+
+    #[test]
+    fn scattered_requests_move_to_a_batching_core_if_cores_share_cpus() {
+        let mut rng = fastrand::Rng::with_seed(1);
+        assert_eq!(moves(&[0; 8], || Shard(CoreId(rng.u16(..8)))).first(), Some(&(60, 0)));
+        assert_eq!(moves(&[0; 8], || Shard(CoreId(1))), []);
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Feeds the placement policy with each connection's requests and each thread's load, and starts
 //! the moves that it decides on.
 
-use eagle_shard::spec::{CommandRoute, MultiKeyPlan};
+use eagle_shard::spec::CommandRoute;
 
 use super::placement::{NodeView, RequestReach, SATURATED_LOAD};
 use crate::{
@@ -16,6 +16,9 @@ use crate::{
 const LOAD_HORIZON_US: u64 = 40_000;
 /// A saturated thread sheds up to one in this many of its connections for each load report.
 const SHED_DIVISOR: usize = 16;
+
+/// With fewer clients than this for each core, a thread has too few requests to batch them.
+const BATCHING_CLIENTS_PER_CORE: usize = 4;
 
 /// Records that a core's thread was busy for `busy_us` of the last `elapsed_us` microseconds.
 pub fn report_load(core: &mut Core, busy_us: u64, elapsed_us: u64) {
@@ -34,42 +37,28 @@ pub fn report_load(core: &mut Core, busy_us: u64, elapsed_us: u64) {
         if load >= SATURATED_LOAD { others.div_ceil(SHED_DIVISOR) } else { 0 };
 }
 
-/// Counts a data command whose first key belongs to `owner`. Returns true if the session has
-/// stopped, to run the command on another core.
+/// Counts a data command. `owner` is the core that has all its keys, if one has. Returns true if
+/// the session has stopped, to run the command on another core.
 #[inline]
 pub(crate) fn observe_command(
     core: &mut Core,
     session: &mut Session,
     context: &RequestContext<'_>,
-    owner: CoreId,
+    owner: Option<CoreId>,
 ) -> bool {
     if !core.sessions.moves.is_enabled || context.meta.in_transaction {
         return false;
     }
-    let reach = match context.meta.spec.route {
-        CommandRoute::Keys(MultiKeyPlan::Single) => Some(RequestReach::Shard(owner)),
-        _ => reach_of_command(core, context, owner),
+    let reach = match (owner, context.meta.spec.route) {
+        (Some(owner), _) => RequestReach::Shard(owner),
+        (None, CommandRoute::Split(_)) => RequestReach::Several,
+        (None, CommandRoute::Keys(plan)) if hold::direct::has_direct_steps(plan) => {
+            RequestReach::Several
+        }
+        // It gains nothing on any core.
+        _ => return false,
     };
-    reach.is_some_and(|reach| observe(core, session, reach, context.now))
-}
-
-/// `None` if the command gains nothing on any core.
-fn reach_of_command(
-    core: &Core,
-    context: &RequestContext<'_>,
-    owner: CoreId,
-) -> Option<RequestReach> {
-    let (spec, args) = (context.meta.spec, context.args);
-    let may_hold = match spec.route {
-        CommandRoute::Split(_) => true,
-        CommandRoute::Keys(plan) => hold::direct::has_direct_steps(plan),
-        _ => return None,
-    };
-    let mut others = spec.key_indices(args).skip(1).filter_map(|index| args.get(index));
-    match others.all(|key| core.owning_core(&core.hash_key(key)) == owner) {
-        true => Some(RequestReach::Shard(owner)),
-        false => may_hold.then_some(RequestReach::Several),
-    }
+    observe(core, session, reach, context.now)
 }
 
 /// The shards that a script or an `EXEC` with these declared keys needs. `None` if it has no keys,
@@ -80,7 +69,7 @@ pub(crate) fn reach_of_transaction<'k>(
     keys: impl Iterator<Item = &'k [u8]>,
     now: TurnTime,
 ) -> Option<RequestReach> {
-    let mut owners = keys.map(|key| core.owning_core(&core.hash_key(key)));
+    let mut owners = keys.map(|key| core.colocation.shard_of_key(key));
     match scope {
         _ if !core.sessions.moves.is_enabled => None,
         KeyScope::All => Some(RequestReach::AnyKey),
@@ -157,6 +146,13 @@ impl NodeView for CoreView<'_> {
 
     fn gathering_core(&self) -> Option<CoreId> {
         self.may_hold.then(|| self.core.shared.moves.gathering_core(self.core.id))
+    }
+
+    fn batching_core(&self) -> Option<CoreId> {
+        let (core, cpus) = (self.core, self.core.sessions.moves.cpus);
+        let has_many_clients =
+            core.shared.client_count() >= BATCHING_CLIENTS_PER_CORE * usize::from(core.cores);
+        (core.id.0 >= cpus && has_many_clients).then(|| CoreId(core.id.0 % cpus))
     }
 
     fn shed_candidate(&self) -> Option<CoreId> {

@@ -150,8 +150,11 @@ impl CoreLoop {
         });
         let now = clock.now();
         // With more cores than CPUs, other threads use the CPU meanwhile.
-        let waited_us =
-            if self.lender.has_own_cpu { now.mono_us.saturating_sub(started_us) } else { 0 };
+        let waited_us = if self.lender.cpus >= self.handles.cores {
+            now.mono_us.saturating_sub(started_us)
+        } else {
+            0
+        };
         let acquired = if is_acquired { wanted } else { CoreSet::default() };
         hold::resume(&mut self.core, acquired, waited_us, now);
     }

@@ -27,7 +27,7 @@ pub(super) struct LoadMeter {
 impl CoreLoop {
     pub(super) fn enable_moves(&mut self) {
         if self.handles.cores > 1 {
-            moves::enable(&mut self.core, self.lender.has_own_cpu);
+            moves::enable(&mut self.core, self.lender.cpus);
             for conn in self.connections.reserve_high_slots(RESERVED_IDS) {
                 moves::reserve_id(&self.core, conn);
             }

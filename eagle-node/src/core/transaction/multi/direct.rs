@@ -113,7 +113,9 @@ fn add_write_estimates(
 ) {
     if transaction.write_command.is_some() && home.needs_write_estimates() {
         let keys = transaction.keys.as_args();
-        let owner = |index: usize| home.owning_core(&home.hash_key(&keys[index]));
+        let owner = |index: usize| {
+            if home.cores == 1 { home.id } else { home.colocation.shard_of_key(&keys[index]) }
+        };
         let estimates = transaction.write_estimates.iter();
         footprint.add_writes(estimates.map(|(index, size)| (owner(*index), *size)));
         footprint.write_size_on_each = transaction.script_write_estimate;
