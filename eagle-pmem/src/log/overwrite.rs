@@ -220,13 +220,15 @@ mod tests {
 
     #[test]
     fn only_the_uncommitted_last_record_of_the_same_group_is_replaced() {
+        // Each case has what happens between two changes, whether a group is open before the first,
+        // and whether the second replaces it.
         let write = |log: &mut Log, old, len| {
             log.append_or_replace(
                 old,
                 &RecordParts::new(RecordKind::String, b"k", &[&vec![7; len]]),
             )
         };
-        // What happens between two changes, whether a group is open before, and the outcome.
+
         type Step = fn(&mut Log);
         let cases: [(Step, bool, bool); 9] = [
             (|_| {}, false, true),

@@ -298,6 +298,7 @@ mod tests {
 
     #[test]
     fn scattered_requests_move_to_a_batching_core_if_cores_share_cpus() {
+        // A connection that uses the keys of its own core stays.
         let mut rng = fastrand::Rng::with_seed(1);
         assert_eq!(moves(&[0; 8], || Shard(CoreId(rng.u16(..8)))).first(), Some(&(60, 0)));
         assert_eq!(moves(&[0; 8], || Shard(CoreId(1))), []);

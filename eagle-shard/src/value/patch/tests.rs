@@ -168,12 +168,15 @@ fn set(shard: &mut Shard, name: &str, field: u32, value: &[u8]) {
 fn a_change_writes_little_of_a_hash() {
     // Log bytes per field update in hashes of 100 fields of 4 + 16 bytes, for varying fields and
     // for one field. They match the module documentation, and small hashes get no patches.
-    let appended = |fields: u32, field: &dyn Fn(u32) -> u32| {
+    let appended = |fields: u32, field: &dyn Fn(u32) -> u32, changes_per_commit: u32| {
         let mut shard = shard();
         fill(&mut shard, "hash", fields);
         let before = shard.log.usage().bytes_used;
         for number in 0..1000 {
             set(&mut shard, "hash", field(number), format!("{number:0>16}").as_bytes());
+            if number % changes_per_commit == 0 {
+                shard.commit();
+            }
         }
         shard.check().expect("the log's accounts");
         let bytes = (shard.log.usage().bytes_used - before) / 1000;
@@ -184,9 +187,12 @@ fn a_change_writes_little_of_a_hash() {
         (bytes, shard.stats.patches, shard.stats.merged_patches)
     };
     let any = |number: u32| number * 37 % 100;
-    assert!(matches!(appended(100, &any), (250..360, 900.., 50..100)));
-    assert!(matches!(appended(100, &|_| 50), (60..120, 950.., 10..40)));
-    assert!(matches!(appended(40, &|number| number % 40), (_, 0, 0)));
+    assert!(matches!(appended(100, &any, 1), (250..360, 900.., 50..100)));
+    assert!(matches!(appended(100, &|_| 50, 1), (60..120, 950.., 10..40)));
+    // The changes of one commit leave a single record.
+    assert!(matches!(appended(100, &|_| 50, 50), (..10, 950.., 0)));
+    assert!(matches!(appended(40, &|number| number % 40, 50), (..30, 0, 0)));
+    assert!(matches!(appended(40, &|number| number % 40, 1), (_, 0, 0)));
 }
 
 #[test]
