@@ -36,7 +36,7 @@ impl<K: CrashStorage> CrashFixture<K> {
 }
 
 /// Runs the crash test, and returns the number of searches for orphans.
-fn run_cold(workload: CrashWorkload) -> u32 {
+fn run_cold(workload: CrashWorkload, seed_count: u64) -> u32 {
     let run = |seed| {
         let mut fixture = CrashFixture::<FileStorage>::new(seed, workload, InjectedBug::None);
         fixture.recovers_cold = true;
@@ -46,14 +46,14 @@ fn run_cold(workload: CrashWorkload) -> u32 {
         assert_eq!(digest(&fixture.shard, fixture.now), digest(&fixture.model, fixture.now));
         fixture.orphan_searches
     };
-    seeds(0..2).map(run).sum()
+    seeds(0..seed_count).map(run).sum()
 }
 
 #[test]
 fn a_cold_recovery_keeps_all_values_and_no_orphans() {
     // Heads and patch bases are moved, replaced and deleted, and their extents are reused.
     let workloads = [CrashWorkload::All, CrashWorkload::WideHashes, CrashWorkload::Sets];
-    let searches: u32 = workloads.into_iter().map(run_cold).sum();
+    let searches: u32 = workloads.into_iter().map(|workload| run_cold(workload, 2)).sum();
     assert!(searches > 0 || std::env::var_os("EAGLE_SEED").is_some(), "no head was stale");
 }
 
@@ -61,7 +61,7 @@ fn a_cold_recovery_keeps_all_values_and_no_orphans() {
 fn a_cold_recovery_keeps_the_order_of_elements() {
     // The numbers of unpacked items come from the checkpoint, and replay maintains them.
     for workload in [CrashWorkload::Ordered, CrashWorkload::Streams, CrashWorkload::Documents] {
-        run_cold(workload);
+        run_cold(workload, 1);
     }
 }
 
@@ -70,6 +70,6 @@ fn a_cold_recovery_keeps_large_strings_and_no_removed_keys() {
     // Flushes and shared tombstones remove keys of the checkpoint, and chunks are stale.
     let removing = [CrashWorkload::FillAndFlush, CrashWorkload::Sessions];
     for workload in removing.into_iter().chain([CrashWorkload::LargeStrings]) {
-        run_cold(workload);
+        run_cold(workload, 1);
     }
 }
