@@ -25,7 +25,7 @@ use crate::{
 /// The documents of a slice are fetched until their records have this size. So large documents are
 /// fetched one at a time, and a search fails only if a single one exceeds the cache.
 const SLICE_FETCH_BYTES: u64 = 128 << 10;
-/// A write waits for its document only if that has at most this many records.
+/// A write waits for a whole document only if that has at most this many records.
 const WRITE_FETCH_RECORDS_MAX: usize = 128;
 
 impl Shard {
@@ -87,13 +87,18 @@ impl Shard {
         }
     }
 
-    /// Fetches what indexing a key reads, unless that is more than `records_max` records.
-    fn fetch_indexed_fields(&self, key: &[u8], _definition: &IndexDefinition, records_max: usize) {
-        if let Some(id) =
-            self.fetch_document_key(key).and_then(|found| large_collection_id(self.record(found)))
-            && self.collections.get(id).len() <= records_max
-        {
-            self.collections.get(id).with_fetcher(&ValueFetcher::for_command(&self.log)).all();
+    /// Fetches what indexing a key reads. A JSON document, or a hash with expiring fields, is
+    /// fetched whole, unless it has more than `records_max` records.
+    fn fetch_indexed_fields(&self, key: &[u8], definition: &IndexDefinition, records_max: usize) {
+        let Some(found) = self.fetch_document_key(key) else { return };
+        let Some(id) = large_collection_id(self.record(found)) else { return };
+        let (table, fetcher) = (self.collections.get(id), ValueFetcher::for_command(&self.log));
+        if found.value_type() == HASH.value_type {
+            for path in indexed_paths(definition) {
+                table.with_fetcher(&fetcher).field(path);
+            }
+        } else if table.len() <= records_max {
+            table.with_fetcher(&fetcher).all();
         }
     }
 
@@ -104,4 +109,17 @@ impl Shard {
         let is_document = [HASH.name, DOCUMENT.name].contains(&found.value_type().type_name());
         (is_document && !self.has_expired(found, self.now)).then_some(found)
     }
+}
+
+/// The fields that indexing a document may read.
+fn indexed_paths(definition: &IndexDefinition) -> impl Iterator<Item = &[u8]> {
+    let mut filtered = Vec::new();
+    if let Some((_, filter)) = &definition.filter {
+        filter.collect_properties(&mut filtered);
+    }
+    let attributes = definition.attributes.iter().map(|attribute| &attribute.path[..]);
+    let special = [&definition.language_field, &definition.score_field];
+    attributes
+        .chain(special.into_iter().filter_map(|field| field.as_deref()))
+        .chain(filtered.into_iter().map(|name| definition.field_path(name)))
 }
