@@ -21,7 +21,7 @@ pub(super) enum FileOp {
     Read { fd: RawFd, offset: u64, bytes: (*mut u8, u32) },
     Sync { fd: RawFd },
     Fallocate { fd: RawFd, mode: c_int, offset: u64, len: u64 },
-    DropCache { fd: RawFd, offset: u64, len: u64 },
+    Advise { fd: RawFd, advice: c_int, offset: u64, len: u64 },
     Open { path: *const c_char, flags: c_int, mode: libc::mode_t },
     Rename { from: *const c_char, to: *const c_char },
     Remove { path: *const c_char },
@@ -88,8 +88,17 @@ impl Ring {
 
     /// Drops a file range's clean pages from the page cache.
     pub(in crate::runtime) fn drop_cache(&mut self, operation: u32, fd: RawFd, range: &Range<u64>) {
+        self.advise(operation, fd, range, libc::POSIX_FADV_DONTNEED);
+    }
+
+    /// Starts reading exactly a file range into the page cache.
+    pub(in crate::runtime) fn read_ahead(&mut self, operation: u32, fd: RawFd, range: &Range<u64>) {
+        self.advise(operation, fd, range, libc::POSIX_FADV_WILLNEED);
+    }
+
+    fn advise(&mut self, operation: u32, fd: RawFd, range: &Range<u64>, advice: c_int) {
         let (offset, len) = (range.start, range.end - range.start);
-        self.queue_file_op(operation, FileOp::DropCache { fd, offset, len });
+        self.queue_file_op(operation, FileOp::Advise { fd, advice, offset, len });
     }
 
     /// Creates or truncates a file for writing. The result is its descriptor.

@@ -171,8 +171,7 @@ impl UringBackend {
             FileOp::Fallocate { fd, mode, offset, len } => {
                 opcode::Fallocate::new(Fd(fd), len).offset(offset).mode(mode).build()
             }
-            FileOp::DropCache { fd, offset, len } => {
-                let advice = libc::POSIX_FADV_DONTNEED;
+            FileOp::Advise { fd, advice, offset, len } => {
                 opcode::Fadvise::new(Fd(fd), len as libc::off_t, advice).offset(offset).build()
             }
             FileOp::Open { path, flags, mode } => {

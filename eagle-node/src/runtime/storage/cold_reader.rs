@@ -111,6 +111,10 @@ impl ColdReader {
                 // the completion.
                 unsafe { ring.read(tag, fd, start, (target, len as u32)) };
             }
+            // Page faults alone would read around the range too: twice as much for a megabyte.
+            DiskOp::Load(range) if operation.attempts == 1 => {
+                ring.read_ahead(tag, self.buffered.as_ref().map_or(-1, File::as_raw_fd), range);
+            }
             DiskOp::Load(range) => {
                 let len = (range.end - range.start) as u32;
                 // SAFETY: it stays mapped, as the caller of `start` guarantees.
@@ -136,6 +140,8 @@ impl ColdReader {
             (_, Err(libc::EINTR | libc::EAGAIN | libc::ECANCELED)) if may_repeat => {
                 return self.submit(number, ring);
             }
+            // That was only the advice to read ahead.
+            (DiskOp::Load(_), _) if operation.attempts == 1 => return self.submit(number, ring),
             // The sectors are larger, or the file system rejects direct reads after all.
             (DiskOp::Read(_), Err(libc::EINVAL)) if operation.align > 1 => {
                 if operation.align == self.align {

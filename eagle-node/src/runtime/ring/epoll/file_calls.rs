@@ -43,8 +43,7 @@ pub(super) unsafe fn perform(op: FileOp) -> Result<usize, i32> {
                 // Some sandboxes lack the call itself.
                 result.map_err(|errno| if errno == libc::ENOSYS { libc::EOPNOTSUPP } else { errno })
             }
-            FileOp::DropCache { fd, offset, len } => {
-                let advice = libc::POSIX_FADV_DONTNEED;
+            FileOp::Advise { fd, advice, offset, len } => {
                 match libc::posix_fadvise(fd, offset as off_t, len as off_t, advice) {
                     0 => Ok(0),
                     errno => Err(errno),
