@@ -103,15 +103,11 @@ impl SimNode {
             let stats = self.cores[core].shard().cold_stats();
             let may_fail = cold.has_failures || self.has_bit_flips;
             assert!(
-                stats.stalls == 0 || self.allows_stalls(),
+                stats.stalls == 0,
                 "seed {}: core {core} has waited for the disk",
                 self.params.seed
             );
             assert!(stats.read_errors == 0 || may_fail, "seed {}: a read failed", self.params.seed);
         }
-    }
-
-    fn allows_stalls(&self) -> bool {
-        std::env::var_os("ALLOW_STALLS").is_some()
     }
 }

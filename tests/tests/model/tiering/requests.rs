@@ -89,8 +89,8 @@ fn pipelines_on_cold_keys_keep_their_order() {
 
 #[test]
 fn a_reused_extent_never_shows_its_old_records() {
-    // With tiering, 150 keys of one size are overwritten and read at random. Extents become cold as
-    // soon as they can, and are compacted and reused, so new records get the offsets of cached ones.
+    // With tiering, 150 keys of one size are overwritten and read at random. Extents become cold at
+    // once, and are compacted and reused, so new records get the offsets of cached ones.
     for seed in seeds(0..2) {
         let params =
             SimParams { cores: 1, is_durable: true, delay_max: 2, ..SimParams::random(seed) };
