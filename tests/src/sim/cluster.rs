@@ -97,6 +97,8 @@ pub struct SimCluster {
     pub has_faults: bool,
     /// Whether nodes check their pools at each start, which requires pool reports.
     pub checks_pools: bool,
+    /// Nodes that start get the same election timeout, so they split their votes.
+    pub has_equal_timeouts: bool,
     /// An operator has accepted an old log, so an index may get another entry.
     pub allows_lost_entries: bool,
     /// The results returned to clients since this was last cleared.
@@ -176,6 +178,7 @@ impl SimCluster {
             now: 0,
             has_faults: false,
             checks_pools: false,
+            has_equal_timeouts: false,
             allows_lost_entries: false,
             results: Vec::new(),
             bug,
@@ -346,7 +349,7 @@ impl SimCluster {
                     identity.clone(),
                     persisted.clone(),
                     home.clone(),
-                    tuning(host),
+                    tuning(if self.has_equal_timeouts { 0 } else { host }),
                     &seeds,
                     seed,
                 );

@@ -355,3 +355,23 @@ fn a_learner_leaves_although_it_misses_its_own_removal() {
     assert_eq!(sim.results, [(2, Ok(()))]);
     assert_eq!(sim.topology(1).map(|topology| topology.nodes().count()), Some(1));
 }
+
+#[test]
+fn a_split_vote_is_resolved_without_another_timeout() {
+    // Both survivors campaign in the same tick, 10 ticks after the last heartbeat.
+    let run_ticks =
+        |sim: &mut SimCluster, ticks| (0..ticks).for_each(|_| sim.step().expect("no violation"));
+    let mut sim = SimCluster::new(0, 3, RaftBug::Nothing);
+    sim.has_equal_timeouts = true;
+    for node in 1..3 {
+        run_ticks(&mut sim, 1);
+        sim.meet(node, 1, 0).expect("no violation");
+        run_ticks(&mut sim, 40);
+    }
+    let term = sim.control_plane(0).expect("it is up").raft_member().term();
+    sim.stop(0, 1_000);
+    run_ticks(&mut sim, 12);
+    let members = (1..3).map(|node| sim.control_plane(node).expect("it is up").raft_member());
+    let leader = members.filter(|member| member.is_leader()).map(|member| member.term());
+    assert_eq!(leader.collect::<Vec<_>>(), [term + 2]);
+}

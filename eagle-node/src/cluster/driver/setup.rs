@@ -138,11 +138,11 @@ fn open_store(
 }
 
 /// Raft's timeouts. In a failover group with a short `cluster-node-timeout`, an election starts
-/// after 0.5 to 1 second, so that a lost Raft leader delays a failover by less than a second.
+/// after 0.5 to 0.8 seconds, so that a lost Raft leader delays a failover by less than a second.
 fn raft_tuning(config: &Config) -> RaftTuning {
     const SHORT_TIMEOUT_MS: u64 = 5_000;
     match config.cluster.is_failover_group() && config.failover_timeout_ms() < SHORT_TIMEOUT_MS {
-        true => RaftTuning { election_ticks: 5..10, ..RAFT_TUNING },
+        true => RaftTuning { election_ticks: 5..8, ..RAFT_TUNING },
         false => RAFT_TUNING,
     }
 }

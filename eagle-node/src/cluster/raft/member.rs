@@ -121,6 +121,8 @@ pub struct RaftMember {
     acked_index: u64,
     /// Until this tick it neither votes nor campaigns, unless it has caught up with a leader.
     abstains_until: u64,
+    /// The term in which it has split the vote with a weaker candidate.
+    split_vote_term: Option<u64>,
     /// Members whose lease requests are ignored.
     denied_members: Vec<u64>,
     stop_reason: Option<String>,
@@ -182,6 +184,7 @@ impl RaftMember {
             grants: LeaseGrants::default(),
             acked_index: 0,
             abstains_until: 0,
+            split_vote_term: None,
             denied_members: Vec::new(),
             stop_reason: None,
         };
@@ -224,6 +227,10 @@ impl RaftMember {
             return;
         }
         self.raft.tick();
+        if self.split_vote_term.take() == Some(self.term()) && self.is_candidate() {
+            // Only one of the candidates retries, so it need not wait for another timeout.
+            let _ = self.raft.campaign();
+        }
         if self.is_leader() {
             if !self.was_leader {
                 // A new leader has not heard from anyone yet, which does not count as silence.
@@ -348,11 +355,27 @@ impl RaftMember {
             {
                 return;
             }
+            MessageType::MsgRequestVote if self.outranks_candidate(&message) => {
+                self.split_vote_term = Some(message.term);
+            }
             _ => {}
         }
         self.last_heard.insert(message.from, self.now_tick);
         // A message that does not fit the current state is treated as lost.
         let _ = self.raft.step(message);
+    }
+
+    fn is_candidate(&self) -> bool {
+        self.raft.raft.state == StateRole::Candidate
+    }
+
+    /// Whether this member campaigns in the term of another's request for votes, and has the newer
+    /// log or else the higher ID.
+    fn outranks_candidate(&self, request: &Message) -> bool {
+        let own = (self.raft.raft.raft_log.last_term(), self.last_index(), self.id());
+        self.is_candidate()
+            && request.term == self.term()
+            && own > (request.log_term, request.index, request.from)
     }
 
     /// Sends a proposal to the leader. It may get lost.
