@@ -97,7 +97,9 @@ fn wait_for_primary(nodes: &[FailoverNode], count: usize) -> Result<usize> {
     let until = Instant::now() + SYNC_TIMEOUT;
     loop {
         for (at, node) in nodes.iter().enumerate() {
-            if in_sync_replicas(&mut node.server.client()?)? == Some(count) {
+            // A former primary of a failover group closes its clients' connections.
+            let in_sync = in_sync_replicas(&mut node.server.client()?);
+            if in_sync.is_ok_and(|in_sync| in_sync == Some(count)) {
                 return Ok(at);
             }
         }
