@@ -178,6 +178,13 @@ impl Shard {
         true
     }
 
+    /// Whether the limit is exceeded while freed extents wait for a write before their memory is
+    /// released. Loading and freeing further ones would only add to that.
+    pub(crate) fn awaits_memory_release(&self) -> bool {
+        self.memory_limit.tiered.budget.is_some_and(|budget| self.tiered_free_bytes(budget) < 0)
+            && self.log.bytes_reclaim_pending() > self.log.bytes_dead_pending()
+    }
+
     /// Whether background work can do something for the limit now.
     pub(super) fn has_tiering_work(&self) -> bool {
         let tiered = &self.memory_limit.tiered;

@@ -197,7 +197,8 @@ impl Shard {
                 return true;
             }
             // While the lazy-free queue has items, the list may still grow.
-            let is_due = self.lazy_free.is_empty() && (is_urgent || self.may_load());
+            let is_due = self.lazy_free.is_empty()
+                && if is_urgent { !self.awaits_memory_release() } else { self.may_load() };
             if !is_due || cold.loaded.len() == LOADS_MAX {
                 return false;
             }

@@ -133,10 +133,11 @@ impl Shard {
         (walker.released_at, walker.was_pinned) = (clock, is_pinned);
     }
 
-    /// Whether the rate limit allows another load. Without tiering there is none, because all
+    /// Whether the limits on the rate and on memory allow another load. Without tiering all
     /// extents are being loaded anyway.
     pub(crate) fn may_load(&self) -> bool {
-        !self.log.is_tiered() || self.walker.bytes_per_second == 0 || self.walker.credit >= 0
+        let has_credit = self.walker.bytes_per_second == 0 || self.walker.credit >= 0;
+        !self.log.is_tiered() || has_credit && !self.awaits_memory_release()
     }
 
     /// Counts the load of an extent towards the rate limit, if it needs one.
