@@ -1,9 +1,10 @@
 //! Cold records in a simulated node: every record has to be read from the disk before a command
 //! uses it, as with `DEBUG COLD ALL`. Reads end late and in any order, and may fail.
 
-use std::cell::Cell;
+use std::{cell::Cell, collections::HashMap};
 
 use eagle_node::core::{
+    Core,
     event::CoreEvent,
     tiering::{DebugColdMode, debug_cold},
 };
@@ -47,12 +48,21 @@ pub(super) struct ColdModel {
     /// Separate, so that a seed gives the same run as long as nothing is cold.
     rng: fastrand::Rng,
     pending: Vec<PendingRead>,
+    /// By core: the stalls that the test itself has caused.
+    own_stalls: HashMap<usize, u64>,
 }
 
 impl ColdModel {
     pub(super) fn from_seed(seed: u64) -> Self {
         let rng = fastrand::Rng::with_seed(seed ^ 0xC01D);
-        Self { is_on: false, failure_period: 0, has_failures: false, rng, pending: Vec::new() }
+        Self {
+            is_on: false,
+            failure_period: 0,
+            has_failures: false,
+            rng,
+            pending: Vec::new(),
+            own_stalls: HashMap::new(),
+        }
     }
 
     pub(super) fn is_on(&self) -> bool {
@@ -66,6 +76,19 @@ impl SimNode {
     pub fn enable_cold_records(&mut self) {
         self.cold.is_on = true;
         self.cores.iter_mut().for_each(|core| debug_cold(core, DebugColdMode::All));
+    }
+
+    /// Verifies the records and accounting of all shards, which reads the cold records too.
+    ///
+    /// # Errors
+    /// The first inconsistency.
+    pub fn check_shards(&mut self) -> Result<(), String> {
+        for (index, shard) in self.cores.iter().map(Core::shard).enumerate() {
+            let before = shard.cold_stats().stalls;
+            shard.check().map_err(|error| error.to_string())?;
+            *self.cold.own_stalls.entry(index).or_default() += shard.cold_stats().stalls - before;
+        }
+        Ok(())
     }
 
     /// Lets one read in `period` fail, or none for 0.
@@ -103,7 +126,7 @@ impl SimNode {
             let stats = self.cores[core].shard().cold_stats();
             let may_fail = cold.has_failures || self.has_bit_flips;
             assert!(
-                stats.stalls == 0,
+                stats.stalls == cold.own_stalls.get(&core).copied().unwrap_or(0),
                 "seed {}: core {core} has waited for the disk",
                 self.params.seed
             );

@@ -339,9 +339,7 @@ impl TransactionFixture {
                 least.counters
             ));
         }
-        for core in &self.sim.cores {
-            core.shard().check().map_err(|error| error.to_string())?;
-        }
+        self.sim.check_shards()?;
         self.acknowledged.counters.copy_from_slice(&counters);
         self.acknowledged.markers = markers;
         // Everything was synced before the node started serving.
