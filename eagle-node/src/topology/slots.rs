@@ -109,9 +109,29 @@ impl SlotOwners {
         self.0[slot.index()] = owner.unwrap_or(UNASSIGNED);
     }
 
+    /// The runs of slots with one owner, as the owner and the first and last slot. Each core needs
+    /// them after each change of the topology, so a block with one owner is skipped at once.
+    fn runs(&self) -> Vec<(u16, u16, u16)> {
+        const BLOCK_SLOTS: usize = 128;
+        let mut runs: Vec<(u16, u16, u16)> = Vec::new();
+        let mut first = 0;
+        for block in self.0.chunks(BLOCK_SLOTS) {
+            let is_uniform = block[1..] == block[..block.len() - 1];
+            for part in block.chunks(if is_uniform { block.len() } else { 1 }) {
+                let last = first + part.len() as u16 - 1;
+                match runs.last_mut() {
+                    Some((owner, _, end)) if *owner == part[0] => *end = last,
+                    _ => runs.push((part[0], first, last)),
+                }
+                first = last + 1;
+            }
+        }
+        runs
+    }
+
     pub(super) fn owned_by(&self, owner: u16) -> SlotSet {
-        let slots = (0..).zip(&self.0).filter(|(_, of)| **of == owner);
-        slots.filter_map(|(slot, _)| SlotId::new(slot)).collect()
+        let runs = self.runs().into_iter().filter(|(of, ..)| *of == owner);
+        SlotSet(runs.map(|(_, first, last)| (first, last)).collect())
     }
 
     pub(super) fn has_any(&self, owner: u16) -> bool {
@@ -119,7 +139,7 @@ impl SlotOwners {
     }
 
     pub(super) fn assigned(&self) -> usize {
-        self.0.iter().filter(|owner| **owner != UNASSIGNED).count()
+        SLOT_COUNT - self.owned_by(UNASSIGNED).len()
     }
 }
 
