@@ -48,8 +48,8 @@ def main():
 
     def read_reports():
         for queue, number in map(str.split, open(read_end)):
+            print("progress", flush=True)
             if queue == "now":
-                print("progress", flush=True)
                 continue
             with changed:
                 ran.add(int(number))

@@ -3,7 +3,7 @@
 //! lost.
 //!
 //! By default there are two failovers. With `EAGLE_LONG=1` there are 100 random faults, and with a
-//! larger number that many.
+//! larger number that many. The long run also tries Redis with its Sentinels.
 
 use std::{
     env,
@@ -17,18 +17,17 @@ use std::{
     time::{Duration, Instant},
 };
 
-use eagle_tests::{
-    cluster::{CLUSTER_TIMEOUT, text},
-    group_ports::{GROUP_NAME, GroupWithPorts, call_once},
-    oracles,
-};
+use eagle_tests::{cluster::CLUSTER_TIMEOUT, group_ports::GroupWithPorts, oracles};
 use nix::{
     sys::signal::{Signal, killpg},
     unistd::Pid,
 };
 use tempfile::TempDir;
 
-use super::{RedisWithSentinels, wait_for_info};
+use super::{
+    RedisWithSentinels,
+    faults::{FAILURE_TIMEOUT_MS, FailoverServers, ServerFault},
+};
 
 const PROGRAMS: [&str; 3] = ["transfers.py", "celery_jobs.py", "bullmq_jobs.js"];
 
@@ -71,12 +70,16 @@ impl Application {
     /// Ends its input, and waits for it. Returns whether it succeeded, and its report.
     fn finish(&mut self) -> (bool, String) {
         drop(self.child.stdin.take());
-        let deadline = Instant::now() + 5 * CLUSTER_TIMEOUT;
+        let (mut progress, mut deadline) = (self.progress(), Instant::now() + 5 * CLUSTER_TIMEOUT);
         loop {
             if let Some(status) = self.child.try_wait().expect("a child") {
                 return (status.success(), self.read("output").replace("progress\n", ""));
             }
-            assert!(Instant::now() < deadline, "{} hangs: {}", self.name, self.read("errors"));
+            if Instant::now() >= deadline {
+                // After a long run, Celery has thousands of tasks to work off.
+                assert!(self.progress() > progress, "{} hangs: {}", self.name, self.read("errors"));
+                (progress, deadline) = (self.progress(), Instant::now() + CLUSTER_TIMEOUT);
+            }
             thread::sleep(Duration::from_millis(50));
         }
     }
@@ -127,124 +130,77 @@ fn start_balancer(backends: Vec<SocketAddr>) -> u16 {
     port
 }
 
-#[derive(Clone, Copy, Debug)]
-enum GroupFault {
-    KillPrimary,
-    /// `SENTINEL FAILOVER`.
-    PlannedFailover,
-    StopPrimary,
-    /// The primary is suspended until another has taken over.
-    SuspendPrimary,
-    KillReplica,
-}
-
-impl GroupFault {
-    /// Causes the fault, and lets all nodes run again afterwards.
-    fn inject(self, group: &mut GroupWithPorts, random: &mut fastrand::Rng) {
-        let primary = group.wait_until_in_sync();
-        match self {
-            Self::PlannedFailover => drop(group.fail_over(random.usize(..3))),
-            Self::KillPrimary | Self::StopPrimary => {
-                let signal = if matches!(self, Self::KillPrimary) { "KILL" } else { "TERM" };
-                group.nodes[primary].process.signal(signal);
-                wait_for_takeover(group, primary);
-                group.nodes[primary].start_again();
-            }
-            Self::SuspendPrimary => {
-                group.nodes[primary].process.signal("STOP");
-                wait_for_takeover(group, primary);
-                group.nodes[primary].process.signal("CONT");
-            }
-            Self::KillReplica => {
-                let replica = &mut group.nodes[(primary + random.usize(1..3)) % 3];
-                replica.process.signal("KILL");
-                replica.start_again();
-            }
-        }
-    }
-}
-
-/// Gives the replicas time to take over. On a busy machine they may just have dropped out of sync,
-/// and then only the old primary can go on.
-fn wait_for_takeover(group: &GroupWithPorts, old: usize) {
-    let deadline = Instant::now() + Duration::from_secs(15);
-    while Instant::now() < deadline && group.successor(old).is_none() {
-        thread::sleep(Duration::from_millis(50));
-    }
-}
-
 /// The number of faults of a long run, if one was asked for.
 fn long_fault_count() -> Option<usize> {
     let value = env::var("EAGLE_LONG").ok()?;
     Some(value.parse().ok().filter(|count| *count > 1).unwrap_or(100))
 }
 
+/// Runs the programs while faults hit the servers. Returns for each its name, whether all its
+/// checks have passed, and its report.
 #[expect(clippy::print_stdout, reason = "the seed and the counts are the result of a long run")]
-fn run_across_faults(mode: &str, ports_of: impl Fn(&GroupWithPorts) -> Vec<u16>) {
-    use GroupFault::{KillPrimary, KillReplica, PlannedFailover, StopPrimary, SuspendPrimary};
+fn run_across_faults(
+    servers: &mut impl FailoverServers,
+    mode: &str,
+    ports: &[u16],
+) -> [(&'static str, bool, String); 3] {
     let seed =
         env::var("EAGLE_SEED").map_or(fastrand::u64(..), |seed| seed.parse().expect("a seed"));
     println!("EAGLE_SEED={seed}");
     let mut random = fastrand::Rng::with_seed(seed);
-    let all = [KillPrimary, PlannedFailover, StopPrimary, SuspendPrimary, KillReplica];
-    let faults: Vec<GroupFault> = match long_fault_count() {
-        Some(count) => (0..count).map(|_| all[random.usize(..all.len())]).collect(),
-        None => vec![PlannedFailover, KillPrimary],
+    let faults: Vec<ServerFault> = match long_fault_count() {
+        Some(count) => (0..count).map(|_| ServerFault::random(&mut random)).collect(),
+        None => vec![ServerFault::PlannedFailover, ServerFault::KillPrimary],
     };
-    let mut group = GroupWithPorts::start(&["--cluster-node-timeout", "2000"]);
-    let ports = ports_of(&group);
-    let mut applications = PROGRAMS.map(|name| Application::start(name, mode, &ports));
+    let mut applications = PROGRAMS.map(|name| Application::start(name, mode, ports));
     wait_for_progress(&applications);
     for fault in faults {
         println!("{fault:?}");
-        fault.inject(&mut group, &mut random);
+        fault.inject(servers, &mut random);
         wait_for_progress(&applications);
     }
     // Celery would drop a task if its connection broke while the last ones are run.
-    group.wait_until_in_sync();
-    for node in &group.nodes {
-        let request = ["CONFIG", "SET", "cluster-node-timeout", "60000"];
-        group.wait_for("the timeout is raised", || {
-            call_once(node.process.address(), &request).ok().filter(|reply| text(reply) == "OK")
-        });
-    }
-    group.wait_until_in_sync();
+    servers.prevent_failovers();
     applications.iter_mut().for_each(|application| drop(application.child.stdin.take()));
-    for application in &mut applications {
+    applications.each_mut().map(|application| {
         let ((is_ok, report), name) = (application.finish(), application.name);
         print!("{name}: {report}");
-        assert!(is_ok && report.contains("lost 0 of"), "{name}: {}", application.read("errors"));
+        assert!(report.starts_with("lost "), "{name} has failed: {}", application.read("errors"));
+        (name, is_ok, report)
+    })
+}
+
+fn assert_nothing_is_lost(mode: &str, ports_of: impl Fn(&GroupWithPorts) -> Vec<u16>) {
+    let mut group = GroupWithPorts::start(&["--cluster-node-timeout", FAILURE_TIMEOUT_MS]);
+    let ports = ports_of(&group);
+    for (name, is_ok, report) in run_across_faults(&mut group, mode, &ports) {
+        assert!(is_ok && report.starts_with("lost 0 of"), "{name}: {report}");
     }
 }
 
 #[test]
 fn sentinel_clients_lose_nothing() {
-    run_across_faults("sentinel", |group| {
+    assert_nothing_is_lost("sentinel", |group| {
         group.nodes.iter().map(|node| node.sentinel.port()).collect()
     });
 }
 
 #[test]
 fn plain_clients_of_primary_port_lose_nothing() {
-    run_across_faults("plain", |group| {
+    assert_nothing_is_lost("plain", |group| {
         vec![start_balancer(group.nodes.iter().map(|node| node.primary_port).collect())]
     });
 }
 
 #[test]
-fn the_same_transfers_are_lost_with_redis_and_sentinel() {
-    // This shows that the check can fail. The old primary acknowledges writes until Sentinel makes
-    // it a replica, some ten seconds after the failover, so it only runs with EAGLE_LONG.
+fn the_same_faults_lose_writes_with_redis_and_sentinel() {
+    // This shows that the checks can fail. An old primary acknowledges writes until Sentinel makes
+    // it a replica, some ten seconds after a failover, so it only runs with EAGLE_LONG.
     let Some(redis) = oracles::redis8().filter(|_| long_fault_count().is_some()) else { return };
-    let RedisWithSentinels { servers, sentinels } = RedisWithSentinels::start(&redis);
-    let ports = sentinels.each_ref().map(|sentinel| sentinel.port());
-    let mut application = [Application::start(PROGRAMS[0], "sentinel", &ports)];
-    wait_for_progress(&application);
-    let reply = call_once(sentinels[0].address(), &["SENTINEL", "FAILOVER", GROUP_NAME]);
-    assert_eq!(text(&reply.expect("a reply")), "OK");
-    wait_for_info(&servers[0], "master_link_status:up");
-    wait_for_progress(&application);
-    let (is_ok, report) = application[0].finish();
-    print!("{report}");
-    assert!(!is_ok && report.starts_with("lost ") && !report.starts_with("lost 0 "), "{report}");
+    let mut servers = RedisWithSentinels::start(&redis);
+    servers.speed_up_failovers();
+    let ports = servers.sentinels.each_ref().map(|sentinel| sentinel.port());
+    let reports = run_across_faults(&mut servers, "sentinel", &ports);
+    let has_loss = |(_, _, report): &(_, _, String)| !report.starts_with("lost 0 of");
+    assert!(reports.iter().any(has_loss), "{reports:?}");
 }

@@ -3,14 +3,16 @@
 //! | module | contents |
 //! | --- | --- |
 //! | `applications` | BullMQ, Celery and redis-py across failovers |
+//! | `faults` | the faults of these runs, for a group and for Redis with Sentinels |
 //! | `sentinel_replies` | the replies of `sentinel-port`, compared with those of a real Sentinel |
 
 mod applications;
+mod faults;
 mod sentinel_replies;
 
 use std::{
     fs,
-    path::Path,
+    path::{Path, PathBuf},
     sync::Arc,
     thread,
     time::{Duration, Instant},
@@ -23,8 +25,12 @@ use eagle_tests::{
 };
 use tempfile::TempDir;
 
+/// The configuration file in a Redis' directory.
+const REDIS_CONFIG: &str = "redis.conf";
+
 /// A Redis primary with two replicas, and three Sentinels that monitor it.
 struct RedisWithSentinels {
+    program: PathBuf,
     servers: [ServerProcess; 3],
     sentinels: [ServerProcess; 3],
 }
@@ -32,13 +38,18 @@ struct RedisWithSentinels {
 impl RedisWithSentinels {
     /// Starts them, and waits until each Sentinel knows all others.
     fn start(redis: &Path) -> Self {
-        let options = ["--save", "", "--repl-diskless-sync-delay", "0"];
-        let primary = ServerProcess::start(redis, &options);
-        let port = primary.port().to_string();
-        let replica = || {
-            let role = ["--replicaof", "127.0.0.1", &port];
-            ServerProcess::start(redis, &[&options[..], &role].concat())
+        // A server has a configuration file, so that it keeps its role across a restart. Its AOF is
+        // as durable as EagleDB's default.
+        let start = |role: &str| {
+            let dir = Arc::new(TempDir::new().expect("a directory"));
+            let file = dir.path().join(REDIS_CONFIG);
+            let lines = format!("save ''\nappendonly yes\nrepl-diskless-sync-delay 0\n{role}\n");
+            fs::write(&file, lines).expect("a file");
+            ServerProcess::start_in(redis, &dir, &[file.to_str().expect("text")])
         };
+        let primary = start("");
+        let port = primary.port();
+        let replica = || start(&format!("replicaof 127.0.0.1 {port}"));
         let servers = [primary, replica(), replica()];
         // A Sentinel asks for the replicas when it starts, and then only every ten seconds.
         wait_for_info(&servers[0], "connected_slaves:2");
@@ -50,7 +61,7 @@ impl RedisWithSentinels {
             ServerProcess::start_in(redis, &dir, &[file.to_str().expect("text"), "--sentinel"])
         });
         sentinels.iter().for_each(|sentinel| wait_for_info(sentinel, "slaves=2,sentinels=3"));
-        Self { servers, sentinels }
+        Self { program: redis.to_owned(), servers, sentinels }
     }
 }
 
