@@ -140,6 +140,13 @@ impl Topology {
         Some([since(from)?, since(into)?])
     }
 
+    /// Whether a migration has an attempt, and neither group has elected a primary since it began.
+    #[must_use]
+    pub fn may_commit(&self, migration: &SlotMigration) -> bool {
+        let epochs = self.primary_epochs(migration.source, migration.target);
+        migration.attempt.is_some_and(|attempt| Some(attempt.primary_epochs) == epochs)
+    }
+
     pub(super) fn start_migrations(
         &mut self,
         moves: &[SlotMigration],
@@ -189,11 +196,9 @@ impl Topology {
         number: u64,
     ) -> Result<(), TopologyError> {
         let is_current_attempt = |known: &SlotMigration| {
-            let since = self.primary_epochs(known.source, known.target);
             known.id == id
-                && known.attempt.is_some_and(|attempt| {
-                    attempt.number == number && Some(attempt.primary_epochs) == since
-                })
+                && known.attempt.is_some_and(|attempt| attempt.number == number)
+                && self.may_commit(known)
         };
         let at = self
             .slot_migrations

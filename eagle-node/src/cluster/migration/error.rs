@@ -44,6 +44,8 @@ pub(crate) enum MigrationError {
     /// The thread that records the stream has failed.
     Recorder(Arc<MigrationError>),
     InvalidStream(InvalidRequest),
+    /// The stream has a command that cannot be migrated, for this reason.
+    StreamRejected(String),
     UnknownCommand {
         name: String,
     },
@@ -90,6 +92,7 @@ impl fmt::Display for MigrationError {
             Self::StreamClosed => f.write_str("this node tells its changes no more"),
             Self::Recorder(error) => error.fmt(f),
             Self::InvalidStream(error) => error.fmt(f),
+            Self::StreamRejected(reason) => f.write_str(reason),
             Self::UnknownCommand { name } => write!(f, "'{name}' is no command"),
             Self::CrossSlotCommand { name } => write!(f, "a {name} is about several slots"),
             Self::Flushed => f.write_str("all keys were removed"),

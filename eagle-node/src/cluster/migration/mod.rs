@@ -16,46 +16,63 @@
 //! - While the slots are paused, the source serves nothing from them. It continues only once their
 //!   owner is decided. A new attempt invalidates the commit of the current one.
 //! - Neither side deletes keys of a slot that it may still get.
+//!
+//! Each side is a state machine without sockets, threads or clocks. A thread performs its actions,
+//! and a simulator does the same from a seed.
+//!
+//! | module | contents |
+//! | --- | --- |
+//! | [`source_machine`], `attempt` | the source's decisions: retries, and the steps of one attempt |
+//! | [`target_machine`] | the target's decisions, and the deletion of keys that have left |
+//! | [`context`] | what these machines know about their node |
+//! | `source`, `target` | the threads that perform their actions |
+//! | `slot_stream`, [`slot_filter`] | the snapshot of the slots, and the later writes to them |
+//! | `definitions` | function libraries and search index definitions |
+//! | `rebalance` | how a new node takes its share of slots |
+//! | `migrate_command`, `interrupted`, `empty_check` | migration key by key, with `MIGRATE` |
 
-mod cleanup;
+mod attempt;
+pub mod context;
 mod definitions;
 pub(crate) mod empty_check;
 pub(crate) mod error;
 mod interrupted;
 pub(crate) mod migrate_command;
 mod rebalance;
+pub mod slot_filter;
 mod slot_stream;
 mod source;
+pub mod source_machine;
+mod target;
+pub mod target_machine;
 
 use std::{
-    collections::BTreeMap,
     io,
-    sync::{Arc, Mutex},
+    sync::{
+        Arc,
+        mpsc::{self, Sender},
+    },
     thread,
     time::{Duration, Instant},
 };
 
+use self::{context::MigrationContext, target::PrepareRequest};
 use crate::{
     client::{LoopbackListeners, TlsConnectFn},
     cluster::ClusterChangeError,
-    import::files::unix_ms,
     replication::replica::relay::RelayFn,
-    shared::{
-        SharedState,
-        cluster::{
-            ClusterView,
-            migration::{MigrationState, MigrationStatus},
-        },
-    },
-    topology::{MigrationId, SlotMigration, TopologyEntry},
+    shared::{SharedState, cluster::ClusterView},
+    topology::TopologyEntry,
 };
 
 /// How often the threads check for work.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The delay before a failed attempt is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// A migration is aborted if its attempts fail for this long, plus the time that a failover takes.
-const ABORT_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a target waits to learn of a topology change that its source knows, and how often it
+/// checks meanwhile.
+const VIEW_TIMEOUT: Duration = Duration::from_secs(15);
+const VIEW_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Proposes a topology change, and waits until it is applied here.
 pub type ProposeFn = Box<dyn Fn(TopologyEntry) -> Result<(), ClusterChangeError> + Send + Sync>;
@@ -71,14 +88,10 @@ pub struct SlotMigrator {
     propose: ProposeFn,
     /// Lowers the priority of the calling thread.
     lower_priority: fn(),
-    /// Held while keys are deleted, until new keys may arrive in their place.
-    cleanup_lock: Mutex<()>,
-}
-
-/// A migration's run of consecutive failed attempts.
-struct FailedAttempts {
-    since: Instant,
-    retry_at: Instant,
+    /// Passes the requests of sources to the `slot-cleanup` thread.
+    prepare_requests: Sender<PrepareRequest>,
+    /// The origin of the state machines' time.
+    started_at: Instant,
 }
 
 impl SlotMigrator {
@@ -94,7 +107,7 @@ impl SlotMigrator {
         propose: ProposeFn,
         lower_priority: fn(),
     ) -> io::Result<Arc<Self>> {
-        let cleanup_lock = Mutex::new(());
+        let (prepare_requests, requests) = mpsc::channel();
         let migrator = Arc::new(Self {
             listeners,
             shared,
@@ -102,78 +115,32 @@ impl SlotMigrator {
             relay,
             propose,
             lower_priority,
-            cleanup_lock,
+            prepare_requests,
+            started_at: Instant::now(),
         });
-        let run_outgoing_migrations: fn(&Self) = Self::run_outgoing_migrations;
-        for (name, work) in [
-            ("migration", run_outgoing_migrations),
-            ("slot-cleanup", Self::run_cleanup),
-            // Repairs slots in which a failed `MIGRATE` may have left keys on both nodes.
-            ("interrupted", Self::recover_interrupted_slots),
-        ] {
-            let migrator = Arc::clone(&migrator);
-            thread::Builder::new().name(name.to_owned()).spawn(move || work(&migrator))?;
-        }
+        migrator.spawn("migration", Self::run_source)?;
+        migrator.spawn("slot-cleanup", move |migrator| migrator.run_target(&requests))?;
+        // Repairs slots in which a failed `MIGRATE` may have left keys on both nodes.
+        migrator.spawn("interrupted", Self::recover_interrupted_slots)?;
         Ok(migrator)
+    }
+
+    fn spawn(
+        self: &Arc<Self>,
+        name: &str,
+        work: impl FnOnce(&Self) + Send + 'static,
+    ) -> io::Result<()> {
+        let migrator = Arc::clone(self);
+        thread::Builder::new().name(name.to_owned()).spawn(move || work(&migrator)).map(drop)
+    }
+
+    fn context(&self) -> MigrationContext {
+        MigrationContext::read(&self.shared, self.started_at.elapsed())
     }
 
     /// The current view, if this node is the primary of its group (a primary with its replicas).
     fn view_if_primary(&self) -> Option<Arc<ClusterView>> {
-        let view = self.shared.cluster.view().filter(|view| view.raft.leader.is_some())?;
-        let group = view.topology.group_of(view.me)?;
-        let is_primary =
-            group.primary == view.me && self.shared.config().1.replica.primary.is_empty();
-        (is_primary && !self.shared.loading.is_loading()).then_some(view)
-    }
-
-    /// Runs outgoing migrations, one at a time.
-    fn run_outgoing_migrations(&self) {
-        let mut failures: BTreeMap<MigrationId, FailedAttempts> = BTreeMap::new();
-        while !self.listeners.is_closed() {
-            thread::sleep(POLL_INTERVAL);
-            let Some(view) = self.view_if_primary() else { continue };
-            let now = Instant::now();
-            failures
-                .retain(|id, _| view.topology.migrations().any(|migration| migration.id == *id));
-            let is_due = |migration: &&SlotMigration| {
-                view.topology.primary_of(migration.source) == Some(view.me)
-                    && failures.get(&migration.id).is_none_or(|failures| failures.retry_at <= now)
-            };
-            let Some(next) = view.topology.migrations().find(is_due).cloned() else { continue };
-            self.shared.cluster.migrations.sync_with_topology(&view, unix_ms());
-            let Err(reason) = self.migrate_slots(&next) else { continue };
-            let is_over = |view: Arc<ClusterView>| {
-                !view.topology.migrations().any(|migration| migration.id == next.id)
-            };
-            if self.listeners.is_closed() || self.shared.cluster.view().is_some_and(is_over) {
-                continue;
-            }
-            tracing::warn!("The slots {} do not move yet: {reason}", next.slots);
-            let failures = failures
-                .entry(next.id)
-                .or_insert(FailedAttempts { since: now, retry_at: Instant::now() });
-            failures.retry_at = Instant::now() + RETRY_DELAY;
-            self.update_status(next.id, |status| {
-                (status.state, status.retries) = (MigrationState::Waiting, status.retries + 1);
-                status.message = reason.to_string();
-            });
-            let timeout_ms = self.shared.config().1.cluster.node_timeout_ms;
-            if failures.since.elapsed() > ABORT_TIMEOUT + 2 * Duration::from_millis(timeout_ms)
-                && (self.propose)(TopologyEntry::MigrationCancel { id: next.id }).is_ok()
-            {
-                tracing::error!("The migration of slots {} is aborted: {reason}", next.slots);
-                self.update_status(next.id, |status| {
-                    (status.state, status.ended_ms) = (MigrationState::Failed, unix_ms());
-                });
-            }
-        }
-    }
-
-    fn update_status(&self, id: MigrationId, change: impl Fn(&mut MigrationStatus)) {
-        self.shared.cluster.migrations.update_status(id, |status| {
-            status.updated_ms = unix_ms();
-            change(status);
-        });
+        self.context().primary_view().cloned()
     }
 }
 

@@ -15,20 +15,17 @@ use std::{
     io::{Read, Write},
     os::unix::fs::FileExt,
     sync::{
-        Arc, Condvar, Mutex, PoisonError,
+        Arc, Mutex, PoisonError,
         atomic::{AtomicBool, Ordering},
     },
     thread,
     time::{Duration, Instant},
 };
 
-use eagle_resp::{OwnedArgs, encode};
-use eagle_shard::{
-    rdb::snapshot::STRING_PIECE_BYTES,
-    slot::{SlotBits, SlotId},
-};
+use eagle_resp::encode;
+use eagle_shard::rdb::snapshot::STRING_PIECE_BYTES;
 
-use super::error::MigrationError;
+use super::{error::MigrationError, slot_filter::SlotFilter, source_machine::ForwardingProgress};
 use crate::{
     client::{
         LoopbackListeners,
@@ -37,10 +34,8 @@ use crate::{
         request_parser::{RequestParser, split_args},
         sharded_loader::ShardedLoader,
     },
-    core::cluster::slot_migration::is_flush,
     os::temp_file,
     replication::replica::relay::{BacklogMessage, RelayFn, query_relay},
-    table::{self, FoundCommand},
     topology::SlotSet,
 };
 
@@ -62,7 +57,7 @@ struct StreamProgress {
     end_reason: Option<Arc<MigrationError>>,
 }
 
-type SharedProgress = Arc<(Mutex<StreamProgress>, Condvar)>;
+type SharedProgress = Arc<Mutex<StreamProgress>>;
 
 /// A stream of the writes to some slots. See the [module](self).
 pub(super) struct SlotStream {
@@ -97,10 +92,8 @@ impl SlotStream {
         connection.timeout = SNAPSHOT_TIMEOUT;
         let (snapshot_file, offset) = request_snapshot(&mut connection, relay, slots)?;
         let file = temp_file::create_in(dir).map_err(local_error)?;
-        let shared_progress: SharedProgress = Arc::new((
-            Mutex::new(StreamProgress { offset, bytes: 0, end_reason: None }),
-            Condvar::new(),
-        ));
+        let progress = StreamProgress { offset, bytes: 0, end_reason: None };
+        let shared_progress = Arc::new(Mutex::new(progress));
         let slot_stream = Self {
             shared_progress: shared_progress.clone(),
             stop_flag,
@@ -109,26 +102,28 @@ impl SlotStream {
             requests: RequestParser::default(),
             buffer: vec![0; CHUNK_BYTES],
         };
-        let (stop_flag, slots) = (slot_stream.stop_flag.clone(), slots.iter().collect());
+        let (stop_flag, filter) = (slot_stream.stop_flag.clone(), SlotFilter::new(slots, offset));
         let work = move || {
             // This only succeeds once the stream has been dropped.
-            let result = record_writes(&connection, file, &slots, &shared_progress, &stop_flag);
-            shared_progress.0.lock().unwrap_or_else(PoisonError::into_inner).end_reason =
+            let result = record_writes(&connection, file, filter, &shared_progress, &stop_flag);
+            shared_progress.lock().unwrap_or_else(PoisonError::into_inner).end_reason =
                 result.err().map(Arc::new);
-            shared_progress.1.notify_all();
         };
         thread::Builder::new().name("slot-stream".to_owned()).spawn(work).map_err(local_error)?;
         Ok((snapshot_file, slot_stream))
     }
 
-    /// Forwards some of the recorded commands. Returns the number of bytes left.
-    pub(super) fn forward_to(&mut self, loader: &mut ShardedLoader) -> Result<u64, MigrationError> {
-        let bytes = {
-            let progress = self.shared_progress.0.lock().unwrap_or_else(PoisonError::into_inner);
+    /// Forwards some of the recorded commands.
+    pub(super) fn forward_to(
+        &mut self,
+        loader: &mut ShardedLoader,
+    ) -> Result<ForwardingProgress, MigrationError> {
+        let (recorded_offset, bytes) = {
+            let progress = self.shared_progress.lock().unwrap_or_else(PoisonError::into_inner);
             if let Some(reason) = &progress.end_reason {
                 return Err(MigrationError::Recorder(reason.clone()));
             }
-            progress.bytes
+            (progress.offset, progress.bytes)
         };
         let len = usize::try_from(bytes - self.sent).unwrap_or(CHUNK_BYTES).min(CHUNK_BYTES);
         if len > 0 {
@@ -140,21 +135,8 @@ impl SlotStream {
                 send_chunked(loader.ordered_pipeline(), request)?;
             }
         }
-        Ok(bytes - self.sent)
-    }
-
-    /// Waits until the stream has been read up to an offset. Returns false if that takes too long.
-    pub(super) fn wait_for_offset(&self, offset: u64, deadline: Instant) -> bool {
-        let mut progress = self.shared_progress.0.lock().unwrap_or_else(PoisonError::into_inner);
-        while progress.offset < offset && progress.end_reason.is_none() {
-            let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() {
-                return false;
-            }
-            let woken = self.shared_progress.1.wait_timeout(progress, left);
-            (progress, _) = woken.unwrap_or_else(PoisonError::into_inner);
-        }
-        progress.end_reason.is_none()
+        let (unsent_bytes, in_flight) = (bytes - self.sent, loader.in_flight()?);
+        Ok(ForwardingProgress { recorded_offset, unsent_bytes, in_flight })
     }
 }
 
@@ -205,13 +187,11 @@ fn request_snapshot(
 fn record_writes(
     connection: &ServerConnection,
     mut file: File,
-    slots: &SlotBits,
+    mut filter: SlotFilter,
     shared_progress: &SharedProgress,
     stop_flag: &AtomicBool,
 ) -> Result<(), MigrationError> {
-    let (mut chunk, mut requests, mut matching) =
-        (vec![0; CHUNK_BYTES], RequestParser::default(), Vec::new());
-    let mut offset = shared_progress.0.lock().unwrap_or_else(PoisonError::into_inner).offset;
+    let (mut chunk, mut matching) = (vec![0; CHUNK_BYTES], Vec::new());
     let mut last_keepalive = Instant::now();
     while !stop_flag.load(Ordering::Acquire) {
         if last_keepalive.elapsed() >= KEEPALIVE_INTERVAL {
@@ -224,78 +204,13 @@ fn record_writes(
             Err(error) if is_timeout(&error) => continue,
             Err(error) => return Err(error.into()),
         };
-        requests.extend(&chunk[..len]);
-        while let Some(request) = requests.next()? {
-            if touches_slots(request, slots)? {
-                matching.extend_from_slice(request);
-            }
-        }
+        let filtered = filter.receive(&chunk[..len], |request| matching.extend_from_slice(request));
+        filtered.map_err(MigrationError::StreamRejected)?;
         file.write_all(&matching)?;
-        offset += len as u64;
-        let mut progress = shared_progress.0.lock().unwrap_or_else(PoisonError::into_inner);
-        progress.offset = offset - requests.pending_bytes() as u64;
+        let mut progress = shared_progress.lock().unwrap_or_else(PoisonError::into_inner);
+        progress.offset = filter.offset();
         progress.bytes += matching.len() as u64;
-        drop(progress);
-        shared_progress.1.notify_all();
         matching.clear();
     }
     Ok(())
-}
-
-/// Whether a command in the stream touches keys of these slots. No client sees them on the target
-/// before it has everything, so transactions need not stay atomic.
-fn touches_slots(request: &[u8], slots: &SlotBits) -> Result<bool, MigrationError> {
-    let argv = split_args(request);
-    if argv.is_empty() {
-        return Ok(false);
-    }
-    let args: OwnedArgs = argv.iter().copied().collect();
-    let name = || String::from_utf8_lossy(argv[0]).into_owned();
-    let FoundCommand::Command(command) = table::find(args.as_args()) else {
-        return Err(MigrationError::UnknownCommand { name: name() });
-    };
-    if is_flush(command.spec) {
-        return Err(MigrationError::Flushed);
-    }
-    let is_in_slots = |at: usize| slots.contains(SlotId::of(argv[at]));
-    let mut keys = command.spec.key_indices(args.as_args()).map(is_in_slots);
-    let Some(first) = keys.next() else { return Ok(false) };
-    if keys.all(|other| other == first) {
-        return Ok(first);
-    }
-    Err(MigrationError::CrossSlotCommand { name: name() })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn commands_of_the_slots_are_found() {
-        // They are found by their keys, in any position. A flush aborts the migration.
-        let slots: SlotBits = [SlotId::of(b"a")].into_iter().collect();
-        let is_of_slots = |line: &str| {
-            let argv: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
-            touches_slots(&encode(&argv), &slots)
-        };
-        for (line, is_in_slots) in [
-            ("SET a 1", true),
-            ("SET b a", false),
-            ("XGROUP CREATE a g 0", true),
-            ("XGROUP CREATE b a 0", false),
-            ("DEL {a}1 {a}2", true),
-            ("DEL b c", false),
-            ("MULTI", false),
-            ("SELECT 0", false),
-            ("PING", false),
-            ("PUBLISH a 1", false),
-            ("REPLCONF GETACK *", false),
-        ] {
-            assert_eq!(is_of_slots(line).ok(), Some(is_in_slots), "{line}");
-        }
-        for line in ["FLUSHALL", "FLUSHDB ASYNC", "DEL a b", "NONSENSE a"] {
-            assert!(is_of_slots(line).is_err(), "{line}");
-        }
-        assert_eq!(touches_slots(b"\n", &slots).ok(), Some(false));
-    }
 }

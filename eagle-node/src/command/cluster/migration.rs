@@ -406,13 +406,16 @@ fn merge_migration(
 
 /// For one attempt at a migration, `TAKE` prepares this node as the target, `FEED` marks this
 /// connection as carrying the keys, `READY` confirms that all have arrived, and `HAVE` waits until
-/// the migration has ended. `LIST` lets the node's own threads list keys of slots.
+/// the migration has ended. `LIST` lets the node's own threads list keys of slots, which they
+/// can then delete on that connection until the next failover.
 fn begin_syncslots(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     const MIGRATION_ENDED: Error =
         Error::Message("ERR This move of slots has ended, or keys were removed");
-    require_cluster_view(core)?;
+    let (view, _) = require_cluster_view(core)?;
     let arg = &call.args[2];
     if is_keyword(arg, "LIST") && call.args.len() == 5 && call.session.is_internal() {
+        let epoch = view.topology.group_of(view.me).map_or(0, |group| group.primary_epoch);
+        call.session.bind_to_election(epoch);
         return Ok(StartOutcome::FanOut);
     }
     if is_keyword(arg, "SOURCE") {

@@ -396,6 +396,7 @@ impl Core {
         // Read this before the view, which then includes the outcome for the released slots.
         let are_released = slots.migrations.refresh(&self.shared.cluster.migrations);
         let is_same = slots.install_view(self.shared.cluster.view());
+        slots.migrations.refresh_freeze(&self.shared.cluster.migrations);
         slots.renew_lease(&self.config);
         let is_unchanged = is_same && slots.is_serving && slots.group_gate.is_none();
         if !is_unchanged || !slots.has_recent_leader(&self.config) {

@@ -51,6 +51,13 @@ impl MigrationView {
         before.is_some() && self.frozen_slots.is_none()
     }
 
+    /// Adopts slots that were frozen since [`Self::refresh`], for the view that was read meanwhile.
+    pub(crate) fn refresh_freeze(&mut self, migrations: &SlotMigrations) {
+        if self.frozen_slots.is_none() {
+            self.frozen_slots = migrations.frozen_slots();
+        }
+    }
+
     /// Whether a slot is frozen, so that its clients wait.
     pub(crate) fn is_frozen(&self, slot: SlotId) -> bool {
         self.frozen_slots.as_ref().is_some_and(|frozen| frozen.contains(slot))

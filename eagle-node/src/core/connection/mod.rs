@@ -297,6 +297,12 @@ impl Session {
         self.set_import_source(false);
     }
 
+    /// Restricts an internal session to the term of the primary elected at this config epoch.
+    pub(crate) fn bind_to_election(&mut self, primary_epoch: u64) {
+        self.options.cleanup_epoch.get_or_insert(primary_epoch);
+        self.access.needs_checks = true;
+    }
+
     /// Whether it imports another server's data (`CLIENT IMPORT-SOURCE`).
     #[must_use]
     pub fn is_import_source(&self) -> bool {

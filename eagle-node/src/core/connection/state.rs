@@ -56,6 +56,8 @@ pub struct ClientOptions {
     pub no_evict: bool,
     /// It receives the commands of all clients (`MONITOR`).
     pub(in crate::core) is_monitor: bool,
+    /// It deletes the keys of migrated slots for the primary that was elected at this config epoch.
+    pub(in crate::core) cleanup_epoch: Option<u64>,
     /// `CLIENT DURABILITY`: overrides how durable writes must be before their replies are sent.
     pub durability: Option<SyncMode>,
 }

@@ -60,6 +60,13 @@ impl Core {
         if !self.config.cluster.is_enabled {
             return None;
         }
+        if let Some(epoch) = session.options.cleanup_epoch {
+            // After a failover, the keys that it has listed may have been migrated here again.
+            let current = self.cluster().and_then(|(view, _)| view.topology.group_of(view.me));
+            let is_deposed = current.is_none_or(|group| group.primary_epoch != epoch);
+            let error = Error::Message("ERR This node is the primary of no group");
+            return is_deposed.then(|| self.reject_command(session, row, error));
+        }
         if self.is_migration_source_fenced(session) {
             let error = Error::Message("TRYAGAIN The source has given up this MIGRATE");
             return Some(self.reject_command(session, row, error));

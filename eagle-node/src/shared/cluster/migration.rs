@@ -17,17 +17,17 @@ use std::{
     convert::Infallible,
     sync::{
         Arc,
-        atomic::{AtomicU8, Ordering},
+        atomic::{AtomicBool, AtomicU8, Ordering},
     },
 };
 
 use eagle_shard::slot::SlotBits;
 
 use self::{key_moves::KeyMoves, keys::KeyMigrations};
-use super::ClusterView;
+use super::{ClusterState, ClusterView};
 use crate::{
     shared::published::RcuCell,
-    topology::{MigrationId, NodeId, SlotSet},
+    topology::{MigrationId, NodeId, SlotMigration, SlotSet},
 };
 
 /// The number of finished migrations that are still listed.
@@ -148,6 +148,8 @@ pub struct MigrationStatus {
 #[derive(Debug)]
 pub struct SlotMigrations {
     frozen_slots: RcuCell<Option<Arc<SlotBits>>>,
+    /// A view with a Raft leader has been published since the start.
+    has_seen_leader: AtomicBool,
     incoming: RcuCell<Arc<[Arc<IncomingMigration>]>>,
     statuses: RcuCell<Arc<Vec<MigrationStatus>>>,
     /// Slots that migrate key by key.
@@ -161,6 +163,7 @@ impl Default for SlotMigrations {
         let (frozen_slots, statuses) = (RcuCell::new(None), RcuCell::new(Arc::default()));
         Self {
             frozen_slots,
+            has_seen_leader: AtomicBool::new(false),
             incoming: RcuCell::new(Arc::from([])),
             statuses,
             key_migrations: KeyMigrations::default(),
@@ -186,7 +189,21 @@ impl SlotMigrations {
         let _: Result<(), Infallible> = self.frozen_slots.update(|_| Ok(frozen.cloned()));
     }
 
-    pub(crate) fn update_incoming(
+    /// Called before a view is published. At the first one with a Raft leader, which lets the node
+    /// serve, it freezes the slots whose commit the previous process may have proposed: that
+    /// proposal may still be on its way.
+    pub(super) fn freeze_inherited(&self, view: &ClusterView) {
+        if view.raft.leader.is_none() || self.has_seen_leader.swap(true, Ordering::AcqRel) {
+            return;
+        }
+        let mut inherited = view.committable_migrations().peekable();
+        if inherited.peek().is_some() {
+            let slots = inherited.flat_map(|migration| migration.slots.iter()).collect();
+            self.set_frozen(Some(&Arc::new(slots)));
+        }
+    }
+
+    fn update_incoming(
         &self,
         change: impl Fn(&[Arc<IncomingMigration>]) -> Vec<Arc<IncomingMigration>>,
     ) {
@@ -228,6 +245,35 @@ impl SlotMigrations {
                 |log: &Arc<Vec<MigrationStatus>>| Ok(Arc::new(updated_log(log, view, unix_ms)));
             let _: Result<(), Infallible> = self.statuses.update(changed);
         }
+    }
+}
+
+impl ClusterState {
+    /// Makes the cores accept keys of these slots from an attempt at a migration.
+    pub fn open_incoming_migration(&self, id: MigrationId, attempt: u64, slots: &SlotSet) {
+        let new = Arc::new(IncomingMigration::new(id, attempt, slots.iter().collect()));
+        self.migrations.update_incoming(|all| all.iter().chain([&new]).cloned().collect());
+        self.version.fetch_add(1, Ordering::AcqRel);
+    }
+
+    /// Makes the cores reject further keys from an attempt.
+    pub fn close_incoming_migration(&self, id: MigrationId, attempt: u64) {
+        let is_match = |other: &IncomingMigration| other.id == id && other.attempt == attempt;
+        self.migrations.update_incoming(|all| {
+            all.iter().filter(|other| is_match(other)).for_each(|other| other.close());
+            all.iter().filter(|other| !is_match(other)).cloned().collect()
+        });
+        self.version.fetch_add(1, Ordering::AcqRel);
+    }
+}
+
+impl ClusterView {
+    /// The migrations from this node, as its group's primary, whose attempts may be committed.
+    pub fn committable_migrations(&self) -> impl Iterator<Item = &SlotMigration> {
+        self.topology.migrations().filter(|migration| {
+            self.topology.primary_of(migration.source) == Some(self.me)
+                && self.topology.may_commit(migration)
+        })
     }
 }
 

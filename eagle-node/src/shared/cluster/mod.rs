@@ -21,10 +21,7 @@ use std::{
 
 use eagle_shard::slot::SlotBits;
 
-use self::{
-    migration::{IncomingMigration, SlotMigrations},
-    traffic::BusTraffic,
-};
+use self::{migration::SlotMigrations, traffic::BusTraffic};
 use super::published::RcuCell;
 use crate::topology::{NodeId, Topology, TopologyProposal};
 
@@ -197,15 +194,6 @@ impl ClusterState {
         self.version.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// Updates the list of incoming migrations.
-    pub fn update_incoming_migrations(
-        &self,
-        change: impl Fn(&[Arc<IncomingMigration>]) -> Vec<Arc<IncomingMigration>>,
-    ) {
-        self.migrations.update_incoming(change);
-        self.version.fetch_add(1, Ordering::AcqRel);
-    }
-
     /// This node's pending proposal to the control plane, until it is decided.
     #[must_use]
     pub fn proposal(&self) -> Option<TopologyProposal> {
@@ -228,6 +216,7 @@ impl ClusterState {
 
     /// Replaces the view. Only the control plane calls it.
     pub fn publish(&self, view: ClusterView) {
+        self.migrations.freeze_inherited(&view);
         let view = Arc::new(view);
         let _: Result<(), Infallible> = self.view.update(|_| Ok(Some(view.clone())));
         self.version.fetch_add(1, Ordering::AcqRel);
