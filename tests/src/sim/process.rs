@@ -56,6 +56,8 @@ pub struct SimProcess {
     pub replica_of: String,
     /// Clients' requests for replica acknowledgements.
     pub acks: Vec<Arc<AckCounter>>,
+    /// The jobs of incoming slot migrations, each with its core. Another simulator finishes them.
+    pub migration_jobs: Vec<(usize, BackgroundJob)>,
     /// Pending jobs, each with its completion turn and its core.
     jobs: Vec<(u64, usize, BackgroundJob)>,
     /// The number of the snapshot in progress, and the parts received.
@@ -96,6 +98,10 @@ impl SimNode {
     /// Collects a core's requests to the process.
     pub(super) fn collect_jobs(&mut self, core: usize, actions: &mut CoreActions) {
         for job in actions.jobs.drain(..) {
+            if matches!(job.task, JobTask::ImportSlots { .. } | JobTask::AwaitSlotMigration(_)) {
+                self.process.migration_jobs.push((core, job));
+                continue;
+            }
             let due = self.random_due_turn();
             self.process.jobs.push((due, core, job));
         }
@@ -118,6 +124,13 @@ impl SimNode {
         if self.process.writes_files {
             self.poll_snapshot();
         }
+    }
+
+    /// Reports the result of a job to the command at this core and index.
+    pub fn finish_job(&mut self, (core, fan_out): (usize, u32), result: Result<i64, String>) {
+        let now = self.now();
+        self.cores[core].step(CoreEvent::JobDone { fan_out, result }, now, &mut self.actions);
+        self.execute_actions(core);
     }
 
     /// Runs a job. Jobs that need files or other servers fail.

@@ -14,6 +14,7 @@ mod failover;
 mod formation;
 mod holds;
 mod linearizability;
+mod migration;
 mod moves;
 mod pairs;
 mod parsers;

@@ -139,6 +139,12 @@ impl GroupClients {
         Self { clients, rng, acknowledged: 0, read: 0, are_writes_paused: false }
     }
 
+    /// No clients, for a simulation that has its own.
+    pub(super) fn none() -> Self {
+        let (clients, rng) = (Vec::new(), fastrand::Rng::with_seed(0));
+        Self { clients, rng, acknowledged: 0, read: 0, are_writes_paused: false }
+    }
+
     /// Each client sends its next request, or reads a reply.
     ///
     /// # Errors

@@ -280,7 +280,7 @@ impl SimGroup {
         }
     }
 
-    fn leader(&self) -> Option<usize> {
+    pub(super) fn leader(&self) -> Option<usize> {
         let leads = |node: usize| {
             let member = self.world.control_plane(node)?.raft_member();
             member.is_leader().then(|| (member.term(), node))
@@ -324,7 +324,7 @@ impl SimGroup {
         self.run_until(clients, wait_max_ms, is_triggered).map(drop)
     }
 
-    fn inject(
+    pub(super) fn inject(
         &mut self,
         clients: &mut GroupClients,
         node: usize,

@@ -100,7 +100,7 @@ fn snapshot_file(bytes: &[u8]) -> WrittenRdb {
     let mut file: File = tempfile::tempfile().expect("a temporary file");
     file.write_all(bytes).and_then(|()| file.rewind()).expect("a small file can be written");
     WrittenRdb {
-        formats: SyncFormats::WITH_KEYS,
+        formats: SyncFormats::WITH_KEYS | SyncFormats::SLOTS,
         file,
         len: bytes.len() as u64,
         required_features: ReplicaFeatures::default(),

@@ -11,7 +11,7 @@
 //! | --- | --- |
 //! | control plane, election, lease, role, handover; topology; in-sync set; replication stream and backlog; cores, commit gates and pools | |
 //! | | the replica's threads for the link to its primary |
-//! | | not covered: slot migration |
+//! | the state machines of slot migration, with a second group ([`migration`]) | their threads |
 //!
 //! The first nodes are the members of the group. The others run only a control plane, and vote.
 //! [`faults`] injects faults, and [`clients`] checks each reply.
@@ -20,6 +20,7 @@ pub mod clients;
 pub mod faults;
 mod handover;
 mod member;
+pub mod migration;
 mod replica_link;
 mod scenarios;
 
@@ -124,9 +125,12 @@ impl SimGroup {
     }
 
     fn create(seed: u64, is_failover_group: bool) -> Self {
+        Self::with_size(seed, SIZES[(seed % SIZES.len() as u64) as usize], is_failover_group)
+    }
+
+    fn with_size(seed: u64, (members, nodes): (usize, usize), is_failover_group: bool) -> Self {
         // Some request IDs come from the thread-local RNG.
         fastrand::seed(seed);
-        let (members, nodes) = SIZES[(seed % SIZES.len() as u64) as usize];
         let is_long = |node: usize| seed % 3 == 2 || seed % 3 == 1 && node.is_multiple_of(2);
         let timeouts_ms: Vec<u64> =
             (0..nodes).map(|node| TIMEOUTS_MS[usize::from(is_long(node))]).collect();
@@ -347,7 +351,7 @@ impl SimGroup {
     /// Whether another node will stay in sync, with all acknowledged writes. Losing the disk of the
     /// last one loses writes.
     fn has_candidate(&self, node: usize) -> bool {
-        let Some(group) = self.committed_group() else { return false };
+        let Some(group) = self.newest.group_of(self.world.id(node)) else { return false };
         let present = self.members.iter().filter_map(|member| member.shared().cluster.proposal());
         let leaving =
             present.chain(self.uncommitted.iter().cloned()).map(|proposal| match proposal.entry {

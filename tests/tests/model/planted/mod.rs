@@ -11,6 +11,7 @@
 mod errors;
 mod handover;
 mod holds;
+mod migration;
 mod moves;
 mod replicas;
 mod tiering;
@@ -43,6 +44,7 @@ fn all_mutations() -> impl Iterator<Item = &'static SourceMutation> {
         .iter()
         .chain(handover::MUTATIONS)
         .chain(holds::MUTATIONS)
+        .chain(migration::MUTATIONS)
         .chain(moves::MUTATIONS)
         .chain(replicas::MUTATIONS)
         .chain(tiering::MUTATIONS)

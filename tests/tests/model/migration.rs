@@ -1,0 +1,46 @@
+//! Slot migration between simulated groups: no acknowledged write is lost, reads never go back in
+//! time, and a slot never has two owners that serve. Nodes crash, pause, are partitioned and fail
+//! over at each step of a migration. `EAGLE_SEED=n` reruns the seed that a failure printed.
+
+use eagle_tests::{
+    seeds,
+    sim::group::migration::{MigrationCounts, SimMigration},
+};
+
+/// Rounds of random faults per seed.
+const ROUNDS: usize = 4;
+
+/// Runs a round for each scenario, or with random faults for `None`.
+fn run(seed: u64, rounds: impl IntoIterator<Item = Option<usize>>) -> MigrationCounts {
+    let run = || {
+        let mut sim = SimMigration::new(seed)?;
+        rounds.into_iter().try_for_each(|scenario| sim.run_fault_round(scenario))?;
+        Ok(sim.counts())
+    };
+    let counts = run().unwrap_or_else(|reason: String| panic!("EAGLE_SEED={seed}: {reason}"));
+    // A seed in which little succeeds would prove nothing.
+    let MigrationCounts { writes, reads, moves } = counts;
+    assert!(writes > 20 && reads > 20 && moves > 0, "EAGLE_SEED={seed}: {counts:?}");
+    counts
+}
+
+#[test]
+fn slots_move_without_a_loss_under_random_faults() {
+    for seed in seeds(0..30) {
+        run(seed, [None; ROUNDS]);
+    }
+}
+
+#[test]
+fn slots_move_without_a_loss_in_critical_scenarios() {
+    // The first three seeds have groups with and without replicas, and short and long leases.
+    for seed in seeds(0..30) {
+        run(seed, (0..SimMigration::SCENARIO_COUNT).map(Some));
+    }
+}
+
+#[test]
+fn migration_runs_with_one_seed_are_deterministic() {
+    // Otherwise failures could not be reproduced.
+    assert_eq!(run(0, [None]), run(0, [None]));
+}
