@@ -42,7 +42,7 @@ impl MigrationContext {
     /// Reads the node's current state.
     #[must_use]
     pub fn read(shared: &SharedState, now: Duration) -> Self {
-        // The view comes first, because slots are frozen before the view that needs it is published.
+        // The view comes first: slots are frozen before the view that needs that is published.
         let (view, (_, config)) = (shared.cluster.view(), shared.config());
         Self {
             now,

@@ -1,9 +1,9 @@
-//! The `migration` thread, which performs the actions of the [`SourceMachine`]: it sends the keys of
-//! slots to their target, and proposes changes of the topology (the cluster's nodes, slots and
+//! The `migration` thread, which performs the actions of the [`SourceMachine`]: it sends the keys
+//! of slots to their target, and proposes changes of the topology (the cluster's nodes, slots and
 //! roles, replicated by Raft).
 //!
-//! The target gets `CLUSTER SYNCSLOTS` subcommands: `TAKE` prepares it, `FEED` marks a connection as
-//! carrying the keys, `READY` confirms that it has them all, and `HAVE` waits until it knows the
+//! The target gets `CLUSTER SYNCSLOTS` subcommands: `TAKE` prepares it, `FEED` marks a connection
+//! as carrying the keys, `READY` confirms that it has them all, and `HAVE` waits until it knows the
 //! outcome. A `ShardedLoader` is a set of pipelined connections.
 
 use std::{fs::File, path::Path, sync::Arc, thread, time::Duration};

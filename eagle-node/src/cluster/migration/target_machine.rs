@@ -194,7 +194,7 @@ impl TargetMachine {
         self.deletion = Some(deletion);
     }
 
-    /// Rejects further keys from attempts that have ended. Their connections may still deliver some.
+    /// Rejects further keys from attempts that have ended, whose connections may still be open.
     fn close_old_attempts(&mut self, context: &MigrationContext) {
         let is_old = |attempt: &mut AttemptId| context.find_attempt(*attempt).is_none();
         for attempt in self.open_attempts.extract_if(.., is_old) {

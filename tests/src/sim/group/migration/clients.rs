@@ -1,7 +1,7 @@
 //! The clients of the migrating slots. Each stays with its node and follows no redirect, so a node
 //! is asked for slots that it has lost or not yet got, even when it is partitioned or deposed.
 //!
-//! Each slot has a list that only grows, and *markers*: keys that are created once and deleted once.
+//! Each slot has a list that only grows, and *markers*: keys that are created and deleted once.
 //!
 //! Invariants:
 //! - A group serves a request only if it owned the slot at some time while the request was pending.

@@ -18,9 +18,7 @@ use super::{GroupClients, SimMigration};
 use crate::sim::{
     cluster::LinkFault::{Held, Late, Lossy, Lost},
     group::faults::{
-        GroupFault::{
-            self, Down, Force, HandOver, Heal, Kill, LoseData, Network, Pause, Reset, Stall, Stop,
-        },
+        GroupFault::{self, Down, Force, Heal, Kill, LoseData, Network, Pause, Reset, Stall, Stop},
         LinkDirection::{Both, In, Out},
         LinkKind::{All, Bus, Stream},
     },
@@ -115,8 +113,7 @@ fn random_step(rng: &mut fastrand::Rng) -> ScenarioStep {
     let late = Late(rng.u64(1..15));
     let link_fault = pick(rng, &[Lost, Held, Lossy, late]);
     let network = Network(pick(rng, &[Bus, Stream, All]), pick(rng, &[In, Out, Both]), link_fault);
-    let node_faults =
-        [Kill, Kill, LoseData, Down, Pause, Stall, Reset, Force, HandOver, Stop, Heal];
+    let node_faults = [Kill, Kill, LoseData, Down, Pause, Stall, Reset, Force, Force, Stop, Heal];
     let fault = match rng.u8(..10) {
         0 => Cancel,
         1 => StallThreads,
