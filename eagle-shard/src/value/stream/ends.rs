@@ -77,13 +77,13 @@ impl StreamView<'_> {
 
     /// Notes how many entries are trimmed together next, once `trimmed` others are removed.
     pub fn set_trim_hint(&self, limits: &PackedLimits, trimmed: usize, entries: usize) {
-        // A planner must leave the handler the hint that it has used itself.
-        if let Some(elements) = self.entries.and_then(|entries| entries.elements())
-            && self.element_fetcher().is_none()
-        {
+        if let Some(elements) = self.entries.and_then(|entries| entries.elements()) {
             let removed_count = self.removed_count().wrapping_add(trimmed as u64);
             let limits = (limits.entries_max, limits.item_bytes_max);
-            elements.trim_hint.set(TrimHint { removed_count, limits, entries });
+            // A planner reads the same, but must leave the handler the hint that it has used.
+            if self.element_fetcher().is_none() {
+                elements.trim_hint.set(TrimHint { removed_count, limits, entries });
+            }
         }
     }
 
