@@ -283,7 +283,7 @@ pub(super) fn start_replication(
     wake_cores: impl Fn(Option<CoreId>) + Send + 'static,
     saved_backlog: Option<primary::SavedBacklog>,
 ) -> io::Result<primary::ReplSender> {
-    primary::start(shared.clone(), Box::new(wake_cores), saved_backlog, tls_proxy::connect)
+    primary::start(shared, Box::new(wake_cores), saved_backlog, tls_proxy::connect)
 }
 
 /// The pause of writes during `FAILOVER`.

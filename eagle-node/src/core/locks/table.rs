@@ -82,6 +82,9 @@ pub struct LockTable {
     by_client: AHashMap<(CoreId, ConnId), BTreeSet<u64>>,
     /// Requests that wait for a lock on all keys.
     all_keys_waiters: BTreeSet<u64>,
+    /// Requests whose keys were free, but whose records were on the disk. No later lock on all keys
+    /// overtakes them, because its holder relies on all earlier writes being done.
+    unready: BTreeSet<u64>,
     /// The tickets to recheck after an unlock, and the ticket from which all must be rechecked.
     woken: BTreeSet<u64>,
     woken_from: Option<u64>,
@@ -135,7 +138,9 @@ impl LockTable {
         let is_queued = first.is_some_and(|first| ticket.is_none_or(|ticket| *first < ticket));
         let is_taken = kind.needs_all_keys()
             && if writes { !self.locked.is_empty() } else { self.exclusive_count > 0 };
-        is_locked || is_queued || is_taken
+        let unready = self.unready.first().filter(|_| kind.locks_all());
+        let follows_unready = unready.is_some_and(|first| ticket.is_none_or(|own| *first < own));
+        is_locked || is_queued || is_taken || follows_unready
     }
 
     /// Whether a new request must wait for a key.
@@ -310,8 +315,11 @@ impl LockTable {
                 self.woken_from = Some(ticket + 1);
             }
             let waiting = self.waiting.get(&ticket);
-            if waiting.is_some_and(|waiting| self.is_runnable(ticket, waiting) && is_ready(waiting))
-            {
+            if let Some(waiting) = waiting.filter(|waiting| self.is_runnable(ticket, waiting)) {
+                if !is_ready(waiting) {
+                    self.unready.insert(ticket);
+                    continue;
+                }
                 let waiting = self.remove_waiter(ticket);
                 self.just_dequeued = Some((ticket, waiting.client()));
                 return Some(waiting);
@@ -337,7 +345,7 @@ impl LockTable {
         for key in &waiting.keys {
             self.woken.extend(remove_from_queue(&mut self.by_key, key, ticket));
         }
-        if self.all_keys_waiters.remove(&ticket) {
+        if self.all_keys_waiters.remove(&ticket) | self.unready.remove(&ticket) {
             self.wake_all();
         }
         self.update_in_use();

@@ -139,7 +139,7 @@ type WakeCoresFn = Box<dyn Fn(Option<CoreId>) + Send>;
 /// # Errors
 /// The thread cannot be spawned.
 pub fn start(
-    shared: Arc<SharedState>,
+    shared: &Arc<SharedState>,
     wake_cores: WakeCoresFn,
     saved: Option<SavedBacklog>,
     tls_connect: TlsConnectFn,
