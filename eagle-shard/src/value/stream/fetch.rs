@@ -42,6 +42,8 @@ impl<'a> StreamView<'a> {
             match value {
                 None => {}
                 Some(fields) if node::is_stream_entry_key(key) => {
+                    // The removals may leave no loose entry, and then the watermark is the end.
+                    elements.watermark(SequenceEnd::Last);
                     fetch_append(elements, &mut changes, key, node::is_too_long_for_node(fields));
                 }
                 Some(_) => fetch_put(elements, &mut changes, key),
