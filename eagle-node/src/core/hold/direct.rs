@@ -249,9 +249,15 @@ fn try_begin(
 }
 
 /// Whether a declared key is on the disk. Lock requests then read on all shards at once, and a disk
-/// error refuses the transaction before it has begun.
+/// error refuses the transaction before it has begun. A transaction on all keys must not overtake
+/// requests that wait for the disk.
 #[inline]
 pub(super) fn has_cold_keys(home: &mut Core, db: DbId, footprint: &TransactionFootprint) -> bool {
+    if footprint.scope == KeyScope::All
+        && footprint.cores.iter().any(|id| !core_at(home, id).ongoing.disk_waits.is_empty())
+    {
+        return true;
+    }
     footprint.cores.iter().any(|id| core_at(home, id).shard.has_cold_data())
         && footprint
             .keys

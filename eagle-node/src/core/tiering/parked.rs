@@ -8,6 +8,9 @@
 //! steps of a transaction, and its `Prepare` and `Unlock`: to the transaction, this shard is merely
 //! slow to respond. The reads of later requests start when they are queued, so a pipeline reads in
 //! parallel. To *plan* a request is to fetch the records that it will read.
+//!
+//! A lock on all keys also waits for the earlier writes of other clients. Slot migration and
+//! replication rely on that to know that no write is in progress.
 
 use std::collections::VecDeque;
 
@@ -38,6 +41,8 @@ const DEMOTED: &str = "READONLY You can't write against a read only replica.";
 #[derive(Debug, Default)]
 struct ClientQueue {
     requests: VecDeque<(PeerRequest, OwnedArgs)>,
+    /// The position of each request in the order of all parked ones.
+    tickets: VecDeque<u64>,
     /// Those of the first request.
     pins: Option<RecordPins>,
     /// The server was a primary when the queue began.
@@ -49,9 +54,10 @@ struct ClientQueue {
 pub(super) struct ParkedRequests {
     queues: AHashMap<ClientId, ClientQueue>,
     len: usize,
+    next_ticket: u64,
     /// The clients whose first request awaits a record.
     by_record: AHashMap<PoolOffset, SmallVec<[ClientId; 1]>>,
-    /// The clients whose first request waits until others release their pins.
+    /// The clients whose first request waits until others release their pins, or are served.
     deferred: Vec<ClientId>,
     /// The clients whose first request is to be planned again.
     woken: VecDeque<ClientId>,
@@ -90,6 +96,18 @@ impl ParkedRequests {
         !self.is_empty() && self.queues.contains_key(&client)
     }
 
+    /// Whether a request locks all keys, and one with an earlier ticket may still write.
+    fn awaits_earlier_writes(&self, request: &PeerRequest, ticket: u64) -> bool {
+        let has_earlier_write = |queue: &ClientQueue| {
+            let requests = queue.tickets.iter().zip(&queue.requests);
+            let mut earlier = requests.take_while(|(other, _)| **other < ticket);
+            earlier
+                .any(|(_, (other, _))| other.meta.spec.writes() || !other.kind.is_single_command())
+        };
+        matches!(request.kind, RequestKind::LockAll | RequestKind::TryLockAll)
+            && self.queues.values().any(has_earlier_write)
+    }
+
     fn push(
         &mut self,
         client: ClientId,
@@ -98,6 +116,8 @@ impl ParkedRequests {
     ) -> &mut ClientQueue {
         self.len += 1;
         let queue = self.queues.entry(client).or_default();
+        queue.tickets.push_back(self.next_ticket);
+        self.next_ticket += 1;
         queue.requests.push_back((PeerRequest { first_arg: 0, ..request.clone() }, args.into()));
         queue
     }
@@ -114,6 +134,7 @@ impl ParkedRequests {
     fn pop(&mut self, client: ClientId) -> (PeerRequest, OwnedArgs) {
         let queue = self.queues.get_mut(&client).expect("it has a request");
         let first = queue.requests.pop_front().expect("an empty queue is removed");
+        queue.tickets.pop_front();
         if queue.requests.is_empty() {
             self.queues.remove(&client);
         }
@@ -154,7 +175,10 @@ pub(crate) fn park_request(
         core.ongoing.disk_waits.parked.push(client, request, args);
         return true;
     }
-    let readiness = core.shard.plan_fetch(None, plan).into();
+    let readiness = match core.ongoing.disk_waits.parked.awaits_earlier_writes(request, u64::MAX) {
+        true => Readiness::Waits(None),
+        false => core.shard.plan_fetch(None, plan).into(),
+    };
     if readiness == Readiness::Ready {
         return false;
     }
@@ -218,14 +242,23 @@ pub(super) fn serve_woken(core: &mut Core, now: TurnTime) {
         while serve_first(core, client, now) {}
     }
     // Pins may have been released.
+    let len = core.ongoing.disk_waits.parked.len;
     for client in std::mem::take(&mut core.ongoing.disk_waits.parked.deferred) {
         while serve_first(core, client, now) {}
     }
+    // Those that were served may have held up others that came before them in the list.
+    let parked = &mut core.ongoing.disk_waits.parked;
+    parked.any_read_ended |= parked.len < len && !parked.deferred.is_empty();
 }
 
 /// Serves a client's first request, unless it must wait again. Returns whether more follow it.
 fn serve_first(core: &mut Core, client: ClientId, now: TurnTime) -> bool {
     let parked = &mut core.ongoing.disk_waits.parked;
+    let queue = &parked.queues[&client];
+    if parked.awaits_earlier_writes(&queue.requests[0].0, queue.tickets[0]) {
+        parked.deferred.push(client);
+        return false;
+    }
     let queue = parked.queues.get_mut(&client).expect("a woken client has a request");
     let pins = queue.pins.take();
     let queue = &core.ongoing.disk_waits.parked.queues[&client];
