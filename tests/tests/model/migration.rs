@@ -44,3 +44,11 @@ fn migration_runs_with_one_seed_are_deterministic() {
     // Otherwise failures could not be reproduced.
     assert_eq!(run(0, [None]), run(0, [None]));
 }
+
+#[test]
+fn slots_move_without_a_loss_while_their_records_are_cold() {
+    // A write that waits for the disk has started, so the change of owner must wait for it.
+    for seed in seeds(0..4) {
+        eagle_tests::sim::with_cold_records(|| run(seed, [None; ROUNDS]));
+    }
+}
