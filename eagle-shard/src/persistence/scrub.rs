@@ -140,6 +140,9 @@ impl Shard {
     /// Compares the file's bytes from `start`, as requested by [`Shard::next_scrub_range`], with
     /// memory, or records why they cannot be read.
     pub fn compare_file(&mut self, start: u64, bytes: Result<&[u8], String>) {
+        // The caller has faulted the range in, even if it has left memory meanwhile.
+        let len = bytes.as_ref().map_or(0, |bytes| bytes.len() as u64);
+        self.log.release_cold_pages_near(start..start + len);
         let (scrub, log) = (&mut self.scrubber, &self.log);
         let sequence = scrub.file_cursor.sequence();
         match bytes {

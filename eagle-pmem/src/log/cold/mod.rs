@@ -501,6 +501,20 @@ impl Log {
         })
     }
 
+    /// With tiering, drops the pages of the cold extents at a range that was faulted in. The kernel
+    /// maps cached pages around each fault, and the range may have become cold meanwhile.
+    pub fn release_cold_pages_near(&mut self, range: Range<u64>) {
+        if !self.cold.is_tiered || self.file.is_none() {
+            return;
+        }
+        let first = self.extents.index_of(range.start).saturating_sub(1);
+        for index in first..=self.extents.index_of(range.end) + 1 {
+            if self.cold.residency_of(index) == Residency::Cold {
+                self.mapping.drop_file_pages(self.byte_range(&(index..index + 1)));
+            }
+        }
+    }
+
     /// Drops the pages that stalls or other threads have faulted into cold extents.
     pub fn release_cold_pages(&mut self) {
         let mut start = 0;

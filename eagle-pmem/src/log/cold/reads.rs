@@ -275,6 +275,7 @@ impl Log {
             }
             (_, PendingOp::Load { id, sequence, range }) => {
                 self.cold.reads.get_mut().loads -= 1;
+                self.release_cold_pages_near(range.clone());
                 if self.extents.get(id).sequence == sequence
                     && self.cold.residency_of(id.raw()) == Residency::Loading
                 {
@@ -284,6 +285,7 @@ impl Log {
                     }
                 }
             }
+            (_, PendingOp::Advice(DiskOp::Load(range))) => self.release_cold_pages_near(range),
             (_, PendingOp::Advice(_)) => {}
         }
     }
