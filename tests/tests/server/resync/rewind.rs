@@ -2,10 +2,10 @@
 //! exactly the successor's data.
 
 use std::{
-    fs,
-    io::{self, Write as _},
-    net::{Shutdown, TcpStream},
+    fs, io,
+    sync::mpsc::{self, RecvTimeoutError},
     thread,
+    time::Duration,
 };
 
 use eagle_resp::RespValue;
@@ -20,6 +20,9 @@ use super::{
     DEBUG, TIMEOUT, assert_converges, await_offset, call, field, number, random_unit,
     start_cluster, wait_until, write,
 };
+
+/// Limits the rate of the load, so that a stalled test does not overflow the journal.
+const LOAD_PAUSE: Duration = Duration::from_millis(4);
 
 /// Whether the file system of the servers' folders allows a key journal.
 pub(crate) fn can_keep_journal() -> bool {
@@ -59,37 +62,34 @@ fn restart(server: ServerProcess, meanwhile: impl FnOnce()) -> ServerProcess {
 
 /// Writes over three connections until `work` has returned. The server may die meanwhile.
 fn with_load(server: &ServerProcess, rng: &mut Rng, tag: &str, work: impl FnOnce()) {
-    let sockets = [(); 3].map(|()| TcpStream::connect(server.address()).expect("a connection"));
+    let conns = [(); 3].map(|()| RawClient::connect(server.address()));
     thread::scope(|scope| {
-        for mut socket in &sockets {
-            let mut rng = rng.fork();
-            scope.spawn(move || io::copy(&mut socket, &mut io::sink()));
+        // Dropping the senders ends the threads, also if `work` panics.
+        let _senders = conns.map(|mut conn| {
+            let (mut rng, (sender, stop)) = (rng.fork(), mpsc::channel::<()>());
             scope.spawn(move || {
-                // Most of these keys change only once, so a key that is overlooked stays wrong.
-                for _ in 0..3000 {
-                    let [a, b] = [(); 2].map(|()| format!("{tag}o{}", rng.u16(..)));
-                    let mut lines = random_unit(&mut rng, tag);
-                    lines.extend([format!("INCR {a}"), format!("MSET {a}x 1 {b}y 2")]);
-                    let request = |line: &String| {
-                        encode(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>())
-                    };
-                    socket.write_all(&lines.iter().flat_map(request).collect::<Vec<_>>())?;
+                while write_pipeline(&mut conn, &mut rng, tag).is_ok()
+                    && stop.recv_timeout(LOAD_PAUSE) == Err(RecvTimeoutError::Timeout)
+                {
                 }
-                io::Result::Ok(())
             });
-        }
-        // This ends the threads, also if `work` panics.
-        let _sockets = SocketsGuard(&sockets);
+            sender
+        });
         work();
     });
 }
 
-struct SocketsGuard<'s>(&'s [TcpStream]);
-
-impl Drop for SocketsGuard<'_> {
-    fn drop(&mut self) {
-        self.0.iter().for_each(|socket| drop(socket.shutdown(Shutdown::Both)));
+fn write_pipeline(conn: &mut RawClient, rng: &mut Rng, tag: &str) -> io::Result<()> {
+    let mut lines: Vec<String> = Vec::new();
+    for _ in 0..4 {
+        // Most of these keys change only once, so a key that is overlooked stays wrong.
+        let [a, b] = [(); 2].map(|()| format!("{tag}o{}", rng.u16(..)));
+        lines.extend(random_unit(rng, tag));
+        lines.extend([format!("INCR {a}"), format!("MSET {a}x 1 {b}y 2")]);
     }
+    let request = |line: &String| encode(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
+    conn.write(&lines.iter().flat_map(request).collect::<Vec<_>>())?;
+    lines.iter().try_for_each(|_| conn.reply().map(drop))
 }
 
 fn await_writes(primary: &ServerProcess, bytes: u64) {
@@ -118,7 +118,7 @@ fn a_killed_primary_is_rewound_under_load() {
         for _ in 0..2 {
             let sync = ["everysec", "always", "no"][rng.usize(..3)];
             assert_eq!(call(&primary, &format!("CONFIG SET sync {sync}")), "OK");
-            let (before, after) = (rng.u64(1..40_000), rng.u64(..20_000) * u64::from(rng.bool()));
+            let (before, after) = (rng.u64(1..20_000), rng.u64(..10_000) * u64::from(rng.bool()));
             with_load(&primary, &mut rng, "", || {
                 await_writes(&primary, before);
                 if after > 0 {
@@ -258,7 +258,7 @@ fn a_killed_cluster_primary_rejoins_without_a_full_sync() {
     let process = &cluster.nodes[old].process;
     others.iter().for_each(|node| await_journal(process, &cluster.nodes[*node].process));
     with_load(process, &mut rng, "{a}", || {
-        await_writes(process, 30_000);
+        await_writes(process, 15_000);
         process.signal("KILL");
     });
     assert!(cluster.nodes[old].process.wait(TIMEOUT).is_some());
