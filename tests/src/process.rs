@@ -15,7 +15,11 @@ use std::{
 
 use tempfile::TempDir;
 
-use crate::{ports::free_port, raw_client::encode};
+use crate::{
+    cluster::text,
+    ports::free_port,
+    raw_client::{RawClient, encode},
+};
 
 /// How long to wait for a server's first reply, even on a busy machine.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -57,6 +61,19 @@ impl ServerProcess {
     pub fn eagledb_with(variables: &[(&str, &str)], arguments: &[&str]) -> Self {
         let dir = Arc::new(TempDir::new().expect("a temporary directory"));
         Self::start_with(&eagledb_path(), &dir, variables, &with_shards(arguments))
+    }
+
+    /// Starts the EagleDB under test with `DEBUG COLD ALL`: each command must wait for its records.
+    ///
+    /// # Panics
+    /// If it does not start.
+    #[must_use]
+    pub fn eagledb_with_cold_records(shards: &str) -> Self {
+        let options = ["--pool", "file", "--enable-debug-command", "yes", "--shards", shards];
+        let server = Self::eagledb(&options);
+        let reply = RawClient::connect(server.address()).call_when_ready(&["DEBUG", "COLD", "ALL"]);
+        assert_eq!(text(&reply), "OK");
+        server
     }
 
     /// Starts a server that takes `--port`, `--bind` and `--dir` as Redis does.
@@ -229,6 +246,16 @@ impl ServerProcess {
         }
         None
     }
+}
+
+/// How often a core of the server has blocked on a record that was not in memory.
+///
+/// # Panics
+/// If the server does not tell.
+pub fn disk_stalls(conn: &mut RawClient) -> u64 {
+    let info = text(&conn.call(&["INFO", "persistence"]));
+    let count = info.lines().find_map(|line| line.strip_prefix("eagle_disk_stalls:")?.parse().ok());
+    count.unwrap_or_else(|| panic!("no count of stalls in {info}"))
 }
 
 /// Whether each thread of a process is stopped.

@@ -14,7 +14,7 @@ use eagle_resp::RespValue;
 use eagle_shard::spec::{CommandFlags, CommandGroup, CommandRunner, CommandSpec};
 use eagle_tests::{
     grammar::{CommandGenerator, is_older},
-    process::ServerProcess,
+    process::{ServerProcess, disk_stalls},
     raw_client::{RawClient, encode},
     seeds,
 };
@@ -388,4 +388,18 @@ fn replies_are_those_of_redis_8_8() {
     // Everything that is newer than Redis 7.0.
     let Some(redis) = ServerProcess::redis8() else { return };
     run(&redis, "redis 8.8", "8.9");
+}
+
+#[test]
+fn replies_with_cold_records_are_those_of_redis() {
+    // Each command waits for its records, and no core for the disk.
+    let (theirs, version) = ServerProcess::redis8()
+        .map_or_else(|| (ServerProcess::redis(), "7.1"), |redis| (redis, "8.9"));
+    let servers = ["1", "2"].map(ServerProcess::eagledb_with_cold_records);
+    for seed in seeds(0..12) {
+        let ours = &servers[seed as usize % 2];
+        compare(ours, &theirs, seed, seed % 4 > 1, version, &mut BTreeMap::new());
+        let stalls = disk_stalls(&mut RawClient::connect(ours.address()));
+        assert_eq!(stalls, 0, "EAGLE_SEED={seed}: a core has waited for the disk");
+    }
 }

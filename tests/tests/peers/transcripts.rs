@@ -18,7 +18,8 @@ use eagle_shard::{
     shard::ShardConfig,
     spec::CommandSpec,
 };
-use eagle_tests::process::ServerProcess;
+use eagle_tests::process::{ServerProcess, disk_stalls};
+use eagle_tests::raw_client::RawClient;
 use eagle_tests::transcript::{
     ClockMode, OracleServer, Transcript, TranscriptTarget, differences, server::ServerTarget,
     shard::ShardTarget,
@@ -181,6 +182,25 @@ fn a_node_with_pools_in_files_answers_the_same() {
         ClockMode::Real,
         files.into_iter().filter(|(path, _)| name(path) != "waitaof"),
     );
+}
+
+#[test]
+fn a_node_whose_records_are_cold_answers_the_same() {
+    // Each command waits for its records, and no core for the disk. A normal run takes two shards.
+    let is_long = std::env::var_os("EAGLE_LONG").is_some();
+    for shards in ["2", "1"].into_iter().take(if is_long { 2 } else { 1 }) {
+        let process = ServerProcess::eagledb_with_cold_records(shards);
+        let address = process.address();
+        let mut node = ServerTarget::new(process);
+        for (path, transcript) in
+            transcripts().into_iter().filter(|(path, _)| name(path) != "waitaof")
+        {
+            let file = path.display().to_string();
+            run_transcripts(&mut node, ClockMode::Real, [(path, transcript)]);
+            let stalls = disk_stalls(&mut RawClient::connect(address));
+            assert_eq!(stalls, 0, "a core has waited for the disk in {file}");
+        }
+    }
 }
 
 #[test]

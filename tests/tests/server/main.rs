@@ -49,6 +49,7 @@ mod shared_blocks;
 mod shutdown;
 mod storage;
 mod supervision;
+mod tiering;
 mod tls;
 mod transactions;
 mod transfers;
