@@ -165,7 +165,7 @@ impl CapacityTest {
             self.server.info("rdb_saves") > saves && self.server.info("rdb_bgsave_in_progress") == 0
         });
         assert_eq!(info_field(&mut self.server.conn, "rdb_last_bgsave_status"), "ok");
-        let file = self.server.process.dir().join("dump.rdb");
+        let file = self.server.process.dir().join("snapshots/dump.rdb");
         assert!(file.exists(), "there is a snapshot");
         fs::remove_file(file).expect("it can be removed");
     }
