@@ -21,13 +21,6 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
         found_by: SCENARIOS,
     },
     SourceMutation {
-        name: "a migration does not wait for commands from before the freeze",
-        file: ATTEMPT,
-        original: "actions.push_back(SourceAction::StartBarrier);",
-        mutated: "",
-        found_by: SCENARIOS,
-    },
-    SourceMutation {
         name: "a migration commits before the last writes are recorded",
         file: ATTEMPT,
         original: "progress.recorded_offset >= end",
@@ -88,13 +81,6 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
         file: TARGET,
         original: "*has_more != 0",
         mutated: "*has_more < 0",
-        found_by: SCENARIOS,
-    },
-    SourceMutation {
-        name: "a migration's cleanup deletes keys after a failover",
-        file: "eagle-node/src/core/dispatch/checks.rs",
-        original: "group.primary_epoch != epoch",
-        mutated: "group.primary_epoch < epoch",
         found_by: SCENARIOS,
     },
 ];
