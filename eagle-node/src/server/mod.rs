@@ -184,7 +184,7 @@ fn import_error(error: impl std::fmt::Display) -> StartError {
 
 /// Applies the process-wide settings that precede everything else.
 fn prepare_process(config: &Config) -> Result<(), StartError> {
-    allocator::tune_malloc(host::usable_memory(config.maxmemory));
+    allocator::tune_malloc(host::usable_memory(config.maxmemory), config.tiering);
     signal::allow_interrupts()
         .map_err(|error| StartError::System { operation: "handle SIGURG", error })
 }

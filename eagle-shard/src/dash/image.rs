@@ -161,6 +161,11 @@ impl Dash {
         self.image_writer.is_some()
     }
 
+    /// The memory of the segments that were copied for the image, and not handed over yet.
+    pub(crate) fn image_bytes(&self) -> usize {
+        self.image_writer.as_ref().map_or(0, |writer| writer.blocks.len())
+    }
+
     /// Must be called before a segment is changed or removed.
     #[inline]
     pub(super) fn save_image_before_change(&mut self, id: u32) {

@@ -9,7 +9,8 @@
 //! ```text
 //!  log      live and dead records, extent headers, and free extents not yet returned to the OS; but not
 //!           the part of an extent that compaction has processed, which is freed when it is done
-//!  index    of all databases, and of flushed ones that are not swept yet
+//!  index    of all databases, and of flushed ones that are not swept yet. With tiering, also the copies
+//!           that a checkpoint makes of it
 //!  other    tables of large values and of collections
 //!  clients  sessions (the core adds them); their buffers count in `used_memory` only
 //! ```
@@ -155,7 +156,9 @@ impl Shard {
     /// The shard's memory usage in bytes; see the module documentation for what counts.
     #[must_use]
     pub fn memory_bytes(&self) -> u64 {
-        self.log_bytes() + (self.index_bytes() + self.other_bytes()) as u64
+        // With tiering the index may be most of the memory, and making room evicts no key.
+        let copies = if self.log.is_tiered() { self.index_copy_bytes() } else { 0 };
+        self.log_bytes() + (self.index_bytes() + self.other_bytes() + copies) as u64
     }
 
     /// Reports the node's free memory to the shard; `None` if there is no limit.

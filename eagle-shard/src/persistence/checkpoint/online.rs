@@ -49,6 +49,8 @@ pub(crate) struct CheckpointCut {
 pub(crate) struct CheckpointJob {
     cut_position: LogPosition,
     pub(crate) blocks: CheckpointBlocks,
+    /// The size of the blocks that were taken last, and may still be being written.
+    taken_bytes: usize,
     /// Collections that are still to be written.
     collections: Vec<CollectionId>,
     strings: Vec<CollectionId>,
@@ -103,7 +105,20 @@ impl Shard {
 
     /// Takes the next bytes of the current checkpoint, to be appended to its file.
     pub fn take_checkpoint_bytes(&mut self) -> Vec<u8> {
-        self.checkpoint_job.as_mut().map_or_else(Vec::new, |job| job.blocks.take())
+        let Some(job) = &mut self.checkpoint_job else { return Vec::new() };
+        job.taken_bytes = job.blocks.len();
+        job.blocks.take()
+    }
+
+    /// The memory that a checkpoint or snapshot takes for copies of the index. Writes to many keys
+    /// make it copy nearly all segments before the disk has the first.
+    pub(crate) fn index_copy_bytes(&self) -> usize {
+        let jobs = || [&self.snapshot_job, &self.checkpoint_job].into_iter().flatten();
+        if jobs().next().is_none() {
+            return 0;
+        }
+        let in_tables = self.databases.iter().map(|database| database.key_index.image_bytes());
+        in_tables.chain(jobs().map(|job| job.blocks.len() + job.taken_bytes)).sum()
     }
 
     /// Whether the current checkpoint is complete, apart from bytes that wait to be taken.
@@ -208,6 +223,7 @@ impl Shard {
         CheckpointJob {
             cut_position: self.log.position(),
             blocks,
+            taken_bytes: 0,
             collections,
             strings,
             is_complete: false,
