@@ -12,8 +12,8 @@ const RETAINED_BYTES: std::ops::RangeInclusive<u64> = 16 << 20..=64 << 20;
 /// The lower bound with tiering, where data fills all of `maxmemory`, and the heaps come on top.
 #[cfg(target_env = "gnu")]
 const TIERED_RETAINED_BYTES_MIN: u64 = 1 << 20;
-/// Allocations of at least this size, or half of what a heap retains, get their own mapping, which is
-/// released when they are freed.
+/// Allocations of at least this size, or half of what a heap retains, get their own mapping, which
+/// is released when they are freed.
 #[cfg(target_env = "gnu")]
 const MMAP_THRESHOLD_BYTES: i32 = 8 << 20;
 /// Each thread's heap (arena) reserves 64 MiB. Under `ulimit -v` they may take a sixteenth of the

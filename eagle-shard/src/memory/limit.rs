@@ -9,8 +9,8 @@
 //! ```text
 //!  log      live and dead records, extent headers, and free extents not yet returned to the OS; but not
 //!           the part of an extent that compaction has processed, which is freed when it is done
-//!  index    of all databases, and of flushed ones that are not swept yet. With tiering, also the copies
-//!           that a checkpoint makes of it
+//!  index    of all databases, and of flushed ones that are not swept yet. With tiering, also the
+//!           copies that a checkpoint makes of it
 //!  other    tables of large values and of collections
 //!  clients  sessions (the core adds them); their buffers count in `used_memory` only
 //! ```
