@@ -21,6 +21,9 @@ use std::ops::Range;
 /// The limit on operations in flight for each queue: a command's first reads, the rest of a large
 /// command, background reads, and other operations.
 const IN_FLIGHT_MAX: [usize; QUEUES] = [192, 32, 24, 8];
+/// A queue starts no further read while this many bytes are in flight. Their buffers are not
+/// counted as used memory.
+const IN_FLIGHT_BYTES_MAX: u64 = 512 << 10;
 const QUEUES: usize = 4;
 const COMMAND_QUEUE: usize = 0;
 const BULK_QUEUE: usize = 1;
@@ -118,6 +121,13 @@ enum PendingOp {
     Advice(DiskOp),
 }
 
+impl PendingOp {
+    /// The memory that it reads into.
+    fn buffer_bytes(&self) -> u64 {
+        if let Self::Read(read) = self { read.range.end - read.range.start } else { 0 }
+    }
+}
+
 /// The operations that are queued or in flight.
 #[derive(Default)]
 pub(super) struct ReadQueue {
@@ -126,6 +136,7 @@ pub(super) struct ReadQueue {
     in_flight: Vec<Option<(usize, PendingOp)>>,
     free_numbers: Vec<u32>,
     in_flight_counts: [usize; QUEUES],
+    in_flight_bytes: [u64; QUEUES],
     /// The extents that are queued for loading or being loaded.
     pub(super) loads: usize,
     /// The pinned records whose reads have ended.
@@ -162,12 +173,15 @@ impl ReadQueue {
     /// The first queue whose next operation can start.
     fn startable(&self) -> Option<usize> {
         (0..QUEUES).find(|&queue| {
-            !self.queued[queue].is_empty() && self.in_flight_counts[queue] < IN_FLIGHT_MAX[queue]
+            !self.queued[queue].is_empty()
+                && self.in_flight_counts[queue] < IN_FLIGHT_MAX[queue]
+                && self.in_flight_bytes[queue] < IN_FLIGHT_BYTES_MAX
         })
     }
 
     fn start(&mut self, queue: usize, op: PendingOp) -> u32 {
         self.in_flight_counts[queue] += 1;
+        self.in_flight_bytes[queue] += op.buffer_bytes();
         let number = self.free_numbers.pop().unwrap_or_else(|| {
             self.in_flight.push(None);
             self.in_flight.len() as u32 - 1
@@ -180,6 +194,7 @@ impl ReadQueue {
         let (queue, op) = self.in_flight[number as usize].take().expect("it is in flight");
         self.free_numbers.push(number);
         self.in_flight_counts[queue] -= 1;
+        self.in_flight_bytes[queue] -= op.buffer_bytes();
         (queue, op)
     }
 }
