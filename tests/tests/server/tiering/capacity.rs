@@ -22,7 +22,7 @@ use eagle_tests::{
 
 use super::{TieredServer, assert_no_stalls, info_field, write_all};
 
-const MAXMEMORY: u64 = 16 << 20;
+const MAXMEMORY: u64 = 32 << 20;
 const VALUE_BYTES: usize = 16 << 10;
 const KEYS: usize = 10 * MAXMEMORY as usize / VALUE_BYTES;
 /// One key in this many is a hash, and one in as many expires.
@@ -31,26 +31,27 @@ const PIPELINE: usize = 8;
 /// Bounds for the buffers that `maxmemory` does not count: while a snapshot is written, on a
 /// primary, and on a replica that has loaded a full sync.
 const SNAPSHOT_BUFFER_BYTES: u64 = 4 << 20;
-const PRIMARY_BUFFER_BYTES: u64 = 16 << 20;
-const REPLICA_BUFFER_BYTES: u64 = 48 << 20;
+const PRIMARY_BUFFER_BYTES: u64 = 20 << 20;
+const REPLICA_BUFFER_BYTES: u64 = 20 << 20;
 
-/// The resident memory of a process, without the files of its program and libraries.
+/// The resident memory of a process, without the files of its program and libraries. The total is
+/// not summed from `smaps`, which lists a mapping twice if it changes while the file is read.
 fn resident_bytes(process: u32, data_dir: &str) -> u64 {
-    let maps = fs::read_to_string(format!("/proc/{process}/smaps")).unwrap_or_default();
-    let (mut kib, mut is_program) = (0, false);
-    for line in maps.lines() {
-        let mut words = line.split_ascii_whitespace();
-        match words.next() {
-            Some("Rss:") if !is_program => {
-                kib += words.next().and_then(|kib| kib.parse::<u64>().ok()).expect("a size");
-            }
-            Some(first) if !first.ends_with(':') => {
-                is_program = line.contains(" /") && !line.contains(data_dir);
-            }
-            _ => {}
+    let read = |name| fs::read_to_string(format!("/proc/{process}/{name}")).unwrap_or_default();
+    let kib_of = |line: &str| {
+        line.split_ascii_whitespace().nth(1).and_then(|kib| kib.parse().ok()).expect("a size")
+    };
+    let status = read("status");
+    let total: u64 = status.lines().find(|line| line.starts_with("VmRSS:")).map_or(0, kib_of);
+    let (mut program, mut is_program) = (0, false);
+    for line in read("smaps").lines() {
+        if line.starts_with("Rss:") {
+            program += if is_program { kib_of(line) } else { 0 };
+        } else if !line.split(' ').next().is_some_and(|first| first.ends_with(':')) {
+            is_program = line.contains(" /") && !line.contains(data_dir);
         }
     }
-    kib << 10
+    total.saturating_sub(program) << 10
 }
 
 /// Samples the resident memory of a server.
@@ -144,6 +145,7 @@ impl CapacityTest {
     fn check_memory(&self, what: &str, buffer_bytes: u64, watch: MemoryWatch) {
         let limit = MAXMEMORY + MAXMEMORY / 10 + self.program_bytes + buffer_bytes;
         let peak = watch.peak_bytes();
+        println!("{what}: {peak} bytes are resident, of {limit} allowed");
         assert!(peak <= limit, "{what}: {peak} bytes are resident, more than {limit}");
     }
 
