@@ -24,7 +24,7 @@ fn create(tag: &str, key: usize) -> Vec<String> {
         4 => format!("ZADD {name} {} {nth}{long}", nth / 3),
         _ => format!("XADD {name} {nth}-1 f {long}"),
     };
-    (1..=if key % 5 == 0 { 1 } else { 12 }).map(element).collect()
+    (1..=if key.is_multiple_of(5) { 1 } else { 12 }).map(element).collect()
 }
 
 fn digests(cluster: &TestCluster, node: usize, tag: &str) -> Vec<RespValue> {
@@ -48,7 +48,7 @@ fn slots_migrate_with_their_cold_keys() {
     }
     let before = [0, 1].map(|node| digests(&cluster, node, TAGS[node]));
     (0..3).for_each(|node| {
-        assert_eq!(text(&call(&mut cluster.connect(node), "DEBUG COLD ALL")), "OK")
+        assert_eq!(text(&call(&mut cluster.connect(node), "DEBUG COLD ALL")), "OK");
     });
 
     // The first slot moves as a whole.
