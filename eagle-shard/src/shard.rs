@@ -242,6 +242,8 @@ pub struct Shard {
     pub(crate) search: LocalIndexes,
     /// The record of the last database swap, with a persistent log.
     pub(crate) swap_record: Option<PoolOffset>,
+    /// A copy of that record's key, which is needed also while the record is only on the disk.
+    pub(crate) replica_mark: Vec<u8>,
     /// The time of the last command or background slice.
     pub(crate) now: UnixMs,
     /// The clock for idle times. It never goes back: neither when the wall clock is set back, nor
@@ -357,6 +359,7 @@ impl Shard {
             evictor: KeyEvictor::default(),
             search: LocalIndexes::default(),
             swap_record: None,
+            replica_mark: Vec::new(),
             now: UnixMs(0),
             idle_clock: UnixMs(0),
             idle_clock_ahead_ms: 0,

@@ -154,7 +154,8 @@ impl Log {
         let mut at = checksummed_to;
         while at < next {
             let offset = PoolOffset::from_byte_offset(at);
-            let record = self.read(offset);
+            // An open extent is always in memory.
+            let record = self.read_in_place(offset);
             let len = record.stored_bytes();
             if !record.is_crc_deferred() {
                 self.write_checksum(RecordLocation { offset, seed }, len);

@@ -360,6 +360,7 @@ impl Shard {
                 self.apply_batch(part, &mut replay);
             }
             if batch.len() < batch_len {
+                self.load_replica_mark();
                 return self.end_replay(*replay);
             }
             left = left.saturating_sub(batch_len);

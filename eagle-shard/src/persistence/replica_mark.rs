@@ -55,7 +55,13 @@ impl Shard {
     /// The last mark that was written. Empty if there is none.
     #[must_use]
     pub fn replica_mark(&self) -> &[u8] {
-        self.swap_record.map_or(&[], |offset| self.log.read(offset).key())
+        &self.replica_mark
+    }
+
+    /// Reads the mark from the log, once that has been replayed.
+    pub(crate) fn load_replica_mark(&mut self) {
+        let mark = self.swap_record.map(|offset| self.log.read(offset).key().to_vec());
+        self.replica_mark = mark.unwrap_or_default();
     }
 
     /// Whether a transaction that writes much more than its arguments may find no space. Unlike a
@@ -76,6 +82,7 @@ impl Shard {
         // May use the log space that is kept back for deletes.
         self.reserve_with_headroom(parts.bytes())?;
         let offset = self.log.append(&parts);
+        mark.clone_into(&mut self.replica_mark);
         if let Some(before) = self.swap_record.replace(offset) {
             self.mark_dead_lazily(before);
         }
