@@ -65,6 +65,9 @@ fn execute(shard: &mut Shard, db: u16, argv: &[&[u8]]) -> Vec<u8> {
         first_key_hash: None,
         reply,
     });
+    // The fixtures have a record for each command. Asking for the log's end keeps the next command
+    // from replacing the last one.
+    let _end = shard.log_tail();
     out
 }
 

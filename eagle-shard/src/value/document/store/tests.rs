@@ -184,6 +184,8 @@ fn a_small_change_writes_little() {
         edits.replace(price.token_range()).put(JsonToken::Float(2.5));
         let changed = edits.clone().into_applied(&document).expect("it is small");
         shard.edit_document((DB, key), found, &document, edits).expect("room");
+        // Within one commit, a change would replace the record of the previous one.
+        let _ranges = shard.commit();
         document = changed;
     }
     let written = shard.log_position().raw() - position.raw();
