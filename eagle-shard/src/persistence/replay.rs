@@ -360,7 +360,6 @@ impl Shard {
                 self.apply_batch(part, &mut replay);
             }
             if batch.len() < batch_len {
-                self.load_replica_mark();
                 return self.end_replay(*replay);
             }
             left = left.saturating_sub(batch_len);
@@ -604,6 +603,7 @@ impl Shard {
             return Ok(());
         };
         self.swap_record = Some(marker);
+        self.replica_mark = self.log.read(marker).key().to_vec();
         let stored_dbs: Vec<u16> = self
             .log
             .read(marker)

@@ -58,12 +58,6 @@ impl Shard {
         &self.replica_mark
     }
 
-    /// Reads the mark from the log, once that has been replayed.
-    pub(crate) fn load_replica_mark(&mut self) {
-        let mark = self.swap_record.map(|offset| self.log.read(offset).key().to_vec());
-        self.replica_mark = mark.unwrap_or_default();
-    }
-
     /// Whether a transaction that writes much more than its arguments may find no space. Unlike a
     /// single command, it could not wait for compaction.
     #[must_use]
