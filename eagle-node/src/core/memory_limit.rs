@@ -87,6 +87,14 @@ impl SessionTable {
     }
 }
 
+/// The bytes of `maxmemory` that tiering leaves to the buffers of disk reads in flight, and to the
+/// heaps that retain them afterwards. A small limit has nothing to spare.
+fn read_reserve(maxmemory: u64, cores: u64) -> u64 {
+    const BYTES_PER_CORE: u64 = 3 << 20;
+    const SMALL_LIMIT_BYTES: u64 = 16 << 20;
+    (BYTES_PER_CORE * cores).min(maxmemory.saturating_sub(SMALL_LIMIT_BYTES) / 4)
+}
+
 impl Core {
     /// Bytes used by sessions and their buffers as of the last turn, and by the tracking table. The
     /// first core also adds the running commands and cursors of all cores.
@@ -106,7 +114,8 @@ impl Core {
         if self.ongoing.locks.is_empty() {
             self.shard.unprotect_keys();
         }
-        let limit = self.shared.data_memory_limit(maxmemory);
+        let reserve = if is_tiered { read_reserve(maxmemory, self.cores.into()) } else { 0 };
+        let limit = self.shared.data_memory_limit(maxmemory) - reserve;
         let reclaimable = self.shard.evict_ability(limit);
         let overhead = if is_tiered { self.shard.tiering_overhead_bytes() } else { 0 };
         let usage = CoreUsage {

@@ -145,7 +145,6 @@ impl CapacityTest {
     fn check_memory(&self, what: &str, buffer_bytes: u64, watch: MemoryWatch) {
         let limit = MAXMEMORY + MAXMEMORY / 10 + self.program_bytes + buffer_bytes;
         let peak = watch.peak_bytes();
-        println!("{what}: {peak} bytes are resident, of {limit} allowed");
         assert!(peak <= limit, "{what}: {peak} bytes are resident, more than {limit}");
     }
 
