@@ -62,7 +62,7 @@ pub(crate) struct ResyncArgs {
 
 /// The outcome of one kill. Times are in milliseconds from the start of the process.
 #[derive(Clone, Copy, serde::Serialize)]
-struct Rejoin {
+struct ResyncResult {
     loaded_ms: f64,
     in_sync_ms: f64,
     /// The stream from the kill until then.
@@ -100,7 +100,7 @@ pub(crate) fn run(arguments: &ResyncArgs) -> Result<()> {
     let mut table = ReportTable::new(&headers);
     for (role, rejoins) in ["replica", "primary"].into_iter().zip(rejoins) {
         let rejoins = rejoins?;
-        let median_of = |metric: fn(&Rejoin) -> f64| median(rejoins.iter().map(metric));
+        let median_of = |metric: fn(&ResyncResult) -> f64| median(rejoins.iter().map(metric));
         let cells = [
             median_of(|rejoin| rejoin.missed_mb),
             median_of(|rejoin| rejoin.loaded_ms),
@@ -177,7 +177,11 @@ fn wait_for_primary(nodes: &[FailoverNode], in_sync: u64) -> Result<usize> {
     wait_for(&format!("a primary has {in_sync} replicas in sync"), || (0..2).find(has_them))
 }
 
-fn kill(arguments: &ResyncArgs, nodes: &mut [FailoverNode], kills_primary: bool) -> Result<Rejoin> {
+fn kill(
+    arguments: &ResyncArgs,
+    nodes: &mut [FailoverNode],
+    kills_primary: bool,
+) -> Result<ResyncResult> {
     wait_for_primary(nodes, 1)?;
     thread::sleep(WARM_UP);
     let victim = wait_for_primary(nodes, 1)? ^ usize::from(!kills_primary);
@@ -199,7 +203,7 @@ fn kill(arguments: &ResyncArgs, nodes: &mut [FailoverNode], kills_primary: bool)
     let missed =
         number(nodes, 1 - victim, "replication", "master_repl_offset")?.saturating_sub(offset);
     let full_syncs = number(nodes, victim, "replication", "eagle_link_copies")?;
-    let rejoin = Rejoin { loaded_ms, in_sync_ms, missed_mb: missed as f64 / 1e6, full_syncs };
+    let rejoin = ResyncResult { loaded_ms, in_sync_ms, missed_mb: missed as f64 / 1e6, full_syncs };
     eprintln!("{}", serde_json::to_string(&rejoin)?);
     Ok(rejoin)
 }

@@ -20,7 +20,7 @@ use eagle_resp::{Args, OwnedArgs, Reply};
 use eagle_shard::memory::free_space::WriteSize;
 use smallvec::SmallVec;
 
-use super::plan::{self, Readiness};
+use super::plan::{self, RequestReadiness};
 use crate::{
     core::{
         Core,
@@ -176,16 +176,16 @@ pub(crate) fn park_request(
         return true;
     }
     let readiness = match core.ongoing.disk_waits.parked.awaits_earlier_writes(request, u64::MAX) {
-        true => Readiness::Waits(None),
+        true => RequestReadiness::Waits(None),
         false => core.shard.plan_fetch(None, plan).into(),
     };
-    if readiness == Readiness::Ready {
+    if readiness == RequestReadiness::Ready {
         return false;
     }
     let parked = &mut core.ongoing.disk_waits.parked;
     parked.push(client, request, args).began_on_primary = core.config.replica.primary.is_empty();
     match readiness {
-        Readiness::Waits(pins) => parked.wait(client, pins),
+        RequestReadiness::Waits(pins) => parked.wait(client, pins),
         // It fails, or succeeds, when it is planned again.
         _ => parked.woken.push_back(client),
     }
@@ -268,9 +268,9 @@ fn serve_first(core: &mut Core, client: ClientId, now: TurnTime) -> bool {
     let readiness = core.shard.plan_fetch(pins, plan).into();
     let parked = &mut core.ongoing.disk_waits.parked;
     let failure = match readiness {
-        Readiness::Ready => None,
-        Readiness::Fails(line) => Some(line),
-        Readiness::Waits(pins) => {
+        RequestReadiness::Ready => None,
+        RequestReadiness::Fails(line) => Some(line),
+        RequestReadiness::Waits(pins) => {
             parked.wait(client, pins);
             return false;
         }

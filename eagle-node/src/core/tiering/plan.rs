@@ -30,7 +30,7 @@ use crate::{
 
 /// Whether a request can be served.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Readiness {
+pub(crate) enum RequestReadiness {
     Ready,
     /// It must wait: for reads, or without pins for other requests to release theirs.
     Waits(Option<RecordPins>),
@@ -38,7 +38,7 @@ pub(crate) enum Readiness {
     Fails(&'static str),
 }
 
-impl From<FetchOutcome> for Readiness {
+impl From<FetchOutcome> for RequestReadiness {
     fn from(outcome: FetchOutcome) -> Self {
         match outcome {
             FetchOutcome::Ready => Self::Ready,
@@ -154,11 +154,11 @@ pub(crate) fn waits_for_slot_check(
 impl DiskWaits {
     /// For a request that is not parked: `None` if it must try again after the next read, and
     /// otherwise its error line, if any.
-    fn retry_unless_ready(&mut self, readiness: Readiness) -> Option<Option<&'static str>> {
+    fn retry_unless_ready(&mut self, readiness: RequestReadiness) -> Option<Option<&'static str>> {
         match readiness {
-            Readiness::Ready => Some(None),
-            Readiness::Fails(line) => Some(Some(line)),
-            Readiness::Waits(pins) => {
+            RequestReadiness::Ready => Some(None),
+            RequestReadiness::Fails(line) => Some(Some(line)),
+            RequestReadiness::Waits(pins) => {
                 self.retry_pins.extend(pins);
                 self.has_retries = true;
                 None

@@ -37,12 +37,15 @@ const RING_WORDS_MIN: usize = (256 << 10) / 8;
 const KEY_BYTES_MAX: usize = 16 << 10;
 const ENTRY_WORDS_MAX: u64 = 1 + KEY_BYTES_MAX as u64 / 8;
 
-/// The words of a core's header. The core writes the first two: the position after the last key,
-/// and that of the last invalidation. The others are in another cache line: the stream of the last
-/// point, and how many points that has had.
+// The words of a core's header. The core writes the first two.
+// The others have their own cache line.
+/// The position after the last key.
 const END: usize = 0;
+/// The position of the last invalidation.
 const FLOOR: usize = 1;
+/// The replication stream of the last point.
 const STREAM: usize = 16;
+/// The number of points in that stream.
 const POINT_COUNT: usize = 17;
 const HEADER_WORDS: usize = 32;
 

@@ -52,7 +52,7 @@ const KEPT_TICKS: u8 = 2;
 
 /// Where the records of an extent are.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Residency {
+enum ExtentResidency {
     InMemory,
     Cold,
     /// Cold, and being loaded.
@@ -114,7 +114,7 @@ struct QueuedExtent {
 pub(super) struct ColdState {
     is_tiered: bool,
     /// By extent index, the bodies of runs included. Extents beyond the end are in memory.
-    residency: Vec<Residency>,
+    residency: Vec<ExtentResidency>,
     cold_extents: usize,
     /// Without it no disk operation can be queued, which is checked in each turn of the owner.
     was_ever_cold: bool,
@@ -138,18 +138,18 @@ pub(super) struct ColdState {
 
 impl ColdState {
     #[inline]
-    fn residency_of(&self, index: u32) -> Residency {
-        self.residency.get(index as usize).copied().unwrap_or(Residency::InMemory)
+    fn residency_of(&self, index: u32) -> ExtentResidency {
+        self.residency.get(index as usize).copied().unwrap_or(ExtentResidency::InMemory)
     }
 
     /// Whether the extent with this index is cold.
     pub(super) fn is_on_disk(&self, index: u32) -> bool {
-        self.residency_of(index) != Residency::InMemory
+        self.residency_of(index) != ExtentResidency::InMemory
     }
 
-    fn set_residency(&mut self, extents: Range<u32>, residency: Residency) {
+    fn set_residency(&mut self, extents: Range<u32>, residency: ExtentResidency) {
         let len = self.residency.len().max(extents.end as usize);
-        self.residency.resize(len, Residency::InMemory);
+        self.residency.resize(len, ExtentResidency::InMemory);
         self.residency[extents.start as usize..extents.end as usize].fill(residency);
     }
 
@@ -171,18 +171,18 @@ impl Log {
     pub fn is_cold(&self, offset: PoolOffset) -> bool {
         self.has_cold_data()
             && self.cold.residency_of(self.extents.index_of(offset.byte_offset()))
-                != Residency::InMemory
+                != ExtentResidency::InMemory
     }
 
     /// Whether an extent is cold.
     #[inline]
     pub fn is_extent_cold(&self, id: ExtentId) -> bool {
-        self.cold.residency_of(id.raw()) != Residency::InMemory
+        self.cold.residency_of(id.raw()) != ExtentResidency::InMemory
     }
 
     /// Whether loading this extent has failed.
     pub fn is_extent_unreadable(&self, id: ExtentId) -> bool {
-        self.cold.residency_of(id.raw()) == Residency::Unreadable
+        self.cold.residency_of(id.raw()) == ExtentResidency::Unreadable
     }
 
     /// Whether extents leave memory when it is short.
@@ -352,7 +352,7 @@ impl Log {
             }
         }
         self.dead_bitmaps.clear_extents(indexes.clone());
-        self.cold.set_residency(indexes, Residency::Cold);
+        self.cold.set_residency(indexes, ExtentResidency::Cold);
         self.cold.kept.retain(|(kept, _)| *kept != id);
         self.cold.cold_extents += 1;
         self.cold.stats.cold_bytes += self.extents.get(id).used_bytes;
@@ -363,21 +363,21 @@ impl Log {
     /// Makes a damaged extent cold, and never loads it again. Its records can still be fetched.
     pub fn mark_unreadable(&mut self, id: ExtentId) {
         if self.is_extent_cold(id) || self.make_cold(id) {
-            self.cold.set_residency(self.indexes_of(id), Residency::Unreadable);
+            self.cold.set_residency(self.indexes_of(id), ExtentResidency::Unreadable);
         }
     }
 
     /// Whether an extent is in memory. If so, it stays for a while; if not, loading it starts.
     pub fn fetch_extent(&mut self, id: ExtentId) -> bool {
         match self.cold.residency_of(id.raw()) {
-            Residency::InMemory if self.may_evict() => self.cold.keep(id),
-            Residency::Cold => {
+            ExtentResidency::InMemory if self.may_evict() => self.cold.keep(id),
+            ExtentResidency::Cold => {
                 let sequence = self.extents.get(id).sequence;
                 self.set_unmappable_in_views(&self.indexes_of(id), sequence, false);
-                self.cold.set_residency(self.indexes_of(id), Residency::Loading);
+                self.cold.set_residency(self.indexes_of(id), ExtentResidency::Loading);
                 self.queue_load(id);
             }
-            Residency::InMemory | Residency::Loading | Residency::Unreadable => {}
+            ExtentResidency::InMemory | ExtentResidency::Loading | ExtentResidency::Unreadable => {}
         }
         !self.is_extent_cold(id)
     }
@@ -402,7 +402,7 @@ impl Log {
     /// Handles the end of loading an extent, which is still in use.
     fn finish_load(&mut self, id: ExtentId, is_loaded: bool) {
         if !is_loaded {
-            return self.cold.set_residency(self.indexes_of(id), Residency::Unreadable);
+            return self.cold.set_residency(self.indexes_of(id), ExtentResidency::Unreadable);
         }
         self.cold.stats.extent_loads += 1;
         self.end_cold(self.indexes_of(id), self.extents.get(id).used_bytes);
@@ -413,7 +413,7 @@ impl Log {
     }
 
     fn end_cold(&mut self, indexes: Range<u32>, used_bytes: u64) {
-        self.cold.set_residency(indexes, Residency::InMemory);
+        self.cold.set_residency(indexes, ExtentResidency::InMemory);
         self.cold.cold_extents -= 1;
         self.cold.stats.cold_bytes -= used_bytes;
         self.update_in_place_limit();
@@ -423,7 +423,7 @@ impl Log {
     /// its header, and so is loaded before that.
     pub(super) fn forget_residency(&mut self, freed: Range<u32>, extent: &Extent) {
         self.cold.kept.retain(|(kept, _)| kept.raw() != freed.start);
-        if self.cold.residency_of(freed.start) != Residency::InMemory {
+        if self.cold.residency_of(freed.start) != ExtentResidency::InMemory {
             self.end_cold(freed.clone(), extent.used_bytes);
             freed.for_each(|index| self.queue_header_load(ExtentId::from_index(index)));
         }
@@ -509,7 +509,7 @@ impl Log {
         }
         let first = self.extents.index_of(range.start).saturating_sub(1);
         for index in first..=self.extents.index_of(range.end) + 1 {
-            if self.cold.residency_of(index) == Residency::Cold {
+            if self.cold.residency_of(index) == ExtentResidency::Cold {
                 self.mapping.drop_file_pages(self.byte_range(&(index..index + 1)));
             }
         }
@@ -518,7 +518,7 @@ impl Log {
     /// Drops the pages that stalls or other threads have faulted into cold extents.
     pub fn release_cold_pages(&mut self) {
         let mut start = 0;
-        let is_cold = |residency: &Residency| *residency == Residency::Cold;
+        let is_cold = |residency: &ExtentResidency| *residency == ExtentResidency::Cold;
         let stretches = self.cold.residency.chunk_by(|one, next| is_cold(one) == is_cold(next));
         for stretch in stretches.filter(|_| self.file.is_some()) {
             let indexes = start..start + stretch.len() as u32;

@@ -7,7 +7,7 @@
 //! An offset does not tell the record's length. So the first read takes a little more than the mean
 //! record of the extent, and a longer record is read again. Reads of neighbours are merged.
 
-use super::Residency;
+use super::ExtentResidency;
 use super::cache::EntryState;
 use crate::extent::ExtentId;
 use crate::layout::PAGE_BYTES;
@@ -292,7 +292,7 @@ impl Log {
                 self.cold.reads.get_mut().loads -= 1;
                 self.release_cold_pages_near(range.clone());
                 if self.extents.get(id).sequence == sequence
-                    && self.cold.residency_of(id.raw()) == Residency::Loading
+                    && self.cold.residency_of(id.raw()) == ExtentResidency::Loading
                 {
                     self.finish_load(id, result.is_ok());
                     if let Err(code) = result {

@@ -8,7 +8,7 @@
 //! An *extent* is the log's unit of allocation. With tiering all extents begin cold and stay so.
 //! Without, only those do that are not in the page cache, and the core loads them while it serves.
 
-use super::Residency;
+use super::ExtentResidency;
 use super::blocking::{BlockingReads, UnmappableExtents};
 use crate::extent::ExtentId;
 use crate::log::Log;
@@ -140,7 +140,8 @@ impl Log {
         while self.cold.reads.get_mut().loads < LOADS_MAX {
             let (residency, from) = (&self.cold.residency, self.cold.start.next_load);
             let mut indexes = (from..residency.len()).chain(0..from);
-            let Some(index) = indexes.find(|index| residency[*index] == Residency::Cold) else {
+            let Some(index) = indexes.find(|index| residency[*index] == ExtentResidency::Cold)
+            else {
                 self.cold.start.loads_all = false;
                 return;
             };

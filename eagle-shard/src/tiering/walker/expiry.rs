@@ -45,7 +45,7 @@ struct ExpiryWalk {
 }
 
 /// What a walk did with a record.
-enum Visit {
+enum RecordOutcome {
     /// It is dead now, or never expires.
     Done,
     /// It must be visited again at this time.
@@ -214,9 +214,9 @@ impl Shard {
             };
             match self.visit_for_expiry(offset, now) {
                 // The walk resumes at the first record that waits. The next ones start their reads.
-                visit if ahead > 0 || matches!(visit, Visit::Pending) => ahead += 1,
+                visit if ahead > 0 || matches!(visit, RecordOutcome::Pending) => ahead += 1,
                 visit => {
-                    if let Visit::Later(time) = visit {
+                    if let RecordOutcome::Later(time) = visit {
                         walk.expiries.push(time);
                     }
                     (walk.position, done) = (position, done + 1);
@@ -228,18 +228,18 @@ impl Shard {
     }
 
     /// Removes the key of a record if it has expired.
-    fn visit_for_expiry(&mut self, offset: PoolOffset, now: UnixMs) -> Visit {
-        let Some((db, hashed, found)) = self.find_owner(offset) else { return Visit::Done };
+    fn visit_for_expiry(&mut self, offset: PoolOffset, now: UnixMs) -> RecordOutcome {
+        let Some((db, hashed, found)) = self.find_owner(offset) else { return RecordOutcome::Done };
         let record = self.log.read(offset);
         let expiry = record.expiry().unwrap_or(u64::MAX);
         if expiry <= now.0 && !self.is_exempt_from_eviction(record.key()) {
             match Availability::fetch_with_patch(&self.log, &self.patches, offset) {
-                Availability::Pending => return Visit::Pending,
+                Availability::Pending => return RecordOutcome::Pending,
                 Availability::Ready
                     if self.remove_deferring_tombstone(db, hashed, found, KeyEvent::EXPIRED) =>
                 {
                     self.stats.expired += 1;
-                    return Visit::Done;
+                    return RecordOutcome::Done;
                 }
                 Availability::Ready | Availability::Unreadable => {}
             }
@@ -254,7 +254,7 @@ impl Shard {
                 time = time.min(now.0 + DELAY_MS_MAX);
             }
         }
-        if time == u64::MAX { Visit::Done } else { Visit::Later(time) }
+        if time == u64::MAX { RecordOutcome::Done } else { RecordOutcome::Later(time) }
     }
 
     /// The key whose current record this is, unless it is a string without an expiry.

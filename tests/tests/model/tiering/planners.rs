@@ -264,7 +264,7 @@ fn lists_sets_and_strings_do_not_stall() {
 #[test]
 fn streams_with_groups_do_not_stall() {
     let load = |pair: &mut ColdPair, seed| {
-        // With the even seed, all entries have one rank key, which is that of the other items.
+        // An even seed gives all entries the same rank key as the stream's other items.
         for nth in 1..1200 {
             pair.load(&format!("XADD x {}-{nth} f {nth}", seed % 2));
         }
