@@ -144,3 +144,37 @@ fn a_watched_counter_loses_no_step() {
     let value = RawClient::connect(address).call(&["GET", "counter"]);
     assert_eq!(value, RespValue::Bulk(counted.to_string().into_bytes()));
 }
+
+#[test]
+fn a_script_runs_after_any_number_of_commands_in_a_transaction() {
+    // The script waits for the replies of other shards, which queue up behind that of EXEC.
+    let node = ServerProcess::eagledb(&["--shards", "3", "--lend-cores", "no"]);
+    let mut conn = RawClient::connect(node.address());
+    for count in [100, 2100, 5000] {
+        let mut requests: Vec<Vec<String>> =
+            (0..count).map(|number| vec!["INCR".into(), account(number % ACCOUNTS)]).collect();
+        requests.push(vec!["EVAL".into(), "return 7".into(), "0".into()]);
+        let RespValue::Array(replies) = transact(&mut conn, &requests) else { panic!("replies") };
+        assert_eq!((replies.len(), replies.last()), (count + 1, Some(&RespValue::Integer(7))));
+    }
+    assert_eq!(total(&mut conn), 7200);
+}
+
+#[test]
+fn a_transaction_ends_if_the_reply_that_its_script_awaits_is_too_long() {
+    // The client is disconnected, and the keys must be unlocked all the same. The two keys have
+    // different shards, so one of the replies comes from another core.
+    let node = ServerProcess::eagledb(&["--shards", "2", "--lend-cores", "no", "--pool", "none"]);
+    let mut conn = RawClient::connect(node.address());
+    conn.call(&["CONFIG", "SET", "client-output-buffer-limit", "normal 1mb 0 0"]);
+    for (ended, key) in (1..).zip(["a", "b"]) {
+        // Within a transaction, a shard sends up to 128 MB whatever the limit.
+        conn.call(&["SETRANGE", key, "140000000", "x"]);
+        let mut other = RawClient::connect(node.address());
+        let read = ["GETRANGE", key, "0", "-1"].map(str::to_owned).to_vec();
+        let script = ["EVAL", "redis.call('INCR', 'ended')", "0"].map(str::to_owned).to_vec();
+        send(&mut other, &[read, script]);
+        while other.reply().is_ok() {}
+        assert_eq!(conn.call(&["INCRBY", "ended", "0"]), RespValue::Integer(ended));
+    }
+}

@@ -137,7 +137,7 @@ impl Core {
                     session.close_state = CloseState::Immediate;
                 }
                 let unsent = session.unsent_bytes();
-                if session.replies.has_free_slots() {
+                if session.may_resume_after_reply() {
                     self.sessions.resume_session(conn, StopReason::AwaitsReplies);
                 }
                 self.sessions.mark_for_flush(conn);
@@ -154,6 +154,9 @@ impl Core {
             }
         }
         if is_in_transaction {
+            if !is_reply {
+                self.sessions.resume_session(conn, StopReason::AwaitsReplies);
+            }
             self.try_end_transaction(conn, now);
         }
     }

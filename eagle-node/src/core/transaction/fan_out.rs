@@ -556,7 +556,7 @@ impl Core {
             let end = (replicated > 0).then(|| DurablePosition::replica_batch(replicated));
             session.replies.fill_slot(finished.reply_slot, &finished.reply, end);
         }
-        let can_resume = session.replies.has_free_slots();
+        let can_resume = session.may_resume_after_reply();
         match finished.failure {
             None => {}
             Some(FanOutFailure::NotDurable) => self.kill_client(finished.conn, false),

@@ -179,6 +179,13 @@ impl Session {
         self.replies.pending_count() > usize::from(withheld)
     }
 
+    /// Whether it may continue if it has stopped for pending replies. The replies after a withheld
+    /// one stay queued until the transaction ends, however many they are.
+    #[inline]
+    pub(crate) fn may_resume_after_reply(&self) -> bool {
+        self.replies.has_free_slots() || !self.has_other_pending_replies()
+    }
+
     /// Records that a request was refused. If it was to be queued, `EXEC` runs nothing.
     pub(crate) fn flag_transaction_dirty(&mut self) {
         if let Some(transaction) = &mut self.transaction
