@@ -28,6 +28,7 @@ use crate::{
         Core,
         connection::{Session, table::SessionTable},
         rpc::message::{RequestId, RequestKind},
+        tiering::reserve,
         transaction::fan_out::internal_request_context,
     },
     origin::{ConnId, CoreId, TurnTime},
@@ -87,14 +88,6 @@ impl SessionTable {
     }
 }
 
-/// The bytes of `maxmemory` that tiering leaves to the buffers of disk reads in flight, and to the
-/// heaps that retain them afterwards. A small limit has nothing to spare.
-fn read_reserve(maxmemory: u64, cores: u64) -> u64 {
-    const BYTES_PER_CORE: u64 = 3 << 20;
-    const SMALL_LIMIT_BYTES: u64 = 16 << 20;
-    (BYTES_PER_CORE * cores).min(maxmemory.saturating_sub(SMALL_LIMIT_BYTES) / 4)
-}
-
 impl Core {
     /// Bytes used by sessions and their buffers as of the last turn, and by the tracking table. The
     /// first core also adds the running commands and cursors of all cores.
@@ -114,8 +107,10 @@ impl Core {
         if self.ongoing.locks.is_empty() {
             self.shard.unprotect_keys();
         }
-        let reserve = if is_tiered { read_reserve(maxmemory, self.cores.into()) } else { 0 };
-        let limit = self.shared.data_memory_limit(maxmemory) - reserve;
+        let reads = if is_tiered { reserve::read_bytes(maxmemory, self.cores.into()) } else { 0 };
+        let limit = self.shared.data_memory_limit(maxmemory) - reads;
+        // These only displace data that can move to the disk, so they leave the index's limit alone.
+        let transfers = if is_tiered { reserve::transfer_bytes(self, limit) } else { 0 };
         let reclaimable = self.shard.evict_ability(limit);
         let overhead = if is_tiered { self.shard.tiering_overhead_bytes() } else { 0 };
         let usage = CoreUsage {
@@ -138,8 +133,8 @@ impl Core {
         let budget = &self.shared.budget;
         // Pending frees are log space that the next sync releases. Exclude this shard's, which the
         // shard itself knows best.
-        let free_bytes =
-            limit as i64 - budget.used_bytes() as i64 + budget.pending_free_elsewhere(usage) as i64;
+        let free_bytes = (limit - transfers) as i64 - budget.used_bytes() as i64
+            + budget.pending_free_elsewhere(usage) as i64;
         let (others_can_free, is_sweeping) =
             (budget.can_free_elsewhere(usage), budget.is_any_freeing_flushed());
         let others_can_evict = budget.evict_ability_elsewhere(usage);

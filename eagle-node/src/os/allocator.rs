@@ -1,4 +1,4 @@
-//! Tunes the C library's allocator at startup.
+//! Tunes the C library's allocator.
 //!
 //! A one-megabyte request or reply briefly needs buffers of that size. By default their memory is
 //! returned to the system each time, and the kernel zeroes it again for the next one. That took
@@ -44,5 +44,14 @@ pub(crate) fn tune_malloc(memory: u64, is_tiered: bool) {
                 libc::mallopt(libc::M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES.min(retained / 2));
             }
         }
+    }
+}
+
+/// Returns the free pages within all heaps to the system. Otherwise only their ends are returned.
+pub(crate) fn trim_heaps() {
+    #[cfg(target_env = "gnu")]
+    // SAFETY: malloc_trim takes a number, and only touches free memory.
+    unsafe {
+        libc::malloc_trim(0);
     }
 }

@@ -20,6 +20,7 @@
 
 pub(crate) mod parked;
 pub(crate) mod plan;
+pub(crate) mod reserve;
 
 use eagle_pmem::RecordPins;
 use eagle_shard::shard::Shard;

@@ -50,6 +50,11 @@ impl Backlog {
         self.end
     }
 
+    /// The bytes of the stream that are in memory.
+    pub(super) fn memory_bytes(&self) -> u64 {
+        self.end - self.start
+    }
+
     /// Appends bytes to the stream.
     pub fn append(&mut self, mut bytes: &[u8]) {
         self.end += bytes.len() as u64;

@@ -369,6 +369,9 @@ impl ReplicationSource {
 
     /// Publishes the stream's offset to the cores, after consuming this many bytes of effects.
     fn publish_offset(&self, bytes: usize) {
+        if self.backlog.memory_bytes() > self.shared.replicas.backlog_peak() {
+            self.shared.replicas.set_backlog_peak(self.backlog.memory_bytes());
+        }
         self.shared.replicas.unqueue(bytes as u64, self.backlog.end(), self.last_command_offset);
     }
 
@@ -534,6 +537,7 @@ impl ReplicationSource {
         if now - self.last_keepalive >= KEEPALIVE_INTERVAL {
             self.last_keepalive = now;
             self.links.iter_mut().for_each(ReplicaLink::send_keepalive);
+            self.release_backlog_memory(&config);
         }
         let period = Duration::from_secs(u64::from(config.replica.ping_period_s));
         if self.is_active
@@ -631,11 +635,10 @@ impl ReplicationSource {
     }
 
     fn publish_info(&self) {
-        let backlog_len = self.backlog.end() - self.backlog.start();
         let carries_own_changes = self.is_active && !self.is_relayed;
         let stream = StreamStatus {
             offset: self.backlog.end(),
-            backlog_bytes: backlog_len,
+            backlog_bytes: self.backlog.memory_bytes(),
             is_on: self.is_active,
             carries_own_changes,
         };

@@ -17,7 +17,7 @@ use std::{
 };
 
 use super::{ReplicaLink, ReplicaState, ReplicationSource, spill::BacklogSpill};
-use crate::{config::Config, topology::NodeId};
+use crate::{config::Config, os::allocator, topology::NodeId};
 
 /// The default `repl-backlog-size`. Any other size is used unchanged.
 const DEFAULT_BACKLOG_BYTES: u64 = 1 << 20;
@@ -30,6 +30,8 @@ const MEMORY_DIVISOR: u64 = 10;
 /// How much of the stream is kept for a former primary outside a group. It may never return, or may
 /// be a Redis.
 const FORMER_PRIMARY_BYTES_MAX: u64 = 1 << 30;
+/// Heaps are trimmed for no less memory than this.
+const RELEASED_BYTES_MIN: u64 = 1 << 20;
 /// How long a replica may be away.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a member's claim outlasts its link while the topology still has it in sync.
@@ -117,6 +119,15 @@ impl ReplicationSource {
             self.backlog.spill = BacklogSpill::start(start, config.dir.clone().into()).ok();
         }
         self.backlog.trim(bytes, needed);
+    }
+
+    /// With tiering, returns the memory of dropped blocks to the system, so that data can use it.
+    pub(super) fn release_backlog_memory(&self, config: &Config) {
+        let (bytes, replicas) = (self.backlog.memory_bytes(), &self.shared.replicas);
+        if config.tiering && replicas.backlog_peak() >= bytes + RELEASED_BYTES_MIN {
+            allocator::trim_heaps();
+            replicas.set_backlog_peak(bytes);
+        }
     }
 
     /// Renews the claims of the connected replicas, and ends those that cannot be met.

@@ -99,6 +99,8 @@ pub struct ReplicaRegistry {
     /// The number of the snapshot for the full sync; 0 if there is none.
     sync_snapshot: AtomicU64,
     queued: AtomicU64,
+    /// The most bytes that the backlog has had in memory since the heap was last trimmed.
+    backlog_peak: AtomicU64,
     offset: AtomicU64,
     /// The offset after the last command of the stream. Only acknowledgement requests follow it.
     last_command_offset: AtomicU64,
@@ -141,6 +143,7 @@ impl Default for ReplicaRegistry {
             excluded_slots: RcuCell::new(None),
             sync_snapshot: AtomicU64::default(),
             queued: AtomicU64::default(),
+            backlog_peak: AtomicU64::default(),
             offset: AtomicU64::default(),
             last_command_offset: AtomicU64::default(),
             satisfied_waits: AtomicU64::default(),
@@ -300,6 +303,21 @@ impl ReplicaRegistry {
         self.offset.store(offset, Ordering::Release);
         self.last_command_offset.store(written, Ordering::Release);
         self.queued.fetch_sub(bytes, Ordering::AcqRel);
+    }
+
+    /// The memory that the stream occupies, in bytes.
+    pub(crate) fn stream_memory_bytes(&self) -> u64 {
+        self.queued.load(Ordering::Relaxed) + self.backlog_peak()
+    }
+
+    /// The most bytes that the backlog has had in memory since the heap was last trimmed.
+    pub(crate) fn backlog_peak(&self) -> u64 {
+        self.backlog_peak.load(Ordering::Relaxed)
+    }
+
+    /// Sets [`Self::backlog_peak`].
+    pub(crate) fn set_backlog_peak(&self, bytes: u64) {
+        self.backlog_peak.store(bytes, Ordering::Relaxed);
     }
 
     /// The end of the stream: `master_repl_offset`. It includes queued bytes, so it is then beyond

@@ -1,6 +1,5 @@
 //! A server holds ten times its `maxmemory` through `kill -9`, expiry, `BGSAVE` and the full sync
 //! of a new replica, and its resident memory stays within 10 % of the limit, plus the program.
-//! A snapshot and replication have buffers on top of that, whose sizes do not depend on the data.
 
 use std::{
     fs,
@@ -28,11 +27,6 @@ const KEYS: usize = 10 * MAXMEMORY as usize / VALUE_BYTES;
 /// One key in this many is a hash, and one in as many expires.
 const PERIOD: usize = 8;
 const PIPELINE: usize = 8;
-/// Bounds for the buffers that `maxmemory` does not count: while a snapshot is written, on a
-/// primary, and on a replica that has loaded a full sync.
-const SNAPSHOT_BUFFER_BYTES: u64 = 4 << 20;
-const PRIMARY_BUFFER_BYTES: u64 = 20 << 20;
-const REPLICA_BUFFER_BYTES: u64 = 20 << 20;
 
 /// The resident memory of a process, without the files of its program and libraries. The total is
 /// not summed from `smaps`, which lists a mapping twice if it changes while the file is read.
@@ -135,16 +129,17 @@ impl CapacityTest {
     }
 
     /// Runs a step, in which the server must neither stall nor exceed its memory.
-    fn step(&mut self, what: &str, buffer_bytes: u64, step: impl FnOnce(&mut Self)) {
+    fn step(&mut self, what: &str, step: impl FnOnce(&mut Self)) {
         let watch = MemoryWatch::start(&self.server.process);
         step(self);
         assert_eq!(self.server.info("eagle_disk_stalls"), 0, "stalls in {what}");
-        self.check_memory(what, buffer_bytes, watch);
+        self.check_memory(what, watch);
     }
 
-    fn check_memory(&self, what: &str, buffer_bytes: u64, watch: MemoryWatch) {
-        let limit = MAXMEMORY + MAXMEMORY / 10 + self.program_bytes + buffer_bytes;
+    fn check_memory(&self, what: &str, watch: MemoryWatch) {
+        let limit = MAXMEMORY + MAXMEMORY / 10 + self.program_bytes;
         let peak = watch.peak_bytes();
+        println!("{what}: {peak} of {limit} bytes");
         assert!(peak <= limit, "{what}: {peak} bytes are resident, more than {limit}");
     }
 
@@ -190,7 +185,7 @@ impl CapacityTest {
         assert_eq!(replica.call("DBSIZE"), self.server.call("DBSIZE"));
         check_values(&mut replica.conn, &self.versions, 3);
         assert_no_stalls(&mut replica.conn);
-        self.check_memory("the replica", REPLICA_BUFFER_BYTES, watch);
+        self.check_memory("the replica", watch);
     }
 }
 
@@ -202,20 +197,20 @@ fn hold_ten_times_the_memory(backend: &str) {
     write_all(&mut server.conn, (0..1024).map(|_| format!("EXISTS {text}")));
     let program_bytes = MemoryWatch::start(&server.process).peak_bytes();
     let mut test = CapacityTest { server, versions: vec![0; KEYS], program_bytes };
-    test.step("writing", 0, |test| {
+    test.step("writing", |test| {
         test.write(0..KEYS);
         assert!(test.server.info("eagle_cold_bytes") >= 9 * MAXMEMORY);
         test.write((0..KEYS).step_by(5));
     });
     test.server.restart("KILL");
-    test.step("reading after a crash", 0, |test| {
+    test.step("reading after a crash", |test| {
         check_values(&mut test.server.conn, &test.versions, 1);
         assert!(test.server.info("eagle_disk_reads") >= KEYS as u64 / 20);
     });
     test.server.expect_ok("DEBUG SET-ACTIVE-EXPIRE 0");
-    test.step("expiry", 0, CapacityTest::expire_keys);
-    test.step("BGSAVE", SNAPSHOT_BUFFER_BYTES, CapacityTest::save_snapshot);
-    test.step("a full sync", PRIMARY_BUFFER_BYTES, |test| test.add_replica(&options));
+    test.step("expiry", CapacityTest::expire_keys);
+    test.step("BGSAVE", CapacityTest::save_snapshot);
+    test.step("a full sync", |test| test.add_replica(&options));
     check_values(&mut test.server.conn, &test.versions, 7);
     assert_no_stalls(&mut test.server.conn);
     assert_eq!(test.server.info("evicted_keys"), 0);
