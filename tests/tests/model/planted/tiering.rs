@@ -16,8 +16,14 @@ const CRASHES: DetectingTest = DetectingTest {
     target: "--test model",
     name: "transactions::whole_transactions_survive_crashes_while_they_wait_for_reads",
 };
+const BACKGROUND: DetectingTest = DetectingTest {
+    file: "tests/tests/model/tiering/background/random.rs",
+    target: "--test model",
+    name: "tiering::background::random::\
+           background_work_on_cold_extents_never_stalls_and_survives_crashes",
+};
 
-/// Mutations of the record cache, and of the requests that wait for it.
+/// Mutations of the record cache, of the requests that wait for it, and of background work.
 pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "an extent becomes cold before it is synced",
@@ -60,5 +66,12 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
         original: "core.enlist_shard(from, request.conn);",
         mutated: "let _ = from;",
         found_by: CRASHES,
+    },
+    SourceMutation {
+        name: "an expiry is lost when its extent becomes cold",
+        file: "eagle-shard/src/memory/expire.rs",
+        original: "Some(self.walker.expiries.bound_for(&self.log, offset, keys, now))",
+        mutated: "Some(UnixMs::MAX.0)",
+        found_by: BACKGROUND,
     },
 ];
