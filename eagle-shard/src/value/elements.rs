@@ -83,6 +83,8 @@ pub(crate) struct ElementTable {
     outline: Option<Box<DocumentOutline>>,
     /// What the approximate trimming of a stream has measured.
     pub(super) trim_hint: Cell<TrimHint>,
+    /// [`CollectionTable::change`] clears it, and only a pop or a push of loose items sets it.
+    pub(super) pop_cursor: Option<sequence::PopCursor>,
     /// The state of the generator for its random picks. It is not the shard's, so that commands on
     /// other keys do not change the picks of one that waits for the disk.
     random_state: Cell<u64>,
@@ -103,6 +105,7 @@ impl ElementTable {
             has_new_watermark: false,
             outline: None,
             trim_hint: Cell::default(),
+            pop_cursor: None,
             random_state: Cell::new(seed),
         }
     }

@@ -156,6 +156,13 @@ pub(crate) fn node_key(bitmap_key: &[u8]) -> Option<&[u8]> {
         .filter(|node| node.len() == POSITION_BYTES || is_stream_entry_key(node))
 }
 
+/// Where an item of a list begins in its node's value. Deleted items count for the index.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ItemOffset {
+    index: u8,
+    offset: u32,
+}
+
 /// A view of a node's items.
 #[derive(Clone, Copy)]
 pub(crate) struct NodeView<'a> {
@@ -237,11 +244,17 @@ impl<'a> NodeView<'a> {
         })
     }
 
-    /// The item of a list that has this bit in a bitmap.
+    /// The item of a list that has this bit in a bitmap, and where it begins. The search starts at
+    /// `known` unless that is a later item.
     #[inline]
-    pub(crate) fn item_of_bit(self, bit: u64) -> &'a [u8] {
-        let item = PackedItems::from(self.value, HEADER_BYTES).nth(bit.trailing_zeros() as usize);
-        item.expect("the bit is that of an item")
+    pub(crate) fn item_of_bit(self, bit: u64, known: Option<ItemOffset>) -> (&'a [u8], ItemOffset) {
+        let index = bit.trailing_zeros() as u8;
+        let from = known.filter(|known| known.index <= index);
+        let from = from.unwrap_or(ItemOffset { index: 0, offset: HEADER_BYTES as u32 });
+        let mut items = PackedItems::from(self.value, from.offset as usize);
+        items.advance(usize::from(index - from.index));
+        let found = ItemOffset { index, offset: items.at() as u32 };
+        (items.next().expect("the bit is that of an item"), found)
     }
 
     fn entries(self) -> NodeEntries<'a> {

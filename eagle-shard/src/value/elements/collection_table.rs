@@ -118,6 +118,7 @@ impl CollectionTable {
     ) -> T {
         let elements = self.by_id.get_mut(&id).expect("every head record has its collection");
         start_collection_image(self.checkpoint, elements);
+        elements.pop_cursor = None;
         let before = elements.bytes();
         let result = change(elements);
         self.elements_bytes = self.elements_bytes + elements.bytes() - before;

@@ -19,6 +19,7 @@
 use std::{
     borrow::Cow,
     cmp::Ordering,
+    num::NonZeroU64,
     ops::{ControlFlow, Range},
 };
 
@@ -32,7 +33,8 @@ use crate::{
     value::{
         collection::EntryRef,
         node::{
-            self, DELETION_BITMAP_TAG, ElementKey, NODE_TAG, NodeView, SequenceEnd, WATERMARK_TAG,
+            self, DELETION_BITMAP_TAG, ElementKey, ItemOffset, NODE_TAG, NodeView, SequenceEnd,
+            WATERMARK_TAG,
         },
         order::ElementOrder,
         tree::{TreeEntry, TreeProbe},
@@ -73,6 +75,15 @@ impl PlannedRemoval {
     pub(crate) fn is_single_record(&self) -> bool {
         self.deleted.is_some() || !self.has_deletion_bitmap
     }
+}
+
+/// What the last pop from a list has left of its node. It saves the next pop a lookup of the
+/// deletion bitmap and a scan of the node.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PopCursor {
+    position: u64,
+    deleted_bits: NonZeroU64,
+    item: ItemOffset,
 }
 
 /// An entry of a stream: its key and its fields.
@@ -191,22 +202,30 @@ impl ElementTable {
         plan
     }
 
-    /// The item of a list at a rank, and the plan for its removal.
+    /// The item of a list at a rank, the plan for its removal, and the cursor after that.
     pub(crate) fn plan_item_removal<'l>(
         &self,
         log: &'l Log,
         rank: usize,
-    ) -> (&'l [u8], PlannedRemoval) {
+    ) -> (&'l [u8], PlannedRemoval, Option<PopCursor>) {
         let (within, mut entries) = self.ordered_index().iter_from_item(rank);
         let entry = entries.next().expect("an item of the list");
         let record = log.read(entry.offset());
         let field = ElementKey::from_slice(record.key());
         let whole = PlannedRemoval { field, deleted: None, count: 1, has_deletion_bitmap: false };
-        let Some(node) = self.node(log, entry) else { return (record.value(), whole) };
+        let cursor = self.pop_cursor.filter(|cursor| cursor.position == entry.key);
+        let node = cursor.map(|cursor| NodeView::new(record, cursor.deleted_bits.get()));
+        let Some(node) = node.or_else(|| self.node(log, entry)) else {
+            return (record.value(), whole, None);
+        };
+        debug_assert_eq!(node.len(), entry.weight(), "the cursor is current");
         let bit = node.bits(&(within..within + 1));
         let deleted = (entry.weight() > 1).then_some(node.deleted_bits | bit);
         let has_deletion_bitmap = node.deleted_bits > 0;
-        (node.item_of_bit(bit), PlannedRemoval { deleted, has_deletion_bitmap, ..whole })
+        let (bytes, item) = node.item_of_bit(bit, cursor.map(|cursor| cursor.item));
+        let next = |deleted_bits| PopCursor { position: entry.key, deleted_bits, item };
+        let next = deleted.and_then(NonZeroU64::new).map(next);
+        (bytes, PlannedRemoval { deleted, has_deletion_bitmap, ..whole }, next)
     }
 
     /// Adds a range of one element's items to a plan.

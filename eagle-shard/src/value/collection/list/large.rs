@@ -142,13 +142,15 @@ impl Shard {
         if elements.should_pack(end, items) {
             return self.append_items_as_nodes(id, end, items);
         }
-        let position = next_position(elements, &self.log, end);
+        let (position, pop_cursor) = (next_position(elements, &self.log, end), elements.pop_cursor);
         let bytes =
             items.iter().map(|item| element_bytes_max(&[0; POSITION_BYTES], item)).sum::<usize>();
         self.reserve_space(bytes)?;
         self.log.begin_group(bytes);
         let log = &mut self.log;
         self.collections.change(id, |elements| {
+            // No node changes.
+            elements.pop_cursor = pop_cursor;
             let mut put = |nth: usize, item: &[u8]| {
                 let step = nth as u64 * POSITION_GAP;
                 let position =

@@ -16,7 +16,7 @@ use crate::{
     shard::Shard,
     value::{
         LIST,
-        elements::sequence::{PlannedRemoval, REMOVAL_BYTES_MAX},
+        elements::sequence::{PlannedRemoval, PopCursor, REMOVAL_BYTES_MAX},
         packed::PackedView,
     },
 };
@@ -30,7 +30,7 @@ pub(crate) struct PlannedPop {
     len: usize,
     index: usize,
     /// The change of a large list that does not become empty.
-    removal: Option<(CollectionId, PlannedRemoval)>,
+    removal: Option<(CollectionId, PlannedRemoval, Option<PopCursor>)>,
 }
 
 impl Shard {
@@ -54,8 +54,8 @@ impl Shard {
                 patched.item(index, |base, index| self.packed_item(id, base, index))
             }
             CollectionRepr::Large(elements, log) => {
-                let (item, planned) = elements.plan_item_removal(log, index);
-                removal = id.filter(|_| len > 1).map(|id| (id, planned));
+                let (item, planned, cursor) = elements.plan_item_removal(log, index);
+                removal = id.filter(|_| len > 1).map(|id| (id, planned, cursor));
                 item
             }
         };
@@ -91,7 +91,7 @@ impl Shard {
         found: FoundKey,
         pop: &PlannedPop,
     ) -> Result<(), Error> {
-        let Some((id, removal)) = &pop.removal else {
+        let Some((id, removal, cursor)) = &pop.removal else {
             let (list, range) = (Some((found, pop.len)), pop.index..pop.index + 1);
             return self.splice_list_of_len(db, key, list, range, &[]).map(drop);
         };
@@ -101,7 +101,10 @@ impl Shard {
         if needs_group {
             log.begin_group(REMOVAL_BYTES_MAX);
         }
-        self.collections.change(*id, |elements| elements.apply_removal(log, removal));
+        self.collections.change(*id, |elements| {
+            elements.apply_removal(log, removal);
+            elements.pop_cursor = *cursor;
+        });
         if needs_group {
             self.log.end_group();
         }
