@@ -193,6 +193,7 @@ impl OwnedArgs {
     }
 
     /// Appends one argument. Panics above 4 GiB of arguments.
+    #[inline]
     pub fn push(&mut self, arg: &[u8]) {
         let range = append(&mut self.bytes, arg);
         self.ranges.push(range);

@@ -325,7 +325,23 @@ impl KeySpec {
     }
 
     /// The indices of these keys among the arguments of a command.
+    #[inline]
     pub fn indices(&self, args: Args<'_>) -> impl Iterator<Item = usize> + use<> {
+        let (first, step) = (usize::from(self.first), usize::from(self.step));
+        let mut range = match usize::try_from(self.last) {
+            Ok(last) => first..args.len().min(first + last + 1),
+            Err(_) => self.variable_range(args),
+        };
+        // `step_by` would divide.
+        std::iter::from_fn(move || {
+            let index = range.start;
+            range.start += step;
+            (index < range.end).then_some(index)
+        })
+    }
+
+    /// The arguments from the first key to the last, if the command's arguments determine them.
+    fn variable_range(&self, args: Args<'_>) -> Range<usize> {
         let (mut first, argc) = (usize::from(self.first), args.len());
         let end = match self.last {
             Self::STREAMS => {
@@ -351,10 +367,9 @@ impl KeySpec {
                 }
             }
             Self::AFTER_NUMKEYS => first + self.count(args).unwrap_or(0) * usize::from(self.step),
-            0.. => first + usize::from(self.last.unsigned_abs()) + 1,
             _ => (argc + 1).saturating_sub(usize::from(self.last.unsigned_abs())).max(first + 1),
         };
-        (first..end.min(argc)).step_by(usize::from(self.step))
+        first..end.min(argc)
     }
 
     /// The indices of the trailing arguments, out of `argc`, for a range that ends before the last
