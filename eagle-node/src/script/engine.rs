@@ -43,7 +43,7 @@ use crate::origin::monotonic_ns;
 /// The memory limit of an interpreter while a script runs. Beyond it, the script fails.
 pub(super) const MEMORY_BYTES_MAX: usize = 1 << 30;
 /// An interpreter above this size is not reused for the next script.
-pub(super) const LARGE_ENGINE_BYTES: usize = 64 << 20;
+const LARGE_ENGINE_BYTES: usize = 64 << 20;
 /// The address space of the coroutine's stack. Only the used part takes memory. It must hold 200
 /// nested C calls plus the deepest pattern or JSON document, even with the large frames of a debug
 /// build.

@@ -1,13 +1,15 @@
-//! The heap of a Lua interpreter: it enforces the memory limit, and serves small objects from free
-//! lists by size class.
+//! The heap of a Lua interpreter: it enforces the memory limit, and serves small objects by size
+//! class.
 //!
 //! Lua's collector frees thousands of small objects at once. That overflows the thread cache of
-//! `malloc`, which then merges the blocks and splits them again. Here an allocation pops a free
-//! list. Lua passes the size of each block that it frees, so blocks need no header.
+//! `malloc`, which then merges the blocks and splits them again. Here a free sets a bit, and an
+//! allocation clears one. Unlike a free list, a bitmap hands out neighbouring blocks and reads none
+//! of them, which matters because freed blocks have long left the CPU caches. Lua passes the size
+//! of each block that it frees, so blocks need no header.
 //!
-//! Small blocks are cut from one mapping, the *arena*, and never change their class. The arena is
-//! small, which bounds that fragmentation, and it returns to the system with its interpreter. All
-//! other blocks come from the global allocator.
+//! Small blocks are cut from one mapping, the *arena*, in *spans* that never change their class.
+//! The arena is small, which bounds that fragmentation, and it returns to the system with its
+//! interpreter. All other blocks come from the global allocator.
 
 use std::{
     alloc::{self, Layout},
@@ -22,16 +24,30 @@ use memmap2::{Advice, MmapOptions, MmapRaw};
 const ARENA_BYTES: usize = 4 << 20;
 /// The distance between size classes, and the alignment of all blocks.
 const CLASS_BYTES: usize = 16;
-/// The largest block in the arena.
-const SMALL_BYTES_MAX: usize = 1024;
+/// The size of a span, which has one word of the bitmap. It is also the largest block in the arena.
+const SPAN_BYTES: usize = u64::BITS as usize * CLASS_BYTES;
+/// The end of a list of spans.
+const NO_SPAN: u16 = u16::MAX;
+
+/// The blocks of one size.
+struct SizeClass {
+    /// The span that it allocates from, and the bits that it has taken from that span's bitmap.
+    span_start: Cell<*mut u8>,
+    free_bits: Cell<u64>,
+    /// The first of its spans with a bit in their bitmap.
+    first_span: Cell<u16>,
+}
 
 /// The memory of one interpreter.
 pub(in crate::script) struct LuaHeap {
-    /// The first free block of each class. A free block starts with the address of the next.
-    free_lists: [Cell<*mut u8>; SMALL_BYTES_MAX / CLASS_BYTES],
+    classes: [SizeClass; SPAN_BYTES / CLASS_BYTES],
+    /// For each span, a bit at the start of each free block, and the next span of its class that
+    /// has one.
+    free_bits: Box<[Cell<u64>]>,
+    next_spans: Box<[Cell<u16>]>,
     arena_start: *mut u8,
     arena_len: usize,
-    /// The bytes of the arena that have been cut into blocks.
+    /// The bytes of the arena that have been cut into spans.
     arena_used: Cell<usize>,
     /// The total size of Lua's objects, and of those outside the arena.
     used_bytes: Cell<usize>,
@@ -47,7 +63,13 @@ impl LuaHeap {
         // A huge page would multiply the size of an interpreter. Some kernels have none.
         let _ = arena.as_ref().map(|arena| arena.advise(Advice::NoHugePage));
         Self {
-            free_lists: std::array::from_fn(|_| Cell::new(ptr::null_mut())),
+            classes: std::array::from_fn(|_| SizeClass {
+                span_start: Cell::new(ptr::null_mut()),
+                free_bits: Cell::new(0),
+                first_span: Cell::new(NO_SPAN),
+            }),
+            free_bits: vec![Cell::new(0); ARENA_BYTES / SPAN_BYTES].into(),
+            next_spans: vec![Cell::new(NO_SPAN); ARENA_BYTES / SPAN_BYTES].into(),
             arena_start: arena.as_ref().map_or(ptr::null_mut(), MmapRaw::as_mut_ptr),
             arena_len: arena.as_ref().map_or(0, MmapRaw::len),
             arena_used: Cell::new(0),
@@ -109,30 +131,35 @@ impl LuaHeap {
 
     #[inline]
     fn allocate(&self, size: usize) -> *mut u8 {
-        if let Some(list) = self.free_lists.get(size_class(size))
-            && let block = list.get()
-            && !block.is_null()
-        {
-            // SAFETY: `free` has stored the next address in this aligned block.
-            let next = unsafe { block.cast::<*mut u8>().read() };
-            list.set(next);
-            // The collector has freed it long ago, so it is unlikely to be in a CPU cache.
-            if !next.is_null() {
-                // SAFETY: a free block is mapped, and nothing refers to it.
-                eagle_pmem::prefetch_slice(unsafe { std::slice::from_raw_parts(next, 1) });
-            }
-            return block;
+        match self.classes.get(size_class(size)) {
+            Some(class) if class.free_bits.get() != 0 => class.take_block(),
+            _ => self.allocate_from_next_span(size),
         }
-        self.allocate_new(size)
     }
 
+    /// Gives a class one of its spans with free blocks, or a new one, and allocates from that.
     #[inline(never)]
-    fn allocate_new(&self, size: usize) -> *mut u8 {
-        let start = self.arena_used.get();
-        if size <= SMALL_BYTES_MAX && start + SMALL_BYTES_MAX <= self.arena_len {
-            self.arena_used.set(start + size.next_multiple_of(CLASS_BYTES));
-            return self.arena_start.wrapping_add(start);
-        }
+    fn allocate_from_next_span(&self, size: usize) -> *mut u8 {
+        let Some(class) = self.classes.get(size_class(size)) else {
+            return self.allocate_outside(size);
+        };
+        let span = usize::from(class.first_span.get());
+        let (start, bits) = if let Some(bits) = self.free_bits.get(span) {
+            class.first_span.set(self.next_spans[span].get());
+            (span * SPAN_BYTES, bits.take())
+        } else if self.arena_used.get() < self.arena_len {
+            let step = size_class(size) + 1;
+            let starts = (0..SPAN_BYTES / CLASS_BYTES / step).map(|block| 1 << (block * step));
+            (self.arena_used.replace(self.arena_used.get() + SPAN_BYTES), starts.sum())
+        } else {
+            return self.allocate_outside(size);
+        };
+        class.span_start.set(self.arena_start.wrapping_add(start));
+        class.free_bits.set(bits);
+        class.take_block()
+    }
+
+    fn allocate_outside(&self, size: usize) -> *mut u8 {
         self.outside_bytes.set(self.outside_bytes.get() + size);
         // SAFETY: the size is not 0.
         allocated(unsafe { alloc::alloc(layout(size)) }, size)
@@ -140,14 +167,17 @@ impl LuaHeap {
 
     #[inline]
     unsafe fn free(&self, block: *mut u8, size: usize) {
-        // SAFETY: the block is live and has this size. One in the arena has room for an address.
-        unsafe {
-            if self.is_in_arena(block) {
-                block.cast::<*mut u8>().write(self.free_lists[size_class(size)].replace(block));
-            } else {
-                self.outside_bytes.set(self.outside_bytes.get() - size);
-                alloc::dealloc(block, layout(size));
-            }
+        if !self.is_in_arena(block) {
+            self.outside_bytes.set(self.outside_bytes.get() - size);
+            // SAFETY: the block is live and has this size.
+            return unsafe { alloc::dealloc(block, layout(size)) };
+        }
+        let offset = block.addr() - self.arena_start.addr();
+        let (span, bit) = (offset / SPAN_BYTES, 1 << (offset % SPAN_BYTES / CLASS_BYTES));
+        let bits = &self.free_bits[span];
+        if bits.replace(bits.get() | bit) == 0 {
+            let class = &self.classes[size_class(size)];
+            self.next_spans[span].set(class.first_span.replace(span as u16));
         }
     }
 
@@ -175,6 +205,16 @@ impl LuaHeap {
     #[inline]
     fn is_in_arena(&self, block: *mut u8) -> bool {
         block.addr().wrapping_sub(self.arena_start.addr()) < self.arena_len
+    }
+}
+
+impl SizeClass {
+    /// Takes the first free block of its span, which must have one.
+    #[inline]
+    fn take_block(&self) -> *mut u8 {
+        let bits = self.free_bits.get();
+        self.free_bits.set(bits & (bits - 1));
+        self.span_start.get().wrapping_add(bits.trailing_zeros() as usize * CLASS_BYTES)
     }
 }
 
@@ -217,7 +257,7 @@ mod tests {
             }
         }
         assert_eq!(heap.used_bytes(), blocks.iter().map(|block| block.1).sum::<usize>());
-        assert!(heap.arena_used.get() + SMALL_BYTES_MAX > ARENA_BYTES);
+        assert_eq!(heap.arena_used.get(), ARENA_BYTES);
         for (block, size, _) in blocks {
             // SAFETY: as above.
             unsafe { heap.resize(block, size, 0) };

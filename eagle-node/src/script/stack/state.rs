@@ -15,16 +15,11 @@ use super::{
     heap::LuaHeap,
     native::{self, NativeError, NativeResult},
 };
-use crate::script::{
-    engine::{LARGE_ENGINE_BYTES, MEMORY_BYTES_MAX},
-    json::CjsonSettings,
-};
+use crate::script::{engine::MEMORY_BYTES_MAX, json::CjsonSettings};
 
-/// The GC pause: the heap size that triggers a collection, in percent of the live data. Most live
-/// data is the same in every run, so collecting more often would only cost time.
-const GC_PAUSE_PERCENT: c_int = 400;
-/// The same for an interpreter that uses more than [`LARGE_ENGINE_BYTES`].
-const GC_PAUSE_PERCENT_LARGE: c_int = 200;
+/// The GC pause: the heap size that triggers a collection, in percent of the live data. A longer
+/// one saves instructions, but its garbage displaces everything else from the CPU caches.
+const GC_PAUSE_PERCENT: c_int = 200;
 /// The number of instructions between two clock checks.
 const HOOK_INSTRUCTIONS: c_int = 10_000;
 
@@ -161,10 +156,6 @@ unsafe extern "C" fn allocate(
 unsafe extern "C-unwind" fn count_hook(thread: *mut lua_State, _: *mut ffi::lua_Debug) {
     // SAFETY: Lua gives a hook as much room as a C function.
     let stack = unsafe { LuaStack::new(thread) };
-    if stack.engine().heap.used_bytes() > LARGE_ENGINE_BYTES {
-        // SAFETY: this only stores the number.
-        unsafe { ffi::lua_gc(thread, ffi::LUA_GCSETPAUSE, GC_PAUSE_PERCENT_LARGE) };
-    }
     if let Err(error) = yield_if_due(stack) {
         native::raise(stack, error);
     }
