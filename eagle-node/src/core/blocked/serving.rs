@@ -186,11 +186,13 @@ impl Core {
         }
     }
 
-    /// Tries each client blocked on a key once. Returns false if the key is locked; the remaining
-    /// clients are then served after the unlock.
+    /// Tries each client blocked on a key once. Returns false if the key is locked or its slot is
+    /// frozen; the remaining clients are then served afterwards.
     fn serve_key(&mut self, name: &DbKey, now: TurnTime) -> bool {
-        let (hash, mut last) = (self.hash_key(&name.1).hashed.hash.raw(), None);
-        while !self.ongoing.locks.is_locked(hash) {
+        let (hashed, mut last) = (self.hash_key(&name.1).hashed, None);
+        // The target of a migration would not get a pop that follows its barrier.
+        while !self.ongoing.locks.is_locked(hashed.hash.raw()) && !self.is_slot_frozen(hashed.slot)
+        {
             let (waits, key) = (&mut self.ongoing.disk_waits, (name.0, &name.1[..]));
             match waits.fetch_for_blocked(&self.shard, key, &[], now.unix) {
                 Some(None) => {}

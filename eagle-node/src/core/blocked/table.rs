@@ -22,7 +22,7 @@ pub(crate) enum WakeOn {
     Space,
     /// Other commands may have released memory.
     Memory,
-    /// The next tick: a busy script is blocking the command.
+    /// The next tick: a busy script or a frozen slot is blocking the command.
     NextTick,
     /// A blocked command is paused. Each turn checks whether the pause has ended or the command has
     /// timed out.

@@ -407,6 +407,7 @@ impl Core {
             shared_scripts::adopt(self);
         }
         if are_released {
+            self.ongoing.blocked_clients.requeue_deferred();
             self.resume_paused_clients();
         }
     }

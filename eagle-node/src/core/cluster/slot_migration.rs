@@ -101,9 +101,7 @@ impl Core {
         row: &'static CommandRow,
         key: Option<HashedKey>,
     ) -> bool {
-        let has_frozen =
-            self.slot_view.as_ref().is_some_and(|slots| slots.migrations.frozen_slots.is_some());
-        if !has_frozen
+        if !self.has_frozen_slots()
             || session.slot_check == SlotCheck::Unchecked
             || !self.uses_frozen_slot(session, row, key)
         {
@@ -161,6 +159,12 @@ impl Core {
                     .is_some_and(may_flush)
         });
         (is_importing || slots.migrations.frozen_slots.is_some()).then_some(MIGRATING)
+    }
+
+    /// Whether any slot is frozen.
+    #[inline]
+    pub(crate) fn has_frozen_slots(&self) -> bool {
+        self.slot_view.as_ref().is_some_and(|slots| slots.migrations.frozen_slots.is_some())
     }
 
     /// Whether a slot is frozen, so that its clients wait.

@@ -23,6 +23,7 @@ use eagle_shard::{call::DbId, dash::HashedKey, memory::free_space::WriteSize, sp
 use crate::{
     core::{
         Core,
+        blocked::table::WakeOn,
         cluster::redirect::SlotCheck,
         dispatch::context::{RequestContext, RequestMeta},
         locks::table::KeyHashes,
@@ -44,6 +45,8 @@ enum LockStage {
     Partial,
     /// Try-locks were sent to all shards at once.
     TriedAll,
+    /// A try-lock has failed while the keys' slot was frozen for its migration.
+    AwaitsSlot,
     /// This many shards are locked, or have a pending lock request.
     InOrder(usize),
     /// All shards have locked their keys.
@@ -223,10 +226,18 @@ impl Core {
             }
             LockStage::TriedAll if responses.iter().any(|response| response == WOULD_BLOCK) => {
                 self.release_acquired_locks(locks, responses, conn, now);
-                locks.restart_in_order();
+                locks.stage = LockStage::AwaitsSlot;
             }
             LockStage::TriedAll => locks.stage = LockStage::Locked,
-            LockStage::InOrder(_) => {}
+            LockStage::AwaitsSlot | LockStage::InOrder(_) => {}
+        }
+        if locks.stage == LockStage::AwaitsSlot {
+            // The migration's barrier may have passed while this command held no lock.
+            if locks.slot_check_key.is_some_and(|(key, _)| self.is_slot_frozen(key.slot)) {
+                self.ongoing.parked.add_command(WakeOn::NextTick, index);
+                return false;
+            }
+            locks.restart_in_order();
         }
         let LockStage::InOrder(locked) = locks.stage else { return true };
         let Some((core, keys)) = locks.shards.get(locked) else {
@@ -250,6 +261,12 @@ impl Core {
         context: &RequestContext<'_>,
     ) -> bool {
         let is_blocked = !self.ongoing.locks.is_empty() && {
+            // The lock may be the barrier that precedes a change of owner or follows a demotion.
+            if request.kind.locks_all()
+                && (self.has_frozen_slots() || !self.config.replica.primary.is_empty())
+            {
+                self.ongoing.locks.prioritize_writers();
+            }
             let (writes, client) = (request.meta.spec.writes(), (from, request.conn));
             self.ongoing.locks.must_wait(
                 request.kind,

@@ -76,15 +76,16 @@ pub struct LockTable {
     waiting: BTreeMap<u64, LockWaiter>,
     /// The last ticket issued.
     last_ticket: u64,
-    /// The ticket and client of the request that [`Self::pop_runnable`] has just returned.
-    just_dequeued: Option<(u64, (CoreId, ConnId))>,
+    /// The ticket and client of the request that [`Self::pop_runnable`] has just returned, and
+    /// whether it was in `not_overtaken`.
+    just_dequeued: Option<(u64, (CoreId, ConnId), bool)>,
     by_key: AHashMap<u64, BTreeSet<u64>>,
     by_client: AHashMap<(CoreId, ConnId), BTreeSet<u64>>,
     /// Requests that wait for a lock on all keys.
     all_keys_waiters: BTreeSet<u64>,
-    /// Requests whose keys were free, but whose records were on the disk. No later lock on all keys
-    /// overtakes them, because its holder relies on all earlier writes being done.
-    unready: BTreeSet<u64>,
+    /// Requests that no later lock on all keys overtakes, because its holder relies on all earlier
+    /// writes being done: those that only wait for the disk, and see [`Self::prioritize_writers`].
+    not_overtaken: BTreeSet<u64>,
     /// The tickets to recheck after an unlock, and the ticket from which all must be rechecked.
     woken: BTreeSet<u64>,
     woken_from: Option<u64>,
@@ -138,9 +139,16 @@ impl LockTable {
         let is_queued = first.is_some_and(|first| ticket.is_none_or(|ticket| *first < ticket));
         let is_taken = kind.needs_all_keys()
             && if writes { !self.locked.is_empty() } else { self.exclusive_count > 0 };
-        let unready = self.unready.first().filter(|_| kind.locks_all());
-        let follows_unready = unready.is_some_and(|first| ticket.is_none_or(|own| *first < own));
-        is_locked || is_queued || is_taken || follows_unready
+        let earlier = self.not_overtaken.first().filter(|_| kind.locks_all());
+        let follows = earlier.is_some_and(|first| ticket.is_none_or(|own| *first < own));
+        is_locked || is_queued || is_taken || follows
+    }
+
+    /// Makes later locks on all keys wait for the writers that are queued now. A shared one would
+    /// otherwise overtake those that wait for another shared lock.
+    pub(crate) fn prioritize_writers(&mut self) {
+        let writers = self.waiting.iter().filter(|(_, waiter)| waiter.request.meta.spec.writes());
+        self.not_overtaken.extend(writers.map(|(ticket, _)| *ticket));
     }
 
     /// Whether a new request must wait for a key.
@@ -166,8 +174,11 @@ impl LockTable {
     /// its ticket, so that its client's later requests do not overtake it.
     pub fn enqueue(&mut self, waiting: LockWaiter) {
         self.last_ticket += 1;
-        let requeued = self.just_dequeued.take_if(|(_, client)| *client == waiting.client());
-        let ticket = requeued.map_or(self.last_ticket, |(ticket, _)| ticket);
+        let requeued = self.just_dequeued.take_if(|(_, client, _)| *client == waiting.client());
+        let ticket = requeued.map_or(self.last_ticket, |(ticket, ..)| ticket);
+        if requeued.is_some_and(|(.., is_not_overtaken)| is_not_overtaken) {
+            self.not_overtaken.insert(ticket);
+        }
         self.by_client.entry(waiting.client()).or_default().insert(ticket);
         for key in &waiting.keys {
             self.by_key.entry(*key).or_default().insert(ticket);
@@ -317,11 +328,12 @@ impl LockTable {
             let waiting = self.waiting.get(&ticket);
             if let Some(waiting) = waiting.filter(|waiting| self.is_runnable(ticket, waiting)) {
                 if !is_ready(waiting) {
-                    self.unready.insert(ticket);
+                    self.not_overtaken.insert(ticket);
                     continue;
                 }
+                let is_not_overtaken = self.not_overtaken.contains(&ticket);
                 let waiting = self.remove_waiter(ticket);
-                self.just_dequeued = Some((ticket, waiting.client()));
+                self.just_dequeued = Some((ticket, waiting.client(), is_not_overtaken));
                 return Some(waiting);
             }
         }
@@ -345,7 +357,7 @@ impl LockTable {
         for key in &waiting.keys {
             self.woken.extend(remove_from_queue(&mut self.by_key, key, ticket));
         }
-        if self.all_keys_waiters.remove(&ticket) | self.unready.remove(&ticket) {
+        if self.all_keys_waiters.remove(&ticket) | self.not_overtaken.remove(&ticket) {
             self.wake_all();
         }
         self.update_in_use();
@@ -371,4 +383,54 @@ fn remove_from_queue<K: std::hash::Hash + Eq>(
         queues.remove(queue_key);
     }
     first
+}
+
+#[cfg(test)]
+mod tests {
+    use eagle_resp::Protocol;
+    use eagle_shard::call::DbId;
+
+    use super::*;
+    use crate::{
+        core::{dispatch::context::RequestMeta, rpc::message::RequestId},
+        table,
+    };
+
+    fn waiter(index: u32, kind: RequestKind, name: &str, keys: &[u64]) -> LockWaiter {
+        let conn = ConnId { index, generation: 0 };
+        let request = PeerRequest {
+            request_id: RequestId::Reply { conn, request: 0 },
+            conn,
+            kind,
+            meta: RequestMeta::plain(table::spec_by_name(name), DbId(0), Protocol::Resp2),
+            first_arg: 0,
+            argc: 0,
+            search: None,
+            shipped: None,
+        };
+        LockWaiter { from: CoreId(0), request, args: OwnedArgs::default(), keys: keys.into() }
+    }
+
+    #[test]
+    fn a_write_barrier_follows_a_write_that_waits_for_another_barrier() {
+        let mut locks = LockTable::default();
+        locks.lock_all_keys(false);
+        locks.enqueue(waiter(1, RequestKind::Run, "set", &[7]));
+        let barrier = waiter(2, RequestKind::LockAll, "dbsize", &[]);
+        let must_wait =
+            |locks: &LockTable, kind| locks.must_wait(kind, false, barrier.client(), []);
+        assert!(!must_wait(&locks, RequestKind::LockAll), "ordinary readers share the lock");
+        locks.prioritize_writers();
+        assert!(must_wait(&locks, RequestKind::TryLockAll));
+        assert!(must_wait(&locks, RequestKind::LockAll));
+        locks.enqueue(barrier);
+        locks.unlock_all_keys(false);
+        // The write finds no space in the log at first.
+        let write = locks.pop_runnable().expect("the write");
+        locks.enqueue(write);
+        assert!(locks.pop_runnable().is_none());
+        locks.wake_all();
+        let order = std::iter::from_fn(|| Some(locks.pop_runnable()?.request.conn.index));
+        assert_eq!(order.collect::<Vec<_>>(), [1, 2]);
+    }
 }
