@@ -53,7 +53,7 @@ pub(crate) mod timed;
 pub use entries::{CollectionView, EntryRef};
 
 /// With tiering, a collection up to this size stays packed however long its items are. A large one
-/// keeps about 650 bytes in memory, and takes a read for each element.
+/// keeps about 680 bytes in memory, and takes a read for each element.
 const TIERED_PACKED_BYTES_MAX: usize = 16 << 10;
 
 impl PackedLimits {
