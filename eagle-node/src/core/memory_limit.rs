@@ -109,7 +109,7 @@ impl Core {
         }
         let reads = if is_tiered { reserve::read_bytes(maxmemory, self.cores.into()) } else { 0 };
         let limit = self.shared.data_memory_limit(maxmemory) - reads;
-        // These only displace data that can move to the disk, so they leave the index's limit alone.
+        // These only displace data that can move to the disk. The index's limit stays the same.
         let transfers = if is_tiered { reserve::transfer_bytes(self, limit) } else { 0 };
         let reclaimable = self.shard.evict_ability(limit);
         let overhead = if is_tiered { self.shard.tiering_overhead_bytes() } else { 0 };

@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     client::sharded_loader::{CoreBatcher, ShardedLoader},
-    shared::loading::LoadingProgress,
+    shared::loading::{LoadingProgress, reader_count},
 };
 
 /// Options for loading a snapshot.
@@ -87,7 +87,7 @@ fn load_items(
         database: 0,
     };
     let mut loaders: Vec<ItemLoader<'_>> =
-        (0..rdb_reader::reader_count(sharded_loader.cores())).map(loader).collect();
+        (0..reader_count(sharded_loader.cores())).map(loader).collect();
     options.loading.set_imported_bytes(options.base_offset);
     let bytes = rdb_reader::read(file, options.ignores_checksums, &mut loaders, &|bytes| {
         options.loading.add_imported_bytes(bytes);

@@ -31,8 +31,6 @@ use eagle_shard::rdb::snapshot::{
     parts::{KeyBatch, PartChecksum, split_into_parts},
 };
 
-/// Maximum number of threads that read a file.
-const READERS_MAX: usize = 8;
 /// Bytes read between progress reports.
 const PROGRESS_BYTES: u64 = 256 << 10;
 
@@ -46,11 +44,6 @@ pub(crate) trait RdbItemSink: Send {
         item: RdbItem,
         snapshot: &mut RdbParser<FileRange<'_>>,
     ) -> Result<(), Self::Error>;
-}
-
-/// The number of reader threads for a node with this many cores (shard threads).
-pub(crate) fn reader_count(cores: usize) -> usize {
-    (cores + 1).min(READERS_MAX)
 }
 
 /// A byte range of a file.

@@ -12,6 +12,14 @@ use eagle_shard as shard;
 
 use crate::origin::CoreId;
 
+/// Maximum number of threads that read an RDB file.
+const READERS_MAX: usize = 8;
+
+/// The number of threads that read an RDB on a node with this many cores (shard threads).
+pub(crate) fn reader_count(cores: usize) -> usize {
+    (cores + 1).min(READERS_MAX)
+}
+
 /// The loading progress of a node's cores. [`Default`]: there is nothing to load.
 #[derive(Debug, Default)]
 pub struct LoadingProgress {

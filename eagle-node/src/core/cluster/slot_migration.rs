@@ -64,6 +64,12 @@ impl MigrationView {
     }
 }
 
+/// Whether any slot is frozen.
+#[inline]
+pub(crate) fn has_frozen_slots(core: &Core) -> bool {
+    core.slot_view.as_ref().is_some_and(|slots| slots.migrations.frozen_slots.is_some())
+}
+
 impl Core {
     /// Makes the shard hide the keys of slots that its replication group (a primary and its
     /// replicas) no longer owns.
@@ -101,7 +107,7 @@ impl Core {
         row: &'static CommandRow,
         key: Option<HashedKey>,
     ) -> bool {
-        if !self.has_frozen_slots()
+        if !has_frozen_slots(self)
             || session.slot_check == SlotCheck::Unchecked
             || !self.uses_frozen_slot(session, row, key)
         {
@@ -159,12 +165,6 @@ impl Core {
                     .is_some_and(may_flush)
         });
         (is_importing || slots.migrations.frozen_slots.is_some()).then_some(MIGRATING)
-    }
-
-    /// Whether any slot is frozen.
-    #[inline]
-    pub(crate) fn has_frozen_slots(&self) -> bool {
-        self.slot_view.as_ref().is_some_and(|slots| slots.migrations.frozen_slots.is_some())
     }
 
     /// Whether a slot is frozen, so that its clients wait.

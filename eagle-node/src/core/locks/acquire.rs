@@ -24,7 +24,7 @@ use crate::{
     core::{
         Core,
         blocked::table::WakeOn,
-        cluster::redirect::SlotCheck,
+        cluster::{redirect::SlotCheck, slot_migration::has_frozen_slots},
         dispatch::context::{RequestContext, RequestMeta},
         locks::table::KeyHashes,
         rpc::message::{
@@ -263,7 +263,7 @@ impl Core {
         let is_blocked = !self.ongoing.locks.is_empty() && {
             // The lock may be the barrier that precedes a change of owner or follows a demotion.
             if request.kind.locks_all()
-                && (self.has_frozen_slots() || !self.config.replica.primary.is_empty())
+                && (has_frozen_slots(self) || !self.config.replica.primary.is_empty())
             {
                 self.ongoing.locks.prioritize_writers();
             }

@@ -413,6 +413,7 @@ mod tests {
 
     #[test]
     fn a_write_barrier_follows_a_write_that_waits_for_another_barrier() {
+        // Each core sends a barrier, and the write arrives between two of them.
         let mut locks = LockTable::default();
         locks.lock_all_keys(false);
         locks.enqueue(waiter(1, RequestKind::Run, "set", &[7]));

@@ -1,7 +1,7 @@
 //! The part of `maxmemory` that tiering leaves to buffers. With tiering, data fills whatever memory
 //! it is given, so it has to yield to them, or the process would exceed its limit.
 
-use crate::{core::Core, import::rdb_reader::reader_count};
+use crate::{core::Core, shared::loading::reader_count};
 
 /// The buffers of a snapshot that is being written.
 const SNAPSHOT_BYTES: u64 = 4 << 20;
@@ -18,8 +18,8 @@ pub(crate) fn read_bytes(maxmemory: u64, cores: u64) -> u64 {
     (BYTES_PER_CORE * cores).min(maxmemory.saturating_sub(SMALL_LIMIT_BYTES) / 4)
 }
 
-/// The bytes that snapshots and replication need now. Data keeps a third of the `limit`, because the
-/// backlog of a slow replica may grow beyond any limit.
+/// The bytes that snapshots and replication need now. Data keeps a third of the `limit`, because
+/// the backlog of a slow replica may grow beyond any limit.
 pub(crate) fn transfer_bytes(core: &Core, limit: u64) -> u64 {
     let shared = &core.shared;
     let mut bytes = shared.replicas.stream_memory_bytes();

@@ -37,7 +37,10 @@ use crate::{
     },
     os::temp_file,
     replication::rewind::PAYLOAD_PREFIX,
-    shared::replication::{key_list::decode_keys, primary_link::SyncKind},
+    shared::{
+        loading::reader_count,
+        replication::{key_list::decode_keys, primary_link::SyncKind},
+    },
 };
 
 /// Bytes that are read at once.
@@ -236,7 +239,7 @@ fn verify_rdb(
     verifier: RdbVerifier,
     ignores_checksums: bool,
 ) -> Result<(), LinkError> {
-    let mut verifiers = vec![verifier; rdb_reader::reader_count(cores)];
+    let mut verifiers = vec![verifier; reader_count(cores)];
     rdb_reader::read(file, ignores_checksums, &mut verifiers, &|_| ()).map(drop)
 }
 

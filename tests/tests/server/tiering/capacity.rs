@@ -139,7 +139,6 @@ impl CapacityTest {
     fn check_memory(&self, what: &str, watch: MemoryWatch) {
         let limit = MAXMEMORY + MAXMEMORY / 10 + self.program_bytes;
         let peak = watch.peak_bytes();
-        println!("{what}: {peak} of {limit} bytes");
         assert!(peak <= limit, "{what}: {peak} bytes are resident, more than {limit}");
     }
 
