@@ -4,9 +4,10 @@
 use crate::{core::Core, shared::loading::reader_count};
 
 /// The buffers of a snapshot that is being written.
-const SNAPSHOT_BYTES: u64 = 4 << 20;
-/// The buffers of a link between a primary and a replica, besides the backlog.
-const LINK_BYTES: u64 = 2 << 20;
+const SNAPSHOT_BYTES: u64 = 6 << 20;
+/// The buffers of a link between a primary and a replica, besides the backlog, and the heaps of
+/// its threads.
+const LINK_BYTES: u64 = 6 << 20;
 /// The buffers of each thread that reads an RDB file.
 const RDB_READER_BYTES: u64 = 3 << 20;
 

@@ -35,7 +35,7 @@ use crate::{
             KEY_LIST_FILE, REWIND_MARKER, SNAPSHOT_FILE, delete_rewound_data, remove_sync_snapshot,
         },
     },
-    os::temp_file,
+    os::{allocator, temp_file},
     replication::rewind::PAYLOAD_PREFIX,
     shared::{
         loading::reader_count,
@@ -112,6 +112,10 @@ fn replace_data(
     }
     if has_persistence {
         remove_import_marker(dir)?;
+    }
+    if config.tiering {
+        // Data is about to use the memory that the readers had.
+        allocator::trim_heaps();
     }
     shared.loading.end_import(*loaded.as_ref().unwrap_or(&0), unix_ms());
     let keys = loaded?;
