@@ -426,11 +426,12 @@ mod tests {
         assert!(must_wait(&locks, RequestKind::LockAll));
         locks.enqueue(barrier);
         locks.unlock_all_keys(false);
-        // The write finds no space in the log at first.
+        // The write finds no space in the log at first, which stalls all writers by a shared lock.
         let write = locks.pop_runnable().expect("the write");
+        locks.lock_all_keys(false);
         locks.enqueue(write);
         assert!(locks.pop_runnable().is_none());
-        locks.wake_all();
+        locks.unlock_all_keys(false);
         let order = std::iter::from_fn(|| Some(locks.pop_runnable()?.request.conn.index));
         assert_eq!(order.collect::<Vec<_>>(), [1, 2]);
     }
