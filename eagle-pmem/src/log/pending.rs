@@ -18,7 +18,11 @@ impl Log {
     /// compacted yet, and freed extents whose memory is not released yet.
     #[inline]
     pub fn bytes_reclaim_pending(&self) -> u64 {
-        self.bytes_dead_pending() + self.bytes_unreleased()
+        match self.durability {
+            Some(_) => self.bytes_dead_pending() + self.bytes_unreleased(),
+            // The end of a snapshot frees all extents that it has pinned at once.
+            None => self.extents.bytes_free_surplus(),
+        }
     }
 
     /// Bytes of dead records that cannot be compacted yet.

@@ -327,6 +327,25 @@ mod tests {
     }
 
     #[test]
+    fn unpinned_extents_count_as_free_until_they_are_released() {
+        // Otherwise the end of a snapshot would make other shards evict keys.
+        let mut log = log(64);
+        log.set_resident_limit(0);
+        let offsets: Vec<PoolOffset> = (0..2000).map(|number| put(&mut log, number)).collect();
+        let guard = log.pin_records();
+        offsets.iter().for_each(|offset| log.mark_dead(*offset));
+        log.commit();
+        let needed = log.memory_bytes();
+        drop(guard);
+        log.commit();
+        assert!(log.bytes_reclaim_pending() > 20 * EXTENT as u64);
+        while log.release_memory() {
+            assert_eq!(log.memory_bytes() - log.bytes_reclaim_pending(), needed);
+        }
+        assert_eq!(log.memory_bytes(), needed);
+    }
+
+    #[test]
     fn pinned_extents_are_compacted_only_when_space_is_low() {
         // Half of each extent is dead, so none is freed without compaction, and no guard is
         // recalled.
