@@ -229,8 +229,11 @@ impl Shard {
     }
 
     /// Clears a non-persistent log if no key is left and no value is partly received, from another
-    /// shard or a client.
+    /// shard or a client. A snapshot whose index is incomplete still needs the flushed tables.
     fn clear_log_if_empty(&mut self) {
+        if active_checkpoint_job(&mut self.snapshot_job, &mut self.checkpoint_job).is_some() {
+            return;
+        }
         let has_pending_imports =
             !self.pending_imports.is_empty() || self.large_strings.has_partly_received();
         if self.is_empty() && !has_pending_imports && self.config.is_memory_only {

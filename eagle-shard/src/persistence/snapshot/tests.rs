@@ -133,6 +133,14 @@ impl RandomWorkload {
     }
 }
 
+fn digests_of(frozen: &mut FrozenShard, now: UnixMs) -> Vec<DataDigest> {
+    let ids: Vec<_> = frozen.shard.collections.tables().map(|(id, _)| id).collect();
+    for id in ids {
+        frozen.shard.collections.build_ordered_index(&frozen.shard.log, id);
+    }
+    (0..DATABASES).map(|db| frozen.shard.digest(DbId(db), now)).collect()
+}
+
 /// Starts snapshots, changes the shard while the index is written, and compares digests.
 fn compare(in_place: bool, seed: u64) {
     let mut workload = RandomWorkload::new(in_place, seed);
@@ -169,12 +177,7 @@ fn compare(in_place: bool, seed: u64) {
             has_checksum: true,
         };
         let mut frozen = FrozenShard::open(cut, &index).expect("the index is the one of the cut");
-        let ids: Vec<_> = frozen.shard.collections.tables().map(|(id, _)| id).collect();
-        for id in ids {
-            frozen.shard.collections.build_ordered_index(&frozen.shard.log, id);
-        }
-        let frozen_digests: Vec<DataDigest> =
-            (0..DATABASES).map(|db| frozen.shard.digest(DbId(db), now)).collect();
+        let frozen_digests = digests_of(&mut frozen, now);
         assert_eq!(frozen_digests, digests, "round {round}, in place: {in_place}, seed {seed}");
         let mut file = RdbWriter::begin(Vec::new(), &header);
         let mut keys = 0;
@@ -194,6 +197,32 @@ fn snapshot_equals_the_state_at_the_cut() {
     for seed in 0..4 {
         compare(true, seed);
         compare(false, seed);
+    }
+}
+
+#[test]
+fn a_flush_of_all_keys_does_not_change_a_snapshot() {
+    // The flush comes before the index is written, and after more and more of it.
+    for (is_memory_only, slices) in [(true, 0), (true, 30), (true, 100), (true, 200), (false, 30)] {
+        let mut workload = RandomWorkload::new(is_memory_only, 3);
+        (0..3000).for_each(|_| workload.step());
+        let (digests, now) = (workload.digests(), workload.now);
+        let (shard, slice) = (&mut workload.shard, WorkBudget { records: 16, is_idle: true });
+        shard.start_snapshot(1);
+        let cut = *shard.take_snapshot_cut().expect("a cut");
+        for _ in 0..slices {
+            shard.run_background(now, slice);
+        }
+        shard.flush_all().expect("space for the flush records");
+        let index = loop {
+            shard.run_background(now, slice);
+            if let Some((index, _)) = shard.take_snapshot_bytes(usize::MAX) {
+                break index;
+            }
+        };
+        let index = MappedCheckpoint::from_bytes(&index, cut.log_position.pool_id).expect("whole");
+        let mut frozen = FrozenShard::open(cut, &index).expect("the index is the one of the cut");
+        assert_eq!(digests_of(&mut frozen, now), digests, "after {slices} slices");
     }
 }
 
