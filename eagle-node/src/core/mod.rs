@@ -353,6 +353,7 @@ impl Core {
         // An epoch is a round in which the cores agree on which transactions are synced everywhere.
         self.advance_epoch(now);
         self.drain_local_messages(now);
+        durability::sync_round::end_turn(self);
         self.commit(now, actions);
         // Updates the search indexes. True if a flush has dropped them.
         if self.shard.index_at_turn_end() {
@@ -448,6 +449,7 @@ impl Core {
             || self.ongoing.can_serve_blocked()
             || !self.peers.links[self.id.index()].outbox.is_empty()
             || self.background_due
+            || durability::sync_round::has_work(self)
             || self.draining && !self.are_transactions_stable()
     }
 

@@ -48,6 +48,7 @@ use crate::{
         HostInfo, SharedState, cluster::pool_positions::PoolPositions, colocation::KeyColocation,
         epochs::EpochTracker, heartbeat::CoreHeartbeats, loading::LoadingProgress,
         replication::replicas::ReplicaRegistry, shutdown::ShutdownState,
+        sync_positions::SyncPositions,
     },
 };
 
@@ -249,6 +250,7 @@ pub(super) fn create_shared(
     // An *epoch* is a round in which the cores agree on which transactions are durable on all
     // shards.
     shared.epochs = EpochTracker::new(cores.into());
+    shared.sync_positions = SyncPositions::new(cores);
     if pool_set.is_some() {
         shared.pool_positions = PoolPositions::new(cores);
     }

@@ -21,6 +21,7 @@ pub mod replication;
 pub(crate) mod shutdown;
 pub mod snapshots;
 pub mod subscribers;
+pub mod sync_positions;
 
 use std::{
     convert::Infallible,
@@ -49,7 +50,7 @@ use crate::{
         command_memory::CommandMemory, epochs::EpochTracker, faults::FaultInjector,
         heartbeat::CoreHeartbeats, intrusions::IntrusionLogLimiter, loading::LoadingProgress,
         login_limiter::LoginLimiter, published::RcuCell, snapshots::SnapshotState,
-        subscribers::SubscriberCounts,
+        subscribers::SubscriberCounts, sync_positions::SyncPositions,
     },
     topology::IndexDefinitions,
 };
@@ -92,6 +93,8 @@ pub struct SharedState {
     pub pool_positions: pool_positions::PoolPositions,
     /// Determines which transactions no crash can roll back.
     pub epochs: EpochTracker,
+    /// Determines the same for the replies that wait for a sync.
+    pub sync_positions: SyncPositions,
     /// The state of the link to this node's primary.
     pub primary_link: PrimaryLinkState,
     /// The keys that this node has changed as a primary.
@@ -226,6 +229,7 @@ impl SharedState {
             pool_positions: pool_positions::PoolPositions::default(),
             key_journal: KeyJournal::default(),
             epochs: EpochTracker::default(),
+            sync_positions: SyncPositions::default(),
             primary_link: PrimaryLinkState::default(),
             heartbeat: CoreHeartbeats::default(),
             holds: holds::SharedHoldPolicy::default(),

@@ -43,7 +43,7 @@ use eagle_node::{
     origin::{ConnId, CoreId, PeerAddr, TurnTime},
     shared::{
         SharedState, epochs::EpochTracker, loading::LoadingProgress,
-        replication::replicas::ReplicaRegistry,
+        replication::replicas::ReplicaRegistry, sync_positions::SyncPositions,
     },
 };
 use eagle_pmem::{Stage, stage::replay};
@@ -260,6 +260,7 @@ impl SimNode {
         let mut shared = SharedState::new(config, params.seed, STARTED_UNIX_MS, 0);
         shared.loading = LoadingProgress::begin(&loads, STARTED_UNIX_MS);
         shared.epochs = EpochTracker::new(params.cores.into());
+        shared.sync_positions = SyncPositions::new(params.cores);
         shared.replicas = ReplicaRegistry::new(params.cores);
         let shared = Arc::new(shared);
         let commit = if params.is_durable { CommitMode::Reported } else { CommitMode::Immediate };

@@ -3,6 +3,7 @@
 
 mod pipelines;
 mod shipping;
+mod synced;
 mod tracking;
 
 use eagle_node::{config::Config, origin::ConnId};

@@ -105,8 +105,8 @@ fn array(value: RespValue) -> Vec<RespValue> {
 impl TransactionFixture {
     fn new(seed: u64, is_holding: bool) -> Self {
         let mut rng = Rng::with_seed(seed ^ 0xa70);
-        let third = if is_holding { SyncMode::EverySec } else { SyncMode::Always };
-        let sync = [SyncMode::EverySec, SyncMode::EverySec, third, SyncMode::No][rng.usize(..4)];
+        let modes = [SyncMode::EverySec, SyncMode::EverySec, SyncMode::Always, SyncMode::No];
+        let sync = modes[rng.usize(..4)];
         let config = Config { sync: Some(sync), ..Config::default() };
         let params = SimParams {
             seed,

@@ -332,11 +332,13 @@ impl ReplyQueue {
     fn add_gate(&mut self, from: usize, durable_position: Option<DurablePosition>) {
         let Some(mut durable_position) = durable_position else { return };
         // The last gate must imply all earlier ones, because a script checks only that one.
-        let replicated = self.gates.back().map_or(0, |last| last.durable_position.replica_batch);
-        durable_position.replica_batch = durable_position.replica_batch.max(replicated);
-        if self.gates.back().is_none_or(|last| !last.durable_position.covers(durable_position)) {
-            self.gates.push_back(ReplyGate { from, durable_position });
+        if let Some(last) = self.gates.back() {
+            if last.durable_position.covers(durable_position) {
+                return;
+            }
+            durable_position = durable_position.after(last.durable_position);
         }
+        self.gates.push_back(ReplyGate { from, durable_position });
     }
 
     /// Holds back the last replies until a position is durable.

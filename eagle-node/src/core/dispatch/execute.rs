@@ -426,12 +426,15 @@ impl Core {
         let start = LogPosition::from_raw(0);
         (replica_batch > 0 || position.is_some()).then(|| {
             let position = position.unwrap_or(start);
-            DurablePosition { position, level: context.meta.durability, replica_batch }
+            DurablePosition {
+                replica_batch,
+                ..DurablePosition::new(position, context.meta.durability)
+            }
         })
     }
 
     /// The log position that a reply waits for if it exposes these keys.
-    fn read_log_position(&self, context: &RequestContext<'_>) -> Option<LogPosition> {
+    pub(crate) fn read_log_position(&self, context: &RequestContext<'_>) -> Option<LogPosition> {
         let level = context.meta.durability;
         if !self.durability.gate.is_dirty(level) {
             return None;

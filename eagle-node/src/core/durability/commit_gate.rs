@@ -19,8 +19,8 @@
 //!
 //! A transaction's writes do not count as synced until it is *stable*, which means that no crash
 //! can roll it back. Other clients can see them after the unlock, although another shard may not
-//! have synced its part. The core learns which transactions are stable at the end of an *epoch*, a
-//! periodic round in which all cores sync their logs (`core::transaction::epoch`).
+//! have synced its part. The core learns which transactions are stable at the end of a *sync
+//! round*, in which it waits for the syncs of other shards (`core::durability::sync_round`).
 //!
 //! In a cluster, replies also wait until all in-sync replicas have the data that they expose
 //! ([`crate::core::replication::replica_gate`]).
@@ -57,8 +57,8 @@ pub enum DurabilityLevel {
     Synced,
 }
 
-/// The condition for sending a reply: the log is durable at this level up to this position, and the
-/// replicas have acknowledged this replication batch.
+/// The condition for sending a reply: the log is durable at this level up to this position, the
+/// replicas have acknowledged this replication batch, and this sync round has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DurablePosition {
     /// The log position that must be reached.
@@ -68,13 +68,15 @@ pub struct DurablePosition {
     /// The numbered batch of the replication stream that all in-sync replicas must have; 0 for
     /// none.
     pub replica_batch: u64,
+    /// The sync round that covers what the reply exposes of other shards; 0 for none.
+    pub sync_round: u64,
 }
 
 impl DurablePosition {
     /// A condition that needs no replicas.
     #[must_use]
     pub fn new(position: LogPosition, level: DurabilityLevel) -> Self {
-        Self { position, level, replica_batch: 0 }
+        Self { position, level, replica_batch: 0, sync_round: 0 }
     }
 
     /// A condition that only needs replicas.
@@ -89,6 +91,18 @@ impl DurablePosition {
         self.position >= other.position
             && self.level >= other.level
             && self.replica_batch >= other.replica_batch
+            && self.sync_round >= other.sync_round
+    }
+
+    /// This condition, with the waits of an earlier one for replicas and for other shards.
+    #[inline]
+    #[must_use]
+    pub fn after(self, earlier: Self) -> Self {
+        Self {
+            replica_batch: self.replica_batch.max(earlier.replica_batch),
+            sync_round: self.sync_round.max(earlier.sync_round),
+            ..self
+        }
     }
 }
 
@@ -101,13 +115,15 @@ pub struct DurableWatermarks {
     pub synced: LogPosition,
     /// All in-sync replicas have the replication batches up to this number.
     pub replica_batch: u64,
+    /// The last sync round that has ended.
+    pub sync_round: u64,
 }
 
 impl DurableWatermarks {
     /// With the same position for both levels.
     #[must_use]
     pub fn all_at(position: LogPosition) -> Self {
-        Self { written: position, synced: position, replica_batch: u64::MAX }
+        Self { written: position, synced: position, replica_batch: u64::MAX, sync_round: 0 }
     }
 
     /// The position at this level.
@@ -125,6 +141,7 @@ impl DurableWatermarks {
     pub fn covers(self, durable_position: DurablePosition) -> bool {
         durable_position.position <= self.at(durable_position.level)
             && durable_position.replica_batch <= self.replica_batch
+            && durable_position.sync_round <= self.sync_round
     }
 }
 
@@ -237,10 +254,12 @@ pub struct CommitGate {
     /// Keys changed by commits that the sync in flight covers.
     being_synced: KeyFilter,
     /// The log position of the first unlocked transaction that is not stable: among those before
-    /// the current epoch, and among later ones.
+    /// the current sync round, and among later ones.
     unstable_from: [Option<LogPosition>; 2],
     /// The keys of these transactions.
     unstable_keys: [KeyFilter; 2],
+    /// The last sync round that has begun.
+    sync_round: u64,
     /// Tracks the acknowledgements of replicas.
     pub replicas: ReplicaGate,
 }
@@ -261,6 +280,7 @@ impl CommitGate {
             being_synced: KeyFilter::new(),
             unstable_from: [None; 2],
             unstable_keys: [KeyFilter::new(), KeyFilter::new()],
+            sync_round: 0,
             replicas: ReplicaGate::default(),
         }
     }
@@ -312,11 +332,10 @@ impl CommitGate {
         self.unstable_from[0].or(self.unstable_from[1])
     }
 
-    /// Whether a reply that waits for this position also waits for the end of an epoch.
+    /// Whether a reply that waits for this position also waits for the end of a sync round.
     #[must_use]
-    pub fn needs_epoch_end(&self, position: LogPosition) -> bool {
-        self.first_unstable()
-            .is_some_and(|first| position > first && self.watermarks.synced > first)
+    pub fn needs_sync_round(&self, position: LogPosition) -> bool {
+        self.first_unstable().is_some_and(|first| position > first)
     }
 
     /// Records that a transaction's keys were unlocked. `position` is the end of the log before its
@@ -346,15 +365,30 @@ impl CommitGate {
         }
     }
 
-    /// Starts an epoch. The transactions that have released their locks are stable when it ends.
-    pub fn begin_epoch(&mut self) {
+    /// The number of the sync round that begins next.
+    #[must_use]
+    pub fn next_sync_round(&self) -> u64 {
+        self.sync_round + 1
+    }
+
+    /// Whether a sync round has begun and not ended.
+    #[must_use]
+    pub fn is_in_sync_round(&self) -> bool {
+        self.sync_round > self.watermarks.sync_round
+    }
+
+    /// Starts a sync round. The transactions that have released their locks are stable when it
+    /// ends.
+    pub fn begin_sync_round(&mut self) {
+        self.sync_round += 1;
         self.unstable_from[0] = self.unstable_from[0].or(self.unstable_from[1].take());
         let [first, second] = &mut self.unstable_keys;
         first.drain_from(second);
     }
 
-    /// Ends the epoch.
-    pub fn end_epoch(&mut self) {
+    /// Ends the sync round.
+    pub fn end_sync_round(&mut self) {
+        self.watermarks.sync_round = self.sync_round;
         self.unstable_from[0] = None;
         self.unstable_keys[0].clear();
     }
@@ -453,7 +487,7 @@ impl CommitGate {
     pub fn begin_commit(&mut self, position: LogPosition, log_end: LogPosition) {
         debug_assert!(self.can_commit());
         if self.mode == CommitMode::Immediate {
-            self.watermarks = DurableWatermarks::all_at(position);
+            (self.watermarks.written, self.watermarks.synced) = (position, position);
             return;
         }
         if position > self.watermarks.written {

@@ -9,6 +9,7 @@ mod position;
 pub(crate) mod recovery;
 pub(crate) mod scrub;
 pub mod storage;
+pub(crate) mod sync_round;
 
 use eagle_shard::shard::Shard;
 
@@ -20,6 +21,7 @@ use self::{
     recovery::RecoveryPhase,
     scrub::Scrubber,
     storage::StorageOperations,
+    sync_round::SyncRounds,
 };
 use crate::{
     config::{Config, SyncMode},
@@ -34,6 +36,8 @@ pub(crate) struct DurabilityState {
     pub gate: CommitGate,
     /// The storage operations in progress.
     pub storage: StorageOperations,
+    /// The waits for the syncs of other shards.
+    pub rounds: SyncRounds,
     /// The checkpoint (a copy of the shard's index, which shortens recovery) in progress.
     pub checkpointer: Checkpointer,
     /// The save of the search indexes in progress.
@@ -89,6 +93,7 @@ impl DurabilityState {
         Self {
             gate: CommitGate::new(commit, position),
             storage: StorageOperations::new(position),
+            rounds: SyncRounds::default(),
             checkpointer: Checkpointer::default(),
             index_saver: IndexSaver::default(),
             scrubber: Scrubber::default(),

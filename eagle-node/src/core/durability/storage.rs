@@ -6,7 +6,7 @@
 //!
 //! ```text
 //!  sync      end of turn                         write completes         sync completes
-//!  always    write, with a linked sync                                   replies are sent
+//!  always    copy to the stage; write, with a linked sync                replies are sent
 //!  everysec  copy to the stage: replies are sent
 //!            stage is full: write                replies are sent
 //!  no        the same
@@ -83,7 +83,7 @@ pub(crate) struct StorageOperations {
     is_next_write_awaited: bool,
     /// A client or the node needs the log synced up to here.
     sync_wanted_to: LogPosition,
-    /// The same without the syncs of epochs, which need no transaction to be stable.
+    /// The same without the syncs for other cores, which need no transaction to be stable.
     stable_wanted_to: LogPosition,
     last_sync_us: u64,
     last_write_us: u64,
@@ -210,8 +210,8 @@ impl StorageOperations {
 impl DurabilityState {
     /// Whether a client waits for synced writes of a transaction that a crash of another shard
     /// could still roll back.
-    pub(crate) fn awaits_epoch_end(&self) -> bool {
-        self.gate.needs_epoch_end(self.storage.stable_wanted_to)
+    pub(crate) fn awaits_stable_transactions(&self) -> bool {
+        self.gate.needs_sync_round(self.storage.stable_wanted_to)
     }
 
     /// The level of durability that a connection's replies wait for.
@@ -274,13 +274,14 @@ impl DurabilityState {
             return;
         }
         let storage = &mut self.storage;
-        if self.sync_mode == SyncMode::Always
-            && storage.syncing.is_some()
-            && !storage.is_next_write_awaited
-        {
+        // With `always`, only direct transactions need the stage: they commit before the sync.
+        let is_always = self.sync_mode == SyncMode::Always;
+        let has_holders = context.config.lends_cores && context.shard.config().shard_count > 1;
+        let uses_stage = (!is_always || has_holders && context.shard.stage().is_some())
+            && !self.recovery.wants_sync();
+        if is_always && !uses_stage && storage.syncing.is_some() && !storage.is_next_write_awaited {
             return;
         }
-        let uses_stage = self.sync_mode != SyncMode::Always && !self.recovery.wants_sync();
         let committed = context.shard.commit_without_write(uses_stage);
         storage.is_next_write_awaited = false;
         storage.committed_to = committed.position;
@@ -637,11 +638,10 @@ impl DurabilityState {
 
     /// Whether no operation is in flight, and everything is as durable as it can be.
     pub(crate) fn is_settled(&self, shard: &Shard) -> bool {
-        let all = DurableWatermarks::all_at(shard.log_position());
         let durable = !self.is_durable
             || self.gate.has_failed()
             || !self.is_loaded()
-            || self.gate.storage_watermarks() == all;
+            || self.gate.synced_to() == shard.log_position();
         durable && self.storage.is_idle() && self.checkpointer.is_idle() && self.scrubber.is_idle()
     }
 

@@ -141,7 +141,7 @@ pub(crate) fn join<'k>(
     {
         return false;
     }
-    let mut transaction = DirectTransaction::new(conn, scope, writes, cores);
+    let mut transaction = DirectTransaction::new(home, session, (scope, writes), cores);
     if writes {
         for id in cores.difference(home.hold.batch.reserved).iter() {
             let reserved = core_at(home, id).shard.reserve_transaction(WriteSize::default());
@@ -207,10 +207,11 @@ fn commit_open(home: &mut Core, session: &mut Session, now: TurnTime) -> bool {
         return true;
     }
     let scope = if batch.has_all_keys { KeyScope::All } else { KeyScope::Declared };
-    let mut transaction = DirectTransaction::new(session.conn, scope, true, batch.reserved);
-    transaction.called = batch.open;
+    let TransactionBatch { reserved, open, needs_markers, .. } = *batch;
+    let mut transaction = DirectTransaction::new(home, session, (scope, true), reserved);
+    transaction.called = open;
     home.hold.transaction = Some(transaction);
-    if !batch.needs_markers {
+    if !needs_markers {
         direct::commit_separately(home, now);
     }
     let mut keys = std::mem::take(&mut home.hold.batch.keys);

@@ -13,6 +13,9 @@
 //! ([`crate::core::transaction::commit`]), in the same order: no `Commit` is appended before every
 //! part survives a process crash. A single writer needs no markers.
 //!
+//! With `sync always` it commits in the same way. Its reply then waits for the holder's next sync
+//! round ([`sync_round`]) if it has written on another shard, or has read unsynced data there.
+//!
 //! A transaction that cannot finish at once takes its locks ([`take_locks`]). They are free,
 //! because they were when it began. From then on it is an ordinary transaction.
 //!
@@ -43,10 +46,13 @@ use crate::{
         call::NodeHandler,
         connection::{Session, StopReason, command_memory::STEP_BYTES_MIN, replies::MuteMode},
         dispatch::{
-            context::RequestContext,
+            context::{RequestContext, RequestMeta},
             execute::{CommandCaller, NoReply},
         },
-        durability::commit_gate::{DurabilityLevel, DurablePosition},
+        durability::{
+            commit_gate::{DurabilityLevel, DurablePosition},
+            sync_round,
+        },
         locks::{acquire::LockedKeys, table::KeyHashes},
         rpc::message::RequestKind,
         tiering::plan,
@@ -148,6 +154,8 @@ pub(crate) struct DirectTransaction {
     conn: ConnId,
     pub(crate) scope: KeyScope,
     pub(crate) writes: bool,
+    /// What its client's replies wait for.
+    level: DurabilityLevel,
     pub(super) cores: CoreSet,
     /// The cores that it has called. If it may write, each has an open group of records.
     pub(super) called: CoreSet,
@@ -161,9 +169,16 @@ pub(crate) struct DirectTransaction {
 
 impl DirectTransaction {
     /// A transaction that has called none of its cores.
-    pub(super) fn new(conn: ConnId, scope: KeyScope, writes: bool, cores: CoreSet) -> Self {
+    pub(super) fn new(
+        home: &Core,
+        session: &Session,
+        (scope, writes): (KeyScope, bool),
+        cores: CoreSet,
+    ) -> Self {
+        let (conn, level) =
+            (session.conn, home.durability.durability_level(session.options.durability));
         let (called, unwritten, withheld_slot, prepared) = Default::default();
-        Self { conn, scope, writes, cores, called, unwritten, withheld_slot, prepared }
+        Self { conn, scope, writes, level, cores, called, unwritten, withheld_slot, prepared }
     }
 }
 
@@ -244,7 +259,7 @@ fn try_begin(
     {
         return HoldOutcome::UsesLocks;
     }
-    home.hold.transaction = Some(DirectTransaction::new(conn, scope, writes, cores));
+    home.hold.transaction = Some(DirectTransaction::new(home, session, (scope, writes), cores));
     HoldOutcome::Direct
 }
 
@@ -287,9 +302,11 @@ pub(super) fn prepare_core(home: &mut Core, id: CoreId, now: TurnTime) -> CoreRe
         return CoreReadiness::Unavailable;
     }
     let has_stream = home.ongoing.replication.is_on();
+    let has_files = home.durability.gate.commits_need_file_io();
     let core = core_at(home, id);
     if !policy::is_in_normal_service(core)
         || core.ongoing.replication.is_on() != has_stream
+        || core.durability.gate.commits_need_file_io() != has_files
         || !core.ongoing.replication.is_flushed()
     {
         return CoreReadiness::Unavailable;
@@ -498,6 +515,9 @@ pub(super) fn call_with_hashes(
     hashes: &[HashedKey],
     out: &mut Vec<u8>,
 ) -> Result<Option<DurablePosition>, NoReply> {
+    if context.meta.durability == DurabilityLevel::Synced && to != home.id {
+        return call_synced(home, to, context, hashes, out);
+    }
     let caller = CommandCaller::new((home.id, current(home).conn), true);
     let core = open(home, to, context.now);
     core.shard.prefetched_keys.extend_from_slice(hashes);
@@ -515,6 +535,38 @@ pub(super) fn call_with_hashes(
     }))
 }
 
+/// The same on a held core, for a client whose replies wait for syncs.
+#[cold]
+fn call_synced(
+    home: &mut Core,
+    to: CoreId,
+    context: &RequestContext<'_>,
+    hashes: &[HashedKey],
+    out: &mut Vec<u8>,
+) -> Result<Option<DurablePosition>, NoReply> {
+    // The held core has no reply that waits, so it needs no sync round of its own.
+    let meta = RequestMeta { durability: DurabilityLevel::Written, ..context.meta };
+    let replicated = call_with_hashes(home, to, &RequestContext { meta, ..*context }, hashes, out)?;
+    let core = core_at(home, to);
+    let unsynced = match context.meta.spec.writes() {
+        true => core.durability.gate.commits_need_file_io().then(|| core.shard.log_position()),
+        false => core.read_log_position(context),
+    };
+    if let Some(position) = unsynced {
+        sync_round::require_sync(use_core(home, to), position);
+    } else if replicated.is_none() {
+        return Ok(None);
+    }
+    // A later condition of a script replaces the earlier ones, so all have the same level.
+    let own = DurablePosition {
+        replica_batch: replicated.map_or(0, |position| position.replica_batch),
+        sync_round: unsynced.map_or(0, |_| sync_round::require_round(home)),
+        ..DurablePosition::new(home.shard.log_position(), DurabilityLevel::Synced)
+    };
+    home.durability.storage.request_durability(own, home.durability.gate.watermarks());
+    Ok(Some(own))
+}
+
 /// The condition that implies two others of the same log and level.
 #[inline]
 pub(crate) fn later(
@@ -522,9 +574,7 @@ pub(crate) fn later(
     second: Option<DurablePosition>,
 ) -> Option<DurablePosition> {
     let (Some(first), Some(second)) = (first, second) else { return first.or(second) };
-    let position = first.position.max(second.position);
-    let replica_batch = first.replica_batch.max(second.replica_batch);
-    Some(DurablePosition { position, replica_batch, ..first })
+    Some(DurablePosition { position: first.position.max(second.position), ..first.after(second) })
 }
 
 /// Runs a command of the transaction whose keys are on one shard. Returns false, after taking the
@@ -574,17 +624,24 @@ pub(crate) fn inspect(home: &mut Core, id: CoreId) -> &Core {
 }
 
 /// Ends the open groups, with the marker from `step` on the shards that have written. Returns those
-/// shards, and the transaction's ID if `step` has given a marker for them.
+/// shards, and the transaction's ID if `step` has given a marker for them. It may write more unless
+/// it `is_complete`.
 fn end_groups(
     home: &mut Core,
+    is_complete: bool,
     step: impl FnOnce(CoreSet) -> Option<TransactionStep>,
 ) -> (CoreSet, Option<TransactionId>) {
-    let DirectTransaction { writes, called, unwritten, .. } = *current(home);
+    let DirectTransaction { writes, level, called, unwritten, .. } = *current(home);
     if !writes {
         return (CoreSet::default(), None);
     }
     let writers = called.iter().filter(|id| core_at(home, *id).shard.group_has_records());
-    let writers = unwritten.union(writers.collect());
+    let mut writers = unwritten.union(writers.collect());
+    if level == DurabilityLevel::Synced && !(is_complete && writers.is_empty()) {
+        // A power loss that takes what it has read must take its writes too.
+        let is_unsynced = |id: &CoreId| core_at(home, *id).durability.gate.is_dirty(level);
+        writers = writers.union(called.iter().filter(is_unsynced).collect());
+    }
     let mark = step(writers).map(|step| {
         let id = home.ongoing.transactions.next_id(home.id, &home.shared.epochs);
         TransactionMark { id, step }
@@ -602,7 +659,8 @@ fn end_groups(
 /// Commits the records so far without markers, because no shard's depend on another's. The
 /// transaction's own commit then only waits for the shards that could not write them at once.
 pub(super) fn commit_separately(home: &mut Core, now: TurnTime) {
-    let (others, called) = (end_groups(home, |_| None).0.without(home.id), current(home).called);
+    let (others, called) =
+        (end_groups(home, true, |_| None).0.without(home.id), current(home).called);
     let unwritten = others.iter().filter(|id| !commit_now(core_at(home, *id), now)).collect();
     current(home).unwritten = unwritten;
     for id in called.iter() {
@@ -626,7 +684,8 @@ pub(super) fn commit_keys(home: &mut Core, keys: &[(CoreId, HashedKey)], now: Tu
         (writers.len() > 1)
             .then(|| TransactionStep::Prepare(writers.iter().map(|id| id.0).collect()))
     };
-    let (writers, marked) = end_groups(home, prepare);
+    let (writers, marked) = end_groups(home, true, prepare);
+    let written_before = home.durability.gate.storage_watermarks().written;
     // The commit gate covers a transaction that has only written to the holder's log.
     if !writers.without(home.id).is_empty() {
         if !writers.contains(home.id) {
@@ -646,6 +705,11 @@ pub(super) fn commit_keys(home: &mut Core, keys: &[(CoreId, HashedKey)], now: Tu
         for (id, key) in keys.iter().filter(|(id, _)| writers.contains(*id)) {
             core_at(home, *id).durability.gate.mark_unstable(key.hash.raw());
         }
+        if current(home).level == DurabilityLevel::Synced && writers.contains(home.id) {
+            // The replies of its calls here wait for positions before its markers.
+            let gate = &mut home.durability.gate;
+            gate.record_unlock(written_before, DurabilityLevel::Written, &[], is_all_keys);
+        }
         writers.iter().for_each(|id| append_commit(core_at(home, id), transaction, is_all_keys));
     }
     finish(home, now);
@@ -654,6 +718,7 @@ pub(super) fn commit_keys(home: &mut Core, keys: &[(CoreId, HashedKey)], now: Tu
 
 fn append_commit(core: &mut Core, transaction: TransactionId, is_all_keys: bool) {
     let position = core.shard.log_position();
+    core.shared.sync_positions.require(core.id, position);
     core.durability.gate.record_unlock(position, DurabilityLevel::Written, &[], is_all_keys);
     core.shard.append_transaction_commit(transaction);
 }
@@ -685,7 +750,7 @@ pub(crate) fn take_locks(home: &mut Core, mut locks: LockedKeys) -> LockedKeys {
     // `PieceEnd` tells recovery that more records of the transaction follow.
     let (writers, id) = match prepared {
         Some((id, writers)) => (writers, Some(id)),
-        None => end_groups(home, |_| Some(TransactionStep::PieceEnd)),
+        None => end_groups(home, false, |_| Some(TransactionStep::PieceEnd)),
     };
     home.hold.transaction = None;
     // Each of its shards gets an unlock, which releases the reserved space.

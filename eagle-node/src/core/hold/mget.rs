@@ -18,15 +18,16 @@ use crate::core::{
         context::{RequestContext, RequestMeta},
         execute::NoReply,
     },
-    durability::commit_gate::DurablePosition,
+    durability::commit_gate::{DurabilityLevel, DurablePosition},
 };
 
 /// Whether a command is an `MGET` that the cores of its keys need not know about. They must if they
-/// track its keys, or if its reply waits for replicas.
+/// track its keys, or if its reply waits for replicas or syncs.
 pub(super) fn applies(home: &Core, meta: &RequestMeta) -> bool {
     std::ptr::eq(meta.spec, MGET)
         && !meta.tracks_reads
         && !meta.is_replayed
+        && meta.durability == DurabilityLevel::Written
         && !home.durability.gate.replicas.is_on()
 }
 

@@ -21,7 +21,6 @@
 
 use super::{HoldState, direct};
 use crate::{
-    config::SyncMode,
     core::{
         Core, connection::Session, durability::commit_gate::DurabilityLevel,
         moves::placement::SPREAD_CORES_MIN, transaction::key_analysis::KeyScope,
@@ -192,12 +191,16 @@ pub(crate) fn may_run_directly(home: &Core, session: &Session) -> bool {
         && !session.keys_are_locked()
         && !session.is_internal()
         && !session.replies.is_muted()
-        // A sync takes so long that only the transaction's own keys may wait for it.
-        && home.durability.durability_level(session.options.durability) == DurabilityLevel::Written
+        // A sync round may wait for any shard. With locks, the healthy ones still serve.
+        && !(waits_for_syncs(home, session) && home.shared.sync_positions.has_any_failed())
         && !home.metrics.monitor.has_monitors()
         && !home.metrics.hot_keys.is_on()
         && !home.has_busy_scripts()
         && is_in_normal_service(home)
+}
+
+fn waits_for_syncs(home: &Core, session: &Session) -> bool {
+    home.durability.durability_level(session.options.durability) == DurabilityLevel::Synced
 }
 
 /// Whether a script or an `EXEC` whose keys are all on another core had better be shipped there.
@@ -208,7 +211,9 @@ pub(crate) fn prefers_shipping(
     is_script: bool,
     now: TurnTime,
 ) -> bool {
-    gains_from_parallelism(home, is_script, now)
+    // Its reply then waits for the sync of one shard only.
+    waits_for_syncs(home, session)
+        || gains_from_parallelism(home, is_script, now)
         || !may_run_directly(home, session)
         || !direct::may_hold(home, CoreSet::from_iter([owner]), KeyScope::Declared)
 }
@@ -226,7 +231,6 @@ pub(crate) fn gains_from_parallelism(home: &Core, is_script: bool, now: TurnTime
 /// Whether a core is in none of the states that only the lock table handles.
 pub(super) fn is_in_normal_service(core: &Core) -> bool {
     core.config_version == core.shared.config_version()
-        && core.durability.sync_mode != SyncMode::Always
         && !core.draining
         && !core.is_node_loading()
         && !core.is_recovering()

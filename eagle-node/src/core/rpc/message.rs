@@ -16,6 +16,7 @@
 
 use std::sync::Arc;
 
+use eagle_pmem::LogPosition;
 use eagle_resp::{ArgRange, Args};
 use eagle_shard::memory::reservation::MemoryReservation;
 
@@ -283,6 +284,11 @@ pub struct PeerMessage {
     pub events: PeerEvents,
     /// The memory reservations for its large responses.
     pub reservations: Vec<MemoryReservation>,
+    /// The sender's sync round waits until the receiver's log is synced up to here. This is no
+    /// request, because the responses that use up the credit may wait for that round.
+    pub sync_request: Option<LogPosition>,
+    /// The sender has synced what the receiver asked for, or has failed.
+    pub reports_sync: bool,
 }
 
 /// Converts an offset in a message's buffers. The outbox ensures that it fits in 32 bits
@@ -300,6 +306,8 @@ impl PeerMessage {
             && self.slowlog_parts.is_empty()
             && self.monitor_lines.is_empty()
             && self.events.is_empty()
+            && self.sync_request.is_none()
+            && !self.reports_sync
     }
 
     /// The arguments of a request.
@@ -364,6 +372,8 @@ impl PeerMessage {
         self.monitor_lines.append(&mut later.monitor_lines);
         self.events.append(&mut later.events);
         self.reservations.append(&mut later.reservations);
+        self.sync_request = self.sync_request.max(later.sync_request);
+        self.reports_sync |= later.reports_sync;
     }
 
     /// Empties it, retaining buffers of ordinary size for reuse.
@@ -373,7 +383,7 @@ impl PeerMessage {
         self.args.clear();
         self.responses.clear();
         self.reservations.clear();
-        self.posted_us = 0;
+        (self.posted_us, self.sync_request, self.reports_sync) = (0, None, false);
         self.slowlog_parts.clear();
         self.part_times.clear();
         for buffer in [&mut self.bytes, &mut self.response_bytes] {

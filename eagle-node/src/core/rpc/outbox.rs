@@ -19,6 +19,7 @@
 
 use std::collections::VecDeque;
 
+use eagle_pmem::LogPosition;
 use eagle_shard::memory::reservation::MemoryReservation;
 
 use super::message::{PeerMessage, PeerRequest, PeerResponse, RequestId, RequestKind};
@@ -121,6 +122,16 @@ impl PeerOutbox {
     /// Events for that core and its clients.
     pub(crate) fn events(&mut self) -> &mut PeerEvents {
         &mut self.growing.events
+    }
+
+    /// Asks that core to sync its log up to `position`, and to report that.
+    pub(crate) fn request_sync(&mut self, position: LogPosition) {
+        self.growing.sync_request = Some(position);
+    }
+
+    /// Makes that core check its sync round.
+    pub(crate) fn report_sync(&mut self) {
+        self.growing.reports_sync = true;
     }
 
     /// The buffer to which the next response's bytes are appended.

@@ -20,7 +20,7 @@ use crate::{
             context::RequestContext,
             execute::{CommandCaller, ExecOutcome, NoReply},
         },
-        durability::commit_gate::DurablePosition,
+        durability::{commit_gate::DurablePosition, sync_round},
         locks::table::{KeyHashes, LockWaiter},
         moves,
         rpc::{
@@ -133,6 +133,9 @@ impl Core {
         if !message.events.is_empty() {
             let events = std::mem::take(&mut message.events);
             self.handle_peer_events(from, &events);
+        }
+        if let Some(position) = message.sync_request {
+            sync_round::on_request(self, from, position);
         }
         message.reservations.clear();
         let mut start = 0;

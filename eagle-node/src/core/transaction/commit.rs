@@ -306,6 +306,7 @@ impl Core {
             .get_mut(&client)
             .expect("a writer was enlisted");
         participant.is_multi_shard = shards.iter().any(|shard| shard != self.id.0);
+        let commits_unsynced = participant.is_multi_shard && level == DurabilityLevel::Written;
         if participant.prepared.replace(level).is_none() {
             write_marker(
                 &mut self.shard,
@@ -313,6 +314,9 @@ impl Core {
             );
         }
         let durable_position = DurablePosition::new(self.shard.log_position(), level);
+        if commits_unsynced {
+            self.shared.sync_positions.require(self.id, durable_position.position);
+        }
         if self.durability.gate.commits_need_file_io() {
             self.durability
                 .storage

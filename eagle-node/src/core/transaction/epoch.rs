@@ -1,7 +1,7 @@
 //! A core's part in the epoch protocol ([`crate::shared::epochs`]). An epoch is a periodic round in
 //! which all cores sync their logs. At its end, the core knows which transactions are *stable*:
-//! durable on all shards, so that no crash can roll them back. The log can then reuse their space,
-//! and replies under `sync always` can be sent.
+//! durable on all shards, so that no crash can roll them back. The log can then reuse their space.
+//! Replies do not wait for epochs, which involve all cores (`core::durability::sync_round`).
 //!
 //! Core 0 starts an epoch every second while any transaction is unstable, and immediately if
 //! something waits for one. With `sync no`, it only starts one if something waits.
@@ -52,9 +52,7 @@ impl Core {
         let (id, number) = (self.id, self.shared.epochs.current());
         let epoch = &mut self.ongoing.epoch;
         if number > epoch.number {
-            // The transactions that have released their locks are stable when this epoch ends. The
-            // gate holds back the replies that need that.
-            self.durability.gate.begin_epoch();
+            self.durability.rounds.is_due = true;
             let oldest = self
                 .ongoing
                 .transactions
@@ -67,7 +65,6 @@ impl Core {
             let position = self.shard.log_position();
             epoch.stage = EpochStage::Syncing(position);
             if self.durability.gate.commits_need_file_io() {
-                // If this counted as a waiting reply, each epoch would start the next one at once.
                 self.durability.storage.request_sync(position);
             }
         }
@@ -81,7 +78,6 @@ impl Core {
             && let Some(stable_below_epoch) = self.shared.epochs.stable_below_epoch(number)
         {
             epoch.stage = EpochStage::Finished;
-            self.durability.gate.end_epoch();
             if self.shard.has_unstable_transactions() {
                 self.shard.set_all_shards_durable_epoch(stable_below_epoch);
             }
@@ -89,16 +85,13 @@ impl Core {
         }
     }
 
-    /// Requests an epoch if any transaction is unstable. It is urgent if a shutdown (`draining`), a
-    /// reply or a writer that needs space waits for it, but not if space could merely be freed.
+    /// Requests an epoch if any transaction is unstable. It is urgent if a shutdown (`draining`)
+    /// or a writer that needs space waits for it, but not if space could merely be freed.
     fn request_epoch(&mut self) {
         if !self.shard.has_unstable_transactions() {
             return;
         }
-        let is_awaited = self.draining
-            || self.durability.awaits_epoch_end()
-            || self.shard.space_needs_stable_transactions();
-        if is_awaited {
+        if self.draining || self.shard.space_needs_stable_transactions() {
             self.shared.epochs.request_urgent();
         } else if self.durability.sync_mode != SyncMode::No || self.shard.waits_for_transactions() {
             self.shared.epochs.request();

@@ -32,6 +32,11 @@ const PIPELINES: DetectingTest = DetectingTest {
     target: "--test model",
     name: "holds::pipelines::a_blocked_client_is_served_between_the_commands_of_a_batch",
 };
+const SYNCED: DetectingTest = DetectingTest {
+    file: "tests/tests/model/holds/synced.rs",
+    target: "--test model",
+    name: "holds::synced::no_power_loss_takes_what_a_synced_reply_has_shown",
+};
 const DIRECT: &str = "eagle-node/src/core/hold/direct.rs";
 
 pub(crate) const MUTATIONS: &[SourceMutation] = &[
@@ -99,6 +104,48 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
         original: "home.ongoing.replication.take_pending_from(&mut core.ongoing.replication);",
         mutated: "let _ = core;",
         found_by: STREAM,
+    },
+    SourceMutation {
+        name: "a synced reply does not wait for the syncs of held shards",
+        file: DIRECT,
+        original: "unsynced.map_or(0, |_| sync_round::require_round(home))",
+        mutated: "0",
+        found_by: SYNCED,
+    },
+    SourceMutation {
+        name: "a synced reply does not wait for what it has read on a held shard",
+        file: DIRECT,
+        original: "core.read_log_position(context)",
+        mutated: "None",
+        found_by: SYNCED,
+    },
+    SourceMutation {
+        name: "a synced transaction writes no markers where it has read unsynced data",
+        file: DIRECT,
+        original: "core_at(home, *id).durability.gate.is_dirty(level)",
+        mutated: "false",
+        found_by: SYNCED,
+    },
+    SourceMutation {
+        name: "a synced reply waits only for the position before the holder's markers",
+        file: DIRECT,
+        original: "current(home).level == DurabilityLevel::Synced && writers.contains(home.id)",
+        mutated: "false",
+        found_by: SYNCED,
+    },
+    SourceMutation {
+        name: "a sync round misses the parts of direct transactions",
+        file: DIRECT,
+        original: "core.shared.sync_positions.require(core.id, position);",
+        mutated: "let _ = position;",
+        found_by: SYNCED,
+    },
+    SourceMutation {
+        name: "a sync round misses the parts of transactions with locks",
+        file: "eagle-node/src/core/transaction/commit.rs",
+        original: "self.shared.sync_positions.require(self.id, durable_position.position);",
+        mutated: "let _ = durable_position;",
+        found_by: SYNCED,
     },
     SourceMutation {
         name: "a batch that waits for its writes sends its earlier replies",

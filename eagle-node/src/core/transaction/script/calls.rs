@@ -204,12 +204,11 @@ pub(super) fn take_reply(session: &mut Session) -> Option<Vec<u8>> {
     }
     let (bytes, durable_position) = session.replies.take_all();
     let script = session.script.as_mut()?;
-    if let Some(mut durable_position) = durable_position
+    if let Some(durable_position) = durable_position
         && script.durable_position.is_none_or(|before| !before.covers(durable_position))
     {
-        let replicated = script.durable_position.map_or(0, |before| before.replica_batch);
-        durable_position.replica_batch = durable_position.replica_batch.max(replicated);
-        script.durable_position = Some(durable_position);
+        let before = script.durable_position.unwrap_or(durable_position);
+        script.durable_position = Some(durable_position.after(before));
     }
     Some(bytes)
 }
