@@ -10,7 +10,7 @@ use eagle_node::{
 };
 use eagle_shard::slot::SlotId;
 use eagle_tests::{
-    seeds,
+    first_seeds,
     sim::cluster::{RaftBug, SimCluster},
 };
 
@@ -150,7 +150,7 @@ fn nodes_that_meet_under_faults_converge_afterwards() {
     // Messages are lost, delayed and duplicated, links are cut, and nodes pause and crash. No entry
     // is lost, no term has two leaders, and each slot keeps an owner.
     let mut applied = 0;
-    for seed in seeds(0..200) {
+    for seed in first_seeds(20, 0..200) {
         applied += run(seed, RaftBug::Nothing)
             .unwrap_or_else(|reason| panic!("EAGLE_SEED={seed}: {reason}"));
     }

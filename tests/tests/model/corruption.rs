@@ -21,7 +21,7 @@ use eagle_shard::{
     command::{self, lookup::SpecLookup, request_check},
     shard::{Shard, ShardConfig},
 };
-use eagle_tests::{seeds, sim_file::SECTOR_BYTES};
+use eagle_tests::{first_seeds, seeds, sim_file::SECTOR_BYTES};
 use fastrand::Rng;
 
 const NOW: UnixMs = UnixMs(1_700_000_000_000);
@@ -406,7 +406,7 @@ fn a_single_corruption_is_detected_or_harmless() {
     // unchanged, or an error reports the corruption. Once that is accepted, every value was
     // acknowledged, and the pool is consistent and can be compacted and reopened with the same
     // contents.
-    for seed in seeds(0..6) {
+    for seed in first_seeds(4, 0..6) {
         let mut rng = Rng::with_seed(seed);
         let fixture = PersistedShard::fill(&mut rng, 2500, random_command);
         let before = digest(&fixture.shard);

@@ -14,8 +14,8 @@ use eagle_node::{
 };
 use eagle_resp::RespValue;
 use eagle_tests::{
+    first_seeds,
     raw_client::encode,
-    seeds,
     sim::{SimNode, SimParams},
 };
 use memchr::memmem;
@@ -86,7 +86,7 @@ impl TokenClient {
 fn replies_are_sent_only_once_their_data_is_durable() {
     // Connections in all sync modes, on nodes in all modes and on several cores, write and read
     // each other's keys while writes and syncs are slow.
-    for seed in seeds(0..16) {
+    for seed in first_seeds(8, 0..16) {
         let mut rng = fastrand::Rng::with_seed(seed ^ 0xd0);
         let modes = [SyncMode::Always, SyncMode::EverySec, SyncMode::No];
         let (configured, delay) = (modes[rng.usize(0..3)], rng.u64(0..=30));

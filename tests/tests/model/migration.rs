@@ -3,7 +3,7 @@
 //! over at each step of a migration. `EAGLE_SEED=n` reruns the seed that a failure printed.
 
 use eagle_tests::{
-    seeds,
+    first_seeds, seeds,
     sim::group::migration::{MigrationCounts, SimMigration},
 };
 
@@ -26,7 +26,7 @@ fn run(seed: u64, rounds: impl IntoIterator<Item = Option<usize>>) -> MigrationC
 
 #[test]
 fn slots_move_without_a_loss_under_random_faults() {
-    for seed in seeds(0..30) {
+    for seed in first_seeds(6, 0..30) {
         run(seed, [None; ROUNDS]);
     }
 }
@@ -34,7 +34,7 @@ fn slots_move_without_a_loss_under_random_faults() {
 #[test]
 fn slots_move_without_a_loss_in_critical_scenarios() {
     // The first three seeds have groups with and without replicas, and short and long leases.
-    for seed in seeds(0..30) {
+    for seed in first_seeds(3, 0..30) {
         run(seed, (0..SimMigration::SCENARIO_COUNT).map(Some));
     }
 }

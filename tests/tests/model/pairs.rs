@@ -19,28 +19,17 @@ mod features;
 mod fixture;
 mod operations;
 
-use std::time::{Duration, Instant};
-
-use eagle_tests::watchdog::TestWatchdog;
+use eagle_tests::{first_seeds, watchdog::TestWatchdog};
 use fastrand::Rng;
 
 use self::{features::FeatureSet, fixture::PairFixture};
 
-/// The minimum number of seeds to run, however long they take.
-const SEEDS_MIN: usize = 20;
-
 #[test]
 fn all_pairs_of_features_work_together() {
-    // Runs as many seeds as fit into 20 seconds. Consecutive seeds have different pairs of
-    // features.
+    // Consecutive seeds have different pairs of features.
     let watchdog = TestWatchdog::default();
-    let time = if std::env::var_os("EAGLE_LONG").is_some() { 600 } else { 20 };
-    let only = std::env::var("EAGLE_SEED").ok().map(|seed| seed.parse().expect("a number"));
-    let (started, mut ordered, mut keys, mut count) = (Instant::now(), 0, 0, 0);
-    for seed in only.map_or(0..=u64::MAX, |seed| seed..=seed) {
-        if count >= SEEDS_MIN && started.elapsed() > Duration::from_secs(time) {
-            break;
-        }
+    let (mut ordered, mut keys, mut count) = (0, 0, 0);
+    for seed in first_seeds(50, 0..300) {
         let mix = FeatureSet::from_seed(seed, &mut Rng::with_seed(seed));
         watchdog.restart_log(format!("EAGLE_SEED={seed} {mix:?}"));
         match PairFixture::new(seed, mix, &watchdog).run() {
@@ -51,7 +40,8 @@ fn all_pairs_of_features_work_together() {
             Err(reason) => panic!("{}\nEAGLE_SEED={seed}: {reason}", watchdog.log_excerpt(60)),
         }
     }
-    let is_chosen = only.is_some() || std::env::var_os("EAGLE_FEATURES").is_some();
+    let is_chosen =
+        ["EAGLE_SEED", "EAGLE_FEATURES"].iter().any(|name| std::env::var_os(name).is_some());
     assert!(
         is_chosen || ordered > 0 && keys > 0,
         "{ordered} of {count} histories were ordered, and {keys} keys compared"

@@ -141,7 +141,9 @@ impl SimGroup {
 
     /// Shuts a member down, after a handover if it is a primary. It restarts soon.
     pub(super) fn stop_orderly(&mut self, node: usize) {
-        let view = self.view_with_links(node).filter(|_| self.is_awake(node));
+        // A witness has no role to hand over.
+        let is_member = node < self.members.len();
+        let view = (is_member && self.is_awake(node)).then(|| self.view_with_links(node)).flatten();
         match view.and_then(|view| HandoverRequest::for_shutdown(&view, SHUTDOWN_TIMEOUT_MS)) {
             Some(request) => self.start_handover(node, request, true),
             None => self.restart_soon(node),

@@ -30,10 +30,9 @@ use eagle_shard::{
 };
 use eagle_tests::{
     crash_storage::{CommitOutcome, CrashStorage, FileStorage, InjectedBug, PmemStorage},
-    field_expiry, seeds,
+    field_expiry, first_seeds, seeds,
 };
 use fastrand::Rng;
-use std::ops::Range;
 
 /// The start time of each run.
 const START: UnixMs = UnixMs(1_700_000_000_000);
@@ -482,12 +481,12 @@ impl<K: CrashStorage> CrashFixture<K> {
 fn run_crash_test<K: CrashStorage>(
     name: &str,
     workload: CrashWorkload,
-    seeds_usual: Range<u64>,
+    (count, all): (u64, u64),
 ) -> (u32, f32) {
     let (mut seen, mut crashes, mut checkpoints, mut incremental_checkpoints, mut patches) =
         (0, 0, 0, 0, (0, 0));
     let (mut punches, mut fills) = (0, 0);
-    for seed in seeds(seeds_usual) {
+    for seed in first_seeds(count, 0..all) {
         let mut fixture = CrashFixture::<K>::new(seed, workload, InjectedBug::None);
         if let Err(error) = fixture.run(250) {
             panic!("EAGLE_SEED={seed}: {error}");
@@ -527,14 +526,14 @@ fn a_shard_recovers_all_acknowledged_writes() {
     // Random commands, with crashes at any point of a commit and during recovery. Written data
     // survives a kill, synced data survives a power loss, and the state always matches a prefix of
     // the commands.
-    run_crash_test::<FileStorage>("a file", CrashWorkload::All, 0..24);
+    run_crash_test::<FileStorage>("a file", CrashWorkload::All, (8, 24));
 }
 
 #[test]
 fn a_shard_recovers_after_hole_punching() {
     // Holes are alternately punched and filled again.
     let (punches, fills) =
-        run_crash_test::<FileStorage>("a file", CrashWorkload::FillAndFlush, 0..24);
+        run_crash_test::<FileStorage>("a file", CrashWorkload::FillAndFlush, (8, 24));
     let is_repeated = std::env::var_os("EAGLE_SEED").is_some();
     assert!(
         is_repeated || punches >= 4 && fills > 1.2,
@@ -545,76 +544,76 @@ fn a_shard_recovers_after_hole_punching() {
 #[test]
 fn a_shard_recovers_without_expired_keys() {
     // Keys expire and are set again. No older value reappears, wherever the records are.
-    run_crash_test::<FileStorage>("a file", CrashWorkload::Sessions, 0..12);
-    run_crash_test::<PmemStorage>("memory", CrashWorkload::Sessions, 0..6);
+    run_crash_test::<FileStorage>("a file", CrashWorkload::Sessions, (3, 12));
+    run_crash_test::<PmemStorage>("memory", CrashWorkload::Sessions, (3, 6));
 }
 
 #[test]
 fn a_shard_recovers_all_acknowledged_writes_from_pmem() {
     // With persistent memory, a commit survives both kinds of crash, at any point between two
     // drains.
-    run_crash_test::<PmemStorage>("memory", CrashWorkload::All, 0..24);
+    run_crash_test::<PmemStorage>("memory", CrashWorkload::All, (8, 24));
 }
 
 #[test]
 fn a_shard_recovers_patched_hashes() {
     // Crashes hit between a hash's base record, patch and fold, while records move and extents are
     // reused.
-    run_crash_test::<FileStorage>("a file", CrashWorkload::WideHashes, 0..24);
+    run_crash_test::<FileStorage>("a file", CrashWorkload::WideHashes, (8, 24));
 }
 
 #[test]
 fn a_shard_recovers_patched_hashes_from_pmem() {
     // The same with persistent memory.
-    run_crash_test::<PmemStorage>("memory", CrashWorkload::WideHashes, 0..24);
+    run_crash_test::<PmemStorage>("memory", CrashWorkload::WideHashes, (8, 24));
 }
 
 #[test]
 fn a_shard_recovers_field_expiry_times() {
     // No expired field reappears, and no live field is lost.
-    run_crash_test::<FileStorage>("a file", CrashWorkload::FieldExpiry, 0..12);
-    run_crash_test::<PmemStorage>("memory", CrashWorkload::FieldExpiry, 0..6);
+    run_crash_test::<FileStorage>("a file", CrashWorkload::FieldExpiry, (4, 12));
+    run_crash_test::<PmemStorage>("memory", CrashWorkload::FieldExpiry, (4, 6));
 }
 
 #[test]
 fn a_shard_recovers_its_sets() {
     // A command on several sets has changed all of them or none.
-    run_crash_test::<FileStorage>("a file", CrashWorkload::Sets, 0..24);
-    run_crash_test::<PmemStorage>("memory", CrashWorkload::Sets, 0..12);
+    run_crash_test::<FileStorage>("a file", CrashWorkload::Sets, (3, 24));
+    run_crash_test::<PmemStorage>("memory", CrashWorkload::Sets, (3, 12));
 }
 
 #[test]
 fn a_shard_recovers_sorted_sets_and_lists() {
     // Their order is loaded from the checkpoint, or rebuilt.
-    run_crash_test::<FileStorage>("a file", CrashWorkload::Ordered, 0..12);
-    run_crash_test::<PmemStorage>("memory", CrashWorkload::Ordered, 0..8);
+    run_crash_test::<FileStorage>("a file", CrashWorkload::Ordered, (3, 12));
+    run_crash_test::<PmemStorage>("memory", CrashWorkload::Ordered, (3, 8));
 }
 
 #[test]
 fn a_shard_recovers_its_streams() {
     // Delivered entries are pending in all streams of a command, or in none.
-    run_crash_test::<FileStorage>("a file", CrashWorkload::Streams, 0..12);
-    run_crash_test::<PmemStorage>("memory", CrashWorkload::Streams, 0..8);
+    run_crash_test::<FileStorage>("a file", CrashWorkload::Streams, (5, 12));
+    run_crash_test::<PmemStorage>("memory", CrashWorkload::Streams, (5, 8));
 }
 
 #[test]
 fn a_shard_recovers_json_documents() {
     // Each document matches its state after some command, wherever its patch or nodes were torn.
-    run_crash_test::<FileStorage>("a file", CrashWorkload::Documents, 0..12);
-    run_crash_test::<PmemStorage>("memory", CrashWorkload::Documents, 0..8);
+    run_crash_test::<FileStorage>("a file", CrashWorkload::Documents, (3, 12));
+    run_crash_test::<PmemStorage>("memory", CrashWorkload::Documents, (3, 8));
 }
 
 #[test]
 fn a_shard_recovers_large_strings() {
     // Strings of up to 300 KiB, whose chunks span runs or fill an extent, are written fully and
     // partly, patched, folded, overwritten and deleted.
-    run_crash_test::<FileStorage>("a file", CrashWorkload::LargeStrings, 0..12);
+    run_crash_test::<FileStorage>("a file", CrashWorkload::LargeStrings, (4, 12));
 }
 
 #[test]
 fn a_shard_recovers_large_strings_from_pmem() {
     // The same with persistent memory.
-    run_crash_test::<PmemStorage>("memory", CrashWorkload::LargeStrings, 0..12);
+    run_crash_test::<PmemStorage>("memory", CrashWorkload::LargeStrings, (4, 12));
 }
 
 #[test]

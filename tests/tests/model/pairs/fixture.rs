@@ -554,6 +554,10 @@ impl<'w> PairFixture<'w> {
                 CommandGroup::SortedSet => ("zset", &command.args),
                 _ => continue,
             };
+            if keys.iter().any(|arg| arg.eq_ignore_ascii_case(b"exactly")) {
+                // It waits until the list is long enough.
+                continue;
+            }
             let args: eagle_resp::OwnedArgs = keys.iter().map(Vec::as_slice).collect();
             let key_indices = command.spec.key_indices(args.as_args());
             // Their second key is the destination.

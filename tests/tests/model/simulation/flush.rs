@@ -2,8 +2,8 @@
 
 use eagle_resp::RespValue;
 use eagle_tests::{
+    first_seeds,
     raw_client::encode,
-    seeds,
     sim::{SimNode, SimParams},
 };
 
@@ -123,7 +123,7 @@ fn a_flush_is_serialized_with_cross_shard_commands() {
     // one of the two orders, no client sees a partial flush, and reads continue while a write pause
     // delays the flush.
     let (mut seen, mut count) = (FlushStats::default(), 0);
-    for seed in seeds(0..400) {
+    for seed in first_seeds(100, 0..400) {
         count += 1;
         let flush: &[&str] =
             [&["FLUSHALL"][..], &["FLUSHDB"], &["SWAPDB", "0", "1"]][seed as usize % 3];

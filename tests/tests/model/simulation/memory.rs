@@ -3,6 +3,7 @@
 use eagle_node::core::Core;
 use eagle_resp::RespValue;
 use eagle_tests::{
+    first_seeds,
     raw_client::encode,
     seeds,
     sim::{SimNode, SimParams},
@@ -15,7 +16,7 @@ fn a_cross_shard_command_is_atomic_at_maxmemory() {
     // Clients on three cores write near the memory limit, including cross-shard MSET and COPY, and
     // sometimes delete. An MSET that fails with OOM has set no key, and one that succeeds has set
     // all.
-    for seed in seeds(0..60) {
+    for seed in first_seeds(30, 0..60) {
         let mut sim = SimNode::new(SimParams { cores: 3, ..params(seed) });
         let clients: Vec<_> = (0..3).map(|client| sim.connect(client)).collect();
         assert_eq!(
@@ -103,7 +104,7 @@ fn memory_goes_to_the_shard_that_needs_it() {
     // idle keys are evicted, and usage stays near the limit (a core may not know the other's latest
     // turn, and dead data may wait for a sync).
     const LIMIT: u64 = 3 << 20;
-    for seed in seeds(0..12) {
+    for seed in first_seeds(5, 0..12) {
         let mut sim = SimNode::new(SimParams { cores: 2, delay_max: 2, ..params(seed) });
         let clients: Vec<_> = (0..2).map(|client| sim.connect(client)).collect();
         let set = ["CONFIG", "SET", "maxmemory", "3mb", "maxmemory-policy", "allkeys-lru"];

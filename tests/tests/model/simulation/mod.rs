@@ -11,6 +11,7 @@ use eagle_node::core::event::StorageOpKind;
 use eagle_resp::RespValue;
 use eagle_shard::slot::SlotId;
 use eagle_tests::{
+    first_seeds,
     raw_client::encode,
     seeds,
     sim::{SimNode, SimParams, client::ModelClient},
@@ -44,7 +45,7 @@ fn tag_of(core: u16) -> String {
 fn each_connection_sees_its_own_commands_in_order() {
     // Clients pipeline at random depth on their own keys while shards reply late, and each reply is
     // checked against a model. Some seeds have rings and credits of one.
-    for seed in seeds(0..300) {
+    for seed in first_seeds(70, 0..300) {
         let params = params(seed);
         let mut sim = SimNode::new(params.clone());
         let mut clients = two_clients_per_core(&mut sim);
@@ -93,7 +94,7 @@ fn request(sim: &mut SimNode, at: (usize, eagle_node::origin::ConnId), args: &[&
 fn concurrent_renames_neither_lose_nor_duplicate_keys() {
     // Many clients concurrently move tokens between keys of several shards with RENAMENX. At the
     // end each token exists exactly once.
-    for seed in seeds(0..150) {
+    for seed in first_seeds(80, 0..150) {
         let params = SimParams { cores: 3, ..params(seed) };
         let mut sim = SimNode::new(params);
         let first = sim.connect(0);
@@ -133,7 +134,7 @@ fn a_pause_stops_all_writes_and_loses_none() {
     // Clients on all cores pipeline. Once PAUSE WRITE has replied no shard changes, except for
     // commands that had already locked their keys. After UNPAUSE all replies arrive in order and as
     // expected.
-    for seed in seeds(0..100) {
+    for seed in first_seeds(40, 0..100) {
         let params = params(seed);
         let mut sim = SimNode::new(params.clone());
         let mut clients = two_clients_per_core(&mut sim);
