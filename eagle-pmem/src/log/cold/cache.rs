@@ -307,3 +307,49 @@ impl RecordCache {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::record::{RecordKind, RecordLayout, RecordParts};
+
+    const SEQUENCE: u64 = 1;
+
+    /// Fetches a record whose key is its offset.
+    fn fetch(cache: &mut RecordCache, raw_offset: u64) -> PoolOffset {
+        let (offset, key) = (PoolOffset::from_raw(raw_offset), raw_offset.to_le_bytes());
+        let parts = RecordParts::new(RecordKind::Flush, &key, &[]);
+        let layout = RecordLayout::of(&parts, 0, None);
+        let mut bytes = vec![0; layout.len];
+        layout.write(&parts, &mut bytes);
+        assert!(cache.start_read(offset, SEQUENCE));
+        cache.finish_read((offset, SEQUENCE), EntryState::Fetched, Some(&bytes));
+        offset
+    }
+
+    fn has_copy(cache: &RecordCache, offset: PoolOffset) -> bool {
+        // SAFETY: the cache is borrowed while the record is used.
+        let record = cache.get(offset, SEQUENCE).and_then(|entry| unsafe { entry.record() });
+        record.is_some_and(|record| record.key() == offset.raw().to_le_bytes())
+    }
+
+    #[test]
+    fn eviction_keeps_the_copies_that_are_pinned_or_used_again() {
+        // A copy that was used twice survives one eviction, and a pinned copy all of them.
+        let mut cache = RecordCache::default();
+        let offsets @ [pinned, used_again, used_once] = [8, 16, 24].map(|at| fetch(&mut cache, at));
+        cache.pin(pinned);
+        for offset in [used_again, used_again, used_once] {
+            cache.get_for_use(offset, SEQUENCE);
+        }
+        for expected in [[true, true, false], [true, false, false]] {
+            assert!(cache.evict_block(cache.newest_block()));
+            assert_eq!(offsets.map(|offset| has_copy(&cache, offset)), expected);
+        }
+        cache.clear_unpinned();
+        assert!(has_copy(&cache, pinned));
+        cache.unpin(pinned);
+        cache.clear_unpinned();
+        assert_eq!(cache.bytes(), 0);
+    }
+}

@@ -44,7 +44,11 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
         file: "eagle-pmem/src/log/cold/cache.rs",
         original: "self.get_mut(offset).expect(\"it was found above\").copy = Some(moved);",
         mutated: "self.get_mut(offset).expect(\"it was found above\").copy = None;",
-        found_by: PIPELINES,
+        found_by: DetectingTest {
+            file: "eagle-pmem/src/log/cold/cache.rs",
+            target: "--package eagle-pmem --lib",
+            name: "log::cold::cache::tests::eviction_keeps_the_copies_that_are_pinned_or_used_again",
+        },
     },
     SourceMutation {
         name: "Prepare passes a request that waits for the disk",
