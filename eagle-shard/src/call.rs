@@ -57,9 +57,11 @@ impl<'a> Call<'a> {
 }
 
 /// Whether an argument equals this keyword, ignoring case.
+#[inline]
 #[must_use]
 pub fn is_keyword(arg: &[u8], keyword: &str) -> bool {
-    arg.eq_ignore_ascii_case(keyword.as_bytes())
+    // Most clients send capitals, and comparing with a constant takes a few instructions.
+    arg == keyword.as_bytes() || arg.eq_ignore_ascii_case(keyword.as_bytes())
 }
 
 /// Values from other shards, by the argument index of their key in the running command. The value

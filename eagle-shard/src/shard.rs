@@ -51,7 +51,7 @@ use crate::{
     tiering::{PendingScans, walker::ColdWalker},
     value::{
         EncodingLimits, ValueType,
-        collection::timed::FieldExpirySchedule,
+        collection::{list::pop::PlannedPop, timed::FieldExpirySchedule},
         defaults::ValueDefaults,
         elements::CollectionTable,
         incoming::IncomingString,
@@ -303,6 +303,8 @@ pub struct Shard {
     pub(crate) block_timeout: Option<u64>,
     /// The hashes of all keys of the current command, if the caller has prefetched their records.
     pub prefetched_keys: Vec<HashedKey>,
+    /// The pop that a move to another shard has planned when it read the item.
+    pub(crate) peeked_pop: Option<PlannedPop>,
     /// Stream entries that the last command trimmed, if they are not just the first ones, or that
     /// are no longer pending.
     pub(crate) removed_stream_ids: Vec<StreamId>,
@@ -375,6 +377,7 @@ impl Shard {
             document_bytes_processed: AtomicU64::new(0),
             block_timeout: None,
             prefetched_keys: Vec::new(),
+            peeked_pop: None,
             removed_stream_ids: Vec::new(),
             value_defaults: ValueDefaults::STANDARD,
             delivery_index: RefCell::default(),

@@ -8,6 +8,7 @@ use eagle_shard::{call::KeyRef, command::list::lmove::ListMove, spec::CommandSpe
 
 use super::{
     command::CommandBuffers,
+    core_at,
     direct::{self, TransactionFootprint},
 };
 use crate::{
@@ -37,10 +38,11 @@ pub(crate) fn run(
     let push = if list_move.pushes_to_head() { lpush } else { rpush };
     buffers.parts.resize_with(buffers.parts.len().max(1), Vec::new);
     let CommandBuffers { parts, step, reply, .. } = buffers;
-    let ((owner, hashed), item) = (footprint.keys()[0], &mut parts[0]);
-    let (shard, source) =
-        (&direct::inspect(home, owner).shard, KeyRef { bytes: &context.args[1], hashed });
-    let is_list = list_move.peek(shard, context.meta.db, source, context.now.unix, item);
+    let ((owner, hashed), item, now) = (footprint.keys()[0], &mut parts[0], context.now.unix);
+    let source = KeyRef { bytes: &context.args[1], hashed };
+    // The push must not change the list that the pop was planned for.
+    let is_list = owner != footprint.keys()[1].0
+        && list_move.peek(&mut core_at(home, owner).shard, context.meta.db, source, now, item);
     let mut position = None;
     // Key 0 is the source, and key 1 the destination.
     let mut call = |spec: &'static CommandSpec, key: usize, last: Option<&[u8]>, out: &mut _| {
@@ -70,5 +72,6 @@ pub(crate) fn run(
         reply.clear();
         call(pop, 0, None, reply);
     }
+    ListMove::forget_peek(&mut core_at(home, owner).shard);
     position
 }

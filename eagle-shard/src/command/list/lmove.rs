@@ -154,19 +154,28 @@ impl ListMove {
         }
     }
 
-    /// Appends the first item that it would take from the source to `out`, without side effects.
-    /// Returns false if the source is not a list.
+    /// Appends the first item that it would take from the source to `out`. Returns false if the
+    /// source is not a list. Otherwise the shard's next pop must be that of the item, unless
+    /// [`Self::forget_peek`] comes first.
+    #[inline]
     pub fn peek(
         self,
-        shard: &Shard,
+        shard: &mut Shard,
         db: DbId,
         source: KeyRef<'_>,
         now: UnixMs,
         out: &mut Vec<u8>,
     ) -> bool {
         let found = shard.find_visible(db, source, now);
-        let pop = found.and_then(|found| shard.plan_pop(source, found, self.pops_head()).ok());
-        pop.map(|pop| out.extend_from_slice(&pop.item)).is_some()
+        shard.peeked_pop =
+            found.and_then(|found| shard.plan_pop(source, found, self.pops_head()).ok());
+        shard.peeked_pop.as_ref().map(|pop| out.extend_from_slice(&pop.item)).is_some()
+    }
+
+    /// Drops what [`Self::peek`] has planned, if no pop has used it.
+    #[inline]
+    pub fn forget_peek(shard: &mut Shard) {
+        shard.peeked_pop = None;
     }
 
     /// Puts the items in the order that they have at the destination.

@@ -34,7 +34,7 @@ use crate::{
 };
 
 mod large;
-mod pop;
+pub(crate) mod pop;
 
 /// Maximum size of a packed list in bytes.
 const PACKED_BYTES_MAX: usize = 16 << 10;
