@@ -256,7 +256,7 @@ pub struct CommitGate {
     /// The log position of the first unlocked transaction that is not stable: among those before
     /// the current sync round, and among later ones.
     unstable_from: [Option<LogPosition>; 2],
-    /// The keys of these transactions.
+    /// The keys of these transactions, and of the synced writes that follow them.
     unstable_keys: [KeyFilter; 2],
     /// The last sync round that has begun.
     sync_round: u64,
@@ -518,7 +518,12 @@ impl CommitGate {
     pub fn finish_sync(&mut self) {
         self.watermarks.synced =
             self.syncing.take().expect("the sync reported is the one in flight");
-        self.being_synced.clear();
+        // Recovery would roll back what follows an unstable transaction together with it.
+        let is_passed = |from: &Option<_>| from.is_some_and(|from| from < self.watermarks.synced);
+        match self.unstable_from.iter().rposition(is_passed) {
+            Some(round) => self.unstable_keys[round].drain_from(&mut self.being_synced),
+            None => self.being_synced.clear(),
+        }
     }
 
     /// Records that the write or sync in flight has failed.
@@ -592,6 +597,22 @@ mod tests {
         gate.finish_sync();
         assert!(!gate.is_dirty(DurabilityLevel::Synced));
         assert_eq!(gate.watermarks(), DurableWatermarks::all_at(at(20)));
+    }
+
+    #[test]
+    fn a_synced_write_after_an_unstable_transaction_is_dirty_until_the_round_ends() {
+        // The transaction has another key, but a rollback would take both.
+        let mut gate = CommitGate::new(CommitMode::Reported, at(0));
+        gate.record_unlock(at(5), DurabilityLevel::Written, &[1], false);
+        gate.mark_dirty(2);
+        gate.begin_commit(at(10), at(10));
+        gate.finish_write();
+        gate.begin_sync();
+        gate.finish_sync();
+        gate.begin_sync_round();
+        assert_eq!(gate.dirty_position(2, DurabilityLevel::Synced, at(10)), Some(at(10)));
+        gate.end_sync_round();
+        assert!(!gate.is_dirty(DurabilityLevel::Synced));
     }
 
     #[test]
