@@ -115,7 +115,7 @@ impl Core {
         let overhead = if is_tiered { self.shard.tiering_overhead_bytes() } else { 0 };
         let usage = CoreUsage {
             bytes: self.shard.memory_bytes() + overhead + self.sessions.sessions_bytes(),
-            pending_free_bytes: self.shard.bytes_freed_by_sync(),
+            pending_free_bytes: self.shard.bytes_counted_as_free(),
             index_bytes: if is_tiered { self.shard.untierable_bytes() } else { 0 },
             can_free: self.shard.can_free_memory(),
             // During shutdown, a core does no background work.

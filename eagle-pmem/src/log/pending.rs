@@ -18,11 +18,14 @@ impl Log {
     /// compacted yet, and freed extents whose memory is not released yet.
     #[inline]
     pub fn bytes_reclaim_pending(&self) -> u64 {
-        match self.durability {
-            Some(_) => self.bytes_dead_pending() + self.bytes_unreleased(),
-            // The end of a snapshot frees all extents that it has pinned at once.
-            None => self.extents.bytes_free_surplus(),
-        }
+        self.bytes_dead_pending() + self.bytes_unreleased()
+    }
+
+    /// Without a backing store: bytes of free extents that [`Log::release_memory`] will release.
+    /// The end of a snapshot frees all extents that it has pinned at once.
+    #[inline]
+    pub fn bytes_release_due(&self) -> u64 {
+        if self.durability.is_none() { self.extents.bytes_free_surplus() } else { 0 }
     }
 
     /// Bytes of dead records that cannot be compacted yet.

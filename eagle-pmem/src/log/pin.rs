@@ -338,9 +338,9 @@ mod tests {
         let needed = log.memory_bytes();
         drop(guard);
         log.commit();
-        assert!(log.bytes_reclaim_pending() > 20 * EXTENT as u64);
+        assert!(log.bytes_release_due() > 20 * EXTENT as u64);
         while log.release_memory() {
-            assert_eq!(log.memory_bytes() - log.bytes_reclaim_pending(), needed);
+            assert_eq!(log.memory_bytes() - log.bytes_release_due(), needed);
         }
         assert_eq!(log.memory_bytes(), needed);
     }

@@ -180,11 +180,10 @@ impl Shard {
         };
     }
 
-    /// Bytes that become free once the disk is written and synced. With tiering they count as
-    /// used until then.
+    /// [`Shard::memory_pending_free`] as other shards count it. With tiering it counts as used.
     #[must_use]
-    pub fn bytes_freed_by_sync(&self) -> u64 {
-        if self.log.is_tiered() { 0 } else { self.log.bytes_reclaim_pending() }
+    pub fn bytes_counted_as_free(&self) -> u64 {
+        if self.log.is_tiered() { 0 } else { self.memory_pending_free() }
     }
 
     /// The node's free bytes as far as this shard knows; negative above the limit.
@@ -269,7 +268,7 @@ impl Shard {
 
     fn has_surplus(&self, limit: u64) -> bool {
         let share = limit / u64::from(self.config.shard_count);
-        self.memory_bytes().saturating_sub(self.bytes_freed_by_sync())
+        self.memory_bytes().saturating_sub(self.bytes_counted_as_free())
             >= share / 100 * SURPLUS_PERCENT
     }
 

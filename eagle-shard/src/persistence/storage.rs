@@ -158,10 +158,11 @@ impl Shard {
         self.log.awaits_delete_reserve()
     }
 
-    /// Bytes that count as used ([`Shard::memory_bytes`]) but are freed by the next sync or two.
+    /// Bytes that count as used ([`Shard::memory_bytes`]) but are freed by the next sync or two,
+    /// or are being released.
     #[must_use]
-    pub fn memory_awaiting_sync(&self) -> u64 {
-        self.log.bytes_reclaim_pending()
+    pub fn memory_pending_free(&self) -> u64 {
+        self.log.bytes_reclaim_pending() + self.log.bytes_release_due()
     }
 
     /// The current size of the pool file in bytes.

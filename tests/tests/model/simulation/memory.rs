@@ -126,7 +126,7 @@ fn memory_goes_to_the_shard_that_needs_it() {
                     "seed {seed}"
                 );
                 let taken =
-                    |core: &Core| core.shard().memory_bytes() - core.shard().memory_awaiting_sync();
+                    |core: &Core| core.shard().memory_bytes() - core.shard().memory_pending_free();
                 let taken: u64 = sim.cores.iter().map(taken).sum();
                 assert!(taken < LIMIT * 103 / 100, "seed {seed} round {round}: {taken} taken");
             }
