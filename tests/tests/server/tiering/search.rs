@@ -143,7 +143,11 @@ fn compare_with_a_warm_server(seed: u64, shards: usize) {
     let padding = (0..shards * 80).map(|key| format!("SET padding:{key} {}", "x".repeat(20_000)));
     write_all(&mut pair.cold.conn, padding);
     pair.cold.call("WAITAOF 1 0 0");
-    pair.cold.expect_ok("DEBUG COLD ALL");
+    // Extents with transactions over several shards stay in memory until the end of an epoch.
+    wait_until("the documents are cold", || {
+        pair.cold.expect_ok("DEBUG COLD ALL");
+        pair.cold.info("eagle_cold_bytes") > 500_000
+    });
     pair.call_both(&INDEXES.map(|index| format!("FT.CREATE {index}")));
     pair.check("a build");
     assert!(pair.cold.info("eagle_disk_reads") > 0);
