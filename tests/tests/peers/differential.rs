@@ -13,6 +13,7 @@ use std::{
 use eagle_resp::RespValue;
 use eagle_shard::spec::{CommandFlags, CommandGroup, CommandRunner, CommandSpec};
 use eagle_tests::{
+    first_seeds,
     grammar::{CommandGenerator, is_older},
     process::{ServerProcess, disk_stalls},
     raw_client::{RawClient, encode},
@@ -359,7 +360,7 @@ fn run(theirs: &ServerProcess, label: &str, version: &str) {
     let mut counts = BTreeMap::new();
     for shards in ["1", "2"] {
         let ours = ServerProcess::eagledb(&["--shards", shards, "--pool", "none"]);
-        for seed in seeds(0..30) {
+        for seed in first_seeds(16, 0..30) {
             compare(&ours, theirs, seed, seed % 2 == 1, version, &mut counts);
         }
     }

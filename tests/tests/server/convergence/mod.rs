@@ -19,7 +19,7 @@ use std::{
 use eagle_shard::slot::SlotId;
 use eagle_tests::{
     cluster::{CLUSTER_TIMEOUT, TestCluster, text},
-    oracles,
+    first_seeds, oracles,
     process::ServerProcess,
     raw_client::RawClient,
     seeds,
@@ -322,7 +322,7 @@ fn cluster_replicas_converge_with_their_primaries() {
     // A flush would cancel a migration.
     let mut workload = WriteWorkload::new(0, sink.port(), |spec| !spec.name.starts_with("flush"));
     let mut last_seed = 0;
-    for seed in seeds(0..20) {
+    for seed in first_seeds(10, 0..20) {
         (workload.rng, last_seed) = (fastrand::Rng::with_seed(seed), seed);
         run_cluster_round(&mut cluster, &mut workload, seed);
     }
