@@ -32,8 +32,8 @@ use eagle_pmem::LogPosition;
 
 use crate::core::replication::replica_gate::ReplicaGate;
 
-/// The bits per filter; each key sets two. With 50 keys per commit, one read in 100,000 waits
-/// needlessly; with 1600 keys, one in 100.
+/// The bits per filter; each key sets three. With 50 keys per commit, about one read in 50,000
+/// waits needlessly; with 1600 keys, one in 200.
 const FILTER_BITS: usize = 1 << 15;
 /// A filter with at most this many keys is merged and cleared key by key, not word by word.
 const LISTED_KEYS_MAX: usize = 48;
@@ -163,14 +163,15 @@ impl KeyFilter {
         Self { words, matches_all: false, has_keys: false, listed, count: 0 }
     }
 
-    fn bits(hash: u64) -> [usize; 2] {
-        [hash as usize % FILTER_BITS, (hash >> 32) as usize % FILTER_BITS]
+    /// The index of a key's word, and its bits there. One word costs one cache miss at most.
+    fn bits(hash: u64) -> (usize, u64) {
+        let bit = |shift: u32| 1 << ((hash >> shift) % 64);
+        (hash as usize % FILTER_BITS / 64, bit(0) | bit(32) | bit(38))
     }
 
     pub(crate) fn set(&mut self, hash: u64) {
-        for bit in Self::bits(hash) {
-            self.words[bit / 64] |= 1 << (bit % 64);
-        }
+        let (word, bits) = Self::bits(hash);
+        self.words[word] |= bits;
         if let Some(entry) = self.listed.get_mut(self.count) {
             *entry = hash;
         }
@@ -189,18 +190,14 @@ impl KeyFilter {
     }
 
     pub(crate) fn may_contain(&self, hash: u64) -> bool {
-        self.matches_all
-            || self.has_keys
-                && Self::bits(hash).iter().all(|bit| self.words[bit / 64] >> (bit % 64) & 1 == 1)
+        let (word, bits) = Self::bits(hash);
+        self.matches_all || self.has_keys && self.words[word] & bits == bits
     }
 
     pub(crate) fn clear(&mut self) {
         if self.has_keys {
             match self.listed.get(..self.count) {
-                Some(hashes) => {
-                    let bits = hashes.iter().flat_map(|hash| Self::bits(*hash));
-                    bits.for_each(|bit| self.words[bit / 64] = 0);
-                }
+                Some(hashes) => hashes.iter().for_each(|hash| self.words[Self::bits(*hash).0] = 0),
                 None => self.words.fill(0),
             }
             (self.has_keys, self.matches_all, self.count) = (false, false, 0);
