@@ -29,15 +29,21 @@ use crate::{
     origin::{CoreId, TurnTime},
 };
 
-/// The maximum request bytes that a borrower serves at once.
+/// The maximum requests, and their bytes, that a borrower serves at once.
+const LIGHT_MESSAGE_REQUESTS_MAX: usize = 4 * BATCH_MAX;
 const LIGHT_MESSAGE_BYTES_MAX: usize = 16 << 10;
 
 impl PeerMessage {
-    /// Whether it has only a few short requests. For more, it pays to wake the other thread, which
-    /// then works in parallel.
+    /// Whether serving it takes about as long as waking a thread, or longer.
+    pub(crate) fn outlasts_a_wakeup(&self) -> bool {
+        self.requests.len() > BATCH_MAX
+    }
+
+    /// Whether it has only short requests, and so few that the borrower's clients may wait for
+    /// them.
     #[must_use]
     pub fn is_light(&self) -> bool {
-        self.requests.len() <= BATCH_MAX
+        self.requests.len() <= LIGHT_MESSAGE_REQUESTS_MAX
             && self.bytes.len() <= LIGHT_MESSAGE_BYTES_MAX
             && self.responses.is_empty()
             && self.slowlog_parts.is_empty()
@@ -166,7 +172,7 @@ mod tests {
             let shared = Arc::new(SharedState::new(Config::default(), 2, 0, 0));
             let cores = [0, 1].map(|id| {
                 let small = CoreConfig::small(id, 2);
-                let config = CoreConfig { peer_credit: 64, message_bytes_max: 1 << 20, ..small };
+                let config = CoreConfig { peer_credit: 256, message_bytes_max: 1 << 20, ..small };
                 let mut core = Core::new(&config, shared.clone()).expect("memory for a shard");
                 let peer = PeerAddr::Unix { path: String::new() };
                 let accepted = CoreEvent::Accepted { conn: CLIENT, peer, fd: 0 };
@@ -279,7 +285,7 @@ mod tests {
     #[test]
     fn long_work_is_left_to_the_core_itself() {
         // Commands whose time grows with their value, many commands, and many bytes.
-        let many = "GET KEY\r\n".repeat(BATCH_MAX + 1);
+        let many = "GET KEY\r\n".repeat(LIGHT_MESSAGE_REQUESTS_MAX + 1);
         let long = format!("SET KEY {}", "x".repeat(LIGHT_MESSAGE_BYTES_MAX));
         for (lines, is_light) in [
             ("SET KEY v", true),

@@ -459,8 +459,7 @@ impl Core {
         self.ongoing.parked.has(WakeOn::NextTurn)
     }
 
-    /// Whether replies are held back to be sent with later ones, so that the core needs a turn
-    /// within `cron::LINGER_US`.
+    /// Whether replies are held back to be sent with later ones.
     #[must_use]
     pub fn has_lingering_replies(&self) -> bool {
         !self.sessions.lingering.is_empty()
@@ -476,6 +475,7 @@ impl Core {
             ongoing.delayed_replies.next_deadline_us(),
             ongoing.write_stall.next_poll_us(),
             self.hold.retry_us,
+            self.sessions.lingering.front().map(|(_, until_us)| *until_us),
             self.sessions.moves.poll_us,
         ];
         timers.into_iter().flatten().chain(ongoing.memory_retry_us).min()

@@ -660,8 +660,11 @@ impl CoreLoop {
         }
         let (mut outgoing, mut inline_messages) =
             (mem::take(&mut self.actions.messages), mem::take(&mut self.inline_messages));
+        let can_run_in_parallel = outgoing.len() > 1 && self.lender.cpus >= self.handles.cores;
         for (to, message) in outgoing.drain(..) {
-            if self.lender.may_borrow(to, &message, now.mono_us) {
+            if !(can_run_in_parallel && message.outlasts_a_wakeup())
+                && self.lender.may_borrow(to, &message, now.mono_us)
+            {
                 inline_messages.push((to, message));
             } else {
                 self.post_to(to, message);

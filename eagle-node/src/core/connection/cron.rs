@@ -26,13 +26,13 @@ use crate::{
 
 /// How long replies are held back to be sent together with later ones, in microseconds: about the
 /// time that a busy core takes to respond to another.
-pub(crate) const LINGER_US: u64 = 100;
+const LINGER_US: u64 = 100;
 /// The same for pipelining clients on a crowded core (one that also serves many interactive
 /// clients): about forty turns, because the other clients wait during each send.
 const LINGER_CROWDED_US: u64 = 400;
 /// The same while several replies are pending. Such a client pipelines, so the other cores have
 /// long turns, and it is unlikely to proceed with a part of the replies.
-const LINGER_PIPELINE_US: u64 = 500;
+const LINGER_PIPELINE_US: u64 = 1000;
 /// Replies larger than this are sent immediately.
 const LINGER_BYTES_MAX: usize = 16 << 10;
 /// The hard cap on a connection's unexecuted input, regardless of configuration. The decoder uses
@@ -142,6 +142,7 @@ impl Core {
         }
         // The loop executes no commands, so it cannot have marked further sessions.
         self.sessions.to_flush = marked;
+        drop_ended_lingers(&mut self.sessions);
         // A client that cannot finish sending its pipeline may never start reading.
         actions.pause_reading.iter().for_each(|conn| self.sessions.end_socket_wait(*conn));
         self.sessions.scheduler.end_turn(self.sessions.backlog.len(), now);
@@ -318,6 +319,17 @@ fn update_linger(session: &mut Session, is_crowded: bool, now: TurnTime) -> Ling
             session.output_timers.linger_until_us = 0;
         }
         LingerState::No
+    }
+}
+
+/// Removes the first entries of the lingering queue whose replies have been sent, so that their
+/// deadlines do not wake the core.
+fn drop_ended_lingers(sessions: &mut SessionTable) {
+    while let Some(&(conn, until_us)) = sessions.lingering.front()
+        && find_session(&mut sessions.all, conn)
+            .is_none_or(|session| session.output_timers.linger_until_us != until_us)
+    {
+        sessions.lingering.pop_front();
     }
 }
 

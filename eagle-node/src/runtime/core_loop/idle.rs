@@ -19,7 +19,7 @@ use std::{thread, time::Duration};
 
 use super::{CoreLoop, PEER_QUEUE_FULL_SLEEP, TICK_US};
 use crate::{
-    core::{connection::cron::LINGER_US, hold},
+    core::hold,
     origin::TurnTime,
     runtime::{lending::CoreLoan, ring::Ring, storage::PoolIo},
     shared::holds::CoreSet,
@@ -85,10 +85,9 @@ impl CoreLoop {
             self.sleep(PEER_QUEUE_FULL_SLEEP);
         } else if work_left {
             self.offer_while((false, CoreSet::default()), Ring::submit);
-        } else if self.core.has_lingering_replies() {
-            // Replies are briefly held back, to be sent together with later ones.
-            self.sleep(Duration::from_micros(LINGER_US));
-        } else if self.spin_policy.should_spin(now.mono_us, self.spin_us()) {
+        } else if !self.core.has_lingering_replies()
+            && self.spin_policy.should_spin(now.mono_us, self.spin_us())
+        {
             let ended_us = self.spin();
             if !worked {
                 self.load.idle_spin_us += ended_us.saturating_sub(now.mono_us);
