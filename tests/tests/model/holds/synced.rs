@@ -162,6 +162,30 @@ fn no_power_loss_takes_what_a_synced_reply_has_shown() {
 }
 
 #[test]
+fn a_synced_read_waits_for_all_parts_of_a_transaction_with_locks() {
+    // Its writer has not waited for a sync. A rollback would also take the later write.
+    for reads_later_write in [false, true] {
+        let config = Config { lends_cores: false, ..Config::default() };
+        let mut sim = SimNode::with_stages(params(1), config);
+        let ([_, b, c], [_, _, later]) = (keys_by_core(&sim, "k"), keys_by_core(&sim, "later"));
+        let [writer, reader] = [0, 2].map(|core| sim.connect(core));
+        sim.request(reader, &["CLIENT", "DURABILITY", "always"]);
+        sim.syncs_stalled[1] = true;
+        sim.request(writer, &["MSET", &b, "1", &c, "1"]);
+        sim.request(writer, &["SET", &later, "1"]);
+        // This makes the reader's shard sync.
+        send(&mut sim, writer, &[&["WAITAOF", "1", "0", "0"]]);
+        sim.run_until(500, |_| false);
+        sim.clear_received(reader);
+        send(&mut sim, reader, &[&["GET", if reads_later_write { &later } else { &c }]]);
+        sim.run_until(1_000, |_| false);
+        assert_eq!((received(&sim, reader).as_str(), direct_count(&sim)), ("", 0));
+        sim.syncs_stalled[1] = false;
+        assert!(sim.run_until(2_000, |sim| received(sim, reader) == "$1\r\n1\r\n"));
+    }
+}
+
+#[test]
 fn transactions_on_the_same_keys_share_their_syncs() {
     // With locks, each would wait for the sync of the one before it.
     let mut sim = holding(SimNode::with_stages(params(1), always()));

@@ -18,10 +18,6 @@ const UNWRITTEN: DetectingTest = DetectingTest {
 };
 const WATCH: DetectingTest =
     DetectingTest { name: "holds::a_change_to_a_watched_key_on_a_held_core_aborts_exec", ..MIDWAY };
-const BLOCKED: DetectingTest = DetectingTest {
-    name: "holds::blocked_clients_are_served_between_direct_transactions",
-    ..MIDWAY
-};
 const STREAM: DetectingTest = DetectingTest {
     file: "tests/tests/model/replication_stream.rs",
     target: "--test model",
@@ -89,7 +85,7 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
         file: DIRECT,
         original: "core.serve_ready_keys(now);",
         mutated: "let _ = now;",
-        found_by: BLOCKED,
+        found_by: PIPELINES,
     },
     SourceMutation {
         name: "a direct transaction checks only the watched keys of its own core",
@@ -145,7 +141,10 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
         file: "eagle-node/src/core/transaction/commit.rs",
         original: "self.shared.sync_positions.require(self.id, durable_position.position);",
         mutated: "let _ = durable_position;",
-        found_by: SYNCED,
+        found_by: DetectingTest {
+            name: "holds::synced::a_synced_read_waits_for_all_parts_of_a_transaction_with_locks",
+            ..SYNCED
+        },
     },
     SourceMutation {
         name: "a batch that waits for its writes sends its earlier replies",
