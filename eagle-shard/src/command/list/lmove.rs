@@ -155,8 +155,10 @@ impl ListMove {
     }
 
     /// Appends the first item that it would take from the source to `out`. Returns false if the
-    /// source is not a list. Otherwise the shard's next pop must be that of the item, unless
-    /// [`Self::forget_peek`] comes first.
+    /// source is not a list.
+    ///
+    /// The shard keeps the plan to remove this item, and its next pop uses that plan. So the caller
+    /// must pop this item next, or call [`Self::forget_peek`].
     #[inline]
     pub fn peek(
         self,
