@@ -52,3 +52,23 @@ fn slots_move_without_a_loss_while_their_records_are_cold() {
         eagle_tests::sim::with_cold_records(|| run(seed, [None; ROUNDS]));
     }
 }
+
+#[test]
+fn a_migration_waits_for_writes_from_before_the_freeze() {
+    // They are on their way from one core of the source to another.
+    for seed in first_seeds(4, 0..30) {
+        SimMigration::new(seed)
+            .and_then(|mut sim| (0..6).try_for_each(|_| sim.run_late_write_round()))
+            .unwrap_or_else(|reason| panic!("EAGLE_SEED={seed}: {reason}"));
+    }
+}
+
+#[test]
+fn the_cleanup_of_a_replaced_primary_deletes_no_keys_that_have_returned() {
+    // With an even seed, both groups have a replica.
+    for seed in first_seeds(2, 0..15) {
+        SimMigration::new(2 * seed)
+            .and_then(|mut sim| sim.run_late_cleanup_round())
+            .unwrap_or_else(|reason| panic!("EAGLE_SEED={seed}: {reason}"));
+    }
+}

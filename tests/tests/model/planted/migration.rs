@@ -8,6 +8,14 @@ const SCENARIOS: DetectingTest = DetectingTest {
     target: "--test model",
     name: "migration::slots_move_without_a_loss_in_critical_scenarios",
 };
+const LATE_WRITE: DetectingTest = DetectingTest {
+    name: "migration::a_migration_waits_for_writes_from_before_the_freeze",
+    ..SCENARIOS
+};
+const LATE_CLEANUP: DetectingTest = DetectingTest {
+    name: "migration::the_cleanup_of_a_replaced_primary_deletes_no_keys_that_have_returned",
+    ..SCENARIOS
+};
 
 const ATTEMPT: &str = "eagle-node/src/cluster/migration/attempt.rs";
 const TARGET: &str = "eagle-node/src/cluster/migration/target_machine.rs";
@@ -19,6 +27,13 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
         original: "actions.push_back(SourceAction::Freeze(self.migration.slots.clone()));",
         mutated: "",
         found_by: SCENARIOS,
+    },
+    SourceMutation {
+        name: "a migration does not wait for commands from before the freeze",
+        file: ATTEMPT,
+        original: "actions.push_back(SourceAction::StartBarrier);",
+        mutated: "",
+        found_by: LATE_WRITE,
     },
     SourceMutation {
         name: "a migration commits before the last writes are recorded",
@@ -82,5 +97,12 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
         original: "*has_more != 0",
         mutated: "*has_more < 0",
         found_by: SCENARIOS,
+    },
+    SourceMutation {
+        name: "a migration's cleanup deletes keys after a failover",
+        file: "eagle-node/src/core/dispatch/checks.rs",
+        original: "group.primary_epoch != epoch",
+        mutated: "group.primary_epoch < epoch",
+        found_by: LATE_CLEANUP,
     },
 ];

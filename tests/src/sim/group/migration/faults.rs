@@ -174,17 +174,12 @@ impl SimMigration {
     }
 
     fn node_in_role(&self, role: MigrationRole, source: usize) -> usize {
-        let partner = |node: usize| {
-            let is_partner =
-                |other: &usize| *other != node && self.sides[*other] == self.sides[node];
-            (0..self.sides.len()).find(is_partner).unwrap_or(node)
-        };
         let target = self.primary(1 - self.sides[source]);
         match role {
             Source => source,
-            SourceReplica => partner(source),
+            SourceReplica => self.partner(source),
             Target => target,
-            TargetReplica => partner(target),
+            TargetReplica => self.partner(target),
             Leader => self.group.leader().unwrap_or(source),
         }
     }

@@ -14,12 +14,14 @@
 //! | `connections` | their connections and proposals |
 //! | `clients` | the workload, and the checks of replies and data |
 //! | `faults` | faults at the critical steps of a migration |
+//! | `races` | commands that are delayed across these steps |
 //!
 //! A few slots move back and forth all the time. Function libraries are not simulated.
 
 mod clients;
 mod connections;
 mod faults;
+mod races;
 mod source;
 mod target;
 
@@ -172,6 +174,12 @@ impl SimMigration {
         usize::from(self.group.newest.owner(slot) == self.replica_group(1).map(|of| of.primary))
     }
 
+    /// The other member of a node's group, or the node itself if it is alone.
+    fn partner(&self, node: usize) -> usize {
+        let is_partner = |other: &usize| *other != node && self.sides[*other] == self.sides[node];
+        (0..self.sides.len()).find(is_partner).unwrap_or(node)
+    }
+
     fn group_id(&self, side: usize) -> GroupId {
         self.replica_group(side).expect("the cluster has formed").id
     }
@@ -274,7 +282,12 @@ impl SimMigration {
         if slots.is_empty() {
             return Ok(());
         }
-        let id = MigrationId::new(std::array::from_fn(|_| rng.u8(..)));
+        self.start_migration(side, slots)
+    }
+
+    /// Requests a migration of these slots from this group to the other.
+    fn start_migration(&mut self, side: usize, slots: SlotSet) -> Result<(), String> {
+        let id = MigrationId::new(std::array::from_fn(|_| self.rng.u8(..)));
         let [source, target] = [side, 1 - side].map(|side| self.group_id(side));
         let migrations = vec![SlotMigration { id, slots, source, target, attempt: None }];
         self.propose_anywhere(TopologyEntry::MigrationStart { migrations })
