@@ -9,6 +9,7 @@ use eagle_node::core::{
     tiering::{DebugColdMode, debug_cold},
 };
 use eagle_pmem::DiskOp;
+use eagle_shard::shard::Shard;
 
 use super::SimNode;
 
@@ -83,12 +84,19 @@ impl SimNode {
     /// # Errors
     /// The first inconsistency.
     pub fn check_shards(&mut self) -> Result<(), String> {
-        for (index, shard) in self.cores.iter().map(Core::shard).enumerate() {
+        let results = self.inspect_shards(|shard| shard.check().map_err(|error| error.to_string()));
+        results.into_iter().collect()
+    }
+
+    /// Calls a function with each shard. It may read cold records directly.
+    pub(super) fn inspect_shards<T>(&mut self, inspect: impl Fn(&mut Shard) -> T) -> Vec<T> {
+        let mut results = Vec::new();
+        for (index, shard) in self.cores.iter_mut().map(Core::shard_mut).enumerate() {
             let before = shard.cold_stats().stalls;
-            shard.check().map_err(|error| error.to_string())?;
+            results.push(inspect(shard));
             *self.cold.own_stalls.entry(index).or_default() += shard.cold_stats().stalls - before;
         }
-        Ok(())
+        results
     }
 
     /// Lets one read in `period` fail, or none for 0.

@@ -21,6 +21,7 @@ pub mod link;
 mod moving;
 mod pools;
 pub mod process;
+mod rewind_files;
 mod sockets;
 
 use std::{
@@ -54,6 +55,7 @@ pub use self::cold::with_cold_records;
 use self::{
     pools::{new_pool, shard_config, stage_owner, superblocks},
     process::SimProcess,
+    rewind_files::RewindFiles,
 };
 use crate::{raw_client::encode, sim_file::SimFile};
 
@@ -170,6 +172,7 @@ pub struct SimNode {
     links: HashMap<(usize, usize), MessageQueue>,
     storage: Vec<Vec<PendingIo>>,
     files: Vec<SimFile>,
+    rewind_files: RewindFiles,
     /// Whether a bit was flipped in storage ([`SimNode::flip_bit`]). Until then the scrub must find
     /// nothing.
     has_bit_flips: bool,
@@ -236,7 +239,7 @@ impl SimNode {
             (shard, file)
         };
         let shards = (0..params.cores).map(shard).collect();
-        Self::with_shards(params, config, shards)
+        Self::with_shards(params, config, shards, RewindFiles::default())
     }
 
     /// Creates a node that recovers from these pool images, such as those left by a crash.
@@ -245,16 +248,25 @@ impl SimNode {
     /// If a small shard cannot be allocated.
     #[must_use]
     pub fn open(params: SimParams, config: Config, images: Vec<Vec<u8>>) -> Self {
+        Self::recover(params, config, images, RewindFiles::default())
+    }
+
+    fn recover(params: SimParams, config: Config, images: Vec<Vec<u8>>, kept: RewindFiles) -> Self {
         let shard = |(index, image): (u16, Vec<u8>)| {
             let shard =
                 Shard::with_image(&shard_config(&params, &config, index), &image, None, false);
             (shard.expect("a small shard fits"), SimFile::new(image))
         };
         let shards = (0..).zip(images).map(shard).collect();
-        Self::with_shards(params, config, shards)
+        Self::with_shards(params, config, shards, kept)
     }
 
-    fn with_shards(params: SimParams, config: Config, shards: Vec<(Shard, SimFile)>) -> Self {
+    fn with_shards(
+        params: SimParams,
+        config: Config,
+        shards: Vec<(Shard, SimFile)>,
+        rewind_files: RewindFiles,
+    ) -> Self {
         let loads: Vec<bool> =
             shards.iter().map(|(shard, _)| shard.load_progress().is_some()).collect();
         let mut shared = SharedState::new(config, params.seed, STARTED_UNIX_MS, 0);
@@ -262,6 +274,7 @@ impl SimNode {
         shared.epochs = EpochTracker::new(params.cores.into());
         shared.sync_positions = SyncPositions::new(params.cores);
         shared.replicas = ReplicaRegistry::new(params.cores);
+        rewind_files.attach_journal(&shared);
         let shared = Arc::new(shared);
         let commit = if params.is_durable { CommitMode::Reported } else { CommitMode::Immediate };
         let (mut cores, mut files) = (Vec::new(), Vec::new());
@@ -300,6 +313,7 @@ impl SimNode {
             links: HashMap::new(),
             storage: (0..count).map(|_| Vec::new()).collect(),
             files,
+            rewind_files,
             has_bit_flips: false,
             reads: vec![None; count],
             stalled: vec![false; count],
@@ -518,7 +532,8 @@ impl SimNode {
             let images = (0..self.cores.len()).map(image).collect();
             let params = SimParams { seed: rng.u64(..), ..self.params.clone() };
             let (move_interval, was_cold) = (self.moving.interval(), self.cold.is_on());
-            *self = Self::open(params, config.clone(), images);
+            let kept = self.rewind_files.after_crash(is_killed);
+            *self = Self::recover(params, config.clone(), images, kept);
             if was_cold {
                 self.enable_cold_records();
             }

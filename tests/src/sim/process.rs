@@ -13,15 +13,20 @@ use eagle_node::{
         jobs::{BackgroundJob, JobTask},
         transaction::snapshot::{SnapshotPart, SnapshotPiece},
     },
-    shared::{SharedState, replication::acks::AckCounter},
+    shared::{
+        SharedState,
+        replication::{acks::AckCounter, replicas::SyncFormats},
+    },
 };
 use eagle_pmem::MappedCheckpoint;
 use eagle_shard::{
     FrozenShard, SnapshotCut,
+    call::UnixMs,
     rdb::{
         RdbFormat,
-        format::{RdbHeader, RdbWriter},
+        format::{RdbHeader, RdbWriter, ShardCut},
     },
+    search::IndexCatalog,
 };
 
 use super::SimNode;
@@ -52,6 +57,8 @@ pub struct SimProcess {
     pub files: Vec<SnapshotFile>,
     /// The snapshot numbers of aborted full syncs.
     pub failed_full_syncs: Vec<u64>,
+    /// A snapshot that a rewind waits for, with its number. The group simulator finishes it.
+    pub(super) rewind_snapshot: Option<(u64, FrozenSnapshot)>,
     /// The primary that a client has configured, as "host port".
     pub replica_of: String,
     /// Clients' requests for replica acknowledgements.
@@ -185,8 +192,15 @@ impl SimNode {
         self.process.due = Some(due);
         if due <= self.turn {
             let parts = std::mem::take(&mut self.process.parts).into_iter().flatten().collect();
-            let bytes = serialize_snapshot(&shared, parts);
-            self.finish_snapshot(&shared, number, bytes);
+            let is_rewind = shared.replicas.is_full_sync_snapshot(number)
+                && shared.replicas.sync_formats().contains(SyncFormats::REWIND);
+            match FrozenSnapshot::open(parts) {
+                Some(frozen) if is_rewind => self.process.rewind_snapshot = Some((number, frozen)),
+                frozen => {
+                    let bytes = frozen.map(|frozen| frozen.serialize(&shared));
+                    self.finish_snapshot(&shared, number, bytes);
+                }
+            }
         }
     }
 
@@ -203,37 +217,53 @@ impl SimNode {
     }
 }
 
-/// Serializes a snapshot. Returns `None` if a shard has reclaimed the space that the snapshot pins.
-fn serialize_snapshot(shared: &SharedState, parts: Vec<CollectedPart>) -> Option<Vec<u8>> {
-    if parts.iter().any(|part| part.cut.abort_signal().is_recalled()) {
-        return None;
+/// All shards as they were at the cut.
+#[derive(Debug)]
+pub(super) struct FrozenSnapshot {
+    pub(super) shards: Vec<FrozenShard>,
+    pub(super) positions: Vec<ShardCut>,
+    pub(super) taken_at: UnixMs,
+    pub(super) catalog: Arc<IndexCatalog>,
+}
+
+impl FrozenSnapshot {
+    /// Returns `None` if a shard has reclaimed the space that the snapshot pins.
+    fn open(parts: Vec<CollectedPart>) -> Option<Self> {
+        if parts.iter().any(|part| part.cut.abort_signal().is_recalled()) {
+            return None;
+        }
+        let catalog = Arc::clone(&parts[0].cut.catalog);
+        let positions = parts.iter().map(|part| part.cut.log_position).collect();
+        let taken_at = parts.iter().map(|part| part.cut.taken_at).max().expect("a node has a core");
+        let open = |CollectedPart { cut, index, .. }| {
+            let index = MappedCheckpoint::from_bytes(&index, cut.log_position.pool_id)
+                .expect("the index is complete");
+            FrozenShard::open(cut, &index).expect("the index matches the cut")
+        };
+        Some(Self { shards: parts.into_iter().map(open).collect(), positions, taken_at, catalog })
     }
-    let libraries = shared.libraries.load().clone();
-    let functions: Vec<&[u8]> = libraries.iter().map(|library| &library.source[..]).collect();
-    let cuts: Vec<_> = parts.iter().map(|part| part.cut.log_position).collect();
-    let created_at = parts.iter().map(|part| part.cut.taken_at).max().expect("a node has a core");
-    let open = |CollectedPart { cut, index, .. }| {
-        let index = MappedCheckpoint::from_bytes(&index, cut.log_position.pool_id)
-            .expect("the index is complete");
-        FrozenShard::open(cut, &index).expect("the index matches the cut")
-    };
-    let mut shards: Vec<FrozenShard> = parts.into_iter().map(open).collect();
-    let has_times = shards.iter().any(FrozenShard::has_field_expiries);
-    let facts = RdbHeader {
-        format: if has_times { RdbFormat::Redis } else { RdbFormat::Plain },
-        redis_version: eagle_node::REDIS_VERSION,
-        eagle_version: eagle_node::VERSION,
-        created_at,
-        memory_bytes: 0,
-        functions: &functions,
-        definitions: &[],
-        sizes: &[],
-        compresses: true,
-        has_checksum: true,
-    };
-    let mut file = RdbWriter::begin(Vec::new(), &facts);
-    for frozen in &mut shards {
-        frozen.write(&mut file, || ()).expect("writing to a vector cannot fail");
+
+    /// An RDB of all keys.
+    pub(super) fn serialize(mut self, shared: &SharedState) -> Vec<u8> {
+        let libraries = shared.libraries.load().clone();
+        let functions: Vec<&[u8]> = libraries.iter().map(|library| &library.source[..]).collect();
+        let has_times = self.shards.iter().any(FrozenShard::has_field_expiries);
+        let facts = RdbHeader {
+            format: if has_times { RdbFormat::Redis } else { RdbFormat::Plain },
+            redis_version: eagle_node::REDIS_VERSION,
+            eagle_version: eagle_node::VERSION,
+            created_at: self.taken_at,
+            memory_bytes: 0,
+            functions: &functions,
+            definitions: &[],
+            sizes: &[],
+            compresses: true,
+            has_checksum: true,
+        };
+        let mut file = RdbWriter::begin(Vec::new(), &facts);
+        for frozen in &mut self.shards {
+            frozen.write(&mut file, || ()).expect("writing to a vector cannot fail");
+        }
+        file.finish(&self.positions).expect("writing to a vector cannot fail")
     }
-    Some(file.finish(&cuts).expect("writing to a vector cannot fail"))
 }

@@ -22,6 +22,7 @@ mod planted;
 mod pool_file;
 mod replica_link;
 mod replication_stream;
+mod rewind;
 mod simulation;
 mod tidy;
 mod tiering;

@@ -17,7 +17,7 @@ use eagle_shard::{call::DbId, command::args::is_keyword, search::IndexCatalog};
 use super::RewindRequest;
 use crate::{
     client::request_parser::{RequestParser, iter_args},
-    replication::primary::{ReplEvent, ReplSender},
+    replication::primary::ReplEvent,
     shared::replication::key_list::decode_keys,
     table,
 };
@@ -45,10 +45,14 @@ pub struct RewindJob {
 
 /// Why a former primary needs a full sync.
 #[derive(Debug)]
-pub(crate) enum RewindError {
+pub enum RewindError {
+    /// Its request is malformed.
     InvalidRequest,
+    /// Its search indexes differ from the snapshot's.
     OtherIndexes,
+    /// The stream since the branch is not available.
     BacklogLost,
+    /// The keys would take too much memory.
     TooManyKeys,
     /// The stream has this command, which may change any key.
     KeylessCommand(String),
@@ -68,20 +72,24 @@ impl fmt::Display for RewindError {
 
 /// A set of keys with their databases.
 #[derive(Debug, Default)]
-pub(crate) struct ChangedKeys {
+pub struct ChangedKeys {
     keys: AHashSet<(DbId, Box<[u8]>)>,
     memory_bytes: u64,
 }
 
 impl ChangedKeys {
     /// Finds the keys of the rewind that waits for this snapshot, which has these indexes.
-    pub(crate) fn collect(
-        replication: &ReplSender,
+    /// `send` passes a message to the replication thread.
+    ///
+    /// # Errors
+    /// The former primary needs a full sync.
+    pub fn collect(
+        mut send: impl FnMut(ReplEvent),
         snapshot_id: u64,
         catalog: &IndexCatalog,
     ) -> Result<Self, RewindError> {
         let (sender, receiver) = mpsc::channel();
-        replication.send(ReplEvent::RewindJob(snapshot_id, sender));
+        send(ReplEvent::RewindJob(snapshot_id, sender));
         let job = receiver.recv().map_err(|_| RewindError::BacklogLost)?;
         let request = RewindRequest::decode(&job.request).ok_or(RewindError::InvalidRequest)?;
         if request.definitions != catalog.dump() {
@@ -94,7 +102,7 @@ impl ChangedKeys {
         let mut left = job.stream;
         while !left.is_empty() {
             let (sender, receiver) = mpsc::channel();
-            replication.send(ReplEvent::ReadBacklog(snapshot_id, left.clone(), sender));
+            send(ReplEvent::ReadBacklog(snapshot_id, left.clone(), sender));
             let bytes = receiver.recv().map_err(|_| RewindError::BacklogLost)?;
             if bytes.is_empty() {
                 thread::sleep(SPILL_POLL_INTERVAL);

@@ -24,6 +24,7 @@
 
 pub mod changed_keys;
 pub(crate) mod journal_file;
+pub mod payload;
 
 use std::collections::BTreeSet;
 
@@ -35,13 +36,12 @@ use crate::{
     shared::{SharedState, replication::key_list::encode_keys},
 };
 
-/// Starts the payload of a rewind, in place of the `$` of a full sync. The payload is the length of
-/// the key list in 8 bytes, the list, and the RDB.
-pub(crate) const PAYLOAD_PREFIX: &str = "$REWIND:";
+/// Starts the [`payload`] of a rewind, in place of the `$` of a full sync.
+pub const PAYLOAD_PREFIX: &str = "$REWIND:";
 
 /// What a former primary sends. It is encoded as an array of these fields.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct RewindRequest<'r> {
+pub struct RewindRequest<'r> {
     /// Its replication ID, and the offset at which the successor has branched.
     pub(crate) id: &'r [u8],
     pub(crate) offset: u64,
@@ -53,7 +53,7 @@ pub(crate) struct RewindRequest<'r> {
 
 impl<'r> RewindRequest<'r> {
     /// This node's encoded request, if its journal reaches back to the branch.
-    pub(crate) fn encode_own(shared: &SharedState, (id, offset): (&str, u64)) -> Option<Vec<u8>> {
+    pub fn encode_own(shared: &SharedState, (id, offset): (&str, u64)) -> Option<Vec<u8>> {
         let mut keys = BTreeSet::new();
         shared.key_journal.visit_keys_since((id, offset), |db, key| {
             keys.insert((db, key.to_vec()));

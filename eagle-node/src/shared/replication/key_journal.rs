@@ -97,12 +97,12 @@ fn stream_number(id: &str) -> u64 {
 
 impl KeyJournal {
     /// The size of the memory for this many cores.
-    pub(crate) fn words(cores: usize) -> usize {
+    pub fn words(cores: usize) -> usize {
         FILE_HEADER_WORDS + cores * region_words(cores)
     }
 
     /// Starts using memory that is zeroed, or that the last process has left.
-    pub(crate) fn attach(&self, memory: JournalMemory, cores: usize) {
+    pub fn attach(&self, memory: JournalMemory, cores: usize) {
         assert_eq!(memory.len(), Self::words(cores), "the memory fits the cores");
         let _ = self.memory.set((memory, cores));
     }

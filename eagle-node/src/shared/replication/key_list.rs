@@ -21,7 +21,7 @@ pub(crate) fn encode_keys<'k>(keys: impl IntoIterator<Item = (DbId, &'k [u8])>) 
 }
 
 /// The keys of a list. `None` if it is damaged.
-pub(crate) fn decode_keys(bytes: &[u8]) -> Option<impl Iterator<Item = (DbId, &[u8])>> {
+pub fn decode_keys(bytes: &[u8]) -> Option<impl Iterator<Item = (DbId, &[u8])>> {
     let (mut rest, checksum) = bytes.split_last_chunk()?;
     let mut unchecked = rest;
     while take_key(&mut unchecked).is_some() {}

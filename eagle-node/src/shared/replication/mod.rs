@@ -3,7 +3,7 @@
 pub mod acks;
 pub mod failover;
 pub mod key_journal;
-pub(crate) mod key_list;
+pub mod key_list;
 pub mod primary_link;
 pub mod replicas;
 pub mod replication_id;

@@ -93,7 +93,7 @@ impl Default for PrimaryLinkState {
 
 /// How a replica has reached its primary's stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum SyncKind {
+pub enum SyncKind {
     /// It has loaded all data.
     Full,
     /// It has continued where it was.
@@ -255,7 +255,7 @@ impl PrimaryLinkState {
     }
 
     /// Marks the link as down, with the reason.
-    pub(crate) fn mark_down(&self, down_reason: &str, unix_ms: u64) {
+    pub fn mark_down(&self, down_reason: &str, unix_ms: u64) {
         self.is_syncing.store(false, Ordering::Relaxed);
         if self.is_up.swap(false, Ordering::AcqRel)
             || self.down_unix_ms.load(Ordering::Relaxed) == 0
@@ -267,7 +267,7 @@ impl PrimaryLinkState {
     }
 
     /// Marks the link as up.
-    pub(crate) fn mark_up(&self, after: SyncKind) {
+    pub fn mark_up(&self, after: SyncKind) {
         let counter = match after {
             SyncKind::Full => &self.full_syncs,
             SyncKind::Partial => &self.partial_resyncs,

@@ -27,6 +27,7 @@ use eagle_node::{
 use super::{
     handover::SimHandover,
     replica_link::{SimPrimaryConn, SimReplicaLink},
+    rewind::transfer,
 };
 use crate::sim::{SimNode, SimParams};
 
@@ -96,7 +97,7 @@ fn sim_params(seed: u64) -> SimParams {
     SimParams { seed, cores: rng.u16(1..=2), credit: 8, ring: 16, is_durable: true, delay_max: 3 }
 }
 
-fn snapshot_file(bytes: &[u8]) -> WrittenRdb {
+pub(super) fn snapshot_file(bytes: &[u8]) -> WrittenRdb {
     let mut file: File = tempfile::tempfile().expect("a temporary file");
     file.write_all(bytes).and_then(|()| file.rewind()).expect("a small file can be written");
     WrittenRdb {
@@ -158,7 +159,8 @@ impl GroupMember {
             self.generation = BACKUP_GENERATION;
         }
         // The next start discards a partly loaded full sync.
-        self.crash = if self.replica_link.is_loading() { CrashKind::Emptied } else { crash };
+        self.crash =
+            if self.replica_link.is_loading_full_sync() { CrashKind::Emptied } else { crash };
         let is_backup = crash == CrashKind::Restored || self.incarnation.is_none();
         self.incarnation = Some(incarnation).filter(|_| !is_backup);
         (self.replicas, self.handover) = (None, None);
@@ -289,6 +291,7 @@ impl GroupMember {
             replicas.handle_event(ReplEvent::SnapshotWritten(file.number, Some(snapshots)), now);
         }
         self.snapshots_sent = self.sim.process.files.len();
+        self.full_syncs_sent += u64::from(transfer::serve(&mut self.sim, replicas, now));
         self.replica_link.step(&mut self.sim, replicas, ms, now)?;
         replicas.poll(now);
         Ok(())

@@ -12,6 +12,7 @@
 //! | control plane, election, lease, role, handover; topology; in-sync set; replication stream and backlog; cores, commit gates and pools | |
 //! | | the replica's threads for the link to its primary |
 //! | the state machines of slot migration, with a second group ([`migration`]) | their threads |
+//! | the key journal, and the request, keys and payload of a [`rewind`] | their files, and the load |
 //!
 //! The first nodes are the members of the group. The others run only a control plane, and vote.
 //! [`faults`] injects faults, and [`clients`] checks each reply.
@@ -22,6 +23,7 @@ mod handover;
 mod member;
 pub mod migration;
 mod replica_link;
+pub mod rewind;
 mod scenarios;
 
 use std::{

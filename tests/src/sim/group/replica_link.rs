@@ -32,13 +32,21 @@ use eagle_node::{
             position_mark::SavedPosition,
             relay::BacklogMessage,
         },
+        rewind::{PAYLOAD_PREFIX, RewindRequest},
     },
-    shared::{SharedState, colocation::KeyColocation, replication::replication_id::ReplicationId},
+    shared::{
+        SharedState,
+        colocation::KeyColocation,
+        replication::{primary_link::SyncKind, replication_id::ReplicationId},
+    },
 };
 use eagle_pmem::SlotMap;
 use eagle_resp::{RespValue, value::frame_len};
 
-use super::member::set_primary;
+use super::{
+    member::set_primary,
+    rewind::{LoadCounts, RewindPhase, transfer},
+};
 use crate::{
     raw_client::encode,
     sim::{SimNode, link::for_each_key},
@@ -48,6 +56,8 @@ use crate::{
 const TIMEOUT_MS: u64 = 60_000;
 /// How often, per step, a pool becomes short of space or recovers: once in this many.
 const MODE_CHANGE_STEPS: u32 = 2000;
+/// The most requests of a rewind that are sent in one step.
+const REWIND_REQUESTS_MAX: usize = 32;
 
 /// Requests sent to all cores, on one connection per core.
 struct CoreBroadcast {
@@ -107,6 +117,9 @@ pub(super) struct SimPrimaryConn {
     is_streaming: bool,
     /// The next line is the length of a snapshot.
     awaits_snapshot: bool,
+    has_requested_rewind: bool,
+    /// What the primary has sent before the stream.
+    sync_kind: SyncKind,
     /// The primary crashed, and the bytes in flight are lost.
     is_broken: bool,
 }
@@ -146,8 +159,12 @@ pub(super) struct SimReplicaLink {
     pipelines: BTreeMap<usize, SimPipeline>,
     /// Each batch in flight: its core, and the number of its last request there.
     in_flight: VecDeque<(usize, u64)>,
-    /// A full sync is being loaded.
+    /// A full sync or a rewind is being loaded.
     is_loading: bool,
+    /// If that is a rewind, its unsent requests.
+    rewind_requests: Option<VecDeque<Vec<u8>>>,
+    /// Counted over all starts.
+    pub(super) counts: LoadCounts,
     /// The contents of `eagle.resume`, and whether they are from before the last start.
     saved: Option<SavedPosition>,
     is_inherited: bool,
@@ -191,6 +208,21 @@ impl SimReplicaLink {
         self.is_loading
     }
 
+    pub(super) fn is_loading_full_sync(&self) -> bool {
+        self.is_loading && self.rewind_requests.is_none()
+    }
+
+    pub(super) fn rewind_phase(&self) -> Option<RewindPhase> {
+        if self.rewind_requests.is_some() {
+            return Some(RewindPhase::Loading);
+        }
+        let link = self.link.as_ref().filter(|link| link.has_requested_rewind)?;
+        match link.sync_kind {
+            SyncKind::Rewind => Some(RewindPhase::Loaded),
+            _ => (!link.is_streaming).then_some(RewindPhase::Requested),
+        }
+    }
+
     pub(super) fn connected_to(&self) -> Option<(usize, u64)> {
         self.link.as_ref().map(|link| link.to)
     }
@@ -220,8 +252,8 @@ impl SimReplicaLink {
 
     /// Crashes the node, and returns its connections. The saved position survives.
     pub(super) fn crash(&mut self) -> Vec<SimPrimaryConn> {
-        let Self { closed, link, saved, .. } = std::mem::take(self);
-        (self.saved, self.is_inherited) = (saved, true);
+        let Self { closed, link, saved, counts, .. } = std::mem::take(self);
+        (self.saved, self.is_inherited, self.counts) = (saved, true, counts);
         closed.into_iter().chain(link).collect()
     }
 
@@ -257,6 +289,7 @@ impl SimReplicaLink {
         self.ms = ms;
         let steps = MODE_CHANGE_STEPS / if self.is_short_of_space { 10 } else { 1 };
         self.is_short_of_space ^= sim.rng.u32(..steps) == 0;
+        self.load_rewind(sim)?;
         self.read_replies(sim)?;
         self.drive(sim, replicas, now)?;
         let shared = sim.cores[0].shared().clone();
@@ -357,6 +390,10 @@ impl SimReplicaLink {
         replicas: &mut ReplicationSource,
         now: Instant,
     ) -> Result<(), String> {
+        let shared = sim.cores[0].shared();
+        if self.link.is_none() && shared.primary_link.is_up() {
+            shared.primary_link.mark_down("", sim.now().unix.0);
+        }
         if self.link.is_none() && !self.is_loading && std::mem::take(&mut self.is_connected) {
             self.handle(LinkEvent::Disconnected)?;
         }
@@ -374,6 +411,8 @@ impl SimReplicaLink {
                 }
                 LinkAction::ReportUp { .. } => {
                     self.link.iter_mut().for_each(|link| link.is_streaming = true);
+                    let kind = self.link.as_ref().map_or(SyncKind::Full, |link| link.sync_kind);
+                    sim.cores[0].shared().primary_link.mark_up(kind);
                 }
                 LinkAction::Apply(batch) => {
                     let sent = batch.requests().map(|bytes| self.send(sim, batch.core, bytes));
@@ -409,6 +448,10 @@ impl SimReplicaLink {
         (handshake.port, handshake.supports_psync2, handshake.version) = (6379, true, Some(9));
         (handshake.node, handshake.primary_epoch) = (Some(view.me), since);
         let previous_id = replication_id.previous.clone();
+        let branch = previous_id.as_ref().map(|(id, offset)| (&**id, *offset));
+        let request = branch.and_then(|branch| RewindRequest::encode_own(shared, branch));
+        let has_requested_rewind = request.is_some();
+        handshake.rewind_request = request.map(Into::into);
         let primary =
             PrimaryHandshake { previous_id, promotion_offset: None, timeout_ms: TIMEOUT_MS };
         self.handle(LinkEvent::Connected(primary)).expect("it cannot fail");
@@ -431,6 +474,8 @@ impl SimReplicaLink {
             client,
             is_streaming: false,
             awaits_snapshot: false,
+            has_requested_rewind,
+            sync_kind: SyncKind::Partial,
             is_broken: false,
         });
         (self.is_connecting, self.is_connected, self.acks) = (false, true, Vec::new());
@@ -478,14 +523,22 @@ impl SimReplicaLink {
             }
             let Some(end) = link.received.iter().position(|byte| *byte == b'\n') else { break };
             let line = String::from_utf8_lossy(&link.received[..end]).trim().to_owned();
-            let len = line.strip_prefix('$').filter(|_| link.awaits_snapshot);
+            let rewind_len =
+                line.strip_prefix(PAYLOAD_PREFIX).filter(|_| link.has_requested_rewind);
+            let len = rewind_len.or(line.strip_prefix('$')).filter(|_| link.awaits_snapshot);
             let len: Option<usize> = len.map(|len| len.parse().expect("a length"));
             if link.received.len() <= end + len.unwrap_or(0) {
                 break;
             }
             let rest: Vec<u8> =
                 link.received.drain(..=end + len.unwrap_or(0)).skip(end + 1).collect();
-            if len.is_some() {
+            if rewind_len.is_some() {
+                link.sync_kind = SyncKind::Rewind;
+                self.handle(LinkEvent::ReplacingData)?;
+                sim.rewind_files.payload = Some(rest);
+                self.load_rewind(sim)?;
+            } else if len.is_some() {
+                link.sync_kind = SyncKind::Full;
                 self.handle(LinkEvent::ReplacingData)?;
                 self.load_full_sync(sim, &rest)?;
             } else if !line.is_empty() {
@@ -507,6 +560,23 @@ impl SimReplicaLink {
         send(&[b"FLUSHALL"]);
         send(&[b"FUNCTION", b"FLUSH"]);
         for_each_key(bytes, &mut send)
+    }
+
+    /// Starts or continues to load the node's payload of a rewind, also one from before a crash.
+    /// That takes many steps, so that a crash can leave any part of it.
+    fn load_rewind(&mut self, sim: &mut SimNode) -> Result<(), String> {
+        let Some(payload) = &sim.rewind_files.payload else { return Ok(()) };
+        if !std::mem::replace(&mut self.is_loading, true) {
+            self.rewind_requests = Some(transfer::load_requests(payload)?);
+            self.close_pipelines(sim);
+        }
+        // The load ends when all requests have replies, so each step sends at least one.
+        for _ in 0..sim.rng.usize(1..=REWIND_REQUESTS_MAX) {
+            if let Some(request) = self.rewind_requests.as_mut().and_then(VecDeque::pop_front) {
+                self.send(sim, 0, &request);
+            }
+        }
+        Ok(())
     }
 
     /// Sends a request to a core, and returns its number there.
@@ -547,6 +617,12 @@ impl SimReplicaLink {
         }
         if self.is_loading && self.pipelines.values().all(|open| open.replied == open.requests) {
             self.is_loading = false;
+            sim.rewind_files.payload = None;
+            match (self.rewind_requests.take(), &self.machine) {
+                (None, _) => self.counts.full_syncs += 1,
+                (Some(_), Some(_)) => self.counts.rewinds += 1,
+                (Some(_), None) => self.counts.repeated_rewinds += 1,
+            }
             self.close_pipelines(sim);
             self.handle(LinkEvent::FullSyncLoaded)?;
             self.handle(LinkEvent::CaughtUp)?;

@@ -14,6 +14,7 @@ mod holds;
 mod migration;
 mod moves;
 mod replicas;
+mod rewind;
 mod tiering;
 
 use std::{
@@ -47,6 +48,7 @@ fn all_mutations() -> impl Iterator<Item = &'static SourceMutation> {
         .chain(migration::MUTATIONS)
         .chain(moves::MUTATIONS)
         .chain(replicas::MUTATIONS)
+        .chain(rewind::MUTATIONS)
         .chain(tiering::MUTATIONS)
 }
 
