@@ -13,6 +13,15 @@ use std::{fs::File, io, os::fd::AsRawFd as _, process::Command, thread};
 
 use nix::sched::{CloneFlags, setns, unshare};
 
+/// How a link works while it is degraded.
+#[derive(Clone, Copy, Debug)]
+pub enum LinkQuality {
+    /// It carries 32 KB a second.
+    Slow,
+    /// It drops packets of 1,024 bytes or more, as a path with a wrong MTU does.
+    SmallPacketsOnly,
+}
+
 /// A set of hosts on one virtual network.
 #[derive(Debug)]
 pub struct VirtualHosts {
@@ -56,6 +65,12 @@ impl VirtualHosts {
     pub fn in_long_run(count: usize) -> Option<Self> {
         let hosts = crate::is_long().then(|| Self::new(count))?;
         hosts.inspect_err(|cause| println!("no link is cut: {cause}")).ok()
+    }
+
+    /// The number of hosts.
+    #[must_use]
+    pub fn count(&self) -> usize {
+        self.hosts.len()
     }
 
     /// The address of a host.
@@ -105,6 +120,30 @@ impl VirtualHosts {
         let args = format!("neighbour {action} {}{rest} dev eth0", self.address(to));
         run_in_namespace(&self.hosts[from], || ip(&args)).expect("a neighbour");
     }
+
+    /// Degrades the traffic from some hosts to another. `None` restores all traffic to that host.
+    ///
+    /// # Panics
+    /// If `tc` fails.
+    pub fn degrade_links(&self, from: &[usize], to: usize, quality: Option<LinkQuality>) {
+        let tc = |action: &str, rest: &str| run("tc", &format!("{action} dev cable{to} {rest}"));
+        let filter = |rest: &str| tc("filter add", &format!("parent 1: protocol ip {rest}"));
+        let configure = || {
+            let Some(quality) = quality else { return tc("qdisc del", "root") };
+            // Only packets of the class 1:1 are queued.
+            tc("qdisc add", "root handle 1: htb")?;
+            tc("class add", "parent 1: classid 1:1 htb rate 256kbit")?;
+            if matches!(quality, LinkQuality::SmallPacketsOnly) {
+                tc("qdisc add", "parent 1:1 bfifo limit 1")?;
+                // The length of a packet is at offset 2 of its IP header.
+                filter("prio 1 u32 match u16 0 0xfc00 at 2 flowid 1:0")?;
+            }
+            from.iter().try_for_each(|host| {
+                filter(&format!("prio 2 u32 match ip src {} flowid 1:1", self.address(*host)))
+            })
+        };
+        run_in_namespace(&self.bridge, configure).expect("traffic control");
+    }
 }
 
 /// Creates a network namespace in which only loopback is up.
@@ -127,7 +166,9 @@ fn run_in_namespace<T: Send>(
 }
 
 /// Runs `task` on a new thread, so that the calling thread keeps its namespace.
-fn run_on_new_thread<T: Send>(task: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+pub(crate) fn run_on_new_thread<T: Send>(
+    task: impl FnOnce() -> io::Result<T> + Send,
+) -> io::Result<T> {
     thread::scope(|scope| match scope.spawn(task).join() {
         Ok(done) => done,
         Err(panic) => std::panic::resume_unwind(panic),
@@ -135,12 +176,16 @@ fn run_on_new_thread<T: Send>(task: impl FnOnce() -> io::Result<T> + Send) -> io
 }
 
 fn ip(args: &str) -> io::Result<()> {
-    let output = Command::new("ip").args(args.split(' ')).output()?;
+    run("ip", args)
+}
+
+fn run(program: &str, args: &str) -> io::Result<()> {
+    let output = Command::new(program).args(args.split(' ')).output()?;
     match output.status.success() {
         true => Ok(()),
         false => {
             let reason = String::from_utf8_lossy(&output.stderr);
-            Err(io::Error::other(format!("ip {args}: {}", reason.trim_end())))
+            Err(io::Error::other(format!("{program} {args}: {}", reason.trim_end())))
         }
     }
 }

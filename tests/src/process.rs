@@ -239,6 +239,18 @@ impl ServerProcess {
         }
     }
 
+    /// Kills servers so nearly at once that none reacts to the end of another, and waits for them.
+    ///
+    /// # Panics
+    /// If one cannot be killed.
+    pub fn kill_all<'s>(servers: impl IntoIterator<Item = &'s mut Self>) {
+        let mut servers: Vec<_> = servers.into_iter().collect();
+        servers.iter_mut().for_each(|server| server.child.kill().expect("a child can be killed"));
+        for server in servers {
+            server.child.wait().expect("a killed child ends");
+        }
+    }
+
     /// Waits for the process to exit. Returns `None` on timeout.
     pub fn wait(&mut self, timeout: Duration) -> Option<std::process::ExitStatus> {
         let deadline = Instant::now() + timeout;
