@@ -21,6 +21,7 @@ mod deployment;
 mod discovery;
 mod failover;
 mod failover_group;
+mod faults;
 mod fields;
 mod functions;
 mod kill;

@@ -3,17 +3,15 @@
 //!
 //! ```text
 //!  clients ─┬─ node 0   primary ─┐
-//!           ├─ node 1   replica ─┼─ links between nodes can be cut, in both directions or in one
+//!           ├─ node 1   replica ─┼─ links between nodes can be cut or degraded
 //!           ├─ node 2   replica ─┤
 //!           └─ 3, 4     Valkey only elects a replica if a majority of three primaries agrees
 //! ```
 
 use std::{
-    env, fs,
-    io::{Read as _, Write as _},
-    net::{SocketAddr, TcpStream},
-    path::{Path, PathBuf},
-    process::Command,
+    env,
+    net::SocketAddr,
+    path::PathBuf,
     sync::Arc,
     thread,
     time::{Duration, Instant},
@@ -25,9 +23,14 @@ use eagle_tests::{
     hosts::VirtualHosts,
     ports::free_port,
     process::{ServerProcess, eagledb_path},
-    raw_client::encode,
+    volume::TestVolume,
 };
 use tempfile::TempDir;
+
+use crate::faults::{
+    FaultRun,
+    network::{Connection, GroupNetwork},
+};
 
 /// `cluster-node-timeout` in milliseconds.
 const TIMEOUT_MS: &str = "1500";
@@ -39,87 +42,48 @@ pub(super) const GROUP: usize = 3;
 
 /// The server implementation under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ServerKind {
+enum ServerKind {
     EagleDb,
     Valkey,
-}
-
-/// The nodes' addresses, and the network that clients reach them on.
-#[derive(Clone, Debug)]
-pub(super) struct ClusterNetwork {
-    hosts: Option<Arc<VirtualHosts>>,
-    pub(super) nodes: Vec<SocketAddr>,
 }
 
 /// A cluster to inject faults into. See the [module](self).
 pub(super) struct FaultCluster {
     server: ServerKind,
-    pub(super) network: ClusterNetwork,
+    pub(super) network: GroupNetwork,
     bus_ports: Vec<u16>,
-    dirs: Vec<Arc<TempDir>>,
-    /// Earlier copies of the directories.
-    backups: Vec<TempDir>,
+    log_dirs: Vec<Arc<TempDir>>,
     /// Extra options for each node.
-    options: &'static [&'static str],
+    options: Vec<Vec<String>>,
     nodes: Vec<ServerProcess>,
+    pub(super) volumes: Vec<TestVolume>,
 }
 
 /// Sends requests on a new connection and returns the last reply, or `None` after a short timeout.
 pub(super) fn request(node: SocketAddr, requests: &[&[&str]]) -> Option<RespValue> {
-    let mut stream = TcpStream::connect_timeout(&node, Duration::from_millis(300)).ok()?;
-    stream.set_read_timeout(Some(Duration::from_millis(1000))).ok()?;
-    for args in requests {
-        let args: Vec<&[u8]> = args.iter().map(|word| word.as_bytes()).collect();
-        stream.write_all(&encode(&args)).ok()?;
-    }
-    let (mut received, mut chunk, mut left) = (Vec::new(), [0; 64 << 10], requests.len());
-    loop {
-        match stream.read(&mut chunk) {
-            Ok(read @ 1..) => received.extend_from_slice(&chunk[..read]),
-            _ => return None,
-        }
-        while let Ok(Some((value, len))) = RespValue::parse(&received) {
-            received.drain(..len);
-            left -= 1;
-            if left == 0 {
-                return Some(value);
-            }
-        }
-    }
-}
-
-/// Copies the contents of a directory. Pools stay sparse.
-fn copy_files(from: &Path, to: &Path) {
-    let status = Command::new("cp").arg("-a").arg(from.join(".")).arg(to).status();
-    assert!(status.expect("cp runs").success());
-}
-
-impl ClusterNetwork {
-    /// Runs `task` in the clients' network namespace.
-    pub(super) fn as_client<T: Send>(&self, task: impl FnOnce() -> T + Send) -> T {
-        match &self.hosts {
-            Some(hosts) => hosts.run_on(self.nodes.len(), task),
-            None => task(),
-        }
-    }
+    Connection::open(node, Duration::from_secs(1))?.pipeline(requests)
 }
 
 impl FaultCluster {
-    /// Starts a cluster. Returns `None` if the server is not installed.
-    pub(super) fn start(server: ServerKind) -> Option<Self> {
-        if server == ServerKind::Valkey && env::var_os("EAGLE_VALKEY9_BIN").is_none() {
-            return None;
-        }
-        let count = if server == ServerKind::Valkey { GROUP + 2 } else { GROUP };
-        let cluster = Self::launch(server, count, &[]);
+    /// Starts a primary with two replicas.
+    pub(super) fn one_group(run: &FaultRun) -> Self {
+        let cluster = Self::eagledb(run, GROUP);
         cluster.form();
+        cluster
+    }
+
+    /// The same with Valkey. Returns `None` if it is not installed.
+    pub(super) fn valkey() -> Option<Self> {
+        env::var_os("EAGLE_VALKEY9_BIN")?;
+        let cluster = Self::launch(ServerKind::Valkey, vec![Vec::new(); GROUP + 2]);
+        cluster.form();
+        cluster.await_valkey_replicas();
         Some(cluster)
     }
 
     /// Starts two primaries with half of the slots each. The nodes 2 and 3 are their replicas.
-    pub(super) fn two_groups() -> Self {
-        let options = &["--shards", "2", "--enable-debug-command", "yes"];
-        let cluster = Self::launch(ServerKind::EagleDb, 4, options);
+    pub(super) fn two_groups(run: &FaultRun) -> Self {
+        let cluster = Self::eagledb(run, 4);
         cluster.meet();
         for (node, [first, last]) in [["0", "8191"], ["8192", "16383"]].into_iter().enumerate() {
             cluster.retry_until_ok(node, &["CLUSTER", "ADDSLOTSRANGE", first, last]);
@@ -129,21 +93,22 @@ impl FaultCluster {
         cluster
     }
 
+    fn eagledb(run: &FaultRun, count: usize) -> Self {
+        let options = (0..count).map(|node| run.config.options(node)).collect();
+        let cluster = Self::launch(ServerKind::EagleDb, options);
+        run.watch_logs(&cluster.log_dirs);
+        cluster
+    }
+
     /// Starts nodes that have not met yet.
-    fn launch(server: ServerKind, count: usize, options: &'static [&'static str]) -> Self {
-        let hosts = VirtualHosts::in_long_run(count + 1).map(Arc::new);
-        let address = |node: usize| match &hosts {
-            Some(hosts) => format!("{}:7000", hosts.address(node)).parse().expect("an address"),
-            None => SocketAddr::from(([127, 0, 0, 1], free_port())),
-        };
-        let nodes: Vec<SocketAddr> = (0..count).map(address).collect();
-        let bus = |_| if hosts.is_some() { 17_000 } else { free_port() };
+    fn launch(server: ServerKind, options: Vec<Vec<String>>) -> Self {
+        let count = options.len();
+        let network = GroupNetwork::new(count, VirtualHosts::in_long_run(count + 1));
+        let bus = |_| if network.hosts.is_some() { 17_000 } else { free_port() };
         let bus_ports = (0..count).map(bus).collect();
-        let dirs = (0..count).map(|_| Arc::new(TempDir::new().expect("a directory"))).collect();
-        let network = ClusterNetwork { hosts, nodes };
-        let backups = (0..count).map(|_| TempDir::new().expect("a directory")).collect();
-        let nodes = Vec::new();
-        let mut cluster = Self { server, network, bus_ports, dirs, backups, options, nodes };
+        let log_dirs = (0..count).map(|_| Arc::new(TempDir::new().expect("a directory"))).collect();
+        let (nodes, volumes) = (Vec::new(), (0..count).map(|_| TestVolume::default()).collect());
+        let mut cluster = Self { server, network, bus_ports, log_dirs, options, nodes, volumes };
         for node in 0..count {
             let process = cluster.spawn_node(node);
             cluster.nodes.push(process);
@@ -156,17 +121,17 @@ impl FaultCluster {
         self.network.hosts.is_some()
     }
 
+    pub(super) fn can_lose_power(&self) -> bool {
+        self.volumes.iter().all(TestVolume::can_lose_power)
+    }
+
     fn spawn_node(&self, node: usize) -> ServerProcess {
-        let (address, bus) = (self.network.nodes[node], self.bus_ports[node].to_string());
-        let own = address.ip().to_string();
-        let mut args = vec!["--cluster-enabled", "yes", "--protected-mode", "no"];
+        let bus = self.bus_ports[node].to_string();
+        let mut args = vec!["--cluster-enabled", "yes"];
         args.extend(["--cluster-port", &bus, "--cluster-node-timeout", TIMEOUT_MS]);
-        if self.can_partition() {
-            args.extend(["--bind", "127.0.0.1", &own]);
-        }
         let path = match self.server {
             ServerKind::EagleDb => {
-                args.extend(["--shards", "1", "--cluster-secret", SECRET]);
+                args.extend(["--cluster-secret", SECRET]);
                 eagledb_path()
             }
             ServerKind::Valkey => {
@@ -178,14 +143,9 @@ impl FaultCluster {
                 PathBuf::from(env::var_os("EAGLE_VALKEY9_BIN").expect("checked earlier"))
             }
         };
-        args.extend(self.options);
-        let dir = &self.dirs[node];
-        let start = || ServerProcess::start_at(&path, dir, address.port(), &[], &args);
-        match &self.network.hosts {
-            Some(hosts) => hosts.run_on(node, start),
-            None => start(),
-        }
-        .expect("it starts")
+        let args = args.into_iter().map(str::to_owned).chain(self.options[node].clone());
+        let (dir, volume) = (&self.log_dirs[node], self.volumes.get(node));
+        self.network.start(node, &path, dir, volume, &args.collect::<Vec<_>>()).expect("it starts")
     }
 
     fn meet(&self) {
@@ -199,10 +159,7 @@ impl FaultCluster {
         let has_joined = |node: usize| match self.server {
             ServerKind::EagleDb => {
                 let status = || raft_status(self.bus_ports[node], SECRET);
-                let status = match &self.network.hosts {
-                    Some(hosts) => hosts.run_on(node, status),
-                    None => status(),
-                };
+                let status = self.network.on_host(node, status);
                 status["voters"].as_array().is_some_and(|voters| voters.len() == GROUP)
             }
             ServerKind::Valkey => self
@@ -237,7 +194,6 @@ impl FaultCluster {
             // The ID is unknown until the nodes have met.
             self.retry_until_ok(node, &["CLUSTER", "REPLICATE", &id]);
         }
-        self.wait_until("not all replicas are in sync", || self.is_healthy(0));
     }
 
     pub(super) fn request(&self, node: usize, args: &[&str]) -> Option<RespValue> {
@@ -256,37 +212,31 @@ impl FaultCluster {
     pub(super) fn wait_until(&self, what: &str, mut condition: impl FnMut() -> bool) {
         let deadline = Instant::now() + CLUSTER_TIMEOUT;
         while !condition() {
-            assert!(Instant::now() <= deadline, "{what}: {}", self.logs());
+            assert!(Instant::now() <= deadline, "{what}");
             thread::sleep(Duration::from_millis(50));
         }
     }
 
-    /// The logs of all nodes.
-    pub(super) fn logs(&self) -> String {
-        self.nodes.iter().map(ServerProcess::log).collect::<Vec<_>>().join("\n-----\n")
-    }
-
-    /// Waits until a node of the group other than `old` accepts writes, and returns it.
+    /// Waits until a node of the group other than `old` serves writes, and returns it.
     pub(super) fn primary(&self, old: Option<usize>) -> usize {
-        let mut found = None;
+        // The write needs large packets.
+        let (value, mut found) = ("x".repeat(3000), None);
         self.wait_until("no node serves", || {
             found = (0..GROUP).filter(|node| Some(*node) != old).find(|node| {
-                self.request(*node, &["SET", "{b}probe", "1"])
-                    == Some(RespValue::Simple(b"OK".to_vec()))
+                let reply =
+                    self.request(*node, &["SET", "{b}probe", &value]).map(|reply| text(&reply));
+                reply.is_some_and(|reply| reply == "OK" || reply.starts_with("OOM"))
             });
             found.is_some()
         });
         found.expect("just found")
     }
 
-    /// Whether both replicas are in sync with this primary.
-    pub(super) fn is_healthy(&self, primary: usize) -> bool {
-        let info = self.request(primary, &["INFO", "replication"]).map(|reply| text(&reply));
-        let info = info.unwrap_or_default();
-        match self.server {
-            ServerKind::EagleDb => info.contains("eagle_replicas_in_sync:2"),
-            ServerKind::Valkey => info.matches("state=online").count() == 2,
-        }
+    pub(super) fn await_valkey_replicas(&self) {
+        self.wait_until("not all replicas are online", || {
+            let info = self.request(self.primary(None), &["INFO", "replication"]);
+            info.is_some_and(|info| text(&info).matches("state=online").count() == 2)
+        });
     }
 
     pub(super) fn signal(&mut self, node: usize, name: &str) {
@@ -296,48 +246,30 @@ impl FaultCluster {
         }
     }
 
-    /// Deletes the pools of a stopped node. It keeps its cluster membership.
-    pub(super) fn delete_pools(&self, node: usize) {
-        for file in fs::read_dir(self.dirs[node].path()).expect("a directory") {
-            let path = file.expect("a file").path();
-            if path.extension().is_some_and(|name| name == "pool") {
-                fs::remove_file(path).expect("it is removed");
-            }
-        }
-    }
-
-    /// Copies the directory of a node, as a disk snapshot would.
+    /// Takes a snapshot of a running node's volume.
     pub(super) fn back_up(&mut self, node: usize) {
         self.signal(node, "STOP");
-        copy_files(self.dirs[node].path(), self.backups[node].path());
+        self.volumes[node].take_snapshot();
         self.signal(node, "CONT");
     }
 
-    /// Deletes all files of a stopped node, and optionally restores its backup.
-    pub(super) fn replace_dir(&self, node: usize, restores: bool) {
-        let dir = self.dirs[node].path();
-        fs::remove_dir_all(dir).and_then(|()| fs::create_dir(dir)).expect("it is emptied");
-        if restores {
-            copy_files(self.backups[node].path(), dir);
-        }
+    /// All nodes lose power. Returns them in a random order.
+    pub(super) fn cut_power(&mut self, rng: &mut fastrand::Rng) -> Vec<usize> {
+        ServerProcess::kill_all(&mut self.nodes);
+        self.volumes.iter_mut().for_each(TestVolume::cut_power);
+        let mut order: Vec<usize> = (0..self.nodes.len()).collect();
+        rng.shuffle(&mut order);
+        order
+    }
+
+    /// Gives two stopped nodes each other's address.
+    pub(super) fn swap_addresses(&mut self, [first, second]: [usize; 2]) {
+        self.volumes.swap(first, second);
+        self.options.swap(first, second);
     }
 
     /// Starts a stopped node.
     pub(super) fn start_again(&mut self, node: usize) {
         self.nodes[node] = self.spawn_node(node);
-    }
-
-    /// Partitions a node from all others, or heals the partition, in one direction or both. Clients
-    /// still reach it.
-    pub(super) fn partition(&self, node: usize, [outbound, inbound]: [bool; 2], is_up: bool) {
-        let hosts = self.network.hosts.as_ref().expect("checked earlier");
-        for other in (0..self.nodes.len()).filter(|other| *other != node) {
-            if outbound {
-                hosts.set_one_way_link([node, other], is_up);
-            }
-            if inbound {
-                hosts.set_one_way_link([other, node], is_up);
-            }
-        }
     }
 }

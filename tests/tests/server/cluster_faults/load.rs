@@ -3,17 +3,19 @@
 
 use std::{
     collections::BTreeMap,
-    io::{Read as _, Write as _},
-    net::{SocketAddr, TcpStream},
+    net::SocketAddr,
     sync::atomic::{AtomicBool, Ordering},
     thread,
     time::{Duration, Instant, UNIX_EPOCH},
 };
 
 use eagle_resp::RespValue;
-use eagle_tests::{
-    cluster::{CLUSTER_TIMEOUT, text},
-    raw_client::encode,
+use eagle_tests::cluster::{CLUSTER_TIMEOUT, text};
+
+use crate::faults::{
+    FaultRun,
+    config::{DrawnConfig, LimitEffect},
+    network::Connection,
 };
 
 /// The hash tags of all keys.
@@ -27,35 +29,6 @@ const SHORT_MS: u64 = 700;
 /// Errors after which a command has certainly not run.
 const REJECTIONS: [&str; 4] = ["CLUSTERDOWN", "TRYAGAIN", "LOADING", "READONLY"];
 
-/// A connection that may break.
-pub(super) struct FallibleConnection {
-    stream: TcpStream,
-    received: Vec<u8>,
-}
-
-impl FallibleConnection {
-    pub(super) fn open(node: SocketAddr, timeout: Duration) -> Option<Self> {
-        let stream = TcpStream::connect_timeout(&node, Duration::from_millis(300)).ok()?;
-        stream.set_read_timeout(Some(timeout)).ok()?;
-        Some(Self { stream, received: Vec::new() })
-    }
-
-    /// Returns `None` on timeout, after which the connection is unusable.
-    pub(super) fn request(&mut self, args: &[&str]) -> Option<RespValue> {
-        let args: Vec<&[u8]> = args.iter().map(|word| word.as_bytes()).collect();
-        self.stream.write_all(&encode(&args)).ok()?;
-        let mut chunk = [0; 16 << 10];
-        loop {
-            if let Some((reply, len)) = RespValue::parse(&self.received).expect("RESP") {
-                self.received.drain(..len);
-                return Some(reply);
-            }
-            let read = self.stream.read(&mut chunk).ok().filter(|read| *read > 0)?;
-            self.received.extend_from_slice(&chunk[..read]);
-        }
-    }
-}
-
 /// The expected state of a key.
 #[derive(Clone, Debug)]
 enum ExpectedValue {
@@ -68,9 +41,10 @@ enum ExpectedValue {
 /// A client with keys of its own.
 pub(super) struct CheckingClient<'n> {
     nodes: &'n [SocketAddr],
+    config: &'n DrawnConfig,
     name: usize,
     rng: fastrand::Rng,
-    connections: BTreeMap<SocketAddr, FallibleConnection>,
+    connections: BTreeMap<SocketAddr, Connection>,
     /// The node that replied last.
     last: SocketAddr,
     keys: Vec<(String, ExpectedValue)>,
@@ -82,12 +56,13 @@ pub(super) struct CheckingClient<'n> {
 }
 
 impl<'n> CheckingClient<'n> {
-    pub(super) fn new(nodes: &'n [SocketAddr], name: usize, seed: u64) -> Self {
+    pub(super) fn new(nodes: &'n [SocketAddr], name: usize, run: &'n FaultRun) -> Self {
         let key = |at: usize| (format!("{}{name}:first{at}", TAGS[at % 2]), ExpectedValue::Absent);
         Self {
             nodes,
+            config: &run.config,
             name,
-            rng: fastrand::Rng::with_seed(seed),
+            rng: fastrand::Rng::with_seed(run.seed + name as u64),
             connections: BTreeMap::new(),
             last: nodes[0],
             keys: (0..KEYS).map(key).collect(),
@@ -105,8 +80,7 @@ impl<'n> CheckingClient<'n> {
             self.last = self.nodes[self.rng.usize(..self.nodes.len())];
             let known = self.connections.remove(&node);
             let timeout = Duration::from_secs(2);
-            if let Some(mut connection) = known.or_else(|| FallibleConnection::open(node, timeout))
-            {
+            if let Some(mut connection) = known.or_else(|| Connection::open(node, timeout)) {
                 if is_asking {
                     connection.request(&["ASKING"])?;
                 }
@@ -170,18 +144,24 @@ impl<'n> CheckingClient<'n> {
     fn change_key(&mut self, at: usize, number: &str) {
         let (key, expected) = self.keys[at].clone();
         let (short, set) = (SHORT_MS.to_string(), ExpectedValue::Value(number.to_owned()));
-        // Servers round their clocks.
-        let deadline = Instant::now() + Duration::from_millis(SHORT_MS - 20);
+        // Servers round their clocks, and may evict a key with a TTL at any time.
+        let evicts = self.config.effect == LimitEffect::Eviction;
+        let lifetime_ms = if evicts { 0 } else { SHORT_MS - 20 };
+        let deadline = Instant::now() + Duration::from_millis(lifetime_ms);
         let next = match (expected, self.rng.u8(..3)) {
             (ExpectedValue::Expiring(value, deadline), _) => {
-                self.request(&["PEXPIRE", &key, "36000000"]).map(|reply| match reply {
+                let extend: &[&str] =
+                    if evicts { &["PERSIST", &key] } else { &["PEXPIRE", &key, "36000000"] };
+                self.request(extend).map(|reply| match reply {
                     RespValue::Integer(1) => ExpectedValue::Value(value),
                     _ if Instant::now() >= deadline => ExpectedValue::Absent,
                     _ => panic!("{key} is gone before its time\n{}", self.history_of(&key)),
                 })
             }
             (_, 0) => self.request(&["SET", &key, number]).map(|_| set),
-            (_, 1) => self.request(&["DEL", &key]).map(|_| ExpectedValue::Absent),
+            (_, 1) => {
+                self.request(&[self.config.name_of("DEL"), &key]).map(|_| ExpectedValue::Absent)
+            }
             _ => self
                 .request(&["SET", &key, number, "PX", &short])
                 .map(|_| ExpectedValue::Expiring(number.to_owned(), deadline)),

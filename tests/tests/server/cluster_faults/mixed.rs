@@ -2,16 +2,14 @@
 //! primaries with a replica each. No acknowledged write is lost, no deleted key reappears, no
 //! extended key expires, and the cluster heals by itself.
 
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-
 use eagle_shard::slot::SlotId;
-use eagle_tests::cluster::{CLUSTER_TIMEOUT, fault_seed};
+use eagle_tests::cluster::CLUSTER_TIMEOUT;
 
 use super::{
-    fixture::ClusterNetwork,
-    load::{CheckingClient, FallibleConnection, TAGS},
+    load::{CheckingClient, TAGS},
     *,
 };
+use crate::faults::network::{Connection, GroupNetwork};
 
 /// The nodes `group` and `group + GROUPS` are a group.
 const GROUPS: usize = 2;
@@ -22,7 +20,7 @@ enum NodeFault {
     Kill,
     Pause,
     Failover,
-    Cut,
+    Link(LinkFault),
     /// The node restarts with an empty directory.
     EmptyDir,
     /// The node restarts with its directory from the previous round.
@@ -33,21 +31,24 @@ enum NodeFault {
 const FIRST_FAULTS: [NodeFault; 4] =
     [NodeFault::Kill, NodeFault::OldDir, NodeFault::EmptyDir, NodeFault::Pause];
 /// Faults that may overlap with the first.
-const EXTRA_FAULTS: [NodeFault; 4] =
-    [NodeFault::Kill, NodeFault::Pause, NodeFault::Failover, NodeFault::Cut];
+const EXTRA_FAULTS: [NodeFault; 3] = [NodeFault::Kill, NodeFault::Pause, NodeFault::Failover];
+const LINK_FAULTS: [LinkFault; 5] = {
+    use LinkFault::{CutAll, DropInbound, DropLargeInbound, DropOutbound, SlowInbound};
+    [CutAll, DropOutbound, DropInbound, SlowInbound, DropLargeInbound]
+};
 
 /// Connects to the node of a group that reports being the primary. Also returns its address and ID.
 fn connect_to_primary(
-    network: &ClusterNetwork,
+    network: &GroupNetwork,
     group: usize,
-) -> Option<(FallibleConnection, SocketAddr, String)> {
+) -> Option<(Connection, SocketAddr, String)> {
     [group, group + GROUPS].into_iter().find_map(|node| {
         let address = network.nodes[node];
         let info = text(&request(address, &[&["INFO", "replication"]])?);
         if !info.contains("role:master") || !info.contains("eagle_replicas_in_sync") {
             return None;
         }
-        let mut connection = FallibleConnection::open(address, Duration::from_secs(3))?;
+        let mut connection = Connection::open(address, Duration::from_secs(3))?;
         let id = text(&connection.request(&["CLUSTER", "MYID"])?);
         Some((connection, address, id))
     })
@@ -55,7 +56,7 @@ fn connect_to_primary(
 
 /// Tries to migrate the slot of a tag to a group, key by key or atomically. Returns `Some` once it
 /// is there.
-fn try_to_migrate(network: &ClusterNetwork, tag: &str, into: usize, is_by_key: bool) -> Option<()> {
+fn try_to_migrate(network: &GroupNetwork, tag: &str, into: usize, is_by_key: bool) -> Option<()> {
     let slot = SlotId::of(tag.as_bytes()).get().to_string();
     let (mut target, address, target_id) = connect_to_primary(network, into)?;
     if matches!(target.request(&["EXISTS", tag])?, RespValue::Integer(_)) {
@@ -113,15 +114,16 @@ fn await_health(cluster: &FaultCluster) -> [usize; GROUPS] {
 }
 
 fn inject(cluster: &mut FaultCluster, fault: NodeFault, node: usize) {
-    println!("{fault:?} at node {node}");
     match fault {
         NodeFault::Kill | NodeFault::EmptyDir | NodeFault::OldDir => cluster.signal(node, "KILL"),
         NodeFault::Pause => cluster.signal(node, "STOP"),
         NodeFault::Failover => drop(cluster.request(node, &["CLUSTER", "FAILOVER"])),
-        NodeFault::Cut => cluster.partition(node, [true; 2], false),
+        NodeFault::Link(fault) => cluster.network.set_fault(node, fault, true),
     }
-    if matches!(fault, NodeFault::EmptyDir | NodeFault::OldDir) {
-        cluster.replace_dir(node, fault == NodeFault::OldDir);
+    match fault {
+        NodeFault::EmptyDir => cluster.volumes[node].delete("*"),
+        NodeFault::OldDir => cluster.volumes[node].roll_back(),
+        _ => {}
     }
 }
 
@@ -130,19 +132,28 @@ fn repair(cluster: &mut FaultCluster, fault: NodeFault, node: usize) {
         NodeFault::Kill | NodeFault::EmptyDir | NodeFault::OldDir => cluster.start_again(node),
         NodeFault::Pause => cluster.signal(node, "CONT"),
         NodeFault::Failover => {}
-        NodeFault::Cut => cluster.partition(node, [true; 2], true),
+        NodeFault::Link(fault) => cluster.network.set_fault(node, fault, false),
     }
 }
 
 /// Lets two or three faults overlap, the first at this node, and repairs them in a random order.
-fn overlap_faults(cluster: &mut FaultCluster, rng: &mut fastrand::Rng, first: (NodeFault, usize)) {
+fn overlap_faults(
+    run: &FaultRun,
+    cluster: &mut FaultCluster,
+    rng: &mut fastrand::Rng,
+    first: (NodeFault, usize),
+) {
     let mut others: Vec<usize> = (0..NODES).filter(|node| *node != first.1).collect();
     rng.shuffle(&mut others);
-    let kinds = EXTRA_FAULTS.len() - usize::from(!cluster.can_partition());
+    let mut kinds = EXTRA_FAULTS.to_vec();
+    if cluster.can_partition() {
+        kinds.extend(rng.choose_multiple(LINK_FAULTS.map(NodeFault::Link), 2));
+    }
     let mut faults = vec![first];
     let count = rng.usize(1..=2);
-    faults.extend(others[..count].iter().map(|node| (EXTRA_FAULTS[rng.usize(..kinds)], *node)));
+    faults.extend(others[..count].iter().map(|node| (kinds[rng.usize(..kinds.len())], *node)));
     for (fault, node) in &faults {
+        run.log_fault(fault, *node);
         inject(cluster, *fault, *node);
         thread::sleep(Duration::from_millis(rng.u64(..300)));
     }
@@ -155,6 +166,7 @@ fn overlap_faults(cluster: &mut FaultCluster, rng: &mut fastrand::Rng, first: (N
 
 /// A slot migrates to the other group while faults happen. `owners` are the groups of the tags.
 fn run_round(
+    run: &FaultRun,
     cluster: &mut FaultCluster,
     rng: &mut fastrand::Rng,
     round: usize,
@@ -173,7 +185,7 @@ fn run_round(
         1 => primaries[into],
         _ => primaries[1 - into],
     };
-    println!("round {round}: {} moves to group {into}, key by key: {is_by_key}", TAGS[tag]);
+    run.log(&format!("{} moves to group {into}, key by key: {is_by_key}", TAGS[tag]));
     let migrate = || {
         let deadline = Instant::now() + 2 * CLUSTER_TIMEOUT;
         while try_to_migrate(&network, TAGS[tag], into, is_by_key).is_none() {
@@ -186,45 +198,49 @@ fn run_round(
         thread::sleep(Duration::from_millis(rng.u64(..400)));
         // A busy machine may have taken a node out of sync meanwhile.
         await_health(cluster);
-        overlap_faults(cluster, rng, (FIRST_FAULTS[round % FIRST_FAULTS.len()], victim));
+        // The clients expect all acknowledged writes to survive.
+        if run.config.sync == ["always"; NODES] && cluster.can_lose_power() && rng.bool() {
+            run.log_fault(ClusterFault::PowerLossOfAll, victim);
+            cluster.cut_power(rng).into_iter().for_each(|node| cluster.start_again(node));
+        } else {
+            overlap_faults(run, cluster, rng, (FIRST_FAULTS[round % FIRST_FAULTS.len()], victim));
+        }
     });
     owners[tag] = into;
 }
 
-/// Waits until each replica has the data of its primary.
-fn compare_replicas(cluster: &FaultCluster) {
-    cluster.wait_until("a replica differs from its primary", || {
-        let digest = |node| cluster.request(node, &["DEBUG", "DIGEST"]);
-        (0..GROUPS).all(|group| {
-            let first = digest(group);
-            matches!(first, Some(RespValue::Simple(_))) && first == digest(group + GROUPS)
-        })
-    });
+/// A checker of a group. Its keys are in slots that do not migrate.
+fn group_checker<'r>(run: &'r FaultRun, network: &GroupNetwork, group: usize) -> GroupChecker<'r> {
+    let nodes = vec![network.nodes[group], network.nodes[group + GROUPS]];
+    let migrating = TAGS.map(|tag| SlotId::of(tag.as_bytes()));
+    let is_own =
+        |slot: SlotId| usize::from(slot.get() / 8192) == group && !migrating.contains(&slot);
+    GroupChecker::new(run, GroupNetwork { nodes, ..network.clone() }, 0, is_own)
 }
 
-#[test]
-fn overlapping_faults_lose_nothing_while_slots_migrate() {
-    // A crash, an old folder and an empty one.
-    let rounds = env_number("EAGLE_ROUNDS").unwrap_or(rounds(3, 6));
-    let seed = fault_seed(1);
-    let mut rng = fastrand::Rng::with_seed(seed);
-    let mut cluster = FaultCluster::two_groups();
+fn run_two_groups(run: &FaultRun) {
+    let mut rng = fastrand::Rng::with_seed(run.seed);
+    let mut cluster = FaultCluster::two_groups(run);
     await_health(&cluster);
     let (stop, network) = (&AtomicBool::new(false), &cluster.network.clone());
+    let mut checkers = [0, 1].map(|group| group_checker(run, network, group));
     let outcome = thread::scope(|scope| {
-        let run = |name: usize| {
-            let mut client =
-                CheckingClient::new(&network.nodes, name, seed.wrapping_add(name as u64));
+        let run_client = |name: usize| {
+            let mut client = CheckingClient::new(&network.nodes, name, run);
             client.run(stop);
             client.check_all();
             client.acknowledged
         };
-        let spawn = |name| scope.spawn(move || network.as_client(move || run(name)));
+        let spawn = |name| scope.spawn(move || network.as_client(move || run_client(name)));
         let clients: Vec<_> = (0..3).map(spawn).collect();
         let faults = catch_unwind(AssertUnwindSafe(|| {
             let mut owners = [0, 1];
-            for round in (0..rounds).take_while(|_| !clients.iter().any(|one| one.is_finished())) {
-                run_round(&mut cluster, &mut rng, round, &mut owners);
+            let has_failed = || clients.iter().any(|client| client.is_finished());
+            for round in (0..run.rounds).take_while(|_| !has_failed()) {
+                // A full target would refuse the slot. A cache stays at its limit.
+                checkers[round % GROUPS].reach_limit();
+                checkers[round % GROUPS].make_room();
+                run_round(run, &mut cluster, &mut rng, round, &mut owners);
             }
             await_health(&cluster);
         }));
@@ -232,13 +248,14 @@ fn overlapping_faults_lose_nothing_while_slots_migrate() {
         let counts: Vec<_> = clients.into_iter().map(|client| client.join()).collect();
         faults.and(counts.into_iter().sum::<thread::Result<usize>>())
     });
-    let acknowledged = outcome.unwrap_or_else(|panic| {
-        // Before the logs, because a long output may be cut.
-        println!("{}", panic.downcast_ref::<String>().map_or("", String::as_str));
-        println!("{}", cluster.logs());
-        resume_unwind(panic)
-    });
-    println!("{rounds} rounds, {acknowledged} acknowledged writes");
+    let acknowledged = outcome.unwrap_or_else(|panic| resume_unwind(panic));
     assert!(acknowledged > 0);
-    compare_replicas(&cluster);
+    run.count("writes acknowledged: clients", acknowledged);
+    checkers.iter_mut().for_each(GroupChecker::compare_data);
+}
+
+#[test]
+fn overlapping_faults_lose_nothing_while_slots_migrate() {
+    // A crash, an old folder and an empty one. The first seed reaches `maxmemory`.
+    run_seeds(5, [3, 4], run_two_groups);
 }

@@ -2,8 +2,7 @@
 //! replaced while clients write. No acknowledged write may be lost, and no read may be stale.
 //!
 //! As a control, a Valkey primary is partitioned in the same way and must lose writes.
-//! `EAGLE_ROUNDS` sets the number of faults for EagleDB, and `EAGLE_CLUSTERS` how many clusters run
-//! in parallel, which helps because each mostly waits for timeouts.
+//! EagleDB's configuration is drawn by the seed ([`crate::faults`]).
 
 #![expect(clippy::print_stdout, reason = "the failover times are the output of the test")]
 
@@ -12,33 +11,57 @@ mod load;
 mod mixed;
 
 use std::{
-    env, iter,
     net::SocketAddr,
-    sync::atomic::{AtomicBool, AtomicUsize, Ordering},
+    panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
+    sync::atomic::{AtomicBool, Ordering},
     thread,
     time::{Duration, Instant},
 };
 
 use eagle_resp::RespValue;
-use eagle_tests::{cluster::text, rounds};
+use eagle_tests::cluster::text;
 
-use self::fixture::{FaultCluster, GROUP, ServerKind, request};
+use self::fixture::{FaultCluster, GROUP, request};
+use crate::faults::{FaultRun, checker::GroupChecker, network::LinkFault, run_seeds};
 
-/// The faults of a primary. The last ones need links that can be cut.
-const FAULTS: [&str; 8] = [
-    "kill -9",
-    "SIGSTOP",
-    "an empty disk",
-    "CLUSTER FAILOVER",
-    "SIGTERM",
-    "cut off",
-    "nobody hears it",
-    "it hears nobody",
+/// A fault of the primary, unless it names other nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ClusterFault {
+    Kill,
+    Pause,
+    /// It keeps its membership.
+    LosePools,
+    Failover,
+    Terminate,
+    SwapReplicaAddresses,
+    Link(LinkFault),
+    ReplicaLink(LinkFault),
+    PowerLossOfAll,
+}
+
+const FAULTS: [ClusterFault; 12] = [
+    ClusterFault::Kill,
+    ClusterFault::Pause,
+    ClusterFault::LosePools,
+    ClusterFault::Failover,
+    ClusterFault::Terminate,
+    ClusterFault::SwapReplicaAddresses,
+    ClusterFault::Link(LinkFault::CutAll),
+    ClusterFault::Link(LinkFault::DropOutbound),
+    ClusterFault::Link(LinkFault::DropInbound),
+    ClusterFault::ReplicaLink(LinkFault::SlowInbound),
+    ClusterFault::ReplicaLink(LinkFault::DropLargeInbound),
+    ClusterFault::PowerLossOfAll,
 ];
-/// The index of the first fault that cuts a link.
-const CUT_OFF: usize = 5;
-/// Faults per cluster. Its data is then verified, and a new cluster starts.
-const FAULTS_PER_CLUSTER: usize = 5 * FAULTS.len();
+
+/// How the clients write.
+#[derive(Clone, Copy)]
+struct WriterOptions {
+    /// The names of `MULTI` and `EXEC`.
+    transaction: [&'static str; 2],
+    /// Whether they use `CLIENT DURABILITY always`.
+    is_synced: bool,
+}
 
 /// A client's acknowledged writes, which must all exist at the end.
 #[derive(Debug, Default)]
@@ -64,33 +87,42 @@ fn sum(reply: Option<&RespValue>) -> Option<i64> {
 }
 
 /// Appends to a list, adds to a set and transfers between two accounts until stopped.
-fn run_writer(nodes: &[SocketAddr], client: usize, stop: &AtomicBool) -> AckedWrites {
+fn run_writer(
+    nodes: &[SocketAddr],
+    client: usize,
+    options: WriterOptions,
+    stop: &AtomicBool,
+) -> AckedWrites {
     // All keys are in one slot of the first primary.
     let key = |what: &str| format!("{{b}}{client}:{what}");
     let (list, set, from, to) = (key("list"), key("set"), key("from"), key("to"));
     let (mut acked, mut at, mut rng) =
         (AckedWrites::default(), 0, fastrand::Rng::with_seed(client as u64));
+    let WriterOptions { transaction: [multi, exec], is_synced } = options;
+    let durability: &[&[&str]] =
+        if is_synced { &[&["CLIENT", "DURABILITY", "always"]] } else { &[] };
+    let write =
+        |at: usize, requests: &[&[&str]]| request(nodes[at], &[durability, requests].concat());
     for seq in 0_u64.. {
         if stop.load(Ordering::Acquire) {
             break;
         }
         let seq = seq.to_string();
         let transfer: &[&[&str]] =
-            &[&["MULTI"], &["DECRBY", &from, &seq], &["INCRBY", &to, &seq], &["EXEC"]];
+            &[&[multi], &["DECRBY", &from, &seq], &["INCRBY", &to, &seq], &[exec]];
         let is_done = match rng.u8(..4) {
             0 => {
-                let reply = request(nodes[at], transfer);
+                let reply = write(at, transfer);
                 acked.transfers += usize::from(matches!(reply, Some(RespValue::Array(_))));
                 matches!(reply, Some(RespValue::Array(_)))
             }
             1 => {
-                let is_added =
-                    request(nodes[at], &[&["SADD", &set, &seq]]) == Some(RespValue::Integer(1));
+                let is_added = write(at, &[&["SADD", &set, &seq]]) == Some(RespValue::Integer(1));
                 acked.added.extend(is_added.then_some(seq));
                 is_added
             }
             _ => {
-                let reply = request(nodes[at], &[&["RPUSH", &list, &seq]]);
+                let reply = write(at, &[&["RPUSH", &list, &seq]]);
                 let is_appended = matches!(reply, Some(RespValue::Integer(_)));
                 acked.appended.extend(is_appended.then_some(seq));
                 is_appended
@@ -124,30 +156,53 @@ fn request_failover(cluster: &FaultCluster, old: usize) {
     });
 }
 
-/// Injects a fault into the primary, and waits until the group is healthy again.
-fn inject_and_recover(cluster: &mut FaultCluster, fault: usize) {
-    let (old, started) = (cluster.primary(None), Instant::now());
-    // Whether to drop its outgoing and its incoming traffic.
-    let directions = [fault != 7, fault != 6];
+/// Injects a fault, and repairs it once the other nodes serve.
+fn inject_and_repair(
+    cluster: &mut FaultCluster,
+    fault: ClusterFault,
+    old: usize,
+    rng: &mut fastrand::Rng,
+) {
+    let (replicas, started) = ([1, 2].map(|distance| (old + distance) % GROUP), Instant::now());
+    let mut victim = old;
     match fault {
-        0 | 2 => cluster.signal(old, "KILL"),
-        1 => cluster.signal(old, "STOP"),
-        3 => request_failover(cluster, old),
-        4 => cluster.signal(old, "TERM"),
-        _ => cluster.partition(old, directions, false),
+        ClusterFault::Kill => cluster.signal(old, "KILL"),
+        ClusterFault::Pause => cluster.signal(old, "STOP"),
+        ClusterFault::LosePools => {
+            cluster.signal(old, "KILL");
+            cluster.volumes[old].delete("*.pool");
+        }
+        ClusterFault::Failover => request_failover(cluster, old),
+        ClusterFault::Terminate => cluster.signal(old, "TERM"),
+        ClusterFault::SwapReplicaAddresses => {
+            replicas.iter().for_each(|node| cluster.signal(*node, "TERM"));
+            cluster.swap_addresses(replicas);
+            cluster.start_again(replicas[0]);
+            thread::sleep(Duration::from_millis(rng.u64(..5000)));
+            victim = replicas[1];
+        }
+        ClusterFault::Link(fault) => cluster.network.set_fault(old, fault, true),
+        ClusterFault::ReplicaLink(fault) => {
+            victim = replicas[0];
+            cluster.network.set_fault(victim, fault, true);
+            thread::sleep(Duration::from_millis(rng.u64(..2000)));
+        }
+        ClusterFault::PowerLossOfAll => {
+            let order = cluster.cut_power(rng);
+            order[1..].iter().for_each(|node| cluster.start_again(*node));
+            victim = order[0];
+        }
     }
-    if fault == 2 {
-        cluster.delete_pools(old);
-    }
-    let new = cluster.primary(Some(old));
-    println!("{}: node {new} replaces node {old} after {:?}", FAULTS[fault], started.elapsed());
+    let new = cluster.primary(Some(victim));
+    println!("{fault:?}: node {new} serves without node {victim} after {:?}", started.elapsed());
     match fault {
-        0 | 2 | 4 => cluster.start_again(old),
-        1 => cluster.signal(old, "CONT"),
-        3 => {}
-        _ => cluster.partition(old, directions, true),
+        ClusterFault::Pause => cluster.signal(victim, "CONT"),
+        ClusterFault::Failover => {}
+        ClusterFault::Link(fault) | ClusterFault::ReplicaLink(fault) => {
+            cluster.network.set_fault(victim, fault, false);
+        }
+        _ => cluster.start_again(victim),
     }
-    cluster.wait_until("not all are in sync", || cluster.is_healthy(cluster.primary(None)));
 }
 
 /// Counts of acknowledged writes, lost writes and invalid reads.
@@ -162,15 +217,6 @@ struct FaultFindings {
 impl FaultFindings {
     fn is_clean(&self) -> bool {
         (self.lost, self.stale, self.torn) == (0, 0, 0)
-    }
-
-    fn merge(self, other: Self) -> Self {
-        Self {
-            acknowledged: self.acknowledged + other.acknowledged,
-            lost: self.lost + other.lost,
-            stale: self.stale + other.stale,
-            torn: self.torn + other.torn,
-        }
     }
 }
 
@@ -206,78 +252,77 @@ fn verify(
 }
 
 /// Injects faults while three clients write.
-fn run(cluster: &mut FaultCluster, faults: impl Iterator<Item = usize>) -> FaultFindings {
-    let (stop, network) = (&AtomicBool::new(false), cluster.network.clone());
+fn run_with_writers(
+    cluster: &mut FaultCluster,
+    options: WriterOptions,
+    inject: impl FnOnce(&mut FaultCluster),
+) -> FaultFindings {
+    let (stop, network) = (&AtomicBool::new(false), &cluster.network.clone());
+    // Synced writes have keys of their own.
+    let names = if options.is_synced { 3..6 } else { 0..3 };
     let all_acked: Vec<AckedWrites> = thread::scope(|scope| {
-        let network = &network;
         let client = |client| {
             scope.spawn(move || {
-                network.as_client(|| run_writer(&network.nodes[..GROUP], client, stop))
+                network.as_client(|| run_writer(&network.nodes[..GROUP], client, options, stop))
             })
         };
-        let clients: Vec<_> = (0..3).map(client).collect();
-        let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-            faults.for_each(|fault| inject_and_recover(cluster, fault));
+        let clients: Vec<_> = names.clone().map(client).collect();
+        let outcome = catch_unwind(AssertUnwindSafe(|| {
+            let list = format!("{{b}}{}:list", names.start);
+            cluster.wait_until("no client writes", || {
+                let len = cluster.request(cluster.primary(None), &["LLEN", &list]);
+                matches!(len, Some(RespValue::Integer(10..)))
+            });
+            inject(cluster);
         }));
         stop.store(true, Ordering::Release);
-        let all_acked = clients.into_iter().map(|client| client.join().expect("it writes"));
-        let all_acked = all_acked.collect();
-        outcome.expect("each fault is survived");
-        all_acked
+        outcome.unwrap_or_else(|panic| resume_unwind(panic));
+        clients.into_iter().map(|client| client.join().expect("it writes")).collect()
     });
     let mut findings = FaultFindings::default();
-    for (client, acked) in all_acked.iter().enumerate() {
+    for (client, acked) in names.zip(&all_acked) {
         verify(cluster, client, acked, &mut findings);
     }
     findings
 }
 
-/// Runs one cluster after another until all rounds have been claimed from the shared counter.
-fn run_clusters(next_round: &AtomicUsize, rounds: usize) -> FaultFindings {
-    let mut findings = FaultFindings::default();
-    while next_round.load(Ordering::Relaxed) < rounds {
-        let mut cluster = FaultCluster::start(ServerKind::EagleDb).expect("it is built");
-        let kinds = if cluster.can_partition() { FAULTS.len() } else { CUT_OFF };
-        let next =
-            || Some(next_round.fetch_add(1, Ordering::Relaxed)).filter(|round| *round < rounds);
-        let faults = iter::from_fn(next).take(FAULTS_PER_CLUSTER).map(|round| round % kinds);
-        let found = run(&mut cluster, faults);
-        println!(
-            "{} of {rounds} faults: {found:?}",
-            next_round.load(Ordering::Relaxed).min(rounds)
-        );
-        assert!(found.is_clean(), "{found:?}: {}", cluster.logs());
-        findings = findings.merge(found);
+fn run_one_group(run: &FaultRun) {
+    let (mut cluster, mut rng) = (FaultCluster::one_group(run), fastrand::Rng::with_seed(run.seed));
+    let mut checker = GroupChecker::new(run, cluster.network.clone(), 0, |_| true);
+    let mut faults = FAULTS[..run.rounds].to_vec();
+    faults.retain(|fault| match fault {
+        ClusterFault::Link(_) | ClusterFault::ReplicaLink(_) => cluster.can_partition(),
+        ClusterFault::PowerLossOfAll => cluster.can_lose_power(),
+        _ => true,
+    });
+    for phase in faults.chunk_by(|_, next| *next != ClusterFault::PowerLossOfAll) {
+        let options = WriterOptions {
+            transaction: ["MULTI", "EXEC"].map(|name| run.config.name_of(name)),
+            is_synced: phase[0] == ClusterFault::PowerLossOfAll,
+        };
+        let findings = run_with_writers(&mut cluster, options, |cluster| {
+            for fault in phase {
+                // That syncs all writes, and would leave a power loss nothing to lose.
+                if !options.is_synced && (*fault == FAULTS[0] || rng.u8(..6) == 0) {
+                    checker.reach_limit();
+                }
+                let primary = checker.await_health();
+                run.log_fault(fault, primary);
+                inject_and_repair(cluster, *fault, primary, &mut rng);
+                checker.make_room();
+            }
+            checker.await_health();
+        });
+        assert!(findings.is_clean() && findings.acknowledged > 0, "{findings:?}");
+        run.count("writes acknowledged: clients", findings.acknowledged);
+        checker.compare_data();
     }
-    findings
-}
-
-fn env_number(variable: &str) -> Option<usize> {
-    env::var(variable).ok()?.parse().ok()
 }
 
 #[test]
 fn no_acknowledged_write_is_lost_with_a_node() {
-    // Each fault once. Only a long run cuts links.
-    let rounds = env_number("EAGLE_ROUNDS").unwrap_or(rounds(CUT_OFF, 10));
-    let next_round = &AtomicUsize::new(0);
-    let findings = thread::scope(|scope| {
-        let spawn_cluster = |_| {
-            scope.spawn(move || {
-                let run = std::panic::catch_unwind(|| run_clusters(next_round, rounds));
-                run.inspect_err(|_| next_round.store(rounds, Ordering::Relaxed))
-            })
-        };
-        let clusters: Vec<_> =
-            (0..env_number("EAGLE_CLUSTERS").unwrap_or(1)).map(spawn_cluster).collect();
-        let findings =
-            clusters.into_iter().map(|spawn_cluster| spawn_cluster.join().expect("it is caught"));
-        findings
-            .map(|run| run.expect("a cluster fails"))
-            .fold(FaultFindings::default(), FaultFindings::merge)
-    });
-    println!("EagleDB, {rounds} faults: {findings:?}");
-    assert!(findings.acknowledged > 0);
+    // Each seed has each fault once. The first seed evicts from a full pool.
+    run_seeds(2, [6, FAULTS.len()], run_one_group);
 }
 
 #[test]
@@ -285,12 +330,15 @@ fn no_acknowledged_write_is_lost_with_a_node() {
 fn the_same_cut_loses_writes_of_valkey() {
     // A partitioned primary keeps acknowledging writes for a while. The replica that takes over
     // never gets them.
-    let Some(mut cluster) =
-        FaultCluster::start(ServerKind::Valkey).filter(FaultCluster::can_partition)
-    else {
+    let Some(mut cluster) = FaultCluster::valkey().filter(FaultCluster::can_partition) else {
         return println!("skipped: no Valkey (EAGLE_VALKEY9_BIN), or no hosts");
     };
-    let findings = run(&mut cluster, [CUT_OFF].into_iter());
+    let options = WriterOptions { transaction: ["MULTI", "EXEC"], is_synced: false };
+    let findings = run_with_writers(&mut cluster, options, |cluster| {
+        let (cut, primary) = (ClusterFault::Link(LinkFault::CutAll), cluster.primary(None));
+        inject_and_repair(cluster, cut, primary, &mut fastrand::Rng::with_seed(0));
+        cluster.await_valkey_replicas();
+    });
     println!("Valkey, 1 fault: {findings:?}");
     assert!(findings.lost > 0, "this test would not find a lost write");
 }

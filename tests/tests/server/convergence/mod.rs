@@ -7,6 +7,7 @@
 //! a full sync, so full syncs are counted too.
 
 mod cases;
+mod limits;
 mod state;
 mod workload;
 

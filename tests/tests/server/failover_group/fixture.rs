@@ -1,131 +1,24 @@
-//! A failover group of real processes, and a client that survives the loss of its connection.
+//! A failover group of real processes.
 
 use std::{
-    io::{Read as _, Write as _},
-    net::{SocketAddr, TcpStream},
+    net::SocketAddr,
     sync::Arc,
     thread,
     time::{Duration, Instant},
 };
 
-use eagle_resp::RespValue;
 pub(super) use eagle_tests::cluster::LONG_TIMEOUT;
 use eagle_tests::{
-    cluster::text,
     hosts::VirtualHosts,
-    ports::free_port,
     process::{ServerProcess, eagledb_path, run_eagledb},
-    raw_client::encode,
+    volume::TestVolume,
 };
 use tempfile::TempDir;
 
-/// How long a test waits for a condition, even on a busy machine.
-pub(super) const PATIENCE: Duration = Duration::from_secs(90);
+pub(super) use crate::faults::network::{Connection, GroupNetwork, PATIENCE, show, words};
 
 /// The shortest `cluster-node-timeout`. On a busy machine it causes failovers at any time.
 pub(super) const SHORT_TIMEOUT: [&str; 2] = ["--cluster-node-timeout", "1000"];
-
-/// A connection whose calls return `None` once it is closed or silent.
-pub(super) struct Connection {
-    stream: TcpStream,
-    received: Vec<u8>,
-}
-
-impl Connection {
-    pub(super) fn open(address: SocketAddr, timeout: Duration) -> Option<Self> {
-        let stream = TcpStream::connect_timeout(&address, timeout).ok()?;
-        stream.set_nodelay(true).and_then(|()| stream.set_read_timeout(Some(timeout))).ok()?;
-        Some(Self { stream, received: Vec::new() })
-    }
-
-    pub(super) fn send<S: AsRef<str>>(&mut self, requests: &[impl AsRef<[S]>]) -> Option<()> {
-        let encode_one = |args: &[S]| {
-            encode(&args.iter().map(|arg| arg.as_ref().as_bytes()).collect::<Vec<_>>())
-        };
-        let bytes: Vec<u8> = requests.iter().flat_map(|args| encode_one(args.as_ref())).collect();
-        self.stream.write_all(&bytes).ok()
-    }
-
-    pub(super) fn reply(&mut self) -> Option<RespValue> {
-        let mut chunk = vec![0; 16 << 10];
-        loop {
-            if let Some((value, len)) = RespValue::parse(&self.received).expect("valid RESP") {
-                self.received.drain(..len);
-                return Some(value);
-            }
-            let read = self.stream.read(&mut chunk).ok().filter(|read| *read > 0)?;
-            self.received.extend_from_slice(&chunk[..read]);
-        }
-    }
-
-    /// Sends requests, and returns the last reply.
-    pub(super) fn pipeline<S: AsRef<str>>(
-        &mut self,
-        requests: &[impl AsRef<[S]>],
-    ) -> Option<RespValue> {
-        self.send(requests)?;
-        (1..requests.len()).try_for_each(|_| self.reply().map(drop))?;
-        self.reply()
-    }
-
-    /// Sends a command whose arguments are separated by spaces.
-    pub(super) fn call(&mut self, command: &str) -> Option<RespValue> {
-        self.pipeline(&[words(command)])
-    }
-
-    /// The same, with the reply as text.
-    pub(super) fn text(&mut self, command: &str) -> String {
-        self.call(command).map_or_else(|| "(closed)".to_owned(), |reply| show(&reply))
-    }
-
-    /// Whether the server closes the connection. Replies before that are dropped.
-    pub(super) fn is_closed_by_server(&mut self) -> bool {
-        let mut last = Vec::new();
-        let ended = self.stream.read_to_end(&mut last);
-        assert!(!last.starts_with(b"-UNBLOCKED"), "a blocked client is closed without an error");
-        ended.is_ok()
-            || ended.is_err_and(|error| error.kind() == std::io::ErrorKind::ConnectionReset)
-    }
-}
-
-pub(super) fn words(command: &str) -> Vec<String> {
-    command.split(' ').map(str::to_owned).collect()
-}
-
-/// A reply as text, with spaces between the elements of an array.
-pub(super) fn show(reply: &RespValue) -> String {
-    match reply {
-        RespValue::Array(items) => items.iter().map(show).collect::<Vec<_>>().join(" "),
-        RespValue::Integer(number) => number.to_string(),
-        other => text(other),
-    }
-}
-
-/// The nodes' addresses, and the network in which clients reach them.
-#[derive(Clone)]
-pub(super) struct GroupNetwork {
-    pub(super) hosts: Option<Arc<VirtualHosts>>,
-    pub(super) nodes: Vec<SocketAddr>,
-}
-
-impl GroupNetwork {
-    pub(super) fn connect(&self, node: usize, timeout: Duration) -> Option<Connection> {
-        let open = || Connection::open(self.nodes[node], timeout);
-        match &self.hosts {
-            Some(hosts) => hosts.run_on(self.nodes.len(), open),
-            None => open(),
-        }
-    }
-
-    /// Connects to a node that says that it is the primary, as a client of Sentinel does.
-    pub(super) fn connect_to_primary(&self, timeout: Duration) -> Option<(usize, Connection)> {
-        let first = fastrand::usize(..self.nodes.len());
-        (first..self.nodes.len()).chain(0..first).find_map(|node| {
-            let mut connection = self.connect(node, timeout)?;
-            connection.text("ROLE").starts_with("master").then_some((node, connection))
-        })
-    }
-}
 
 /// Three nodes with the same `cluster-join`.
 pub(super) struct TestGroup {
@@ -134,24 +27,22 @@ pub(super) struct TestGroup {
     /// The further options of each node.
     pub(super) options: Vec<Vec<String>>,
     processes: Vec<Option<ServerProcess>>,
+    /// If a test adds these, they have the data, and `dirs` only the logs.
+    pub(super) volumes: Vec<TestVolume>,
 }
 
 impl TestGroup {
     /// A group whose nodes have not started. They have 2, 3 and 2 shards.
     pub(super) fn new(options: &[&str], hosts: Option<VirtualHosts>) -> Self {
-        let address = |node| match &hosts {
-            Some(hosts) => format!("{}:7000", hosts.address(node)).parse().expect("an address"),
-            None => SocketAddr::from(([127, 0, 0, 1], free_port())),
-        };
-        let nodes = (0..3).map(address).collect();
         let with_shards = |shards| {
             ["--shards", shards].iter().chain(options).map(|&arg| arg.to_owned()).collect()
         };
         Self {
-            network: GroupNetwork { hosts: hosts.map(Arc::new), nodes },
+            network: GroupNetwork::new(3, hosts),
             dirs: (0..3).map(|_| new_dir()).collect(),
             options: ["2", "3", "2"].map(with_shards).into(),
             processes: (0..3).map(|_| None).collect(),
+            volumes: Vec::new(),
         }
     }
 
@@ -165,10 +56,7 @@ impl TestGroup {
     }
 
     pub(super) fn start(&mut self, node: usize) {
-        let mut args = words("--failover-group main --cluster-secret secret --protected-mode no");
-        if self.network.hosts.is_some() {
-            args.extend(words(&format!("--bind 127.0.0.1 {}", self.network.nodes[node].ip())));
-        }
+        let mut args = words("--failover-group main --cluster-secret secret");
         args.push("--cluster-join".to_owned());
         args.extend(self.network.nodes.iter().map(SocketAddr::to_string));
         args.extend(self.options[node].clone());
@@ -177,13 +65,8 @@ impl TestGroup {
 
     /// Starts a node with only these options. Returns false if it exits.
     pub(super) fn try_start(&mut self, node: usize, args: &[String]) -> bool {
-        let args: Vec<&str> = args.iter().map(String::as_str).collect();
-        let (dir, port) = (&self.dirs[node], self.network.nodes[node].port());
-        let start = || ServerProcess::start_at(&eagledb_path(), dir, port, &[], &args);
-        self.processes[node] = match &self.network.hosts {
-            Some(hosts) => hosts.run_on(node, start),
-            None => start(),
-        };
+        let (dir, volume) = (&self.dirs[node], self.volumes.get(node));
+        self.processes[node] = self.network.start(node, &eagledb_path(), dir, volume, args);
         self.processes[node].is_some()
     }
 
@@ -192,6 +75,12 @@ impl TestGroup {
         self.signal(node, signal);
         let mut process = self.processes[node].take().expect("it runs");
         assert!(process.wait(PATIENCE).is_some(), "node {node} does not stop\n{}", self.logs());
+    }
+
+    /// Kills all nodes at once.
+    pub(super) fn kill_all(&mut self) {
+        ServerProcess::kill_all(self.processes.iter_mut().flatten());
+        self.processes.fill_with(|| None);
     }
 
     pub(super) fn signal(&self, node: usize, signal: &str) {
@@ -223,10 +112,7 @@ impl TestGroup {
     pub(super) fn status(&self, node: usize) -> String {
         let port = self.network.nodes[node].port().to_string();
         let args = ["cluster", "status", "--port", &port, "--cluster-secret", "secret"];
-        match &self.network.hosts {
-            Some(hosts) => hosts.run_on(node, || run_eagledb(&args).1),
-            None => run_eagledb(&args).1,
-        }
+        self.network.on_host(node, || run_eagledb(&args).1)
     }
 
     /// Waits until each node knows that the group has three nodes, which all vote.

@@ -1,22 +1,21 @@
-//! Random faults while clients make transfers ([`super::workload`]). `EAGLE_FAULTS` sets their
-//! number, and `EAGLE_SEED` repeats a sequence. Only a long run cuts links.
+//! Random faults in a drawn configuration ([`crate::faults`]), while clients make transfers
+//! ([`super::workload`]).
 
 use std::{
-    collections::BTreeMap,
-    env,
     sync::atomic::Ordering,
     thread::{self, ScopedJoinHandle},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
-use eagle_tests::{cluster::fault_seed, hosts::VirtualHosts, rounds};
+use eagle_tests::{hosts::VirtualHosts, is_long, volume::TestVolume};
 
 use super::{
     fixture::{PATIENCE, SHORT_TIMEOUT, TestGroup},
-    workload::{WRITERS, Workload, initial_data},
+    workload::{WRITERS, Workload, check_function_transactions, initial_data},
 };
+use crate::faults::{FaultRun, checker::GroupChecker, network::LinkFault, run_seeds};
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
     Kill,
     Terminate,
@@ -24,93 +23,245 @@ enum Fault {
     Handover,
     KillAll,
     LoseDisk,
-    /// The node loses its links to the others, but not those to clients.
-    Isolate,
-    /// It loses its link to one other node.
-    CutLink,
+    /// The node restarts from a snapshot of its volume.
+    RollBack,
+    /// The two other nodes restart with each other's address.
+    SwapAddresses,
+    PowerLoss,
+    /// All nodes lose power, and this one returns last.
+    PowerLossOfAll,
+    Link(LinkFault),
 }
 
-const FAULTS: [Fault; 10] = {
-    use Fault::{CutLink, Handover, Isolate, Kill, KillAll, LoseDisk, Pause, Terminate};
-    [Kill, Kill, Kill, Terminate, Pause, Handover, KillAll, LoseDisk, Isolate, CutLink]
-};
+const FAULTS: [Fault; 20] = [
+    Fault::Kill,
+    Fault::Kill,
+    Fault::Kill,
+    Fault::Terminate,
+    Fault::Pause,
+    Fault::Handover,
+    Fault::KillAll,
+    Fault::LoseDisk,
+    Fault::RollBack,
+    Fault::SwapAddresses,
+    Fault::PowerLoss,
+    Fault::PowerLossOfAll,
+    Fault::PowerLossOfAll,
+    Fault::PowerLossOfAll,
+    Fault::Link(LinkFault::CutAll),
+    Fault::Link(LinkFault::CutOne),
+    Fault::Link(LinkFault::DropOutbound),
+    Fault::Link(LinkFault::DropInbound),
+    Fault::Link(LinkFault::SlowInbound),
+    Fault::Link(LinkFault::DropLargeInbound),
+];
 
-/// Whether some node accepts a write within a few seconds.
+/// Whether some node serves a write within a few seconds. The write needs large packets.
 fn has_primary_soon(group: &TestGroup) -> bool {
-    (0..50).any(|_| {
+    let write = format!("SET probe {}", "x".repeat(3000));
+    let deadline = Instant::now() + Duration::from_secs(8);
+    (0..).take_while(|_| Instant::now() < deadline).any(|_| {
         thread::sleep(Duration::from_millis(100));
         let primary = group.network.connect_to_primary(Duration::from_secs(2));
-        primary.is_some_and(|(_, mut primary)| primary.text("SET probe 1") == "OK")
+        primary.is_some_and(|(_, mut primary)| {
+            let reply = primary.text(&write);
+            reply == "OK" || reply.starts_with("OOM")
+        })
     })
 }
 
-fn inject(group: &mut TestGroup, fault: Fault, node: usize, rng: &mut fastrand::Rng) {
-    // The fault ends before, during or after the failover that it causes.
-    let duration = Duration::from_millis(rng.u64(0..2500));
-    match fault {
-        Fault::Kill | Fault::Terminate => {
-            group.stop(node, if fault == Fault::Kill { "KILL" } else { "TERM" });
-            thread::sleep(duration);
-            group.start(node);
-        }
-        Fault::Pause => {
-            group.signal(node, "STOP");
-            thread::sleep(duration);
-            group.signal(node, "CONT");
-        }
-        Fault::Handover => drop(group.on_primary("FAILOVER")),
-        Fault::KillAll => {
-            (0..3).for_each(|node| group.stop(node, "KILL"));
-            (0..3).for_each(|next| group.start((node + next) % 3));
-        }
-        Fault::LoseDisk => {
-            // The disk goes only once the others have shown that they do not need it.
-            group.stop(node, "KILL");
-            if has_primary_soon(group) {
-                group.lose_disk(node);
-            }
-            group.start(node);
-            group.wait_for_voters();
-        }
-        Fault::Isolate | Fault::CutLink => {
-            let Some(hosts) = &group.network.hosts else { return };
-            let others = (1..if fault == Fault::Isolate { 3 } else { 2 }).map(|by| (node + by) % 3);
-            others.clone().for_each(|other| hosts.set_link([node, other], false));
-            thread::sleep(2 * duration);
-            others.for_each(|other| hosts.set_link([node, other], true));
-        }
+/// Forms the group from empty nodes, or from a server with data that joins after the others.
+fn form(run: &FaultRun, rng: &mut fastrand::Rng) -> TestGroup {
+    let mut group = TestGroup::new(&SHORT_TIMEOUT, VirtualHosts::in_long_run(4));
+    run.watch_logs(&group.dirs);
+    group.volumes.resize_with(3, TestVolume::default);
+    (0..3).for_each(|node| group.options[node].extend(run.config.options(node)));
+    let write_initial_data = |group: &TestGroup| {
+        group.wait_for("the first write", || {
+            let (_, mut primary) = group.network.connect_to_primary(PATIENCE)?;
+            let commands = ["CLIENT DURABILITY always", "SELECT 3", &initial_data()];
+            commands.iter().all(|command| primary.text(command) == "OK").then_some(())
+        });
+    };
+    let (last, has_data) = (rng.usize(..3), rng.u8(..4) == 0);
+    let others = [1, 2].map(|distance| (last + distance) % 3);
+    if has_data {
+        run.log(&format!("empty nodes start before node {last}, which has data"));
+        assert!(group.try_start(last, &run.config.options(last)));
+        write_initial_data(&group);
     }
+    others.iter().for_each(|node| group.start(*node));
+    if has_data {
+        thread::sleep(Duration::from_secs(if is_long() { 12 } else { 1 }));
+        let is_primary = |node: &usize| group.call(*node, "ROLE").starts_with("master");
+        assert!(!others.iter().any(is_primary), "an empty node serves in place of node {last}");
+        group.stop(last, "TERM");
+    }
+    group.start(last);
+    group.wait_for_voters();
+    if !has_data {
+        write_initial_data(&group);
+    }
+    group
 }
 
-/// Injects faults, and returns how many of each kind.
-#[expect(clippy::print_stdout, reason = "the output of a failed test shows its faults")]
-fn run_faults(
-    group: &mut TestGroup,
-    workload: &Workload,
-    clients: &[ScopedJoinHandle<'_, ()>],
-) -> BTreeMap<Fault, u32> {
-    let faults = env::var("EAGLE_FAULTS").ok().map(|text| text.parse().expect("a number"));
-    let (mut rng, mut counts) = (fastrand::Rng::with_seed(fault_seed(1)), BTreeMap::new());
-    let mut primary = group.wait_for_replicas(2);
-    for round in 0..faults.unwrap_or(rounds(3, 100)) {
-        let kinds = if group.network.hosts.is_some() { FAULTS.len() } else { FAULTS.len() - 2 };
-        let fault = if round == 0 { Fault::Kill } else { FAULTS[rng.usize(..kinds)] };
-        let node = (primary + [0, 0, 0, 1, 2][if round == 0 { 0 } else { rng.usize(..5) }]) % 3;
-        println!("{round}: {fault:?} at node {node}, with the primary {primary}");
-        inject(group, fault, node, &mut rng);
-        *counts.entry(fault).or_default() += 1;
+/// A group under load.
+struct FaultInjector<'r> {
+    run: &'r FaultRun,
+    group: TestGroup,
+    checker: GroupChecker<'r>,
+    workload: &'r Workload,
+    rng: fastrand::Rng,
+}
 
-        let progress = || workload.acknowledged.each_ref().map(|of| of.load(Ordering::Acquire));
-        let before = progress();
-        group.wait_for("writes", || {
-            assert!(!clients.iter().any(ScopedJoinHandle::is_finished), "{}", group.logs());
-            progress().iter().zip(before).all(|(now, before)| *now > before).then_some(())
-        });
-        // Sometimes the next fault comes while a replica is still catching up.
-        primary =
-            if rng.u8(..4) == 0 { group.on_primary("PING").0 } else { group.wait_for_replicas(2) };
+impl FaultInjector<'_> {
+    fn inject(&mut self, fault: Fault, node: usize) {
+        // The fault ends before, during or after the failover that it causes.
+        let duration = Duration::from_millis(self.rng.u64(0..2500));
+        let (group, mut others) = (&mut self.group, [1, 2].map(|distance| (node + distance) % 3));
+        self.rng.shuffle(&mut others);
+        match fault {
+            Fault::Kill | Fault::Terminate => {
+                group.stop(node, if fault == Fault::Kill { "KILL" } else { "TERM" });
+                thread::sleep(duration);
+                group.start(node);
+            }
+            Fault::Pause => {
+                group.signal(node, "STOP");
+                thread::sleep(duration);
+                group.signal(node, "CONT");
+            }
+            Fault::Handover => drop(group.on_primary("FAILOVER")),
+            Fault::KillAll => {
+                group.kill_all();
+                [node].into_iter().chain(others).for_each(|node| group.start(node));
+            }
+            Fault::LoseDisk | Fault::RollBack | Fault::PowerLoss => {
+                self.lose_data(fault, node, duration)
+            }
+            Fault::SwapAddresses => self.swap_addresses(others, 2 * duration),
+            Fault::PowerLossOfAll => self.cut_all_power(others, node, duration),
+            Fault::Link(fault) => {
+                // The other two nodes must serve for as long as this one is half-working.
+                let must_serve = self.rng.bool() && self.checker.await_health() != node;
+                group.network.set_fault(node, fault, true);
+                thread::sleep(duration * 3 / 2);
+                if must_serve {
+                    let what = format!("a write during {fault:?}");
+                    group.wait_for(&what, || has_primary_soon(group).then_some(()));
+                }
+                group.network.set_fault(node, fault, false);
+            }
+        }
     }
-    counts
+
+    fn lose_data(&mut self, fault: Fault, node: usize, snapshot_age: Duration) {
+        let group = &mut self.group;
+        if fault == Fault::RollBack {
+            group.signal(node, "STOP");
+            group.volumes[node].take_snapshot();
+            group.signal(node, "CONT");
+            thread::sleep(snapshot_age);
+        }
+        // The data goes only once the others have shown that they do not need it.
+        group.stop(node, "KILL");
+        match has_primary_soon(group).then_some(fault) {
+            Some(Fault::LoseDisk) => group.volumes[node].delete("*"),
+            Some(Fault::RollBack) => group.volumes[node].roll_back(),
+            Some(_) => group.volumes[node].cut_power(),
+            None => self.run.count("losses of data that were only a kill", 1),
+        }
+        group.start(node);
+        group.wait_for_voters();
+    }
+
+    fn swap_addresses(&mut self, [first, second]: [usize; 2], delay: Duration) {
+        let group = &mut self.group;
+        let ids = [first, second].map(|node| group.call(node, "CLUSTER MYID"));
+        for node in [first, second] {
+            group.stop(node, if self.rng.bool() { "KILL" } else { "TERM" });
+        }
+        group.volumes.swap(first, second);
+        group.options.swap(first, second);
+        group.start(first);
+        thread::sleep(delay);
+        group.start(second);
+        self.checker.await_health();
+        let new_ids = [second, first].map(|node| group.call(node, "CLUSTER MYID"));
+        assert_eq!(new_ids, ids, "a node was expelled");
+    }
+
+    fn cut_all_power(&mut self, majority: [usize; 2], last: usize, delay: Duration) {
+        self.workload.await_synced_write();
+        // Unless all are in sync, the last node may be the only one with all writes.
+        let must_serve = self.rng.bool();
+        if must_serve {
+            self.checker.await_health();
+        }
+        let group = &mut self.group;
+        group.kill_all();
+        group.volumes.iter_mut().for_each(TestVolume::cut_power);
+        self.workload.forget_unsynced_writes();
+        majority.into_iter().for_each(|node| group.start(node));
+        if must_serve {
+            group.wait_for("a majority to serve after a power loss", || {
+                has_primary_soon(group).then_some(())
+            });
+        } else {
+            thread::sleep(delay);
+        }
+        group.start(last);
+    }
+
+    /// Waits until each writer has had another reply.
+    fn await_writes(&self, clients: &[ScopedJoinHandle<'_, ()>]) {
+        let counters = self.workload.acknowledged.each_ref();
+        let progress = || counters.map(|counter| counter.load(Ordering::Acquire));
+        let before = progress();
+        self.group.wait_for("writes", || {
+            let has_failed = clients.iter().any(ScopedJoinHandle::is_finished);
+            let has_progress = progress().iter().zip(before).all(|(now, before)| *now > before);
+            (has_failed || has_progress).then_some(())
+        });
+    }
+
+    /// Injects all faults, unless a client fails.
+    fn run_rounds(&mut self, clients: &[ScopedJoinHandle<'_, ()>]) {
+        let mut faults = FAULTS.to_vec();
+        faults.retain(|fault| match fault {
+            Fault::Link(_) => self.group.network.hosts.is_some(),
+            Fault::PowerLoss | Fault::PowerLossOfAll => {
+                self.group.volumes.iter().all(TestVolume::can_lose_power)
+            }
+            _ => true,
+        });
+        if let Ok(names) = std::env::var("EAGLE_KINDS") {
+            faults.retain(|fault| names.split(',').any(|name| name == format!("{fault:?}")));
+        }
+        let has_failed = || clients.iter().any(ScopedJoinHandle::is_finished);
+        for round in (0..self.run.rounds).take_while(|_| !has_failed()) {
+            let writes_bulk = round == 0 || self.rng.u8(..8) == 0;
+            if writes_bulk {
+                self.checker.reach_limit();
+            }
+            if writes_bulk || self.rng.u8(..4) == 0 {
+                self.workload.while_paused(|| self.checker.compare_data());
+            }
+            // Sometimes the fault comes while a replica is still catching up.
+            let primary = match self.rng.u8(..3) {
+                0 => self.group.on_primary("PING").0,
+                _ => self.checker.await_health(),
+            };
+            let (fault, distance) = match round {
+                0 => (Fault::Kill, 0),
+                _ => (faults[self.rng.usize(..faults.len())], [0, 0, 1, 2][self.rng.usize(..4)]),
+            };
+            self.run.log_fault(fault, (primary + distance) % 3);
+            self.inject(fault, (primary + distance) % 3);
+            self.checker.make_room();
+            self.await_writes(clients);
+        }
+    }
 }
 
 /// Ends the clients, also if the test fails.
@@ -122,32 +273,47 @@ impl Drop for StopOnDrop<'_> {
     }
 }
 
-#[test]
-fn mixed_faults_lose_no_write_tear_no_transaction_and_give_no_stale_read() {
-    // The first fault kills the primary.
-    let mut group = TestGroup::new(&SHORT_TIMEOUT, VirtualHosts::in_long_run(4));
-    (0..3).for_each(|node| group.start(node));
-    group.wait_for_voters();
-    group.wait_for("the first write", || {
-        let (_, mut primary) = group.network.connect_to_primary(PATIENCE)?;
-        (primary.text("SELECT 3") == "OK" && primary.text(&initial_data()) == "OK").then_some(())
-    });
+fn run_group(run: &FaultRun) {
+    let mut rng = fastrand::Rng::with_seed(run.seed);
+    let group = form(run, &mut rng);
     let (workload, network) = (&Workload::default(), &group.network.clone());
-    let counts = thread::scope(|scope| {
-        let _stop = StopOnDrop(workload);
-        let writers = (0..WRITERS).map(|id| scope.spawn(move || workload.write(network, id)));
+    let checker = GroupChecker::new(run, network.clone(), 0, |_| true);
+    let mut injector = FaultInjector { run, group, checker, workload, rng };
+    thread::scope(|scope| {
+        let stop = StopOnDrop(workload);
+        let writers = (0..WRITERS).map(|id| scope.spawn(move || workload.write(run, network, id)));
         let readers = (0..3).map(|node| scope.spawn(move || workload.read(network, node)));
-        run_faults(&mut group, workload, &writers.chain(readers).collect::<Vec<_>>())
+        let clients: Vec<_> = writers.chain(readers).collect();
+        injector.run_rounds(&clients);
+        drop(stop);
+        for client in clients {
+            client.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        }
     });
+    let FaultInjector { group, checker, .. } = &mut injector;
     for node in 0..3 {
         // With the writers stopped, a replica in sync must have every acknowledged write too.
         group.wait_for("a last check", || {
-            group.wait_for_replicas(2);
+            checker.await_health();
             let mut connection = group.connect(node);
             (connection.text("SELECT 3") == "OK" && workload.check(&mut connection, true))
                 .then_some(())
         });
     }
-    let Workload { acknowledged, checked, .. } = workload;
-    println!("{counts:?}, transfers {acknowledged:?}, reads of primaries and replicas {checked:?}");
+    group.wait_for("transactions with functions", || {
+        let primary = checker.await_health();
+        let [mut primary, mut replica] =
+            [primary, (primary + 1) % 3].map(|node| group.connect(node));
+        check_function_transactions(run, &mut primary, &mut replica)
+    });
+    checker.compare_data();
+    for (role, count) in ["primaries", "replicas"].iter().zip(&workload.checked) {
+        run.count(&format!("checks of reads on {role}"), count.load(Ordering::Relaxed) as usize);
+    }
+}
+
+#[test]
+fn mixed_faults_lose_no_write_tear_no_transaction_and_give_no_stale_read() {
+    // The first fault kills the primary at the limit, which for the first seed is a full pool.
+    run_seeds(1, [3, 20], run_group);
 }
