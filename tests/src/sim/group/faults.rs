@@ -37,7 +37,7 @@ pub(super) enum FaultTrigger {
     /// A primary is elected, or starts to serve.
     Elected,
     Serving,
-    /// A replica has flushed its data for a full sync.
+    /// A replica is loading a full sync or a rewind.
     Loading,
     Restarted,
     /// Any of these events.
@@ -95,6 +95,8 @@ pub(super) enum GroupFault {
     Pause,
     /// Only the control plane is suspended, as when its disk hangs.
     Stall,
+    /// A primary's stream overflows, so its replicas need a full sync.
+    LoseBacklog,
     /// A replica's connection is reset.
     Reset,
     /// An operator sends `CLUSTER FAILOVER FORCE` to a replica.
@@ -350,6 +352,7 @@ impl SimGroup {
                     member.wakes_ms = u64::MAX;
                 }
             }
+            GroupFault::LoseBacklog => self.members[node].shared().replicas.force_full_sync(),
             GroupFault::Reset => {
                 if let Some(member) = self.members.get_mut(node) {
                     member.replica_link.reset();

@@ -9,8 +9,8 @@ use super::faults::{
         Soon,
     },
     GroupFault::{
-        self, Down, Force, HandOver, Heal, Kill, Lag, LoseData, Network, PauseWrites, Reset,
-        Restore, Stall, Stop, Unmount,
+        self, Down, Force, HandOver, Heal, Kill, Lag, LoseBacklog, LoseData, Network, PauseWrites,
+        Reset, Restore, Stall, Stop, Unmount,
     },
     LinkDirection, LinkKind,
 };
@@ -47,7 +47,7 @@ const ANY_GROUP: &[&[FaultStep]] = &[
     ],
     // A replica takes over that has only just come into sync.
     &[
-        (Now, ReplicaA, Kill),
+        (Now, Primary, LoseBacklog),
         (Loading, ReplicaA, SLOW_STREAM),
         (Proposed, ReplicaA, NO_STREAM),
         (Joined, ReplicaA, Force),
@@ -68,7 +68,7 @@ const ANY_GROUP: &[&[FaultStep]] = &[
     // A replica crashes during a full sync, and its primary cannot remove it from the in-sync set.
     &[
         (Now, Primary, Stall),
-        (Now, ReplicaA, Kill),
+        (Now, Primary, LoseBacklog),
         (Loading, ReplicaA, Kill),
         (Restarted, ReplicaA, Force),
     ],
