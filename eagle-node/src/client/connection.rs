@@ -11,7 +11,10 @@ use std::{
     fmt,
     io::{self, Read, Write},
     net::{SocketAddr, TcpStream, ToSocketAddrs},
-    os::{fd::OwnedFd, unix::net::UnixStream},
+    os::{
+        fd::{AsRawFd as _, OwnedFd},
+        unix::net::UnixStream,
+    },
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -19,14 +22,20 @@ use std::{
     time::{Duration, Instant},
 };
 
-use socket2::Socket;
+use socket2::{Domain, Socket, Type};
 
 use super::{ConnectionPurpose, TlsConnectFn};
-use crate::{config::Config, origin::PeerAddr};
+use crate::{
+    config::Config,
+    origin::PeerAddr,
+    os::{poll::poll_sockets, tcp_liveness::set_ack_timeout},
+};
 use eagle_resp::{RespValue, encode, value::frame_len};
 
 /// The connect timeout.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the other host may leave packets unacknowledged.
+pub(crate) const ACK_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often the thread checks whether it should stop.
 pub(crate) const STOP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum size of a reply to `INFO`.
@@ -128,14 +137,26 @@ impl ServerConnection {
         tls_connect: TlsConnectFn,
         stop_flag: Arc<AtomicBool>,
     ) -> Result<Self, ConnectionError> {
+        Self::connect_with_ack_timeout(server, config, tls_connect, stop_flag, ACK_TIMEOUT)
+    }
+
+    /// The same for bulk data, which the server may leave unread for `ack_timeout`.
+    pub(crate) fn connect_with_ack_timeout(
+        server: &str,
+        config: &Config,
+        tls_connect: TlsConnectFn,
+        stop_flag: Arc<AtomicBool>,
+        ack_timeout: Duration,
+    ) -> Result<Self, ConnectionError> {
         let (host, port) = server.split_once(' ').unwrap_or((server, "6379"));
         let port = port.parse().unwrap_or(6379);
         let purpose = ConnectionPurpose::Replicate;
         let tls = TlsOptions { connect: tls_connect, config, purpose, host };
         let mut last = io::Error::from(io::ErrorKind::NotFound);
         for address in (host, port).to_socket_addrs()? {
-            match TcpStream::connect_timeout(&address, CONNECT_TIMEOUT) {
+            match connect_unless_stopped(address, &stop_flag) {
                 Ok(stream) => {
+                    set_ack_timeout(&stream, ack_timeout)?;
                     let tls = config.replica.uses_tls.then_some(tls);
                     let mut connection = Self::from_tcp(stream, address, tls)?;
                     connection.set_stop_flag(stop_flag)?;
@@ -350,6 +371,25 @@ impl ServerConnection {
     }
 }
 
+/// Opens a TCP connection. The promotion of a replica waits until its link has stopped, which must
+/// not take a connect timeout if the old primary is unreachable.
+fn connect_unless_stopped(address: SocketAddr, stop_flag: &AtomicBool) -> io::Result<TcpStream> {
+    let socket = Socket::new(Domain::for_address(address), Type::STREAM.nonblocking(), None)?;
+    if let Err(error) = socket.connect(&address.into())
+        && error.raw_os_error() != Some(libc::EINPROGRESS)
+    {
+        return Err(error);
+    }
+    let (started, sockets) = (Instant::now(), [(socket.as_raw_fd(), false, true)]);
+    while poll_sockets(sockets, Some(STOP_POLL_INTERVAL / 10))? == [false] {
+        if stop_flag.load(Ordering::Acquire) || started.elapsed() >= CONNECT_TIMEOUT {
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+    }
+    socket.set_nonblocking(false)?;
+    socket.take_error()?.map_or_else(|| Ok(socket.into()), Err)
+}
+
 /// The reply of another server to `INFO`.
 #[derive(Debug, Default)]
 pub(crate) struct InfoReply(String);
@@ -371,10 +411,8 @@ impl InfoReply {
     }
 }
 
-/// Whether the error only means that there is nothing to read yet.
+/// Whether the error only means that there is nothing to read yet. `TimedOut` means that the
+/// kernel has given the connection up.
 pub(crate) fn is_timeout(error: &io::Error) -> bool {
-    matches!(
-        error.kind(),
-        io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut | io::ErrorKind::Interrupted
-    )
+    matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted)
 }

@@ -13,7 +13,7 @@ use std::{
     net::{Shutdown, TcpStream},
     os::{fd::AsRawFd, unix::net::UnixStream},
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use rustls::{ClientConnection, Connection, pki_types::ServerName};
@@ -21,7 +21,11 @@ use rustls::{ClientConnection, Connection, pki_types::ServerName};
 use super::ConnectionPurpose;
 use crate::{
     config::Config,
-    os::{poll::poll_sockets, tls::certificates},
+    os::{
+        poll::poll_sockets,
+        tcp_liveness::{PROBE_INTERVAL, close_if_retransmitting},
+        tls::certificates,
+    },
 };
 
 /// The handshake timeout.
@@ -103,6 +107,7 @@ impl TlsProxy {
     /// Forwards bytes until one side closes.
     fn run(&mut self) -> io::Result<()> {
         let mut chunk = vec![0; CHUNK_BYTES];
+        let mut checked_at = Instant::now();
         loop {
             if self.decrypted.is_empty() && !self.decrypt()? {
                 return Ok(());
@@ -132,7 +137,11 @@ impl TlsProxy {
                 (self.socket.as_raw_fd(), reads, writes),
                 (self.plain.as_raw_fd(), reads_plain, !reads),
             ];
-            poll_sockets(sockets, None)?;
+            poll_sockets(sockets, Some(PROBE_INTERVAL))?;
+            if checked_at.elapsed() >= PROBE_INTERVAL {
+                checked_at = Instant::now();
+                close_if_retransmitting(&self.socket);
+            }
         }
     }
 

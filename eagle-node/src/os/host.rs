@@ -2,6 +2,8 @@
 //!
 //! The main thread reads the static part at startup, and refreshes the rest periodically.
 
+pub(crate) mod oom;
+
 use std::{ffi::CStr, fs, mem::MaybeUninit, sync::atomic::Ordering};
 
 use super::cpus;

@@ -29,7 +29,7 @@ use crate::{
         table,
     },
     core::jobs::ConfigSetArgs,
-    os::{listener::ListenConfig, oom, ring_mesh::CoreWaker, tls::certificates},
+    os::{host::oom, listener::ListenConfig, ring_mesh::CoreWaker, tls::certificates},
     runtime::handles::NodeHandles,
 };
 

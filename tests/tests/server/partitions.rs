@@ -222,3 +222,49 @@ fn nodes_continue_when_their_leader_dies_stops_or_exits() {
         cluster.wait_for(gone, &["GET", KEYS[gone]], "1");
     }
 }
+
+#[test]
+#[ignore = "long: needs network namespaces"]
+fn both_ends_give_up_a_replication_link_that_loses_its_packets() {
+    // No timeout of the protocol ends. First the replica waits for a reply with nothing to send,
+    // then both ends retransmit.
+    let hosts = match VirtualHosts::new(2) {
+        Ok(hosts) => hosts,
+        Err(reason) => return println!("skipped: {reason}"),
+    };
+    let servers = [0, 1].map(|host| {
+        let (dir, own) = (Arc::new(TempDir::new().expect("a directory")), hosts.address(host));
+        let args = format!("--protected-mode no --repl-timeout 86400 --bind 127.0.0.1 {own}");
+        let args: Vec<&str> = args.split(' ').collect();
+        let start = || ServerProcess::start_at(&eagledb_path(), &dir, PORT, &[], &args);
+        hosts.run_on(host, start).expect("it starts")
+    });
+    let expect = |host: usize, args: &[&str], wanted: &str| {
+        let mut client = hosts.run_on(host, || RawClient::connect(([127, 0, 0, 1], PORT).into()));
+        wait_for(|| match text(&client.call(args)) {
+            reply if reply.contains(wanted) => Ok(()),
+            reply => Err(format!("'{wanted}' in {reply}")),
+        });
+    };
+    servers[0].signal("STOP");
+    expect(1, &["REPLICAOF", &hosts.address(0), &PORT.to_string()], "OK");
+    wait_for(|| {
+        // The queues of the primary's socket: nothing to send, and the 14 bytes of a PING to read.
+        let sockets = std::fs::read_to_string(format!("/proc/{}/net/tcp", servers[0].pid()));
+        let sockets = sockets.expect("the process exists");
+        if sockets.contains(" 00000000:0000000E ") { Ok(()) } else { Err(sockets) }
+    });
+    hosts.set_link([0, 1], false);
+    assert!(servers[1].wait_for_log("No link to"));
+    servers[0].signal("CONT");
+    hosts.set_link([0, 1], true);
+    expect(1, &["INFO", "replication"], "master_link_status:up");
+
+    hosts.set_link([0, 1], false);
+    expect(0, &["SET", "key", "value"], "OK");
+    expect(0, &["INFO", "replication"], "connected_slaves:0");
+    expect(1, &["INFO", "replication"], "master_link_status:down");
+    hosts.set_link([0, 1], true);
+    expect(1, &["GET", "key"], "value");
+    expect(0, &["INFO", "stats"], "sync_full:1\r");
+}

@@ -30,6 +30,7 @@ use super::{
 };
 use crate::{
     cluster::{ClusterRequest, ClusterResponse, NodeAddress, RpcError},
+    os::tcp_liveness::set_ack_timeout,
     shared::cluster::traffic::BusTraffic,
     topology::NodeId,
 };
@@ -40,9 +41,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 const FALLBACK_ADDRESS_DELAY: Duration = Duration::from_millis(100);
 /// The response timeout. The other node may have to wait for an election.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the kernel waits for the peer to acknowledge data. Without this, a broken link would
-/// stay silent for up to minutes after the network recovers.
-const TCP_USER_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long the other host may leave packets unacknowledged.
+const ACK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The reason why nodes on other hosts are rejected, and the remedy.
 pub(crate) const NEEDS_SECRET_MESSAGE: &str = "cluster-secret is empty, so nodes of other hosts are \
@@ -208,7 +208,7 @@ impl BusOptions {
             return Err(io::Error::other(NEEDS_SECRET_MESSAGE));
         }
         stream.set_nodelay(true)?;
-        socket2::SockRef::from(stream).set_tcp_user_timeout(Some(TCP_USER_TIMEOUT))?;
+        set_ack_timeout(stream, ACK_TIMEOUT)?;
         Ok((local, remote))
     }
 

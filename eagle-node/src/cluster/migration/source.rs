@@ -20,7 +20,9 @@ use super::{
 use crate::{
     acl::NODE_USER,
     client::{
-        connection::ServerConnection, pipeline::CommandPipeline, sharded_loader::ShardedLoader,
+        connection::{ACK_TIMEOUT, ServerConnection},
+        pipeline::CommandPipeline,
+        sharded_loader::ShardedLoader,
     },
     import::{
         files::unix_ms,
@@ -190,7 +192,7 @@ impl SlotMigrator {
     fn connect_to_target(&self, node: NodeId) -> Result<TargetConnection, MigrationError> {
         let view = self.shared.cluster.view().ok_or(MigrationError::NoCluster)?;
         let address = self.client_address_of(&view, node)?;
-        let connection = self.connect(&address)?;
+        let connection = self.connect(&address, ACK_TIMEOUT)?;
         Ok(TargetConnection { node, address, connection, libraries: Arc::default() })
     }
 
@@ -222,10 +224,19 @@ impl SlotMigrator {
         Ok(format!("{} {port}", addresses.host))
     }
 
-    fn connect(&self, address: &str) -> Result<ServerConnection, MigrationError> {
+    fn connect(
+        &self,
+        address: &str,
+        ack_timeout: Duration,
+    ) -> Result<ServerConnection, MigrationError> {
         let (_, config) = self.shared.config();
-        let mut connection =
-            ServerConnection::connect(address, &config, self.tls_connect, Arc::default())?;
+        let mut connection = ServerConnection::connect_with_ack_timeout(
+            address,
+            &config,
+            self.tls_connect,
+            Arc::default(),
+            ack_timeout,
+        )?;
         connection.authenticate(&config)?;
         Ok(connection)
     }
@@ -262,7 +273,7 @@ impl SlotMigrator {
         address: &str,
         attempt: AttemptId,
     ) -> Result<CommandPipeline, MigrationError> {
-        let mut connection = self.connect(address)?;
+        let mut connection = self.connect(address, TARGET_TIMEOUT)?;
         send_syncslots(&mut connection, "FEED", attempt)?;
         connection.stream.set_read_timeout(None)?;
         connection.stream.set_write_timeout(Some(TARGET_TIMEOUT))?;

@@ -30,7 +30,8 @@ use super::{
 };
 use crate::{
     config::OutputLimit, core::replication::session::SyncRequest,
-    replication::rewind::PAYLOAD_PREFIX, shared::replication::replicas::SyncFormats,
+    os::tcp_liveness::close_if_retransmitting, replication::rewind::PAYLOAD_PREFIX,
+    shared::replication::replicas::SyncFormats,
 };
 
 /// Bytes read from an RDB file at once.
@@ -252,8 +253,10 @@ impl ReplicaLink {
             (ReplicaState::Online, offset, offset, offset);
     }
 
-    /// Sends a keepalive to a replica that waits for its snapshot.
+    /// Sends a keepalive to a replica that waits for its snapshot. Closes the connection to one
+    /// that packets do not reach.
     pub(super) fn send_keepalive(&mut self) {
+        close_if_retransmitting(&self.socket);
         if matches!(self.state, ReplicaState::WaitSnapshotStart | ReplicaState::WaitSnapshotEnd)
             && self.preamble.is_empty()
         {
