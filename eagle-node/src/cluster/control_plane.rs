@@ -221,13 +221,7 @@ pub fn bootstrap(
     topology
         .apply(&TopologyProposal { request_id: rng.u128(..), entry })
         .expect("the first node joins");
-    let identity = NodeIdentity {
-        id,
-        cluster: rng.u64(1..),
-        member_at_index: 1,
-        pending_join: None,
-        has_left_cluster: false,
-    };
+    let identity = NodeIdentity::of_founder(id, rng.u64(1..));
     (identity, PersistedLog::bootstrapped(id.raft_id(), &topology))
 }
 
@@ -331,6 +325,7 @@ impl ControlPlane {
         self.retry_proposals();
         self.announce_changes();
         self.replace_predecessor();
+        self.return_to_former_group();
         self.form_group();
         self.advance_join_state();
     }
@@ -350,7 +345,9 @@ impl ControlPlane {
         let (author, sender) = (message.from, node.raft_id());
         self.refresh_addresses();
         if message.to != self.raft_member.id() {
+            // This node gets its own messages if it has taken over the receiver's address.
             if author == sender
+                && node != self.identity.id
                 && let Some(to) = self.addresses.get(&message.to)
             {
                 self.actions.push(ControlAction::Forward(to.clone(), bytes.to_vec()));
@@ -386,19 +383,6 @@ impl ControlPlane {
         self.raft_member.step(message);
     }
 
-    /// Whether the node is at the address in its log. If not, it may be a clone of a live node.
-    fn is_at_known_address(&self) -> bool {
-        let own_addresses = self.own_node().addresses;
-        self.topology().node(self.identity.id).is_some_and(
-            |TopologyNode { addresses: known, .. }| {
-                known.bus_port == own_addresses.bus_port
-                    && (known.host == own_addresses.host
-                        || !own_addresses.hostname.is_empty()
-                            && known.hostname == own_addresses.hostname)
-            },
-        )
-    }
-
     /// Records that `node` is alive at this address. A learner sends no Raft message until it hears
     /// from the leader, so this is how it is found after a move.
     pub fn on_peer_alive(&mut self, cluster: u64, node: NodeId, address: NodeAddress) {
@@ -423,6 +407,7 @@ impl ControlPlane {
             }
             ClusterChange::Propose(entry) => {
                 self.accept_state_for(&entry);
+                self.accept_old_log_for(&entry);
                 let proposal = self.new_proposal(entry);
                 self.submit_proposal(waiter, proposal);
             }
@@ -540,6 +525,8 @@ impl ControlPlane {
                 .raft_member
                 .leader()
                 .filter(|_| self.raft_member.is_caught_up() && pool_state == PoolState::Current)
+                // Any role outside its former group would make it delete that group's data.
+                .filter(|_| self.identity.former_group.is_none())
                 .as_ref()
                 .and_then(to_node_id),
             voters: self.raft_member.conf_state().voters.iter().filter_map(to_node_id).collect(),

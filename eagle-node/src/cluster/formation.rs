@@ -11,9 +11,8 @@
 //! | is empty | one has a group | joins it, and becomes a replica unless it is a witness |
 //! | is empty | all are empty | founds the group if it is the first seed that may hold data |
 //!
-//! An empty node founds nothing while a seed is silent, because that one may have the data. Only
-//! after a while is a majority of the seeds enough. A *witness* votes and has no data. A *tick* is
-//! 100 ms.
+//! An empty node founds nothing while a seed is silent, because that one may have the data. A
+//! *witness* votes and has no data. A *tick* is 100 ms.
 
 use eagle_shard::slot::{SLOT_COUNT, SlotId};
 use serde::{Deserialize, Serialize};
@@ -29,8 +28,8 @@ use crate::topology::{NodeId, TopologyEntry, TopologyNode};
 const POLL_TICKS: u64 = 2;
 const FORMED_POLL_TICKS: u64 = 10;
 
-/// Ticks after which a majority of empty seeds forms a group without the others.
-const SILENT_SEED_TICKS: u64 = 100;
+/// Ticks after which an empty node logs which seeds it waits for.
+const SILENT_SEED_TICKS: u64 = 50;
 
 /// Ticks for which an empty node without other seeds listens for heartbeats. It may have lost its
 /// directory, and then its former group still sends them.
@@ -201,8 +200,10 @@ impl ControlPlane {
                 }
             }
             // A node without a group remembers that a silent seed has data, until it restarts.
-            None if is_formed => seed.response = None,
-            None => {}
+            // One that was empty may come back with its volume.
+            None => {
+                seed.response.take_if(|last| is_formed || last.state == FormationState::Empty);
+            }
         }
     }
 
@@ -285,6 +286,9 @@ impl ControlPlane {
             (Empty, _) if were_all_asked && are_others_empty && self.is_first_empty_seed() => {
                 self.found_group();
             }
+            (Empty, _) if self.now_tick == self.formation.loaded_at + SILENT_SEED_TICKS => {
+                self.warn_of_silent_seeds();
+            }
             _ => {}
         }
         None
@@ -301,8 +305,17 @@ impl ControlPlane {
         let is_candidate =
             |seed: &SeedResponse| seed.node == me || seed.state == FormationState::Empty;
         let first = formation.responses().map(|(_, seed)| seed).find(is_candidate);
-        first.is_some_and(|seed| seed.node == me)
-            && (responded == all || 2 * responded > all && waited >= SILENT_SEED_TICKS)
+        first.is_some_and(|seed| seed.node == me) && responded == all
+    }
+
+    fn warn_of_silent_seeds(&self) {
+        for seed in self.formation.seeds.iter().filter(|seed| seed.response.is_none()) {
+            tracing::warn!(
+                "The failover group does not form without the node with the cluster port {}, which \
+                 may have the data. Start it with failover-group, or remove it from cluster-join",
+                seed.address
+            );
+        }
     }
 
     fn found_group(&mut self) {
@@ -319,11 +332,11 @@ impl ControlPlane {
     fn become_replica(&mut self) -> Option<String> {
         let me = self.identity.id;
         let primary = self.topology().failover_group().filter(|of| !of.contains(me))?.primary;
-        if self.local_node.addresses.is_witness {
+        if self.local_node.addresses.is_witness || self.identity.former_group.is_some() {
             return None;
         }
-        // It may have joined as a witness, with data in its directory.
-        if self.formation.has_data? && !self.identity.has_left_cluster {
+        // It may have joined as a witness or after its removal, with data in its directory.
+        if self.formation.has_data? {
             return Some(self.describe_conflict("its primary"));
         }
         if self.now_tick >= self.formation.retry_at && self.raft_member.is_caught_up() {

@@ -17,13 +17,17 @@
 //! definitively.
 //!
 //! A forgotten node stays in the Raft group until the others have removed it, because they may need
-//! its vote for that. Then it bootstraps a single-node cluster again.
+//! its vote for that. Then it bootstraps a single-node cluster again, unless it was only taken for
+//! lost ([`super::replacement`]).
 //!
 //! These are methods of `ControlPlane`, the I/O-free state machine through which nodes agree on the
 //! *topology*: nodes, slots and roles. A *group* is a primary with its replicas. A *local write*
 //! persists a change that does not come from Raft, such as a new identity. A *tick* is 100 ms.
 
-use std::{collections::VecDeque, net::IpAddr};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    net::IpAddr,
+};
 
 use super::raft::{log::PersistedLog, member::RaftMember};
 use crate::{
@@ -88,7 +92,11 @@ pub(super) enum RequestPurpose {
     /// Asks a node that is alone to join this cluster.
     Invite(ProposalWaiter, NodeId),
     /// Asks whether this node is still a member.
-    Membership,
+    Membership(NodeAddress),
+    /// Asks the node at this address for the topology from which this node was removed.
+    Removal(NodeAddress),
+    /// Asks to be admitted again after a replacement.
+    Rejoin,
     /// Asks a seed node (`cluster-join`) to identify itself.
     Discover {
         at: NodeAddress,
@@ -103,6 +111,8 @@ pub(super) enum RequestPurpose {
     Watermark(NodeId),
     /// Asks another node how far it has applied the Raft log.
     LogCheck(NodeId),
+    /// Asks another node for a summary of its Raft log.
+    VoteCheck(NodeId),
     /// Asks the node at this address whether its cluster has a lost member with this node's
     /// address.
     FindPredecessor(NodeAddress),
@@ -119,11 +129,6 @@ fn remember(request_ids: &mut VecDeque<u128>, request: u128) {
 }
 
 impl ControlPlane {
-    /// Whether the node has left a cluster, or was removed from one.
-    pub(super) fn has_left_cluster(&self) -> bool {
-        self.identity.has_left_cluster
-    }
-
     /// Handles a request from another node or from `eagle-node cluster`. `from` is the sender's
     /// address.
     pub fn on_request(&mut self, waiter_id: WaiterId, request: ClusterRequest, from: IpAddr) {
@@ -229,6 +234,7 @@ impl ControlPlane {
             is_member,
             index: self.raft_member.applied_index(),
             watermark,
+            log: Some(self.log_summary_for(node)),
         }
     }
 
@@ -274,12 +280,6 @@ impl ControlPlane {
                 self.notify_waiter(waiter, Err(error));
             }
             (
-                RequestPurpose::Membership,
-                Ok(ClusterResponse::Membership { is_member: false, index, .. }),
-            ) if index >= self.identity.member_at_index.max(self.raft_member.applied_index()) => {
-                self.bootstrap_new_cluster();
-            }
-            (
                 RequestPurpose::Discover { at, is_first_seed },
                 Ok(ClusterResponse::Identity { cluster, nodes, group: None, .. }),
             ) => {
@@ -296,22 +296,59 @@ impl ControlPlane {
             (RequestPurpose::Handover(waiter, since, node), result) => {
                 self.on_handover_response(waiter, (node, since), result);
             }
-            (
-                RequestPurpose::Watermark(from),
-                Ok(ClusterResponse::Membership { watermark, .. }),
-            ) => {
-                self.receive_watermark(from, watermark);
+            (purpose, Ok(response)) => self.on_poll_response(purpose, response),
+            (_, Err(_)) => {}
+        }
+    }
+
+    /// Handles the response to a request that is repeated if it fails.
+    fn on_poll_response(&mut self, purpose: RequestPurpose, response: ClusterResponse) {
+        use ClusterResponse::{Joined, Membership, Status};
+        match (purpose, response) {
+            // This node has taken over the address of the one that it has asked.
+            (_, Membership { log: Some(log), .. }) if log.node == self.identity.id => {}
+            (RequestPurpose::Membership(at), Membership { is_member: false, index, .. })
+                if self.is_current_index(index) =>
+            {
+                if matches!(self.join_state, JoinState::Settled) {
+                    self.send_request(
+                        at.clone(),
+                        ClusterRequest::Status,
+                        RequestPurpose::Removal(at),
+                    );
+                } else {
+                    self.bootstrap_new_cluster();
+                }
             }
-            (RequestPurpose::FindPredecessor(at), Ok(ClusterResponse::Status(status))) => {
+            (RequestPurpose::Removal(at), Status(status))
+                if self.is_current_index(status.applied) =>
+            {
+                self.on_removal(at, &status)
+            }
+            (RequestPurpose::Rejoin, Joined { cluster, index, .. })
+                if cluster == self.identity.cluster =>
+            {
+                self.identity.member_at_index = self.identity.member_at_index.max(index);
+                self.persist_identity();
+            }
+            (RequestPurpose::Watermark(asked), Membership { watermark, log, .. }) => {
+                self.receive_watermark(log.map_or(asked, |log| log.node), watermark);
+            }
+            (RequestPurpose::VoteCheck(asked), Membership { index, watermark, log, .. }) => {
+                let from = log.map_or(asked, |log| log.node);
+                self.receive_log_summary((from, index), watermark, log);
+            }
+            (RequestPurpose::FindPredecessor(at), Status(status)) => {
                 self.join_for_predecessor(at, &status);
             }
-            (RequestPurpose::LogCheck(from), Ok(ClusterResponse::Status(status))) => {
-                self.compare_log(from, &status);
-            }
-            (RequestPurpose::Membership | RequestPurpose::Discover { .. }, _) => {}
-            (RequestPurpose::Watermark(_) | RequestPurpose::LogCheck(_), _) => {}
-            (RequestPurpose::FindPredecessor(_), _) => {}
+            (RequestPurpose::LogCheck(from), Status(status)) => self.compare_log(from, &status),
+            _ => {}
         }
+    }
+
+    /// Whether another node's state at this index is at least as recent as this node's.
+    fn is_current_index(&self, index: u64) -> bool {
+        index >= self.identity.member_at_index.max(self.raft_member.applied_index())
     }
 
     /// Merges this node's cluster with the cluster of the node at an address.
@@ -357,10 +394,7 @@ impl ControlPlane {
         let group = group.expect("each node has a group").id;
         let proposal = self.new_proposal(TopologyEntry::NodeJoin { node, group, slots });
         self.identity.pending_join = Some(PendingJoin { address, proposal });
-        self.queue_local_write(
-            StateWrite { identity: Some(self.identity.clone()), ..StateWrite::default() },
-            None,
-        );
+        self.persist_identity();
         self.join_state = JoinState::Joining {
             waiter,
             started_at: self.now_tick,
@@ -378,10 +412,13 @@ impl ControlPlane {
         *retry_at = self.now_tick + self.rng.u64(1..=RETRY_TICKS);
         match result {
             Ok(ClusterResponse::Joined { cluster, index, topology }) => {
+                let joined = topology.node(self.identity.id);
                 let identity = NodeIdentity {
                     cluster,
                     member_at_index: index,
                     pending_join: None,
+                    is_replacement: joined.and_then(|me| topology.predecessor_of(me)).is_some(),
+                    log_watermarks: BTreeMap::new(),
                     ..self.identity.clone()
                 };
                 self.identity = identity.clone();
@@ -404,10 +441,7 @@ impl ControlPlane {
 
     fn abort_join(&mut self, waiter: ProposalWaiter, error: ClusterChangeError) {
         self.identity.pending_join = None;
-        self.queue_local_write(
-            StateWrite { identity: Some(self.identity.clone()), ..StateWrite::default() },
-            None,
-        );
+        self.persist_identity();
         self.join_state = JoinState::Settled;
         self.notify_waiter(waiter, Err(error));
     }
@@ -440,7 +474,12 @@ impl ControlPlane {
     }
 
     /// Bootstraps a new single-node cluster.
-    fn bootstrap_new_cluster(&mut self) {
+    pub(super) fn bootstrap_new_cluster(&mut self) {
+        // Late responses would be about the old cluster.
+        self.outstanding_requests.retain(|_, purpose| {
+            use RequestPurpose::{Membership, Removal, VoteCheck};
+            !matches!(purpose, Membership(_) | Removal(_) | VoteCheck(_))
+        });
         let (waiter, is_hard) = match self.join_state {
             JoinState::Leaving { waiter, is_hard, .. } => (waiter, is_hard),
             _ => (ProposalWaiter::Nobody, false),
@@ -456,6 +495,13 @@ impl ControlPlane {
                 ..StateWrite::default()
             },
             Some(waiter),
+        );
+    }
+
+    pub(super) fn persist_identity(&mut self) {
+        self.queue_local_write(
+            StateWrite { identity: Some(self.identity.clone()), ..StateWrite::default() },
+            None,
         );
     }
 
@@ -536,6 +582,7 @@ impl ControlPlane {
                 self.submit_proposal(ProposalWaiter::Nobody, proposal);
             }
             JoinState::Leaving { .. } => {}
+            JoinState::Settled if self.identity.former_group.is_some() => {}
             JoinState::Settled if self.topology().node(me).is_none() => {
                 tracing::warn!("The cluster has removed this node. It is a cluster of its own now");
                 self.join_state = JoinState::Leaving {
@@ -544,16 +591,15 @@ impl ControlPlane {
                     started_at: self.now_tick,
                 };
             }
-            JoinState::Settled
-                if self.leaderless_ticks() > LEADERLESS_TICKS
-                    && is_due
-                    && !self.is_single_node() =>
-            {
-                self.check_membership();
-            }
+            JoinState::Settled if is_due && self.is_leaderless() => self.check_membership(),
             JoinState::Settled if self.is_failover_group() => {}
             JoinState::Settled => self.contact_seed_nodes(),
         }
+    }
+
+    /// Whether the node's cluster may have continued without it.
+    fn is_leaderless(&self) -> bool {
+        self.leaderless_ticks() > LEADERLESS_TICKS && !self.is_single_node()
     }
 
     /// Replies with an error when joining or leaving takes too long.
@@ -588,17 +634,12 @@ impl ControlPlane {
     }
 
     /// Asks another node whether this one is still a member.
-    fn check_membership(&mut self) {
-        let me = self.identity.id;
-        let others: Vec<_> =
-            self.topology().nodes().filter(|node| node.id != me).cloned().collect();
-        if others.is_empty() {
-            return;
-        }
-        let addresses = &others[self.rng.usize(..others.len())].addresses;
-        let at = NodeAddress { host: addresses.host.clone(), port: addresses.bus_port };
-        let request = ClusterRequest::IsMember { cluster: self.identity.cluster, node: me };
-        self.send_request(at, request, RequestPurpose::Membership);
+    pub(super) fn check_membership(&mut self) {
+        let others = self.addresses_of_other_nodes();
+        let Some((_, at)) = self.rng.choice(others) else { return };
+        let (cluster, node) = (self.identity.cluster, self.identity.id);
+        let request = ClusterRequest::IsMember { cluster, node };
+        self.send_request(at.clone(), request, RequestPurpose::Membership(at));
     }
 
     /// A node that is alone looks for its cluster at the configured seed nodes.

@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 use serde::{Deserialize, Serialize};
 
 use super::{failover::pool_check::GenerationWatermark, formation::GroupIdentity};
-use crate::topology::{NodeId, SlotMigration, Topology, TopologyProposal};
+use crate::topology::{GroupId, NodeId, SlotMigration, Topology, TopologyProposal};
 
 /// A node's persistent identity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,6 +32,44 @@ pub struct NodeIdentity {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "has_left")]
     pub has_left_cluster: bool,
+    /// The node joined at the address of another member, which it has not replaced yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_replacement: bool,
+    /// The node was replaced while it was away, and is returning to this group with its data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub former_group: Option<GroupId>,
+    /// An index that the log of each other voter has reached.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub log_watermarks: BTreeMap<NodeId, u64>,
+}
+
+impl NodeIdentity {
+    /// The identity of the first node of a cluster.
+    pub(super) fn of_founder(id: NodeId, cluster: u64) -> Self {
+        Self {
+            id,
+            cluster,
+            member_at_index: 1,
+            pending_join: None,
+            has_left_cluster: false,
+            is_replacement: false,
+            former_group: None,
+            log_watermarks: BTreeMap::new(),
+        }
+    }
+}
+
+/// The state of a responder's Raft log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LogSummary {
+    /// The responder, which need not be the node that was expected at its address.
+    pub node: NodeId,
+    /// Its current term.
+    pub term: u64,
+    /// The term and the index of its last entry.
+    pub last_entry: (u64, u64),
+    /// An index that it has seen the requester's log reach.
+    pub watermark: u64,
 }
 
 /// A join in progress.
@@ -148,6 +186,9 @@ pub enum ClusterResponse {
         /// that the responder has seen.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         watermark: Option<GenerationWatermark>,
+        /// The responder's log. `None` from an older release.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        log: Option<LogSummary>,
     },
     /// To [`ClusterRequest::Status`].
     Status(ClusterStatus),

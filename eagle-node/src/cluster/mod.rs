@@ -6,7 +6,7 @@
 //! | `control_plane` | one node's state machine: proposals, requests to peers, and ticks |
 //! | `membership` | joining and leaving a cluster |
 //! | `formation` | how the nodes of a failover group find each other and take their roles |
-//! | `replacement` | how an empty node replaces a lost one |
+//! | `replacement` | how an empty node replaces a lost one, and how that one returns |
 //! | `recovery` | recovery from a permanent loss of the majority |
 //! | `sharing` | users and scripts that all nodes share |
 //! | `messages` | the requests and responses between nodes |
@@ -48,7 +48,8 @@ pub use self::{
     },
     formation::{FormationState, GroupIdentity},
     messages::{
-        ClusterRequest, ClusterResponse, ClusterStatus, NodeAddress, NodeIdentity, PendingJoin,
+        ClusterRequest, ClusterResponse, ClusterStatus, LogSummary, NodeAddress, NodeIdentity,
+        PendingJoin,
     },
     raft::{
         log::{LogWrite, PersistedLog},

@@ -96,8 +96,7 @@ impl StoredClusterState {
         topology.apply(&proposal).expect("the first node joins");
         topology.copy_shared_state(known);
         let (cluster, has_left_cluster) = (rng.u64(1..), self.identity.has_left_cluster);
-        let identity =
-            NodeIdentity { id, cluster, member_at_index: 1, pending_join: None, has_left_cluster };
+        let identity = NodeIdentity { has_left_cluster, ..NodeIdentity::of_founder(id, cluster) };
         let new_log = Some(PersistedLog::bootstrapped(id.raft_id(), &topology));
         Ok((slots, StateWrite { identity: Some(identity), new_log, ..StateWrite::default() }))
     }

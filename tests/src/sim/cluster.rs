@@ -76,6 +76,8 @@ struct SimHost {
     has_old_log: bool,
     /// Its next start finds that the log is a copy.
     finds_copy: bool,
+    /// The generation of its directory at its next start, if that is simulated.
+    generation: Option<u64>,
 }
 
 /// A message in flight.
@@ -83,6 +85,7 @@ struct SimHost {
 enum BusMessage {
     Raft { cluster: u64, node: NodeId, at: NodeAddress, bytes: Vec<u8> },
     Heartbeat { node: NodeId, status: NodeStatus },
+    Address { cluster: u64, node: NodeId, at: NodeAddress },
     Request { number: u64, request: ClusterRequest },
     Response { number: u64, result: Result<ClusterResponse, RpcError> },
 }
@@ -99,7 +102,7 @@ pub struct SimCluster {
     pub checks_pools: bool,
     /// Nodes that start get the same election timeout, so they split their votes.
     pub has_equal_timeouts: bool,
-    /// An operator has accepted an old log, so an index may get another entry.
+    /// An operator has accepted an old log, so a term or an index may be used again.
     pub allows_lost_entries: bool,
     /// The results returned to clients since this was last cleared.
     pub results: Vec<(WaiterId, Result<(), String>)>,
@@ -170,6 +173,7 @@ impl SimCluster {
                 checked: (0, 0),
                 has_old_log: false,
                 finds_copy: false,
+                generation: None,
             }
         };
         let hosts = (0..nodes).map(host).collect();
@@ -234,6 +238,11 @@ impl SimCluster {
     /// Sets the incarnation for a node's next start.
     pub fn set_incarnation(&mut self, host: usize, incarnation: u64) {
         self.hosts[host].home.incarnation = incarnation;
+    }
+
+    /// Sets the generation of a node's directory for its next start.
+    pub fn set_generation(&mut self, host: usize, generation: u64) {
+        self.hosts[host].generation = Some(generation);
     }
 
     /// A backup of a node's Raft log.
@@ -361,6 +370,7 @@ impl SimCluster {
                 if self.checks_pools {
                     plane.start_pool_check(self.hosts[host].watermarks.clone());
                 }
+                plane.report_initial_generation(self.hosts[host].generation);
                 if std::mem::take(&mut self.hosts[host].finds_copy) {
                     plane.report_copied_log();
                 }
@@ -423,6 +433,32 @@ impl SimCluster {
         }
     }
 
+    /// Gives each of two stopped nodes the other's address.
+    pub fn swap_addresses(&mut self, first: usize, second: usize) {
+        let moves = [(first, second), (second, first)];
+        for (host, address) in moves.map(|(host, to)| (host, self.hosts[to].address.clone())) {
+            let host = &mut self.hosts[host];
+            host.home.addresses.bus_port = address.port;
+            if !host.home.learns_host {
+                host.home.addresses.host.clone_from(&address.host);
+            }
+            host.address = address;
+        }
+    }
+
+    /// Sends a node's address to the addresses in its topology, as its heartbeats do.
+    pub fn broadcast_address(&mut self, host: usize) {
+        let Some(plane) = self.control_plane(host) else { return };
+        let (cluster, node, topology) = (plane.cluster_id(), plane.id(), plane.topology().clone());
+        let at = self.hosts[host].address.clone();
+        for to in topology.nodes().map(|member| &member.addresses) {
+            let to = NodeAddress { host: to.host.clone(), port: to.bus_port };
+            if to != at {
+                self.send(host, &to, &BusMessage::Address { cluster, node, at: at.clone() });
+            }
+        }
+    }
+
     fn send(&mut self, from: usize, to: &NodeAddress, message: &BusMessage) {
         let Some(to) = self.hosts.iter().position(|host| host.address == *to) else { return };
         let is_raft = matches!(message, BusMessage::Raft { .. });
@@ -476,6 +512,9 @@ impl SimCluster {
                     }
                 }
                 BusMessage::Heartbeat { node, status } => control.record_status(node, status),
+                BusMessage::Address { cluster, node, at } => {
+                    control.on_peer_alive(cluster, node, at)
+                }
                 BusMessage::Response { number, result } => control.on_response(number, result),
                 BusMessage::Request { number: request_number, request } => {
                     self.requests.insert(number, (from, request_number));
@@ -593,7 +632,7 @@ impl SimCluster {
         }
         if member.is_leader() {
             let leader = *self.leaders.entry((cluster, member.term())).or_insert(me);
-            if leader != me {
+            if leader != me && !self.allows_lost_entries {
                 return Err(format!("term {} has two leaders", member.term()));
             }
         }

@@ -65,6 +65,22 @@ fn the_node_with_data_or_else_the_first_becomes_the_primary() {
 }
 
 #[test]
+fn empty_nodes_wait_for_a_silent_node_that_may_have_the_data() {
+    // They are a majority, and it starts a minute later.
+    for late in 0..3 {
+        let (seed, mut kinds) = (late as u64, [GroupNodeKind::Empty; 3]);
+        kinds[late] = GroupNodeKind::WithData;
+        let mut sim = SimCluster::new(seed, 3, RaftBug::Nothing);
+        (0..3).for_each(|node| sim.set_group_node(node, kinds[node]));
+        sim.stop(late, 600);
+        run(&mut sim, &kinds, 599, seed);
+        assert!((0..3).all(|node| primary_at(&sim, node).is_none()));
+        run(&mut sim, &kinds, 150, seed);
+        assert!((0..3).all(|node| primary_at(&sim, node) == Some(sim.id(late))));
+    }
+}
+
+#[test]
 fn no_fault_makes_a_node_give_up_its_data() {
     // Nodes crash and pause, and messages get lost, while the group forms.
     for seed in seeds(0..40) {

@@ -187,15 +187,20 @@ fn a_copy_of_a_running_replica_does_not_replace_its_primary() {
     cluster.nodes[1].process.signal("CONT");
     find_primary(&cluster);
     write_keys(&cluster, 0, "key");
+    let forget_primary = format!("CLUSTER FORGET {}", cluster.id(0));
     kill_pair(&mut cluster);
     remove_files(dir.path(), "");
     copy_files(backup.path(), dir.path(), "");
     cluster.nodes[1].start_again();
     assert!(cluster.nodes[1].process.wait_for_log("a copy of pools that were in use"));
-    // Its Raft log is a copy too, and only one other voter is up. A restart makes it vote.
-    wait_until(&cluster, "it abstains", || cluster.nodes[1].status().contains("restart this node"));
+    // Its Raft log is a copy too, and only one other voter is up. A restart makes it vote,
+    // unless that voter has seen entries after the copy. The primary's removal is refused.
+    wait_until(&cluster, "it abstains", || cluster.nodes[1].status().contains("does not vote"));
     cluster.nodes[1].restart("TERM");
     wait_until(&cluster, "it follows", || {
+        if cluster.nodes[1].status().contains("CLUSTER FORGET") {
+            send_command(&cluster, 1, &forget_primary);
+        }
         cluster.nodes[1].process.log().contains("is a replica of")
     });
     cluster.nodes[0].start_again();

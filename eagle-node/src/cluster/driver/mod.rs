@@ -226,7 +226,8 @@ impl ClusterHandle {
             .map_err(|error| StartError::Cluster("cluster-port", error.to_string()))?;
         let incarnation = pool_report::initial_incarnation(position_recorder.as_deref());
         let (store, control_plane) = open_control_plane(&config, port, incarnation)?;
-        let has_left = control_plane.has_left_cluster();
+        let former_group = control_plane.identity.former_group;
+        let has_left = control_plane.identity.has_left_cluster || former_group.is_some();
         let mut bus = bus_options(&config, Some(control_plane.id()))?;
         bus.traffic = Arc::clone(&shared.cluster.traffic);
         let listeners = listener::listen(&config, port)?;
@@ -267,8 +268,8 @@ impl ClusterHandle {
             tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(system)?;
         runtime.block_on(cluster_thread.process_ready());
         check_stored_kind(&cluster_thread.control_plane, &config)?;
-        cluster_thread.roles =
-            RoleTracker::at_start(shared, read_synced_group(Path::new(&config.dir)), has_left);
+        let synced_group = read_synced_group(Path::new(&config.dir)).or(former_group);
+        cluster_thread.roles = RoleTracker::at_start(shared, synced_group, has_left);
         let inbound = InboundRelay { loopback: Arc::clone(loopback), shared: Arc::clone(shared) };
         let (publish_sender, searches) =
             spawn_bus_tasks(&runtime, listeners, &bus, &events, &inbound);
@@ -499,8 +500,8 @@ impl ClusterThread {
     }
 
     /// Further addresses to try for members that have been silent for a while: their host names,
-    /// and the addresses in `cluster-join`. This is how nodes find each other if all come back at
-    /// new addresses at once.
+    /// the addresses in `cluster-join`, and the address that this node has left. This is how nodes
+    /// find each other if all come back at other addresses at once.
     fn addresses_of_lost_nodes(&self, topology: &Topology) -> Vec<NodeAddress> {
         let (me, now) = (self.control_plane.id(), unix_ms());
         let is_lost = |node: &&TopologyNode| {
@@ -515,7 +516,9 @@ impl ClusterThread {
             lost.into_iter().map(|node| &node.addresses).filter(|at| !at.hostname.is_empty());
         let named = names.map(|at| NodeAddress { host: at.hostname.clone(), port: at.bus_port });
         let (_, config) = self.shared.config();
+        let former = topology.node(me).map(bus_address_of);
         named
+            .chain(former.filter(|at| *at != self.control_plane.bus_address()))
             .chain(config.cluster.seed_nodes.iter().filter_map(|entry| parse_node_address(entry)))
             .collect()
     }

@@ -24,6 +24,7 @@ impl ClusterThread {
         let watermarks = self.position_recorder.as_deref().map(PositionRecorder::watermarks);
         self.control_plane.start_pool_check(watermarks.unwrap_or_default());
         let Some(positions) = self.position_recorder.as_deref() else { return };
+        self.control_plane.report_initial_generation(positions.generation());
         if positions.is_restored() {
             self.control_plane.report_restored_directory();
         }

@@ -6,7 +6,8 @@
 //! | --- | --- | --- |
 //! | is the sole voter, and its group has replicas | another node has responded | `CLUSTER FAILOVER TAKEOVER` ends the wait |
 //! | is the sole voter of other nodes | the same | it continues after a second |
-//! | is one of several voters, and its log is a copy | the other voters have had time to elect a leader | a restart ends the wait |
+//!
+//! For one of several voters, see [`super::vote_check`].
 //!
 //! A sole voter, as in a cluster of two nodes, has no leader to repair its log. If another node has
 //! applied entries that it lacks, it starts a new log from that node's topology.
@@ -14,8 +15,7 @@
 //! A *group* is a primary with its replicas. The *topology* is the state that Raft replicates:
 //! nodes, slots and roles. A node's *pools* are the shards' log files. A *tick* is 100 ms.
 
-use std::collections::BTreeMap;
-
+use super::vote_check::VoteCheck;
 use crate::{
     cluster::{
         ClusterChangeError, ClusterRequest, ClusterStatus, PersistedLog, StateWrite,
@@ -30,8 +30,6 @@ const POLL_TICKS: u64 = 10;
 const RETRY_TICKS: u64 = 2;
 /// Ticks for which a sole voter waits if its group has no replicas.
 const TIMEOUT_TICKS: u64 = 10;
-/// Ticks for which a node counts as reachable after its response.
-const REACHABLE_TICKS: u64 = 25;
 /// Ticks after which a node that still waits tells the operator.
 const WARNING_TICKS: u64 = 30;
 /// The indexes that a new log skips. Other nodes may have entries that this node does not know of,
@@ -41,9 +39,6 @@ const SKIPPED_INDEXES: u64 = 1 << 24;
 const SOLE_VOTER_REASON: &str = "this node is the only voter, and no other node has confirmed that \
      its folder is current. It waits, so that no newer data is replaced. Start another node of the \
      cluster. If all are lost, send CLUSTER FAILOVER TAKEOVER to this node";
-const COPIED_LOG_REASON: &str = "this node's cluster state is a copy, and may lack decisions. It \
-     does not vote until it reaches a majority of the voters, not counting itself. Start them. If \
-     they are lost, restart this node";
 const SUPERSEDED_REASON: &str = "this node's folder is an old copy, and the cluster has had other \
      voters since. It waits until they have elected a leader";
 
@@ -66,11 +61,8 @@ enum LogCheckStage {
 #[derive(Debug, Default)]
 pub(crate) struct LogCheck {
     stage: LogCheckStage,
-    /// The file that holds the log is a copy.
-    is_copy: bool,
+    pub(super) votes: VoteCheck,
     requested_at: Option<u64>,
-    /// The tick of each node's last response.
-    responded_at: BTreeMap<NodeId, u64>,
     /// The client of a `TAKEOVER` that waits until the node has announced its pools.
     pub(in crate::cluster) takeover: Option<ProposalWaiter>,
     has_warned: bool,
@@ -78,7 +70,7 @@ pub(crate) struct LogCheck {
 
 impl LogCheck {
     pub(super) fn pending() -> Self {
-        Self { stage: LogCheckStage::Polling, ..Self::default() }
+        Self { stage: LogCheckStage::Polling, votes: VoteCheck::pending(), ..Self::default() }
     }
 
     pub(super) fn is_done(&self) -> bool {
@@ -87,13 +79,9 @@ impl LogCheck {
 }
 
 impl ControlPlane {
-    /// Reports that the file that holds the Raft log is a copy of the one that the node last used.
-    pub fn report_copied_log(&mut self) {
-        self.log_check.is_copy = true;
-    }
-
     /// Advances the check by one tick.
     pub(in crate::cluster) fn check_log(&mut self) {
+        self.check_votes();
         // The voters are only known once the stored entries are applied.
         if self.raft_member.applied_index() < self.raft_member.committed()
             && !self.raft_member.is_caught_up()
@@ -124,18 +112,15 @@ impl ControlPlane {
     }
 
     fn poll_other_nodes(&mut self) {
-        if self.raft_member.is_sole_voter() {
-            let is_late = self.now_tick > TIMEOUT_TICKS && self.replicated_group().is_none();
-            if is_late || self.topology().nodes().count() == 1 {
-                return self.confirm_log();
-            }
-            self.raft_member.abstain_after_restore();
-        } else if self.log_check.is_copy && !self.reaches_other_voters() {
-            self.raft_member.abstain_after_restore();
-        } else if !self.log_check.is_copy || !self.raft_member.abstains() {
+        if !self.raft_member.is_sole_voter() {
             self.log_check.stage = LogCheckStage::Done;
             return;
         }
+        let is_late = self.now_tick > TIMEOUT_TICKS && self.replicated_group().is_none();
+        if is_late || self.topology().nodes().count() == 1 {
+            return self.confirm_log();
+        }
+        self.raft_member.abstain_after_restore();
         let mut purposes = self.outstanding_requests.values();
         let is_outstanding = purposes.any(|purpose| matches!(purpose, RequestPurpose::LogCheck(_)));
         let interval = if is_outstanding { POLL_TICKS } else { RETRY_TICKS };
@@ -148,26 +133,15 @@ impl ControlPlane {
         }
     }
 
-    /// Whether enough other voters respond to elect a leader without this node.
-    fn reaches_other_voters(&self) -> bool {
-        let (me, voters) = (self.raft_member.id(), &self.raft_member.conf_state().voters);
-        let is_reachable = |(node, at): &(&NodeId, &u64)| {
-            voters.contains(&node.raft_id()) && self.now_tick - **at < REACHABLE_TICKS
-        };
-        let reachable = self.log_check.responded_at.iter().filter(is_reachable).count();
-        reachable > voters.len() / 2 || reachable == voters.iter().filter(|id| **id != me).count()
-    }
-
     /// Compares this node's log with the state of another node.
     pub(in crate::cluster) fn compare_log(&mut self, from: NodeId, status: &ClusterStatus) {
         let me = self.identity.id;
         // Another node may have taken over the address, or that node may have left the cluster.
         let is_member = status.node == from && status.topology.node(me).is_some();
-        if !is_member || self.log_check.stage != LogCheckStage::Polling {
-            return;
-        }
-        self.log_check.responded_at.insert(from, self.now_tick);
-        if !self.raft_member.is_sole_voter() {
+        if !is_member
+            || self.log_check.stage != LogCheckStage::Polling
+            || !self.raft_member.is_sole_voter()
+        {
             return;
         }
         if status.applied <= self.raft_member.last_index() {
@@ -200,10 +174,7 @@ impl ControlPlane {
             _ if self.now_tick < WARNING_TICKS => None,
             LogCheckStage::Superseded => Some(SUPERSEDED_REASON),
             _ if self.lacks_confirmation() => Some(SOLE_VOTER_REASON),
-            LogCheckStage::Polling if self.log_check.is_copy && !self.reaches_other_voters() => {
-                Some(COPIED_LOG_REASON)
-            }
-            _ => None,
+            _ => self.abstention_reason(),
         }
     }
 

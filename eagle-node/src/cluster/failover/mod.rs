@@ -2,8 +2,8 @@
 //! the checks that keep a node with stale data from becoming primary.
 //!
 //! `pool_check` verifies that the *pools* (the shards' log files) are current, and `log_check` that
-//! the Raft log is. A node's *incarnation* identifies its data, and changes when it may have lost
-//! writes.
+//! the Raft log is. `vote_check` restricts the node's votes meanwhile. A node's *incarnation*
+//! identifies its data, and changes when it may have lost writes.
 
 mod boot_file;
 pub(super) mod election;
@@ -14,3 +14,4 @@ pub(super) mod lease;
 pub(super) mod log_check;
 pub(super) mod pool_check;
 pub(crate) mod position_file;
+mod vote_check;

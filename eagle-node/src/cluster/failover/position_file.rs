@@ -360,6 +360,11 @@ impl PositionRecorder {
         self.incarnation
     }
 
+    /// The generation of the directory. `None` if a power loss has torn the file.
+    pub(crate) fn generation(&self) -> Option<u64> {
+        lock(&self.state).generation
+    }
+
     /// The watermarks stored by the last process.
     pub(crate) fn watermarks(&self) -> BTreeMap<NodeId, GenerationWatermark> {
         self.initial_record.watermarks.clone()

@@ -62,6 +62,15 @@ pub struct RaftTuning {
     pub entries_max: usize,
 }
 
+/// What a candidate's log must reach to get a member's vote, in addition to the member's own log.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct VoteThreshold {
+    /// An index, in any term.
+    pub(crate) index: u64,
+    /// A term and an index, in Raft's order of logs.
+    pub(crate) last_entry: (u64, u64),
+}
+
 /// The I/O that must be performed before the member continues.
 #[derive(Debug, Default, PartialEq)]
 pub struct RaftReady {
@@ -121,6 +130,8 @@ pub struct RaftMember {
     acked_index: u64,
     /// Until this tick it neither votes nor campaigns, unless it has caught up with a leader.
     abstains_until: u64,
+    vote_threshold: VoteThreshold,
+    has_withheld_vote: bool,
     /// The term in which it has split the vote with a weaker candidate.
     split_vote_term: Option<u64>,
     /// Members whose lease requests are ignored.
@@ -184,6 +195,8 @@ impl RaftMember {
             grants: LeaseGrants::default(),
             acked_index: 0,
             abstains_until: 0,
+            vote_threshold: VoteThreshold::default(),
+            has_withheld_vote: false,
             split_vote_term: None,
             denied_members: Vec::new(),
             stop_reason: None,
@@ -212,6 +225,11 @@ impl RaftMember {
     /// The index of the last entry.
     pub(crate) fn last_index(&self) -> u64 {
         self.raft.raft.raft_log.last_index()
+    }
+
+    /// The term and the index of the last entry.
+    pub(crate) fn last_entry(&self) -> (u64, u64) {
+        (self.raft.raft.raft_log.last_term(), self.last_index())
     }
 
     /// Advances time by one tick. Missed ticks are not made up.
@@ -310,6 +328,41 @@ impl RaftMember {
         self.now_tick < self.abstains_until
     }
 
+    pub(crate) fn stop_abstaining(&mut self) {
+        self.abstains_until = 0;
+    }
+
+    pub(crate) fn set_vote_threshold(&mut self, threshold: VoteThreshold) {
+        self.vote_threshold = threshold;
+    }
+
+    /// Whether the member has ignored a message of an election since its start.
+    pub(crate) fn has_withheld_vote(&self) -> bool {
+        self.has_withheld_vote
+    }
+
+    /// Enters a later term as if it had voted in it, which an old copy of its log would not show.
+    pub(crate) fn forgo_votes_through(&mut self, term: u64) {
+        if term > self.term() {
+            self.raft.raft.become_follower(term, raft::INVALID_ID);
+            self.raft.raft.vote = self.id();
+        }
+    }
+
+    /// Whether the member takes part in the election that a message belongs to, its own included.
+    fn may_vote(&self, message: &Message) -> bool {
+        let candidate = match message.get_msg_type() {
+            // Raft itself rejects a log that is older than this member's.
+            MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
+                self.last_entry().max((message.log_term, message.index))
+            }
+            _ => self.last_entry(),
+        };
+        let VoteThreshold { index, last_entry } = self.vote_threshold;
+        let is_recent = candidate.1 >= index && candidate >= last_entry;
+        is_recent && !self.lacks_acked_entries() && !self.abstains()
+    }
+
     /// Requests a snapshot from the sender of a heartbeat, because a leader never resends entries
     /// that it considers acknowledged.
     fn request_snapshot(&mut self, heartbeat: &Message) {
@@ -351,8 +404,9 @@ impl RaftMember {
             | MessageType::MsgRequestPreVote
             | MessageType::MsgRequestPreVoteResponse
             | MessageType::MsgTimeoutNow
-                if self.lacks_acked_entries() || self.abstains() =>
+                if !self.may_vote(&message) =>
             {
+                self.has_withheld_vote = true;
                 return;
             }
             MessageType::MsgRequestVote if self.outranks_candidate(&message) => {

@@ -2,7 +2,9 @@
 
 use super::{error::LinkError, link_machine::PrimaryHandshake};
 use crate::{
-    client::connection::ServerConnection, config::Config, replication::rewind::RewindRequest,
+    client::connection::{ConnectionError, ServerConnection},
+    config::Config,
+    replication::rewind::RewindRequest,
     shared::SharedState,
 };
 
@@ -47,7 +49,12 @@ pub(super) fn introduce(
         && let Some(group) = view.topology.group_of(view.me)
     {
         let member = format!("{} {}", view.me, group.primary_epoch);
-        connection.call_for_line(&[b"REPLCONF", b"eagle-node", member.as_bytes()])?;
+        let reply = connection.call_for_line(&[b"REPLCONF", b"eagle-node", member.as_bytes()])?;
+        // Another server may have the primary's address now. One that ignores this option would
+        // replace the group's data with its own.
+        if !reply.starts_with('+') {
+            return Err(ConnectionError::UnexpectedReply { reply }.into());
+        }
     }
     Ok(())
 }

@@ -2,6 +2,8 @@
 //! files), while other nodes are unreachable. A *generation* is a counter that grows with a node's
 //! pools, and an *incarnation* identifies its data.
 
+mod addresses;
+
 use eagle_node::{
     cluster::{PersistedLog, PoolReport},
     core::jobs::ClusterChange,
@@ -36,22 +38,29 @@ impl RestoreSim {
         }
         let (node, primary) = (this.sim.id(1), this.sim.id(0));
         this.propose(0, TopologyEntry::Replicate { node, primary });
-        let joined_version = this.group(0).replicas[&node];
+        this.add_replica_to_in_sync_set();
+        this
+    }
+
+    fn add_replica_to_in_sync_set(&mut self) {
+        let node = self.sim.id(1);
+        let joined_version = self.group(0).replicas[&node];
         let (incarnation, primary_epoch, is_in_sync) = (1, 0, true);
-        this.propose(
+        self.propose(
             0,
             TopologyEntry::InSync { node, joined_version, incarnation, primary_epoch, is_in_sync },
         );
-        this
     }
 
     fn run(&mut self, ticks: u64) {
         for _ in 0..ticks {
             for (node, generation) in self.generations.iter_mut().enumerate() {
+                self.sim.set_generation(node, *generation);
+                self.sim.broadcast_address(node);
                 let Some(plane) = self.sim.control_plane_mut(node) else { continue };
                 *generation += u64::from(plane.checked_incarnation().is_some());
-                let generation = Some(*generation);
-                plane.report_pools(PoolReport { generation, ..PoolReport::default() });
+                let (generation, are_empty) = (Some(*generation), node > 1);
+                plane.report_pools(PoolReport { generation, are_empty, ..PoolReport::default() });
                 let status = plane.own_status(0, false);
                 plane.report_own_status(status, TIMEOUT_TICKS);
                 status.into_iter().for_each(|status| self.sim.broadcast_status(node, status));
@@ -251,4 +260,83 @@ fn voters_that_all_have_copied_logs_elect_a_leader() {
     }
     test.run(LONG_TICKS);
     test.assert_agreement();
+}
+
+/// Three nodes, of which only the last two know that the second has replaced the first as the
+/// primary. All are down, and `victim` is rolled back to a state from before that. The first node
+/// has run for `seen_ticks` after the snapshot.
+fn rolled_back_before_a_failover(victim: usize, seen_ticks: u64) -> RestoreSim {
+    let mut test = RestoreSim::new(0, 3);
+    let backup = test.back_up(victim);
+    if victim == 2 && seen_ticks > 0 {
+        // It has no keys, so only its log grows.
+        test.elect(0, false);
+    }
+    test.run(seen_ticks);
+    test.sim.stop(0, FOREVER_TICKS);
+    test.run(60);
+    assert_eq!(test.group(2).primary, test.sim.id(1));
+    test.roll_back(victim, backup);
+    (1..3).for_each(|node| test.sim.stop(node, FOREVER_TICKS));
+    test
+}
+
+#[test]
+fn a_voter_that_was_rolled_back_abstains_while_another_voter_is_down() {
+    // With the first node it would be a majority that knows nothing of the failover. A restart
+    // changes nothing. The simulator checks that no entry is lost.
+    for victim in 1..3 {
+        let mut test = rolled_back_before_a_failover(victim, 10);
+        for _ in 0..2 {
+            [0, victim].into_iter().for_each(|node| test.sim.stop(node, 1));
+            test.run(LONG_TICKS);
+            assert!(!test.has_leader(0) && !test.has_leader(victim), "node {victim}");
+        }
+        test.sim.stop(3 - victim, 0);
+        test.run(100);
+        test.assert_agreement();
+    }
+}
+
+#[test]
+fn a_restarted_voter_elects_no_log_older_than_one_that_it_can_reach() {
+    // The first node has seen nothing after the snapshot, and campaigns first. The node that knows
+    // of the failover responds late, or stops after its response.
+    for (victim, is_late) in [(1, false), (1, true), (2, false), (2, true)] {
+        let mut test = rolled_back_before_a_failover(victim, 0);
+        test.sim.stop(0, 1);
+        (1..3).for_each(|node| test.sim.stop(node, 7));
+        if is_late {
+            test.sim.pause(3 - victim, 14);
+        } else {
+            test.run(9);
+            test.sim.stop(3 - victim, LONG_TICKS / 2);
+        }
+        test.run(LONG_TICKS);
+        test.assert_agreement();
+    }
+}
+
+#[test]
+fn a_voter_that_was_rolled_back_votes_once_the_lost_node_is_forgotten() {
+    // The operator accepts that the failover is lost with the third node.
+    let mut test = rolled_back_before_a_failover(1, 10);
+    (0..2).for_each(|node| test.sim.stop(node, 1));
+    test.run(100);
+    test.sim.allows_lost_entries = true;
+    test.propose(1, TopologyEntry::NodeForget { node: test.sim.id(2) });
+    assert!(test.has_leader(0));
+}
+
+#[test]
+fn any_two_intact_voters_elect_a_leader_without_the_third() {
+    // The first node has missed a failover.
+    for lost in 0..3 {
+        let mut test = RestoreSim::new(0, 3);
+        test.sim.stop(0, FOREVER_TICKS);
+        test.run(60);
+        (0..3).for_each(|node| test.sim.stop(node, if node == lost { FOREVER_TICKS } else { 1 }));
+        test.run(60);
+        assert!((0..3).all(|node| node == lost || test.has_leader(node)), "without node {lost}");
+    }
 }

@@ -11,6 +11,7 @@
 mod errors;
 mod handover;
 mod holds;
+mod identity;
 mod migration;
 mod moves;
 mod replicas;
@@ -45,6 +46,7 @@ fn all_mutations() -> impl Iterator<Item = &'static SourceMutation> {
         .iter()
         .chain(handover::MUTATIONS)
         .chain(holds::MUTATIONS)
+        .chain(identity::MUTATIONS)
         .chain(migration::MUTATIONS)
         .chain(moves::MUTATIONS)
         .chain(replicas::MUTATIONS)

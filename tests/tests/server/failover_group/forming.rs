@@ -79,6 +79,33 @@ fn a_second_node_with_data_refuses_and_keeps_it() {
 }
 
 #[test]
+fn a_replaced_replica_returns_with_its_keys_after_the_primary_is_lost() {
+    // A witness has had its address meanwhile. The replica's copy is the only one that is left.
+    let mut group = TestGroup::new(&LONG_TIMEOUT, None);
+    group.options[2].extend(words("--cluster-witness yes"));
+    (0..3).for_each(|node| group.start(node));
+    assert_eq!(group.wait_for_replicas(1), 0);
+    group.wait_for_voters();
+    assert_eq!(group.on_primary("SET key value").1, "OK");
+    group.wait_for_reply(1, "GET key", "value");
+    let (id, dir) = (group.call(1, "CLUSTER MYID"), group.dirs[1].clone());
+    group.stop(1, "TERM");
+    group.lose_disk(1);
+    group.options[1].extend(words("--cluster-witness yes"));
+    group.start(1);
+    group.wait_for("its removal", || (!group.status(0).contains(&id)).then_some(()));
+    group.wait_for_voters();
+    group.stop(0, "KILL");
+
+    // It comes back at the primary's address.
+    group.dirs[0] = dir;
+    group.start(0);
+    group.wait_for("its return", || group.status(2).contains(&id).then_some(()));
+    group.wait_for_reply(0, "GET key", "value");
+    assert!(group.log(0).contains("joins again with its keys"));
+}
+
+#[test]
 fn options_that_a_group_cannot_honour_stop_the_start() {
     // Each error names the reason.
     let mut group = TestGroup::new(&[], None);
