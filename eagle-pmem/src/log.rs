@@ -94,6 +94,11 @@ pub(crate) const RESERVE_EXTENTS: usize = 2;
 /// in one go.
 const HEADROOM_DIVISOR: usize = 4;
 
+/// The headroom for a capacity, both in extents. A replica's limit is raised by as much.
+const fn headroom_extents(capacity: usize) -> usize {
+    capacity / HEADROOM_DIVISOR + RESERVE_EXTENTS
+}
+
 /// The settings of a log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LogConfig {
@@ -168,12 +173,15 @@ impl LogConfig {
         if backing_bytes > bytes_max {
             return Err(PoolError::Capacity { bytes: backing_bytes, bytes_min: 0, bytes_max });
         }
-        let headroom = capacity / HEADROOM_DIVISOR + RESERVE_EXTENTS;
-        Ok(limit.min(capacity + headroom).max(existing + RESERVE_EXTENTS))
+        Ok(limit.min(capacity + headroom_extents(capacity)).max(existing + RESERVE_EXTENTS))
     }
 
-    const fn mapped_bytes(&self, addressable: usize) -> usize {
-        SUPERBLOCKS_BYTES + addressable * self.extent_bytes
+    /// The address space for so many extents, or for a replica if that needs more.
+    fn mapped_bytes(&self, addressable: usize) -> usize {
+        let capacity = (self.capacity_bytes / self.extent_bytes as u64) as usize;
+        let for_replica = capacity + 2 * headroom_extents(capacity);
+        let for_replica = self.addressable_extents().map_or(0, |limit| limit.min(for_replica));
+        SUPERBLOCKS_BYTES + addressable.max(for_replica) * self.extent_bytes
     }
 }
 
@@ -333,6 +341,8 @@ pub struct Log {
     /// and with the headroom for deletes and compaction.
     extents_max: usize,
     extents_max_with_headroom: usize,
+    /// The configured capacity in extents. [`Log::set_replica`] raises the limit above it.
+    capacity_extents: usize,
     /// Bytes that are reserved for the log's internal records.
     held_bytes: u64,
     open_group: Option<OpenGroup>,
@@ -409,6 +419,7 @@ impl Log {
             position: LogPosition::default(),
             extents_max,
             extents_max_with_headroom: extents_max,
+            capacity_extents: extents_max,
             held_bytes: 0,
             open_group: None,
             replaceable: None.into(),

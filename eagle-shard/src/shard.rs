@@ -191,6 +191,8 @@ pub struct ExecOptions {
     /// Whether the command comes from another server. Keys then expire only when that server
     /// deletes them.
     pub is_replicated: bool,
+    /// Whether the limits for clients do not apply, because another server has accepted it.
+    pub ignores_limits: bool,
     /// Whether the command can be retried if the pool is full ([`Shard::should_retry_for_space`]).
     /// It then leaves the log's reserve of free space to commands that cannot wait.
     pub can_wait_for_space: bool,
@@ -204,6 +206,7 @@ impl Default for ExecOptions {
             records_access: true,
             removes_expired: true,
             is_replicated: false,
+            ignores_limits: false,
             counts_misses: true,
             can_wait_for_space: false,
             may_offload: false,
@@ -320,6 +323,8 @@ pub struct Shard {
     pub active_expire: bool,
     /// Whether keys may be evicted.
     pub eviction_enabled: bool,
+    /// Whether it copies another server's data ([`Shard::set_replica`]).
+    pub(crate) is_replica: bool,
     /// Counters; the owner may reset them.
     pub stats: ShardStats,
 }
@@ -385,6 +390,7 @@ impl Shard {
             fetched_values: FetchedValues::default(),
             active_expire: true,
             eviction_enabled: true,
+            is_replica: false,
             stats: ShardStats::default(),
             replay: None,
             recovery_report: RecoveryReport::default(),
@@ -601,9 +607,22 @@ impl Shard {
             + self.search.bytes()
     }
 
-    /// Changes the limit on record memory, in bytes, up to the shard's configured capacity.
-    pub fn set_capacity(&mut self, bytes: u64) {
-        self.log.set_limit(bytes);
+    /// Sets whether the shard copies another server's data. Its log may then exceed the capacity
+    /// ([`eagle_pmem::Log::set_replica`]).
+    pub fn set_replica(&mut self, is_replica: bool) {
+        if std::mem::replace(&mut self.is_replica, is_replica) != is_replica {
+            self.log.set_replica(is_replica);
+            self.update_free_space();
+        }
+    }
+
+    /// The length up to which the current command may grow a string, in bytes.
+    pub(crate) fn string_len_max(&self) -> usize {
+        if self.exec_options.ignores_limits {
+            u32::MAX as usize
+        } else {
+            self.config.string_len_max
+        }
     }
 
     /// Changes the maximum string length, in bytes. Existing longer strings stay.

@@ -35,7 +35,7 @@ use super::{
     connection::{STOP_POLL_INTERVAL, ServerConnection, is_timeout},
     request_parser::split_args,
 };
-use crate::os::poll::poll_sockets;
+use crate::{core::transaction::multi::stream_batch, os::poll::poll_sockets};
 
 /// Bytes that are sent in one write.
 pub(crate) const BATCH_BYTES: usize = 64 << 10;
@@ -101,7 +101,9 @@ impl ReplyState {
             return self.queued.push(self.count);
         }
         let queued = std::mem::take(&mut self.queued);
-        if let Ok(Some((_, mut at))) = array_header(reply) {
+        if !queued.is_empty()
+            && let Ok(Some((_, mut at))) = array_header(reply)
+        {
             for number in queued {
                 let Ok(Some(len)) = frame_len(&reply[at..]) else { break };
                 self.check_reply(number, &reply[at..at + len]);
@@ -274,7 +276,11 @@ impl CommandPipeline {
     pub(crate) fn send(&mut self, request: &[u8]) -> Result<(), PipelineError> {
         self.out.extend_from_slice(request);
         self.sent += 1;
-        if self.out.len() >= BATCH_BYTES { self.flush() } else { Ok(()) }
+        if self.out.len() >= BATCH_BYTES && !self.replay.is_in_batch {
+            self.flush()
+        } else {
+            Ok(())
+        }
     }
 
     /// Sends a batch, and leaves it empty.
@@ -339,7 +345,10 @@ impl CommandPipeline {
     fn find_request(&self, number: u64) -> Option<&[u8]> {
         let (last, bytes) = self.awaiting_replies.iter().find(|(last, _)| number <= *last)?;
         let mut requests = Vec::new();
-        let mut rest = &bytes[..];
+        let mut rest = match split_args(bytes)[..] {
+            [stream_batch::REQUEST_NAME, _, requests] => requests,
+            _ => &bytes[..],
+        };
         while let Ok(Some(len @ 1..)) = frame_len(rest) {
             requests.push(&rest[..len]);
             rest = &rest[len..];

@@ -2,8 +2,6 @@
 
 use std::fmt;
 
-use eagle_resp::value::{array_header, frame_len};
-
 /// Precedes the commands of a transaction that a primary has split up because some replicas may not
 /// know all of them. To Redis and Valkey it is just a `PING`.
 pub(crate) const SPLIT_MULTI_BEGIN: &[u8] = b"*2\r\n$4\r\nPING\r\n$11\r\neagle-multi\r\n";
@@ -48,7 +46,7 @@ impl RequestParser {
         let rest = &self.bytes[self.consumed..];
         let len = match rest.first() {
             None => return Ok(None),
-            Some(b'*') => frame_len(rest).map_err(|_| InvalidRequest)?,
+            Some(b'*') => request_len(rest)?,
             // An AOF comment, or a keepalive newline.
             Some(b'#' | b'\n' | b'\r') => {
                 rest.iter().position(|byte| *byte == b'\n').map(|at| at + 1)
@@ -67,15 +65,53 @@ pub(crate) fn split_args(request: &[u8]) -> Vec<&[u8]> {
 }
 
 /// The same, parsed on demand.
+#[inline]
 pub(crate) fn iter_args(request: &[u8]) -> impl Iterator<Item = &[u8]> {
-    let (count, mut at) = array_header(request).ok().flatten().unwrap_or_default();
+    let (count, mut at) = read_header(request, 0, b'*').ok().flatten().unwrap_or_default();
     (0..count).map_while(move |_| {
-        let len = frame_len(&request[at..]).ok()??;
-        let bulk = &request[at..at + len];
-        let header_len = bulk.iter().position(|byte| *byte == b'\n').map_or(len, |end| end + 1);
-        at += len;
-        Some(bulk[header_len..].strip_suffix(b"\r\n").unwrap_or_default())
+        let (len, start) = read_header(request, at, b'$').ok()??;
+        at = start + len + 2;
+        request.get(start..start + len)
     })
+}
+
+/// The length of the request at the start of `bytes`, if it is complete.
+fn request_len(bytes: &[u8]) -> Result<Option<usize>, InvalidRequest> {
+    let Some((count, mut at)) = read_header(bytes, 0, b'*')? else { return Ok(None) };
+    for _ in 0..count {
+        let Some((len, start)) = read_header(bytes, at, b'$')? else { return Ok(None) };
+        at = start + len + 2;
+        match bytes.get(at - 2..at) {
+            None => return Ok(None),
+            Some(b"\r\n") => {}
+            Some(_) => return Err(InvalidRequest),
+        }
+    }
+    Ok(Some(at))
+}
+
+/// The number in a line such as `$12` that starts at `at`, and the position after that line. `None`
+/// if it is incomplete.
+#[inline]
+fn read_header(
+    bytes: &[u8],
+    at: usize,
+    kind: u8,
+) -> Result<Option<(usize, usize)>, InvalidRequest> {
+    const DIGITS_MAX: usize = 10;
+    let Some((first, rest)) = bytes.get(at..).and_then(<[u8]>::split_first) else {
+        return Ok(None);
+    };
+    let (mut number, mut digits) = (0, 0);
+    while let Some(digit @ b'0'..=b'9') = rest.get(digits).filter(|_| digits < DIGITS_MAX) {
+        (number, digits) = (10 * number + usize::from(digit - b'0'), digits + 1);
+    }
+    match rest[digits..] {
+        _ if *first != kind => Err(InvalidRequest),
+        [b'\r', b'\n', ..] if digits > 0 => Ok(Some((number, at + digits + 3))),
+        [] | [b'\r'] => Ok(None),
+        _ => Err(InvalidRequest),
+    }
 }
 
 #[cfg(test)]

@@ -30,7 +30,6 @@ use crate::{
             busy_script::BUSY_SCRIPT, script::ScriptSource, script_cache::RunningScript,
         },
     },
-    origin::CoreId,
     script::library::{FunctionLibrary, LibraryChange, RestorePolicy, parse_library_name},
 };
 
@@ -170,12 +169,12 @@ fn log_changed(_: &Config, args: Args<'_>) {
     );
 }
 
-fn reload_libraries(core: &mut Core, _: &CoreCall<'_>) -> CoreReport {
+fn reload_libraries(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     core.refresh_libraries();
-    // One core sends all libraries to the replicas. `None`: not as part of a transaction.
-    if core.id() == CoreId(0) {
+    // The client's core sends all libraries to the replicas, as a part of its transaction.
+    if core.id() == call.from {
         let payload = core.scripts().libraries.dump();
-        core.propagate_command(None, &[b"FUNCTION", b"RESTORE", &payload, b"FLUSH"]);
+        core.propagate_command(Some(call.conn), &[b"FUNCTION", b"RESTORE", &payload, b"FLUSH"]);
     }
     CoreReport { core: core.id(), payload: ReportPayload::Done }
 }

@@ -75,9 +75,9 @@ fn begin_change(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome
         return Err(Error::Message("ERR Cannot create index on db != 0"));
     }
     let is_locked = call.session.keys_are_locked();
-    if !is_locked && !call.session.is_internal() {
+    if !is_locked {
         // Checks `maxmemory`.
-        core.admit_command(call.spec)?;
+        core.admit_command(call.spec, call.session.options.scope)?;
     }
     match follows_cluster(core) {
         // The nodes that this one replicates from have agreed on the same definitions.

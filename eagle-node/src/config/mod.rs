@@ -458,11 +458,13 @@ impl Config {
     /// to its primary, which has its own limit.
     #[must_use]
     pub fn memory_limit(&self) -> u64 {
-        if self.replica.ignores_maxmemory && !self.replica.primary.is_empty() {
-            0
-        } else {
-            self.maxmemory
-        }
+        if self.leaves_eviction_to_primary() { 0 } else { self.maxmemory }
+    }
+
+    /// A member of a group or cluster always does, because it may be elected.
+    fn leaves_eviction_to_primary(&self) -> bool {
+        !self.replica.primary.is_empty()
+            && (self.replica.ignores_maxmemory || self.cluster.has_control_plane())
     }
 
     /// The eviction settings for a shard.
@@ -470,6 +472,7 @@ impl Config {
     pub fn eviction(&self) -> EvictionConfig {
         EvictionConfig {
             policy: self.maxmemory_policy.shard_policy(),
+            is_suspended: self.leaves_eviction_to_primary(),
             samples: self.maxmemory_samples as usize,
             log_factor: self.lfu_log_factor,
             decay_minutes: self.lfu_decay_time,

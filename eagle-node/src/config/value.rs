@@ -53,6 +53,15 @@ pub struct ReplicaSettings {
     pub lag_max_s: u32,
 }
 
+impl ReplicaSettings {
+    /// Whether the server is a primary, and no `REPLICAOF` has been accepted that will end that.
+    #[inline]
+    #[must_use]
+    pub fn is_primary(&self) -> bool {
+        self.primary.is_empty() && self.pending_primary.as_ref().is_none_or(String::is_empty)
+    }
+}
+
 /// The parameters of Bloom filters that are created without them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BloomSettings {

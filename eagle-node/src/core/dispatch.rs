@@ -17,7 +17,6 @@ mod import;
 mod incoming;
 pub(crate) mod internal;
 mod node_command;
-mod replica_mark;
 mod route;
 pub(crate) mod streamed_value;
 
@@ -37,6 +36,7 @@ use tracing::span::EnteredSpan;
 use self::context::{DecodedRequest, DispatchFlow, RequestContext, RequestMeta};
 use super::{BATCH_MAX, Core, call::NodeHandler, cluster::redirect::SlotCheck};
 use crate::{
+    acl::NODE_USER,
     config::Config,
     core::{
         connection::{
@@ -48,11 +48,11 @@ use crate::{
             stats::CoreStats,
             timing::{SampleEnd, SampledBatch},
         },
-        transaction::script::ScriptSource,
+        transaction::{multi::stream_batch, script::ScriptSource},
     },
     log,
     origin::{self, PeerAddr, TurnTime},
-    table::{self, CommandRow, FoundCommand},
+    table::{self, CommandRow, FoundCommand, names::RenamedCommands},
 };
 
 /// The error for a remote client while neither a password nor the configuration protects the
@@ -200,7 +200,8 @@ impl Core {
         let mut decoded_batch = std::mem::take(&mut self.decoded_batch);
         decoded_batch.clear();
         decoded_batch.extend(
-            (0..requests.len()).map(|index| self.resolve_request(requests.args(index, bytes))),
+            (0..requests.len())
+                .map(|index| self.resolve_request(session, requests.args(index, bytes))),
         );
         // The keys of a short `EXEC` were prefetched when its commands were queued.
         let is_exec = session.is_executing_exec_queue();
@@ -310,10 +311,10 @@ impl Core {
         }
     }
 
-    pub(crate) fn resolve_request(&self, args: Args<'_>) -> DecodedRequest {
+    pub(crate) fn resolve_request(&self, session: &Session, args: Args<'_>) -> DecodedRequest {
         let lookup = match &self.renamed_commands {
             None => table::find(args),
-            Some(names) => names.find(args),
+            Some(names) => find_renamed(names, session, args),
         };
         let key = match lookup {
             FoundCommand::Command(row) => {
@@ -380,7 +381,10 @@ impl Core {
         }
         // A transaction that holds its locks never waits.
         if !session.keys_are_locked() {
-            if !self.ongoing.locks.is_empty() && self.is_refused_as_busy(row) {
+            if !self.ongoing.locks.is_empty()
+                && self.is_refused_as_busy(row)
+                && !session.options.scope.is_replayed()
+            {
                 return self.reject_command(session, row, self.busy_script_error());
             }
             if self.waits_for_earlier_work(session, row)
@@ -504,7 +508,7 @@ impl Core {
             is_write_step: false,
             is_retryable_fetch: false,
             tracks_reads: session.tracks_reads(row.spec),
-            is_replayed: session.options.is_replaying,
+            scope: session.options.scope,
             in_transaction: session.keys_are_locked(),
             transaction_time: if session.keys_are_locked() {
                 session.as_of(now)
@@ -535,7 +539,10 @@ impl Core {
                 self.serve_remote_search(session, args, now)
             }
             _ if session.is_internal() && args.get(0) == Some(SET_REPLICA_MARK.name.as_bytes()) => {
-                replica_mark::dispatch(self, session, args, now)
+                stream_batch::write_mark(self, session, args, now)
+            }
+            _ if session.is_internal() && args.get(0) == Some(stream_batch::REQUEST_NAME) => {
+                stream_batch::start(self, session, args, now)
             }
             _ if cross_protocol::is_http(args) => {
                 cross_protocol::close_http_client(&self.shared, session, now)
@@ -588,7 +595,7 @@ impl Core {
         if let Some(NodeHandler::Script { source: ScriptSource::Text, .. }) = self.handler_of(row) {
             self.cache_script_on_all_cores(&args[1]);
         }
-        if let Err(error) = self.admit_queued(row, args) {
+        if let Err(error) = self.admit_queued(row, args, session.options.scope) {
             return self.reject_command(session, row, error);
         }
         self.queue_request(session, row.spec, args)
@@ -634,8 +641,26 @@ fn request_span(session: &Session, resolved: &DecodedRequest) -> (EnteredSpan, E
     (log::request_span(session.activity.commands + 1, name), connection)
 }
 
+/// Looks up a command despite `rename-command`. Nodes use the original names, and a Redis primary
+/// propagates the new ones.
+fn find_renamed(names: &RenamedCommands, session: &Session, args: Args<'_>) -> FoundCommand {
+    let is_node = session.is_internal() || session.user.name() == NODE_USER;
+    if (is_node || session.options.scope.is_replayed())
+        && let original @ FoundCommand::Command(row) = table::find(args)
+        // A user who may start a migration must not get a disabled `CONFIG` by it.
+        && (is_node || !row.spec.flags.contains(CommandFlags::ADMIN))
+    {
+        return original;
+    }
+    names.find(args)
+}
+
 /// The limits on a session's requests.
-fn decoder_limits(config: &Config, session: &Session) -> DecodeLimits {
+pub(super) fn decoder_limits(config: &Config, session: &Session) -> DecodeLimits {
+    if session.options.scope.is_replayed() {
+        let (bulk_len_max, args_max) = (usize::MAX, usize::MAX);
+        return DecodeLimits { bulk_len_max, args_max, ..DecodeLimits::default() };
+    }
     DecodeLimits {
         bulk_len_max: usize::try_from(config.proto_max_bulk_len).unwrap_or(usize::MAX),
         args_max: config.proto_max_multibulk_len as usize,

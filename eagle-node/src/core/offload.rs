@@ -307,7 +307,7 @@ impl Core {
         );
         let (bytes, counter) =
             (context.args.bytes_len(), &self.shared.command_memory.offload_arguments);
-        let is_limited = bytes >= LARGE_BUFFER_BYTES && !meta.is_replayed;
+        let is_limited = bytes >= LARGE_BUFFER_BYTES && !meta.scope.is_replayed();
         let limit = if is_limited { self.client_memory_limit().max(bytes) } else { usize::MAX };
         let memory = counter.try_reserve(bytes, limit);
         let stage =
@@ -451,7 +451,7 @@ impl Core {
         }
         let meta = request.request.meta;
         // The new primary may lack a write that a client started here.
-        let is_demoted = !meta.is_replayed && self.is_demoted();
+        let is_demoted = !meta.scope.is_replayed() && self.is_demoted();
         let demoted_error =
             is_demoted.then_some("READONLY You can't write against a read only replica.");
         if meta.spec.writes()

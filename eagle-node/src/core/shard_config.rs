@@ -1,4 +1,4 @@
-//! Passes the directives for tiering, new values and searches to a core's shard.
+//! Passes the directives for the role, tiering, new values and searches to a core's shard.
 
 use std::sync::Arc;
 
@@ -8,6 +8,7 @@ use crate::config::Config;
 
 /// Applies them, at startup and after each change of the configuration.
 pub(super) fn apply(shard: &mut Shard, config: &Config) {
+    shard.set_replica(!config.replica.primary.is_empty());
     shard.set_tiering(config.tiering);
     shard.set_tiering_rate(u64::from(config.tiering_mb_per_second) << 20);
     shard.set_value_defaults(config.value_defaults());

@@ -631,6 +631,12 @@ impl CoreLoop {
         let storage =
             self.storage.as_mut().expect("only a core with a pool's file asks for storage");
         let (shard, faults) = (self.core.shard(), &self.core.shared().faults);
+        if matches!(action, event::StorageOp::Grow(_)) {
+            let has_replicas = self.core.config().replica.is_primary()
+                && self.core.shared().replicas.acking_replicas() > 0;
+            let shards = if has_replicas { self.core.cores() } else { 0 };
+            storage.replicated_bytes = shard.usage().log_live_bytes * u64::from(shards);
+        }
         // SAFETY: the log keeps a commit's ranges in place until the core reports the commit as
         // written, which it does on the write's completion. The core is not dropped before the
         // storage is idle.

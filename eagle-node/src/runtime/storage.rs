@@ -82,6 +82,9 @@ const EXTENT_BYTES_MAX: u64 = 1 << 20;
 /// Disk space that a growth for writes leaves free, for the deletes and compaction of all pools on
 /// that disk. Each start needs new extents, and only frees the old ones after a sync.
 const WRITE_RESERVE_BYTES: u64 = 8 << 20;
+/// A primary leaves a quarter of its data's size free in addition, up to this much. A replica with
+/// the same disk then has room for all that the primary accepts.
+const REPLICA_RESERVE_BYTES_MAX: u64 = 1 << 30;
 /// Disk space that a growth for deletes or compaction leaves free, for headers and transaction
 /// markers.
 const DELETE_RESERVE_BYTES: u64 = 128 << 10;
@@ -98,6 +101,8 @@ pub(super) struct PoolIo {
     direct: Option<DirectIoWriter>,
     /// A second handle to the same file.
     growth_file: File,
+    /// The approximate size of the node's data if it has replicas, and otherwise 0.
+    pub(super) replicated_bytes: u64,
     /// The number of started writes that do not sync themselves, and how many of them a sync has
     /// covered. Writes from before startup count as one.
     plain_writes: u64,
@@ -206,6 +211,7 @@ impl PoolIo {
             file,
             direct,
             growth_file,
+            replicated_bytes: 0,
             plain_writes,
             plain_writes_synced,
             write,
@@ -281,8 +287,12 @@ impl PoolIo {
     fn start_growth(&mut self, ranges: Vec<Range<u64>>, ring: &mut Ring, faults: &FaultInjector) {
         assert!(self.growth.is_none(), "a core has one growth in flight at a time");
         let bytes: u64 = ranges.iter().map(|range| range.end - range.start).sum();
-        let reserve =
-            if bytes > EXTENT_BYTES_MAX { WRITE_RESERVE_BYTES } else { DELETE_RESERVE_BYTES };
+        let for_replicas = REPLICA_RESERVE_BYTES_MAX.min(self.replicated_bytes / 4);
+        let reserve = if bytes > EXTENT_BYTES_MAX {
+            WRITE_RESERVE_BYTES + for_replicas
+        } else {
+            DELETE_RESERVE_BYTES
+        };
         let lacks_space =
             eagle_pmem::free_bytes(&self.growth_file).is_ok_and(|left| left < bytes + reserve);
         let fault = faults.growth_error(self.core);

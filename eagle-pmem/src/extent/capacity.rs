@@ -31,6 +31,23 @@ impl ExtentTable {
         self.ordinary_extents_max = limit.min(self.addressable_extents);
     }
 
+    /// Lets the table grow to at least `limit` extents, which must be mapped.
+    pub(crate) fn raise_addressable_extents(&mut self, limit: usize) {
+        self.addressable_extents = self.addressable_extents.max(limit);
+    }
+
+    /// The number of extents that are in use, or were and are not reusable yet.
+    pub(crate) fn occupied_count(&self) -> usize {
+        let growing = self.backing_store.as_ref().and_then(|store| store.growing.as_ref());
+        let growing = growing.map_or(0, ExactSizeIterator::len);
+        self.table.len().saturating_sub(self.allocated_free_count() + self.hole_count() + growing)
+    }
+
+    /// Whether the backing store may be unable to grow.
+    pub(crate) fn is_backing_store_low(&self) -> bool {
+        self.backing_store.as_ref().is_some_and(|store| !store.expects_growth_to_succeed())
+    }
+
     /// The number of free extents that the backing store has allocated.
     pub(crate) fn allocated_free_count(&self) -> usize {
         self.free_resident.len() + self.free_nonresident.len()

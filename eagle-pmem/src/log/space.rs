@@ -5,9 +5,9 @@
 //! the file or memory that holds the log, and the *backing store* is its file or persistent memory,
 //! if any.
 
-use super::{AppendTarget, Log, RESERVE_EXTENTS};
+use super::{AppendTarget, Log, RESERVE_EXTENTS, headroom_extents};
 use crate::error::LogFull;
-use crate::layout::record_bytes_max;
+use crate::layout::{SUPERBLOCKS_BYTES, record_bytes_max};
 use crate::offset::PoolOffset;
 
 impl Log {
@@ -20,6 +20,35 @@ impl Log {
         self.extents_max = extents.clamp(RESERVE_EXTENTS + 1, addressable);
         self.extents_max_with_headroom =
             self.extents_max.max(self.extents.in_use() + RESERVE_EXTENTS).min(addressable);
+    }
+
+    /// Raises the limit by a quarter of the capacity, or lowers it again. A replica must hold all
+    /// that a full primary of the same capacity has, although its dead records differ.
+    pub fn set_replica(&mut self, is_replica: bool) {
+        let (capacity, headroom) = (self.capacity_extents, headroom_extents(self.capacity_extents));
+        let mapped =
+            (self.mapping.len() - SUPERBLOCKS_BYTES) / self.extents.extent_bytes() as usize;
+        let raised = (capacity + headroom).min(mapped - RESERVE_EXTENTS).max(capacity);
+        self.extents_max = if is_replica { raised } else { capacity };
+        let mut with_headroom = self.extents_max;
+        if self.durability.is_some() {
+            with_headroom = mapped.min(self.extents_max + headroom);
+            self.extents.raise_addressable_extents(with_headroom);
+            self.extents.set_ordinary_extents_max(self.extents_max);
+        }
+        // It never falls, because compaction must be able to return below a lowered limit.
+        self.extents_max_with_headroom = self.extents_max_with_headroom.max(with_headroom);
+    }
+
+    /// Whether more than half of what [`Log::set_replica`] has added is in use or not yet reusable.
+    pub fn is_replica_margin_used(&self) -> bool {
+        self.extents_max > self.capacity_extents
+            && self.extents.occupied_count() > self.capacity_extents.midpoint(self.extents_max)
+    }
+
+    /// Whether the file system is full or nearly so.
+    pub fn is_disk_low(&self) -> bool {
+        self.extents.is_backing_store_low()
     }
 
     /// Ensures that records totaling `bytes` (at least their [`crate::RecordParts::bytes`]) can be

@@ -105,6 +105,8 @@ pub enum EvictionOrder {
 pub struct EvictionConfig {
     /// The policy; `None` for `noeviction`.
     pub policy: Option<EvictPolicy>,
+    /// No key is evicted, because a primary decides that. Accesses are still recorded.
+    pub is_suspended: bool,
     /// Minimum number of keys sampled per eviction; not 0.
     pub samples: usize,
     /// `lfu-log-factor`: the larger it is, the more accesses a count represents.
@@ -116,11 +118,15 @@ pub struct EvictionConfig {
 impl Default for EvictionConfig {
     /// Redis' defaults.
     fn default() -> Self {
-        Self { policy: None, samples: 5, log_factor: 10, decay_minutes: 1 }
+        Self { policy: None, is_suspended: false, samples: 5, log_factor: 10, decay_minutes: 1 }
     }
 }
 
 impl EvictionConfig {
+    fn active_policy(&self) -> Option<EvictPolicy> {
+        self.policy.filter(|_| !self.is_suspended)
+    }
+
     fn metric(&self) -> AccessMetric {
         match self.policy {
             Some(EvictPolicy { order: EvictionOrder::Lfu, .. }) => {
@@ -212,7 +218,7 @@ impl Shard {
 
     /// Whether the policy can evict any key (`allkeys-*`).
     pub(crate) fn evicts_all_keys(&self) -> bool {
-        self.evictor.config.policy.is_some_and(|policy| !policy.volatile)
+        self.evictor.config.active_policy().is_some_and(|policy| !policy.volatile)
     }
 
     /// Whether later evictions can make up for current writes.
@@ -222,7 +228,7 @@ impl Shard {
 
     /// Whether the policy applies to at least one key of the shard.
     fn has_candidates(&self) -> bool {
-        match self.evictor.config.policy {
+        match self.evictor.config.active_policy() {
             None => false,
             Some(EvictPolicy { volatile: true, .. }) => {
                 self.databases.iter().any(|database| database.expiring_keys > 0)
@@ -234,7 +240,8 @@ impl Shard {
     /// Whether compaction walks evict keys: if compaction is needed anyway and many keys are
     /// evictable.
     pub(crate) fn evicts_during_compaction(&self) -> bool {
-        let Some(policy) = self.evictor.config.policy.filter(|_| !self.config.is_memory_only)
+        let Some(policy) =
+            self.evictor.config.active_policy().filter(|_| !self.config.is_memory_only)
         else {
             return false;
         };
@@ -251,7 +258,7 @@ impl Shard {
     /// Samples keys to compute the eviction threshold and the extent with the most victims. `None`
     /// if no key is evictable.
     pub(crate) fn sample_threshold(&mut self) -> Option<(EvictThreshold, Option<ExtentId>)> {
-        let policy = self.evictor.config.policy.filter(|_| self.can_evict_now())?;
+        let policy = self.evictor.config.active_policy().filter(|_| self.can_evict_now())?;
         let mut seen: Vec<(u64, Reverse<u64>, ExtentId)> = Vec::with_capacity(THRESHOLD_KEYS);
         for _ in 0..THRESHOLD_BUCKETS {
             let db = self.random_database(policy);
@@ -292,6 +299,7 @@ impl Shard {
     pub(crate) fn should_evict(&mut self, threshold: EvictThreshold, entry: IndexEntry) -> bool {
         let is_evictable = entry.has_expiry() || !threshold.policy.volatile;
         is_evictable
+            && !self.evictor.config.is_suspended
             && !self.is_exempt_from_eviction(self.log.read(offset_of(entry)).key())
             && match threshold.policy.order {
                 EvictionOrder::Random => self.rng.bool(),
@@ -301,7 +309,7 @@ impl Shard {
 
     /// Evicts a key. Returns false if none is evictable, or there is no space for its tombstone.
     pub(crate) fn evict_one(&mut self) -> bool {
-        let Some(policy) = self.evictor.config.policy else {
+        let Some(policy) = self.evictor.config.active_policy() else {
             return false;
         };
         if !self.can_evict_now() {

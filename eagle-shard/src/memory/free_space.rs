@@ -13,6 +13,9 @@
 //! its keys ([`WriteSize`]), because space freed after its first record is usable only after its
 //! end. If it then writes more than it announced, a *cache* (a shard that can evict keys) lets it
 //! use the headroom. A *part* is the share of a multi-shard command that runs on one shard.
+//!
+//! A replica must not reject what its primary has accepted. Its limit is higher, and a transaction
+//! waits until compaction has freed half of the difference. It may then use the headroom too.
 
 use eagle_pmem::{DefragmentStep, Log};
 use eagle_resp::Args;
@@ -211,8 +214,8 @@ impl Shard {
     /// Reserves space for this shard's part of a multi-shard command, plus `marker_bytes` for the
     /// transaction's Prepare and Commit records.
     pub(crate) fn reserve_for_part(&mut self, part: WriteSize, marker_bytes: usize) -> bool {
-        let bytes = part.bytes + marker_bytes;
-        self.exec_options.can_wait_for_space = false;
+        let bytes = self.bytes_to_admit(part, marker_bytes);
+        (self.exec_options.can_wait_for_space, self.exec_options.ignores_limits) = (false, false);
         if !self.holds_space_for(part) {
             true
         } else if part.grows_data {
@@ -220,6 +223,19 @@ impl Shard {
         } else {
             self.reserve_tombstones(bytes).is_ok()
         }
+    }
+
+    /// The space that a part needs to start. On a replica that is most of an extent, so that the
+    /// transactions which may use the headroom are rejected as a whole before it is used up.
+    fn bytes_to_admit(&self, part: WriteSize, marker_bytes: usize) -> usize {
+        let bytes_min =
+            if self.is_replica && part.grows_data { self.config.extent_size } else { 0 };
+        (part.bytes + marker_bytes).max(bytes_min / 8 * 7)
+    }
+
+    /// Whether a writer that cannot wait may use the headroom, because the space will be freed.
+    fn may_borrow_headroom(&self) -> bool {
+        self.can_evict_later() || self.is_replica && self.exec_options.ignores_limits
     }
 
     /// Whether a command with these arguments fits without compaction, eviction or waiting, so that
@@ -251,7 +267,7 @@ impl Shard {
         };
         // As much as `reserve_for_part` requests, which would otherwise reject a part that did not
         // wait.
-        let bytes = part.bytes + self.markers_bytes();
+        let bytes = self.bytes_to_admit(part, self.markers_bytes());
         if self.config.is_memory_only {
             return false;
         }
@@ -262,7 +278,7 @@ impl Shard {
         } else if needs_run && !Placement::Contiguous.fits(&mut self.log, longest) {
             (longest, Placement::Contiguous)
         } else {
-            return part.grows_data && self.lacks_cache_margin();
+            return part.grows_data && self.lacks_cache_margin() || self.lacks_replica_margin();
         };
         let could_wait = std::mem::replace(&mut self.exec_options.can_wait_for_space, true);
         let lacks = self.may_wait_for(bytes, placement, !part.grows_data);
@@ -303,7 +319,7 @@ impl Shard {
         let could_wait = self.exec_options.can_wait_for_space;
         // A write that grows the data waits only if eviction can free space.
         self.exec_options.can_wait_for_space &=
-            !call.spec.flags.contains(CommandFlags::DENYOOM) || self.can_evict_later();
+            !call.spec.flags.contains(CommandFlags::DENYOOM) || self.may_borrow_headroom();
         let reserved = self.reserve_tombstones(bytes);
         self.exec_options.can_wait_for_space = could_wait;
         reserved
@@ -446,7 +462,7 @@ impl Shard {
         } else if self.is_delete_waiting() {
             !self.needed_bytes_fit()
         } else if self.compactor.needed_bytes == 0 || self.needed_bytes_fit() {
-            self.lacks_cache_margin()
+            self.lacks_cache_margin() || self.lacks_replica_margin()
         } else {
             self.can_evict_eventually()
                 || self.has_reclaimable_space()
@@ -467,6 +483,13 @@ impl Shard {
         let is_short = self.log.extents_left() < wanted;
         (is_short || self.is_headroom_short()) && self.log.has_pending_free()
             || is_short && self.compactor.is_nearly_full() && self.can_evict_eventually()
+    }
+
+    /// The same for a replica. Compaction then runs as it does for a rejected write.
+    pub(crate) fn lacks_replica_margin(&self) -> bool {
+        self.is_replica
+            && (self.log.is_replica_margin_used() || self.log.is_disk_low() && self.is_pool_low())
+            && self.has_reclaimable_space()
     }
 
     fn is_headroom_short(&self) -> bool {
@@ -529,6 +552,13 @@ impl Shard {
         !self.config.is_memory_only && self.log.extents_left() < COMPACT_BELOW_FREE_EXTENTS
     }
 
+    /// Whether waiting writers are certain to get space unless the disk hangs: a cache evicts keys,
+    /// and a replica has a primary that does so, or rejects writes.
+    #[must_use]
+    pub fn expects_space(&self) -> bool {
+        self.can_evict_eventually() || self.is_replica && !self.is_delete_waiting()
+    }
+
     /// Sets whether writers are waiting for space.
     pub fn set_writers_waiting(&mut self, are_waiting: bool) {
         self.compactor.has_writers_awaiting_space = are_waiting;
@@ -569,7 +599,7 @@ impl Shard {
         let frees_space = urgency == ReclaimUrgency::ForDelete;
         // `is_space_reserved`: the command is a part whose space was reserved in advance.
         let cannot_wait = self.is_space_reserved
-            || !self.exec_options.can_wait_for_space && self.can_evict_later();
+            || !self.exec_options.can_wait_for_space && self.may_borrow_headroom();
         if cannot_wait
             && !self.config.is_memory_only
             && placement.fits_with_headroom(&mut self.log, bytes)
@@ -619,7 +649,7 @@ impl Shard {
         };
         let is_allowed = self.is_space_reserved
             || !self.may_wait_for(needed, needed_placement, frees_space)
-                && (self.can_evict_later()
+                && (self.may_borrow_headroom()
                     || !self.exec_options.can_wait_for_space && self.snapshot_pins_space());
         is_allowed && placement.fits_with_headroom(&mut self.log, bytes)
     }

@@ -293,7 +293,9 @@ impl Shard {
         let tiered_percent = self.tiered_dead_percent_max();
         let percent = match (tiered_percent, is_idle) {
             // The threshold below which writes are rejected.
-            _ if self.compactor.is_needed() => DEAD_PERCENT_MIN.into(),
+            _ if self.compactor.is_needed() || self.lacks_replica_margin() => {
+                DEAD_PERCENT_MIN.into()
+            }
             (Some(percent), _) => percent,
             (None, true) if self.compactor.is_quiet => self.quiet_dead_percent_max(),
             (None, false) if !is_short => self.busy_dead_percent_max(),

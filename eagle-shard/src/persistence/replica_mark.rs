@@ -17,11 +17,6 @@ use crate::{
     },
 };
 
-/// A pool is short of space if fewer extents (the log's units of allocation) than this are left, or
-/// fewer bytes than the second.
-const SPARE_EXTENTS_MIN: usize = 8;
-const SPARE_BYTES_MIN: usize = 16 << 20;
-
 /// `#mark key mark`: an internal command. The key is not changed. It only makes a transaction lock
 /// and commit on this shard.
 pub static SET_REPLICA_MARK: CommandSpec = CommandSpec {
@@ -58,12 +53,10 @@ impl Shard {
         &self.replica_mark
     }
 
-    /// Whether a transaction that writes much more than its arguments may find no space. Unlike a
-    /// single command, it could not wait for compaction.
+    /// Whether the disk is so full that a transaction must not write much.
     #[must_use]
     pub fn is_short_of_space(&self) -> bool {
-        let left = self.log.extents_left();
-        left < SPARE_EXTENTS_MIN || left.saturating_mul(self.config.extent_size) < SPARE_BYTES_MIN
+        self.log.is_disk_low()
     }
 
     /// Appends a swap record, which supersedes the previous one.

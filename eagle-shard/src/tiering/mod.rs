@@ -110,6 +110,11 @@ impl Shard {
         self.log.set_checks_reads(checked);
     }
 
+    /// Within a plan: its command must run, however large its records are.
+    pub fn make_fetch_mandatory(&self) {
+        self.log.make_fetch_mandatory();
+    }
+
     /// Releases the pins of a command that no longer waits.
     pub fn unpin_records(&self, pins: RecordPins) {
         self.log.unpin_records(pins);

@@ -400,7 +400,7 @@ impl Shard {
 
     fn check_string_len(&self, at: usize, bytes: usize) -> Result<(), Error> {
         let len = at.checked_add(bytes).ok_or(Error::StringTooLong)?;
-        if len > self.config.string_len_max.min(LARGE_STRING_BYTES_MAX) {
+        if len > self.string_len_max().min(LARGE_STRING_BYTES_MAX) {
             Err(Error::StringTooLong)
         } else {
             Ok(())

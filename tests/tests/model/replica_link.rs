@@ -30,7 +30,12 @@ fn describe(action: LinkAction) -> Option<String> {
         LinkAction::RequestSync(id, first) => format!("psync {id} {first}"),
         LinkAction::LoadFullSync(offset) => format!("load {offset}"),
         LinkAction::Apply(batch) => {
-            format!("{}: {}", batch.core, batch.requests().map(name).collect::<Vec<_>>().join(" "))
+            let names = batch.requests().map(name).collect::<Vec<_>>().join(" ");
+            // Brackets enclose a transaction.
+            match batch.transaction_count {
+                Some(_) => format!("{}: [{names}]", batch.core),
+                None => format!("{}: {names}", batch.core),
+            }
         }
         LinkAction::SavePosition(Some(saved)) => format!("save {}", saved.position.end),
         LinkAction::SavePosition(None) => "forget".to_owned(),
@@ -44,7 +49,7 @@ impl ScriptedLink {
     fn connected() -> Self {
         let colocation = KeyColocation::new(&[], SlotMap::Modulo, 2);
         let options = LinkOptions { is_group_member: true, colocation, seed: 1 };
-        let mode = ApplyMode { records_position: true, syncs_always: false };
+        let mode = ApplyMode { records_position: true, ..ApplyMode::default() };
         let position = ReplPosition { id: "one".into(), last_write: 100, end: 100, db: 0 };
         let mut link = Self { machine: LinkMachine::new(options, mode, Some(position)), now_ms: 0 };
         assert_eq!(link.after_ms(0), "save 100, connect");
@@ -83,10 +88,10 @@ impl ScriptedLink {
 fn a_batch_goes_to_the_core_of_its_key_and_is_acknowledged_once_applied() {
     // The connection to each core has its own selected database.
     let mut link = ScriptedLink::connected();
-    assert_eq!(link.receive(&["SELECT 3", "SET a 1"]), "1: MULTI SELECT SET #mark EXEC");
+    assert_eq!(link.receive(&["SELECT 3", "SET a 1"]), "1: [SELECT SET #mark]");
     // While its cores hang, a member is silent.
     assert_eq!([link.receive(&["SET b 1"]), link.after_ms(5000)], ["", ""]);
-    assert_eq!(link.handle(LinkEvent::BatchApplied), "0: SELECT MULTI SET #mark EXEC, ack 150");
+    assert_eq!(link.handle(LinkEvent::BatchApplied), "0: [SELECT SET #mark], ack 150");
     assert_eq!(link.handle(LinkEvent::BatchApplied), "ack 177");
     assert_eq!([link.after_ms(999), link.after_ms(1)], ["", "ack 177"]);
 }
@@ -97,21 +102,32 @@ fn an_incomplete_transaction_is_dropped_and_the_last_pings_may_be() {
     for (branch, first) in [(None, 142), (Some(0), 128), (Some(130), 131), (Some(900), 142)] {
         let mut link = ScriptedLink::connected();
         let sent = link.receive(&["SET b 1", "PING", "MULTI", "SET a 1"]);
-        assert_eq!(sent, "0: MULTI SET #mark EXEC");
+        assert_eq!(sent, "0: [SET #mark]");
         assert_eq!([link.handle(LinkEvent::Disconnected), link.after_ms(100)], ["", ""]);
         assert_eq!(link.handle(LinkEvent::BatchApplied), "connect");
         assert_eq!(link.connect(branch), format!("psync one {first}"));
         link.handle(LinkEvent::SyncReply("+CONTINUE two"));
-        assert_eq!(link.receive(&["INCR b"]), "0: MULTI INCR #mark EXEC");
+        assert_eq!(link.receive(&["INCR b"]), "0: [INCR #mark]");
     }
 }
 
 #[test]
 fn the_position_is_forgotten_while_a_command_changes_more_than_keys() {
     let mut link = ScriptedLink::connected();
-    assert_eq!(link.receive(&["SET b 1", "FUNCTION FLUSH"]), "0: MULTI SET #mark EXEC");
+    assert_eq!(link.receive(&["SET b 1", "FUNCTION FLUSH"]), "0: [SET #mark]");
     assert_eq!(link.handle(LinkEvent::BatchApplied), "forget, 0: FUNCTION, ack 127");
     assert_eq!(link.handle(LinkEvent::BatchApplied), "save 156, ack 156");
+}
+
+#[test]
+fn a_batch_ends_before_it_may_write_too_much() {
+    // A transaction of the primary stays whole, and a command that copies a value runs alone.
+    let mut link = ScriptedLink::connected();
+    link.machine.set_mode(ApplyMode { write_bytes_max: Some(128 << 10), ..ApplyMode::default() });
+    let stream =
+        ["INCR b", "INCR b", "MULTI", "INCR b", "INCR b", "INCR b", "EXEC", "COPY b c", "DEL b"];
+    assert_eq!(link.receive(&stream), "forget, 0: [INCR INCR], 0: [INCR INCR INCR]");
+    assert!(link.handle(LinkEvent::BatchApplied).starts_with("0: [COPY], ack"));
 }
 
 #[test]

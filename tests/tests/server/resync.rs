@@ -1,6 +1,7 @@
 //! Tests that a replica resumes after `kill -9` and applies each command exactly once, and that it
 //! takes a full sync when its position is in doubt.
 
+mod limits;
 pub(crate) mod rewind;
 
 use std::{

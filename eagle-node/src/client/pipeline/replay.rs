@@ -15,6 +15,7 @@ use super::{
 };
 use crate::{
     client::request_parser::{iter_args, split_args},
+    core::transaction::multi::stream_batch,
     table::{self, FoundCommand},
 };
 
@@ -43,12 +44,20 @@ pub(super) struct ReplayState {
     /// The argument of the last `SELECT`.
     db: Vec<u8>,
     is_in_transaction: bool,
+    /// The requests become a batch, so none is sent before the last.
+    pub(super) is_in_batch: bool,
 }
 
 impl ReplayState {
     pub(super) fn new(skips_unknown: bool) -> Self {
         let db = b"0".to_vec();
-        Self { skips_unknown, skipped_counts: BTreeMap::new(), db, is_in_transaction: false }
+        Self {
+            skips_unknown,
+            skipped_counts: BTreeMap::new(),
+            db,
+            is_in_transaction: false,
+            is_in_batch: false,
+        }
     }
 }
 
@@ -56,6 +65,23 @@ impl CommandPipeline {
     /// Sets whether commands that this node lacks are skipped.
     pub(crate) fn set_skips_unknown(&mut self, skips_unknown: bool) {
         self.replay.skips_unknown = skips_unknown;
+    }
+
+    /// Buffers commands of the primary as one transaction ([`stream_batch`]), after a flush.
+    pub(crate) fn replay_batch<'r>(
+        &mut self,
+        mut requests: impl Iterator<Item = &'r [u8]>,
+        count: usize,
+    ) -> Result<(), PipelineError> {
+        debug_assert!(self.out.is_empty(), "earlier requests were flushed");
+        self.replay.is_in_batch = true;
+        requests.try_for_each(|request| self.replay(request))?;
+        self.replay.is_in_batch = false;
+        // All of them may have been skipped.
+        if !self.out.is_empty() {
+            stream_batch::wrap(&mut self.out, count);
+        }
+        Ok(())
     }
 
     /// Sends a command that another server has executed.
@@ -95,7 +121,7 @@ impl CommandPipeline {
             before.insert(0, encode(&[b"SELECT", db]));
             before.push(encode(&[b"SELECT", &self.replay.db]));
         }
-        let needs_transaction = !self.replay.is_in_transaction;
+        let needs_transaction = !self.replay.is_in_transaction && !self.replay.is_in_batch;
         if needs_transaction {
             self.send(&encode(&[b"MULTI"]))?;
         }

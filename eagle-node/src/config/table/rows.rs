@@ -651,7 +651,7 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         ConfigField::Flag(|c| &mut c.replica.ignores_maxmemory),
         "let a replica evict nothing by itself").alias("slave-ignore-maxmemory")
         .long("While this server is a replica, ignore maxmemory. The primary decides which keys \
-               are evicted."),
+               are evicted. In a cluster or failover group it always does."),
     live("replica-announce-ip", ValueFormat::Text, "",
         ConfigField::Text(|c| &mut c.replica.announced_ip),
         "address of this replica for its primary and Sentinel").alias("slave-announce-ip")

@@ -7,7 +7,7 @@
 //!
 //! | they wait for | until | at most |
 //! | --- | --- | --- |
-//! | the space of evicted or overwritten values | it is synced | 10 s, in a cache 60 s; then they are refused |
+//! | the space of evicted or overwritten values | it is synced | 10 s, in a cache or a replica 60 s; then they are refused |
 //! | space that a snapshot pins | the snapshot ends | 5 s, or 1 s if the data fills half of the pool; then the snapshot fails |
 //! | memory | other shards have evicted, or dead records can be compacted | 1 s; then they proceed anyway |
 //! | with tiering: memory, or compaction | data has moved to the disk, or compaction has caught up | 1 s; the same |
@@ -30,8 +30,8 @@ use crate::{
 
 /// Maximum stall for pool space, in microseconds. Writers are then refused.
 const SPACE_WAIT_US_MAX: u64 = 10_000_000;
-/// The maximum for a cache (a shard that can evict keys), where eviction is certain to free space
-/// unless the disk or a transaction hangs.
+/// The maximum for a cache (a shard that can evict keys) or a replica, where space is certain to be
+/// freed unless the disk or a transaction hangs.
 const CACHE_WAIT_US_MAX: u64 = 60_000_000;
 /// The maximum while a delete is among the stalled writes.
 const DELETE_WAIT_US_MAX: u64 = 3_000_000;
@@ -214,7 +214,7 @@ fn may_wait_longer_for_space(shard: &Shard, waited_us: u64) -> bool {
         shard.abort_snapshot_for_space();
     }
     let max_us = match is_deleting {
-        _ if shard.can_evict_eventually() => CACHE_WAIT_US_MAX,
+        _ if shard.expects_space() => CACHE_WAIT_US_MAX,
         true => DELETE_WAIT_US_MAX,
         false => SPACE_WAIT_US_MAX,
     };

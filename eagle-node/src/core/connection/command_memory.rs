@@ -115,7 +115,9 @@ impl Core {
     #[inline]
     pub(crate) fn reply_bytes_max(&self, meta: &RequestMeta) -> usize {
         let bytes_max = self.sessions.output_limit.bytes();
-        if self.has_too_many_responses(meta) {
+        if meta.scope.is_replayed() {
+            usize::MAX
+        } else if self.has_too_many_responses(meta) {
             bytes_max.min(LARGE_BUFFER_BYTES)
         } else {
             bytes_max
@@ -123,20 +125,18 @@ impl Core {
     }
 
     /// Whether large responses have reached their limit and this command's may be truncated.
-    /// Transactions and scripts (which have a `transaction_time`), and commands replayed from
-    /// another server, must run to completion.
+    /// Transactions and scripts (which have a `transaction_time`) must run to completion.
     #[inline]
     fn has_too_many_responses(&self, meta: &RequestMeta) -> bool {
         self.shared.command_memory.responses.bytes() >= self.client_memory_limit()
             && meta.transaction_time.0 == 0
-            && !meta.is_replayed
     }
 
     /// The maximum response size for a request whose keys are locked. Data that a command passes
     /// between shards is not a reply, and has no limit.
     fn step_bytes_max(&self, request: &PeerRequest) -> usize {
         let (meta, spec) = (&request.meta, request.meta.spec);
-        if meta.is_replayed {
+        if meta.scope.is_replayed() {
             return usize::MAX;
         }
         let bytes_max = self.sessions.output_limit.bytes().max(STEP_BYTES_MIN);

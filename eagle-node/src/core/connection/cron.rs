@@ -259,7 +259,7 @@ impl ExceededLimit {
 
 /// Whether a session exceeds its limits on unread replies or unexecuted requests.
 fn exceeded_limit(session: &mut Session, config: &Config, now: TurnTime) -> Option<ExceededLimit> {
-    if session.is_internal() {
+    if session.options.scope.is_replayed() {
         return None;
     }
     let limits = &config.client_output_buffer_limit;

@@ -39,7 +39,8 @@ use self::{
     },
 };
 use super::{
-    cluster::redirect::SlotCheck, dispatch::streamed_value::StreamedValue,
+    cluster::redirect::SlotCheck,
+    dispatch::{context::RequestScope, streamed_value::StreamedValue},
     replication::session::ReplicaHandshake,
 };
 use crate::{
@@ -225,7 +226,7 @@ impl Session {
             },
             routing: None,
             slot_check: SlotCheck::Unchecked,
-            options: ClientOptions { is_replaying: is_internal, ..ClientOptions::default() },
+            options: ClientOptions::default(),
             fieldsets: FieldsetTable::default(),
             is_command_blocked: false,
             transaction: None,
@@ -258,6 +259,7 @@ impl Session {
             value_streamed_to_log: None,
             replies: ReplyQueue::default(),
         };
+        session.set_import_source(false);
         session.log_out(acl);
         session.access.was_authenticated = session.is_authenticated();
         session
@@ -286,8 +288,13 @@ impl Session {
 
     /// Sets whether its commands are treated as replayed from another server.
     pub fn set_import_source(&mut self, is_on: bool) {
-        self.options.is_replaying =
-            is_on || self.is_internal() || self.incoming_migration.is_some();
+        self.options.scope = if self.is_internal() || self.incoming_migration.is_some() {
+            RequestScope::Replayed
+        } else if is_on {
+            RequestScope::ImportSource
+        } else {
+            RequestScope::Client
+        };
     }
 
     /// Makes it the connection that delivers the keys of an incoming slot migration.
@@ -306,7 +313,7 @@ impl Session {
     /// Whether it imports another server's data (`CLIENT IMPORT-SOURCE`).
     #[must_use]
     pub fn is_import_source(&self) -> bool {
-        self.options.is_replaying && !self.is_internal()
+        !self.options.scope.is_client() && !self.is_internal()
     }
 
     /// Whether it has sent `CLIENT CAPA redirect`.

@@ -57,7 +57,7 @@ impl ReplyLimit {
     /// The maximum size of a session's next reply.
     #[inline]
     pub(crate) fn remaining_for(self, session: &Session) -> usize {
-        if session.is_internal() {
+        if session.options.scope.is_replayed() {
             usize::MAX
         } else {
             self.bytes.saturating_sub(session.unsent_bytes())

@@ -4,6 +4,7 @@ use eagle_shard::spec::CommandSpec;
 
 use super::client_eviction::SessionUsage;
 use crate::config::SyncMode;
+use crate::core::dispatch::context::RequestScope;
 
 /// A session's authentication state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,9 +48,8 @@ pub struct ClientOptions {
     pub(in crate::core) accepts_redirects: bool,
     /// `READONLY`: it accepts reads from a replica.
     pub reads_replicas: bool,
-    /// Its commands replay those of another server: it is an internal session, or has sent `CLIENT
-    /// IMPORT-SOURCE`.
-    pub(in crate::core) is_replaying: bool,
+    /// On whose behalf its commands run.
+    pub(crate) scope: RequestScope,
     /// `CLIENT NO-TOUCH`.
     pub no_touch: bool,
     /// `CLIENT NO-EVICT`.

@@ -139,7 +139,7 @@ impl Core {
             return Some("ERR the server is shutting down");
         }
         let replica = &self.config.replica;
-        if replica.primary.is_empty() {
+        if replica.is_primary() {
             return (writes && self.lacks_replicas()).then_some(NO_REPLICAS);
         }
         let is_stale = self.refuses_stale_data() && !flags.contains(CommandFlags::STALE);
@@ -179,7 +179,7 @@ impl Core {
             Err(denied) => Some(self.denial_error(&session, row, args, denied, now)),
             Ok(()) => {
                 let state_error = self.server_state_error(meta.spec).map(Error::Message);
-                let error = state_error.or_else(|| self.admit_command(meta.spec).err());
+                let error = state_error.or_else(|| self.admit_command(meta.spec, meta.scope).err());
                 error.map(|error| {
                     let mut line = String::new();
                     error.write(&mut line);

@@ -37,6 +37,34 @@ pub(crate) enum DispatchFlow {
     Wait,
 }
 
+/// On whose behalf a command runs, which decides what may refuse it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum RequestScope {
+    /// A client's.
+    #[default]
+    Client,
+    /// That of a client that copies another server (`CLIENT IMPORT-SOURCE`). All limits apply.
+    ImportSource,
+    /// Another server has accepted it, or the node itself sends it: the replication stream, a full
+    /// sync, an import or a slot migration. It may wait. But `maxmemory`, a busy script,
+    /// `rename-command` and the limits on requests, replies and fetches do not refuse it.
+    Replayed,
+}
+
+impl RequestScope {
+    /// Whether it is [`Self::Replayed`].
+    #[inline]
+    pub(crate) fn is_replayed(self) -> bool {
+        self == Self::Replayed
+    }
+
+    /// Whether it is [`Self::Client`]. For the others, expired keys count as present.
+    #[inline]
+    pub(crate) fn is_client(self) -> bool {
+        self == Self::Client
+    }
+}
+
 /// The request metadata, which travels with a command to other cores.
 #[derive(Clone, Copy, Debug)]
 pub struct RequestMeta {
@@ -57,9 +85,8 @@ pub struct RequestMeta {
     pub is_retryable_fetch: bool,
     /// The client caches the keys that the command reads (`CLIENT TRACKING`).
     pub tracks_reads: bool,
-    /// Another server has already executed it, and everything before it. Expired keys still count
-    /// as present.
-    pub is_replayed: bool,
+    /// On whose behalf it runs.
+    pub scope: RequestScope,
     /// It is part of a transaction or script, which has locked its keys.
     pub in_transaction: bool,
     /// When its transaction or script started, or 0. Keys do not expire while that runs.
@@ -85,6 +112,11 @@ impl RequestMeta {
         }
     }
 
+    /// Whether it waits for the keys of a busy script, instead of being refused.
+    pub(crate) fn waits_for_busy_scripts(&self) -> bool {
+        self.scope.is_replayed() && self.spec.writes()
+    }
+
     /// The metadata of a keyless command with default settings, for internal use.
     pub(crate) fn plain(spec: &'static CommandSpec, db: DbId, protocol: Protocol) -> Self {
         Self {
@@ -93,7 +125,7 @@ impl RequestMeta {
             protocol,
             first_key: None,
             no_touch: false,
-            is_replayed: false,
+            scope: RequestScope::Client,
             in_transaction: false,
             transaction_time: UnixMs(0),
             is_write_step: false,

@@ -281,14 +281,15 @@ impl Core {
         context: &RequestContext<'_>,
         refusable: bool,
     ) -> ExecOptions {
-        let RequestMeta { spec, no_touch, is_replayed, is_write_step, .. } = context.meta;
+        let RequestMeta { spec, no_touch, scope, is_write_step, .. } = context.meta;
         let writes = spec.writes();
         ExecOptions {
             records_access: (!no_touch || spec.traits.contains(CommandTraits::ALWAYS_TOUCHES))
                 && (writes || !self.config.maxmemory_policy.counts_only_writes()),
             // A replica removes no expired keys: its primary decides which have expired.
-            removes_expired: writes || is_replayed || self.may_remove_expired(spec),
-            is_replicated: is_replayed,
+            removes_expired: writes || !scope.is_client() || self.may_remove_expired(spec),
+            is_replicated: !scope.is_client(),
+            ignores_limits: scope.is_replayed(),
             counts_misses: !is_write_step,
             can_wait_for_space: refusable
                 && self.ongoing.write_stall.may_wait()
@@ -305,7 +306,7 @@ impl Core {
         context: &RequestContext<'_>,
         reply: &[u8],
     ) {
-        if !context.meta.is_replayed && self.is_writable_replica() {
+        if !context.meta.scope.is_replayed() && self.is_writable_replica() {
             self.record_replica_local_keys();
         }
         let transaction = caller.client.filter(|_| caller.in_transaction);
@@ -363,12 +364,12 @@ impl Core {
 
     /// Admits a command that may allocate. A slow eviction for it is recorded as a latency event.
     fn admit_timed(&mut self, context: &RequestContext<'_>) -> Result<(), Error> {
-        let bytes = context.args.bytes_len();
+        let (bytes, scope) = (context.args.bytes_len(), context.meta.scope);
         if self.config.memory_limit() == 0 || self.config.latency_threshold_ms == 0 {
-            return self.admit_write(bytes);
+            return self.admit_write(bytes, scope);
         }
         let (evicted, start_ns) = (self.shard.stats.evicted, self.metrics.timing.now_ns());
-        let admitted = self.admit_write(bytes);
+        let admitted = self.admit_write(bytes, scope);
         if self.shard.stats.evicted > evicted {
             self.metrics.record_latency_event(
                 &self.config,

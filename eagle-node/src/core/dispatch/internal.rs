@@ -8,7 +8,7 @@ use super::execute::CommandCaller;
 use crate::{
     core::{
         Core,
-        dispatch::context::{RequestContext, RequestMeta},
+        dispatch::context::{RequestContext, RequestMeta, RequestScope},
     },
     origin::TurnTime,
     table,
@@ -24,7 +24,7 @@ impl Core {
     pub fn write_internal(&mut self, args: Args<'_>, db: DbId, now: TurnTime) -> Result<(), Error> {
         let spec = table::spec_by_name("set");
         debug_assert!(args.get(0).is_some_and(|name| name == b"SET"));
-        self.admit_write(args.bytes_len())?;
+        self.admit_write(args.bytes_len(), RequestScope::Client)?;
         let first_key = Some(self.key_at(args, 1).hashed);
         let meta = RequestMeta { first_key, ..RequestMeta::plain(spec, db, Protocol::Resp2) };
         let context =

@@ -47,7 +47,7 @@ fn reads_in_rounds(core: &Core, spec: &CommandSpec) -> bool {
 impl Core {
     /// Starts a data command. `owner` is the core that owns its first key.
     #[inline]
-    pub(super) fn run_data_command(
+    pub(crate) fn run_data_command(
         &mut self,
         session: &mut Session,
         context: RequestContext<'_>,

@@ -121,7 +121,7 @@ impl Core {
             return None;
         }
         let bytes = session.input.pending();
-        let resolved = self.resolve_request(Args::new(bytes, before));
+        let resolved = self.resolve_request(session, Args::new(bytes, before));
         let FoundCommand::Command(row) = resolved.lookup else { return None };
         let is_value_argument = before.len() + 1 == usize::from(row.spec.arity.unsigned_abs());
         if !row.spec.traits.contains(CommandTraits::STORES_LAST_ARG)

@@ -255,7 +255,8 @@ fn try_begin(
         home.hold.retry_at(session, due_us);
         return HoldOutcome::Waits;
     }
-    if has_cold_keys(home, session.db, footprint) || writes && !reserve(home, conn, footprint, now)
+    if has_cold_keys(home, session.db, footprint)
+        || writes && !reserve(home, session, footprint, now)
     {
         return HoldOutcome::UsesLocks;
     }
@@ -281,7 +282,7 @@ pub(super) fn has_cold_keys(home: &mut Core, db: DbId, footprint: &TransactionFo
 }
 
 /// Whether these cores are within reach, and the policy prefers holding them.
-pub(super) fn may_hold(home: &mut Core, cores: CoreSet, scope: KeyScope) -> bool {
+pub(crate) fn may_hold(home: &mut Core, cores: CoreSet, scope: KeyScope) -> bool {
     let stops_others = scope != KeyScope::All && !cores.without(home.id).is_empty();
     cores.difference(home.hold.access().reachable()).is_empty()
         && !(stops_others && home.shared.holds.prefers_locks(cores))
@@ -368,15 +369,20 @@ fn has_conflict(
 
 /// Admits a transaction on each shard and reserves its space, as a lock request does. Returns
 /// false, with nothing reserved, if a shard would delay or refuse it.
-fn reserve(home: &mut Core, conn: ConnId, footprint: &TransactionFootprint, now: TurnTime) -> bool {
-    let (client, mut reserved) = ((home.id, conn), CoreSet::default());
+fn reserve(
+    home: &mut Core,
+    session: &Session,
+    footprint: &TransactionFootprint,
+    now: TurnTime,
+) -> bool {
+    let (client, mut reserved) = ((home.id, session.conn), CoreSet::default());
     let mut is_admitted = true;
     for id in footprint.cores.iter() {
         let (size, core) = (footprint.write_size_on(id), core_at(home, id));
         let position = core.shard.log_position();
         // A full pool evicts during the writes, and needs to know which keys are locked.
         is_admitted = !core.shard.must_evict_for_pool()
-            && (size.bytes == 0 || !core.waits_for_admission(size, now));
+            && (size.bytes == 0 || !core.waits_for_admission(size, session.options.scope, now));
         if is_admitted {
             reserved.insert(id);
             is_admitted = core.reserve_for_transaction(Some((client, size))).is_none();
@@ -606,7 +612,8 @@ pub(crate) fn run_on_shard(
         multi::direct::continue_with_locks(home, session);
         return false;
     }
-    let reply_bytes_max = home.sessions.output_limit.bytes().max(STEP_BYTES_MIN);
+    let reply_bytes_max =
+        home.sessions.output_limit.bytes().max(STEP_BYTES_MIN).max(context.reply_bytes_max);
     let context = RequestContext { reply_bytes_max, ..*context };
     let (mute, mut is_truncated) = (session.replies.next_mute(), false);
     session.replies.write_ready(|out| {

@@ -26,7 +26,7 @@ use crate::core::{
 pub(super) fn applies(home: &Core, meta: &RequestMeta) -> bool {
     std::ptr::eq(meta.spec, MGET)
         && !meta.tracks_reads
-        && !meta.is_replayed
+        && meta.scope.is_client()
         && meta.durability == DurabilityLevel::Written
         && !home.durability.gate.replicas.is_on()
 }

@@ -183,13 +183,19 @@ pub(super) fn stable_topology(core: &Core) -> Option<u64> {
 
 /// Whether a session's next transaction may be direct, as far as its own core can know.
 pub(crate) fn may_run_directly(home: &Core, session: &Session) -> bool {
+    // The node's threads use their transactions as barriers, which must follow earlier messages.
+    !session.is_internal()
+        && (home.slot_view.is_none() || stable_topology(home).is_some())
+        && may_replay_directly(home, session)
+}
+
+/// The same for a batch of the primary's stream, whose slots are not checked.
+pub(crate) fn may_replay_directly(home: &Core, session: &Session) -> bool {
     home.hold.access.is_some()
         && home.cores <= CoreSet::CORES_MAX
         && home.config.lends_cores
-        && (home.slot_view.is_none() || stable_topology(home).is_some())
         && home.ongoing.sharded_batch.is_none()
         && !session.keys_are_locked()
-        && !session.is_internal()
         && !session.replies.is_muted()
         // A sync round may wait for any shard. With locks, the healthy ones still serve.
         && !(waits_for_syncs(home, session) && home.shared.sync_positions.has_any_failed())

@@ -74,7 +74,7 @@ pub(crate) fn run(
     if !(home.hold.in_transaction() || !session.keys_are_locked() && is_small()) {
         return command::decline(home, session, context.now);
     }
-    if let Err(error) = home.admit_command(spec) {
+    if let Err(error) = home.admit_command(spec, context.meta.scope) {
         return Some(home.reject_started_command(session, table::row(spec), error));
     }
     let mut footprint = TransactionFootprint::new(home, KeyScope::Declared, spec.writes());

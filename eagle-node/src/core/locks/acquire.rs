@@ -25,7 +25,7 @@ use crate::{
         Core,
         blocked::table::WakeOn,
         cluster::{redirect::SlotCheck, slot_migration::has_frozen_slots},
-        dispatch::context::{RequestContext, RequestMeta},
+        dispatch::context::{RequestContext, RequestMeta, RequestScope},
         locks::table::KeyHashes,
         rpc::message::{
             BUSY_PREFIX, PeerRequest, REDIRECT_PREFIX, RequestId, RequestKind, WOULD_BLOCK,
@@ -60,6 +60,8 @@ pub(crate) struct LockedKeys {
     spec: &'static CommandSpec,
     /// The database in which the shards look for the keys, to read their records from the disk.
     db: DbId,
+    /// The scope of the command.
+    scope: RequestScope,
     /// The keys grouped by shard, in ascending shard order.
     pub(crate) shards: Vec<(CoreId, OwnedArgs)>,
     /// Whether all keys of these shards are locked.
@@ -85,6 +87,7 @@ impl LockedKeys {
         Self {
             spec,
             db: DbId(0),
+            scope: RequestScope::Client,
             shards,
             is_all_keys: false,
             stage: LockStage::Initial,
@@ -193,7 +196,8 @@ impl Core {
     ) -> bool {
         locks.record_responses(responses);
         let conn = self.ongoing.fan_outs[index as usize].conn;
-        locks.db = self.ongoing.fan_outs[index as usize].meta.db;
+        let meta = &self.ongoing.fan_outs[index as usize].meta;
+        (locks.db, locks.scope) = (meta.db, meta.scope);
         match locks.stage {
             LockStage::Locked => return true,
             LockStage::Partial => {
@@ -275,8 +279,9 @@ impl Core {
                 self.request_key_hashes(request.kind, context),
             )
         };
-        let write_size = request.meta.write_estimate;
-        is_blocked || write_size.bytes > 0 && self.waits_for_admission(write_size, context.now)
+        let (write_size, scope) = (request.meta.write_estimate, request.meta.scope);
+        is_blocked
+            || write_size.bytes > 0 && self.waits_for_admission(write_size, scope, context.now)
     }
 
     /// Grants the locks of a lock request.
@@ -427,6 +432,7 @@ fn lock_request<'k>(
         first_key,
         slot_check: slot_check.unwrap_or_default(),
         write_estimate,
+        scope: locks.scope,
         ..context.meta
     };
     RequestContext { now, meta, ..context }

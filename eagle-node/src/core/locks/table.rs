@@ -281,11 +281,12 @@ impl LockTable {
     /// `busy-reply-threshold`.
     pub(crate) fn cancel_busy_waiters(&mut self, busy: &BusyKeys) -> Vec<LockWaiter> {
         let is_blocked = |waiting: &LockWaiter| {
-            busy.would_block(
-                waiting.request.kind,
-                waiting.request.meta.spec.writes(),
-                &waiting.keys,
-            )
+            !waiting.request.meta.waits_for_busy_scripts()
+                && busy.would_block(
+                    waiting.request.kind,
+                    waiting.request.meta.spec.writes(),
+                    &waiting.keys,
+                )
         };
         let stopped = self.waiting.iter().filter(|(_, waiting)| is_blocked(waiting));
         let cancelled: Vec<u64> = stopped.map(|(ticket, _)| *ticket).collect();

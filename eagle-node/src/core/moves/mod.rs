@@ -180,7 +180,7 @@ fn may_move(core: &Core, session: &Session) -> bool {
             | StopReason::AwaitsCores
             | StopReason::Leaving
     );
-    let is_ordinary_client = !session.options.is_replaying
+    let is_ordinary_client = session.options.scope.is_client()
         && !session.is_monitor()
         && !session.sees_one_shard()
         && session.replica_handshake.is_none()

@@ -641,8 +641,8 @@ impl Core {
             {
                 continue;
             }
-            let write_size = waiter.request.meta.write_estimate;
-            if write_size.bytes > 0 && self.waits_for_admission(write_size, now) {
+            let (write_size, scope) = (context.meta.write_estimate, context.meta.scope);
+            if write_size.bytes > 0 && self.waits_for_admission(write_size, scope, now) {
                 self.ongoing.locks.enqueue(waiter);
                 continue;
             }

@@ -229,7 +229,10 @@ pub(crate) fn park_local(
     // It gets a response like any other request, in a message from this core to itself.
     core.peers.links[core.id.index()].expect_response(context.args.bytes_len());
     if !park_request(core, core.id, &request, context.args, context.now) {
-        unreachable!("nothing was read since it was planned");
+        // A replayed command is too large to be fetched, and runs without its records.
+        let (client, parked) = ((core.id, conn), &mut core.ongoing.disk_waits.parked);
+        parked.push(client, &request, context.args);
+        parked.woken.push_back(client);
     }
     Some(DispatchFlow::Next)
 }
@@ -301,7 +304,7 @@ fn serve(
         core.enlist_shard(from, request.conn);
     }
     let is_own_write = kind.is_single_command() || kind == RequestKind::RunBlocking;
-    let is_refused = is_demoted && writes && is_own_write && !request.meta.is_replayed;
+    let is_refused = is_demoted && writes && is_own_write && !request.meta.scope.is_replayed();
     core.ongoing.disk_waits.failure = failure.or(is_refused.then_some(DEMOTED));
     core.metrics.timing.start_batch(1);
     let before = core.peers.response_bytes(from);

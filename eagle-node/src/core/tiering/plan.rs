@@ -72,6 +72,9 @@ pub(super) fn fetch_request(shard: &Shard, request: &PeerRequest, args: Args<'_>
     if let Some(part) = &request.search {
         return shard.fetch_for_search(&part.request);
     }
+    if request.meta.scope.is_replayed() {
+        shard.make_fetch_mandatory();
+    }
     match request.kind {
         _ if !shard.has_cold_data() => {}
         _ if request.shipped.is_some() => fetch_declared_keys(shard, spec, args, db),

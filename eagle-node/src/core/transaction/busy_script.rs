@@ -143,6 +143,7 @@ impl Core {
     ) -> bool {
         // The shared counters reflect the end of a script immediately.
         self.has_busy_scripts()
+            && !context.meta.waits_for_busy_scripts()
             && self.ongoing.busy_script_keys.would_block(
                 kind,
                 context.meta.spec.writes(),

@@ -24,6 +24,7 @@
 pub(crate) mod direct;
 mod session;
 pub(super) mod shipped;
+pub(crate) mod stream_batch;
 
 use eagle_resp::{Args, Decoder, OwnedArgs, Protocol, Reply, encode_into};
 use eagle_shard::{
@@ -87,6 +88,8 @@ pub(crate) struct MultiState {
     is_dirty: bool,
     /// The transaction is a single command. The client gets its reply without an array.
     is_single_command: bool,
+    /// It is a batch of the primary's stream, whose replies have no array either.
+    is_stream_batch: bool,
     /// The keys of its requests.
     keys: OwnedArgs,
     /// The estimated write for each key, by its index in `keys`.
@@ -155,6 +158,16 @@ impl MultiState {
     /// Adds a request.
     fn push(&mut self, spec: &'static CommandSpec, args: Args<'_>) {
         encode_into(&mut self.requests, args);
+        self.record(spec, args);
+    }
+
+    /// Whether a client's `EXEC` runs it.
+    fn is_exec(&self) -> bool {
+        !self.is_single_command && !self.is_stream_batch
+    }
+
+    /// Records what a request locks and writes.
+    fn record(&mut self, spec: &'static CommandSpec, args: Args<'_>) {
         self.count += 1;
         let mut keys = spec.key_indices(args).peekable();
         let uses_any_key = matches!(spec.run, CommandRunner::Shard(_))
@@ -187,7 +200,7 @@ impl MultiState {
     /// Starts running the requests.
     fn start_running(&mut self, core: &Core) {
         self.stage = ExecStage::Running;
-        self.started_on_primary = core.config.replica.primary.is_empty();
+        self.started_on_primary = core.config.replica.is_primary();
         // A transaction that is certain to write was already admitted as a whole by `EXEC`.
         self.lacks_replicas = !self.is_certain_write && core.lacks_replicas();
     }
@@ -314,8 +327,10 @@ impl Core {
         let is_client = !session.is_internal();
         let error_reply =
             is_client.then(|| self.server_state_error_for(flags)).flatten().map(Error::Message);
-        let mut check_memory =
-            || transaction.allocating_command.map_or(Ok(()), |spec| self.admit_command(spec));
+        let scope = session.options.scope;
+        let mut check_memory = || {
+            transaction.allocating_command.map_or(Ok(()), |spec| self.admit_command(spec, scope))
+        };
         if let Some(error) = error_reply.or_else(|| check_memory().err()) {
             self.unwatch_all(session);
             let mut line = "EXECABORT Transaction discarded because of: ".to_owned();
@@ -457,8 +472,9 @@ impl Core {
         session.transaction = Some(transaction);
         // From now on its last command is `EXEC`, which waits for locks.
         session.activity.last_command = Some(row.spec);
-        let context =
+        let mut context =
             internal_request_context(row.spec, Args::new(&[], &[]), session.db, session.protocol);
+        context.meta.scope = session.options.scope;
         let fan_out =
             self.begin_fan_out(session, &context, FanOutKind::Coordinated(state), 0, true);
         self.advance_transaction(fan_out, now);
@@ -478,21 +494,19 @@ impl Core {
             return self.release_locks(&locks, conn, now);
         };
         let mut reply = Vec::new();
-        let is_single_command =
-            session.transaction.as_ref().is_some_and(|multi| multi.is_single_command);
-        let is_bare_error = locks.is_redirect || is_single_command;
+        let is_exec = session.transaction.as_ref().is_none_or(|multi| multi.is_exec());
+        let is_bare_error = locks.is_redirect || !is_exec;
         let error_reply =
             locks.error_reply.take().filter(|_| error_prevents_exec(&locks, &session));
-        let is_aborted =
-            locks.is_watch_dirty && !is_single_command || fan_out.failure.is_some() || !is_open;
+        let is_aborted = locks.is_watch_dirty && is_exec || fan_out.failure.is_some() || !is_open;
         // `ASK` is only sent once the replicas know that the keys are gone.
         let replicated = if locks.is_redirect { self.batch_with_deletions() } else { 0 };
         let mut is_withheld = false;
-        let timer = (!is_single_command).then(|| self.metrics.call_times.start());
+        let timer = is_exec.then(|| self.metrics.call_times.start());
         session.transaction.iter_mut().for_each(|transaction| transaction.timer = timer);
         match &mut session.transaction {
             Some(transaction) if !is_aborted && error_reply.is_none() => {
-                if !is_single_command {
+                if is_exec {
                     Reply::new(&mut reply, Protocol::Resp2).array(transaction.count);
                 }
                 transaction.start_running(self);
@@ -510,6 +524,9 @@ impl Core {
                     Some(line) => refuse_transaction(stats, spec, &line, is_bare_error, &mut reply),
                     None => Reply::new(&mut reply, session.protocol).null_array(),
                 }
+                if session.transaction.as_ref().is_some_and(|multi| multi.is_stream_batch) {
+                    session.close_after_error();
+                }
                 remove_multi_state(&mut self.metrics, &mut session, now);
                 self.release_locks(&locks, conn, now);
             }
@@ -520,7 +537,7 @@ impl Core {
             session.replies.fill_slot(fan_out.reply_slot, &reply, durable_position);
         }
         session.stop_reason = StopReason::None;
-        if !is_single_command {
+        if is_exec {
             self.unwatch_all(&mut session);
         }
         if session.is_executing_exec_queue() {

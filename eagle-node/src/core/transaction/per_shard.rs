@@ -113,7 +113,7 @@ impl Core {
         if !self.has_credit_for_all(session, &cores) {
             return DispatchFlow::Wait;
         }
-        if let Err(error) = self.admit_command(context.meta.spec) {
+        if let Err(error) = self.admit_command(context.meta.spec, context.meta.scope) {
             return self.reject_started_command(session, table::row(context.meta.spec), error);
         }
         let step = usize::from(context.meta.spec.keys[0].step);

@@ -272,17 +272,17 @@ impl Core {
         if !may_ship && waits_for_replies(session) || self.waits_for_script_memory(session, now) {
             return DispatchFlow::Wait;
         }
-        let (job, declared_flags, key_count) = match self.prepare_script(source, is_read_only, args)
-        {
-            Ok(prepared) => prepared,
-            Err(error) => {
-                // As in Redis, `MONITOR` still shows it.
-                if self.metrics.monitor.has_monitors() {
-                    self.metrics.monitor.feed_script(session, args, now);
+        let (job, declared_flags, key_count) =
+            match self.prepare_script(session, source, is_read_only, args) {
+                Ok(prepared) => prepared,
+                Err(error) => {
+                    // As in Redis, `MONITOR` still shows it.
+                    if self.metrics.monitor.has_monitors() {
+                        self.metrics.monitor.feed_script(session, args, now);
+                    }
+                    return self.refuse_script(session, row, &error.to_string());
                 }
-                return self.refuse_script(session, row, &error.to_string());
-            }
-        };
+            };
         if let Some(line) = self.script_start_error(session, declared_flags) {
             return self.reject_command(session, row, Error::Message(line));
         }
@@ -318,7 +318,9 @@ impl Core {
                     self.run_as_transaction(session, row, args, (scope, writes), now)
                 });
             }
-            if writes && self.waits_for_admission(WriteSize::estimate(args), now) {
+            if writes
+                && self.waits_for_admission(WriteSize::estimate(args), session.options.scope, now)
+            {
                 return self.run_as_transaction(session, row, args, (scope, true), now);
             }
             let keys = (key_count, scope);
@@ -344,6 +346,7 @@ impl Core {
     /// Resolves a command's script, its declared flags and its key count.
     fn prepare_script(
         &mut self,
+        session: &Session,
         source: ScriptSource,
         is_read_only: bool,
         args: Args<'_>,
@@ -364,7 +367,7 @@ impl Core {
         }?;
         let (job, declared_flags) = self.resolve_script(source, args)?;
         declared_flags.map_or(Ok(()), |declared_flags| {
-            self.check_script_flags(declared_flags, is_read_only)
+            self.check_script_flags(session, declared_flags, is_read_only)
         })?;
         Ok((job, declared_flags, key_count))
     }
@@ -426,7 +429,7 @@ impl Core {
             command,
             start_us: now.mono_us,
             start_unix_ms: now.unix,
-            started_on_primary: self.config.replica.primary.is_empty(),
+            started_on_primary: self.config.replica.is_primary(),
             lacks_replicas: self.script_lacks_replicas(session),
             busy_guard: None,
             allowed_keys: AllowedKeys::new(scope, script_args, key_count),
@@ -512,6 +515,7 @@ impl Core {
     /// Checks whether a script with these flags may start.
     fn check_script_flags(
         &mut self,
+        session: &Session,
         declared_flags: ScriptFlags,
         is_read_only: bool,
     ) -> Result<(), &'static str> {
@@ -521,7 +525,9 @@ impl Core {
         if is_read_only && !declared_flags.never_writes() {
             return Err("ERR Can not execute a script with write flag using *_ro command.");
         }
-        if !declared_flags.allows_oom() && self.admit_command(&ALLOCATING_SPEC).is_err() {
+        if !declared_flags.allows_oom()
+            && self.admit_command(&ALLOCATING_SPEC, session.options.scope).is_err()
+        {
             return Err(
                 "OOM allow-oom flag is not set on the script, can not run it when used memory > \
                  'maxmemory'",
@@ -632,7 +638,9 @@ impl Core {
     fn resume_script_in_group(&mut self, session: &mut Session, now: TurnTime) {
         let pending = session.script.as_mut().and_then(|script| script.pending_call.take());
         let reply = match pending {
-            Some(args) => self.begin_call(session, self.resolve_request(args.as_args()), args, now),
+            Some(args) => {
+                self.begin_call(session, self.resolve_request(session, args.as_args()), args, now)
+            }
             None => take_reply(session),
         };
         if reply.is_some() {

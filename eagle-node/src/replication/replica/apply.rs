@@ -35,7 +35,10 @@ impl BatchApplier {
             none => none.insert(CommandPipeline::open_without_reader(&self.listeners, batch.core)?),
         };
         pipeline.set_skips_unknown(skips_unknown);
-        batch.requests().try_for_each(|request| pipeline.replay(request))?;
+        match batch.transaction_count {
+            Some(count) => pipeline.replay_batch(batch.requests(), count)?,
+            None => batch.requests().try_for_each(|request| pipeline.replay(request))?,
+        }
         self.in_flight.push_back((batch.core, pipeline.sent()));
         pipeline.flush()
     }

@@ -10,9 +10,11 @@
 //!   A transaction that the primary has split ([`SPLIT_MULTI_BEGIN`]) is reassembled.
 //! - A batch goes to the core that owns its first key. While batches are in flight, later ones go
 //!   to the same core, which keeps them in order.
-//! - While the position is *recorded*, each batch is one transaction that ends with a mark
-//!   ([`super::position_mark`]). A command that may change anything besides keys, such as
-//!   `FUNCTION LOAD`, is not atomic with a mark. The saved position is forgotten while it runs.
+//! - A batch of writes is one transaction (`core::transaction::multi::stream_batch`), which cannot
+//!   wait for space once it has begun. So it ends before it may write too much.
+//! - While the position is *recorded*, each batch ends with a mark ([`super::position_mark`]). A
+//!   command that may change anything besides keys, such as `FUNCTION LOAD`, is not atomic with a
+//!   mark. The saved position is forgotten while it runs.
 
 use std::{collections::VecDeque, ops::Range};
 
@@ -20,7 +22,7 @@ use eagle_resp::{encode_into, number};
 use eagle_shard::{
     persistence::replica_mark::SET_REPLICA_MARK,
     slot::SlotId,
-    spec::{CommandFlags, CommandRunner},
+    spec::{CommandFlags, CommandRoute, CommandRunner, CommandSpec, MultiKeyPlan},
 };
 
 use super::{
@@ -30,6 +32,7 @@ use super::{
 };
 use crate::{
     client::request_parser::{InvalidRequest, RequestParser, SPLIT_MULTI_BEGIN, iter_args},
+    core::transaction::multi::stream_batch,
     shared::colocation::KeyColocation,
     table,
 };
@@ -44,12 +47,18 @@ const PIPELINED_BYTES_MIN: usize = 16 << 10;
 const IN_FLIGHT_MAX: usize = 2;
 /// The position is saved again after this many bytes without a write, such as Pub/Sub messages.
 const UNMARKED_BYTES_MAX: u64 = 64 << 10;
+/// What a command may write besides its arguments: a value, or a chunk of a larger one.
+const REWRITE_BYTES: u64 = 64 << 10;
+/// What a command is assumed to write if it copies or computes a value of any size.
+const COPY_BYTES: u64 = 16 << 20;
 
 /// Requests for one core, which must execute them in order.
 #[derive(Debug, Default)]
 pub struct RequestBatch {
     /// The core.
     pub core: usize,
+    /// If they are a transaction: the count for its `#batch` request.
+    pub transaction_count: Option<usize>,
     bytes: Vec<u8>,
     requests: Vec<Range<usize>>,
 }
@@ -58,6 +67,16 @@ impl RequestBatch {
     /// The encoded requests.
     pub fn requests(&self) -> impl Iterator<Item = &[u8]> {
         self.requests.iter().map(|range| &self.bytes[range.clone()])
+    }
+
+    /// The bytes for the core, if no request has to be translated. Each request gets one reply.
+    #[must_use]
+    pub fn to_bytes(&self) -> Vec<u8> {
+        let mut bytes = self.requests().flatten().copied().collect();
+        if let Some(count) = self.transaction_count {
+            stream_batch::wrap(&mut bytes, count);
+        }
+        bytes
     }
 
     /// Encodes a request that is not part of the stream.
@@ -71,17 +90,20 @@ impl RequestBatch {
 /// How the stream may be applied at present.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ApplyMode {
-    /// The position can be recorded: the node has pools with space to spare, and only the stream
-    /// changes its data.
+    /// The position can be recorded: the node has pools, and only the stream changes its data.
     pub records_position: bool,
     /// Each write waits for a sync (`sync always`).
     pub syncs_always: bool,
+    /// The most that a batch of several commands or transactions may write, if there is a limit.
+    pub write_bytes_max: Option<u64>,
 }
 
 /// What commands do, as far as batches depend on it.
 #[derive(Clone, Copy, Debug, Default)]
 struct CommandTraits {
-    writes_keys: bool,
+    /// What they may write to keys, besides their arguments.
+    write_bytes: u64,
+    has_transaction: bool,
     /// They may change state outside the shards' logs.
     is_unrecordable: bool,
     /// The core that owns their first key.
@@ -90,7 +112,8 @@ struct CommandTraits {
 
 impl CommandTraits {
     fn add(&mut self, other: Self) {
-        self.writes_keys |= other.writes_keys;
+        self.write_bytes += other.write_bytes;
+        self.has_transaction |= other.has_transaction;
         self.is_unrecordable |= other.is_unrecordable;
         self.first_core = self.first_core.or(other.first_core);
     }
@@ -119,8 +142,6 @@ struct WaitingBatch {
     end: ReplPosition,
     bytes: Vec<u8>,
     commands: Vec<Range<usize>>,
-    /// The primary's transactions, as ranges of `commands`.
-    transactions: Vec<Range<usize>>,
     traits: CommandTraits,
 }
 
@@ -294,8 +315,7 @@ impl StreamBatcher {
                 self.end_transaction();
             }
         } else if is_control {
-            self.to_relay.extend_from_slice(request);
-            self.position.end += request.len() as u64;
+            self.skip(request);
         } else {
             let batch = self.add_unit(request, traits, db, !keeps_data);
             batch.commands.push(batch.bytes.len() - request.len()..batch.bytes.len());
@@ -314,7 +334,8 @@ impl StreamBatcher {
         // The first argument is nearly always a key. Any core can run a command for the others.
         let key = first.filter(|_| keyed.is_some() && self.waiting.back().is_none_or(lacks_core));
         CommandTraits {
-            writes_keys: keyed.is_some_and(|spec| spec.writes()),
+            write_bytes: keyed.map_or(0, write_bytes_max),
+            has_transaction: false,
             is_unrecordable: keyed.is_none(),
             first_core: key.map(|key| self.colocation.shard_of(key, SlotId::of(key)).index()),
         }
@@ -325,10 +346,19 @@ impl StreamBatcher {
         else {
             return;
         };
+        if commands.is_empty() {
+            return self.skip(&bytes);
+        }
+        let traits = CommandTraits { has_transaction: true, ..traits };
         let batch = self.add_unit(&bytes, traits, db, true);
-        let (base, first) = (batch.bytes.len() - bytes.len(), batch.commands.len());
+        let base = batch.bytes.len() - bytes.len();
         batch.commands.extend(commands.iter().map(|range| base + range.start..base + range.end));
-        batch.transactions.push(first..batch.commands.len());
+    }
+
+    /// Advances the position past bytes that no core needs.
+    fn skip(&mut self, bytes: &[u8]) {
+        self.to_relay.extend_from_slice(bytes);
+        self.position.end += bytes.len() as u64;
     }
 
     /// Appends the bytes of a command or transaction to a batch, and returns that.
@@ -341,19 +371,17 @@ impl StreamBatcher {
     ) -> &mut WaitingBatch {
         let bytes_max = if self.mode.syncs_always { SYNCED_BATCH_BYTES } else { BATCH_BYTES };
         let takes_it = |batch: &WaitingBatch| {
-            batch.bytes.len() < bytes_max && batch.traits.is_unrecordable == traits.is_unrecordable
+            let write_bytes = batch.traits.write_bytes + traits.write_bytes;
+            batch.bytes.len() < bytes_max
+                && self.mode.write_bytes_max.is_none_or(|max| write_bytes <= max)
+                && batch.traits.is_unrecordable == traits.is_unrecordable
+                // Such a command may not be allowed in a transaction.
+                && (!traits.is_unrecordable || !batch.traits.has_transaction && !traits.has_transaction)
         };
         if !self.waiting.back().is_some_and(takes_it) {
             let (start, end) = (self.position.clone(), self.position.clone());
-            let (bytes, commands, transactions) = Default::default();
-            self.waiting.push_back(WaitingBatch {
-                start,
-                end,
-                bytes,
-                commands,
-                transactions,
-                traits,
-            });
+            let (bytes, commands, traits) = Default::default();
+            self.waiting.push_back(WaitingBatch { start, end, bytes, commands, traits });
         }
         self.to_relay.extend_from_slice(bytes);
         let position = &mut self.position;
@@ -402,40 +430,35 @@ impl StreamBatcher {
         }
     }
 
-    /// Adds the requests that make a batch, or the transactions in it, atomic.
+    /// Adds the requests that select a batch's database and record its position.
     fn frame(&mut self, batch: WaitingBatch) -> RequestBatch {
-        let WaitingBatch { start, end, bytes, mut commands, mut transactions, traits } = batch;
-        let core = self.busy_core;
-        let requests = Vec::with_capacity(commands.len() + 4);
-        let is_marked = self.recorded_offset.is_some() && traits.writes_keys;
-        // Locking the keys of each transaction takes longer than a busy primary needs for one.
-        let is_merged = transactions.len() > 1 && !traits.is_unrecordable;
-        let mut framed = RequestBatch { core, bytes, requests };
+        let WaitingBatch { start, end, bytes, commands: requests, traits } = batch;
+        let (core, writes_keys) = (self.busy_core, traits.write_bytes > 0);
+        let count = if writes_keys && !traits.is_unrecordable { requests.len() } else { 0 };
+        let transaction_count = (writes_keys || traits.has_transaction).then_some(count);
+        let mut framed = RequestBatch { core, transaction_count, bytes, requests };
         self.selected_dbs.resize(self.selected_dbs.len().max(core + 1), 0);
         if std::mem::replace(&mut self.selected_dbs[core], end.db) != start.db {
             let select = framed.encode(&[b"SELECT", start.db.to_string().as_bytes()]);
-            framed.requests.push(select);
+            framed.requests.insert(0, select);
         }
-        if is_marked {
+        if self.recorded_offset.is_some() && writes_keys {
             let mark = encode_mark(self.token, &end);
-            commands.push(framed.encode(&[SET_REPLICA_MARK.name.as_bytes(), &mark]));
+            let mark = framed.encode(&[SET_REPLICA_MARK.name.as_bytes(), &mark]);
+            framed.requests.push(mark);
             self.recorded_offset = Some(end.end);
         }
-        if is_marked || is_merged {
-            transactions.clear();
-            transactions.push(0..commands.len());
-        }
-        let mut done = 0;
-        for transaction in transactions {
-            let (multi, exec) = (framed.encode(&[b"MULTI"]), framed.encode(&[b"EXEC"]));
-            framed.requests.extend_from_slice(&commands[done..transaction.start]);
-            done = transaction.end;
-            framed.requests.push(multi);
-            framed.requests.extend_from_slice(&commands[transaction]);
-            framed.requests.push(exec);
-        }
-        framed.requests.extend_from_slice(&commands[done..]);
         framed
+    }
+}
+
+fn write_bytes_max(spec: &CommandSpec) -> u64 {
+    match spec.route {
+        _ if !spec.writes() => 0,
+        CommandRoute::Keys(MultiKeyPlan::Copy | MultiKeyPlan::Move | MultiKeyPlan::Fetch) => {
+            COPY_BYTES
+        }
+        _ => REWRITE_BYTES,
     }
 }
 

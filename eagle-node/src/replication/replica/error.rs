@@ -40,6 +40,16 @@ pub(crate) enum LinkError {
     UnknownType {
         name: String,
     },
+    /// The RDB has a function library that fails to load here.
+    InvalidLibrary {
+        reason: String,
+    },
+    /// The data of the RDB needs more bytes than a limit allows.
+    NoSpace {
+        needed: u64,
+        available: u64,
+        limit: &'static str,
+    },
     /// The RDB was not loaded.
     Import(ImportError),
     /// The thread that buffers the stream on disk during a full sync has failed.
@@ -69,6 +79,13 @@ impl fmt::Display for LinkError {
             Self::UnknownType { name } => {
                 write!(f, "EagleDB has no type for its {name}: 'skip-unknown yes' leaves that out")
             }
+            Self::InvalidLibrary { reason } => write!(f, "its functions are refused: {reason}"),
+            Self::NoSpace { needed, available, limit } => write!(
+                f,
+                "its data needs about {} MB, and {limit} has room for {} MB. The data here is kept",
+                needed.div_ceil(1 << 20),
+                available >> 20
+            ),
             Self::Import(error) => error.fmt(f),
             Self::SpoolLost => f.write_str("its commands were not kept"),
             Self::Pipeline(error) => error.fmt(f),

@@ -19,9 +19,9 @@ use std::{
     path::Path,
 };
 
-use eagle_shard::rdb::snapshot::{KeyContent, RdbItem, RdbParser};
-
-use super::{error::LinkError, link::PrimaryLink, spool::StreamSpool};
+use super::{
+    error::LinkError, link::PrimaryLink, snapshot_check::check_snapshot, spool::StreamSpool,
+};
 use crate::{
     client::{connection::ServerConnection, sharded_loader::ShardedLoader},
     config::PoolMode,
@@ -30,17 +30,13 @@ use crate::{
         error::ImportError,
         files::{has_import_marker, remove_import_marker, unix_ms, write_import_marker},
         rdb::{self, LoadOptions},
-        rdb_reader::{self, FileRange, RdbItemSink},
         sync_files::{
             KEY_LIST_FILE, REWIND_MARKER, SNAPSHOT_FILE, delete_rewound_data, remove_sync_snapshot,
         },
     },
     os::{allocator, temp_file},
     replication::rewind::PAYLOAD_PREFIX,
-    shared::{
-        loading::reader_count,
-        replication::{key_list::decode_keys, primary_link::SyncKind},
-    },
+    shared::replication::{key_list::decode_keys, primary_link::SyncKind},
 };
 
 /// Bytes that are read at once.
@@ -80,9 +76,9 @@ fn replace_data(
     let (bytes, kind) = receive(link, connection, &mut file, dir)?;
     // Nothing has been applied yet, so it acknowledges offset 0.
     let spool = StreamSpool::start(connection, &shared, (0, offset))?;
-    let (databases, skips_unknown) = (config.databases, config.import.skips_unknown);
-    let verifier = RdbVerifier { databases, skips_unknown };
-    verify_rdb(&file, link.context.listeners.cores(), verifier, !config.rdbchecksum)?;
+    let checked = check_snapshot(&link.context, &file, kind);
+    link.declines_rewind |= matches!(checked, Err(LinkError::NoSpace { .. }));
+    checked?;
     if has_persistence {
         file.sync_data()?;
     }
@@ -236,52 +232,5 @@ fn receive_until(
             file.set_len(bytes)?;
             return Ok(bytes);
         }
-    }
-}
-
-/// Verifies the RDB before any local data is changed.
-fn verify_rdb(
-    file: &File,
-    cores: usize,
-    verifier: RdbVerifier,
-    ignores_checksums: bool,
-) -> Result<(), LinkError> {
-    let mut verifiers = vec![verifier; reader_count(cores)];
-    rdb_reader::read(file, ignores_checksums, &mut verifiers, &|_| ()).map(drop)
-}
-
-#[derive(Clone, Copy, Debug)]
-struct RdbVerifier {
-    databases: u16,
-    skips_unknown: bool,
-}
-
-impl RdbItemSink for RdbVerifier {
-    type Error = LinkError;
-
-    fn consume(
-        &mut self,
-        item: RdbItem,
-        snapshot: &mut RdbParser<FileRange<'_>>,
-    ) -> Result<(), LinkError> {
-        let unknown = match item {
-            RdbItem::Database(number) if number >= u64::from(self.databases) => {
-                return Err(LinkError::MissingDatabase { number });
-            }
-            RdbItem::Module(name) => format!("module {name}"),
-            // Search indexes that EagleDB cannot create.
-            RdbItem::Search(found) if !found.refused.is_empty() => found.refused.join(", "),
-            RdbItem::Key(key) => match key.value {
-                // A large value is parsed as a series of commands, which are discarded here.
-                KeyContent::Large => return snapshot.emit_commands(&mut |_| Ok(())),
-                KeyContent::Unsupported(type_name) => type_name,
-                KeyContent::Payload(_) | KeyContent::Empty => return Ok(()),
-            },
-            _ => return Ok(()),
-        };
-        if self.skips_unknown {
-            return Ok(());
-        }
-        Err(LinkError::UnknownType { name: unknown })
     }
 }

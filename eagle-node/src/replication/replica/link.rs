@@ -6,7 +6,7 @@
 //!                   └─▶ relay: the thread that keeps this node's backlog and serves its replicas
 //! ```
 //!
-//! It applies commands as a client would, over in-process connections (`LoopbackListeners`).
+//! It sends the commands to the cores over in-process connections (`LoopbackListeners`).
 
 use std::{
     io::Read,
@@ -50,6 +50,8 @@ use crate::{
 
 /// Bytes of the stream that are read at once.
 const CHUNK_BYTES: usize = 256 << 10;
+/// The most that a batch may write while the disk is nearly full.
+const LOW_DISK_WRITE_BYTES: u64 = 1 << 20;
 
 /// The socket of a link while it is open.
 pub(super) type OpenSocket = Arc<Mutex<Option<Socket>>>;
@@ -73,6 +75,8 @@ pub(super) struct PrimaryLink {
     promotion: TargetPromotionState,
     /// The primary may send a rewind on this connection.
     pub(super) has_requested_rewind: bool,
+    /// A rewind did not fit beside the data here. A full sync may, because it replaces all of it.
+    pub(super) declines_rewind: bool,
     /// What the last snapshot was for.
     loaded_kind: SyncKind,
     /// Why the last connection has ended, and the last such reason that was logged.
@@ -100,6 +104,12 @@ pub(super) fn run_link(
             None
         });
         let config = shared.config().1;
+        if config.cluster.has_control_plane() && !config.replica.ignores_maxmemory {
+            tracing::warn!(
+                "'replica-ignore-maxmemory no' has no effect: this replica may be elected, so only \
+                 its primary evicts keys"
+            );
+        }
         let (options, mode) = (link_options(&context, &config), apply_mode(&context, &config));
         let mut link = PrimaryLink {
             primary,
@@ -114,6 +124,7 @@ pub(super) fn run_link(
             fsync_tracker: None,
             promotion,
             has_requested_rewind: false,
+            declines_rewind: false,
             loaded_kind: SyncKind::Full,
             down_reason: String::new(),
             logged_reason: String::new(),
@@ -146,7 +157,7 @@ fn find_position(context: &LinkContext) -> Result<Option<ReplPosition>, Pipeline
     Ok(position)
 }
 
-fn link_options(context: &LinkContext, config: &Config) -> LinkOptions {
+pub(super) fn link_options(context: &LinkContext, config: &Config) -> LinkOptions {
     // Pools may keep another map than the configured one. Batches then take a detour.
     let has_blocks = config.cluster.first_shard_port > 0;
     let slot_map = if has_blocks { SlotMap::Blocks } else { SlotMap::Modulo };
@@ -159,13 +170,14 @@ fn link_options(context: &LinkContext, config: &Config) -> LinkOptions {
 }
 
 fn apply_mode(context: &LinkContext, config: &Config) -> ApplyMode {
-    let is_needed =
-        |name: &[u8]| [&b"multi"[..], b"exec"].iter().any(|it| it.eq_ignore_ascii_case(name));
-    let records_position = context.resume_file.is_some()
-        && context.follows_stream_exactly(config)
-        && !context.shared.pool_positions.is_any_short_of_space()
-        && !config.renamed_commands.iter().any(|(name, _)| is_needed(name));
-    ApplyMode { records_position, syncs_always: config.sync() == SyncMode::Always }
+    let records_position = context.resume_file.is_some() && context.follows_stream_exactly(config);
+    // A shard admits a batch only while it has room for a quarter of its share of the pools. What a
+    // batch writes also stays in memory until it has ended.
+    let limits = [config.pool_size_max / context.listeners.cores() as u64, config.maxmemory];
+    let limits = limits.into_iter().filter(|bytes| *bytes > 0).map(|bytes| bytes / 4);
+    let is_disk_low = context.shared.pool_positions.is_any_short_of_space();
+    let write_bytes_max = limits.chain(is_disk_low.then_some(LOW_DISK_WRITE_BYTES)).min();
+    ApplyMode { records_position, syncs_always: config.sync() == SyncMode::Always, write_bytes_max }
 }
 
 impl PrimaryLink {
@@ -312,8 +324,9 @@ impl PrimaryLink {
         self.connected_unix_ms = unix_ms();
         let is_promoted = self.promotion != TargetPromotionState::NotNeeded;
         let has_position = self.machine.has_position();
-        let may_rewind =
-            shared.key_journal.has_points() && self.context.follows_stream_exactly(config);
+        let may_rewind = shared.key_journal.has_points()
+            && !self.declines_rewind
+            && self.context.follows_stream_exactly(config);
         // A member learns of an election before the winner's stream has branched.
         let needs_branch = !has_position && shared.cluster.view().is_some();
         let mut primary = match has_position || may_rewind {

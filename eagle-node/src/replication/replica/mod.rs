@@ -6,7 +6,7 @@
 //!   REPLICAOF NO ONE    ─▶ role thread ─▶ apply everything received ─▶ clients may write
 //! ```
 //!
-//! - A full sync is received completely and verified before any local data is deleted.
+//! - A full sync is received completely, and verified to fit, before any local data is deleted.
 //! - `REPLCONF ACK` reports the applied offset, not the received one. `FACK` reports the offset
 //!   that is synced to disk.
 //! - A command that cannot be applied here ends the link, because the data would diverge. A full
@@ -37,6 +37,7 @@ pub mod relay;
 pub(crate) mod resume_file;
 mod role;
 pub(crate) mod role_file;
+mod snapshot_check;
 mod spool;
 
 use std::{

@@ -17,6 +17,8 @@ use crate::record::Record;
 
 /// A command that needs at most this many bytes is never deferred.
 const SMALL_FETCH_BYTES: u64 = 128 << 10;
+/// How many times the usual limit a command may pin that must not fail.
+const MANDATORY_FETCH_FACTOR: u64 = 4;
 /// The capacity of the scope's lists that is kept for the next command.
 const SCOPE_CAPACITY_MAX: usize = 1024;
 
@@ -30,12 +32,21 @@ pub(super) struct FetchScope {
     /// The size of the records that waiting commands have pinned, except small commands.
     pinned_bytes: u64,
     bytes_max: u64,
+    /// The current command must run, however large its records are.
+    is_mandatory: bool,
 }
 
 impl Default for FetchScope {
     fn default() -> Self {
         let (records, missing) = Default::default();
-        Self { records, missing, failed: None, pinned_bytes: 0, bytes_max: u64::MAX }
+        Self {
+            records,
+            missing,
+            failed: None,
+            pinned_bytes: 0,
+            bytes_max: u64::MAX,
+            is_mandatory: false,
+        }
     }
 }
 
@@ -89,7 +100,14 @@ impl Log {
         scope.records.shrink_to(SCOPE_CAPACITY_MAX);
         scope.missing.clear();
         scope.missing.shrink_to(SCOPE_CAPACITY_MAX);
-        scope.failed = None;
+        (scope.failed, scope.is_mandatory) = (None, false);
+    }
+
+    /// Rules out [`FetchOutcome::TooLarge`] for the current command. It may pin more than others.
+    /// Beyond that it counts as ready and reads through the mapping, which blocks: the alternative
+    /// would be to run out of memory.
+    pub fn make_fetch_mandatory(&self) {
+        self.cold.scope.borrow_mut().is_mandatory = true;
     }
 
     /// The record, if it is in memory. If not, the current command will wait for it.
@@ -154,10 +172,12 @@ impl Log {
         scope.records.dedup();
         let bytes: u64 = scope.records.iter().map(|(_, bytes)| bytes).sum();
         let pinned_by_others = scope.pinned_bytes - previous_bytes;
-        if bytes > SMALL_FETCH_BYTES.max(scope.bytes_max) {
-            return FetchOutcome::TooLarge;
+        let factor = if scope.is_mandatory { MANDATORY_FETCH_FACTOR } else { 1 };
+        let bytes_max = scope.bytes_max.saturating_mul(factor);
+        if bytes > SMALL_FETCH_BYTES.max(bytes_max) {
+            return if scope.is_mandatory { FetchOutcome::Ready } else { FetchOutcome::TooLarge };
         }
-        if bytes > SMALL_FETCH_BYTES && pinned_by_others + bytes > scope.bytes_max {
+        if bytes > SMALL_FETCH_BYTES && pinned_by_others + bytes > bytes_max {
             return FetchOutcome::Deferred;
         }
         self.queue_missing(&mut scope.missing, ReadPriority::Command);

@@ -65,7 +65,7 @@ const BAD_OVERFLOW: Error = Error::Message("ERR Invalid OVERFLOW type specified"
 const ONLY_GET: Error = Error::Message("ERR BITFIELD_RO only supports the GET subcommand");
 
 fn bitfield(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let operations = parse(OptionParser::new(call.args, 2), shard.config().string_len_max)?;
+    let operations = parse(OptionParser::new(call.args, 2), shard.string_len_max())?;
     if operations.iter().all(|operation| operation.change.is_none()) {
         return run_read_only(shard, call, &operations);
     }
@@ -102,7 +102,7 @@ fn bitfield(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn bitfield_ro(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let operations = parse(OptionParser::new(call.args, 2), shard.config().string_len_max)?;
+    let operations = parse(OptionParser::new(call.args, 2), shard.string_len_max())?;
     if operations.iter().any(|operation| operation.change.is_some()) {
         return Err(ONLY_GET);
     }
@@ -335,7 +335,7 @@ fn coalesce_ranges(changed: BTreeMap<usize, u8>) -> Vec<(usize, Vec<u8>)> {
 }
 
 fn plan_fields(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
-    let operations = parse(OptionParser::new(call.args, 2), value.shard.config().string_len_max)?;
+    let operations = parse(OptionParser::new(call.args, 2), value.shard.string_len_max())?;
     operations.iter().try_for_each(|operation| {
         value.fetch_bytes(operation.field.offset / 8..operation.last_byte() + 1)
     })

@@ -106,7 +106,7 @@ const NEITHER_BIT: Error = Error::Message("ERR The bit argument must be 1 or 0."
 fn parse_bit_offset(arg: &[u8], shard: &Shard) -> Result<usize, Error> {
     let bit_offset =
         usize::try_from(args::integer(arg).map_err(|_| BAD_OFFSET)?).map_err(|_| BAD_OFFSET)?;
-    if bit_offset / 8 < shard.config().string_len_max { Ok(bit_offset) } else { Err(BAD_OFFSET) }
+    if bit_offset / 8 < shard.string_len_max() { Ok(bit_offset) } else { Err(BAD_OFFSET) }
 }
 
 fn setbit(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {

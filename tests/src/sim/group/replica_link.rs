@@ -275,7 +275,13 @@ impl SimReplicaLink {
     }
 
     fn apply_mode(&self) -> ApplyMode {
-        ApplyMode { records_position: !self.is_short_of_space, syncs_always: false }
+        // A replica may also stop recording its position, as after `replica-read-only no`.
+        let write_bytes_max = self.is_short_of_space.then_some(128 << 10);
+        ApplyMode {
+            records_position: !self.is_short_of_space,
+            syncs_always: false,
+            write_bytes_max,
+        }
     }
 
     /// Advances the link and the role change by one step.
@@ -415,9 +421,10 @@ impl SimReplicaLink {
                     sim.cores[0].shared().primary_link.mark_up(kind);
                 }
                 LinkAction::Apply(batch) => {
-                    let sent = batch.requests().map(|bytes| self.send(sim, batch.core, bytes));
-                    let last = sent.max().ok_or("an empty batch")?;
-                    self.in_flight.push_back((batch.core, last));
+                    self.send(sim, batch.core, &batch.to_bytes());
+                    let pipeline = self.pipelines.get_mut(&batch.core).expect("it was opened");
+                    pipeline.requests += batch.requests().count() as u64 - 1;
+                    self.in_flight.push_back((batch.core, pipeline.requests));
                 }
                 LinkAction::SavePosition(saved) => self.saved = saved,
                 LinkAction::Relay(message) => relay(replicas, message, now),

@@ -132,7 +132,7 @@ impl Core {
         if !context.meta.spec.keys_are_complete(context.args) {
             return self.reply_argument_error(session, context);
         }
-        if let Err(error) = self.admit_command(context.meta.spec) {
+        if let Err(error) = self.admit_command(context.meta.spec, context.meta.scope) {
             return self.reject_started_command(session, table::row(context.meta.spec), error);
         }
         // Holding the other cores and calling their shards is cheaper than locks, if possible.

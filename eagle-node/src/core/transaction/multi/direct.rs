@@ -48,7 +48,11 @@ pub(super) fn start_exec(
 ) -> DispatchFlow {
     let is_small = transaction.count <= DIRECT_ITEMS_MAX
         && transaction.requests.len() + session.watched_keys.bytes() <= DIRECT_BYTES_MAX;
-    let mut footprint = (is_small && policy::may_run_directly(home, session))
+    let may_run_directly = match transaction.is_stream_batch {
+        true => policy::may_replay_directly,
+        false => policy::may_run_directly,
+    };
+    let mut footprint = (is_small && may_run_directly(home, session))
         .then(|| exec_footprint(home, session, &transaction));
     if let Some(footprint) = &footprint
         && join_batch(home, session, &transaction, footprint, now)
@@ -122,14 +126,15 @@ fn add_write_estimates(
     }
 }
 
-fn run_exec(
+/// Runs the requests of a direct transaction that has begun.
+pub(super) fn run_exec(
     home: &mut Core,
     session: &mut Session,
     mut transaction: Box<MultiState>,
     footprint: &TransactionFootprint,
     now: TurnTime,
 ) -> DispatchFlow {
-    let (client, protocol, count) = ((home.id, session.conn), session.protocol, transaction.count);
+    let (client, protocol) = ((home.id, session.conn), session.protocol);
     let is_aborted = !session.watched_keys.is_empty()
         && footprint.cores().iter().any(|id| {
             let core = direct::inspect(home, id);
@@ -146,8 +151,11 @@ fn run_exec(
         remove_multi_state(&mut home.metrics, session, now);
         return DispatchFlow::Next;
     }
+    let count = transaction.is_exec().then_some(transaction.count);
     let write_header = |out: &mut Vec<u8>| {
-        Reply::new(out, Protocol::Resp2).array(count);
+        if let Some(count) = count {
+            Reply::new(out, Protocol::Resp2).array(count);
+        }
         None
     };
     // The reply is withheld until the other shards have written their changes. A batch does that
@@ -181,7 +189,7 @@ fn run_exec(
         }
     }
     let Some(transaction) = &mut session.transaction else { return DispatchFlow::Next };
-    if transaction.stage != ExecStage::Preparing {
+    if transaction.stage != ExecStage::Preparing && transaction.is_exec() {
         transaction.timer = Some(timer);
     }
     DispatchFlow::Stop

@@ -45,7 +45,7 @@ impl Core {
             }
             Some(_) => {}
         }
-        let resolved = self.resolve_request(args.as_args());
+        let resolved = self.resolve_request(session, args.as_args());
         let FoundCommand::Command(row) = resolved.lookup else {
             let line = "ERR Unknown Redis command called from script";
             return refuse_call(&mut self.metrics.stats, None, line);
@@ -82,7 +82,7 @@ impl Core {
         if row.spec.writes()
             && !std::mem::replace(&mut script.has_written, true)
             && !script.allows_oom
-            && let Err(error) = self.admit_command(row.spec)
+            && let Err(error) = self.admit_command(row.spec, session.options.scope)
         {
             let mut line = String::new();
             error.write(&mut line);

@@ -104,7 +104,7 @@ pub(super) fn is_possible(home: &Core, session: &Session) -> bool {
     home.cores > 1
         && home.hold.may_ship()
         && !session.keys_are_locked()
-        && !session.options.is_replaying
+        && session.options.scope.is_client()
         && !session.replies.is_muted()
         && session.tracking.is_none()
         && home.ongoing.pause.mode().is_none()

@@ -1,0 +1,199 @@
+//! A batch of the primary's stream, which a replica runs as one transaction.
+//!
+//! ```text
+//!  #batch count requests ─┬─ many commands, no busy core ─▶ hold all cores ──────┬─▶ run, #mark, commit
+//!                         └─ otherwise: find the keys ─▶ hold cores or lock keys ┘
+//! ```
+//!
+//! It runs like an `EXEC`, but nothing is queued: the encoded requests are one argument. Each gets
+//! its own reply, and the last reply waits for the commit. `count` is their number if all are known
+//! commands with keys, and otherwise 0.
+//!
+//! A batch that is refused has changed nothing. It gets one error, and its connection closes, so
+//! that no later batch runs.
+//!
+//! The last request may be `#mark mark`, which records the position after the batch
+//! ([`eagle_shard::persistence::replica_mark`]).
+
+use eagle_resp::{Args, ArgsBatch, Decoder, OwnedArgs, number};
+use eagle_shard::{
+    command::{DEL, request_check},
+    memory::free_space::WriteSize,
+    persistence::replica_mark::SET_REPLICA_MARK,
+};
+
+use super::{MultiState, direct};
+use crate::{
+    core::{
+        BATCH_MAX, Core,
+        call::NodeHandler,
+        connection::{Session, StopReason},
+        dispatch::{
+            context::{DispatchFlow, RequestContext, RequestMeta},
+            decoder_limits,
+        },
+        hold::{
+            self,
+            direct::{HoldOutcome, TransactionFootprint},
+            policy,
+        },
+        transaction::{key_analysis::KeyScope, script::ScriptSource},
+    },
+    origin::TurnTime,
+    shared::{cluster::pool_positions::MARK_AFTER_ERROR, holds::CoreSet},
+    table::{self, FoundCommand},
+};
+
+/// The name of the request.
+pub(crate) const REQUEST_NAME: &[u8] = b"#batch";
+/// With this many commands for each other core, a batch is likely to need all of them.
+const COMMANDS_PER_CORE_MIN: u64 = 4;
+/// A larger batch may not fit in the space that a replica's shard has for any transaction, so its
+/// writes are estimated.
+const UNESTIMATED_BYTES_MAX: usize = 96 << 10;
+
+/// Turns encoded requests into one `#batch`.
+pub(crate) fn wrap(requests: &mut Vec<u8>, count: usize) {
+    let (digits, len) = (count.checked_ilog10().unwrap_or(0) + 1, requests.len());
+    let header = format!("*3\r\n$6\r\n#batch\r\n${digits}\r\n{count}\r\n${len}\r\n");
+    requests.splice(..0, header.into_bytes());
+    requests.extend_from_slice(b"\r\n");
+}
+
+/// Starts a batch.
+pub(crate) fn start(
+    core: &mut Core,
+    session: &mut Session,
+    args: Args<'_>,
+    now: TurnTime,
+) -> DispatchFlow {
+    if args.len() != 3 || session.transaction.is_some() {
+        return refuse(core, session, b"ERR A batch is malformed");
+    }
+    if session.replies.has_pending() {
+        session.stop_reason = StopReason::AwaitsReplies;
+        return DispatchFlow::Wait;
+    }
+    if core.ongoing.pause.mode().is_some() && core.waits_for_pause(session, DEL) {
+        return DispatchFlow::Wait;
+    }
+    let (count, requests) = (number::parse_u64(&args[1]).unwrap_or(0), &args[2]);
+    let mut batch = Box::new(MultiState {
+        requests: requests.to_vec(),
+        is_stream_batch: true,
+        // It has a commit of its own, because the link has chosen its size.
+        may_need_locks: true,
+        ..MultiState::default()
+    });
+    if requests.len() <= UNESTIMATED_BYTES_MAX && should_hold_all_cores(core, session, count) {
+        let mut footprint = TransactionFootprint::new(core, KeyScope::All, true);
+        footprint.write_size_on_each =
+            WriteSize { bytes: 1, grows_data: true, ..WriteSize::default() };
+        match hold::direct::begin(core, session, &footprint, now) {
+            HoldOutcome::Direct => {
+                (batch.locks_all, batch.write_command) = (true, Some(DEL));
+                return direct::run_exec(core, session, batch, &footprint, now);
+            }
+            HoldOutcome::Waits => return DispatchFlow::Wait,
+            HoldOutcome::UsesLocks => {}
+        }
+    }
+    if let Err(line) = find_keys(core, session, &mut batch) {
+        return refuse(core, session, &line);
+    }
+    let exec = table::row(table::spec_by_name("exec"));
+    let flow = direct::start_exec(core, session, exec, batch, now);
+    if flow == DispatchFlow::Wait {
+        // The request is decoded again.
+        session.transaction = None;
+    }
+    flow
+}
+
+/// Holding all cores saves finding the keys. But it stops all readers, also while it waits for the
+/// disk.
+fn should_hold_all_cores(core: &mut Core, session: &Session, count: u64) -> bool {
+    count > COMMANDS_PER_CORE_MIN * u64::from(core.cores - 1)
+        && !core.shard.has_cold_data()
+        && policy::may_replay_directly(core, session)
+        && hold::direct::may_hold(core, CoreSet::first(core.cores), KeyScope::Declared)
+}
+
+/// Records the keys and the writes of the requests. The error is that of an unknown command.
+fn find_keys(core: &mut Core, session: &Session, batch: &mut MultiState) -> Result<(), Vec<u8>> {
+    let (mut bytes, limits) =
+        (std::mem::take(&mut batch.requests), decoder_limits(&core.config, session));
+    let (mut decoded, mut from) = (ArgsBatch::default(), 0);
+    while from < bytes.len() {
+        decoded.clear();
+        match Decoder::new().decode(&mut bytes, from, &limits, BATCH_MAX, &mut decoded).consumed {
+            0 => return Err(b"ERR A batch is malformed".to_vec()),
+            consumed => from += consumed,
+        }
+        for args in (0..decoded.len()).map(|index| decoded.args(index, &bytes)) {
+            match core.resolve_request(session, args).lookup {
+                FoundCommand::Command(row) if row.spec.accepts_argc(args.len()) => {
+                    if let Some(NodeHandler::Script { source: ScriptSource::Text, .. }) =
+                        core.handler_of(row)
+                    {
+                        core.cache_script_on_all_cores(&args[1]);
+                    }
+                    batch.record(row.spec, args);
+                }
+                _ if args.len() == 2 && args[0] == *SET_REPLICA_MARK.name.as_bytes() => {
+                    batch.record(&SET_REPLICA_MARK, mark_request(core, &args[1]).as_args());
+                }
+                _ => return Err(request_check::unknown_command(args)),
+            }
+        }
+    }
+    batch.requests = bytes;
+    Ok(())
+}
+
+fn refuse(core: &mut Core, session: &mut Session, line: &[u8]) -> DispatchFlow {
+    session.close_after_error();
+    core.reply_with_error_line(session, None, line)
+}
+
+/// The request `#mark key mark`. The key belongs to this core, so each batch of the connection
+/// writes to this shard, whose log keeps them in order.
+fn mark_request(core: &Core, mark: &[u8]) -> OwnedArgs {
+    // A hash tag overrides the colocation patterns.
+    let mut keys = (0..=u16::MAX).map(u16::to_be_bytes).map(|tag| [b'{', tag[0], tag[1], b'}']);
+    let key = keys.find(|key| core.owns_key(key)).expect("each core has a slot");
+    [SET_REPLICA_MARK.name.as_bytes(), &key[..], mark].into_iter().collect()
+}
+
+/// Runs `#mark`. A batch commits even if one of its commands fails, and the process may die before
+/// the link has read that error. So the mark waits for all replies, and records whether any was an
+/// error.
+pub(crate) fn write_mark(
+    core: &mut Core,
+    session: &mut Session,
+    args: Args<'_>,
+    now: TurnTime,
+) -> DispatchFlow {
+    if args.len() != 2 || !session.is_executing_exec_queue() {
+        return refuse(core, session, b"ERR A mark belongs in a batch");
+    }
+    if session.has_other_pending_replies() {
+        session.stop_reason = StopReason::AwaitsReplies;
+        return DispatchFlow::Wait;
+    }
+    let mut mark = args[1].to_vec();
+    // The link has checked the replies of all batches but this one and the one before it.
+    if session.replies.rotate_errors() {
+        mark.last_mut().into_iter().for_each(|last| *last |= MARK_AFTER_ERROR);
+    }
+    let meta = RequestMeta {
+        scope: session.options.scope,
+        in_transaction: true,
+        durability: core.durability.durability_level(session.options.durability),
+        ..RequestMeta::plain(&SET_REPLICA_MARK, session.db, session.protocol)
+    };
+    let request = mark_request(core, &mark);
+    let context =
+        RequestContext { meta, args: request.as_args(), reply_bytes_max: usize::MAX, now };
+    core.run_data_command(session, context, core.id)
+}

@@ -1,0 +1,204 @@
+//! Checks that a replica can load its primary's snapshot, before it deletes any data for it.
+//!
+//! The size of an RDB says little about the space that its keys take in a log, because it is
+//! compressed and encodes them differently. So a sample of the keys is stored in a temporary shard,
+//! and measured there.
+
+use std::{fs::File, io};
+
+use eagle_resp::{OwnedArgs, Protocol, Reply};
+use eagle_shard::{
+    call::{Call, DbId, UnixMs},
+    rdb::snapshot::{KeyContent, RdbItem, RdbParser},
+    shard::{Shard, ShardConfig},
+};
+
+use super::{error::LinkError, link::link_options, role::LinkContext};
+use crate::{
+    client::connection::ServerConnection,
+    config::{Config, PoolMode},
+    import::rdb_reader::{self, FileRange, RdbItemSink},
+    script::library::LibrarySet,
+    shared::{
+        colocation::KeyColocation, loading::reader_count, replication::primary_link::SyncKind,
+    },
+    table,
+};
+
+/// About so many commands are measured for each shard, which gives an error of 2 %.
+const SAMPLES_PER_SHARD: u64 = 2048;
+/// No RDB takes more than this multiple of its size in a log.
+const EXPANSION_MAX: u64 = 256;
+/// The temporary shard is replaced at this size. Its capacity is the second.
+const SCRATCH_BYTES_MAX: u64 = 1 << 20;
+const SCRATCH_CAPACITY_BYTES: u64 = 64 << 20;
+
+/// The bytes of records that a snapshot may have.
+#[derive(Clone, Copy, Debug)]
+struct AvailableSpace {
+    per_shard: u64,
+    on_disk: u64,
+}
+
+impl AvailableSpace {
+    /// `None` if the node has no keys to lose, so that it can simply try.
+    fn find(
+        context: &LinkContext,
+        config: &Config,
+        (file, kind): (&File, SyncKind),
+    ) -> Result<Option<Self>, LinkError> {
+        let info =
+            ServerConnection::loopback(context.listeners.connect(0)?).request_info("default")?;
+        if (0..config.databases).all(|db| info.value(&format!("db{db}")).is_none()) {
+            return Ok(None);
+        }
+        let number = |name| info.number(name).ok_or_else(|| io::Error::other(format!("no {name}")));
+        let kept = if kind == SyncKind::Rewind { number("log_live_bytes")? } else { 0 };
+        // Both leave room for dead records. A replica's pools may exceed their limit by a quarter.
+        let in_pools = match config.pool_size_max {
+            0 => u64::MAX,
+            bytes => bytes.saturating_add(bytes / 8),
+        };
+        let on_disk = match (config.pool, eagle_pmem::free_bytes(file)) {
+            (PoolMode::None, _) | (_, Err(_)) => u64::MAX,
+            (_, Ok(free)) => free.saturating_add(number("eagle_pool_allocated_bytes")?) / 8 * 7,
+        };
+        let per_shard = in_pools.saturating_sub(kept) / context.listeners.cores() as u64;
+        Ok(Some(Self { per_shard, on_disk: on_disk.saturating_sub(kept) }))
+    }
+}
+
+/// Verifies a received RDB, and that its keys fit.
+pub(super) fn check_snapshot(
+    context: &LinkContext,
+    file: &File,
+    kind: SyncKind,
+) -> Result<(), LinkError> {
+    let (config, shards) = (context.shared.config().1, context.listeners.cores());
+    let rdb_bytes = file.metadata()?.len();
+    let space = AvailableSpace::find(context, &config, (file, kind))?
+        .filter(|space| space.per_shard.min(space.on_disk) / EXPANSION_MAX < rdb_bytes);
+    let colocation = link_options(context, &config).colocation;
+    let new_verifier = |seed| RdbVerifier {
+        config: &config,
+        colocation: &colocation,
+        bytes_per_sample: space.map(|_| rdb_bytes / (SAMPLES_PER_SHARD * shards as u64) + 1),
+        rng: fastrand::Rng::with_seed(seed),
+        scratch: None,
+        bytes_by_shard: vec![0; shards],
+    };
+    let mut verifiers: Vec<_> = (0..reader_count(shards) as u64).map(new_verifier).collect();
+    rdb_reader::read(file, !config.rdbchecksum, &mut verifiers, &|_| ())?;
+    let Some(space) = space else { return Ok(()) };
+    let sum = |shard: usize| verifiers.iter().map(|part| part.bytes_by_shard[shard]).sum::<u64>();
+    let (largest, total) = ((0..shards).map(sum).max().unwrap_or(0), (0..shards).map(sum).sum());
+    for (needed, available, limit) in [
+        (largest, space.per_shard, "a shard's share of 'pool-size-max'"),
+        (total, space.on_disk, "the disk"),
+    ] {
+        if needed > available {
+            return Err(LinkError::NoSpace { needed, available, limit });
+        }
+    }
+    Ok(())
+}
+
+/// Checks the items that one thread reads.
+struct RdbVerifier<'a> {
+    config: &'a Config,
+    colocation: &'a KeyColocation,
+    /// `None` if the keys are certain to fit.
+    bytes_per_sample: Option<u64>,
+    rng: fastrand::Rng,
+    scratch: Option<Shard>,
+    bytes_by_shard: Vec<u64>,
+}
+
+impl RdbVerifier<'_> {
+    /// Adds what a command stores, with a probability in proportion to its size.
+    fn sample(&mut self, key: &[u8], argv: &[&[u8]]) {
+        let bytes: u64 = argv.iter().map(|arg| arg.len() as u64).sum();
+        if let Some(stride) = self.bytes_per_sample.filter(|stride| self.rng.u64(..*stride) < bytes)
+        {
+            let stored = self.measure(argv).unwrap_or(bytes);
+            self.bytes_by_shard[self.colocation.shard_of_key(key).index()] +=
+                stored.saturating_mul(stride.max(bytes)) / bytes;
+        }
+    }
+
+    /// The bytes that a command adds to a log. `None` if it needs one that was not sampled.
+    fn measure(&mut self, argv: &[&[u8]]) -> Option<u64> {
+        let spec = table::find_by_name(argv[0], argv.get(1).copied())?.spec;
+        self.scratch.take_if(|shard| shard.usage().log_bytes > SCRATCH_BYTES_MAX);
+        if self.scratch.is_none() {
+            let config = ShardConfig {
+                databases: 1,
+                extent_size: 256 << 10,
+                capacity_max: SCRATCH_CAPACITY_BYTES,
+                is_memory_only: self.config.pool == PoolMode::None,
+                ..ShardConfig::default()
+            };
+            self.scratch = Shard::new(config).ok();
+        }
+        let shard = self.scratch.as_mut()?;
+        let mut limits = self.config.packed_limits();
+        if argv[0] != b"RESTORE" {
+            // It is a piece of a large value.
+            for packed in [&mut limits.hash, &mut limits.set, &mut limits.sorted_set] {
+                (packed.entries_max, packed.integers_max) = (0, 0);
+            }
+        }
+        shard.set_packed_limits(limits);
+        let (args, mut out) = (argv.iter().copied().collect::<OwnedArgs>(), Vec::new());
+        let (args, reply) = (args.as_args(), Reply::new(&mut out, Protocol::Resp2));
+        let before = shard.usage().log_live_bytes;
+        let now = UnixMs(1);
+        shard.execute(&mut Call { spec, args, db: DbId(0), now, first_key_hash: None, reply });
+        (out.first() != Some(&b'-')).then(|| shard.usage().log_live_bytes.saturating_sub(before))
+    }
+}
+
+impl RdbItemSink for RdbVerifier<'_> {
+    type Error = LinkError;
+
+    fn consume(
+        &mut self,
+        item: RdbItem,
+        snapshot: &mut RdbParser<FileRange<'_>>,
+    ) -> Result<(), LinkError> {
+        let unknown = match item {
+            RdbItem::Database(number) if number >= u64::from(self.config.databases) => {
+                return Err(LinkError::MissingDatabase { number });
+            }
+            RdbItem::Library(code) => {
+                let loaded = LibrarySet::default().with_library(&code, false).map(drop);
+                return loaded
+                    .map_err(|error| LinkError::InvalidLibrary { reason: error.to_string() });
+            }
+            RdbItem::Module(name) => format!("module {name}"),
+            // Search indexes that EagleDB cannot create.
+            RdbItem::Search(found) if !found.refused.is_empty() => found.refused.join(", "),
+            RdbItem::Key(key) => match key.value {
+                // A large value is parsed as a series of commands.
+                KeyContent::Large => {
+                    return snapshot.emit_commands(&mut |argv| {
+                        self.sample(&key.name, argv);
+                        Ok(())
+                    });
+                }
+                KeyContent::Payload(payload) => {
+                    let ttl = if key.expiry.is_some() { b"1" } else { b"0" };
+                    self.sample(&key.name, &[b"RESTORE", &key.name, ttl, &payload]);
+                    return Ok(());
+                }
+                KeyContent::Unsupported(type_name) => type_name,
+                KeyContent::Empty => return Ok(()),
+            },
+            _ => return Ok(()),
+        };
+        if self.config.import.skips_unknown {
+            return Ok(());
+        }
+        Err(LinkError::UnknownType { name: unknown })
+    }
+}
