@@ -265,22 +265,21 @@ fn a_replica_in_doubt_takes_a_full_sync() {
 fn a_batch_with_a_failed_command_is_not_trusted_after_a_crash() {
     // The file of before the failure is put back, as if the link had never read the error. The
     // command fails on the shard of the batch's first key, and on the other one.
-    let (primary, mut replica) = start_pair(2);
-    let path = replica.dir().join("eagle.resume");
-    for (full_syncs, key) in (2..).zip(["b", "c", "d"]) {
-        call(&primary, "INCR a");
+    for key in ["b", "c", "d"] {
+        let (primary, replica) = start_pair(2);
+        let replica = crash(replica, &primary, &["--databases", "8"], || ());
+        let path = replica.dir().join("eagle.resume");
+        call(&primary, &format!("INCR {key}"));
         await_offset(&replica, number(&primary, "master_repl_offset"));
-        assert_eq!(call(&replica, "CONFIG SET proto-max-bulk-len 1mb"), "OK");
+        let full_syncs = number(&primary, "sync_full");
         // It cannot repair itself before it is killed.
         assert_eq!(call(&replica, "CONFIG SET masteruser nobody masterauth wrong"), "OK");
         let before = fs::read(&path).expect("the position is recorded");
-        let mut conn = RawClient::connect(primary.address());
-        for line in ["MULTI", "INCR a", &format!("SETRANGE {key} 1100000 x"), "INCR a", "EXEC"] {
-            conn.call(&line.split(' ').collect::<Vec<_>>());
-        }
+        let lines = ["MULTI", "INCR a", &format!("MOVE {key} 9"), "INCR a", "EXEC"];
+        RawClient::connect(primary.address()).run_pipeline(lines);
         wait_until(&replica, "it diverges", || number(&replica, "eagle_link_divergences") == 1);
-        replica = crash(replica, &primary, &[], || fs::write(&path, before).expect("a file"));
-        assert_converges(&primary, &replica, full_syncs, key);
+        let replica = crash(replica, &primary, &[], || fs::write(&path, before).expect("a file"));
+        assert_converges(&primary, &replica, full_syncs + 1, key);
     }
 }
 

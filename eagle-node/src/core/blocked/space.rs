@@ -191,6 +191,7 @@ impl Core {
         self.shard.set_writers_waiting(false);
         self.ongoing.parked.move_entries(WakeOn::Space, WakeOn::NextTurn);
         self.ongoing.locks.unlock_all_keys(false);
+        self.propagate_deferred_deletions();
         self.serve_unlocked_ready_keys(now);
         self.serve_lock_waiters(now);
     }

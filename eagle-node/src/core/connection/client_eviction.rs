@@ -61,10 +61,11 @@ impl CoreClientMemory {
         if self.limit == 0 {
             return;
         }
-        let is_counted = session.close_state != CloseState::Closed;
+        // A large write of the primary must not disconnect the clients of its replicas.
+        let is_counted =
+            session.close_state != CloseState::Closed && !session.options.scope.is_replayed();
         let bytes = if is_counted { session.memory() as u64 } else { 0 };
-        let class = (is_counted && !session.options.no_evict && !session.is_internal())
-            .then(|| size_class_of(bytes));
+        let class = (is_counted && !session.options.no_evict).then(|| size_class_of(bytes));
         self.replace(session, SessionUsage { bytes, class }, client_memory);
     }
 
