@@ -195,6 +195,7 @@ fn replconf(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 fn add_capability(handshake: &mut ReplicaHandshake, name: &[u8]) {
     handshake.supports_psync2 |= is_keyword(name, "psync2");
     handshake.is_eagledb |= is_keyword(name, "eagledb");
+    handshake.syncs_on_request |= is_keyword(name, "eagle-fsync");
     handshake.is_redis_8 |= is_keyword(name, "rdb-channel-repl");
 }
 

@@ -119,6 +119,12 @@ impl WaitOptions {
         let replicas = replicas.ok_or(Error::Message(REPLICAS))?;
         Ok(Self { needs_local_sync: local == 1, replicas, timeout_ms: parse_timeout(&args[3])? })
     }
+
+    /// Whether the reply waits for the cores' syncs, which include those of all in-sync replicas.
+    /// With automatic failover any of these nodes may be elected, so some of them are not enough.
+    fn awaits_cores(&self, core: &Core) -> bool {
+        self.needs_local_sync || self.replicas > 0 && core.config().cluster.has_control_plane()
+    }
 }
 
 fn waitaof_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
@@ -148,7 +154,7 @@ fn waitaof_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcom
             conn,
             acks,
             deadline_us(options.timeout_ms, call.now),
-            !options.needs_local_sync,
+            !options.awaits_cores(core),
         );
     }
     Ok(StartOutcome::FanOut)
@@ -157,7 +163,7 @@ fn waitaof_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcom
 fn waitaof_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     let options = WaitOptions::parse(call.args).expect("validated before the fan-out");
     let deadline = deadline_us(options.timeout_ms, call.now);
-    let payload = match (options.needs_local_sync, options.replicas) {
+    let payload = match (options.awaits_cores(core), options.replicas) {
         (true, _) => core.report_synced_in_window(0..deadline),
         (false, 0) => core.report_synced_in_window(0..0),
         // Report at the deadline, or when the core is notified that enough replicas have

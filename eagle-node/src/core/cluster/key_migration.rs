@@ -26,7 +26,7 @@ use crate::{
         blocked::table::WakeOn,
         connection::{Session, StopReason},
         dispatch::context::{RequestContext, RequestMeta},
-        durability::commit_gate::DurablePosition,
+        durability::commit_gate::{DurabilityLevel, DurablePosition},
         rpc::message::RequestKind,
         transaction::fan_out::{FanOut, FanOutKind},
     },
@@ -120,10 +120,13 @@ impl Core {
         if self.cluster().is_none_or(|(view, _)| view.topology.key_migrations().next().is_none()) {
             return 0;
         }
+        let level = DurabilityLevel::Written;
         match self.server_state_error_for(CommandFlags::WRITE) {
-            None => self.durability.gate.replicas.require_batch(),
+            None => self.durability.gate.replicas.require_batch(level),
             // Without enough replicas, no further batch is acknowledged.
-            Some(_) => self.durability.gate.replicas.batch_for_read(std::iter::empty(), true),
+            Some(_) => {
+                self.durability.gate.replicas.batch_for_read(std::iter::empty(), true, level)
+            }
         }
     }
 
@@ -143,7 +146,9 @@ impl Core {
         let position =
             DurablePosition::new(self.shard.log_position(), self.durability.durability_level(None));
         self.durability.storage.request_durability(position, self.durability.gate.watermarks());
-        Some(DurablePosition { replica_batch, ..position })
+        let position = DurablePosition { replica_batch, ..position };
+        self.durability.gate.replicas.request(position);
+        Some(position)
     }
 
     /// Whether this connection delivers keys for an interrupted `MIGRATE`, or from a replaced

@@ -72,6 +72,12 @@ impl CommandCaller {
     }
 }
 
+/// The replication batch that a reply waits for if it exposes these keys; 0 for none.
+pub(crate) fn batch_for_read(core: &Core, context: &RequestContext<'_>) -> u64 {
+    let (hashes, meta) = (context.key_hashes(core.hash_seed), &context.meta);
+    core.durability.gate.replicas.batch_for_read(hashes, meta.spec.keys.is_empty(), meta.durability)
+}
+
 impl Core {
     /// Executes a command on this core's shard for a session.
     #[inline]
@@ -324,13 +330,15 @@ impl Core {
         let durable_position = if context.meta.spec.writes() {
             self.mark_keys_dirty(context);
             // The last record of a transaction carries the durable position for all of it.
-            let replica_batch = self.durability.gate.replicas.require_batch();
-            let position = DurablePosition::new(self.shard.log_position(), context.meta.durability);
-            (!in_log_transaction).then_some(DurablePosition { replica_batch, ..position })
+            (!in_log_transaction).then(|| DurablePosition {
+                replica_batch: self.durability.gate.replicas.require_batch(context.meta.durability),
+                ..DurablePosition::new(self.shard.log_position(), context.meta.durability)
+            })
         } else {
             self.read_durable_position(context)
         };
         if let Some(durable_position) = durable_position {
+            self.durability.gate.replicas.request(durable_position);
             self.durability
                 .storage
                 .request_durability(durable_position, self.durability.gate.watermarks());
@@ -417,12 +425,7 @@ impl Core {
     /// The same in a cluster with replicas.
     #[cold]
     fn read_position_with_replicas(&self, context: &RequestContext<'_>) -> Option<DurablePosition> {
-        let reads_all = context.meta.spec.keys.is_empty();
-        let replica_batch = self
-            .durability
-            .gate
-            .replicas
-            .batch_for_read(context.key_hashes(self.hash_seed), reads_all);
+        let replica_batch = batch_for_read(self, context);
         let position = self.read_log_position(context);
         let start = LogPosition::from_raw(0);
         (replica_batch > 0 || position.is_some()).then(|| {

@@ -65,8 +65,8 @@ pub struct DurablePosition {
     pub position: LogPosition,
     /// The required level.
     pub level: DurabilityLevel,
-    /// The numbered batch of the replication stream that all in-sync replicas must have; 0 for
-    /// none.
+    /// The numbered batch of the replication stream that all in-sync replicas must have at that
+    /// level; 0 for none.
     pub replica_batch: u64,
     /// The sync round that covers what the reply exposes of other shards; 0 for none.
     pub sync_round: u64,
@@ -115,6 +115,8 @@ pub struct DurableWatermarks {
     pub synced: LogPosition,
     /// All in-sync replicas have the replication batches up to this number.
     pub replica_batch: u64,
+    /// They have also served the sync requests of the batches up to this number.
+    pub synced_replica_batch: u64,
     /// The last sync round that has ended.
     pub sync_round: u64,
 }
@@ -123,7 +125,13 @@ impl DurableWatermarks {
     /// With the same position for both levels.
     #[must_use]
     pub fn all_at(position: LogPosition) -> Self {
-        Self { written: position, synced: position, replica_batch: u64::MAX, sync_round: 0 }
+        Self {
+            written: position,
+            synced: position,
+            replica_batch: u64::MAX,
+            synced_replica_batch: u64::MAX,
+            sync_round: 0,
+        }
     }
 
     /// The position at this level.
@@ -135,12 +143,23 @@ impl DurableWatermarks {
         }
     }
 
+    /// Whether the replicas have reached this durable position.
+    #[inline]
+    #[must_use]
+    pub fn is_replicated(self, durable_position: DurablePosition) -> bool {
+        let reached = match durable_position.level {
+            DurabilityLevel::Written => self.replica_batch,
+            DurabilityLevel::Synced => self.synced_replica_batch,
+        };
+        durable_position.replica_batch <= reached
+    }
+
     /// Whether the log has reached this durable position.
     #[inline]
     #[must_use]
     pub fn covers(self, durable_position: DurablePosition) -> bool {
         durable_position.position <= self.at(durable_position.level)
-            && durable_position.replica_batch <= self.replica_batch
+            && self.is_replicated(durable_position)
             && durable_position.sync_round <= self.sync_round
     }
 }
@@ -301,12 +320,16 @@ impl CommitGate {
     #[inline]
     #[must_use]
     pub fn watermarks(&self) -> DurableWatermarks {
-        let replica_batch = self.replicas.acked_batch();
+        let reached = DurableWatermarks {
+            replica_batch: self.replicas.acked_batch(),
+            synced_replica_batch: self.replicas.synced_batch(),
+            ..self.watermarks
+        };
         match self.first_unstable() {
-            None => DurableWatermarks { replica_batch, ..self.watermarks },
+            None => reached,
             Some(position) => {
                 let synced = self.watermarks.synced.min(position);
-                DurableWatermarks { synced, replica_batch, ..self.watermarks }
+                DurableWatermarks { synced, ..reached }
             }
         }
     }

@@ -47,7 +47,7 @@ use crate::{
         connection::{Session, StopReason, command_memory::STEP_BYTES_MIN, replies::MuteMode},
         dispatch::{
             context::{RequestContext, RequestMeta},
-            execute::{CommandCaller, NoReply},
+            execute::{CommandCaller, NoReply, batch_for_read},
         },
         durability::{
             commit_gate::{DurabilityLevel, DurablePosition},
@@ -536,7 +536,7 @@ pub(super) fn call_with_hashes(
     }
     // The holder's next replication batch follows all changes of the held core so far.
     Ok(position.filter(|position| position.replica_batch > 0).map(|_| DurablePosition {
-        replica_batch: home.durability.gate.replicas.require_batch(),
+        replica_batch: home.durability.gate.replicas.require_batch(DurabilityLevel::Written),
         ..DurablePosition::new(home.shard.log_position(), DurabilityLevel::Written)
     }))
 }
@@ -554,18 +554,22 @@ fn call_synced(
     let meta = RequestMeta { durability: DurabilityLevel::Written, ..context.meta };
     let replicated = call_with_hashes(home, to, &RequestContext { meta, ..*context }, hashes, out)?;
     let core = core_at(home, to);
+    let needs_replicas = replicated.is_some() || batch_for_read(core, context) > 0;
     let unsynced = match context.meta.spec.writes() {
         true => core.durability.gate.commits_need_file_io().then(|| core.shard.log_position()),
         false => core.read_log_position(context),
     };
     if let Some(position) = unsynced {
         sync_round::require_sync(use_core(home, to), position);
-    } else if replicated.is_none() {
+    } else if !needs_replicas {
         return Ok(None);
     }
     // A later condition of a script replaces the earlier ones, so all have the same level.
     let own = DurablePosition {
-        replica_batch: replicated.map_or(0, |position| position.replica_batch),
+        replica_batch: match needs_replicas {
+            true => home.durability.gate.replicas.require_batch(DurabilityLevel::Synced),
+            false => 0,
+        },
         sync_round: unsynced.map_or(0, |_| sync_round::require_round(home)),
         ..DurablePosition::new(home.shard.log_position(), DurabilityLevel::Synced)
     };

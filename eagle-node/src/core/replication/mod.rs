@@ -64,6 +64,8 @@ pub struct StreamBatchId {
     /// The generation of the core's *replica gate*, which makes replies wait for replicas. It
     /// identifies the period for which the gate was enabled.
     pub generation: u64,
+    /// A reply waits until the replicas have synced it.
+    pub requests_sync: bool,
 }
 
 /// An event of the stream.
@@ -384,12 +386,8 @@ impl Core {
         actions.attach_replicas.append(&mut self.ongoing.replication.sync_requests);
         let pending = &mut self.ongoing.replication.pending;
         let has_events = !pending.events.is_empty();
-        let batch_id = self.durability.gate.replicas.seal_batch(has_events);
-        pending.batch_id = batch_id.map(|(number, generation)| StreamBatchId {
-            core: self.id,
-            number,
-            generation,
-        });
+        let batch_id = self.durability.gate.replicas.seal_batch(self.id, has_events);
+        pending.batch_id = batch_id;
         if !has_events && batch_id.is_none() && pending.journal_point.is_none() {
             return;
         }
@@ -422,7 +420,9 @@ impl Core {
             let replica_gate = &mut self.durability.gate.replicas;
             replica_gate.set_generation(generation);
             if generation > 0 {
-                replica_gate.set_acked(self.shared.replicas.acked_batch(self.id));
+                let replicas = &self.shared.replicas;
+                replica_gate
+                    .set_acked(replicas.acked_batch(self.id), replicas.synced_batch(self.id));
             }
         }
     }

@@ -11,11 +11,72 @@
 //! The replication thread reports up to which batch all replicas have acknowledged
 //! ([`crate::replication::primary`]). The reply to a write waits for the next batch. A read waits
 //! if it exposes a key with an unacknowledged change.
+//!
+//! A reply that promises a sync must hold on whichever node is elected after a power failure. Its
+//! batch carries a *sync request*, and it waits until all in-sync replicas have synced that batch.
+//! Other replies do not wait for those syncs.
 
-use crate::core::durability::commit_gate::KeyFilter;
+use std::collections::VecDeque;
+
+use eagle_pmem::LogPosition;
+
+use super::StreamBatchId;
+use crate::{
+    core::durability::commit_gate::{DurabilityLevel, DurablePosition, KeyFilter},
+    origin::CoreId,
+};
+
+/// The keys whose changes the replicas may lack at one level of durability.
+#[derive(Debug)]
+struct DirtyKeys {
+    /// Bloom filters: `current` for the batches up to `current_until`, and `next` for later ones.
+    current: KeyFilter,
+    current_until: u64,
+    next: KeyFilter,
+    /// The sealed batch that covers all of `next`, if there is one.
+    next_until: Option<u64>,
+}
+
+impl Default for DirtyKeys {
+    fn default() -> Self {
+        let (current, next) = (KeyFilter::new(), KeyFilter::new());
+        Self { current, current_until: 0, next, next_until: None }
+    }
+}
+
+impl DirtyKeys {
+    fn mark(&mut self, hash: Option<u64>) {
+        self.next_until = None;
+        match hash {
+            Some(hash) => self.next.set(hash),
+            None => self.next.set_all(),
+        }
+    }
+
+    /// Records that this batch covers all changes so far.
+    fn seal(&mut self, batch: u64) {
+        self.next_until.get_or_insert(batch);
+        self.rotate();
+    }
+
+    /// Forgets the keys of the batches up to this one.
+    fn release(&mut self, batch: u64) {
+        while self.current.has_keys() && batch >= self.current_until {
+            self.current.clear();
+            self.rotate();
+        }
+    }
+
+    fn rotate(&mut self) {
+        if let Some(until) = self.next_until.filter(|_| !self.current.has_keys()) {
+            self.current_until = until;
+            std::mem::swap(&mut self.current, &mut self.next);
+        }
+    }
+}
 
 /// A core's acknowledged replication batches, and the keys changed since. See the [module](self).
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct ReplicaGate {
     /// Identifies the period in which replies wait for replicas, as the replication thread counts
     /// it; 0 if they do not wait.
@@ -24,26 +85,13 @@ pub struct ReplicaGate {
     acked_batch: u64,
     /// A batch must be flushed, even if nothing has changed.
     is_batch_due: bool,
-    /// Bloom filters of changed keys: `current` for the batches up to `current_until`, and `next`
-    /// for later ones.
-    next: KeyFilter,
-    current: KeyFilter,
-    current_until: u64,
-}
-
-impl Default for ReplicaGate {
-    fn default() -> Self {
-        let (next, current) = (KeyFilter::new(), KeyFilter::new());
-        Self {
-            generation: 0,
-            sent_batch: 0,
-            acked_batch: 0,
-            is_batch_due: false,
-            next,
-            current,
-            current_until: 0,
-        }
-    }
+    /// That batch must carry a sync request.
+    is_sync_due: bool,
+    /// The batches whose sync requests are outstanding, and the last one that is synced.
+    syncing_batches: VecDeque<u64>,
+    synced_batch: u64,
+    /// Indexed by [`DurabilityLevel`].
+    dirty_keys: [DirtyKeys; 2],
 }
 
 impl ReplicaGate {
@@ -59,8 +107,11 @@ impl ReplicaGate {
         if self.generation != generation {
             self.generation = generation;
             self.is_batch_due = generation > 0;
-            self.next.clear();
-            self.current.clear();
+            // The replication thread drops the batches of an earlier generation.
+            self.is_sync_due |= !self.syncing_batches.is_empty();
+            self.dirty_keys = Default::default();
+            // It is unknown which earlier changes the replicas have synced.
+            self.dirty_keys[DurabilityLevel::Synced as usize].mark(None);
         }
     }
 
@@ -71,76 +122,106 @@ impl ReplicaGate {
         if self.is_on() { self.acked_batch } else { u64::MAX }
     }
 
+    /// The last batch that is acknowledged, with no outstanding sync request up to it.
+    #[inline]
+    #[must_use]
+    pub fn synced_batch(&self) -> u64 {
+        if !self.is_on() {
+            return u64::MAX;
+        }
+        let before_request = self.syncing_batches.front().map_or(u64::MAX, |first| first - 1);
+        self.acked_batch.min(before_request).max(self.synced_batch)
+    }
+
     /// Whether no reply waits for replicas.
     #[must_use]
     pub fn is_fully_acked(&self) -> bool {
-        !self.is_on() || !self.is_batch_due && self.acked_batch >= self.sent_batch
+        let released = self.acked_batch.min(self.synced_batch());
+        !self.is_on() || !self.is_batch_due && released >= self.sent_batch
     }
 
-    /// Records that all in-sync replicas have acknowledged the batches up to this number.
-    pub fn set_acked(&mut self, acked: u64) {
-        self.acked_batch = acked;
-        if self.current.has_keys() && acked >= self.current_until {
-            self.current.clear();
-            self.current_until = self.latest_batch();
-            std::mem::swap(&mut self.current, &mut self.next);
+    /// Records up to which batch all in-sync replicas have acknowledged, and have synced.
+    pub fn set_acked(&mut self, acked: u64, synced: u64) {
+        (self.acked_batch, self.synced_batch) = (acked, synced);
+        while self.syncing_batches.front().is_some_and(|batch| *batch <= synced) {
+            self.syncing_batches.pop_front();
         }
-    }
-
-    /// The batch that includes all changes so far.
-    fn latest_batch(&self) -> u64 {
-        self.sent_batch + u64::from(self.is_batch_due)
+        self.dirty_keys[DurabilityLevel::Written as usize].release(acked);
+        self.dirty_keys[DurabilityLevel::Synced as usize].release(synced);
     }
 
     /// The batch that a reply must wait for if it exposes all changes so far; 0 for none.
-    pub fn require_batch(&mut self) -> u64 {
-        self.is_batch_due |= self.is_on();
-        if self.is_on() { self.latest_batch() } else { 0 }
+    #[inline]
+    pub fn require_batch(&mut self, level: DurabilityLevel) -> u64 {
+        if !self.is_on() {
+            return 0;
+        }
+        self.is_batch_due = true;
+        self.is_sync_due |= level == DurabilityLevel::Synced;
+        self.sent_batch + 1
+    }
+
+    /// The same as the condition of a reply that needs nothing of this core's log.
+    pub fn require_position(&mut self, level: DurabilityLevel) -> Option<DurablePosition> {
+        let start = DurablePosition::new(LogPosition::from_raw(0), level);
+        self.is_on().then(|| DurablePosition { replica_batch: self.require_batch(level), ..start })
+    }
+
+    /// Records that a reply waits for this position, whose batch may not be due yet.
+    #[inline]
+    pub fn request(&mut self, position: DurablePosition) {
+        if position.replica_batch > self.sent_batch {
+            self.require_batch(position.level);
+        }
     }
 
     /// Records a write to a key, or with `None` to any key.
     pub fn mark_dirty(&mut self, hash: Option<u64>) {
         if self.is_on() {
             self.is_batch_due = true;
-            match hash {
-                Some(hash) => self.next.set(hash),
-                None => self.next.set_all(),
-            }
+            self.dirty_keys.iter_mut().for_each(|keys| keys.mark(hash));
         }
     }
 
-    /// The batch that a read of these keys must wait for; 0 for none. A keyless command reads all
-    /// keys.
+    /// The batch that a read of these keys must wait for, after [`Self::request`]; 0 for none. A
+    /// keyless command reads all keys.
     #[must_use]
-    pub fn batch_for_read(&self, mut hashes: impl Iterator<Item = u64>, reads_all: bool) -> u64 {
-        let (mut in_current, next) = (reads_all && self.current.has_keys(), &self.next);
+    pub fn batch_for_read(
+        &self,
+        mut hashes: impl Iterator<Item = u64>,
+        reads_all: bool,
+        level: DurabilityLevel,
+    ) -> u64 {
+        let keys = &self.dirty_keys[level as usize];
+        let mut in_current = reads_all && keys.current.has_keys();
         let is_in_next = |hash| {
-            in_current |= self.current.may_contain(hash);
-            next.may_contain(hash)
+            in_current |= keys.current.may_contain(hash);
+            keys.next.may_contain(hash)
         };
         if !self.is_on() {
             0
-        } else if reads_all && next.has_keys() || hashes.any(is_in_next) {
-            self.latest_batch()
+        } else if reads_all && keys.next.has_keys() || hashes.any(is_in_next) {
+            keys.next_until.unwrap_or(self.sent_batch + 1)
         } else if in_current {
-            self.current_until
+            keys.current_until
         } else {
             0
         }
     }
 
-    /// Ends the turn. Returns the number of the batch to flush, if there is one, and the gate's
-    /// generation.
-    pub fn seal_batch(&mut self, has_events: bool) -> Option<(u64, u64)> {
+    /// Ends the turn of this core. Returns the batch to flush, if there is one.
+    pub fn seal_batch(&mut self, core: CoreId, has_events: bool) -> Option<StreamBatchId> {
         if !self.is_on() || !(self.is_batch_due || has_events) {
             return None;
         }
-        (self.sent_batch, self.is_batch_due) = (self.sent_batch + 1, false);
-        if !self.current.has_keys() {
-            self.current_until = self.sent_batch;
-            std::mem::swap(&mut self.current, &mut self.next);
+        let (number, requests_sync) = (self.sent_batch + 1, std::mem::take(&mut self.is_sync_due));
+        (self.sent_batch, self.is_batch_due) = (number, false);
+        self.dirty_keys[DurabilityLevel::Written as usize].seal(number);
+        if requests_sync {
+            self.syncing_batches.push_back(number);
+            self.dirty_keys[DurabilityLevel::Synced as usize].seal(number);
         }
-        Some((self.sent_batch, self.generation))
+        Some(StreamBatchId { core, number, generation: self.generation, requests_sync })
     }
 
     /// Forces a batch in this turn, as a heartbeat for the replication thread.
@@ -151,36 +232,68 @@ impl ReplicaGate {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{
+        DurabilityLevel::{Synced, Written},
+        *,
+    };
+
+    fn seal(gate: &mut ReplicaGate, has_events: bool) -> Option<(u64, u64)> {
+        gate.seal_batch(CoreId(0), has_events).map(|batch| (batch.number, batch.generation))
+    }
 
     #[test]
     fn key_is_dirty_until_all_replicas_acknowledge() {
         // Covers the changes of two turns, including one that starts before the first is
         // acknowledged.
         let mut gate = ReplicaGate::default();
-        let batch_of = |gate: &ReplicaGate, hash| gate.batch_for_read([hash].into_iter(), false);
+        let batch_of =
+            |gate: &ReplicaGate, hash| gate.batch_for_read([hash].into_iter(), false, Written);
         gate.mark_dirty(Some(1));
         assert_eq!(
-            (gate.require_batch(), batch_of(&gate, 1), gate.acked_batch()),
+            (gate.require_batch(Written), batch_of(&gate, 1), gate.acked_batch()),
             (0, 0, u64::MAX)
         );
         gate.set_generation(1);
         gate.mark_dirty(Some(1));
-        assert_eq!((gate.require_batch(), batch_of(&gate, 1), batch_of(&gate, 2)), (1, 1, 0));
-        assert_eq!((gate.seal_batch(true), gate.seal_batch(false)), (Some((1, 1)), None));
+        assert_eq!(
+            (gate.require_batch(Written), batch_of(&gate, 1), batch_of(&gate, 2)),
+            (1, 1, 0)
+        );
+        assert_eq!((seal(&mut gate, true), seal(&mut gate, false)), (Some((1, 1)), None));
         assert!(!gate.is_fully_acked(), "the batch is in flight");
         gate.mark_dirty(Some(2));
         assert_eq!([1, 2].map(|hash| batch_of(&gate, hash)), [1, 2]);
-        assert_eq!(gate.batch_for_read([].into_iter(), true), 2);
-        gate.set_acked(1);
+        assert_eq!(gate.batch_for_read([].into_iter(), true, Written), 2);
+        gate.set_acked(1, 0);
         assert_eq!([1, 2].map(|hash| batch_of(&gate, hash)), [0, 2]);
-        assert_eq!(gate.seal_batch(true), Some((2, 1)));
+        assert_eq!(seal(&mut gate, true), Some((2, 1)));
         gate.mark_dirty(None);
         assert_eq!((batch_of(&gate, 7), gate.acked_batch()), (3, 1));
-        gate.seal_batch(true);
-        gate.set_acked(3);
-        gate.set_acked(3);
+        seal(&mut gate, true);
+        gate.set_acked(3, 0);
+        gate.set_acked(3, 0);
         assert!(gate.is_fully_acked());
-        assert_eq!((batch_of(&gate, 2), batch_of(&gate, 7), gate.require_batch()), (0, 0, 4));
+        assert_eq!(
+            (batch_of(&gate, 2), batch_of(&gate, 7), gate.require_batch(Written)),
+            (0, 0, 4)
+        );
+    }
+
+    #[test]
+    fn only_a_reply_that_promises_a_sync_waits_for_the_syncs_of_replicas() {
+        // It reads a key whose writer has asked for no sync.
+        let mut gate = ReplicaGate::default();
+        let batch_of = |gate: &ReplicaGate, at| gate.batch_for_read([1].into_iter(), false, at);
+        gate.set_generation(1);
+        gate.mark_dirty(Some(1));
+        seal(&mut gate, true);
+        gate.set_acked(1, 0);
+        assert_eq!((batch_of(&gate, Written), batch_of(&gate, Synced)), (0, 2));
+        gate.request(DurablePosition { level: Synced, ..DurablePosition::replica_batch(2) });
+        assert!(gate.seal_batch(CoreId(0), false).is_some_and(|batch| batch.requests_sync));
+        gate.set_acked(2, 0);
+        assert_eq!((gate.acked_batch(), gate.synced_batch(), gate.is_fully_acked()), (2, 1, false));
+        gate.set_acked(2, 2);
+        assert_eq!((gate.synced_batch(), batch_of(&gate, Synced)), (2, 0));
     }
 }

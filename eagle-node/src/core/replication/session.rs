@@ -35,6 +35,8 @@ pub struct ReplicaHandshake {
     pub user: Vec<u8>,
     /// It is an EagleDB (`capa eagledb`).
     pub is_eagledb: bool,
+    /// It syncs its pools at once after `REPLCONF GETACK` (`capa eagle-fsync`).
+    pub syncs_on_request: bool,
     /// The address that it announces. If empty, the address of its connection applies.
     pub ip: String,
     /// It supports changes of the replication ID (`capa psync2`).

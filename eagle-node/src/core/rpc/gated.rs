@@ -134,12 +134,16 @@ impl Core {
         }
     }
 
-    /// A report on whether all of this core's writes so far are synced. It is sent once they are,
-    /// or at the end of `window_us` (monotonic microseconds), but not before its start. A sync is
-    /// started immediately.
+    /// A report on whether all of this core's writes so far are synced, here and on the in-sync
+    /// replicas. It is sent once they are, or at the end of `window_us` (monotonic microseconds),
+    /// but not before its start. A sync is started immediately.
     pub fn report_synced_in_window(&mut self, window_us: Range<u64>) -> ReportPayload {
-        let durable_position =
-            DurablePosition::new(self.shard.log_position(), DurabilityLevel::Synced);
+        let (replicas, level) = (&mut self.durability.gate.replicas, DurabilityLevel::Synced);
+        let durable_position = DurablePosition {
+            replica_batch: replicas.batch_for_read(std::iter::empty(), true, level),
+            ..DurablePosition::new(self.shard.log_position(), level)
+        };
+        replicas.request(durable_position);
         if self.durability.gate.commits_need_file_io() {
             self.durability
                 .storage

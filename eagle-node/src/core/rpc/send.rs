@@ -16,7 +16,6 @@ use crate::{
         Core,
         connection::{CloseState, Session, StopReason, table::find_session},
         dispatch::context::RequestContext,
-        durability::commit_gate::DurablePosition,
         event::CoreActions,
         rpc::{
             link::IN_FLIGHT_BYTES_MAX,
@@ -108,13 +107,13 @@ impl Core {
         // flushed its changes before this response, so this core's next replication batch comes
         // after them.
         let is_unreplicated = matches!(outcome, RequestOutcome::Unreplicated { .. });
-        let replicated =
-            if is_unreplicated { self.durability.gate.replicas.require_batch() } else { 0 };
-        let gate = (replicated > 0).then(|| DurablePosition::replica_batch(replicated));
         let is_demoted = is_unreplicated && self.is_demoted();
         let Some(session) = find_session(&mut self.sessions.all, conn) else {
             return;
         };
+        let level = self.durability.durability_level(session.options.durability);
+        let replicas = &mut self.durability.gate.replicas;
+        let gate = if is_unreplicated { replicas.require_position(level) } else { None };
         // A transaction must not wait for a reply that will never come.
         let is_in_transaction = session.is_in_transaction();
         let is_reply =

@@ -578,8 +578,7 @@ impl Core {
         let is_reply = matches!(request_id, RequestId::Reply { .. });
         let (skips_replicas, mut is_unreplicated) = (in_transaction && (writes || is_reply), false);
         let waits_for = |position: DurablePosition| {
-            is_unreplicated =
-                skips_replicas && !writes && position.replica_batch > watermarks.replica_batch;
+            is_unreplicated = skips_replicas && !writes && !watermarks.is_replicated(position);
             if skips_replicas { DurablePosition { replica_batch: 0, ..position } } else { position }
         };
         match executed.map(|executed| executed.durable_position.map(waits_for)) {

@@ -533,11 +533,7 @@ impl Core {
     /// Passes a fan-out's reply to its session.
     pub(crate) fn deliver_fan_out_reply(&mut self, finished: &FinishedFanOut, now: TurnTime) {
         // The batch of the replication stream that replicas must acknowledge first; 0 for none.
-        let replicated = match finished {
-            FinishedFanOut { writes: true, .. } => self.durability.gate.replicas.require_batch(),
-            FinishedFanOut { lists_slot_keys: true, .. } => self.batch_with_deletions(),
-            _ => 0,
-        };
+        let replicated = if finished.lists_slot_keys { self.batch_with_deletions() } else { 0 };
         if finished.drops_idle_index && std::mem::take(&mut self.ongoing.is_dropping_idle_index) {
             self.ongoing.locks.unlock_all_keys(true);
             self.propagate_deferred_deletions();
@@ -553,7 +549,11 @@ impl Core {
         }
         let is_in_transaction = session.is_in_transaction();
         if finished.failure.is_none() || is_in_transaction {
-            let end = (replicated > 0).then(|| DurablePosition::replica_batch(replicated));
+            let level = self.durability.durability_level(session.options.durability);
+            let end = match finished.writes {
+                true => self.durability.gate.replicas.require_position(level),
+                false => (replicated > 0).then(|| DurablePosition::replica_batch(replicated)),
+            };
             session.replies.fill_slot(finished.reply_slot, &finished.reply, end);
         }
         let can_resume = session.may_resume_after_reply();

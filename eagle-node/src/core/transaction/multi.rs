@@ -637,8 +637,9 @@ impl Core {
             self.sessions.mark_for_flush(session.conn);
         }
         // Its end enters the replication stream in this turn.
-        let replica_batch = if writes { self.durability.gate.replicas.require_batch() } else { 0 };
-        let end = (replica_batch > 0).then(|| DurablePosition::replica_batch(replica_batch));
+        let level = self.durability.durability_level(session.options.durability);
+        let end = if writes { self.durability.gate.replicas.require_position(level) } else { None };
+        let replica_batch = end.map_or(0, |end| end.replica_batch);
         let durable_position =
             durable_position.filter(|_| self.durability.gate.commits_need_file_io());
         let all =

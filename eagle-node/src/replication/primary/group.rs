@@ -35,6 +35,10 @@ pub(super) struct GroupState {
     view_version: u64,
     /// Batches whose replies the cores are holding, and the stream offset after each.
     pending_batches: VecDeque<(u64, StreamBatchId)>,
+    /// The same for their sync requests, with the offset after the last command.
+    pending_syncs: VecDeque<(u64, StreamBatchId)>,
+    /// The stream asks the replicas to sync up to this offset.
+    sync_requested_offset: u64,
     /// Counts the announcements that replies must wait for replicas. `gated_cores` have seen the
     /// last, so they hold their replies.
     gate_generation: u64,
@@ -48,6 +52,8 @@ impl GroupState {
             in_sync: InSyncSet::default(),
             view_version: u64::MAX,
             pending_batches: VecDeque::new(),
+            pending_syncs: VecDeque::new(),
+            sync_requested_offset: 0,
             gate_generation: 0,
             gated_cores: BTreeSet::new(),
             started,
@@ -64,6 +70,30 @@ fn acked_offset(link: &ReplicaLink) -> Option<u64> {
     link.acked_offsets[0].filter(|_| matches!(link.state, ReplicaState::Online))
 }
 
+/// The offset that a replica has synced. A node without pools never syncs, and an older release
+/// does not on request. Replies only wait until those have applied a write.
+fn synced_offset(link: &ReplicaLink) -> u64 {
+    link.acked_offsets[usize::from(link.sync_request.handshake.syncs_on_request)].unwrap_or(0)
+}
+
+/// Queues a batch. It replaces an earlier one of its core at the same offset.
+fn push_batch(queue: &mut VecDeque<(u64, StreamBatchId)>, end: u64, batch_id: StreamBatchId) {
+    let at_end = queue.iter_mut().rev().take_while(|(offset, _)| *offset == end);
+    match at_end.map(|(_, known)| known).find(|known| known.core == batch_id.core) {
+        Some(known) => *known = batch_id,
+        None => queue.push_back((end, batch_id)),
+    }
+}
+
+/// Removes the batches up to an offset.
+fn drain_batches(
+    queue: &mut VecDeque<(u64, StreamBatchId)>,
+    until: Option<u64>,
+) -> impl Iterator<Item = StreamBatchId> {
+    let count = queue.iter().take_while(|(offset, _)| Some(*offset) <= until).count();
+    queue.drain(..count).map(|(_, batch_id)| batch_id)
+}
+
 /// The nodes that have missed three heartbeats, such as a primary that has just been replaced. A
 /// new primary gives them no time to reconnect.
 fn silent_nodes(view: &ClusterView) -> impl Iterator<Item = NodeId> {
@@ -77,11 +107,10 @@ impl ReplicationSource {
     /// Records that a core holds a batch's replies until the replicas have reached the current end
     /// of the stream.
     pub(super) fn add_pending_batch(&mut self, batch_id: StreamBatchId) {
-        let (end, pending_batches) = (self.backlog.end(), &mut self.group_state.pending_batches);
-        let at_end = pending_batches.iter_mut().rev().take_while(|(offset, _)| *offset == end);
-        match at_end.map(|(_, known)| known).find(|known| known.core == batch_id.core) {
-            Some(known) => *known = batch_id,
-            None => pending_batches.push_back((end, batch_id)),
+        push_batch(&mut self.group_state.pending_batches, self.backlog.end(), batch_id);
+        if batch_id.requests_sync {
+            push_batch(&mut self.group_state.pending_syncs, self.last_command_offset, batch_id);
+            self.group_state.in_sync.require_sync(self.last_command_offset);
         }
         if batch_id.generation == self.group_state.gate_generation {
             self.group_state.gated_cores.insert(batch_id.core);
@@ -116,6 +145,8 @@ impl ReplicationSource {
         if epoch != before {
             // The cores will send newer batch IDs.
             group_state.pending_batches.clear();
+            group_state.pending_syncs.clear();
+            group_state.sync_requested_offset = 0;
             if self.shared.config().1.cluster.is_failover_group() {
                 silent_nodes(&view).for_each(|node| group_state.in_sync.set_leaving(node, true));
             }
@@ -159,20 +190,50 @@ impl ReplicationSource {
 
     /// Passes each replica's latest acknowledgement to the in-sync set.
     fn record_replica_acks(&mut self, now_ms: u64) {
+        // A replica must stay in sync while a core of this node hangs, so that it can take over.
+        let is_stalled = self.shared.heartbeat.is_stalled();
+        if is_stalled {
+            self.group_state.in_sync.reset_lag();
+        }
         for node in self.group_state.in_sync.replicas() {
             let link = self.links.iter().rev().find(|link| link.is_node(node));
             let offset = link.and_then(acked_offset);
-            // A replica must stay in sync while a core of this node hangs, so that it can take
-            // over.
-            let live_link = link.filter(|_| !self.shared.heartbeat.is_stalled());
+            let live_link = link.filter(|_| !is_stalled);
             let last_ack_ms =
                 live_link.map_or(now_ms, |link| self.group_state.elapsed_ms(link.acked_at));
             self.group_state.in_sync.record_ack(node, offset, last_ack_ms);
             let awaits_rewind = link.is_some_and(ReplicaLink::awaits_rewind);
             self.group_state.in_sync.set_awaits_snapshot(node, awaits_rewind);
-            if link.is_some() {
+            if let Some(link) = link {
+                let offsets = (link.offset, synced_offset(link));
+                self.group_state.in_sync.record_progress(node, offsets, self.backlog.end(), now_ms);
                 self.group_state.in_sync.mark_connected(node);
             }
+        }
+    }
+
+    /// Releases the replies up to the committed offset, and those whose syncs have finished.
+    fn release_replies(&mut self, committed: Option<u64>) {
+        let GroupState { in_sync, pending_batches, pending_syncs, .. } = &mut self.group_state;
+        let mut released = SmallVec::<[CoreId; 16]>::new();
+        for StreamBatchId { core, number, .. } in drain_batches(pending_batches, committed) {
+            self.shared.replicas.set_acked_batch(core, number);
+            released.extend((!released.contains(&core)).then_some(core));
+        }
+        let synced = if pending_syncs.is_empty() { None } else { in_sync.committed_sync_offset() };
+        for StreamBatchId { core, number, .. } in drain_batches(pending_syncs, synced) {
+            self.shared.replicas.set_synced_batch(core, number);
+            released.extend((!released.contains(&core)).then_some(core));
+        }
+        released.into_iter().for_each(|core| (self.wake_cores)(Some(core)));
+    }
+
+    /// Asks the replicas to sync, if one must and the stream has no such request yet.
+    fn request_missing_syncs(&mut self) {
+        let GroupState { in_sync, sync_requested_offset, .. } = &mut self.group_state;
+        if in_sync.missing_sync_offset() > Some(*sync_requested_offset) && !self.is_relayed {
+            *sync_requested_offset = self.backlog.end();
+            self.request_acks();
         }
     }
 
@@ -183,6 +244,7 @@ impl ReplicationSource {
         let is_new = epoch.is_some_and(|epoch| epoch != self.shared.cluster.confirmed_epoch());
         if !self.group_state.in_sync.has_replicas()
             && self.group_state.pending_batches.is_empty()
+            && self.group_state.pending_syncs.is_empty()
             && !is_new
         {
             return;
@@ -191,7 +253,7 @@ impl ReplicationSource {
         let now_ms = self.group_state.elapsed_ms(now);
         self.record_replica_acks(now_ms);
         let (_, config) = self.shared.config();
-        let (group_state, mut is_confirmed) = (&mut self.group_state, false);
+        let group_state = &mut self.group_state;
         let min_replicas = config.replica.min_replicas as usize;
         // An earlier primary may serve for this long after it last renewed its lease.
         group_state.in_sync.extend_lease_ms(config.failover_timeout_ms() / 2);
@@ -202,31 +264,16 @@ impl ReplicationSource {
             self.shared.replicas.set_good_count(in_sync);
         }
         self.shared.replicas.set_in_sync(in_sync);
-        if let Some(committed) = group_state.in_sync.committed_offset(end, min_replicas) {
-            if let Some(epoch) = epoch.filter(|_| is_new)
-                && group_state.in_sync.is_sole_primary(now_ms)
-            {
-                // The replicas have caught up and the previous primary has stopped, so cores may
-                // serve.
-                self.shared.cluster.confirm_election(epoch);
-                is_confirmed = true;
-            }
-            let mut released = SmallVec::<[CoreId; 16]>::new();
-            while group_state
-                .pending_batches
-                .front()
-                .is_some_and(|(offset, _)| *offset <= committed)
-                && let Some((_, batch_id)) = group_state.pending_batches.pop_front()
-            {
-                self.shared.replicas.set_acked_batch(batch_id.core, batch_id.number);
-                released.extend((!released.contains(&batch_id.core)).then_some(batch_id.core));
-            }
-            if is_confirmed {
-                (self.wake_cores)(None);
-            } else {
-                released.into_iter().for_each(|core| (self.wake_cores)(Some(core)));
-            }
+        let committed = group_state.in_sync.committed_offset(end, min_replicas);
+        let is_confirmed =
+            is_new && committed.is_some() && group_state.in_sync.is_sole_primary(now_ms);
+        if let Some(epoch) = epoch.filter(|_| is_confirmed) {
+            // The replicas have caught up and the previous primary has stopped, so cores may serve.
+            self.shared.cluster.confirm_election(epoch);
+            (self.wake_cores)(None);
         }
+        self.release_replies(committed);
+        let group_state = &mut self.group_state;
         let is_gated = group_state.gated_cores.len() >= self.shared.replicas.cores()
             || !config.cluster.waits_for_replicas;
         // A change of the in-sync set, which the cluster must agree on through Raft.
@@ -237,6 +284,7 @@ impl ReplicationSource {
         {
             self.shared.cluster.propose(proposal);
         }
+        self.request_missing_syncs();
         if is_confirmed && self.is_active && !self.is_relayed {
             // The previous primary releases its clients when it receives this.
             self.backlog.append(b"*1\r\n$4\r\nPING\r\n");

@@ -12,11 +12,14 @@
 //!   primary has every acknowledged write.
 //! - A replica joins only with all acknowledged writes, and with everything that this node had when
 //!   it was elected. Otherwise an acknowledgement in flight to the old primary could lose a write.
+//! - The same holds for syncs: each of these nodes has synced all that a reply has promised to be
+//!   synced. So any of them may be elected after a power failure.
 //! - An in-sync node keeps its data. It is removed from the set before a full sync.
 //! - An earlier primary that may still serve reads stays in sync, so each later primary waits for
 //!   it, however many elections follow.
 //!
-//! This module has no clock and no I/O. A model of these rules was checked for every interleaving.
+//! A replica is removed if it has no link, is silent, or lags ([`super::lag`]). This module has no
+//! clock and no I/O.
 //!
 //! A *group* is a primary with its replicas. Its *in-sync set* is the members that have all
 //! acknowledged writes, as recorded in the topology (the cluster's nodes, slots and roles,
@@ -25,6 +28,7 @@
 
 use std::collections::BTreeMap;
 
+use super::lag::LagTimer;
 use crate::topology::{GroupId, NodeId, ReplicaGroup, Topology, TopologyEntry, TopologyProposal};
 
 /// Milliseconds without a link after which a replica is removed.
@@ -33,12 +37,21 @@ const DISCONNECT_TIMEOUT_MS: u64 = 200;
 const RECONNECT_GRACE_MS: u64 = 800;
 /// Milliseconds of silence after which a connected replica is removed.
 const SILENCE_TIMEOUT_MS: u64 = 2_000;
+/// A replica is silent while it applies a large value. That may add the time that is allowed for
+/// the transfer, divided by this.
+const APPLY_TIME_DIVISOR: u64 = 8;
+/// Milliseconds of lag after which it is removed.
+const LAG_TIMEOUT_MS: u64 = 2_000;
 /// The maximum lag in bytes at which replies start to wait for a joining replica.
 const JOIN_LAG_BYTES: u64 = 256 << 10;
 /// Milliseconds in which it must catch up.
 const JOIN_TIMEOUT_MS: u64 = 1_000;
 /// Milliseconds until it may try again.
 const JOIN_RETRY_MS: u64 = 5_000;
+/// A replica that times out again within this many milliseconds is *flapping*. It stays out for
+/// [`JOIN_RETRY_MS`], and then twice as long each time, up to the maximum.
+const FLAPPING_MS: u64 = 30_000;
+const HOLD_DOWN_MS_MAX: u64 = 20_000;
 
 /// The state of a replica's current link.
 #[derive(Clone, Copy, Debug, Default)]
@@ -55,6 +68,43 @@ struct ReplicaProgress {
     has_connected: bool,
     /// It waits for a snapshot, which it only gets once it is out of sync.
     awaits_snapshot: bool,
+    /// How much of its acknowledged offset it has synced.
+    synced_offset: u64,
+    apply_lag: LagTimer,
+    sync_lag: LagTimer,
+    /// How long it stays out if it is flapping at its next timeout.
+    hold_down_ms: u64,
+}
+
+impl ReplicaProgress {
+    /// Why replies should no longer wait for the replica, although it has a link.
+    fn timeout_reason(&self, now_ms: u64) -> Option<&'static str> {
+        self.offset?;
+        let apply_ms = self.apply_lag.transfer_ms() / APPLY_TIME_DIVISOR;
+        if now_ms >= self.last_heard_ms + SILENCE_TIMEOUT_MS + apply_ms {
+            Some("it does not respond")
+        } else if self.apply_lag.lag_ms(now_ms) >= LAG_TIMEOUT_MS {
+            Some("it does not receive or apply the stream in time")
+        } else if self.sync_lag.lag_ms(now_ms) >= LAG_TIMEOUT_MS + self.apply_lag.transfer_ms() {
+            Some("it does not sync its disk in time")
+        } else {
+            None
+        }
+    }
+
+    /// Whether replies could wait for it without a long delay.
+    fn keeps_up(&self, now_ms: u64) -> bool {
+        let lag_ms = self.apply_lag.recent_lag_ms(now_ms).max(self.sync_lag.recent_lag_ms(now_ms));
+        lag_ms < JOIN_TIMEOUT_MS && self.timeout_reason(now_ms).is_none()
+    }
+
+    /// After a timeout, returns how long it stays out of the set.
+    fn next_hold_down_ms(&mut self, now_ms: u64) -> u64 {
+        let is_flapping = now_ms < self.may_join_at_ms + FLAPPING_MS;
+        let delay_ms = if is_flapping { self.hold_down_ms } else { 0 };
+        self.hold_down_ms = (2 * delay_ms).clamp(JOIN_RETRY_MS, HOLD_DOWN_MS_MAX);
+        delay_ms
+    }
 }
 
 /// A change of the in-sync set that this node has proposed.
@@ -89,6 +139,15 @@ pub(super) struct InSyncSet {
     proposed_change: Option<InSyncProposal>,
     /// Everything up to this offset may have been acknowledged.
     client_acked_offset: u64,
+    /// The last result of [`Self::committed_offset`].
+    last_committed: u64,
+    /// Replies wait, or have waited, for a sync up to this offset.
+    sync_wanted_offset: u64,
+    /// Such replies may have been sent up to this offset.
+    client_synced_offset: u64,
+    /// The end of the stream when all cores had begun to hold their replies. Any earlier reply, of
+    /// this primary or another, may have promised a sync.
+    gated_offset: Option<u64>,
     /// This node's offset when it was elected. `None` if it is not yet acting as the primary.
     initial_offset: Option<u64>,
     /// When it learned that it was elected.
@@ -166,6 +225,48 @@ impl InSyncSet {
             (progress.offset, progress.last_heard_ms) =
                 (offset, if has_ended { progress.last_heard_ms } else { last_heard_ms });
         }
+    }
+
+    /// Measures a replica's lag after [`Self::record_ack`], given the offsets that it was sent and
+    /// has synced, and the end of the stream.
+    pub(super) fn record_progress(
+        &mut self,
+        node: NodeId,
+        (sent, synced): (u64, u64),
+        end: u64,
+        now_ms: u64,
+    ) {
+        if let Some(progress) = self.replicas.get_mut(&node)
+            && let Some(applied) = progress.offset
+        {
+            progress.synced_offset = synced.min(applied);
+            progress.apply_lag.update(applied, sent, end, now_ms);
+            // The other timer covers the transfer, so no bytes extend the time for a sync.
+            progress.sync_lag.update(synced, 0, self.sync_wanted_offset.min(applied), now_ms);
+        }
+    }
+
+    /// Discards the lag of all replicas, because this node may not have read their
+    /// acknowledgements.
+    pub(super) fn reset_lag(&mut self) {
+        for progress in self.replicas.values_mut() {
+            (progress.apply_lag, progress.sync_lag) = Default::default();
+        }
+    }
+
+    /// Records that a reply waits for a sync up to this offset.
+    pub(super) fn require_sync(&mut self, offset: u64) {
+        self.sync_wanted_offset = self.sync_wanted_offset.max(offset);
+    }
+
+    /// The highest offset that a connected replica has yet to sync, for a reply or to join.
+    pub(super) fn missing_sync_offset(&self) -> Option<u64> {
+        let missing = self.replicas.iter().filter_map(|(node, progress)| {
+            let to_join = self.gated_offset.filter(|_| self.members().all(|other| other != *node));
+            let wanted = self.sync_wanted_offset.max(to_join.unwrap_or(0));
+            (progress.offset.is_some() && progress.synced_offset < wanted).then_some(wanted)
+        });
+        missing.max()
     }
 
     /// Records that a replica is about to shut down, or is back. It is removed before its link
@@ -290,7 +391,19 @@ impl InSyncSet {
             return None;
         }
         self.client_acked_offset = self.client_acked_offset.max(all);
+        self.last_committed = all;
         Some(all)
+    }
+
+    /// The offset up to which replies that promise a sync may be sent.
+    pub(super) fn committed_sync_offset(&mut self) -> Option<u64> {
+        let mut all = self.last_committed.min(self.sync_wanted_offset);
+        for node in self.awaited_replicas() {
+            let progress = self.replicas.get(&node).filter(|progress| progress.offset.is_some())?;
+            all = all.min(progress.synced_offset);
+        }
+        self.client_synced_offset = self.client_synced_offset.max(all);
+        self.group.as_ref().and(self.initial_offset).map(|_| all)
     }
 
     /// Whether a full sync may replace a replica's data.
@@ -314,9 +427,9 @@ impl InSyncSet {
             && self.initial_offset.is_some()
             && !self.is_data_unverified
         {
-            self.proposed_change = self
-                .propose_removal(now_ms)
-                .or_else(|| self.propose_addition(end, is_gated, now_ms));
+            self.gated_offset = is_gated.then(|| self.gated_offset.unwrap_or(end));
+            self.proposed_change =
+                self.propose_removal(now_ms).or_else(|| self.propose_addition(end, now_ms));
         }
         self.proposed_change.as_ref().map(|pending| &pending.proposal)
     }
@@ -327,32 +440,31 @@ impl InSyncSet {
                 let silent_ms = now_ms.saturating_sub(progress.last_heard_ms);
                 progress.is_leaving
                     || progress.awaits_snapshot
-                    || silent_ms
-                        >= if progress.offset.is_none() {
-                            DISCONNECT_TIMEOUT_MS
-                        } else {
-                            SILENCE_TIMEOUT_MS
-                        }
+                    || progress.offset.is_none() && silent_ms >= DISCONNECT_TIMEOUT_MS
+                    || progress.timeout_reason(now_ms).is_some()
             })
         };
         let node = self.members().filter(|node| !self.may_serve(*node, now_ms)).find(is_gone)?;
         if let Some(progress) = self.replicas.get_mut(&node) {
-            (progress.offset, progress.may_join_at_ms) = (None, now_ms);
+            let mut delay_ms = 0;
+            if let Some(reason) = progress.timeout_reason(now_ms) {
+                tracing::warn!("Replica {node} is removed from the in-sync set: {reason}");
+                delay_ms = progress.next_hold_down_ms(now_ms);
+            }
+            (progress.offset, progress.may_join_at_ms) = (None, now_ms + delay_ms);
         }
         self.proposed_change(node, false)
     }
 
-    fn propose_addition(
-        &mut self,
-        end: u64,
-        is_gated: bool,
-        now_ms: u64,
-    ) -> Option<InSyncProposal> {
+    fn propose_addition(&mut self, end: u64, now_ms: u64) -> Option<InSyncProposal> {
         if let Some((node, until_ms)) = self.joining {
             let progress = self.replicas.get_mut(&node)?;
-            if progress.offset.is_some_and(|offset| {
-                offset >= self.client_acked_offset.max(self.initial_offset.unwrap_or(u64::MAX))
-            }) {
+            let has_synced = progress.synced_offset >= self.client_synced_offset;
+            if has_synced
+                && progress.offset.is_some_and(|offset| {
+                    offset >= self.client_acked_offset.max(self.initial_offset.unwrap_or(u64::MAX))
+                })
+            {
                 self.joining = None;
                 return self.proposed_change(node, true);
             }
@@ -366,10 +478,11 @@ impl InSyncSet {
             !in_sync.contains(node)
                 && !progress.is_leaving
                 && progress.may_join_at_ms <= now_ms
-                && now_ms.saturating_sub(progress.last_heard_ms) < SILENCE_TIMEOUT_MS
+                && progress.keeps_up(now_ms)
+                && self.gated_offset.is_some_and(|gated| progress.synced_offset >= gated)
                 && progress.offset.is_some_and(|offset| offset + JOIN_LAG_BYTES >= end)
         };
-        let next = self.replicas.iter().find(is_near).filter(|_| is_gated);
+        let next = self.replicas.iter().find(is_near);
         if let Some((node, _)) = next {
             // Until now replies were sent as soon as their writes were in the stream.
             self.joining = Some((*node, now_ms + JOIN_TIMEOUT_MS));
@@ -391,235 +504,4 @@ impl InSyncSet {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::topology::{NodeEndpoints, SlotSet, TopologyNode};
-
-    fn id(number: u8) -> NodeId {
-        NodeId::new([number; 20])
-    }
-
-    fn apply(topology: &mut Topology, entry: TopologyEntry) {
-        let request_id = u128::from(topology.version()) + 1;
-        topology.apply(&TopologyProposal { request_id, entry }).expect("it fits");
-    }
-
-    /// A group with the first node as the primary, and two replicas.
-    fn group_of_three() -> Topology {
-        let mut topology = Topology::default();
-        for number in 1..=3 {
-            let node = TopologyNode {
-                id: id(number),
-                incarnation: 1,
-                addresses: NodeEndpoints::default(),
-            };
-            let group = GroupId::new([number; 20]);
-            apply(
-                &mut topology,
-                TopologyEntry::NodeJoin { node, group, slots: SlotSet::default() },
-            );
-        }
-        for number in 2..=3 {
-            apply(&mut topology, TopologyEntry::Replicate { node: id(number), primary: id(1) });
-        }
-        topology
-    }
-
-    #[test]
-    fn an_absent_replica_is_awaited_only_if_it_may_have_a_lease() {
-        // The first node hands over to the second and replicates it. The third does not connect. It
-        // may have been the primary if the last election is recent, or if this node has missed one.
-        const LEASE_MS: u64 = 7_500;
-        for (elected_ms, successors, is_awaited) in
-            [(60_000, &[2][..], false), (100, &[2], true), (60_000, &[3, 1, 2], true)]
-        {
-            let mut topology = group_of_three();
-            for node in [2, 3].map(id) {
-                let joined_version = topology.group_of(node).expect("a group").replicas[&node];
-                let entry = TopologyEntry::InSync {
-                    node,
-                    joined_version,
-                    incarnation: 1,
-                    primary_epoch: 0,
-                    is_in_sync: true,
-                };
-                apply(&mut topology, entry);
-            }
-            let mut in_sync = InSyncSet::default();
-            in_sync.load_topology(&topology, id(2), None, 0);
-            for node in successors.iter().copied().map(id) {
-                let primary_epoch = topology.group_of(node).expect("a group").primary_epoch;
-                apply(
-                    &mut topology,
-                    TopologyEntry::ElectPrimary {
-                        node,
-                        primary_epoch,
-                        is_forced: false,
-                        have_leases_ended: false,
-                    },
-                );
-            }
-            in_sync.load_topology(&topology, id(2), Some(0), elected_ms);
-            in_sync.extend_lease_ms(LEASE_MS);
-            let now_ms = elected_ms + RECONNECT_GRACE_MS + DISCONNECT_TIMEOUT_MS;
-            in_sync.mark_connected(id(1));
-            in_sync.record_ack(id(1), Some(0), now_ms);
-            assert!(in_sync.is_sole_primary(now_ms));
-            assert_eq!(
-                in_sync.next_proposal(0, true, now_ms).is_none(),
-                is_awaited,
-                "{successors:?}"
-            );
-        }
-    }
-
-    #[test]
-    fn a_node_that_awaits_election_removes_no_replica() {
-        // It has lost its disk, and no replica has found it yet. If they were removed, it would be
-        // the last node in sync.
-        let mut topology = group_of_three();
-        for node in [2, 3] {
-            let (incarnation, primary_epoch, is_in_sync) = (1, 0, true);
-            let joined_version = topology.group_of(id(1)).expect("a group").replicas[&id(node)];
-            let node = id(node);
-            apply(
-                &mut topology,
-                TopologyEntry::InSync {
-                    node,
-                    joined_version,
-                    incarnation,
-                    primary_epoch,
-                    is_in_sync,
-                },
-            );
-        }
-        let mut in_sync = InSyncSet::default();
-        in_sync.load_topology(&topology, id(1), None, 0);
-        assert_eq!(in_sync.next_proposal(0, true, 60_000), None);
-        assert!(!in_sync.may_full_sync(id(2)));
-        in_sync.become_primary(0);
-        assert!(
-            in_sync.next_proposal(0, true, 60_000).is_some(),
-            "it is the primary, and they are gone"
-        );
-    }
-
-    #[test]
-    fn no_reply_is_sent_before_all_in_sync_replicas_have_the_write() {
-        // Random steps: replicas acknowledge late, links break, decisions come late, and this node
-        // learns of them later still. At all times each in-sync node has the acknowledged writes,
-        // as does each node that a pending proposal would add.
-        let mut whole = 0;
-        for seed in 0..300 {
-            let mut rng = fastrand::Rng::with_seed(seed);
-            let (mut topology, mut in_sync) = (group_of_three(), InSyncSet::default());
-            let (mut end, mut now_ms, mut acknowledged, mut joined) = (10_u64, 0, 0, 0);
-            // For each replica: its offset, whether it has a link, and what it has acknowledged on
-            // it.
-            let mut nodes = [(0_u64, true, None); 2];
-            let mut proposed: Option<TopologyProposal> = None;
-            in_sync.load_topology(&topology, id(1), Some(end), now_ms);
-            for _ in 0..2000 {
-                now_ms += rng.u64(..60);
-                match rng.u8(..9) {
-                    0 => end += rng.u64(..5),
-                    1 => in_sync.load_topology(&topology, id(1), Some(end), now_ms),
-                    2 | 3 => {
-                        proposed = in_sync.next_proposal(end, true, now_ms).cloned().or(proposed);
-                    }
-                    4 => {
-                        if let Some(proposal) = proposed.take() {
-                            let _ = topology.apply(&proposal);
-                        }
-                    }
-                    number @ 5..=6 => {
-                        let at = usize::from(number) - 5;
-                        let (has, linked, acked) = &mut nodes[at];
-                        if *linked {
-                            *has += rng.u64(..=end - *has);
-                            *acked = Some(*has);
-                        }
-                        in_sync.record_ack(id(number - 3), *acked, now_ms);
-                    }
-                    7 => {
-                        let at = rng.usize(..2);
-                        let (has, linked, acked) = &mut nodes[at];
-                        *linked = rng.u8(..4) > 0;
-                        *acked = None;
-                        let node = id(at as u8 + 2);
-                        in_sync.record_ack(node, None, now_ms);
-                        if *linked && in_sync.may_full_sync(node) && rng.bool() {
-                            *has = 0;
-                        }
-                    }
-                    _ => {
-                        acknowledged =
-                            in_sync.committed_offset(end, 0).unwrap_or(0).max(acknowledged);
-                    }
-                }
-                let group = topology.group_of(id(1)).expect("a group");
-                joined = joined.max(group.in_sync.len());
-                let will_join = proposed.iter().filter_map(|proposal| match proposal.entry {
-                    TopologyEntry::InSync { node, is_in_sync: true, .. } => Some(node),
-                    _ => None,
-                });
-                for node in group.in_sync.iter().copied().chain(will_join) {
-                    let at = usize::from(node.bytes()[0]).checked_sub(2);
-                    let has = at.map_or(end, |at| nodes[at].0);
-                    assert!(has >= acknowledged, "seed {seed}: {node} lacks what was acknowledged");
-                }
-            }
-            whole += usize::from(joined == 3);
-        }
-        assert!(whole > 100, "both replicas were in sync in {whole} runs");
-    }
-
-    #[test]
-    fn a_hung_replica_is_removed_from_the_set() {
-        // After 2 s of silence, or 200 ms without a link. Replies wait until the removal is
-        // decided. With min-replicas-to-write they wait for the next replica.
-        let (mut topology, mut in_sync) = (group_of_three(), InSyncSet::default());
-        in_sync.load_topology(&topology, id(1), Some(0), 0);
-        in_sync.record_ack(id(2), Some(10), 1);
-        assert!(
-            in_sync.next_proposal(10, false, 1).is_none()
-                && in_sync.committed_offset(10, 0) == Some(10)
-        );
-        assert!(in_sync.next_proposal(10, true, 1).is_none());
-        assert_eq!(
-            in_sync.committed_offset(20, 0),
-            Some(10),
-            "replies wait before it is asked for"
-        );
-        let joins = in_sync.next_proposal(20, true, 2).cloned().expect("it has all");
-        assert!(topology.apply(&joins).is_ok());
-        in_sync.load_topology(&topology, id(1), Some(20), 3);
-        assert_eq!((in_sync.in_sync_count(), in_sync.committed_offset(20, 1)), (1, Some(10)));
-        assert!(in_sync.next_proposal(20, true, 2000).is_none() && !in_sync.may_full_sync(id(2)));
-        let leaves = in_sync.next_proposal(20, true, 2001).cloned().expect("it is silent");
-        assert_eq!(in_sync.committed_offset(20, 0), None);
-        assert!(topology.apply(&leaves).is_ok());
-        in_sync.load_topology(&topology, id(1), Some(20), 2002);
-        in_sync.record_ack(id(3), Some(20), 2002);
-        assert!(in_sync.next_proposal(20, true, 2002).is_none());
-        let joins = in_sync.next_proposal(20, true, 2002).cloned().expect("it has all");
-        assert!(topology.apply(&joins).is_ok());
-        in_sync.load_topology(&topology, id(1), Some(20), 2003);
-        assert_eq!(in_sync.in_sync_count(), 1);
-        in_sync.set_leaving(id(3), true);
-        let leaves = in_sync.next_proposal(20, true, 2003).cloned().expect("it is about to end");
-        in_sync.record_ack(id(3), Some(20), 2003);
-        assert_eq!(
-            in_sync.committed_offset(20, 0),
-            Some(20),
-            "it still acknowledges, and no reply waits"
-        );
-        assert!(topology.apply(&leaves).is_ok());
-        in_sync.load_topology(&topology, id(1), Some(20), 2004);
-        assert_eq!(
-            (in_sync.committed_offset(20, 0), in_sync.committed_offset(20, 1)),
-            (Some(20), None)
-        );
-        assert!(in_sync.may_full_sync(id(2)));
-    }
-}
+mod tests;

@@ -30,6 +30,7 @@ mod driver;
 mod full_sync;
 mod group;
 mod in_sync;
+mod lag;
 mod link;
 pub mod merge;
 pub mod probe;
@@ -397,7 +398,7 @@ impl ReplicationSource {
             self.shared.replicas.signal_satisfied_waits();
             (self.wake_cores)(None);
         }
-        if self.wait_requests.take_needs_getack() {
+        if self.wait_requests.take_needs_getack(&self.links) {
             self.request_acks();
         }
     }

@@ -38,8 +38,11 @@ impl WaitRequests {
         have_enough
     }
 
-    /// Whether the replicas should be asked for their offsets. Clears the flag.
-    pub(super) fn take_needs_getack(&mut self) -> bool {
-        std::mem::take(&mut self.has_new) && !self.pending.is_empty()
+    /// Whether the replicas should be asked for their offsets. Clears the flag. Members of a group
+    /// report what they apply without a request, which would make them sync.
+    pub(super) fn take_needs_getack(&mut self, links: &[ReplicaLink]) -> bool {
+        let has_others = links.iter().any(|link| link.sync_request.handshake.node.is_none());
+        std::mem::take(&mut self.has_new)
+            && self.pending.iter().any(|(acks, _)| has_others || acks.requires_sync())
     }
 }

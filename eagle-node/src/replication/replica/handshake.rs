@@ -3,7 +3,7 @@
 use super::{error::LinkError, link_machine::PrimaryHandshake};
 use crate::{
     client::connection::{ConnectionError, ServerConnection},
-    config::Config,
+    config::{Config, PoolMode},
     replication::rewind::RewindRequest,
     shared::SharedState,
 };
@@ -44,6 +44,9 @@ pub(super) fn introduce(
         b"capa",
         b"eagledb",
     ])?;
+    if config.cluster.has_control_plane() && config.pool != PoolMode::None {
+        connection.call_for_line(&[b"REPLCONF", b"capa", b"eagle-fsync"])?;
+    }
     connection.call_for_line(&[b"REPLCONF", b"version", REPORTED_VERSION])?;
     if let Some(view) = shared.cluster.view()
         && let Some(group) = view.topology.group_of(view.me)

@@ -211,7 +211,7 @@ impl PrimaryLink {
         }
         if self.machine.is_streaming() {
             self.report_progress();
-            if self.poll_fsync(false, &config)? {
+            if self.poll_fsync()? {
                 self.acknowledge(self.machine.applied_offset())?;
             }
             if !self.is_stopped() && !self.context.shared.primary_link.has_connection() {
@@ -239,11 +239,9 @@ impl PrimaryLink {
                 }
                 LinkAction::SavePosition(saved) => self.context.save_position(saved),
                 LinkAction::Relay(message) => (self.context.relay)(message),
-                LinkAction::Acknowledge { applied, is_requested } => {
+                LinkAction::Acknowledge { applied } => {
                     self.report_progress();
-                    if is_requested {
-                        self.poll_fsync(true, config)?;
-                    }
+                    self.poll_fsync()?;
                     self.acknowledge(applied)?;
                 }
                 LinkAction::ReportBackoff(failure, delay_ms) => {
@@ -263,7 +261,10 @@ impl PrimaryLink {
         }
         let primary = self.connection.as_ref().filter(|_| wants_input);
         let primary = primary.map(|connection| connection.stream.as_raw_fd());
-        let Some(core) = self.applier.awaited_socket() else {
+        let tracker = self.fsync_tracker.as_ref().filter(|_| self.machine.is_streaming());
+        let fsync = tracker.and_then(FsyncTracker::awaited_socket);
+        let core = self.applier.awaited_socket();
+        if core.is_none() && fsync.is_none() {
             if primary.is_some() {
                 return self.read_stream();
             }
@@ -272,9 +273,12 @@ impl PrimaryLink {
                 thread::park_timeout(left.min(STOP_POLL_INTERVAL));
             }
             return Ok(());
-        };
-        let sockets = [(core, true, false), (primary.unwrap_or(-1), primary.is_some(), false)];
-        let [has_replies, has_input] = poll_sockets(sockets, Some(STOP_POLL_INTERVAL))?;
+        }
+        let sockets = [core, primary, fsync].map(|fd| (fd.unwrap_or(-1), fd.is_some(), false));
+        let [has_replies, has_input, has_synced] = poll_sockets(sockets, Some(STOP_POLL_INTERVAL))?;
+        if has_synced {
+            self.fsync_tracker.iter_mut().for_each(FsyncTracker::read_reply);
+        }
         if has_replies {
             self.applier.read_replies();
         }
@@ -447,12 +451,11 @@ impl PrimaryLink {
         was_full_sync: bool,
         config: &Config,
     ) -> Result<(), LinkError> {
+        if self.fsync_tracker.is_none() && config.pool != PoolMode::None {
+            self.fsync_tracker = Some(FsyncTracker::open(&self.context.listeners)?);
+        }
         if let Some(tracker) = &mut self.fsync_tracker {
-            tracker.rewind(position.end);
-        } else if config.pool != PoolMode::None {
-            // A snapshot is synced to disk.
-            let synced = if was_full_sync { position.end } else { 0 };
-            self.fsync_tracker = Some(FsyncTracker::open(&self.context.listeners, synced)?);
+            tracker.schedule.resume_at(position.end, was_full_sync);
         }
         let Some(connection) = &self.connection else { return Ok(()) };
         if !was_full_sync {
@@ -475,10 +478,11 @@ impl PrimaryLink {
         state.record_progress(received, applied, unix_ms().saturating_sub(silent_ms));
     }
 
-    /// Syncs the log as often as configured. Returns true if the synced offset has advanced.
-    fn poll_fsync(&mut self, is_requested: bool, config: &Config) -> Result<bool, LinkError> {
+    /// Syncs the log when that is due. Returns true if the synced offset has advanced.
+    fn poll_fsync(&mut self) -> Result<bool, LinkError> {
+        let (sync, now_ms) = (self.context.shared.config().1.sync(), self.now_ms());
         let Some(tracker) = &mut self.fsync_tracker else { return Ok(false) };
-        let polled = tracker.poll(self.machine.applied_offset(), is_requested, config.sync());
+        let polled = tracker.poll(&self.machine, sync, now_ms);
         polled.map_err(|error| self.diverge(error))
     }
 
@@ -486,7 +490,8 @@ impl PrimaryLink {
     fn acknowledge(&self, applied: u64) -> Result<(), LinkError> {
         let Some(connection) = &self.connection else { return Ok(()) };
         let applied = applied.to_string();
-        let synced = self.fsync_tracker.as_ref().map(|tracker| tracker.synced_offset().to_string());
+        let synced =
+            self.fsync_tracker.as_ref().map(|tracker| tracker.schedule.synced_offset().to_string());
         let mut argv = vec![&b"REPLCONF"[..], b"ACK", applied.as_bytes()];
         if let Some(synced) = &synced {
             argv.extend([b"FACK", synced.as_bytes()]);

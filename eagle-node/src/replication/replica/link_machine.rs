@@ -113,8 +113,6 @@ pub enum LinkAction {
     Acknowledge {
         /// The applied offset.
         applied: u64,
-        /// Whether the primary has asked for it.
-        is_requested: bool,
     },
     /// Report a failure, and the milliseconds until the next attempt.
     ReportBackoff(SyncFailure, u64),
@@ -254,6 +252,16 @@ impl LinkMachine {
     #[must_use]
     pub fn received_offset(&self) -> u64 {
         self.stream.as_ref().map_or(0, StreamBatcher::received_offset)
+    }
+
+    /// The offset after the primary's last `REPLCONF GETACK` on this connection.
+    pub(super) fn ack_requested_at(&self) -> u64 {
+        self.stream.as_ref().map_or(0, StreamBatcher::ack_requested_at)
+    }
+
+    /// See [`LinkOptions::is_group_member`].
+    pub(super) fn is_group_member(&self) -> bool {
+        self.options.is_group_member
     }
 
     /// When the primary was last heard from.
@@ -421,7 +429,7 @@ impl LinkMachine {
         let is_late = self.last_ack.is_none_or(|(_, at_ms)| now_ms >= at_ms + HEARTBEAT_MS);
         if applied > acked && is_awaited || is_late && (is_alive || applied > acked) {
             self.last_ack = Some((applied, now_ms));
-            self.actions.push_back(LinkAction::Acknowledge { applied, is_requested });
+            self.actions.push_back(LinkAction::Acknowledge { applied });
         }
     }
 

@@ -26,7 +26,7 @@ mod batches;
 pub mod cluster_role;
 mod error;
 mod failover;
-mod fsync_ack;
+pub mod fsync_ack;
 mod full_sync;
 mod group_file;
 mod handshake;

@@ -47,6 +47,17 @@ impl SavedPosition {
     }
 }
 
+/// The highest offset in these marks, or 0. After a power failure it only serves to rank replicas:
+/// other shards may lack earlier batches, and an idle shard may have the mark of an earlier stream.
+#[must_use]
+pub fn highest_offset<'a>(marks: impl IntoIterator<Item = &'a [u8]>) -> u64 {
+    let end = |mark: &[u8]| match mark.as_chunks::<8>() {
+        ([_, _, end, _], []) => u64::from_le_bytes(*end),
+        _ => 0,
+    };
+    marks.into_iter().map(end).max().unwrap_or(0)
+}
+
 /// The mark for a position.
 pub(super) fn encode_mark(token: u64, position: &ReplPosition) -> ReplicaMark {
     let words = [token, position.last_write, position.end, position.db].map(u64::to_le_bytes);

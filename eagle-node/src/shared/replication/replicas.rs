@@ -121,6 +121,8 @@ pub struct ReplicaRegistry {
     generation: AtomicU64,
     /// For each core, the last of its numbered batches of writes that all in-sync replicas have.
     acked_batch: Box<[AtomicU64]>,
+    /// For each core, the last batch with a sync request that they have synced.
+    synced_batch: Box<[AtomicU64]>,
     in_sync_count: AtomicUsize,
     list: RcuCell<Arc<(StreamStatus, Vec<ReplicaStatus>)>>,
     /// The number of full syncs, of accepted partial resyncs, and of refused ones.
@@ -155,6 +157,7 @@ impl Default for ReplicaRegistry {
             caught_up_count: AtomicUsize::default(),
             generation: AtomicU64::default(),
             acked_batch: Box::default(),
+            synced_batch: Box::default(),
             in_sync_count: AtomicUsize::default(),
             list: RcuCell::new(Arc::default()),
             full_syncs: AtomicU64::default(),
@@ -169,7 +172,8 @@ impl ReplicaRegistry {
     /// The state for a node with this many cores.
     #[must_use]
     pub fn new(cores: u16) -> Self {
-        Self { acked_batch: (0..cores).map(|_| AtomicU64::new(0)).collect(), ..Self::default() }
+        let zeros = || (0..cores).map(|_| AtomicU64::new(0)).collect();
+        Self { acked_batch: zeros(), synced_batch: zeros(), ..Self::default() }
     }
 
     /// The generation in which replies started to wait for in-sync replicas; 0 if they do not wait.
@@ -196,6 +200,19 @@ impl ReplicaRegistry {
     pub fn set_acked_batch(&self, core: CoreId, batch: u64) {
         if let Some(acked_batch) = self.acked_batch.get(core.index()) {
             acked_batch.fetch_max(batch, Ordering::AcqRel);
+        }
+    }
+
+    /// The last batch of a core's stream whose sync request all in-sync replicas have served.
+    #[must_use]
+    pub fn synced_batch(&self, core: CoreId) -> u64 {
+        self.synced_batch.get(core.index()).map_or(0, |batch| batch.load(Ordering::Acquire))
+    }
+
+    /// Records that all in-sync replicas have synced a core's stream up to this batch.
+    pub fn set_synced_batch(&self, core: CoreId, batch: u64) {
+        if let Some(synced_batch) = self.synced_batch.get(core.index()) {
+            synced_batch.fetch_max(batch, Ordering::AcqRel);
         }
     }
 

@@ -38,11 +38,7 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "reads do not wait for replicas",
         file: "eagle-node/src/core/dispatch/execute.rs",
-        original: "self
-            .durability
-            .gate
-            .replicas
-            .batch_for_read(context.key_hashes(self.hash_seed), reads_all)",
+        original: "batch_for_read(self, context)",
         mutated: "0",
         found_by: FAULTS,
     },
