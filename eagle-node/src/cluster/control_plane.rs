@@ -401,7 +401,7 @@ impl ControlPlane {
         }
         match change {
             ClusterChange::Propose(TopologyEntry::ElectPrimary { is_forced: true, .. })
-                if self.lacks_confirmation() =>
+                if self.lacks_confirmation() || self.is_fallback_candidate() =>
             {
                 self.start_takeover(waiter);
             }

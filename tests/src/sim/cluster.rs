@@ -277,6 +277,11 @@ impl SimCluster {
         self.control_plane(host).map_or(stored, ControlPlane::watermarks).get(&of).copied()
     }
 
+    /// Gives the machine of a stopped node a new boot ID.
+    pub fn reboot(&mut self, host: usize) {
+        self.hosts[host].watermarks.values_mut().for_each(|stored| stored.is_before_reboot = true);
+    }
+
     /// The node ID.
     #[must_use]
     pub fn id(&self, host: usize) -> NodeId {

@@ -2,6 +2,7 @@
 //! time. Nodes are killed, lose power or their disk, pause, are partitioned, and fail over
 //! manually. `EAGLE_SEED=n` reruns the seed that a failure printed.
 
+mod power_loss;
 mod restore;
 
 use eagle_node::{

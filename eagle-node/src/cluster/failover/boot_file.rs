@@ -51,8 +51,12 @@ impl BootRecord {
 
     /// Whether the machine may have rebooted since a process that did not shut down cleanly.
     pub(super) fn has_lost_power(&self) -> bool {
-        let is_same_boot = self.boot_id != UNKNOWN_BOOT_ID && self.boot_id == current_boot_id();
-        !self.is_clean_shutdown && !is_same_boot
+        !self.is_clean_shutdown && self.has_rebooted()
+    }
+
+    /// Whether the machine may have rebooted since the last process.
+    pub(super) fn has_rebooted(&self) -> bool {
+        self.boot_id == UNKNOWN_BOOT_ID || self.boot_id != current_boot_id()
     }
 }
 

@@ -7,6 +7,7 @@
 //!
 //! - Only an in-sync node is elected, because it has all acknowledged writes. The one with the
 //!   highest replication offset wins, so that the others need no full sync.
+//! - If all of them have lost unsynced writes, [`super::power_loss`] decides.
 //! - A primary serves until its lease ends ([`super::lease`]). It is replaced after being silent
 //!   for the leader's `cluster-node-timeout`, counted from the leader's own election at the
 //!   earliest, and not before a lease from an earlier leader must have ended. Once the leader has
@@ -27,6 +28,7 @@ use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 use super::{
     health::ServiceHealth,
     lease::{TICK_MS, ticks_to_outlast},
+    power_loss::{self, OutageScope},
 };
 use crate::{
     cluster::{
@@ -57,7 +59,7 @@ pub struct NodeStatus {
     pub primary_epoch: u64,
     /// The incarnation of its data: an ID that changes whenever acknowledged writes may be lost.
     pub incarnation: u64,
-    /// Its replication offset.
+    /// Its replication offset. A fallback candidate reports the highest one in its pools.
     pub replication_offset: u64,
     /// It has restarted since that election, and must be re-elected to serve as the primary.
     pub awaits_election: bool,
@@ -70,6 +72,8 @@ pub struct NodeStatus {
     pub generation: u64,
     /// It has no keys that could be lost.
     pub has_no_keys: bool,
+    /// Set if it is a fallback candidate ([`super::power_loss`]).
+    pub outage: Option<OutageScope>,
 }
 
 impl NodeStatus {
@@ -83,7 +87,7 @@ impl NodeStatus {
             health as u8,
             no_failover.into(),
             has_no_keys.into(),
-            0,
+            self.outage.map_or(0, |scope| scope as u8),
             0,
             0,
             0,
@@ -113,6 +117,7 @@ impl NodeStatus {
             no_failover,
             generation,
             has_no_keys,
+            outage: OutageScope::decode(flags[4]),
         })
     }
 }
@@ -360,25 +365,34 @@ impl ControlPlane {
         for group in topology.groups().filter(|group| !group.replicas.is_empty()) {
             let is_lost = self.needs_primary(group, leader_since);
             self.elections.warn_if_down(group, is_lost);
-            if !self.elections.proposed_elections.contains_key(&group.id)
-                && (is_lost || self.is_failing(group.primary, leader_since))
+            if self.elections.proposed_elections.contains_key(&group.id) {
+                continue;
+            }
+            let have_leases_ended =
+                is_lost && self.elections.have_leases_ended(&topology, group, now);
+            let entry = if (is_lost || self.is_failing(group.primary, leader_since))
                 && let Some(node) = self.best_candidate(group)
                 && (is_lost
                     || self.status_of(node).is_some_and(|of| of.health == ServiceHealth::Healthy))
             {
-                let have_leases_ended =
-                    is_lost && self.elections.have_leases_ended(&topology, group, now);
-                let entry = TopologyEntry::ElectPrimary {
-                    node,
-                    primary_epoch: group.primary_epoch,
-                    is_forced: false,
-                    have_leases_ended,
-                };
-                let proposal = self.new_proposal(entry);
                 tracing::warn!(
                     "Primary {} is unavailable: {node} becomes the primary",
                     group.primary
                 );
+                Some(TopologyEntry::ElectPrimary {
+                    node,
+                    primary_epoch: group.primary_epoch,
+                    is_forced: false,
+                    have_leases_ended,
+                })
+            } else if have_leases_ended {
+                self.fallback_candidates(group, leader_since)
+                    .and_then(|candidates| power_loss::next_entry(&topology, group, &candidates))
+            } else {
+                None
+            };
+            if let Some(entry) = entry {
+                let proposal = self.new_proposal(entry);
                 self.elections.proposed_elections.insert(group.id, (group.primary, proposal));
             }
         }
@@ -419,6 +433,25 @@ impl ControlPlane {
         failing_since.is_some_and(|failing_since| {
             self.now_tick - failing_since.max(&leader_since) >= FAILING_TICKS
         }) && self.now_tick - leader_since >= self.elections.timeout_ticks
+    }
+
+    /// The in-sync nodes that have not timed out, if all of them are fallback candidates. A node
+    /// that still loads its pools may turn out to have more.
+    fn fallback_candidates(
+        &self,
+        group: &ReplicaGroup,
+        leader_since: u64,
+    ) -> Option<Vec<(NodeId, NodeStatus)>> {
+        let is_awaited = |node: &NodeId| {
+            let last_heard = self.elections.last_heard.get(node).copied().unwrap_or_default();
+            self.now_tick < last_heard.max(leader_since) + self.elections.timeout_ticks
+        };
+        let candidate = |node: NodeId| {
+            let (status, known) = (self.recent_status(node)?, self.topology().node(node)?);
+            let is_current = status.incarnation != known.incarnation;
+            (status.outage.is_some() && is_current).then_some((node, status))
+        };
+        group.in_sync.iter().copied().filter(is_awaited).map(candidate).collect()
     }
 
     /// The healthiest live in-sync node with the highest offset. The current primary wins a tie.

@@ -14,4 +14,5 @@ pub(super) mod lease;
 pub(super) mod log_check;
 pub(super) mod pool_check;
 pub(crate) mod position_file;
+pub mod power_loss;
 mod vote_check;

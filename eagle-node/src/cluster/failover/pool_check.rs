@@ -16,7 +16,8 @@
 //!
 //! The topology keeps the last in-sync node whatever its incarnation, as older releases do, so that
 //! node does not announce a stale incarnation. No leader elects a node whose incarnation differs
-//! from the announced one.
+//! from the announced one. An in-sync node that lacks only unsynced writes delays its announcement
+//! too ([`super::power_loss`]).
 //!
 //! A *group* is a primary with its replicas. The *in-sync* members of a group are those that have
 //! all acknowledged writes. The *topology* is the state that Raft replicates, and the *host* is the
@@ -26,7 +27,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{election::NodeStatus, incarnation, log_check::LogCheck};
+use super::{election::NodeStatus, incarnation, log_check::LogCheck, power_loss::OutageScope};
 use crate::{
     cluster::{control_plane::ControlPlane, membership::RequestPurpose, messages::ClusterRequest},
     shared::cluster::PoolState,
@@ -48,6 +49,9 @@ pub struct GenerationWatermark {
     pub incarnation: u64,
     /// The generation.
     pub generation: u64,
+    /// The machine of the node that keeps the watermark has rebooted since.
+    #[serde(default)]
+    pub is_before_reboot: bool,
 }
 
 /// The cluster thread's report on the node's pools.
@@ -61,6 +65,10 @@ pub struct PoolReport {
     pub are_empty: bool,
     /// The node has `pool none` (no persistence), so each start is meant to be empty.
     pub are_disabled: bool,
+    /// The pools are a copy of the files that the node last used.
+    pub are_copied: bool,
+    /// The highest offset of a primary's stream that the pools had at startup, or 0.
+    pub recovered_offset: u64,
 }
 
 /// The state of the check.
@@ -119,11 +127,10 @@ impl ControlPlane {
         }
         let NodeStatus { incarnation, generation, .. } = status;
         let known = self.pool_check.watermarks.get(&node);
-        if known.is_none_or(|old| old.incarnation != incarnation || old.generation < generation) {
-            self.pool_check
-                .watermarks
-                .insert(node, GenerationWatermark { incarnation, generation });
-        }
+        let known = known.filter(|old| old.incarnation == incarnation);
+        let generation = known.map_or(generation, |old| old.generation.max(generation));
+        let watermark = GenerationWatermark { incarnation, generation, is_before_reboot: false };
+        self.pool_check.watermarks.insert(node, watermark);
     }
 
     /// Records another node's watermark of this node.
@@ -180,6 +187,40 @@ impl ControlPlane {
             || self.known_incarnation().is_some_and(|known| known != self.local_node.incarnation)
     }
 
+    /// Whether the node lacks only unsynced writes, and is one of several in-sync nodes.
+    pub(crate) fn is_fallback_candidate(&self) -> bool {
+        let (Some(group), Some(known)) = (self.replicated_group(), self.known_incarnation()) else {
+            return false;
+        };
+        let own = self.local_node.incarnation;
+        let is_successor = own != known && !incarnation::is_stale(own, known);
+        is_successor
+            && !self.pool_check.is_pending
+            && !self.pool_check.is_stale_accepted
+            && group.in_sync.contains(&self.identity.id)
+            && group.in_sync.len() > 1
+    }
+
+    /// Derives the scope of this node's outage from the other nodes' watermarks of it. Copies that
+    /// were restored together only look like an outage, and may be of any age.
+    fn outage_scope(&self) -> OutageScope {
+        let PoolCheck { responses, report, .. } = &self.pool_check;
+        let has_rebooted = |node: &&NodeId| responses[*node].is_none_or(|of| of.is_before_reboot);
+        let others: Vec<&NodeId> = responses.keys().filter(has_rebooted).collect();
+        let is_copy = report.is_some_and(|report| report.are_copied);
+        match !is_copy && !others.is_empty() && self.is_majority_with(others) {
+            true => OutageScope::Majority,
+            false => OutageScope::Local,
+        }
+    }
+
+    /// Whether this node and these others include a majority of the voters.
+    fn is_majority_with<'a>(&'a self, others: impl IntoIterator<Item = &'a NodeId>) -> bool {
+        let voters = &self.raft_member.conf_state().voters;
+        let nodes = others.into_iter().chain([&self.identity.id]);
+        nodes.filter(|node| voters.contains(&node.raft_id())).count() > voters.len() / 2
+    }
+
     /// Whether the node has no keys that could be lost.
     pub(crate) fn has_no_keys(&self) -> bool {
         self.pool_check.report.is_some_and(|report| report.are_empty)
@@ -190,7 +231,8 @@ impl ControlPlane {
     pub(crate) fn pool_state(&self) -> PoolState {
         let me = self.identity.id;
         let Some(group) = self.replicated_group() else { return PoolState::Current };
-        let is_out_of_sync = group.primary == me && !group.in_sync.contains(&me);
+        let is_out_of_sync =
+            group.primary == me && (!group.in_sync.contains(&me) || self.is_fallback_candidate());
         if self.lacks_confirmation() {
             PoolState::Unconfirmed
         } else if self.is_last_in_sync_and_stale() || is_out_of_sync {
@@ -233,7 +275,11 @@ impl ControlPlane {
     pub(crate) fn with_pool_state(&self, group: &ReplicaGroup, status: NodeStatus) -> NodeStatus {
         let generation = self.pool_check.report.and_then(|report| report.generation);
         let is_down = self.pool_state() != PoolState::Current && !self.pool_check.has_been_primary;
+        let outage = self.is_fallback_candidate().then(|| self.outage_scope());
+        let recovered = outage.and(self.pool_check.report).map(|report| report.recovered_offset);
         NodeStatus {
+            outage,
+            replication_offset: recovered.unwrap_or(status.replication_offset),
             // No leader elects a node whose incarnation is not the announced one.
             incarnation: match self.known_incarnation() {
                 Some(known) if self.pool_check.is_pending => !known,
@@ -252,7 +298,8 @@ impl ControlPlane {
     pub(crate) fn announcement_entry(&self, known: &TopologyNode) -> Option<TopologyEntry> {
         let mut node = self.own_node();
         let is_unchecked = self.pool_check.is_pending && self.replicated_group().is_some();
-        if !self.raft_member.is_caught_up() || is_unchecked || self.is_last_in_sync_and_stale() {
+        let is_withheld = self.is_last_in_sync_and_stale() || self.is_fallback_candidate();
+        if !self.raft_member.is_caught_up() || is_unchecked || is_withheld {
             node.incarnation = known.incarnation;
         }
         if node.incarnation == known.incarnation {
@@ -309,10 +356,8 @@ impl ControlPlane {
             self.pool_check.requested_at = Some(self.now_tick);
             return false;
         };
-        let voters = &self.raft_member.conf_state().voters;
-        let answered = self.pool_check.responses.keys().chain([&me]);
-        let votes = answered.filter(|node| voters.contains(&node.raft_id())).count();
-        let is_majority = votes > voters.len() / 2 && !self.lacks_confirmation();
+        let is_majority =
+            self.is_majority_with(self.pool_check.responses.keys()) && !self.lacks_confirmation();
         let is_late = self.now_tick - requested_at >= WATERMARK_TIMEOUT_TICKS;
         if is_late && !is_majority {
             self.pool_check.requested_at = None;

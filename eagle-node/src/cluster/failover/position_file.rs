@@ -36,6 +36,7 @@ use crate::{
     cluster::{GenerationWatermark, PoolReport},
     config::{SyncMode, rewrite::replace_file},
     os::entropy::entropy,
+    replication::replica::position_mark::highest_offset,
     shared::{SharedState, cluster::pool_positions::PoolPosition},
     topology::NodeId,
 };
@@ -153,6 +154,9 @@ fn find_incarnation(
     let is_recorded = record.pool_id == found.pool_id;
     let is_copy = is_recorded && record.has_other_files(found);
     let is_overwritten = is_recorded && record.has_overwritten_files(dir, found);
+    if boot.has_rebooted() {
+        record.watermarks.values_mut().for_each(|watermark| watermark.is_before_reboot = true);
+    }
     if boot.has_lost_power() {
         record.generation |= UNSYNCED_MASK;
         record.pools.iter_mut().for_each(|pool| pool.written = pool.synced);
@@ -252,6 +256,8 @@ struct RecorderState {
     generation: Option<u64>,
     /// Whether the pools lack records. `None` until they have been compared.
     are_rolled_back: Option<bool>,
+    /// See [`PoolReport::recovered_offset`].
+    recovered_offset: u64,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -384,9 +390,17 @@ impl PositionRecorder {
                 tracing::warn!("The pool of shard {shard} lacks writes that it once had");
             }
             state.are_rolled_back = Some(shard.is_some());
+            let marks = positions.iter().filter_map(|pool| pool.recovered_mark.as_ref());
+            state.recovered_offset = highest_offset(marks.map(|mark| &mark[..]));
         }
         let (generation, are_rolled_back) = (state.generation, state.are_rolled_back?);
-        Some(PoolReport { generation, are_rolled_back, ..PoolReport::default() })
+        Some(PoolReport {
+            generation,
+            are_rolled_back,
+            are_copied: self.are_pools_copied,
+            recovered_offset: state.recovered_offset,
+            ..PoolReport::default()
+        })
     }
 
     /// Called when the control plane has checked the pools. From now on their positions are

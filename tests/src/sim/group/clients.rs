@@ -12,10 +12,14 @@
 //! - A list contains each acknowledged number exactly once, at the index that the reply reported.
 //! - A reply reflects everything that was acknowledged or read before the request was sent.
 //! - No reply shows a partial transaction.
+//! - A power failure of all nodes undoes no reply that has promised a sync.
 
 use std::collections::BTreeSet;
 
-use eagle_node::origin::{ConnId, PeerAddr};
+use eagle_node::{
+    config::SyncMode,
+    origin::{ConnId, PeerAddr},
+};
 use eagle_resp::RespValue;
 
 use super::{SimGroup, member::GroupMember};
@@ -29,6 +33,17 @@ const CLIENTS_PER_NODE: usize = 3;
 enum DataKind {
     List,
     Accounts,
+}
+
+/// Why a reply promises that its data is synced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum SyncPromise {
+    /// The node has `sync always`.
+    Configured,
+    /// `CLIENT DURABILITY always` precedes the request.
+    ClientDurability,
+    /// `WAITAOF` follows it.
+    WaitAof,
 }
 
 /// A request that awaits its reply.
@@ -50,6 +65,7 @@ struct PendingRequest {
     /// The node has been in sync since. A simulated full sync, unlike a real one, lets clients
     /// read while it loads, and is not synced to disk at its end.
     is_in_sync: bool,
+    promise: Option<SyncPromise>,
 }
 
 #[derive(Debug, Default)]
@@ -62,6 +78,8 @@ struct GroupClient {
     appended: Vec<(u64, u64)>,
     /// The highest results seen for its list and for its accounts.
     highest_seen: [u64; 2],
+    /// The same among the replies that have promised a sync.
+    highest_synced: [u64; 2],
 }
 
 /// All clients of a group.
@@ -73,6 +91,8 @@ pub struct GroupClients {
     pub acknowledged: u64,
     /// Reads that got a reply.
     pub read: u64,
+    /// Replies that have promised a sync.
+    pub synced: u64,
     /// Whether the writers are paused.
     pub(super) are_writes_paused: bool,
 }
@@ -87,24 +107,38 @@ impl PendingRequest {
     fn encode_commands(self) -> Vec<u8> {
         let [list, from, to] = keys(self.owner, self.spans_shards);
         let line = |args: &[&str]| encode(&args.iter().map(|w| w.as_bytes()).collect::<Vec<_>>());
-        match (self.kind, self.write_id) {
+        let request = match (self.kind, self.write_id) {
             (DataKind::List, Some(number)) => line(&["RPUSH", &list, &number.to_string()]),
             (DataKind::List, None) => line(&["LLEN", &list]),
             (DataKind::Accounts, Some(_)) => {
                 [&["MULTI"][..], &["DECR", &from], &["INCR", &to], &["EXEC"]].map(line).concat()
             }
             (DataKind::Accounts, None) => line(&["MGET", &from, &to]),
+        };
+        match self.promise {
+            Some(SyncPromise::ClientDurability) => {
+                [line(&["CLIENT", "DURABILITY", "always"]), request].concat()
+            }
+            Some(SyncPromise::WaitAof) => [request, line(&["WAITAOF", "1", "0", "0"])].concat(),
+            Some(SyncPromise::Configured) | None => request,
         }
     }
 
-    /// The last reply, once all have arrived.
+    /// The reply with the result, once all have arrived and any `WAITAOF` has succeeded.
     fn reply(self, mut bytes: &[u8]) -> Option<RespValue> {
         let before =
             if let (DataKind::Accounts, Some(_)) = (self.kind, self.write_id) { 3 } else { 0 };
-        for _ in 0..before + usize::from(self.asks_role) {
+        let sets_durability = self.promise == Some(SyncPromise::ClientDurability);
+        for _ in 0..before + usize::from(self.asks_role) + usize::from(sets_durability) {
             bytes = &bytes[RespValue::parse(bytes).expect("well-formed")?.1..];
         }
-        RespValue::parse(bytes).expect("well-formed").map(|(reply, _)| reply)
+        let (reply, len) = RespValue::parse(bytes).expect("well-formed")?;
+        if self.promise != Some(SyncPromise::WaitAof) {
+            return Some(reply);
+        }
+        RespValue::parse(&bytes[len..]).expect("well-formed")?;
+        let is_synced = bytes[len..].starts_with(b"*2\r\n:1");
+        (is_synced || matches!(reply, RespValue::Error(_))).then_some(reply)
     }
 }
 
@@ -136,13 +170,29 @@ impl GroupClients {
         let clients =
             (0..CLIENTS_PER_NODE * group.members.len()).map(|_| GroupClient::default()).collect();
         let rng = fastrand::Rng::with_seed(seed ^ 0xC11E);
-        Self { clients, rng, acknowledged: 0, read: 0, are_writes_paused: false }
+        Self { clients, rng, acknowledged: 0, read: 0, synced: 0, are_writes_paused: false }
     }
 
     /// No clients, for a simulation that has its own.
     pub(super) fn none() -> Self {
         let (clients, rng) = (Vec::new(), fastrand::Rng::with_seed(0));
-        Self { clients, rng, acknowledged: 0, read: 0, are_writes_paused: false }
+        Self { clients, rng, acknowledged: 0, read: 0, synced: 0, are_writes_paused: false }
+    }
+
+    /// For each list and pair of accounts, the highest result, and the highest synced one.
+    pub(super) fn highest_results(&self) -> Vec<(u64, u64)> {
+        self.clients
+            .iter()
+            .flat_map(|of| of.highest_seen.into_iter().zip(of.highest_synced))
+            .collect()
+    }
+
+    /// From now on, expects of the replies so far only those that have promised a sync.
+    pub(super) fn forget_unsynced(&mut self) {
+        for client in &mut self.clients {
+            client.highest_seen = client.highest_synced;
+            client.appended.retain(|(_, len)| *len <= client.highest_seen[DataKind::List as usize]);
+        }
     }
 
     /// Each client sends its next request, or reads a reply.
@@ -176,13 +226,19 @@ impl GroupClients {
                     (state.conn, state.request) = (None, None);
                 }
             } else {
-                self.maybe_send(member, client, group.ms);
+                self.maybe_send(member, client, group.ms, group.asks_for_syncs);
             }
         }
         Ok(())
     }
 
-    fn maybe_send(&mut self, member: &mut GroupMember, client: usize, ms: u64) {
+    fn maybe_send(
+        &mut self,
+        member: &mut GroupMember,
+        client: usize,
+        ms: u64,
+        asks_for_syncs: bool,
+    ) {
         let reads = client % CLIENTS_PER_NODE == CLIENTS_PER_NODE - 1;
         // Error replies prove nothing, so clients rarely use a node that seems not to serve.
         let pause = match (member.is_serving(), reads) {
@@ -199,6 +255,13 @@ impl GroupClients {
         let result_min = self.clients[owner].highest_seen[kind as usize] + u64::from(!reads);
         // A writer waits for delayed replies. A reader soon tries another key.
         let deadline_ms = ms + if reads { self.rng.u64(30..200) } else { self.rng.u64(200..5_000) };
+        let promise = if member.config.sync() == SyncMode::Always {
+            Some(SyncPromise::Configured)
+        } else if asks_for_syncs && client.is_multiple_of(2) {
+            Some(SyncPromise::ClientDurability)
+        } else {
+            (asks_for_syncs && !reads && self.rng.u8(..4) == 0).then_some(SyncPromise::WaitAof)
+        };
         let state = &mut self.clients[client];
         state.next += 1;
         let open =
@@ -212,6 +275,7 @@ impl GroupClients {
             asks_role: member.is_in_group() && open.is_none(),
             spans_shards: member.is_in_group(),
             is_in_sync: true,
+            promise,
         };
         let core = self.rng.usize(..member.sim.cores.len());
         let conn = open.unwrap_or_else(|| member.sim.connect(core));
@@ -246,6 +310,10 @@ impl GroupClients {
         };
         let writer = &mut self.clients[owner];
         writer.highest_seen[kind as usize] = writer.highest_seen[kind as usize].max(result);
+        if request.promise.is_some() {
+            writer.highest_synced[kind as usize] = writer.highest_synced[kind as usize].max(result);
+            self.synced += 1;
+        }
         if let (DataKind::List, Some(number)) = (kind, write_id) {
             writer.appended.push((number, result));
         }

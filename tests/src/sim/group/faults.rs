@@ -14,10 +14,10 @@ use super::{SimGroup, TICK_MS, TIMEOUTS_MS, clients::GroupClients, member::Crash
 use crate::sim::cluster::LinkFault;
 
 /// More ticks than any round takes.
-const FOREVER_TICKS: u64 = 1_000_000;
+pub(super) const FOREVER_TICKS: u64 = 1_000_000;
 /// How long a failover may take beyond `cluster-node-timeout`. The Raft group may have to elect a
 /// leader first, and the new primary waits for the old one.
-const FAILOVER_MS: u64 = 3_500;
+pub(super) const FAILOVER_MS: u64 = 3_500;
 /// The maximum wait for any other trigger.
 const TRIGGER_WAIT_MS: u64 = 2_500;
 

@@ -16,7 +16,7 @@ use eagle_node::{
     origin::ConnId,
     replication::{
         primary::{ReplEvent, ReplicationSource, WrittenRdb, probe::ReplicaFeatures},
-        replica::cluster_role::RoleTracker,
+        replica::{cluster_role::RoleTracker, position_mark::highest_offset},
     },
     shared::{
         SharedState,
@@ -230,7 +230,13 @@ impl GroupMember {
             self.generation += 1;
         }
         let generation = Some(self.generation);
-        control_plane.report_pools(PoolReport { generation, ..PoolReport::default() });
+        let recovered_offset =
+            highest_offset(self.sim.cores.iter().map(|core| core.shard().replica_mark()));
+        control_plane.report_pools(PoolReport {
+            generation,
+            recovered_offset,
+            ..PoolReport::default()
+        });
         control_plane.report_own_status(self.node_status(control_plane), timeout);
         self.lease.record_request_time(control_plane.raft_member().now_tick() + 1, 1000 * ms);
         if let Some(proposal) = self.shared().cluster.proposal() {
@@ -292,6 +298,7 @@ impl GroupMember {
         }
         self.snapshots_sent = self.sim.process.files.len();
         self.full_syncs_sent += u64::from(transfer::serve(&mut self.sim, replicas, now));
+        self.replica_link.is_handing_over = self.handover.is_some();
         self.replica_link.step(&mut self.sim, replicas, ms, now)?;
         replicas.poll(now);
         Ok(())

@@ -22,19 +22,20 @@ pub mod faults;
 mod handover;
 mod member;
 pub mod migration;
+mod power_loss;
 mod replica_link;
 pub mod rewind;
 mod scenarios;
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use eagle_node::{
     cluster::{PoolReport, failover::incarnation},
-    config::Config,
+    config::{Config, SyncMode},
     core::{
         jobs::ClusterChange,
         replication::{StreamBatch, StreamEvent},
@@ -84,6 +85,8 @@ pub struct SimGroup {
     nodes: usize,
     /// The nodes are a failover group, and not a cluster.
     is_failover_group: bool,
+    /// Some clients use `CLIENT DURABILITY always` or `WAITAOF`.
+    asks_for_syncs: bool,
     members: Vec<GroupMember>,
     /// Each node's `cluster-node-timeout`, and the longest of them.
     timeouts_ms: Vec<u64>,
@@ -97,6 +100,8 @@ pub struct SimGroup {
     newest: Arc<Topology>,
     /// Proposals of primaries that may still commit.
     uncommitted: Vec<TopologyProposal>,
+    /// The nodes that have lost power since the group was last healthy.
+    rebooted: BTreeSet<usize>,
     /// The instant of simulated time 0.
     started_at: Instant,
     /// The remaining scenarios, with the next one last.
@@ -158,6 +163,7 @@ impl SimGroup {
             world,
             nodes,
             is_failover_group,
+            asks_for_syncs: false,
             members: (0..members).map(member).collect(),
             timeout_ms: timeouts_ms[0],
             timeouts_ms,
@@ -166,6 +172,7 @@ impl SimGroup {
             ms: 0,
             newest: Arc::default(),
             uncommitted: Vec::new(),
+            rebooted: BTreeSet::new(),
             started_at,
             scenarios: Vec::new(),
             last_handover: None,
@@ -229,7 +236,9 @@ impl SimGroup {
         let before = clients.acknowledged;
         self.require(clients, "all are in sync, and writes succeed", |group, clients| {
             clients.acknowledged > before && group.is_healthy()
-        })
+        })?;
+        self.rebooted.clear();
+        Ok(())
     }
 
     /// The group in the newest topology.
@@ -400,6 +409,13 @@ impl SimGroup {
                     && self.is_announced(node)
                     && (0..self.nodes).filter(|other| *other != node).all(is_noticed)
             }
+            // A majority may lose unsynced writes, which only the rounds of `power_loss` allow.
+            CrashKind::PowerLost
+                if self.rebooted.iter().filter(|other| **other != node).count()
+                    >= self.nodes / 2 =>
+            {
+                false
+            }
             _ => self.has_candidate(node),
         }
     }
@@ -425,9 +441,19 @@ impl SimGroup {
             return;
         }
         let crash = if self.can_recover_from(node, crash) { crash } else { CrashKind::Killed };
+        self.crash_member(node, crash);
+    }
+
+    /// Crashes a member whose control plane has stopped.
+    fn crash_member(&mut self, node: usize, crash: CrashKind) {
+        if crash == CrashKind::PowerLost {
+            self.world.reboot(node);
+            self.rebooted.insert(node);
+        }
         let before = self.world.incarnation(node);
         let incarnation = match crash {
             CrashKind::Killed | CrashKind::Restored => before,
+            CrashKind::PowerLost if self.members[node].config.sync() == SyncMode::Always => before,
             CrashKind::PowerLost => incarnation::successor(before, self.world.rng.u64(..)),
             CrashKind::Emptied | CrashKind::Unmounted => self.world.lose_data(node),
         };

@@ -25,6 +25,7 @@ use eagle_node::{
         primary::{ReplEvent, ReplicationSource},
         replica::{
             cluster_role::GroupRole,
+            fsync_ack::FsyncSchedule,
             link_machine::{
                 ApplyMode, LinkAction, LinkEvent, LinkMachine, LinkOptions, PrimaryHandshake,
                 ProtocolError,
@@ -169,8 +170,13 @@ pub(super) struct SimReplicaLink {
     saved: Option<SavedPosition>,
     is_inherited: bool,
     is_short_of_space: bool,
+    /// The node hands over. A simulated shutdown saves no backlog, and needs the position instead.
+    pub(super) is_handing_over: bool,
     /// Acknowledgements that have not been sent.
     acks: Vec<u64>,
+    /// Its syncs, and the connection that waits for the one in flight.
+    fsyncs: FsyncSchedule,
+    fsync_conn: Option<(usize, ConnId)>,
     /// Connections closed on this side. The primary learns of it once the network allows.
     closed: Vec<SimPrimaryConn>,
     connects: u64,
@@ -295,6 +301,7 @@ impl SimReplicaLink {
         self.ms = ms;
         let steps = MODE_CHANGE_STEPS / if self.is_short_of_space { 10 } else { 1 };
         self.is_short_of_space ^= sim.rng.u32(..steps) == 0;
+        self.is_short_of_space &= !self.is_handing_over;
         self.load_rewind(sim)?;
         self.read_replies(sim)?;
         self.drive(sim, replicas, now)?;
@@ -415,7 +422,9 @@ impl SimReplicaLink {
                 LinkAction::LoadFullSync(_) => {
                     self.link.iter_mut().for_each(|link| link.awaits_snapshot = true);
                 }
-                LinkAction::ReportUp { .. } => {
+                LinkAction::ReportUp { position, .. } => {
+                    // A simulated full sync is not synced at its end.
+                    self.fsyncs.resume_at(position.end, false);
                     self.link.iter_mut().for_each(|link| link.is_streaming = true);
                     let kind = self.link.as_ref().map_or(SyncKind::Full, |link| link.sync_kind);
                     sim.cores[0].shared().primary_link.mark_up(kind);
@@ -428,11 +437,31 @@ impl SimReplicaLink {
                 }
                 LinkAction::SavePosition(saved) => self.saved = saved,
                 LinkAction::Relay(message) => relay(replicas, message, now),
-                LinkAction::Acknowledge { applied, .. } => self.acks.push(applied),
+                LinkAction::Acknowledge { applied } => self.acks.push(applied),
                 LinkAction::ReportBackoff(..) => {}
             }
         }
+        self.poll_fsync(sim);
         Ok(())
+    }
+
+    /// Starts the syncs that are due, and acknowledges those that have finished.
+    fn poll_fsync(&mut self, sim: &mut SimNode) {
+        let Some(machine) = self.machine.as_ref().filter(|link| link.is_streaming()) else {
+            return;
+        };
+        let before = self.fsyncs.synced_offset();
+        let is_done = |at: &mut _| sim.connection(*at).received.starts_with(b"*2\r\n:1");
+        if let Some(conn) = self.fsync_conn.take_if(is_done) {
+            sim.disconnect(conn);
+            self.fsyncs.on_synced();
+        }
+        if self.fsyncs.poll(machine, sim.cores[0].shared().config().1.sync(), self.ms) {
+            let conn = sim.connect_as(0, PeerAddr::Internal { holds_locks: false });
+            sim.send(conn, &encode(&[b"WAITAOF", b"1", b"0", b"0"]));
+            self.fsync_conn = Some(conn);
+        }
+        self.acks.extend((self.fsyncs.synced_offset() > before).then(|| machine.applied_offset()));
     }
 
     /// The primary's host, if a connection attempt is due.
@@ -454,6 +483,7 @@ impl SimReplicaLink {
         let mut handshake = ReplicaHandshake::default();
         (handshake.port, handshake.supports_psync2, handshake.version) = (6379, true, Some(9));
         (handshake.node, handshake.primary_epoch) = (Some(view.me), since);
+        handshake.syncs_on_request = true;
         let previous_id = replication_id.previous.clone();
         let branch = previous_id.as_ref().map(|(id, offset)| (&**id, *offset));
         let request = branch.and_then(|branch| RewindRequest::encode_own(shared, branch));
@@ -506,8 +536,9 @@ impl SimReplicaLink {
             self.reset();
         }
         let Some(SimPrimaryConn { client, .. }) = self.link else { return Ok(Vec::new()) };
+        let synced = Some(self.fsyncs.synced_offset());
         let ack = |applied| {
-            let events = vec![(StreamEvent::ReplicaAck { client, applied, synced: None }, 0)];
+            let events = vec![(StreamEvent::ReplicaAck { client, applied, synced }, 0)];
             ReplEvent::Batch(StreamBatch { events, ..StreamBatch::default() })
         };
         Ok(self.acks.drain(..).map(ack).collect())
@@ -599,6 +630,8 @@ impl SimReplicaLink {
     }
 
     fn close_pipelines(&mut self, sim: &mut SimNode) {
+        self.fsyncs = FsyncSchedule::default();
+        self.fsync_conn.take().into_iter().for_each(|conn| sim.disconnect(conn));
         std::mem::take(&mut self.pipelines).values().for_each(|open| sim.disconnect(open.conn));
     }
 

@@ -16,7 +16,7 @@ use super::faults::{
 };
 use crate::sim::cluster::LinkFault;
 
-const CUT_OFF: GroupFault = Network(LinkKind::All, LinkDirection::Both, LinkFault::Lost);
+pub(super) const CUT_OFF: GroupFault = Network(LinkKind::All, LinkDirection::Both, LinkFault::Lost);
 const NO_STREAM: GroupFault = Network(LinkKind::Stream, LinkDirection::Both, LinkFault::Held);
 const SLOW_STREAM: GroupFault = Network(LinkKind::Stream, LinkDirection::In, LinkFault::Lossy);
 /// The control plane receives nothing, or its messages are held back.

@@ -14,6 +14,7 @@ mod holds;
 mod identity;
 mod migration;
 mod moves;
+mod power_loss;
 mod replicas;
 mod rewind;
 mod tiering;
@@ -49,6 +50,7 @@ fn all_mutations() -> impl Iterator<Item = &'static SourceMutation> {
         .chain(identity::MUTATIONS)
         .chain(migration::MUTATIONS)
         .chain(moves::MUTATIONS)
+        .chain(power_loss::MUTATIONS)
         .chain(replicas::MUTATIONS)
         .chain(rewind::MUTATIONS)
         .chain(tiering::MUTATIONS)

@@ -4,6 +4,7 @@ mod failover;
 mod fixture;
 mod forming;
 mod mixed;
+mod power_loss;
 mod sharing;
 mod standalone;
 mod workload;

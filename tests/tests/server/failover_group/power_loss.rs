@@ -1,0 +1,38 @@
+//! A failover group whose nodes find that their machines have rebooted. The simulator covers the
+//! loss of unsynced writes.
+
+use std::fs;
+
+use super::fixture::TestGroup;
+
+/// A group with a synced key, whose nodes were killed at the same moment. Returns its replicas.
+fn killed_group() -> (TestGroup, [usize; 2]) {
+    let mut group = TestGroup::formed(&["--sync", "no", "--cluster-node-timeout", "3000"]);
+    let primary = group.wait_for("a synced write", || {
+        let primary = group.wait_for_replicas(2);
+        let mut client = group.connect(primary);
+        let replies = ["CLIENT DURABILITY always", "SET k v"].map(|line| client.text(line));
+        (replies == ["OK", "OK"]).then_some(primary)
+    });
+    (0..3).for_each(|node| group.signal(node, "STOP"));
+    (0..3).for_each(|node| group.stop(node, "KILL"));
+    (group, [(primary + 1) % 3, (primary + 2) % 3])
+}
+
+/// Starts a node whose last process seems to have run under another boot ID.
+fn start_after_reboot(group: &mut TestGroup, node: usize) {
+    let path = group.dirs[node].path().join("eagle.boot");
+    let record = fs::read_to_string(&path).expect("the node has started before");
+    fs::write(path, format!("earlier-{record}")).expect("the file is writable");
+    group.start(node);
+}
+
+#[test]
+fn the_replicas_serve_after_a_power_failure_without_their_primary() {
+    // They have the synced write, and one replicates the other.
+    let (mut group, replicas) = killed_group();
+    for node in replicas {
+        start_after_reboot(&mut group, node);
+    }
+    assert_eq!(group.call(group.wait_for_replicas(1), "GET k"), "v");
+}
