@@ -37,9 +37,11 @@ const DISCONNECT_TIMEOUT_MS: u64 = 200;
 const RECONNECT_GRACE_MS: u64 = 800;
 /// Milliseconds of silence after which a connected replica is removed.
 const SILENCE_TIMEOUT_MS: u64 = 2_000;
-/// A replica is silent while it applies a large value. That may add the time that is allowed for
-/// the transfer, divided by this.
-const APPLY_TIME_DIVISOR: u64 = 8;
+/// How much faster than the slowest link a replica must apply or sync a large value. It is silent
+/// while it applies one.
+const DISK_SPEED_FACTOR: u64 = 8;
+/// The most bytes that extend the time for a sync. Behind a hung disk they grow without bound.
+const UNSYNCED_BYTES_MAX: u64 = 256 << 20;
 /// Milliseconds of lag after which it is removed.
 const LAG_TIMEOUT_MS: u64 = 2_000;
 /// The maximum lag in bytes at which replies start to wait for a joining replica.
@@ -80,7 +82,7 @@ impl ReplicaProgress {
     /// Why replies should no longer wait for the replica, although it has a link.
     fn timeout_reason(&self, now_ms: u64) -> Option<&'static str> {
         self.offset?;
-        let apply_ms = self.apply_lag.transfer_ms() / APPLY_TIME_DIVISOR;
+        let apply_ms = self.apply_lag.transfer_ms() / DISK_SPEED_FACTOR;
         if now_ms >= self.last_heard_ms + SILENCE_TIMEOUT_MS + apply_ms {
             Some("it does not respond")
         } else if self.apply_lag.lag_ms(now_ms) >= LAG_TIMEOUT_MS {
@@ -241,8 +243,9 @@ impl InSyncSet {
         {
             progress.synced_offset = synced.min(applied);
             progress.apply_lag.update(applied, sent, end, now_ms);
-            // The other timer covers the transfer, so no bytes extend the time for a sync.
-            progress.sync_lag.update(synced, 0, self.sync_wanted_offset.min(applied), now_ms);
+            let wanted = self.sync_wanted_offset.min(applied);
+            let credit = wanted.saturating_sub(synced).min(UNSYNCED_BYTES_MAX) / DISK_SPEED_FACTOR;
+            progress.sync_lag.update(synced, synced + credit, wanted, now_ms);
         }
     }
 

@@ -252,23 +252,24 @@ fn a_replica_that_lags_is_removed_and_delays_no_further_reply() {
 
 #[test]
 fn a_replica_that_keeps_up_stays_in_sync() {
-    // It is always half a second behind, or receives a value of 200 MB for 20 s.
+    // It is always half a second behind, or receives a value of 200 MB for 20 s and then syncs it
+    // for 4 s.
     let behind = |ms: u64| ms.saturating_sub(500);
     assert_eq!(awaited_seconds(|ms| [ms, ms, behind(ms), behind(ms)]), [0]);
     let large = |ms: u64| {
         let end = ms.min(1) * 200_000_000;
         let applied = if ms < 21_000 { 0 } else { end };
-        [end, end.min(ms * 10_000), applied, applied]
+        [end, end.min(ms * 10_000), applied, if ms < 25_000 { 0 } else { end }]
     };
     assert_eq!(awaited_seconds(large), [0]);
 }
 
 #[test]
 fn a_flapping_replica_stays_out_longer_each_time() {
-    // It catches up every four seconds, for half a second.
+    // It catches up every four seconds, for half a second. The attempt to join at 24 s fails.
     let applied = |ms: u64| ms.min(ms / 4000 * 4000 + 500);
     let changes = awaited_seconds(|ms| [ms, ms, applied(ms), applied(ms)]);
-    assert_eq!(changes, [0, 2, 4, 6, 12, 14, 24, 26, 48, 50]);
+    assert_eq!(changes, [0, 2, 4, 6, 12, 14, 24, 25, 32, 34, 56, 58]);
 }
 
 #[test]
