@@ -41,6 +41,9 @@ pub(crate) struct ReplicasArgs {
     /// The core that replicas run on [default: the core of the load]
     #[arg(long)]
     replica_core: Option<CpuId>,
+    /// Let all servers persist their data: EagleDB in its pool, a peer in its AOF
+    #[arg(long)]
+    persistent: bool,
     /// Seconds per round
     #[arg(long, default_value_t = 1.0)]
     seconds: f64,
@@ -70,6 +73,7 @@ pub(crate) fn run(arguments: &ReplicasArgs) -> Result<()> {
     headers.extend(["SET us, p50", "p99"].map(str::to_owned));
     headers
         .extend(arguments.pipelines.iter().map(|pipeline| format!("K SET/s, pipeline {pipeline}")));
+    headers.extend(["last pipeline, CPU us: primary", "a replica", "all"].map(str::to_owned));
     let mut table = ReportTable::new(&headers.iter().map(String::as_str).collect::<Vec<_>>());
     for program in &programs {
         for count in arguments.replicas.iter().copied() {
@@ -81,8 +85,7 @@ pub(crate) fn run(arguments: &ReplicasArgs) -> Result<()> {
             };
             for waits in waits {
                 let name = if waits { " with WAIT" } else { "" };
-                let cells =
-                    measure_writes(arguments, &replica_set.primary.server, waits.then_some(count))?;
+                let cells = measure_writes(arguments, &replica_set, waits.then_some(count))?;
                 let named = [format!("{}{name}", program.name), count.to_string()];
                 table.row(named.into_iter().chain(cells).collect());
             }
@@ -100,12 +103,15 @@ pub(crate) fn run(arguments: &ReplicasArgs) -> Result<()> {
     report.finish()
 }
 
-/// Measures the write latency of one client, and the throughput of many.
+/// Measures the write latency of one client, and the throughput and CPU time of many.
 fn measure_writes(
     arguments: &ReplicasArgs,
-    server: &BenchServer,
+    set: &ReplicaSet,
     waits: Option<usize>,
 ) -> Result<Vec<String>> {
+    let server = &set.primary.server;
+    let replica_seconds =
+        || set.replicas.iter().map(|node| node.server.cpu_seconds()).sum::<Result<f64>>();
     let mut rng = Rng::with_seed(7);
     let requests = match waits {
         Some(replicas) => RequestList::set_and_wait(100_000, replicas),
@@ -122,13 +128,28 @@ fn measure_writes(
     }
     let mut cells = vec![format!("{:.0}", median(p50)), format!("{:.0}", median(p99))];
     let mut many = LoadGenerator::connect(server.address, arguments.connections)?;
+    let mut cpu_us = Vec::new();
     for pipeline in arguments.pipelines.iter().copied() {
         let mut rates = Vec::new();
+        cpu_us.clear();
         for _ in 0..arguments.rounds {
-            rates.push(measure(server, || many.run(&[&requests], pipeline, goal))?.rate / 1000.0);
+            let (before, mut count) = (replica_seconds()?, 0);
+            let load =
+                || many.run(&[&requests], pipeline, goal).inspect(|run| count = run.requests);
+            let measured = measure(server, load)?;
+            // Replicas that no reply has waited for may lag.
+            let mut client = server.client()?;
+            client.expect_ok(&["SET", "last", "1"])?;
+            client.call(&["WAIT", &set.replicas.len().to_string(), "0"])?;
+            rates.push(measured.rate / 1000.0);
+            cpu_us.push((measured.cpu_us, (replica_seconds()? - before) * 1e6 / count as f64));
         }
         cells.push(format!("{:.0}", median(rates)));
     }
+    let (primary_us, replicas_us): (Vec<f64>, Vec<f64>) = cpu_us.into_iter().unzip();
+    let (primary_us, replicas_us) = (median(primary_us), median(replicas_us));
+    let each_us = replicas_us / set.replicas.len().max(1) as f64;
+    cells.extend([primary_us, each_us, primary_us + replicas_us].map(|us| format!("{us:.2}")));
     Ok(cells)
 }
 
@@ -139,6 +160,10 @@ fn start(arguments: &ReplicasArgs, program: &ServerProgram, count: usize) -> Res
     let launch = |cores: &[CpuId]| -> Result<(FailoverNode, String)> {
         let mut program = program.clone();
         let bus = fastrand::u16(BUS_PORTS).to_string();
+        if arguments.persistent {
+            let options = if is_cluster { ["--pool", "file"] } else { ["--appendonly", "yes"] };
+            program.arguments.extend(options.map(str::to_owned));
+        }
         if is_cluster {
             program
                 .arguments
