@@ -12,6 +12,7 @@
 #   EAGLE_ACTIONLINT    actionlint, which checks the workflow; unset without micromamba
 #   EAGLE_COMPOSE       docker-compose, which checks compose.yaml; unset without micromamba
 #   EAGLE_VM_KERNEL     with --long, the unpacked package of a kernel for the virtual machine; unset where there is none
+#   EAGLE_GOPATH        with --long, Debian's Go libraries; set if its clients for Go and Ruby are installed
 set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/install.sh"
 case "${1-}" in -h | --help) show_usage ;; esac
@@ -102,5 +103,7 @@ found EAGLE_PROMETHEUS "$(prometheus_folder)"
 found EAGLE_CHROMIUM "$(browser)"
 if [ "${1-}" = --long ]; then
   install_packages iproute2 nftables btrfs-progs xfsprogs
+  install_packages golang-go golang-gopkg-redis.v5-dev golang-github-gomodule-redigo-dev ruby ruby-redis
+  ! package_installed golang-gopkg-redis.v5-dev || found EAGLE_GOPATH /usr/share/gocode
   found EAGLE_VM_KERNEL "$(vm_kernel)"
 fi

@@ -171,6 +171,7 @@ report_skipped EAGLE_CHROMIUM "the status page in a browser"
 report_skipped EAGLE_ACTIONLINT "the check of the workflow by actionlint (install micromamba)"
 report_skipped EAGLE_COMPOSE "the check of compose.yaml (install micromamba)"
 if [ -n "$long" ]; then
+  report_skipped EAGLE_GOPATH "clients for Go and Ruby across failovers"
   report_skipped EAGLE_VM_KERNEL "power cuts of a virtual machine"
   [ "$(id -u)" -eq 0 ] || echo "skipped: tests that need root, for namespaces and mounts" >>"$results"
 fi

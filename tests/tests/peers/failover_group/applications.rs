@@ -2,8 +2,8 @@
 //! application does, while primaries fail. Each checks at its end that nothing it was promised is
 //! lost.
 //!
-//! By default there are two failovers. A long run adds random faults, and also tries Redis with its
-//! Sentinels.
+//! By default there are two failovers. A long run adds random faults and clients for Go and Ruby,
+//! and also tries Redis with its Sentinels.
 
 use std::{
     env,
@@ -34,6 +34,8 @@ use super::{
 };
 
 const PROGRAMS: [&str; 3] = ["transfers.py", "celery_jobs.py", "bullmq_jobs.js"];
+/// These need the packages of `deploy/peers.sh --long`, which then sets `EAGLE_GOPATH`.
+const LONG_PROGRAMS: [&str; 2] = ["ledger.go", "ledger.rb"];
 
 /// A running program, with its output in files.
 struct Application {
@@ -46,9 +48,16 @@ impl Application {
     /// `mode` is `sentinel` or `plain`.
     fn start(name: &'static str, mode: &str, ports: &[u16]) -> Self {
         let variable = |name| env::var_os(name).expect("deploy/test.sh installs the applications");
-        let is_python = Path::new(name).extension().is_some_and(|extension| extension == "py");
-        let mut command =
-            Command::new(if is_python { variable("EAGLE_PYTHON") } else { "node".into() });
+        let mut command = match name.split_once('.') {
+            Some((_, "py")) => Command::new(variable("EAGLE_PYTHON")),
+            Some((_, "rb")) => Command::new("ruby"),
+            Some((_, "go")) => {
+                let mut go = Command::new("go");
+                go.arg("run").env("GO111MODULE", "off").env("GOPATH", variable("EAGLE_GOPATH"));
+                go
+            }
+            _ => Command::new("node"),
+        };
         let dir = TempDir::new().expect("a directory");
         let file = |name| File::create(dir.path().join(name)).expect("a file");
         command
@@ -141,11 +150,16 @@ fn run_across_faults(
     servers: &mut impl FailoverServers,
     mode: &str,
     ports: &[u16],
-) -> [(&'static str, bool, String); 3] {
+) -> Vec<(&'static str, bool, String)> {
     let mut random = fastrand::Rng::with_seed(fault_seed(0));
     let mut faults = vec![ServerFault::PlannedFailover, ServerFault::KillPrimary];
     faults.resize_with(rounds(2, 10), || ServerFault::random(&mut random));
-    let mut applications = PROGRAMS.map(|name| Application::start(name, mode, ports));
+    let installed = LONG_PROGRAMS.iter().filter(|_| env::var_os("EAGLE_GOPATH").is_some());
+    let mut applications: Vec<Application> = PROGRAMS
+        .iter()
+        .chain(installed)
+        .map(|name| Application::start(name, mode, ports))
+        .collect();
     wait_for_progress(&applications);
     for fault in faults {
         println!("{fault:?}");
@@ -155,12 +169,13 @@ fn run_across_faults(
     // Celery would drop a task if its connection broke while the last ones are run.
     servers.prevent_failovers();
     applications.iter_mut().for_each(|application| drop(application.child.stdin.take()));
-    applications.each_mut().map(|application| {
+    let reports = applications.iter_mut().map(|application| {
         let ((is_ok, report), name) = (application.finish(), application.name);
         print!("{name}: {report}");
         assert!(report.starts_with("lost "), "{name} has failed: {}", application.read("errors"));
         (name, is_ok, report)
-    })
+    });
+    reports.collect()
 }
 
 fn assert_nothing_is_lost(mode: &str, ports_of: impl Fn(&GroupWithPorts) -> Vec<u16>) {

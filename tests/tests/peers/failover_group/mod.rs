@@ -2,7 +2,7 @@
 //!
 //! | module | contents |
 //! | --- | --- |
-//! | `applications` | BullMQ, Celery and redis-py across failovers |
+//! | `applications` | BullMQ, Celery, and clients for Python, Go and Ruby across failovers |
 //! | `faults` | the faults of these runs, for a group and for Redis with Sentinels |
 //! | `sentinel_replies` | the replies of `sentinel-port`, compared with those of a real Sentinel |
 
