@@ -4,11 +4,13 @@
 use std::{
     io,
     net::{SocketAddr, TcpStream},
+    sync::Arc,
     thread,
     time::{Duration, Instant},
 };
 
 use eagle_resp::RespValue;
+use tempfile::TempDir;
 
 use crate::{
     cluster::{CLUSTER_TIMEOUT, text},
@@ -41,10 +43,18 @@ impl GroupNode {
     /// # Panics
     /// If it has not stopped, or does not start.
     pub fn start_again(&mut self) {
+        self.start_in(&self.process.dir_handle());
+    }
+
+    /// The same with another directory.
+    ///
+    /// # Panics
+    /// If it has not stopped, or does not start.
+    pub fn start_in(&mut self, dir: &Arc<TempDir>) {
         assert!(self.process.wait(CLUSTER_TIMEOUT).is_some(), "{}", self.process.log());
-        let (port, dir) = (self.process.port(), self.process.dir_handle());
+        let port = self.process.port();
         let args: Vec<&str> = self.arguments.iter().map(String::as_str).collect();
-        self.process = ServerProcess::start_at(&eagledb_path(), &dir, port, &[], &args)
+        self.process = ServerProcess::start_at(&eagledb_path(), dir, port, &[], &args)
             .unwrap_or_else(|| panic!("{}", self.process.log()));
     }
 

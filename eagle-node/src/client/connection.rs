@@ -29,6 +29,7 @@ use crate::{
     config::Config,
     origin::PeerAddr,
     os::{poll::poll_sockets, tcp_liveness::set_ack_timeout},
+    shared::client_permits::{MAX_CLIENTS, NODE_GREETING},
 };
 use eagle_resp::{RespValue, encode, value::frame_len};
 
@@ -231,6 +232,20 @@ impl ServerConnection {
         self.read_reply()
     }
 
+    /// Identifies a new connection as a node's, so that it is admitted beyond `maxclients`. Returns
+    /// whether the server has executed the request, which it may refuse before a login.
+    pub(crate) fn announce_node(&mut self) -> Result<bool, ConnectionError> {
+        self.stream.write_all(NODE_GREETING)?;
+        match self.read_line()? {
+            reply if reply.starts_with('$') => self.read_line().map(|_| true),
+            // After these the server closes the connection.
+            reply if reply.contains(MAX_CLIENTS) || reply.starts_with("-DENIED") => {
+                Err(ConnectionError::UnexpectedReply { reply })
+            }
+            reply => Ok(reply.starts_with('+')),
+        }
+    }
+
     /// Authenticates as a replica does.
     pub(crate) fn authenticate(&mut self, config: &Config) -> Result<(), ConnectionError> {
         if let Some(password) = config.cluster.node_password() {
@@ -241,6 +256,9 @@ impl ServerConnection {
         }
         // `masteruser` and `masterauth`. A cluster node may fall back to `requirepass`.
         let [user, password] = config.node_credentials();
+        if self.announce_node()? && password.is_empty() {
+            return Ok(());
+        }
         if !password.is_empty() {
             self.send_auth(&[user, password][usize::from(user.is_empty())..])?;
             let reply = self.read_line()?;

@@ -13,7 +13,7 @@ use std::{
 use rustls::ServerConnection;
 use socket2::SockRef;
 
-use crate::origin::PeerAddr;
+use crate::{origin::PeerAddr, topology::NodeId};
 
 /// A core's queue of new loopback connections.
 pub type LoopbackListener = Receiver<LoopbackConnection>;
@@ -25,6 +25,8 @@ pub struct LoopbackConnection {
     /// Who sends the requests. It need not be the other end of the socket.
     pub(crate) peer: PeerAddr,
     pub(crate) tls: AdoptedTls,
+    /// The node at the other end, if that forwards the client.
+    pub(crate) forwarder: Option<NodeId>,
 }
 
 /// The state of TLS on a connection that a core takes over.
@@ -91,7 +93,10 @@ impl LoopbackListeners {
     fn connect_with(&self, core: usize, holds_locks: bool) -> io::Result<UnixStream> {
         let (client_end, core_end) = UnixStream::pair()?;
         let (socket, peer) = (core_end.into(), PeerAddr::Internal { holds_locks });
-        self.send(core, LoopbackConnection { socket, peer, tls: AdoptedTls::None })?;
+        self.send(
+            core,
+            LoopbackConnection { socket, peer, tls: AdoptedTls::None, forwarder: None },
+        )?;
         Ok(client_end)
     }
 

@@ -563,18 +563,6 @@ impl Core {
         u64::from(self.config.spin_us)
     }
 
-    /// Whether `maxclients` is reached.
-    #[must_use]
-    pub fn is_at_maxclients(&self) -> bool {
-        self.shared.client_count() >= self.config.maxclients as usize
-    }
-
-    /// Counts a client that was refused before it had a session.
-    pub fn count_rejected_client(&mut self) {
-        self.metrics.stats.connections += 1;
-        self.metrics.stats.rejected_connections += 1;
-    }
-
     /// Its log of slow or large commands.
     #[must_use]
     pub fn command_log(&self, kind: CommandLogKind) -> &CommandLog {

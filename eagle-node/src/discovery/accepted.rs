@@ -16,12 +16,16 @@ use tokio::{
 use tokio_rustls::TlsAcceptor;
 
 use crate::{
-    cluster::driver::BusSocket, core::dispatch::protected_mode_error, origin::PeerAddr,
-    runtime::handles::NodeHandles, shared::SharedState,
+    cluster::driver::BusSocket,
+    core::dispatch::protected_mode_error,
+    origin::PeerAddr,
+    runtime::handles::NodeHandles,
+    shared::{
+        SharedState,
+        client_permits::{MAX_CLIENTS, PermitKind},
+    },
 };
 
-/// The error for a client beyond `maxclients`.
-pub(super) const MAX_CLIENTS: &str = "ERR max number of clients reached";
 /// The first byte of a TLS handshake. No request begins with it.
 const TLS_HANDSHAKE_RECORD: u8 = 22;
 /// How long a client may take to start its TLS handshake, and then to complete it.
@@ -29,21 +33,20 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a client gets to read its last replies, before its socket is closed.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// One of the node's `maxclients`, which is released when this is dropped.
-pub(super) struct ClientPermit(Arc<SharedState>);
+/// Counts a connection until this is dropped.
+pub(super) struct ClientPermit(Arc<SharedState>, PermitKind);
 
 impl ClientPermit {
     /// `None` if the node has too many clients.
-    pub(super) fn acquire(shared: &Arc<SharedState>) -> Option<Self> {
-        let count = shared.add_client();
-        let permit = Self(Arc::clone(shared));
-        (count <= shared.config().1.maxclients as usize).then_some(permit)
+    pub(super) fn acquire(shared: &Arc<SharedState>, kind: PermitKind) -> Option<Self> {
+        let is_free = shared.client_permits.acquire(kind, &shared.config().1);
+        is_free.then(|| Self(Arc::clone(shared), kind))
     }
 }
 
 impl Drop for ClientPermit {
     fn drop(&mut self) {
-        self.0.remove_client();
+        self.0.client_permits.release(self.1);
     }
 }
 
@@ -57,9 +60,14 @@ pub(super) struct AcceptedClient {
 }
 
 impl AcceptedClient {
-    /// Counts the client. Beyond `maxclients`, closes its connection and returns `None`.
-    pub(super) fn admit(socket: TcpStream, shared: &Arc<SharedState>) -> Option<Self> {
-        let Some(permit) = ClientPermit::acquire(shared) else {
+    /// Gives the client the first of these permits that is free, or else closes its connection.
+    pub(super) fn admit(
+        socket: TcpStream,
+        kinds: &[PermitKind],
+        shared: &Arc<SharedState>,
+    ) -> Option<Self> {
+        let Some(permit) = kinds.iter().find_map(|kind| ClientPermit::acquire(shared, *kind))
+        else {
             // For a TLS client, an error reply is not worth a handshake.
             if shared.config().1.port > 0 {
                 let _ = SockRef::from(&socket).send(format!("-{MAX_CLIENTS}\r\n").as_bytes());

@@ -10,9 +10,12 @@ use std::{
 
 use tokio::sync::{Notify, watch};
 
-use crate::shared::{
-    SharedState,
-    cluster::failover_group::{GroupMember, GroupStatus},
+use crate::{
+    import::files::unix_ms,
+    shared::{
+        SharedState,
+        cluster::failover_group::{GroupMember, GroupStatus},
+    },
 };
 
 /// How often the state is read without a notification, because a timeout sends none.
@@ -23,7 +26,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) struct GroupSnapshot {
     pub(super) status: GroupStatus,
     /// Whether this node has had contact with the majority recently enough to name the primary.
-    pub(super) is_current: bool,
+    is_current: bool,
+    /// Whether it has not heard the primary for so long that it forwards no clients.
+    pub(super) has_lost_primary: bool,
 }
 
 impl GroupSnapshot {
@@ -39,6 +44,7 @@ impl GroupSnapshot {
             members.map(|of| (of.id, &of.addresses, of.role, of.is_up, of.is_in_sync))
         }
         (self.is_current, self.status.primary) != (other.is_current, other.status.primary)
+            || self.has_lost_primary != other.has_lost_primary
             || !members(self).eq(members(other))
     }
 }
@@ -89,7 +95,10 @@ fn read_snapshot(shared: &SharedState, last_quorum: &mut Option<Instant>) -> Gro
     if status.has_quorum {
         *last_quorum = Some(Instant::now());
     }
-    let timeout = Duration::from_millis(shared.config().1.failover_timeout_ms());
+    let (_, config) = shared.config();
+    let timeout = Duration::from_millis(config.failover_timeout_ms());
     let is_current = status.is_serving || last_quorum.is_some_and(|at| at.elapsed() < timeout);
-    GroupSnapshot { status, is_current }
+    let has_lost_primary = (shared.cluster.view().zip(status.primary))
+        .is_some_and(|(view, primary)| view.has_lost_contact(primary, &config, unix_ms()));
+    GroupSnapshot { status, is_current, has_lost_primary }
 }

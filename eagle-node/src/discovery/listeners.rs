@@ -19,6 +19,7 @@ use crate::{
         },
         start_error::StartError,
     },
+    shared::client_permits::PermitKind,
 };
 
 /// How often the configuration and the shutdown are checked.
@@ -36,6 +37,13 @@ enum DiscoveryPort {
 }
 
 impl DiscoveryPort {
+    fn permits(self) -> &'static [PermitKind] {
+        match self {
+            Self::Sentinel => &[PermitKind::Client, PermitKind::SentinelReserve],
+            Self::Primary => &[PermitKind::Client],
+        }
+    }
+
     fn directive(self) -> &'static str {
         match self {
             Self::Sentinel => "sentinel-port",
@@ -138,7 +146,10 @@ async fn accept(port: DiscoveryPort, socket: TcpListener, context: Arc<Discovery
             sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
-        let Some(client) = AcceptedClient::admit(stream, &context.node.shared) else { continue };
+        let Some(client) = AcceptedClient::admit(stream, port.permits(), &context.node.shared)
+        else {
+            continue;
+        };
         let context = Arc::clone(&context);
         tokio::spawn(async move {
             let remote = client.remote;

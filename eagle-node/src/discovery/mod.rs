@@ -13,6 +13,7 @@
 //! | `listeners` | the listening sockets, which follow `bind` |
 //! | `accepted` | what both ports apply to a new client: `maxclients`, TLS and protected mode |
 //! | `primary_port` | hands a client to a core, or forwards it |
+//! | `relay` | copies a forwarded client's bytes, and decides when its requests are dropped |
 //! | `sentinel` | Sentinel's client protocol |
 //!
 //! One thread serves both ports, with tokio. It is not the cluster thread, so that no client can
@@ -22,6 +23,7 @@ mod accepted;
 mod group;
 mod listeners;
 mod primary_port;
+mod relay;
 mod sentinel;
 
 use std::{
@@ -31,7 +33,7 @@ use std::{
 
 use tokio::sync::oneshot;
 
-use self::{group::GroupTracker, listeners::DiscoveryListeners};
+use self::{group::GroupTracker, listeners::DiscoveryListeners, primary_port::SourcePorts};
 use crate::{
     client::LoopbackListeners, cluster::driver::ClusterHandle, os::start_error::StartError,
     runtime::handles::NodeHandles,
@@ -52,6 +54,7 @@ struct DiscoveryContext {
     loopback: Arc<LoopbackListeners>,
     cluster: Arc<ClusterHandle>,
     group: GroupTracker,
+    source_ports: SourcePorts,
     /// A `SENTINEL FAILOVER` of this node is in progress.
     is_failing_over: AtomicBool,
 }
@@ -75,6 +78,7 @@ impl DiscoveryServer {
             loopback: Arc::clone(loopback),
             cluster: Arc::clone(cluster),
             group: GroupTracker::new(&node.shared),
+            source_ports: SourcePorts::default(),
             is_failing_over: AtomicBool::new(false),
         });
         let system = |error| StartError::System { operation: "start the discovery thread", error };

@@ -6,40 +6,41 @@
 //! that connection to a core, with the client's address (`cluster::bus::forwarding`).
 //!
 //! Invariants: a client's bytes only ever reach one primary, and its connection closes when the
-//! primary changes. A forwarded client takes two buffers of [`BUFFER_BYTES`]: if one side does not
-//! read, the other waits.
+//! primary changes. A forwarded client takes two fixed buffers: if one side does not read, the
+//! other waits.
 
 use std::{
+    collections::VecDeque,
     io,
     net::SocketAddr,
     os::{fd::OwnedFd, unix::net::UnixStream},
-    sync::Arc,
+    sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use socket2::SockRef;
 use tokio::{
-    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
     sync::watch,
     time::{sleep, timeout},
 };
 
 use super::{
     DiscoveryContext,
-    accepted::{
-        AcceptedClient, ClientPermit, MAX_CLIENTS, close_after_replies, establish, reject, send,
-    },
+    accepted::{AcceptedClient, ClientPermit, close_after_replies, establish, reject},
     group::GroupSnapshot,
+    relay::relay,
 };
 use crate::{
     client::{AdoptedTls, LoopbackConnection},
     cluster::driver::{BusSocket, ForwardingError},
     origin::PeerAddr,
+    shared::client_permits::{MAX_CLIENTS, PermitKind},
     topology::NodeId,
 };
 
-/// The size of the buffer for each direction: one TLS record.
-const BUFFER_BYTES: usize = 16 << 10;
+/// How many source ports stay unused, so that firewalls see none reused at once.
+const IDLE_PORTS_MIN: usize = 64;
 /// The pause between attempts to reach the primary.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How much longer than `cluster-node-timeout` a new client waits for a primary: enough for Raft to
@@ -56,6 +57,26 @@ struct Upstream {
     was_delayed: bool,
 }
 
+/// The local ports of closed connections to the primary, oldest first. Passing on a client's end of
+/// input leaves the port in TIME_WAIT for a minute, so short connections would use up all of them.
+#[derive(Default)]
+pub(super) struct SourcePorts(Mutex<VecDeque<u16>>);
+
+impl SourcePorts {
+    fn take(&self) -> Option<u16> {
+        let mut ports = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if ports.len() > IDLE_PORTS_MIN { ports.pop_front() } else { None }
+    }
+
+    /// Closes a connection, and keeps its port.
+    fn recycle(&self, upstream: Upstream) {
+        let address = SockRef::from(&upstream.stream.descriptor()).local_addr();
+        drop(upstream);
+        let port = address.ok().and_then(|address| address.as_socket()).map(|at| at.port());
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).extend(port);
+    }
+}
+
 /// Serves a client until its connection ends, or a core has taken it over.
 pub(super) async fn serve(client: AcceptedClient, context: &DiscoveryContext) -> io::Result<()> {
     let shared = &context.node.shared;
@@ -69,7 +90,8 @@ pub(super) async fn serve(client: AcceptedClient, context: &DiscoveryContext) ->
         drop(permit);
         let tls = if tls.is_some() { AdoptedTls::Handshake } else { AdoptedTls::None };
         let socket = socket.into_std()?.into();
-        return context.loopback.adopt_client(LoopbackConnection { socket, peer, tls });
+        let connection = LoopbackConnection { socket, peer, tls, forwarder: None };
+        return context.loopback.adopt_client(connection);
     }
     let uses_tls = tls.is_some();
     let mut client = establish(socket, &peer, tls, shared).await?;
@@ -78,7 +100,7 @@ pub(super) async fn serve(client: AcceptedClient, context: &DiscoveryContext) ->
         return Err(reject(&mut *client, line).await);
     }
     // The limit of open files allows for one descriptor per client, and this one needs two.
-    let Some(_second_permit) = ClientPermit::acquire(shared) else {
+    let Some(_second_permit) = ClientPermit::acquire(shared, PermitKind::Client) else {
         return Err(reject(&mut *client, MAX_CLIENTS).await);
     };
     let limit = Duration::from_millis(shared.config().1.failover_timeout_ms());
@@ -97,7 +119,7 @@ pub(super) async fn serve(client: AcceptedClient, context: &DiscoveryContext) ->
         () = primary_changes(&mut group, upstream.primary) => {}
         () = relay(&mut *client, &mut *upstream.stream) => {}
     }
-    drop(upstream);
+    context.source_ports.recycle(upstream);
     close_after_replies(&mut *client).await;
     Ok(())
 }
@@ -106,10 +128,14 @@ fn is_primary(group: &GroupSnapshot) -> bool {
     group.primary().is_some_and(|primary| primary.id == group.status.me)
 }
 
-/// Returns once this node is no longer known to be the primary.
+/// Returns once this node is no longer known to be the primary, or no longer heard.
 async fn primary_changes(group: &mut watch::Receiver<Arc<GroupSnapshot>>, primary: NodeId) {
     // The sender lives as long as the thread.
-    let _ = group.wait_for(|group| group.primary().is_none_or(|now| now.id != primary)).await;
+    let _ = group
+        .wait_for(|group| {
+            group.has_lost_primary || group.primary().is_none_or(|now| now.id != primary)
+        })
+        .await;
 }
 
 /// Connects to the primary, and retries during a failover. Fails with the error reply if the
@@ -129,9 +155,8 @@ async fn connect_to_primary(
                 if is_primary(&snapshot) {
                     return Ok(connect_to_core(context, PeerAddr::Tcp { remote, local })?);
                 }
-                let keepalive_s = context.node.shared.config().1.tcp_keepalive_s;
-                let bus = &context.cluster.bus;
-                bus.forward_client(&primary.addresses, remote, local, keepalive_s).await
+                let (bus, port) = (&context.cluster.bus, context.source_ports.take());
+                bus.forward_client(&primary.addresses, remote, local, port).await
             };
             let result = tokio::select! {
                 result = attempt => result,
@@ -157,7 +182,7 @@ fn connect_to_core(context: &DiscoveryContext, peer: PeerAddr) -> io::Result<Box
     let (own_end, core_end) = UnixStream::pair()?;
     own_end.set_nonblocking(true)?;
     let (socket, tls) = (OwnedFd::from(core_end), AdoptedTls::None);
-    context.loopback.adopt_client(LoopbackConnection { socket, peer, tls })?;
+    context.loopback.adopt_client(LoopbackConnection { socket, peer, tls, forwarder: None })?;
     Ok(Box::new(tokio::net::UnixStream::from_std(own_end)?))
 }
 
@@ -166,31 +191,4 @@ fn has_hung_up(client: &dyn BusSocket) -> bool {
     let socket = client.descriptor();
     let mut polled = [PollFd::new(&socket, PollFlags::RDHUP)];
     poll(&mut polled, Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
-}
-
-/// Copies requests and replies until the primary closes the connection, or the client cannot be
-/// written to.
-async fn relay(client: &mut dyn BusSocket, primary: &mut dyn BusSocket) {
-    let (mut from_client, mut to_client) = tokio::io::split(client);
-    let (mut from_primary, mut to_primary) = tokio::io::split(primary);
-    let requests = async {
-        copy(&mut from_client, &mut to_primary).await;
-        // The primary still replies to the requests that it has, and then closes.
-        let _ = to_primary.shutdown().await;
-        std::future::pending::<()>().await;
-    };
-    tokio::select! {
-        () = requests => {}
-        () = copy(&mut from_primary, &mut to_client) => {}
-    }
-}
-
-/// Copies until the end of the input, or an error on either side.
-async fn copy(from: &mut (impl AsyncRead + Unpin), to: &mut (impl AsyncWrite + Unpin)) {
-    let mut buffer = Vec::with_capacity(BUFFER_BYTES);
-    while from.read_buf(&mut buffer).await.is_ok_and(|bytes| bytes > 0)
-        && send(to, &buffer).await.is_ok()
-    {
-        buffer.clear();
-    }
 }

@@ -9,7 +9,7 @@
 use std::{
     io,
     net::Shutdown,
-    os::fd::{AsFd, AsRawFd as _},
+    os::fd::{AsFd, AsRawFd as _, RawFd},
     time::Duration,
 };
 
@@ -32,14 +32,45 @@ pub(crate) fn set_ack_timeout(socket: &impl AsFd, timeout: Duration) -> io::Resu
 /// Shuts a TCP connection down if it keeps retransmitting. A sender calls this regularly in place
 /// of [`set_ack_timeout`] if its peer may stop reading for long, as a Redis that loads an RDB does.
 pub(crate) fn close_if_retransmitting(socket: &impl AsFd) {
-    // The start of `tcp_info`: the state, the congestion state and the retransmissions in a row.
-    let mut info = [0_u8; 3];
-    let (fd, mut len) = (socket.as_fd().as_raw_fd(), info.len() as libc::socklen_t);
-    let into = info.as_mut_ptr().cast();
-    // SAFETY: the kernel writes at most `len` bytes into the array, which outlives the call.
-    let result = unsafe { libc::getsockopt(fd, libc::SOL_TCP, libc::TCP_INFO, into, &raw mut len) };
-    if result == 0 && info[2] >= RETRANSMISSIONS_MAX {
+    if TcpStatus::of(socket.as_fd().as_raw_fd()).timeouts >= RETRANSMISSIONS_MAX {
         // The peer gets a reset when it next sends something.
         let _ = SockRef::from(socket).shutdown(Shutdown::Both);
+    }
+}
+
+/// What the kernel knows of the peer of a TCP connection.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct TcpStatus {
+    /// How often in a row it has not acknowledged in time. Reading slowly does not count.
+    pub(crate) timeouts: u8,
+    /// If it has closed, even with its data still unread: at most how long after its last data.
+    pub(crate) closed_after: Option<Duration>,
+}
+
+impl TcpStatus {
+    /// Any other kind of socket counts as healthy and open.
+    pub(crate) fn of(socket: RawFd) -> Self {
+        const TCP_CLOSE: u8 = 7;
+        const TCP_CLOSE_WAIT: u8 = 8;
+        let mut len = size_of::<libc::tcp_info>() as libc::socklen_t;
+        // SAFETY: the struct has only integers, and the kernel writes at most `len` bytes of it.
+        let info = unsafe {
+            let mut info: libc::tcp_info = std::mem::zeroed();
+            let target = (&raw mut info).cast();
+            libc::getsockopt(socket, libc::IPPROTO_TCP, libc::TCP_INFO, target, &raw mut len);
+            info
+        };
+        let data_age_ms = info.tcpi_last_data_recv;
+        let closed_after_ms = match info.tcpi_state {
+            // A FIN carries an acknowledgement, whereas the time of a reset is not recorded.
+            TCP_CLOSE_WAIT => Some(data_age_ms.saturating_sub(info.tcpi_last_ack_recv)),
+            TCP_CLOSE => Some(data_age_ms),
+            _ => None,
+        };
+        Self {
+            // Without a route there are only probes. A live peer limits the rate of its answers.
+            timeouts: info.tcpi_retransmits.max(info.tcpi_probes.saturating_sub(2)),
+            closed_after: closed_after_ms.map(|ms| Duration::from_millis(ms.into())),
+        }
     }
 }

@@ -18,8 +18,10 @@ use std::{
 
 use crate::{
     config::{Config, PoolMode},
+    core::connection::client_limit::UNIDENTIFIED_MAX,
     os::{start_error::StartError, threads},
     runtime::{core_loop::LINGERING_MAX, ring},
+    shared::client_permits::{NODE_RESERVE, SENTINEL_RESERVE},
 };
 
 /// File descriptors per core besides its clients: four rings, five eventfds, timers, a margin, and
@@ -94,10 +96,16 @@ pub(crate) fn max_possible_clients(
 ) -> Result<u32, StartError> {
     let per_core = FILES_PER_CORE + listeners as u64;
     let reserve = FILES_RESERVED + u64::from(cores) * per_core;
-    let needed = u64::from(maxclients) + reserve;
+    // The connections beyond `maxclients`. A replica's has two descriptors.
+    let overflow =
+        (2 * NODE_RESERVE + SENTINEL_RESERVE + usize::from(cores) * UNIDENTIFIED_MAX) as u64;
+    let needed = u64::from(maxclients) + reserve + overflow;
     let limit = raise_limit(libc::RLIMIT_NOFILE, needed)
         .map_err(|error| StartError::System { operation: "read RLIMIT_NOFILE", error })?;
-    let possible = maxclients.min(u32::try_from(limit.saturating_sub(reserve)).unwrap_or(u32::MAX));
+    let available = limit.saturating_sub(reserve);
+    // Most of a low limit is left to clients.
+    let for_clients = available - overflow.min(available / 8);
+    let possible = maxclients.min(u32::try_from(for_clients).unwrap_or(u32::MAX));
     if possible == 0 {
         return Err(StartError::OpenFiles { needed: reserve + 1, limit });
     }
@@ -299,7 +307,7 @@ mod tests {
         // 1 G is the most that Linux allows by default (fs.nr_open); beyond it even root is
         // refused.
         let possible = max_possible_clients(u32::MAX, 1, 1).expect("room for some");
-        assert!(possible < u32::MAX && u64::from(possible) + 100 > limit.rlim_cur, "{possible}");
+        assert!(possible < u32::MAX && u64::from(possible) + 500 > limit.rlim_cur, "{possible}");
         let none = max_possible_clients(u32::MAX, u16::MAX, 1 << 20);
         assert!(matches!(none, Err(StartError::OpenFiles { .. })), "{none:?}");
     }

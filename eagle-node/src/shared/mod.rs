@@ -5,6 +5,7 @@
 
 pub mod budget;
 pub mod client_memory;
+pub(crate) mod client_permits;
 pub mod cluster;
 pub mod colocation;
 pub mod command_memory;
@@ -64,7 +65,7 @@ pub struct SharedState {
     denial_ids: AtomicU64,
     /// The next entry IDs of the command logs: slow commands, large requests and large replies.
     log_ids: [AtomicU64; 3],
-    client_count: AtomicUsize,
+    pub(crate) client_permits: client_permits::ClientPermits,
     /// 40 hexadecimal digits, new with each start: `run_id` in `INFO`.
     pub run_id: String,
     /// When the node started, Unix milliseconds.
@@ -213,7 +214,7 @@ impl SharedState {
             client_ids: AtomicU64::new(1),
             denial_ids: AtomicU64::new(0),
             log_ids: Default::default(),
-            client_count: AtomicUsize::new(0),
+            client_permits: client_permits::ClientPermits::default(),
             run_id: random_hex_id(&mut rng),
             started_unix_ms,
             started_mono_us,
@@ -328,20 +329,10 @@ impl SharedState {
         self.event_sequence.load(Ordering::Acquire)
     }
 
-    /// Counts a new client, and returns the total.
-    pub(crate) fn add_client(&self) -> usize {
-        self.client_count.fetch_add(1, Ordering::Relaxed) + 1
-    }
-
-    /// Counts a client that has disconnected.
-    pub(crate) fn remove_client(&self) {
-        self.client_count.fetch_sub(1, Ordering::Relaxed);
-    }
-
     /// How many clients are connected to the node.
     #[must_use]
     pub fn client_count(&self) -> usize {
-        self.client_count.load(Ordering::Relaxed)
+        self.client_permits.used()
     }
 }
 

@@ -30,6 +30,7 @@ mod lending;
 mod logs;
 mod lua_safety;
 mod manual;
+mod maxclients;
 mod migration;
 mod moves;
 mod operation;

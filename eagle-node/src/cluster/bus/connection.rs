@@ -27,6 +27,7 @@ use super::{
     address_book::AddressBook,
     challenge::{GREETING_BYTES, HandshakeGreeting, HandshakeSide, NONCE_BYTES, PROOF_BYTES},
     frame::{BusFrame, FrameHeader, HEADER_BYTES, frame_kind},
+    socket::connect_reusing_port,
 };
 use crate::{
     cluster::{ClusterRequest, ClusterResponse, NodeAddress, RpcError},
@@ -111,11 +112,20 @@ pub(crate) struct BusConnection {
 impl BusOptions {
     /// Connects to another node, at its announced or its actual address.
     pub(crate) async fn connect(&self, at: &NodeAddress) -> io::Result<BusConnection> {
-        let announced = self.open_with_timeout(at);
+        self.connect_from(None, at).await
+    }
+
+    /// The same from a local port that may be in TIME_WAIT. See [`connect_reusing_port`].
+    pub(super) async fn connect_from(
+        &self,
+        port: Option<u16>,
+        at: &NodeAddress,
+    ) -> io::Result<BusConnection> {
+        let announced = self.open_with_timeout(port, at);
         let Some(actual) = self.addresses.actual_address(at) else { return announced.await };
         let actual = async {
             sleep(FALLBACK_ADDRESS_DELAY).await;
-            self.open_with_timeout(&actual).await
+            self.open_with_timeout(port, &actual).await
         };
         tokio::pin!(announced, actual);
         tokio::select! {
@@ -130,14 +140,18 @@ impl BusOptions {
         }
     }
 
-    async fn open_with_timeout(&self, at: &NodeAddress) -> io::Result<BusConnection> {
-        timeout(HANDSHAKE_TIMEOUT, self.open(at))
+    async fn open_with_timeout(
+        &self,
+        port: Option<u16>,
+        at: &NodeAddress,
+    ) -> io::Result<BusConnection> {
+        timeout(HANDSHAKE_TIMEOUT, self.open(port, at))
             .await
             .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
     }
 
-    async fn open(&self, at: &NodeAddress) -> io::Result<BusConnection> {
-        let stream = TcpStream::connect((&*at.host, at.port)).await?;
+    async fn open(&self, port: Option<u16>, at: &NodeAddress) -> io::Result<BusConnection> {
+        let stream = connect_reusing_port(port, (&at.host, at.port)).await?;
         let endpoints = self.configure_socket(&stream)?;
         let mut socket: Box<dyn BusSocket> = match &self.tls {
             None => Box::new(stream),

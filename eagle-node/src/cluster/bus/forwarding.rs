@@ -12,10 +12,15 @@
 //! The primary trusts the address because the sender knows the secret. It applies protected mode
 //! and the limit on failed logins to it, as for its own clients. A *core* is a thread that serves
 //! one shard and its own clients.
+//!
+//! The connection must not outlive the client's. Otherwise a blocked command pops an element that
+//! nobody receives, or a late request overwrites a newer write. So the forwarding node closes with
+//! a reset, both ends send keep-alive probes, and each closes when it no longer hears the other
+//! node (`ClusterView::has_lost_contact`).
 
-use std::{fmt, io, net::SocketAddr};
+use std::{fmt, io, net::SocketAddr, time::Duration};
 
-use socket2::SockRef;
+use socket2::{SockRef, TcpKeepalive};
 
 use super::{
     connection::{BusConnection, BusOptions, BusSocket, read_frame, write_frame},
@@ -26,9 +31,14 @@ use crate::{
     client::{AdoptedTls, LoopbackConnection},
     cluster::{ClusterRequest, ClusterResponse, NodeAddress},
     origin::PeerAddr,
-    os::listener::set_keepalive,
     topology::{NodeEndpoints, NodeId},
 };
+
+/// Ends an idle connection 5 s after the other host has died, or 2 s after a reset was lost.
+const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
+    .with_time(Duration::from_secs(2))
+    .with_interval(Duration::from_secs(1))
+    .with_retries(3);
 
 /// Why a client was not forwarded.
 #[derive(Debug)]
@@ -64,22 +74,24 @@ impl BusOptions {
     }
 
     /// Opens a connection to the primary for the client at `remote`, which has connected to
-    /// `local`. It has no timeout of its own.
+    /// `local`. It prefers `source_port`, and has no timeout of its own.
     pub(crate) async fn forward_client(
         &self,
         primary: &NodeEndpoints,
         remote: SocketAddr,
         local: SocketAddr,
-        keepalive_s: u32,
+        source_port: Option<u16>,
     ) -> Result<Box<dyn BusSocket>, ForwardingError> {
         let at = NodeAddress { host: primary.host.clone(), port: primary.bus_port };
-        let mut socket = self.connect(&at).await?.socket;
+        let mut socket = self.connect_from(source_port, &at).await?.socket;
+        // After an ordinary close, or a crash, the kernel would go on retransmitting requests.
+        SockRef::from(&socket.descriptor()).set_linger(Some(Duration::ZERO))?;
         // The cluster ID is 0: the receiver checks the sender's node ID instead.
         let request = BusFrame::Request(ClusterRequest::ForwardClient { remote, local }).encode(0);
         write_frame(&mut socket, &request, &self.traffic).await?;
         match read_frame(&mut socket, &self.traffic).await?.1 {
             BusFrame::Response(ClusterResponse::Done) => {
-                use_client_timeouts(&*socket, keepalive_s)?;
+                use_client_timeouts(&*socket)?;
                 Ok(socket)
             }
             BusFrame::Response(ClusterResponse::Rejected(line)) => {
@@ -116,12 +128,12 @@ pub(super) async fn accept_client(
     if !is_accepted {
         return Ok(());
     }
-    use_client_timeouts(&*connection.socket, config.tcp_keepalive_s)?;
+    use_client_timeouts(&*connection.socket)?;
     let peer = PeerAddr::Tcp { remote: client_address(remote, connection.endpoints.1), local };
     // The sender waits for the response, so no request of the client has been read here.
     let (socket, tls) = connection.socket.into_parts()?;
     let tls = tls.map_or(AdoptedTls::None, |tls| AdoptedTls::Established(Box::new(tls)));
-    inbound.loopback.adopt_client(LoopbackConnection { socket, peer, tls })
+    inbound.loopback.adopt_client(LoopbackConnection { socket, peer, tls, forwarder: Some(from) })
 }
 
 /// The address of a forwarded client as seen from this host. One on the forwarding node's loopback
@@ -136,10 +148,10 @@ fn client_address(reported: SocketAddr, forwarding_node: SocketAddr) -> SocketAd
 }
 
 /// Replaces the short TCP timeout of the cluster bus, which would disconnect a client that merely
-/// reads slowly, by `tcp-keepalive`.
-fn use_client_timeouts(socket: &dyn BusSocket, keepalive_s: u32) -> io::Result<()> {
+/// reads slowly, by keep-alive probes.
+fn use_client_timeouts(socket: &dyn BusSocket) -> io::Result<()> {
     let descriptor = socket.descriptor();
     let socket = SockRef::from(&descriptor);
     socket.set_tcp_user_timeout(None)?;
-    set_keepalive(&socket, keepalive_s)
+    socket.set_tcp_keepalive(&KEEPALIVE)
 }

@@ -2,13 +2,14 @@
 
 use std::{
     io,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     os::fd::{AsFd as _, BorrowedFd, OwnedFd},
 };
 
 use rustls::ServerConnection;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    net::{TcpStream, UnixStream},
+    net::{TcpSocket, TcpStream, UnixStream, lookup_host},
 };
 use tokio_rustls::{client, server};
 
@@ -54,4 +55,37 @@ impl BusSocket for UnixStream {
     fn descriptor(&self) -> BorrowedFd<'_> {
         self.as_fd()
     }
+}
+
+/// Connects from the local port of an earlier connection of this function, or else from any.
+///
+/// Linux never picks a port that is in TIME_WAIT with another host. It does let a bound socket take
+/// one over, if TCP timestamps keep the segments of the two connections apart (RFC 6191).
+pub(super) async fn connect_reusing_port(
+    port: Option<u16>,
+    to: (&str, u16),
+) -> io::Result<TcpStream> {
+    let mut result = Err(io::ErrorKind::NotFound.into());
+    for address in lookup_host(to).await? {
+        result = connect_from(port, address).await;
+        if result.is_err() && port.is_some() {
+            result = connect_from(None, address).await;
+        }
+        if result.is_ok() {
+            break;
+        }
+    }
+    result
+}
+
+async fn connect_from(port: Option<u16>, to: SocketAddr) -> io::Result<TcpStream> {
+    let (socket, any): (_, IpAddr) = match to {
+        SocketAddr::V4(_) => (TcpSocket::new_v4()?, Ipv4Addr::UNSPECIFIED.into()),
+        SocketAddr::V6(_) => (TcpSocket::new_v6()?, Ipv6Addr::UNSPECIFIED.into()),
+    };
+    socket.set_reuseaddr(true)?;
+    if let Some(port) = port {
+        socket.bind((any, port).into())?;
+    }
+    socket.connect(to).await
 }

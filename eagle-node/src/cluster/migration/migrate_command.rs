@@ -111,8 +111,9 @@ pub(crate) fn migrate(
     let dumped =
         dump_keys(listeners, database, &options.keys).map_err(MigrateCommandError::Loopback)?;
     let Some((first, ..)) = dumped.first() else { return Ok(false) };
-    let mut target = connect(&options, &config, tls_connect)?;
-    if config.cluster.is_enabled && may_be_member(shared, options.port) {
+    let is_member = config.cluster.is_enabled && may_be_member(shared, options.port);
+    let mut target = connect(&options, is_member, &config, tls_connect)?;
+    if is_member {
         fence_old_connections(&mut target, shared, options.timeout)?;
     }
     let restore: &[u8] = if config.cluster.is_enabled { b"RESTORE-ASKING" } else { b"RESTORE" };
@@ -255,6 +256,7 @@ fn is_unknown_version(line: &[u8]) -> bool {
 /// Connects as Redis does: with TLS if the cluster uses it.
 fn connect(
     options: &MigrateOptions<'_>,
+    is_member: bool,
     config: &Config,
     tls_connect: TlsConnectFn,
 ) -> Result<ServerConnection, MigrateCommandError> {
@@ -278,6 +280,10 @@ fn connect(
         Ok(_) => Ok(()),
         Err(_) => Err(MigrateCommandError::Read),
     };
+    if is_member {
+        target.timeout = timeout;
+        target.announce_node().map_err(|_| MigrateCommandError::Read)?;
+    }
     if !options.credentials.is_empty() {
         check(target.log_in(&options.credentials))?;
     }

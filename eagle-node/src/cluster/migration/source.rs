@@ -251,6 +251,8 @@ impl SlotMigrator {
         let (address, (_, config)) = (self.client_address_of(view, node)?, self.shared.config());
         let mut target =
             ServerConnection::connect(&address, &config, self.tls_connect, Arc::default())?;
+        target.timeout = REPLY_TIMEOUT;
+        target.announce_node()?;
         target.stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
         if let Some(password) = config.cluster.node_password()
             && !matches!(target.log_in(&[NODE_USER, password.as_bytes()])?, RespValue::Error(_))

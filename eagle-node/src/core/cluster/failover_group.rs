@@ -11,6 +11,9 @@
 //! A primary serves only while it has a *lease*, a time-limited grant from the Raft leader. It
 //! closes its clients' connections when it is deposed, and when it has had no lease for so long
 //! that it may be. The clients then look for the new primary, as they do with Sentinel.
+//!
+//! Some clients do so only when they have to reconnect, whatever errors they get. So a node also
+//! closes a connection that it cannot serve, and one that may have been meant for the primary.
 
 use eagle_shard::spec::{ChannelArgs, CommandGroup, CommandRunner};
 
@@ -21,12 +24,13 @@ use crate::{
         Core, blocked::pause::may_replicate, call::NodeHandler, connection::Session,
         dispatch::context::DispatchFlow,
     },
-    origin::{ConnId, CoreId},
+    origin::{ConnId, CoreId, TurnTime},
     shared::cluster::{
         ClusterView,
         failover_group::{GroupService, UNKNOWN_PRIMARY},
     },
     table::CommandRow,
+    topology::NodeId,
 };
 
 /// How long commands wait for a role, in microseconds. A new primary gets the duration of a lease
@@ -36,6 +40,10 @@ const ROLE_WAIT_US: u64 = 3_000_000;
 /// How long they wait after the time at which another primary may have been elected. It covers the
 /// election of a new Raft leader, during which no lease is renewed.
 const LEASE_WAIT_US: u64 = 1_000_000;
+
+/// How much longer than `cluster-node-timeout` a deposed primary may be named by a node that is cut
+/// off, or by a load balancer.
+const STALE_ADDRESS_US: u64 = 5_000_000;
 
 /// What a core knows of its node's role in a failover group.
 #[derive(Debug)]
@@ -49,6 +57,13 @@ pub(crate) struct GroupGate {
     is_unleased: bool,
     /// Clients with a lower ID connected before this node lost the role of primary.
     first_current_client: u64,
+    /// The topology gives the address of this node for the primary.
+    is_named: bool,
+    /// Clients that connect before this time may take this node for the primary.
+    misdirected_until_us: u64,
+    /// When this node became a member, perhaps at a lost primary's address. 0 if it started as one,
+    /// and the maximum while it is none.
+    joined_us: u64,
 }
 
 /// The facts from which the service follows.
@@ -68,6 +83,9 @@ impl GroupGate {
             primary_epoch: None,
             is_unleased: false,
             first_current_client: 0,
+            is_named: false,
+            misdirected_until_us: 0,
+            joined_us: 0,
         }
     }
 
@@ -98,7 +116,10 @@ impl GroupGate {
         let epoch_before = std::mem::replace(&mut self.primary_epoch, epoch);
         let is_refused = config.cluster.is_witness
             || input.view.is_some_and(|view| view.raft.group_conflict.is_some());
-        let is_member = group.zip(input.view).is_some_and(|(group, view)| group.contains(view.me));
+        let is_named = input.view.is_some_and(has_address_of_primary);
+        // The replacement of a lost primary has nothing to replicate until another is elected.
+        let is_member = group.zip(input.view).is_some_and(|(group, view)| group.contains(view.me))
+            && (epoch.is_some() || !is_named);
         let knows_primary = !["", UNKNOWN_PRIMARY].contains(&&*config.replica.primary);
 
         let before = self.service;
@@ -134,8 +155,28 @@ impl GroupGate {
         }
         let is_fenced = self.service == GroupService::Unavailable
             && (has_served || before == GroupService::AwaitingLease);
+        if std::mem::replace(&mut self.is_named, is_named) {
+            let timeout_us = config.failover_timeout_ms().saturating_mul(1000);
+            self.misdirected_until_us =
+                (input.now_us + STALE_ADDRESS_US).saturating_add(timeout_us);
+        } else if before != GroupService::Replica {
+            self.misdirected_until_us = self.misdirected_until_us.max(input.now_us);
+        }
+        if input.view.is_some() {
+            self.joined_us = if is_member { self.joined_us.min(input.now_us) } else { u64::MAX };
+        }
         epoch_before.is_some() && epoch.is_none() || is_fenced
     }
+}
+
+/// Whether this node is the primary, or has replaced it at its address.
+fn has_address_of_primary(view: &ClusterView) -> bool {
+    let address_of = |node| {
+        let addresses = &view.topology.node(node)?.addresses;
+        Some((&addresses.host, addresses.port, addresses.tls_port))
+    };
+    let group = view.topology.failover_group();
+    group.is_some_and(|group| address_of(group.primary) == address_of(view.me))
 }
 
 /// How this core treats commands that use data. Outside a failover group it is always `Primary`.
@@ -182,6 +223,27 @@ pub(crate) fn has_missed_demotion(core: &Core, session: &Session) -> bool {
         && !session.is_internal()
 }
 
+/// Records which node forwards a new client from its `primary-port`, if any.
+pub(crate) fn set_forwarder(core: &mut Core, conn: ConnId, forwarder: Option<NodeId>) {
+    if let Some(session) = core.sessions.get_mut(conn) {
+        session.socket.forwarder = forwarder;
+    }
+}
+
+/// Whether the node that forwards a client is silent. TCP does not notice a suspended process.
+pub(crate) fn has_lost_forwarder(
+    session: &Session,
+    slots: Option<&SlotView>,
+    config: &Config,
+    now: TurnTime,
+) -> bool {
+    session.socket.forwarder.zip(slots.and_then(SlotView::view)).is_some_and(|(node, view)| {
+        // The view may not show yet that the node is back, as a new connection does.
+        let age_ms = now.mono_us.saturating_sub(session.activity.created_us) / 1000;
+        age_ms >= config.failover_timeout_ms() && view.has_lost_contact(node, config, now.unix.0)
+    })
+}
+
 /// Checks whether this node may run a client's command now. Returns `Some` if it waits or is
 /// refused.
 #[inline]
@@ -209,7 +271,12 @@ fn check_without_lease(
         session.close_after_replies();
         return Some(DispatchFlow::Wait);
     }
-    if service == GroupService::Replica || core.is_node_loading() {
+    let (is_replica, created_us) = (service == GroupService::Replica, session.activity.created_us);
+    let is_exempt = match is_replica {
+        true => created_us >= gate.misdirected_until_us,
+        false => core.is_node_loading(),
+    };
+    if is_exempt {
         return None;
     }
     let handler = core.handler_of(row);
@@ -220,6 +287,18 @@ fn check_without_lease(
         || matches!(spec.run, CommandRunner::Shard(_))
         || matches!(handler, Some(NodeHandler::Script { .. } | NodeHandler::HashImport))
         || spec.group == CommandGroup::PubSub && spec.channels != ChannelArgs::None;
+    if is_replica {
+        // No Sentinel can have named this node as a replica before it joined.
+        if uses_data && created_us < gate.joined_us && core.config.cluster.sentinel_port > 0 {
+            session.close_after_replies();
+            return Some(DispatchFlow::Wait);
+        }
+        if writes || matches!(handler, Some(NodeHandler::Script { is_read_only: false, .. })) {
+            // It gets its reply first, which is usually `READONLY`.
+            session.close_after_error();
+        }
+        return None;
+    }
     if uses_data && gate.is_waiting() {
         core.park_until_slots_settle(session, spec);
         return Some(DispatchFlow::Wait);
@@ -231,7 +310,8 @@ fn check_without_lease(
     if is_exec {
         core.discard_transaction(session);
     }
-    // After these two errors, clients of Sentinel look for the primary again.
+    session.close_after_error();
+    // After these two errors, most clients of Sentinel look for the primary again.
     let code = if writes { "READONLY" } else { "MASTERDOWN" };
     let line = format!("{code} {}", unavailable_reason(core));
     core.metrics.stats.count_rejected(row);

@@ -7,12 +7,13 @@
 
 use std::collections::VecDeque;
 
-use super::{CloseState, InputBuffer, Session, StopReason, state::TurnUsage};
+use super::{CloseState, InputBuffer, Session, StopReason, client_limit, state::TurnUsage};
 use crate::{
     config::Config,
     core::{
         Core, PENDING_INPUT_MAX,
         blocked::table::WakeOn,
+        cluster::failover_group::has_lost_forwarder,
         connection::{
             fairness::PENDING_INPUT_CROWDED,
             table::{SessionTable, find_session},
@@ -129,10 +130,8 @@ impl Core {
             if is_ready_to_close(session) {
                 if session.close_state == CloseState::AfterError && !session.socket.is_eof {
                     // It does not count as a client while it reads its last reply.
-                    session.socket.counts_as_client = false;
+                    client_limit::release(session, &mut self.sessions.open_count, &self.shared);
                     session.input = InputBuffer::default();
-                    self.sessions.open_count -= 1;
-                    self.shared.remove_client();
                     actions.lingering_close.push(conn);
                 } else {
                     actions.close.push(conn);
@@ -189,6 +188,7 @@ impl Core {
         // Drops a `TEMPORARY` search index that is no longer used.
         self.drop_idle_index(now);
         self.wake_parked(WakeOn::NextTick, now);
+        client_limit::refuse_overdue(self, now);
         let sessions_to_scan =
             if self.is_cron_paused { 0 } else { self.sessions.all.len().div_ceil(SWEEP_TICKS) };
         for _ in 0..sessions_to_scan {
@@ -216,6 +216,8 @@ impl Core {
             }
             if self.sessions.idle_tracker.check_idle(session, &self.config, now)
                 || exceeded_limit(session, &self.config, now).is_some()
+                || client_limit::is_login_overdue(session, now)
+                || has_lost_forwarder(session, self.slot_view.as_deref(), &self.config, now)
             {
                 session.close_state = CloseState::Closed;
                 actions.close.push(session.conn);

@@ -4,9 +4,7 @@
 //! A session that is *marked for flush* has its replies sent and its limits checked at the end of
 //! the event loop iteration.
 
-use eagle_resp::{Protocol, Reply};
-
-use super::{Session, StopReason};
+use super::{Session, StopReason, client_limit};
 use crate::{
     core::{Core, connection::table::SessionTable, dispatch, moves},
     origin::{ConnId, PeerAddr, TurnTime},
@@ -53,20 +51,10 @@ impl Core {
             let is_shard_port = first > 0 && port == first + self.id.0;
             session.enable_slot_checks(port > 0 && port == self.config.tls.port, is_shard_port);
         }
-        self.sessions.open_count += 1;
         self.metrics.stats.connections += 1;
-        let rejection = if self.shared.add_client() > self.config.maxclients as usize {
-            self.metrics.stats.rejected_connections += 1;
-            Some("ERR max number of clients reached")
-        } else {
-            dispatch::protected_mode_error(&self.config, &session.peer)
-        };
-        if let Some(line) = rejection {
-            session.replies.write_ready(|out| {
-                Reply::new(out, Protocol::Resp2).error_line(line);
-                None
-            });
-            session.close_after_error();
+        client_limit::admit(self, &mut session, now);
+        if let Some(line) = dispatch::protected_mode_error(&self.config, &session.peer) {
+            client_limit::refuse(&mut session, line);
         }
         self.sessions.all[index] = Some(session);
         self.sessions.mark_for_flush(conn);
@@ -102,10 +90,7 @@ impl Core {
             if session.options.is_monitor {
                 self.unregister_monitor(conn);
             }
-            if session.socket.counts_as_client {
-                self.sessions.open_count -= 1;
-                self.shared.remove_client();
-            }
+            client_limit::release(&mut session, &mut self.sessions.open_count, &self.shared);
         }
     }
 }

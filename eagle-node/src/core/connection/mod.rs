@@ -8,6 +8,7 @@
 
 pub(crate) mod client_eviction;
 pub mod client_info;
+pub(crate) mod client_limit;
 pub(crate) mod command_memory;
 pub mod cron;
 pub mod cross_protocol;
@@ -250,7 +251,7 @@ impl Session {
             stop_reason: StopReason::None,
             hold_waits: HoldWaits::default(),
             close_state: CloseState::Open,
-            socket: SocketState { counts_as_client: !is_internal, ..SocketState::default() },
+            socket: SocketState::default(),
             has_dropped_documents: false,
             turn: TurnUsage::default(),
             lists: ListMembership::default(),

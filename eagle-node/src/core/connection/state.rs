@@ -3,8 +3,10 @@
 use eagle_shard::spec::CommandSpec;
 
 use super::client_eviction::SessionUsage;
-use crate::config::SyncMode;
-use crate::core::dispatch::context::RequestScope;
+use crate::{
+    config::SyncMode, core::dispatch::context::RequestScope, shared::client_permits::PermitKind,
+    topology::NodeId,
+};
 
 /// A session's authentication state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -107,8 +109,12 @@ pub(crate) struct SocketState {
     pub is_read_paused: bool,
     /// The client has closed its side of the connection.
     pub is_eof: bool,
-    /// It counts towards the number of clients.
-    pub counts_as_client: bool,
+    /// The limit against which it counts, if it counts as a client.
+    pub permit: Option<PermitKind>,
+    /// It is beyond `maxclients`, and may yet prove to be a node.
+    pub is_unidentified: bool,
+    /// The node that forwards it from its `primary-port`.
+    pub forwarder: Option<NodeId>,
 }
 
 /// What a session has used of its quota for the turn (one iteration of the event loop).

@@ -46,6 +46,9 @@ pub(crate) struct SessionTable {
     pub open_count: usize,
     /// How many of them are blocked.
     pub blocked_count: usize,
+    /// The connections beyond `maxclients` that may yet prove to be nodes, sorted by deadline
+    /// (monotonic microseconds).
+    pub unidentified: VecDeque<(ConnId, u64)>,
     /// Sessions with activity in this event loop turn, to be flushed at its end.
     pub to_flush: Vec<ConnId>,
     /// Sessions whose replies are held back for later ones, sorted by deadline (monotonic
@@ -83,6 +86,7 @@ impl SessionTable {
             proxies: Vec::new(),
             open_count: 0,
             blocked_count: 0,
+            unidentified: VecDeque::new(),
             to_flush: Vec::new(),
             lingering: VecDeque::new(),
             backlog: VecDeque::new(),

@@ -8,7 +8,7 @@ use super::Core;
 use crate::{
     core::{
         connection::{
-            CloseState, Session, StopReason,
+            CloseState, Session, StopReason, client_limit,
             table::{SessionTable, find_session},
         },
         metrics::stats::CoreStats,
@@ -73,6 +73,9 @@ impl Core {
         let Some(mut session) = self.sessions.take(conn) else {
             return;
         };
+        if session.socket.is_unidentified {
+            client_limit::identify(self, &mut session, bytes);
+        }
         self.metrics.stats.count_input(&mut session, bytes.len(), now);
         if session.close_state == CloseState::Open {
             if session.is_in_transaction() || session.input.needs_more_than(bytes.len()) {

@@ -59,7 +59,7 @@ impl GroupDescription<'_> {
     /// that may lack acknowledged writes counts as down.
     pub(super) fn is_down(&self, member: &GroupMember) -> bool {
         let is_behind = member.role == MemberRole::Replica && !member.is_in_sync;
-        !self.group.is_current || !member.is_up || is_behind
+        !member.is_up || is_behind
     }
 
     /// The majority of the Raft voters.

@@ -12,6 +12,9 @@
 //! This file does the I/O. A connection's memory is bounded: a request has at most
 //! [`REQUEST_BYTES_MAX`], and nothing is read while replies wait to be sent. Events are not queued
 //! either: each subscriber compares the group's state with the last one that it has reported.
+//!
+//! A node that knows no primary closes all connections without a reply. Only that makes every
+//! client ask the next node: Lettuce gives up after a null reply, and redis-rb after an error.
 
 mod events;
 mod instances;
@@ -60,6 +63,10 @@ struct SentinelConnection {
 /// Serves a client until its connection ends.
 pub(super) async fn serve(client: AcceptedClient, context: &DiscoveryContext) -> io::Result<()> {
     let shared = &context.node.shared;
+    let knows_primary = || context.group.snapshot().primary().is_some();
+    if !knows_primary() {
+        return Err(io::Error::other("this node knows no primary"));
+    }
     let tls = client.detect_tls(&context.node).await?;
     let session = SentinelSession::new(&client, tls.is_some(), shared);
     let stream = establish(client.socket, &session.peer, tls, shared).await?;
@@ -73,16 +80,16 @@ pub(super) async fn serve(client: AcceptedClient, context: &DiscoveryContext) ->
         connection.input.reserve(READ_BYTES);
         let is_open = tokio::select! {
             bytes = connection.stream.read_buf(&mut connection.input) => {
-                bytes? > 0 && connection.execute_requests(context).await?
+                bytes? > 0 && knows_primary() && connection.execute_requests(context).await?
             }
             _ = group.changed() => {
                 let now = Arc::clone(&group.borrow_and_update());
                 // A node that is catching up must not announce a former primary.
-                if now.is_current {
+                if now.primary().is_some() {
                     let before = std::mem::replace(&mut reported, Arc::clone(&now));
                     connection.session.write_events(&before, &now, shared, &mut connection.output);
                 }
-                true
+                knows_primary()
             }
             () = sleep(Duration::from_secs(timeout_s.into())), if may_time_out => false,
         };

@@ -11,9 +11,10 @@ use std::{
 use super::{super::connection::peer_of, CoreLoop, tls_io::HANDSHAKE_TIMEOUT_US};
 use crate::{
     client::{AdoptedTls, LoopbackConnection},
-    core::event::CoreEvent,
+    core::{cluster::failover_group, event::CoreEvent},
     origin::{PeerAddr, TurnTime},
     os::{listener::ListenSocket, tls::TlsSession},
+    topology::NodeId,
 };
 
 /// A listener and the state of its accept operation.
@@ -89,7 +90,8 @@ impl CoreLoop {
 
     /// Accepts pending connections from the node's own threads, and the clients of `primary-port`.
     pub(super) fn accept_loopback(&mut self, now: TurnTime) {
-        while let Ok(LoopbackConnection { socket, peer, tls }) = self.loopback.try_recv() {
+        while let Ok(LoopbackConnection { socket, peer, tls, forwarder }) = self.loopback.try_recv()
+        {
             if self.is_draining {
                 continue;
             }
@@ -97,7 +99,7 @@ impl CoreLoop {
                 // If the node was deposed meanwhile, the core may have closed its clients already.
                 let group = self.handles.shared.failover_group();
                 if group.is_some_and(|group| group.primary == Some(group.me)) {
-                    self.add_client(socket, peer, tls, now);
+                    self.add_client(socket, peer, tls, forwarder, now);
                 }
                 continue;
             }
@@ -115,10 +117,17 @@ impl CoreLoop {
         // Without a peer, the client has already disconnected.
         let Ok(peer) = peer_of(&socket) else { return };
         let tls = if is_tls { AdoptedTls::Handshake } else { AdoptedTls::None };
-        self.add_client(socket, peer, tls, now);
+        self.add_client(socket, peer, tls, None, now);
     }
 
-    fn add_client(&mut self, socket: OwnedFd, peer: PeerAddr, tls: AdoptedTls, now: TurnTime) {
+    fn add_client(
+        &mut self,
+        socket: OwnedFd,
+        peer: PeerAddr,
+        tls: AdoptedTls,
+        forwarder: Option<NodeId>,
+        now: TurnTime,
+    ) {
         let (fd, is_tls) = (socket.as_raw_fd(), !matches!(tls, AdoptedTls::None));
         let tls = match tls {
             AdoptedTls::Established(tls) => Ok(Some(Box::new(TlsSession::from_connection(*tls)))),
@@ -132,6 +141,7 @@ impl CoreLoop {
             self.connections.allow_direct_io(conn);
         }
         self.core.step(CoreEvent::Accepted { conn, peer, fd }, now, &mut self.actions);
+        failover_group::set_forwarder(&mut self.core, conn, forwarder);
         self.arm_receive(conn);
     }
 }

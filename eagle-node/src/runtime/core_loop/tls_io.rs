@@ -64,11 +64,6 @@ impl CoreLoop {
         if !is_tls {
             return Ok(None);
         }
-        if self.core.is_at_maxclients() {
-            // An error reply would need a handshake first, which is not worth the work.
-            self.core.count_rejected_client();
-            return Err(ConnectionRejected);
-        }
         // `None` if the port was closed while the connection arrived.
         let tls_config = self.tls_config.clone().ok_or(ConnectionRejected)?;
         match TlsSession::new(tls_config) {

@@ -100,6 +100,17 @@ impl GroupStatus {
     }
 }
 
+impl ClusterView {
+    /// Whether another node has been silent for `cluster-node-timeout`, or is no member.
+    pub(crate) fn has_lost_contact(&self, node: NodeId, config: &Config, unix_ms: u64) -> bool {
+        node != self.me
+            && self.links.get(&node).is_none_or(|link| {
+                let silence_ms = unix_ms.saturating_sub(link.last_seen_unix_ms);
+                !link.is_up && silence_ms >= config.failover_timeout_ms()
+            })
+    }
+}
+
 impl ClusterState {
     /// How the node treats commands that use data, if it is in a failover group.
     #[must_use]

@@ -2,23 +2,38 @@
 //!
 //! | module | contents |
 //! | --- | --- |
+//! | `forwarding` | how a forwarded connection ends, also under faults |
 //! | `primary_port` | forwarding, TLS, and what the primary knows of a forwarded client |
 //! | `sentinel_port` | events, logins and limits. `peers/failover_group` compares the replies |
 //! | `status` | `/primary`, and the replicas' lag and the degraded state on the admin port |
 
+mod forwarding;
 mod primary_port;
 mod sentinel_port;
 mod status;
 
-use std::io;
+use std::{io, net::SocketAddr};
 
 use eagle_resp::RespValue;
-use eagle_tests::{cluster::text, process::run_eagledb, raw_client::RawClient};
+use eagle_tests::{
+    cluster::text, group_ports::call_once, process::run_eagledb, raw_client::RawClient,
+    wait::wait_for,
+};
 
 /// Sends a request whose arguments are separated by spaces, and returns the reply as text. The
 /// elements of an array are separated by spaces too.
-fn call(client: &mut RawClient, request: &str) -> String {
+pub(crate) fn call(client: &mut RawClient, request: &str) -> String {
     flatten(&client.call(&request.split(' ').collect::<Vec<_>>()))
+}
+
+/// Repeats a request on new connections until its reply contains this text.
+#[track_caller]
+fn wait_for_reply(server: SocketAddr, request: &str, wanted: &str) {
+    let args: Vec<&str> = request.split(' ').collect();
+    wait_for(|| {
+        let reply = flatten(&call_once(server, &args).map_err(|error| error.to_string())?);
+        if reply.contains(wanted) { Ok(()) } else { Err(reply) }
+    });
 }
 
 fn flatten(value: &RespValue) -> String {

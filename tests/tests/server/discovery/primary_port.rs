@@ -152,7 +152,7 @@ fn both_ports_take_tls_and_demand_its_certificates() {
 }
 
 /// Starts a node of a group of the first two hosts.
-fn start_on(hosts: &VirtualHosts, host: usize) -> ServerProcess {
+pub(super) fn start_on(hosts: &VirtualHosts, host: usize) -> ServerProcess {
     let flags = format!(
         "--bind * --failover-group main --cluster-join {}:6379 {}:6379 --cluster-secret secret \
          --primary-port 6380 --sentinel-port 26379 --enable-debug-command local --shards 1 \

@@ -9,7 +9,7 @@ use eagle_tests::{
     raw_client::RawClient,
 };
 
-use super::{assert_closes, call, flatten};
+use super::{assert_closes, call, flatten, wait_for_reply};
 
 /// The reply to `SENTINEL GET-MASTER-ADDR-BY-NAME`.
 fn primary_address(sentinel: SocketAddr) -> RespValue {
@@ -55,22 +55,79 @@ fn every_node_announces_a_failover() {
 }
 
 #[test]
-fn a_node_without_a_majority_names_no_primary() {
+fn a_former_primary_closes_the_clients_that_were_sent_to_it() {
+    // They have asked a node that lags. Readers stay, and so do the clients of the other replica.
+    let group = GroupWithPorts::start(&LONG_TIMEOUT);
+    let old = group.wait_until_in_sync();
+    let other = 3 - old - group.fail_over(old);
+    group.wait_until_in_sync();
+    let connect = |node: usize| RawClient::connect(group.nodes[node].process.address());
+    let mut bystander = connect(other);
+    let script = "EVAL redis.call('DEL',unpack(KEYS))";
+    for write in ["SET a 1", &format!("{script} 1 a"), &format!("{script} 4 a b c d")] {
+        let mut client = connect(old);
+        for client in [&mut client, &mut bystander] {
+            assert_eq!(flatten(&client.call_when_ready(&["EXISTS", "a"])), "0");
+            assert!(call(client, write).contains("READONLY"), "{write}");
+        }
+        assert_closes(&mut client);
+    }
+}
+
+#[test]
+fn an_empty_node_at_the_address_of_the_primary_keeps_none_of_its_clients() {
+    // They connect while the other nodes still name that address: before it joins, and after.
+    let mut group = GroupWithPorts::start(&["--cluster-node-timeout", "4000", "--shards", "1"]);
+    // The change of voters is complete once a later Raft entry has committed.
+    group.fail_over(0);
+    let old = group.wait_until_in_sync();
+    let others = [1, 2].map(|nth| (old + nth) % 3);
+    others.iter().for_each(|node| group.nodes[*node].process.signal("STOP"));
+    group.nodes[old].process.signal("KILL");
+    group.nodes[old].start_in(&tempfile::tempdir().expect("a directory").into());
+    let address = group.nodes[old].process.address();
+    let connect = || {
+        let mut client = RawClient::connect(address);
+        assert_eq!(call(&mut client, "PING"), "PONG");
+        client
+    };
+    let (mut reader, mut writer) = (connect(), connect());
+    others.iter().for_each(|node| group.nodes[*node].process.signal("CONT"));
+    group.wait_for("another address is named", || {
+        let later = connect();
+        let lookup = ["SENTINEL", "GET-MASTER-ADDR-BY-NAME", "main"];
+        let named = flatten(&call_once(group.nodes[old].sentinel, &lookup).ok()?);
+        let is_replaced = named != format!("127.0.0.1 {}", address.port());
+        if !is_replaced {
+            writer = later;
+        }
+        is_replaced.then_some(())
+    });
+    wait_for_reply(address, "INFO replication", "master_link_status:up");
+    for (client, command) in [(&mut reader, b"GET"), (&mut writer, b"DEL")] {
+        client.send(&[command, b"key"]);
+        assert_closes(client);
+    }
+}
+
+#[test]
+fn a_node_without_a_majority_sends_all_clients_away() {
     // Another node may have taken over. Its `primary-port` and `/primary` refuse too.
-    let group = GroupWithPorts::start(&["--cluster-node-timeout", "1000", "--shards", "1"]);
+    let group = GroupWithPorts::start(&[&LONG_TIMEOUT[..], &["--shards", "1"]].concat());
     let primary = group.wait_until_in_sync();
     let node = &group.nodes[primary];
+    let mut subscriber = RawClient::connect(node.sentinel);
+    assert_eq!(call(&mut subscriber, "SUBSCRIBE a"), "subscribe a 1");
     [1, 2].iter().for_each(|nth| group.nodes[(primary + nth) % 3].process.signal("KILL"));
-    group.wait_for("it has given up", || {
-        let quorum = call_once(node.sentinel, &["SENTINEL", "CKQUORUM", "main"]).ok()?;
-        let is_alone = flatten(&quorum).starts_with("NOQUORUM 1 ");
-        (is_alone && node.http_status("/primary") == 503).then_some(())
-    });
-    group.wait_for("it names none", || {
-        (!matches!(primary_address(node.sentinel), RespValue::Array(_))).then_some(())
-    });
-    let mut client = RawClient::connect(node.sentinel);
-    assert!(call(&mut client, "SENTINEL MASTERS").contains("flags s_down,master"));
+    wait_for_reply(node.sentinel, "SENTINEL CKQUORUM main", "NOQUORUM 1 ");
+    wait_for_reply(node.process.address(), "CONFIG SET cluster-node-timeout 1000", "OK");
+    assert_closes(&mut subscriber);
+    assert!(call_once(node.sentinel, &["PING"]).is_err());
+    assert_eq!(node.http_status("/primary"), 503);
+    wait_for_reply(node.process.address(), "GET key", "MASTERDOWN ");
+    let mut client = RawClient::connect(node.process.address());
+    assert!(call(&mut client, "SET key value").starts_with("READONLY "));
+    assert_closes(&mut client);
     let mut client = RawClient::connect(node.primary_port);
     assert!(call(&mut client, "PING").starts_with("MASTERDOWN "));
     assert_closes(&mut client);
@@ -139,6 +196,8 @@ fn requests_subscriptions_and_clients_are_bounded() {
 
     let mut admin = RawClient::connect(node.process.address());
     assert_eq!(call(&mut admin, "CONFIG SET maxclients 1"), "OK");
+    let mut reserve = [(); 256].map(|()| RawClient::connect(node.sentinel));
+    reserve.iter_mut().for_each(|client| assert_eq!(call(client, "PING"), "PONG"));
     for port in [node.sentinel, node.primary_port] {
         let refusal = RawClient::connect(port).reply().expect("an error");
         assert_eq!(flatten(&refusal), "ERR max number of clients reached");
