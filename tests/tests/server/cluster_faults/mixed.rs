@@ -238,8 +238,10 @@ fn run_two_groups(run: &FaultRun) {
             let has_failed = || clients.iter().any(|client| client.is_finished());
             for round in (0..run.rounds).take_while(|_| !has_failed()) {
                 // A full target would refuse the slot. A cache stays at its limit.
-                checkers[round % GROUPS].reach_limit();
-                checkers[round % GROUPS].make_room();
+                if round == 0 || is_long() {
+                    checkers[round % GROUPS].reach_limit();
+                    checkers[round % GROUPS].make_room();
+                }
                 run_round(run, &mut cluster, &mut rng, round, &mut owners);
             }
             await_health(&cluster);

@@ -19,7 +19,7 @@ use std::{
 };
 
 use eagle_resp::RespValue;
-use eagle_tests::cluster::text;
+use eagle_tests::{cluster::text, is_long};
 
 use self::fixture::{FaultCluster, GROUP, request};
 use crate::faults::{FaultRun, checker::GroupChecker, network::LinkFault, run_seeds};
@@ -303,7 +303,7 @@ fn run_one_group(run: &FaultRun) {
         let findings = run_with_writers(&mut cluster, options, |cluster| {
             for fault in phase {
                 // That syncs all writes, and would leave a power loss nothing to lose.
-                if !options.is_synced && (*fault == FAULTS[0] || rng.u8(..6) == 0) {
+                if !options.is_synced && (*fault == FAULTS[0] || is_long() && rng.u8(..6) == 0) {
                     checker.reach_limit();
                 }
                 let primary = checker.await_health();
