@@ -117,9 +117,7 @@ impl GroupGate {
         let is_refused = config.cluster.is_witness
             || input.view.is_some_and(|view| view.raft.group_conflict.is_some());
         let is_named = input.view.is_some_and(has_address_of_primary);
-        // The replacement of a lost primary has nothing to replicate until another is elected.
-        let is_member = group.zip(input.view).is_some_and(|(group, view)| group.contains(view.me))
-            && (epoch.is_some() || !is_named);
+        let is_member = group.zip(input.view).is_some_and(|(group, view)| group.contains(view.me));
         let knows_primary = !["", UNKNOWN_PRIMARY].contains(&&*config.replica.primary);
 
         let before = self.service;
@@ -163,7 +161,9 @@ impl GroupGate {
             self.misdirected_until_us = self.misdirected_until_us.max(input.now_us);
         }
         if input.view.is_some() {
-            self.joined_us = if is_member { self.joined_us.min(input.now_us) } else { u64::MAX };
+            // At a lost primary's address, it gets that node's clients until another is elected.
+            let has_joined = is_member && (epoch.is_some() || !is_named);
+            self.joined_us = if has_joined { self.joined_us.min(input.now_us) } else { u64::MAX };
         }
         epoch_before.is_some() && epoch.is_none() || is_fenced
     }
@@ -273,7 +273,7 @@ fn check_without_lease(
     }
     let (is_replica, created_us) = (service == GroupService::Replica, session.activity.created_us);
     let is_exempt = match is_replica {
-        true => created_us >= gate.misdirected_until_us,
+        true => !gate.is_named && created_us >= gate.misdirected_until_us,
         false => core.is_node_loading(),
     };
     if is_exempt {
