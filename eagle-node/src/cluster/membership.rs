@@ -323,7 +323,7 @@ impl ControlPlane {
             (RequestPurpose::Removal(at), Status(status))
                 if self.is_current_index(status.applied) =>
             {
-                self.on_removal(at, &status)
+                self.on_removal(at, &status);
             }
             (RequestPurpose::Rejoin, Joined { cluster, index, .. })
                 if cluster == self.identity.cluster =>

@@ -518,7 +518,7 @@ impl SimCluster {
                 }
                 BusMessage::Heartbeat { node, status } => control.record_status(node, status),
                 BusMessage::Address { cluster, node, at } => {
-                    control.on_peer_alive(cluster, node, at)
+                    control.on_peer_alive(cluster, node, at);
                 }
                 BusMessage::Response { number, result } => control.on_response(number, result),
                 BusMessage::Request { number: request_number, request } => {

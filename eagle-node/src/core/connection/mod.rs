@@ -208,7 +208,6 @@ impl Session {
     /// A new connection's state.
     #[must_use]
     pub fn new(conn: ConnId, id: u64, peer: PeerAddr, fd: i32, acl: &Acl, now: TurnTime) -> Self {
-        let is_internal = matches!(peer, PeerAddr::Internal { .. });
         let mut session = Self {
             conn,
             core: CoreId(0),

@@ -137,7 +137,7 @@ impl FaultInjector<'_> {
                 [node].into_iter().chain(others).for_each(|node| group.start(node));
             }
             Fault::LoseDisk | Fault::RollBack | Fault::PowerLoss => {
-                self.lose_data(fault, node, duration)
+                self.lose_data(fault, node, duration);
             }
             Fault::SwapAddresses => self.swap_addresses(others, 2 * duration),
             Fault::PowerLossOfAll => self.cut_all_power(others, node, duration),

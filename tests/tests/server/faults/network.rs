@@ -179,7 +179,7 @@ impl GroupNetwork {
         let cut = |link| hosts.set_one_way_link(link, !is_active);
         match fault {
             LinkFault::CutAll => {
-                others.iter().for_each(|to| hosts.set_link([node, *to], !is_active))
+                others.iter().for_each(|to| hosts.set_link([node, *to], !is_active));
             }
             LinkFault::CutOne => hosts.set_link([node, others[0]], !is_active),
             LinkFault::DropOutbound => others.iter().for_each(|to| cut([node, *to])),
