@@ -41,6 +41,8 @@ struct CoreProgress {
     done: AtomicU64,
     total: AtomicU64,
     is_finished: AtomicBool,
+    /// Empty for a core that finishes without a recovery. Each core reads only this, because cores
+    /// that decide on different input would truncate acknowledged writes.
     transactions: OnceLock<FoundTransactions>,
 }
 
@@ -63,6 +65,11 @@ impl LoadingProgress {
         let remaining_cores = loads.iter().filter(|loads| **loads).count();
         let part = |loads: &bool| CoreProgress {
             is_finished: AtomicBool::new(!loads),
+            transactions: if *loads {
+                OnceLock::new()
+            } else {
+                FoundTransactions::default().into()
+            },
             ..CoreProgress::default()
         };
         let cores = loads.iter().map(part).collect();
@@ -178,11 +185,7 @@ impl LoadingProgress {
         found: impl FnOnce() -> FoundTransactions,
     ) -> Option<Vec<FoundTransactions>> {
         self.cores.get(core.index())?.transactions.get_or_init(found);
-        let found = |part: &CoreProgress| match part.transactions.get() {
-            None if part.is_finished.load(Ordering::Acquire) => Some(FoundTransactions::default()),
-            found => found.cloned(),
-        };
-        self.cores.iter().map(found).collect()
+        self.cores.iter().map(|part| part.transactions.get().cloned()).collect()
     }
 
     /// Records that a core has finished loading, with this many keys.
@@ -190,11 +193,33 @@ impl LoadingProgress {
         if let Some(core) = self.cores.get(core.index())
             && !core.is_finished.swap(true, Ordering::Relaxed)
         {
+            core.transactions.get_or_init(FoundTransactions::default);
             core.done.store(core.total.load(Ordering::Relaxed), Ordering::Relaxed);
             self.duration_ms
                 .fetch_max(unix_ms.saturating_sub(self.started_unix_ms()), Ordering::Relaxed);
             self.keys.fetch_add(keys, Ordering::Relaxed);
             self.remaining_cores.fetch_sub(1, Ordering::AcqRel);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_cores_decide_on_the_same_transactions() {
+        // Core 2 has no pool, and core 3 finishes without a recovery.
+        let loading = LoadingProgress::begin(&[true, true, false, true], 0);
+        let submit = |core, stable_epoch| {
+            let found = || FoundTransactions { stable_epoch, marks: Vec::new() };
+            let all = loading.submit_transactions(CoreId(core), found)?;
+            Some(all.iter().map(|found| found.stable_epoch).collect::<Vec<_>>())
+        };
+        assert_eq!((submit(0, 7), submit(1, 8)), (None, None));
+        loading.finish_core(CoreId(3), 0, 0);
+        assert_eq!(submit(1, 8), Some(vec![7, 8, 0, 0]));
+        loading.finish_core(CoreId(1), 0, 0);
+        assert_eq!(submit(0, 7), Some(vec![7, 8, 0, 0]));
     }
 }
