@@ -566,6 +566,17 @@ impl ControlPlane {
         bus_address_of(&self.own_node())
     }
 
+    /// The sender's address in this node's frames. A host that was learned before the start may be
+    /// another node's by now. It is left out, and the receiver uses the connection's source.
+    pub(crate) fn sender_address(&self) -> NodeAddress {
+        let mut address = self.bus_address();
+        let is_loopback = address.host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+        if self.local_node.learns_host && !self.has_learned_host && !is_loopback {
+            address.host.clear();
+        }
+        address
+    }
+
     /// The node's ID.
     #[must_use]
     pub fn id(&self) -> NodeId {

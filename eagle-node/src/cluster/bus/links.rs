@@ -143,6 +143,7 @@ impl BusLink {
                 next = self.next_frame().await;
             }
             let Some(frame) = next.take() else { return };
+            let fallback = self.bus.addresses.actual_address(&self.to);
             match self.bus.connect(&self.to).await {
                 Ok(connection) => {
                     (delay, was_reached) = (RECONNECT_DELAYS[0], true);
@@ -153,7 +154,7 @@ impl BusLink {
                     let _ = self
                         .events
                         .try_send(ControlEvent::LocalAddress(connection.endpoints.0.ip()));
-                    let is_needed = self.send_frames(connection, frame).await;
+                    let is_needed = self.send_frames(connection, fallback, frame).await;
                     self.status.is_up.store(false, Ordering::Release);
                     if !is_needed {
                         return;
@@ -183,13 +184,23 @@ impl BusLink {
         Some(frame)
     }
 
-    /// Sends frames until the connection ends. Returns false if the link was dropped.
-    async fn send_frames(&mut self, connection: BusConnection, mut frame: Bytes) -> bool {
+    /// Sends frames until the connection ends. Returns false if the link was dropped. `fallback`
+    /// is the address at which it may have connected instead of the announced one.
+    async fn send_frames(
+        &mut self,
+        connection: BusConnection,
+        fallback: Option<NodeAddress>,
+        mut frame: Bytes,
+    ) -> bool {
         let (mut input, mut output) = tokio::io::split(connection.socket);
         let mut byte = [0; 1];
         loop {
             let send = write_frame(&mut output, &frame, &self.bus.traffic);
             if !matches!(timeout(SEND_TIMEOUT, send).await, Ok(Ok(()))) {
+                return true;
+            }
+            // The node is elsewhere now, so this connection may lead to another one.
+            if fallback.is_some() && fallback != self.bus.addresses.actual_address(&self.to) {
                 return true;
             }
             frame = match self.frames.try_recv() {

@@ -441,7 +441,7 @@ impl ClusterThread {
         self.links.retain(&addresses);
         let node_status = self.own_status();
         let heartbeat = BusFrame::Heartbeat {
-            from: self.control_plane.bus_address(),
+            from: self.control_plane.sender_address(),
             port: self.port,
             status: node_status,
         };
@@ -658,7 +658,8 @@ impl ClusterThread {
     }
 
     fn send_raft_messages(&mut self, messages: Vec<(NodeAddress, Vec<u8>)>) {
-        let (cluster, from) = (self.control_plane.cluster_id(), self.control_plane.bus_address());
+        let (cluster, from) =
+            (self.control_plane.cluster_id(), self.control_plane.sender_address());
         for (to, message) in messages {
             let frame = BusFrame::Raft { from: from.clone(), message }.encode(cluster);
             self.links.send(&to, frame.into());
