@@ -35,6 +35,19 @@ pub fn free_bytes(file: &File) -> io::Result<u64> {
     Ok(stat.f_bavail.saturating_mul(u64::try_from(stat.f_bsize).unwrap_or_default()))
 }
 
+/// By how much the process's file size limit (`ulimit -f`) lets the file grow.
+pub(crate) fn bytes_below_size_limit(file: &File) -> io::Result<u64> {
+    let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
+    // SAFETY: the pointer is to a valid `rlimit`.
+    if unsafe { libc::getrlimit(libc::RLIMIT_FSIZE, &raw mut limit) } != 0 {
+        return Err(io::Error::last_os_error());
+    }
+    match limit.rlim_cur {
+        libc::RLIM_INFINITY => Ok(u64::MAX),
+        bytes => Ok(bytes.saturating_sub(file.metadata()?.len())),
+    }
+}
+
 /// Whether the file is on tmpfs. There, reading a hole through a mapping allocates a page, and the
 /// process is killed if the file system is full.
 pub(crate) fn is_on_tmpfs(file: &File) -> bool {

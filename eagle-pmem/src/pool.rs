@@ -227,9 +227,10 @@ impl PoolFile {
         }
     }
 
-    /// Whether the file system has fewer than `bytes` free. False if that is unknown.
+    /// Whether the file may be unable to grow by `bytes`. False if that is unknown.
     pub(crate) fn lacks_space(&self, bytes: u64) -> bool {
         crate::filesystem::free_bytes(&self.file).is_ok_and(|left| left < bytes)
+            || crate::filesystem::bytes_below_size_limit(&self.file).is_ok_and(|left| left < bytes)
     }
 
     /// The file's allocated size in bytes, or 0 if that is unknown.
