@@ -140,7 +140,10 @@ fn run_script(
 ) {
     let key_count = context.meta.spec.key_indices(context.args).count();
     let (command, keys) = ((shipped.row, context.args), (key_count, KeyScope::Declared));
-    home.run_script_without_locks(proxy, command, script.clone(), keys, context.now);
+    // It may have waited for a transaction that has changed both its keys and its library.
+    let (job, flags, is_read_only) = script;
+    let job = home.ongoing.scripts.replacement_of(job, *flags).unwrap_or_else(|| job.clone());
+    home.run_script_without_locks(proxy, command, (job, *flags, *is_read_only), keys, context.now);
 }
 
 /// Sends a finished proxy's reply as the response, once the data that it exposes is durable.
