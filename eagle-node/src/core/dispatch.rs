@@ -199,10 +199,8 @@ impl Core {
     ) -> (usize, DispatchFlow) {
         let mut decoded_batch = std::mem::take(&mut self.decoded_batch);
         decoded_batch.clear();
-        decoded_batch.extend(
-            (0..requests.len())
-                .map(|index| self.resolve_request(session, requests.args(index, bytes))),
-        );
+        let resolve = |index| self.resolve_request(session, requests.args(index, bytes));
+        decoded_batch.extend((0..requests.len()).map(resolve));
         // The keys of a short `EXEC` were prefetched when its commands were queued.
         let is_exec = session.is_executing_exec_queue();
         if decoded_batch.len() > if is_exec { SHORT_EXEC_COMMANDS } else { 1 } {
@@ -611,7 +609,11 @@ impl Core {
 
 /// If the batch ends at the request with this index: how many requests were started, and why.
 #[inline]
-fn batch_end(session: &Session, flow: DispatchFlow, index: usize) -> Option<(usize, DispatchFlow)> {
+fn batch_end(
+    session: &mut Session,
+    flow: DispatchFlow,
+    index: usize,
+) -> Option<(usize, DispatchFlow)> {
     match flow {
         DispatchFlow::Next if session.is_runnable() => (session.turn.reply_bytes
             >= QUOTA_REPLY_BYTES)
@@ -620,7 +622,10 @@ fn batch_end(session: &Session, flow: DispatchFlow, index: usize) -> Option<(usi
         | DispatchFlow::Stop
         | DispatchFlow::Restart
         | DispatchFlow::QuotaExhausted => Some((index + 1, DispatchFlow::Stop)),
-        DispatchFlow::Wait => Some((index, DispatchFlow::Wait)),
+        DispatchFlow::Wait => {
+            session.on_command_deferred();
+            Some((index, DispatchFlow::Wait))
+        }
     }
 }
 

@@ -444,6 +444,14 @@ impl Session {
         }
     }
 
+    /// A command must wait, and will be checked again. If its checks have made it the last one,
+    /// the connection stays open until then, so that the client gets its reply.
+    pub(super) fn on_command_deferred(&mut self) {
+        if self.close_state == CloseState::AfterError && !self.is_in_transaction() {
+            self.close_state = CloseState::Open;
+        }
+    }
+
     /// Suppresses replies, for `CLIENT REPLY`.
     pub fn set_reply_mode(&mut self, mute: MuteMode) {
         // Another thread writes to a replica.
