@@ -98,6 +98,14 @@ fn no_fault_during_a_handover_loses_a_write() {
 }
 
 #[test]
+fn a_primary_with_a_long_timeout_stops_serving_when_a_short_lease_ends() {
+    for seed in seeds(0..2) {
+        // These groups mix timeouts, and their first primary has the long one.
+        run_rounds(seed, SimGroup::new(3 * seed + 1), SimGroup::run_short_lease_round);
+    }
+}
+
+#[test]
 fn no_acknowledged_write_dies_with_a_node_whose_records_are_cold() {
     // The same faults while clients and replication links wait for the disk.
     for seed in seeds(0..3) {

@@ -230,7 +230,24 @@ impl SimGroup {
         for _ in 0..if is_scenario { rng.usize(..4) / 3 } else { rng.usize(2..7) } {
             steps.insert(rng.usize(..=steps.len()), random_step(&mut rng));
         }
+        self.move_leader(clients)?;
         self.run_steps(clients, &steps, is_scenario, &mut rng)
+    }
+
+    /// Partitions the primary while the other node with the shortest timeout leads. In other
+    /// rounds the leader is new, and still waits for the longer leases of its predecessor.
+    ///
+    /// # Errors
+    /// If an invariant is violated, or the group does not recover.
+    pub fn run_short_lease_round(&mut self, clients: &mut GroupClients) -> Result<(), String> {
+        let others = (0..self.nodes).filter(|node| *node != self.primary());
+        let leader = others.min_by_key(|node| self.timeouts_ms[*node]).ok_or("a single node")?;
+        self.move_leader_to(clients, leader)?;
+        self.run_for(clients, self.timeout_ms)?;
+        let mut rng = self.world.rng.fork();
+        let step = (FaultTrigger::Now, FaultTarget::Primary, scenarios::CUT_OFF);
+        self.run_steps(clients, &[step], true, &mut rng)?;
+        self.wait_until_healthy(clients)
     }
 
     /// Injects these faults, then heals them. A scenario waits for a failover in between.
@@ -241,7 +258,6 @@ impl SimGroup {
         is_scenario: bool,
         rng: &mut fastrand::Rng,
     ) -> Result<(), String> {
-        self.move_leader(clients)?;
         let mut roles: Vec<usize> = (0..self.members.len()).collect();
         rng.shuffle(&mut roles);
         roles.sort_by_key(|node| *node != self.primary());
@@ -294,7 +310,10 @@ impl SimGroup {
     /// failover until the lease has expired.
     pub(super) fn move_leader(&mut self, clients: &mut GroupClients) -> Result<(), String> {
         let [first, second] = [(); 2].map(|()| self.world.rng.usize(..self.nodes));
-        let next = if first == self.primary() { second } else { first };
+        self.move_leader_to(clients, if first == self.primary() { second } else { first })
+    }
+
+    fn move_leader_to(&mut self, clients: &mut GroupClients, next: usize) -> Result<(), String> {
         let id = self.world.id(next);
         if let Some(control_plane) =
             self.leader().and_then(|leader| self.world.control_plane_mut(leader))

@@ -98,6 +98,7 @@ impl SimGroup {
     pub fn run_handover_faults(&mut self, clients: &mut GroupClients) -> Result<(), String> {
         for steps in scenarios::HANDOVERS {
             let mut rng = self.world.rng.fork();
+            self.move_leader(clients)?;
             self.run_steps(clients, steps, true, &mut rng)?;
             self.require(clients, "the handover ends", |group, _| !group.is_handing_over())?;
             self.wait_until_healthy(clients)?;

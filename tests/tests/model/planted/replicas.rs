@@ -20,6 +20,10 @@ const NEW_LEADER: DetectingTest = DetectingTest {
     name: "failover::a_new_leader_outlasts_the_lease_that_the_old_one_has_granted",
     ..FAULTS
 };
+const SHORT_LEASE: DetectingTest = DetectingTest {
+    name: "failover::a_primary_with_a_long_timeout_stops_serving_when_a_short_lease_ends",
+    ..FAULTS
+};
 const SOLE_VOTER: DetectingTest = DetectingTest {
     file: "tests/tests/model/failover/restore.rs",
     target: "--test model",
@@ -178,7 +182,7 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
         file: "eagle-node/src/core/cluster/redirect.rs",
         original: "granted_ms.unwrap_or(config.failover_timeout_ms() / 2)",
         mutated: "granted_ms.unwrap_or_default().max(config.failover_timeout_ms() / 2)",
-        found_by: FAULTS,
+        found_by: SHORT_LEASE,
     },
     SourceMutation {
         name: "a primary after a failover by hand waits only for a lease of its own length",
