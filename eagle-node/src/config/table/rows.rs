@@ -192,8 +192,9 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
     live("maxclients", ValueFormat::Integer(1, U32), "10000",
         ConfigField::U32(|c| &mut c.maxclients),
         "connections at most").needs_runtime()
-        .long("How many clients may be connected. Others are refused. Each connection needs an \
-               open file (LimitNOFILE, ulimit -n)."),
+        .long("How many clients may be connected. Others are refused, but other nodes and the \
+               clients of sentinel-port have a reserve. Each connection needs an open file \
+               (LimitNOFILE, ulimit -n)."),
     live("timeout", ValueFormat::Integer(0, I32), "300", ConfigField::U32(|c| &mut c.timeout),
         "seconds until an idle client is disconnected, 0 for never")
         .long("After how many seconds an idle client is disconnected. 0 keeps idle clients, as \
