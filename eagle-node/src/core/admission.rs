@@ -13,7 +13,7 @@
 //! - A request that waited for locks or space is admitted when it is dequeued.
 //! - As in Redis, `maxmemory` neither delays nor refuses a transaction that has started. The next
 //!   writers compensate for the excess.
-//! - `maxmemory` refuses no replayed command ([`RequestScope::Replayed`]).
+//! - `maxmemory` refuses no replayed command (`RequestScope::Replayed`).
 //! - A write is only refused if the shortage cannot resolve itself. Locked keys, a client pause, a
 //!   pending fsync, a transaction that a crash could still roll back, a snapshot and evictable keys
 //!   on other shards make it wait instead (`core::blocked::space`).

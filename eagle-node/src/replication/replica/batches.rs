@@ -372,11 +372,12 @@ impl StreamBatcher {
         let bytes_max = if self.mode.syncs_always { SYNCED_BATCH_BYTES } else { BATCH_BYTES };
         let takes_it = |batch: &WaitingBatch| {
             let write_bytes = batch.traits.write_bytes + traits.write_bytes;
+            let has_transaction = batch.traits.has_transaction || traits.has_transaction;
             batch.bytes.len() < bytes_max
                 && self.mode.write_bytes_max.is_none_or(|max| write_bytes <= max)
                 && batch.traits.is_unrecordable == traits.is_unrecordable
                 // Such a command may not be allowed in a transaction.
-                && (!traits.is_unrecordable || !batch.traits.has_transaction && !traits.has_transaction)
+                && !(traits.is_unrecordable && has_transaction)
         };
         if !self.waiting.back().is_some_and(takes_it) {
             let (start, end) = (self.position.clone(), self.position.clone());

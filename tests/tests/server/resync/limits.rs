@@ -170,12 +170,13 @@ fn a_replica_without_space_keeps_its_data_and_says_why() {
     let transaction = |n| super::atomic(vec![format!("SET k{n} {n:010000}"), "INCR count".into()]);
     conn.run_pipeline((0..3000).flat_map(transaction));
     await_down_reason(&replica, "'pool-size-max' has room for");
-    let count: u32 = call(&replica, "GET count").parse().expect("a number");
+    let count: i64 = call(&replica, "GET count").parse().expect("a number");
     assert!(count > 1000, "{count}");
-    assert_eq!(call(&replica, "DBSIZE"), (count + 1).to_string());
-    assert_eq!(call(&replica, &format!("EXISTS k{}", count - 1)), "1");
+    let mut reader = RawClient::connect(replica.address());
+    assert_eq!(reader.call(&["DBSIZE"]), RespValue::Integer(count + 1));
+    assert_eq!(reader.call(&["EXISTS", &format!("k{}", count - 1)]), RespValue::Integer(1));
     conn.run_pipeline((100..3000).map(|n| format!("DEL k{n}")));
-    wait_until(&replica, "it syncs again", || call(&replica, "DBSIZE") == "101");
+    wait_until(&replica, "it syncs again", || reader.call(&["DBSIZE"]) == RespValue::Integer(101));
 }
 
 #[test]
