@@ -128,14 +128,13 @@ fn a_node_that_was_reset_publishes_under_its_new_id() {
     }
     let mut subscriber = subscriber(&cluster, 0, &["SUBSCRIBE", "news"]);
     let deadline = Instant::now() + CLUSTER_TIMEOUT;
-    while subscriber.has_no_input() {
+    // Between the two MEETs it is not a member. What it published after the second may still be in
+    // flight when the subscriber connects.
+    while subscriber.has_no_input() || message(&mut subscriber) != "late" {
         assert!(Instant::now() < deadline, "{}", cluster.nodes[0].process.log());
         cluster.connect(1).call(&["PUBLISH", "news", "late"]);
         thread::sleep(Duration::from_millis(20));
     }
-    // Between the two MEETs it is not a member. What it published after the second may still be in
-    // flight when the subscriber connects.
-    while message(&mut subscriber) != "late" {}
 }
 
 #[test]
