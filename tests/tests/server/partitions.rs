@@ -249,10 +249,10 @@ fn both_ends_give_up_a_replication_link_that_loses_its_packets() {
     servers[0].signal("STOP");
     expect(1, &["REPLICAOF", &hosts.address(0), &PORT.to_string()], "OK");
     wait_for(|| {
-        // The queues of the primary's socket: nothing to send, and the 14 bytes of a PING to read.
+        // The queues of the primary's socket: nothing to send, and the 33 bytes of a PING to read.
         let sockets = std::fs::read_to_string(format!("/proc/{}/net/tcp", servers[0].pid()));
         let sockets = sockets.expect("the process exists");
-        if sockets.contains(" 00000000:0000000E ") { Ok(()) } else { Err(sockets) }
+        if sockets.contains(" 00000000:00000021 ") { Ok(()) } else { Err(sockets) }
     });
     hosts.set_link([0, 1], false);
     assert!(servers[1].wait_for_log("No link to"));
