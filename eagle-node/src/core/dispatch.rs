@@ -652,7 +652,7 @@ fn find_renamed(names: &RenamedCommands, session: &Session, args: Args<'_>) -> F
     let is_node = session.is_internal() || session.user.name() == NODE_USER;
     if (is_node || session.options.scope.is_replayed())
         && let original @ FoundCommand::Command(row) = table::find(args)
-        // A user who may start a migration must not get a disabled `CONFIG` by it.
+        // Any permitted user can start a migration. So renamed admin commands stay renamed for it.
         && (is_node || !row.spec.flags.contains(CommandFlags::ADMIN))
     {
         return original;
