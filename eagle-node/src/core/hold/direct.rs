@@ -489,7 +489,6 @@ fn enter_core(home: &mut Core, id: CoreId, writes: bool, now: TurnTime) -> &mut 
     core.shard.set_monotonic_time(now.unix, core.shared.steady_time(now));
     if writes {
         core.begin_atomic_group();
-        core.ongoing.transactions.protects_all_keys = true;
     }
     core
 }

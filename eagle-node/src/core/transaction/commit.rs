@@ -93,9 +93,6 @@ pub(crate) struct TransactionTable {
     last_number: u32,
     /// Whether an atomic group is open.
     in_atomic_group: bool,
-    /// A *direct* transaction (one that holds its cores instead of locking keys) is writing, so no
-    /// key may be evicted, as if all were locked.
-    pub(crate) protects_all_keys: bool,
 }
 
 impl TransactionTable {
@@ -151,7 +148,7 @@ impl TransactionTable {
 
     /// Ends the atomic group of a direct transaction, which ends the group of records itself.
     pub(crate) fn leave_direct_group(&mut self) {
-        (self.in_atomic_group, self.protects_all_keys) = (false, false);
+        self.in_atomic_group = false;
     }
 
     /// Enlists this shard in another core's transaction.
@@ -435,6 +432,9 @@ impl Core {
     /// take part, the group becomes part of a transaction.
     pub(crate) fn end_atomic_group(&mut self, conn: ConnId, is_finished: bool, now: TurnTime) {
         self.ongoing.transactions.in_atomic_group = false;
+        if self.ongoing.locks.is_empty() {
+            self.shard.unprotect_keys();
+        }
         if self.shard.config().is_memory_only {
             return self.serve_ready_keys(now);
         }
@@ -459,9 +459,10 @@ impl Core {
     }
 
     /// Makes active expiry and eviction skip locked keys: a key that a script has seen must stay
-    /// until it ends, and a crash may roll back its writes.
+    /// until it ends, and a crash may roll back its writes. A running transaction may have no
+    /// locks, so all keys are protected while its atomic group is open.
     pub(crate) fn protect_locked_keys(&mut self) {
-        if self.ongoing.transactions.protects_all_keys {
+        if self.ongoing.transactions.in_atomic_group {
             self.shard.protect_keys(true, std::iter::empty());
         } else if self.ongoing.locks.is_empty() {
             self.shard.unprotect_keys();

@@ -122,6 +122,20 @@ fn a_shard_evicts_few_of_its_keys_to_match_the_evictions_of_others() {
 }
 
 #[test]
+fn no_key_is_evicted_between_the_calls_of_a_script() {
+    // The script needs no locks, and writes twice the limit.
+    let mut sim = SimNode::new(SimParams { cores: 1, is_durable: false, ..params(0) });
+    let client = sim.connect(0);
+    let set = ["CONFIG", "SET", "maxmemory", "2mb", "maxmemory-policy", "allkeys-random"];
+    assert_eq!(request(&mut sim, client, &set), RespValue::Simple(b"OK".to_vec()));
+    let script = "for _, key in ipairs(KEYS) do redis.call('SET', key, ARGV[1]) end \
+                  return redis.call('EXISTS', unpack(KEYS))";
+    let value = "v".repeat(1 << 20);
+    let eval = ["EVAL", script, "4", "a", "b", "c", "d", &value];
+    assert_eq!(request(&mut sim, client, &eval), RespValue::Integer(4));
+}
+
+#[test]
 fn memory_goes_to_the_shard_that_needs_it() {
     // One shard fills the node's memory, then all writes go to the other. No write is rejected, the
     // idle keys are evicted, and usage stays near the limit (a core may not know the other's latest
