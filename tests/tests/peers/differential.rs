@@ -1,5 +1,5 @@
 //! Differential test of data commands: EagleDB and a real Redis must give the same replies to
-//! random commands. Covers both protocols, one and two shards, and pipelines of random depth.
+//! random commands. Covers both protocols, the [`SERVERS`], and pipelines of random depth.
 //!
 //! Commands are generated from the command table, so a new command is covered automatically. The
 //! oracle is Debian's Redis 7.0, or Redis 8.8 for newer or reworded behavior. [`DIFFERENCES`] lists
@@ -20,6 +20,15 @@ use eagle_tests::{
 
 /// Not whole seconds, so that the rounding of times is compared. No key expires within a seed.
 const BATCH_INTERVAL: Duration = Duration::from_millis(130);
+
+/// The options of the servers under test, and how many seeds each runs by default. Without lending,
+/// commands on several shards lock their keys.
+const SERVERS: [(&[&str], u64); 4] = [
+    (&["--shards", "1", "--pool", "none"], 10),
+    (&["--shards", "2", "--pool", "none"], 10),
+    (&["--shards", "4", "--pool", "file"], 6),
+    (&["--shards", "4", "--pool", "file", "--lend-cores", "no"], 4),
+];
 
 /// `i64::MIN`.
 const I64_MIN: &[u8] = b"-9223372036854775808";
@@ -346,12 +355,11 @@ fn run(binary: &Path, label: &str, version: &str) {
     let clock = TestClock::new();
     let theirs = ServerProcess::oracle(binary, &clock.variables());
     let mut counts = BTreeMap::new();
-    for shards in ["1", "2"] {
-        let ours = ServerProcess::eagledb_with(
-            &clock.variables(),
-            &["--shards", shards, "--pool", "none"],
-        );
-        for seed in first_seeds(10, 0..30) {
+    for (options, seed_count) in SERVERS {
+        println!("{}", options.join(" "));
+        let ours = ServerProcess::eagledb_with(&clock.variables(), options);
+        RawClient::connect(ours.address()).call_when_ready(&["DBSIZE"]);
+        for seed in first_seeds(seed_count, 0..30) {
             compare(&ours, &theirs, &clock, seed, seed % 2 == 1, version, &mut counts);
         }
     }
