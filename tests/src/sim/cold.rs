@@ -69,6 +69,10 @@ impl ColdModel {
     pub(super) fn is_on(&self) -> bool {
         self.is_on
     }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.pending.is_empty()
+    }
 }
 
 impl SimNode {

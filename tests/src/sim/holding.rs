@@ -53,6 +53,12 @@ impl HoldModel {
         model
     }
 
+    /// Makes every attempt to hold a core succeed, or lets no core try.
+    pub(super) fn force(&self, holds: bool, may_ship: bool) {
+        let mut state = self.0.borrow_mut();
+        (state.quarters, state.may_ship) = (if holds { 4 } else { 0 }, may_ship);
+    }
+
     /// Whether cores are held in this simulation.
     pub(super) fn is_on(&self) -> bool {
         self.0.borrow().quarters > 0
@@ -112,8 +118,7 @@ impl SimNode {
 
     /// Makes cores ship every transaction that they can, and hold no others.
     pub fn set_shipping(&mut self) {
-        let mut state = self.holding.0.borrow_mut();
-        (state.quarters, state.may_ship) = (0, true);
+        self.holding.force(false, true);
     }
 
     /// Delivers a client's bytes in one piece, in a turn in which the other cores are idle. So they

@@ -24,6 +24,11 @@ impl SleepModel {
         let mut rng = fastrand::Rng::with_seed(seed ^ 0x1E4D);
         Self { quarters: [0, 1, 2, 4][rng.usize(..4)], rng }
     }
+
+    /// Makes idle cores sleep always or never.
+    pub(super) fn force(&mut self, sleeps: bool) {
+        self.quarters = if sleeps { 4 } else { 0 };
+    }
 }
 
 impl SimNode {
@@ -42,6 +47,7 @@ impl SimNode {
         if !can_borrow || self.lending.rng.u8(..4) >= self.lending.quarters {
             return Err(message);
         }
+        self.path_counts.lent_messages += 1;
         let (now, mut actions) = (self.now(), CoreActions::default());
         self.cores[to].serve_as_borrower(CoreId(from as u16), message, now, &mut actions);
         self.execute_lent_actions(to, actions);

@@ -19,6 +19,7 @@ mod holding;
 mod lending;
 pub mod link;
 mod moving;
+mod paths;
 mod pools;
 pub mod process;
 mod rewind_files;
@@ -51,7 +52,7 @@ use eagle_pmem::{Stage, stage::replay};
 use eagle_resp::RespValue;
 use eagle_shard::{call::UnixMs, shard::Shard};
 
-pub use self::cold::with_cold_records;
+pub use self::{cold::with_cold_records, paths::ExecutionPath};
 use self::{
     pools::{new_pool, shard_config, stage_owner, superblocks},
     process::SimProcess,
@@ -65,12 +66,16 @@ const STARTED_UNIX_MS: u64 = 1_700_000_000_000;
 const STAGE_HALF_BYTES: usize = 64 << 10;
 /// The maximum time between two reads of a core's stopwatch, enough to make a turn long.
 const PACE_NS_MAX: u64 = 600_000;
+/// A fifth of a script's time slice, so that scripts pause deterministically.
+const SLOW_SCRIPT_PACE_NS: u64 = 100_000;
 /// The maximum number of turns for a node to open its pools.
 const RECOVERY_TURNS_MAX: u64 = 100_000;
 
 thread_local! {
     /// The time on the cores' stopwatch, and how far each read advances it.
     static STOPWATCH: Cell<(u64, u64)> = const { Cell::new((1, 0)) };
+    /// How far each read advances the clock of scripts.
+    static SCRIPT_PACE_NS: Cell<u64> = const { Cell::new(SLOW_SCRIPT_PACE_NS) };
 }
 
 fn read_stopwatch() -> u64 {
@@ -79,12 +84,11 @@ fn read_stopwatch() -> u64 {
     now_ns
 }
 
-/// Each read advances by a fifth of a script's time slice, so that scripts pause deterministically.
 fn read_script_clock() -> u64 {
     thread_local! {
         static NOW_NS: Cell<u64> = const { Cell::new(1) };
     }
-    NOW_NS.replace(NOW_NS.get() + 100_000)
+    NOW_NS.replace(NOW_NS.get() + SCRIPT_PACE_NS.get())
 }
 
 /// The parameters of a simulation.
@@ -169,6 +173,13 @@ pub struct SimNode {
     moving: moving::MoveModel,
     /// Reads records that are not in memory ([`cold`]).
     cold: cold::ColdModel,
+    path_counts: paths::PathCounts,
+    /// Whether some turns take so long that the rest of their work is deferred to the next turn.
+    has_long_turns: bool,
+    /// Whether scripts use up their time slices.
+    pub has_slow_scripts: bool,
+    /// The time of the wall clock, if it is stopped. The monotonic clock still runs.
+    pub wall_clock: Option<UnixMs>,
     links: HashMap<(usize, usize), MessageQueue>,
     storage: Vec<Vec<PendingIo>>,
     files: Vec<SimFile>,
@@ -276,31 +287,9 @@ impl SimNode {
         shared.replicas = ReplicaRegistry::new(params.cores);
         rewind_files.attach_journal(&shared);
         let shared = Arc::new(shared);
-        let commit = if params.is_durable { CommitMode::Reported } else { CommitMode::Immediate };
-        let (mut cores, mut files) = (Vec::new(), Vec::new());
-        for (index, (opened, file)) in (0..).zip(shards) {
-            let (id, shard) = (CoreId(index), opened.config().clone());
-            let (count, peer_credit, seed) = (params.cores, params.credit, params.seed);
-            // Even seeds use a tiny limit, so that messages are split constantly.
-            let message_bytes_max =
-                if params.seed.is_multiple_of(2) { 64 } else { MESSAGE_BYTES_MAX };
-            let stopwatch = Stopwatch(read_stopwatch);
-            let config = CoreConfig {
-                id,
-                cores: count,
-                shard,
-                commit,
-                peer_credit,
-                message_bytes_max,
-                seed,
-                stopwatch,
-                call_clock: Stopwatch::STOPPED,
-                script_clock: read_script_clock,
-                handlers: eagle_node::command::handlers(),
-            };
-            cores.push(Core::with_shard(&config, Arc::clone(&shared), opened));
-            files.push(file);
-        }
+        let (shards, files): (Vec<_>, Vec<_>) = shards.into_iter().unzip();
+        let mut cores: Vec<_> =
+            shards.into_iter().map(|shard| new_core(&params, &shared, shard)).collect();
         let count = usize::from(params.cores);
         let mut node = Self {
             cold: cold::ColdModel::from_seed(params.seed),
@@ -310,6 +299,10 @@ impl SimNode {
             rng: fastrand::Rng::with_seed(params.seed),
             lending: lending::SleepModel::from_seed(params.seed),
             moving: moving::MoveModel::default(),
+            path_counts: paths::PathCounts::default(),
+            has_long_turns: true,
+            has_slow_scripts: true,
+            wall_clock: None,
             links: HashMap::new(),
             storage: (0..count).map(|_| Vec::new()).collect(),
             files,
@@ -339,7 +332,7 @@ impl SimNode {
     #[must_use]
     pub fn now(&self) -> TurnTime {
         TurnTime {
-            unix: UnixMs(STARTED_UNIX_MS + self.turn),
+            unix: self.wall_clock.unwrap_or(UnixMs(STARTED_UNIX_MS + self.turn)),
             unix_sub_us: 0,
             mono_us: self.turn * 1000,
         }
@@ -559,9 +552,10 @@ impl SimNode {
     pub fn step(&mut self) {
         self.turn += 1;
         let core = self.rng.usize(0..self.cores.len());
-        // Some turns take so long that the rest of their work is deferred to the next turn.
-        let pace_ns = if self.rng.u8(0..4) == 0 { self.rng.u64(0..PACE_NS_MAX) } else { 0 };
+        let is_long = self.has_long_turns && self.rng.u8(0..4) == 0;
+        let pace_ns = if is_long { self.rng.u64(0..PACE_NS_MAX) } else { 0 };
         STOPWATCH.set((STOPWATCH.get().0, pace_ns));
+        SCRIPT_PACE_NS.set(if self.has_slow_scripts { SLOW_SCRIPT_PACE_NS } else { 0 });
         self.start_random_move(core);
         self.begin_holding(core);
         self.deliver_messages(core);
@@ -616,6 +610,7 @@ impl SimNode {
             };
             while link.front().is_some_and(|(due, _)| *due <= self.turn) {
                 let (_, message) = link.pop_front().expect("the queue is not empty");
+                self.path_counts.count_requests(&message);
                 let event = CoreEvent::Message { from: CoreId(from as u16), message };
                 self.cores[core].step(event, now, &mut self.actions);
             }
@@ -738,6 +733,24 @@ impl SimNode {
         self.fatal_error = self.fatal_error.take().or(actions.fatal_error.take());
         self.execute_socket_actions(core, &mut actions);
     }
+}
+
+fn new_core(params: &SimParams, shared: &Arc<SharedState>, shard: Shard) -> Core {
+    let config = CoreConfig {
+        id: CoreId(shard.config().index),
+        cores: params.cores,
+        shard: shard.config().clone(),
+        commit: if params.is_durable { CommitMode::Reported } else { CommitMode::Immediate },
+        peer_credit: params.credit,
+        // Even seeds use a tiny limit, so that messages are split constantly.
+        message_bytes_max: if params.seed.is_multiple_of(2) { 64 } else { MESSAGE_BYTES_MAX },
+        seed: params.seed,
+        stopwatch: Stopwatch(read_stopwatch),
+        call_clock: Stopwatch::STOPPED,
+        script_clock: read_script_clock,
+        handlers: eagle_node::command::handlers(),
+    };
+    Core::with_shard(&config, Arc::clone(shared), shard)
 }
 
 /// The kind of completion that an operation reports.

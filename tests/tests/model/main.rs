@@ -18,6 +18,7 @@ mod migration;
 mod moves;
 mod pairs;
 mod parsers;
+mod paths;
 mod planted;
 mod pool_file;
 mod replica_link;
